@@ -80,6 +80,21 @@ pub fn gateway(installer: Installer, features: &[&str], is_verbose: bool) -> Res
     Ok(target_directory()?.join("release").join(NAME))
 }
 
+/// Builds the binary `name` for packages and the image, with every feature and optimization.
+pub fn packaged(installer: Installer, name: &str) -> Result<PathBuf> {
+    if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
+        return Ok(PathBuf::from(directory).join(name));
+    }
+    installer.ensure(if name == "eventstream" { &[Purpose::Run] } else { &[Purpose::Run, Purpose::Gateway] })?;
+    progress::build(
+        cargo()
+            .args(["build", "--profile=dist", "--features=eventstream-gateway/default", "--bin", name])
+            .args(RELEASE_SELECTION),
+        true,
+    )?;
+    Ok(target_directory()?.join("dist").join(name))
+}
+
 /// Returns a `cargo VERB` command for the tests.
 ///
 /// Every such command selects the whole workspace and must include a test target, so that cargo resolves the same
@@ -131,6 +146,7 @@ mod tests {
     fn every_gateway_reuses_the_crates_of_the_first_run() {
         let first_run = crates("normal", &RELEASE_SELECTION);
         let whole = crates("normal", &[&RELEASE_SELECTION[..], &["--features=eventstream-gateway/default"]].concat());
+        assert!(!whole.iter().any(|line| line.contains("test-util") || line.contains("fault-injection")));
         // WebSockets would lengthen the first run, and only the gateway itself depends on its build of axum.
         let is_exempt = |line: &&String| ["eventstream-gateway ", "axum "].iter().any(|name| line.starts_with(name));
         let rebuilt = Vec::from_iter(first_run.difference(&whole).filter(|line| !is_exempt(line)));
@@ -141,6 +157,22 @@ mod tests {
     fn the_log_does_not_depend_on_the_decoders() {
         let storage = crates("normal", &["--package", "eventstream-storage"]);
         assert!(has(&storage, "eventstream-record") && !has(&storage, "eventstream-decode"));
+    }
+
+    #[test]
+    fn the_stages_need_neither_raft_nor_grpc() {
+        let stages = crates("normal", &["-peventstream-ingest", "-peventstream-dispatch", "-peventstream-worker"]);
+        assert!(has(&stages, "eventstream-config") && !has(&stages, "raft-proto") && !has(&stages, "tonic"));
+    }
+
+    #[test]
+    fn packages_are_fully_optimized() {
+        let levels = |profile: &str| {
+            let (_, table) =
+                include_str!("../../Cargo.toml").split_once(&format!("[profile.{profile}.package]\n")).unwrap();
+            table.lines().take_while(|line| !line.is_empty()).filter_map(|line| line.split_once(".opt-level = "))
+        };
+        assert_eq!(BTreeSet::from_iter(levels("dist")), levels("release").map(|(name, _)| (name, "3")).collect());
     }
 
     #[test]

@@ -6,7 +6,7 @@ use eventstream_packaging::{Contents, ENGINE, GATEWAY, archive, build, check_too
 use eventstream_support::process::{find_program, target_directory};
 use eventstream_support::{Error, Result};
 
-use crate::build::{Tools, WHOLE_GATEWAY, gateway, release};
+use crate::build::packaged;
 use crate::setup::Installer;
 
 #[derive(Debug, clap::Args)]
@@ -33,8 +33,8 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if arguments.all && find_program("buildah").is_none() {
         return Err(Error::Prerequisites("buildah is missing. On Debian or Ubuntu, run: apt install buildah".into()));
     }
-    let engine = || release(installer, Tools::Blast, true).map(|binaries| binaries.eventstream);
-    let gateway = || gateway(installer, WHOLE_GATEWAY, true);
+    let engine = || packaged(installer, "eventstream");
+    let gateway = || packaged(installer, "eventstream-gateway");
     let out = arguments.out.clone().map_or_else(|| target_directory().map(|target| target.join("package")), Ok)?;
     let package = |product, program: PathBuf| {
         build(&Contents { product, documented_by: program.clone(), program, version: version() }, &out)

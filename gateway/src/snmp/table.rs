@@ -5,12 +5,14 @@
 //! **Invariant**: the engine can read the file whatever a router sends, because it would not start with a broken one.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
+use std::fs::{self, Permissions};
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
+
+use eventstream_text::state_file::{self, Access};
 
 use super::Poll;
 
@@ -117,13 +119,7 @@ impl Table {
             fs::create_dir_all(directory)?;
             fs::set_permissions(directory, Permissions::from_mode(0o755))?;
         }
-        let new = path.with_added_extension("new");
-        let _ = fs::remove_file(&new);
-        let mut file = File::create_new(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.set_permissions(Permissions::from_mode(0o644))?;
-        file.sync_all()?;
-        fs::rename(new, path)
+        state_file::replace(&Access::Public, path, text.as_bytes())
     }
 }
 

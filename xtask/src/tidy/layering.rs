@@ -1,4 +1,4 @@
-//! Rejects dependency cycles between the workspace's crates, and between the top-level modules of each crate.
+//! Rejects dependencies on a higher layer, and cycles between crates or between the top-level modules of a crate.
 //!
 //! Test code may use any module. So may `released.rs` files, which only keep the old paths of items that have moved.
 
@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::source::code;
+
+/// The directories of `engine`, from the bottom.
+const LAYERS: [&str; 6] = ["common", "collector", "foundation", "store", "pipeline", "operations"];
 
 /// Crates that each hold a single component, whose files may use each other.
 const COMPONENTS: [&str; 9] =
@@ -28,6 +31,8 @@ pub fn check(metadata: &Value, root: &Path, files: &[PathBuf]) -> Vec<String> {
         // Cargo itself allows cycles through dev-dependencies.
         let used = items(package, "dependencies").map(|used| (text(used, "name"), text(package, "manifest_path")));
         crates.insert(text(package, "name"), used.collect());
+        let paths = items(package, "dependencies").map(|used| text(used, "path"));
+        violations.extend(paths.filter_map(|used| upward(root, &text(package, "manifest_path"), &used)));
         if COMPONENTS.contains(&text(package, "name").trim_start_matches("eventstream-")) {
             continue;
         }
@@ -49,6 +54,11 @@ pub fn check(metadata: &Value, root: &Path, files: &[PathBuf]) -> Vec<String> {
     }
     violations.extend(cycles(&crates));
     violations
+}
+
+fn upward(root: &Path, manifest: &str, used: &str) -> Option<String> {
+    let layer = |path| LAYERS.iter().position(|layer| Path::new(path).starts_with(root.join("engine").join(layer)));
+    (layer(used)? > layer(manifest)?).then(|| format!("{manifest}: depends on {used}, which is in a higher layer"))
 }
 
 /// Builds the dependency graph of the top-level modules of the crate in `directory`. `root` is the source text of the
@@ -177,6 +187,15 @@ mod tests {
     fn violations(sources: &[(&str, &str)]) -> Vec<String> {
         let sources = sources.iter().map(|(path, text)| (Path::new(*path), (*text).to_owned()));
         cycles(&modules(Path::new("src"), ROOT, sources))
+    }
+
+    #[test]
+    fn a_crate_may_use_its_own_layer_and_lower_ones() {
+        let is_upward = |used| super::upward("/r".as_ref(), "/r/engine/store/a/Cargo.toml", used).is_some();
+        assert_eq!(
+            ["/r/engine/common/b", "/r/engine/store/b", "/r/engine/pipeline/b"].map(is_upward),
+            [false, false, true]
+        );
     }
 
     #[test]

@@ -9,6 +9,7 @@ const UNSAFE_ALLOWED: &[&str] = &[
     "engine/foundation/core/src/frame/append.rs",
     "engine/foundation/core/src/memory/",
     "engine/foundation/core/src/queue/",
+    "engine/foundation/core/src/tcp_info.rs",
     "engine/foundation/core/examples/",
     "engine/foundation/core/tests/",
     "engine/common/record/src/prefetch.rs",

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
-use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_decode::{SharedTable, Table, TableBuilder, TableValue};
 use eventstream_net::dns::{Queries, Response};
 use foldhash::HashMap;
@@ -87,20 +86,20 @@ impl Resolver {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the threads, unless they are running. They inherit the caller's CPUs.
-    pub fn start(self: &Arc<Self>) -> io::Result<()> {
+    /// Starts the threads, unless they are running. They inherit the caller's CPUs, and `confine` drops their privileges.
+    pub fn start(self: &Arc<Self>, confine: fn()) -> io::Result<()> {
         if self.is_started.load(Ordering::Relaxed) {
             return Ok(());
         }
         let resolver = Arc::downgrade(self);
-        Builder::new().name("dns".into()).spawn(move || run(&resolver))?;
+        Builder::new().name("dns".into()).spawn(move || run(&resolver, confine))?;
         self.is_started.store(true, Ordering::Relaxed);
         Ok(())
     }
 }
 
-fn run(resolver: &Weak<Resolver>) {
-    threads::begin(ThreadWork::Data);
+fn run(resolver: &Weak<Resolver>, confine: fn()) {
+    confine();
     let queries = Queries::default();
     let (mut next_sweep, mut next_table) = (Instant::now(), Instant::now());
     while let Some(resolver) = resolver.upgrade() {

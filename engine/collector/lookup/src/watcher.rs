@@ -7,8 +7,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
 
-use eventstream_core::runtime::threads::{self, ThreadWork};
-
 use crate::TableFile;
 
 /// A file must also stay the same for this long, so that it is not read while it is being written.
@@ -23,13 +21,13 @@ pub struct Watcher {
 
 impl Watcher {
     /// Watches `files` instead of the previous ones. The thread inherits the caller's CPUs.
-    pub fn follow(&mut self, files: Vec<Arc<TableFile>>) -> io::Result<()> {
+    pub fn follow(&mut self, files: Vec<Arc<TableFile>>, confine: fn()) -> io::Result<()> {
         if files == self.files {
             return Ok(());
         }
         let ((stop, stopped), own) = (mpsc::channel(), files.clone());
         let run = move || {
-            threads::begin(ThreadWork::Files);
+            confine();
             while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 own.iter().for_each(|file| file.poll());
             }

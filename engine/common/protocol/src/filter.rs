@@ -1,6 +1,7 @@
 //! Topic filters with wildcards.
 
 use std::fmt;
+use std::sync::Arc;
 
 /// An MQTT-style topic filter.
 ///
@@ -120,6 +121,21 @@ impl TopicFilter {
             end += level.len() + 1;
         }
         Some(&self.0)
+    }
+}
+
+/// The topics that match any of some filters, such as the replicated ones.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Topics(Arc<[TopicFilter]>);
+
+impl Topics {
+    pub fn new(filters: &[TopicFilter]) -> Self {
+        Self(filters.into())
+    }
+
+    pub fn have(&self, topic: &[u8]) -> bool {
+        self.0.iter().any(|filter| filter.matches(topic))
     }
 }
 

@@ -10,7 +10,7 @@ mod priority;
 pub mod released_text;
 mod status;
 
-pub use filter::TopicFilter;
+pub use filter::{TopicFilter, Topics};
 pub use priority::{Class, Priority};
 pub use status::{STATUS_DUPLICATE, Status};
 

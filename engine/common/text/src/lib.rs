@@ -7,14 +7,16 @@
 //!   encoding.
 //!
 //! This crate also has helpers that the engine and the gateway share: the [`yaml`] reader, [`units`], a warning about
-//! `*` in a [`topic`], terminal [`escape`] handling, [`csv`] and [`prometheus`] writers, [`http`] helpers, and the
-//! [`host`] header check.
+//! `*` in a [`topic`], terminal [`escape`] handling, [`csv`] and [`prometheus`] writers, [`http`] helpers, the
+//! [`host`] header check, and the replacement of a [`state_file`].
 
 pub mod csv;
 pub mod escape;
 pub mod host;
 pub mod http;
 pub mod prometheus;
+#[cfg(unix)]
+pub mod state_file;
 pub mod throttle;
 pub mod topic;
 pub mod units;

@@ -83,9 +83,14 @@ fn is_received(config: &Config, bound: IpAddr, to: IpAddr) -> bool {
         return bound == to || config.multicast_groups().contains(&to);
     }
     let is_wildcard = bound.is_unspecified() && (bound.is_ipv6() || to.is_ipv4());
-    // If the host's addresses cannot be read, the hop limit still stops a loop.
-    let is_own = || eventstream_nic::NetWatch::new(0).is_ok_and(|host| host.addresses().contains(&to));
-    bound == to || (is_wildcard && (to.is_loopback() || is_own()))
+    bound == to || (is_wildcard && (to.is_loopback() || host_addresses().any(|own| own == to)))
+}
+
+/// Returns none if they cannot be read. The hop limit then still stops a loop.
+fn host_addresses() -> impl Iterator<Item = IpAddr> {
+    let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
+    addresses
+        .filter_map(|it| it.as_sockaddr_in().map(|v4| v4.ip().into()).or(it.as_sockaddr_in6().map(|v6| v6.ip().into())))
 }
 
 #[cfg(test)]

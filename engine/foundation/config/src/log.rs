@@ -147,9 +147,11 @@ mod tests {
     fn log_targets_are_stable_and_each_can_have_a_level() {
         let children = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().map(|entry| entry.unwrap().path());
         let crates = children(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")).flat_map(children);
-        // The cluster crate logs under its own name.
-        let sources =
-            crates.filter(|path| !path.ends_with("cluster")).map(|path| path.join("src")).filter(|path| path.is_dir());
+        // These two log under the cluster crate's name.
+        let sources = crates
+            .filter(|path| !path.ends_with("cluster") && !path.ends_with("replica"))
+            .map(|path| path.join("src"))
+            .filter(|path| path.is_dir());
         let targets: BTreeSet<String> = sources.flat_map(|path| log_targets(&path)).collect();
         let released: BTreeSet<String> = include_str!("tests/log_targets.txt").lines().map(Into::into).collect();
         assert_eq!(targets, released, "a moved file must set LOG_TARGET; add new targets to log_targets.txt");

@@ -1,10 +1,9 @@
 //! Derives the options of the storage crate from the configuration.
 
-use eventstream_storage::letters::LetterOptions;
-use eventstream_storage::log::{Fsync, LogOptions};
-use eventstream_storage::{
-    DEFAULT_STREAM, RetentionLimits, StreamRetention, StreamSpec, StreamSpecs, letter_buffer_bytes,
+use eventstream_core::storage_types::{
+    Fsync, LetterOptions, LogOptions, RetentionLimits, StreamRetention, StreamSpec, StreamSpecs, letter_buffer_bytes,
 };
+use eventstream_protocol::DEFAULT_STREAM;
 
 use crate::{Compression, Config, FsyncPolicy, Storage, StreamPolicy};
 

@@ -1,4 +1,4 @@
-//! Building blocks of the data path. This crate does not depend on sockets, files or the configuration.
+//! Building blocks of the data path. This crate opens no sockets or files, and does not read the configuration.
 //!
 //! This is an internal crate; use it through `eventstream`. It is built standalone for loom, shuttle, the sanitizers
 //! and the fuzzer.
@@ -27,4 +27,7 @@ pub mod overload;
 #[allow(unsafe_code)]
 pub mod queue;
 pub mod runtime;
+pub mod storage_types;
 mod sync;
+#[allow(unsafe_code)]
+pub mod tcp_info;

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use eventstream_config::Config;
+use eventstream_text::state_file::{self, Access};
 
 use crate::check::CheckOptions;
 use crate::print;
@@ -128,19 +129,14 @@ impl RecipeFile {
 
     fn install(&self) -> Result<(), String> {
         // logrotate ignores names that end with a tilde.
-        let (path, beside) = (&self.path, |suffix: &str| self.path.with_added_extension(format!("~{suffix}~")));
+        let (path, beside) = (&self.path, |number: u64| self.path.with_added_extension(format!("~{number}~")));
         if self.is_edited {
-            let backup =
-                (1..).map(|number: u64| beside(&number.to_string())).find(|it| !it.exists()).unwrap_or_default();
+            let backup = (1..).map(beside).find(|it| !it.exists()).unwrap_or_default();
             fs::hard_link(path, &backup).map_err(at(&backup))?;
             print(format!("kept your file as {}", backup.display()))?;
         }
-        let new = beside("new");
         create_parent(path)?;
-        fs::write(&new, &self.content).map_err(at(path))?;
-        fs::set_permissions(&new, Permissions::from_mode(0o644))
-            .and_then(|()| fs::rename(new, path))
-            .map_err(at(path))?;
+        state_file::replace(&Access::Public, path, &self.content).map_err(at(path))?;
         print(format!("installed {}", path.display()))
     }
 }

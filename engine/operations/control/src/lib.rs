@@ -9,4 +9,4 @@ pub mod engine;
 pub mod health;
 pub mod topology;
 
-pub use engine::control::controller::{Controller, Inputs, Transition};
+pub use engine::plane::states::controller::{Controller, Inputs, Transition};

@@ -1,6 +1,6 @@
 //! Dispatches events on replicated topics to the cluster, regardless of their class.
 
-use eventstream_replication::{NodeLink, Topics};
+use eventstream_protocol::Topics;
 
 use super::dispatcher::{Dispatcher, Router};
 use super::link::Link;
@@ -11,7 +11,7 @@ use super::spill::SpillPool;
 #[doc(hidden)]
 pub struct ReplicatedRoute {
     pub topics: Topics,
-    pub node: NodeLink,
+    pub has_leader: Box<dyn Fn() -> bool + Send>,
     pub link: Link,
     pub spill: SpillPool,
 }
@@ -19,7 +19,7 @@ pub struct ReplicatedRoute {
 /// The dispatcher's state for a [`ReplicatedRoute`].
 pub(super) struct Replicated {
     pub topics: Topics,
-    node: NodeLink,
+    has_leader: Box<dyn Fn() -> bool + Send>,
     /// Index of the route's link, which comes after the links of all classes.
     pub link: usize,
     pub spill: SpillPool,
@@ -28,9 +28,9 @@ pub(super) struct Replicated {
 impl Dispatcher {
     /// Enables routing of replicated topics to the cluster.
     pub fn with_replicated(mut self, route: Option<ReplicatedRoute>) -> Self {
-        if let Some(ReplicatedRoute { topics, node, link, spill }) = route {
+        if let Some(ReplicatedRoute { topics, has_leader, link, spill }) = route {
             let router = &mut self.router;
-            router.replicated = Some(Replicated { topics, node, link: router.links.len(), spill });
+            router.replicated = Some(Replicated { topics, has_leader, link: router.links.len(), spill });
             router.links.push(link);
             router.barriers = Some(vec![0; router.links.len()].into());
         }
@@ -41,6 +41,6 @@ impl Dispatcher {
 impl Router {
     /// Returns whether `link` leads to a cluster that has no leader.
     pub(super) fn lacks_quorum(&self, link: u32) -> bool {
-        self.replicated.as_ref().is_some_and(|route| route.link == link as usize && !route.node.has_leader())
+        self.replicated.as_ref().is_some_and(|route| route.link == link as usize && !(route.has_leader)())
     }
 }

@@ -10,10 +10,9 @@ use std::collections::{HashMap, VecDeque};
 
 use foldhash::fast::RandomState;
 
+use crate::EventId;
 use crate::format::Tip;
 use crate::safeguard::{Safeguard, is_enabled};
-
-pub type EventId = [u8; 16];
 
 /// Queueing delay that is considered normal in a busy cluster, in nanoseconds. Events that have waited less than this
 /// are admitted even if the table has had to evict ids early.

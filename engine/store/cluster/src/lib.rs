@@ -6,9 +6,7 @@
 //! [`Driver`](driver::Driver) runs one node with real threads, files and connections.
 //!
 //! ```text
-//! format      on-disk layout of segments, entries and metadata files
-//! disk        the file system operations that the log needs
-//! log         one node's log: write planning, reads and crash recovery
+//! storage     connects raft to the `replica` crate's log
 //! ids         ids of committed events
 //! node        raft, id claims, acknowledgements and membership
 //! admission   tracks the events of a forwarded batch on the leader
@@ -16,7 +14,6 @@
 //! bootstrap   agreement on the initial membership
 //! recovery    creates a new one-node cluster after the permanent loss of a majority
 //! transport   connections between nodes, and their authorization
-//! safeguard   safeguards that tests can disable
 //! simulator   seeded cluster simulation with fault injection (tests only)
 //! ```
 //!
@@ -33,19 +30,16 @@
 
 pub mod admission;
 pub mod bootstrap;
-pub mod disk;
 pub mod driver;
-pub mod format;
 mod ids;
-pub mod log;
 mod node;
 mod random;
 pub mod recovery;
-mod safeguard;
 #[cfg(test)]
 mod simulator;
+mod storage;
 pub mod transport;
 
-pub use ids::{Age, CommittedIds, EventId, Lookup};
-pub use log::{Extent, Job, Log, LogOptions, OpenError, Retention, create, read_identity};
-pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Records, Refused, Role, Stopped};
+pub use eventstream_replica::*;
+pub use ids::{Age, CommittedIds, Lookup};
+pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Refused, Role, Stopped};

@@ -9,25 +9,21 @@
 //!   node of the old cluster. An interrupted recovery can be repeated.
 
 use std::path::{Path, PathBuf};
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
+use eventstream_text::state_file::{self, Access};
 use protobuf::Message as _;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
 use crate::bootstrap;
 use crate::disk::{Disk as _, FileDisk};
-use crate::format::{IDENTITY_FILE, Identity, Kind, Stamp, State, first_term};
+use crate::format::{Entry, FORMER_IDS_KEY, IDENTITY_FILE, Identity, Kind, Stamp, State, first_term};
 use crate::log::{Archive, Log, LogOptions, OpenError, Unavailable};
 use crate::random::random_number;
-
-/// The key in [`State::positions`] that lists the cluster's earlier ids, so that events keep their keys after a
-/// recovery. Each line has an id and the offset that follows its events. Older releases ignore keys with this prefix.
-pub const FORMER_IDS_KEY: &str = "owner former ids";
 
 /// Log options for recovery, which writes a few small entries and deletes nothing.
 const OPTIONS: LogOptions =
     LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, window_ns: u64::MAX, tail_bytes: 0 };
-const NEW_IDENTITY_FILE: &str = "identity.new";
 
 /// An error that prevents a node from being recovered as a new cluster.
 #[derive(Debug)]
@@ -124,7 +120,9 @@ impl Survivor {
         let identity = Identity { cluster: random_number(), epoch: self.identity().epoch + 1, ..*self.identity() };
         let mut former_ids = self.state.positions.get(FORMER_IDS_KEY).cloned().unwrap_or_default();
         former_ids.extend(format!("{:016x} {}\n", self.identity().cluster, self.state.tip.next_offset).bytes());
-        self.replace_identity(&identity)?;
+        // The bootstrap file would advertise the old cluster to new nodes.
+        self.disk.remove(bootstrap::FILE)?;
+        state_file::replace(&Access::Default, &self.directory.join(IDENTITY_FILE), &identity.encode())?;
         let term = first_term(identity.epoch);
         self.log.set_vote(term, 0);
         // Make this node a voter first. It may be a learner, and raft rejects a configuration without voters.
@@ -133,7 +131,7 @@ impl Survivor {
         let removals = others.map(|node| change(ConfChangeType::RemoveNode, *node, Vec::new()));
         for change in std::iter::once(own).chain(removals) {
             let (index, data) = (self.log.tip().index + 1, change.write_to_bytes().map_err(io::Error::other)?.into());
-            let entry = Entry { entry_type: EntryType::EntryConfChangeV2, index, term, data, ..Entry::default() };
+            let entry = Entry { changes_members: true, index, term, data, ..Entry::default() };
             self.log.append(vec![entry], index);
         }
         let (index, data) = (self.log.tip().index + 1, State::encode_position(FORMER_IDS_KEY, &former_ids).into());
@@ -144,24 +142,6 @@ impl Survivor {
         }
         Ok(identity)
     }
-
-    fn replace_identity(&mut self, identity: &Identity) -> io::Result<()> {
-        let Self { directory, disk, .. } = self;
-        // The bootstrap file would advertise the old cluster to new nodes.
-        disk.remove(bootstrap::FILE)?;
-        disk.create(NEW_IDENTITY_FILE, 0)?;
-        disk.write(NEW_IDENTITY_FILE, 0, &identity.encode())?;
-        disk.sync(NEW_IDENTITY_FILE)?;
-        fs::rename(directory.join(NEW_IDENTITY_FILE), directory.join(IDENTITY_FILE))?;
-        disk.sync_names()
-    }
-}
-
-/// Returns the first offset and the id of each range of the log, given the value of [`FORMER_IDS_KEY`].
-pub fn log_ids(former_ids: &str, current_id: String) -> Vec<(u64, String)> {
-    let former = former_ids.lines().filter_map(|line| line.split_once(' '));
-    let starts = std::iter::once(0).chain(former.clone().map_while(|(_, end)| end.parse().ok()));
-    starts.zip(former.map(|(id, _)| id.to_owned()).chain([current_id])).collect()
 }
 
 fn change(change_type: ConfChangeType, node_id: u64, context: Vec<u8>) -> ConfChangeV2 {

@@ -8,23 +8,9 @@ use eventstream_cluster::driver::{Handle, Maintenance};
 use eventstream_cluster::format::{Member, Sequence};
 use eventstream_config::Config;
 use eventstream_metrics::{ClusterMember, ClusterReport};
-use eventstream_storage::TopicFilter;
+pub use eventstream_protocol::Topics;
 
 use super::health::Health;
-
-/// The topics that are replicated.
-#[derive(Clone, Debug)]
-pub struct Topics(Arc<[TopicFilter]>);
-
-impl Topics {
-    pub fn new(filters: &[TopicFilter]) -> Self {
-        Self(filters.into())
-    }
-
-    pub fn have(&self, topic: &[u8]) -> bool {
-        self.0.iter().any(|filter| filter.matches(topic))
-    }
-}
 
 /// A handle to the local cluster node, which starts once the initial members have connected to each other.
 #[derive(Clone, Default)]

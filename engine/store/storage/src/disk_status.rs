@@ -5,19 +5,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+pub use eventstream_core::storage_types::DiskTrouble;
 use rustix::io::Errno;
-use serde::{Deserialize, Serialize};
 
 use super::error::StorageError;
-
-/// A storage component that currently cannot write to disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskTrouble {
-    /// The affected component, such as `event log STREAM` or `dead letters`.
-    pub what: String,
-    pub disk_full: bool,
-    pub error: String,
-}
 
 /// The change in a component's status since the previous attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,6 +26,7 @@ use eventstream_core::memory::{Event, Frames, Releaser, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::{DrainStatus, State, StateCell};
+pub use eventstream_core::storage_types::letter_buffer_bytes;
 
 use self::unsettled::{PendingAck, Unsettled};
 use super::consumer_letters::ConsumerLetterReceiver;
@@ -43,16 +44,7 @@ const LOG_TARGET: &str = "eventstream::storage::letter_agent";
 
 /// Maximum number of dead letters taken from one link per duty cycle.
 const BURST: usize = 256;
-/// Minimum size of a queue's buffer for dead letters that are not yet durable. It holds 100 ms of shed events at the
-/// default rate limit.
-const BUFFER_BYTES_MIN: u64 = 8 << 20;
 const RETENTION_INTERVAL_NS: Nanos = 1_000_000_000;
-
-/// Returns the size of a queue's buffer for dead letters that are not yet durable.
-pub fn letter_buffer_bytes(frame_bytes: u64) -> u64 {
-    // The largest dead letter must fit in half of the buffer.
-    BUFFER_BYTES_MIN.max(4 * frame_bytes)
-}
 
 /// Returns the maximum memory used by one queue, which is three times the buffer size. The buffer itself can use twice
 /// its size, and pending acks account for the rest.

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use eventstream_core::clock::{Nanos, unix_now};
+pub use eventstream_core::storage_types::{RetentionLimits, StreamRetention};
 
 use self::free_space::{FreeSpaceRule, Members};
 use super::directory::DataDirectory;
@@ -34,22 +35,6 @@ const CHECK_BYTES_MIN: u64 = 256 << 10;
 /// Maximum interval between two saves of the age clocks. The interval starts short, so that events also expire if the
 /// engine restarts often.
 const SAVE_INTERVAL_MAX_NS: Nanos = 600_000_000_000;
-
-/// The retention settings, all of which can change while the engine runs.
-#[derive(Clone, Debug)]
-pub struct RetentionLimits {
-    /// Free space below which the oldest segments of all streams are deleted. 0 turns this off.
-    pub min_free_bytes: u64,
-    pub streams: Vec<StreamRetention>,
-}
-
-/// The size and age limits of one stream.
-#[derive(Clone, Debug)]
-pub struct StreamRetention {
-    pub stream: String,
-    pub bytes: u64,
-    pub age: Option<Duration>,
-}
 
 /// Passes new limits to the log writer, which applies them within a second.
 #[derive(Clone, Debug, Default)]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use eventstream_core::acks::AckStatus;
+pub use eventstream_core::storage_types::{StreamSpec, StreamSpecs};
 
 use super::directory::DataDirectory;
 use super::disk::Disk;
@@ -14,22 +15,6 @@ use super::inventory::{Bounds, BoundsFile, listed_streams};
 use super::log::{EventLog, Fsync, LogOptions, Recovery, Survey, Trust, View};
 use super::retention_file::RetentionFile;
 use super::topics::TopicFilter;
-
-/// Topics and options of one stream.
-#[derive(Clone, Debug)]
-pub struct StreamSpec {
-    pub topics: Vec<TopicFilter>,
-    pub options: LogOptions,
-}
-
-/// The streams to open. The engine builds this from the `storage` section of its configuration.
-#[derive(Clone, Debug)]
-pub struct StreamSpecs {
-    /// The named streams, in the order in which their filters are tried.
-    pub named: Vec<StreamSpec>,
-    /// Options for the default stream, which stores all other topics.
-    pub default: LogOptions,
-}
 
 /// All configured streams, open for writing.
 pub struct Streams {

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Weak};
 
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_nic::{SendQueue, limit_unsent_bytes, send_queue};
+use eventstream_core::tcp_info::{SendQueue, limit_unsent_bytes, send_queue};
 use rustix::io::Errno;
 use rustix::net::{SendFlags, Shutdown, sockopt};
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use eventstream_nic::TcpOrigin;
+use eventstream_core::tcp_info::TcpOrigin;
 
 const FREE: u8 = 0;
 

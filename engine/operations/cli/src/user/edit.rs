@@ -3,20 +3,17 @@
 //! - **Invariant**: after a power failure, the file contains either the old users or the new ones. An edit is only
 //!   written if it parses back to the intended users.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use eventstream_config::{Priority, User, hex_of, parse_users};
 use eventstream_storage::TopicFilter;
-use eventstream_storage::disk::keep_owner;
+use eventstream_text::state_file::{self, Access};
 use rustix::fs::{FlockOperation, flock};
 
 const HEAD: &str =
     "# The engine's users. Edit this file with `eventstream user` or by hand. Anything not listed is denied.\nusers:\n";
-/// File mode for a new users file, which only its owner may access.
-const MODE: u32 = 0o600;
 
 /// The contents of the users file. Other edits are locked out until this is dropped.
 pub(super) struct UsersFile {
@@ -24,7 +21,7 @@ pub(super) struct UsersFile {
     text: String,
     pub users: Vec<User>,
     is_new: bool,
-    dir: File,
+    _lock: File,
 }
 
 /// Returns a function that formats an I/O error with `path`.
@@ -40,7 +37,7 @@ impl UsersFile {
             Err(error) if error.kind() == ErrorKind::NotFound && may_be_new => path.to_owned(),
             found => found.map_err(with_path(path))?,
         };
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let parent = state_file::directory_of(&path);
         let dir = File::open(parent).map_err(with_path(parent))?;
         flock(&dir, FlockOperation::LockExclusive).map_err(|error| with_path(parent)(error.into()))?;
         let (bytes, is_new) = match fs::read(&path) {
@@ -63,7 +60,7 @@ impl UsersFile {
         } else {
             parse_users(&text, &path.display().to_string()).map_err(|errors| errors.to_string())?
         };
-        Ok(Self { path, text, users, is_new, dir })
+        Ok(Self { path, text, users, is_new, _lock: dir })
     }
 
     pub fn path(&self) -> &Path {
@@ -102,7 +99,7 @@ impl UsersFile {
             |users: Vec<User>| users.into_iter().map(|user| User { line: 0, ..user }).collect::<Vec<_>>();
         match parse_users(&text, "") {
             Ok(read) if without_lines(read.clone()) == without_lines(users) => {
-                self.write(&text).map_err(with_path(&self.path))?;
+                state_file::replace(&Access::Private, &self.path, text.as_bytes()).map_err(with_path(&self.path))?;
                 (self.text, self.users) = (text, read);
                 Ok(())
             }
@@ -111,39 +108,6 @@ impl UsersFile {
                 self.path.display()
             )),
         }
-    }
-
-    fn write(&self, text: &str) -> std::io::Result<()> {
-        let mut name = self.path.file_name().unwrap_or_default().to_owned();
-        name.push(".new");
-        let new = self.path.with_file_name(name);
-        // The lock is held, so any existing temporary file was left by a command that was killed.
-        if let Err(error) = fs::remove_file(&new)
-            && error.kind() != ErrorKind::NotFound
-        {
-            return Err(error);
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(MODE).open(&new)?;
-        let written = (|| {
-            match fs::metadata(&self.path) {
-                Ok(old) => {
-                    let made = file.metadata()?;
-                    if (old.uid(), old.gid()) != (made.uid(), made.gid()) {
-                        fchown(&file, Some(old.uid()), Some(old.gid()))?;
-                    }
-                    file.set_permissions(fs::Permissions::from_mode(old.mode() & 0o777))?;
-                }
-                Err(_) => keep_owner(&new),
-            }
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&new, &self.path)?;
-            self.dir.sync_all()
-        })();
-        if written.is_err() {
-            let _ = fs::remove_file(&new);
-        }
-        written
     }
 }
 

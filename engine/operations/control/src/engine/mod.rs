@@ -12,8 +12,8 @@
 //!
 //! A restart splits the start in two (`prepared`), and replaces the drain with a handover (`retired`).
 
-pub(crate) mod control;
 mod hash_seed;
+pub(crate) mod plane;
 mod prepared;
 mod retired;
 mod run;
@@ -25,8 +25,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use control::ControlPlane;
-pub use control::{Control, ReloadError};
 use eventstream_config::Config;
 use eventstream_core::frame::Class;
 pub use eventstream_core::runtime::State;
@@ -37,6 +35,8 @@ pub use eventstream_storage::format::LetterQueue;
 pub use eventstream_storage::letters::LetterFilter;
 pub use eventstream_storage::{LetterControl, ReplayOrder, ReplayStatus};
 use eventstream_worker::{CountingHandler, Handlers, SharedHandlers};
+use plane::ControlPlane;
+pub use plane::{Control, ReloadError};
 use run::Run;
 #[doc(hidden)]
 pub use wiring::multicast::check_multicast;

@@ -24,8 +24,8 @@ use eventstream_storage::directory::{DataDirectory, Owner};
 use eventstream_worker::{DefaultHandlers, Handlers};
 use rustix::event::{EventfdFlags, eventfd};
 
-use super::control::restart::{Inheritance, Restarts};
-use super::control::{ControlPlane, Interface, Tasks, control_loop};
+use super::plane::restart::{Inheritance, Restarts};
+use super::plane::{ControlPlane, Interface, Tasks, control_loop};
 use super::wiring::napi::PinnedNapi;
 use super::wiring::nic::{open_nic, prepare_nic};
 use super::wiring::reserved::Reserved;

@@ -3,7 +3,7 @@
 use eventstream_handover::{Bundle, WantedConnections};
 use eventstream_metrics::Report;
 
-use super::control::restart::{connections, disk, leave};
+use super::plane::restart::{connections, disk, leave};
 use super::{Engine, EngineError};
 
 /// An engine that has drained and left its sockets open. Its control thread remains, because it has the privileges that

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use eventstream_cluster::disk::FileDisk;
-use eventstream_cluster::format::IDENTITY_FILE;
-use eventstream_cluster::log::Archive;
 use eventstream_config::Cluster;
+use eventstream_replica::disk::FileDisk;
+use eventstream_replica::format::IDENTITY_FILE;
+use eventstream_replica::log::Archive;
 use eventstream_replication::NAME;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::disk;

@@ -4,15 +4,16 @@
 //! those records by content, so lines may be corrected, removed or reordered in between.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use eventstream_storage::disk::{self, keep_owner};
+use eventstream_storage::disk;
 use eventstream_storage::format::{Record, RecordView, Reference};
 use eventstream_storage::log::{Item, Position, Start, Survey, Trust};
+use eventstream_text::state_file::{self, Access};
 use serde::{Deserialize, Serialize};
 
 /// The range of the stream that one attempt wrote.
@@ -72,11 +73,7 @@ impl Unfinished {
 
     fn write(&self) -> Result<(), String> {
         let text = serde_json::to_vec(&self.attempts).map_err(|error| error.to_string())?;
-        // Write a new file and rename it, so that the old file survives if the disk is full.
-        let new = self.path.with_extension("import.new");
-        let written = File::create(&new).and_then(|mut file| file.write_all(&text).and_then(|()| file.sync_all()));
-        keep_owner(&new);
-        let replaced = written.and_then(|()| fs::rename(&new, &self.path));
+        let replaced = state_file::replace(&Access::Default, &self.path, &text);
         replaced.map_err(|error| format!("{}: {error}", self.path.display()))
     }
 

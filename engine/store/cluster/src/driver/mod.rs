@@ -12,7 +12,6 @@
 //! - **Overload**: if the queue is full, the request is returned to the caller.
 
 mod disk_thread;
-mod maintenance;
 mod operate;
 mod outage;
 mod raft_thread;
@@ -21,7 +20,7 @@ mod scrub;
 mod status;
 mod write_times;
 
-pub use maintenance::{Maintenance, RepairTicket};
+pub use crate::maintenance::{Maintenance, RepairTicket};
 pub use status::{Peer, RECOVERING_ROLE, Status};
 
 use std::collections::{BTreeMap, VecDeque};
@@ -42,13 +41,14 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use tokio::sync::oneshot;
 
+use crate::EventId;
+use crate::Records;
 use crate::disk::FileDisk;
 use crate::format::{FIRST_EPOCH, Receipt, Sequence, Tip};
-use crate::ids::EventId;
 use crate::log::{Archive, Log, OpenError, read_identity};
 #[cfg(doc)]
 use crate::node::Node;
-use crate::node::{Change, Claim, NodeOptions, Place, Records, Refused, Role, Stopped};
+use crate::node::{Change, Claim, NodeOptions, Place, Refused, Role, Stopped};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{Hello, Membership};
 use crate::transport::{

@@ -5,7 +5,8 @@ use tonic::Status;
 
 use super::raft_thread::RaftThread;
 use super::{Answer, Proposed, RECOVERING_ROLE};
-use crate::node::{Change, Records, Refused, Stopped};
+use crate::Records;
+use crate::node::{Change, Refused, Stopped};
 use crate::transport::Operated;
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{Newcomer, NodeState};

@@ -15,9 +15,10 @@ use raft::eraftpb::MessageType;
 use super::Request;
 use super::repair::Repairer;
 use super::status::{Peer, Status};
+use crate::Records;
 use crate::disk::FileDisk;
 use crate::log::{Archive, Log, OpenError, Retention};
-use crate::node::{Node, NodeOptions, Records, Role, Stopped};
+use crate::node::{Node, NodeOptions, Role, Stopped};
 use crate::transport::{Incoming, Peers};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(500);

@@ -20,8 +20,9 @@ use super::outage::{Opener, Outage};
 use super::repair::Repairer;
 use super::status::Status;
 use super::{Answer, Applied, Kept, Proposed, Request};
+use crate::Records;
 use crate::format::Tip;
-use crate::node::{Node, Place, Records, Refused, Role, Stopped};
+use crate::node::{Node, Place, Refused, Role, Stopped};
 use crate::transport::{Incoming, Peers, Transport};
 
 /// Maximum number of items taken from one queue before moving to the next.

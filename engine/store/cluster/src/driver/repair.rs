@@ -15,15 +15,17 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded, select};
 use protobuf::Message as _;
-use raft::eraftpb::Entry;
+use raft::eraftpb;
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::Request;
-use super::maintenance::{Maintenance, RepairTicket};
 use crate::disk::FileDisk;
+use crate::format::Entry;
 use crate::format::Kind;
 use crate::log::{Archive, Corruption, MetadataFile, Repairs, Unavailable};
+use crate::maintenance::{Maintenance, RepairTicket};
+use crate::storage::{from_raft, to_raft};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{NodeState, RangeRead, ReadRange};
 use crate::transport::{Operated, Operator};
@@ -129,7 +131,7 @@ impl Repairer {
                 read.lost_checksum = read.lost_checksum.map(|checksum| crc32c::crc32c_append(checksum, payload));
             }
             if range.wants_entries && head.tip.index == first + read.entries.len() as u64 {
-                read.entries.extend(head.to_entry(payload).write_to_bytes().ok().map(Into::into));
+                read.entries.extend(to_raft(head.to_entry(payload)).write_to_bytes().ok().map(Into::into));
             }
             bytes_left = bytes_left.saturating_sub(head.entry_bytes());
             if bytes_left == 0 {
@@ -275,10 +277,12 @@ impl Repairer {
                 Ok(Some(read)) if read.last < first => "the peer has not applied the entry yet".into(),
                 // That node's copy is also corrupt.
                 Ok(Some(read)) if read.entries.is_empty() => continue,
-                Ok(Some(read)) => match read.entries.iter().map(Entry::parse_from_carllerche_bytes).collect() {
-                    Ok(entries) => return Ok(entries),
-                    Err(error) => format!("the peer sent an invalid entry: {error}"),
-                },
+                Ok(Some(read)) => {
+                    match read.entries.iter().map(eraftpb::Entry::parse_from_carllerche_bytes).collect() {
+                        Ok(entries) => return Ok(from_raft(entries)),
+                        Err(error) => format!("the peer sent an invalid entry: {error}"),
+                    }
+                }
             };
             reasons.push(format!("node {node}: {why}"));
         }

@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use eventstream_protocol::released_text::CATCHING_UP;
 
+use crate::Records;
 use crate::format::{Identity, Members, Tip};
-use crate::node::{Node, Records, Role};
+use crate::node::{Node, Role};
 use crate::transport::{PeerStatus, Peers, Transport};
 
 /// The role reported to operators by a node that has lost the end of its log.

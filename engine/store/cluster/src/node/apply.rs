@@ -1,9 +1,10 @@
 //! Applies committed entries in log order.
 
-use raft::eraftpb::Entry;
+use protobuf::Message as _;
+use raft::eraftpb::ConfChangeV2;
 
 use super::{Node, Records};
-use crate::format::{Kind, Stamp, decode_change, lost_checksum};
+use crate::format::{Entry, Kind, Stamp, lost_checksum};
 use crate::safeguard::{Safeguard, is_enabled};
 
 impl<R: Records> Node<R> {
@@ -14,12 +15,12 @@ impl<R: Records> Node<R> {
     }
 
     fn apply_one(&mut self, entry: &Entry) {
-        let Some(tip) = self.raft.store().tip_at(entry.index) else { return };
+        let Some(tip) = self.log().tip_at(entry.index) else { return };
         let Stamp { kind, .. } = Stamp::of(entry);
         self.state.apply(kind, &entry.data);
         self.state.tip = tip;
         let Self { raft, records, ids, lead, .. } = self;
-        let saved_ids = raft.mut_store().note_entry(entry.index, entry.data.len());
+        let saved_ids = raft.mut_store().0.note_entry(entry.index, entry.data.len());
         if kind == Kind::Events && lost_checksum(entry).is_none() {
             records.for_each_id(&entry.data, &mut |id, topic| {
                 saved_ids.push(id, topic, tip.time_ns);
@@ -30,14 +31,14 @@ impl<R: Records> Node<R> {
             });
         }
         self.lead.settle(&tip, &mut self.output.settled);
-        self.raft.mut_store().note_applied(&self.state);
+        self.raft.mut_store().0.note_applied(&self.state);
         if kind == Kind::Members {
             self.apply_change(entry);
         }
     }
 
     fn apply_change(&mut self, entry: &Entry) {
-        let Some(change) = decode_change(&entry.data) else { return };
+        let Ok(change) = ConfChangeV2::parse_from_bytes(&entry.data) else { return };
         let applied = self.raft.apply_conf_change(&change);
         debug_assert!(applied.is_ok(), "the leader proposed a membership change that raft rejected: {applied:?}");
         // Otherwise raft would panic on the next follower response, because the leader's own progress entry is gone.

@@ -6,8 +6,9 @@ use foldhash::fast::RandomState;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, Message, MessageType};
 
 use super::{Node, Records, Stopped};
+use crate::EventId;
 use crate::format::{Kind, POSITIONS_BYTES_MAX, Receipt, Receipts, Sequence, Stamp, State, Tip};
-use crate::ids::{Age, EventId, Lookup};
+use crate::ids::{Age, Lookup};
 use crate::safeguard::{Safeguard, is_enabled};
 
 /// The position of a proposed entry in the log. Another leader may later reuse the same index and offsets, so the term
@@ -156,7 +157,7 @@ impl<R: Records> Node<R> {
         self.lead.confirmation = 0;
         self.lead.receipts = None;
         self.lead.admits = !is_enabled(Safeguard::AdmissionFollowsFirstEntry);
-        (self.lead.began_ns, self.lead.began_clock_ns) = (self.raft.store().tip().time_ns, None);
+        (self.lead.began_ns, self.lead.began_clock_ns) = (self.log().tip().time_ns, None);
     }
 
     pub(super) fn set_time(&mut self, now_ns: u64) {
@@ -221,7 +222,7 @@ impl<R: Records> Node<R> {
             return Err(Refused::Busy);
         }
         let time_ns = self.lead.log_time_ns(self.now_ns);
-        self.records.place(&mut records, self.raft.store().tip().next_offset, time_ns);
+        self.records.place(&mut records, self.log().tip().next_offset, time_ns);
         if receipt.is_empty() || !self.writes_receipts() {
             return self.propose_entry(Kind::Events, events, records);
         }
@@ -370,7 +371,7 @@ impl<R: Records> Node<R> {
     fn note_proposed(&mut self, proposed: raft::Result<()>, events: u32, bytes: usize) -> Result<Place, Refused> {
         // Raft rejects proposals during a leadership transfer.
         proposed.map_err(|_| Refused::Busy)?;
-        let first_offset = self.raft.store().tip().next_offset;
+        let first_offset = self.log().tip().next_offset;
         let place = Place { index: self.last_index(), term: self.term(), first_offset, events };
         self.lead.uncommitted_bytes += bytes;
         self.lead.open.push_back(PendingProposal { place, bytes });

@@ -28,11 +28,13 @@ use fastrand::Rng;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Config, RawNode, StateRole};
 
+use crate::Records;
 use crate::disk::Disk;
 use crate::format::{Identity, State};
-use crate::ids::{CommittedIds, EventId};
+use crate::ids::CommittedIds;
 use crate::log::{Job, Log, LogOptions, MetadataFile, OpenError, Retention};
 use crate::safeguard::{Safeguard, is_enabled};
+use crate::storage::RaftLog;
 use lead::Lead;
 
 #[derive(Clone, Debug)]
@@ -54,18 +56,6 @@ pub struct NodeOptions {
     pub messages_in_flight: usize,
     /// Random seed. It must differ between nodes and between restarts.
     pub seed: u64,
-}
-
-/// Access to the records in an entry, which are otherwise opaque to the node.
-pub trait Records {
-    /// Stamps the records with consecutive offsets starting at `first`, and with the log time.
-    fn place(&self, records: &mut [u8], first: u64, time_ns: u64);
-    /// Calls `each` with the id and topic of each event that has an id, in order.
-    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8]));
-    /// Returns the id under which an event is claimed. It is never stored, so it may differ after a restart.
-    fn key(&self, id: &EventId, _topic: &[u8]) -> EventId {
-        *id
-    }
 }
 
 #[derive(Debug, Default)]
@@ -122,7 +112,7 @@ struct Unpersisted {
 }
 
 pub struct Node<R> {
-    raft: RawNode<Log>,
+    raft: RawNode<RaftLog>,
     records: R,
     options: NodeOptions,
     random: Rng,
@@ -158,8 +148,9 @@ impl<R: Records> Node<R> {
         let (state, ids) = replay::replay(&mut log, commit, &records, &options)?;
         log.set_start(state.clone());
         let (id, random) = (log.identity().node, Rng::with_seed(options.seed ^ 0x5eed));
-        let raft = RawNode::new(&config(id, commit, &options), log, &slog::Logger::root(slog::Discard, slog::o!()))
-            .map_err(|error| OpenError::Corrupt(error.to_string()))?;
+        let raft =
+            RawNode::new(&config(id, commit, &options), RaftLog(log), &slog::Logger::root(slog::Discard, slog::o!()))
+                .map_err(|error| OpenError::Corrupt(error.to_string()))?;
         let mut this = Self {
             raft,
             records,
@@ -183,7 +174,7 @@ impl<R: Records> Node<R> {
     }
 
     pub fn identity(&self) -> &Identity {
-        self.raft.store().identity()
+        self.log().identity()
     }
 
     /// Returns the members, positions and tip after the last applied entry. Readers can see all events before the tip's
@@ -193,7 +184,7 @@ impl<R: Records> Node<R> {
     }
 
     pub fn log(&self) -> &Log {
-        self.raft.store()
+        &self.raft.store().0
     }
 
     pub fn term(&self) -> u64 {
@@ -243,17 +234,17 @@ impl<R: Records> Node<R> {
 
     /// Sets the retention policy, which takes effect at the next tick.
     pub fn set_retention(&mut self, retention: Retention) {
-        self.raft.mut_store().set_retention(retention);
+        self.raft.mut_store().0.set_retention(retention);
     }
 
     /// Rewrites a corrupt metadata file from memory, as part of the next job.
     pub(crate) fn restore_file(&mut self, file: MetadataFile) {
-        self.raft.mut_store().restore_file(file);
+        self.raft.mut_store().0.restore_file(file);
     }
 
     /// Recreates a deleted segment as an empty file, as part of the next job.
     pub(crate) fn recreate_segment(&mut self, number: u64) {
-        self.raft.mut_store().recreate_segment(number);
+        self.raft.mut_store().0.recreate_segment(number);
     }
 
     /// Applies retention. Log time advances only with new entries, so idle time is added to let segments age.
@@ -263,7 +254,7 @@ impl<R: Records> Node<R> {
             self.applied_at = (time_ns, None);
         }
         let idle_ns = self.now_ns - *self.applied_at.1.get_or_insert(self.now_ns);
-        self.raft.mut_store().delete_old(time_ns.saturating_add(idle_ns));
+        self.raft.mut_store().0.delete_old(time_ns.saturating_add(idle_ns));
     }
 
     /// Returns whether the node must neither vote nor campaign. A node that has lost entries could otherwise help elect
@@ -298,7 +289,7 @@ impl<R: Records> Node<R> {
             MessageType::MsgHeartbeat if message.term >= self.term() && message.commit > self.last_index() => {
                 // This leader assumes that the node has the lost entries and would never resend them. A higher term
                 // makes it step down, and the next leader probes each node's log again.
-                self.raft.mut_store().note_loss(message.term);
+                self.raft.mut_store().0.note_loss(message.term);
                 self.raft.raft.become_follower(message.term + 1, raft::INVALID_ID);
             }
             _ => {}

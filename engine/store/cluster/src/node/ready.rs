@@ -7,6 +7,7 @@ use super::{Node, Records, Stopped, Unpersisted};
 use crate::format::State;
 use crate::ids::CommittedIds;
 use crate::safeguard::{Safeguard, is_enabled};
+use crate::storage::from_raft;
 
 impl<R: Records> Node<R> {
     /// Processes pending raft output. Call this after any operation that may have changed raft's state.
@@ -17,11 +18,11 @@ impl<R: Records> Node<R> {
             self.handle(ready);
             self.set_timeout();
         }
-        if let Some(error) = self.raft.store().take_unreadable() {
+        if let Some(error) = self.log().take_unreadable() {
             return Err(error.into());
         }
         if self.job.is_none()
-            && let Some(job) = self.raft.mut_store().take_job()
+            && let Some(job) = self.raft.mut_store().0.take_job()
         {
             self.job = Some((job.number, 0));
             self.output.job = Some(job);
@@ -34,9 +35,9 @@ impl<R: Records> Node<R> {
         self.follow_role();
         let mut messages = ready.take_messages();
         let (number, mut held) = (ready.number(), ready.take_persisted_messages());
-        let committed = ready.take_committed_entries();
-        let (commit, job) = (self.raft.raft.raft_log.committed, self.raft.store().next_job());
-        let log = self.raft.mut_store();
+        let committed = from_raft(ready.take_committed_entries());
+        let (commit, job) = (self.raft.raft.raft_log.committed, self.log().next_job());
+        let log = &mut self.raft.mut_store().0;
         let mut is_written = ready.hs().is_some_and(|hard_state| log.set_vote(hard_state.term, hard_state.vote));
         if is_written {
             self.vote_job = Some(job);
@@ -48,7 +49,7 @@ impl<R: Records> Node<R> {
             state.iter().for_each(|state| log.restore(state.clone()));
             is_written = true;
         }
-        let entries = ready.take_entries();
+        let entries = from_raft(ready.take_entries());
         if !entries.is_empty() {
             log.append(entries, commit);
             log.note_applied(&self.state);

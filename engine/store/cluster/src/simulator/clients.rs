@@ -4,7 +4,8 @@
 use super::machine::Machine;
 use super::records;
 use super::world::World;
-use crate::ids::{Age, EventId};
+use crate::EventId;
+use crate::ids::Age;
 use crate::node::{Claim, Refused};
 
 #[derive(Debug, Default)]

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use super::machine::Machine;
 use super::records;
 use super::world::World;
+use crate::EventId;
 use crate::admission::{BatchProgress, Stage, Verdict};
 use crate::format::Sequence;
-use crate::ids::{Age, EventId};
+use crate::ids::Age;
 use crate::node::Refused;
 
 /// Maximum number of batches that a node buffers. Further batches are dropped, as datagrams would be.

@@ -83,7 +83,7 @@ impl World<'_> {
         self.summary.terms = self.truth.state.tip.term;
         for machine in self.member_machines() {
             let Some(node) = &machine.node else { continue };
-            let (first, last) = (raft::Storage::first_index(node.log()).unwrap(), node.state().tip.index);
+            let (first, last) = (node.log().first(), node.state().tip.index);
             let mut differs = None;
             node.log()
                 .walk(first, last, |head, _, _| {

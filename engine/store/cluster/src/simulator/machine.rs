@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use super::disk::SimulatedDisk;
 use super::records::TestRecords;
+use crate::EventId;
 use crate::format::Tip;
-use crate::ids::EventId;
 use crate::log::Job;
 use crate::node::Node;
 

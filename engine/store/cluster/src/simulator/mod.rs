@@ -25,6 +25,7 @@ mod disk;
 mod faults;
 mod feeds;
 mod healing;
+mod log_tests;
 mod machine;
 mod operator;
 pub mod records;

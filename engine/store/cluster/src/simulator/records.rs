@@ -1,7 +1,7 @@
 //! The record format for simulated events.
 
-use crate::ids::EventId;
-use crate::node::Records;
+use crate::EventId;
+use crate::Records;
 
 /// Size of the record header: padding length, offset, time and id. The padding follows the header.
 const HEAD_BYTES: usize = 4 + 8 + 8 + 16;

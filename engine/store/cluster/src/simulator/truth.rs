@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::{Message, MessageType};
 
 use super::records;
-use crate::format::{Kind, Stamp, State, Tip};
-use crate::ids::EventId;
+use crate::EventId;
+use crate::format::{Entry, Kind, Stamp, State, Tip};
 use crate::node::Place;
 
 /// A description of a violated invariant.

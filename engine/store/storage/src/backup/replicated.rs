@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use eventstream_cluster::disk::FileDisk;
-use eventstream_cluster::format::{
+use eventstream_replica::disk::FileDisk;
+use eventstream_replica::format::{
     CATCHING_UP_FILE, IDENTITY_FILE, Identity, Index, SegmentName, VOTE_COPY_POSITIONS, VOTE_FILE, Vote,
 };
-use eventstream_cluster::log::Archive;
-use eventstream_cluster::{Log, LogOptions, OpenError, Retention};
+use eventstream_replica::log::Archive;
+use eventstream_replica::{Log, LogOptions, OpenError, Retention};
 
 use super::super::directory::DataDirectory;
 use super::super::error::StorageError;

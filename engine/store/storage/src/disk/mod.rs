@@ -18,6 +18,7 @@ mod power_cut;
 mod real;
 mod sync_watch;
 
+pub use eventstream_text::state_file::keep_owner;
 #[cfg(any(test, feature = "fault-injection"))]
 pub use faults::Faults;
 #[cfg(any(test, feature = "fault-injection"))]
@@ -25,12 +26,13 @@ pub use faulty::FaultyDisk;
 #[cfg(any(test, feature = "fault-injection"))]
 pub use power_cut::power_cut;
 pub use real::RealDisk;
-pub use real::keep_owner;
 pub(crate) use sync_watch::{SyncWatch, replace_file};
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+
+use eventstream_text::state_file::{self, Steps, directory_of};
 
 use super::error::StorageError;
 
@@ -77,6 +79,37 @@ pub trait DiskFile: Send + Sync {
     /// Writes zeros over a range that already reads as zeros, and waits until they are on disk.
     fn write_zeros(&self, position: u64, bytes: u64) -> io::Result<()>;
     fn length(&self) -> io::Result<u64>;
+}
+
+impl dyn Disk + '_ {
+    /// Replaces a file atomically and durably.
+    pub fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        state_file::replace(&Replacement { disk: self, syncs: true }, path, bytes)
+    }
+}
+
+pub(crate) struct Replacement<'d> {
+    pub disk: &'d dyn Disk,
+    pub syncs: bool,
+}
+
+impl Steps for Replacement<'_> {
+    const TEMPORARY: &'static str = "new";
+
+    fn write(&self, new: &Path, _: &Path, bytes: &[u8]) -> io::Result<()> {
+        let file = self.disk.create(new)?;
+        file.pwrite_all(bytes, 0)?;
+        if self.syncs { file.fdatasync() } else { Ok(()) }
+    }
+
+    fn commit(&self, new: &Path, old: &Path) -> io::Result<()> {
+        self.disk.rename(new, old)?;
+        if self.syncs { self.disk.sync_directory(directory_of(old)) } else { Ok(()) }
+    }
+
+    fn discard(&self, new: &Path) {
+        let _ = self.disk.remove(new);
+    }
 }
 
 /// Creates a directory and its parents, and syncs each parent so that the new directories survive a power failure.

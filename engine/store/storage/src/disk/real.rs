@@ -2,14 +2,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, lchown};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use eventstream_core::runtime::descriptors;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-use super::{Disk, DiskFile};
+use super::{Disk, DiskFile, keep_owner};
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -76,20 +76,6 @@ impl Disk for RealDisk {
         // File systems without a size, such as ramfs, report zero blocks.
         let space = rustix::fs::statvfs(directory).ok().filter(|space| space.f_blocks > 0)?;
         Some(space.f_bavail.saturating_mul(space.f_frsize))
-    }
-}
-
-/// If `path` is owned by root, changes its owner to that of the parent directory, so that an engine running as that
-/// user can open it.
-pub fn keep_owner(path: &Path) {
-    let owner = |path: &Path| fs::symlink_metadata(path).map(|metadata| (metadata.uid(), metadata.gid()));
-    let Some(parent) = path.parent() else { return };
-    let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-    if let (Ok((0, _)), Ok((user, group))) = (owner(path), owner(parent))
-        && user != 0
-    {
-        // Best effort: some network file systems do not allow changing the owner.
-        let _ = lchown(path, Some(user), Some(group));
     }
 }
 

@@ -1,14 +1,13 @@
 //! A wrapper that remembers whether any sync has failed, whichever thread made it and however that handled the error.
 
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::io::Errno;
 
-use super::{Disk, DiskFile, keep_owner};
+use super::{Disk, DiskFile, RealDisk};
 use crate::error::StorageError;
 
 /// A disk, or one of its files.
@@ -22,19 +21,16 @@ impl<T> SyncWatch<T> {
         Ok(Box::new(SyncWatch { inner: file?, has_failed: self.has_failed.clone() }))
     }
 
+    /// Sets `has_failed` if a sync has failed. A directory that could not even be opened has lost nothing.
     fn record(&self, synced: io::Result<()>) -> io::Result<()> {
-        record_sync(&self.has_failed, synced)
+        let is_open_error = |error: &io::Error| {
+            matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::ACCESS | Errno::MFILE))
+        };
+        if synced.as_ref().is_err_and(|error| !is_open_error(error)) {
+            self.has_failed.store(true, Ordering::Relaxed);
+        }
+        synced
     }
-}
-
-/// Sets `has_failed` if a sync has failed. A directory that could not even be opened has lost nothing.
-fn record_sync(has_failed: &AtomicBool, synced: io::Result<()>) -> io::Result<()> {
-    let is_open_error =
-        |error: &io::Error| matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::ACCESS | Errno::MFILE));
-    if synced.as_ref().is_err_and(|error| !is_open_error(error)) {
-        has_failed.store(true, Ordering::Relaxed);
-    }
-    synced
 }
 
 impl Disk for SyncWatch<Arc<dyn Disk>> {
@@ -110,17 +106,10 @@ pub(crate) fn replace_file(
     directory: &Path,
     name: &str,
     text: &str,
-    has_failed_sync: &AtomicBool,
+    has_failed_sync: &Arc<AtomicBool>,
 ) -> Result<(), StorageError> {
     let path = directory.join(name);
-    let written = || {
-        let new = directory.join(format!("{name}.new"));
-        let mut file = File::create(&new)?;
-        keep_owner(&new);
-        file.write_all(text.as_bytes())?;
-        record_sync(has_failed_sync, file.sync_all())?;
-        std::fs::rename(&new, &path)?;
-        record_sync(has_failed_sync, File::open(directory)?.sync_all())
-    };
-    written().map_err(StorageError::at(&path, "write"))
+    let disk: &dyn Disk =
+        &SyncWatch::<Arc<dyn Disk>> { inner: Arc::new(RealDisk), has_failed: has_failed_sync.clone() };
+    disk.replace(&path, text.as_bytes()).map_err(StorageError::at(&path, "write"))
 }

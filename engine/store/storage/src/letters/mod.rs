@@ -22,6 +22,7 @@ use std::sync::Arc;
 use eventstream_core::clock::Nanos;
 use eventstream_core::counters::{DeadLetterReason, NO_QUORUM};
 use eventstream_core::frame::Class;
+pub use eventstream_core::storage_types::LetterOptions;
 
 use super::disk::Disk;
 use super::error::StorageError;
@@ -30,8 +31,7 @@ use super::format::{
 };
 use super::inventory::AcceptedOffsets;
 use super::log::{
-    EventLog, Findings, Fsync, Item, LogOptions, Position, Reader, Recovery, Refused, Segment, Start, Survey, Trust,
-    View,
+    EventLog, Findings, Item, LogOptions, Position, Reader, Recovery, Refused, Segment, Start, Survey, Trust, View,
 };
 use super::topics::TopicFilter;
 use live::LiveSet;
@@ -60,17 +60,6 @@ pub struct LetterCounts {
     pub replayed: u64,
     pub purged: u64,
     pub evicted: u64,
-}
-
-#[derive(Clone, Debug)]
-pub struct LetterOptions {
-    pub fsync: Fsync,
-    /// Size limit for the queue's segments and its reserve, in bytes.
-    pub bytes: u64,
-    pub buffer_bytes: usize,
-    /// Maximum frame size, in bytes. A segment is always large enough for one such frame.
-    pub frame_bytes: u64,
-    pub after_crash: bool,
 }
 
 /// One queue of dead letters.

@@ -13,12 +13,14 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use eventstream_core::runtime::lock;
+use eventstream_text::state_file;
 
 use super::expected::read_index;
 use super::index::Index;
 use super::inspect::summarize_segment;
 use super::survey::{Findings, Survey};
 use super::view::{Segment, View};
+use crate::disk::Replacement;
 use crate::disk::{Disk, RealDisk};
 use crate::format::{Contents, SegmentHeader, SegmentName};
 
@@ -147,12 +149,8 @@ impl View {
 
     /// Replaces a file whose loss costs only time.
     pub(crate) fn write_cache(&self, name: &str, bytes: &[u8], stop: &AtomicBool) -> io::Result<()> {
-        let (new, _names) = (self.directory.join(format!("{name}.new")), self.lock_names(stop)?);
-        let _ = self.disk.remove(&new);
-        let written = self.disk.create(&new).and_then(|file| file.pwrite_all(bytes, 0));
-        written
-            .and_then(|()| self.disk.rename(&new, &self.directory.join(name)))
-            .inspect_err(|_| drop(self.disk.remove(&new)))
+        let _names = self.lock_names(stop)?;
+        state_file::replace(&Replacement { disk: &*self.disk, syncs: false }, &self.directory.join(name), bytes)
     }
 
     pub(super) fn remove_catalog(&self) {

@@ -15,7 +15,6 @@ use super::super::topics::TopicSet;
 use super::encoding::Encoding;
 use super::files::Files;
 use super::index::Index;
-use super::options::{Fsync, LogOptions};
 use super::pending::Pending;
 use super::presence::CreatedFile;
 use super::recovery::PendingEpoch;
@@ -25,6 +24,7 @@ use super::syncer::Syncer;
 use super::syncing::Written;
 use super::unwritten::records_in;
 use super::view::{Position, Segment, View};
+use super::{Fsync, LogOptions};
 
 /// Backoff after the second consecutive failure. The first failure is retried immediately.
 const BACKOFF_FIRST: Nanos = 10_000_000;

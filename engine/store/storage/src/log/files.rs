@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::super::disk::{Disk, DiskFile, may_preallocate};
 use super::super::error::{StorageError, is_full};
 use super::super::format::{Form, HEADER_BYTES, SegmentHeader, SegmentName};
+use super::LogOptions;
 use super::index::Index;
 use super::listing::Listing;
-use super::options::LogOptions;
 use super::prewrite::{self, Prewriter};
 use super::view::{Segment, View};
 

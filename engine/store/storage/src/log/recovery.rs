@@ -11,9 +11,9 @@ use std::sync::Arc;
 use super::super::disk::{Disk, make_directory};
 use super::super::error::StorageError;
 use super::super::format::SegmentName;
+use super::LogOptions;
 use super::event_log::{EventLog, Recovery};
 use super::index::Index;
-use super::options::LogOptions;
 use super::survey::{Findings, Survey};
 
 /// Cleanup that is deferred until a new epoch is on disk.

@@ -2,7 +2,7 @@
 //!
 //! The read fails instead, and the caller retries it like any other disk error.
 
-use eventstream_cluster::driver::RepairTicket;
+use eventstream_replica::maintenance::RepairTicket;
 
 use super::scan::Step;
 use super::view::Segment;

@@ -9,12 +9,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use eventstream_cluster::disk::FileDisk;
-use eventstream_cluster::driver::Maintenance;
-use eventstream_cluster::format::{FIRST_EPOCH, HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
-use eventstream_cluster::log::Archive;
-use eventstream_cluster::{EventId, Extent, Log, Records};
 use eventstream_core::clock::unix_now;
+use eventstream_replica::disk::FileDisk;
+use eventstream_replica::format::{FIRST_EPOCH, HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
+use eventstream_replica::log::Archive;
+use eventstream_replica::maintenance::Maintenance;
+use eventstream_replica::{EventId, Extent, Log, Records};
 
 use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
@@ -265,9 +265,9 @@ mod tests {
     use super::super::super::testing::frame;
     use super::super::index::Wanted;
     use super::*;
-    use eventstream_cluster::format::{Identity, Member, State};
     use eventstream_cluster::{LogOptions, Node, NodeOptions, create};
     use eventstream_core::frame::{Class, LENGTH_BYTES};
+    use eventstream_replica::format::{Identity, Member, State};
     use tempfile::TempDir;
 
     const TICK_NS: u64 = 1_000_000;

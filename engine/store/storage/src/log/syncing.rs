@@ -5,8 +5,8 @@ use eventstream_core::counters::Histogram;
 use eventstream_core::runtime::waker::Waker;
 
 use super::super::error::StorageError;
+use super::Fsync;
 use super::event_log::{Confirmed, EventLog};
-use super::options::Fsync;
 use super::pending::Unconfirmed;
 use super::syncer::{Syncer, sync};
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
-use eventstream_cluster::driver::Maintenance;
+use eventstream_replica::maintenance::Maintenance;
 
 use super::super::disk::{Disk, DiskFile};
 use super::super::format::{Form, HEADER_BYTES, SegmentHeader};

@@ -4,8 +4,8 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use eventstream_core::tcp_info::since_last_ack;
 use eventstream_metrics::Counter;
-use eventstream_nic::since_last_ack;
 use eventstream_record::PayloadFilter;
 use rustix::event::epoll;
 use rustix::net::sockopt;

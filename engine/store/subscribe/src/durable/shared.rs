@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use eventstream_cluster::recovery::{FORMER_IDS_KEY, log_ids};
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_replica::format::{FORMER_IDS_KEY, log_ids};
 use eventstream_storage::StorageError;
 
 use super::consumer::{Consumer, restored, saved};

@@ -34,7 +34,6 @@ use serde::{Deserialize, Serialize};
 const LOG_TARGET: &str = "eventstream::subscribe::durable::store";
 
 const FILE: &str = "positions";
-const NEW: &str = "positions.new";
 const ADDED: &str = "added";
 const OWNERS: &str = "owners";
 const FILTERS: &str = "filters";
@@ -230,16 +229,7 @@ impl Store {
     /// Replaces a file atomically and durably.
     fn replace(&self, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
         restore_directory(&*self.disk, &self.directory).map_err(|failed| failed.error)?;
-        let new = self.directory.join(NEW);
-        match self.disk.remove(&new) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let file = self.disk.create(&new)?;
-        file.pwrite_all(bytes, 0)?;
-        file.fdatasync()?;
-        self.disk.rename(&new, path)?;
-        self.disk.sync_directory(&self.directory).inspect(|()| expect_file(path, 1))
+        self.disk.replace(path, bytes).inspect(|()| expect_file(path, 1))
     }
 
     /// Returns the key and owner of each consumer. Skips corrupt lines.

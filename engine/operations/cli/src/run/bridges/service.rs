@@ -8,6 +8,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
 use eventstream_bridging::{Link, Notice, Request};
+use eventstream_text::state_file::{self, Access};
 use nix::unistd::{User, geteuid};
 use rustix::net::sockopt::socket_peercred;
 
@@ -55,10 +56,8 @@ impl ServiceGateway {
     pub fn notify(&self, wanted: Option<Request>) -> Result<(), String> {
         let write = || {
             let Some(Request { engine, time_ns, checksum, plans, .. }) = wanted else { return remove(&self.notice) };
-            let new = self.notice.with_extension("new");
-            fs::write(&new, serde_json::to_vec(&Notice { engine, accepted_ns: time_ns, checksum, plans })?)?;
-            fs::set_permissions(&new, Permissions::from_mode(0o644))?;
-            fs::rename(new, &self.notice)
+            let notice = Notice { engine, accepted_ns: time_ns, checksum, plans };
+            state_file::replace(&Access::Public, &self.notice, &serde_json::to_vec(&notice)?)
         };
         write().map_err(|error| format!("{}: {error}", self.notice.display()))
     }

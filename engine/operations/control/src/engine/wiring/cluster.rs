@@ -125,7 +125,7 @@ impl Clustering {
         let (spec, ring) = workers::ring(context.config, assembly, name, Class::Transactional, waker, waits);
         self.rings.push(ring);
         let (topics, node, link) = (self.topics.clone(), self.node.clone(), Link::new(spec, frames));
-        Ok(ReplicatedRoute { topics, node, link, spill })
+        Ok(ReplicatedRoute { topics, has_leader: Box::new(move || node.has_leader()), link, spill })
     }
 
     /// Starts the replication runner, then starts the cluster node on its own threads.

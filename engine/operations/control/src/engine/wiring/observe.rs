@@ -18,7 +18,7 @@ use eventstream_metrics::{
 };
 use eventstream_storage::{DeadLetterGauges, DiskTroubles};
 
-use crate::engine::control::controller::Inputs;
+use crate::engine::plane::states::controller::Inputs;
 
 const LOG_TARGET: &str = "eventstream::engine::observe";
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use eventstream_cluster::disk::FileDisk;
-use eventstream_cluster::format::{self, Identity, Stamp, State, Tip};
-use eventstream_cluster::{Log, Retention};
+use eventstream_replica::disk::FileDisk;
+use eventstream_replica::format::{self, Identity, Stamp, State, Tip};
+use eventstream_replica::{Log, Retention};
 use serde_json::json;
 
 use super::*;
@@ -30,8 +30,8 @@ const FAULTS: [(&str, Fault); 5] = [
     }),
 ];
 
-const CLUSTER_OPTIONS: eventstream_cluster::LogOptions =
-    eventstream_cluster::LogOptions { segment_bytes: 600, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
+const CLUSTER_OPTIONS: eventstream_replica::LogOptions =
+    eventstream_replica::LogOptions { segment_bytes: 600, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
 
 fn read_tree(root: &Path) -> Tree {
     let (mut tree, mut pending) = (Tree::new(), vec![root.to_owned()]);
@@ -57,11 +57,11 @@ fn write_cluster(path: &Path) {
     let disk = || Box::new(FileDisk::new(path).unwrap());
     let state = |tip| State { tip, ..State::default() };
     let identity = Identity { cluster: 1, node: 1, epoch: 1, directory: 1 };
-    eventstream_cluster::create(&mut *disk(), &identity, &state(Tip { index: 1, term: 1, ..Tip::default() })).unwrap();
+    eventstream_replica::create(&mut *disk(), &identity, &state(Tip { index: 1, term: 1, ..Tip::default() })).unwrap();
     let mut log = Log::open(&mut *disk(), disk(), CLUSTER_OPTIONS, 5).unwrap().0;
     for index in 2..14 {
         let context = Stamp { kind: format::Kind::Events, events: 1, time_ns: index }.encode().into();
-        let entry = raft::eraftpb::Entry { index, term: 1, data: vec![7; 40].into(), context, ..Default::default() };
+        let entry = format::Entry { index, term: 1, data: vec![7; 40].into(), context, ..Default::default() };
         let before = log.tip();
         log.append(vec![entry], index - 1);
         log.note_applied(&state(before));

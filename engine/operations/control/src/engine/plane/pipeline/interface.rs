@@ -1,0 +1,151 @@
+//! Monitors the network interface at run time: reads the XDP program's counters, and reacts to changes of addresses,
+//! link state and queues.
+
+use std::collections::BTreeSet;
+
+use eventstream_config::Config;
+use eventstream_handover::{Descriptors, Name, Role};
+use eventstream_metrics::{Ledger, NicDrops, QueueReport, Report, filled};
+use eventstream_nic::{DeviceLosses, Mode, NicSetup, QueueVerdicts, SteerProgram, Switch};
+use eventstream_steer::Verdict;
+
+use super::links::Links;
+use crate::engine::wiring::multicast::Groups;
+use crate::engine::wiring::napi::PinnedNapi;
+
+const LOG_TARGET: &str = "eventstream::engine::shared::interface";
+
+pub(in crate::engine) struct Interface {
+    /// Declared before `nic` so that it is dropped first, which restores the interface's original polling mode.
+    pub napi: PinnedNapi,
+    pub nic: Option<NicSetup>,
+    pub(crate) links: Links,
+    /// The XDP program's counters as they were last read. They remain available after it is detached.
+    verdicts: Option<QueueVerdicts>,
+}
+
+impl Interface {
+    pub fn new(nic: Option<NicSetup>, napi: PinnedNapi) -> Self {
+        Self { napi, nic, links: Links::default(), verdicts: None }
+    }
+
+    pub fn program(&mut self) -> Option<&mut SteerProgram> {
+        self.nic.as_mut()?.program.as_mut()
+    }
+
+    /// Refuses new datagrams, and waits for the program runs that are in progress, because they may still redirect.
+    pub fn refuse(&mut self) {
+        self.switch(Switch::Refuse);
+        if let Some(program) = self.program() {
+            program.wait_for_runs();
+        }
+    }
+
+    /// Resets threaded NAPI and then detaches, because a veth device without an XDP program has no NAPI contexts and
+    /// would ignore the setting.
+    pub fn detach(&mut self) {
+        self.napi.restore_all();
+        if let Some(nic) = &mut self.nic {
+            nic.end();
+        }
+    }
+
+    pub fn switch(&mut self, switch: Switch) {
+        if let Some(program) = self.program()
+            && let Err(error) = program.set_switch(switch)
+        {
+            tracing::error!(target: LOG_TARGET, %error, "cannot change the XDP program's steering mode; the previous mode remains active");
+        }
+    }
+
+    /// Passes address changes to the XDP program, and restores the interface's setup if it was lost.
+    pub fn follow(&mut self, config: &Config, groups: &Groups, descriptors: &Descriptors) {
+        let mut interfaces = groups.interfaces();
+        interfaces.extend(config.xdp.interface.as_deref());
+        self.links.check(&interfaces);
+        let Some(nic) = &mut self.nic else { return };
+        self.links.check_mtu(&nic.interface, config.xdp.frame_bytes);
+        // The netlink events are not needed, because `follow` and `keep` below compare the current state.
+        if let Err(error) = nic.watch.poll() {
+            return tracing::error!(target: LOG_TARGET, %error, "cannot read from netlink; address and link changes will not be detected");
+        }
+        if let Some(Err(error)) = nic.program.as_mut().map(|program| program.follow(&nic.watch)) {
+            tracing::error!(
+                target: LOG_TARGET, %error,
+                "cannot update the host's addresses in the XDP program; steering still uses the old addresses"
+            );
+        }
+        let is_back = nic.keep_with(|device| self.napi.restore(device)).is_back;
+        self.napi.keep(nic, &config.layout.napi_cpus);
+        if is_back {
+            self.register_links(descriptors);
+        }
+    }
+
+    /// Registers the current XDP links for the next run.
+    pub fn register_links(&self, descriptors: &Descriptors) {
+        let Some(nic) = &self.nic else { return };
+        descriptors.remove(|name| name.role == Role::XdpLink);
+        for (index, link) in (0..).zip(nic.attached().filter_map(|(_, link)| link)) {
+            descriptors.add(Name::xdp_link(index), link);
+        }
+    }
+
+    pub fn read_steering(&mut self) {
+        if let Some(Ok(total)) = self.program().map(|program| program.total_verdicts()) {
+            self.verdicts = Some(total);
+        }
+    }
+
+    /// Adds the XDP program's counters to a ledger.
+    pub fn count_in(&mut self, Ledger { datagrams, .. }: &mut Ledger) {
+        self.read_steering();
+        datagrams.kernel.redirect_failed += self.nic.as_ref().map_or(0, NicSetup::vanished);
+        let Some(total) = &self.verdicts else { return };
+        datagrams.program_runs = total.runs;
+        datagrams.steered = total.steered();
+        datagrams.refused = total.refused();
+        datagrams.filtered = total.filtered();
+        datagrams.source_refused = total.source_refused();
+        datagrams.source_over_rate = total.source_over_rate();
+        let passed = Verdict::PASSED.into_iter().filter(|verdict| total.count(*verdict) > 0);
+        datagrams.passed_reasons = passed.map(|verdict| (verdict.name().to_owned(), total.count(verdict))).collect();
+        datagrams.passed = datagrams.passed_reasons.values().sum();
+    }
+
+    pub fn queue_reports(&self) -> Vec<QueueReport> {
+        let socket =
+            |reason: &str| QueueReport { iface: "any".into(), queue: 0, mode: "socket".into(), reason: reason.into() };
+        match &self.nic {
+            None => vec![socket("no interface is configured")],
+            Some(nic) => nic
+                .modes
+                .iter()
+                .map(|mode| QueueReport {
+                    iface: mode.interface.clone(),
+                    queue: mode.queue,
+                    mode: mode.mode.name().into(),
+                    reason: mode.reason.clone(),
+                })
+                .collect(),
+        }
+    }
+
+    pub fn nic_drops(&self, earlier: Option<&Report>) -> Vec<NicDrops> {
+        let report = |(name, losses): (&str, &DeviceLosses)| {
+            let DeviceLosses { missed, fill_ring_empty, counters, .. } = losses.clone();
+            let is_loss_unknown = missed.is_none() && fill_ring_empty > 0;
+            let mut drops =
+                filled!(NicDrops { interface: name.to_owned(), missed, fill_ring_empty, is_loss_unknown, counters });
+            let earlier = earlier.iter().flat_map(|earlier| &earlier.nic_drops);
+            earlier.filter(|earlier| earlier.interface == name).for_each(|earlier| drops.add_earlier(earlier));
+            drops
+        };
+        self.nic.iter().flat_map(NicSetup::losses).map(report).collect()
+    }
+
+    pub fn zero_copy_queues(&self) -> BTreeSet<(String, u32)> {
+        let queues = self.nic.iter().flat_map(|nic| &nic.modes).filter(|queue| queue.mode == Mode::NativeZerocopy);
+        queues.map(|queue| (queue.interface.clone(), queue.queue)).collect()
+    }
+}

@@ -1,0 +1,70 @@
+//! The observations that are made at each control interval, for the log and the report. None affects the data path.
+
+mod event_log;
+mod feeds;
+mod lookups;
+mod refused_senders;
+mod senders;
+pub(super) mod traffic;
+mod unknown_senders;
+
+use eventstream_core::queue::spsc;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_dispatch::TrafficSample;
+use eventstream_metrics::Counter;
+use eventstream_nic::SteerProgram;
+
+use self::event_log::LogWatch;
+use self::feeds::FeedWatch;
+use self::lookups::LookupWatch;
+use self::refused_senders::RefusedSenders;
+use self::senders::SenderWatch;
+use self::traffic::TrafficMeter;
+use self::unknown_senders::UnknownSenders;
+use super::ControlPlane;
+use super::pipeline::Pipeline;
+use crate::engine::wiring::inputs::InputPorts;
+use crate::health::Monitor;
+
+pub(super) struct Watches {
+    unknown_senders: UnknownSenders,
+    refused_senders: RefusedSenders,
+    pub senders: SenderWatch,
+    pub feeds: FeedWatch,
+    pub traffic: TrafficMeter,
+    pub log: LogWatch,
+    pub lookups: LookupWatch,
+    pub health: Monitor,
+}
+
+impl Watches {
+    pub fn new(inputs: &InputPorts, samples: Vec<spsc::Consumer<TrafficSample>>) -> Self {
+        Self {
+            unknown_senders: UnknownSenders::new(inputs.unknown()),
+            refused_senders: RefusedSenders::default(),
+            senders: SenderWatch::default(),
+            feeds: FeedWatch::default(),
+            traffic: TrafficMeter::new(samples),
+            log: LogWatch::default(),
+            lookups: LookupWatch::default(),
+            health: Monitor::default(),
+        }
+    }
+
+    pub fn look(
+        &mut self,
+        ControlPlane { services, observers, .. }: &ControlPlane,
+        pipeline: &mut Pipeline,
+        now: Nanos,
+    ) {
+        self.unknown_senders.log_new(services.ports.udp);
+        let mut refused = pipeline.inputs.refused_sources();
+        refused.extend(pipeline.interface.program().map(SteerProgram::refused_sources).unwrap_or_default());
+        SenderWatch::note_refused(&pipeline.inputs.table(), &refused);
+        self.refused_senders.log_new(refused);
+        self.feeds.review(&pipeline.inputs.table(), now, false);
+        self.traffic.look(now);
+        observers.pktgen().collect();
+        self.log.look(observers.is_log_awaited(), observers.sum(Counter::LOG_RECORDS_APPENDED), now);
+    }
+}

@@ -1,0 +1,24 @@
+//! One node's copy of the replicated log. The `cluster` crate appends to it, and readers and backups open it without raft.
+#![forbid(unsafe_code)]
+
+pub mod disk;
+pub mod format;
+pub mod log;
+pub mod maintenance;
+pub mod safeguard;
+
+pub use log::{Extent, Job, Log, LogOptions, OpenError, Retention, create, read_identity};
+
+pub type EventId = [u8; 16];
+
+/// Access to the records in an entry, which are otherwise opaque to the node.
+pub trait Records {
+    /// Stamps the records with consecutive offsets starting at `first`, and with the log time.
+    fn place(&self, records: &mut [u8], first: u64, time_ns: u64);
+    /// Calls `each` with the id and topic of each event that has an id, in order.
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8]));
+    /// Returns the id under which an event is claimed. It is never stored, so it may differ after a restart.
+    fn key(&self, id: &EventId, _topic: &[u8]) -> EventId {
+        *id
+    }
+}
