@@ -1,15 +1,28 @@
 //! Handlers that are slow, wait for their own engine, or outlast their node's leadership.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use eventstream::control::State;
+use eventstream::engine::Control;
 use eventstream::publish::{Message, PublishError, Publisher, Status};
 use eventstream::worker::{EventView, Handler, HandlerContext, Outcome, handler_fn};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::ports::free_ports;
 
 use super::{cluster, eventually, numbers, publish, sleep_ms, start};
+
+fn send_datagram(control: &Control) {
+    let sender = eventstream_client::UdpPublisher::new(&format!("127.0.0.1:{}", control.ports().udp)).unwrap();
+    sender.publish(Message::new("in", "")).and_then(|()| sender.flush()).unwrap();
+}
+
+/// Makes node `id` the leader.
+fn lead(control: &Control, id: u64) {
+    let node = control.cluster().unwrap();
+    eventually(|| node.report().leader == Some(id) || node.transfer_lead(Some(id)).is_ok_and(|new| new == id));
+}
 
 #[test]
 fn a_publisher_that_waits_for_its_own_thread_fails() {
@@ -47,8 +60,7 @@ fn a_takeover_waits_for_the_queue_and_keeps_the_backoff() {
     let control = engine.control();
     let is_refused_for = |cause| control.wait_for_takeover().is_some_and(|reason| reason.contains(cause));
     assert_eq!(control.wait_for_takeover(), None);
-    let sender = eventstream_client::UdpPublisher::new(&format!("127.0.0.1:{}", control.ports().udp)).unwrap();
-    sender.publish(Message::new("in", "")).and_then(|()| sender.flush()).unwrap();
+    send_datagram(&control);
     eventually(|| !CALLS.lock().unwrap().is_empty());
     assert!(is_refused_for("1 events that wait for the worker transactional-0"));
     IS_STUCK.store(false, Relaxed);
@@ -72,13 +84,120 @@ fn a_takeover_waits_for_open_windows() {
         })
     });
     let control = engine.control();
-    let sender = eventstream_client::UdpPublisher::new(&format!("127.0.0.1:{}", control.ports().udp)).unwrap();
-    sender.publish(Message::new("in", "")).and_then(|()| sender.flush()).unwrap();
+    send_datagram(&control);
     eventually(|| control.wait_for_takeover().is_some());
     IS_STUCK.store(false, Relaxed);
     eventually(|| control.wait_for_takeover().is_none());
     let ledger = engine.drain().ledger;
     assert!(ledger.balanced && ledger.events.accepted == 1, "{ledger:#?}");
+}
+
+#[test]
+fn a_takeover_waits_behind_a_retried_window_or_several_retries() {
+    let retry = "retry: {backoff_initial_ms: 60000, backoff_max_ms: 60000}";
+    for topic in ["class: batch, order: strict, window: {max_events: 1}", "class: transactional"] {
+        let yaml = format!("drain: {{timeout_ms: 600}}\n{retry}\ntopics: [{{name: in, {topic}}}]");
+        let engine = start(&yaml, || handler_fn(|_, _| Outcome::Retry));
+        let control = engine.control();
+        (0..2).for_each(|_| send_datagram(&control));
+        eventually(|| control.wait_for_takeover().is_some_and(|reason| reason.contains("behind a retry")));
+    }
+}
+
+#[test]
+fn steady_retries_do_not_prevent_a_takeover() {
+    static DONE: AtomicUsize = AtomicUsize::new(0);
+    let topics = "topics: [{name: in, class: transactional, order: strict}]";
+    let engine = start(&format!("retry: {{max_attempts: 2, backoff_initial_ms: 10}}\n{topics}"), || {
+        handler_fn(|event, _| {
+            if event.attempt() == 1 {
+                return Outcome::Retry;
+            }
+            DONE.fetch_add(1, Relaxed);
+            Outcome::Done
+        })
+    });
+    let (control, mut sent) = (engine.control(), 0);
+    std::thread::scope(|scope| {
+        let takeover = scope.spawn(|| {
+            eventually(|| DONE.load(Relaxed) > 2);
+            control.wait_for_takeover()
+        });
+        eventually(|| {
+            // Ten events wait at all times, each for about 100 ms.
+            while sent < DONE.load(Relaxed) + 10 {
+                send_datagram(&control);
+                sent += 1;
+            }
+            takeover.is_finished()
+        });
+        assert_eq!(takeover.join().unwrap(), None);
+    });
+}
+
+/// Runs a closure in each tick.
+struct Ticker<F>(F);
+
+impl<F: FnMut(&mut HandlerContext<'_>) + Send> Handler for Ticker<F> {
+    fn tick_interval(&self) -> Option<Duration> {
+        Some(Duration::from_millis(2))
+    }
+
+    fn handle_tick(&mut self, context: &mut HandlerContext<'_>) {
+        self.0(context);
+    }
+}
+
+fn count_ticks(ticks: Arc<AtomicUsize>) -> impl Handler {
+    Ticker(move |_: &mut HandlerContext<'_>| _ = ticks.fetch_add(1, Relaxed))
+}
+
+/// Waits for three housekeeping rounds of each data thread, which span a tick of [`Ticker`].
+fn wait_for_rounds(control: &Control) {
+    let before = control.data_thread_rounds();
+    eventually(|| control.data_thread_rounds().iter().zip(&before).all(|(now, before)| now.1 >= before.1 + 3));
+}
+
+#[test]
+fn a_paused_engine_does_not_tick() {
+    let ticks = Arc::new(AtomicUsize::new(0));
+    let engine = start("", || count_ticks(ticks.clone()));
+    let control = engine.control();
+    control.set_state(State::Paused).unwrap();
+    wait_for_rounds(&control);
+    ticks.store(0, Relaxed);
+    wait_for_rounds(&control);
+    assert_eq!(ticks.load(Relaxed), 0);
+    control.set_state(State::Running).unwrap();
+    eventually(|| ticks.load(Relaxed) > 0);
+}
+
+#[test]
+fn the_output_of_a_tick_that_outlasts_its_leader_counts_as_lost() {
+    static SHOULD_BLOCK: AtomicBool = AtomicBool::new(false);
+    static IS_BLOCKED: AtomicBool = AtomicBool::new(false);
+    let (dirs, ports) = ([DataDir::new(), DataDir::new()], free_ports::<2>());
+    let engines = [0, 1].map(|node| {
+        let cluster = cluster(node + 1, &ports).replace("node:", "election_timeout_ms: 300, node:");
+        start(&(dirs[node].storage("") + &cluster), || {
+            Ticker(move |context: &mut HandlerContext<'_>| {
+                if node == 0 && SHOULD_BLOCK.load(Relaxed) && context.emit("app/tick", "").is_ok() {
+                    IS_BLOCKED.store(true, Relaxed);
+                    eventually(|| !SHOULD_BLOCK.load(Relaxed));
+                }
+            })
+        })
+    });
+    let control = engines[0].control();
+    SHOULD_BLOCK.store(true, Relaxed);
+    eventually(|| {
+        lead(&control, 1);
+        IS_BLOCKED.load(Relaxed)
+    });
+    lead(&control, 2);
+    SHOULD_BLOCK.store(false, Relaxed);
+    eventually(|| control.ledger().events.lost.get("log_refused") == Some(&1));
+    assert_eq!(control.ledger().events.returned, 0);
 }
 
 /// The calls of each node's handlers, and the ticks of its worker for replicated topics.
@@ -115,10 +234,7 @@ fn only_the_leader_handles_retries_and_ticks() {
     let engines =
         [0, 1].map(|node| start(&(dirs[node].storage("") + &cluster(node + 1, &ports) + retry), || Node(node)));
     let control = engines[0].control();
-    let node = control.cluster().unwrap();
-    let lead =
-        |id| eventually(|| node.report().leader == Some(id) || node.transfer_lead(Some(id)).is_ok_and(|new| new == id));
-    lead(1);
+    lead(&control, 1);
     eventually(|| TICKS[0].load(Relaxed) > 0);
     assert!(control.data_thread_rounds().iter().any(|(name, _)| *name == "cluster"), "a hang would be detected");
     let handled = || HANDLED[0].load(Relaxed);
@@ -129,7 +245,7 @@ fn only_the_leader_handles_retries_and_ticks() {
         (0..40).for_each(|number| _ = publish(&control, "app/fast", &[format!("fast {number}")]));
         scope.spawn(|| publish(&control, "app/slow", &numbers(1000)));
         eventually(|| handled() > 41);
-        lead(2);
+        lead(&control, 2);
         handled()
     });
     let ticks = || TICKS.each_ref().map(|count| count.load(Relaxed));
