@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use eventstream::control::State;
-use eventstream::engine::Control;
+use eventstream::engine::{Control, Engine};
 use eventstream::publish::{Message, PublishError, Publisher, Status};
 use eventstream::worker::{EventView, Handler, HandlerContext, Outcome, handler_fn};
 use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::local::config;
 use eventstream_tests::ports::free_ports;
 
 use super::{cluster, eventually, numbers, publish, sleep_ms, start};
@@ -156,6 +157,17 @@ fn count_ticks(ticks: Arc<AtomicUsize>) -> impl Handler {
 fn wait_for_rounds(control: &Control) {
     let before = control.data_thread_rounds();
     eventually(|| control.data_thread_rounds().iter().zip(&before).all(|(now, before)| now.1 >= before.1 + 3));
+}
+
+#[test]
+fn an_engine_does_not_tick_before_it_serves() {
+    let ticks = Arc::new(AtomicUsize::new(0));
+    let builder = Engine::builder().config(config("")).handlers(|_, _| count_ticks(ticks.clone()));
+    let engine = builder.hold_clients().start().unwrap();
+    wait_for_rounds(&engine.control());
+    assert_eq!(ticks.load(Relaxed), 0);
+    engine.control().start_serving(None);
+    eventually(|| ticks.load(Relaxed) > 0);
 }
 
 #[test]

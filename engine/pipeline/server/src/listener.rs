@@ -36,7 +36,14 @@ pub struct Admission(Arc<AtomicBool>);
 
 impl Admission {
     pub fn open(&self) {
-        self.0.store(true, Ordering::Relaxed);
+        // Release: pairs with the Acquire load in the worker's `tick`.
+        self.0.store(true, Ordering::Release);
+    }
+
+    /// Returns the flag, for the workers.
+    #[doc(hidden)]
+    pub fn flag(&self) -> Arc<AtomicBool> {
+        self.0.clone()
     }
 
     pub(crate) fn is_open(&self) -> bool {

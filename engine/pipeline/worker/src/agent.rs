@@ -24,7 +24,7 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use eventstream_core::acks::{AckSender, AckStatus};
 use eventstream_core::dedup::Claimer;
@@ -106,6 +106,8 @@ pub struct Worker<H> {
     retry_times: Arc<RetryTimes>,
     /// The address at which this engine accepts publishers.
     own_address: Option<SocketAddr>,
+    /// Whether the engine has completed its startup. Until then, it may still pause, or stop without a drain.
+    is_serving: Arc<AtomicBool>,
     held: Arc<AtomicU64>,
     /// Queueing delay of the most recent burst, in nanoseconds. Zero when idle.
     lag_ns: Arc<AtomicU64>,

@@ -160,8 +160,8 @@ pub trait Handler: Send {
     /// Runs at each [interval](Self::tick_interval), between batches and also if no events arrive.
     ///
     /// Ticks are delayed while emitted events wait for space in the log, and missed ones are skipped. There are none
-    /// during a pause or a drain. The worker for replicated topics ticks only on the leader, and the output of its last
-    /// ticks can be lost when the leader changes, which counts as `log_refused`.
+    /// during startup, a pause or a drain. The worker for replicated topics ticks only on the leader, and the output of
+    /// its last ticks can be lost when the leader changes, which counts as `log_refused`.
     fn handle_tick(&mut self, context: &mut HandlerContext<'_>) {
         let _ = context;
     }

@@ -130,8 +130,8 @@ impl<F: Handlers> EngineBuilder<F> {
         EngineBuilder { config: self.config, handlers: Some(handlers), holds_clients: self.holds_clients }
     }
 
-    /// Delays accepting TCP clients until [`Control::admit_clients`] is called, so that the application can finish its
-    /// setup first.
+    /// Delays accepting TCP clients, and the handlers' ticks, until [`Control::admit_clients`] is called, so that the
+    /// application can finish its setup first.
     pub fn hold_clients(self) -> Self {
         Self { holds_clients: true, ..self }
     }

@@ -5,6 +5,7 @@
 //! - **Invariant**: an emitted event is counted and passed on only if its input is done, and before that input.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use eventstream_core::runtime::clock::Nanos;
@@ -33,7 +34,9 @@ impl<H: Handler> Worker<H> {
             self.tick_ns = now + TICK_NS_MIN;
             return 0;
         }
-        let is_wanted = self.spec.state.get().takes_in() && !self.is_follower();
+        // Acquire: pairs with the Release store in `Admission::open`, which follows an inherited pause.
+        let is_wanted =
+            self.is_serving.load(Ordering::Acquire) && self.spec.state.get().takes_in() && !self.is_follower();
         if is_wanted {
             let (handler, outbox) = (&mut self.spec.handler, self.outbox.get_mut());
             let start = outbox.begin(now);

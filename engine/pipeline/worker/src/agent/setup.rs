@@ -28,6 +28,8 @@ pub struct Application {
     pub replicated: Vec<TopicFilter>,
     /// The address at which the engine accepts publishers.
     pub address: Option<SocketAddr>,
+    /// Whether the engine has completed its startup.
+    pub is_serving: Arc<AtomicBool>,
 }
 
 /// Lets the control thread measure how quickly a queue of events is handled.
@@ -63,6 +65,7 @@ impl<H> Worker<H> {
             tick_ns: Nanos::MAX,
             retry_times: Arc::new(RetryTimes { has_windows: spec.windows.is_some().into(), ..RetryTimes::default() }),
             own_address: None,
+            is_serving: Arc::new(AtomicBool::new(true)),
             held: Arc::default(),
             lag_ns: Arc::default(),
             busy_ns: Arc::default(),
@@ -147,6 +150,7 @@ impl<H> Worker<H> {
             outbox: Outbox::new(self.spec.class, limits, streams).into(),
             pace: Pace::new(if is_replicated { replicated::BURST_MAX } else { BURST }),
             own_address: application.address,
+            is_serving: application.is_serving.clone(),
             ..self
         }
     }
@@ -204,6 +208,7 @@ impl Worker<()> {
             tick_ns: self.tick_ns,
             retry_times: self.retry_times,
             own_address: self.own_address,
+            is_serving: self.is_serving,
             held: self.held,
             lag_ns: self.lag_ns,
             busy_ns: self.busy_ns,

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use eventstream_core::runtime::agent::Agent;
+use eventstream_server::Admission;
 use eventstream_worker::{Application, Handlers, QueueGauge, RetryTimes, Worker};
 
 use super::Context;
@@ -30,12 +31,18 @@ pub(super) struct WiredHandlers<'a> {
 }
 
 impl<'a> WiredHandlers<'a> {
-    pub fn new(Context { config, .. }: &Context<'_>, handlers: &'a mut dyn Handlers, tcp_port: Option<u16>) -> Self {
+    pub fn new(
+        Context { config, .. }: &Context<'_>,
+        handlers: &'a mut dyn Handlers,
+        tcp_port: Option<u16>,
+        admission: &Admission,
+    ) -> Self {
         let application = Application {
             limits: frame_limits(config),
             streams: config.storage.streams.iter().map(|stream| stream.topics.clone()).collect(),
             replicated: config.cluster.topics.clone(),
             address: tcp_port.map(|port| SocketAddr::new(config.listen.tcp_address, port)),
+            is_serving: admission.flag(),
         };
         Self { handlers, application, gauges: HandlerGauges::default() }
     }

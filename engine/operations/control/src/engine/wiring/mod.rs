@@ -170,7 +170,7 @@ pub(crate) fn build(
     let (sources, mut inputs, relayed) = sources::open(context, assembly, xsk, acks.tcp, cell, &clients)?;
     let ports = sources.ports;
 
-    let handlers = &mut WiredHandlers::new(context, handlers, ports.tcp);
+    let handlers = &mut WiredHandlers::new(context, handlers, ports.tcp, &inputs.admission);
     if let Some(directory) = directory.as_ref().filter(|_| handlers.are_custom()) {
         eventstream_storage::torn_writes::cut_at_first_hole(directory)?;
         hash_seed::save(run.hash_seed, directory);
