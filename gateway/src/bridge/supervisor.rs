@@ -143,3 +143,27 @@ impl Bridges {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn launcher(keys: &str, replaced: Option<&Launcher>) -> Arc<Launcher> {
+        let bridge = format!("{{name: a, filter: a, target: {{graphite: {{address: '127.0.0.1:1', {keys}}}}}}}");
+        let mut config = Config::parse(&format!("engine: {{address: '127.0.0.1:1'}}\nbridges: [{bridge}]")).unwrap();
+        config.bridges[0].origin.holder = Some(1);
+        Slot::new(config.bridges.remove(0), config.engine, replaced).launcher
+    }
+
+    #[test]
+    fn graphite_totals_outlast_an_edit_that_keeps_the_paths() {
+        let old = launcher("name: a", None);
+        let connection = lock(&old.merger).add_connection();
+        assert!(!Arc::ptr_eq(&old.merger, &launcher("name: b", Some(&*old)).merger));
+        let new = launcher("name: a, timeout_ms: 6000", Some(&*old));
+        assert!(Arc::ptr_eq(&old.merger, &new.merger));
+        new.stop.request();
+        new.start().unwrap();
+        assert_eq!(lock(&new.merger).add_connection(), connection + 1, "the new writer has the old one's number");
+    }
+}

@@ -166,3 +166,12 @@ fn victorialogs_gets_only_the_defaults_that_the_user_has_not_set() {
     let Target::Http(http) = &config.bridges[0].target else { panic!("{config:?}") };
     assert_eq!(http.uri().unwrap().query(), Some("_time_field=time&_stream_fields=app"));
 }
+
+#[test]
+fn a_copied_group_with_another_filter_makes_rivals() {
+    for (filter, rivals) in [("other", [Some("b"), Some("a")]), ("logs/#", [None, None])] {
+        let copy = format!("- {{name: b, group: a, filter: '{filter}', target: {{http: {{url: 'http://a'}}}}}}");
+        let config = Config::parse(&(VALID.to_owned() + &copy)).unwrap();
+        assert_eq!(Vec::from_iter(config.bridges.iter().map(|it| it.origin.rival.as_deref())), rivals, "{filter}");
+    }
+}

@@ -208,3 +208,16 @@ fn imports_and_checks_warn_before_retention_deletes_events() {
     directory.write(ENGINE_FILE, &streams("logs"));
     directory.expect(&check, 1, &["such as on logs,", "deletes them after 7 days"]);
 }
+
+#[test]
+fn an_import_routes_topics_to_the_configured_streams() {
+    let directory = Directory::with("storage: {directory: '${ROOT}/data', streams: [{name: audit, topics: [logs]}]}");
+    let import = |arguments: &[&str], stream: &str| {
+        let command = [&["log", "import", "--directory", "data", "--config", ENGINE_FILE][..], arguments].concat();
+        directory.expect(&command, 0, &[&format!("1 records imported into stream {stream}")]);
+    };
+    directory.write("plain", r#"{"topic": "logs", "payload": "a"}"#);
+    import(&["--text", "plain"], "audit");
+    directory.write("named", r#"{"topic": "logs", "payload": "a", "stream": "other"}"#);
+    import(&["--text", "named"], "other");
+}

@@ -11,6 +11,7 @@ use eventstream_tests::bridge::{Gateway, WAIT_TIMEOUT, child_of, publish, publis
 use eventstream_tests::data_directory::{DataDir, map_records};
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::flag::SetWhenDropped;
+use eventstream_tests::users::Users;
 use eventstream_tests::{binaries, chosen, ports};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -29,6 +30,22 @@ fn file_bridge(dir: &DataDir, name: &str, keys: &str) -> String {
 
 fn text(dir: &DataDir, name: &str) -> String {
     fs::read_to_string(dir.path().with_file_name(name)).unwrap_or_default()
+}
+
+/// Returns the section `bridges`, with one that writes to the file `out`.
+fn only_bridge(dir: &DataDir, filter: &str) -> String {
+    "bridges:\n".to_owned() + &file_bridge(dir, "out", "").replace("orders/#", filter)
+}
+
+fn reload(engine: &Engine, config: &str) -> Result<String, String> {
+    engine.rewrite_config(config);
+    capture(&mut engine.command(&["reload", "--strict"])).map_err(|error| error.to_string())
+}
+
+/// Returns the section `cluster` for the node with index `at`.
+fn cluster(ports: [u16; 3], at: usize, topics: &str) -> String {
+    let members = json!([0, 1, 2].map(|at| json!({"id": at + 1, "address": format!("127.0.0.1:{}", ports[at])})));
+    format!("cluster: {{topics: ['{topics}'], node: {}, nodes: {members}}}\n", at + 1)
 }
 
 fn proc_file(pid: Pid, name: &str) -> String {
@@ -93,10 +110,7 @@ fn kills_keep_each_stored_line_once() {
 fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
     let dir = DataDir::new();
     let engine = setup(&dir.storage("")).start();
-    let reload = |bridges: &str| {
-        engine.rewrite_config(&format!("{}bridges:\n{bridges}", dir.storage("")));
-        capture(&mut engine.command(&["reload", "--strict"])).map_err(|error| error.to_string())
-    };
+    let reload = |bridges: &str| reload(&engine, &format!("{}bridges:\n{bridges}", dir.storage("")));
     let event = |(topic, line): (&str, &str)| (topic.to_owned(), line.into());
     publish_to(&engine, [("orders/1", "<11>a"), ("other", "<11>b"), ("orders/1", "<14>c")].map(event));
     let target = format!("{{syslog: {{address: '127.0.0.1:{}', transport: tcp}}}}", ports::reserved());
@@ -159,10 +173,9 @@ fn a_bad_bridge_stops_no_other_in_a_service_and_a_separate_gateway_is_displaced(
 #[test]
 fn nodes_that_share_a_file_deliver_each_log_once() {
     let (dirs, ports) = ([(); 3].map(|()| DataDir::new()), ports::free_ports::<3>());
-    let members = json!([0, 1, 2].map(|at| json!({"id": at + 1, "address": format!("127.0.0.1:{}", ports[at])})));
     let nodes = [0, 1, 2].map(|at| {
-        let cluster = format!("cluster: {{topics: [orders/all], node: {}, nodes: {members}}}\nbridges:\n", at + 1);
-        setup(&(dirs[at].storage("") + &cluster + &file_bridge(&dirs[at], "out", ""))).launch()
+        setup(&(dirs[at].storage("") + &cluster(ports, at, "orders/all") + &only_bridge(&dirs[at], "orders/#")))
+            .launch()
     });
     let mut nodes = nodes.map(Engine::ready);
     for (at, node) in nodes.iter().enumerate() {
@@ -198,4 +211,89 @@ fn a_field_that_never_occurs_becomes_a_finding() {
         engine.wait_until(field, |status| status["findings"].to_string().contains(field));
     }
     engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_reload_refuses_filters_that_would_skip_or_repeat_events() {
+    let (dir, [port]) = (DataDir::new(), ports::free_ports());
+    let config = |topic: &str, filter: &str, sibling_path: &str| {
+        let target = |path: &str| json!({"http": {"url": format!("http://127.0.0.1:1/{path}")}});
+        let bridges = json!([
+            {"name": "out", "filter": filter, "target": target("a")},
+            {"name": "sibling", "filter": "#", "stream": "default", "target": target(sibling_path)},
+        ]);
+        dir.storage("")
+            + &format!("inputs: [{{udp_port: {port}, format: datagram, topic: {topic}}}]\nbridges: {bridges}\n")
+    };
+    let engine = setup(&config("orders/1", "orders/#", "a")).start();
+    publish_to(&engine, [("orders/1".to_owned(), "a".into())]);
+    engine.wait_until("a backlog", |status| (0..2_usize).all(|at| status["bridges"][at]["state"] == "failing"));
+    for (case, topic, filter, reason) in [
+        ("a mistyped filter", "orders/1", "odrers/#", "would skip the events"),
+        ("a sibling's stream", "orders/1", "orders/+", "repeat the events of bridge sibling"),
+    ] {
+        let error = reload(&engine, &config(topic, filter, "a")).expect_err(case);
+        assert!(error.contains(reason), "{case}: {error}");
+    }
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_bridge_can_be_edited_after_its_first_stream_is_deleted() {
+    let dir = DataDir::new();
+    let deliver = |streams: &str, filter: &str, line: &str| {
+        let engine = setup(&(dir.storage(streams) + &only_bridge(&dir, filter))).start();
+        publish_to(&engine, [("orders/1".to_owned(), line.into())]);
+        wait_until(line, || text(&dir, "out").contains(line));
+        engine.drain().assert_balanced();
+    };
+    deliver("streams: [{name: old, topics: [orders/1]}]", "orders/1", "first");
+    deliver("", "orders/1", "moved");
+    fs::remove_dir_all(dir.path().join("log/old")).unwrap();
+    deliver("", "orders/1", "deleted");
+    deliver("", "orders/#", "edited");
+    assert_eq!(text(&dir, "out"), "first\nmoved\ndeleted\nedited\n");
+}
+
+#[test]
+fn a_bridge_can_narrow_its_filter_to_a_new_users_permission() {
+    let (dir, users) = (DataDir::new(), Users::new());
+    let engine = setup(&(dir.storage("") + &only_bridge(&dir, "#"))).start();
+    publish_to(&engine, [("orders/1".to_owned(), "a".into())]);
+    wait_until("the first line", || text(&dir, "out") == "a\n");
+    reload(&engine, &(dir.storage("") + "bridges: []")).unwrap();
+    wait_until("the gateway's exit", || child_of(&engine).is_none());
+    publish_to(&engine, [("orders/1".to_owned(), "b".into())]);
+    engine.drain().assert_balanced();
+
+    let token = dir.path().with_file_name("token");
+    fs::write(&token, users.add("gateway", &["--subscribe", "orders/#", "--durable-name", "out"])).unwrap();
+    let gateway = json!({"engine": {"token_file": token}});
+    let access = users.section("") + &format!("gateway: {gateway}\ndedup: {{scope: topic}}\nudp: {{allow: none}}\n");
+    let engine = setup(&(dir.storage("") + &access + &only_bridge(&dir, "orders/#"))).start();
+    wait_until("the second line", || text(&dir, "out") == "a\nb\n");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_rolling_edit_waits_for_a_leader_that_has_it() {
+    let (dirs, ports) = ([(); 3].map(|()| DataDir::new()), ports::free_ports::<3>());
+    let base = |at: usize| dirs[at].storage("") + &cluster(ports, at, "orders/#");
+    let config = |at: usize, filter: &str| base(at) + &only_bridge(&dirs[at], filter);
+    let mut nodes = [0, 1, 2].map(|at| (at, setup(&config(at, "orders/a")).launch())).map(|(at, it)| (at, it.ready()));
+    let send = |node: &Engine, topic: &str| publish_to(node, [(topic.to_owned(), topic.into())]);
+    let expect = |line: &str| wait_until(line, || dirs.iter().any(|dir| text(dir, "out").contains(line)));
+    send(&nodes[0].1, "orders/a");
+    expect("orders/a");
+    nodes.sort_by_cached_key(|(_, node)| node.status()["cluster"]["role"] != "leader");
+    let [(at, leader), others @ ..] = nodes;
+    reload(&leader, &config(at, "orders/#")).unwrap();
+    send(&leader, "orders/b");
+    expect("orders/b");
+    leader.drain().assert_balanced();
+    send(&others[0].1, "orders/c");
+    wait_until("the refusal", || others.iter().any(|(_, it)| it.status()["bridges"].to_string().contains("mismatch")));
+    others.iter().for_each(|(at, node)| _ = reload(node, &config(*at, "orders/#")).unwrap());
+    expect("orders/c");
+    others.into_iter().for_each(|(_, node)| node.drain().assert_balanced());
 }

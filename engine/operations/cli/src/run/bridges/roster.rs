@@ -170,4 +170,23 @@ mod tests {
             assert_eq!(roster.0[0].predecessors.first().map(|it| &*it.group), predecessor, "{case}");
         }
     }
+
+    fn with_filter(filter: &str, since_ns: u64) -> Roster {
+        Roster::of(&format!("bridges: [{{name: out, filter: {filter}, target: {{file: {{}}}}}}]"), since_ns)
+    }
+
+    #[test]
+    fn an_edit_dates_from_an_earlier_one_that_was_never_applied() {
+        let previous = with_filter("b", 2).after(&with_filter("a", 1));
+        for (case, stored_filter, since_ns) in [("unapplied", "a", 2), ("applied", "b", 3)] {
+            let stored = serde_json::json!({
+                "kind": "group", "name": "out", "filter": stored_filter, "classes": [], "stream": "default",
+                "by_topic": false, "position": {"epoch": 1, "offset": 0}, "members": 0, "in_flight": 0,
+            });
+            let mut roster = with_filter("c", 3).after(&previous);
+            roster.keep_unapplied(&previous, &[serde_json::from_value(stored).unwrap()]);
+            let plan = &roster.0[0].plan;
+            assert_eq!((plan.since_ns, plan.former_filter.as_deref()), (since_ns, Some(stored_filter)), "{case}");
+        }
+    }
 }
