@@ -220,4 +220,8 @@ fn an_import_routes_topics_to_the_configured_streams() {
     import(&["--text", "plain"], "audit");
     directory.write("named", r#"{"topic": "logs", "payload": "a", "stream": "other"}"#);
     import(&["--text", "named"], "other");
+    let export = ["log", "export", "--directory", "data", "--stream", "audit", "--format", "frames"];
+    let frames = Command::new(binaries::engine()).args(export).current_dir(&directory.0).output().unwrap().stdout;
+    fs::write(directory.0.path().join("frames"), frames).unwrap();
+    import(&["--format", "frames", "frames"], "audit");
 }

@@ -102,10 +102,7 @@ impl Import {
             let fields = parsed.record().map_err(at)?;
             let frame = frame_of(&fields).map_err(at)?;
             let record = record_of(&fields, &frame, unix_now()).map_err(at)?;
-            let mut streams = sinks.storage.iter().flat_map(|storage| &storage.streams);
-            let routed = streams.find(|it| it.topics.iter().any(|filter| filter.matches(fields.topic.as_bytes())));
-            let routed = routed.map(|stream| stream.name.clone());
-            sinks.take(fields.stream.as_deref().or(routed.as_deref()), &record, fields.time_ns != 0).map_err(at)?;
+            sinks.take(fields.stream.as_deref(), &record, fields.time_ns != 0).map_err(at)?;
         }
         Ok(())
     }
@@ -154,7 +151,10 @@ impl Sinks<'_> {
     fn take(&mut self, stream: Option<&str>, record: &Record<'_>, has_time: bool) -> Result<(), String> {
         self.taken += 1;
         self.progress.set(self.taken);
-        self.of(stream)?.take(record, has_time)
+        let mut streams = self.storage.iter().flat_map(|storage| &storage.streams);
+        let routed = streams.find(|it| it.topics.iter().any(|filter| filter.matches(record.event().topic_bytes())));
+        let routed = routed.map(|stream| stream.name.clone());
+        self.of(stream.or(routed.as_deref()))?.take(record, has_time)
     }
 
     /// Closes all streams and prints their record counts. Records read before an error are kept and included in the
