@@ -230,6 +230,7 @@ fn a_reload_refuses_filters_that_would_skip_or_repeat_events() {
     engine.wait_until("a backlog", |status| (0..2_usize).all(|at| status["bridges"][at]["state"] == "failing"));
     for (case, topic, filter, reason) in [
         ("a mistyped filter", "orders/1", "odrers/#", "would skip the events"),
+        ("a renamed topic", "sales/1", "sales/#", "keep the old topics"),
         ("a sibling's stream", "orders/1", "orders/+", "repeat the events of bridge sibling"),
     ] {
         let error = reload(&engine, &config(topic, filter, "a")).expect_err(case);

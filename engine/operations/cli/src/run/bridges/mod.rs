@@ -190,7 +190,7 @@ impl BridgeSupervisor {
         }))
     }
 
-    /// Refuses a filter that looks mistyped for a bridge that is behind, because it would skip the whole backlog.
+    /// Refuses a filter that would skip a failing bridge's whole backlog: a mistyped one, or one for renamed topics.
     fn protect_backlogs(&self, running: &Config, config: &Config, review: &Review) -> Result<(), String> {
         let behind = self.reported.iter().filter(|it| matches!(&*it.state.state, "failing" | "down"));
         for OwnBridge { group, .. } in behind {
@@ -198,7 +198,10 @@ impl BridgeSupervisor {
                 [&self.review, review].map(|all| all.bridges.iter().find(|it| it.group == *group))
                 && old.filter != new.filter
                 && unfed_warning(running, old).is_none()
-                && let Some(warning) = unfed_warning(config, new)
+                && let Some(warning) = unfed_warning(config, new).or_else(|| {
+                    let advice = "keep the old topics in it until the bridge has caught up";
+                    unfed_warning(running, new).map(|_| format!("bridge {}: filter: {advice}", new.name))
+                })
             {
                 return Err(format!("{warning}. The new filter would skip the events that wait for the target"));
             }
