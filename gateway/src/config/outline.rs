@@ -2,6 +2,7 @@
 
 use eventstream_bridging::{BridgeOutline, FieldUse};
 use ureq::http::Uri;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Added, Bridge, FileRule, LineFormat, RecordKey, Target};
 use crate::template::Placeholder;
@@ -76,6 +77,7 @@ impl Bridge {
             condition: self.payload_filter.clone(),
             stream: self.stream.clone(),
             target: self.target.describe(),
+            path_hash: self.target.path_hash(),
             reads_all_streams: self.is_in_engine_file,
             time_zone: self.time_zone.clone().map(|(text, _)| text),
             writes_syslog_lines: matches!(&self.target, Target::File(it) if it.all_rules().iter().any(FileRule::is_syslog)),
@@ -85,6 +87,11 @@ impl Bridge {
 }
 
 impl Target {
+    fn path_hash(&self) -> Option<u64> {
+        let Self::Http(http) = self else { return None };
+        Some(xxh3_64(format!("{} {}", http.uri().ok()?.path(), http.index).as_bytes()))
+    }
+
     /// Returns the destination. Of a URL it has only the host and port, because any other part can be a secret.
     pub fn describe(&self) -> String {
         let host = |uri: Result<Uri, String>| {

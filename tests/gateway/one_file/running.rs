@@ -236,6 +236,7 @@ fn a_reload_refuses_filters_that_would_skip_or_repeat_events() {
         let error = reload(&engine, &config(topic, filter, "a")).expect_err(case);
         assert!(error.contains(reason), "{case}: {error}");
     }
+    reload(&engine, &config("orders/1", "orders/+", "b")).expect("another path is another target");
     engine.drain().assert_balanced();
 }
 

@@ -67,7 +67,9 @@ pub fn overlap_warning(config: &Config, review: &Review, bridge: &BridgeOutline)
         return None;
     }
     let feeds = Feed::all(config);
-    let mut alike = review.bridges.iter().filter(|it| it.target == bridge.target && it.condition == bridge.condition);
+    let mut alike = review.bridges.iter().filter(|it| {
+        it.target == bridge.target && it.path_hash == bridge.path_hash && it.condition == bridge.condition
+    });
     let other = alike.find(|other| {
         let mut shared = feeds.iter().filter(|feed| feed.reaches(&bridge.filter) && feed.reaches(&other.filter));
         shared.any(|feed| other.stream.as_deref() == Some(feed.streams(config)[0]))
