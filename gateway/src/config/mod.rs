@@ -238,6 +238,7 @@ impl Bridge {
             "replicated": replicated,
             "since_ns": holder.and(Some(plan.since_ns)),
             "former_filter": plan.former_filter,
+            "known_filters": plan.known_filters,
         });
         let start = match self.start {
             From::Earliest => Start::Earliest,

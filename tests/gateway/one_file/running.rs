@@ -297,5 +297,13 @@ fn a_rolling_edit_waits_for_a_leader_that_has_it() {
     wait_until("the refusal", || others.iter().any(|(_, it)| it.status()["bridges"].to_string().contains("mismatch")));
     others.iter().for_each(|(at, node)| _ = reload(node, &config(*at, "orders/#")).unwrap());
     expect("orders/c");
+    // A bridge that returns with a narrower filter is not outdated.
+    for (at, node) in &others {
+        reload(node, &(base(*at) + "bridges: []")).unwrap();
+        wait_until("the gateway's exit", || child_of(node).is_none());
+        reload(node, &config(*at, "orders/d")).unwrap();
+    }
+    send(&others[0].1, "orders/d");
+    expect("orders/d");
     others.into_iter().for_each(|(_, node)| node.drain().assert_balanced());
 }

@@ -59,6 +59,8 @@ pub struct BridgePlan {
     /// The Unix time at which its filter and stream were set, and the filter before that.
     pub since_ns: u64,
     pub former_filter: Option<String>,
+    /// The latest filters that its group has had in this node's file.
+    pub known_filters: Vec<String>,
     /// The reason why it must not start.
     pub wait_reason: Option<String>,
 }

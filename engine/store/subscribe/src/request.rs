@@ -81,6 +81,8 @@ pub struct BridgeClaim {
     /// The UNIX time at which the filter was set, and the filter before that.
     pub since_ns: Option<u64>,
     pub former_filter: Option<String>,
+    /// The latest filters that its group has had in this node's file.
+    pub known_filters: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

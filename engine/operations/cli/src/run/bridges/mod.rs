@@ -246,7 +246,7 @@ impl BridgeSupervisor {
         let written = Roster::of(&text.unwrap_or_default(), time_ns);
         let previous = self.roster.take().or_else(|| Roster::load(config.storage.directory.as_ref()?));
         let mut roster = written.after(&previous.clone().unwrap_or_else(|| {
-            let names = control.names().filter(|_| !written.0.is_empty());
+            let names = control.names().filter(|_| !written.bridges.is_empty());
             written.guess_previous(&names.and_then(|names| names.list().ok()).unwrap_or_default())
         }));
         if let Some(previous) = previous.as_ref().filter(|previous| **previous != roster) {
@@ -254,7 +254,7 @@ impl BridgeSupervisor {
         }
         self.is_roster_unsaved |= roster != previous.unwrap_or_default();
         self.warnings = warnings(&config, &path, &self.review);
-        for RosterEntry { plan, .. } in &self.roster.insert(roster).0 {
+        for RosterEntry { plan, .. } in &self.roster.insert(roster).bridges {
             self.warnings.extend(plan.wait_reason.as_ref().map(|reason| format!("bridge {}: {reason}", plan.name)));
         }
         for warning in self.warnings.iter().chain(&self.review.mistakes) {
@@ -282,7 +282,11 @@ impl BridgeSupervisor {
             let port = control.ports().tcp.unwrap_or_default();
             request.engine.address = own_address(config.listen.tcp_address, port).to_string();
             (request.engine.holder, request.engine.is_in_cluster) = (Some(self.holder), config.cluster.is_on());
-            Request { task: Task::Run, plans: roster.0.iter().map(|entry| entry.plan.clone()).collect(), ..request }
+            Request {
+                task: Task::Run,
+                plans: roster.bridges.iter().map(|entry| entry.plan.clone()).collect(),
+                ..request
+            }
         });
         errors.extend(self.gateway.run(control, wanted, has_checked).err());
         self.retry_at = (!errors.is_empty()).then(|| Instant::now() + RETRY_INTERVAL);
@@ -308,7 +312,7 @@ impl BridgeSupervisor {
             OwnBridge { group, state, is_unlinked }
         };
         let bridges = match is_unlinked {
-            true => Vec::from_iter(self.roster.iter().flat_map(|roster| &roster.0).map(unknown).map(own)),
+            true => Vec::from_iter(self.roster.iter().flat_map(|roster| &roster.bridges).map(unknown).map(own)),
             false => Vec::from_iter(states.iter().map(known).map(own)),
         };
         if !is_unlinked && self.gateway.is_up_to_date() {

@@ -2,6 +2,7 @@
 //!
 //! It reads the file as it is written, because only the gateway knows the values of variables.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -15,9 +16,15 @@ use serde::{Deserialize, Serialize};
 use super::LOG_TARGET;
 
 const FILE: &str = "bridge-roster";
+/// Number of filters that are kept for a group. Each of its subscribe requests lists them.
+const FILTERS_MAX: usize = 8;
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Roster(pub Vec<RosterEntry>);
+pub struct Roster {
+    pub bridges: Vec<RosterEntry>,
+    /// The latest filters of each group, also of removed ones, because their positions remain.
+    filters: BTreeMap<String, Vec<String>>,
+}
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -51,7 +58,9 @@ impl Roster {
             })
         };
         match document.as_ref().and_then(|document| document.child("bridges")).map(|node| &node.value) {
-            Some(Value::List(bridges)) => Self(bridges.iter().filter_map(entry).collect()),
+            Some(Value::List(bridges)) => {
+                Self { bridges: bridges.iter().filter_map(entry).collect(), ..Self::default() }
+            }
             _ => Self::default(),
         }
     }
@@ -77,19 +86,19 @@ impl Roster {
         let is_new =
             |entry: &&RosterEntry| stored.iter().all(|it| it.name != entry.group) && !entry.group.contains('$');
         let previous = |Listed { name, filter, is_of_bridge, .. }: &Listed| {
-            let alike = self.0.iter().filter(is_new).find(|entry| *is_of_bridge && entry.filter == *filter);
+            let alike = self.bridges.iter().filter(is_new).find(|entry| *is_of_bridge && entry.filter == *filter);
             Some(RosterEntry { group: name.clone(), filter: filter.clone(), ..self.find(name).or(alike)?.clone() })
         };
-        Self(stored.iter().filter_map(previous).collect())
+        Self { bridges: stored.iter().filter_map(previous).collect(), ..Self::default() }
     }
 
     fn find(&self, group: &str) -> Option<&RosterEntry> {
-        self.0.iter().find(|entry| entry.group == group)
+        self.bridges.iter().find(|entry| entry.group == group)
     }
 
     /// Dates a new filter from the previous edit, if that never reached the stored position.
     pub fn keep_unapplied(&mut self, previous: &Self, stored: &[Listed]) {
-        for RosterEntry { plan, group, filter, .. } in &mut self.0 {
+        for RosterEntry { plan, group, filter, .. } in &mut self.bridges {
             if let Some(old) = previous.find(group)
                 && let Some(former) = &old.plan.former_filter
                 && *former != old.filter
@@ -104,8 +113,16 @@ impl Roster {
     /// Completes the plans, given the `previous` bridges.
     pub fn after(&self, previous: &Self) -> Self {
         let is_removed = |old: &&RosterEntry| self.find(&old.group).is_none();
+        let mut filters = previous.filters.clone();
+        for RosterEntry { group, filter, .. } in previous.bridges.iter().chain(&self.bridges) {
+            let latest = filters.entry(group.clone()).or_default();
+            latest.retain(|it| it != filter);
+            latest.insert(0, filter.clone());
+            latest.truncate(FILTERS_MAX);
+        }
         let planned = |mut entry: RosterEntry| {
-            let started = previous.0.iter().flat_map(RosterEntry::origins).find(|old| old.group == entry.group);
+            entry.plan.known_filters.clone_from(&filters[&entry.group]);
+            let started = previous.bridges.iter().flat_map(RosterEntry::origins).find(|old| old.group == entry.group);
             let known = started.or(previous.find(&entry.group));
             match known {
                 Some(old) if (&old.filter, &old.stream) == (&entry.filter, &entry.stream) => {
@@ -115,13 +132,13 @@ impl Roster {
                 _ => {
                     // The filter may have changed when the bridge began to wait.
                     let is_waiting = |old: &&RosterEntry| old.predecessors.iter().any(|it| it.group == entry.group);
-                    let waiting = previous.0.iter().filter(is_waiting).find(|old| old.filter == entry.filter);
+                    let waiting = previous.bridges.iter().filter(is_waiting).find(|old| old.filter == entry.filter);
                     entry.plan.since_ns = waiting.unwrap_or(&entry).plan.since_ns;
                     entry.plan.former_filter = started.map(|old| old.filter.clone());
                 }
             }
             if !entry.has_explicit_group {
-                let alike = previous.0.iter().filter(is_removed).filter(|old| old.target == entry.target);
+                let alike = previous.bridges.iter().filter(is_removed).filter(|old| old.target == entry.target);
                 let origins = known.map_or_else(|| Vec::from_iter(alike), |old| vec![old]);
                 entry.predecessors =
                     origins.into_iter().flat_map(RosterEntry::origins).filter(is_removed).cloned().collect();
@@ -136,7 +153,8 @@ impl Roster {
             });
             entry
         };
-        Self(self.0.iter().cloned().map(planned).collect())
+        let bridges = self.bridges.iter().cloned().map(planned).collect();
+        Self { bridges, filters }
     }
 }
 
@@ -167,7 +185,7 @@ mod tests {
         ] {
             let text = format!("bridges: [{{name: {keys}, filter: x, target: {{{target}: {{}}}}}}]");
             roster = Roster::of(&text, 0).after(&roster);
-            assert_eq!(roster.0[0].predecessors.first().map(|it| &*it.group), predecessor, "{case}");
+            assert_eq!(roster.bridges[0].predecessors.first().map(|it| &*it.group), predecessor, "{case}");
         }
     }
 
@@ -185,8 +203,16 @@ mod tests {
             });
             let mut roster = with_filter("c", 3).after(&previous);
             roster.keep_unapplied(&previous, &[serde_json::from_value(stored).unwrap()]);
-            let plan = &roster.0[0].plan;
+            let plan = &roster.bridges[0].plan;
             assert_eq!((plan.since_ns, plan.former_filter.as_deref()), (since_ns, Some(stored_filter)), "{case}");
         }
+    }
+
+    #[test]
+    fn earlier_filters_stay_known_through_edits_and_a_removal() {
+        let files = [with_filter("a", 1), with_filter("b", 2), Roster::default(), with_filter("c", 3)];
+        let roster = files.iter().fold(Roster::default(), |previous, file| file.after(&previous));
+        assert_eq!(roster.bridges[0].plan.known_filters, ["c", "b", "a"]);
+        assert!(with_filter("c", 4).after(&roster) == roster, "a changed plan would restart the bridge");
     }
 }

@@ -51,7 +51,7 @@ impl DurableConsumers {
         let found = [kind, NameKind::Group, NameKind::Durable].into_iter().find_map(|kind| self.known(joining, kind));
         let Some(id) = found.filter(|id| self.may_edit(*id, joining)) else { return Ok(()) };
         let (old, condition) = (&self.consumers[&id], asked.payload_filter.as_deref());
-        let knows_old = claim.former_filter.as_deref().is_some_and(|it| it == old.filter.as_str() || it.contains("${"));
+        let knows_old = claim.known_filters.iter().any(|it| it == old.filter.as_str() || it.contains("${"));
         if old.is_shared && claim.holder.is_some() && !knows_old && !asked.filter.covers(&old.filter) {
             // This node's file lacks another node's edit. The join fails, so that the new topics' events wait.
             return Ok(());
