@@ -67,11 +67,17 @@ impl Roster {
 
     pub fn load(directory: &Path) -> Option<Self> {
         let path = directory.join(FILE);
-        let read = std::fs::read(&path).and_then(|it| checked_line::decode(&it).ok_or(ErrorKind::InvalidData.into()));
+        let read = std::fs::read(&path).and_then(|it| Self::decode(&it).ok_or(ErrorKind::InvalidData.into()));
         if let Some(error) = read.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
             tracing::warn!(target: LOG_TARGET, file = %path.display(), %error, "cannot read the last run's bridges; a renamed one may start over");
         }
         read.ok()
+    }
+
+    /// Also accepts the first format, which is only the list of bridges.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let list = checked_line::decode(bytes).map(|bridges| Self { bridges, ..Self::default() });
+        list.or_else(|| checked_line::decode(bytes))
     }
 
     pub fn save(&self, directory: &Path) -> Result<(), String> {
@@ -191,6 +197,14 @@ mod tests {
 
     fn with_filter(filter: &str, since_ns: u64) -> Roster {
         Roster::of(&format!("bridges: [{{name: out, filter: {filter}, target: {{file: {{}}}}}}]"), since_ns)
+    }
+
+    #[test]
+    fn both_formats_are_read() {
+        let roster = with_filter("a", 1);
+        for text in [checked_line::encode(&roster), checked_line::encode(&roster.bridges)] {
+            assert!(Roster::decode(text.as_bytes()) == Some(roster.clone()), "{text}");
+        }
     }
 
     #[test]
