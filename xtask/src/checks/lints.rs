@@ -1,4 +1,4 @@
-//! Builds every target with clippy as the compiler, and fails on any warning.
+//! Builds targets with clippy as the compiler, and fails on any warning.
 //!
 //! The warnings are counted instead of denied, so that the tests can still run.
 
@@ -12,9 +12,9 @@ use serde_json::Value;
 use crate::build::cargo_for_tests;
 use crate::outcome::Outcome;
 
-pub fn build(features: &str) -> Result<Outcome> {
+pub fn build(targets: &[&str], features: &str) -> Result<Outcome> {
     let mut command = cargo_for_tests(&["build"], features);
-    command.args(["--all-targets", "--message-format", "json"]);
+    command.args(targets).args(["--message-format", "json"]);
     println!("    {}", shown(&command));
     let (mut cargo, messages) = Process::spawn_piped(&mut command)?;
     let (count, status) = (print_diagnostics(messages), cargo.wait());

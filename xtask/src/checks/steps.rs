@@ -73,7 +73,7 @@ const TIDY: Step = step("tidy", "rules for source, layering and documentation", 
 const FMT: Step = step("fmt", "formatting", &[Purpose::Style], |_| checked(cargo().args(["fmt", "--all", "--check"])));
 const PYTHON: Step = step("python", "ruff and mypy on new files", &[], |context| python::check(context.installer));
 const CLIPPY: Step =
-    step("clippy", "builds every target, with lints", &[Purpose::Style], |context| lints::build(context.features));
+    step("clippy", "builds every target, with lints", &[Purpose::Style], |context| lints::build(&["--all-targets"], context.features));
 
 pub const CHECK: &[Step] = &[TIDY, FMT, PYTHON, CLIPPY, step("tests", "unit and pipeline tests", &[], unit_tests)];
 
@@ -82,12 +82,13 @@ pub const TEST: &[Step] = &[
     FMT,
     PYTHON,
     step("javascript", "lints and types of the web page", &[], |context| javascript::check(context.installer)),
-    CLIPPY,
+    step("clippy", "builds the tests, with lints", &[Purpose::Style], |context| lints::build(&["--bins", "--examples", "--tests"], context.features)),
     step("tests", "unit and integration tests", &[], all_tests),
     step("doctests", "examples in the API docs, and code that must not compile", &[], doctests),
 ];
 
 pub const VERIFY: &[Step] = &[
+    CLIPPY,
     step("simulator", "the replicated stream under faults", &[], simulator),
     step("chaos", "a cluster of real processes under random faults", &[], chaos),
     step("soak", "mixed traffic with pauses, floods, reloads and takeovers", &[], soak),
