@@ -101,6 +101,8 @@ impl Parser<'_> {
                 Kind::Text => "text in quotes",
                 Kind::Any => "a number, an address, `true`, `false` or text in quotes",
             });
+            let mut nearby = self.tokens.iter().skip(self.index.saturating_sub(1)).take(3);
+            let is_ordered = nearby.any(|(_, token)| matches!(token, Token::Symbol("<" | "<=" | ">" | ">=" | "..")));
             let advice = match kind {
                 _ if !is_quoted && text.eq_ignore_ascii_case("null") => {
                     format!("; null counts as absent, so test it with `not {0}` or `{0}`", shown(name))
@@ -112,6 +114,9 @@ impl Parser<'_> {
                 _ if name == "tcp_flags" => format!("; join flags with `+`, from {}", TCP_FLAGS.join(", ")),
                 Kind::Any if !names.is_empty() => {
                     format!("; {} (text needs quotes)", suggest(text, names.iter().map(|(name, _)| *name)))
+                }
+                Kind::Text if is_ordered && number.is_some() => {
+                    r#"; as text, "9" is above "10", so use `matches`, or `extract` a log's field with `types`"#.into()
                 }
                 Kind::Text | Kind::Any => format!("; did you mean \"{}\"?", shown(text)),
                 _ if names.is_empty() => String::new(),
