@@ -145,7 +145,12 @@ impl Marks {
     fn external_sides(&self, flow: &impl Record, exporter: Address, now_ns: i64) -> [bool; 2] {
         match &self.edge {
             Edge::Known(filter, reversal, last_seconds) => {
-                let sides = [filter.matches(flow), filter.matches(&reversal.apply(flow))];
+                // `in_if != 2` must not select an unknown interface. A probe that knows neither matches by its address.
+                let [has_in, has_out] = self.interfaces.map(|field| matches!(flow.get(field), Value::Unsigned(1..)));
+                let sides = [
+                    (has_in || !has_out) && filter.matches(flow),
+                    (has_out || !has_in) && filter.matches(&reversal.apply(flow)),
+                ];
                 let last_second = &last_seconds[usize::from(sides.contains(&true))];
                 if last_second.load(Relaxed) != now_ns / SECOND_NS {
                     last_second.store(now_ns / SECOND_NS, Relaxed);

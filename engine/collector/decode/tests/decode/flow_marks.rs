@@ -81,7 +81,7 @@ fn the_monitors_of_a_switch_without_templates_survive_a_restart() {
 
 #[test]
 fn totals_count_at_the_external_interfaces() {
-    let mut input = Input::new(marking(Some("exporter == 192.0.2.1 and in_if in {1, 3}")));
+    let mut input = Input::new(marking(Some("exporter == 192.0.2.1 and in_if != 2")));
     for (case, router, flow, expected) in [
         ("core router", 2, [1, 2, 0], "uncounted"),
         ("inbound", 1, [1, 2, 0], "in_external"),
@@ -90,6 +90,7 @@ fn totals_count_at_the_external_interfaces() {
         ("outbound egress", 1, [2, 1, 1], "in_copy out_external"),
         ("its copy", 1, [2, 1, 0], "out_copy out_external uncounted"),
         ("its copy without out_if", 1, [2, 0, 0], "uncounted"),
+        ("no interfaces", 1, [0, 0, 0], "in_external out_external"),
         ("transit", 1, [3, 1, 0], "out_copy in_external out_external"),
         ("its copy", 1, [3, 1, 1], "in_copy in_external out_external uncounted"),
     ] {
