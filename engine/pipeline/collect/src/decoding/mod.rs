@@ -287,7 +287,9 @@ impl DecodingState {
         if let count @ 1.. = self.forgotten_gauges.load(Ordering::Relaxed) {
             records.refused.insert("gauges".to_owned(), count);
         }
-        let decoder = lock(&self.decoder).upgrade();
+        // After a start or reload, internal routers may export a minute before those at the edge.
+        let is_settled = |decoder: &Arc<InputDecoder>| unix_now_ns() - decoder.created_ns > 90_000_000_000;
+        let decoder = lock(&self.decoder).upgrade().filter(is_settled);
         records.is_external_unmatched = decoder.is_some_and(|decoder| decoder.plan.is_external_unmatched());
         InputRecords { rows, dead_lettered, prometheus: self.export.counts(), ..records }
     }
