@@ -11,10 +11,10 @@
 //! ```
 
 mod cluster;
-#[path = "../common/mod.rs"]
 mod common;
 mod logs;
 mod node;
+mod one_node;
 mod senders;
 
 use std::collections::BTreeMap;

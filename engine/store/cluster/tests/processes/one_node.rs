@@ -1,7 +1,5 @@
 //! Tests a single-node cluster on real files, through the public API.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::Path;
@@ -16,7 +14,7 @@ use eventstream_cluster::recovery::Survivor;
 use eventstream_cluster::{Age, Claim, Job, Node, Place, Role, create, transport};
 use tempfile::TempDir;
 
-use common::{Follower, Plain, options, record};
+use crate::common::{Follower, Plain, options, record};
 
 const TICK_NS: u64 = 1_000_000;
 
