@@ -58,9 +58,11 @@ fn rows_count_in_their_windows_and_their_gaps_are_reported() {
 
 #[test]
 fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
-    let (dir, copy, [port]) = (DataDir::new(), DataDir::new(), free_ports());
-    let input =
-        format!("inputs: [{{udp_port: {port}, decode: json, topic: a, summaries: [{{topic: rows, every: 1h}}]}}]");
+    let (dir, copy, [port, flow_port]) = (DataDir::new(), DataDir::new(), free_ports());
+    let input = format!(
+        "inputs: [{{udp_port: {port}, decode: json, topic: a, summaries: [{{topic: rows, every: 1h}}]}}, \
+         {{udp_port: {flow_port}, decode: flow, topic: flows, mark_copies: true}}]"
+    );
     let start = |dir: &DataDir| Setup::default().config(&format!("{}{input}\n", dir.storage(""))).start();
     let count = |engine: &Engine, arguments: &[&str]| {
         search(&[arguments, &["--count", "--csv", "--address", &address(engine)]].concat())
@@ -76,6 +78,10 @@ fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
     let engine = start(&dir);
     let rows = count(&engine, &["rows"]);
     assert!(rows.stdout.contains('2') && rows.stderr.is_empty(), "{rows:?}");
+    for (by, adds_routers) in [("protocol", true), ("exporter", false)] {
+        let sum = search(&["flows", "--sum", "bytes", "--by", by, "--address", &address(&engine)]);
+        assert_eq!(sum.stderr.contains("two routers"), adds_routers, "{sum:?}");
+    }
 
     engine.kill();
     let engine = start(&dir);

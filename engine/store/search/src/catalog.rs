@@ -115,6 +115,13 @@ impl Catalog {
         wanted.map(|summary| (summary.every_ms + summary.spread_ms) as i64 * 1_000_000).max()
     }
 
+    /// Returns whether `topics` select all routers of an input that does not know the edge of the network.
+    pub(super) fn lacks_edge(&self, topics: &[TopicFilter]) -> bool {
+        let sources = self.sources.iter().filter(|source| source.lacks_edge);
+        let mut own = sources.flat_map(|source| source.summaries.iter().map(|it| &it.topic).chain(&source.topic));
+        own.any(|topic| TopicFilter::parse(topic).is_ok_and(|own| topics.iter().any(|wanted| wanted.covers(&own))))
+    }
+
     /// Returns the fields that the inputs of `topics` look up for only one end of a flow.
     pub(super) fn one_sided_fields(&self, topics: &[TopicFilter]) -> Vec<String> {
         let is_wanted = |topic: &String| TopicFilter::parse(topic).is_ok_and(|filter| overlaps(&filter, topics));

@@ -329,6 +329,12 @@ impl<E> Execution<'_, E> {
         self.end.warnings.extend(self.order.warning(&self.plan.output).filter(|_| !self.has_late_row));
         let query = &self.plan.query;
         self.end.warnings.extend(query.one_sided_warning(&catalog.one_sided_fields(&self.plan.topics)));
+        // The web page finds the routers behind each figure itself.
+        if self.plan.sums_routers && self.plan.chart.is_none() && catalog.lacks_edge(&self.plan.topics) {
+            let message = "the sum counts traffic twice if it passes two routers; select or group by `exporter`, or \
+                           mark the edge of your network with the input's `external`";
+            self.end.warnings.push(message.into());
+        }
         // The web page spreads by default, also events that have no times.
         let is_asked = |name: &&str| self.plan.chart.is_none() || !matches!(*name, "start" | "end");
         self.end.warnings.extend(query.unseen_fields().filter(is_asked).map(|name| {

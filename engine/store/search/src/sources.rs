@@ -14,6 +14,9 @@ pub struct Source {
     pub topic: Option<String>,
     /// The filter for the interfaces at the edge of the network.
     external: Option<String>,
+    /// Whether it marks the copies within a router, but not those across routers.
+    #[serde(skip)]
+    pub(super) lacks_edge: bool,
     pub summaries: Vec<SummarySource>,
     /// The fields that are looked up for only one end of a flow.
     #[serde(skip)]
@@ -64,6 +67,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             },
             topic: keeps_records.then(|| filter_of(input, input.topic.as_str())),
             external: decoding.and_then(|decoding| decoding.external.clone()),
+            lacks_edge: decoding.is_some_and(|decoding| decoding.mark_copies && decoding.external.is_none()),
             summaries: summaries.collect(),
             one_sided: with_lookups
                 .and_then(|spec| Plan::new(spec).ok())
