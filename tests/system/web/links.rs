@@ -89,6 +89,8 @@ fn which_link_was_fullest_last_week_and_who_filled_it() {
     browser.wait_for_text("#groups", "branch");
     assert_eq!(column(&mut browser, "95th percentile")[0], "874 Mbit/s ⚠");
     browser.wait_for_text("#notices", "from an earlier configuration");
+    browser.visit("explore?topic=%23&range=8h&unit=bits&by=exporter");
+    browser.wait_for_text("#groups", "may count twice");
     // Only the flows have addresses.
     browser.visit("links?range=8h&where=src_addr==10.2.2.2");
     browser.wait_for_text("#status", "192.0.2.1 uplink");

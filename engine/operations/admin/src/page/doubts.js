@@ -9,7 +9,7 @@ import { toEvent } from './event.js';
 import { counted, duration } from './format.js';
 import { selection, times } from './query.js';
 import { sum } from './rates.js';
-import { toNumber } from './series.js';
+import { firstStoredMs, toNumber } from './series.js';
 import { timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
@@ -30,10 +30,10 @@ const CAUSES = {
   'may count twice': 'Ingress and egress records of the same traffic were stored without `mark_copies`, so it counts twice for ROUTERS.',
 };
 /** @type {[RegExp, string][]} The warnings of a search that apply to all of its figures, and their labels. */
-const WARNINGS = [[/^summary rows may be missing/, 'missing rows'], [/than `spread`/, 'long flows']];
+const WARNINGS = [[/^summary rows may be missing/, 'missing rows'], [/than `spread`/, 'long flows'], [/^the sum mixes/, 'may count twice']];
 const SEVERAL_ROUTERS = {
   label: 'may count twice',
-  text: "Traffic counts at each router that it passes, so a sum over several routers may count it twice. Select one exporter, or for totals, mark the edge of your network with the input's `external`.",
+  text: "Traffic counts at each router that it passes, so a sum over several routers may count it twice. Select one exporter, or for totals, mark the edge of your network with the input's `external`, which applies only to new traffic.",
 };
 const FEW_SAMPLES = {
   label: 'few samples',
@@ -111,6 +111,11 @@ export class Doubts {
     // Without a summary that describes the routers, an hour of flows stands for a range of summary rows.
     if (described) await this.#examineRows({ filter: described.topic, ...times(query) }, spreadMs);
     else if (flows) await this.#examineFlows({ filter: flows, ...times(summary ? lastHour : query) }, spreadMs);
+    if (this.#isAtEdge && described?.by.includes('in_external')) {
+      // Rows from before `external` was set have no external interface.
+      const firstMs = (/** @type {object} */ more) => firstStoredMs(this.#searches, described.topic, query.sinceMs, more);
+      this.#isAtEdge = await firstMs({ where: 'in_external' }) <= await firstMs({}) + 1.5 * described.every_ms;
+    }
     if (!summary && query.nowMs - query.sinceMs < HOUR_MS) await this.#examineUnreported(query);
     return this;
   }
@@ -133,7 +138,8 @@ export class Doubts {
   /** @param {object} search @param {number} spreadMs */
   async #examineFlows(search, spreadMs) {
     const by = ['exporter', 'sampling_rate', 'direction', ...(this.#isAtEdge ? ['uncounted', 'in_external', 'out_external'] : [])];
-    const rows = await rowsOf(this.#searches, { ...search, where: ONCE.in_if, by, sum: ['bytes', 'packets', 'lost_flows'], max: spreadMs < Infinity ? ['long_duration'] : [] });
+    // Only summary rows have a `count`.
+    const rows = await rowsOf(this.#searches, { ...search, where: `${ONCE.in_if} and not count`, by, sum: ['bytes', 'packets', 'lost_flows'], max: spreadMs < Infinity ? ['long_duration'] : [] });
     this.#addRouters(rows, spreadMs);
     // Flows from before `external` was set have none of its marks.
     this.#isAtEdge &&= !isCommon(rows, (row) => !row.uncounted && !row.in_external && !row.out_external);
@@ -162,7 +168,9 @@ export class Doubts {
   async examineGroups(query, by) {
     await this.examine(query);
     const search = { ...selection(query), ...times(query), by: [...new Set([...by, 'exporter'])], sum: [this.#field], top: GROUPS_MAX };
-    [this.#by, this.#parts] = [by, this.#routers.size > 1 ? await rowsOf(this.#searches, search) : []];
+    // A user may be allowed to read a summary, but not the topics that describe its routers.
+    const isUnknown = this.#routers.size === 0 && summaryOf(query)?.by.includes('exporter');
+    [this.#by, this.#parts] = [by, this.#routers.size > 1 || isUnknown ? await rowsOf(this.#searches, search) : []];
   }
 
   /**
@@ -187,7 +195,7 @@ export class Doubts {
   ofRouters(parts, amounts) {
     const [routers, weights] = [parts.map(({ exporter }) => this.#routers.get(exporter)), parts.map((part) => toNumber(part[this.#field] ?? 1))];
     const labels = /** @type {(keyof typeof CAUSES)[]} */ (Object.keys(CAUSES)).filter((label) => routers.some((router) => typeof router?.faults[label] === 'string'));
-    const shared = [...this.#common, ...labels.map((label) => this.#explain(label)), ...(new Set(routers).size > 1 && !this.#isAtEdge ? [SEVERAL_ROUTERS] : [])];
+    const shared = [...this.#common, ...labels.map((label) => this.#explain(label)), ...(parts.some(({ exporter }) => exporter !== parts[0].exporter) && !this.#isAtEdge ? [SEVERAL_ROUTERS] : [])];
     const perSample = sum(routers.map((router, at) => (router?.perSample[this.#field] ?? 0) * weights[at])) / sum(weights);
     const doubts = amounts.map((amount) => (amount > 0 && amount < SAMPLES_MIN * perSample ? [...shared, FEW_SAMPLES] : shared));
     this.#searches.warn(doubts.flat().map(({ text }) => text));

@@ -39,7 +39,7 @@ const FILTER_NOTE = 'Select a value to filter by it.';
  * @param {import('./query.js').Source['summaries'][number]} summary
  */
 function viewOf({ by, sum: [first = 'count'] }) {
-  const keys = by.filter((name) => !isDetail(name, by) && name !== 'sampling_rate');
+  const keys = by.filter((name) => !isDetail(name, by) && name !== 'sampling_rate' && !(name === 'in_external' && by.includes('in_if')));
   const shown = keys.filter((name) => name !== 'exporter' || keys.length === 1 || keys.some(isInterface));
   return { by: shown.join() || 'none', unit: first === 'bytes' ? 'bits' : `sum:${first}` };
 }

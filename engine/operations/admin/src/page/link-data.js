@@ -29,7 +29,7 @@ const keysOf = (field) => ['exporter', field, `${field}_name`, `${field}_speed`,
  * @param {Query} query @param {Side['field']} field
  */
 function summaryTopic(query, field) {
-  const [needed, allowed] = [['exporter', field, ...fieldsOf(query.where)], [...keysOf(field), 'exporter_description', 'sampling_rate']];
+  const [needed, allowed] = [['exporter', field, ...fieldsOf(query.where)], [...keysOf(field), 'exporter_description', 'sampling_rate', 'in_external']];
   const topics = flowInputs(query).map((input) => covers(query.topic, input.topic ?? '#') && input.summaries.find(({ by, sum, where, every_ms: everyMs }) => (
     needed.every((name) => by.includes(name)) && by.every((name) => allowed.includes(name)) && sum.includes('bytes') && everyMs === BILLING_MS
       && (where?.split(' and ') ?? []).every((test) => CARRIED[field].split(' and ').includes(test))))?.topic);

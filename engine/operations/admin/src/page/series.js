@@ -52,9 +52,9 @@ function groupsOf({ series, totals, has_other: hasOther }, by) {
  * Returns the time at which the first event of some topics was stored, from `sinceMs` on.
  * @param {import('./search.js').Searches} searches @param {string} topic @param {number} sinceMs
  */
-export async function firstStoredMs(searches, topic, sinceMs) {
+export async function firstStoredMs(searches, topic, sinceMs, more = {}) {
   let firstMs = Infinity;
-  await searches.probe({ filter: topic, since: toAddress(Math.max(sinceMs, 0)), limit: 1 }, (line) => line.topic && (firstMs = toEvent(line).ms));
+  await searches.probe({ filter: topic, since: toAddress(Math.max(sinceMs, 0)), limit: 1, ...more }, (line) => line.topic && (firstMs = toEvent(line).ms));
   return firstMs;
 }
 
