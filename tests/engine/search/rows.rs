@@ -78,9 +78,15 @@ fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
     let engine = start(&dir);
     let rows = count(&engine, &["rows"]);
     assert!(rows.stdout.contains('2') && rows.stderr.is_empty(), "{rows:?}");
-    for (by, adds_routers) in [("protocol", true), ("exporter", false)] {
-        let sum = search(&["flows", "--sum", "bytes", "--by", by, "--address", &address(&engine)]);
-        assert_eq!(sum.stderr.contains("two routers"), adds_routers, "{sum:?}");
+    // NetFlow v5 with one flow, in which every byte is 1.
+    let export = [&[0_u8, 5, 0, 1][..], &[0; 20], &[1; 48]].concat();
+    for router in ["1", "2"] {
+        UdpSocket::bind(format!("127.0.0.{router}:0")).unwrap().send_to(&export, ("127.0.0.1", flow_port)).unwrap();
+        engine.wait_until("the flow", |_| count(&engine, &["flows"]).stdout.contains(router));
+        for (by, adds_routers) in [("protocol", router == "2"), ("resource", router == "2"), ("exporter", false)] {
+            let sum = search(&["flows", "--sum", "bytes", "--by", by, "--address", &address(&engine)]);
+            assert_eq!(sum.stderr.contains("two routers"), adds_routers, "{sum:?}");
+        }
     }
 
     engine.kill();

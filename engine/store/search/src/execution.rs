@@ -102,6 +102,10 @@ impl Plan {
         if ranks_first {
             self.query.regroup(None, None);
         }
+        // The web page finds the routers behind each figure itself.
+        if self.chart.is_some() || !catalog.lacks_edge(&self.topics) {
+            self.query.ignore_routers();
+        }
         let scans = vec![(query.clone(), self.query.matcher())];
         let scan = Scan::new(&catalog.streams, &query, &scans[0].1, &offsets, self.limits.memory_bytes);
         // Check retention after starting the scan, because the scan reports all later deletions.
@@ -329,8 +333,7 @@ impl<E> Execution<'_, E> {
         self.end.warnings.extend(self.order.warning(&self.plan.output).filter(|_| !self.has_late_row));
         let query = &self.plan.query;
         self.end.warnings.extend(query.one_sided_warning(&catalog.one_sided_fields(&self.plan.topics)));
-        // The web page finds the routers behind each figure itself.
-        if self.plan.sums_routers && self.plan.chart.is_none() && catalog.lacks_edge(&self.plan.topics) {
+        if query.sums_routers() {
             let message = "the sum counts traffic twice if it passes two routers; select or group by `exporter`, or \
                            mark the edge of your network with the input's `external`";
             self.end.warnings.push(message.into());

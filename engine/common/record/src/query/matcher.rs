@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::largest::Largest;
 use super::record::{SpecialFields, StoredRecord, TextFields};
+use super::routers::Routers;
 use super::rows::Intervals;
 use super::screen::Requirement;
 use super::totals::Totals;
@@ -117,6 +118,7 @@ pub struct Matcher {
     /// `None` if the rows of summaries count when they were stored, like other events.
     pub(super) intervals: Option<Intervals>,
     pub(super) distortion: Option<Distortion>,
+    pub(super) routers: Option<Arc<Routers>>,
     wants_only_rows: bool,
     /// The forward direction, and the reverse one if it counts.
     directions: Vec<Direction>,
@@ -173,6 +175,7 @@ impl Matcher {
             largest: None,
             intervals: None,
             distortion: None,
+            routers: None,
             wants_only_rows: false,
             directions: [direction(false)].into_iter().chain(reverse).collect(),
             times: TimeParser::default(),
@@ -248,6 +251,9 @@ impl Matcher {
                 }
                 passes = summarize((summary, &self.scope), &record, time_ns, window.clone(), out);
                 examine(self.distortion.as_ref(), &record);
+                if let Some(routers) = self.routers.as_ref().filter(|it| passes && !it.has_several()) {
+                    routers.add_record(&record);
+                }
             }
             is_match |= passes;
             rank = rank.max(self.largest.as_ref().filter(|_| passes).and_then(|largest| largest.rank(&record)));

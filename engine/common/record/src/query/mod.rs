@@ -9,6 +9,7 @@ mod matched;
 mod matcher;
 mod record;
 mod renumber;
+mod routers;
 mod rows;
 mod screen;
 mod text;
@@ -28,6 +29,7 @@ use self::matcher::Compiled;
 pub use self::matcher::{Block, Matcher};
 use self::record::SpecialFields;
 pub use self::record::calculated_field;
+use self::routers::Routers;
 use self::rows::Intervals;
 pub use self::rows::SeenRows;
 use self::screen::Requirement;
@@ -111,6 +113,11 @@ impl PayloadQuery {
         if summary.is_some() || largest.is_some() || both_directions {
             special.add_counters(&mut schema)?;
         }
+        let keys = shared.iter().flat_map(|summary| summary.keys());
+        let names_router = keys
+            .chain(filter.iter().flat_map(Filter::fields))
+            .any(|field| matches!(schema.fields[field].0.as_str(), "exporter" | "exporter_name" | "source" | "topic"));
+        let exporter = if distortion.is_some() && !names_router { schema.resolve("exporter").ok() } else { None };
         let uses_fields = filter.is_some()
             || largest.is_some()
             || has_spread
@@ -122,6 +129,7 @@ impl PayloadQuery {
         let compiled = Compiled { filter, requirement, tested, warnings, summary: shared, special, expected };
         let mut matcher = Matcher::new(compiled, &schema, uses_fields);
         (matcher.distortion, matcher.largest) = (distortion, largest);
+        matcher.routers = exporter.map(|(field, _)| Arc::new(Routers::new(field)));
         matcher.scope.every = spec.filter(|_| has_spread).map(|spec| spec.every);
         let (matched, observed, overlap) = Default::default();
         Ok(Self { schema, matcher, matched, summary, observed, overlap })
@@ -235,6 +243,16 @@ impl PayloadQuery {
     pub fn one_sided_warning(&self, one_sided: &[String]) -> Option<String> {
         let name = one_sided.iter().find(|name| self.schema.names().any(|used| used == *name))?;
         self.observed.has_reverse.then(|| one_sided_message(name))
+    }
+
+    /// Saves the work for [`sums_routers`](Self::sums_routers), which then returns `false`.
+    pub fn ignore_routers(&mut self) {
+        self.matcher.routers = None;
+    }
+
+    /// Returns whether the query has added up the traffic of several routers, without selecting or grouping by router.
+    pub fn sums_routers(&self) -> bool {
+        self.matcher.routers.as_ref().is_some_and(|routers| routers.has_several())
     }
 
     /// Returns whether a summary has cut a long value, so that different values may share a row.

@@ -71,8 +71,6 @@ pub struct Plan {
     /// Bytes that every matching payload contains.
     pub(super) literal: Vec<u8>,
     pub(super) query: PayloadQuery,
-    /// Whether it adds up traffic without selecting or grouping by router.
-    pub(super) sums_routers: bool,
     pub(super) output: Output,
     pub(super) limit: Option<u64>,
     pub(super) limits: Limits,
@@ -161,10 +159,7 @@ impl Plan {
                 .ok_or_else(|| invalid("words", format!("`{}` has no letter or digit; use `text`", shown(word))))
         };
         query.set_words(search.words.iter().map(word).collect::<Result<_, _>>()?);
-        let names_router = |text: &String| ["exporter", "source", "topic"].into_iter().any(|name| text.contains(name));
         Ok(Self {
-            sums_routers: search.sum.iter().any(|name| matches!(name.trim(), "bytes" | "packets"))
-                && !search.by.iter().chain(&search.condition).any(names_router),
             topics,
             since_ns,
             until_ns,

@@ -94,6 +94,9 @@ impl Matcher {
         } else if let Some(filter) = filter {
             *rows = filter.select(&mut Table { reader, fields: &mut directions[0].cells, warnings, rates }, rows)?;
         }
+        if let Some(routers) = self.routers.as_ref().filter(|it| !rows.is_empty() && !it.has_several()) {
+            routers.add_rows(reader, &mut directions[0].cells, rows)?;
+        }
         for Direction { cells, .. } in directions.iter_mut().filter(|_| !rows.is_empty()) {
             let examined = self.distortion.iter().filter(|_| self.may_distort).flat_map(Distortion::fields);
             let used =
