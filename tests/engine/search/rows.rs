@@ -93,7 +93,9 @@ fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
     let engine = start(&dir);
     let warning = count(&engine, &["rows"]).stderr;
     assert!(warning.contains(":00:00.000Z to 2") && warning.contains("crashed"), "{warning}");
-    for unaffected in [&["a"][..], &["rows", "--until", "3h"]] {
+    let sum = search(&["flows", "--sum", "bytes", "--address", &address(&engine)]);
+    assert!(sum.stderr.contains("flows may be missing from"), "{sum:?}");
+    for unaffected in [&["a"][..], &["flows"], &["rows", "--until", "3h"]] {
         assert_eq!(count(&engine, unaffected).stderr, "");
     }
     capture(Command::new(binaries::engine()).args(["backup", "--directory"]).arg(dir.path()).arg(copy.path())).unwrap();

@@ -156,7 +156,11 @@ impl Plan {
         }
         execution.add_warnings(catalog);
         let times_ns = needed_ns.unwrap_or(query.times.start)..execution.plan.until_ns.unwrap_or(u64::MAX);
-        execution.end.warnings.extend(catalog.gap_warnings(&query.topics, times_ns));
+        execution.end.warnings.extend(catalog.gap_warnings(
+            &query.topics,
+            times_ns,
+            execution.plan.query.sums_traffic(),
+        ));
         let links = execution.plan.links.take().map(Links::into_json);
         let appendix = links.or_else(|| execution.finish_chart()).or_else(|| execution.finish_page(catalog));
 

@@ -9,7 +9,7 @@ use serde::Serialize;
 pub struct Source {
     input: String,
     /// `flow`, `syslog` or `other`.
-    kind: &'static str,
+    pub(super) kind: &'static str,
     /// A topic filter for its records. `None` if it keeps none.
     pub topic: Option<String>,
     /// The filter for the interfaces at the edge of the network.

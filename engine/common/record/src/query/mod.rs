@@ -245,6 +245,11 @@ impl PayloadQuery {
         self.observed.has_reverse.then(|| one_sided_message(name))
     }
 
+    /// Returns whether the query adds up bytes or packets.
+    pub fn sums_traffic(&self) -> bool {
+        self.matcher.distortion.is_some()
+    }
+
     /// Saves the work for [`sums_routers`](Self::sums_routers), which then returns `false`.
     pub fn ignore_routers(&mut self) {
         self.matcher.routers = None;

@@ -30,7 +30,7 @@ const CAUSES = {
   'may count twice': 'Ingress and egress records of the same traffic were stored without `mark_copies`, so it counts twice for ROUTERS.',
 };
 /** @type {[RegExp, string][]} The warnings of a search that apply to all of its figures, and their labels. */
-const WARNINGS = [[/^summary rows may be missing/, 'missing rows'], [/than `spread`/, 'long flows'], [/^the sum mixes/, 'may count twice']];
+const WARNINGS = [[/^summary rows may be missing/, 'missing rows'], [/^flows may be missing/, 'missing flows'], [/than `spread`/, 'long flows'], [/^the sum mixes/, 'may count twice']];
 const SEVERAL_ROUTERS = {
   label: 'may count twice',
   text: "Traffic counts at each router that it passes, so a sum over several routers may count it twice. Select one exporter, or for totals, mark the edge of your network with the input's `external`, which applies only to new traffic.",

@@ -1,4 +1,4 @@
-//! The times for which summaries lack rows, because their open windows were lost or no engine was running.
+//! The times for which summary rows or flows are missing, because open windows were lost or no engine was running.
 //!
 //! - **Threads**: the startup thread records a gap before any new event is stored. Searches only read the list.
 //! - **Overload**: if the file cannot be written, searches still know the gap, and a thread repeats the write.
@@ -41,8 +41,10 @@ pub enum Interruption {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct SummaryGap {
-    /// A topic filter for the summary's rows.
+    /// A topic filter for the summary's rows, or for an input's flows.
     topic: String,
+    #[serde(default)]
+    is_flows: bool,
     times_ns: Range<u64>,
     cause: Interruption,
 }
@@ -80,13 +82,17 @@ impl Catalog {
         self
     }
 
-    /// Records that each summary lacks traffic from its oldest window that was still open until now.
+    /// Records that each summary lacks traffic from its oldest window that was still open until now, and that
+    /// flows are missing since the last write.
     pub(crate) fn add_gaps(&mut self, directory: &Arc<DataDirectory>, cause: Interruption) {
         let (now_ns, mut has_changed) = (unix_now(), false);
         let written_ns =
             LazyCell::new(|| Vec::from_iter(self.streams.iter().map(|stream| last_write_ns(&stream.view))));
-        for summary in self.sources.iter().flat_map(|source| &source.summaries) {
-            let topics = Vec::from_iter(TopicFilter::parse(&summary.topic).ok());
+        let summaries = self.sources.iter().flat_map(|source| &source.summaries).map(|it| (&it.topic, Some(it)));
+        let flows = self.sources.iter().filter(|source| source.kind == "flow").flat_map(|source| &source.topic);
+        for (topic, summary) in summaries.chain(flows.map(|topic| (topic, None))) {
+            let (spread_ms, every_ms) = summary.map_or((0, 1), |it| (it.spread_ms, it.every_ms));
+            let (topics, is_flows) = (Vec::from_iter(TopicFilter::parse(topic).ok()), summary.is_none());
             let stopped_ns = if let Interruption::Stop(time_ns) = cause {
                 time_ns
             } else {
@@ -95,14 +101,14 @@ impl Catalog {
                 // The log's very last records may be only some of a window's rows.
                 own_ns.min(written_ns.iter().flatten().max().unwrap_or(&now_ns).saturating_sub(PUBLISH_NS))
             };
-            let open_ns = stopped_ns.min(now_ns).saturating_sub(summary.spread_ms * 1_000_000);
-            let start_ns = open_ns - open_ns % (summary.every_ms * 1_000_000);
+            let open_ns = stopped_ns.min(now_ns).saturating_sub(spread_ms * 1_000_000);
+            let start_ns = open_ns - open_ns % (every_ms * 1_000_000);
             // Inputs can share a topic, and an engine can crash repeatedly.
-            match self.gaps.iter_mut().rfind(|gap| gap.topic == summary.topic) {
+            match self.gaps.iter_mut().rfind(|gap| gap.topic == *topic && gap.is_flows == is_flows) {
                 Some(last) if last.cause == cause && (start_ns..=now_ns).contains(&last.times_ns.end) => {
                     last.times_ns = last.times_ns.start.min(start_ns)..now_ns;
                 }
-                _ => self.gaps.push(SummaryGap { topic: summary.topic.clone(), times_ns: start_ns..now_ns, cause }),
+                _ => self.gaps.push(SummaryGap { topic: topic.clone(), is_flows, times_ns: start_ns..now_ns, cause }),
             }
             has_changed = true;
         }
@@ -113,26 +119,29 @@ impl Catalog {
     }
 
     /// Returns a warning for each gap that a search touches, newest first.
-    pub(crate) fn gap_warnings(&self, topics: &[TopicFilter], times_ns: Range<u64>) -> Vec<String> {
+    pub(crate) fn gap_warnings(&self, topics: &[TopicFilter], times_ns: Range<u64>, sums_traffic: bool) -> Vec<String> {
         let is_touched = |gap: &&SummaryGap| {
             gap.times_ns.start.max(times_ns.start) < gap.times_ns.end.min(times_ns.end)
+                && (sums_traffic || !gap.is_flows)
                 && TopicFilter::parse(&gap.topic).is_ok_and(|filter| overlaps(&filter, topics))
         };
+        let subject = |is_flows: bool| if is_flows { "flows" } else { "summary rows" };
         let describe = |gap: &SummaryGap| {
             let cause = match gap.cause {
+                Interruption::Crash if gap.is_flows => "the engine crashed",
                 Interruption::Crash => "the engine crashed; search the records for that time",
                 Interruption::Restore => "the log was restored from a backup",
                 Interruption::Stop(_) => "the engine was stopped",
             };
             let [start, end] = [gap.times_ns.start, gap.times_ns.end].map(time::shown);
-            format!("summary rows may be missing from {start} to {end}, because {cause}")
+            format!("{} may be missing from {start} to {end}, because {cause}", subject(gap.is_flows))
         };
         let mut warnings = Vec::from_iter(self.gaps.iter().rev().filter(is_touched).map(describe));
         warnings.dedup();
         if let count @ 1.. = warnings.len().saturating_sub(NAMED_MAX) {
+            let missing = subject(self.gaps.iter().filter(is_touched).all(|gap| gap.is_flows));
             warnings.truncate(NAMED_MAX);
-            warnings
-                .push(format!("summary rows may be missing at {count} earlier times; narrow the range to list them"));
+            warnings.push(format!("{missing} may be missing at {count} earlier times; narrow the range to list them"));
         }
         warnings
     }
