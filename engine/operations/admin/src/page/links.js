@@ -46,7 +46,7 @@ function row(query, { id, side, names, filter, speed, rates, percents, idlePerce
 
 /** @param {Link} one */
 const csvRow = ({ names, speed, rates, percents, idlePercent, doubts }) => (
-  [...names, speed, ...rates.map(Math.round), ...percents.map((value) => speed && value), idlePercent, labelsOf(doubts.flat()).join(', ')]);
+  [...names, speed, ...rates.map(Math.round), ...percents.map((value) => speed && Number(value.toFixed(3))), Number(idlePercent.toFixed(3)), labelsOf(doubts.flat()).join(', ')]);
 
 /**
  * Returns both directions. Their range starts with the stored traffic, because earlier times would count as idle.
