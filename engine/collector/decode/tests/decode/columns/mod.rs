@@ -224,6 +224,8 @@ fn a_bare_value_in_a_list_is_text_unless_it_has_another_type() {
         ("a", "10.0.0.1\n10.0.0.300", Some(&[5]), true),
         ("src_addr", "10.0.0.1\nbad.example", Some(&[0, 5]), true),
         ("dst_port", "7\nhttp", Some(&[4]), true),
+        ("a", "two words", Some(&[]), true),
+        ("a", "/a?b=c&d#top", Some(&[1]), true),
         ("a", "\"open", None, false),
         ("a", "one;two", None, false),
         ("a", "9 .. 5", None, false),

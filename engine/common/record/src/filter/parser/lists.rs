@@ -18,7 +18,7 @@ impl Parser<'_> {
         let text = lists.get(list).ok_or("not found; only a search takes lists, such as with --list NAME=FILE")?;
         // A spreadsheet adds or omits quotes as it likes, so they must not decide the type of a decoder's field.
         let kind = decoded_kind(name).unwrap_or(kind);
-        let (mut ranges, mut bare_texts) = (Vec::new(), Vec::new());
+        let (mut ranges, mut bare_texts, mut first_cut) = (Vec::new(), Vec::new(), None);
         for (number, line) in (1_usize..).zip(text.lines().flat_map(|line| line.split('\r'))) {
             let line = line.trim_start_matches('\u{feff}');
             if let Ok(values) = self.values(line, name, kind) {
@@ -30,7 +30,12 @@ impl Parser<'_> {
                     Ok(values) => ranges.extend(values),
                     Err(_) if item == ".." => return Err(format!("line {number}: `..` is not in a valid range")),
                     Err((_, why)) if item.starts_with(['"', '\'']) => return Err(format!("line {number}: {why}")),
-                    Err(_) => bare_texts.push((number, item)),
+                    Err(_) => {
+                        let rest = &line[item.as_ptr().addr() - line.as_ptr().addr() + item.len()..];
+                        let is_cut = rest.starts_with('#') || rest.trim_start().starts_with(|it| !",#;".contains(it));
+                        first_cut = first_cut.or(is_cut.then_some((number, item)));
+                        bare_texts.push((number, item));
+                    }
                 }
             }
         }
@@ -46,6 +51,10 @@ impl Parser<'_> {
         {
             let warning =
                 format!("list `{}`: line {number} matches only the text \"{}\": {why}", shown(list), shown(text));
+            self.schema.list_warnings.entry(list.to_owned()).or_insert(warning);
+        } else if let Some((number, text)) = first_cut {
+            let (quoted, advice) = (shown(text), "put text that has a space or `#` in quotes");
+            let warning = format!("list `{}`: line {number} is split after \"{quoted}\"; {advice}", shown(list));
             self.schema.list_warnings.entry(list.to_owned()).or_insert(warning);
         }
         let literals = bare_texts.into_iter().map(|(_, text)| Literal::Text(text.as_bytes().into()));
