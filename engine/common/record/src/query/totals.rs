@@ -227,7 +227,14 @@ impl Totals {
                 &self.measures,
             );
         }
-        for (row, measures) in firsts.iter().zip(self.measures.chunks_exact(width)) {
+        let mut added_count = 0;
+        if let [field] = class.summary.by[..]
+            && !class.compiled.special.is_derived(field)
+        {
+            let values = firsts.iter().map(|row| class.cells[field].typed(class.block.reader, class.shape, *row));
+            added_count = out.summands.push_values(context, start_ns, values, &self.measures);
+        }
+        for (row, measures) in firsts.iter().zip(self.measures.chunks_exact(width)).skip(added_count) {
             out.summands.push(context, &class.record(*row), &Place::Window(start_ns), Some(measures));
         }
     }

@@ -188,6 +188,36 @@ impl Summands {
         }
     }
 
+    /// Adds totals to a window, given the values of the key's only field. It stops at the first text that needs the
+    /// checks of [`push`](Self::push), and returns the number of values that it has added.
+    pub(crate) fn push_values<'v>(
+        &mut self,
+        (summary, scope): (&Summary, &Scope),
+        start_ns: i64,
+        values: impl ExactSizeIterator<Item = Value<'v>>,
+        totals: &[u64],
+    ) -> usize {
+        let (mut keys, mut start) = (Vec::with_capacity(values.len()), 0);
+        for value in values {
+            self.encoded.resize(self.encoded.len().max(start + summary.key_words), 0);
+            let (tag, length) = key::encode(value, &mut self.encoded[start + 1..]);
+            let key = &mut self.encoded[start..=start + length];
+            key[0] = tag;
+            if key::has_text(&[tag]) && key.iter().any(|word| word & 0x8080_8080_8080_8080 != 0) {
+                break;
+            }
+            let hash = key::hash(key, summary.seed);
+            self.groups.prefetch(mix(hash, start_ns as u64));
+            keys.push((hash, start..start + key.len()));
+            start += key.len();
+        }
+        for ((hash, words), measures) in keys.iter().cloned().zip(totals.chunks_exact(summary.measure_words())) {
+            let summand = Summand { hash, key: &self.encoded[words], measures, distinct: &[], coming_hash: 0 };
+            Self::insert(&mut self.groups, (summary, scope), &Place::Window(start_ns), summand);
+        }
+        keys.len()
+    }
+
     #[inline(always)]
     fn insert(groups: &mut Groups, (summary, scope): (&Summary, &Scope), place: &Place, summand: Summand<'_>) {
         let Summand { mut hash, mut key, measures, distinct, .. } = summand;
