@@ -112,7 +112,8 @@ impl<'b> Cursor<'b> {
         let (max, start) = (span.checked_mul(unit)?.checked_add(min)?, self.position);
         let part_position = self.part_position;
         (0..plane_count(span)).try_for_each(|_| self.packed().map(drop))?;
-        Some(Numbers { range: min..=max, unit, planes: start..self.position, part_position })
+        let parts_end = self.part_position.unwrap_or(0);
+        Some(Numbers { range: min..=max, unit, planes: start..self.position, part_position, parts_end })
     }
 }
 
@@ -147,27 +148,43 @@ pub(super) struct Numbers {
     unit: u64,
     planes: Range<usize>,
     part_position: Option<usize>,
+    parts_end: usize,
 }
 
 /// Decompresses the contents of one body.
 #[derive(Default)]
 pub(super) struct Unpacker {
-    /// The body. With a `source`, it ends after the head.
+    /// The body. With a `source`, it may end anywhere after the head.
     pub(super) bytes: Vec<u8>,
     pub(super) source: Option<PartSource>,
     zstd: Decompressor<'static>,
-    part: Vec<u8>,
+    /// The parts that were last read from the `source`, and their location in the body.
+    parts: Vec<u8>,
+    pub(super) fetched: Range<usize>,
     plane: Vec<u8>,
 }
 
 impl Unpacker {
+    /// Reads parts of at most `max` bytes from the source, unless they are in memory.
+    fn fetch(&mut self, range: Range<usize>, max: usize) -> Option<()> {
+        let is_fetched = range.is_empty() || self.fetched.start <= range.start && range.end <= self.fetched.end;
+        if let Some(source) = self.source.as_ref().filter(|_| !is_fetched && range.end > self.bytes.len()) {
+            self.fetched = 0..0;
+            self.parts.resize(Some(range.len()).filter(|bytes| *bytes <= max)?, 0);
+            source(range.start, &mut self.parts)?;
+            self.fetched = range;
+        }
+        Some(())
+    }
+
     /// Appends packed bytes to `out`, unless that would make it longer than `max`.
     pub(super) fn text(&mut self, packed: &Packed, out: &mut Vec<u8>, max: usize) -> Option<()> {
-        let stored = match self.source.as_ref().zip(packed.checksum) {
-            Some((source, checksum)) => {
-                self.part.resize(Some(packed.bytes.len()).filter(|bytes| *bytes <= max)?, 0);
-                source(packed.bytes.start, &mut self.part)?;
-                Some(&self.part[..]).filter(|part| crc32c::crc32c(part) == checksum)?
+        let stored = match self.source.as_ref().and(packed.checksum) {
+            Some(checksum) => {
+                self.fetch(packed.bytes.clone(), max)?;
+                let (start, length) = (packed.bytes.start, packed.bytes.len());
+                let fetched = || self.parts.get(start.checked_sub(self.fetched.start)?..)?.get(..length);
+                self.bytes.get(packed.bytes.clone()).or_else(fetched).filter(|part| crc32c::crc32c(part) == checksum)?
             }
             None => self.bytes.get(packed.bytes.clone())?,
         };
@@ -189,6 +206,7 @@ impl Unpacker {
     /// Appends a list of `count` numbers to `out`, unless they are too large for it.
     pub(super) fn numbers<T: Width>(&mut self, numbers: &Numbers, count: usize, out: &mut Vec<T>) -> Option<()> {
         T::try_from(*numbers.range.end()).ok()?;
+        self.fetch(numbers.part_position.unwrap_or(0)..numbers.parts_end, size_of::<u64>() * count)?;
         let (start, mut plane) = (out.len(), std::mem::take(&mut self.plane));
         out.resize(start + count, T::truncated(*numbers.range.start()));
         let (mut position, mut part_position, mut weight) = (numbers.planes.start, numbers.part_position, numbers.unit);

@@ -69,7 +69,7 @@ impl ColumnReader {
         self.entries.clear();
         self.printed.reset(0);
         bytes.clone_into(&mut self.unpacker.bytes);
-        self.unpacker.source = source;
+        (self.unpacker.source, self.unpacker.fetched) = (source, 0..0);
         let mut cursor = self.read_lists(bytes)?;
         match cursor.take(1).map(|at| bytes[at.start]) {
             None | Some(0) => return Some(()),
