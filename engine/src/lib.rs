@@ -112,3 +112,8 @@ pub mod worker {
 pub fn run_cli(handlers: impl worker::Handlers + 'static) -> std::process::ExitCode {
     eventstream_cli::main(env!("EVENTSTREAM_VERSION"), eventstream_worker::SharedHandlers::new(handlers))
 }
+
+// Compiles the README's handler as a doctest.
+#[cfg(all(doctest, feature = "cli"))]
+#[doc = include_str!("../../README.md")]
+pub struct Readme;

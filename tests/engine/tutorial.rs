@@ -1,8 +1,8 @@
-//! Runs the commands of docs/getting-started.md on free ports, and compares their output with the page.
+//! Runs the commands of the README's collector and of the tutorial, and compares their output with the pages.
 
 use std::fs;
 
-use eventstream_manual::blocks;
+use eventstream_manual::{Block, blocks};
 use eventstream_support::process::{capture, find_program, tool, workspace_root, write_script};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::{binaries, skipped};
@@ -15,12 +15,9 @@ fn is_like(line: &str, pattern: &str) -> bool {
     pattern.split('…').try_fold(line, |rest, part| rest.split_once(part).map(|(_, rest)| rest)).is_some()
 }
 
-#[test]
-fn the_tutorial_works_as_written() {
-    if find_program("logger").is_none() {
-        return skipped("the_tutorial_works_as_written", "logger is not installed");
-    }
-    let blocks = blocks(&workspace_root().join("docs/getting-started.md"));
+/// Runs the `sh` blocks as one script on free ports, and returns each block's output. Each `text` block must match the
+/// output of the block before it. `edits` are further replacements in the script.
+fn run_and_compare(blocks: &[Block], edits: &[(&str, &str)]) -> Vec<String> {
     let directory = tempfile::tempdir().unwrap();
     let ([input, udp, tcp, admin], home) = (free_ports::<4>(), directory.path().display());
 
@@ -33,7 +30,7 @@ fn the_tutorial_works_as_written() {
     write_script(&directory.path().join("eventstream"), &wrapper);
 
     let mut script = String::new();
-    for block in &blocks {
+    for block in blocks {
         script += &format!("{}echo {SEPARATOR}\n", if block.language == "sh" { block.text.as_str() } else { "" });
     }
     let listen = format!(
@@ -41,8 +38,9 @@ fn the_tutorial_works_as_written() {
          listen:\n  udp_port: {udp}\n  tcp_port: {tcp}\n"
     );
     let input = input.to_string();
-    for (from, to) in [("5514", input.as_str()), ("\nlisten:\n", listen.as_str()), ("every: 10s", "every: 1s")] {
-        assert!(script.contains(from), "the tutorial no longer contains {from:?}");
+    let ports = [("5514", input.as_str()), ("\nlisten:\n", listen.as_str())];
+    for &(from, to) in ports.iter().chain(edits) {
+        assert!(script.contains(from), "the page no longer contains {from:?}");
         script = script.replace(from, to);
     }
     let prologue = "set -e\nPATH=\"$PWD:$PATH\"\ntrap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n";
@@ -50,7 +48,7 @@ fn the_tutorial_works_as_written() {
     // `timeout` signals its whole process group, which includes the engine.
     let output = capture(tool("timeout").args(["60", "bash", "tutorial.sh"]).current_dir(directory.path())).unwrap();
 
-    let outputs: Vec<&str> = output.split(SEPARATOR).collect();
+    let outputs: Vec<String> = output.split(SEPARATOR).map(str::to_owned).collect();
     let mut compared_count = 0;
     for (index, block) in blocks.iter().enumerate().filter(|(_, block)| block.language == "text") {
         let mut printed = outputs[index - 1].lines();
@@ -63,9 +61,27 @@ fn the_tutorial_works_as_written() {
             compared_count += 1;
         }
     }
-    assert!(compared_count >= 3, "the tutorial shows only {compared_count} lines of output");
-    let output_of = |command: &str| outputs[blocks.iter().position(|block| block.text.contains(command)).unwrap()];
-    assert!(output_of("eventstream status").replace(' ', "").contains(r#""filtered":1"#), "{output}");
+    assert!(compared_count >= 3, "the page shows only {compared_count} lines of output");
+    outputs
+}
+
+#[test]
+fn the_collector_in_the_readme_works_as_written() {
+    let blocks = blocks(&workspace_root().join("README.md"));
+    let start = blocks.iter().position(|block| block.text.contains("eventstream run")).unwrap();
+    // The commands, and their output.
+    run_and_compare(&blocks[start..start + 2], &[("mktemp -d", "pwd")]);
+}
+
+#[test]
+fn the_tutorial_works_as_written() {
+    if find_program("logger").is_none() {
+        return skipped("the_tutorial_works_as_written", "logger is not installed");
+    }
+    let blocks = blocks(&workspace_root().join("docs/getting-started.md"));
+    let outputs = run_and_compare(&blocks, &[("every: 10s", "every: 1s")]);
+    let output_of = |command: &str| &outputs[blocks.iter().position(|block| block.text.contains(command)).unwrap()];
+    assert!(output_of("eventstream status").replace(' ', "").contains(r#""filtered":1"#), "{outputs:?}");
     let exported = output_of("eventstream log export");
     assert!(exported.contains("disk 3 has failed") && !exported.contains("probing disk 3"), "{exported}");
 }

@@ -33,9 +33,8 @@ pub fn outdated(root: &Path) -> Result<Vec<(String, String)>> {
         ));
         pages.extend(chart.map(|chart| (format!("{RESULTS_DIRECTORY}/{benchmark}.svg"), chart)));
     }
-    let headlines = [("engine", summaries::ENGINE), ("collector", summaries::COLLECTOR)];
     for (page, block) in [
-        ("README.md", headlines.map(|(title, lines)| summaries::render(title, lines, &results)).join("\n")),
+        ("README.md", summaries::render("task", summaries::HEADLINES, &results)),
         ("docs/results/targets.md", targets::render(targets::TARGETS, &results)),
     ] {
         let missing = || Error::failed(format!("{page}: expected the lines {BLOCK_START:?} and {BLOCK_END:?}"));
@@ -48,10 +47,7 @@ pub fn outdated(root: &Path) -> Result<Vec<(String, String)>> {
 /// Lists the results of `benchmark` that the summaries and performance targets refer to. Each is returned as `(case,
 /// metric, baseline name prefix)`.
 pub fn quoted(benchmark: &str) -> Vec<(&'static str, &'static str, &'static str)> {
-    let summarized = summaries::ENGINE
-        .iter()
-        .chain(summaries::COLLECTOR)
-        .map(|&(_, case, metric, baseline)| (case, metric, baseline));
+    let summarized = summaries::HEADLINES.iter().map(|&(_, case, metric, baseline)| (case, metric, baseline));
     let targeted = targets::TARGETS.iter().map(|&(case, metric, limit)| match limit {
         Limit::AtMost(_, baseline) | Limit::AtLeast(_, baseline) => (case, metric, baseline),
         Limit::Value(..) => (case, metric, ""),

@@ -10,30 +10,16 @@ use super::table::rounded;
 /// shows the best of the matching baselines.
 pub type Line = (&'static str, &'static str, &'static str, &'static str);
 
-/// The engine's own figures.
-pub const ENGINE: &[Line] = &[
+/// The README's figures. They include losses, and a label names any difference in the work.
+pub const HEADLINES: &[Line] = &[
     ("Flood, 1 event per datagram", "e2e/xdp_1ev", "throughput", "AF_XDP loop"),
-    ("Flood, 23 events per datagram", "e2e/xdp_23ev", "throughput", "AF_XDP loop"),
     ("Median latency at 100,000 events/s", "e2e/latency_100k", "p50", "AF_XDP loop"),
-    ("p99 latency at 100,000 events/s", "e2e/latency_100k", "p99", "AF_XDP loop"),
-    ("One TCP publisher, without acks or subscribers", "e2e/tcp_1conn", "throughput", "NATS"),
-];
-
-/// The collector's figures. They are all costs.
-pub const COLLECTOR: &[Line] = &[
-    ("CPU to receive a syslog flood; only rsyslog parses and writes it", "e2e/syslog_flood", "CPU", "rsyslog"),
-    ("CPU to write syslog to files, 50,000/s", "e2e/job_files", "CPU", "rsyslog"),
-    ("The same, without the kernel's receive work", "e2e/job_files", "process time", "rsyslog"),
-    ("Memory for that", "e2e/job_files", "memory", "rsyslog"),
     ("CPU to aggregate statsd, 100,000/s", "e2e/decode_statsd", "CPU", "statsd"),
-    ("CPU to sum flows by address, 200,000/s; a window rarely closes", "e2e/decode_flow_sums", "CPU", "nfacctd"),
-    ("The same, by 100,000 networks", "e2e/job_lookup", "CPU", "nfacctd"),
-    ("CPU to store flows with zstd, against the faster codec", "storage/flows", "CPU to store", "nfdump, LZ4"),
-    ("Disk space for that", "storage/flows", "disk use", "nfdump, LZ4"),
-    ("CPU against the smaller codec", "storage/flows", "CPU to store", "nfdump, bzip2"),
-    ("Disk space for that", "storage/flows", "disk use", "nfdump, bzip2"),
+    ("CPU to write syslog to files, 50,000/s", "e2e/job_files", "CPU", "rsyslog"),
+    ("Memory for that", "e2e/job_files", "memory", "rsyslog"),
+    ("CPU to store flows with zstd", "storage/flows", "CPU to store", "nfdump, LZ4"),
+    ("Disk space for that; nfdump's bzip2 is smaller than LZ4, but slower", "storage/flows", "disk use", "nfdump, LZ4"),
     ("Disk space against Parquet", "storage/flows", "disk use", "DuckDB"),
-    ("CPU to find the top sources", "storage/flows", "CPU, top sources", "DuckDB"),
 ];
 
 /// Formats a table with our result and the baseline's for each of `lines`. The better one is bold.
