@@ -72,8 +72,9 @@ const fn step(
 const TIDY: Step = step("tidy", "rules for source, layering and documentation", &[], tidy);
 const FMT: Step = step("fmt", "formatting", &[Purpose::Style], |_| checked(cargo().args(["fmt", "--all", "--check"])));
 const PYTHON: Step = step("python", "ruff and mypy on new files", &[], |context| python::check(context.installer));
-const CLIPPY: Step =
-    step("clippy", "builds every target, with lints", &[Purpose::Style], |context| lints::build(&["--all-targets"], context.features));
+const CLIPPY: Step = step("clippy", "builds every target, with lints", &[Purpose::Style], |context| {
+    lints::build(&["--all-targets"], context.features)
+});
 
 pub const CHECK: &[Step] = &[TIDY, FMT, PYTHON, CLIPPY, step("tests", "unit and pipeline tests", &[], unit_tests)];
 
@@ -82,7 +83,9 @@ pub const TEST: &[Step] = &[
     FMT,
     PYTHON,
     step("javascript", "lints and types of the web page", &[], |context| javascript::check(context.installer)),
-    step("clippy", "builds the tests, with lints", &[Purpose::Style], |context| lints::build(&["--bins", "--examples", "--tests"], context.features)),
+    step("clippy", "builds the tests, with lints", &[Purpose::Style], |context| {
+        lints::build(&["--bins", "--examples", "--tests"], context.features)
+    }),
     step("tests", "unit and integration tests", &[], all_tests),
     step("doctests", "examples in the API docs, and code that must not compile", &[], doctests),
 ];
