@@ -39,7 +39,9 @@ settings! {
         pub name: Option<Template> => nullable(TEMPLATE);
         /// With `name`: the fields that become values.
         pub values: Vec<String> => fields(), defaults_to("all numbers that are not in `name` or `tags`");
-        /// With `name`: the fields that become tags.
+        /// With `name`: the fields that become tags. A statsd row has its own tags. Unlike statsd, the gateway repairs
+        /// those that carbon cannot use: `canary` becomes `canary=true`, an empty value `_`, and the tag `name` becomes
+        /// `_name`.
         pub tags: Vec<String> => fields();
         /// Whether each batch gets its own connection, whose orderly close confirms that the receiver has read it.
         pub confirm: bool => Boolean;
@@ -148,7 +150,9 @@ settings! {
         pub values: Vec<String> => fields(), defaults_to("all but the tags and the time");
         /// With `measurement`: the fields that are integers. Other numbers are floats.
         pub integers: Vec<String> => fields();
-        /// Line protocol: the unit of the senders' timestamps.
+        /// Line protocol: the unit of the senders' timestamps. For lines without one, and for JSON records, the digits
+        /// below a millisecond come from the event's log and offset, so that points of one series do not replace each
+        /// other. Records with times in nanoseconds still can; within a batch, that is logged.
         pub precision: Precision = Precision::Nanoseconds => Precision::WORDS;
         /// TLS settings. They require an `https://` URL.
         pub tls: Option<TlsFiles> => nullable(section());

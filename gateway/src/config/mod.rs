@@ -131,7 +131,9 @@ settings! {
         max_in_flight: Option<usize>
             => nullable(EVENTS), defaults_to("four batches for each lane, or 65536 for Graphite and syslog with `settle_ms`");
         /// Maximum percentage of events that may be dead-lettered. If the target rejects more than this, the bridge
-        /// keeps the rejected events and retries them.
+        /// keeps the rejected events and retries them. The limit applies after 10 consecutive rejections. If at most
+        /// 1,000 events are held, and they are at most a tenth of the recent ones, the bridge waits 65 seconds before
+        /// it reports an outage.
         pub max_rejected_percent: usize = 90 => range(1, 100, "percent");
         /// Whether to keep reading when refused topics or unconfirmed syslog messages fill `max_in_flight`.
         pub read_ahead: bool = true => Boolean;

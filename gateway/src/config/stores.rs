@@ -18,7 +18,8 @@ settings! {
     pub struct ClickHouseTarget {
         /// Address of the HTTP interface, such as `https://host:8443`. Parameters are passed on as settings.
         url: String => STRING, required;
-        /// Name of the table, optionally with a database: `network.flows`.
+        /// Name of the table, optionally with a database: `network.flows`. ClickHouse 18 stores addresses as strings,
+        /// has no TTLs, rejects times before 1970, and may ignore a column's default.
         pub table: String => STRING, required;
         /// Whether payloads are JSON objects whose fields fill the columns. With `false`, payloads can be anything.
         pub json: bool = true => Boolean;
@@ -74,11 +75,14 @@ settings! {
     pub struct ParquetTarget {
         /// Directory for the files. Exactly one of `directory` and `s3` must be set.
         pub directory: Option<PathBuf> => nullable(PATH);
-        /// Bucket for the files.
+        /// Bucket for the files. Without configured credentials, the gateway uses the `AWS_` environment variables for
+        /// an access key or web identity. It never reads `~/.aws`, and contacts a metadata service only with
+        /// `metadata_credentials`. Uploads have the checksum that Object Lock requires, unless the server refuses it.
         pub s3: Option<Arc<S3>> => nullable(shared());
         /// The decoder whose fields become columns.
         pub schema: Option<Records> => nullable(Records::WORDS);
-        /// Further columns with their types, or other types for those of `schema`.
+        /// Further columns with their types, or other types for those of `schema`. The types are `text`, `bytes`,
+        /// `json`, `bool`, `float`, `time`, `int8` to `int64`, and `uint8` to `uint64`.
         pub columns: BTreeMap<String, Type> => map(parsed("a column type"));
         /// Size at which a file is stored.
         pub file_bytes: usize = 64 << 20 => range(64 << 10, 1 << 30, "bytes");

@@ -33,12 +33,16 @@ settings! {
         /// and TLS only.
         pub confirm: bool => Boolean;
         /// How long the connection must outlive a message before it counts as delivered. TCP and TLS without `confirm`.
+        /// Meanwhile, the gateway keeps sending, and holds up to 512 MiB per lane. Above 65,536 messages in that time,
+        /// it reads ahead, which needs a group with only one gateway.
         settle_ms: Option<u32> => nullable(range(0, 60_000, "ms")).or(SETTLE_MS as usize);
         /// Maximum length of a message, at most 65507 for UDP. The default is that of rsyslog's `maxMessageSize`.
         pub max_message_bytes: usize = 8096 => range(1, 1 << 30, "bytes");
         /// Maximum number of datagrams per second and lane, so that a backlog does not overrun the receiver. UDP only.
         max_per_second: Option<u32> => nullable(range(1, 10_000_000, "datagrams")).or(UDP_RATE as usize);
-        /// Settings for the transport `tls`. With `relp`, they enable TLS.
+        /// Settings for the transport `tls`. With `relp`, they enable TLS. For rsyslog's `imrelp` with GnuTLS, set
+        /// `cert_file` and `key_file` here. On rsyslog's input, set `tls.caCert` to that certificate's CA, and
+        /// `tls.authMode="certvalid"`. The modes `name` and `fingerprint` also need the gateway in `tls.permittedPeer`.
         tls: Option<TlsFiles> => nullable(section());
         /// Hashes of the certificates that the receiver may use, such as `sha-256:5A:C1:...`. With `relp`, they enable
         /// TLS.

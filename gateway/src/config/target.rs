@@ -357,7 +357,8 @@ impl HttpTarget {
 settings! {
     #[derive(Clone, Debug)]
     pub struct PostgresTarget {
-        /// Address of the database, such as `postgresql://user@host/database`.
+        /// Address of the database, such as `postgresql://user@host/database`. With `tls` or `sslrootcert`, the gateway
+        /// always verifies the certificate, and also the host name unless the mode is `verify-ca`.
         pub url: DatabaseUrl => parsed("a connection string"), required;
         /// File with the password, to keep it out of the configuration.
         pub password_file: Option<PathBuf> => nullable(PATH);
@@ -400,7 +401,9 @@ settings! {
         pub username: Option<String> => nullable(STRING);
         /// File with the password, to keep it out of the configuration.
         pub password_file: Option<PathBuf> => nullable(PATH);
-        /// TLS for the connections. `server_name` is not supported.
+        /// TLS for the connections. `server_name` is not supported. With TLS, each broker's certificate must match both
+        /// its name in `brokers` and its advertised name. `settings: {ssl.endpoint.identification.algorithm: none}`
+        /// accepts any certificate from your CA, which must then sign nothing else.
         pub tls: Option<TlsFiles> => nullable(section());
         /// Other [librdkafka properties](https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md).
         pub settings: BTreeMap<String, String> => map(STRING);

@@ -129,9 +129,14 @@ settings! {
         /// Interval at which statsd series are published, in milliseconds.
         pub flush_ms as "flush": Option<u64>
             => optional(INTERVAL).or(statsd().flush.as_millis() as usize), only(STATSD);
-        /// Maximum number of statsd series per ingest agent and flush.
+        /// Maximum number of statsd series per ingest agent and flush. A name with its tags can have 160 bytes on
+        /// average, and is dropped as `too_large` above 2,048. The engine also remembers this many gauges between
+        /// flushes; without `repeat_idle`, it remembers five times as many, up to 100,000. Relative values of a
+        /// forgotten gauge start from 0, which a finding reports.
         pub max_series: Option<usize> => optional(range(1, 4_000_000, "series")).or(statsd().max_series), only(STATSD);
         /// Number of statsd timer values and set members that are stored individually, per ingest agent and flush.
+        /// Beyond that, timer values are rounded by up to 1 %, and as many different ones fit again. The rest are
+        /// dropped as `value_limit`.
         pub max_values: Option<usize> => optional(range(1, 32_000_000, "values")).or(statsd().max_values), only(STATSD);
         /// Percentiles that timers report.
         pub percentiles: Vec<Percentile> = statsd().percentiles
@@ -145,7 +150,9 @@ settings! {
         pub with_sender: bool = false => Boolean, sparse, only(STATSD);
         /// Types of statsd series that also have a row in a flush without values: the last value of a gauge, or else 0.
         pub repeat_idle: Vec<StatsdType> => list(4, "types", StatsdType::WORDS), sparse, only(STATSD);
-        /// Settings of the statsd series at `/metrics/statsd`.
+        /// Settings of the statsd series at `/metrics/statsd`. If several gauges become one series, their relative
+        /// values add up, and the last absolute one wins. With users, inputs with different topics share no series. If
+        /// a user may read equal series of several inputs, the label `eventstream_topic` tells them apart.
         pub prometheus: StatsdPrometheus => section(), sparse, only(STATSD);
     }
     then Decoding::complete;
@@ -170,7 +177,8 @@ settings! {
         pub min: Vec<String> => fields();
         /// Fields whose maximum is reported.
         pub max: Vec<String> => fields();
-        /// Fields whose distinct values are counted approximately.
+        /// Fields whose distinct values are counted approximately. The standard error is 0.8 % with `max_keys` up to
+        /// 2,048, 2.3 % up to 16,384, and 3.3 % above that.
         pub distinct: Vec<String> => fields();
         /// Number of rows to publish, besides the `other` row.
         pub top: Option<usize> => optional(ROWS), defaults_to("all rows");

@@ -34,7 +34,11 @@ settings! {
         /// Encoding of the sequence number in the id field, which is used to report gaps.
         pub sequence: SequenceFormat = SequenceFormat::Auto => SequenceFormat::WORDS, sparse;
         /// Whether to assign new ids after the sequence resets or wraps around. Otherwise, messages that reuse a
-        /// sequence number are dropped as duplicates.
+        /// sequence number are dropped as duplicates. The engine detects a reset when a sender's number jumps back by
+        /// more than 1,024, jumps forward by more than 16,777,216, or returns to the session's first numbers. It misses
+        /// three cases: the sender repeats a session of up to 65 messages byte for byte; a session had at most about
+        /// 1,024 messages, and the first eight of the next are lost; or a standby at another address starts no more
+        /// than 65,536 behind the other senders.
         pub reset: bool = false => Boolean, sparse;
     }
 }

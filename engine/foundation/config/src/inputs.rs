@@ -59,7 +59,9 @@ settings! {
         pub id using(id_options): Option<InputId> => nullable(IdKind(*id_options)), sparse;
         /// Scope and sequence options for `id`. They are serialized under `id`.
         pub id_options: IdOptions => Computed;
-        /// IPv4 and IPv6 groups to join. Inputs with different groups can share a port. See docs/feeds.md.
+        /// IPv4 and IPv6 groups to join. Inputs with different groups can share a port. See docs/feeds.md. XDP handles
+        /// the groups that are joined on `xdp.interface`, unless the port's unicast input has an `address` or a
+        /// different `allow`. Each group, or pair of group and source, also has a kernel socket with its own buffer.
         pub multicast_groups: Vec<IpAddr> => multicast::groups(), sparse;
         /// Source addresses for source-specific multicast. If empty, any sender is accepted.
         pub multicast_sources using(multicast_groups): Vec<IpAddr> => multicast::sources(multicast_groups), sparse;
@@ -69,6 +71,10 @@ settings! {
         /// Networks that may send to this input, such as 10.0.0.0/8 or fd00::/8.
         pub allow: Senders => Senders::kind(), sparse;
         /// Other collectors that get an unchanged copy of each datagram, before it is decoded. See docs/copies.md.
+        /// Loops are detected by the IP TTL: copies leave with 200, and each further engine subtracts 24. The fourth
+        /// copy in a row is dropped, so two engines that copy to each other store each datagram twice. A datagram that
+        /// arrives with a TTL of 129 to 163 counts as looping, so exporters must avoid that range. Loops through
+        /// multicast, through more than 23 routers, or through a program that resets the TTL are not detected.
         pub copy_to: Vec<CopyReceiver> => copies::receivers(), sparse;
         /// Whether a steady sender that stops becomes a finding. Turn it off if senders come and go.
         pub report_silence: bool = true => Boolean, sparse;

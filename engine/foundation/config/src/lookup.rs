@@ -53,12 +53,20 @@ settings! {
     pub struct Lookup: Serialize {
         /// Field whose value is looked up. The key of a `table` can consist of several fields.
         pub key: Vec<String> => Names, if_missing(INCOMPLETE);
-        /// CSV file with a header. A relative path starts in the directory of the configuration file.
+        /// CSV file with a header. A relative path starts in the directory of the configuration file. It can have 256
+        /// MiB, 4,000,000 rows, and ranges that consist of 16,000,000 networks. Keys have at most 255 bytes, and values
+        /// 1,024.
         pub table: Option<PathBuf> => optional(file());
-        /// File in the MaxMind DB format. A relative path starts in the directory of the configuration file.
+        /// File in the MaxMind DB format. A relative path starts in the directory of the configuration file. It can
+        /// have 1 GiB.
         pub mmdb: Option<PathBuf> => optional(file());
         /// Supplier other than a file: `dns` has the reverse DNS `name` of an address, and `exporter` has the `name`
         /// and `description` of an interface in a flow. `snmp` also has its `speed`, for the routers in `gateway.snmp`.
+        /// The engine remembers 65,536 DNS names, and runs up to 192 queries at once, at most 48 of them for one /24.
+        /// Once 96 are running, another starts only if its /16 has fewer than eight, so that a few unresponsive zones
+        /// cannot delay all other networks. An exporter can name 16,384 interfaces. An input stores four times
+        /// `max_templates` interface entries, but at least 16,384 and at most 262,144, with 128 bytes of text on
+        /// average.
         pub from: Option<LookupFrom> => optional(LookupFrom::WORDS);
         /// Fields to add, each with its column, or with a path such as `country.iso_code` for `mmdb`. In a list, the
         /// fields have the names of their columns.
@@ -73,12 +81,14 @@ settings! {
         pub mask_column: Option<String> => optional(string("a column")), defaults_to("a guess, with a warning");
         /// Column with the last addresses of ranges, which start at the key's addresses.
         pub range_end_column: Option<String> => optional(string("a column")), defaults_to("a guess, with a warning");
-        /// Types of fields. By default, a column has numbers if all of its cells do.
+        /// Types of fields. By default, a column has numbers if all of its cells do. Blanks and placeholders such as
+        /// `N/A` are ignored, and leading zeros make a column text.
         pub types: BTreeMap<String, LookupType> => map(LookupType::WORDS), sparse;
         /// Values of fields for which the lookup finds none.
         pub defaults: BTreeMap<String, String>
             => map(decimal("text or a number", |text| Ok(text.to_owned()))), sparse;
-        /// Whether a field that already exists, such as `src_as`, is set where it is absent or 0.
+        /// Whether a field that already exists, such as `src_as`, is set where it is absent or 0. That works for AS
+        /// numbers, masks, interfaces, `vlan`, `hostname` and `app`.
         pub fill: bool = false => Boolean, sparse;
         /// Whether the engine starts while the file is missing, and reads it once it appears. Needs `fields`.
         pub optional: bool = false => Boolean, sparse;

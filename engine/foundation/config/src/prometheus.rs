@@ -20,11 +20,16 @@ settings! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct StatsdPrometheus: Default, Serialize {
         /// A mapping file of statsd_exporter. A relative path starts at the directory of this configuration file.
+        /// Native histograms, `buf_cap` and unknown options are ignored, each with a warning. A quantile's `error` has
+        /// no effect: each age bucket keeps 256 different values with seven digits, and then merges neighbors.
         pub mapping_file: Option<PathBuf> => nullable(string("a path"));
         /// Time after which a series without values is removed, in milliseconds, unless the mapping file has a `ttl`.
         /// 0 keeps it forever.
         pub ttl_ms as "ttl": u64 = 86_400_000 => range(0, 31_536_000_000, "ms");
-        /// Maximum number of series on the page. A histogram counts as one. 0 leaves this input out.
+        /// Maximum number of series on the page. A histogram counts as one. 0 leaves this input out. Series can take 4
+        /// KiB on average, and a busy summary takes up to 10 KiB. All inputs share a sixteenth of the cgroup's memory
+        /// limit. A series is left out as `limit` beyond that, as `conflict` if its name has another type, or as
+        /// `invalid` if it has over 64 labels or a counter's flush is negative.
         pub max_series: usize = 100_000 => range(0, 4_000_000, "series");
         /// The contents of `mapping_file`. They are part of the settings, so that a reload notices a change.
         mapping: Option<Arc<Mapping>> => Computed;
