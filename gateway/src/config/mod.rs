@@ -137,7 +137,10 @@ settings! {
         pub max_rejected_percent: usize = 90 => range(1, 100, "percent");
         /// Whether to keep reading when refused topics or unconfirmed syslog messages fill `max_in_flight`.
         pub read_ahead: bool = true => Boolean;
-        /// Maximum number of combinations of field values in the target's names, labels and paths.
+        /// Maximum number of combinations of field values in the target's names, labels and paths. Beyond it, the
+        /// values of the sender with the most become `other`. The sender is the address in `source` or in the topic, or
+        /// in `sender` for statsd. Without an address, the topic stands for the sender, or the first word of a metric's
+        /// name.
         max_field_values: Option<usize>
             => optional(range(1, 1_000_000, "combinations")), defaults_to("1000, or 100000 for text files and for metrics' series");
         /// Whether `max_field_values` also limits the names that come from topics, senders' dates, and metrics' names and

@@ -26,11 +26,13 @@ settings! {
     pub struct Shape: Default {
         /// The fields to keep, in addition to renamed and added ones.
         pub keep: Option<Vec<String>> => optional(list(FIELDS_MAX, "fields", STRING)), defaults_to("all");
-        /// The fields to remove.
+        /// The fields to remove. Dotted and nested keys are alike: `drop: [http]` removes both `{"http":{"user":1}}`
+        /// and `{"http.user":1}`. `drop` also removes a member from a kept or renamed object.
         pub drop: Vec<String> => list(FIELDS_MAX, "fields", STRING);
         /// Fields with their new names.
         pub rename: Vec<(String, String)> => in_order(STRING);
-        /// New fields, each with a template, a number or a boolean. They replace fields of the same name.
+        /// New fields, each with a template, a number or a boolean. They replace fields of the same name. An added
+        /// field that is a single placeholder keeps its type; `{payload}` is text.
         pub add: Vec<(String, Added)> => in_order(custom(TEMPLATE, read_added, |_, _| Written::Absent));
         /// Whether a new name such as `host.name` creates nested objects, instead of one key with a dot.
         pub nested: bool = true => Boolean;

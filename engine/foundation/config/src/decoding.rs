@@ -81,7 +81,9 @@ settings! {
         pub keep: Keep => keep(), only(DECODING);
         /// Summaries of the matching records.
         pub summaries: Vec<Summary> => list(16, "summaries", section()), sparse, only(DECODING);
-        /// Time zone of timestamps that have no offset.
+        /// Time zone of timestamps that have no offset. An abbreviation such as `CET` means what it does in that zone,
+        /// and otherwise what it usually does. The arrival time resolves ambiguous abbreviations and dates, and
+        /// supplies a missing year. If the zone remains unclear, `time` is absent and `message` keeps the whole header.
         pub time_zone: Option<TimeZone> => nullable(text("a time zone", TimeZone::parse)), sparse, only(ZONED);
         /// Time zones that replace `time_zone` for the senders in certain networks.
         pub time_zones: Vec<NetworkZone> => list(1024, "networks", section()), sparse, only(ZONED);
