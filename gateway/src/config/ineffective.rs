@@ -94,6 +94,8 @@ fn template_problem(key: &str, text: &str) -> Option<&'static str> {
     };
     if template.parts().iter().any(|part| matches!(part, Part::Text(text) if has_foreign_placeholder(key, text))) {
         Some("`%`, `$` and `{{` only produce text; placeholders are in braces, as in {syslog.host} or {received:%Y}")
+    } else if text.ends_with(r"\n") || text.contains(r"}\t{") {
+        Some(r"`\n` and `\t` only produce text here; put the template in double quotes")
     } else {
         template.parts().windows(2).any(is_joined).then_some(
             "the message has no leading space, unlike rsyslog's `%msg%`, so it joins the word before it; put a space \

@@ -25,6 +25,9 @@ fn settings_that_cannot_have_their_effect_cause_one_warning() {
         ("file: {path: /a, line: '%HOSTNAME% %msg%'}", Some("line: `%`")),
         ("file: {rules: [{path: /a, line: '$HOST'}]}", Some("rules[0].line: `%`")),
         ("file: {path: /a, line: '{syslog.tag}{syslog.message}'}", Some("put a space")),
+        (r"file: {path: /a, line: '{a}\n'}", Some("double quotes")),
+        (r"file: {path: /a, line: '{a}\t{b}'}", Some("double quotes")),
+        (r#"file: {path: /a, line: "{a}\t{b}\n"}"#, None),
         (r#"file: {path: '/{time:%Y}', line: '%ASA-1: 5% of $5 {{"a":{a}}} {syslog.tag} {syslog.message}'}"#, None),
         (r#"file: {rules: [{path: /a, where: 'a matches "b{2}"'}]}"#, None),
     ] {
