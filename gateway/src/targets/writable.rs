@@ -40,7 +40,7 @@ pub fn unwritable_paths(target: &Target, user: Option<&str>) -> Vec<String> {
 
 fn obstacle(path: &Path, is_directory: bool, user: Option<&User>) -> Option<String> {
     if !is_directory && path.is_symlink() {
-        return Some("it is a symbolic link; use the path that it points to".to_owned());
+        return Some("it is a symbolic link; use the path that it points to, or /dev/stdout".to_owned());
     }
     // A trailing slash would hide a file in the place of the directory.
     let (nearest, metadata) =
@@ -62,7 +62,7 @@ fn obstacle(path: &Path, is_directory: bool, user: Option<&User>) -> Option<Stri
         (_, Some(user)) if may_write(user, &metadata) => None,
         _ => {
             let user = user.map_or_else(|| geteuid().to_string(), |user| user.name.clone());
-            Some(format!("the gateway has no permission for {shown}; choose a directory that the user {user} owns"))
+            Some(format!("the gateway has no permission for {shown}; choose a path that the user {user} can write"))
         }
     }
 }
