@@ -9,12 +9,12 @@ use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::recipe::Recipe;
 use serde_json::{Value, json};
 
-/// Returns a NetFlow v5 datagram with one flow of 1 MB to each address.
+/// Returns a NetFlow v5 datagram with one flow of 1 MB to each address. It lasts 1 s, longer than the test's `spread`.
 fn flows(sequence: u32, addresses: &[&str]) -> Vec<u8> {
     let header = [0x0005_0000 | addresses.len() as u32, 9000, 1_700_000_000, 0, sequence, 0];
     let record = |address: &&str| {
         let address = address.parse::<Ipv4Addr>().unwrap().to_bits();
-        [0xc612_0901, address, 0, 0, 700, 1_000_000, 8980, 9000, 0x0400_0035, 0x1100, 0, 0]
+        [0xc612_0901, address, 0, 0, 700, 1_000_000, 8000, 9000, 0x0400_0035, 0x1100, 0, 0]
     };
     header.into_iter().chain(addresses.iter().flat_map(record)).flat_map(u32::to_be_bytes).collect()
 }
@@ -48,6 +48,7 @@ fn the_webhook_is_called_once_at_the_start_and_once_at_the_end() {
     let events = Vec::from_iter(webhook.requests().iter().map(|request| payload(&request.body)));
     let seen = events.iter().map(|event| json!([event["alert_state"], event["dst_addr"], event["max_dst_limit_bps"]]));
     assert_eq!(Vec::from_iter(seen), ["started", "ended"].map(|state| json!([state, "192.0.2.130", 100_000_000])));
+    assert_eq!(events[0]["max_long_duration"], 1);
     assert!(
         events[0]["bits_per_s"].as_f64() > Some(1e8) && events[0]["alert_id"] == events[1]["alert_id"],
         "{events:?}"
