@@ -119,7 +119,8 @@ impl SchemaOptions {
         let Self { records, database, table, append, cluster } = self;
         let mut script = records.definition(*database, table.as_deref().unwrap_or(records.default_table()));
         if let Some(path) = append {
-            script += &std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+            let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+            script += &eventstream_text::decode(&bytes).map_err(|error| format!("{}: {error}", path.display()))?;
         }
         match cluster {
             None => Ok(script),
