@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use eventstream_admin::record_line::{frame_of, record_of};
 use eventstream_config::{Cluster, Compression, Config, FRAME_BYTES_MAX, Storage};
-use eventstream_core::frame::{Class, LENGTH_BYTES, Limits, Parser, Priority, StreamStep, Transport};
+use eventstream_core::frame::{Class, FrameView, LENGTH_BYTES, Limits, Parser, Priority, Shape, StreamStep, Transport};
 use eventstream_core::runtime::clock::{kernel_now, unix_now};
 use eventstream_json::{Dialect, ParsedLine};
 use eventstream_storage::directory::{DataDirectory, Owner};
@@ -151,8 +151,11 @@ impl Sinks<'_> {
     fn take(&mut self, stream: Option<&str>, record: &Record<'_>, has_time: bool) -> Result<(), String> {
         self.taken += 1;
         self.progress.set(self.taken);
+        let body = record.frame.get(LENGTH_BYTES..).unwrap_or_default();
+        let topic =
+            FrameView::new(body, body.first_chunk().copied().map(Shape::from_header).unwrap_or_default()).topic_bytes();
         let mut streams = self.storage.iter().flat_map(|storage| &storage.streams);
-        let routed = streams.find(|it| it.topics.iter().any(|filter| filter.matches(record.event().topic_bytes())));
+        let routed = streams.find(|it| it.topics.iter().any(|filter| filter.matches(topic)));
         let routed = routed.map(|stream| stream.name.clone());
         self.of(stream.or(routed.as_deref()))?.take(record, has_time)
     }
