@@ -31,7 +31,7 @@ pub fn check(metadata: &Value, root: &Path, files: &[PathBuf]) -> Vec<String> {
         // Cargo itself allows cycles through dev-dependencies.
         let used = items(package, "dependencies").map(|used| (text(used, "name"), text(package, "manifest_path")));
         crates.insert(text(package, "name"), used.collect());
-        let paths = items(package, "dependencies").map(|used| text(used, "path"));
+        let paths = items(package, "dependencies").filter(|used| used["kind"] != "dev").map(|used| text(used, "path"));
         violations.extend(paths.filter_map(|used| upward(root, &text(package, "manifest_path"), &used)));
         if COMPONENTS.contains(&text(package, "name").trim_start_matches("eventstream-")) {
             continue;

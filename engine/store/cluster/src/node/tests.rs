@@ -2,11 +2,11 @@
 
 use fastrand::Rng;
 use protobuf::Message as _;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
 use super::{Claim, Node, NodeOptions};
 use crate::disk::Disk as _;
-use crate::format::{Checkpoint, Identity, Kind, Member, Members, Stamp, State, Tip};
+use crate::format::{Checkpoint, Entry, Identity, Kind, Member, Members, Stamp, State, Tip};
 use crate::ids::Age;
 use crate::log::{Log, LogOptions, Retention, create};
 use crate::safeguard::{Safeguard, without};
@@ -124,7 +124,7 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
 
 /// Returns an entry that removes the given member, or an empty entry if no member is given.
 fn entry(index: u64, removed: Option<u64>) -> Entry {
-    let mut entry = Entry::new();
+    let mut entry = Entry::default();
     (entry.index, entry.term) = (index, 1);
     if let Some(node) = removed {
         let mut single = ConfChangeSingle::new();
@@ -132,7 +132,7 @@ fn entry(index: u64, removed: Option<u64>) -> Entry {
         single.set_change_type(ConfChangeType::RemoveNode);
         let mut change = ConfChangeV2::new();
         change.mut_changes().push(single);
-        entry.set_entry_type(EntryType::EntryConfChangeV2);
+        entry.changes_members = true;
         entry.data = change.write_to_bytes().unwrap().into();
         entry.context = Stamp { kind: Kind::Members, events: 0, time_ns: 0 }.encode().into();
     }

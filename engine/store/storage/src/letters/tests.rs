@@ -15,7 +15,13 @@ use super::*;
 use crate::{Maintenance, MaintenanceSpec};
 
 fn options(bytes: u64) -> LetterOptions {
-    LetterOptions { fsync: Fsync::Always, bytes, buffer_bytes: 32 << 10, frame_bytes: 1024, after_crash: false }
+    LetterOptions {
+        fsync: crate::log::Fsync::Always,
+        bytes,
+        buffer_bytes: 32 << 10,
+        frame_bytes: 1024,
+        after_crash: false,
+    }
 }
 
 struct Fixture {
