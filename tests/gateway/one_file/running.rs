@@ -107,6 +107,18 @@ fn kills_keep_each_stored_line_once() {
 }
 
 #[test]
+fn a_shutdown_delivers_the_lines_that_await_their_sync() {
+    let (dir, [port]) = (DataDir::new(), ports::free_ports());
+    let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: orders/udp}}]\nbridges:\n");
+    let engine = setup(&(dir.storage("fsync_every_ms: 400") + &input + &file_bridge(&dir, "out", ""))).start();
+    engine.wait_until("the bridge", |status| status["bridges"][0]["state"] == "running");
+    UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"last", ("127.0.0.1", port)).unwrap();
+    engine.wait_until("the event", |status| status["ledger"]["events"]["accepted"] == 1);
+    engine.drain().assert_balanced();
+    assert_eq!(text(&dir, "out"), "last\n");
+}
+
+#[test]
 fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
     let dir = DataDir::new();
     let engine = setup(&dir.storage("")).start();

@@ -81,7 +81,7 @@ impl Gateway {
         }
     }
 
-    fn wait(&mut self, control: &Control, timeout: Duration, is_done: impl Fn(&mut Self) -> bool) -> bool {
+    pub fn wait(&mut self, control: &Control, timeout: Duration, is_done: impl Fn(&mut Self) -> bool) -> bool {
         let (deadline, pause) = (Instant::now() + timeout, STEP_INTERVAL / 10);
         self.step(control, Duration::ZERO);
         while !is_done(self) && Instant::now() < deadline {

@@ -7,11 +7,13 @@
 //!   gateway  has the running gateway check and apply a reload, and collects its states
 //!   child    runs it as a child process
 //!   service  reaches it as a service
+//!   catch_up lets it deliver the last events before a shutdown
 //! ```
 //!
 //! - **Threads**: the runtime's blocking threads. Once the sandbox is closed, the control thread starts processes.
 //! - **Invariant**: a missing or failing gateway never stops ingest.
 
+mod catch_up;
 mod child;
 mod gateway;
 mod roster;
@@ -165,9 +167,12 @@ impl Bridges {
     }
 
     /// Waits until the gateway has exited. The engine must still be serving, to receive the last acks.
-    pub fn stop(&self, control: &Control) {
+    pub fn stop(&self, control: &Control, is_shutdown: bool) {
         let supervisor = &mut *lock(&self.0);
         (supervisor.is_serving, supervisor.retry_at) = (false, None);
+        if is_shutdown {
+            catch_up::wait(&mut supervisor.gateway, control);
+        }
         supervisor.gateway.stop(control);
         // A leader steps down before the next periodic save.
         let names = control.names().filter(|_| supervisor.accepted.is_some() && control.cluster().is_ok());
