@@ -48,7 +48,7 @@ const BY_AS: [(&str, u32); 3] = [("64501", 1500), ("64500", 600), ("64496", 100)
 /// Returns the IPFIX message that a router sends at a full minute, if one arrives.
 fn export(router: u32, now_s: u32) -> Option<Vec<u32>> {
     let seen: &[_] = match router {
-        EDGE => &[(DOWNLOAD, 0), (DOWNLOAD, 1), (UPLOAD, 1), (UPLOAD, 0)],
+        EDGE => &[(DOWNLOAD, 1), (DOWNLOAD, 0), (UPLOAD, 0), (UPLOAD, 1)],
         SLOW => &[(FLOOD, 0)],
         CORE => &[(FLOOD, 0), (DOWNLOAD, 0), (UPLOAD, 0)],
         _ => &[(DOWNLOAD, 0)],
@@ -151,7 +151,11 @@ fn check_alerts(start_s: u32) {
     };
     let doubled = started(recipe.replace("max_keys: 100000", "max_keys: 100"));
     assert!(doubled.len() == 2 && doubled.iter().all(|alert| alert["may_count_twice"] == true), "{doubled:?}");
-    let alerts = started(recipe.replace("# external:", EXTERNAL));
+    // The very first record is a copy, which nothing can show yet.
+    let (alerts, early): (Vec<_>, Vec<_>) = started(recipe.replace("# external:", EXTERNAL))
+        .into_iter()
+        .partition(|alert| alert["max_doubled_bytes"].is_null());
+    assert!(early.len() == 1 && early[0]["dst_addr"] == "192.0.2.5", "{early:?}");
     assert!(alerts.len() == 1 && alerts[0]["may_count_twice"].is_null(), "{alerts:?}");
     let flood = (alerts[0]["dst_addr"].as_str().unwrap().to_owned(), alerts[0]["bits_per_s"].as_f64().unwrap());
     assert_true(&[flood], &[("192.0.2.6", 1500)]);
@@ -178,6 +182,8 @@ fn check_history(hour: &Range<u32>) {
     assert_true(&links, &truth);
     assert!(truth.iter().all(|(link, _)| !find(&links, link).0.contains('⚠')), "{links:?}");
     assert_true(&table(&mut browser, "explore?by=src_as&unit=bits", hour), &BY_AS);
+    let first = table(&mut browser, "links?", &(hour.start - 300..hour.end));
+    assert!(find(&first, "10.0.0.1 1 in").0.contains("early copies"), "{first:?}");
     let routers = table(&mut browser, "explore?topic=traffic/in_if&by=exporter&unit=bits", hour);
     for (router, cause) in [(LOSSY, "lost exports"), (WITHOUT_RATE, "sampling rate"), (LONG_TIMEOUT, "long flows")] {
         assert!(find(&routers, &format!("10.0.0.{router}")).0.contains(cause), "{cause}: {routers:?}");

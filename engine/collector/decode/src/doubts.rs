@@ -10,7 +10,7 @@ use eventstream_record::value::{FieldId, Record, Value};
 use crate::added::AddedFields;
 use crate::spec::Spec;
 
-pub(crate) const DECLARED: [Declaration; 2] = [
+pub(crate) const DECLARED: [Declaration; 3] = [
     (
         "lost_flows",
         Kind::Number,
@@ -20,6 +20,11 @@ pub(crate) const DECLARED: [Declaration; 2] = [
         "long_duration",
         Kind::Number,
         "With `mark_doubts`: the seconds of a flow that exceeds a `spread`. Only a sample has it.",
+    ),
+    (
+        "doubled_bytes",
+        Kind::Number,
+        "With `mark_doubts`, in an interface's first records: the bytes that unmarked copies may have reported before.",
     ),
 ];
 
@@ -52,7 +57,10 @@ impl Doubts {
             return Ok(None);
         }
         let failed = |message| SpecError::new("mark_doubts", message);
-        let [lost_flows, long_duration] = DECLARED.map(|(name, kind, _)| schema.declare(name, kind).map_err(failed));
+        let [lost_flows, long_duration, doubled_bytes] =
+            DECLARED.map(|(name, kind, _)| schema.declare(name, kind).map_err(failed));
+        // The marks set this one.
+        doubled_bytes?;
         let [delta_start, start, end] =
             ["delta_start", "start", "end"].map(|name| schema.resolve(name).map_err(failed));
         let spread = spec.summaries.iter().filter_map(|summary| summary.spread).min();

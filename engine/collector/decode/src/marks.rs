@@ -19,7 +19,7 @@ use eventstream_record::vocabulary::FLOW_MARKS;
 
 use crate::added::AddedFields;
 use crate::counts::Counts;
-use crate::flow::MonitorCache;
+use crate::flow::{MonitorCache, Overlap};
 use crate::spec::Spec;
 
 /// Time with only internal flows after which `external` no longer counts as matching.
@@ -42,6 +42,9 @@ pub(crate) struct Marks {
     pub(crate) phase: Phase,
     /// In the order of [`FLOW_MARKS`].
     outputs: [FieldId; FLOW_MARKS.len()],
+    /// Only with `mark_doubts`.
+    doubled_bytes: Option<FieldId>,
+    bytes: FieldId,
     exporter: FieldId,
     direction: FieldId,
     interfaces: [FieldId; 2],
@@ -82,6 +85,8 @@ impl Marks {
         Ok(Some(Self {
             phase: Phase::Summaries,
             outputs,
+            doubled_bytes: spec.mark_doubts.then(|| field("doubled_bytes")).transpose()?,
+            bytes: field("bytes")?,
             exporter: field("exporter")?,
             direction: field("direction")?,
             interfaces: [field("in_if")?, field("out_if")?],
@@ -94,7 +99,8 @@ impl Marks {
     ///
     /// If possible, it follows the input's filter, because a flow is no copy if that drops its original.
     pub(crate) fn schedule(&mut self, schema: &mut Schema) {
-        self.phase = self.outputs.iter().map(|&field| schema.first_use(field)).fold(self.phase, Phase::min);
+        let outputs = self.outputs.iter().chain(&self.doubled_bytes);
+        self.phase = outputs.map(|&field| schema.first_use(field)).fold(self.phase, Phase::min);
         (0..schema.fields.len()).for_each(|field| schema.use_in(field, self.phase));
     }
 
@@ -114,18 +120,19 @@ impl Marks {
     ) {
         let flow = fields.on(base);
         let exporter = address(flow.get(self.exporter));
-        let mut is_copy = [false; 2];
+        let (mut is_copy, mut doubled_bytes) = ([false; 2], 0);
         // Juniper's direction 255 is neither ingress nor egress.
         if let Value::Unsigned(direction @ 0..=1) = flow.get(self.direction) {
-            let indices = self.interfaces.map(|field| match flow.get(field) {
-                Value::Unsigned(index) => index as u32,
-                _ => 0,
-            });
+            let number = |field| if let Value::Unsigned(number) = flow.get(field) { number } else { 0 };
+            let indices = self.interfaces.map(|field| number(field) as u32);
             let source = address(base.get(SOURCE));
             // A probe such as softflowd reports its only interface on both sides.
             for side in (0..2).filter(|&side| indices[side] != 0 && indices[0] != indices[1]) {
                 let (key, is_own) = ((exporter, indices[side], side == 1), side as u64 == direction);
-                is_copy[side] = monitors.observe((source, key), is_own, now_ns, counts) && !is_own;
+                match monitors.observe((source, key), is_own, || number(self.bytes), now_ns, counts) {
+                    Overlap::Copy => is_copy[side] = true,
+                    Overlap::Bytes(bytes) => doubled_bytes += bytes,
+                }
             }
         }
         let is_external = self.external_sides(&flow, exporter, now_ns);
@@ -137,6 +144,9 @@ impl Marks {
         let marks = [is_copy[0], is_copy[1], is_external[0], is_external[1], is_uncounted];
         for (&field, _) in self.outputs.iter().zip(marks).filter(|(_, is_set)| *is_set) {
             fields.set(field, Value::Bool(true));
+        }
+        if let Some(field) = self.doubled_bytes.filter(|_| doubled_bytes > 0) {
+            fields.set(field, Value::Unsigned(doubled_bytes));
         }
     }
 

@@ -75,8 +75,8 @@ impl Plan {
         let mut extraction = Extraction::compile(&spec, &mut schema)?;
         schema.phase = Phase::Render;
         let mut lookups = Lookups::compile(&spec, &mut schema)?;
-        let mut marks = Marks::compile(&spec, &mut schema)?;
         let doubts = Doubts::compile(&spec, &mut schema)?;
+        let mut marks = Marks::compile(&spec, &mut schema)?;
         schema.phase = Phase::Filter;
         let filter = compile_filter(spec.filter.as_deref(), &mut schema)?;
         if let Some(filter) = &filter {

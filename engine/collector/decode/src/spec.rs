@@ -112,7 +112,7 @@ pub struct Spec {
     pub correct_clocks: bool,
     /// Flow: whether records that repeat the traffic of others are marked.
     pub mark_copies: bool,
-    /// Flow: whether records show lost exports, and durations beyond `spread`.
+    /// Flow: whether records show lost exports, unmarked copies, and durations beyond `spread`.
     pub mark_doubts: bool,
     /// Flow: the filter for the external interfaces, or `none`.
     pub external: Option<String>,

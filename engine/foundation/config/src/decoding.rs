@@ -107,7 +107,7 @@ settings! {
         /// With a data directory, that survives restarts. An input tracks four directions of interfaces for each of its
         /// `max_templates`, between 16,384 and 262,144.
         pub mark_copies: bool = false => Boolean, sparse, only(FLOW);
-        /// Whether flows get the fields `lost_flows` and `long_duration`, from which the web page explains its figures.
+        /// Whether flows get `lost_flows`, `long_duration` and `doubled_bytes`, which explain doubtful figures.
         pub mark_doubts: bool = false => Boolean, sparse, only(FLOW);
         /// Filter for the interfaces at the edge of your network, such as `in_if_description contains "transit"`, or
         /// `none` if other inputs have them. Write it for `in_if`; it applies to `out_if` too. Implies `mark_copies`.

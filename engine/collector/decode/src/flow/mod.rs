@@ -46,7 +46,7 @@ pub(crate) use self::interfaces::InterfaceCache;
 pub(crate) use self::layout::ELEMENTS_MAX;
 pub use self::layout::{Element, ElementType};
 use self::layout::{Spans, View};
-pub(crate) use self::monitors::MonitorCache;
+pub(crate) use self::monitors::{MonitorCache, Overlap};
 pub use self::rates::DefaultRate;
 #[cfg(test)]
 pub(crate) use self::record::DECLARED;

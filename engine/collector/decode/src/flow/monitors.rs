@@ -2,14 +2,17 @@
 //!
 //! A router is a sender and an `exporter`, with all of its domains, because a packet can leave by another line card.
 //!
-//! - **Threads**: agents share each [`Monitor`], and write to it at most twice a minute. Its next record repairs a
-//!   lost update. They lock the store only for a new interface, and when a monitor starts or stops.
+//! A copy that arrives before its interface's first own record cannot be recognized. The bytes of such records are
+//! remembered for one to two minutes, so that the originals can report how much may have counted twice.
+//!
+//! - **Threads**: agents share each [`Monitor`], and write to an active one at most twice a minute. Its next record
+//!   repairs a lost update. They lock the store only for a new interface, and when a monitor starts or stops.
 //! - **Overload**: an interface beyond the limit has no copies, and its records count as `OptionsRefused`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::Address;
@@ -37,11 +40,40 @@ pub(super) struct Monitor {
     used_minute: AtomicI64,
     /// The rest of [`CREDIT_MINUTES`]. 0 if the direction is not monitored.
     credit: AtomicI64,
+    /// The traffic that other interfaces reported while it was inactive, in `used_minute` and in the minute before.
+    early_bytes: [AtomicU64; 2],
+}
+
+/// The part of a record's traffic on one interface that other records report too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Overlap {
+    /// All of it, because that interface has its own records.
+    Copy,
+    /// Up to this many bytes, whose copies came too early to be marked.
+    Bytes(u64),
 }
 
 impl Monitor {
     fn is_active(&self) -> bool {
         self.credit.load(Relaxed) > 0
+    }
+
+    #[inline]
+    fn overlap(&self, is_own: bool, bytes: impl Fn() -> u64) -> Overlap {
+        let [current, previous] = &self.early_bytes;
+        let mut doubled_bytes = 0;
+        if is_own {
+            for early in [previous, current].into_iter().filter(|early| early.load(Relaxed) > 0) {
+                let rest_bytes = bytes() - doubled_bytes;
+                doubled_bytes += early.update(Relaxed, Relaxed, |sum| sum.saturating_sub(rest_bytes)).min(rest_bytes);
+            }
+        } else if self.is_active() {
+            return Overlap::Copy;
+        } else {
+            // A router's exports mostly reach one agent, so an estimate needs no locked addition.
+            current.store(current.load(Relaxed).saturating_add(bytes()), Relaxed);
+        }
+        Overlap::Bytes(doubled_bytes)
     }
 
     /// Accounts for a record. Returns whether the monitor has started or stopped.
@@ -51,7 +83,10 @@ impl Monitor {
         if silent_minutes == 0 && credit > 0 || !is_own && self.used_minute.load(Relaxed) == minute {
             return false;
         }
-        self.used_minute.store(minute, Relaxed);
+        if let elapsed_minutes @ 1.. = minute - self.used_minute.swap(minute, Relaxed) {
+            let last_bytes = self.early_bytes[0].swap(0, Relaxed);
+            self.early_bytes[1].store(if elapsed_minutes == 1 { last_bytes } else { 0 }, Relaxed);
+        }
         if is_own {
             self.reported_minute.store(minute, Relaxed);
         }
@@ -76,16 +111,16 @@ impl MonitorCache {
         Self { shared: shared.clone(), generation: 0, monitors: HashMap::default() }
     }
 
-    /// Accounts for a record about the traffic of `key`, which `is_own` if it was taken there. Returns whether that
-    /// interface has its own records in that direction.
+    /// Accounts for a record about the traffic of `key`, which `is_own` if it was taken there.
     #[inline]
     pub(crate) fn observe(
         &mut self,
         (source, key): (Address, MonitorKey),
         is_own: bool,
+        bytes: impl Fn() -> u64,
         now_ns: i64,
         counts: &mut Counts,
-    ) -> bool {
+    ) -> Overlap {
         let Self { shared, generation, monitors } = self;
         let current = shared.generation.load(Relaxed);
         if std::mem::replace(generation, current) != current {
@@ -95,13 +130,13 @@ impl MonitorCache {
             if monitor.observe(is_own, now_ns / MINUTE_NS) {
                 shared.with_store(|store| store.version += 1);
             }
-            monitor.is_active()
+            monitor.overlap(is_own, &bytes)
         };
         match monitors.get(&(source, key)) {
             Some(monitor) => observe(monitor),
             None => shared.cold(|| {
                 let monitor = shared.lock().monitor(source, key, counts);
-                monitor.is_some_and(|monitor| observe(monitors.entry((source, key)).or_insert(monitor)))
+                monitor.map_or(Overlap::Bytes(0), |monitor| observe(monitors.entry((source, key)).or_insert(monitor)))
             }),
         }
     }

@@ -19,6 +19,7 @@ import { timeText } from './time.js';
 /**
  * @typedef {object} Router
  * @property {Partial<Record<keyof typeof CAUSES, string | false>>} faults The detail of each cause that applies.
+ * @property {number} bytes
  * @property {Record<string, number>} perSample The bytes and packets that one sample stands for; 0 without sampling.
  */
 
@@ -27,7 +28,8 @@ const CAUSES = {
   'lost exports': 'Exports were lost, so the figures are too low for ROUTERS. Check the path to the collector, and its findings.',
   'unknown sampling rate': 'The sampling rate is unknown, and taken to be 1, for ROUTERS. Set `default_sampling_rate`, to 1 if there is no sampling.',
   'long flows': "Flows are longer than the summary's `spread`, so peaks and percentiles are too high for ROUTERS. Shorten the active timeout, or raise `spread`.",
-  'may count twice': 'Ingress and egress records of the same traffic were stored without `mark_copies`, so it counts twice for ROUTERS.',
+  'early copies': 'Copies arrived before the first records of an interface, so up to two minutes of its traffic may count twice for ROUTERS.',
+  'may count twice': 'Ingress and egress records of the same traffic were stored without marks, so it counts twice for ROUTERS. Check that the input has `mark_copies`.',
 };
 /** @type {[RegExp, string][]} The warnings of a search that apply to all of its figures, and their labels. */
 const WARNINGS = [[/^summary rows may be missing/, 'missing rows'], [/^flows may be missing/, 'missing flows'], [/than `spread`/, 'long flows'], [/^the sum mixes/, 'may count twice']];
@@ -73,6 +75,7 @@ function routerOf(rows, spreadMs) {
       'unknown sampling rate': isCommon(rows, (row) => !row.sampling_rate) && '',
       'long flows': 1000 * longestS > spreadMs && ` (up to ${duration(longestS)})`,
     },
+    bytes,
     perSample: { packets: skipped, bytes: (skipped * bytes) / packets },
   };
 }
@@ -111,6 +114,10 @@ export class Doubts {
     // Without a summary that describes the routers, an hour of flows stands for a range of summary rows.
     if (described) await this.#examineRows({ filter: described.topic, ...times(query) }, spreadMs);
     else if (flows) await this.#examineFlows({ filter: flows, ...times(summary ? lastHour : query) }, spreadMs);
+    const doubling = inputs.flatMap(({ summaries }) => summaries).filter(({ sum: sums }) => sums.includes('doubled_bytes'));
+    for (const filter of new Set(described ? doubling.map(({ topic }) => topic) : [flows])) {
+      if (filter) await this.#examineCopies({ filter, ...times(summary && !described ? lastHour : query) });
+    }
     if (this.#isAtEdge && described?.by.includes('in_external')) {
       // Rows from before `external` was set have no external interface.
       const firstMs = (/** @type {object} */ more) => firstStoredMs(this.#searches, described.topic, query.sinceMs, more);
@@ -148,6 +155,14 @@ export class Doubts {
     for (const own of Map.groupBy(sides.filter((row) => row.in_if && row.in_if !== row.out_if), (row) => `${row.exporter} ${row.in_if}`).values()) {
       const router = this.#routers.get(own[0].exporter);
       if (router && [0, 1].every((direction) => isCommon(own, (row) => row.direction === direction))) router.faults['may count twice'] = '';
+    }
+  }
+
+  /** @param {object} search */
+  async #examineCopies(search) {
+    for (const row of await rowsOf(this.#searches, { ...search, where: 'doubled_bytes > 0', by: ['exporter'], sum: ['doubled_bytes'] })) {
+      const router = this.#routers.get(row.exporter);
+      if (router && toNumber(row.doubled_bytes) > SHARE_MIN * router.bytes) router.faults['early copies'] = '';
     }
   }
 
