@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use eventstream_client::{Message, Publisher};
-use eventstream_tests::binaries;
+use eventstream_tests::{binaries, ports};
 
 use super::nodes::{Cluster, outcome};
 
@@ -42,4 +42,35 @@ fn every_node_finds_replicated_events_and_reports_when_it_may_be_behind() {
     });
     assert_eq!(search(&["local", "--address", &all]), complete("2\n"));
     cluster.drain_one(0).assert_balanced();
+}
+
+#[test]
+fn every_node_names_the_gap_that_a_crash_leaves_in_replicated_summaries() {
+    let mut cluster = Cluster::of(3);
+    for node in 0..2 {
+        let summaries = "[{topic: orders/rows, every: 1s}, {topic: rows, every: 1s}]";
+        let input = format!("{{udp_port: {}, decode: json, topic: a, summaries: {summaries}}}", ports::reserved());
+        cluster.drain_one(node).assert_balanced();
+        cluster.reconfigure(node, "cluster:", &format!("inputs: [{input}]\ncluster:"));
+        cluster.start(node);
+    }
+    let warnings = |cluster: &Cluster, node, topic| {
+        search(&[topic, "--address", &format!("127.0.0.1:{}", cluster.engine(node).tcp_port())]).1
+    };
+    let expect = |cluster: &Cluster, node, text| {
+        cluster.engine(node).wait_until(text, |_| warnings(cluster, node, "orders/rows").contains(text));
+    };
+    cluster.kill(1);
+    cluster.start(1);
+    expect(&cluster, 2, "because node 2 crashed");
+    expect(&cluster, 0, "because node 2 crashed");
+    assert!(!warnings(&cluster, 0, "rows").contains("missing"), "an unreplicated summary");
+    assert!(!warnings(&cluster, 2, "orders/rows").contains("node 1"), "a lossless restart");
+
+    cluster.kill(1);
+    expect(&cluster, 0, "to now, because node 2 did not respond");
+    cluster.engine(0).ask(&["cluster", "remove", "2"]);
+    cluster.take_over(0).assert_balanced();
+    expect(&cluster, 0, "Z, because node 2 did not respond");
+    [0, 2].into_iter().for_each(|node| cluster.drain_one(node).assert_balanced());
 }

@@ -4,7 +4,7 @@ pub struct Operation {
     #[prost(message, optional, tag = "1")]
     pub hello: ::core::option::Option<Hello>,
     /// The requested operation. If unset, only the node's state is returned.
-    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 30, 6, 7, 20")]
+    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 30, 31, 6, 7, 20")]
     pub what: ::core::option::Option<operation::What>,
 }
 /// Nested message and enum types in `Operation`.
@@ -27,6 +27,9 @@ pub mod operation {
         /// Passes a request to the application that runs the node.
         #[prost(bytes, tag = "30")]
         ProgramRequest(::prost::bytes::Bytes),
+        /// Requests the note that the application has set, as `program_response`.
+        #[prost(bool, tag = "31")]
+        ProgramNote(bool),
         /// Appends an empty entry, to check for a quorum.
         #[prost(bool, tag = "6")]
         Probe(bool),

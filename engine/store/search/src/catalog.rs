@@ -1,9 +1,11 @@
 //! The streams to search, and the events that are known not to be in them.
 
+mod gap_file;
 mod gaps;
 
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use eventstream_client::Omission;
 use eventstream_config::Config;
 use eventstream_core::runtime::clock::unix_now;
@@ -12,6 +14,8 @@ use eventstream_storage::log::{Item, Start, View};
 use eventstream_storage::{TopicFilter, is_logged};
 use eventstream_text::yaml::shown;
 
+pub use self::gap_file::GapExchange;
+pub(super) use self::gap_file::GapFile;
 pub use self::gaps::Interruption;
 use self::gaps::SummaryGap;
 use super::sources::{Source, filter_of, sources};
@@ -56,7 +60,8 @@ pub struct Catalog {
     pub(super) sources: Vec<Source>,
     /// Describes a loss that the streams themselves do not show.
     loss: Option<String>,
-    pub(super) gaps: Vec<SummaryGap>,
+    /// Shared with the catalogs of earlier configurations.
+    pub(super) gaps: Arc<ArcSwap<Vec<SummaryGap>>>,
 }
 
 pub(super) fn omission(reason: &str, message: String) -> Omission {

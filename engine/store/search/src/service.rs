@@ -17,7 +17,7 @@ use eventstream_metrics::{Counter, CounterBlock, Counters};
 use eventstream_storage::TopicFilter;
 use eventstream_storage::directory::DataDirectory;
 
-use super::catalog::{Catalog, Interruption, StoredUntil, Stream};
+use super::catalog::{Catalog, GapExchange, GapFile, Interruption, StoredUntil, Stream};
 use super::outbox::{Encode, Outbox, Results};
 use super::plan::{Form, Limits, Plan};
 use super::slots::{Slot, Slots, Use};
@@ -59,7 +59,7 @@ struct Request {
 }
 
 pub struct Searches {
-    catalog: ArcSwap<Catalog>,
+    catalog: Arc<ArcSwap<Catalog>>,
     settings: eventstream_config::Search,
     cpus: Vec<u32>,
     state: StateCell,
@@ -82,7 +82,7 @@ impl Searches {
     /// Creates the service. `streams` is empty if there is no event log. Searches run on `cpus`.
     pub fn new(streams: Vec<Stream>, config: &Config, cpus: Vec<u32>, state: StateCell) -> Arc<Self> {
         Arc::new(Self {
-            catalog: ArcSwap::from_pointee(Catalog::new(streams, config)),
+            catalog: ArcSwap::from_pointee(Catalog::new(streams, config)).into(),
             settings: config.search.clone(),
             cpus,
             state,
@@ -124,10 +124,28 @@ impl Searches {
     }
 
     /// Reads the gaps in the summaries, and records those that an `interruption` has left. Call this at startup.
-    pub fn load_gaps(&self, directory: &Arc<DataDirectory>, interruption: Option<Interruption>) {
-        let mut catalog = Catalog::clone(&self.catalog.load_full()).with_gaps(directory.path());
-        interruption.into_iter().for_each(|cause| catalog.add_gaps(directory, cause));
+    pub fn load_gaps(
+        &self,
+        directory: &Arc<DataDirectory>,
+        interruption: Option<Interruption>,
+        exchange: Option<GapExchange>,
+    ) {
+        let catalog = Catalog::clone(&self.catalog.load_full()).with_gaps(directory.path());
+        let mut file = GapFile::new(directory, &catalog);
+        interruption.into_iter().for_each(|cause| catalog.add_gaps(cause));
+        if exchange.is_none() {
+            // The directory may have been a cluster node's.
+            catalog.merge_gaps(&[], &[]);
+        }
         self.catalog.store(Arc::new(catalog));
+        if !file.save() || exchange.is_some() {
+            let (catalog, cpus) = (Arc::downgrade(&self.catalog), self.cpus.clone());
+            spawn("summary-gaps", move || {
+                let _ = eventstream_core::runtime::confine(&cpus);
+                threads::begin(ThreadWork::Files);
+                file.maintain(&catalog, exchange.as_ref());
+            });
+        }
     }
 
     /// Creates the channel for a result. Its sender fails once the engine is shutting down.

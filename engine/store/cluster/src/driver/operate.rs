@@ -16,7 +16,9 @@ impl<R: Records> RaftThread<R> {
         let mut state = self.state();
         let change = match what {
             // The transport routes reads and application requests to other threads.
-            None | Some(What::Read(_) | What::ProgramRequest(_)) => return done(answer, Ok(state)),
+            None | Some(What::Read(_) | What::ProgramRequest(_) | What::ProgramNote(_)) => {
+                return done(answer, Ok(state));
+            }
             Some(What::Compare(index)) => {
                 state.checksum = self.node.log().tip_at(index).map(|tip| tip.running);
                 return done(answer, Ok(state));

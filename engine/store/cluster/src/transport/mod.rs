@@ -107,6 +107,7 @@ struct TransportState {
     /// Configured addresses by node id, which override those in the log.
     addresses: ArcSwap<BTreeMap<u64, String>>,
     program_calls: ProgramCalls,
+    program_note: ArcSwap<bytes::Bytes>,
     inbox: Sender<Incoming>,
     inbox_full: AtomicU64,
     refusals: Arc<Refusals>,
@@ -186,6 +187,7 @@ impl Transport {
             members: ArcSwap::from_pointee(members),
             addresses: ArcSwap::default(),
             program_calls: ProgramCalls::new(),
+            program_note: ArcSwap::default(),
             inbox,
             inbox_full: AtomicU64::new(0),
             refusals: Arc::default(),

@@ -138,6 +138,9 @@ impl TransportState {
         let (answer, answered) = oneshot::channel();
         match what {
             Some(What::ProgramRequest(request)) => self.program_calls.push(request, answer),
+            Some(What::ProgramNote(_)) => {
+                return Ok(NodeState { program_response: self.program_note.load().slice(..), ..NodeState::default() });
+            }
             what => (self.operate)(what, answer),
         }
         answered.await.unwrap_or_else(|_| Err(Status::unavailable("the node is overloaded or shutting down")))

@@ -60,6 +60,14 @@ impl Operator {
         });
     }
 
+    /// Sets the note that other nodes can request, and waits for those of `nodes`. A note is `None` if its node does not
+    /// respond, and empty if that has set none.
+    pub fn exchange_notes(&self, own: Vec<u8>, nodes: &[u64]) -> Vec<(u64, Option<Vec<u8>>)> {
+        self.shared.program_note.store(Bytes::from(own).into());
+        let responses = self.ask(nodes, Some(What::ProgramNote(true))).into_iter();
+        responses.map(|(node, state)| (node, state.ok().map(|state| state.program_response.into()))).collect()
+    }
+
     /// Returns the next request for this node's application, if any.
     pub fn take_program_call(&self) -> Option<ProgramCall> {
         self.shared.program_calls.1.try_recv().ok()

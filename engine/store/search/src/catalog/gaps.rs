@@ -1,29 +1,26 @@
 //! The times for which summary rows or flows are missing, because open windows were lost or no engine was running.
 //!
-//! - **Threads**: the startup thread records a gap before any new event is stored. Searches only read the list.
-//! - **Overload**: if the file cannot be written, searches still know the gap, and a thread repeats the write.
+//! - **Threads**: the startup thread records a gap before any new event is stored. After that, only the thread of the
+//!   [file](super::gap_file) replaces the list. Searches read it.
 
 use std::cell::LazyCell;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use arc_swap::ArcSwap;
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_core::runtime::threads::{self, ThreadWork};
-use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::inventory::{SUMMARY_GAPS, expect_file};
+use eventstream_storage::inventory::SUMMARY_GAPS;
 use eventstream_storage::log::{Query, View};
-use eventstream_storage::{StorageError, TopicFilter, checked_line};
+use eventstream_storage::{TopicFilter, checked_line};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, overlaps};
+use super::{Catalog, Stream, overlaps};
 use crate::time;
 
-const LOG_TARGET: &str = "eventstream::storage::search";
 /// Time from the close of a window until its rows are on disk.
 const PUBLISH_NS: u64 = 1_000_000_000;
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of gaps that are kept, and that one search names.
 const KEPT_MAX: usize = 10_000;
 const NAMED_MAX: usize = 10;
@@ -37,9 +34,16 @@ pub enum Interruption {
     Restore,
     /// A graceful shutdown at this time, which was not followed by a start at once.
     Stop(u64),
+    /// Another node does not respond. The gap has no end until that node returns or is removed.
+    Unreachable,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+impl Interruption {
+    /// The longest stop that counts as a restart, and leaves no gap.
+    pub const RESTART_MAX: Duration = Duration::from_secs(10);
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SummaryGap {
     /// A topic filter for the summary's rows, or for an input's flows.
     topic: String,
@@ -47,6 +51,8 @@ pub(crate) struct SummaryGap {
     is_flows: bool,
     times_ns: Range<u64>,
     cause: Interruption,
+    /// The cluster node that was interrupted, if it is not this one.
+    node: Option<u64>,
 }
 
 /// Returns the time of a stream's newest record, or else that of its creation.
@@ -57,65 +63,110 @@ fn last_write_ns(view: &Arc<View>) -> Option<u64> {
     newest_ns.or_else(|| Some(view.segments().first()?.header.created_ns))
 }
 
-fn write(directory: &DataDirectory, line: &str) -> Result<(), StorageError> {
-    directory.replace(SUMMARY_GAPS, line).inspect(|()| expect_file(&directory.path().join(SUMMARY_GAPS), 1))
-}
-
-fn save(directory: &Arc<DataDirectory>, line: String) {
-    let Err(error) = write(directory, &line) else { return };
-    tracing::warn!(target: LOG_TARGET, %error, "cannot record a gap in the summaries; retrying");
-    // A strong reference would keep the directory locked after the engine has stopped.
-    let directory = Arc::downgrade(directory);
-    let _ = std::thread::Builder::new().name("summary-gaps".into()).spawn(move || {
-        threads::begin(ThreadWork::Files);
-        while directory.upgrade().is_some_and(|directory| write(&directory, &line).is_err()) {
-            std::thread::sleep(RETRY_INTERVAL);
-        }
-    });
+/// The same for the replicated stream, whose view is empty until the node has started.
+fn last_modified_ns(view: &View) -> Option<u64> {
+    let files = std::fs::read_dir(&view.directory).ok()?.flatten();
+    let segments = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "segment"));
+    let newest = segments.filter_map(|file| file.metadata().ok()?.modified().ok()).max()?;
+    Some(newest.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64)
 }
 
 impl Catalog {
     /// Reads the gaps of a data directory. The inventory reports a file that is missing or corrupt.
     pub fn with_gaps(mut self, directory: &Path) -> Self {
         let line = std::fs::read(directory.join(SUMMARY_GAPS)).unwrap_or_default();
-        self.gaps = checked_line::decode(&line).unwrap_or_default();
+        self.gaps = Arc::new(ArcSwap::from_pointee(checked_line::decode(&line).unwrap_or_default()));
         self
     }
 
-    /// Records that each summary lacks traffic from its oldest window that was still open until now, and that
-    /// flows are missing since the last write.
-    pub(crate) fn add_gaps(&mut self, directory: &Arc<DataDirectory>, cause: Interruption) {
-        let (now_ns, mut has_changed) = (unix_now(), false);
-        let written_ns =
-            LazyCell::new(|| Vec::from_iter(self.streams.iter().map(|stream| last_write_ns(&stream.view))));
+    /// Returns a gap without an end for each summary, from its oldest window that was open when its topic `stopped_ns`,
+    /// and one for each input's flows.
+    fn open_gaps(&self, cause: Interruption, stopped_ns: impl Fn(&str) -> u64) -> impl Iterator<Item = SummaryGap> {
         let summaries = self.sources.iter().flat_map(|source| &source.summaries).map(|it| (&it.topic, Some(it)));
         let flows = self.sources.iter().filter(|source| source.kind == "flow").flat_map(|source| &source.topic);
-        for (topic, summary) in summaries.chain(flows.map(|topic| (topic, None))) {
+        summaries.chain(flows.map(|topic| (topic, None))).map(move |(topic, summary)| {
             let (spread_ms, every_ms) = summary.map_or((0, 1), |it| (it.spread_ms, it.every_ms));
-            let (topics, is_flows) = (Vec::from_iter(TopicFilter::parse(topic).ok()), summary.is_none());
-            let stopped_ns = if let Interruption::Stop(time_ns) = cause {
-                time_ns
-            } else {
-                let own = written_ns.iter().enumerate().filter(|(index, _)| self.stores(*index, &topics));
-                let own_ns = own.filter_map(|(_, time_ns)| *time_ns).max().unwrap_or(now_ns);
-                // The log's very last records may be only some of a window's rows.
-                own_ns.min(written_ns.iter().flatten().max().unwrap_or(&now_ns).saturating_sub(PUBLISH_NS))
-            };
-            let open_ns = stopped_ns.min(now_ns).saturating_sub(spread_ms * 1_000_000);
-            let start_ns = open_ns - open_ns % (every_ms * 1_000_000);
+            let open_ns = stopped_ns(topic).saturating_sub(spread_ms * 1_000_000);
+            let times_ns = open_ns - open_ns % (every_ms * 1_000_000)..u64::MAX;
+            SummaryGap { topic: topic.clone(), is_flows: summary.is_none(), times_ns, cause, node: None }
+        })
+    }
+
+    /// Records the gaps from this engine's last write until now.
+    pub(crate) fn add_gaps(&self, cause: Interruption) {
+        let (now_ns, mut gaps) = (unix_now(), self.gaps.load().to_vec());
+        let last_ns = |stream: &Stream| match (&stream.is_current, cause) {
+            (Some(_), Interruption::Crash) => last_modified_ns(&stream.view),
+            _ => last_write_ns(&stream.view),
+        };
+        let written_ns = LazyCell::new(|| Vec::from_iter(self.streams.iter().map(last_ns)));
+        let stopped_ns = |topic: &str| {
+            if let Interruption::Stop(time_ns) = cause {
+                return time_ns;
+            }
+            let topics = Vec::from_iter(TopicFilter::parse(topic).ok());
+            let own = written_ns.iter().enumerate().filter(|(index, _)| self.stores(*index, &topics));
+            let own_ns = own.filter_map(|(_, time_ns)| *time_ns).max().unwrap_or(now_ns);
+            // The log's very last records may be only some of a window's rows.
+            own_ns.min(written_ns.iter().flatten().max().unwrap_or(&now_ns).saturating_sub(PUBLISH_NS))
+        };
+        for new in self.open_gaps(cause, |topic| stopped_ns(topic).min(now_ns)) {
+            let start_ns = new.times_ns.start;
             // Inputs can share a topic, and an engine can crash repeatedly.
-            match self.gaps.iter_mut().rfind(|gap| gap.topic == *topic && gap.is_flows == is_flows) {
+            match gaps.iter_mut().rfind(|gap| (&gap.topic, gap.is_flows, gap.node) == (&new.topic, new.is_flows, None))
+            {
                 Some(last) if last.cause == cause && (start_ns..=now_ns).contains(&last.times_ns.end) => {
                     last.times_ns = last.times_ns.start.min(start_ns)..now_ns;
                 }
-                _ => self.gaps.push(SummaryGap { topic: topic.clone(), is_flows, times_ns: start_ns..now_ns, cause }),
+                _ => gaps.push(SummaryGap { times_ns: start_ns..now_ns, ..new }),
             }
-            has_changed = true;
         }
-        if has_changed {
-            self.gaps.drain(..self.gaps.len().saturating_sub(KEPT_MAX));
-            save(directory, checked_line::encode(&self.gaps));
+        self.set_gaps(gaps);
+    }
+
+    fn set_gaps(&self, mut gaps: Vec<SummaryGap>) {
+        gaps.sort_by_key(|gap| (gap.times_ns.end, gap.node));
+        gaps.drain(..gaps.len().saturating_sub(KEPT_MAX));
+        self.gaps.store(Arc::new(gaps));
+    }
+
+    fn is_replicated(&self, gap: &SummaryGap) -> bool {
+        let mut replicated = self.streams.iter().filter(|stream| stream.is_current.is_some());
+        TopicFilter::parse(&gap.topic).is_ok_and(|filter| replicated.any(|stream| overlaps(&filter, &stream.topics)))
+    }
+
+    pub(super) fn can_have_replicated_gaps(&self) -> bool {
+        self.open_gaps(Interruption::Unreachable, |_| 0).any(|gap| self.is_replicated(&gap))
+    }
+
+    /// Encodes this node's gaps in the replicated stream.
+    pub(super) fn replicated_gaps(&self) -> Vec<u8> {
+        let gaps = self.gaps.load();
+        checked_line::encode(&Vec::from_iter(gaps.iter().filter(|gap| gap.node.is_none() && self.is_replicated(gap))))
+            .into()
+    }
+
+    /// Adopts the gaps in the other members' `notes`, and assumes one for each node that has been `down` since a time.
+    pub(crate) fn merge_gaps(&self, notes: &[(u64, Option<Vec<u8>>)], down: &[(u64, u64)]) {
+        let (now_ns, mut gaps) = (unix_now(), self.gaps.load().to_vec());
+        for &(node, since_ns) in down {
+            if !gaps.iter().any(|gap| gap.node == Some(node) && gap.times_ns.end == u64::MAX) {
+                let open = self.open_gaps(Interruption::Unreachable, |_| since_ns - PUBLISH_NS);
+                gaps.extend(
+                    open.filter(|gap| self.is_replicated(gap)).map(|gap| SummaryGap { node: Some(node), ..gap }),
+                );
+            }
         }
+        for (node, note) in notes {
+            let Some(reported) = note.as_deref().and_then(checked_line::decode::<Vec<SummaryGap>>) else { continue };
+            gaps.retain(|gap| gap.node != Some(*node));
+            gaps.extend(reported.into_iter().map(|gap| SummaryGap { node: Some(*node), ..gap }));
+        }
+        let is_silent = |gap: &SummaryGap| gap.node.is_some_and(|node| notes.contains(&(node, None)));
+        for gap in gaps.iter_mut().filter(|gap| gap.times_ns.end == u64::MAX && !is_silent(gap)) {
+            gap.times_ns.end = now_ns;
+        }
+        self.set_gaps(gaps);
     }
 
     /// Returns a warning for each gap that a search touches, newest first.
@@ -127,19 +178,23 @@ impl Catalog {
         };
         let subject = |is_flows: bool| if is_flows { "flows" } else { "summary rows" };
         let describe = |gap: &SummaryGap| {
+            let engine = gap.node.map_or_else(|| "the engine".to_owned(), |node| format!("node {node}"));
             let cause = match gap.cause {
-                Interruption::Crash if gap.is_flows => "the engine crashed",
-                Interruption::Crash => "the engine crashed; search the records for that time",
-                Interruption::Restore => "the log was restored from a backup",
-                Interruption::Stop(_) => "the engine was stopped",
+                Interruption::Crash if gap.is_flows => format!("{engine} crashed"),
+                Interruption::Crash => format!("{engine} crashed; search the records for that time"),
+                Interruption::Restore => "the log was restored from a backup".to_owned(),
+                Interruption::Stop(_) => format!("{engine} was stopped"),
+                Interruption::Unreachable => format!("{engine} did not respond"),
             };
-            let [start, end] = [gap.times_ns.start, gap.times_ns.end].map(time::shown);
+            let start = time::shown(gap.times_ns.start);
+            let end = if gap.times_ns.end == u64::MAX { "now".to_owned() } else { time::shown(gap.times_ns.end) };
             format!("{} may be missing from {start} to {end}, because {cause}", subject(gap.is_flows))
         };
-        let mut warnings = Vec::from_iter(self.gaps.iter().rev().filter(is_touched).map(describe));
+        let gaps = self.gaps.load();
+        let mut warnings = Vec::from_iter(gaps.iter().rev().filter(is_touched).map(describe));
         warnings.dedup();
         if let count @ 1.. = warnings.len().saturating_sub(NAMED_MAX) {
-            let missing = subject(self.gaps.iter().filter(is_touched).all(|gap| gap.is_flows));
+            let missing = subject(gaps.iter().filter(is_touched).all(|gap| gap.is_flows));
             warnings.truncate(NAMED_MAX);
             warnings.push(format!("{missing} may be missing at {count} earlier times; narrow the range to list them"));
         }

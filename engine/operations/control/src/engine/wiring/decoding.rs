@@ -1,11 +1,12 @@
 //! Starts the `summaries` thread, and restores the inputs' saved state.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use eventstream_collect::decoding::alerts::AlertStore;
 use eventstream_collect::decoding::{SummaryThread, TemplateFile};
-use eventstream_search::{Interruption, Searches};
+use eventstream_replication::NodeLink;
+use eventstream_search::{GapExchange, Interruption, Searches};
 use eventstream_storage::backup;
 
 use super::Context;
@@ -14,14 +15,21 @@ use super::logging::Logging;
 use crate::engine::EngineError;
 use crate::topology::Role;
 
-/// The longest stop that counts as a restart, and leaves no gap in the summaries.
-const RESTART_MAX: Duration = Duration::from_secs(10);
+fn gap_exchange(node: NodeLink) -> GapExchange {
+    Box::new(move |own| {
+        let (operator, status) = node.get().map(|node| (node.operator(), node.status()))?;
+        let others = Vec::from_iter(status.members.keys().copied().filter(|member| *member != status.node));
+        Some(operator.exchange_notes(own, &others))
+    })
+}
 
 fn interruption(log: &Logging, has_inherited_sockets: bool) -> Option<Interruption> {
     if let Some(run) = &log.crashed_run {
         return Some(if run == backup::RUN_ID { Interruption::Restore } else { Interruption::Crash });
     }
-    let stopped_at = log.stopped_at.filter(|time| !has_inherited_sockets && time.elapsed().ok() > Some(RESTART_MAX))?;
+    let stopped_at = log
+        .stopped_at
+        .filter(|time| !has_inherited_sockets && time.elapsed().ok() > Some(Interruption::RESTART_MAX))?;
     Some(Interruption::Stop(stopped_at.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64))
 }
 
@@ -31,6 +39,7 @@ pub(super) fn start(
     inputs: &InputPorts,
     log: Option<&Logging>,
     searches: &Searches,
+    node: Option<NodeLink>,
 ) -> Result<SummaryThread, EngineError> {
     let (run, hub) = (context.run, inputs.decoding());
     // The first UDP agent publishes the thread's output.
@@ -47,7 +56,7 @@ pub(super) fn start(
     });
     if let Some(log) = log {
         let interruption = interruption(log, run.is_restart);
-        searches.load_gaps(&log.directory(), interruption);
+        searches.load_gaps(&log.directory(), interruption, node.map(gap_exchange));
         hub.continues_run.store(log.stopped_at.is_some() && interruption.is_none(), Ordering::Relaxed);
     }
     let alerts = log.map(|log| AlertStore { directory: log.directory(), streams: searches.streams() });

@@ -186,7 +186,7 @@ pub(crate) fn build(
         !handlers.are_custom() && log.is_some() && config.storage.compression != eventstream_config::Compression::None;
     inputs.decoding().keeps_rows.store(keeps_rows, std::sync::atomic::Ordering::Relaxed);
     inputs.open(config).map_err(EngineError)?;
-    let summaries = decoding::start(context, &inputs, log.as_ref(), &searches)?;
+    let summaries = decoding::start(context, &inputs, log.as_ref(), &searches, cluster.clone())?;
     let senders = log.as_ref().map(|log| SenderFile::restore(log.directory(), &inputs.cell));
     let previous_ids = previous.and_then(State::take_ids);
     let claimers = deduplication::claimers(context, reserved.claimers.take(), previous_ids, log.as_ref())?;

@@ -1,0 +1,80 @@
+//! Saves the [gaps](super::gaps), and collects those of the other cluster nodes, whose rows share the replicated stream.
+//!
+//! - **Threads**: `summary-gaps`, which runs only in a cluster or after a failed write.
+//! - **Overload**: if the file cannot be written, searches still know the gaps, and the write is repeated.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use eventstream_core::runtime::clock::unix_now;
+use eventstream_storage::checked_line;
+use eventstream_storage::directory::DataDirectory;
+use eventstream_storage::inventory::{SUMMARY_GAPS, expect_file};
+
+use super::gaps::SummaryGap;
+use super::{Catalog, Interruption};
+
+const LOG_TARGET: &str = "eventstream::storage::search";
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of a node that replicates no summaries or flows itself.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Offers this node's gaps to the other members, and returns theirs, or `None` for a member that does not respond.
+/// Returns nothing until this node has joined the cluster.
+pub type GapExchange = Box<dyn Fn(Vec<u8>) -> Option<Vec<(u64, Option<Vec<u8>>)>> + Send>;
+
+pub(crate) struct GapFile {
+    /// A strong reference would keep the directory locked after the engine has stopped.
+    directory: Weak<DataDirectory>,
+    gaps: Arc<ArcSwap<Vec<SummaryGap>>>,
+    saved: Arc<Vec<SummaryGap>>,
+    has_failed: bool,
+}
+
+impl GapFile {
+    pub(crate) fn new(directory: &Arc<DataDirectory>, Catalog { gaps, .. }: &Catalog) -> Self {
+        Self { directory: Arc::downgrade(directory), gaps: gaps.clone(), saved: gaps.load_full(), has_failed: false }
+    }
+
+    /// Writes the gaps if they have changed. Returns `false` on failure.
+    pub(crate) fn save(&mut self) -> bool {
+        let gaps = self.gaps.load_full();
+        let Some(directory) = self.directory.upgrade().filter(|_| gaps != self.saved) else { return true };
+        match directory.replace(SUMMARY_GAPS, &checked_line::encode(&*gaps)) {
+            Ok(()) => {
+                expect_file(&directory.path().join(SUMMARY_GAPS), 1);
+                (self.saved, self.has_failed) = (gaps, false);
+            }
+            Err(_) if self.has_failed => {}
+            Err(error) => {
+                tracing::warn!(target: LOG_TARGET, %error, "cannot record a gap in the summaries; retrying");
+                self.has_failed = true;
+            }
+        }
+        !self.has_failed
+    }
+
+    pub(crate) fn maintain(mut self, catalog: &Weak<ArcSwap<Catalog>>, exchange: Option<&GapExchange>) {
+        let (current, mut silent_since_ns) = (|| catalog.upgrade().map(|catalog| catalog.load_full()), BTreeMap::new());
+        while self.directory.strong_count() > 0 && (!self.save() || exchange.is_some()) {
+            let started_ns = unix_now();
+            let is_urgent = self.has_failed || current().is_some_and(|catalog| catalog.can_have_replicated_gaps());
+            std::thread::sleep(if is_urgent { INTERVAL } else { IDLE_INTERVAL });
+            let own = current().map(|catalog| catalog.replicated_gaps());
+            let Some(notes) = exchange.zip(own).and_then(|(exchange, own)| exchange(own)) else { continue };
+            let silent = notes.iter().filter(|(_, note)| note.is_none()).map(|(node, _)| node);
+            let now_silent = silent.map(|node| (*node, *silent_since_ns.get(node).unwrap_or(&started_ns)));
+            let now_silent = BTreeMap::from_iter(now_silent);
+            // A member may only be restarting, but a removed node does not return.
+            let is_down = |(node, since_ns): &(u64, u64)| {
+                unix_now() > since_ns + Interruption::RESTART_MAX.as_nanos() as u64 && now_silent.contains_key(node)
+                    || notes.iter().all(|(member, _)| member != node)
+            };
+            let down = Vec::from_iter(silent_since_ns.into_iter().filter(is_down));
+            current().inspect(|catalog| catalog.merge_gaps(&notes, &down));
+            silent_since_ns = now_silent;
+        }
+    }
+}
