@@ -20,6 +20,7 @@
 
 mod admission;
 mod batch;
+mod certificates;
 mod forwarding;
 mod health;
 mod id_scope;
@@ -34,6 +35,7 @@ mod verify;
 
 pub use admission::{Admission, AdmissionSpec, FailedIds};
 pub use batch::BATCH_BYTES;
+pub use certificates::load_peers;
 pub use forwarding::{Forwarding, ForwardingSpec};
 pub use id_scope::{IdScope, ScopedRecords};
 pub use link::{NodeLink, PipelineState, Topics};

@@ -19,7 +19,6 @@ mod accept;
 mod certificates;
 mod client;
 mod input;
-mod peers;
 mod refusals;
 mod relay;
 
@@ -34,8 +33,8 @@ use eventstream_config::{Places, Tls};
 use eventstream_core::runtime::confine;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_metrics::{CounterBlock, Counters};
+pub use eventstream_replication::load_peers;
 pub(crate) use input::{InputTls, RelayHandle};
-pub use peers::load as load_peers;
 use refusals::RefusalLog;
 pub(crate) use refusals::Refused;
 use tokio::runtime::Handle;

@@ -17,7 +17,7 @@ pub struct PeerCertificates {
 
 /// Loads the cluster's certificate files for the node at `address`. Returns `None` if TLS is not configured. The error
 /// names the configuration key and its location, the file, and the problem.
-pub fn load(tls: &ClusterTls, address: &str, places: &Places) -> Result<Option<PeerCertificates>, String> {
+pub fn load_peers(tls: &ClusterTls, address: &str, places: &Places) -> Result<Option<PeerCertificates>, String> {
     let ClusterTls { cert_file: Some(cert_file), key_file: Some(key_file), ca_file: Some(ca_file) } = tls else {
         return Ok(None);
     };
@@ -38,7 +38,7 @@ pub fn load(tls: &ClusterTls, address: &str, places: &Places) -> Result<Option<P
         );
         file_error("cert_file", cert_file, why)
     });
-    let unusable = |error: rustls::Error| file_error("key_file", key_file, error.to_string());
+    let unusable = |error| file_error("key_file", key_file, format!("{error}"));
     let server = identity.server_config(Some(verifier), false).map_err(unusable)?;
     let tls = PeerTls::new(server, identity.peer_config(roots).map_err(unusable)?);
     Ok(Some(PeerCertificates { tls, expires: identity.expires, rejection }))
