@@ -15,9 +15,8 @@ use eventstream::frame::{Class, Priority};
 use eventstream::metrics::Report;
 use eventstream::worker::Outcome;
 use eventstream_support::process::capture;
-use eventstream_support::wait;
 use eventstream_tests::acks::{Ack, Reader, frame_with_ack, wire_id};
-use eventstream_tests::client::{WAIT_TIMEOUT, connect, publish};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect, publish, wait_for};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::local;
@@ -64,10 +63,6 @@ fn open() -> Arc<AtomicBool> {
 
 fn client_of(control: &Control) -> TcpStream {
     connect(control.ports().tcp.unwrap())
-}
-
-fn wait_for(control: &Control, what: &str, done: impl Fn(&Control) -> bool) {
-    assert!(wait::until(WAIT_TIMEOUT, 1, || done(control)), "{what}: {:#?}", control.ledger());
 }
 
 fn counter(control: &Control, name: &str) -> u64 {

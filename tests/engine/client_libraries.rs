@@ -20,6 +20,8 @@ use eventstream_tests::publisher::payload_of;
 use eventstream_tests::{binaries, skipped};
 use fastrand::Rng;
 
+use crate::tls::next as next_payload;
+
 const KILLS: usize = 5;
 /// Events between two kills.
 const EVENTS: u64 = 2000;
@@ -96,13 +98,6 @@ fn subscribe(test: &str, engine: &Engine, subscription: Subscription) -> Option<
             None
         }
         subscribed => Some(subscribed.unwrap()),
-    }
-}
-
-fn next_payload(subscriber: &mut Subscriber) -> Vec<u8> {
-    match subscriber.next_within(WAIT_TIMEOUT).unwrap() {
-        Some(Delivery::Event(event)) => event.payload,
-        other => panic!("{other:?} instead of an event"),
     }
 }
 

@@ -15,22 +15,12 @@ use eventstream_tests::veth::Veth;
 use libbpf_rs::ObjectBuilder;
 use serde_json::Value;
 
+use crate::loss::start;
+
 /// A load on both queues that is far below the capacity of one CPU, but high enough to reveal losses.
 const LOAD: &str = "afxdp --ids --rate 100k --queues 0:50,1:50";
 /// A load duration longer than any of these tests. Each test stops the load explicitly.
 const LONG: &str = "--seconds 120";
-
-/// Starts an engine on the link. Reports a skip and returns `None` if AF_XDP is not permitted.
-fn start(test: &str, link: &Veth) -> Option<Engine> {
-    let engine = Setup::default().interface(&link.iface).start();
-    let modes = engine.modes();
-    if let Some((_, reason)) = modes.iter().find(|(mode, reason)| mode == "socket" && reason.contains("EPERM")) {
-        skipped(test, reason);
-        return None;
-    }
-    assert!(modes.len() == 2 && modes.iter().all(|(mode, _)| mode == "xdp-native-copy"), "{modes:?}");
-    Some(engine)
-}
 
 fn load(engine: &Engine, link: &Veth, producer: u32) -> Blast {
     Blast::packets(link, engine.udp_port(), &format!("{LOAD} {LONG} --producer {producer}"))
@@ -105,13 +95,13 @@ fn leave_a_program(iface: &str) {
 fn after_a_kill_the_same_command_works_again() {
     const TEST: &str = "after_a_kill_the_same_command_works_again";
     let Some(link) = Veth::create(TEST) else { return };
-    let Some(engine) = start(TEST, &link) else { return };
+    let Some(engine) = start(TEST, &link, "") else { return };
     let unheeded = load(&engine, &link, 1);
     wait_for_datagrams(&engine, 1_000);
     engine.kill();
     leave_a_program(&link.iface);
     // The second engine must get the queues despite the ongoing load and the leftover program.
-    let engine = start(TEST, &link).expect("as before");
+    let engine = start(TEST, &link, "").expect("as before");
     assert!(
         engine.wait_for_log("replaced XDP programs left attached by an engine that was killed", WAIT_TIMEOUT).is_some()
     );
@@ -130,7 +120,7 @@ fn after_a_kill_the_same_command_works_again() {
 fn shutdown_under_load_completes_accepted_events() {
     const TEST: &str = "shutdown_under_load_completes_accepted_events";
     let Some(link) = Veth::create(TEST) else { return };
-    let Some(engine) = start(TEST, &link) else { return };
+    let Some(engine) = start(TEST, &link, "") else { return };
     assert!(has_program(&link.iface));
     let load = load(&engine, &link, 1);
     let before = wait_for_datagrams(&engine, 1_000);
@@ -149,7 +139,7 @@ fn shutdown_under_load_completes_accepted_events() {
 fn a_deleted_interface_is_logged_and_tcp_keeps_working() {
     const TEST: &str = "a_deleted_interface_is_logged_and_tcp_keeps_working";
     let Some(link) = Veth::create(TEST) else { return };
-    let Some(engine) = start(TEST, &link) else { return };
+    let Some(engine) = start(TEST, &link, "") else { return };
     let load = load(&engine, &link, 1);
     wait_for_datagrams(&engine, 1_000);
     capture(Command::new("ip").args(["link", "delete", &link.iface])).unwrap();
@@ -179,7 +169,7 @@ fn wait_for_steering(engine: &Engine) {
 fn an_interface_that_comes_back_from_a_container_is_steered_again() {
     const TEST: &str = "an_interface_that_comes_back_from_a_container_is_steered_again";
     let Some(link) = Veth::create(TEST) else { return };
-    let Some(engine) = start(TEST, &link) else { return };
+    let Some(engine) = start(TEST, &link, "") else { return };
     let first = load(&engine, &link, 1);
     wait_for_datagrams(&engine, 1_000);
     let first = first.stop();
@@ -259,7 +249,7 @@ fn detach_program(iface: &str) {
 fn a_detached_xdp_program_is_reattached_under_load() {
     const TEST: &str = "a_detached_xdp_program_is_reattached_under_load";
     let Some(link) = Veth::create(TEST) else { return };
-    let Some(engine) = start(TEST, &link) else { return };
+    let Some(engine) = start(TEST, &link, "") else { return };
     let load = load(&engine, &link, 1);
     for _ in 0..3 {
         wait_for_datagrams(&engine, 1_000);
@@ -282,7 +272,7 @@ fn a_detached_xdp_program_is_reattached_under_load() {
 fn a_paused_engine_refuses_datagrams_until_resumed() {
     const TEST: &str = "a_paused_engine_refuses_datagrams_until_resumed";
     let Some(link) = Veth::create(TEST) else { return };
-    let Some(engine) = start(TEST, &link) else { return };
+    let Some(engine) = start(TEST, &link, "") else { return };
     let before = Before::nothing(&link);
     let load = load(&engine, &link, 1);
     wait_for_datagrams(&engine, 1_000);

@@ -16,7 +16,7 @@ const PACE: &str = "--rate 100k --seconds 4";
 const REPEATED: &str = "--ids --duplicates 0.01 --priorities 1-2";
 
 /// Starts an engine with AF_XDP on both queues. Reports a skip and returns `None` if that is not permitted.
-fn start(test: &str, link: &Veth, config: &str) -> Option<Engine> {
+pub fn start(test: &str, link: &Veth, config: &str) -> Option<Engine> {
     start_with(test, link, Setup::default().config(config))
 }
 

@@ -7,21 +7,16 @@ use std::time::Duration;
 
 use eventstream::admin::{ledger_table, prometheus, time_table};
 use eventstream::control::State;
-use eventstream::engine::{Control, Engine};
+use eventstream::engine::Engine;
 use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream::runtime::clock::unix_now;
-use eventstream_support::wait;
-use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::client::wait_for;
 use eventstream_tests::local;
 
 const SMALL: &str = "limits: {frame_bytes: 65536}\ntcp: {large_slots: 1, slots: 16}\n";
 
 fn start(more: &str) -> Engine {
     Engine::builder().config(local::config(&format!("{SMALL}{more}"))).start().unwrap()
-}
-
-fn wait_for(control: &Control, what: &str, mut done: impl FnMut(&Control) -> bool) {
-    assert!(wait::until(WAIT_TIMEOUT, 1, || done(control)), "{what}: {:#?}", control.ledger());
 }
 
 #[test]

@@ -22,26 +22,9 @@ use libbpf_rs::ObjectBuilder;
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
 use crate::link::{ENGINE, Link, RawSender, SENDER, ip, with_link};
-use crate::receiver::Receiver;
+use crate::receiver::{Receiver, receiver};
 
 const PORT: u16 = 8082;
-
-/// Runs a test on a new veth pair, or reports why it is skipped.
-fn on_link(test: &str, body: impl FnOnce(Link) + Send) {
-    if let Err(reason) = with_link(2, body) {
-        skipped(test, &reason);
-    }
-}
-
-/// Opens the interface. If AF_XDP is unavailable, reports the test as skipped and returns `None`.
-fn receiver(test: &str, options: &XdpOptions) -> Option<Receiver> {
-    let setup = nic::open(options).expect("the interface exists");
-    if setup.program.is_none() {
-        skipped(test, &setup.modes[0].reason);
-        return None;
-    }
-    Some(Receiver::new(setup))
-}
 
 /// Returns a datagram of `count` events whose payloads are consecutive numbers, starting at `first`.
 fn datagram(first: u64, count: u64) -> Vec<u8> {
@@ -65,7 +48,7 @@ fn send(to: &str, first: u64, count: u64) {
 #[test]
 fn both_queues_receive_and_every_datagram_is_counted() {
     const TEST: &str = "both_queues_receive_and_every_datagram_is_counted";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         assert_eq!(receiver.interface.driver, "veth");
@@ -123,9 +106,7 @@ fn lookahead_finds_the_next_batch_without_consuming_it() {
         assert!(predicted.is_empty() && !queue.has_packets(pool));
         assert!(hits > 0, "the ring never had more than a batch");
     };
-    if let Err(reason) = with_link(1, body) {
-        skipped(TEST, &reason);
-    }
+    with_link(TEST, 1, body);
 }
 
 /// XDP metadata reaches the socket in copy mode, so the engine can measure how long sampled datagrams waited in the rx
@@ -133,7 +114,7 @@ fn lookahead_finds_the_next_batch_without_consuming_it() {
 #[test]
 fn stamps_say_how_long_packets_were_in_the_ring() {
     const TEST: &str = "stamps_say_how_long_packets_were_in_the_ring";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         link.complete_checksums();
         for attach in [Attach::Native, Attach::Generic] {
             let options = XdpOptions { attach, ..XdpOptions::new(ENGINE, PORT) };
@@ -166,7 +147,7 @@ fn stamps_say_how_long_packets_were_in_the_ring() {
 #[test]
 fn other_packets_pass_and_malformed_ones_are_counted() {
     const TEST: &str = "other_packets_pass_and_malformed_ones_are_counted";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         let other_port = UdpSocket::bind("198.18.0.1:8083").unwrap();
@@ -200,7 +181,7 @@ fn other_packets_pass_and_malformed_ones_are_counted() {
 #[test]
 fn every_kind_of_packet_gets_its_verdict() {
     const TEST: &str = "every_kind_of_packet_gets_its_verdict";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         // A socket stays in the namespace in which it was created.
         let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
         for (verify, policy) in [
@@ -237,7 +218,7 @@ fn every_kind_of_packet_gets_its_verdict() {
 #[test]
 fn overload_drops_are_counted_and_ingest_recovers() {
     const TEST: &str = "overload_drops_are_counted_and_ingest_recovers";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions { frames: 256, rx_ring: 128, fill_ring: 256, ..XdpOptions::new(ENGINE, PORT) };
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         link.at_sender(|| send("198.18.0.1:8082", 0, 5_000));
@@ -254,7 +235,7 @@ fn overload_drops_are_counted_and_ingest_recovers() {
 #[test]
 fn pause_refuses_packets_and_drain_loses_none() {
     const TEST: &str = "pause_refuses_packets_and_drain_loses_none";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         link.at_sender(|| send("198.18.0.1:8082", 0, 100));
@@ -284,7 +265,7 @@ fn pause_refuses_packets_and_drain_loses_none() {
 #[test]
 fn a_closed_interface_can_be_opened_at_once() {
     const TEST: &str = "a_closed_interface_can_be_opened_at_once";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         for round in 0..10 {
             let options = XdpOptions::new(ENGINE, PORT);
             let Some(mut receiver) = receiver(TEST, &options) else { return };
@@ -299,7 +280,7 @@ fn a_closed_interface_can_be_opened_at_once() {
 #[test]
 fn generic_mode_works_when_configured() {
     const TEST: &str = "generic_mode_works_when_configured";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         link.complete_checksums();
         let options = XdpOptions { attach: Attach::Generic, ..XdpOptions::new(ENGINE, PORT) };
         let Some(mut receiver) = receiver(TEST, &options) else { return };
@@ -313,7 +294,7 @@ fn generic_mode_works_when_configured() {
 #[test]
 fn one_queue_alone_leaves_the_other_to_the_kernel() {
     const TEST: &str = "one_queue_alone_leaves_the_other_to_the_kernel";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions { queues: Some(vec![1]), ..XdpOptions::new(ENGINE, PORT) };
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         let kernel_socket = UdpSocket::bind("198.18.0.1:8082").unwrap();
@@ -332,7 +313,7 @@ fn one_queue_alone_leaves_the_other_to_the_kernel() {
 #[test]
 fn address_changes_and_interface_removal_are_detected() {
     const TEST: &str = "address_changes_and_interface_removal_are_detected";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         let steer = |receiver: &mut Receiver, command: &str| {
@@ -373,7 +354,7 @@ fn send_until_refused() {
 #[test]
 fn a_packet_wakes_a_sleeping_agent() {
     const TEST: &str = "a_packet_wakes_a_sleeping_agent";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         assert!(!receiver.sleep(Duration::from_millis(20)), "woke up without a packet");
@@ -395,7 +376,7 @@ fn a_packet_wakes_a_sleeping_agent() {
 #[test]
 fn an_interface_that_is_down_comes_back() {
     const TEST: &str = "an_interface_that_is_down_comes_back";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         for (state, event) in [("down", NetEvent::LinkDown), ("up", NetEvent::LinkUp)] {
@@ -412,7 +393,7 @@ fn an_interface_that_is_down_comes_back() {
 #[test]
 fn a_stale_program_is_replaced_and_a_third_party_one_is_kept() {
     const TEST: &str = "a_stale_program_is_replaced_and_a_third_party_one_is_kept";
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let index = nic::Interface::named(ENGINE).unwrap().index as i32;
         // A program attached over netlink outlives its process, as it would on a kernel without XDP links.
@@ -455,7 +436,7 @@ fn a_stale_program_is_replaced_and_a_third_party_one_is_kept() {
 #[test]
 fn without_capabilities_all_queues_use_the_kernel_socket() {
     const TEST: &str = "without_capabilities_all_queues_use_the_kernel_socket";
-    on_link(TEST, |_link| {
+    with_link(TEST, 2, |_link| {
         let none = CapabilitySets {
             effective: CapabilitySet::empty(),
             permitted: CapabilitySet::empty(),
@@ -483,7 +464,7 @@ const VICTIM_VARIABLE: &str = "EVENTSTREAM_TEST_VICTIM";
 fn a_killed_engine_leaves_nothing_attached() {
     const TEST: &str = "a_killed_engine_leaves_nothing_attached";
     let arguments = child::sibling("victim");
-    on_link(TEST, |link| {
+    with_link(TEST, 2, |link| {
         let mut command = Command::new(std::env::current_exe().unwrap());
         // The child runs in this thread's namespace.
         let (mut victim, output) = Process::spawn_piped(command.args(&arguments).env(VICTIM_VARIABLE, ENGINE)).unwrap();
@@ -516,7 +497,7 @@ fn victim() {
 #[test]
 fn requiring_unavailable_zero_copy_reports_the_reason() {
     const TEST: &str = "requiring_unavailable_zero_copy_reports_the_reason";
-    on_link(TEST, |_link| {
+    with_link(TEST, 2, |_link| {
         let options = XdpOptions { require: Require::Zerocopy, ..XdpOptions::new(ENGINE, PORT) };
         let error = nic::open(&options).map(|_| ()).unwrap_err().to_string();
         if error.contains("EPERM") {

@@ -14,24 +14,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets};
 
 use crate::link::{ENGINE, Link, RawSender, SENDER, ip, with_link};
 use crate::packets::{OWN_V4, PORT, UdpPacket, VLAN};
-use crate::receiver::Receiver;
-
-/// Runs a test on a new veth pair, or reports why it is skipped.
-fn on_link(test: &str, body: impl FnOnce(Link) + Send) {
-    if let Err(reason) = with_link(1, body) {
-        skipped(test, &reason);
-    }
-}
-
-/// Opens the interface. If AF_XDP is unavailable, reports the test as skipped and returns `None`.
-fn receiver(test: &str, options: &XdpOptions) -> Option<Receiver> {
-    let setup = nic::open(options).expect("the interface exists");
-    if setup.program.is_none() {
-        skipped(test, &setup.modes[0].reason);
-        return None;
-    }
-    Some(Receiver::new(setup))
-}
+use crate::receiver::{Receiver, receiver};
 
 fn count(receiver: &Receiver, verdict: Verdict) -> u64 {
     receiver.verdicts().iter().map(|(_, verdicts)| verdicts.count(verdict)).sum()
@@ -72,7 +55,7 @@ fn send(link: &Link, to: &'static str, count: usize) {
 #[test]
 fn only_packets_to_the_hosts_mac_addresses_are_steered() {
     const TEST: &str = "only_packets_to_the_hosts_mac_addresses_are_steered";
-    on_link(TEST, |link| {
+    with_link(TEST, 1, |link| {
         let Some(mut receiver) = receiver(TEST, &XdpOptions::new(ENGINE, PORT)) else { return };
         let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
         let check = |receiver: &mut Receiver, last: u8, verdict: Verdict| {
@@ -100,7 +83,7 @@ fn only_packets_to_the_hosts_mac_addresses_are_steered() {
 #[test]
 fn packets_from_the_hosts_own_addresses_are_left_to_the_kernel() {
     const TEST: &str = "packets_from_the_hosts_own_addresses_are_left_to_the_kernel";
-    on_link(TEST, |link| {
+    with_link(TEST, 1, |link| {
         let Some(mut receiver) = receiver(TEST, &XdpOptions::new(ENGINE, PORT)) else { return };
         let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
         let check = |receiver: &mut Receiver, source: u8, verdict: Verdict| {
@@ -125,7 +108,7 @@ fn packets_from_the_hosts_own_addresses_are_left_to_the_kernel() {
 #[test]
 fn a_vlan_is_ours_while_the_host_has_it() {
     const TEST: &str = "a_vlan_is_ours_while_the_host_has_it";
-    on_link(TEST, |link| {
+    with_link(TEST, 1, |link| {
         if let Err(reason) = ip(&format!("link add link {ENGINE} name vlan42 type vlan id {VLAN}")) {
             return skipped(TEST, &reason);
         }
@@ -151,7 +134,7 @@ fn a_vlan_is_ours_while_the_host_has_it() {
 #[test]
 fn another_service_keeps_the_datagrams_to_its_address() {
     const TEST: &str = "another_service_keeps_the_datagrams_to_its_address";
-    on_link(TEST, |link| {
+    with_link(TEST, 1, |link| {
         ip(&format!("addr add 198.18.0.5/24 dev {ENGINE}")).unwrap();
         // Bind the engine to the wildcard, to loopback, and to a specific address, which needs no check for other
         // sockets.
@@ -190,7 +173,7 @@ fn another_service_keeps_the_datagrams_to_its_address() {
 #[test]
 fn broadcasts_pass_to_the_kernel() {
     const TEST: &str = "broadcasts_pass_to_the_kernel";
-    on_link(TEST, |link| {
+    with_link(TEST, 1, |link| {
         ip(&format!("addr add 198.18.3.1/24 broadcast 198.18.3.255 dev {ENGINE}")).unwrap();
         link.at_sender(|| {
             ip(&format!("addr add 198.18.3.2/24 broadcast 198.18.3.255 dev {SENDER}")).unwrap();
@@ -210,7 +193,7 @@ fn broadcasts_pass_to_the_kernel() {
 #[test]
 fn partial_checksums_pass_to_the_kernel() {
     const TEST: &str = "partial_checksums_pass_to_the_kernel";
-    on_link(TEST, |link| {
+    with_link(TEST, 1, |link| {
         if let Err(reason) = ip(&format!("link add macvlan0 link {ENGINE} address 02:00:00:00:00:08 type macvlan")) {
             return skipped(TEST, &reason);
         }
@@ -236,7 +219,7 @@ fn partial_checksums_pass_to_the_kernel() {
 #[test]
 fn the_drivers_reason_for_rejecting_the_program_is_reported() {
     const TEST: &str = "the_drivers_reason_for_rejecting_the_program_is_reported";
-    on_link(TEST, |link| {
+    with_link(TEST, 1, |link| {
         ip(&format!("link set {ENGINE} mtu 9000")).unwrap();
         link.at_sender(|| ip(&format!("link set {SENDER} mtu 9000"))).unwrap();
         let setup = nic::open(&XdpOptions::new(ENGINE, PORT)).unwrap();
@@ -252,7 +235,7 @@ fn the_drivers_reason_for_rejecting_the_program_is_reported() {
 #[test]
 fn a_missing_capability_is_named() {
     const TEST: &str = "a_missing_capability_is_named";
-    on_link(TEST, |_link| {
+    with_link(TEST, 1, |_link| {
         let own = rustix::thread::capabilities(None).unwrap();
         let needed = [
             ("CAP_BPF", CapabilitySet::BPF),

@@ -35,8 +35,8 @@ impl Link {
     }
 }
 
-/// Creates the veth pair and runs `body` in the engine's namespace. Returns an error if the pair cannot be created.
-pub fn with_link(queues: u32, body: impl FnOnce(Link) + Send) -> Result<(), String> {
+/// Creates the veth pair and runs `body` in the engine's namespace. Reports a skip if the pair cannot be created.
+pub fn with_link(test: &str, queues: u32, body: impl FnOnce(Link) + Send) {
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
             enter_new_namespace()?;
@@ -54,22 +54,18 @@ pub fn with_link(queues: u32, body: impl FnOnce(Link) + Send) -> Result<(), Stri
             Ok(())
         });
         match thread.join() {
-            Ok(result) => result,
+            Ok(result) => result.unwrap_or_else(|reason: String| eventstream_tests::skipped(test, &reason)),
             Err(panic) => std::panic::resume_unwind(panic),
         }
     })
 }
 
-/// Like [`with_link`], but also brings up loopback, which an engine process needs. Reports the test as skipped if the
-/// link cannot be created.
+/// Like [`with_link`], but also brings up loopback, which an engine process needs.
 pub fn with_host(test: &str, queues: u32, body: impl FnOnce(Link) + Send) {
-    let outcome = with_link(queues, |link| {
+    with_link(test, queues, |link| {
         ip("link set lo up").unwrap();
         body(link);
     });
-    if let Err(reason) = outcome {
-        eventstream_tests::skipped(test, &reason);
-    }
 }
 
 fn enter_new_namespace() -> Result<(), String> {

@@ -8,7 +8,7 @@ use eventstream::ingest::xdp::XdpBackend;
 use eventstream::ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream::memory::{Event, Frames, Releaser};
 use eventstream::metrics::{Counter, MalformedReason};
-use eventstream::nic::{Interface, NetWatch, NicSetup, QueueMode, QueueVerdicts, SteerProgram};
+use eventstream::nic::{Interface, NetWatch, NicSetup, QueueMode, QueueVerdicts, SteerProgram, XdpOptions};
 use eventstream::queue::mpsc;
 use eventstream::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream::runtime::clock::{Clock, kernel_now};
@@ -152,4 +152,14 @@ impl Receiver {
             assert_eq!(pool.free() + pool.kernel(), pool.slots(), "queue {queue}: frames");
         }
     }
+}
+
+/// Opens the interface. If AF_XDP is unavailable, reports the test as skipped and returns `None`.
+pub fn receiver(test: &str, options: &XdpOptions) -> Option<Receiver> {
+    let setup = eventstream::nic::open(options).expect("the interface exists");
+    if setup.program.is_none() {
+        eventstream_tests::skipped(test, &setup.modes[0].reason);
+        return None;
+    }
+    Some(Receiver::new(setup))
 }

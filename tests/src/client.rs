@@ -4,6 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use eventstream::engine::Control;
 use eventstream::frame::{FrameHeader, Priority, encode};
 use serde_json::Value;
 
@@ -62,4 +63,9 @@ pub fn read_answers(stream: &mut TcpStream) -> Vec<(String, Value)> {
     }
     assert!(rest.is_empty(), "truncated response: {rest:?}");
     answers
+}
+
+/// Polls an engine in this process until `done`. Fails with its ledger.
+pub fn wait_for(control: &Control, what: &str, mut done: impl FnMut(&Control) -> bool) {
+    assert!(eventstream_support::wait::until(2 * WAIT_TIMEOUT, 1, || done(control)), "{what}: {:#?}", control.ledger());
 }

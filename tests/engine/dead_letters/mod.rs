@@ -24,9 +24,8 @@ use eventstream::storage::log::{Fsync, Item, Start, Survey, Trust};
 use eventstream::storage::topics::TopicFilter;
 use eventstream::storage::{ReplayOrder, ReplayStatus};
 use eventstream::worker::Outcome;
-use eventstream_support::wait;
 use eventstream_tests::acks::{Reader, frame_with_ack};
-use eventstream_tests::client::{WAIT_TIMEOUT, connect};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect, wait_for};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::handler::FnHandler;
 use eventstream_tests::local;
@@ -79,10 +78,6 @@ fn publish(engine: &Engine, numbers: std::ops::Range<u64>) {
     stream.shutdown(Shutdown::Write).unwrap();
     bytes.clear();
     assert_eq!(std::io::Read::read_to_end(&mut stream, &mut bytes).unwrap(), 0);
-}
-
-fn wait_for(control: &Control, what: &str, done: impl Fn(&Control) -> bool) {
-    assert!(wait::until(WAIT_TIMEOUT, 1, || done(control)), "{what}: {:#?}", control.ledger());
 }
 
 fn end(engine: Engine) -> Report {

@@ -177,7 +177,7 @@ fn results_equal_a_naive_scan() {
     let texts = prop::sample::select(&["timed out", "\"hi\" ", "C:\\t", "Zür", "温", "a/b ok", "e\nb", "absent"][..]);
     let range = (prop::option::of(0..EVENT_COUNT), prop::option::of(1..EVENT_COUNT));
     let searches = (filters, prop::option::of(texts), prop::option::of(0..CONDITIONS.len()), range, 1..200_u64);
-    let mut runner = TestRunner::new(ProptestConfig { cases: 48, failure_persistence: None, ..Default::default() });
+    let mut runner = TestRunner::new(ProptestConfig { cases: 64, failure_persistence: None, ..Default::default() });
     let checked = runner.run(&searches, |(filter, text, condition, (since, length), count)| {
         let (until, condition) = (length.map(|length| since.unwrap_or(0) + length), condition.map(|at| CONDITIONS[at]));
         let mut search = Search::new(filter);

@@ -36,7 +36,7 @@ fn statuses(receipts: &[Receipt]) -> Vec<Status> {
         .collect()
 }
 
-fn next(subscriber: &mut Subscriber) -> Vec<u8> {
+pub fn next(subscriber: &mut Subscriber) -> Vec<u8> {
     match subscriber.next_within(WAIT_TIMEOUT).unwrap() {
         Some(Delivery::Event(event)) => event.payload,
         other => panic!("{other:?} instead of an event"),

@@ -12,7 +12,7 @@ use std::net::UdpSocket;
 use eventstream_tests::engine_process::{Engine, Exited, Setup};
 use eventstream_tests::skipped;
 
-use crate::link::{ENGINE, Link, SENDER, ip, with_link};
+use crate::link::{ENGINE, Link, SENDER, ip, with_host};
 
 /// The receive path under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,13 +27,7 @@ const INPUT: u16 = 5_140;
 /// Runs a test once per receive path, or reports why it is skipped.
 fn for_each_path(test: &str, queues: u32, body: impl Fn(ReceivePath, &Link) + Send + Sync) {
     for path in [ReceivePath::Xdp, ReceivePath::Socket] {
-        let run = |link: Link| {
-            ip("link set lo up").unwrap();
-            body(path, &link);
-        };
-        if let Err(reason) = with_link(queues, run) {
-            skipped(test, &reason);
-        }
+        with_host(test, queues, |link| body(path, &link));
     }
 }
 

@@ -10,13 +10,12 @@ use eventstream::engine::{Control, Engine};
 use eventstream::frame::{Class, FrameHeader, Priority, encode};
 use eventstream::metrics::Report;
 use eventstream::worker::Outcome;
-use eventstream_support::wait;
+use eventstream_tests::client::wait_for;
 use eventstream_tests::pipeline::FnHandler;
 
 use super::apart;
 
 /// Timeout for each wait, long enough for the slowest machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const LIMITS: &str = "limits: {frame_bytes: 131000}\ntcp: {large_slots: 4, slots: 16}\n";
 /// A stall timeout so long that blocked workers only count as slow.
@@ -26,10 +25,6 @@ const SOON_STALLED: &str = "workers: {stall_ms: 20}\n";
 const ROUNDS: u64 = 20;
 /// Connections that send to each slow class.
 const SENDERS: u64 = 3;
-
-fn wait_for(control: &Control, what: &str, mut done: impl FnMut(&Control) -> bool) {
-    assert!(wait::until(WAIT_TIMEOUT, 1, || done(control)), "{what}: {:#?}", control.ledger());
-}
 
 /// Waits until the engine stops accepting new events.
 fn wait_until_quiet(control: &Control) {

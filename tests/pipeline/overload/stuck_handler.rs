@@ -5,12 +5,12 @@ use std::net::{TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use eventstream::engine::{Control, Engine};
+use eventstream::engine::Engine;
 use eventstream::frame::{Class, FrameHeader, Priority, encode};
 use eventstream::worker::Outcome;
 use eventstream_support::process::Process;
-use eventstream_support::wait;
 use eventstream_tests::child;
+use eventstream_tests::client::wait_for;
 use eventstream_tests::pipeline::FnHandler;
 
 use super::apart;
@@ -50,10 +50,6 @@ fn frames(priority: Priority) -> Vec<u8> {
         encode(&mut bytes, &FrameHeader::new(priority), b"t", b"payload");
     }
     bytes
-}
-
-fn wait_for(control: &Control, what: &str, done: impl Fn(&Control) -> bool) {
-    assert!(wait::until(WAIT_TIMEOUT, 1, || done(control)), "{what}: {:#?}", control.ledger());
 }
 
 fn start() -> Engine {
