@@ -104,6 +104,8 @@ pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
     static HAS_CLIPPY: LazyLock<bool> = LazyLock::new(|| capture(tool("clippy-driver").arg("--version")).is_ok());
     let mut command = cargo();
     command.args(verb).args(["--workspace", "--features", features]);
+    // librdkafka ignores the profile. A different CFLAGS would make a plain `cargo test` rebuild every C library.
+    command.env("GNUMAKEFLAGS", "--eval=%.o:CFLAGS+=-O0");
     command.envs(HAS_CLIPPY.then(|| ("RUSTC_WORKSPACE_WRAPPER", workspace_root().join("xtask/clippy-wrapper"))));
     command
 }
