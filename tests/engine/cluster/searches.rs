@@ -69,8 +69,9 @@ fn every_node_names_the_gap_that_a_crash_leaves_in_replicated_summaries() {
 
     cluster.kill(1);
     expect(&cluster, 0, "to now, because node 2 did not respond");
-    cluster.engine(0).ask(&["cluster", "remove", "2"]);
+    let new = cluster.replace(1);
     cluster.take_over(0).assert_balanced();
     expect(&cluster, 0, "Z, because node 2 did not respond");
-    [0, 2].into_iter().for_each(|node| cluster.drain_one(node).assert_balanced());
+    expect(&cluster, new, "Z, because node 2 did not respond");
+    [0, 2, new].into_iter().for_each(|node| cluster.drain_one(node).assert_balanced());
 }

@@ -116,7 +116,7 @@ export class Doubts {
     else if (flows) await this.#examineFlows({ filter: flows, ...times(summary ? lastHour : query) }, spreadMs);
     const doubling = inputs.flatMap(({ summaries }) => summaries).filter(({ sum: sums }) => sums.includes('doubled_bytes'));
     for (const filter of new Set(described ? doubling.map(({ topic }) => topic) : [flows])) {
-      if (filter) await this.#examineCopies({ filter, ...times(summary && !described ? lastHour : query) });
+      if (filter) await this.#examineCopies(filter, summary && !described ? lastHour : query);
     }
     if (this.#isAtEdge && described?.by.includes('in_external')) {
       // Rows from before `external` was set have no external interface.
@@ -158,11 +158,13 @@ export class Doubts {
     }
   }
 
-  /** @param {object} search */
-  async #examineCopies(search) {
+  /** @param {string} filter @param {Query} query */
+  async #examineCopies(filter, query) {
+    // The excess raises a peak however long the range is, so it is compared with an average hour.
+    const [search, hours] = [{ filter, ...times(query) }, Math.max(1, (Math.min(query.untilMs, query.nowMs) - query.sinceMs) / HOUR_MS)];
     for (const row of await rowsOf(this.#searches, { ...search, where: 'doubled_bytes > 0', by: ['exporter'], sum: ['doubled_bytes'] })) {
       const router = this.#routers.get(row.exporter);
-      if (router && toNumber(row.doubled_bytes) > SHARE_MIN * router.bytes) router.faults['early copies'] = '';
+      if (router && hours * toNumber(row.doubled_bytes) > SHARE_MIN * router.bytes) router.faults['early copies'] = '';
     }
   }
 

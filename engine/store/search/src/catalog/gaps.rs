@@ -71,6 +71,19 @@ fn last_modified_ns(view: &View) -> Option<u64> {
     Some(newest.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64)
 }
 
+/// Adds a gap, or extends one that it overlaps. Inputs can share a topic, and an engine can crash repeatedly.
+fn insert(gaps: &mut Vec<SummaryGap>, new: SummaryGap) {
+    let Range { start, end } = new.times_ns;
+    let is_same = |gap: &&mut SummaryGap| {
+        (&gap.topic, gap.is_flows, gap.node, gap.cause) == (&new.topic, new.is_flows, new.node, new.cause)
+            && gap.times_ns.start.max(start) <= gap.times_ns.end.min(end)
+    };
+    match gaps.iter_mut().rfind(is_same) {
+        Some(SummaryGap { times_ns, .. }) => *times_ns = times_ns.start.min(start)..times_ns.end.max(end),
+        None => gaps.push(new),
+    }
+}
+
 impl Catalog {
     /// Reads the gaps of a data directory. The inventory reports a file that is missing or corrupt.
     pub fn with_gaps(mut self, directory: &Path) -> Self {
@@ -111,15 +124,7 @@ impl Catalog {
             own_ns.min(written_ns.iter().flatten().max().unwrap_or(&now_ns).saturating_sub(PUBLISH_NS))
         };
         for new in self.open_gaps(cause, |topic| stopped_ns(topic).min(now_ns)) {
-            let start_ns = new.times_ns.start;
-            // Inputs can share a topic, and an engine can crash repeatedly.
-            match gaps.iter_mut().rfind(|gap| (&gap.topic, gap.is_flows, gap.node) == (&new.topic, new.is_flows, None))
-            {
-                Some(last) if last.cause == cause && (start_ns..=now_ns).contains(&last.times_ns.end) => {
-                    last.times_ns = last.times_ns.start.min(start_ns)..now_ns;
-                }
-                _ => gaps.push(SummaryGap { times_ns: start_ns..now_ns, ..new }),
-            }
+            insert(&mut gaps, SummaryGap { times_ns: new.times_ns.start..now_ns, ..new });
         }
         self.set_gaps(gaps);
     }
@@ -139,11 +144,11 @@ impl Catalog {
         self.open_gaps(Interruption::Unreachable, |_| 0).any(|gap| self.is_replicated(&gap))
     }
 
-    /// Encodes this node's gaps in the replicated stream.
-    pub(super) fn replicated_gaps(&self) -> Vec<u8> {
+    /// Encodes the replicated stream's gaps of this node, and of the former members, which a new member cannot ask.
+    pub(super) fn replicated_gaps(&self, is_former: impl Fn(u64) -> bool) -> Vec<u8> {
         let gaps = self.gaps.load();
-        checked_line::encode(&Vec::from_iter(gaps.iter().filter(|gap| gap.node.is_none() && self.is_replicated(gap))))
-            .into()
+        let offered = gaps.iter().filter(|gap| gap.node.is_none_or(&is_former) && self.is_replicated(gap));
+        checked_line::encode(&Vec::from_iter(offered)).into()
     }
 
     /// Adopts the gaps in the other members' `notes`, and assumes one for each node that has been `down` since a time.
@@ -160,7 +165,12 @@ impl Catalog {
         for (node, note) in notes {
             let Some(reported) = note.as_deref().and_then(checked_line::decode::<Vec<SummaryGap>>) else { continue };
             gaps.retain(|gap| gap.node != Some(*node));
-            gaps.extend(reported.into_iter().map(|gap| SummaryGap { node: Some(*node), ..gap }));
+            for gap in reported {
+                match gap.node {
+                    None => gaps.push(SummaryGap { node: Some(*node), ..gap }),
+                    Some(_) => insert(&mut gaps, gap),
+                }
+            }
         }
         let is_silent = |gap: &SummaryGap| gap.node.is_some_and(|node| notes.contains(&(node, None)));
         for gap in gaps.iter_mut().filter(|gap| gap.times_ns.end == u64::MAX && !is_silent(gap)) {
