@@ -25,7 +25,7 @@ use eventstream::storage::topics::TopicFilter;
 use eventstream::storage::{ReplayOrder, ReplayStatus};
 use eventstream::worker::Outcome;
 use eventstream_tests::acks::{Reader, frame_with_ack};
-use eventstream_tests::client::{WAIT_TIMEOUT, connect, wait_for};
+use eventstream_tests::client::{connect, wait_for};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::handler::FnHandler;
 use eventstream_tests::local;

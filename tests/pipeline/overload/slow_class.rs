@@ -15,8 +15,6 @@ use eventstream_tests::pipeline::FnHandler;
 
 use super::apart;
 
-/// Timeout for each wait, long enough for the slowest machine.
-
 const LIMITS: &str = "limits: {frame_bytes: 131000}\ntcp: {large_slots: 4, slots: 16}\n";
 /// A stall timeout so long that blocked workers only count as slow.
 const NEVER_STALLED: &str = "workers: {stall_ms: 60000}\n";

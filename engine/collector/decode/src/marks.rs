@@ -130,6 +130,7 @@ impl Marks {
             for side in (0..2).filter(|&side| indices[side] != 0 && indices[0] != indices[1]) {
                 let (key, is_own) = ((exporter, indices[side], side == 1), side as u64 == direction);
                 match monitors.observe((source, key), is_own, || number(self.bytes), now_ns, counts) {
+                    Overlap::None => {}
                     Overlap::Copy => is_copy[side] = true,
                     Overlap::Bytes(bytes) => doubled_bytes += bytes,
                 }

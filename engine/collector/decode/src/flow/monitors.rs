@@ -45,8 +45,10 @@ pub(super) struct Monitor {
 }
 
 /// The part of a record's traffic on one interface that other records report too.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Default)]
 pub(crate) enum Overlap {
+    #[default]
+    None,
     /// All of it, because that interface has its own records.
     Copy,
     /// Up to this many bytes, whose copies came too early to be marked.
@@ -61,19 +63,20 @@ impl Monitor {
     #[inline]
     fn overlap(&self, is_own: bool, bytes: impl Fn() -> u64) -> Overlap {
         let [current, previous] = &self.early_bytes;
-        let mut doubled_bytes = 0;
         if is_own {
+            let mut doubled_bytes = 0;
             for early in [previous, current].into_iter().filter(|early| early.load(Relaxed) > 0) {
                 let rest_bytes = bytes() - doubled_bytes;
                 doubled_bytes += early.update(Relaxed, Relaxed, |sum| sum.saturating_sub(rest_bytes)).min(rest_bytes);
             }
+            Overlap::Bytes(doubled_bytes)
         } else if self.is_active() {
-            return Overlap::Copy;
+            Overlap::Copy
         } else {
             // A router's exports mostly reach one agent, so an estimate needs no locked addition.
             current.store(current.load(Relaxed).saturating_add(bytes()), Relaxed);
+            Overlap::None
         }
-        Overlap::Bytes(doubled_bytes)
     }
 
     /// Accounts for a record. Returns whether the monitor has started or stopped.
@@ -136,7 +139,7 @@ impl MonitorCache {
             Some(monitor) => observe(monitor),
             None => shared.cold(|| {
                 let monitor = shared.lock().monitor(source, key, counts);
-                monitor.map_or(Overlap::Bytes(0), |monitor| observe(monitors.entry((source, key)).or_insert(monitor)))
+                monitor.map_or(Overlap::None, |monitor| observe(monitors.entry((source, key)).or_insert(monitor)))
             }),
         }
     }
