@@ -24,7 +24,7 @@ pub(crate) const DECLARED: [Declaration; 3] = [
     (
         "doubled_bytes",
         Kind::Number,
-        "With `mark_doubts`, in an interface's first records: the bytes that unmarked copies may have reported before.",
+        "With `mark_doubts`, in an interface's first minutes: the total of its earlier, unmarked copies. Do not sum it.",
     ),
 ];
 

@@ -123,16 +123,15 @@ impl Marks {
         let (mut is_copy, mut doubled_bytes) = ([false; 2], 0);
         // Juniper's direction 255 is neither ingress nor egress.
         if let Value::Unsigned(direction @ 0..=1) = flow.get(self.direction) {
-            let number = |field| if let Value::Unsigned(number) = flow.get(field) { number } else { 0 };
-            let indices = self.interfaces.map(|field| number(field) as u32);
+            let indices = self.interfaces.map(|field| number(flow.get(field)) as u32);
             let source = address(base.get(SOURCE));
             // A probe such as softflowd reports its only interface on both sides.
             for side in (0..2).filter(|&side| indices[side] != 0 && indices[0] != indices[1]) {
                 let (key, is_own) = ((exporter, indices[side], side == 1), side as u64 == direction);
-                match monitors.observe((source, key), is_own, || number(self.bytes), now_ns, counts) {
+                match monitors.observe((source, key), is_own, || number(base.measure(self.bytes)), now_ns, counts) {
                     Overlap::None => {}
                     Overlap::Copy => is_copy[side] = true,
-                    Overlap::Bytes(bytes) => doubled_bytes += bytes,
+                    Overlap::Early(bytes) => doubled_bytes = bytes,
                 }
             }
         }
@@ -185,4 +184,13 @@ impl Marks {
 #[inline(always)]
 fn address(value: Value<'_>) -> Address {
     if let Value::Address(address) = value { address } else { Address::default() }
+}
+
+#[inline(always)]
+fn number(value: Value<'_>) -> u64 {
+    match value {
+        Value::Unsigned(number) => number,
+        Value::Float(number) => number as u64,
+        _ => 0,
+    }
 }

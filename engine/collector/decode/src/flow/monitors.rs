@@ -51,8 +51,8 @@ pub(crate) enum Overlap {
     None,
     /// All of it, because that interface has its own records.
     Copy,
-    /// Up to this many bytes, whose copies came too early to be marked.
-    Bytes(u64),
+    /// Any of it, if these bytes of copies came too early to be marked.
+    Early(u64),
 }
 
 impl Monitor {
@@ -64,12 +64,7 @@ impl Monitor {
     fn overlap(&self, is_own: bool, bytes: impl Fn() -> u64) -> Overlap {
         let [current, previous] = &self.early_bytes;
         if is_own {
-            let mut doubled_bytes = 0;
-            for early in [previous, current].into_iter().filter(|early| early.load(Relaxed) > 0) {
-                let rest_bytes = bytes() - doubled_bytes;
-                doubled_bytes += early.update(Relaxed, Relaxed, |sum| sum.saturating_sub(rest_bytes)).min(rest_bytes);
-            }
-            Overlap::Bytes(doubled_bytes)
+            Overlap::Early(current.load(Relaxed).saturating_add(previous.load(Relaxed)))
         } else if self.is_active() {
             Overlap::Copy
         } else {

@@ -60,18 +60,19 @@ fn flows_show_the_losses_before_them_and_durations_beyond_the_spread() {
 
 #[test]
 fn the_excess_of_a_sum_is_reported_in_any_order_of_exports() {
-    // Each bit is the direction of one record. Three flows of 100 bytes are each reported twice.
+    // Each bit is the direction of one record. Three flows that stand for 1,000 bytes are each reported twice.
     for order in (0..64_u64).filter(|order| order.count_ones() == 3) {
-        let mut input = Input::new(Spec { mark_doubts: true, ..marking(None) });
+        let mut input = Input::new(Spec { mark_doubts: true, override_sampling_rate: Some(10), ..marking(None) });
         for case in ["the first start", "after an idle hour"] {
             let flows = Vec::from_iter((0..6).flat_map(|bit| {
                 input.wait(10);
                 input.send(ipfix(0, 0, &[described(256, &[(10, 1), (14, 2), (61, order >> bit & 1), (1, 100)])]))
             }));
-            for copy in ["in_copy", "out_copy"] {
-                let counted = || flows.iter().filter(|flow| flow[copy].is_null());
-                let sum = |name: &str| counted().filter_map(|flow| flow[name].as_u64()).sum::<u64>();
-                assert_eq!(sum("bytes") - sum("doubled_bytes"), 300, "{case}, {order:06b}, not {copy}");
+            for (direction, copy) in [(0, "in_copy"), (1, "out_copy")] {
+                let excess = 1000 * (flows.iter().filter(|flow| flow[copy].is_null()).count() as u64 - 3);
+                for original in flows.iter().filter(|flow| flow["direction"] == direction) {
+                    assert_eq!(original["doubled_bytes"].as_u64().unwrap_or(0), excess, "{case}, {order:06b}, {copy}");
+                }
             }
             input.wait(3600);
         }

@@ -114,9 +114,10 @@ export class Doubts {
     // Without a summary that describes the routers, an hour of flows stands for a range of summary rows.
     if (described) await this.#examineRows({ filter: described.topic, ...times(query) }, spreadMs);
     else if (flows) await this.#examineFlows({ filter: flows, ...times(summary ? lastHour : query) }, spreadMs);
-    const doubling = inputs.flatMap(({ summaries }) => summaries).filter(({ sum: sums }) => sums.includes('doubled_bytes'));
-    for (const filter of new Set(described ? doubling.map(({ topic }) => topic) : [flows])) {
-      if (filter) await this.#examineCopies(filter, summary && !described ? lastHour : query);
+    for (const [direction, side] of ['in_if', 'out_if'].entries()) {
+      const links = described && inputs.flatMap(({ summaries }) => summaries).find(({ by }) => by.includes('exporter') && by.includes(side));
+      if (links) await this.#examineCopies({ filter: links.topic, where: 'max_doubled_bytes', by: ['exporter', side], max: ['max_doubled_bytes'] }, query);
+      else if (flows) await this.#examineCopies({ filter: flows, where: `doubled_bytes and direction == ${direction}`, by: ['exporter', side], max: ['doubled_bytes'] }, summary ? lastHour : query);
     }
     if (this.#isAtEdge && described?.by.includes('in_external')) {
       // Rows from before `external` was set have no external interface.
@@ -158,13 +159,13 @@ export class Doubts {
     }
   }
 
-  /** @param {string} filter @param {Query} query */
-  async #examineCopies(filter, query) {
+  /** @param {{max: string[]} & Row} search It finds the excess of each interface. @param {Query} query */
+  async #examineCopies(search, query) {
     // The excess raises a peak however long the range is, so it is compared with an average hour.
-    const [search, hours] = [{ filter, ...times(query) }, Math.max(1, (Math.min(query.untilMs, query.nowMs) - query.sinceMs) / HOUR_MS)];
-    for (const row of await rowsOf(this.#searches, { ...search, where: 'doubled_bytes > 0', by: ['exporter'], sum: ['doubled_bytes'] })) {
-      const router = this.#routers.get(row.exporter);
-      if (router && hours * toNumber(row.doubled_bytes) > SHARE_MIN * router.bytes) router.faults['early copies'] = '';
+    const hours = Math.max(1, (Math.min(query.untilMs, query.nowMs) - query.sinceMs) / HOUR_MS);
+    for (const [exporter, own] of Map.groupBy(await rowsOf(this.#searches, { ...search, ...times(query) }), (row) => row.exporter)) {
+      const router = this.#routers.get(exporter);
+      if (router && hours * total(own, `max_${search.max[0]}`) > SHARE_MIN * router.bytes) router.faults['early copies'] = '';
     }
   }
 
