@@ -28,6 +28,10 @@ fn every_node_finds_replicated_events_and_reports_when_it_may_be_behind() {
     }
     assert_eq!(search(&["#", "--last", "2", "--address", &first]), complete("2\n3\n"));
 
+    // A restart closes the segment, whose times are then only estimated.
+    cluster.take_over(2).assert_balanced();
+    cluster.engine(2).wait_until("no warning", |_| search(&["#", "--address", &third]) == complete("1\n3\n"));
+
     cluster.drain_one(1).assert_balanced();
     // Only a later entry records that an entry was committed, so a node without one cannot know.
     let (code, text) = search(&["#", "--directory", cluster.directory(1).to_str().unwrap()]);
@@ -73,5 +77,7 @@ fn every_node_names_the_gap_that_a_crash_leaves_in_replicated_summaries() {
     cluster.take_over(0).assert_balanced();
     expect(&cluster, 0, "Z, because node 2 did not respond");
     expect(&cluster, new, "Z, because node 2 did not respond");
-    [0, 2, new].into_iter().for_each(|node| cluster.drain_one(node).assert_balanced());
+    cluster.remove(2).assert_balanced();
+    expect(&cluster, 0, "because node 3 did not respond or was removed");
+    [0, new].into_iter().for_each(|node| cluster.drain_one(node).assert_balanced());
 }

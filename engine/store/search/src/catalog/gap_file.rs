@@ -57,27 +57,28 @@ impl GapFile {
     }
 
     pub(crate) fn maintain(mut self, catalog: &Weak<ArcSwap<Catalog>>, exchange: Option<&GapExchange>) {
-        let (current, mut silent_since_ns) = (|| catalog.upgrade().map(|catalog| catalog.load_full()), BTreeMap::new());
-        let mut members: Option<Vec<u64>> = None;
+        let current = || catalog.upgrade().map(|catalog| catalog.load_full());
+        // The time of each member's last response.
+        let mut seen_ns = BTreeMap::<u64, u64>::new();
         while self.directory.strong_count() > 0 && (!self.save() || exchange.is_some()) {
             let started_ns = unix_now();
             let is_urgent = self.has_failed || current().is_some_and(|catalog| catalog.can_have_replicated_gaps());
             std::thread::sleep(if is_urgent { INTERVAL } else { IDLE_INTERVAL });
-            let is_former = |node| members.as_ref().is_some_and(|members| !members.contains(&node));
+            let is_former = |node| !seen_ns.is_empty() && !seen_ns.contains_key(&node);
             let own = current().map(|catalog| catalog.replicated_gaps(is_former));
             let Some(notes) = exchange.zip(own).and_then(|(exchange, own)| exchange(own)) else { continue };
-            let members = members.insert(notes.iter().map(|(node, _)| *node).collect());
-            let silent = notes.iter().filter(|(_, note)| note.is_none()).map(|(node, _)| node);
-            let now_silent = silent.map(|node| (*node, *silent_since_ns.get(node).unwrap_or(&started_ns)));
-            let now_silent = BTreeMap::from_iter(now_silent);
-            // A member may only be restarting, but a removed node does not return.
-            let is_down = |(node, since_ns): &(u64, u64)| {
-                unix_now() > since_ns + Interruption::RESTART_MAX.as_nanos() as u64 && now_silent.contains_key(node)
-                    || !members.contains(node)
-            };
-            let down = Vec::from_iter(silent_since_ns.into_iter().filter(is_down));
+            // A removed node can no longer publish its open windows, but a silent one may only be restarting.
+            let mut down =
+                Vec::from_iter(seen_ns.extract_if(.., |node, _| notes.iter().all(|(member, _)| member != node)));
+            for (node, note) in &notes {
+                let since_ns = seen_ns.entry(*node).or_insert(started_ns);
+                if note.is_some() {
+                    *since_ns = started_ns;
+                } else if started_ns > *since_ns + Interruption::RESTART_MAX.as_nanos() as u64 {
+                    down.push((*node, *since_ns));
+                }
+            }
             current().inspect(|catalog| catalog.merge_gaps(&notes, &down));
-            silent_since_ns = now_silent;
         }
     }
 }

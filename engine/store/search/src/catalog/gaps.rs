@@ -34,7 +34,7 @@ pub enum Interruption {
     Restore,
     /// A graceful shutdown at this time, which was not followed by a start at once.
     Stop(u64),
-    /// Another node does not respond. The gap has no end until that node returns or is removed.
+    /// Another node was removed, or does not respond. The gap has no end while that node is a silent member.
     Unreachable,
 }
 
@@ -194,7 +194,7 @@ impl Catalog {
                 Interruption::Crash => format!("{engine} crashed; search the records for that time"),
                 Interruption::Restore => "the log was restored from a backup".to_owned(),
                 Interruption::Stop(_) => format!("{engine} was stopped"),
-                Interruption::Unreachable => format!("{engine} did not respond"),
+                Interruption::Unreachable => format!("{engine} did not respond or was removed"),
             };
             let start = time::shown(gap.times_ns.start);
             let end = if gap.times_ns.end == u64::MAX { "now".to_owned() } else { time::shown(gap.times_ns.end) };

@@ -166,7 +166,9 @@ impl View {
             if base < next_offset && has_topic && query.overlaps(earliest_ns.min(from_ns), latest_ns.max(until_ns)) {
                 total_records += next_offset - base;
                 tasks.push(Pending::Segment(segment.clone(), next_offset));
-                if let Some(index) = segment.index().filter(|_| earliest_ns > 0 && latest_ns < u64::MAX) {
+                // The bounds of a replicated segment include a margin for the leaders' clocks.
+                let has_exact_times = earliest_ns > 0 && latest_ns < u64::MAX && segment.entries.is_none();
+                if let Some(index) = segment.index().filter(|_| has_exact_times) {
                     let before_ns = index.first_time_ns.max(newest_ns).min(query.times.end);
                     step_back_ns = before_ns.saturating_sub(earliest_ns.max(query.times.start)).max(step_back_ns);
                     newest_ns = newest_ns.max(latest_ns);
