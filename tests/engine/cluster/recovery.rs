@@ -13,7 +13,7 @@ use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
 
 use super::nodes::{Cluster, MANY_IDS, outcome};
 
-const RECOVER: [&str; 3] = ["cluster", "recover", "--accept-loss"];
+pub const RECOVER: [&str; 3] = ["cluster", "recover", "--accept-loss"];
 
 /// Publishes events in order. Returns the number of duplicates among them.
 pub fn publish(engine: &Engine, ids: Range<u64>) -> usize {

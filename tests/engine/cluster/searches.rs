@@ -1,11 +1,14 @@
 //! A search on any node covers the replicated stream and that node's own streams.
 
 use std::process::Command;
+use std::time::Duration;
 
 use eventstream_client::{Message, Publisher};
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::{binaries, ports};
 
 use super::nodes::{Cluster, outcome};
+use super::recovery::RECOVER;
 
 fn search(arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(binaries::engine());
@@ -49,7 +52,7 @@ fn every_node_finds_replicated_events_and_reports_when_it_may_be_behind() {
 }
 
 #[test]
-fn every_node_names_the_gap_that_a_crash_leaves_in_replicated_summaries() {
+fn every_node_names_the_gaps_in_replicated_summaries() {
     let mut cluster = Cluster::of(3);
     for node in 0..2 {
         let summaries = "[{topic: orders/rows, every: 1s}, {topic: rows, every: 1s}]";
@@ -58,9 +61,8 @@ fn every_node_names_the_gap_that_a_crash_leaves_in_replicated_summaries() {
         cluster.reconfigure(node, "cluster:", &format!("inputs: [{input}]\ncluster:"));
         cluster.start(node);
     }
-    let warnings = |cluster: &Cluster, node, topic| {
-        search(&[topic, "--address", &format!("127.0.0.1:{}", cluster.engine(node).tcp_port())]).1
-    };
+    let address = |cluster: &Cluster, node| format!("127.0.0.1:{}", cluster.engine(node).tcp_port());
+    let warnings = |cluster: &Cluster, node, topic| search(&[topic, "--address", &address(cluster, node)]).1;
     let expect = |cluster: &Cluster, node, text| {
         cluster.engine(node).wait_until(text, |_| warnings(cluster, node, "orders/rows").contains(text));
     };
@@ -73,11 +75,28 @@ fn every_node_names_the_gap_that_a_crash_leaves_in_replicated_summaries() {
 
     cluster.kill(1);
     expect(&cluster, 0, "to now, because node 2 did not respond");
+    cluster.add();
+    expect(&cluster, 3, "to now, because node 2 did not respond");
     let new = cluster.replace(1);
     cluster.take_over(0).assert_balanced();
     expect(&cluster, 0, "Z, because node 2 did not respond");
     expect(&cluster, new, "Z, because node 2 did not respond");
     cluster.remove(2).assert_balanced();
     expect(&cluster, 0, "because node 3 did not respond or was removed");
-    [0, new].into_iter().for_each(|node| cluster.drain_one(node).assert_balanced());
+
+    let (backup, publisher) = (DataDir::new(), Publisher::new(&address(&cluster, 0)).unwrap());
+    assert!(publisher.publish(Message::new("orders/a", "1")).unwrap().wait().unwrap().is_ok());
+    drop(publisher);
+    cluster.wait_until_caught_up();
+    cluster.engine(0).ask(&["backup", backup.path().to_str().unwrap()]);
+    [0, 3, new].into_iter().for_each(|node| cluster.drain_one(node).assert_balanced());
+    // The backup must be older than the windows that were open at the restore.
+    std::thread::sleep(Duration::from_secs(4));
+    std::fs::remove_dir_all(cluster.directory(0)).unwrap();
+    std::fs::rename(backup.path(), cluster.directory(0)).unwrap();
+    assert_eq!(outcome(cluster.offline(0, &RECOVER)).0, Some(0));
+    cluster.start(0);
+    let (_, text) = search(&["orders/rows", "--until", "4s", "--address", &address(&cluster, 0)]);
+    assert!(text.contains("restored from a backup"), "{text}");
+    cluster.drain_one(0).assert_balanced();
 }

@@ -12,8 +12,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_storage::inventory::SUMMARY_GAPS;
-use eventstream_storage::log::{Query, View};
-use eventstream_storage::{TopicFilter, checked_line};
+use eventstream_storage::log::{Query, ReplicatedView, View, survey_replicated};
+use eventstream_storage::{TopicFilter, checked_line, disk};
 use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Stream, overlaps};
@@ -55,6 +55,12 @@ pub(crate) struct SummaryGap {
     node: Option<u64>,
 }
 
+impl SummaryGap {
+    fn is_open(&self) -> bool {
+        self.times_ns.end == u64::MAX
+    }
+}
+
 /// Returns the time of a stream's newest record, or else that of its creation.
 fn last_write_ns(view: &Arc<View>) -> Option<u64> {
     let mut search = view.search(Query { newest_first: true, ..Query::default() });
@@ -69,6 +75,12 @@ fn last_modified_ns(view: &View) -> Option<u64> {
     let segments = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "segment"));
     let newest = segments.filter_map(|file| file.metadata().ok()?.modified().ok()).max()?;
     Some(newest.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64)
+}
+
+/// The same after a restore, which changes the times of the files. This is slower, because it reads the log.
+fn last_restored_ns(View { directory, stream, .. }: &View) -> Option<u64> {
+    let (archive, disk) = (survey_replicated(directory).ok()?, disk::for_process().ok()?);
+    last_write_ns(&ReplicatedView::of_extents(disk, directory.clone(), stream, &archive.extents()))
 }
 
 /// Adds a gap, or extends one that it overlaps. Inputs can share a topic, and an engine can crash repeatedly.
@@ -110,7 +122,8 @@ impl Catalog {
         let (now_ns, mut gaps) = (unix_now(), self.gaps.load().to_vec());
         let last_ns = |stream: &Stream| match (&stream.is_current, cause) {
             (Some(_), Interruption::Crash) => last_modified_ns(&stream.view),
-            _ => last_write_ns(&stream.view),
+            (Some(_), _) => last_restored_ns(&stream.view),
+            (None, _) => last_write_ns(&stream.view),
         };
         let written_ns = LazyCell::new(|| Vec::from_iter(self.streams.iter().map(last_ns)));
         let stopped_ns = |topic: &str| {
@@ -144,10 +157,11 @@ impl Catalog {
         self.open_gaps(Interruption::Unreachable, |_| 0).any(|gap| self.is_replicated(&gap))
     }
 
-    /// Encodes the replicated stream's gaps of this node, and of the former members, which a new member cannot ask.
+    /// Encodes the replicated stream's gaps of this node, and of the former or silent members, which cannot be asked.
     pub(super) fn replicated_gaps(&self, is_former: impl Fn(u64) -> bool) -> Vec<u8> {
         let gaps = self.gaps.load();
-        let offered = gaps.iter().filter(|gap| gap.node.is_none_or(&is_former) && self.is_replicated(gap));
+        let offered =
+            gaps.iter().filter(|gap| (gap.node.is_none_or(&is_former) || gap.is_open()) && self.is_replicated(gap));
         checked_line::encode(&Vec::from_iter(offered)).into()
     }
 
@@ -155,25 +169,26 @@ impl Catalog {
     pub(crate) fn merge_gaps(&self, notes: &[(u64, Option<Vec<u8>>)], down: &[(u64, u64)]) {
         let (now_ns, mut gaps) = (unix_now(), self.gaps.load().to_vec());
         for &(node, since_ns) in down {
-            if !gaps.iter().any(|gap| gap.node == Some(node) && gap.times_ns.end == u64::MAX) {
+            if !gaps.iter().any(|gap| gap.node == Some(node) && gap.is_open()) {
                 let open = self.open_gaps(Interruption::Unreachable, |_| since_ns - PUBLISH_NS);
                 gaps.extend(
                     open.filter(|gap| self.is_replicated(gap)).map(|gap| SummaryGap { node: Some(node), ..gap }),
                 );
             }
         }
+        let is_silent = |gap: &SummaryGap| gap.node.is_some_and(|node| notes.contains(&(node, None)));
         for (node, note) in notes {
             let Some(reported) = note.as_deref().and_then(checked_line::decode::<Vec<SummaryGap>>) else { continue };
             gaps.retain(|gap| gap.node != Some(*node));
             for gap in reported {
                 match gap.node {
                     None => gaps.push(SummaryGap { node: Some(*node), ..gap }),
+                    Some(_) if gap.is_open() && !is_silent(&gap) => {}
                     Some(_) => insert(&mut gaps, gap),
                 }
             }
         }
-        let is_silent = |gap: &SummaryGap| gap.node.is_some_and(|node| notes.contains(&(node, None)));
-        for gap in gaps.iter_mut().filter(|gap| gap.times_ns.end == u64::MAX && !is_silent(gap)) {
+        for gap in gaps.iter_mut().filter(|gap| gap.is_open() && !is_silent(gap)) {
             gap.times_ns.end = now_ns;
         }
         self.set_gaps(gaps);
@@ -197,7 +212,7 @@ impl Catalog {
                 Interruption::Unreachable => format!("{engine} did not respond or was removed"),
             };
             let start = time::shown(gap.times_ns.start);
-            let end = if gap.times_ns.end == u64::MAX { "now".to_owned() } else { time::shown(gap.times_ns.end) };
+            let end = if gap.is_open() { "now".to_owned() } else { time::shown(gap.times_ns.end) };
             format!("{} may be missing from {start} to {end}, because {cause}", subject(gap.is_flows))
         };
         let gaps = self.gaps.load();
