@@ -26,7 +26,11 @@ impl Package {
             let install =
                 ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", "--target"];
             capture(tool("python3").args(install).arg(&new).arg(requirement))?;
-            std::fs::rename(&new, &directory).map_err(|error| Error::of_io(&directory.to_string_lossy(), &error))?;
+            // Another test may have installed it meanwhile.
+            let discard = |error| if directory.exists() { std::fs::remove_dir_all(&new) } else { Err(error) };
+            std::fs::rename(&new, &directory)
+                .or_else(discard)
+                .map_err(|error| Error::of_io(&directory.to_string_lossy(), &error))?;
         }
         Ok(Self(directory))
     }
