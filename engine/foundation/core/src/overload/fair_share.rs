@@ -348,8 +348,10 @@ mod tests {
     /// Offers the loads to a bottleneck for 1,000 events per tick. Returns the percentage that each one kept at the
     /// end, and the last tick's notes.
     fn kept_percent<const N: usize>(loads: [Load; N]) -> ([u32; N], Vec<ShedNote>) {
-        const TICKS: u32 = 80;
-        let (mut shares, (mut notes, mut noted), mut kept) = (FairShare::default(), shed_notes(), [0; N]);
+        // The counts need five windows, or 100 ticks, to come within 1 % of their steady values.
+        const TICKS: u32 = 120;
+        let mut shares = FairShare { random: fastrand::Rng::with_seed(1), ..FairShare::default() };
+        let ((mut notes, mut noted), mut kept) = (shed_notes(), [0; N]);
         let mut last_notes = Vec::new();
         for tick in 0..TICKS {
             shares.divide(1000.0 * 100.0 * WINDOW_S * 1e9 / TICK_NS as f64);
