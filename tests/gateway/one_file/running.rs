@@ -253,6 +253,25 @@ fn a_reload_refuses_filters_that_would_skip_or_repeat_events() {
 }
 
 #[test]
+fn a_takeover_warns_if_a_new_filter_skips_undelivered_events() {
+    let dir = DataDir::new();
+    let config = |filter: &str| {
+        let bridges = json!([{"name": "out", "filter": filter, "target": {"http": {"url": "http://127.0.0.1:1"}}}]);
+        dir.storage("") + &format!("bridges: {bridges}\n")
+    };
+    let setup = setup("").same_tcp_port().taking_over(&dir.path().with_file_name("control.sock"));
+    let old = setup.clone().config(&config("orders/#")).start();
+    publish_to(&old, ["orders/2", "other/1", "orders/1"].map(|topic| (topic.to_owned(), "a".into())));
+    old.wait_until("a backlog", |status| status["bridges"][0]["state"] == "failing");
+    let new = setup.config(&config("+/2")).start();
+    old.exited().assert_balanced();
+    assert!(new.wait_for_log("skips undelivered events", WAIT_TIMEOUT).is_some(), "{:#?}", new.log());
+    // The first event matches both filters, and the second neither.
+    assert!(new.log().iter().any(|line| line.contains("skips") && line.contains("offset=2")), "{:#?}", new.log());
+    new.drain().assert_balanced();
+}
+
+#[test]
 fn a_bridge_can_be_edited_after_its_first_stream_is_deleted() {
     let dir = DataDir::new();
     let deliver = |streams: &str, filter: &str, line: &str| {

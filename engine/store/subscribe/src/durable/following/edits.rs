@@ -5,7 +5,7 @@
 //!   request makes it again.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -74,6 +74,12 @@ impl DurableConsumers {
             store.set_filter(kind, name, condition).map_err(|error| Refusal::new("not_kept", error.to_string()))?;
         }
         tracing::info!(target: LOG_TARGET, name, filter = %asked.filter, "a changed bridge continues at its position");
+        for part in self.parts(id).iter().filter_map(|part| self.consumers.get(part)) {
+            if let Some(offset) = streams.named(&part.stream).and_then(|view| part.first_skipped(view, &asked.filter)) {
+                tracing::warn!(target: LOG_TARGET, name, old_filter = %part.filter, stream = part.stream, offset,
+                    "a bridge's new filter skips undelivered events of the old one; they stay in the log, from this offset on");
+            }
+        }
         if has_new_topics && !is_shared {
             self.set_streams(id, joining, &starts);
         }
@@ -169,16 +175,32 @@ impl DurableConsumers {
 }
 
 impl Consumer {
+    /// Returns the offset of the first unacknowledged record that `filter` no longer matches.
+    fn first_skipped(&self, view: &Arc<View>, filter: &TopicFilter) -> Option<u64> {
+        if filter.covers(&self.filter) {
+            return None;
+        }
+        let mut first = None;
+        scan(view, &self.filter, self.pending.position()..view.end_offset(), |offset, topic| {
+            let is_pending = offset >= self.pending.next() || self.pending.is_open(offset);
+            first = (is_pending && !filter.matches(topic)).then_some(offset);
+            first.map_or(ControlFlow::Continue(()), |_| ControlFlow::Break(()))
+        });
+        first
+    }
+
     /// Goes back for the records that only `filter` matches: those from `changed_at` on, and those among the backlog
     /// after the last acknowledged record. Returns `None`, and changes nothing, if it cannot read them.
     fn rewind(&mut self, view: &Arc<View>, filter: &TopicFilter, changed_at: u64) -> Option<()> {
         let mut next = self.pending.position().min(changed_at);
         scan(view, &self.filter, next..self.pending.next(), |offset, _| {
             next = if self.pending.is_open(offset) { next } else { offset + 1 };
+            ControlFlow::Continue(())
         })?;
         let mut undone = Vec::from_iter(self.pending.undone().filter(|(offset, _)| *offset < next));
         scan(view, filter, changed_at..next, |offset, topic| {
             undone.extend((!self.filter.matches(topic) && !self.pending.is_open(offset)).then_some((offset, 0)));
+            ControlFlow::Continue(())
         })?;
         undone.sort_unstable();
         self.pending = PendingDeliveries::new(self.by_topic, next, undone);
@@ -186,8 +208,13 @@ impl Consumer {
     }
 }
 
-/// Calls `visit` with the offset and the topic of each matching record.
-fn scan(view: &Arc<View>, filter: &TopicFilter, offsets: Range<u64>, mut visit: impl FnMut(u64, &[u8])) -> Option<()> {
+/// Calls `visit` with the offset and the topic of each matching record. Returns `None` if it stops early.
+fn scan(
+    view: &Arc<View>,
+    filter: &TopicFilter,
+    offsets: Range<u64>,
+    mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
+) -> Option<()> {
     if offsets.is_empty() {
         return Some(());
     }
@@ -195,7 +222,7 @@ fn scan(view: &Arc<View>, filter: &TopicFilter, offsets: Range<u64>, mut visit: 
     let deadline = Instant::now() + SCAN_TIMEOUT;
     while reader.offset() < offsets.end && Instant::now() < deadline {
         if let Some(Item::Record(record)) = reader.read_before(offsets.end.min(reader.offset() + CYCLE_RECORDS)).ok()? {
-            visit(record.offset, record.event().topic_bytes());
+            visit(record.offset, record.event().topic_bytes()).continue_value()?;
         }
     }
     (reader.offset() >= offsets.end).then_some(())
