@@ -92,7 +92,7 @@ const TCP: Candidate = Candidate::new("engine", Receiver::Engine(Backend::Tcp));
 const NATS: Candidate = Candidate::new("NATS, one CPU", Receiver::Server(Server::Nats));
 const NATS_UNPINNED: Candidate = Candidate { name: "NATS, all CPUs", is_pinned: false, ..NATS };
 const LOGGING: Candidate = Candidate { persistence: Persistence::Log, ..TCP };
-/// Writes as many bytes as the disk loop. The payloads are all alike, so compression hides the speed of the disk.
+/// Writes as many bytes as the disk loop. Compression would hide the speed of the disk.
 const UNCOMPRESSED: Candidate = Candidate { name: "uncompressed", persistence: Persistence::Uncompressed, ..TCP };
 const SYNCING: Candidate = Candidate { persistence: Persistence::Synced, outstanding: 1_024, ..TCP };
 const CLUSTER: Candidate = Candidate { outstanding: 1_024, ..Candidate::new("three nodes", Receiver::Cluster) };

@@ -15,7 +15,7 @@ pub const HEADLINES: &[Line] = &[
     ("Flood, 1 event per datagram", "e2e/xdp_1ev", "throughput", "AF_XDP loop"),
     ("Median latency at 100,000 events/s", "e2e/latency_100k", "p50", "AF_XDP loop"),
     ("CPU to aggregate statsd, 100,000/s", "e2e/decode_statsd", "CPU", "statsd"),
-    ("CPU to write syslog to files, 50,000/s", "e2e/job_files", "CPU", "rsyslog"),
+    ("CPU to write syslog to files, 50,000/s; the recipe syncs every 200 ms", "e2e/job_files", "CPU", "rsyslog"),
     ("Memory for that", "e2e/job_files", "memory", "rsyslog"),
     ("CPU to store flows with zstd", "storage/flows", "CPU to store", "nfdump, LZ4"),
     ("Disk space for that; nfdump's bzip2 is smaller than LZ4, but slower", "storage/flows", "disk use", "nfdump, LZ4"),
