@@ -43,12 +43,14 @@ pub fn build(contents: &Contents, out: &Path) -> Result<PathBuf> {
     fill(&tree, contents)?;
     let control = format!(
         "Package: {}\nVersion: {}\nArchitecture: {architecture}\nMaintainer: {}\nInstalled-Size: {}\nDepends: {}, adduser\n\
-         Section: net\nPriority: optional\nDescription: {}\n",
+         {}Section: net\nPriority: optional\nDescription: {}\n",
         product.name,
         contents.version,
         maintainer(),
         tree.kibibytes()?,
         libraries(&tree, product)?,
+        // `recipe install` creates certificates with it.
+        if product.has_recipes { "Recommends: openssl\n" } else { "" },
         product.description,
     );
     tree.file("DEBIAN/control", control.as_bytes())?;

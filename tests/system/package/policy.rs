@@ -15,6 +15,8 @@ pub fn assert_follows_policy(package: &Path, product: &Product) {
     }
     let maintainer = capture(tool("dpkg-deb").arg("--field").arg(package).arg("Maintainer")).unwrap();
     assert!(maintainer.contains('@') && maintainer.trim_end().ends_with('>'), "{maintainer}");
+    let recommended = capture(tool("dpkg-deb").arg("--field").arg(package).arg("Recommends")).unwrap();
+    assert_eq!(recommended.contains("openssl"), product.has_recipes, "{recommended}");
 }
 
 /// A wheel can only include files from its own project directory, so the Python client has its own copy of the license.
