@@ -33,7 +33,7 @@ pub enum Bench {
     /// Measure how the engine scales with ten times the topics, connections, subscriptions, durable subscriptions or
     /// log size. Takes about three minutes.
     Growth(Arguments),
-    /// Measure the disk use and the cost of compression, the startup time and searches. Takes about 12 minutes.
+    /// Measure the disk use and the cost of compression, the startup time and searches. Takes about 16 minutes.
     Storage(Arguments),
     /// Count the messages that the engine and rsyslog lose in twenty restarts under load. Takes about three minutes.
     Restart(Arguments),
