@@ -627,6 +627,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="bridge_events_excluded", instance="bad"}', values: '1x1'}
+      - {series: 'eventstream_condition{condition="bridge_events_excluded", instance="good"}', values: '0 1x1'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="EventStreamBridgeEventsExcluded", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="gateway_displaced", instance="bad"}', values: '1x5'}
       - {series: 'eventstream_condition{condition="gateway_displaced", instance="good"}', values: '0 1x5'}
     promql_expr_test:

@@ -530,6 +530,14 @@ groups:
           summary: "Events expired before a bridge delivered them."
           description: "Increase the stream's retention, so that it outlasts the target's outages. `eventstream status` shows the details."
 
+      - alert: EventStreamBridgeEventsExcluded
+        expr: eventstream_condition{condition="bridge_events_excluded"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A bridge's new filter skipped undelivered events."
+          description: "If you need them, use `eventstream log export --from` with the offset in the engine's warning. `eventstream status` shows the details."
+
       - alert: EventStreamGatewayDisplaced
         expr: eventstream_condition{condition="gateway_displaced"} == 1
         for: 5m

@@ -268,7 +268,43 @@ fn a_takeover_warns_if_a_new_filter_skips_undelivered_events() {
     assert!(new.wait_for_log("skips undelivered events", WAIT_TIMEOUT).is_some(), "{:#?}", new.log());
     // The first event matches both filters, and the second neither.
     assert!(new.log().iter().any(|line| line.contains("skips") && line.contains("offset=2")), "{:#?}", new.log());
+    new.wait_until("the count", |status| status["bridges"][0]["excluded"] == 1);
     new.drain().assert_balanced();
+}
+
+#[test]
+fn renaming_a_topic_or_a_bridge_gives_the_right_finding() {
+    let (dir, [port]) = (DataDir::new(), ports::free_ports());
+    let config = |topic: &str, name: &str| {
+        let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: {topic}}}]\n");
+        let bridge = only_bridge(&dir, topic).replace("name: out", &format!("name: {name}"));
+        dir.storage("fsync_every_ms: 60000, streams: [{name: new, topics: [sales], fsync_every_ms: 5}]")
+            + &input
+            + &bridge
+    };
+    let engine = setup(&config("orders", "out")).start();
+    let findings = |condition: &str| {
+        engine.wait_until(condition, |status| status["findings"].to_string().contains(condition))["findings"]
+            .to_string()
+    };
+    engine.wait_until("the bridge", |status| status["bridges"][0]["state"] == "running");
+    UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"unsynced", ("127.0.0.1", port)).unwrap();
+    engine.wait_until("the event", |status| status["ledger"]["events"]["accepted"] == 1);
+    reload(&engine, &config("sales", "out")).unwrap();
+    assert!(engine.wait_for_log("continues at its position", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
+    // The ack in the new stream needs a sync of the old one. These events follow the edit, so they do not count.
+    publish_to(&engine, ["orders", "sales"].map(|topic| (topic.to_owned(), topic.into())));
+    assert!(findings("bridge_events_excluded").contains("\"1 events matched only the old filter"));
+    wait_until("the new topic", || text(&dir, "out") == "sales\n");
+
+    reload(&engine, &config("sales", "renamed")).unwrap();
+    findings("may be a renamed bridge");
+    publish_to(&engine, [("sales".to_owned(), "waits".into())]);
+    assert!(
+        engine.wait_for_log("No consumer is connected", Duration::from_secs(2)).is_none(),
+        "the position is needed"
+    );
+    engine.drain().assert_balanced();
 }
 
 #[test]

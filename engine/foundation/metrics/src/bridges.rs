@@ -23,6 +23,13 @@ pub struct BridgeReport {
     pub missed: u64,
     /// Missed events that were found in the last hour, even if the gateway has restarted since.
     pub recently_missed: u64,
+    /// Undelivered events that an edit of `filter` has excluded since the engine started. They stay in the log.
+    pub excluded: u64,
+    /// Excluded events that were found in the last hour.
+    pub recently_excluded: u64,
+    /// The groups whose positions a bridge in the engine's file uses, or may continue once it stops `waiting`.
+    #[serde(skip)]
+    pub groups: Vec<String>,
     /// Whether the gateway merges rows, because the target keeps only one value for each series and time.
     pub merges_rows: bool,
     /// Whether it has read unreplicated events, of only one node.

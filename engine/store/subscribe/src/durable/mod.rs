@@ -54,8 +54,8 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::BridgeReport;
 use eventstream_storage::log::{Position, Truncated};
 use eventstream_storage::{ConsumerLetters, StorageError, TopicFilter};
-use following::Following;
 pub use following::SavedLayouts;
+use following::{Exclusions, Following};
 pub(super) use following::{NO_TOPICS, STANDBY};
 use holders::Holders;
 pub(super) use joining::{IN_USE, Joined, Joining};
@@ -118,6 +118,7 @@ pub struct DurableConsumers {
     returned: Vec<u32>,
     to_leader: ToLeader,
     following: Following,
+    exclusions: Exclusions,
     /// Whether a failed save has been logged and saving has not succeeded since.
     is_failing: bool,
     has_more: bool,
@@ -168,6 +169,7 @@ impl DurableConsumers {
             returned: Vec::new(),
             to_leader: ToLeader::default(),
             following: Following::default(),
+            exclusions: Exclusions::default(),
             is_failing: false,
             has_more: false,
         };

@@ -204,7 +204,7 @@ impl BridgeSupervisor {
                 && old.filter != new.filter
                 && unfed_warning(running, old).is_none()
                 && let Some(warning) = unfed_warning(config, new).or_else(|| {
-                    let advice = "keep the old topics in it until the bridge has caught up";
+                    let advice = "keep the old topics in it, beside the new ones, until their events are delivered";
                     unfed_warning(running, new).map(|_| format!("bridge {}: filter: {advice}", new.name))
                 })
             {
@@ -310,6 +310,7 @@ impl BridgeSupervisor {
             |it: &BridgeState| (it.group.clone(), serde_json::from_value(it.report.clone()).unwrap_or_default());
         let own = |(group, mut state): (String, BridgeReport)| {
             state.last_error = state.last_error.or(error.clone());
+            state.groups = self.roster.as_ref().map(|roster| roster.groups_of(&group)).unwrap_or_default();
             if self.gateway.is_silent() && state.state != "down" {
                 let reason = "the gateway is not running, or does not respond; see its log";
                 (state.state, state.last_error) = ("down".to_owned(), Some(reason.to_owned()));

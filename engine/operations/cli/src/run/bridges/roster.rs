@@ -98,6 +98,12 @@ impl Roster {
         Self { bridges: stored.iter().filter_map(previous).collect(), ..Self::default() }
     }
 
+    /// Returns `group`, and the groups that its bridge may continue if it is waiting.
+    pub fn groups_of(&self, group: &str) -> Vec<String> {
+        let predecessors = self.find(group).into_iter().flat_map(|entry| &entry.predecessors);
+        predecessors.map(|old| &*old.group).chain([group]).map(str::to_owned).collect()
+    }
+
     fn find(&self, group: &str) -> Option<&RosterEntry> {
         self.bridges.iter().find(|entry| entry.group == group)
     }

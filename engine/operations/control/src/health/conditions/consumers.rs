@@ -30,7 +30,9 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Start the consumer, or remove the subscription with `eventstream subscriptions delete`.",
         alert: Alert::Rules(&["ConsumerLags"]),
         detect: |all, out| {
-            let is_bridge = |one: &Consumer| all.report.bridges.iter().any(|bridge| bridge.name == one.name);
+            let is_bridge = |one: &Consumer| {
+                all.report.bridges.iter().any(|bridge| bridge.name == one.name || bridge.groups.contains(&one.name))
+            };
             for (_, name, lag) in
                 lagging(all).filter(|(one, ..)| one.members == 0 && !is_bridge(one) && one.unread_streams.is_empty())
             {
@@ -83,6 +85,18 @@ pub(super) const CONDITIONS: &[Condition] = &[
             }
         },
         ..PROBLEM
+    },
+    Condition {
+        name: "bridge_events_excluded",
+        title: "A bridge's new filter skipped undelivered events: {}",
+        remedy: "If you need them, use `eventstream log export --from` with the offset in the engine's warning.",
+        alert: Alert::AfterMinutes(1),
+        detect: |all, out| {
+            for (name, BridgeReport { recently_excluded, .. }) in bridges(all, |it| it.recently_excluded > 0) {
+                out.add(name, format!("{recently_excluded} events matched only the old filter, and stay in the log."));
+            }
+        },
+        ..WARNING
     },
     Condition {
         name: "gateway_displaced",

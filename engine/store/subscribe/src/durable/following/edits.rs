@@ -5,7 +5,7 @@
 //!   request makes it again.
 
 use std::collections::BTreeSet;
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -74,10 +74,9 @@ impl DurableConsumers {
             store.set_filter(kind, name, condition).map_err(|error| Refusal::new("not_kept", error.to_string()))?;
         }
         tracing::info!(target: LOG_TARGET, name, filter = %asked.filter, "a changed bridge continues at its position");
-        for part in self.parts(id).iter().filter_map(|part| self.consumers.get(part)) {
-            if let Some(offset) = streams.named(&part.stream).and_then(|view| part.first_skipped(view, &asked.filter)) {
-                tracing::warn!(target: LOG_TARGET, name, old_filter = %part.filter, stream = part.stream, offset,
-                    "a bridge's new filter skips undelivered events of the old one; they stay in the log, from this offset on");
+        for part in self.local_parts(id).iter().filter_map(|part| self.consumers.get(part)) {
+            if let Some(view) = streams.named(&part.stream) {
+                self.exclusions.begin(part, view, &asked.filter);
             }
         }
         if has_new_topics && !is_shared {
@@ -175,32 +174,16 @@ impl DurableConsumers {
 }
 
 impl Consumer {
-    /// Returns the offset of the first unacknowledged record that `filter` no longer matches.
-    fn first_skipped(&self, view: &Arc<View>, filter: &TopicFilter) -> Option<u64> {
-        if filter.covers(&self.filter) {
-            return None;
-        }
-        let mut first = None;
-        scan(view, &self.filter, self.pending.position()..view.end_offset(), |offset, topic| {
-            let is_pending = offset >= self.pending.next() || self.pending.is_open(offset);
-            first = (is_pending && !filter.matches(topic)).then_some(offset);
-            first.map_or(ControlFlow::Continue(()), |_| ControlFlow::Break(()))
-        });
-        first
-    }
-
     /// Goes back for the records that only `filter` matches: those from `changed_at` on, and those among the backlog
     /// after the last acknowledged record. Returns `None`, and changes nothing, if it cannot read them.
     fn rewind(&mut self, view: &Arc<View>, filter: &TopicFilter, changed_at: u64) -> Option<()> {
         let mut next = self.pending.position().min(changed_at);
         scan(view, &self.filter, next..self.pending.next(), |offset, _| {
             next = if self.pending.is_open(offset) { next } else { offset + 1 };
-            ControlFlow::Continue(())
         })?;
         let mut undone = Vec::from_iter(self.pending.undone().filter(|(offset, _)| *offset < next));
         scan(view, filter, changed_at..next, |offset, topic| {
             undone.extend((!self.filter.matches(topic) && !self.pending.is_open(offset)).then_some((offset, 0)));
-            ControlFlow::Continue(())
         })?;
         undone.sort_unstable();
         self.pending = PendingDeliveries::new(self.by_topic, next, undone);
@@ -208,13 +191,8 @@ impl Consumer {
     }
 }
 
-/// Calls `visit` with the offset and the topic of each matching record. Returns `None` if it stops early.
-fn scan(
-    view: &Arc<View>,
-    filter: &TopicFilter,
-    offsets: Range<u64>,
-    mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
-) -> Option<()> {
+/// Calls `visit` with the offset and the topic of each matching record.
+fn scan(view: &Arc<View>, filter: &TopicFilter, offsets: Range<u64>, mut visit: impl FnMut(u64, &[u8])) -> Option<()> {
     if offsets.is_empty() {
         return Some(());
     }
@@ -222,7 +200,7 @@ fn scan(
     let deadline = Instant::now() + SCAN_TIMEOUT;
     while reader.offset() < offsets.end && Instant::now() < deadline {
         if let Some(Item::Record(record)) = reader.read_before(offsets.end.min(reader.offset() + CYCLE_RECORDS)).ok()? {
-            visit(record.offset, record.event().topic_bytes()).continue_value()?;
+            visit(record.offset, record.event().topic_bytes());
         }
     }
     (reader.offset() >= offsets.end).then_some(())

@@ -12,12 +12,14 @@
 //!   take_back   takes them back when their topics are no longer replicated
 //!   logs        gives a bridge in the engine's file one consumer for each log instead
 //!   edits       adapts a bridge's consumer to its changed settings
+//!   excluded    counts the records that such a change leaves undelivered
 //! ```
 //!
 //! - **Thread**: the delivery agent's runner.
 //! - **Invariant**: a record that was logged before a move is delivered before any that was logged after it.
 
 mod edits;
+mod excluded;
 mod history;
 mod logs;
 mod moves;
@@ -30,6 +32,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::excluded::Exclusions;
 pub use self::logs::{NO_TOPICS, STANDBY};
 use self::moves::Layout;
 pub use self::moves::SavedLayouts;
