@@ -536,7 +536,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A bridge's new filter skipped undelivered events."
-          description: "If you need them, use `eventstream log export --from` with the offset in the engine's warning. `eventstream status` shows the details."
+          description: "If the target lacks them, pass the logged stream, old filter and offset to `eventstream log export`. `eventstream status` shows the details."
 
       - alert: EventStreamGatewayDisplaced
         expr: eventstream_condition{condition="gateway_displaced"} == 1

@@ -294,7 +294,7 @@ fn renaming_a_topic_or_a_bridge_gives_the_right_finding() {
     assert!(engine.wait_for_log("continues at its position", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
     // The ack in the new stream needs a sync of the old one. These events follow the edit, so they do not count.
     publish_to(&engine, ["orders", "sales"].map(|topic| (topic.to_owned(), topic.into())));
-    assert!(findings("bridge_events_excluded").contains("\"1 events matched only the old filter"));
+    assert!(findings("bridge_events_excluded").contains("At the edit, 1 waiting"));
     wait_until("the new topic", || text(&dir, "out") == "sales\n");
 
     reload(&engine, &config("sales", "renamed")).unwrap();
@@ -304,6 +304,25 @@ fn renaming_a_topic_or_a_bridge_gives_the_right_finding() {
         engine.wait_for_log("No consumer is connected", Duration::from_secs(2)).is_none(),
         "the position is needed"
     );
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn quick_renames_deliver_or_count_each_event() {
+    let (dir, [port]) = (DataDir::new(), ports::free_ports());
+    let config = |topic: u64| {
+        let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: t{topic}}}]\n");
+        dir.storage("") + &input + &only_bridge(&dir, &format!("t{topic}"))
+    };
+    let (engine, socket, renames) = (setup(&config(0)).start(), UdpSocket::bind("127.0.0.1:0").unwrap(), 4);
+    engine.wait_until("the bridge", |status| status["bridges"][0]["state"] == "running");
+    for topic in 1..=renames {
+        reload(&engine, &config(topic)).unwrap();
+        socket.send_to(topic.to_string().as_bytes(), ("127.0.0.1", port)).unwrap();
+    }
+    wait_until("the last topic", || text(&dir, "out").ends_with(&format!("{renames}\n")));
+    let excluded = renames - text(&dir, "out").lines().count() as u64;
+    engine.wait_until("the count", |status| status["bridges"][0]["excluded"] == excluded);
     engine.drain().assert_balanced();
 }
 

@@ -23,7 +23,7 @@ pub struct BridgeReport {
     pub missed: u64,
     /// Missed events that were found in the last hour, even if the gateway has restarted since.
     pub recently_missed: u64,
-    /// Undelivered events that an edit of `filter` has excluded since the engine started. They stay in the log.
+    /// Undelivered events that edits of `filter` have excluded since the engine started, even if an edit was undone.
     pub excluded: u64,
     /// Excluded events that were found in the last hour.
     pub recently_excluded: u64,

@@ -43,6 +43,8 @@ use crate::check::bridges::{overlap_warning, request, review, unfed_warning, war
 const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
 /// Time between attempts to write the roster or the notice.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for an edited bridge to finish its last batch and subscribe again.
+const EDIT_TIMEOUT: Duration = Duration::from_secs(5);
 const UNCHECKED: &str = "the bridges are unchecked, because no gateway has responded; see `eventstream status`";
 
 #[derive(Clone)]
@@ -119,6 +121,9 @@ impl Bridges {
     pub fn reload(&self, control: &Control, config: Config) -> Result<Vec<String>, String> {
         let (supervisor, running) = (&mut *lock(&self.0), control.config());
         let is_changed = (&running.bridges, &running.gateway) != (&config.bridges, &config.gateway);
+        if is_changed {
+            supervisor.finish_edits(control);
+        }
         let (mut request, mut reviewed, mut has_checked) = (supervisor.request(&config)?, None, false);
         if let Some(request) = &mut request {
             if let Some(accepted) = supervisor.accepted.as_ref().filter(|_| !is_changed) {
@@ -195,6 +200,18 @@ impl BridgeSupervisor {
         }))
     }
 
+    /// Lets the last reload's filters take effect, because the events that only they match would otherwise be skipped.
+    fn finish_edits(&mut self, control: &Control) {
+        let (Some(roster), Some(names)) = (&self.roster, control.names()) else { return };
+        self.gateway.wait(control, EDIT_TIMEOUT, |gateway| {
+            let is_stuck =
+                |it: &BridgeState| matches!(it.report["state"].as_str(), Some("down" | "waiting" | "standby"));
+            let active = gateway.states.iter().filter(|it| !is_stuck(it));
+            let stored = names.list().unwrap_or_default();
+            !active.filter_map(|it| roster.find(&it.group)).any(|entry| entry.is_unapplied(&stored))
+        });
+    }
+
     /// Refuses a filter that would skip a failing bridge's whole backlog: a mistyped one, or one for renamed topics.
     fn protect_backlogs(&self, running: &Config, config: &Config, review: &Review) -> Result<(), String> {
         let behind = self.reported.iter().filter(|it| matches!(&*it.state.state, "failing" | "down"));
@@ -257,8 +274,10 @@ impl BridgeSupervisor {
         if let Some(previous) = previous.as_ref().filter(|previous| **previous != roster) {
             roster.keep_unapplied(previous, &control.names().and_then(|names| names.list().ok()).unwrap_or_default());
         }
-        self.is_roster_unsaved |= roster != previous.unwrap_or_default();
+        let previous = previous.unwrap_or_default();
+        self.is_roster_unsaved |= roster != previous;
         self.warnings = warnings(&config, &path, &self.review);
+        self.warnings.extend(roster.rename_warnings(&previous, &config.cluster.topics));
         for RosterEntry { plan, .. } in &self.roster.insert(roster).bridges {
             self.warnings.extend(plan.wait_reason.as_ref().map(|reason| format!("bridge {}: {reason}", plan.name)));
         }

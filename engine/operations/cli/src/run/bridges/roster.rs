@@ -7,8 +7,8 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use eventstream_bridging::BridgePlan;
-use eventstream_storage::checked_line;
 use eventstream_storage::directory::DataDirectory;
+use eventstream_storage::{TopicFilter, checked_line};
 use eventstream_subscribe::Listed;
 use eventstream_text::yaml::{Node, Value};
 use serde::{Deserialize, Serialize};
@@ -104,7 +104,7 @@ impl Roster {
         predecessors.map(|old| &*old.group).chain([group]).map(str::to_owned).collect()
     }
 
-    fn find(&self, group: &str) -> Option<&RosterEntry> {
+    pub fn find(&self, group: &str) -> Option<&RosterEntry> {
         self.bridges.iter().find(|entry| entry.group == group)
     }
 
@@ -112,14 +112,29 @@ impl Roster {
     pub fn keep_unapplied(&mut self, previous: &Self, stored: &[Listed]) {
         for RosterEntry { plan, group, filter, .. } in &mut self.bridges {
             if let Some(old) = previous.find(group)
-                && let Some(former) = &old.plan.former_filter
-                && *former != old.filter
-                && *former != *filter
-                && stored.iter().any(|it| it.name == *group && it.filter == *former)
+                && old.is_unapplied(stored)
+                && old.plan.former_filter.as_ref() != Some(filter)
             {
-                (plan.since_ns, plan.former_filter) = (old.plan.since_ns, Some(former.clone()));
+                (plan.since_ns, plan.former_filter) = (old.plan.since_ns, old.plan.former_filter.clone());
             }
         }
+    }
+
+    /// Warns about filters that were replaced, as for renamed topics, because a cluster's nodes change one at a time.
+    pub fn rename_warnings(&self, previous: &Self, replicated: &[TopicFilter]) -> Vec<String> {
+        let warning = |RosterEntry { plan, group, filter, .. }: &RosterEntry| {
+            let (old, new) =
+                (TopicFilter::parse(&previous.find(group)?.filter).ok()?, TopicFilter::parse(filter).ok()?);
+            let is_replicated = |filter| replicated.iter().any(|topics| topics.intersection(filter).is_some());
+            (!new.covers(&old) && !old.covers(&new) && (is_replicated(&old) || is_replicated(&new))).then(|| {
+                format!(
+                    "bridge {}: filter: only the leader's filter applies to replicated events, so while the nodes' \
+                     files differ, those of `{old}` or `{new}` are skipped; to rename topics, first widen it on all nodes",
+                    plan.name
+                )
+            })
+        };
+        self.bridges.iter().filter_map(warning).collect()
     }
 
     /// Completes the plans, given the `previous` bridges.
@@ -171,6 +186,12 @@ impl Roster {
 }
 
 impl RosterEntry {
+    /// Returns whether its position still has the filter from before its latest edit.
+    pub fn is_unapplied(&self, stored: &[Listed]) -> bool {
+        let former = self.plan.former_filter.as_ref().filter(|former| **former != self.filter);
+        stored.iter().any(|it| it.name == self.group && Some(&it.filter) == former)
+    }
+
     /// Returns the bridge itself or, if it is waiting, those that it stands for.
     fn origins(&self) -> &[Self] {
         if self.predecessors.is_empty() { std::slice::from_ref(self) } else { &self.predecessors }
@@ -225,6 +246,20 @@ mod tests {
             roster.keep_unapplied(&previous, &[serde_json::from_value(stored).unwrap()]);
             let plan = &roster.bridges[0].plan;
             assert_eq!((plan.since_ns, plan.former_filter.as_deref()), (since_ns, Some(stored_filter)), "{case}");
+        }
+    }
+
+    #[test]
+    fn replacing_a_filter_of_replicated_topics_is_a_warning() {
+        let replicated = [TopicFilter::parse("r/#").unwrap()];
+        for (case, old, new, count) in [
+            ("renamed", "r/old", "r/new", 1),
+            ("renamed to a local topic", "r/old", "new", 1),
+            ("widened", "r/old", "r/+", 0),
+            ("narrowed", "r/+", "r/new", 0),
+            ("local", "old", "new", 0),
+        ] {
+            assert_eq!(with_filter(new, 2).rename_warnings(&with_filter(old, 1), &replicated).len(), count, "{case}");
         }
     }
 

@@ -89,11 +89,12 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "bridge_events_excluded",
         title: "A bridge's new filter skipped undelivered events: {}",
-        remedy: "If you need them, use `eventstream log export --from` with the offset in the engine's warning.",
+        remedy: "If the target lacks them, pass the logged stream, old filter and offset to `eventstream log export`.",
         alert: Alert::AfterMinutes(1),
         detect: |all, out| {
             for (name, BridgeReport { recently_excluded, .. }) in bridges(all, |it| it.recently_excluded > 0) {
-                out.add(name, format!("{recently_excluded} events matched only the old filter, and stay in the log."));
+                let count = format!("At the edit, {recently_excluded} waiting events matched only the old filter");
+                out.add(name, count + "; they stay in the log, like any later ones.");
             }
         },
         ..WARNING

@@ -63,9 +63,13 @@ impl DurableConsumers {
         }
         let old_name @ (old_kind, is_shared, _) = name_of(old);
         let name = &joining.options.name;
-        // The old subscription has continued to read while the gateway stopped it.
-        let has_overrun = claim.former_filter.as_deref() == Some(old.filter.as_str())
-            && (!is_shared || claim.since_ns > Some(unix_now().saturating_sub(RECENT_CHANGE_NS)));
+        let is_recent = claim.since_ns > Some(unix_now().saturating_sub(RECENT_CHANGE_NS));
+        // The old subscription has continued to read while the gateway stopped it. After two quick edits, its filter can
+        // be the one between them.
+        let has_overrun = claim.former_filter.as_deref().is_some_and(|former| match is_shared {
+            true => former == old.filter.as_str() && is_recent,
+            false => former == old.filter.as_str() || (knows_old && is_recent),
+        });
         let mut starts = Vec::new();
         for stream in joining.wanted_streams() {
             starts.extend(streams.find(stream).map(|it| joining.change_offset(it)).transpose()?.map(|at| (stream, at)));

@@ -34,6 +34,7 @@ struct Check {
     view: Arc<View>,
     /// Reads the records that match the old filter.
     reader: Reader,
+    old_filter: TopicFilter,
     new_filter: TopicFilter,
     edited_ns: u64,
     /// The offset of the first record that the consumer had not read.
@@ -47,6 +48,11 @@ impl Exclusions {
     /// Starts a check. Call this before `part` gets its new filter.
     pub(super) fn begin(&mut self, part: &Consumer, view: &Arc<View>, new_filter: &TopicFilter) {
         let Consumer { name, filter, pending, .. } = part;
+        // An undone edit excludes nothing that the consumer has yet to read.
+        self.checks.retain(|it| {
+            let is_undone = it.name == *name && it.view.stream == view.stream && new_filter.covers(&it.old_filter);
+            !is_undone || it.reader.offset() < pending.next()
+        });
         if new_filter.covers(filter) {
             return;
         }
@@ -57,6 +63,7 @@ impl Exclusions {
             name: name.clone(),
             view: view.clone(),
             reader,
+            old_filter: filter.clone(),
             new_filter: new_filter.clone(),
             edited_ns: unix_now(),
             unread_from: pending.next(),
@@ -104,7 +111,8 @@ impl Check {
             if is_undelivered && !self.new_filter.matches(record.event().topic_bytes()) {
                 *total += 1;
                 if !std::mem::replace(&mut self.has_warned, true) {
-                    tracing::warn!(target: LOG_TARGET, name = %self.name, stream = self.view.stream, offset,
+                    tracing::warn!(target: LOG_TARGET, name = %self.name, stream = self.view.stream,
+                        old_filter = %self.old_filter, offset,
                         "a bridge's new filter skips undelivered events of the old one; they stay in the log, from this offset on");
                 }
             }
