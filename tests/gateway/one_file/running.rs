@@ -323,6 +323,14 @@ fn quick_renames_deliver_or_count_each_event() {
     wait_until("the last topic", || text(&dir, "out").ends_with(&format!("{renames}\n")));
     let excluded = renames - text(&dir, "out").lines().count() as u64;
     engine.wait_until("the count", |status| status["bridges"][0]["excluded"] == excluded);
+
+    // A bridge that names a missing stream cannot subscribe, so this filter never takes effect.
+    let with_filter = |keys: &str| config(renames).replace(&format!("filter: 't{renames}'"), keys);
+    reload(&engine, &with_filter("filter: unapplied, stream: missing")).unwrap();
+    engine.wait_until("the refusal", |status| status["bridges"].to_string().contains("missing"));
+    publish_to(&engine, [("unapplied".to_owned(), "skipped".into())]);
+    reload(&engine, &with_filter("filter: last")).unwrap();
+    engine.wait_until("the unapplied filter's count", |status| status["bridges"][0]["excluded"] == excluded + 1);
     engine.drain().assert_balanced();
 }
 

@@ -80,9 +80,10 @@ impl DurableConsumers {
         tracing::info!(target: LOG_TARGET, name, filter = %asked.filter, "a changed bridge continues at its position");
         for part in self.local_parts(id).iter().filter_map(|part| self.consumers.get(part)) {
             if let Some(view) = streams.named(&part.stream) {
-                self.exclusions.begin(part, view, &asked.filter);
+                self.exclusions.check_backlog(part, view, &asked.filter);
             }
         }
+        self.exclusions.check_unapplied(&self.consumers[&id], joining, claim);
         if has_new_topics && !is_shared {
             self.set_streams(id, joining, &starts);
         }

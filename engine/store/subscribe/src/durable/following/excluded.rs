@@ -13,9 +13,12 @@ use eventstream_core::runtime::clock::unix_now;
 use eventstream_storage::log::{Item, Reader, Start, View};
 use eventstream_storage::{StorageError, TopicFilter};
 
+use super::super::Joining;
 use super::super::consumer::Consumer;
 use super::super::delivery::CYCLE_RECORDS;
+use super::super::pending::PendingDeliveries;
 use super::LOG_TARGET;
+use crate::request::BridgeClaim;
 
 /// Time after an edit by which all earlier records are readable: twice the highest `fsync_every_ms`.
 const SYNCED_AFTER_NS: u64 = 120_000_000_000;
@@ -35,7 +38,8 @@ struct Check {
     /// Reads the records that match the old filter.
     reader: Reader,
     old_filter: TopicFilter,
-    new_filter: TopicFilter,
+    /// The filters whose records are delivered, or counted by another check.
+    other_filters: Vec<TopicFilter>,
     edited_ns: u64,
     /// The offset of the first record that the consumer had not read.
     unread_from: u64,
@@ -45,26 +49,55 @@ struct Check {
 }
 
 impl Exclusions {
-    /// Starts a check. Call this before `part` gets its new filter.
-    pub(super) fn begin(&mut self, part: &Consumer, view: &Arc<View>, new_filter: &TopicFilter) {
+    /// Starts to check the records that `part` has not delivered. Call this before it gets its new filter.
+    pub(super) fn check_backlog(&mut self, part: &Consumer, view: &Arc<View>, new_filter: &TopicFilter) {
         let Consumer { name, filter, pending, .. } = part;
         // An undone edit excludes nothing that the consumer has yet to read.
         self.checks.retain(|it| {
             let is_undone = it.name == *name && it.view.stream == view.stream && new_filter.covers(&it.old_filter);
             !is_undone || it.reader.offset() < pending.next()
         });
-        if new_filter.covers(filter) {
+        self.start(name, view, filter, std::slice::from_ref(new_filter), pending);
+    }
+
+    /// Starts to check the filters that were set and replaced again while the bridge was not connected.
+    pub(super) fn check_unapplied(&mut self, old: &Consumer, joining: &Joining<'_>, claim: &BridgeClaim) {
+        let is_last_applied =
+            |filter: &String| filter == old.filter.as_str() && claim.former_filter.as_ref() == Some(filter);
+        let later_count = claim.known_filters.iter().position(is_last_applied).unwrap_or(0);
+        let (streams, mut others) = (joining.streams, vec![old.filter.clone(), joining.asked.filter.clone()]);
+        for filter in claim.known_filters[..later_count].iter().flat_map(|it| TopicFilter::parse(it)) {
+            for index in
+                streams.of_filter(&filter).iter().filter(|it| joining.reads(it)).flat_map(|it| streams.find(it))
+            {
+                if let (Some(view), Ok(offset)) = (streams.view(index), joining.change_offset(index)) {
+                    self.start(&old.name, view, &filter, &others, &PendingDeliveries::new(false, offset, []));
+                }
+            }
+            others.push(filter);
+        }
+    }
+
+    fn start(
+        &mut self,
+        name: &Arc<str>,
+        view: &Arc<View>,
+        old_filter: &TopicFilter,
+        other_filters: &[TopicFilter],
+        pending: &PendingDeliveries,
+    ) {
+        if other_filters.iter().any(|other| other.covers(old_filter)) {
             return;
         }
-        let Ok(reader) = view.reader(Start::At(view.position(pending.position())), Some(filter.clone())) else {
+        let Ok(reader) = view.reader(Start::At(view.position(pending.position())), Some(old_filter.clone())) else {
             return tracing::warn!(target: LOG_TARGET, %name, stream = view.stream, "{UNCHECKED}");
         };
         self.checks.push(Check {
             name: name.clone(),
             view: view.clone(),
             reader,
-            old_filter: filter.clone(),
-            new_filter: new_filter.clone(),
+            old_filter: old_filter.clone(),
+            other_filters: other_filters.to_vec(),
             edited_ns: unix_now(),
             unread_from: pending.next(),
             unacknowledged: pending.undone().map(|(offset, _)| offset).collect(),
@@ -108,7 +141,7 @@ impl Check {
             }
             let offset = record.offset;
             let is_undelivered = offset >= self.unread_from || self.unacknowledged.binary_search(&offset).is_ok();
-            if is_undelivered && !self.new_filter.matches(record.event().topic_bytes()) {
+            if is_undelivered && !self.other_filters.iter().any(|other| other.matches(record.event().topic_bytes())) {
                 *total += 1;
                 if !std::mem::replace(&mut self.has_warned, true) {
                     tracing::warn!(target: LOG_TARGET, name = %self.name, stream = self.view.stream,
