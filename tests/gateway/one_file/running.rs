@@ -278,9 +278,8 @@ fn renaming_a_topic_or_a_bridge_gives_the_right_finding() {
     let config = |topic: &str, name: &str| {
         let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: {topic}}}]\n");
         let bridge = only_bridge(&dir, topic).replace("name: out", &format!("name: {name}"));
-        dir.storage("fsync_every_ms: 60000, streams: [{name: new, topics: [sales], fsync_every_ms: 5}]")
-            + &input
-            + &bridge
+        let storage = dir.storage("fsync_every_ms: 60000, streams: [{name: new, topics: [sales], fsync_every_ms: 5}]");
+        storage + "layout: {shards: 1}\n" + &input + &bridge
     };
     let engine = setup(&config("orders", "out")).start();
     let findings = |condition: &str| {
@@ -331,6 +330,13 @@ fn quick_renames_deliver_or_count_each_event() {
     publish_to(&engine, [("unapplied".to_owned(), "skipped".into())]);
     reload(&engine, &with_filter("filter: last")).unwrap();
     engine.wait_until("the unapplied filter's count", |status| status["bridges"][0]["excluded"] == excluded + 1);
+
+    reload(&engine, &(config(renames).split("bridges:").next().unwrap().to_owned() + "bridges: []")).unwrap();
+    wait_until("the deletion", || capture(&mut engine.command(&["subscriptions", "delete", "out"])).is_ok());
+    reload(&engine, &with_filter("filter: new")).unwrap();
+    engine.wait_until("a new count", |status| {
+        status["bridges"][0]["excluded"] == 0 && !status["findings"].to_string().contains("excluded")
+    });
     engine.drain().assert_balanced();
 }
 

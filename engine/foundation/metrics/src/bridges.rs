@@ -25,7 +25,7 @@ pub struct BridgeReport {
     pub recently_missed: u64,
     /// Undelivered events that edits of `filter` have excluded since the engine started, even if an edit was undone.
     pub excluded: u64,
-    /// Excluded events that were found in the last hour.
+    /// Events that the edits of the last hour have excluded.
     pub recently_excluded: u64,
     /// The groups whose positions a bridge in the engine's file uses, or may continue once it stops `waiting`.
     #[serde(skip)]

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use eventstream_metrics::{BridgeReport, Report};
 use eventstream_subscribe::Listed;
 
-/// Time for which undelivered events stay a finding, in seconds.
-const RECENT_S: f64 = 3600.0;
+/// Time for which missed events stay a finding, in seconds.
+const MISSED_S: f64 = 3600.0;
 
 /// A bridge in the engine's own file.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -18,31 +18,18 @@ pub struct OwnBridge {
     pub is_unlinked: bool,
 }
 
-/// The recent growth of a counter.
 #[derive(Default)]
-struct RecentCount {
+struct Missed {
     total: u64,
     recent: u64,
     until_s: f64,
 }
 
-impl RecentCount {
-    fn update(&mut self, total: u64, now_s: f64) -> u64 {
-        // A lower total comes from a restarted bridge.
-        match total.checked_sub(std::mem::replace(&mut self.total, total)).unwrap_or(total) {
-            0 if now_s >= self.until_s => self.recent = 0,
-            0 => {}
-            count => (self.recent, self.until_s) = (self.recent.saturating_add(count), now_s + RECENT_S),
-        }
-        self.recent
-    }
-}
-
 #[derive(Default)]
 pub(crate) struct BridgeWatch {
     pub own: Vec<OwnBridge>,
-    /// The missed and the excluded events, by the bridge's name.
-    undelivered: HashMap<String, (RecentCount, RecentCount)>,
+    /// By the bridge's name.
+    missed: HashMap<String, Missed>,
 }
 
 impl BridgeWatch {
@@ -53,7 +40,7 @@ impl BridgeWatch {
             let subscribed = consumers().flat_map(|it| &it.bridges).find(|it| *is_unlinked && it.name == own.name);
             let mut state = subscribed.unwrap_or(own).clone();
             state.groups.clone_from(&own.groups);
-            state.excluded = consumers().map(|consumer| consumer.excluded).max().unwrap_or(0);
+            (state.excluded, state.recently_excluded) = consumers().next().map_or((0, 0), |it| it.excluded);
             state.has_rival = consumers().any(|consumer| consumer.has_rival);
             state.may_overwrite = state.merges_rows && state.has_local_events && has_peers;
             states.push(state);
@@ -61,26 +48,30 @@ impl BridgeWatch {
         let is_separate = |it: &&Listed| self.own.iter().all(|own| own.group != it.name);
         for Listed { bridges, excluded, .. } in consumers.iter().filter(is_separate) {
             for mut state in bridges.iter().cloned() {
-                state.excluded = *excluded;
+                (state.excluded, state.recently_excluded) = *excluded;
                 (state.has_rival, state.may_overwrite) = (false, state.merges_rows && bridges.len() > 1);
                 states.push(state);
             }
         }
-        self.track_undelivered(&mut states, report.seconds);
+        self.track_missed(&mut states, report.seconds);
         states
     }
 
-    fn track_undelivered(&mut self, states: &mut [BridgeReport], now_s: f64) {
-        let mut totals = HashMap::<String, (u64, u64)>::new();
+    fn track_missed(&mut self, states: &mut [BridgeReport], now_s: f64) {
+        let mut totals = HashMap::<String, u64>::new();
         for state in &*states {
-            let total = totals.entry(state.name.clone()).or_default();
-            *total = (state.missed.max(total.0), state.excluded.max(total.1));
+            totals.entry(state.name.clone()).and_modify(|it| *it = state.missed.max(*it)).or_insert(state.missed);
         }
-        self.undelivered.retain(|name, _| totals.contains_key(name));
+        self.missed.retain(|name, _| totals.contains_key(name));
         for state in states {
-            let (missed, excluded) = self.undelivered.entry(state.name.clone()).or_default();
-            state.recently_missed = missed.update(totals[&state.name].0, now_s);
-            state.recently_excluded = excluded.update(totals[&state.name].1, now_s);
+            let (missed, total) = (self.missed.entry(state.name.clone()).or_default(), totals[&state.name]);
+            // A lower total comes from a restarted bridge.
+            match total.checked_sub(std::mem::replace(&mut missed.total, total)).unwrap_or(total) {
+                0 if now_s >= missed.until_s => missed.recent = 0,
+                0 => {}
+                count => (missed.recent, missed.until_s) = (missed.recent.saturating_add(count), now_s + MISSED_S),
+            }
+            state.recently_missed = missed.recent;
         }
     }
 }
@@ -96,6 +87,6 @@ mod tests {
             watch.own[0].state.missed = missed;
             watch.states(&Report { seconds, ..Report::default() }, &[])[0].recently_missed
         };
-        assert_eq!([(0.0, 0), (1.0, 7), (2.0, 0), (3.0, 2), (3.0 + RECENT_S, 2)].map(recent), [0, 7, 7, 9, 0]);
+        assert_eq!([(0.0, 0), (1.0, 7), (2.0, 0), (3.0, 2), (3.0 + MISSED_S, 2)].map(recent), [0, 7, 7, 9, 0]);
     }
 }

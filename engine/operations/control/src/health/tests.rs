@@ -203,7 +203,7 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         bridges: Vec::new(),
         is_of_bridge: false,
         has_rival: false,
-        excluded: 0,
+        excluded: (0, 0),
     }];
     assert!(run.after(1.0, |_| {}).findings.is_empty());
     assert!(run.after(4.0, |_| {}).findings.is_empty(), "the consumer may just be slow");

@@ -218,6 +218,6 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
         bridges: Vec::new(),
         is_of_bridge: false,
         has_rival: false,
-        excluded: 0,
+        excluded: (0, 0),
     }
 }

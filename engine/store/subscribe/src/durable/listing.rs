@@ -48,9 +48,9 @@ pub struct Listed {
     /// Whether a separate gateway keeps requesting this name, which belongs to a bridge in the engine's file.
     #[serde(skip)]
     pub has_rival: bool,
-    /// Number of undelivered records that edits of a bridge's filter have excluded in this run.
+    /// Number of undelivered records that edits of a bridge's filter have excluded: in this run, and in the last hour.
     #[serde(skip)]
-    pub excluded: u64,
+    pub excluded: (u64, u64),
 }
 
 impl Listed {
@@ -73,7 +73,7 @@ impl DurableConsumers {
             bridges: self.bridges.range((id, (0, 0))..(id + 1, (0, 0))).map(|(_, it)| it.clone()).collect(),
             is_of_bridge: self.is_of_bridge(&self.consumers[&id]),
             has_rival: self.holders.has_rival(&self.consumers[&id].name),
-            excluded: self.exclusions.total(&self.consumers[&id].name),
+            excluded: self.exclusions.counts(&self.consumers[&id].name),
             ..self.list_one(id, streams)
         };
         let twins = Vec::from_iter(self.twins());

@@ -459,6 +459,7 @@ impl DurableConsumers {
         }
         self.ids.remove(&name_of(&consumer));
         self.remove_follower(id);
+        self.exclusions.remove(name);
         Ok(())
     }
 }

@@ -94,7 +94,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
         detect: |all, out| {
             for (name, BridgeReport { recently_excluded, .. }) in bridges(all, |it| it.recently_excluded > 0) {
                 let count = format!("At the edit, {recently_excluded} waiting events matched only the old filter");
-                out.add(name, count + "; they stay in the log, like any later ones.");
+                out.add(name, count + ", counted before `where`. They stay in the log, like any later ones.");
             }
         },
         ..WARNING

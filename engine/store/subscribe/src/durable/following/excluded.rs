@@ -1,12 +1,12 @@
 //! Counts the undelivered records that a bridge's new filter excludes, such as those of a renamed topic.
 //!
 //! A check continues after the edit, because the last records of the old topics become readable only once they are
-//! synced.
+//! synced. It ignores `where`, which the gateway usually evaluates.
 //!
 //! - **Thread**: the delivery agent's runner.
 //! - **Overload**: a check reads a bounded number of records in each duty cycle, like a consumer.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use eventstream_core::runtime::clock::unix_now;
@@ -22,13 +22,15 @@ use crate::request::BridgeClaim;
 
 /// Time after an edit by which all earlier records are readable: twice the highest `fsync_every_ms`.
 const SYNCED_AFTER_NS: u64 = 120_000_000_000;
+/// Time for which an edit's count is a finding.
+const RECENT_NS: u64 = 3_600_000_000_000;
 const UNCHECKED: &str = "cannot check whether a bridge's new filter skips undelivered events";
 
 #[derive(Default)]
 pub(in super::super) struct Exclusions {
     checks: Vec<Check>,
-    /// Number of excluded records in this run, by the consumer's name.
-    totals: HashMap<Arc<str>, u64>,
+    /// Number of excluded records, by the consumer's name and the time of the edit.
+    counts: HashMap<Arc<str>, BTreeMap<u64, u64>>,
 }
 
 /// The effect of one edit on one stream.
@@ -67,9 +69,8 @@ impl Exclusions {
         let later_count = claim.known_filters.iter().position(is_last_applied).unwrap_or(0);
         let (streams, mut others) = (joining.streams, vec![old.filter.clone(), joining.asked.filter.clone()]);
         for filter in claim.known_filters[..later_count].iter().flat_map(|it| TopicFilter::parse(it)) {
-            for index in
-                streams.of_filter(&filter).iter().filter(|it| joining.reads(it)).flat_map(|it| streams.find(it))
-            {
+            let names = streams.of_filter(&filter).into_iter().filter(|name| joining.reads(name));
+            for index in names.filter_map(|name| streams.find(name)) {
                 if let (Some(view), Ok(offset)) = (streams.view(index), joining.change_offset(index)) {
                     self.start(&old.name, view, &filter, &others, &PendingDeliveries::new(false, offset, []));
                 }
@@ -110,7 +111,8 @@ impl Exclusions {
         let mut has_more = false;
         self.checks.retain_mut(|check| {
             let before = check.reader.offset();
-            let continues = check.read_on(self.totals.entry(check.name.clone()).or_default()).unwrap_or_else(|error| {
+            let count = self.counts.entry(check.name.clone()).or_default().entry(check.edited_ns).or_default();
+            let continues = check.read_on(count).unwrap_or_else(|error| {
                 tracing::warn!(target: LOG_TARGET, name = %check.name, stream = check.view.stream, %error, "{UNCHECKED}");
                 false
             });
@@ -121,8 +123,16 @@ impl Exclusions {
         has_more
     }
 
-    pub fn total(&self, name: &str) -> u64 {
-        self.totals.get(name).copied().unwrap_or(0)
+    /// Keeps a later consumer with the same name from inheriting the count.
+    pub fn remove(&mut self, name: &str) {
+        self.checks.retain(|check| *check.name != *name);
+        self.counts.remove(name);
+    }
+
+    /// Returns the count of all edits, and that of the recent ones.
+    pub fn counts(&self, name: &str) -> (u64, u64) {
+        let since = |time_ns| self.counts.get(name).map_or(0, |edits| edits.range(time_ns..).map(|it| it.1).sum());
+        (since(0), since(unix_now().saturating_sub(RECENT_NS)))
     }
 }
 
@@ -131,8 +141,8 @@ impl Check {
         self.reader.offset() < self.view.end_offset()
     }
 
-    /// Adds the next excluded records to `total`. Returns whether more may follow.
-    fn read_on(&mut self, total: &mut u64) -> Result<bool, StorageError> {
+    /// Adds the next excluded records to `count`. Returns whether more may follow.
+    fn read_on(&mut self, count: &mut u64) -> Result<bool, StorageError> {
         let end = self.view.end_offset().min(self.reader.offset() + CYCLE_RECORDS);
         while let Some(item) = self.reader.read_before(end)? {
             let Item::Record(record) = item else { continue };
@@ -142,7 +152,7 @@ impl Check {
             let offset = record.offset;
             let is_undelivered = offset >= self.unread_from || self.unacknowledged.binary_search(&offset).is_ok();
             if is_undelivered && !self.other_filters.iter().any(|other| other.matches(record.event().topic_bytes())) {
-                *total += 1;
+                *count += 1;
                 if !std::mem::replace(&mut self.has_warned, true) {
                     tracing::warn!(target: LOG_TARGET, name = %self.name, stream = self.view.stream,
                         old_filter = %self.old_filter, offset,
