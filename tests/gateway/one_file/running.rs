@@ -279,6 +279,7 @@ fn renaming_a_topic_or_a_bridge_gives_the_right_finding() {
         let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: {topic}}}]\n");
         let bridge = only_bridge(&dir, topic).replace("name: out", &format!("name: {name}"));
         let storage = dir.storage("fsync_every_ms: 60000, streams: [{name: new, topics: [sales], fsync_every_ms: 5}]");
+        // Only within one shard does an ack in one stream cause a sync of the other.
         storage + "layout: {shards: 1}\n" + &input + &bridge
     };
     let engine = setup(&config("orders", "out")).start();
@@ -299,10 +300,8 @@ fn renaming_a_topic_or_a_bridge_gives_the_right_finding() {
     reload(&engine, &config("sales", "renamed")).unwrap();
     findings("may be a renamed bridge");
     publish_to(&engine, [("sales".to_owned(), "waits".into())]);
-    assert!(
-        engine.wait_for_log("No consumer is connected", Duration::from_secs(2)).is_none(),
-        "the position is needed"
-    );
+    // A consumer's lag takes up to 2 s to reach the findings.
+    assert!(engine.wait_for_log("consumer_absent", Duration::from_secs(3)).is_none(), "the position is needed");
     engine.drain().assert_balanced();
 }
 
@@ -323,20 +322,24 @@ fn quick_renames_deliver_or_count_each_event() {
     let excluded = renames - text(&dir, "out").lines().count() as u64;
     engine.wait_until("the count", |status| status["bridges"][0]["excluded"] == excluded);
 
-    // A bridge that names a missing stream cannot subscribe, so this filter never takes effect.
     let with_filter = |keys: &str| config(renames).replace(&format!("filter: 't{renames}'"), keys);
-    reload(&engine, &with_filter("filter: unapplied, stream: missing")).unwrap();
-    engine.wait_until("the refusal", |status| status["bridges"].to_string().contains("missing"));
-    publish_to(&engine, [("unapplied".to_owned(), "skipped".into())]);
-    reload(&engine, &with_filter("filter: last")).unwrap();
-    engine.wait_until("the unapplied filter's count", |status| status["bridges"][0]["excluded"] == excluded + 1);
+    let exclude = |count: usize, total: u64| {
+        // A bridge that names a missing stream cannot subscribe, so this filter never takes effect.
+        reload(&engine, &with_filter("filter: unapplied, stream: missing")).unwrap();
+        engine.wait_until("the refusal", |status| status["bridges"].to_string().contains("missing"));
+        publish_to(&engine, vec![("unapplied".to_owned(), "skipped".into()); count]);
+        reload(&engine, &with_filter("filter: last")).unwrap();
+        engine.wait_until("the unapplied filter's count", |status| status["bridges"][0]["excluded"] == total);
+    };
+    exclude(1, excluded + 1);
 
+    // A new bridge with the same name counts from zero. The old total is below 10, so a stale report cannot match.
     reload(&engine, &(config(renames).split("bridges:").next().unwrap().to_owned() + "bridges: []")).unwrap();
     wait_until("the deletion", || capture(&mut engine.command(&["subscriptions", "delete", "out"])).is_ok());
     reload(&engine, &with_filter("filter: new")).unwrap();
-    engine.wait_until("a new count", |status| {
-        status["bridges"][0]["excluded"] == 0 && !status["findings"].to_string().contains("excluded")
-    });
+    publish_to(&engine, [("new".to_owned(), "again".into())]);
+    wait_until("the new bridge", || text(&dir, "out").ends_with("again\n"));
+    exclude(10, 10);
     engine.drain().assert_balanced();
 }
 
