@@ -1,8 +1,7 @@
 //! Checks the manual, which consists of README.md, the pages under docs/ and all other Markdown files.
 //!
 //! `cargo xtask` commands in code blocks must parse, links must point to an existing file and heading, and
-//! configuration keys must exist in `configs/default.yaml`. Every page must be reachable from the README, and
-//! the written pages must stay within their word limits.
+//! configuration keys must exist in `configs/default.yaml`. Every page must be reachable from the README.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,10 +12,6 @@ use super::configuration;
 const README: &str = "README.md";
 const README_LINES_MAX: usize = 150;
 const README_BYTES_MAX: usize = 12 * 1024;
-
-/// Maximum number of words in the pages directly in each directory. The README counts toward `docs`. The generated
-/// references and results have no limit.
-const WORDS_MAX: [(&str, usize); 2] = [("docs", 32_000), ("docs/internals", 12_000)];
 
 /// Checks all pages, keyed by their paths relative to `root`, against each other and the default configuration.
 pub fn check(
@@ -45,19 +40,7 @@ pub fn check(
     if let Some(readme) = pages.get(README) {
         found.extend(too_long(readme));
     }
-    found.extend(WORDS_MAX.into_iter().filter_map(|(directory, limit)| too_many_words(pages, directory, limit)));
     found
-}
-
-/// Counts words as `wc -w` does.
-fn too_many_words(pages: &BTreeMap<String, String>, directory: &str, limit: usize) -> Option<String> {
-    let is_counted = |name: &str| match name.rsplit_once('/') {
-        Some((parent, _)) => parent == directory,
-        None => name == README && directory == "docs",
-    };
-    let texts = pages.iter().filter(|(name, _)| is_counted(name));
-    let count: usize = texts.map(|(_, text)| text.split_whitespace().count()).sum();
-    (count > limit).then(|| format!("{directory}: the pages have {count} words; the limit is {limit}"))
 }
 
 /// Returns the pages that are reachable by following links from the README.
@@ -236,21 +219,6 @@ mod tests {
         let expected =
             ["xdp.rs", "xdp.none", "admin.frames"].map(|key| format!("README.md:1: unknown configuration key `{key}`"));
         assert_eq!(found, expected);
-    }
-
-    #[test]
-    fn the_readme_counts_toward_the_word_limit_and_the_references_do_not() {
-        let readme = "[a](docs/a.md) [b](docs/internals/b.md) [c](docs/reference/c.md)";
-        let found = |manual: usize, internals: usize| {
-            let [a, b, c] = [manual, internals, 50_000].map(|count| "word ".repeat(count));
-            violations(&[(README, readme), ("docs/a.md", &a), ("docs/internals/b.md", &b), ("docs/reference/c.md", &c)])
-        };
-        assert_eq!(found(31_997, 12_000), Vec::<String>::new());
-        let expected = [
-            "docs: the pages have 32001 words; the limit is 32000",
-            "docs/internals: the pages have 12001 words; the limit is 12000",
-        ];
-        assert_eq!(found(31_998, 12_001), expected);
     }
 
     #[test]
