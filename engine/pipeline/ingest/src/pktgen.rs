@@ -8,6 +8,7 @@
 //! Operators often load-test a NIC with pktgen. Its payload starts with four big-endian integers: the magic number, a
 //! sequence number, and the send time in seconds and microseconds.
 
+mod order;
 mod runs;
 mod sequences;
 #[cfg(test)]

@@ -13,6 +13,7 @@ use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{PktgenReport, filled};
 
+use super::order::Order;
 use super::sequences::{self, Flow, Tally};
 
 /// Time for which every agent must read without finding a pktgen packet before a run counts as finished. An idle agent
@@ -21,6 +22,7 @@ const QUIET_NS: Nanos = 300_000_000;
 
 /// An agent's record of the pktgen packets that it has received.
 pub struct Recorder {
+    order: Order,
     tally: Tally,
     last_packet_ns: Nanos,
     tallies: spsc::Producer<(Tally, Nanos)>,
@@ -39,24 +41,28 @@ impl Recorder {
     /// Records a sequence number. The sender's address is a little-endian integer.
     #[inline(always)]
     pub(crate) fn add(&mut self, address: u128, port: u16, number: u32, now: Nanos) {
-        self.tally.add(Flow::new(address, port), number);
+        let arrival = self.order.check(address, port, number, &mut self.tally.disorder);
+        self.tally.add(Flow::new(address, port), arrival);
         self.last_packet_ns = now;
     }
 
     /// Offers the tally to the control plane. `is_reading` is false while the agent leaves packets in its queue.
     pub fn housekeeping(&mut self, now: Nanos, is_reading: bool) {
         // The ring's second cell is reserved for `close`.
-        if self.tally.count() > 0 && self.tallies.room(2) == 2 {
+        if !self.tally.is_empty() && self.tallies.room(2) == 2 {
             self.publish();
         }
-        if is_reading && self.tally.count() == 0 {
+        if is_reading && self.tally.is_empty() {
+            if now >= self.last_packet_ns + QUIET_NS {
+                self.order.reset();
+            }
             // Release: pairs with the Acquire in `Runs::collect`, which then finds the earlier tallies.
             self.reported_until_ns.store(now, Ordering::Release);
         }
     }
 
     pub fn close(mut self) {
-        if self.tally.count() > 0 {
+        if !self.tally.is_empty() {
             self.publish();
         }
         // Release: pairs with the Acquire in `Runs::collect`.
@@ -101,7 +107,13 @@ impl Runs {
     pub fn recorder(&mut self) -> Recorder {
         let ((producer, consumer), reported_until_ns) = (spsc::ring(2), Arc::<AtomicU64>::default());
         self.sources.push(Source { tallies: consumer, reported_until_ns: reported_until_ns.clone() });
-        Recorder { tally: Tally::default(), last_packet_ns: 0, tallies: producer, reported_until_ns }
+        Recorder {
+            order: Order::new(),
+            tally: Tally::default(),
+            last_packet_ns: 0,
+            tallies: producer,
+            reported_until_ns,
+        }
     }
 
     /// Collects the agents' tallies. Returns the report, or `None` if no pktgen packet has ever arrived.
@@ -125,7 +137,7 @@ impl Runs {
             }
         }
         if !self.recent.is_empty() {
-            // A queue is read in order, so the loss of a run that stays on one queue is known at any time.
+            // A queue is read in order, so the loss of a run that stays on one queue can be known at any time.
             let stays_on_one_queue = self.recent.len() == 1
                 && others_until_ns
                     >= (self.recent_since_ns + QUIET_NS).max(self.last_packet_ns.saturating_sub(QUIET_NS));
@@ -135,10 +147,10 @@ impl Runs {
     }
 
     fn evaluate(&mut self, is_paused: bool, stays_on_one_queue: bool) {
-        let firsts = || self.recent.values().map(Tally::first_number);
-        let lasts = || self.run.values().map(|tally| tally.last_number() as u32);
+        let firsts = || self.recent.values().map(|tally| tally.total().lowest);
+        let lasts = || self.run.values().map(|tally| tally.total().highest);
         let goes_back = |(index, tally): (&usize, &Tally)| {
-            self.run.get(index).is_some_and(|before| tally.first_number() < before.last_number() as u32)
+            self.run.get(index).is_some_and(|before| tally.total().lowest < before.total().highest)
         };
         let is_new =
             firsts().any(|number| number == 1) || self.recent.iter().any(goes_back) || firsts().max() < lasts().min();
@@ -150,7 +162,11 @@ impl Runs {
         let (mut run, before) =
             if is_new { (BTreeMap::new(), self.at_pause.clone()) } else { (self.run.clone(), self.before_run.clone()) };
         self.recent.iter().for_each(|(index, tally)| run.entry(*index).or_default().append(tally));
-        let loss = if is_paused || (stays_on_one_queue && run.len() == 1) {
+        let has_final_gaps =
+            is_paused || (stays_on_one_queue && run.len() == 1 && !run.values().any(Tally::may_have_late_packets));
+        // A loss that has been reported stays in the total until the run can be judged again.
+        let earlier_total = self.report.as_ref().filter(|_| !has_final_gaps).unwrap_or(&self.at_pause).missing_total;
+        let loss = if has_final_gaps {
             match sequences::loss(run.values()) {
                 Ok(loss) if may_lack_start && loss.missing > 0 => Err("the run may have started before the last pause"),
                 loss => loss,
@@ -161,13 +177,12 @@ impl Runs {
         let since_ns = if is_new || self.run.is_empty() { self.recent_since_ns } else { self.run_since_ns };
         let report = filled!(PktgenReport {
             is_finished: is_paused,
-            received: run.values().map(Tally::count).sum(),
+            received: run.values().map(|tally| tally.total().count).sum(),
             duration_ns: self.last_packet_ns - since_ns,
             expected: loss.ok().map(|loss| loss.expected),
             missing: loss.ok().map(|loss| loss.missing),
             unknown_reason: loss.err().map(str::to_owned),
-            missing_total: loss
-                .map_or(self.at_pause.missing_total, |loss| before.missing_total.saturating_add(loss.missing)),
+            missing_total: loss.map_or(earlier_total, |loss| before.missing_total.saturating_add(loss.missing)),
             unknown_runs: self.at_pause.unknown_runs.max(before.unknown_runs + u64::from(is_paused && loss.is_err())),
         });
         if is_paused {

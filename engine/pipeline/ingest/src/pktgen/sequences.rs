@@ -7,20 +7,22 @@
 //! A packet does not identify its thread. The loss is therefore known only if there is a single thread, or if each
 //! thread has a [`Flow`] to itself.
 //!
-//! Additional threads are detected by numbers that repeat or go backwards. A thread whose first 128 packets are all
-//! lost can go undetected, and so can threads that send identical clones in lockstep while most are lost.
+//! The loss follows from the highest number and the count of packets, so it does not depend on their order. Additional
+//! threads are detected by numbers that repeat, or that violate the [order](super::order) of one port. A thread whose
+//! first 128 packets are all lost can go undetected, and so can threads that send identical clones in lockstep while
+//! most are lost.
 
 use std::collections::BTreeMap;
+
+use super::order::{Arrival, Disorder};
 
 /// Number of flows that an agent tracks separately.
 const FLOWS_MAX: usize = 16;
 /// The first source port that belongs to a block. It is above the ports that Linux assigns to sockets.
 const BLOCKS_FROM_PORT: u16 = 61_440;
-/// Largest step across 2^32 that counts as a wraparound rather than a restart: about a second at 10 Gbit/s.
-const WRAP_STEP_MAX: u32 = 1 << 24;
 
 const NO_START: &str = "the run's first packet was not received";
-const MIXED: &str = "several threads or runs share their flows, or packets were reordered";
+const MIXED: &str = "several threads or runs share their flows, or a flow's packets were reordered or duplicated";
 const ONE_NUMBER: &str = "all packets have the same sequence number";
 
 /// A source address and port. From [`BLOCKS_FROM_PORT`], each block of 256 ports counts as one, so that a thread can
@@ -44,136 +46,146 @@ impl Flow {
     }
 }
 
-/// A summary of sequence numbers that arrived in succession on one queue.
-#[derive(Clone, Copy, Debug, Default)]
-struct Trace {
-    count: u64,
-    first: u32,
-    /// The last number, extended beyond 32 bits.
-    last: u64,
-    /// Number of packets with the first number, and with the last number.
-    first_copies: u64,
-    last_copies: u64,
-    /// The step from the first number to the next, or 0 if there is only one number.
-    first_step: u32,
-    /// Bitmap of the numbers 1 to 128. Threads that never meet on a queue are detected by their overlap here.
+/// A summary of sequence numbers, whatever their order.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Trace {
+    pub count: u64,
+    pub lowest: u64,
+    pub highest: u64,
+    /// Number of packets with the highest number.
+    highest_copies: u64,
+    /// Bitmap of the numbers 1 to 128.
     opening: u128,
-    /// Whether a single thread cannot have sent these numbers in this order.
-    is_mixed: bool,
+    /// Whether one of those numbers was used twice, other than by the copies of one packet.
+    has_overlap: bool,
+    has_copies: bool,
+}
+
+impl Default for Trace {
+    fn default() -> Self {
+        Self {
+            count: 0,
+            lowest: u64::MAX,
+            highest: 0,
+            highest_copies: 0,
+            opening: 0,
+            has_overlap: false,
+            has_copies: false,
+        }
+    }
 }
 
 impl Trace {
-    #[inline]
-    fn of(number: u32) -> Self {
-        let opening = 1_u128.checked_shl(number.wrapping_sub(1)).unwrap_or(0);
-        Self {
-            count: 1,
-            first: number,
-            last: number.into(),
-            first_copies: 1,
-            last_copies: 1,
-            opening,
-            ..Self::default()
+    #[inline(always)]
+    fn add(&mut self, Arrival { number, is_copy }: Arrival) {
+        self.count += 1;
+        self.lowest = self.lowest.min(number);
+        self.raise(number, 1);
+        if is_copy {
+            self.has_copies = true;
+        } else if let 1..=128 = number {
+            self.open(1 << (number - 1));
         }
     }
 
-    /// Appends one number, with a shortcut for the middle of a run.
+    fn merge(&mut self, other: &Self) {
+        self.count += other.count;
+        self.lowest = self.lowest.min(other.lowest);
+        self.raise(other.highest, other.highest_copies);
+        self.open(other.opening);
+        self.has_overlap |= other.has_overlap;
+        self.has_copies |= other.has_copies;
+    }
+
     #[inline(always)]
-    fn add(&mut self, number: u32) {
-        if self.first_step != 0 && self.last > u128::BITS.into() {
-            match number.checked_sub(self.last as u32).map(u64::from) {
-                Some(0) => self.last_copies += 1,
-                Some(step) if step >= self.last_copies => (self.last, self.last_copies) = (self.last + step, 1),
-                _ => return self.add_slowly(number),
-            }
-            self.count += 1;
-        } else {
-            self.add_slowly(number);
+    fn raise(&mut self, number: u64, copies: u64) {
+        if number > self.highest {
+            self.highest = number;
+            self.highest_copies = copies;
+        } else if number == self.highest {
+            self.highest_copies += copies;
         }
     }
 
     #[cold]
-    #[inline(never)]
-    fn add_slowly(&mut self, number: u32) {
-        self.append(&Self::of(number));
+    fn open(&mut self, numbers: u128) {
+        self.has_overlap |= self.opening & numbers != 0;
+        self.opening |= numbers;
     }
 
-    fn append(&mut self, next: &Self) {
-        if self.count == 0 {
-            *self = *next;
-            return;
+    /// Returns the loss, after checking that one thread explains the numbers.
+    fn loss(&self) -> Result<Loss, &'static str> {
+        // A thread that uses every number sends no copies, so these are duplicates, which would hide a loss.
+        if self.has_overlap || (self.has_copies && self.opening == u128::MAX) {
+            return Err(MIXED);
         }
-        let (step, wraps) = next.first.overflowing_sub(self.last as u32);
-        // The copies of our last number, and the step that follows them.
-        let (copies, step_after) =
-            if step == 0 { (self.last_copies + next.first_copies, next.first_step) } else { (self.last_copies, step) };
-        self.is_mixed |= next.is_mixed || (wraps && step > WRAP_STEP_MAX) || (1..copies).contains(&step_after.into());
-        if self.first_step == 0 {
-            (self.first_copies, self.first_step) = (copies, step_after);
+        if self.lowest != 1 {
+            return Err(NO_START);
         }
-        if self.last <= u128::BITS.into() {
-            self.opening |= next.opening;
+        if self.highest == 1 {
+            return Err(ONE_NUMBER);
         }
-        self.last_copies = if step_after == 0 { copies } else { next.last_copies };
-        self.last = self.last.saturating_add(step.into()).saturating_add(next.last - u64::from(next.first));
-        self.count += next.count;
+        let expected = (self.highest - 1).saturating_add(self.highest_copies);
+        Ok(Loss { expected, missing: expected.checked_sub(self.count).ok_or(MIXED)? })
     }
 }
 
 /// The pktgen packets that one agent has received during some period.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally {
-    all: Trace,
     flows: [(Flow, Trace); FLOWS_MAX],
-    has_more_flows: bool,
+    /// All packets since the first whose flow did not fit.
+    overflow: Trace,
+    pub disorder: Disorder,
 }
 
 impl Tally {
-    pub fn count(&self) -> u64 {
-        self.all.count
+    pub fn is_empty(&self) -> bool {
+        self.flows().next().is_none()
     }
 
-    pub fn first_number(&self) -> u32 {
-        self.all.first
-    }
-
-    pub fn last_number(&self) -> u64 {
-        self.all.last
+    pub fn total(&self) -> Trace {
+        let mut total = self.overflow;
+        self.flows().for_each(|(_, trace)| total.merge(trace));
+        total
     }
 
     #[inline(always)]
-    pub fn add(&mut self, flow: Flow, number: u32) {
-        self.all.add(number);
-        if !self.has_more_flows {
-            match &mut self.flows[flow.first_index()] {
-                (known, trace) if *known == flow => trace.add(number),
-                _ => self.trace_of(flow.address, flow.port).into_iter().for_each(|trace| trace.add_slowly(number)),
-            }
-        }
+    pub fn add(&mut self, flow: Flow, arrival: Arrival) {
+        let trace = if self.overflow.count > 0 {
+            &mut self.overflow
+        } else if self.flows[flow.first_index()].0 == flow {
+            &mut self.flows[flow.first_index()].1
+        } else {
+            self.trace_of(flow.address, flow.port)
+        };
+        trace.add(arrival);
     }
 
     /// Adds the same agent's tally for the following period.
     pub fn append(&mut self, next: &Self) {
-        if next.count() > 0 {
-            self.all.append(&next.all);
-            self.has_more_flows |= next.has_more_flows;
-            for (flow, more) in next.flows() {
-                self.trace_of(flow.address, flow.port).into_iter().for_each(|trace| trace.append(more));
-            }
-        }
+        next.flows().for_each(|(flow, more)| self.trace_of(flow.address, flow.port).merge(more));
+        self.overflow.merge(&next.overflow);
+        self.disorder.has_overtaking |= next.disorder.has_overtaking;
+        self.disorder.is_mixed |= next.disorder.is_mixed;
     }
 
-    /// Finds or adds the entry of a flow. Returns `None` if there are too many.
+    /// Finds or adds the entry of a flow.
     #[cold]
     #[inline(never)]
-    fn trace_of(&mut self, address: u128, port: u16) -> Option<&mut Trace> {
+    fn trace_of(&mut self, address: u128, port: u16) -> &mut Trace {
         let flow = Flow { address, port };
         let (before, after) = self.flows.split_at_mut(flow.first_index());
         let found = after.iter_mut().chain(before).find(|(known, trace)| trace.count == 0 || *known == flow);
-        self.has_more_flows |= found.is_none();
-        let (known, trace) = found?;
+        let Some((known, trace)) = found else { return &mut self.overflow };
         *known = flow;
-        Some(trace)
+        trace
+    }
+
+    /// Returns whether a gap may be a packet that is still on its way. A thread with a single port stays in order.
+    pub fn may_have_late_packets(&self) -> bool {
+        self.disorder.has_overtaking
+            && self.flows().any(|(flow, trace)| trace.lowest != 1 || flow.port >= BLOCKS_FROM_PORT)
     }
 
     fn flows(&self) -> impl Iterator<Item = &(Flow, Trace)> {
@@ -190,20 +202,30 @@ pub(super) struct Loss {
 
 /// Returns the loss of a run, given every agent's tally, or the reason why it cannot be known.
 pub(super) fn loss<'a>(tallies: impl Iterator<Item = &'a Tally> + Clone) -> Result<Loss, &'static str> {
-    let mut flows = BTreeMap::<_, Vec<Trace>>::new();
-    for (flow, trace) in tallies.clone().flat_map(Tally::flows) {
-        flows.entry(*flow).or_default().push(*trace);
-    }
-    // Copies of a packet belong to the same flow, so each flow with the number 1 has a different thread.
-    let thread_count = flows.values().filter(|traces| traces.iter().any(|trace| trace.first == 1)).count();
-    if thread_count <= 1 {
-        return loss_of_thread(&tallies.map(|tally| tally.all).collect::<Vec<_>>());
-    }
-    if thread_count < flows.len() || tallies.clone().any(|tally| tally.has_more_flows) {
+    if tallies.clone().any(|tally| tally.disorder.is_mixed) {
         return Err(MIXED);
     }
-    flows.values().try_fold(Loss::default(), |total, traces| {
-        let Loss { expected, missing } = loss_of_thread(traces)?;
+    let mut flows = BTreeMap::<_, Trace>::new();
+    for (flow, trace) in tallies.clone().flat_map(Tally::flows) {
+        flows.entry(*flow).or_default().merge(trace);
+    }
+    // Copies of a packet belong to the same flow, so each flow with the number 1 has a different thread.
+    let thread_count = flows.values().filter(|trace| trace.lowest == 1).count();
+    if thread_count <= 1 {
+        // If a thread starts on a single flow, another flow that is out of order may be a thread whose start was lost.
+        let has_later_flows = flows.len() > 1 && flows.values().filter(|trace| trace.opening != 0).count() == 1;
+        if has_later_flows && tallies.clone().any(|tally| tally.disorder.has_overtaking) {
+            return Err(MIXED);
+        }
+        let mut total = Trace::default();
+        tallies.for_each(|tally| total.merge(&tally.total()));
+        return total.loss();
+    }
+    if thread_count < flows.len() || tallies.clone().any(|tally| tally.overflow.count > 0) {
+        return Err(MIXED);
+    }
+    flows.values().try_fold(Loss::default(), |total, trace| {
+        let Loss { expected, missing } = trace.loss()?;
         Ok(Loss { expected: total.expected.saturating_add(expected), missing: total.missing.saturating_add(missing) })
     })
 }
@@ -211,27 +233,9 @@ pub(super) fn loss<'a>(tallies: impl Iterator<Item = &'a Tally> + Clone) -> Resu
 /// Returns whether each thread of an `earlier` run had one flow, and one of them continues in the `later` tallies.
 pub(super) fn continues_thread(earlier: &BTreeMap<usize, Tally>, later: &BTreeMap<usize, Tally>) -> bool {
     let continues = |own: &Flow, trace: &Trace, next: &Tally| {
-        next.flows().any(|(flow, next)| flow == own && next.first > trace.last as u32)
+        next.flows().any(|(flow, next)| flow == own && next.lowest > trace.highest)
     };
     let mut pairs = earlier.iter().filter_map(|(source, tally)| Some((tally, later.get(source)?)));
-    earlier.values().flat_map(Tally::flows).all(|(_, trace)| trace.first == 1)
+    earlier.values().flat_map(Tally::flows).all(|(_, trace)| trace.lowest == 1)
         && pairs.any(|(tally, next)| tally.flows().any(|(flow, trace)| continues(flow, trace, next)))
-}
-
-/// Returns the loss of one thread from its trace on each queue, after checking that one thread explains them.
-fn loss_of_thread(traces: &[Trace]) -> Result<Loss, &'static str> {
-    let mut opening = 0;
-    for trace in traces {
-        if trace.is_mixed || opening & trace.opening != 0 {
-            return Err(MIXED);
-        }
-        opening |= trace.opening;
-    }
-    let end = traces.iter().max_by_key(|trace| trace.last).filter(|_| opening & 1 != 0).ok_or(NO_START)?;
-    if end.last == 1 {
-        return Err(ONE_NUMBER);
-    }
-    let expected = (end.last - 1).saturating_add(end.last_copies);
-    let missing = expected.checked_sub(traces.iter().map(|trace| trace.count).sum()).ok_or(MIXED)?;
-    Ok(Loss { expected, missing })
 }

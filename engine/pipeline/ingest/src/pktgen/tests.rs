@@ -59,8 +59,11 @@ impl Host {
     }
 
     /// Sends 1,000 packets from each thread, and returns the number lost. Each thread's first and last packets arrive.
+    /// The network has three paths with different delays, and each flow takes one of them.
     fn run(&mut self, threads: u16, copies: u32, loss_percent: u8, flow_of: fn(u16) -> u16) -> u64 {
         let (mut next, mut lost) = (vec![1; threads.into()], 0);
+        let delays = [(); 3].map(|()| fastrand::usize(..1 << fastrand::u8(..10)));
+        let mut packets = Vec::new();
         while next.iter().any(|number| *number <= 1000) {
             let thread = fastrand::u16(..threads);
             let (number, flow) = (next[usize::from(thread)], flow_of(thread));
@@ -70,13 +73,17 @@ impl Host {
                 if sent > 1 && end <= 1000 && fastrand::u8(..100) < loss_percent {
                     lost += 1;
                 } else {
-                    self.receive(flow, &[number]);
-                }
-                if fastrand::u8(..) == 0 {
-                    self.after_ms(1);
+                    packets.push((packets.len() + delays[usize::from(flow) % 3], flow, number));
                 }
             }
             next[usize::from(thread)] = end;
+        }
+        packets.sort_unstable();
+        for (_, flow, number) in packets {
+            self.receive(flow, &[number]);
+            if fastrand::u8(..) == 0 {
+                self.after_ms(1);
+            }
         }
         lost
     }
@@ -87,7 +94,8 @@ fn the_loss_is_exact_unless_threads_share_flows() {
     type FlowOfThread = fn(u16) -> u16;
     let flows: [(&str, FlowOfThread); _] = [
         ("one flow", |_| 9),
-        ("two ports", |_| fastrand::u16(9..11)),
+        // On different paths, two ports with long bursts can look like two threads, one of which lost its start.
+        ("two ports on one path", |_| 9 + 3 * fastrand::u16(..2)),
         ("random ports", |_| fastrand::u16(9..109)),
         ("random addresses", |_| fastrand::u16(..61_440)),
         ("flow per thread", |thread| thread << 8),
@@ -134,6 +142,39 @@ fn the_result_does_not_depend_on_when_tallies_are_collected() {
             assert_eq!(host.after_ms(300).missing, missing, "{numbers:?} at {split}");
         }
     }
+}
+
+#[test]
+fn overtaking_is_distinguished_from_duplicates_and_other_threads() {
+    // Each case follows the numbers 1 to 200 from the first port, and lists the offsets of ports and their numbers.
+    let cases: [(_, &[(u16, u32)], _); _] = [
+        ("overtaking at the end", &[(1, 203), (2, 201)], Some(1)),
+        ("overtaking at a wraparound", &[(0, u32::MAX - 1), (1, 1), (2, u32::MAX), (0, 0)], Some((1 << 32) + 1 - 204)),
+        ("a late duplicate", &[(1, 202), (0, 200)], None),
+        ("a restart on another port", &[(0, 300), (1, 1)], None),
+        ("a thread without a start on the same port", &[(0, 300), (0, 250)], None),
+        ("a thread without a start in another block", &[(0, 300), (256, 250)], None),
+    ];
+    for (name, packets, missing) in cases {
+        let mut host = Host::new(1);
+        host.receive(61_440, &Vec::from_iter(1..=200));
+        for (offset, number) in packets {
+            host.receive(61_440 + offset, &[*number]);
+            host.after_ms(1);
+        }
+        assert_eq!(host.after_ms(300).missing, missing, "{name}");
+    }
+}
+
+#[test]
+fn gaps_are_not_counted_live_once_flows_overtake() {
+    let mut host = Host::new(1);
+    for (flow, numbers, missing) in [(0, [1, 3], Some(1)), (0, [5, 9], Some(5)), (1, [4, 11], None)] {
+        host.receive(flow, &numbers);
+        assert_eq!(host.after_ms(1).missing, missing, "{numbers:?}");
+    }
+    assert_eq!(host.after_ms(1).missing_total, 5);
+    assert_eq!(host.after_ms(300).missing, Some(5));
 }
 
 #[test]
