@@ -85,8 +85,6 @@ pub struct Candidate {
     pub topics: u32,
     /// Whether the topics are listed in the engine's configuration. Unlisted topics are routed by priority.
     pub lists_topics: bool,
-    /// Event priorities, in the syntax of the generator's `--priorities` flag.
-    pub priorities: &'static str,
     /// Number of TCP connections.
     pub connections: u32,
     /// Maximum number of unacknowledged messages. Zero disables acks.
@@ -111,7 +109,6 @@ impl Candidate {
             traffic: "",
             topics: 1_000,
             lists_topics: false,
-            priorities: "0-4",
             connections: 1,
             outstanding: 0,
             subscribers: 0,

@@ -17,6 +17,15 @@ pub enum Payload {
     Raw { arguments: &'static [&'static str], events: u32 },
 }
 
+/// A flood of datagrams in the engine's native protocol, which arrive as raw Ethernet frames.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct RawFlood {
+    /// Number of 64-byte events per datagram.
+    pub events: u32,
+    /// Whether all datagrams have the same source address. Otherwise, 64 senders alternate.
+    pub has_one_sender: bool,
+}
+
 /// Message sizes and rate of a TCP load.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Stream {
@@ -53,6 +62,8 @@ pub enum Disturbance {
 /// The kind of load to generate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Load {
+    /// Raw frames, sent as fast as the receiver processes them.
+    Raw(RawFlood),
     /// Datagrams sent over the link, at a fixed rate or as a flood.
     Datagrams { payload: Payload, per_s: Option<u64> },
     /// Datagrams sent over the link at a fixed rate. Each contains one event, stamped with its scheduled send time.
@@ -114,16 +125,20 @@ const SYSLOG_DISCARDED: &[Candidate] = &[
     Candidate::new("rsyslog, tuned", Receiver::Collector(&RSYSLOG_TUNED)),
 ];
 
-const LOOPS: &[Candidate] = &[
-    XDP,
-    Candidate::new("AF_XDP loop", Receiver::Walk("xdp")),
-    Candidate::new("socket loop", Receiver::Walk("recvmmsg")),
-    Candidate::new("socket loop, UDP_GRO", Receiver::Walk("gro")),
-];
+/// The floor of the floods of raw frames. Its time is that of the generator and the link.
+pub const DROP: Candidate = Candidate::new("XDP_DROP", Receiver::Walk("drop"));
+const SOCKET_LOOP: Candidate = Candidate::new("socket loop", Receiver::Walk("recvmmsg"));
+const GRO_LOOP: Candidate = Candidate::new("socket loop, UDP_GRO", Receiver::Walk("gro"));
+const LOOPS: &[Candidate] =
+    &[XDP, SOCKET_LOOP, GRO_LOOP, SOCKET, Candidate::new("AF_XDP loop", Receiver::Walk("xdp")), DROP];
 
 const FORMATS: &[Candidate] = &[
-    Candidate { name: "input", input: "format: datagram, topic: load", topics: 1, priorities: "2", ..XDP },
-    Candidate { name: "frames", topics: 1, priorities: "2", ..XDP },
+    // The recipes close the native port in this way.
+    Candidate { name: "input", input: "format: datagram, topic: 'load/{source}'", config: "udp: {allow: none}", ..XDP },
+    SOCKET_LOOP,
+    GRO_LOOP,
+    Candidate { name: "frames", ..XDP },
+    DROP,
 ];
 
 const TOPICS: &[Candidate] = &[
@@ -137,6 +152,8 @@ const SPINNING: &[Candidate] = &[
     Candidate::new("recv loop", Receiver::Walk("recv-spin")),
     Candidate::new("AF_XDP loop", Receiver::Walk("xdp-spin")),
 ];
+
+const SINGLE_EVENTS: RawFlood = RawFlood { events: 1, has_one_sender: false };
 
 const FAN: Candidate = Candidate { subscribers: 10, ..TCP };
 /// Messages of 64 bytes, including the 18 bytes of frame header and topic.
@@ -170,10 +187,28 @@ pub const CASES: &[Case] = &[
     decoding("job_files", "50,000 messages/s, written to one file per host and program.", Work::WriteFiles, FILES),
     decoding("job_extract", "50,000 messages/s with 20 pairs each, written to disk.", Work::ExtractPairs, EXTRACTS),
     decoding("job_lookup", "200,000 flows/s, summed by a table of 100,000 networks.", Work::SumNetworks, LOOKUPS),
-    flood("xdp_1ev", "A flood with one 64-byte event per datagram, on 1,000 topics.", 1, LOOPS),
-    flood("xdp_23ev", "A flood with 23 events of 64 bytes per datagram, on 1,000 topics.", 23, LOOPS),
-    flood("input_1ev", "A flood of 64-byte datagrams, received by an input or parsed as frames.", 1, FORMATS),
-    flood("topics_23ev", "A flood with 23 events per datagram, spread evenly over configured topics.", 23, TOPICS),
+    raw("xdp_1ev", "Raw frames from 64 senders, with one 64-byte event per datagram.", SINGLE_EVENTS, LOOPS),
+    raw(
+        "xdp_1sender",
+        "Raw frames from one sender, which GRO can merge, with one 64-byte event per datagram.",
+        RawFlood { has_one_sender: true, ..SINGLE_EVENTS },
+        LOOPS,
+    ),
+    raw(
+        "xdp_23ev",
+        "Raw frames from 64 senders, with 23 events of 64 bytes per datagram.",
+        RawFlood { events: 23, ..SINGLE_EVENTS },
+        LOOPS,
+    ),
+    raw("input_1ev", "Raw frames from 64 senders, with 64-byte datagrams for an input.", SINGLE_EVENTS, FORMATS),
+    Case {
+        name: "topics_23ev",
+        about: "A flood with 23 events per datagram, spread evenly over configured topics.",
+        // Raw frames repeat each datagram, which would keep its topics in the cache.
+        load: Load::Datagrams { payload: Payload::Frames(23), per_s: None },
+        candidates: TOPICS,
+        metrics: &[metric::THROUGHPUT, metric::DELIVERED, metric::CPU, metric::KERNEL, metric::BUSY],
+    },
     Case {
         name: "latency_100k",
         about: "100,000 events/s, one per datagram. The kernel receives them on the sender's CPU.",
@@ -274,10 +309,9 @@ const fn decoding(name: &'static str, about: &'static str, work: Work, candidate
     Case { name, about, load: Load::Records { work, per_s }, candidates, metrics }
 }
 
-const fn flood(name: &'static str, about: &'static str, events: u32, candidates: &'static [Candidate]) -> Case {
-    let load = Load::Datagrams { payload: Payload::Frames(events), per_s: None };
-    let metrics = &[metric::THROUGHPUT, metric::DELIVERED, metric::CPU, metric::KERNEL, metric::BUSY];
-    Case { name, about, load, candidates, metrics }
+const fn raw(name: &'static str, about: &'static str, flood: RawFlood, candidates: &'static [Candidate]) -> Case {
+    let metrics = &[metric::RECEIVE_COST, metric::THROUGHPUT, metric::DELIVERED];
+    Case { name, about, load: Load::Raw(flood), candidates, metrics }
 }
 
 const fn stream(name: &'static str, about: &'static str, candidates: &'static [Candidate]) -> Case {

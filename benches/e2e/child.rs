@@ -26,7 +26,8 @@ pub fn start_when(command: Command, is_ready: impl Fn() -> bool, stop: &Stop) ->
     Ok(process)
 }
 
-fn spawn(mut command: Command, stop: &Stop) -> Result<Process> {
+/// Starts a process without waiting for it.
+pub fn spawn(mut command: Command, stop: &Stop) -> Result<Process> {
     // A graceful shutdown lets the process detach its XDP program from the interface.
     let mut process = Process::spawn(command.stdout(Stdio::piped()))?.graceful(EXIT_TIMEOUT);
     process.set_stop(stop);

@@ -34,7 +34,7 @@ pub struct Engine<'a> {
     pub program: &'a Path,
     /// An empty directory for the configuration, the control socket, the event log and the report.
     pub directory: PathBuf,
-    pub iface: &'a str,
+    pub iface: String,
     /// The CPU of the data thread.
     pub cpu: usize,
     /// Whether the other threads must use that CPU too.
@@ -56,7 +56,7 @@ impl Engine<'_> {
         let mut command = self.run_command()?;
         command.arg("--report").arg(self.directory.join("report.json"));
         if self.backend() == Backend::Xdp {
-            command.args(["--iface", self.iface]);
+            command.args(["--iface", &self.iface]);
         }
         child::start(command, stop)
     }

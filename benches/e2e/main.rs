@@ -7,12 +7,13 @@
 //!            ├ engine, collector, server    the receivers, each a child process
 //!            └ meter                        CPU time and memory, measured the same way for all receivers
 //!   decoding, jobs              the candidates of the cases that decode
+//!   raw                         the floods of raw frames, whose candidates take turns; `bench flood`
 //!   overload                    the cases of `bench overload`
 //!   nic                         the two sides of `bench nic`
 //! ```
 //!
-//! A round measures each candidate of a case once. Each gets a new receiver process and the same load, generated on
-//! another CPU. Results are compared within a round.
+//! Outside `raw`, a round measures each candidate of a case once. Each gets a new receiver process and the same load,
+//! generated on another CPU. Results are compared within a round.
 
 mod candidate;
 mod case;
@@ -25,6 +26,7 @@ mod meter;
 mod metric;
 mod nic;
 mod overload;
+mod raw;
 mod round;
 mod server;
 #[cfg(test)]
@@ -44,8 +46,9 @@ use eventstream_support::testbed::{Link, Options, Testbed};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
 use self::candidate::Candidate;
-use self::case::Case;
+use self::case::{Case, Load};
 use self::metric::{LOSSES, Metric, Round};
+use self::raw::Turns;
 use self::round::Environment;
 
 /// Number of rounds, and the duration of the load in each measurement.
@@ -106,6 +109,9 @@ fn run() -> Result<()> {
     if let Ok(options) = std::env::var(variables::NIC) {
         return nic::run(&options, &programs, &stop);
     }
+    if let Ok(options) = std::env::var(variables::FLOOD) {
+        return with_environment(&programs, &stop, |environment| raw::profile::run(&options, environment))?;
+    }
     let (benchmark, all) = match std::env::var_os(variables::OVERLOAD) {
         Some(_) => ("overload", overload::CASES),
         None => ("e2e", case::CASES),
@@ -157,6 +163,9 @@ fn receive_through_napi(link: &Link) -> Result<()> {
 
 /// Measures every installed candidate of a case, and compares this project's receiver with the baselines.
 fn measure(environment: &Environment<'_>, case: &Case, length: RunLength) -> Result<Vec<Row>> {
+    if let Load::Raw(flood) = case.load {
+        return Ok(compare(case, &raw::measure(environment, flood, case.candidates, Turns::of(length))?));
+    }
     let count = case.candidates.len();
     let mut rounds = vec![Vec::new(); count];
     for turn in 0..length.rounds {
@@ -189,8 +198,14 @@ fn compare(case: &Case, rounds: &[Vec<Round>]) -> Vec<Row> {
     rows
 }
 
-fn notes(case: &Case, RunLength { rounds, seconds }: RunLength) -> Notes {
-    let mut settings = vec![format!("{} Rounds: {rounds}, of {seconds} s each.", case.about)];
+fn notes(case: &Case, length: RunLength) -> Notes {
+    let method = if let Load::Raw(_) = case.load {
+        let Turns { count, seconds } = Turns::of(length);
+        format!("Turns: {count}, of {seconds} s each. Throughput includes the generator, which shares the CPU.")
+    } else {
+        format!("Rounds: {}, of {} s each.", length.rounds, length.seconds)
+    };
+    let mut settings = vec![format!("{} {method}", case.about)];
     for (index, candidate) in case.candidates.iter().enumerate() {
         let ours = if index == 0 { " (ours)" } else { "" };
         settings.push(format!("{}{ours}: {}.", candidate.name, candidate.settings()));

@@ -61,6 +61,8 @@ pub struct Round {
     pub losses: Option<Losses>,
     /// The numbers of events sent and stored of a flood that competed with the load.
     pub flood: Option<(u64, u64)>,
+    /// For raw frames, the time per datagram of the generator with a receiver that only drops packets.
+    pub floor_ns: Option<f64>,
 }
 
 impl Round {
@@ -84,6 +86,10 @@ impl Round {
             return Err(Error::failed("the NAPI thread did not run, so the kernel's receive work was not measured"));
         }
         Ok(self)
+    }
+
+    pub fn ns_per_datagram(&self) -> f64 {
+        1e9 * self.seconds / self.sent_datagrams as f64
     }
 
     fn ns_per_event(&self, seconds: f64) -> f64 {
@@ -141,6 +147,8 @@ pub const FLOOD_STORED: Metric = Metric {
     ..DELIVERED
 };
 pub const CPU: Metric = cost("CPU", "ns/event", |round| Some(round.ns_per_event(round.usage?.seconds())));
+pub const RECEIVE_COST: Metric =
+    cost("receive cost", "ns/datagram", |round| Some(round.ns_per_datagram() - round.floor_ns?));
 pub const KERNEL: Metric =
     cost("kernel receive", "ns/event", |round| Some(round.ns_per_event(round.usage?.kernel_seconds?)));
 pub const PROCESS_CPU: Metric =

@@ -49,9 +49,19 @@ fn check(case: &Case, metrics: &[&str]) {
 }
 
 #[test]
-fn a_flood_charges_every_receiver_for_the_kernel() {
+fn raw_frames_reach_every_kind_of_receiver() {
     let _turn = veth::turn();
-    check(by_name("xdp_23ev"), &["throughput", "delivered", "CPU", "kernel receive", "busy time"]);
+    let case = by_name("xdp_23ev");
+    let Load::Raw(flood) = case.load else { panic!("{case:?}") };
+    // The socket also verifies the checksums of all senders.
+    let candidates = [case.candidates[0], case.candidates[2], case::DROP];
+    // Such a turn is one burst of 256 datagrams, which fits into every queue however busy the machine is.
+    let turns = Turns { count: 1, seconds: 1e-9 };
+    on_link(case.name, |environment| {
+        let rounds = raw::measure(environment, flood, &candidates, turns).unwrap();
+        let outcomes = rounds.iter().flatten().map(|turn| (turn.received.events, turn.floor_ns.is_some()));
+        assert_eq!(Vec::from_iter(outcomes), [(256 * 23, true), (256 * 23, true), (256 * 23, false)]);
+    });
 }
 
 #[test]

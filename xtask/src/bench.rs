@@ -23,6 +23,8 @@ pub enum Bench {
     Core(Arguments),
     /// Compare the whole engine with other collectors, NATS, Redis and minimal receivers. Takes about 15 minutes per round.
     E2e(Rounds),
+    /// Keep one engine of `bench e2e` under a flood of raw frames, as a load for `cargo xtask profile`.
+    Flood(Flood),
     /// Count what the engine, nfcapd and rsyslog store during floods and stalls. Takes about five minutes per round.
     Overload(Rounds),
     /// Compare the gateway with the native protocol, and its bridges with each target's own client. Downloads
@@ -78,6 +80,19 @@ impl Rounds {
         command.envs(self.rounds.map(|rounds| (variables::ROUNDS, rounds.to_string())));
         (command, &self.arguments)
     }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Flood {
+    /// The case: xdp_1ev, xdp_1sender, xdp_23ev or input_1ev.
+    #[arg(long, value_name = "NAME", default_value = "xdp_1ev")]
+    case: String,
+    /// The candidate, such as "engine, socket" [default: the engine with AF_XDP]
+    #[arg(long, value_name = "NAME")]
+    candidate: Option<String>,
+    /// Duration of the flood.
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = value_parser!(u16).range(1..=600))]
+    seconds: u16,
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -164,6 +179,12 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
         Bench::Gateway(arguments) => (gateway_tests(arguments, installer)?, arguments),
         Bench::Nic(nic) => {
             return visible(benchmark(E2E, Some(Tools::All))?.env(variables::NIC, nic.to_json().to_string()));
+        }
+        Bench::Flood(Flood { case, candidate, seconds }) => {
+            let options = json!({"case": case, "candidate": candidate, "seconds": seconds});
+            // The driver only starts processes, so it needs no optimized build.
+            let mut driver = benchmark(&["run", "--bin", "e2e"], Some(Tools::Blast))?;
+            return visible(driver.env(variables::FLOOD, options.to_string()));
         }
         Bench::Pages => return pages::write(&workspace_root()),
     };

@@ -87,7 +87,7 @@ impl<'a> Receiver<'a> {
         let engine = Engine {
             program,
             directory,
-            iface,
+            iface: iface.to_owned(),
             cpu,
             port,
             candidate,

@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use eventstream_support::load::{self, Kind, Load, Path, Rate, Running, Sent, Slot, Target, merged};
-use eventstream_support::process::{self, Process, child_command};
+use eventstream_support::process::{self, Process};
 use eventstream_support::{Error, Result};
 
 use super::{Environment, Report, same_count};
 use crate::candidate::{Candidate, Persistence, Receiver};
 use crate::case::Payload;
-use crate::child;
 use crate::collector::{self, Collector, Setup, Stored};
 use crate::engine::{Engine, free_udp_port};
 use crate::meter::{Meter, Napi, Usage};
@@ -52,12 +51,9 @@ impl Environment<'_> {
                 }
                 (sent, usage, received)
             }
-            Receiver::Walk(mode) => {
-                let mut command = child_command(&self.programs.walk);
-                command.args([mode, "--iface", &self.link.iface, "--cpu", &self.cpus.receiver.to_string()]);
-                command.args(["--port", &port.to_string()]);
-                let receiver = child::start(command, self.stop)?;
-                let (sent, usage) = if is_timed { timed()? } else { self.metered(&receiver, send)? };
+            Receiver::Walk(mode) if is_timed => {
+                let receiver = self.walk(mode, &self.link.iface, port)?;
+                let (sent, usage) = timed()?;
                 (sent, usage, of_walk(&Report::of(&receiver.shut_down()?))?)
             }
             Receiver::Collector(collector) => {
@@ -65,7 +61,7 @@ impl Environment<'_> {
                 let events = stored.records.unwrap_or(datagrams * per_datagram);
                 (sent, usage, Received { datagrams, events, ..Received::default() })
             }
-            _ => return Err(Error::failed("this receiver does not support datagrams")),
+            _ => return Err(Error::failed("this receiver does not support this load")),
         };
         // Otherwise a receiver could raise its throughput by queuing the flood in memory.
         let overtime = usage.filter(|_| per_s.is_none()).map_or(0.0, |usage| usage.drain_seconds);
@@ -76,8 +72,7 @@ impl Environment<'_> {
             sent_events: sent.datagrams * per_datagram,
             received,
             usage,
-            losses: None,
-            flood: None,
+            ..Round::default()
         })
     }
 
@@ -148,8 +143,7 @@ impl Environment<'_> {
         list.retain(|argument| argument != "--ids");
         list.extend(is_timed.then(|| "--timestamps".to_owned()));
         let topics = candidate.topics.to_string();
-        let own =
-            ["--priorities", candidate.priorities, "--topics", &topics].into_iter().chain(content.iter().copied());
+        let own = ["--topics", &topics].into_iter().chain(content.iter().copied());
         merged(list, &own.map(str::to_owned).collect::<Vec<_>>())
     }
 
@@ -183,7 +177,7 @@ fn check_pace(sent: Sent, per_s: Option<u64>, seconds: f64) -> Result<Sent> {
     Ok(sent)
 }
 
-fn of_walk(report: &Report) -> Result<Received> {
+pub fn of_walk(report: &Report) -> Result<Received> {
     if let malformed @ 1.. = report.count("malformed")? {
         return Err(Error::failed(format!("{malformed} datagrams were malformed")));
     }

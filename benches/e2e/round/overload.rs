@@ -87,8 +87,8 @@ impl Environment<'_> {
             sent_events: sent.events,
             received: Received { events, ..Received::default() },
             usage: Some(Usage { peak_bytes, ..Usage::default() }),
-            losses: None,
             flood: flood.map(|(sent, stored)| (sent.events, stored)),
+            ..Round::default()
         })
     }
 

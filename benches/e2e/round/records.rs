@@ -93,7 +93,7 @@ impl Environment<'_> {
             received: Received { datagrams, events, ..Received::default() },
             usage,
             losses: Some(losses),
-            flood: None,
+            ..Round::default()
         };
         Ok(Trial { round, sent, stored })
     }

@@ -11,6 +11,7 @@ pub mod gateway;
 pub mod pages;
 mod results;
 pub mod row;
+mod runs;
 mod setting;
 mod summaries;
 mod table;
@@ -40,6 +41,8 @@ pub mod variables {
     pub const ROUNDS: &str = "EVENTSTREAM_BENCH_ROUNDS";
     /// Set for `bench overload`, which shares its binary with `bench e2e`.
     pub const OVERLOAD: &str = "EVENTSTREAM_BENCH_OVERLOAD";
+    /// The options of `bench flood`, as a JSON object.
+    pub const FLOOD: &str = "EVENTSTREAM_BENCH_FLOOD";
     /// The options of `bench nic`, as a JSON object.
     pub const NIC: &str = "EVENTSTREAM_BENCH_NIC";
 }

@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use self::Limit::{AtLeast, AtMost, Value};
 use super::results::Results;
+use super::runs::Runs;
 use super::table::rounded;
 
 #[derive(Clone, Copy, Debug)]
@@ -43,10 +44,12 @@ pub const TARGETS: &[Target] = &[
     ("core/shards_packed", "throughput", AtLeast(1.7, "one thread")),
     ("core/shards_ids", "throughput", AtLeast(1.5, "one thread")),
     ("core/hand_off", "throughput", AtLeast(0.8, "one thread")),
+    ("e2e/xdp_1ev", "receive cost", AtMost(0.3, "socket loop")),
+    ("e2e/input_1ev", "receive cost", AtMost(0.3, "socket loop")),
     ("e2e/xdp_1ev", "throughput", AtLeast(0.9, "AF_XDP loop")),
     ("e2e/xdp_23ev", "throughput", AtLeast(1.0, "socket loop")),
     ("e2e/xdp_23ev", "throughput", AtLeast(0.4, "AF_XDP loop")),
-    ("e2e/input_1ev", "CPU", AtMost(1.15, "frames")),
+    ("e2e/input_1ev", "receive cost", AtMost(1.15, "frames")),
     ("e2e/topics_23ev", "CPU", AtMost(1.25, "1 topic")),
     ("e2e/tcp_1conn", "throughput", AtLeast(2.5, "NATS, one CPU")),
     ("e2e/tcp_10k", "CPU", AtMost(1.2, "1 connection")),
@@ -79,7 +82,8 @@ pub const TARGETS: &[Target] = &[
 ];
 
 pub fn render(targets: &[Target], results: &Results) -> String {
-    let mut text = String::from("| case | metric | target | result | status |\n|---|---|---|---|---|\n");
+    let mut text = String::from("| case | run | metric | target | result | status |\n|---|---|---|---|---|---|\n");
+    let mut runs = Runs::default();
     for target @ (case, metric, limit) in targets {
         let (goal, unit) = match limit {
             AtMost(limit, baseline) => (format!("≤ {limit} × {baseline}"), "×"),
@@ -92,9 +96,10 @@ pub fn render(targets: &[Target], results: &Results) -> String {
             }
             None => "| not measured".to_owned(),
         };
-        let _ = writeln!(text, "| `{case}` | {metric} | {goal} | {outcome} |");
+        let run = results.find(case).map(|case| runs.number(case).to_string()).unwrap_or_default();
+        let _ = writeln!(text, "| `{case}` | {run} | {metric} | {goal} | {outcome} |");
     }
-    text
+    text + &runs.legend()
 }
 
 /// Returns the measured value or ratio, and whether it meets the target.
@@ -128,7 +133,7 @@ mod tests {
             (AtMost(1.0, "y"), "| | not measured |\n"),
         ] {
             let text = render(&[("e2e/a", "CPU", limit)], &results);
-            assert!(text.ends_with(expected), "{text}");
+            assert!(text.contains(expected), "{text}");
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   options ─► guard ─► mix (what)  ┐
-//!                       pace (when) ├─► send: testrun · afxdp · gso · udp · tcp ─► report
+//!                       pace (when) ├─► send: testrun · afxdp · raw · gso · udp · tcp ─► report
 //!                       link (where)┘
 //! ```
 //!

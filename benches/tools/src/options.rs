@@ -1,6 +1,7 @@
 //! Command-line options of `blast` and their validation.
 
 mod content;
+mod turns;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use clap::{Args, Parser, Subcommand};
 use eventstream_steer::blast::{SHARE_ONE, TOPIC_PREFIX};
 
 pub use self::content::{ContentArgs, DeviceArgs};
+pub use self::turns::TurnsArgs;
 use crate::guard;
 use crate::mix::{Content, Layout, Mix};
 use crate::pace::{RATE_MAX, Rate};
@@ -34,6 +36,9 @@ pub enum Kind {
     Testrun(TestrunArgs),
     /// Send through an AF_XDP socket, optionally at a fixed rate.
     Afxdp(AfxdpArgs),
+    /// Deliver 64 copies of each packet over a veth pair as raw frames, like a NIC. Sends at idle priority, for one turn
+    /// per line of standard input.
+    Raw(TurnsArgs),
     /// Use the kernel's packet generator, or send the same packets through AF_XDP if it is unavailable.
     Pktgen(PktgenArgs),
     /// Send through a UDP socket with segmentation offload.

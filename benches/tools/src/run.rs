@@ -9,11 +9,12 @@ use crate::devices::Traffic;
 use crate::link::Link;
 use crate::mix::{Content, Layout};
 use crate::options::{
-    AfxdpArgs, Cli, CommonArgs, Kind, PktgenArgs, RawArgs, SocketArgs, TcpArgs, TestrunArgs, UdpArgs,
+    AfxdpArgs, Cli, CommonArgs, Kind, PktgenArgs, RawArgs, SocketArgs, TcpArgs, TestrunArgs, TurnsArgs, UdpArgs,
 };
 use crate::pace::{Rate, Schedule};
 use crate::packet::{Endpoints, Headers};
 use crate::report::{Outcome, Report, RunInfo};
+use crate::send::programs::Programs;
 use crate::send::{self, TcpFlows, UdpFlow};
 use crate::stop;
 
@@ -28,6 +29,7 @@ pub fn run(cli: &Cli) -> Result<Report, String> {
     match &cli.kind {
         Kind::Testrun(args) => testrun(args),
         Kind::Afxdp(args) => afxdp(args),
+        Kind::Raw(args) => raw(args),
         Kind::Pktgen(args) => pktgen(args),
         Kind::Gso(args) => udp("gso", args),
         Kind::Udp(args) => udp("udp", args),
@@ -60,6 +62,19 @@ fn afxdp(args: &AfxdpArgs) -> Result<Report, String> {
     measured("afxdp", Some(&link), &layout, || {
         let (queues, batch) = (&args.queues.0, usize::from(args.batch));
         send::afxdp(&link, queues, batch, &headers, &layout, || schedule(&args.common, rate))
+    })
+}
+
+fn raw(args: &TurnsArgs) -> Result<Report, String> {
+    args.check()?;
+    let layout = args.common.layout(0)?;
+    let link = raw_link(&args.raw, &args.common)?;
+    let headers = headers(&endpoints(&args.raw, &args.common, &link)?, &layout, &link)?;
+    let feed = veth("--feed", &args.feed)?;
+    let _programs = Programs::multiply(veth("--feed-peer", &args.feed_peer)?.name(), &link, !args.one_sender)?;
+    pin(args.common.cpu)?;
+    measured("raw", Some(&link), &layout, || {
+        send::turns(&feed, Duration::from_secs_f64(args.turn), &headers, &layout, || schedule(&args.common, Rate::Max))
     })
 }
 
@@ -171,6 +186,13 @@ fn raw_link(raw: &RawArgs, common: &CommonArgs) -> Result<Link, String> {
         ));
     }
     Ok(link)
+}
+
+/// Looks up an interface that a tool takes over completely. Refuses a NIC, which would lose all other traffic.
+pub(crate) fn veth(option: &str, name: &str) -> Result<Link, String> {
+    let link = Link::find(name).map_err(|error| format!("{option} {name}: {error}"))?;
+    let is_veth = link.driver().is_ok_and(|driver| driver == "veth");
+    if is_veth { Ok(link) } else { Err(format!("{option} {name}: must be one end of a veth pair")) }
 }
 
 fn socket_link(socket: &SocketArgs) -> Result<Option<Link>, String> {

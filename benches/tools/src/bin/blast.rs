@@ -19,6 +19,7 @@ fn main() -> ExitCode {
     let common = match &cli.kind {
         Kind::Testrun(args) => &args.common,
         Kind::Afxdp(args) => &args.common,
+        Kind::Raw(args) => &args.common,
         Kind::Pktgen(args) => &args.common,
         Kind::Gso(args) | Kind::Udp(args) => &args.common,
         Kind::Tcp(args) => &args.common,

@@ -1,6 +1,7 @@
 //! Minimal receivers without a pipeline, used as baselines for the engine.
 //!
 //! ```text
+//!   drop      XDP_DROP              receives and counts nothing
 //!   xdp       rx ring ─► walk       AF_XDP, with the engine's steering program and rings
 //!   recvmmsg  socket  ─► walk       64 datagrams per call
 //!   gro       socket  ─► walk       the same, with UDP_GRO
@@ -33,10 +34,13 @@ use serde::Serialize;
 use latencies::LatencyHistogram;
 pub use walk::Seen;
 
+use crate::send::programs::Programs;
 use crate::stop;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Way {
+    /// Drop every packet of a veth in XDP, without counting it.
+    Drop,
     /// Receive through AF_XDP and parse each datagram.
     Xdp,
     /// Receive from a UDP socket with recvmmsg.
@@ -58,8 +62,8 @@ pub enum Way {
 #[command(name = "walk", version)]
 pub struct Cli {
     pub way: Way,
-    /// Interface to receive from, on queue 0. Only used for AF_XDP.
-    #[arg(long, value_name = "IF", required_if_eq_any([("way", "xdp"), ("way", "xdp-spin")]))]
+    /// Interface to receive from, on queue 0. Only used for XDP.
+    #[arg(long, value_name = "IF", required_if_eq_any([("way", "drop"), ("way", "xdp"), ("way", "xdp-spin")]))]
     pub iface: Option<String>,
     #[arg(long, value_name = "PORT", default_value_t = 8082)]
     pub port: u16,
@@ -81,7 +85,7 @@ pub struct Cli {
 }
 
 /// The result of a run, printed as a JSON object. Its keys are stable.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Report {
     /// Time from the first datagram to the last.
     pub seconds: f64,
@@ -119,8 +123,18 @@ pub fn run(cli: &Cli, ready: impl FnOnce()) -> Result<Report, String> {
         (Way::RecvSpin, _) => spin::receive(cli.port, ready),
         (Way::XdpSpin, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Age(LatencyHistogram::new()?), ready),
         (Way::Xdp, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Walk, ready),
-        (_, None) => Err("--iface: AF_XDP needs an interface".to_owned()),
+        (Way::Drop, Some(iface)) => discard(iface, ready),
+        (_, None) => Err("--iface: XDP needs an interface".to_owned()),
     }
+}
+
+fn discard(iface: &str, ready: impl FnOnce()) -> Result<Report, String> {
+    let _programs = Programs::discard(crate::run::veth("--iface", iface)?.name())?;
+    ready();
+    while !stop::is_requested() {
+        let _ = poll(&mut [], Some(&stop::POLL_INTERVAL));
+    }
+    Ok(Report::default())
 }
 
 /// Tracks busy and idle time.

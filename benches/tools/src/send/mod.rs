@@ -5,9 +5,12 @@
 
 #[cfg_attr(not(feature = "afxdp"), path = "afxdp/absent.rs")]
 mod afxdp;
+mod packet_ring;
 mod pktgen;
+pub mod programs;
 mod tcp;
 mod testrun;
+mod turns;
 mod udp;
 
 use std::fmt;
@@ -16,6 +19,7 @@ pub use afxdp::afxdp;
 pub use pktgen::{has_pktgen, pktgen};
 pub use tcp::{TcpFlows, tcp};
 pub use testrun::testrun;
+pub use turns::turns;
 pub use udp::{UdpFlow, gso, udp};
 
 use crate::mix::{Stamper, Tally};
