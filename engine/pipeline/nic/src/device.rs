@@ -14,7 +14,7 @@ pub struct Interrupt {
     pub number: u32,
     /// The name that the driver gave the interrupt.
     pub name: String,
-    /// The receive queue, if the name identifies one.
+    /// The receive queue, if the name identifies one that is in use.
     pub queue: Option<u32>,
     /// The CPUs that may handle the interrupt, as a list such as `0-3,8`. `effective` lists the CPUs that actually
     /// handle it.
@@ -74,6 +74,16 @@ impl Device {
         let names: Vec<&str> = interrupts.iter().map(|interrupt| interrupt.name.as_str()).collect();
         for (queue, interrupt) in receive_queues(&names).into_iter().zip(&mut interrupts) {
             interrupt.queue = queue;
+        }
+        interrupts
+    }
+
+    /// Returns the interrupts of a NIC that uses `queue_count` queues. After `ethtool -L`, mlx5 keeps those of the
+    /// removed queues under the same names: `mlx5_comp_eqn_get` creates them, and closing a channel frees none.
+    pub(super) fn nic_interrupts(&self, queue_count: u32) -> Vec<Interrupt> {
+        let mut interrupts = self.interrupts();
+        for interrupt in &mut interrupts {
+            interrupt.queue.take_if(|queue| *queue >= queue_count);
         }
         interrupts
     }
@@ -168,7 +178,13 @@ mod tests {
     #[test]
     fn interrupts_name_their_queues_and_cpus() {
         let root = Root::new();
-        let names = [(24, "virtio0-config"), (25, "virtio0-input.0"), (26, "virtio0-output.0"), (27, "")];
+        let names = [
+            (24, "virtio0-config"),
+            (25, "virtio0-input.0"),
+            (26, "virtio0-output.0"),
+            (27, ""),
+            (28, "virtio0-input.1"),
+        ];
         for (number, name) in names {
             root.file(&format!("sys/devices/pci0000:00/0000:00:03.0/msi_irqs/{number}"), "msix\n");
             root.file(&format!("sys/kernel/irq/{number}/actions"), &format!("{name}\n"));
@@ -176,9 +192,9 @@ mod tests {
         root.file("proc/irq/25/smp_affinity_list", "0-3\n");
         root.file("proc/irq/25/effective_affinity_list", "2\n");
         fs::create_dir_all(root.0.path().join("sys/devices/pci0000:00/0000:00:03.0/virtio0")).unwrap();
-        let interrupts = root.device("eth0", "sys/devices/pci0000:00/0000:00:03.0/virtio0").interrupts();
+        let interrupts = root.device("eth0", "sys/devices/pci0000:00/0000:00:03.0/virtio0").nic_interrupts(1);
         let queues: Vec<_> = interrupts.iter().map(|interrupt| (interrupt.number, interrupt.queue)).collect();
-        assert_eq!(queues, [(24, None), (25, Some(0)), (26, None)]);
+        assert_eq!(queues, [(24, None), (25, Some(0)), (26, None), (28, None)], "queue 1 is not in use");
         assert_eq!((interrupts[1].allowed.as_str(), interrupts[1].effective.as_str()), ("0-3", "2"));
     }
 

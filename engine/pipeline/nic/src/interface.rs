@@ -84,7 +84,8 @@ impl Interface {
 
     /// Returns the device's interrupts, sorted by number.
     pub fn interrupts(&self) -> Vec<Interrupt> {
-        Device::of(Path::new("/"), &self.name, &self.bus).map_or_else(Vec::new, |device| device.interrupts())
+        let device = Device::of(Path::new("/"), &self.name, &self.bus);
+        device.map_or_else(Vec::new, |device| device.nic_interrupts(self.queue_count))
     }
 
     /// Returns the device's receive settings.

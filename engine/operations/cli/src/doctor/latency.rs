@@ -30,15 +30,18 @@ pub fn checks(nic: &Assignment, runners: &[RunnerPlan]) -> Vec<Check> {
 
 fn moderation(name: &str, setting: Option<(u32, bool)>) -> Check {
     const CHECK: &str = "nic moderation";
-    // A driver refuses the whole command if it lacks one of the options.
-    let (found, options) = match setting {
+    let no_delay = format!("ethtool -C {name} rx-usecs 0");
+    let (found, fix) = match setting {
         None => return Check::ok(CHECK, format!("{name} reports no interrupt moderation")),
         Some((0, false)) => return Check::ok(CHECK, format!("interrupt moderation is off on {name}")),
-        Some((_, true)) => (format!("{name} uses adaptive interrupt moderation"), "adaptive-rx off rx-usecs 0"),
-        Some((us, false)) => (format!("{name} uses interrupt moderation, with rx-usecs {us}"), "rx-usecs 0"),
+        // mlx5e_ethtool_set_coalesce restores the default delay when the mode changes, so this takes two commands.
+        Some((_, true)) => (
+            format!("{name} uses adaptive interrupt moderation"),
+            format!("ethtool -C {name} adaptive-rx off; {no_delay}"),
+        ),
+        Some((us, false)) => (format!("{name} uses interrupt moderation, with rx-usecs {us}"), no_delay),
     };
-    Check::advice(CHECK, found, "packets wait in the NIC, and then for the rest of their batch")
-        .with_fix(format!("ethtool -C {name} {options}"))
+    Check::advice(CHECK, found, "packets wait in the NIC, and then for the rest of their batch").with_fix(fix)
 }
 
 fn queues(device: &Interface, queue_count: usize, thread_count: usize) -> Check {
@@ -93,7 +96,7 @@ mod tests {
     #[test]
     fn each_source_of_latency_gets_a_command() {
         let fixes = [(0, false), (50, false), (0, true)].map(|setting| moderation("e0", Some(setting)).fix);
-        let expected = ["", "ethtool -C e0 rx-usecs 0", "ethtool -C e0 adaptive-rx off rx-usecs 0"];
+        let expected = ["", "ethtool -C e0 rx-usecs 0", "ethtool -C e0 adaptive-rx off; ethtool -C e0 rx-usecs 0"];
         assert_eq!(fixes.map(Option::unwrap_or_default), expected);
 
         let scratch = tempfile::tempdir().unwrap();

@@ -83,7 +83,7 @@ fn device(
     let is_free = |remedy| obstacles.iter().all(|found| found.remedy != remedy);
     let cpus = near_cpus(interface.numa_node, machine).len() as u32;
     let mut in_use = interface.interrupts();
-    in_use.retain(|interrupt| interrupt.queue.is_some_and(|queue| queue < interface.queue_count));
+    in_use.retain(|interrupt| interrupt.queue.is_some());
     let found = [
         link(interface),
         program(interface),
