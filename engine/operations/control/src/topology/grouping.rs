@@ -11,8 +11,6 @@ use super::{Machine, Nic};
 
 /// Number of threads that can saturate a dispatcher, unless they decode.
 const INGEST_THREADS_PER_DISPATCHER: usize = 4;
-/// If there are cores to spare, TCP gets up to one shard in this many.
-const SHARDS_PER_TCP_SHARD: usize = 4;
 
 type Threads = Vec<Vec<AgentPlan>>;
 
@@ -38,13 +36,10 @@ pub(super) fn shard_count(config: &Config, nic: &Nic, cores: &Cores) -> usize {
 /// Distributes the agents over `count` shards.
 ///
 /// TCP gets the shards that would not lighten the fullest datagram shard, so that a decoder's flood delays no acks.
-pub(super) fn shards(config: &Config, nic: &Nic, cores: &Cores, agents: Vec<AgentPlan>, count: usize) -> Threads {
+pub(super) fn shards(config: &Config, nic: &Nic, agents: Vec<AgentPlan>, count: usize) -> Threads {
     let datagram_count = agents.iter().filter(|agent| takes_datagram_load(config, nic, agent.role)).count();
     let tcp_count = agents.iter().filter(|agent| agent.role == Role::Tcp).count();
-    let mut spare_count = count - datagram_count.div_ceil(datagram_count.div_ceil(count));
-    if config.layout.shards == Layout::AUTO && cores.preferred_count > count {
-        spare_count = spare_count.max(count / SHARDS_PER_TCP_SHARD);
-    }
+    let spare_count = count - datagram_count.div_ceil(datagram_count.div_ceil(count));
     let tcp_shards = tcp_count.min(spare_count);
     let datagram_shards = datagram_count.min(count - tcp_shards);
     let (last, mut shards) = (datagram_shards + tcp_shards - 1, vec![Vec::new(); count]);

@@ -23,7 +23,7 @@ pub(super) fn runners(
     let groups = match config.layout.mode {
         LayoutMode::Explicit => return explicit(config, machine, agents),
         LayoutMode::Dedicated => return dedicated(config, machine, node, agents),
-        _ if shards > 0 => grouping::shards(config, nic, &cores, agents, shards),
+        _ if shards > 0 => grouping::shards(config, nic, agents, shards),
         LayoutMode::Shared if config.layout.cpus.is_empty() => vec![agents],
         _ => grouping::stages(config, machine, nic, &mut cores, agents),
     };

@@ -98,6 +98,15 @@ fn tcp_gets_a_shard_that_the_datagram_sources_can_spare() {
 }
 
 #[test]
+fn tcp_adds_no_queue_to_the_fullest_shard() {
+    let machine = machine(SERVER);
+    for (queue_count, fullest) in [(13, 1), (16, 1), (17, 2), (32, 2), (63, 4)] {
+        let plan = derive("tcp: {agents: 4}", &machine, &nic(queue_count, 0));
+        assert_eq!(queue_counts(&plan).into_iter().max(), Some(fullest), "{plan}");
+    }
+}
+
+#[test]
 fn pools_and_memory_limit_the_number_of_shards() {
     let plan = |text: &str, limit_bytes| {
         let mut config = config(text);
@@ -105,7 +114,7 @@ fn pools_and_memory_limit_the_number_of_shards() {
         Plan::derive(&config, &machine(SERVER), &nic(64, 0)).unwrap()
     };
     let most = plan(STORED, 0);
-    assert_eq!((most.shards, queue_counts(&most).len()), (16, 15), "TCP has its own");
+    assert_eq!((most.shards, queue_counts(&most)), (16, vec![4; 16]));
     // The queues need 128 pools, the sockets and replays 23, and each shard 7.
     assert_eq!(plan(&format!("{STORED}\nudp: {{sockets: 20}}"), 0).shards, 14);
     assert!(matches!([512 << 20, 2 << 30].map(|limit_bytes| plan(STORED, limit_bytes).shards), [1, 2..16]));
