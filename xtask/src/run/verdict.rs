@@ -14,10 +14,8 @@ pub fn text(phases: &[PhaseResult], has_xdp: bool) -> Option<String> {
         }
         count => format!("The senders' and the engine's counts differ by {} datagrams.", grouped(count as i64)),
     };
-    let rate = match paced.handled_per_s() {
-        rate @ 1e6.. => format!("{:.1} million", rate / 1e6),
-        rate => grouped(rate as i64),
-    };
+    let events = rate(paced.handled_per_s());
+    let datagrams = rate(if paced.sent.seconds > 0.0 { paced.engine.parsed as f64 / paced.sent.seconds } else { 0.0 });
     let path = if has_xdp { "AF_XDP" } else { "a UDP socket" };
     let latency = grouped(paced.latency?.p99_ns.div_ceil(1000) as i64);
     let omitted = match paced.latency?.start {
@@ -31,9 +29,13 @@ pub fn text(phases: &[PhaseResult], has_xdp: bool) -> Option<String> {
         count => ("Result", format!("{} of {}", grouped(count as i64), grouped(paced.sent.events as i64))),
     };
     Some(format!(
-        "{accounting}\n{word}: the engine handled {rate} events/s through {path} with a p99 latency of {latency} µs, \
-         and lost {loss}.{omitted}"
+        "{accounting}\n{word}: the engine handled {events} events/s in {datagrams} datagrams/s through {path} \
+         with a p99 latency of {latency} µs, and lost {loss}.{omitted}"
     ))
+}
+
+fn rate(per_s: f64) -> String {
+    if per_s >= 1e6 { format!("{:.1} million", per_s / 1e6) } else { grouped(per_s as i64) }
 }
 
 fn lost_events(PhaseResult { sent, engine, .. }: &PhaseResult) -> u64 {
@@ -59,8 +61,8 @@ mod tests {
         let of = |counted, parsed| {
             text(&[phase("ceiling", 60, counted), phase("paced", parsed, 100 - parsed)], true).unwrap()
         };
-        let success =
-            "\nSuccess: the engine handled 500 events/s through AF_XDP with a p99 latency of 8 µs, and lost none.";
+        let success = "\nSuccess: the engine handled 500 events/s in 50 datagrams/s through AF_XDP \
+                       with a p99 latency of 8 µs, and lost none.";
         assert!(of(40, 100).contains("on purpose") && of(40, 100).ends_with(success));
         assert!(!of(40, 99).contains("Success") && of(40, 99).ends_with("lost 10 of 1,000."));
         assert!(!of(38, 100).contains("Success") && of(38, 100).contains("differ by 2 datagrams"));
