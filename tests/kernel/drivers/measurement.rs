@@ -1,4 +1,4 @@
-//! Measures a NIC as a user does: runs `cargo xtask run --iface`, pastes its commands, and presses Ctrl-C.
+//! Measures a NIC as a user does: runs `cargo xtask run --iface`, pastes its commands, and loses the terminal.
 
 use std::fs;
 use std::process::Stdio;
@@ -31,17 +31,19 @@ fn the_nic_report_agrees_with_the_sender() {
     let script = printed.split_once("DEV=eth0").unwrap().1.split_once("\n\n").unwrap().0;
     // Such a request can still take seconds.
     let script = script.replace("sleep 10", "sleep 20").replace("sleep 5", "sleep 10");
-    // Only the flood is too slow, and is repeated with a second thread.
-    let script = script.replace("head -n 16", "head -n 2").replace("* 980", "* 500");
-    assert!(printed.split_once("READY").unwrap().0.contains("problems: "), "doctor runs first: {printed}");
+    // Only the flood is too slow, and is repeated with a second thread. The script then skips the last rate.
+    let script = script.replace("head -n 16", "head -n 2").replace("* 980", "* 500").replace("* 750", "* 500");
+    assert_eq!(printed.contains("fix: "), printed.contains("run this command again"), "{printed}");
 
-    let output = capture(&mut wire.senders(&format!("KPPS='1 3000' DEV=nic0{script}"))).unwrap();
+    let output = capture(&mut wire.senders(&format!("KPPS='1 3000 4000' DEV=nic0{script}"))).unwrap();
     let sent = |line: &str| line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap();
     let [paced, _, flood] = Vec::from_iter(output.lines().map(sent))[..] else { panic!("{output}") };
     run.expect_line("run 3: ", TIMEOUT).unwrap();
-    kill_process_group(run.pid(), Signal::INT).unwrap();
+    let saved = fs::read_to_string(directory.path().join("report.nic.md")).unwrap();
+    kill_process_group(run.pid(), Signal::HUP).unwrap();
     let report = run.finish(TIMEOUT).unwrap().join("\n");
     println!("{printed}\n{report}\n{output}");
+    assert!(saved.contains("run 3") && report.contains(saved.trim_end()), "{saved}");
 
     let line = |label: &str| report.lines().find_map(|line| line.strip_prefix(label)).expect(label).trim();
     let numbers = |label| Vec::from_iter(line(label).replace(',', "").split(' ').flat_map(str::parse::<u64>));

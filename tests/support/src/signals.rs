@@ -1,4 +1,4 @@
-//! Turns SIGINT and SIGTERM into a stop flag.
+//! Turns signals into stop flags.
 //!
 //! Children run in their own process groups, so Ctrl-C reaches only this process. It then stops them in an order that
 //! keeps the ledger balanced: the load, then the engine, then the network.
@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::{Error, Result};
 
@@ -22,6 +22,19 @@ impl Stop {
             // Order matters: the terminating handler must check the flag before the other handler sets it.
             signal_hook::flag::register_conditional_shutdown(signal, 130, Arc::clone(&stop.0))
                 .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&stop.0)))
+                .map_err(|error| Error::of_io("signal handler", &error))?;
+        }
+        Ok(stop)
+    }
+
+    /// Handles SIGHUP from now on, unless it is ignored, as under `nohup`. A second signal changes nothing, because
+    /// both the shell and the kernel send one when a terminal closes.
+    pub fn on_hangup() -> Result<Self> {
+        let stop = Stop::default();
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let mask = |line: &str| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok();
+        if status.lines().find_map(mask).unwrap_or(0) & (1 << (SIGHUP - 1)) == 0 {
+            signal_hook::flag::register(SIGHUP, Arc::clone(&stop.0))
                 .map_err(|error| Error::of_io("signal handler", &error))?;
         }
         Ok(stop)

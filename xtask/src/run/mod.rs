@@ -30,7 +30,8 @@ use serde_json::Value;
 
 use self::engine::{Engine, Settings};
 use self::latency::Latency;
-use self::nic::trials::Trials;
+use self::nic::measurement::Measurement;
+use self::nic::summary::Summary;
 use self::phase::{Phase, SOCKETS_ON_LINK, SOCKETS_ON_LOOPBACK, XDP};
 use self::report::PhaseResult;
 use crate::build::{self, Binaries, Tools};
@@ -189,8 +190,12 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
     };
     let report_file = std::path::absolute(&report_file).unwrap_or(report_file);
     let config = arguments.config.clone().unwrap_or_else(|| workspace_root().join("configs/default.yaml"));
-    if let Network::Interface(iface) = network {
-        screen::print(&nic::advice(&binaries.eventstream, &config, iface));
+    let advice = arguments.iface.as_ref().and_then(|iface| nic::advice::of(&binaries.eventstream, &config, iface));
+    advice.as_deref().into_iter().for_each(screen::print);
+    let mut measurement = None;
+    if matches!(work, Work::Measure { .. }) {
+        let summary = Summary::new(&binaries.eventstream, arguments.config.as_deref());
+        measurement = Some(Measurement::new(summary, report_file.with_extension("nic.md"))?);
     }
     let cpus = allowed_cpus();
     // Ignore configuration errors here. The engine reports them when it starts.
@@ -208,9 +213,11 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
         is_verbose: arguments.verbose,
         is_flooded: loaded,
     })?;
-    let mut trials = Trials::default();
     let (done, phases) = match engine.wait_until_ready(stop)? {
         Some(ready) => {
+            if advice.is_some() {
+                screen::print(&format!("\n{}", nic::advice::RERUN));
+            }
             let target = Target {
                 link: network.link().cloned(),
                 udp_port: process::port_of(&ready, "udp").unwrap_or(UDP_PORT),
@@ -220,7 +227,7 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
             let (generator, phases, failures) = (None, Vec::new(), Vec::new());
             let engine = &mut engine;
             let session = Session { blast, target, engine, stop, cpu: load_cpu, generator, phases, failures };
-            session.through(work, arguments.seconds, &mut trials)
+            session.through(work, arguments.seconds, measurement.as_mut())
         }
         None => (Ok(()), Vec::new()),
     };
@@ -242,9 +249,8 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
     done?;
     conclude(status.success(), is_balanced(&merged), &status.to_string())?;
     verdict::text(&phases, all_queues_on_xdp(&merged)).inspect(|text| screen::print(&format!("\n{text}")));
-    if matches!(work, Work::Measure { .. }) {
-        let text = nic::summary::text(&binaries.eventstream, arguments.config.as_deref(), &merged, &trials.finish());
-        screen::print(&format!("\n{text}"));
+    if let Some(measurement) = measurement {
+        measurement.finish(&merged);
     }
     Ok(())
 }
@@ -272,12 +278,17 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn through(mut self, work: Work, seconds: Option<f64>, trials: &mut Trials) -> (Result<()>, Vec<PhaseResult>) {
-        let done = match work {
-            Work::Wait => self.wait(seconds, |_| ()),
-            Work::Measure { iface } => self.measure(iface, seconds, trials),
-            Work::Demonstration => self.demonstrate(seconds.unwrap_or(DEMO_SECONDS)),
-            Work::One { load, extra } => self.one(&load, extra, seconds.unwrap_or(DEMO_SECONDS)),
+    fn through(
+        mut self,
+        work: Work,
+        seconds: Option<f64>,
+        measurement: Option<&mut Measurement>,
+    ) -> (Result<()>, Vec<PhaseResult>) {
+        let done = match (work, measurement) {
+            (Work::Measure { iface }, Some(measurement)) => self.measure(iface, seconds, measurement),
+            (Work::Demonstration, _) => self.demonstrate(seconds.unwrap_or(DEMO_SECONDS)),
+            (Work::One { load, extra }, _) => self.one(&load, extra, seconds.unwrap_or(DEMO_SECONDS)),
+            _ => self.wait(seconds, |_| ()),
         };
         let failures = self.failures;
         let done =
@@ -285,17 +296,20 @@ impl Session<'_> {
         (done, self.phases)
     }
 
-    fn measure(&mut self, iface: &str, seconds: Option<f64>, trials: &mut Trials) -> Result<()> {
+    fn measure(&mut self, iface: &str, seconds: Option<f64>, measurement: &mut Measurement) -> Result<()> {
         screen::print(&nic::instructions(iface, self.target.udp_port));
-        let sample = |engine: &Engine, trials: &mut Trials| {
-            // A missed sample only lengthens an interval.
-            engine.sample().and_then(|status| trials.observe(status)).inspect(|line| screen::print(line));
-        };
-        self.wait(seconds, |engine| sample(engine, trials))?;
+        screen::print(&format!("After each run, the report is saved in {}.", measurement.file.display()));
+        let stop = self.stop;
+        self.wait(seconds, |engine| {
+            measurement.observe(engine.sample());
+            if measurement.is_abandoned() {
+                stop.request();
+            }
+        })?;
         // A run that has just stopped still counts, once its counters have settled.
         wait::until(SETTLE, SAMPLE_INTERVAL.as_millis() as u64, || {
-            sample(self.engine, trials);
-            !trials.is_running()
+            measurement.observe(self.engine.sample());
+            !measurement.is_running()
         });
         Ok(())
     }

@@ -1,5 +1,5 @@
 [ -d /proc/net/pktgen ] || modprobe pktgen
-cd /proc/net/pktgen; threads=1; most=$(ls kpktgend_* | head -n 16 | wc -l)
+trap '' HUP; cd /proc/net/pktgen; threads=1; most=$(ls kpktgend_* | head -n 16 | wc -l)
 pg() { for setting; do echo "$setting" > "$DEV@$n"; done; }
 send() {
   echo reset > pgctrl; n=0; burst=$((kpps / threads / 1000 + 1))
@@ -11,11 +11,12 @@ send() {
   done
   (sleep 10; echo stop > pgctrl) & echo start > pgctrl
   set -- $(awk '/pkts-sofar/ {n += $2} /[0-9]pps/ {pps += $1} END {printf "%.0f %.0f", n, pps}' "$DEV"@*); pps=$2
-  echo "sent $1 packets at $pps/s of ${kpps}000/s, threads: $threads"; sleep 5
+  echo "sent $1 packets at $pps/s of ${kpps}000/s, threads: $threads" || true; sleep 5
 }
-for kpps in ${KPPS:-50 200 500 1000 1500 2000 3000 4000 6000 8000 10000 12000 14880}; do
+for kpps in ${KPPS:-$RAMP}; do
   send
   while [ $pps -lt $((kpps * 980)) ] && [ $threads -lt $most ]; do
     threads=$((2 * threads < most ? 2 * threads : most)); send
   done
+  [ $pps -ge $((kpps * 750)) ] || break
 done

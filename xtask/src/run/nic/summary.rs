@@ -14,28 +14,45 @@ use crate::run::report::grouped;
 /// A label and its text.
 type Line = (String, String);
 
-/// Returns the report as a Markdown code block. `report` is the final report of the binary `engine`.
-pub fn text(engine: &Path, config: Option<&Path>, report: &Value, trials: &[Trial]) -> String {
-    if trials.is_empty() {
-        let reason =
-            if report["pktgen"].is_null() { "no pktgen packet arrived" } else { "the control socket reported no run" };
-        return format!("The NIC was not measured, because {reason}.");
+/// The facts about the host. They are gathered once, because starting processes would disturb a run.
+pub struct Summary {
+    heading: Vec<Line>,
+    topology: Value,
+}
+
+impl Summary {
+    pub fn new(engine: &Path, config: Option<&Path>) -> Self {
+        let mut command = child_command(engine);
+        command.args(["topology", "--json"]).args(config.iter().flat_map(|file| [Path::new("--config"), file]));
+        let topology = serde_json::from_str(&capture(&mut command).unwrap_or_default()).unwrap_or_default();
+        let Setting { commit, machine, .. } = Setting::of_machine();
+        let settings = if config.is_some() { "custom configuration" } else { "configs/default.yaml" };
+        let heading = vec![("engine".into(), format!("commit {commit}, {settings}")), ("machine".into(), machine)];
+        Self { heading, topology }
     }
-    let mut topology = child_command(engine);
-    topology.args(["topology", "--json"]).args(config.iter().flat_map(|file| [Path::new("--config"), file]));
-    let topology = serde_json::from_str(&capture(&mut topology).unwrap_or_default()).unwrap_or_default();
-    let Setting { commit, machine, .. } = Setting::of_machine();
-    let settings = if config.is_some() { "custom configuration" } else { "configs/default.yaml" };
-    let mut lines = vec![("engine".into(), format!("commit {commit}, {settings}")), ("machine".into(), machine)];
-    lines.extend(placement(&topology, report));
-    lines.extend(results(trials));
-    let format = |(label, text): &Line| format!("{label:<15}{}\n", text.replace('\n', &format!("\n{:15}", "")));
-    format!(
-        "Paste this into an issue:\n\n```text\n{}\
-         Latencies end at the handler, and leave out the wire and the NIC.\n\
-         Packets that the network loses at the very end of a run leave no gap: compare `received` with `sent`.\n```",
-        String::from_iter(lines.iter().map(format))
-    )
+
+    /// Returns the report as a Markdown code block. `report` is the engine's latest report.
+    pub(super) fn text(&self, report: &Value, trials: &[Trial]) -> String {
+        if trials.is_empty() {
+            let reason = if report["pktgen"].is_null() {
+                "no pktgen packet arrived"
+            } else {
+                "the control socket reported no run"
+            };
+            return format!("The NIC was not measured, because {reason}.");
+        }
+        let mut lines = self.heading.clone();
+        lines.extend(placement(&self.topology, report));
+        lines.extend(results(trials));
+        let format = |(label, text): &Line| format!("{label:<15}{}\n", text.replace('\n', &format!("\n{:15}", "")));
+        format!(
+            "Paste this into an issue:\n\n```text\n{}\
+             Latencies end at the handler, and leave out the wire and the NIC.\n\
+             Packets that the network loses at the very end of a run leave no gap: \
+             compare `received` with `sent`.\n```",
+            String::from_iter(lines.iter().map(format))
+        )
+    }
 }
 
 /// Describes the devices, the modes of their queues, and the data threads.

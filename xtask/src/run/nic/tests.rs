@@ -156,3 +156,17 @@ fn only_a_run_without_a_fault_gives_the_lossless_rate() {
         check(text.contains("lower bound") == (first_loss.is_none() && !expected.contains(&"not sustained")));
     }
 }
+
+#[test]
+fn the_ramp_rises_to_the_links_line_rate() {
+    // The kernel shows -1 for an unknown speed, and fails the read if the driver reports none.
+    for (speed, last_steps) in [
+        ("1000\n", [1000, 1488]),
+        ("10000\n", [12_000, 14_880]),
+        ("25000\n", [30_000, 37_202]),
+        ("-1\n", [120_000, 148_809]),
+        ("", [120_000, 148_809]),
+    ] {
+        assert_eq!(super::ramp_kpps(speed).last_chunk(), Some(&last_steps), "{speed}");
+    }
+}

@@ -13,10 +13,10 @@ const QUIET_SECONDS: f64 = 1.5;
 
 #[derive(Default)]
 pub struct Trials {
-    completed: Vec<Trial>,
+    pub completed: Vec<Trial>,
     /// A report from before the current run.
     baseline: Value,
-    latest: Value,
+    pub latest: Value,
     /// The current run's samples. Empty between runs.
     samples: Vec<Sample>,
     last_active_seconds: f64,
