@@ -49,10 +49,12 @@ impl Record {
     pub fn with_calculated<'a>(mut self, names: impl IntoIterator<Item = &'a String>) -> Self {
         let (Some(event), Some(fields)) = (&self.event, &mut self.fields) else { return self };
         for name in names.into_iter().filter(|name| CALCULATED_FIELDS.contains(&name.as_str())) {
-            let reverse = (name != "duration").then(|| (format!("reverse_{name}"), true));
+            let reverse = name.ends_with("_per_s").then(|| (format!("reverse_{name}"), true));
             for (key, is_reverse) in [(name.clone(), false)].into_iter().chain(reverse) {
                 if let Some(value) = calculated_field(name, is_reverse, &event.payload) {
-                    fields.entry(key).or_insert(((value * 1e3).round() / 1e3).into());
+                    let rounded = (value * 1e3).round() / 1e3;
+                    let shown = if name == "service_port" { Value::from(value as u64) } else { Value::from(rounded) };
+                    fields.entry(key).or_insert(shown);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The duration and the rates of a stored flow. They are calculated when a search needs them.
+//! The duration, the rates and the service of a stored flow. They are calculated when a search needs them.
 
 use crate::amount::StoredCounters;
 use crate::schema::Schema;
@@ -6,14 +6,21 @@ use crate::time::SECOND_NS;
 use crate::value::{FieldId, Fields, Value};
 
 /// The fields that a search calculates for flows. A payload's own field of the same name takes precedence.
-pub const CALCULATED_FIELDS: [&str; 3] = ["duration", "bits_per_s", "packets_per_s"];
+pub const CALCULATED_FIELDS: [&str; 4] = ["duration", "bits_per_s", "packets_per_s", "service_port"];
+/// The index of `service_port` among them.
+const SERVICE: usize = 3;
+/// Common services above the system ports. Their clients can have lower ports, especially behind NAT.
+const HIGH_SERVICES: [u64; 16] =
+    [1194, 1433, 1900, 2049, 3306, 3389, 3478, 4500, 4789, 5060, 5432, 6379, 8080, 8443, 11211, 51820];
 
 #[derive(Default)]
 pub(crate) struct Rates {
     /// The id of each of the [`CALCULATED_FIELDS`], if the query uses it.
-    fields: [Option<FieldId>; 3],
+    fields: [Option<FieldId>; 4],
     /// `format`, `start`, `delta_start`, `end`, `bytes` and `packets`.
     inputs: [FieldId; 6],
+    /// `format`, `src_port` and `dst_port`, if the query uses `service_port`.
+    service_inputs: [FieldId; 3],
     counters: StoredCounters,
 }
 
@@ -21,17 +28,13 @@ impl Rates {
     /// Adds the inputs of the calculated fields, if `schema` has any of these.
     pub(crate) fn new(schema: &mut Schema) -> Result<Self, String> {
         let fields = CALCULATED_FIELDS.map(|wanted| schema.names().position(|name| name == wanted));
-        if fields == [None; 3] {
+        if fields == [None; 4] {
             return Ok(Self::default());
         }
-        let [format, start, delta_start, end, bytes, packets] =
-            ["format", "start", "delta_start", "end", "bytes", "packets"]
-                .map(|name| schema.resolve(name).map(|found| found.0));
-        Ok(Self {
-            fields,
-            inputs: [format?, start?, delta_start?, end?, bytes?, packets?],
-            counters: StoredCounters::new(schema)?,
-        })
+        let inputs = resolve(schema, ["format", "start", "delta_start", "end", "bytes", "packets"])?;
+        let service_inputs = fields[SERVICE].map(|_| resolve(schema, ["format", "src_port", "dst_port"]));
+        let service_inputs = service_inputs.transpose()?.unwrap_or_default();
+        Ok(Self { fields, inputs, service_inputs, counters: StoredCounters::new(schema)? })
     }
 
     #[inline(always)]
@@ -41,7 +44,8 @@ impl Rates {
 
     /// Returns the fields from which `field` is calculated, starting with the one that marks a flow.
     pub(crate) fn inputs_of(&self, field: FieldId) -> impl Iterator<Item = FieldId> {
-        self.inputs.into_iter().chain(self.counters.fields()).filter(move |_| self.is_calculated(field))
+        let inputs: &[FieldId] = if self.fields[SERVICE] == Some(field) { &self.service_inputs } else { &self.inputs };
+        inputs.iter().copied().chain(self.counters.fields()).filter(move |_| self.is_calculated(field))
     }
 
     /// Returns a calculated field. A rate covers the traffic that the record adds to a sum, and needs a duration above 0.
@@ -61,8 +65,24 @@ impl Rates {
                 None => None,
                 Some(0) => seconds_from(start),
                 Some(1) => rate(bytes, 8.0),
+                Some(SERVICE) => return self.service_port(flow),
                 Some(_) => rate(packets, 1.0),
             };
         value.map_or(Value::Absent, Value::number)
     }
+
+    /// Returns the port that is more likely the server's. It is the same for a request and its reply.
+    fn service_port(&self, flow: &impl Fields) -> Value<'static> {
+        let port = |field: &FieldId| if let Value::Unsigned(port) = flow.get(*field) { Some(port) } else { None };
+        let rank = |port: &u64| (*port >= 1024 && !HIGH_SERVICES.contains(port), *port);
+        self.service_inputs[1..].iter().filter_map(port).min_by_key(rank).map_or(Value::Absent, Value::Unsigned)
+    }
+}
+
+fn resolve<const N: usize>(schema: &mut Schema, names: [&str; N]) -> Result<[FieldId; N], String> {
+    let mut fields = [0; N];
+    for (field, name) in fields.iter_mut().zip(names) {
+        *field = schema.resolve(name)?.0;
+    }
+    Ok(fields)
 }

@@ -47,6 +47,17 @@ fn a_flow_counts_once_for_each_different_side() {
 }
 
 #[test]
+fn requests_and_replies_have_the_same_service() {
+    for (client, server) in [(50_000, 443), (8080, 443), (40_000, 9999), (2000, 8080), (40_000, 51_820), (123, 123)] {
+        let flows = [(client, server), (server, client)]
+            .map(|(src, dst)| format!(r#"{{"format":"ipfix","src_port":{src},"dst_port":{dst}}}"#));
+        let filter = format!("service_port == {server}");
+        let (_, rows) = assert_same_results(&flows, Some(&filter), Some(&summary("service_port", "", ""))).unwrap();
+        assert!(rows.contains(&format!(r#":{server},\"count\":2"#)), "{client} to {server}: {rows}");
+    }
+}
+
+#[test]
 fn rows_of_summaries() {
     for random in &mut Vec::from_iter((0..400).map(Rng::with_seed)) {
         let is_mixed = random.bool();

@@ -107,7 +107,7 @@ impl Parser<'_> {
                 _ if !is_quoted && text.eq_ignore_ascii_case("null") => {
                     format!("; null counts as absent, so test it with `not {0}` or `{0}`", shown(name))
                 }
-                _ if CALCULATED_FIELDS.contains(&name) => {
+                _ if CALCULATED_FIELDS.contains(&name) && name != "service_port" => {
                     "; write seconds or a rate without a unit, such as 60 or 1e7".to_owned()
                 }
                 Kind::Address if text.contains('-') => "; write a range as 10.0.0.1..10.0.0.5".to_owned(),
