@@ -6,8 +6,10 @@
 //!   AS 64501 ─ 1500 Mbit/s ──► SLOW (20 minutes behind)  ──► CORE ──► 192.0.2.6
 //! ```
 //!
-//! The first of these flows then passes three routers whose exports cannot be corrected.
+//! The first of these flows then passes three routers whose exports cannot be corrected. A backup of 50 Mbit/s passes
+//! the routers from [`MPLS`] on, each of which invites a wrong correction.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
 use std::process::Command;
@@ -34,6 +36,19 @@ const CORE: u32 = 3;
 const LOSSY: u32 = 4;
 const WITHOUT_RATE: u32 = 5;
 const LONG_TIMEOUT: u32 = 6;
+/// Its ingress monitor sees only BGP.
+const MPLS: u32 = 7;
+/// Only its egress records have the customer's address.
+const NAT: u32 = 8;
+/// It exports both directions, and names only the interface that it has sampled.
+const ONE_SIDED: u32 = 9;
+/// A relay holds its exports for 15 minutes of every hour.
+const RELAYED: u32 = 10;
+const KEPT_START: u32 = 11;
+/// Its traffic is in elements 23 and 24.
+const OUT_COUNTERS: u32 = 12;
+/// Its sequence numbers include the message's own records, and its first message is short.
+const SOFTFLOWD: u32 = 13;
 const EXTERNAL: &str = "external: 'exporter in {10.0.0.1, 10.0.0.2} and in_if == 1' #";
 const SAMPLING_RATE: u32 = 100;
 const HOUR_S: u32 = 3600;
@@ -43,26 +58,37 @@ type Traffic = [u32; 5];
 const FLOOD: Traffic = [64_501, 0xc000_0206, 1, 2, 1500];
 const DOWNLOAD: Traffic = [64_500, 0xc000_0205, 1, 2, 600];
 const UPLOAD: Traffic = [64_496, 0xc633_6401, 2, 1, 100];
+const CUSTOMER: u32 = 0xc000_0207;
+const BACKUP: Traffic = [64_502, CUSTOMER, 1, 2, 50];
+const BGP: Traffic = [64_502, 0x0a00_0007, 1, 0, 0];
 const BY_AS: [(&str, u32); 3] = [("64501", 1500), ("64500", 600), ("64496", 100)];
 
-/// Returns the IPFIX message that a router sends at a full minute, if one arrives.
-fn export(router: u32, now_s: u32) -> Option<Vec<u32>> {
+/// Returns the IPFIX message that a router sends at a full minute, if one arrives. It has started at `first_s`.
+fn export(router: u32, first_s: u32, now_s: u32) -> Option<Vec<u32>> {
     let seen: &[_] = match router {
         EDGE => &[(DOWNLOAD, 1), (DOWNLOAD, 0), (UPLOAD, 0), (UPLOAD, 1)],
         SLOW => &[(FLOOD, 0)],
         CORE => &[(FLOOD, 0), (DOWNLOAD, 0), (UPLOAD, 0)],
-        _ => &[(DOWNLOAD, 0)],
+        LOSSY..=LONG_TIMEOUT => &[(DOWNLOAD, 0)],
+        MPLS => &[(BGP, 0), (BACKUP, 1)],
+        NAT => &[([64_502, 0xcb00_7101, 1, 2, 50], 0), (BACKUP, 1)],
+        ONE_SIDED => &[([64_502, CUSTOMER, 1, 0, 50], 0), ([64_502, CUSTOMER, 0, 2, 50], 1)],
+        SOFTFLOWD if now_s > first_s => &[(BACKUP, 0), (BGP, 0)],
+        _ => &[(BACKUP, 0)],
     };
     let timeout_s = if router == LONG_TIMEOUT { 1800 } else { 60 };
     let own_s = if router == SLOW { now_s - 1200 } else { now_s };
     let rate = if router == WITHOUT_RATE { 0 } else { SAMPLING_RATE };
+    let start_s = if router == KEPT_START { first_s } else { own_s } - timeout_s;
     let records = seen.iter().flat_map(|&([src_as, dst_addr, in_if, out_if, megabits], direction)| {
-        let packets = megabits * 100 * timeout_s / SAMPLING_RATE;
-        [src_as, dst_addr, in_if, out_if, direction, 1250 * packets, packets, own_s - timeout_s, own_s, rate]
+        let packets = (megabits * 100 * timeout_s / SAMPLING_RATE).max(1);
+        [src_as, dst_addr, in_if, out_if, direction, start_s, own_s, rate, 1250 * packets, packets, 0, 0]
     });
     let set = |id: u32, body: Vec<u32>| [vec![id << 16 | (4 + 4 * body.len() as u32)], body].concat();
-    let template = [&[256 << 16 | 10][..], &[16, 12, 10, 14, 61, 1, 2, 150, 151, 34].map(|id| id << 16 | 4)].concat();
-    let header = vec![own_s, now_s / timeout_s * seen.len() as u32, 1];
+    let counters = if router == OUT_COUNTERS { [23, 24, 1, 2] } else { [1, 2, 23, 24] };
+    let fields = [16, 12, 10, 14, 61, 150, 151, 34].into_iter().chain(counters).map(|id| id << 16 | 4);
+    let template = [256 << 16 | 12].into_iter().chain(fields).collect();
+    let header = vec![own_s, now_s / timeout_s * if router == SOFTFLOWD { 2 } else { seen.len() as u32 }, 1];
     let arrives = now_s.is_multiple_of(timeout_s) && !(router == LOSSY && now_s.is_multiple_of(300));
     arrives.then(|| set(10, [header, set(2, template), set(256, records.collect())].concat()))
 }
@@ -70,8 +96,14 @@ fn export(router: u32, now_s: u32) -> Option<Vec<u32>> {
 /// Runs a capture of all exports through a recipe.
 fn decode(recipe: &Recipe, seconds: Range<u32>, options: &[&str]) -> String {
     let mut file = vec![0xa1b2_c3d4, 0x0002_0004, 0, 0, 65_535, 101];
-    for (now_s, router) in seconds.step_by(60).flat_map(|now_s| (EDGE..=LONG_TIMEOUT).map(move |it| (now_s, it))) {
-        let Some(message) = export(router, now_s) else { continue };
+    let first_s = seconds.start;
+    let arrival_s = |sent_s: u32, router| match (sent_s - first_s) % HOUR_S {
+        past_s @ 1200..2100 if router == RELAYED => sent_s + 2100 - past_s,
+        _ => sent_s,
+    };
+    let round = |sent_s| (EDGE..=SOFTFLOWD).map(move |router| (arrival_s(sent_s, router), sent_s, router));
+    for (now_s, sent_s, router) in BTreeSet::from_iter(seconds.step_by(60).flat_map(round)) {
+        let Some(message) = export(router, first_s, sent_s) else { continue };
         let bytes = 28 + 4 * message.len() as u32;
         let ip = [0x4500_0000 | bytes, 0, 0x4011_0000, 0x0a00_0000 | router, 0x7f00_0001];
         let udp = [5000 << 16 | u32::from(recipe.port(2055)), (bytes - 20) << 16];
@@ -151,14 +183,21 @@ fn check_alerts(start_s: u32) {
     };
     let doubled = started(recipe.replace("max_keys: 100000", "max_keys: 100"));
     assert!(doubled.len() == 2 && doubled.iter().all(|alert| alert["may_count_twice"] == true), "{doubled:?}");
-    // The very first record is a copy, which nothing can show yet.
-    let (alerts, early): (Vec<_>, Vec<_>) = started(recipe.replace("# external:", EXTERNAL))
-        .into_iter()
-        .partition(|alert| alert["max_doubled_bytes"].is_null());
-    assert!(early.len() == 1 && early[0]["dst_addr"] == "192.0.2.5", "{early:?}");
+    let alerts = started(recipe.replace("# external:", EXTERNAL));
     assert!(alerts.len() == 1 && alerts[0]["may_count_twice"].is_null(), "{alerts:?}");
     let flood = (alerts[0]["dst_addr"].as_str().unwrap().to_owned(), alerts[0]["bits_per_s"].as_f64().unwrap());
     assert_true(&[flood], &[("192.0.2.6", 1500)]);
+}
+
+fn check_bills(start_s: u32) {
+    let output = decode(&Recipe::install("traffic-per-customer"), start_s..start_s + 600, &[]);
+    let rows =
+        Vec::from_iter(output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["payload"].take()));
+    for (router, megabits) in (MPLS..=SOFTFLOWD).map(|router| (router, 50)).chain([(EDGE, 600)]) {
+        let own =
+            rows.iter().filter(|row| row["exporter"] == format!("10.0.0.{router}") && row["dst_customer"] == "Acme");
+        assert_eq!(own.filter_map(|row| row["bytes"].as_u64()).sum::<u64>(), megabits * 125_000 * 600, "{router}");
+    }
 }
 
 fn check_history(hour: &Range<u32>) {
@@ -174,6 +213,15 @@ fn check_history(hour: &Range<u32>) {
     assert_true(&summed("traffic/src_as", "src_as", "exporter"), &BY_AS);
     assert_true(&summed("traffic/in_if", "in_if", "exporter == 10.0.0.1"), &[("1", 600), ("2", 100)]);
     assert_true(&summed("traffic/out_if", "out_if", "exporter == 10.0.0.1"), &[("1", 100), ("2", 600)]);
+    for router in [MPLS, NAT, RELAYED, KEPT_START, OUT_COUNTERS, SOFTFLOWD] {
+        let filter = format!("exporter == 10.0.0.{router} and not in_copy");
+        let range = ["--since", &stamp(hour.start), "--until", &stamp(hour.end), "--every", "5m", "--spread", "5m"];
+        let rows = search(&engine, &[&["flows/#", "--where", &filter, "--sum", "bytes"][..], &range].concat());
+        let is_flat = |row: &Value| (49e6..52e6).contains(&(row["bytes"].as_f64().unwrap() * 8.0 / 300.0));
+        assert!(rows.len() == 12 && rows.iter().all(is_flat), "{router}: {rows:?}");
+    }
+    let lossy = search(&engine, &["flows/#", "--since", "3h", "--where", "lost_flows", "--by", "exporter"]);
+    assert!(lossy.len() == 1 && lossy[0]["exporter"] == format!("10.0.0.{LOSSY}"), "{lossy:?}");
 
     let Some(mut browser) = open("figures_are_true_or_name_the_cause", &engine, "") else { return };
     assert_true(&table(&mut browser, "explore?topic=traffic/src_as&by=src_as&unit=bits", &longer), &BY_AS);
@@ -183,10 +231,21 @@ fn check_history(hour: &Range<u32>) {
     assert!(truth.iter().all(|(link, _)| !find(&links, link).0.contains('⚠')), "{links:?}");
     assert_true(&table(&mut browser, "explore?by=src_as&unit=bits", hour), &BY_AS);
     let first = table(&mut browser, "links?", &(hour.start - 300..hour.end));
-    assert!(find(&first, "10.0.0.1 1 in").0.contains("early copies"), "{first:?}");
-    let routers = table(&mut browser, "explore?topic=traffic/in_if&by=exporter&unit=bits", hour);
+    assert!(find(&first, "10.0.0.1 1 in").0.contains("unmatched copies"), "{first:?}");
+    let routers =
+        table(&mut browser, "explore?topic=traffic/in_if&by=exporter&unit=bits&where=exporter+in+10.0.0.0/29", hour);
     for (router, cause) in [(LOSSY, "lost exports"), (WITHOUT_RATE, "sampling rate"), (LONG_TIMEOUT, "long flows")] {
         assert!(find(&routers, &format!("10.0.0.{router}")).0.contains(cause), "{cause}: {routers:?}");
+    }
+    let view = "explore?topic=traffic/in_if&by=exporter&unit=bits&where=exporter+in+{10.0.0.7,10.0.0.8/29}";
+    let others = table(&mut browser, view, hour);
+    for router in MPLS..=SOFTFLOWD {
+        let (text, _) = find(&others, &format!("10.0.0.{router}"));
+        match router {
+            ONE_SIDED => assert!(text.contains("unmatched copies"), "{text}"),
+            RELAYED => assert!(text.contains("late exports"), "{text}"),
+            _ => assert!(!text.contains('⚠'), "{text}"),
+        }
     }
     engine.drain().assert_balanced();
 }
@@ -214,7 +273,8 @@ fn check_clickhouse(hour: &Range<u32>) {
     // The last query has a row for each router, and a column for each cause.
     let doubts = run_file(&server, &recipe, "queries.sql").pop().unwrap();
     let causes = doubts.lines().map(|row| row.split('\t').skip(2).position(|count| count != "0"));
-    assert_eq!(Vec::from_iter(causes), [None, None, None, Some(3), Some(1), Some(2)], "{doubts}");
+    let found = Vec::from_iter((EDGE..).zip(causes).filter_map(|(router, cause)| Some((router, cause?))));
+    assert_eq!(found, [(LOSSY, 3), (WITHOUT_RATE, 1), (LONG_TIMEOUT, 2), (ONE_SIDED, 4)], "{doubts}");
 }
 
 #[test]
@@ -222,6 +282,7 @@ fn figures_are_true_or_name_the_cause() {
     let end_s = UNIX_EPOCH.elapsed().unwrap().as_secs() as u32 / 300 * 300 - 1200;
     let hour = end_s - HOUR_S..end_s;
     check_alerts(hour.start);
+    check_bills(hour.start);
     check_clickhouse(&hour);
     check_history(&hour);
 }

@@ -10,7 +10,7 @@ use eventstream_record::value::{FieldId, Record, Value};
 use crate::added::AddedFields;
 use crate::spec::Spec;
 
-pub(crate) const DECLARED: [Declaration; 3] = [
+pub(crate) const DECLARED: [Declaration; 6] = [
     (
         "lost_flows",
         Kind::Number,
@@ -22,9 +22,20 @@ pub(crate) const DECLARED: [Declaration; 3] = [
         "With `mark_doubts`: the seconds of a flow that exceeds a `spread`. Only a sample has it.",
     ),
     (
+        "late_seconds",
+        Kind::Number,
+        "With `mark_doubts`: the delay of a flow that arrived too late for a `spread`. Only a sample has it.",
+    ),
+    (
+        "in_doubt_bytes",
+        Kind::Number,
+        "With `mark_doubts`: adds up to the bytes that a sum with `not in_copy` may count twice, or miss.",
+    ),
+    ("out_doubt_bytes", Kind::Number, "With `mark_doubts`: the same for `not out_copy`."),
+    (
         "doubled_bytes",
         Kind::Number,
-        "With `mark_doubts`, in an interface's first minutes: the total of its earlier, unmarked copies. Do not sum it.",
+        "With `mark_doubts`: the total of an interface's unmarked copies in the last two minutes. Do not sum it.",
     ),
 ];
 
@@ -44,6 +55,7 @@ pub(crate) struct Sample {
 pub(crate) struct Doubts {
     lost_flows: FieldId,
     long_duration: FieldId,
+    late_seconds: FieldId,
     /// `delta_start`, `start` and `end`.
     times: [FieldId; 3],
     /// The shortest `spread`, plus 5 % for routers whose active timeout equals it.
@@ -57,16 +69,16 @@ impl Doubts {
             return Ok(None);
         }
         let failed = |message| SpecError::new("mark_doubts", message);
-        let [lost_flows, long_duration, doubled_bytes] =
+        let [lost_flows, long_duration, late_seconds, set_by_marks @ ..] =
             DECLARED.map(|(name, kind, _)| schema.declare(name, kind).map_err(failed));
-        // The marks set this one.
-        doubled_bytes?;
+        set_by_marks.into_iter().try_for_each(|field| field.map(drop))?;
         let [delta_start, start, end] =
             ["delta_start", "start", "end"].map(|name| schema.resolve(name).map_err(failed));
         let spread = spec.summaries.iter().filter_map(|summary| summary.spread).min();
         Ok(Some(Self {
             lost_flows: lost_flows?,
             long_duration: long_duration?,
+            late_seconds: late_seconds?,
             times: [delta_start?.0, start?.0, end?.0],
             duration_max_ns: spread.map_or(i64::MAX, |spread| (spread.as_nanos() * 21 / 20) as i64),
         }))
@@ -79,12 +91,13 @@ impl Doubts {
         }
         match sample.skip_count.checked_sub(1) {
             Some(count) => sample.skip_count = count,
-            None => self.examine((flow, fields), sample, now_ns / SECOND_NS),
+            None => self.examine((flow, fields), sample, now_ns),
         }
     }
 
     #[cold]
-    fn examine(&self, (flow, fields): (&impl Record, &mut AddedFields), sample: &mut Sample, second: i64) {
+    fn examine(&self, (flow, fields): (&impl Record, &mut AddedFields), sample: &mut Sample, now_ns: i64) {
+        let second = now_ns / SECOND_NS;
         let examined_count = if second == sample.second { sample.examined_count.saturating_add(1) } else { 1 };
         *sample =
             Sample { skip_count: if examined_count < FIRST_FLOWS { 0 } else { STRIDE - 1 }, second, examined_count };
@@ -93,6 +106,10 @@ impl Doubts {
             end.zip(delta_start.or(start)).map_or(0, |(end_ns, start_ns)| end_ns.saturating_sub(start_ns));
         if duration_ns > self.duration_max_ns {
             fields.set(self.long_duration, Value::Unsigned((duration_ns as u64).div_ceil(SECOND_NS as u64)));
+        }
+        let delay_ns = end.map_or(0, |end_ns| now_ns.saturating_sub(end_ns));
+        if delay_ns > self.duration_max_ns {
+            fields.set(self.late_seconds, Value::Unsigned((delay_ns / SECOND_NS) as u64));
         }
     }
 }

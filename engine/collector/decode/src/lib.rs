@@ -15,6 +15,7 @@
 #![warn(missing_docs, unreachable_pub)]
 
 mod added;
+mod address_marks;
 mod aggregation;
 mod counts;
 mod doubts;
@@ -40,8 +41,8 @@ pub use aggregation::{Aggregation, Merger, Partial};
 pub use counts::{Counter, Counts, Dropped, LOOKUPS_MAX, Totals, Undecodable};
 pub use event_fields::FieldType;
 pub use flow::{
-    ColdPath, DefaultRate, Element, ElementType, ExporterInfo, Exporters, FlowFormat, FlowLimits, HeldData, OptionInfo,
-    OptionKey, SavedFlow, SavedSequence, Template, TemplateField,
+    ColdPath, DefaultRate, Element, ElementType, ExporterInfo, Exporters, FlowFormat, FlowLimits, HeldData, LongFlow,
+    OptionInfo, OptionKey, SavedFlow, SavedSequence, Template, TemplateField,
 };
 pub use frames::{FRAME_HEADER_BYTES, events};
 pub use percentile::Percentile;

@@ -15,11 +15,12 @@ use eventstream_record::schema::{Phase, Schema, Warnings};
 use eventstream_record::summary::Reversal;
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::{Address, FieldId, Flag, Record, SOURCE, Value};
-use eventstream_record::vocabulary::FLOW_MARKS;
+use eventstream_record::vocabulary::{ADDRESS_MARKS, FLOW_MARKS};
 
 use crate::added::AddedFields;
+use crate::address_marks::{AddressCredits, Report};
 use crate::counts::Counts;
-use crate::flow::{MonitorCache, Overlap};
+use crate::flow::{Exporters, FIELDS, Originals, Overlap, PathCache};
 use crate::spec::Spec;
 
 /// Time with only internal flows after which `external` no longer counts as matching.
@@ -42,14 +43,34 @@ pub(crate) struct Marks {
     pub(crate) phase: Phase,
     /// In the order of [`FLOW_MARKS`].
     outputs: [FieldId; FLOW_MARKS.len()],
-    /// Only with `mark_doubts`.
-    doubled_bytes: Option<FieldId>,
+    /// `src_uncounted` and `dst_uncounted`, if a filter needs them.
+    address_outputs: Option<[FieldId; 2]>,
+    /// With `mark_doubts`: `in_doubt_bytes`, `out_doubt_bytes` and `doubled_bytes`.
+    doubts: Option<[FieldId; 3]>,
+    addresses: [FieldId; 2],
+    /// For each of these, the fields that only a lookup by it can set.
+    looked_up: [Vec<FieldId>; 2],
     bytes: FieldId,
+    sampling_rate: FieldId,
+    discarded: FieldId,
     exporter: FieldId,
     direction: FieldId,
     interfaces: [FieldId; 2],
     edge: Edge,
     warnings: Arc<Warnings>,
+}
+
+/// One agent's knowledge of earlier records.
+pub(crate) struct Evidence {
+    paths: PathCache,
+    credits: Option<AddressCredits>,
+}
+
+impl Evidence {
+    pub(crate) fn new(marks: Option<&Marks>, exporters: &Exporters) -> Self {
+        let credits = marks.and_then(|marks| marks.address_outputs).map(|_| AddressCredits::new());
+        Self { paths: PathCache::new(exporters), credits }
+    }
 }
 
 impl Edge {
@@ -81,11 +102,30 @@ impl Marks {
         for (output, (name, kind, _)) in outputs.iter_mut().zip(FLOW_MARKS) {
             *output = schema.declare(name, kind).map_err(failed)?;
         }
+        let mut filters = spec.summaries.iter().flat_map(|summary| &summary.filter).chain(&spec.filter);
+        let mut address_outputs = None;
+        if filters.any(|text| text.contains("_uncounted")) {
+            let [source, destination] = ADDRESS_MARKS.map(|(name, kind, _)| schema.declare(name, kind).map_err(failed));
+            address_outputs = Some([source?, destination?]);
+        }
+        let name = |field: FieldId| schema.fields[field].0.as_str();
+        let looked_up = ["src_addr", "dst_addr"].map(|address| {
+            let outputs = schema.lookup_keys.iter().filter(|(_, key)| name(*key) == address).map(|(field, _)| *field);
+            outputs.filter(|&field| FIELDS.iter().all(|built_in| built_in.0 != name(field))).collect()
+        });
         let mut field = |name| schema.resolve(name).map(|found| found.0).map_err(failed);
         Ok(Some(Self {
             phase: Phase::Summaries,
             outputs,
-            doubled_bytes: spec.mark_doubts.then(|| field("doubled_bytes")).transpose()?,
+            address_outputs,
+            doubts: match spec.mark_doubts {
+                true => Some([field("in_doubt_bytes")?, field("out_doubt_bytes")?, field("doubled_bytes")?]),
+                false => None,
+            },
+            addresses: [field("src_addr")?, field("dst_addr")?],
+            looked_up,
+            sampling_rate: field("sampling_rate")?,
+            discarded: field("discarded")?,
             bytes: field("bytes")?,
             exporter: field("exporter")?,
             direction: field("direction")?,
@@ -99,7 +139,8 @@ impl Marks {
     ///
     /// If possible, it follows the input's filter, because a flow is no copy if that drops its original.
     pub(crate) fn schedule(&mut self, schema: &mut Schema) {
-        let outputs = self.outputs.iter().chain(&self.doubled_bytes);
+        let outputs =
+            self.outputs.iter().chain(self.address_outputs.iter().flatten()).chain(self.doubts.iter().flatten());
         self.phase = outputs.map(|&field| schema.first_use(field)).fold(self.phase, Phase::min);
         (0..schema.fields.len()).for_each(|field| schema.use_in(field, self.phase));
     }
@@ -114,26 +155,25 @@ impl Marks {
     pub(crate) fn run(
         &self,
         (base, fields): (&impl Record, &mut AddedFields),
-        monitors: &mut MonitorCache,
+        evidence: &mut Evidence,
         now_ns: i64,
         counts: &mut Counts,
     ) {
         let flow = fields.on(base);
         let exporter = address(flow.get(self.exporter));
-        let (mut is_copy, mut doubled_bytes) = ([false; 2], 0);
-        // Juniper's direction 255 is neither ingress nor egress.
-        if let Value::Unsigned(direction @ 0..=1) = flow.get(self.direction) {
-            let indices = self.interfaces.map(|field| number(flow.get(field)) as u32);
-            let source = address(base.get(SOURCE));
-            // A probe such as softflowd reports its only interface on both sides.
-            for side in (0..2).filter(|&side| indices[side] != 0 && indices[0] != indices[1]) {
-                let (key, is_own) = ((exporter, indices[side], side == 1), side as u64 == direction);
-                match monitors.observe((source, key), is_own, || number(base.measure(self.bytes)), now_ns, counts) {
-                    Overlap::None => {}
-                    Overlap::Copy => is_copy[side] = true,
-                    Overlap::Early(bytes) => doubled_bytes = bytes,
-                }
+        let rate = || number(base.get(self.sampling_rate));
+        let mut is_copy = [false; 2];
+        let mut overlap = Overlap::default();
+        let mut bytes = 1.0;
+        let place = self.place(&flow);
+        if let Some((direction, [input, output])) = place {
+            // Dropped traffic never reaches an egress monitor.
+            if direction == 1 || base.get(self.discarded).is_absent() {
+                bytes = number(base.measure(self.bytes)).max(1) as f64;
             }
+            let key = (address(base.get(SOURCE)), (exporter, input, output));
+            overlap = evidence.paths.observe(key, direction, bytes, || rate() as f64, now_ns, counts);
+            is_copy[1 - direction] = !matches!(overlap.originals, Originals::Missing);
         }
         let is_external = self.external_sides(&flow, exporter, now_ns);
         let is_uncounted = match (is_external, &self.edge) {
@@ -141,13 +181,53 @@ impl Marks {
             ([_, true], _) => is_copy[1],
             _ => true,
         };
+        if let Some((outputs, credits)) = self.address_outputs.zip(evidence.credits.as_mut()) {
+            let is_internal = is_external == [false; 2] && !matches!(self.edge, Edge::Unknown(_));
+            let report = place.filter(|_| !is_internal && base.get(self.discarded).is_absent()).map(
+                |(direction, interfaces)| Report {
+                    interfaces,
+                    exporter,
+                    direction,
+                    bytes: bytes as f32,
+                    originals: overlap.originals,
+                    is_sampled_copy: is_uncounted && rate() > 1,
+                    now_ns,
+                },
+            );
+            for (side, field) in outputs.into_iter().enumerate() {
+                let is_repeated = |report| {
+                    let is_listed = self.looked_up[side].iter().any(|&field| !fields.on(base).get(field).is_absent());
+                    credits.is_repeated(report, side, address(base.get(self.addresses[side])), is_listed)
+                };
+                if report.as_ref().map_or(is_internal || is_copy[0], is_repeated) {
+                    fields.set(field, Value::Bool(true));
+                }
+            }
+        }
         let marks = [is_copy[0], is_copy[1], is_external[0], is_external[1], is_uncounted];
         for (&field, _) in self.outputs.iter().zip(marks).filter(|(_, is_set)| *is_set) {
             fields.set(field, Value::Bool(true));
         }
-        if let Some(field) = self.doubled_bytes.filter(|_| doubled_bytes > 0) {
-            fields.set(field, Value::Unsigned(doubled_bytes));
+        if overlap.own_doubt_bytes + overlap.other_doubt_bytes > 0.0
+            && let Some((doubts, (direction, _))) = self.doubts.zip(place)
+        {
+            let outputs = [doubts[direction], doubts[1 - direction], doubts[2]];
+            let amounts = [overlap.own_doubt_bytes, overlap.other_doubt_bytes, overlap.doubled_bytes];
+            for (field, bytes) in outputs.into_iter().zip(amounts).filter(|(_, bytes)| *bytes >= 1.0) {
+                fields.set(field, Value::Unsigned(bytes.round() as u64));
+            }
         }
+    }
+
+    /// Returns the direction and the interfaces of a record that the other direction may report too.
+    #[inline(always)]
+    fn place(&self, flow: &impl Record) -> Option<(usize, [u32; 2])> {
+        // Juniper's direction 255 is neither ingress nor egress.
+        let Value::Unsigned(direction @ 0..=1) = flow.get(self.direction) else { return None };
+        let input = flow.get(self.interfaces[0]);
+        let indices = [number(input) as u32, number(flow.get(self.interfaces[1])) as u32];
+        // A probe such as softflowd reports its only interface on both sides.
+        (indices[0] != indices[1] || input.is_absent()).then_some((direction as usize, indices))
     }
 
     /// Returns whether the input and the output interface are external, and notices if the edge is in doubt.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use eventstream_record::canonical::with_utf8;
 use eventstream_record::json::{JsonError, Scanner};
 use eventstream_record::scan::trim_line;
-use eventstream_record::value::{Address, Record};
+use eventstream_record::value::{Address, FieldId, Flag, Record};
 
 use self::adder::Adder;
 use self::sampler::Sampler;
@@ -457,6 +457,10 @@ impl Sink for Output<'_> {
     #[inline(always)]
     fn counts(&mut self) -> &mut Counts {
         &mut self.stages.counts
+    }
+
+    fn warn(&self, field: FieldId, flag: Flag) {
+        self.stages.plan.schema.warnings.set(field, flag);
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use eventstream_record::schema::{Declaration, Kind};
 use eventstream_record::summary;
-use eventstream_record::vocabulary::{FLOW_MARKS, decoded_kind};
+use eventstream_record::vocabulary::{ADDRESS_MARKS, FLOW_MARKS, decoded_kind};
 
 use crate::{doubts, flow, statsd, syslog, text};
 
@@ -91,7 +91,7 @@ fn page() -> String {
         section(
             "flow",
             "One record per [flow](../flows.md) or sampled packet.",
-            &[&flow::DECLARED, &FLOW_MARKS, &doubts::DECLARED],
+            &[&flow::DECLARED, &FLOW_MARKS, &ADDRESS_MARKS, &doubts::DECLARED],
         ),
         section("statsd", statsd_text, &[&statsd::DECLARED, &statsd::TIMER_DECLARED, OPTIONAL_STATISTICS, WINDOW]),
         section("Summary rows", summary_text, &[WINDOW, SUMMARY]),

@@ -249,6 +249,7 @@ pub enum Flag {
     CopiesSummed,
     CopiesUnmarked,
     SeveralRouters,
+    OutCountersDiffer,
 }
 
 impl Flag {

@@ -12,12 +12,12 @@ pub const FLOW_MARKS: [Declaration; 5] = [
     (
         "in_copy",
         Kind::Any,
-        "With `mark_copies`: `true` in an egress record if `in_if` has ingress records, and is not `out_if`.",
+        "With `mark_copies`: `true` in an egress record if the ingress records of `in_if` report its traffic.",
     ),
     (
         "out_copy",
         Kind::Any,
-        "With `mark_copies`: `true` in an ingress record if `out_if` has egress records, and is not `in_if`.",
+        "With `mark_copies`: `true` in an ingress record if the egress records of `out_if` report its traffic.",
     ),
     ("in_external", Kind::Any, "`true` if `external` matches the input interface."),
     ("out_external", Kind::Any, "`true` if `external` matches the output interface."),
@@ -26,6 +26,12 @@ pub const FLOW_MARKS: [Declaration; 5] = [
         Kind::Any,
         "`true` if totals should omit the record: it is a copy, or `external` matches neither interface.",
     ),
+];
+
+/// The marks for sums by address. An input adds them only if one of its filters names one.
+pub const ADDRESS_MARKS: [Declaration; 2] = [
+    ("src_uncounted", Kind::Any, "Like `uncounted`, for sums by sender. Only if a `where` of the input needs it."),
+    ("dst_uncounted", Kind::Any, "Like `uncounted`, for sums by recipient. Only if a `where` of the input needs it."),
 ];
 
 pub(crate) fn is_flow_mark(name: &str) -> bool {

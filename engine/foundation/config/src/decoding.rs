@@ -99,15 +99,13 @@ settings! {
         pub default_sampling_rates: Vec<ExporterRate> => list(1024, "rates", section()), sparse, only(FLOW);
         /// Sampling rate of all flows, regardless of what their exporter reports.
         pub override_sampling_rate: Option<u32> => optional(SAMPLING_RATE), only(FLOW);
-        /// Whether flows are shifted by the difference between their header's time and their arrival, if that exceeds a
-        /// minute.
+        /// Whether the times of flows are corrected if their exporter's clock has a steady offset of more than a minute.
         pub correct_clocks: bool = false => Boolean, sparse, only(FLOW);
-        /// Whether flows get the fields `in_copy`, `out_copy` and `uncounted`. An interface counts as monitored in a
-        /// direction until it has had no such record for 35 minutes, or for 10 in which others reported its traffic.
-        /// With a data directory, that survives restarts. An input tracks four directions of interfaces for each of its
-        /// `max_templates`, between 16,384 and 262,144.
+        /// Whether flows get the fields `in_copy`, `out_copy` and `uncounted`. A record is a copy while the other
+        /// direction's records carry at least half the recent volume between its interfaces. An input tracks four
+        /// interfaces or pairs of them for each of its `max_templates`, between 16,384 and 262,144.
         pub mark_copies: bool = false => Boolean, sparse, only(FLOW);
-        /// Whether flows get `lost_flows`, `long_duration` and `doubled_bytes`, which explain doubtful figures.
+        /// Whether flows get the fields that explain doubtful figures, such as `lost_flows` and `in_doubt_bytes`.
         pub mark_doubts: bool = false => Boolean, sparse, only(FLOW);
         /// Filter for the interfaces at the edge of your network, such as `in_if_description contains "transit"`, or
         /// `none` if other inputs have them. Write it for `in_if`; it applies to `out_if` too. Implies `mark_copies`.
@@ -126,6 +124,7 @@ settings! {
             => optional(range(0, 1 << 30, "bytes")).or(FlowLimits::default().max_held_bytes), only(FLOW);
         /// Number of flows whose running totals are remembered, in 57 bytes each. Set it to three times the number of such
         /// concurrent flows. `refused.flows` and `refused.flows_before_crash` count the records that may count twice.
+        /// A second table remembers the last report of as many long flows, in 24 bytes each.
         pub max_flows: Option<usize>
             => optional(range(16, 16_000_000, "flows")).or(FlowLimits::default().max_flows), only(FLOW);
         /// Interval at which statsd series are published, in milliseconds.

@@ -1,9 +1,9 @@
 //! One agent's copy of the exporters that it has seen. A hit takes no lock, and a miss goes through the cold path.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 use eventstream_record::amount::Rate;
 use eventstream_record::time::SECOND_NS;
@@ -12,6 +12,7 @@ use foldhash::HashMap;
 use super::drops::{self, DropKey};
 use super::held::HeldSet;
 use super::layout::{Layout, Slot};
+use super::long_flows::LongFlows;
 use super::losses::Losses;
 use super::options::{Announcement, DOMAIN, Setting};
 use super::rates::{DefaultRate, Rates, combine};
@@ -36,6 +37,8 @@ pub(super) struct Cache {
     default_rate: Option<u32>,
     /// The template that is being read.
     pub(super) incoming: Template,
+    /// Loaded for the first long flow.
+    pub(super) long_flows: OnceLock<Option<Arc<LongFlows>>>,
 }
 
 /// One source port of an exporter.
@@ -43,7 +46,7 @@ pub(super) struct Cache {
 pub(super) struct CachedExporter {
     origin: Origin,
     shared: Arc<Exporter>,
-    session: Arc<Session>,
+    pub(super) session: Arc<Session>,
     pub(super) default_rate: Rate,
     /// Ordered by id.
     pub(super) templates: Vec<(u16, Box<CachedTemplate>)>,
@@ -83,6 +86,7 @@ impl Cache {
             default_rates: settings.default_sampling_rates.clone(),
             default_rate: settings.default_sampling_rate,
             incoming: Template { fields: Vec::with_capacity(FIELDS_MAX + 1), ..Template::default() },
+            long_flows: OnceLock::new(),
         }
     }
 
@@ -96,6 +100,7 @@ impl Cache {
                 self.indices.clear();
                 self.slots.clear();
                 self.exporters.clear();
+                self.long_flows.take();
             });
         }
     }
@@ -161,8 +166,9 @@ impl Cache {
         count.into_iter().for_each(|count| exporter.losses.note_message(count));
         let observe_locked = || {
             let mut sequences = exporter.shared.sequences();
-            let (lost, is_split) = (sequences.lost, sequences.observe(port, message, cursor.pause_ms));
-            exporter.losses.unreported += sequences.lost.wrapping_sub(lost) as i64 as f32;
+            let lost = sequences.certain_loss(port);
+            let is_split = sequences.observe(port, message, cursor.pause_ms);
+            exporter.losses.unreported += sequences.certain_loss(port).wrapping_sub(lost) as i64 as f32;
             is_split
         };
         if !message.advance(&exporter.session) && self.shared.cold(observe_locked) {
@@ -335,7 +341,7 @@ impl CachedExporter {
     }
 
     /// Returns a number that identifies this run of the exporting process, also after the engine restarts.
-    fn seed(&self) -> u64 {
+    pub(super) fn seed(&self) -> u64 {
         let ExporterKey { source, format, domain, .. } = self.origin.key;
         let (port, reboot_ns) = (self.session.first_port.load(Relaxed), self.session.reboot_ns.load(Relaxed));
         let words = [(source.0 >> 64) as u64, source.0 as u64, format as u64, domain.into(), port.into()];

@@ -21,9 +21,7 @@ pub(super) const IDLE_NS: i64 = 600 * SECOND_NS;
 impl Store {
     /// Returns whether anything was removed.
     pub(super) fn expire(&mut self, now_ns: i64) -> bool {
-        let counts = |store: &Self| {
-            [&store.exporter_quota, &store.template_quota, &store.port_quota, &store.monitor_quota].map(Quota::count)
-        };
+        let counts = |store: &Self| [&store.exporter_quota, &store.template_quota, &store.port_quota].map(Quota::count);
         let before = counts(self);
         self.remove_unused(now_ns);
         self.recount();
@@ -31,7 +29,7 @@ impl Store {
             self.recount();
         }
         self.remove_unused_interfaces();
-        self.remove_unused_monitors(now_ns);
+        self.remove_unused_paths(now_ns);
         before != counts(self)
     }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::Address;
 
+use super::long_flows::LongFlows;
 use super::store::Store;
 use super::totals::FlowTable;
 use crate::counts::Counts;
@@ -28,7 +29,7 @@ pub struct FlowLimits {
     pub max_templates: usize,
     /// Maximum size of the data that waits for templates. One exporter may use a quarter of it.
     pub max_held_bytes: usize,
-    /// Number of flows whose running totals are remembered.
+    /// Number of flows whose running totals are remembered, and of long flows whose last report is.
     pub max_flows: usize,
 }
 
@@ -44,6 +45,8 @@ pub struct Exporters {
     store: Arc<Mutex<Store>>,
     /// Changes when something is removed, which invalidates the caches.
     pub(super) generation: Arc<AtomicU64>,
+    /// The same for the paths between interfaces, which expire far more often.
+    pub(super) path_generation: Arc<AtomicU64>,
     /// Changes with the names of interfaces.
     pub(super) interface_version: Arc<AtomicU64>,
     due_ns: Arc<AtomicI64>,
@@ -62,8 +65,8 @@ impl Exporters {
         let mut store = Store::default();
         store.set_limits(limits);
         let due_ns = store.held.due_ns.clone();
-        let (generation, interface_version) = Default::default();
-        Self { store: Arc::new(Mutex::new(store)), generation, interface_version, due_ns, cold_path }
+        let (generation, path_generation, interface_version) = Default::default();
+        Self { store: Arc::new(Mutex::new(store)), generation, path_generation, interface_version, due_ns, cold_path }
     }
 
     #[cold]
@@ -95,6 +98,7 @@ impl Exporters {
         let mut store = self.lock();
         if store.limits.max_flows != limits.max_flows {
             store.flows = store.flows.take().map(|old| Arc::new(FlowTable::new(limits.max_flows, &old.save())));
+            store.long_flows = store.long_flows.take().map(|old| LongFlows::new(limits.max_flows, &old.save()));
             self.generation.fetch_add(1, Relaxed);
         }
         store.set_limits(limits);
@@ -132,6 +136,7 @@ impl Exporters {
             self.interface_version.fetch_add(1, Relaxed);
             self.generation.fetch_add(1, Relaxed);
         }
+        self.path_generation.fetch_add(1, Relaxed);
         counts
     }
 

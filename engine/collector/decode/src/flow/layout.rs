@@ -6,6 +6,7 @@ use eventstream_record::value::Address;
 
 use super::FlowFormat;
 use super::drops::DROP_KINDS;
+use super::long_flows::DurationTest;
 use super::template::{Template, VARIABLE, content};
 use super::totals::Repetition;
 
@@ -71,7 +72,7 @@ pub(super) enum Slot {
     Start, End, DurationMs, DurationUs, BootTime, Sampler, Interval, PacketInterval, PacketSpace, SampleSize,
     Population, Probability, Frame, FrameBytes, IpPacket, IpBytes, Ipv6PayloadBytes, TimeInterval, TimeSpace, Algorithm,
     Selection, LineCard, LinePort, Meter, Process, Point, Vrf, IpVersion, FlowId, EndReason, UdpSrcPort, UdpDstPort,
-    SrcPrefix, DstPrefix, Segment, Application,
+    SrcPrefix, DstPrefix, Segment, Application, OutBytes, OutPackets,
     Icmp6TypeCode, Icmp6Type, Icmp6Code, Forwarding, Dscp, DiscardReason, FirewallEvent, NatEvent,
     NatSrc4, NatDst4, NatSrc6, NatDst6, NatSrcPort, NatDstPort, Configured,
 }
@@ -99,7 +100,7 @@ const ELEMENTS: &[(Slot, &[u16])] = {
         (UdpSrcPort, &[180]), (UdpDstPort, &[181]), (IcmpTypeCode, &[32, 139]), (IcmpType, &[176, 178]),
         (IcmpCode, &[177, 179]), (Icmp6TypeCode, &[139]), (Icmp6Type, &[178]), (Icmp6Code, &[179]),
         (Bytes, &[1, 85, 231, 352, 23, 353, 171]), (Packets, &[2, 86, 298, 24, 172]),
-        (ReverseBytes, &[232]), (ReversePackets, &[299]),
+        (ReverseBytes, &[232]), (ReversePackets, &[299]), (OutBytes, &[23]), (OutPackets, &[24]),
         (InIf, &[10, 252]), (OutIf, &[14, 253]), (SrcAs, &[16]), (DstAs, &[17]), (SrcMac, &[56, 81]),
         (DstMac, &[80, 57]), (Vlan, &[58, 243, 59]), (Direction, &[61]),
         (Start, &[152, 154, 156, 150, 158, 22, 323, 324, 325, 322]),
@@ -160,6 +161,17 @@ impl Spans {
     pub(super) fn range(&self, index: usize) -> std::ops::Range<usize> {
         let (offset, length) = self.spans[index];
         usize::from(offset)..usize::from(offset) + usize::from(length)
+    }
+
+    /// Returns a copy that reads the counters from `OUT_BYTES` and `OUT_PKTS`.
+    #[inline(never)]
+    pub(super) fn with_out_counters(&self) -> Self {
+        let mut copy = self.clone();
+        copy.spans[Slot::Bytes as usize] = self.spans[Slot::OutBytes as usize];
+        if self.has(Slot::OutPackets) {
+            copy.spans[Slot::Packets as usize] = self.spans[Slot::OutPackets as usize];
+        }
+        copy
     }
 
     /// Sets a slot unless it is set already. Datagrams are shorter than 64 KiB, so the positions fit.
@@ -246,6 +258,9 @@ pub(super) struct Layout {
     /// Whether an options record has anything that the decoder uses.
     pub(super) has_known_options: bool,
     pub(super) repetition: Option<Repetition>,
+    pub(super) duration: DurationTest,
+    /// Whether records have both `IN_BYTES` and `OUT_BYTES`, and the configuration does not say what they mean.
+    pub(super) has_out_counters: bool,
     /// One bit for each slot that the template fills.
     slots: u128,
     /// Whether TCP and UDP each have their own port elements.
@@ -308,11 +323,16 @@ impl Layout {
             totals if totals.contains(&true) => Some(Repetition::Totals(totals)),
             _ => (counters[0] == 231 && has(&[Slot::FirewallEvent])).then_some(Repetition::Teardown),
         };
+        let settles_counters = |element: &Element| {
+            element.name == "bytes" || (&*element.name, element.enterprise, element.id) == ("reverse_bytes", 0, 23)
+        };
         let mut fixed: Vec<_> = fields.iter().map(|field| field.2).zip(slots).collect();
         let tail = fixed.split_off(fixed.iter().position(|field| field.0 == VARIABLE).unwrap_or(fixed.len()));
         Self {
             fixed_bytes: walk(&fixed, &[], 0, &mut spans).unwrap_or(0),
             is_fixed: tail.is_empty() && !spans.is_packet && !has_ports_by_protocol,
+            duration: DurationTest::new(&spans, has(&[Slot::DurationMs, Slot::DurationUs])),
+            has_out_counters: counters[0] == 1 && has(&[Slot::OutBytes]) && !configured.iter().any(settles_counters),
             spans,
             tail,
             record_bytes_min: template.record_bytes_min(),

@@ -9,12 +9,14 @@
 //! - **Overload**: beyond a limit in [`FlowLimits`], the sender that holds the most is refused, which is counted.
 
 mod cache;
+mod clock_offset;
 mod drops;
 mod expiry;
 mod exporters;
 mod held;
 mod interfaces;
 mod layout;
+mod long_flows;
 mod losses;
 mod monitors;
 mod netflow;
@@ -32,11 +34,12 @@ mod store;
 mod template;
 mod times;
 mod totals;
+mod volumes;
 
 use std::ops::Range;
 
 use eventstream_record::amount::Rate;
-use eventstream_record::value::Address;
+use eventstream_record::value::{Address, FieldId, Flag};
 use serde::{Deserialize, Serialize};
 
 use self::cache::Cache;
@@ -46,7 +49,9 @@ pub(crate) use self::interfaces::InterfaceCache;
 pub(crate) use self::layout::ELEMENTS_MAX;
 pub use self::layout::{Element, ElementType};
 use self::layout::{Spans, View};
-pub(crate) use self::monitors::{MonitorCache, Overlap};
+use self::long_flows::DurationTest;
+pub use self::long_flows::LongFlow;
+pub(crate) use self::monitors::PathCache;
 pub use self::rates::DefaultRate;
 #[cfg(test)]
 pub(crate) use self::record::DECLARED;
@@ -54,6 +59,7 @@ pub(crate) use self::record::{ElementKeys, FIELDS, Flow, OriginCache};
 pub use self::saved::{ExporterInfo, HeldData, OptionInfo, OptionKey, SavedSequence};
 pub use self::template::{Template, TemplateField};
 pub use self::totals::SavedFlow;
+pub(crate) use self::volumes::{Originals, Overlap, PERIOD_NS};
 use crate::counts::{Counts, Undecodable};
 
 /// The protocol of a flow exporter.
@@ -113,6 +119,7 @@ struct Header {
     sequence: u32,
     export_ms: i64,
     uptime_ms: Option<u32>,
+    arrival_ns: i64,
     /// The correction for the exporter's clock.
     shift_ns: i64,
     /// The number of lost messages that this one stands for.
@@ -132,6 +139,9 @@ pub(crate) trait Sink {
     fn flow(&mut self, flow: &Flow<'_>) -> bool;
 
     fn counts(&mut self) -> &mut Counts;
+
+    /// Raises a warning about a field.
+    fn warn(&self, field: FieldId, flag: Flag);
 }
 
 /// Progress through one datagram.
@@ -185,6 +195,7 @@ pub(crate) struct FlowDecoder {
     /// The spans of a record that has no fixed layout.
     spans: Spans,
     v5: Spans,
+    v5_duration: DurationTest,
     override_rate: Rate,
     reads_interfaces: bool,
     corrects_clocks: bool,
@@ -200,6 +211,7 @@ impl FlowDecoder {
             released: Vec::new(),
             spans: Spans::EMPTY,
             v5: netflow::v5_spans(),
+            v5_duration: DurationTest::new(&netflow::v5_spans(), false),
             override_rate: Rate::whole(settings.override_sampling_rate.unwrap_or(0).into()),
             reads_interfaces: settings.reads_interfaces,
             corrects_clocks: settings.corrects_clocks,
@@ -209,7 +221,11 @@ impl FlowDecoder {
 
     pub(crate) fn start(&mut self, source: Address, port: u16, now_ns: i64) {
         let key = ExporterKey { source, agent: source, ..ExporterKey::default() };
-        self.cursor = Cursor { now_ns, header: Header { key, port, ..Header::default() }, ..Cursor::default() };
+        self.cursor = Cursor {
+            now_ns,
+            header: Header { key, port, arrival_ns: now_ns, ..Header::default() },
+            ..Cursor::default()
+        };
         self.cache.revalidate();
     }
 

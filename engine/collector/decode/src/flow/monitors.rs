@@ -1,184 +1,177 @@
-//! Learns in which directions each interface of a router is monitored, from the records that it exports.
+//! Keeps the [paths](super::volumes) of each router, and saves which of them are monitored in which direction.
 //!
 //! A router is a sender and an `exporter`, with all of its domains, because a packet can leave by another line card.
 //!
-//! A copy that arrives before its interface's first own record cannot be recognized. The bytes of such records are
-//! remembered for one to two minutes, so that the originals can report how much may have counted twice.
-//!
-//! - **Threads**: agents share each [`Monitor`], and write to an active one at most twice a minute. Its next record
-//!   repairs a lost update. They lock the store only for a new interface, and when a monitor starts or stops.
-//! - **Overload**: an interface beyond the limit has no copies, and its records count as `OptionsRefused`.
+//! - **Threads**: each agent has a [`PathCache`], and locks the store only for a path that is new to it.
+//! - **Overload**: a path beyond the limit has no copies, and its records count as `OptionsRefused`.
 
+use std::hash::BuildHasher;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU64};
 
-use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::Address;
 use foldhash::HashMap;
+use foldhash::quality::FixedState;
 
 use super::store::Store;
+use super::volumes::{Ends, Overlap, Path};
 use super::{ExporterKey, Exporters};
 use crate::counts::{Counter, Counts};
 
-const MINUTE_NS: i64 = 60 * SECOND_NS;
-/// Time without records after which a monitor has stopped. It exceeds the longest common active timeout.
-const SILENT_MINUTES_MAX: i64 = 35;
-/// The same for minutes in which other interfaces have reported traffic that it should have seen.
-const CREDIT_MINUTES: i64 = 10;
+/// Number of refused paths that an agent remembers, so that their records need no lock.
+const REFUSED_MAX: usize = 65_536;
 
-/// An exporter, the index of an interface, and whether the direction is egress.
-pub(super) type MonitorKey<A = Address> = (A, u32, bool);
+/// An exporter, and the input and output interface. An unknown one is 0.
+pub(super) type PathKey = (Address, u32, u32);
 
-/// One direction of one interface.
-#[derive(Debug, Default)]
-pub(super) struct Monitor {
-    /// The minute of its own last record.
-    reported_minute: AtomicI64,
-    /// The minute of the last record about its traffic, from any interface.
-    used_minute: AtomicI64,
-    /// The rest of [`CREDIT_MINUTES`]. 0 if the direction is not monitored.
-    credit: AtomicI64,
-    /// The traffic that other interfaces reported while it was inactive, in `used_minute` and in the minute before.
-    early_bytes: [AtomicU64; 2],
+/// An exporter, the place whose records are originals, and whether they are egress records.
+pub(super) type Monitor<Place> = (IpAddr, Place, bool);
+
+/// Returns a monitor in the form of older versions, which know only its own interface.
+pub(super) fn by_interface(&(exporter, interfaces, is_egress): &Monitor<[u32; 2]>) -> Monitor<u32> {
+    (exporter, interfaces[usize::from(is_egress)], is_egress)
 }
 
-/// The part of a record's traffic on one interface that other records report too.
-#[derive(Default)]
-pub(crate) enum Overlap {
-    #[default]
-    None,
-    /// All of it, because that interface has its own records.
-    Copy,
-    /// Any of it, if these bytes of copies came too early to be marked.
-    Early(u64),
+pub(super) fn by_path(&(exporter, index, is_egress): &Monitor<u32>) -> Monitor<[u32; 2]> {
+    (exporter, if is_egress { [0, index] } else { [index, 0] }, is_egress)
 }
 
-impl Monitor {
-    fn is_active(&self) -> bool {
-        self.credit.load(Relaxed) > 0
-    }
-
-    #[inline]
-    fn overlap(&self, is_own: bool, bytes: impl Fn() -> u64) -> Overlap {
-        let [current, previous] = &self.early_bytes;
-        if is_own {
-            Overlap::Early(current.load(Relaxed).saturating_add(previous.load(Relaxed)))
-        } else if self.is_active() {
-            Overlap::Copy
-        } else {
-            // A router's exports mostly reach one agent, so an estimate needs no locked addition.
-            current.store(current.load(Relaxed).saturating_add(bytes()), Relaxed);
-            Overlap::None
-        }
-    }
-
-    /// Accounts for a record. Returns whether the monitor has started or stopped.
-    #[inline]
-    fn observe(&self, is_own: bool, minute: i64) -> bool {
-        let (silent_minutes, credit) = (minute - self.reported_minute.load(Relaxed), self.credit.load(Relaxed));
-        if silent_minutes == 0 && credit > 0 || !is_own && self.used_minute.load(Relaxed) == minute {
-            return false;
-        }
-        if let elapsed_minutes @ 1.. = minute - self.used_minute.swap(minute, Relaxed) {
-            let last_bytes = self.early_bytes[0].swap(0, Relaxed);
-            self.early_bytes[1].store(if elapsed_minutes == 1 { last_bytes } else { 0 }, Relaxed);
-        }
-        if is_own {
-            self.reported_minute.store(minute, Relaxed);
-        }
-        let credit = match silent_minutes {
-            _ if is_own => CREDIT_MINUTES,
-            ..=SILENT_MINUTES_MAX => (credit - 1).max(0),
-            _ => 0,
-        };
-        (self.credit.swap(credit, Relaxed) > 0) != (credit > 0)
-    }
-}
-
-/// One agent's references to the monitors.
-pub(crate) struct MonitorCache {
+/// One agent's references to the paths.
+pub(crate) struct PathCache {
     shared: Exporters,
     generation: u64,
-    monitors: HashMap<(Address, MonitorKey), Arc<Monitor>>,
+    paths: HashMap<(Address, PathKey), Option<Arc<Path>>>,
+    refused_count: usize,
 }
 
-impl MonitorCache {
+impl PathCache {
     pub(crate) fn new(shared: &Exporters) -> Self {
-        Self { shared: shared.clone(), generation: 0, monitors: HashMap::default() }
+        Self { shared: shared.clone(), generation: 0, paths: HashMap::default(), refused_count: 0 }
     }
 
-    /// Accounts for a record about the traffic of `key`, which `is_own` if it was taken there.
-    #[inline]
+    /// Accounts for a record from the sender and on the path in `key`.
+    #[inline(always)]
     pub(crate) fn observe(
         &mut self,
-        (source, key): (Address, MonitorKey),
-        is_own: bool,
-        bytes: impl Fn() -> u64,
+        key: (Address, PathKey),
+        direction: usize,
+        bytes: f64,
+        rate: impl Fn() -> f64,
         now_ns: i64,
         counts: &mut Counts,
     ) -> Overlap {
-        let Self { shared, generation, monitors } = self;
-        let current = shared.generation.load(Relaxed);
-        if std::mem::replace(generation, current) != current {
-            shared.cold(|| monitors.clear());
+        let generation = self.shared.path_generation.load(Relaxed);
+        if generation != self.generation {
+            self.generation = generation;
+            self.refused_count = 0;
+            let is_current = |path: &Arc<Path>| !path.is_removed.load(Relaxed);
+            self.shared.cold(|| self.paths.retain(|_, path| path.as_ref().is_some_and(is_current)));
         }
-        let observe = |monitor: &Monitor| {
-            if monitor.observe(is_own, now_ns / MINUTE_NS) {
-                shared.with_store(|store| store.version += 1);
-            }
-            monitor.overlap(is_own, &bytes)
+        let found = match self.paths.get(&key) {
+            Some(path) => path.as_deref(),
+            None => self.add(key, now_ns),
         };
-        match monitors.get(&(source, key)) {
-            Some(monitor) => observe(monitor),
-            None => shared.cold(|| {
-                let monitor = shared.lock().monitor(source, key, counts);
-                monitor.map_or(Overlap::None, |monitor| observe(monitors.entry((source, key)).or_insert(monitor)))
-            }),
-        }
+        let Some(path) = found else {
+            counts.count(Counter::OptionsRefused);
+            return Overlap::default();
+        };
+        path.observe(direction, bytes, rate, now_ns)
+    }
+
+    #[cold]
+    fn add(&mut self, key: (Address, PathKey), now_ns: i64) -> Option<&Path> {
+        self.shared.cold(|| {
+            let path = self.shared.lock().path(key.0, key.1, now_ns);
+            if path.is_some() || self.refused_count < REFUSED_MAX {
+                self.refused_count += usize::from(path.is_none());
+                self.paths.insert(key, path);
+            }
+        });
+        self.paths.get(&key)?.as_deref()
+    }
+}
+
+impl Exporters {
+    /// Changes the [`version`](Self::version) if monitors have started or stopped. Call it before the last save.
+    pub fn check_monitors(&self) {
+        self.lock().check_monitors();
     }
 }
 
 impl Store {
-    /// Finds or adds a monitor. Returns `None` if it is beyond the limit.
-    fn monitor(&mut self, source: Address, key: MonitorKey, counts: &mut Counts) -> Option<Arc<Monitor>> {
-        let monitors = &mut self.devices.get_mut(&source)?.monitors;
-        if !monitors.contains_key(&key) && !self.monitor_quota.admit(source, 0) {
-            counts.count(Counter::OptionsRefused);
-            return None;
+    /// Finds or adds a path. Returns `None` if it is beyond the limit.
+    fn path(&mut self, source: Address, key: PathKey, now_ns: i64) -> Option<Arc<Path>> {
+        if let Some(path) = self.devices.get(&source)?.paths.get(&key) {
+            return Some(path.clone());
         }
-        Some(monitors.entry(key).or_default().clone())
+        let mut related = |input, output| self.path(source, (key.0, input, output), now_ns);
+        let ends = match key {
+            (_, 0, 0) => Ends::Neither,
+            (_, _, 0) => Ends::Input { router: related(0, 0)? },
+            (_, 0, output) => Ends::Output { router: related(0, 0)?, inbound: related(output, 0)? },
+            (_, input, output) => Ends::Both([related(input, 0)?, related(0, output)?]),
+        };
+        self.path_quota.admit(source, 0).then_some(())?;
+        // New pairs are too common to save each one at once.
+        self.version += u64::from(!matches!(ends, Ends::Both(_)));
+        let path = Arc::new(Path::new(ends, now_ns));
+        self.devices.get_mut(&source)?.paths.insert(key, path.clone());
+        Some(path)
     }
 
-    /// Returns the active monitors of a sender, which are saved with the first of its exporters.
-    pub(super) fn saved_monitors(&self, key: ExporterKey) -> Vec<MonitorKey<IpAddr>> {
+    fn monitors(&self, source: Address) -> impl Iterator<Item = Monitor<[u32; 2]>> {
+        let paths = self.devices.get(&source).into_iter().flat_map(|device| &device.paths);
+        paths.flat_map(|(&(exporter, input, output), path)| {
+            let directions = (0..2).filter(move |&at| [input, output][at] != 0 && path.has_originals(at));
+            directions.map(move |direction| (exporter.ip(), [input, output], direction == 1))
+        })
+    }
+
+    /// Returns the monitors of a sender, which are saved with the first of its exporters.
+    pub(super) fn saved_monitors(&self, key: ExporterKey) -> Vec<Monitor<[u32; 2]>> {
         let is_first = self.entries.range(..key).next_back().is_none_or(|(other, _)| other.source != key.source);
-        let all = self.devices.get(&key.source).filter(|_| is_first).into_iter().flat_map(|device| &device.monitors);
-        let active = all.filter(|(_, monitor)| monitor.is_active());
-        active.map(|(&(exporter, index, is_egress), _)| (exporter.ip(), index, is_egress)).collect()
+        if is_first { self.monitors(key.source).collect() } else { Vec::new() }
     }
 
     pub(super) fn restore_monitors(
         &mut self,
         source: Address,
-        saved: &[MonitorKey<IpAddr>],
+        saved: &[Monitor<[u32; 2]>],
         now_ns: i64,
         counts: &mut Counts,
     ) {
-        for &(exporter, index, is_egress) in saved {
-            if let Some(monitor) = self.monitor(source, (exporter.into(), index, is_egress), counts) {
-                self.version += u64::from(monitor.observe(true, now_ns / MINUTE_NS));
+        for &(exporter, [input, output], is_egress) in saved {
+            match self.path(source, (exporter.into(), input, output), now_ns) {
+                Some(path) => path.trust(is_egress.into()),
+                None => counts.count(Counter::OptionsRefused),
             }
         }
     }
 
-    pub(super) fn remove_unused_monitors(&mut self, now_ns: i64) {
-        self.monitor_quota.clear();
-        let oldest_minute = now_ns / MINUTE_NS - SILENT_MINUTES_MAX;
-        for (&source, device) in &mut self.devices {
-            device.monitors.retain(|_, monitor| monitor.used_minute.load(Relaxed) >= oldest_minute);
-            device.monitors.keys().for_each(|_| self.monitor_quota.add(source, 0));
+    fn check_monitors(&mut self) {
+        let all = self.devices.keys().flat_map(|source| self.monitors(*source));
+        let hash = all.fold(0, |hash, monitor| FixedState::with_seed(hash).hash_one(monitor));
+        self.version += u64::from(std::mem::replace(&mut self.monitor_hash, hash) != hash);
+    }
+
+    /// Removes the paths without recent records, except those that the others refer to.
+    pub(super) fn remove_unused_paths(&mut self, now_ns: i64) {
+        fn keep(path: &Path) {
+            path.is_removed.store(false, Relaxed);
+            match &path.ends {
+                Ends::Both(interfaces) => interfaces.iter().for_each(|path| keep(path)),
+                Ends::Input { router: next } | Ends::Output { inbound: next, .. } => keep(next),
+                Ends::Neither => {}
+            }
         }
+        self.path_quota.clear();
+        for (&source, device) in &mut self.devices {
+            device.paths.values().for_each(|path| path.is_removed.store(path.is_expired(now_ns), Relaxed));
+            device.paths.values().filter(|path| !path.is_removed.load(Relaxed)).for_each(|path| keep(path));
+            device.paths.retain(|_, path| !path.is_removed.load(Relaxed));
+            device.paths.keys().for_each(|_| self.path_quota.add(source, 0));
+        }
+        self.check_monitors();
     }
 }

@@ -46,7 +46,13 @@ impl FlowDecoder {
             self.cursor.position += V5_RECORD_BYTES;
             self.cursor.remaining -= 1;
             sink.counts().count(Counter::Decoded);
-            if !sink.flow(&self.flow(View { bytes, spans: &self.v5 }, rate)) {
+            let delta;
+            let mut flow = self.flow(View { bytes, spans: &self.v5 }, rate);
+            if self.v5_duration.may_be_long(bytes) {
+                delta = self.cursor.exporter.and_then(|exporter| self.cache.continue_flow(exporter, &flow));
+                flow.delta = delta.as_ref();
+            }
+            if !sink.flow(&flow) {
                 return Some(false);
             }
         }

@@ -199,7 +199,7 @@ fields! { flow;
         delta_reverse_bytes: Number = unsigned(flow.delta(2)),
         /// The new part of `reverse_packets`.
         delta_reverse_packets: Number = unsigned(flow.delta(3)),
-        /// The end of the flow's previous report, if the record has such new parts.
+        /// The end of the flow's previous report, if the record repeats its counters or its `start`.
         delta_start: Time = flow.time(flow.delta.and_then(|delta| delta.start_ns)),
         /// The exact sampling rate, if it is not a whole number.
         sampling_ratio: Number = flow.rate.ratio().map_or(Value::Absent, Value::Float),
@@ -223,6 +223,8 @@ fields! { flow;
         nat_dst_port: Number = flow.number(Slot::NatDstPort),
     }
 }
+
+pub(super) const BYTES: FieldId = Id::bytes as usize;
 
 /// The slots of the numbers that summaries and lookups read most, and that need no conversion.
 static PLAIN_SLOTS: [Option<Slot>; FIELDS.len()] = {
@@ -368,7 +370,7 @@ impl Flow<'_> {
 
     #[inline(always)]
     fn time(&self, sent_ns: Option<i64>) -> Value<'static> {
-        sent_ns.and_then(|sent_ns| sent_ns.checked_add(self.header.shift_ns)).map_or(Value::Absent, Value::Time)
+        sent_ns.map_or(Value::Absent, |ns| Value::Time(if self.header.shift_ns == 0 { ns } else { self.shifted(ns) }))
     }
 
     #[inline(always)]

@@ -3,7 +3,7 @@
 //! Older versions know neither ports nor most scopes. The fields that they read hold the newest port's values, and they
 //! ignore the others. State from them is restored under port 0, which every port may use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::drops::{DROP_KINDS, DropKey};
 use super::held::HeldSet;
 use super::interfaces::Interface;
-use super::monitors::MonitorKey;
+use super::monitors::{Monitor, by_interface, by_path};
 use super::options::{Announcement, IN_IF, SAMPLER, Scope, Setting};
 use super::sequence::{Message, Numbering, Port};
 use super::session::Clock;
@@ -95,7 +95,10 @@ pub struct ExporterInfo {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     interfaces: Vec<Interface>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    monitors: Vec<MonitorKey<IpAddr>>,
+    monitors: Vec<Monitor<u32>>,
+    /// Replaces `monitors`, except in older versions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    paths: Vec<Monitor<[u32; 2]>>,
 }
 
 /// A set that is waiting for its template, in the form in which it passes to the next run.
@@ -149,6 +152,8 @@ struct SavedPort {
     first_port: u16,
     reboot_ns: i64,
     clock: Clock,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clock_offset_ns: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,7 +170,13 @@ struct SavedTemplate {
 impl SavedPort {
     fn new(Port { session, .. }: &Port) -> Self {
         let (first_port, reboot_ns) = (session.first_port.load(Relaxed), session.reboot_ns.load(Relaxed));
-        Self { port: session.port, first_port, reboot_ns, clock: session.clock() }
+        Self {
+            port: session.port,
+            first_port,
+            reboot_ns,
+            clock: session.clock(),
+            clock_offset_ns: session.clock_offset.get(),
+        }
     }
 }
 
@@ -227,12 +238,14 @@ impl ExporterInfo {
             by_port: None,
             interfaces: Vec::new(),
             monitors: Vec::new(),
+            paths: Vec::new(),
         }
     }
 
     /// Returns whether the next run needs anything of this exporter.
     pub fn is_worth_saving(&self) -> bool {
-        !self.templates.is_empty() || !self.monitors.is_empty()
+        let mut ports = self.by_port.iter().flat_map(|by_port| &by_port.ports);
+        !self.templates.is_empty() || !self.monitors.is_empty() || ports.any(|port| port.clock_offset_ns.is_some())
     }
 
     /// Returns the templates that differ from those in `templates`, each with the source port that uses it.
@@ -275,7 +288,8 @@ impl Exporters {
                 continue;
             }
             store.restored_ns = Some(now_ns);
-            store.restore_monitors(source, &info.monitors, now_ns, &mut counts);
+            let paths = if info.paths.is_empty() { &info.monitors.iter().map(by_path).collect() } else { &info.paths };
+            store.restore_monitors(source, paths, now_ns, &mut counts);
             let ByPort { ports, templates, options } = info.by_port.clone().unwrap_or_else(|| info.without_ports());
             ports.into_iter().for_each(|port| store.restore_port(key, port, None));
             for SavedTemplate { id, port, announced_ns, export_ms, template } in templates {
@@ -369,7 +383,8 @@ impl Exporters {
         for set in held {
             let HeldData { format, domain, port, sequence, export_ms, uptime_ms, template_id, arrival_ns, .. } = *set;
             let key = ExporterKey { source: set.source.into(), agent: set.agent.into(), format, domain };
-            let header = Header { key, port, sequence, export_ms, uptime_ms, shift_ns: set.shift_ns, lost_share: 0.0 };
+            let shift_ns = set.shift_ns;
+            let header = Header { key, port, sequence, export_ms, uptime_ms, arrival_ns, shift_ns, lost_share: 0.0 };
             let bytes_max = store.exporter(key, arrival_ns, &mut counts).map_or(0, |_| store.limits.max_held_bytes);
             // A set whose template is known was waiting for its sampling rate.
             let template = store.entries.get(&key).and_then(|entry| entry.template(port, template_id)).cloned();
@@ -402,6 +417,7 @@ impl Store {
         let port = &mut sequences.ports[index];
         if port.position().is_none() {
             port.session.set_clock(saved.clock);
+            port.session.clock_offset.set(saved.clock_offset_ns);
             port.session.first_port.store(saved.first_port, Relaxed);
             port.session.reboot_ns.store(saved.reboot_ns, Relaxed);
         }
@@ -427,6 +443,7 @@ impl Store {
         let plain = BTreeMap::from_iter(options.clone().filter_map(OptionInfo::new).map(|option| (option.key, option)));
         let interfaces =
             self.devices.get(&key.source)?.interfaces.values().flatten().filter(|one| one.domain == key.domain);
+        let paths = self.saved_monitors(key);
         let counters = ExporterInfo::with_counters(key, exporter);
         let sequences = exporter.sequences();
         Some(ExporterInfo {
@@ -435,7 +452,8 @@ impl Store {
             templates: newest.values().copied().cloned().collect(),
             options: plain.into_values().collect(),
             interfaces: interfaces.map(|one| Interface::clone(one)).collect(),
-            monitors: self.saved_monitors(key),
+            monitors: BTreeSet::from_iter(paths.iter().map(by_interface)).into_iter().collect(),
+            paths,
             by_port: Some(ByPort {
                 ports: sequences.ports.iter().map(SavedPort::new).collect(),
                 templates: templates.iter().copied().map(save).collect(),

@@ -225,6 +225,12 @@ impl Sequences {
         self.ports.iter().position(|known| known.session.port == port)
     }
 
+    /// Returns the loss without the part that depends on a port's numbering, while that is unknown.
+    pub(super) fn certain_loss(&self, port: u16) -> u64 {
+        let undecided = self.index(port).map(|index| &self.ports[index]).filter(|port| port.numbering.votes >= 0);
+        self.lost.saturating_sub(undecided.map_or(0, |port| port.doubtful))
+    }
+
     /// Starts a port's sequence again with the next message.
     pub(super) fn restart(&mut self, index: usize) {
         let port = &mut self.ports[index];

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64};
 
 use serde::{Deserialize, Serialize};
 
+use super::clock_offset::ClockOffset;
 use super::sequence::NUMBERS_PER_MS_MAX;
 use super::{FlowFormat, Header};
 
@@ -120,6 +121,7 @@ pub(super) struct Session {
     /// Whether another port has taken this one's slot.
     pub(super) is_retired: AtomicBool,
     pub(super) arrival_ns: AtomicI64,
+    pub(super) clock_offset: ClockOffset,
     export_ms: AtomicI64,
     uptime_ms: AtomicU32,
     number: AtomicU32,

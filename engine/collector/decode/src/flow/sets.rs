@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use eventstream_record::time::SECOND_NS;
+use eventstream_record::value::Flag;
 
 use super::cache::{CachedExporter, CachedTemplate};
 use super::drops::DROP_KINDS;
@@ -11,6 +12,7 @@ use super::interfaces::Interface;
 use super::layout::{Slot, Stop};
 use super::options::{Announcement, Scope, Setting};
 use super::rates::combine;
+use super::record::BYTES;
 use super::{Flow, FlowDecoder, Header, Sink, be16};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
 
@@ -174,7 +176,7 @@ impl FlowDecoder {
         let (mut bytes, mut count) = (&source[set.position..set.end], 0);
         let rate = self.override_rate.known().or(rates.general.known()).unwrap_or(exporter.default_rate);
         let has_own_rates = self.override_rate.known().is_none() && (layout.has_sampling_rate || !rates.is_uniform());
-        let is_plain = !has_own_rates && flows.is_none();
+        let is_plain = !has_own_rates && flows.is_none() && !layout.has_out_counters;
         let stop = loop {
             let view = match layout.next(&mut bytes, &mut self.spans) {
                 Ok(view) => view,
@@ -182,16 +184,34 @@ impl FlowDecoder {
             };
             count += 1;
             let delta;
+            let continued;
+            let out_spans;
             let mut flow = Flow { view, header: &set.header, elements: &self.cache.elements, rate, delta: None };
             if !is_plain {
                 if has_own_rates {
                     let own = if layout.has_sampling_rate { view.sampling_rate().known() } else { None };
                     flow.rate = own.or_else(|| rates.of(view).known()).unwrap_or(rate);
                 }
+                if layout.has_out_counters {
+                    match (view.number(Slot::Bytes), view.number(Slot::OutBytes)) {
+                        (Some(0), Some(1..)) => {
+                            out_spans = view.spans.with_out_counters();
+                            flow.view.spans = &out_spans;
+                        }
+                        (bytes, out_bytes @ Some(1..)) if bytes != out_bytes => {
+                            sink.warn(BYTES, Flag::OutCountersDiffer)
+                        }
+                        _ => {}
+                    }
+                }
                 if let (Some((table, seed)), Some(repetition)) = (flows, layout.repetition) {
                     delta = table.report(&flow, repetition, *seed, self.cursor.now_ns, sink.counts());
                     flow.delta = delta.as_ref();
                 }
+            }
+            if layout.duration.may_be_long(view.bytes) && flows.is_none() {
+                continued = self.cache.continue_flow(set.exporter, &flow);
+                flow.delta = continued.as_ref();
             }
             sink.counts().count(if std::mem::take(&mut set.is_waiting) { Counter::Released } else { Counter::Decoded });
             if !sink.flow(&flow) {

@@ -15,12 +15,14 @@ use super::drops::{DROP_KINDS, DropKey};
 use super::expiry::{EXPIRY_NS, IDLE_NS};
 use super::held::{HeldSet, HeldSets};
 use super::interfaces::{Interface, PER_ADDRESS_MAX, REPORT_BYTES, REPORTS_MAX};
-use super::monitors::{Monitor, MonitorKey};
+use super::long_flows::LongFlows;
+use super::monitors::PathKey;
 use super::options::{Announcement, DOMAIN, SAMPLER, SELECTION, Scope, Setting};
 use super::reboot::Forgotten;
 use super::sequence::{Port, Sequences};
 use super::session::{BOOT_JITTER_MS, Clock, DELAY_MAX_MS, Session};
 use super::totals::FlowTable;
+use super::volumes::Path;
 use super::{ExporterKey, FlowFormat, FlowLimits, Origin, Template};
 use crate::counts::{Counter, Counts};
 
@@ -130,8 +132,14 @@ pub(super) struct Device {
     pub(super) options: Vec<Announcement>,
     /// By index, the report of each domain and port, from old to new.
     pub(super) interfaces: BTreeMap<u64, Vec<Arc<Interface>>>,
-    pub(super) monitors: BTreeMap<MonitorKey, Arc<Monitor>>,
+    pub(super) paths: BTreeMap<PathKey, Arc<Path>>,
     version: Arc<AtomicU64>,
+}
+
+impl Drop for Device {
+    fn drop(&mut self) {
+        self.paths.values().for_each(|path| path.is_removed.store(true, Relaxed));
+    }
 }
 
 /// The mutex around this orders all changes, so the atomics only signal when agents must lock it.
@@ -143,6 +151,8 @@ pub(super) struct Store {
     pub(super) held: HeldSets,
     /// Allocated for the first template that needs it.
     pub(super) flows: Option<Arc<FlowTable>>,
+    /// Allocated for the first long flow.
+    pub(super) long_flows: Option<Arc<LongFlows>>,
     /// The time at which the templates of a previous run were restored, and whether its flows were too.
     pub(super) restored_ns: Option<i64>,
     pub(super) has_restored_flows: bool,
@@ -151,7 +161,9 @@ pub(super) struct Store {
     pub(super) template_quota: Quota,
     /// Counts each report of an interface, with the size of its texts.
     pub(super) interface_quota: Quota,
-    pub(super) monitor_quota: Quota,
+    pub(super) path_quota: Quota,
+    /// A hash of the monitors at their last check.
+    pub(super) monitor_hash: u64,
     /// Counts the ports besides each exporter's first.
     pub(super) port_quota: Quota,
     pub(super) version: u64,
@@ -163,7 +175,7 @@ impl Store {
         // This follows `max_templates`, so that a memory limit lowers it too.
         let report_count = (4 * limits.max_templates).clamp(PER_ADDRESS_MAX, REPORTS_MAX);
         self.interface_quota.set_limit(report_count, report_count * REPORT_BYTES);
-        self.monitor_quota.set_limit(report_count, UNLIMITED);
+        self.path_quota.set_limit(report_count, UNLIMITED);
         self.exporter_quota.set_limit(limits.max_exporters, UNLIMITED);
         self.port_quota.set_limit(limits.max_exporters, UNLIMITED);
         self.template_quota.set_limit(limits.max_templates, FIELDS_MIN.max(limits.max_templates * FIELDS_PER_TEMPLATE));
@@ -198,7 +210,10 @@ impl Store {
         }
         let (port, ports) = (Port::new(origin.port), &mut sequences.ports);
         let seen_ns = |port: &Port| port.session.arrival_ns.load(Relaxed);
-        let latest = ports.iter().max_by_key(|port| seen_ns(port)).map(|port| port.session.clock());
+        let latest = ports.iter().max_by_key(|port| seen_ns(port)).map(|latest| {
+            port.session.clock_offset.inherit(&latest.session.clock_offset);
+            latest.session.clock()
+        });
         if let Some(previous) =
             ports.iter().find(|other| !other.is_superseded() && other.leads_to(clock, origin.key.format))
         {

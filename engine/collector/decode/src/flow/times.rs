@@ -3,29 +3,29 @@
 use eventstream_record::time::SECOND_NS;
 
 use super::layout::Slot;
-use super::{Flow, FlowDecoder, FlowFormat};
+use super::{Flow, FlowFormat};
 
 /// The furthest that a flow's uptime can be ahead of the header's. The rest of the counter's 49.7 days is the past.
 const AHEAD_MAX_MS: u32 = 86_400_000;
 /// Seconds from 1900, where NTP time starts, to the Unix epoch.
 const NTP_EPOCH_SECONDS: u32 = 2_208_988_800;
-/// The largest difference between a header's time and its arrival that is not corrected.
-const CLOCK_ERROR_MAX_NS: i64 = 60 * SECOND_NS;
-
-impl FlowDecoder {
-    /// Sets the correction of the header that has just been read. It has whole seconds, as most headers do.
-    #[inline]
-    pub(super) fn check_clock(&mut self) {
-        let (now_ns, header) = (self.cursor.now_ns, &mut self.cursor.header);
-        let export_ns = header.export_ms * 1_000_000;
-        let earliest_ns = if self.stall.contains(&now_ns) { self.stall.start } else { now_ns };
-        let error_ns = export_ns.clamp(earliest_ns, now_ns).saturating_sub(export_ns);
-        let is_wrong = self.corrects_clocks && !(-CLOCK_ERROR_MAX_NS..=CLOCK_ERROR_MAX_NS).contains(&error_ns);
-        header.shift_ns = if is_wrong { error_ns.saturating_sub(error_ns.rem_euclid(SECOND_NS)) } else { 0 };
-    }
-}
+/// The furthest that a corrected flow can end after its arrival.
+const FUTURE_MAX_NS: i64 = 5 * SECOND_NS;
 
 impl Flow<'_> {
+    /// Corrects one of the flow's times for its exporter's clock. If the flow would then end in the future, its times
+    /// are not from the header's clock, as in a replay, and stay as they are.
+    #[cold]
+    pub(super) fn shifted(&self, sent_ns: i64) -> i64 {
+        let shift_ns = self.header.shift_ns;
+        let end_ns = self.time_ns(Slot::End).unwrap_or(sent_ns).saturating_add(shift_ns);
+        if end_ns.saturating_sub(self.header.arrival_ns) > FUTURE_MAX_NS {
+            sent_ns
+        } else {
+            sent_ns.saturating_add(shift_ns)
+        }
+    }
+
     /// Returns a time on the exporter's own clock, which identifies the flow in later reports.
     #[inline(always)]
     pub(super) fn time_ns(&self, slot: Slot) -> Option<i64> {

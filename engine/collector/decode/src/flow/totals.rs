@@ -193,7 +193,7 @@ impl FlowTable {
 
         let has_wall_start = has_start && view.spans.time_element(Slot::Start) != 22;
         let start_us = has_wall_start.then(|| flow.time_ns(Slot::Start)).flatten().map(|start_ns| start_ns / 1000);
-        let identity = key(flow, has_start && start_us.is_none(), seed);
+        let identity = identity(flow, has_start && start_us.is_none(), seed, xxh3_64_with_seed);
         let key = start_us.map_or(identity, |start_us| timed_key(identity, start_us, start_us));
         let bucket = self.bucket(key);
         let exact = bucket.keys.iter().position(|known| known.load(Relaxed) == key).map(|index| (bucket, index));
@@ -272,26 +272,33 @@ fn timed_key(identity: u64, period_us: i64, start_us: i64) -> u64 {
 }
 
 /// Hashes the fields that identify a flow. Saved flows depend on the result.
-fn key(flow: &Flow<'_>, has_start: bool, seed: u64) -> u64 {
+#[inline(always)]
+pub(super) fn identity(flow: &Flow<'_>, has_start: bool, seed: u64, mix: impl Fn(&[u8], u64) -> u64) -> u64 {
     use Slot::*;
-    let (view, mut key) = (flow.view, seed);
-    let mut add = |slots: &[Slot]| {
-        key = slots.iter().filter_map(|&slot| view.at(slot as usize)).fold(key, |key, at| xxh3_64_with_seed(at, key));
-    };
-    add(&[Src4, Dst4, Src6, Dst6, SrcPort, DstPort, Protocol, Direction, Exporter, FlowId]);
+    let view = flow.view;
+    let mut key = seed;
+    // Unlike a loop, this tests each absent slot with one comparison.
+    macro_rules! add {
+        ($($slot:expr),*) => {
+            $(if view.spans.has($slot) {
+                key = view.at($slot as usize).map_or(key, |field| mix(field, key));
+            })*
+        };
+    }
+    add!(Src4, Dst4, Src6, Dst6, SrcPort, DstPort, Protocol, Direction, Exporter, FlowId);
     if has_start {
-        add(&[Start]);
+        add!(Start);
     }
     if !view.spans.has(FlowId) {
         let interface = if view.number(Direction) == Some(1) { OutIf } else { InIf };
-        add(&[interface, Vlan, Vrf, Tos, Dscp, IcmpTypeCode, Icmp6TypeCode, IcmpType, Icmp6Type, Point, Meter]);
-        add(&[SrcPrefix, DstPrefix, Segment]);
+        add!(interface, Vlan, Vrf, Tos, Dscp, IcmpTypeCode, Icmp6TypeCode, IcmpType, Icmp6Type, Point, Meter);
+        add!(SrcPrefix, DstPrefix, Segment);
     }
     if !view.spans.has(FlowId) && !view.spans.has(SrcPort) {
-        add(&[Application]);
+        add!(Application);
     }
     if !view.spans.has(Src4) && !view.spans.has(Src6) {
-        add(&[SrcMac, DstMac, SrcAs, DstAs, OutIf, NextHop4, NextHop6]);
+        add!(SrcMac, DstMac, SrcAs, DstAs, OutIf, NextHop4, NextHop6);
     }
     key.max(1)
 }

@@ -7,8 +7,9 @@ use crate::added::AddedFields;
 use crate::counts::Counts;
 use crate::doubts::Sample;
 use crate::extract::Extractor;
-use crate::flow::{Exporters, MonitorCache};
+use crate::flow::Exporters;
 use crate::lookup::Searcher;
+use crate::marks::Evidence;
 use crate::plan::Plan;
 
 /// One agent's state for the stages that add fields.
@@ -16,7 +17,7 @@ pub(super) struct Adder {
     pub(super) fields: AddedFields,
     extractor: Option<Extractor>,
     searcher: Searcher,
-    monitors: MonitorCache,
+    evidence: Evidence,
     sample: Sample,
     /// The arrival time of the current payload.
     pub(super) now_ns: i64,
@@ -30,7 +31,7 @@ impl Adder {
                 fields: AddedFields::new(&plan.schema),
                 extractor: Extractor::new(&plan.extraction),
                 searcher: Searcher::new(&plan.spec.lookups, exporters),
-                monitors: MonitorCache::new(exporters),
+                evidence: Evidence::new(plan.marks.as_ref(), exporters),
                 sample: Sample::default(),
                 now_ns: 0,
             })
@@ -48,7 +49,7 @@ impl Adder {
             doubts.run((base, &mut self.fields), &mut self.sample, self.now_ns);
         }
         if let Some(marks) = plan.marks.as_ref().filter(|marks| marks.phase == phase) {
-            marks.run((base, &mut self.fields), &mut self.monitors, self.now_ns, counts);
+            marks.run((base, &mut self.fields), &mut self.evidence, self.now_ns, counts);
         }
     }
 }

@@ -1,14 +1,13 @@
-//! Copies of flows, the edge of the network, and wrong clocks.
+//! Copies of flows, the edge of the network, and doubts.
 
 use std::time::Duration;
 
 use eventstream_decode::*;
-use eventstream_record::time::SECOND_NS;
 use eventstream_record::vocabulary::FLOW_MARKS;
 use eventstream_record::{PayloadQuery, SummarySpec};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::packets::{data, described, frame, ipfix, later, sample, template, v5};
+use crate::packets::{data, described, frame, ipfix, sample, set, shorts, template, v5, words};
 use crate::{Input, NOW_NS, assert_fields};
 
 fn marking(external: Option<&str>) -> Spec {
@@ -30,7 +29,7 @@ fn only_traffic_that_another_record_reports_is_a_copy() {
         ("egress of the WAN port", 1, [2, 1, 1], ""),
         ("egress of the LAN port", 1, [1, 2, 1], "in_copy uncounted"),
         ("ingress, once the LAN port has egress", 1, [1, 2, 0], "out_copy"),
-        ("unknown input", 1, [0, 2, 0], "out_copy"),
+        ("unknown input", 1, [0, 2, 0], ""),
         ("the router's own traffic", 1, [0, 2, 1], ""),
         ("softflowd", 1, [1, 1, 1], ""),
         ("Juniper", 1, [1, 2, 255], ""),
@@ -70,34 +69,123 @@ fn the_excess_of_a_sum_is_reported_in_any_order_of_exports() {
             }));
             for (direction, copy) in [(0, "in_copy"), (1, "out_copy")] {
                 let excess = 1000 * (flows.iter().filter(|flow| flow[copy].is_null()).count() as u64 - 3);
-                for original in flows.iter().filter(|flow| flow["direction"] == direction) {
-                    assert_eq!(original["doubled_bytes"].as_u64().unwrap_or(0), excess, "{case}, {order:06b}, {copy}");
-                }
+                let originals = flows.iter().filter(|flow| flow["direction"] == direction);
+                let doubled = originals.filter_map(|flow| flow["doubled_bytes"].as_u64()).max();
+                assert_eq!(doubled.unwrap_or(0), excess, "{case}, {order:06b}, {copy}");
             }
             input.wait(3600);
         }
     }
 }
 
+/// The input and output interface, the direction, the bytes, and the last byte of the source and of the destination.
+type Export = [u32; 6];
+
+fn billing() -> Input {
+    let filter = Some("not dst_uncounted".to_owned());
+    let summaries = vec![SummarySpec { filter, ..SummarySpec::new("s", Duration::from_secs(1)) }];
+    Input::new(Spec { mark_doubts: true, summaries, ..marking(None) })
+}
+
+/// Sends the same exports once a minute.
+fn minutes(input: &mut Input, count: u32, exports: &[Export]) -> Vec<Value> {
+    let template = set(2, &shorts(&[256, 6, 10, 4, 14, 4, 61, 4, 1, 4, 8, 4, 12, 4]));
+    let datagram = ipfix(0, 0, &[template, set(256, &words(exports.as_flattened()))]);
+    Vec::from_iter((0..count).flat_map(|_| {
+        input.wait(60);
+        input.totals.add(&input.exporters.expire(input.now_ns));
+        input.send(&datagram)
+    }))
+}
+
+/// Adds up a field of the flows that lack a mark.
+fn sum<'a>(flows: impl IntoIterator<Item = &'a Value>, field: &str, mark: &str) -> u64 {
+    flows.into_iter().filter(|flow| flow[mark].is_null()).filter_map(|flow| flow[field].as_u64()).sum()
+}
+
 #[test]
-fn a_monitor_expires_unless_its_flows_are_only_long() {
-    for (pause_seconds, copy_count) in [(60, 9), (1800, 1), (2400, 0)] {
-        let mut input = Input::new(marking(None));
-        marks(&mut input, 1, [1, 2, 0]);
-        let is_copy = |_: &u32| input.wait(pause_seconds).is_empty() && !marks(&mut input, 1, [1, 2, 1]).is_empty();
-        assert_eq!((0..12).filter(is_copy).count(), copy_count, "every {pause_seconds} s");
+fn a_total_is_right_or_has_a_doubt_and_addresses_count_once() {
+    // Host 1 sends 1,000 bytes a minute to host 2. The results are the router's total and its doubt.
+    for (case, mut exports, expected) in [
+        ("both directions", [[1, 2, 0, 1000, 1, 2], [1, 2, 1, 1000, 1, 2]], [1000, 0]),
+        ("ingress without out_if", [[1, 0, 0, 1000, 1, 2], [1, 2, 1, 1000, 1, 2]], [1000, 0]),
+        ("MPLS and BGP", [[1, 0, 0, 1, 8, 9], [1, 2, 1, 1000, 1, 2]], [1001, 1]),
+        ("MPLS and other traffic", [[1, 3, 0, 5000, 8, 9], [1, 2, 1, 1000, 1, 2]], [6000, 0]),
+        ("a third is seen at ingress", [[1, 2, 0, 300, 1, 2], [1, 2, 1, 1000, 1, 2]], [1300, 300]),
+        ("most is seen at ingress", [[1, 2, 0, 700, 1, 2], [1, 2, 1, 1000, 1, 2]], [700, 300]),
+        ("a congested output", [[1, 2, 0, 1000, 1, 2], [1, 2, 1, 600, 1, 2]], [1000, 0]),
+        ("source NAT", [[1, 2, 0, 1000, 1, 2], [1, 2, 1, 1000, 9, 2]], [1000, 0]),
+        ("destination NAT", [[1, 2, 0, 1000, 1, 9], [1, 2, 1, 1000, 1, 2]], [1000, 0]),
+        ("NAT without out_if", [[1, 0, 0, 1000, 1, 9], [1, 2, 1, 1000, 1, 2]], [1000, 0]),
+        ("egress without in_if", [[1, 2, 0, 1000, 1, 2], [0, 2, 1, 1000, 1, 2]], [2000, 1000]),
+        ("one-sided records", [[1, 0, 0, 1000, 1, 2], [0, 2, 1, 1000, 1, 2]], [2000, 1000]),
+        ("one-sided records of one port", [[1, 0, 0, 1000, 1, 2], [0, 1, 1, 500, 2, 1]], [1500, 0]),
+    ] {
+        for order in ["ingress first", "egress first"] {
+            let flows = minutes(&mut billing(), 40, &exports);
+            let last = &flows[flows.len() - 2..];
+            assert_eq!(sum(last, "bytes", "in_copy"), expected[0], "{case}, {order}");
+            let doubt = sum(last, "in_doubt_bytes", "in_copy");
+            assert!(doubt.abs_diff(expected[1]) <= expected[1] / 5, "{case}, {order}: {doubt}");
+            for (field, host, mark) in
+                [("src_addr", "0.0.0.1", "src_uncounted"), ("dst_addr", "0.0.0.2", "dst_uncounted")]
+            {
+                let bytes = sum(flows.iter().filter(|flow| flow[field] == host), "bytes", mark);
+                // Records of different sizes cannot cancel each other exactly.
+                let tolerance = if exports[0][3] == exports[1][3] { 0 } else { 2000 };
+                assert!(bytes.abs_diff(40_000) <= tolerance, "{case}, {order}, {field}: {bytes}");
+            }
+            exports.reverse();
+        }
     }
 }
 
 #[test]
-fn the_monitors_of_a_switch_without_templates_survive_a_restart() {
-    let (mut old, mut new) = (Input::new(marking(None)), Input::new(marking(None)));
-    old.send(sample(1, [3, 0, 4], &frame()));
-    assert!(old.exporters.version() > 0);
-    let saved: Vec<_> = serde_json::from_value(json!(old.exporters.list())).unwrap();
-    new.wait(86_400);
-    new.exporters.restore(&saved, new.now_ns);
-    assert_fields(&new.send(sample(2, [4, 0, 4], &frame())), &[json!({"in_copy": true})]);
+fn copies_count_again_when_their_originals_stop_or_fall_behind() {
+    let both = [[1, 2, 1, 1000, 1, 2], [1, 2, 0, 1000, 1, 2]];
+    for (case, pause_seconds, bytes, missing) in
+        [("a removed monitor", 0, 1000, 3000), ("a long pause", 2400, 1000, 0), ("a flood", 0, 100_000, 0)]
+    {
+        let mut input = billing();
+        minutes(&mut input, 10, &both);
+        input.wait(pause_seconds);
+        let flows = minutes(&mut input, 10, &[[1, 2, 1, bytes, 1, 2]]);
+        let sums = ["bytes", "in_doubt_bytes"].map(|field| sum(&flows, field, "in_copy"));
+        assert_eq!(sums, [10 * u64::from(bytes) - missing, missing], "{case}");
+    }
+}
+
+#[test]
+fn the_noise_of_sampling_is_no_doubt() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut input = Input::new(Spec { mark_doubts: true, override_sampling_rate: Some(10), ..marking(None) });
+    for minute in 0..200 {
+        let mut sampled_bytes = || (0..300).map(|_| if random.u8(..10) == 0 { 1500 } else { 0 }).sum();
+        let flows = minutes(&mut input, 1, &[1, 0].map(|direction| [1, 2, direction, sampled_bytes(), 1, 2]));
+        assert!(minute < 4 || flows[0]["in_copy"] == true && flows[1]["in_doubt_bytes"].is_null(), "{flows:?}");
+    }
+}
+
+#[test]
+fn matches_survive_a_restart_until_they_are_contradicted() {
+    let mut switch = Input::new(marking(None));
+    switch.send(sample(1, [3, 0, 4], &frame()));
+    assert!(switch.exporters.version() > 0);
+    switch.wait(86_400);
+    assert_fields(&switch.restarted().send(sample(2, [4, 0, 4], &frame())), &[json!({"in_copy": true})]);
+
+    let mpls = [[3, 0, 0, 1, 8, 9], [3, 4, 1, 1000, 1, 2]];
+    let mut router = billing();
+    minutes(&mut router, 1, &mpls);
+    assert_eq!(sum(&minutes(&mut router.restarted(), 1, &mpls), "bytes", "in_copy"), 1001);
+
+    // Older versions read and write only `monitors`.
+    let mut saved = json!(switch.exporters.list());
+    assert_eq!(saved[0]["monitors"], json!([["192.0.2.1", 3, false]]));
+    saved[0].as_object_mut().unwrap().remove("paths");
+    let mut upgraded = billing();
+    upgraded.exporters.restore(&serde_json::from_value::<Vec<_>>(saved).unwrap(), NOW_NS);
+    assert_eq!([(); 2].map(|()| sum(&minutes(&mut upgraded, 1, &mpls), "bytes", "in_copy")), [1, 1001]);
 }
 
 #[test]
@@ -112,7 +200,7 @@ fn totals_count_at_the_external_interfaces() {
         ("its copy", 1, [2, 1, 0], "out_copy out_external uncounted"),
         ("its copy without out_if", 1, [2, 0, 0], "uncounted"),
         ("no interfaces", 1, [0, 0, 0], "in_external out_external"),
-        ("transit", 1, [3, 1, 0], "out_copy in_external out_external"),
+        ("transit", 1, [3, 1, 0], "in_external out_external"),
         ("its copy", 1, [3, 1, 1], "in_copy in_external out_external uncounted"),
     ] {
         assert_eq!(marks(&mut input, router, flow), expected, "{case}");
@@ -146,23 +234,37 @@ fn a_sum_that_includes_copies_warns() {
 }
 
 #[test]
-fn a_wrong_clock_is_corrected_but_a_delay_in_the_engine_is_not() {
-    let correcting = || Input::new(Spec { correct_clocks: true, ..Spec::new(Decoder::Flow, "t") });
-    for (error, end) in [(-1200, "09:26:53"), (61, "09:26:53"), (-60, "09:25:53")] {
-        let (mut input, end) = (correcting(), format!("2026-03-14T{end}Z"));
-        let own = (NOW_NS / SECOND_NS + i64::from(error)) as u64;
-        let totals = |age, bytes| [(150, own - 10), (151, own + age), (85, bytes)];
-        // The first report waits for its template, and the second is 5 seconds late.
-        input.send(later(error, ipfix(1, 0, &[data(256, &totals(0, 100))])));
-        input.wait(300);
-        input.send(later(error + 300, ipfix(1, 1, &[template(256, &totals(0, 0))])));
-        assert_fields(&input.wait(5), &[json!({"end": end})]);
-        let second = input.send(later(error + 300, ipfix(1, 1, &[data(256, &totals(300, 150))])));
-        assert_fields(&second, &[json!({"delta_bytes": 50})]);
+fn numbers_that_include_their_own_message_show_no_loss() {
+    let mut input = Input::new(Spec { mark_doubts: true, ..Spec::new(Decoder::Flow, "t") });
+    let mut number = 0;
+    for size in [20, 30, 30, 30, 12, 30, 30] {
+        number += size;
+        let sets = [template(256, &[(1, 0)]), data(256, &vec![(1, 100); size])];
+        assert!(input.send(ipfix(0, number as u32, &sets))[0]["lost_flows"].is_null(), "{number}");
     }
-    let mut input = correcting();
-    input.wait(600);
-    assert_fields(&input.send(v5(0, 1)), &[json!({"start": "2026-03-14T09:36:51Z"})]);
-    input.agents[0].set_stall(NOW_NS..input.now_ns + 1);
-    assert_fields(&input.send(v5(1, 1)), &[json!({"start": "2026-03-14T09:26:51Z"})]);
+}
+
+#[test]
+fn out_counters_replace_zeros_and_warn_if_they_differ() {
+    for (case, setting, [in_count, out_count], expected, is_warned) in [
+        ("ingress", None, [5, 0], json!({"bytes": 500, "packets": 5}), false),
+        ("egress", None, [0, 7], json!({"bytes": 700, "packets": 7}), false),
+        ("repeated", None, [5, 5], json!({"bytes": 500}), false),
+        ("different", None, [5, 7], json!({"bytes": 500, "reverse_bytes": null}), true),
+        ("replies", Some(("reverse_bytes", 23)), [5, 7], json!({"bytes": 500, "reverse_bytes": 700}), false),
+        ("only replies", Some(("reverse_bytes", 23)), [0, 7], json!({"bytes": 0, "reverse_bytes": 700}), false),
+        ("ignored", Some(("bytes", 1)), [5, 7], json!({"bytes": 500}), false),
+    ] {
+        let element = |(name, id): (&str, u16)| Element {
+            name: name.into(),
+            enterprise: 0,
+            id,
+            element_type: ElementType::Unsigned,
+        };
+        let mut input =
+            Input::new(Spec { elements: Vec::from_iter(setting.map(element)), ..Spec::new(Decoder::Flow, "t") });
+        let record = [(1, 100 * in_count), (2, in_count), (23, 100 * out_count), (24, out_count)];
+        assert_fields(&input.send(ipfix(0, 0, &[described(256, &record)])), &[expected]);
+        assert_eq!(input.plan.take_warnings().concat().contains("OUT_BYTES"), is_warned, "{case}");
+    }
 }

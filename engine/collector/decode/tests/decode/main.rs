@@ -8,6 +8,7 @@ mod filters;
 mod flow_exporters;
 mod flow_marks;
 mod flow_sums;
+mod flow_times;
 mod flows;
 mod lookups;
 mod many_keys;
@@ -89,6 +90,16 @@ impl Input {
             port: 5000,
             now_ns: NOW_NS,
         }
+    }
+
+    /// Returns the input of the next run, with the exporters that this one has saved.
+    fn restarted(&self) -> Self {
+        let saved = serde_json::json!([self.exporters.list(), self.exporters.long_flows()]);
+        let (exporters, long_flows): (Vec<_>, Vec<_>) = serde_json::from_value(saved).unwrap();
+        let next = Self { now_ns: self.now_ns, ..Self::new(self.plan.spec().clone()) };
+        next.exporters.restore(&exporters, next.now_ns);
+        next.exporters.restore_long_flows(&long_flows);
+        next
     }
 
     fn send(&mut self, payload: impl AsRef<[u8]>) -> Vec<Value> {

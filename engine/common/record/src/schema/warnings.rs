@@ -38,6 +38,12 @@ const MESSAGES: &[(u32, &str)] = &[
          interfaces at the edge of your network with the input's `external`",
     ),
     (
+        Flag::OutCountersDiffer.bit(),
+        "omits OUT_BYTES (element 23), which differs from IN_BYTES in some flows; if the device counts replies there, \
+         add `reverse_bytes` with id 23 and `reverse_packets` with id 24 to the input's `elements`, and otherwise \
+         `bytes` with id 1",
+    ),
+    (
         Flag::ComparedText.bit(),
         "is text in some records, but the filter compares it with another type, which it never equals; list an \
          extracted field in `types`, or else use `matches`, or `==` with the value in quotes",

@@ -11,7 +11,7 @@ use crate::columns::{Cells, ColumnReader, Kind};
 use crate::schema::{Schema, Warnings};
 use crate::spec::SummarySpec;
 use crate::value::{FieldId, Flag, Record, Value};
-use crate::vocabulary::is_flow_mark;
+use crate::vocabulary::{ADDRESS_MARKS, is_flow_mark};
 
 /// Number of flows at the start of each window that are all examined.
 const FIRST_FLOWS: u32 = 256;
@@ -45,7 +45,8 @@ impl Distortion {
         let has_reverse = spec.both_directions || REVERSE_COUNTERS.into_iter().any(is_summed);
         let omitted = COUNTERS.into_iter().zip(REVERSE_COUNTERS).filter(|(name, _)| !has_reverse && is_summed(name));
         let mut names = used.iter().map(|&field| &schema.fields[field].0);
-        let has_copies = !names.any(|name| is_flow_mark(name) || name == "direction");
+        let is_mark = |name: &str| is_flow_mark(name) || ADDRESS_MARKS.iter().any(|mark| mark.0 == name);
+        let has_copies = !names.any(|name| is_mark(name) || name == "direction");
         let uncounted = has_copies.then(|| schema.resolve("uncounted").ok()).flatten().map(|found| found.0);
         let find = |name| schema.names().position(|known| known == name);
         let unmarked = || Some([find("direction")?, find("in_if")?, find("out_if")?]);

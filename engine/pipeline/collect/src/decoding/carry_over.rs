@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use eventstream_decode::{Decoder, Dropped, ExporterInfo, Gauge, HeldData, SavedFlow, SavedSequence};
+use eventstream_decode::{Decoder, Dropped, ExporterInfo, Gauge, HeldData, LongFlow, SavedFlow, SavedSequence};
 use eventstream_exporter::SavedSeries;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +26,7 @@ pub struct CarriedInput {
     is_scraped: bool,
     sequences: Vec<SavedSequence>,
     flows: Vec<SavedFlow>,
+    long_flows: Vec<LongFlow>,
     /// Older versions save only the name.
     identity: Option<InputIdentity>,
 }
@@ -79,6 +80,7 @@ impl DecodingHub {
                 is_scraped: self.is_scraped(),
                 sequences: state.exporters.sequences(),
                 flows: state.exporters.flows(),
+                long_flows: state.exporters.long_flows(),
                 identity: Some(lock(&state.identity).clone()),
             };
             (name, input)
@@ -116,6 +118,7 @@ impl DecodingHub {
             state.counts.add(&state.exporters.restore_held(&input.held));
             state.exporters.restore_sequences(&input.sequences, unix_now_ns());
             state.exporters.restore_flows(&input.flows);
+            state.exporters.restore_long_flows(&input.long_flows);
             if !input.held.is_empty() {
                 // After a long stop, a template with the same id may describe other data.
                 state.counts.add(&state.exporters.expire(unix_now_ns()));

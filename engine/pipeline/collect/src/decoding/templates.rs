@@ -139,6 +139,7 @@ impl TemplateFile {
     /// Saves the last changes at shutdown. Returns whether the inputs' other state was saved too.
     pub(super) fn close(&mut self) -> bool {
         self.join();
+        self.hub.by_name().values().for_each(|state| state.exporters.check_monitors());
         self.start_write();
         self.join();
         !self.hub.is_handing_over() && (self.on_stop)(&self.directory)

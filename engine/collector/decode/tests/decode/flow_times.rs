@@ -1,0 +1,116 @@
+//! Wrong clocks, late exports, and long flows that keep their start.
+
+use eventstream_decode::*;
+use eventstream_record::time::SECOND_NS;
+use serde_json::{Value, json};
+
+use crate::packets::{data, described, ipfix, later, template, v5, words};
+use crate::{Input, NOW_NS, assert_fields};
+
+const NOW_SECONDS: i64 = NOW_NS / SECOND_NS;
+
+fn correcting() -> Input {
+    Input::new(Spec { correct_clocks: true, ..Spec::new(Decoder::Flow, "t") })
+}
+
+/// Returns a time as the seconds since the start of the test.
+fn seconds(time: &Value) -> Option<i64> {
+    Some(time.as_str()?.parse::<jiff::Timestamp>().unwrap().as_second() - NOW_SECONDS)
+}
+
+/// Builds a NetFlow v5 datagram with these times for its header, and for the start and end of its flow.
+fn v5_at(header: i64, start: i64, end: i64) -> Vec<u8> {
+    let uptime_ms = |seconds: i64| (1000 * (seconds + 100_000)) as u32;
+    let mut datagram = v5(0, 1);
+    datagram[4..12].copy_from_slice(&words(&[uptime_ms(header), (NOW_SECONDS + header) as u32]));
+    datagram[48..56].copy_from_slice(&words(&[uptime_ms(start), uptime_ms(end)]));
+    datagram
+}
+
+#[test]
+fn a_wrong_clock_is_corrected_but_a_delay_in_the_engine_is_not() {
+    for (error, end) in [(-1200, "09:26:53"), (61, "09:26:53"), (-60, "09:25:53")] {
+        let (mut input, end) = (correcting(), format!("2026-03-14T{end}Z"));
+        let own = (NOW_NS / SECOND_NS + i64::from(error)) as u64;
+        let totals = |age, bytes| [(150, own - 10), (151, own + age), (85, bytes)];
+        // The first report waits for its template, and the second is 5 seconds late.
+        input.send(later(error, ipfix(1, 0, &[data(256, &totals(0, 100))])));
+        input.wait(300);
+        input.send(later(error + 300, ipfix(1, 1, &[template(256, &totals(0, 0))])));
+        assert_fields(&input.wait(5), &[json!({"end": end})]);
+        let second = input.send(later(error + 300, ipfix(1, 1, &[data(256, &totals(300, 150))])));
+        assert_fields(&second, &[json!({"delta_bytes": 50})]);
+    }
+    let mut input = correcting();
+    input.wait(600);
+    input.agents[0].set_stall(NOW_NS..input.now_ns + 1);
+    assert_fields(&input.send(v5(1, 1)), &[json!({"start": "2026-03-14T09:26:51Z"})]);
+}
+
+#[test]
+fn only_a_steady_offset_is_a_wrong_clock() {
+    // Each datagram has its arrival, the time in its header and flow, and the stored time.
+    for (case, datagrams) in [
+        ("a backlog", [[0, 0, 0], [900, 60, 60], [900, 120, 120], [900, 900, 900]]),
+        ("a backlog that drains slowly", [[0, 0, 0], [900, 60, 60], [1000, 170, 170], [1100, 280, 280]]),
+        ("a backlog and a wrong clock", [[0, -500, 0], [900, -440, 60], [900, -380, 120], [900, 400, 900]]),
+        ("a backlog at first", [[900, 0, 900], [900, 60, 60], [900, 120, 120], [900, 900, 900]]),
+        ("a clock goes wrong", [[0, 0, 0], [60, 660, 660], [120, 721, 721], [180, 780, 180]]),
+        ("a clock is set", [[0, -500, 0], [60, 60, 60], [180, 180, 180], [900, 240, 240]]),
+    ] {
+        let mut input = correcting();
+        for (index, [arrival, sent, stored]) in datagrams.into_iter().enumerate() {
+            // Both the engine and the relay restart.
+            if index == 1 {
+                input = input.restarted();
+                input.port += 1;
+            }
+            input.now_ns = NOW_NS + arrival * SECOND_NS;
+            assert_eq!(seconds(&input.send(v5_at(sent, sent, sent))[0]["end"]), Some(stored), "{case}, {index}");
+        }
+    }
+    let replayed = correcting().send(v5_at(-86_400, -86_400, -80_000)).remove(0);
+    assert_eq!([seconds(&replayed["start"]), seconds(&replayed["end"])], [Some(-86_400), Some(-80_000)]);
+}
+
+#[test]
+fn a_record_with_a_kept_start_begins_at_the_previous_end() {
+    let value = |element, seconds| match (element, (NOW_SECONDS + seconds) as u64) {
+        (150 | 151, unix) => (element, unix),
+        (152 | 153, unix) => (element, 1000 * unix),
+        (_, unix) => (element, (unix + 2_208_988_800) << 32),
+    };
+    for elements in [[22, 21], [150, 151], [152, 153], [154, 155], [150, 153]] {
+        let mut input = Input::of(Decoder::Flow);
+        for (case, start, end, expected) in [
+            ("a short record", 0, 9, None),
+            ("the first long one", 0, 10, None),
+            ("the second", 0, 120, Some(10)),
+            ("a duplicate", 0, 120, None),
+            ("an overtaken record", 0, 60, None),
+            ("a rounded start", 1, 180, Some(120)),
+            ("a renewed start", 180, 240, None),
+        ] {
+            input = input.restarted();
+            let record = [(1, 100), value(elements[0], start), value(elements[1], end)];
+            let flow = match elements {
+                [22, 21] => input.send(v5_at(240, start, end)).remove(0),
+                _ => input.send(ipfix(0, 0, &[described(256, &record)])).remove(0),
+            };
+            let times = [seconds(&flow["start"]), seconds(&flow["delta_start"])];
+            assert!(times == [Some(start), expected] && flow["delta_bytes"].is_null(), "{case}, {elements:?}: {flow}");
+        }
+    }
+}
+
+#[test]
+fn long_flows_displace_no_running_total() {
+    let exporters = Exporters::new(FlowLimits { max_flows: 16, ..FlowLimits::default() }, |step| step());
+    let mut input = Input::with_exporters(Spec::new(Decoder::Flow, "t"), exporters);
+    let mut send = |port, counter: (u16, u64), end| {
+        input.send(ipfix(0, 0, &[described(256 + counter.0, &[(7, port), counter, (150, 1), (151, end)])]))
+    };
+    send(0, (85, 100), 60);
+    (1..100).for_each(|port| assert_fields(&send(port, (1, 100), 60 * port), &[json!({"delta_start": null})]));
+    assert_fields(&send(0, (85, 150), 120), &[json!({"delta_bytes": 50})]);
+}
