@@ -85,7 +85,7 @@ fn which_link_was_fullest_last_week_and_who_filled_it() {
     browser.visit("explore?topic=traffic/in_if&range=10d&compare=1");
     browser.wait_for_text("#notices", "does not cover both periods");
     browser.visit("links?range=365d");
-    browser.wait_for_text("#notices", "no stored traffic before");
+    browser.wait_for_text(".remarks", "no stored traffic before");
     browser.wait_for_text("#groups", "branch");
     assert_eq!(column(&mut browser, "95th percentile")[0], "874 Mbit/s ⚠");
     browser.wait_for_text("#notices", "from an earlier configuration");

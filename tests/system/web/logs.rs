@@ -34,6 +34,41 @@ fn read_pages(browser: &mut Browser, link: &str) -> Vec<Vec<String>> {
     }
 }
 
+/// Checks how the box reads each input, and that it shows the parameters of a link as an input with the same meaning.
+fn assert_inputs_are_read(browser: &mut Browser) {
+    // The input, and its filter, words and text.
+    let cases = [
+        ["10.0.0.7 2001:db8::1", "", "10.0.0.7 2001:db8::1", ""],
+        ["message not found in 5 s", "", "message not found in 5 s", ""],
+        ["(root) can't GET /a?b=1", "", "(root) can't GET /a?b=1", ""],
+        ["10.0.0.0/8", "source in 10.0.0.0/8", "", ""],
+        ["failed and app=nginx procid=7", r#"app == "nginx" and procid == "7""#, "failed", ""],
+        ["n=1 severity=err or source!=::1", "n == 1 and (severity == err or source!=::1)", "", ""],
+        ["not (app or n in {1, 2}) x", "not (app or n in {1, 2})", "x", ""],
+        ["message contains 'a=b'", "message contains 'a=b'", "", ""],
+        [r#""a=b" *ime*"#, "", r#""a=b""#, "ime"],
+        [r#"text:"a \"*" where: not found"#, "not found", "", "a \"*"],
+    ];
+    for [input, expected @ ..] in cases {
+        let read = browser.evaluate(&format!(
+            "import('./app/search-syntax.js').then(({{parseSearch, searchText}}) => {{ \
+             const first = parseSearch({}, 'syslog'); \
+             return [first, parseSearch(searchText(first, 'syslog'), 'syslog')].map((it) => [it.where, it.words, it.text]) }})",
+            json!(input)
+        ));
+        assert_eq!(read, json!([expected, expected]), "{input}");
+    }
+    browser.visit("events?where=n&text=Req");
+    browser.wait_for_text("#status", "450 events");
+    browser.evaluate("document.forms.query.where.focus(); document.forms.query.where.setSelectionRange(0, 0)");
+    browser.type_text("timed out hostname=web-7 n<9 ");
+    let reading =
+        r#"the words timed out and the text Req in this case and the filter hostname == "web-7" and n<9 and n"#;
+    browser.wait_for_text("#reading", reading);
+    browser.press("Enter");
+    browser.wait_for_text("#status", "9 events");
+}
+
 #[test]
 fn logs_can_be_paged_filtered_downloaded_and_followed() {
     let dir = DataDir::new();
@@ -84,6 +119,7 @@ fn logs_can_be_paged_filtered_downloaded_and_followed() {
         "document.activeElement.value === 'severity == err' && location.search.includes('2020-01-01T00:00:00Z')",
     );
 
+    assert_inputs_are_read(&mut browser);
     for (address, hint) in [
         ("topic=syslog/*", "Search syslog/#"),
         ("topic=syslog", "Search syslog/#"),

@@ -37,48 +37,78 @@ fn reports(timeout_s: u64, now_s: u64) -> Vec<(u64, String)> {
 
 /// Returns the reports of routers that each have one fault, or none. Each carries 100 Mbit/s, and exports once a minute.
 fn doubtful_reports(now_s: u64) -> Vec<(u64, String)> {
+    let ago = |minutes: u64| time::shown((now_s - 60 * minutes) * 1_000_000_000);
+    // The router, the ages of its reports in minutes, and their fields.
     let records = [
-        (1, json!({"direction": 0, "out_copy": true})),
-        (1, json!({"direction": 1, "in_copy": true, "uncounted": true})),
-        (2, json!({"lost_flows": 0.25})),
-        (3, json!({"sampling_rate": null})),
-        (4, json!({"sampling_rate": 500_000, "bytes": 1500, "packets": 1})),
-        (5, json!({"direction": 0})),
-        (5, json!({"direction": 1})),
+        (1, 0..60, json!({"direction": 0, "out_copy": true})),
+        (1, 0..60, json!({"direction": 1, "in_copy": true, "uncounted": true})),
+        (2, 0..60, json!({"lost_flows": 0.25})),
+        (3, 0..60, json!({"sampling_rate": null})),
+        (4, 0..60, json!({"sampling_rate": 500_000, "bytes": 1500, "packets": 1})),
+        (5, 0..60, json!({"direction": 0})),
+        (5, 0..60, json!({"direction": 1})),
+        (6, 0..60, json!({"in_doubt_bytes": 75_000_000, "out_doubt_bytes": 75_000_000})),
+        // These faults are too small: 2 % of loss, 1 % of copies, and an idle session.
+        (7, 0..60, json!({"lost_flows": 0.02, "in_doubt_bytes": 7_500_000})),
+        (7, 50..51, json!({"start": ago(170), "long_duration": 7200, "bytes": 9000, "packets": 6})),
+        // Each flow has 500 or 1,000 samples, although an interval of the chart has only a twelfth of them.
+        (8, 0..60, json!({"sampling_rate": 1000, "bytes": 750_000, "packets": 500})),
+        (8, 9..10, json!({"sampling_rate": 1000, "bytes": 1_500_000, "packets": 1000})),
+        // An outage from 40 to 20 minutes ago, which the later exports report in halves.
+        (9, 40..60, json!({})),
+        (9, 19..20, json!({})),
+        (9, 18..19, json!({"lost_flows": 10})),
+        (9, 17..18, json!({"lost_flows": 5})),
+        (9, 16..17, json!({"lost_flows": 2.5})),
+        (9, 15..16, json!({"lost_flows": 1.25})),
+        (9, 0..15, json!({})),
     ];
-    let report = |end_s: u64, (router, fields): &(u8, Value)| {
-        let [start, end] = [end_s - 60, end_s].map(|seconds| time::shown(seconds * 1_000_000_000));
+    let report = |router: u8, age: u64, fields: &Value| {
         let mut flow = json!({
-            "format": "ipfix", "exporter": format!("192.0.2.{router}"), "start": start, "end": end, "in_if": 1,
-            "out_if": 2, "bytes": 750_000_000, "packets": 500_000, "sampling_rate": 1,
+            "format": "ipfix", "exporter": format!("192.0.2.{router}"), "start": ago(age + 1), "end": ago(age),
+            "in_if": 1, "out_if": 2, "bytes": 750_000_000, "packets": 500_000, "sampling_rate": 1,
         });
         flow.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        let end_s = now_s - 60 * age;
         let line = json!({"topic": "routers", "payload": flow.to_string(), "received_time_ns": end_s * 1_000_000_000});
         (end_s, format!("{line}\n"))
     };
-    (0..20).flat_map(|minute| records.iter().map(move |record| report(now_s - 60 * minute, record))).collect()
+    records.into_iter().flat_map(|(router, ages, fields)| ages.map(move |age| report(router, age, &fields))).collect()
 }
 
-fn assert_doubts_are_named(browser: &mut Browser) {
-    let expected = [
-        "100 Mbit/s",
-        "100 Mbit/s ⚠ lost exports",
-        "100 Mbit/s ⚠ unknown sampling rate",
-        "100 Mbit/s ⚠ few samples",
-        "200 Mbit/s ⚠ may count twice",
-    ];
-    for (view, status, rows_each) in [
-        ("explore?unit=bits&by=exporter&sort-groups=exporter", "by exporter", 1),
-        ("links?sort-groups=router", "10 links", 2),
-    ] {
-        browser.visit(&format!("{view}&topic=routers&range=15m"));
-        browser.wait_for_text("#status", status);
-        let shown = browser.texts("#groups tbody td[data-label=average]");
-        assert_eq!(shown, expected.map(|text| vec![text; rows_each]).concat(), "{view}");
-        let notices = browser.texts("#notices").concat();
-        assert!(notices.contains("too low for 192.0.2.2 (about 20 %)"), "{notices}");
+/// Returns the causes that each row of a view names.
+fn marks(browser: &mut Browser, view: &str) -> Value {
+    browser.visit(&format!("{view}&topic=routers&unit=bits"));
+    browser.wait_for("document.querySelector('#groups td') !== null");
+    browser.evaluate(
+        "[...document.querySelectorAll('#groups tbody tr')].map((row) => \
+         [...row.querySelectorAll('.doubt')].map((mark) => mark.textContent.replace('⚠', '').trim()).join(''))",
+    )
+}
+
+fn assert_doubts_are_named(browser: &mut Browser, now_s: u64) {
+    let expected =
+        ["", "lost exports", "unknown sampling rate", "few samples", "may count twice", "unmatched copies", "", "", ""];
+    for (view, rows_each) in [("explore?by=exporter&sort-groups=exporter", 1), ("links?sort-groups=router", 2)] {
+        let shown = marks(browser, &format!("{view}&range=15m"));
+        assert_eq!(shown, json!(expected.map(|text| vec![text; rows_each]).concat()), "{view}");
+        let notices = browser.texts("#notices .finding");
+        assert!(notices.len() == 5 && notices.concat().contains("too low for 192.0.2.2 (about 20 %)."), "{notices:?}");
         // Only Explore adds up the routers.
-        assert_eq!(notices.contains("at each router"), rows_each == 1, "{notices}");
+        assert_eq!(browser.texts(".advice:not([open])").concat().contains("at each router"), rows_each == 1);
+    }
+    for (case, routers, ages, cause) in [
+        ("before the outage", "9", [55, 41], ""),
+        ("into the outage", "9", [45, 35], "lost exports"),
+        ("out of the outage", "1,192.0.2.9", [25, 15], "lost exports"),
+        ("after the outage", "9", [20, 15], ""),
+        ("a minute later", "9", [18, 15], ""),
+        ("small faults of several routers", "1,192.0.2.7", [59, 1], ""),
+    ] {
+        let [since, until] = ages.map(|age| time::shown((now_s - 60 * age) * 1_000_000_000));
+        let view = format!("explore?by=none&where=exporter in {{192.0.2.{routers}}}&since={since}&until={until}");
+        assert_eq!(marks(browser, &view), json!([cause]), "{case}");
+        assert_eq!(browser.texts("#notices .finding").len(), usize::from(!cause.is_empty()), "{case}");
     }
 }
 
@@ -110,6 +140,6 @@ fn rates_are_true_or_name_the_cause() {
         assert!(errors.all(|error| error.abs() < 0.05), "average, peak and percentile: {shown:?}, not {truth:?}");
         assert_eq!(browser.texts("#notices"), [""]);
     }
-    assert_doubts_are_named(&mut browser);
+    assert_doubts_are_named(&mut browser, now_s);
     engine.drain().assert_balanced();
 }

@@ -35,6 +35,7 @@ export function completions(input, suggest) {
     show(choices.slice(0, CHOICES_MAX).map(({ text, detail = '' }, index) => {
       const onclick = () => {
         input.setRangeText(text, start, caret + (/^[\w./:+#-]*"?/.exec(input.value.slice(caret))?.[0].length ?? 0), 'end');
+        input.dispatchEvent(new Event('change'));
         show([]);
       };
       return element('li', { id: `${list.id}-${index}`, role: 'option', onclick }, element('bdi', {}, text), element('span', { class: 'quiet' }, detail));

@@ -1,233 +1,268 @@
-// Finds the reasons why a traffic figure may be wrong, and shows them beside it and in the notices.
-//
-// Most causes belong to a router. One search examines the routers, and another finds those behind each group.
+// Weighs the evidence against each traffic figure. A cause that can change it by 5 % gets a mark and a notice.
 
-import { messageOf } from './api.js';
-import { flowInputs, ONCE, restricted, summaryOf } from './counting.js';
+import { summaryOf } from './counting.js';
 import { element } from './dom.js';
-import { toEvent } from './event.js';
-import { counted, duration } from './format.js';
-import { selection, times } from './query.js';
+import { Evidence, GROUPS_MAX } from './evidence.js';
+import { fieldsOf } from './filter.js';
+import { counted } from './format.js';
+import { msOf, Probes, total } from './probes.js';
+import { times } from './query.js';
 import { sum } from './rates.js';
-import { firstStoredMs, toNumber } from './series.js';
+import { firstStoredMs, toNumber, totalsOf } from './series.js';
 import { timeText } from './time.js';
 
-/** @typedef {import('./query.js').Query} Query */
-/** @typedef {import('./search.js').Searches} Searches */
-/** @typedef {Record<string, unknown>} Row */
+/** @typedef {import('./probes.js').Row} Row */
+/** @typedef {import('./evidence.js').Subject} Subject */
+/** @typedef {import('./evidence.js').Fault} Fault */
+/** @typedef {'average' | 'peak' | 'p95'} Statistic */
 /** @typedef {{label: string, text: string}} Doubt */
+/** @typedef {{label: string, text?: string, faults?: Pick<Fault, 'row' | 'detail'>[]}} Finding It has a text, or is one of the `CAUSES`. */
 /**
- * @typedef {object} Router
- * @property {Partial<Record<keyof typeof CAUSES, string | false>>} faults The detail of each cause that applies.
- * @property {number} bytes
- * @property {Record<string, number>} perSample The bytes and packets that one sample stands for; 0 without sampling.
+ * The statistics of a group or link. Rates are amounts per second.
+ * @typedef {Record<Statistic, number> & {peakMs: number, owns: (row: Row) => boolean, parts?: Row[], isRest?: boolean, isTotal?: boolean}} Figure
  */
 
-/** The explanation of each cause that belongs to routers, by its label. */
+/** @type {Record<string, string>} The explanation of each cause that belongs to routers, by its label. */
 const CAUSES = {
   'lost exports': 'Exports were lost, so the figures are too low for ROUTERS. Check the path to the collector, and its findings.',
   'unknown sampling rate': 'The sampling rate is unknown, and taken to be 1, for ROUTERS. Set `default_sampling_rate`, to 1 if there is no sampling.',
-  'long flows': "Flows are longer than the summary's `spread`, so peaks and percentiles are too high for ROUTERS. Shorten the active timeout, or raise `spread`.",
-  'early copies': 'Copies arrived before the first records of an interface, so up to two minutes of its traffic may count twice for ROUTERS.',
+  'long flows': "Flows are longer than `spread`, so peaks and percentiles are too high for ROUTERS. Shorten the active timeout, or raise a summary's `spread`.",
+  'late exports': "Flows arrived too late to count at their own times, so peaks may be too high for ROUTERS. Check for a relay's backlog or a wrong clock.",
+  'not yet reported': 'Long flows are reported late, so recent traffic may be missing for ROUTERS. Choose a longer range, or shorten the active timeout.',
+  'unmatched copies': 'Ingress and egress records do not match, so traffic may count twice or be missing for ROUTERS. Export only ingress, on all interfaces.',
   'may count twice': 'Ingress and egress records of the same traffic were stored without marks, so it counts twice for ROUTERS. Check that the input has `mark_copies`.',
 };
-/** @type {[RegExp, string][]} The warnings of a search that apply to all of its figures, and their labels. */
-const WARNINGS = [[/^summary rows may be missing/, 'missing rows'], [/^flows may be missing/, 'missing flows'], [/than `spread`/, 'long flows'], [/^the sum mixes/, 'may count twice']];
-const SEVERAL_ROUTERS = {
-  label: 'may count twice',
-  text: "Traffic counts at each router that it passes, so a sum over several routers may count it twice. Select one exporter, or for totals, mark the edge of your network with the input's `external`, which applies only to new traffic.",
-};
+const SEVERAL_ROUTERS = "Traffic counts at each router that it passes. Select one exporter, or for totals, mark the edge of your network with the input's `external`, which applies only to new traffic.";
 const FEW_SAMPLES = {
   label: 'few samples',
   text: 'The marked figures rest on too few samples, and have a standard error of over 5 %. Choose a longer range or larger groups, or sample more packets.',
 };
-/** The standard error of n samples is 1 / √n. */
-const SAMPLES_MIN = 400;
-/** The share of a router's flows from which a fault matters. */
-const SHARE_MIN = 0.01;
-const HOUR_MS = 3_600_000;
-const GROUPS_MAX = 2000;
+/** The relative error from which a figure is marked. */
+const ERROR_MIN = 0.05;
+const NAMED_MAX = 5;
+const GAP_WARNING = /^(summary rows|flows) may be missing/;
 
-/** @param {Row[]} rows @param {string} name */
-const total = (rows, name) => sum(rows.map((row) => toNumber(row[name])));
+/**
+ * Returns the warnings of a search, except for those that `findDoubts` weighs.
+ * @param {import('./search.js').End} end
+ */
+export const otherWarnings = ({ warnings, matched }) => warnings.filter((text) => !matched || !(GAP_WARNING.test(text) || text.includes('passes two routers')));
 
-/** @param {Row[]} rows @param {(row: Row) => unknown} test */
-const isCommon = (rows, test) => total(rows.filter(test), 'count') > SHARE_MIN * total(rows, 'count');
+/** @param {Subject} subject */
+const spanOf = ({ range }) => range.untilMs - range.sinceMs;
 
-/** @param {Searches} searches @param {object} search */
-async function rowsOf(searches, search) {
-  /** @type {Row[]} */
-  const rows = [];
-  await searches.probe(search, ({ row }) => row?.exporter && rows.push({ ...row, count: row.sum_count ?? row.count }))
-    .catch((error) => searches.notify('warning', `The figures could not be checked: ${messageOf(error)}`));
-  return rows;
+/**
+ * Returns the findings of the search itself, which concern all routers.
+ * @param {Subject} subject @returns {Finding[]}
+ */
+function searchFindings(subject) {
+  const { end: { warnings, incomplete }, range } = subject;
+  const gaps = warnings.filter((text) => GAP_WARNING.test(text));
+  const lengths = gaps.flatMap((text) => {
+    const [, from, until] = / from (\S+) to (\S+),/.exec(text) ?? [];
+    return from ? [Math.min(msOf(until) || Infinity, range.untilMs) - Math.max(msOf(from), range.sinceMs)] : [];
+  });
+  // The search names only the newest gaps, which stand for the others.
+  const missingMs = sum(lengths) * (1 + Number(/ at (\d+) earlier/.exec(gaps.join())?.[1] ?? 0) / lengths.length);
+  return [
+    ...(missingMs >= ERROR_MIN * spanOf(subject) ? gaps.map((text) => ({ label: text.startsWith('flows') ? 'missing flows' : 'missing rows', text })) : []),
+    ...warnings.filter((text) => text.startsWith('the sum mixes')).map((text) => ({ label: 'may count twice', text })),
+    ...incomplete.map(({ message }) => ({ label: 'incomplete', text: `Incomplete: ${message}` })),
+  ];
 }
 
-/** @param {Row[]} rows Those of one router. @param {number} spreadMs @returns {Router} */
-function routerOf(rows, spreadMs) {
-  const [lost, longestS] = [total(rows, 'lost_flows'), Math.max(...rows.map((row) => toNumber(row.max_max_long_duration ?? row.max_long_duration)))];
-  const lostShare = lost > 0 ? lost / (lost + total(rows, 'count')) : 0;
-  const [bytes, packets] = [total(rows, 'bytes'), total(rows, 'packets') || Infinity];
-  const skipped = sum(rows.map((row) => toNumber(row.packets) * (toNumber(row.sampling_rate ?? 1) - 1))) / packets;
-  return {
-    faults: {
-      'lost exports': lostShare >= SHARE_MIN && ` (about ${Math.round(100 * lostShare)} %)`,
-      'unknown sampling rate': isCommon(rows, (row) => !row.sampling_rate) && '',
-      'long flows': 1000 * longestS > spreadMs && ` (up to ${duration(longestS)})`,
-    },
-    bytes,
-    perSample: { packets: skipped, bytes: (skipped * bytes) / packets },
-  };
-}
+/** The evidence about the figures of one search. */
+class Assessment {
+  /** @type {Map<unknown, Fault[]>} By router. */
+  #faults = new Map();
+  #probes;
+  #subject;
+  #evidence;
+  #needsInterfaces = false;
 
-/** The doubts about the figures of one query. */
-export class Doubts {
-  /** @type {Map<unknown, Router>} */
-  #routers = new Map();
-  /** @type {Doubt[]} Those that apply to every figure. */
-  #common = [];
-  /** @type {Row[]} The amount of each group at each router. */
-  #parts = [];
-  /** @type {string[]} */
-  #by = [];
-  /** Whether the figures have only traffic that crosses the edge of the network. */
-  #isAtEdge = false;
-  #searches;
-  #field;
-
-  /** @param {Searches} searches @param {string} field `bytes` or `packets`. */
-  constructor(searches, field) {
-    this.#searches = searches;
-    this.#field = field;
+  /** @param {Probes} probes @param {Subject} subject */
+  constructor(probes, subject) {
+    this.#probes = probes;
+    this.#subject = subject;
+    this.#evidence = new Evidence(probes, subject);
   }
 
-  /**
-   * Examines the routers behind the flows or summary rows of a query.
-   * @param {Query} query
-   */
-  async examine(query) {
-    const [summary, inputs] = [summaryOf(query), flowInputs(query)];
-    const described = summary && inputs.flatMap(({ summaries }) => summaries).find(({ by, sum: sums }) => by.includes('exporter') && by.includes('sampling_rate') && sums.includes('lost_flows'));
-    const [flows, spreadMs] = [summary ? inputs[0]?.topic : query.topic, summary ? summary.spread_ms || summary.every_ms : Infinity];
-    this.#isAtEdge = inputs.every(({ external }) => external) && (summary?.where ?? query.where).includes(ONCE.network);
-    const lastHour = { ...query, sinceMs: Math.max(query.sinceMs, Math.min(query.untilMs, query.nowMs) - HOUR_MS) };
-    // Without a summary that describes the routers, an hour of flows stands for a range of summary rows.
-    if (described) await this.#examineRows({ filter: described.topic, ...times(query) }, spreadMs);
-    else if (flows) await this.#examineFlows({ filter: flows, ...times(summary ? lastHour : query) }, spreadMs);
-    for (const [direction, side] of ['in_if', 'out_if'].entries()) {
-      const links = described && inputs.flatMap(({ summaries }) => summaries).find(({ by }) => by.includes('exporter') && by.includes(side));
-      if (links) await this.#examineCopies({ filter: links.topic, where: 'max_doubled_bytes', by: ['exporter', side], max: ['max_doubled_bytes'] }, query);
-      else if (flows) await this.#examineCopies({ filter: flows, where: `doubled_bytes and direction == ${direction}`, by: ['exporter', side], max: ['doubled_bytes'] }, summary ? lastHour : query);
-    }
-    if (this.#isAtEdge && described?.by.includes('in_external')) {
-      // Rows from before `external` was set have no external interface.
-      const firstMs = (/** @type {object} */ more) => firstStoredMs(this.#searches, described.topic, query.sinceMs, more);
-      this.#isAtEdge = await firstMs({ where: 'in_external' }) <= await firstMs({}) + 1.5 * described.every_ms;
-    }
-    if (!summary && query.nowMs - query.sinceMs < HOUR_MS) await this.#examineUnreported(query);
+  async load() {
+    const faults = await this.#evidence.collect();
+    this.#faults = Map.groupBy(faults, ({ row }) => row.exporter);
+    this.#needsInterfaces = faults.some(({ scope }) => scope === 'interface');
     return this;
   }
 
-  /** @param {Row[]} rows @param {number} spreadMs */
-  #addRouters(rows, spreadMs) {
-    for (const [exporter, own] of Map.groupBy(rows, (row) => row.exporter)) this.#routers.set(exporter, routerOf(own, spreadMs));
+  /**
+   * Returns the amounts of a figure at each router, or at each interface if a fault needs that.
+   * @param {Figure} figure @returns {Promise<Row[]>}
+   */
+  async #partsOf({ owns, isRest, isTotal }) {
+    const { routers, side } = this.#evidence;
+    const sums = [...routers.values()].flat();
+    const isExact = this.#faults.size === 0 && sums.every((row) => row.sampling_rate === 1);
+    if (isExact && (!isTotal || routers.size === 1 || await this.#hasEdge())) return sums;
+    const load = (/** @type {string[]} */ by) => this.#evidence.ownRows('', { sum: ['bytes', 'packets'] }, this.#needsInterfaces ? [...by, side] : by);
+    const all = await load(isExact ? [] : this.#subject.by);
+    const own = all.length >= GROUPS_MAX && (isRest || isTotal) ? [] : all.filter(owns);
+    const parts = (own.length ? own : await load([])).filter((part) => part.exporter);
+    return parts.length ? parts : sums;
   }
 
-  /** @param {object} search @param {number} spreadMs */
-  async #examineRows(search, spreadMs) {
-    const measures = { by: ['exporter', 'sampling_rate'], sum: ['bytes', 'packets', 'lost_flows', 'count'], max: ['max_long_duration'] };
-    this.#addRouters(await rowsOf(this.#searches, { ...search, where: 'lost_flows', ...measures }), spreadMs);
-    await this.#searches.probe({ ...search, where: 'not lost_flows', last: 1 }, (line) => line.topic && this.#common.push({
-      label: 'older rows',
-      text: `The summary rows until ${timeText(toEvent(line).ms)} are from an earlier configuration. They may count traffic twice, at ingress and egress or at each router, and a filter on \`exporter\` may miss them.`,
+  /** Returns whether the whole range was stored with the marks of `external`. */
+  async #hasEdge() {
+    const { isAtEdge, described, routers } = this.#evidence;
+    const rows = [...routers.values()].flat();
+    if (!isAtEdge) return false;
+    if (!described) return total(rows.filter((row) => !row.uncounted && !row.in_external && !row.out_external), 'bytes') <= ERROR_MIN * total(rows, 'bytes');
+    const firstMs = (/** @type {object} */ more) => firstStoredMs(this.#probes.searches, described.topic, this.#subject.range.sinceMs, more);
+    return !described.by.includes('in_external') || await firstMs({ where: 'in_external' }) <= await firstMs({}) + 1.5 * described.every_ms;
+  }
+
+  /**
+   * Returns the faults of a figure's routers, with the amount by which each changes its total.
+   * @param {Figure} figure @param {Row[]} parts
+   */
+  #errors({ average, owns }, parts) {
+    const { field } = this.#subject;
+    const { side } = this.#evidence;
+    const scale = (average * spanOf(this.#subject)) / 1000 / total(parts, field);
+    const routers = Map.groupBy(parts, (part) => part.exporter);
+    return [...this.#faults].flatMap(([exporter, faults]) => {
+      const own = routers.get(exporter) ?? [];
+      const interfaces = Map.groupBy(own, (part) => part[side] ?? 0);
+      const amount = total(own, field);
+      const amountAt = (/** @type {Fault} */ { scope, row }) => (scope === 'router' ? amount : total(interfaces.get(row[side] ?? 0) ?? [], field));
+      return faults.filter(({ scope, row }) => (scope === 'group' ? owns(row) : amount > 0))
+        .map((fault) => ({ ...fault, size: fault.size * (fault.scope === 'group' ? 1 : scale * amountAt(fault)) })).filter(({ size }) => size > 0);
+    });
+  }
+
+  /**
+   * Returns whether the errors of one cause can change a statistic enough.
+   * @param {Fault[]} errors @param {Figure} figure @param {Statistic} statistic
+   */
+  #matters(errors, figure, statistic) {
+    const { bucketMs, range } = this.#evidence;
+    const lasting = errors.filter(({ atMs }) => statistic === 'average' || atMs === undefined);
+    if (total(lasting, 'size') > (ERROR_MIN * figure.average * spanOf(this.#subject)) / 1000) return true;
+    if (statistic === 'average') return false;
+    const amountMin = (ERROR_MIN * figure[statistic] * this.#subject.stepMs) / 1000;
+    const buckets = [...Map.groupBy(errors, ({ atMs }) => atMs)].flatMap(([atMs, own]) => (atMs !== undefined && total(own, 'size') >= amountMin ? [{ atMs, lagMs: own[0].lagMs ?? 0 }] : []));
+    if (statistic === 'peak') return buckets.some(({ atMs, lagMs }) => atMs - lagMs < figure.peakMs + this.#subject.stepMs && figure.peakMs < atMs + bucketMs);
+    // The percentile ignores a twentieth of the intervals.
+    return 20 * buckets.length * bucketMs > range.untilMs - range.sinceMs;
+  }
+
+  /**
+   * Returns whether sampling makes a statistic too uncertain. The standard error of n samples is 1 / √n.
+   * @param {Figure} figure @param {Row[]} parts @param {Statistic} statistic
+   */
+  async #hasFewSamples(figure, parts, statistic) {
+    const { query, field, stepMs, spreadMs } = this.#subject;
+    const perSample = sum(parts.map((part) => {
+      const rows = this.#evidence.routers.get(part.exporter) ?? [];
+      const skipped = sum(rows.map((row) => toNumber(row.packets) * (toNumber(row.sampling_rate ?? 1) - 1))) / total(rows, 'packets');
+      const sized = part.packets ? [part] : rows;
+      return (toNumber(part[field]) * skipped * total(sized, field)) / total(sized, 'packets') || 0;
+    })) / total(parts, field);
+    const isFew = (/** @type {number} */ ms) => figure[statistic] > 0 && (figure[statistic] * ms) / 1000 < perSample / ERROR_MIN ** 2;
+    // Noise would have raised a peak above the average.
+    const ms = Math.abs(figure[statistic] / figure.average - 1) < ERROR_MIN || statistic === 'average' ? spanOf(this.#subject) : stepMs;
+    if (!isFew(ms) || !spreadMs || summaryOf(query) || ms >= this.#subject.delayMs) return isFew(ms);
+    // An interval's part of a longer flow rests on all samples of that flow.
+    const [rate, factor] = field === 'bytes' ? ['bits_per_s', 8] : ['packets_per_s', 1];
+    const long = (await this.#evidence.ownRows(`duration > ${ms / 1000}`, { sum: [field, rate] })).filter(figure.owns);
+    const longShare = Math.min(total(long, field) / total(parts, field), 1);
+    return !longShare || isFew(ms / (1 - longShare + (longShare * ms * total(long, rate)) / (1000 * factor * total(long, field))));
+  }
+
+  /**
+   * Returns the routers that lost everything, if a total lacks enough without them.
+   * @returns {Finding[]}
+   */
+  #absentRouters() {
+    const { routers, lostFlows } = this.#evidence;
+    const absent = [...lostFlows].filter(([exporter, lost]) => lost > 0 && !routers.has(exporter));
+    const isFiltered = fieldsOf(this.#subject.query.where).some((name) => /^(exporter|source|topic|(in|out|\*)_if)/.test(name));
+    const matters = sum(absent.map(([, lost]) => lost)) > ERROR_MIN * total([...routers.values()].flat(), 'count');
+    return matters && !isFiltered ? [{ label: 'lost exports', faults: absent.map(([exporter]) => ({ row: { exporter }, detail: 'all' })) }] : [];
+  }
+
+  /** @param {Figure} figure @param {Statistic} statistic @returns {Promise<Finding[]>} */
+  async #olderRows({ peakMs }, statistic) {
+    const { described, range } = this.#evidence;
+    const newest = described && await this.#probes.event({ filter: described.topic, ...times(range), where: 'not lost_flows', last: 1 });
+    const endMs = msOf(newest?.fields.get('end'));
+    if (!(endMs > (statistic === 'peak' ? peakMs : range.sinceMs + ERROR_MIN * spanOf(this.#subject)))) return [];
+    const effect = 'They may count traffic twice, at ingress and egress or at each router, and a filter on `exporter` may miss them.';
+    return [{ label: 'older rows', text: `The summary rows until ${timeText(endMs)} are from an earlier configuration. ${effect}` }];
+  }
+
+  /** @param {Figure} figure @param {Statistic[]} statistics @returns {Promise<Finding[][]>} */
+  async of(figure, statistics) {
+    const parts = figure.parts ?? await this.#partsOf(figure);
+    if (figure.isTotal && parts.some(({ exporter }) => exporter !== parts[0].exporter) && !await this.#hasEdge()) {
+      this.#probes.searches.advise('traffic may count twice across routers', SEVERAL_ROUTERS);
+    }
+    const errors = this.#errors(figure, parts);
+    return Promise.all(statistics.map(async (statistic) => [
+      ...[...Map.groupBy(errors.filter(({ spares }) => !spares?.includes(statistic)), ({ label }) => label)].filter(([, own]) => this.#matters(own, figure, statistic)).map(([label, own]) => {
+        // Name the routers that suffice by themselves, if there are any.
+        const routers = [...Map.groupBy(own, ({ row }) => row.exporter).values()];
+        const sufficient = routers.filter((some) => this.#matters(some, figure, statistic));
+        return { label, faults: (sufficient.length ? sufficient : routers).map(([first]) => first) };
+      }),
+      ...(figure.isTotal ? this.#absentRouters() : []),
+      ...await this.#olderRows(figure, statistic),
+      ...(await this.#hasFewSamples(figure, parts, statistic) ? [FEW_SAMPLES] : []),
+    ]));
+  }
+}
+
+/** @param {Finding[]} findings They have the same cause. */
+function explain(findings) {
+  const [{ label, text }] = findings;
+  if (text) return text[0].toUpperCase() + text.slice(1);
+  const routers = new Map(findings.flatMap(({ faults = [] }) => faults).map(({ row, detail }) => [row.exporter ?? 'a router', detail]));
+  const names = [...routers].slice(0, NAMED_MAX).map(([exporter, detail]) => (detail ? `${exporter} (${detail})` : exporter)).join(', ');
+  return CAUSES[label].replace('ROUTERS', () => names + (routers.size > NAMED_MAX ? ` and ${counted(routers.size - NAMED_MAX, 'other router')}` : ''));
+}
+
+/**
+ * Returns the doubts about each statistic of each figure, and shows one notice for each cause.
+ * @param {import('./search.js').Searches} searches @param {Statistic[]} statistics @param {(Subject & {figures: Figure[]})[]} subjects
+ * @returns {Promise<Doubt[][][]>}
+ */
+export async function findDoubts(searches, statistics, subjects) {
+  const probes = new Probes(searches);
+  const findings = (await Promise.all(subjects.map(async (subject) => {
+    const common = searchFindings(subject);
+    const assessment = subject.figures.length > 0 && /^(bytes|packets)$/.test(subject.field) ? await new Assessment(probes, subject).load() : undefined;
+    return Promise.all(subject.figures.map(async (figure) => {
+      const own = await assessment?.of(figure, statistics);
+      return statistics.map((_, at) => [...common, ...own?.[at] ?? []]);
     }));
-  }
+  }))).flat();
+  for (const same of Map.groupBy(findings.flat(2), ({ label, text }) => text ?? label).values()) searches.notify('warning', explain(same));
+  return findings.map((figure) => figure.map((own) => own.map((finding) => ({ label: finding.label, text: explain([finding]) }))));
+}
 
-  /** @param {object} search @param {number} spreadMs */
-  async #examineFlows(search, spreadMs) {
-    const by = ['exporter', 'sampling_rate', 'direction', ...(this.#isAtEdge ? ['uncounted', 'in_external', 'out_external'] : [])];
-    // Only summary rows have a `count`.
-    const rows = await rowsOf(this.#searches, { ...search, where: `${ONCE.in_if} and not count`, by, sum: ['bytes', 'packets', 'lost_flows'], max: spreadMs < Infinity ? ['long_duration'] : [] });
-    this.#addRouters(rows, spreadMs);
-    // Flows from before `external` was set have none of its marks.
-    this.#isAtEdge &&= !isCommon(rows, (row) => !row.uncounted && !row.in_external && !row.out_external);
-    if (![0, 1].every((direction) => rows.some((row) => row.direction === direction))) return;
-    const sides = await rowsOf(this.#searches, { ...search, where: ONCE.in_if, by: ['exporter', 'in_if', 'out_if', 'direction'], top: GROUPS_MAX });
-    for (const own of Map.groupBy(sides.filter((row) => row.in_if && row.in_if !== row.out_if), (row) => `${row.exporter} ${row.in_if}`).values()) {
-      const router = this.#routers.get(own[0].exporter);
-      if (router && [0, 1].every((direction) => isCommon(own, (row) => row.direction === direction))) router.faults['may count twice'] = '';
-    }
-  }
-
-  /** @param {{max: string[]} & Row} search It finds the excess of each interface. @param {Query} query */
-  async #examineCopies(search, query) {
-    // The excess raises a peak however long the range is, so it is compared with an average hour.
-    const hours = Math.max(1, (Math.min(query.untilMs, query.nowMs) - query.sinceMs) / HOUR_MS);
-    for (const [exporter, own] of Map.groupBy(await rowsOf(this.#searches, { ...search, ...times(query) }), (row) => row.exporter)) {
-      const router = this.#routers.get(exporter);
-      if (router && hours * total(own, `max_${search.max[0]}`) > SHARE_MIN * router.bytes) router.faults['early copies'] = '';
-    }
-  }
-
-  /**
-   * Finds the routers whose flows are so long that they may not have reported a recent range at all.
-   * @param {Query} query
-   */
-  async #examineUnreported(query) {
-    const search = selection(restricted(query, `long_duration > ${Math.round((query.nowMs - query.sinceMs) / 2000)}`));
-    const [row] = await rowsOf(this.#searches, { ...search, ...times({ sinceMs: query.nowMs - HOUR_MS, untilMs: query.nowMs }), by: ['exporter'], max: ['long_duration'] });
-    if (row) this.#common.push({ label: 'long flows', text: `${row.exporter} reports flows after up to ${duration(toNumber(row.max_long_duration))}, so recent traffic may be missing. Shorten its active timeout.` });
-  }
-
-  /**
-   * Like `examine`, and finds the routers behind each group.
-   * @param {Query} query @param {string[]} by
-   */
-  async examineGroups(query, by) {
-    await this.examine(query);
-    const search = { ...selection(query), ...times(query), by: [...new Set([...by, 'exporter'])], sum: [this.#field], top: GROUPS_MAX };
-    // A user may be allowed to read a summary, but not the topics that describe its routers.
-    const isUnknown = this.#routers.size === 0 && summaryOf(query)?.by.includes('exporter');
-    [this.#by, this.#parts] = [by, this.#routers.size > 1 || isUnknown ? await rowsOf(this.#searches, search) : []];
-  }
-
-  /**
-   * Adds the warnings and omissions of the search that the figures come from.
-   * @param {import('./search.js').End} end
-   */
-  add({ warnings, incomplete }) {
-    for (const [pattern, label] of WARNINGS) this.#common.push(...warnings.filter((text) => pattern.test(text)).map((text) => ({ label, text })));
-    this.#common.push(...incomplete.map(({ message }) => ({ label: 'incomplete', text: `Incomplete: ${message}` })));
-  }
-
-  /** @param {keyof typeof CAUSES} label @returns {Doubt} */
-  #explain(label) {
-    const all = [...this.#routers].flatMap(([exporter, { faults }]) => (typeof faults[label] === 'string' ? [`${exporter}${faults[label]}`] : []));
-    return { label, text: CAUSES[label].replace('ROUTERS', () => all.slice(0, 5).join(', ') + (all.length > 5 ? ` and ${counted(all.length - 5, 'other router')}` : '')) };
-  }
-
-  /**
-   * Returns the doubts about each figure of some routers' traffic, and adds them to the notices.
-   * @param {Row[]} parts The routers, each with its share. @param {number[]} amounts The bytes or packets behind each figure.
-   */
-  ofRouters(parts, amounts) {
-    const [routers, weights] = [parts.map(({ exporter }) => this.#routers.get(exporter)), parts.map((part) => toNumber(part[this.#field] ?? 1))];
-    const labels = /** @type {(keyof typeof CAUSES)[]} */ (Object.keys(CAUSES)).filter((label) => routers.some((router) => typeof router?.faults[label] === 'string'));
-    const shared = [...this.#common, ...labels.map((label) => this.#explain(label)), ...(parts.some(({ exporter }) => exporter !== parts[0].exporter) && !this.#isAtEdge ? [SEVERAL_ROUTERS] : [])];
-    const perSample = sum(routers.map((router, at) => (router?.perSample[this.#field] ?? 0) * weights[at])) / sum(weights);
-    const doubts = amounts.map((amount) => (amount > 0 && amount < SAMPLES_MIN * perSample ? [...shared, FEW_SAMPLES] : shared));
-    this.#searches.warn(doubts.flat().map(({ text }) => text));
-    return doubts;
-  }
-
-  /**
-   * Like `ofRouters`, for a group. One without a key has the traffic of all routers.
-   * @param {unknown[] | undefined} key @param {number[]} amounts
-   */
-  ofGroup(key, amounts) {
-    const own = this.#parts.filter((part) => JSON.stringify(this.#by.map((name) => part[name] ?? null)) === JSON.stringify(key));
-    return this.ofRouters([own, this.#parts].find((parts) => parts.length) ?? [...this.#routers.keys()].map((exporter) => ({ exporter })), amounts);
-  }
+/**
+ * Returns the doubts about each group of a series, and then about their total.
+ * @param {import('./search.js').Searches} searches @param {Statistic[]} statistics
+ * @param {import('./series.js').Series & Pick<Subject, 'query' | 'by' | 'field' | 'isSettled'>} series
+ */
+export function groupDoubts(searches, statistics, series) {
+  const { by, groups, describe } = series;
+  const keyOf = (/** @type {Row} */ row) => JSON.stringify(by.map((name) => row[`by_${name}`] ?? row[name] ?? null));
+  const keys = groups.map(({ key }) => JSON.stringify(key));
+  /** @type {Figure[]} */
+  const figures = groups.map(({ key, amounts }, at) => (
+    { ...describe(amounts), isRest: !key, isTotal: groups.length === 1 && !by.includes('exporter'), owns: (row) => (key ? keyOf(row) === keys[at] : !keys.includes(keyOf(row))) }));
+  if (groups.length > 1) figures.push({ ...describe(totalsOf(groups)), isTotal: true, owns: () => true });
+  return findDoubts(searches, statistics, [{ ...series, figures }]);
 }
 
 /** @param {Doubt[]} doubts */

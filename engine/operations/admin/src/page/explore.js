@@ -4,7 +4,7 @@ import { changed, link, parameters, remember } from './address.js';
 import { completions } from './combobox.js';
 import { onceFor, restricted, summaryOf } from './counting.js';
 import { element } from './dom.js';
-import { Doubts } from './doubts.js';
+import { groupDoubts, otherWarnings } from './doubts.js';
 import { Explorer } from './explorer.js';
 import { covers } from './filter.js';
 import { counted, duration } from './format.js';
@@ -27,7 +27,7 @@ const UNITS = {
 };
 /** The usual groups for each kind of input. The first is the default. */
 const GROUPS = {
-  flow: ['src_addr', 'dst_addr', '*_addr', 'src_addr,dst_addr', 'src_addr/24/48', 'dst_port,protocol', 'exporter', 'exporter,in_if'],
+  flow: ['src_addr', 'dst_addr', '*_addr', 'src_addr,dst_addr', 'src_addr/24/48', 'service_port,protocol', 'exporter', 'exporter,in_if'],
   syslog: ['hostname', 'app', 'severity', 'hostname,app', 'source'],
   other: ['topic'],
 };
@@ -147,19 +147,18 @@ async function showRates(view, query, options) {
   drawChart([]);
   view.describe(series.range, `intervals of ${duration(drawnMs / 1000)}`, previous && 'dashed: the previous period', 'drag to zoom in');
 
-  const doubts = new Doubts(searches, unit.field ?? 'count');
-  doubts.add(series.end);
-  if (isTraffic) await doubts.examineGroups(summed, by);
-  showOutcome(view, series.end, unit.rate, by);
+  const doubts = await groupDoubts(searches, ['average', 'peak', 'p95'], { ...series, query: summed, by, field: unit.field ?? 'count', isSettled: settled > 0 });
+  showOutcome(view, { ...series.end, warnings: otherWarnings(series.end) }, unit.rate, by);
   const firstMs = edges[totalsOf(groups).findIndex(Boolean)];
   const delay = `Traffic is reported up to ${duration(Math.ceil(series.delayMs / 1000))} late`;
-  if (settled === 0) searches.notify('warning', `${delay}, so these rates may still rise`);
+  if (settled === 0) searches.remark(`${delay}, so these rates may still rise`);
   const table = groupTable(query, options, { ...series, doubts }, [], previous);
   view.offerCsv(() => saveGroups(options, { ...series, doubts }));
   view.showTable('Groups', table, [
     FILTER_NOTE,
     unit.field ? 'Flow counters are scaled by their sampling rates.' : 'Events are counted as stored, without scaling for sampling.',
     once && `The filter \`${once}\` is added, to count each packet once.`,
+    by.includes('service_port') && 'A service has both its requests and its replies.',
     by.some((name) => name.startsWith('*_')) && 'A flow counts for both of its sides, so the totals have it twice.',
     firstMs - edges[0] > 2 * drawnMs && `Nothing matches before ${timeText(firstMs)}, and that time counts as 0.`,
     stepMs < drawnMs && `The peak and the percentile use intervals of ${duration(stepMs / 1000)}.`,

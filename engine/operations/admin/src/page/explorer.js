@@ -23,7 +23,7 @@ export class Explorer {
     this.searches = new Searches(signal);
     this.chart = new Chart({ ...style, onZoom: zoom }, signal);
     const toolbar = element('div', { class: 'toolbar' }, this.searches.status, this.tools);
-    root.append(this.form.node, this.searches.notices, element('section', { class: 'card', 'aria-label': 'Chart' }, toolbar, this.chart.node, this.#caption));
+    root.append(this.form.node, this.searches.notices, element('section', { class: 'card', 'aria-label': 'Chart' }, toolbar, this.chart.node, this.#caption, this.searches.remarks));
   }
 
   /**

@@ -44,11 +44,11 @@ export const fieldsOf = (filter) => (filter.replace(/"(?:[^"\\]|\\.)*"|'(?:[^'\\
 /** @param {string} field */
 export const fieldName = (field) => (/^(?!(and|or|not)$)(\*_|[a-z_])\w*(\.\w+)*$/i.test(field) ? field : `\`${field}\``);
 
+/** @param {string} text */
+export const quoted = (text) => `"${text.replace(/["\\]/g, '\\$&').replaceAll('\n', '\\n').replaceAll('\r', '\\r').replaceAll('\t', '\\t')}"`;
+
 /** @param {string} field @param {unknown} value */
-export function literal(field, value) {
-  if (typeof value !== 'string' || IPV4.test(value)) return valueText(field, value);
-  return `"${value.replace(/["\\]/g, '\\$&').replaceAll('\n', '\\n').replaceAll('\r', '\\r').replaceAll('\t', '\\t')}"`;
-}
+export const literal = (field, value) => (typeof value !== 'string' || IPV4.test(value) ? valueText(field, value) : quoted(value));
 
 /**
  * Returns a condition for the events in which a field has this value, or in which it is absent.

@@ -14,7 +14,7 @@ import { keyText, toNumber, totalsOf } from './series.js';
 import { percent, rate, sortableTable } from './table.js';
 
 /** @typedef {import('./query.js').Query} Query */
-/** @typedef {import('./series.js').Series & {doubts: import('./doubts.js').Doubts}} Series */
+/** @typedef {import('./series.js').Series & {doubts: import('./doubts.js').Doubt[][][]}} Series */
 /** @typedef {import('./explore.js').Options & {hasTopicField: boolean}} Options */
 
 /**
@@ -38,9 +38,10 @@ function keyCells(query, { by, hasTopicField }, { key, label, color }, details) 
  * Returns a group's total, and its average, peak and percentile with the doubts about each.
  * @param {Series} series @param {import('./series.js').Group} group
  */
-function figuresOf({ describe, doubts, stepMs }, { key, amounts }) {
-  const { total, average, peak, p95 } = describe(amounts);
-  return { total, rates: [average, peak, p95], doubts: doubts.ofGroup(key, [total, (peak * stepMs) / 1000, (p95 * stepMs) / 1000]) };
+function figuresOf({ describe, doubts, groups }, group) {
+  const { total, average, peak, p95 } = describe(group.amounts);
+  // The total is not among the groups, and its doubts come last.
+  return { total, rates: [average, peak, p95], doubts: doubts.at(groups.indexOf(group)) ?? [] };
 }
 
 /**

@@ -5,7 +5,7 @@ import { ONCE } from './counting.js';
 import { element, notice } from './dom.js';
 import { toEvent } from './event.js';
 import { narrowed } from './filter.js';
-import { between, NO_PAGE, selection, times } from './query.js';
+import { between, NO_PAGE, selection, termsOf, times } from './query.js';
 import { timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
@@ -51,6 +51,11 @@ async function diagnose(query, suggestions, newest, once) {
   }
   if ((where || words || text) && await newest({ filter: topic, ...range })) {
     const misspelled = misspelling(where, await suggestions.fields(topic));
+    // A pair such as `user=alice` is often part of a message, and not a field.
+    const pairs = `${words} ${where.replace(/([\w.]+) == "?([^\s"]+)"?( and)?/g, '$1=$2')}`.trim();
+    if (where.includes('==') && !pairs.includes('==') && await newest({ ...all, ...range, where: null, words: termsOf(pairs) })) {
+      return ['No field has this value, but it occurs in the text of events.', 'Search for it as words', { where: null, words: pairs }];
+    }
     if (misspelled) return misspelled;
     if (words && (!(where || text) || await newest({ ...all, ...range, words: [] }))) {
       return ['No event in this time range has all of these as whole words.', 'Search for them as text', { words: null, text: words.replace(/^"([^"]+)"$/, '$1'), case: 'ignore' }];

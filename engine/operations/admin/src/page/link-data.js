@@ -1,6 +1,7 @@
 // Loads the statistics of all links in one direction, from the flows or from a summary.
 
 import { flowInputs, ONCE, restricted } from './counting.js';
+import { otherWarnings } from './doubts.js';
 import { condition, covers, fieldsOf } from './filter.js';
 import { nameOf } from './names.js';
 import { selection } from './query.js';
@@ -76,7 +77,7 @@ export async function loadLinks(searches, side) {
   let found = { all: /** @type {Statistics[]} */ ([]), delay_ms: 0 };
   const end = await searches.read({ ...selection(side.query), ...search, top: null }, { links: 'true' }, ({ links }) => found = links ?? found);
   const optional = ['discarded', ...keysOf(side.field).slice(2)].filter((name) => name === 'discarded' || !fieldsOf(side.query.where).includes(name));
-  searches.warn(end.warnings.filter((text) => !optional.some((name) => text.endsWith(`\`${name}\``))));
+  searches.warn(otherWarnings(end).filter((text) => !optional.some((name) => text.endsWith(`\`${name}\``))));
   return { ...plan, end, delayMs: found.delay_ms, links: found.all.filter(({ key }) => key[0]).map((each) => linkOf(side, each)) };
 }
 

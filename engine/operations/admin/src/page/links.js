@@ -4,12 +4,13 @@ import { changed, link, parameters, remember } from './address.js';
 import { colorAt, swatch } from './chart.js';
 import { ONCE, restricted } from './counting.js';
 import { element } from './dom.js';
-import { Doubts, labelsOf, marksOf } from './doubts.js';
+import { findDoubts, labelsOf, marksOf } from './doubts.js';
 import { csvLine, save } from './download.js';
 import { Explorer } from './explorer.js';
 import { counted, duration, measure } from './format.js';
 import { loadLines, loadLinks, sideOf } from './link-data.js';
 import { between, shared } from './query.js';
+import { edgesOf, settledCount } from './rates.js';
 import { BILLING_MS, COARSE_WARNING } from './series.js';
 import { percent, sortableTable } from './table.js';
 import { timeText } from './time.js';
@@ -58,9 +59,16 @@ async function loadSides(searches, query) {
   const firstMs = Math.max(...sides.map((side) => side.firstMs).filter((ms) => ms < query.untilMs));
   if (firstMs - query.sinceMs > Math.min(Math.max((query.untilMs - query.sinceMs) / 100, 60_000), 12 * BILLING_MS)) {
     for (const each of [query, ...sides.map((side) => side.query)]) Object.assign(each, { range: 'custom', sinceMs: Math.min(firstMs, query.untilMs - 60_000) });
-    searches.notify('hint', `This range has no stored traffic before about ${timeText(firstMs)}, so the view starts there`);
+    searches.remark(`This range has no stored traffic before about ${timeText(firstMs)}, so the view starts there`);
   }
   return sides;
+}
+
+/** @param {import('./link-data.js').Link} one @param {number} spanMs @returns {import('./doubts.js').Figure} */
+function figureOf({ side: { field }, exporter, indexes, rates, peakMs }, spanMs) {
+  const [average, p95, peak] = rates.map((rate) => rate / 8);
+  const parts = indexes.map((index) => ({ exporter, [field]: index, bytes: (average * spanMs) / 1000 / indexes.length }));
+  return { average, p95, peak, peakMs, parts, owns: (row) => row.exporter === exporter && indexes.includes(Number(row[field])) };
 }
 
 /**
@@ -68,20 +76,25 @@ async function loadSides(searches, query) {
  * @param {import('./search.js').Searches} searches @param {Side[]} sides
  */
 async function loadRanked(searches, sides) {
-  const { query } = sides.find(({ windowMs }) => windowMs > 1) ?? sides[0];
-  const [routers, ...results] = await Promise.all([new Doubts(searches, 'bytes').examine(query), ...sides.map((side) => loadLinks(searches, side))]);
-  const [{ range, isCoarse }, delayMs, chosen] = [results[0], Math.max(...results.map((each) => each.delayMs)), parameters().get('link')];
-  for (const { end } of results) routers.add(end);
-  const links = results.flatMap(({ links: all, stepMs }) => all.filter(({ id }) => id === (chosen ?? id)).map((one) => {
-    const doubts = routers.ofRouters([{ exporter: one.exporter }], [range.untilMs - range.sinceMs, stepMs, stepMs].map((ms, at) => (one.rates[at] * ms) / 8000));
-    return { ...one, stepMs, doubts: doubts.map((own, at) => (one.percents[at - 1] > OVERFULL_PERCENT ? [...own, OVERFULL] : own)) };
+  const chosen = parameters().get('link');
+  const results = await Promise.all(sides.map(async (side) => {
+    const result = await loadLinks(searches, side);
+    const { range, stepMs, delayMs } = result;
+    const links = result.links.filter(({ id }) => id === (chosen ?? id)).map((one) => ({ ...one, stepMs }));
+    const isSettled = settledCount(edgesOf(range, stepMs), stepMs, range.nowMs - delayMs) > 0;
+    return { ...result, links, isSettled, query: side.query, by: [side.field], field: 'bytes', figures: links.map((one) => figureOf(one, range.untilMs - range.sinceMs)) };
   }));
+  const [{ range, isCoarse }] = results;
+  const delayMs = Math.max(...results.map((each) => each.delayMs));
+  const doubts = await findDoubts(searches, ['average', 'p95', 'peak'], results);
+  const links = results.flatMap((result) => result.links).map((one, index) => (
+    { ...one, doubts: doubts[index].map((own, at) => (one.percents[at - 1] > OVERFULL_PERCENT ? [...own, OVERFULL] : own)) }));
   if (isCoarse) searches.notify('warning', COARSE_WARNING);
   if (links.some(({ doubts }) => doubts[2].includes(OVERFULL))) searches.notify('warning', OVERFULL.text);
   const unknown = [...new Set(links.filter(({ speed }) => !speed).map(({ exporter }) => exporter))];
-  if (unknown.length) searches.notify('warning', `Interfaces without a speed are ranked last. Check \`gateway.snmp\` for ${counted(unknown.length, 'exporter')}, such as ${unknown.slice(0, 3).join(', ')}`);
+  if (unknown.length) searches.advise('some links have no speed', `Interfaces without a speed are ranked last. Check \`gateway.snmp\` for ${counted(unknown.length, 'exporter')}, such as ${unknown.slice(0, 3).join(', ')}`);
   const advice = sides.some(({ windowMs }) => windowMs > 1) ? '; to see it, choose the last hour' : '';
-  if (query.nowMs - delayMs + 1000 < range.untilMs) searches.notify('hint', `The traffic of the last ${duration(Math.ceil(delayMs / 1000))} is incomplete${advice}`);
+  if (range.nowMs - delayMs + 1000 < range.untilMs) searches.remark(`The traffic of the last ${duration(Math.ceil(delayMs / 1000))} is incomplete${advice}`);
   links.sort((one, other) => Number(!one.speed) - Number(!other.speed) || other.percents[0] - one.percents[0] || other.rates[1] - one.rates[1] || other.rates[2] - one.rates[2]);
   return { links, isComplete: results.every(({ end }) => end.incomplete.length === 0) };
 }

@@ -10,7 +10,8 @@ import { times } from './query.js';
 const SERVICES = {
   21: 'ftp', 22: 'ssh', 23: 'telnet', 25: 'smtp', 53: 'dns', 67: 'dhcp', 80: 'http', 123: 'ntp', 161: 'snmp', 179: 'bgp', 389: 'ldap', 443: 'https',
   445: 'smb', 500: 'ike', 514: 'syslog', 587: 'submission', 636: 'ldaps', 873: 'rsync', 993: 'imaps', 1194: 'openvpn', 1433: 'mssql', 1900: 'ssdp',
-  2049: 'nfs', 3306: 'mysql', 3389: 'rdp', 4500: 'ipsec', 5060: 'sip', 5432: 'postgresql', 6379: 'redis', 11211: 'memcached',
+  2049: 'nfs', 3306: 'mysql', 3389: 'rdp', 3478: 'stun', 4500: 'ipsec', 4789: 'vxlan', 5060: 'sip', 5432: 'postgresql', 6379: 'redis',
+  8080: 'http-alt', 8443: 'https-alt', 11211: 'memcached', 51820: 'wireguard',
 };
 const NAMED_FIELD = /^(exporter|source|(in|out)_if|(src|dst)_(as|addr))$/;
 

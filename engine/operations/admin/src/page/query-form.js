@@ -7,13 +7,13 @@ import { button, element, notice } from './dom.js';
 import { narrowed, negated } from './filter.js';
 import { saveList } from './lists.js';
 import { between, NO_PAGE, shared, storedSources } from './query.js';
+import { SearchBox } from './search-box.js';
 import { Suggestions } from './suggestions.js';
 import { fromInput, timeText, zone } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 
 export const RANGES = { '5m': 'Last 5 minutes', '15m': 'Last 15 minutes', '1h': 'Last hour', '6h': 'Last 6 hours', '24h': 'Last 24 hours', '7d': 'Last 7 days', '30d': 'Last 30 days', '365d': 'Last year' };
-const EXAMPLES = { flow: '*_addr in 10.0.0.0/8 and *_port == 53', syslog: 'app == "sshd" and severity <= err', other: 'status >= 500 and path contains "/api"' };
 /** The parameters that depend on the fields of the selected topics. */
 export const NO_FIELDS = { column: null, link: null, sort: null, distinct: null, by: null, unit: null, step: null, spread: null, both: null };
 
@@ -36,10 +36,7 @@ export const chip = (text, href, isCurrent) => element('a', { class: 'chip', hre
 export class QueryForm {
   #query;
   #topic = textInput('topic', '#');
-  #where = textInput('where', '');
-  #words = textInput('words', 'timeout 10.0.0.7');
-  #text = textInput('text', 'part of a word');
-  #ignoresCase = element('input', { id: 'case', type: 'checkbox' });
+  #box;
   #both = element('input', { id: 'both', type: 'checkbox', onchange: () => this.submit({ both: Number(!this.#query.bothDirections) }) });
   #bothLabel = element('label', { class: 'option', title: "Also use each flow's reverse direction, such as a firewall's downloads" }, this.#both, 'both directions');
   #times = ['since', 'until'].map((id) => element('input', { id, name: id, type: 'datetime-local', step: 1, required: true }));
@@ -56,19 +53,18 @@ export class QueryForm {
   /** @param {Query} query @param {AbortSignal} signal */
   constructor(query, signal) {
     this.#query = query;
+    this.#box = new SearchBox(textInput('where', 'words, addresses or conditions'), query);
     this.suggestions = new Suggestions(query, signal);
     const onsubmit = (/** @type {Event} */ event) => {
       event.preventDefault();
       this.submit();
     };
     this.node = element('form', { id: 'query', class: 'card', role: 'search', onsubmit }, this.#inputs, element('div', { class: 'fields' },
+      field('Search', this.#box.input, completions(this.#box.input, (before) => this.suggestions.forFilter(this.topic(), before)), this.#bothLabel),
       field('Topic', this.#topic, completions(this.#topic, (before) => this.suggestions.forTopic(before))),
-      field('Filter', this.#where, completions(this.#where, (before) => this.suggestions.forFilter(this.topic(), before)), this.#bothLabel),
-      field('Words', this.#words),
-      field('Text', this.#text, element('label', { class: 'option' }, this.#ignoresCase, 'any case')),
       field('Time', this.#range),
       this.#file, this.#listButton,
-      element('button', { id: 'search', class: 'primary' }, 'Search')), this.#timeFields, this.extras);
+      element('button', { id: 'search', class: 'primary' }, 'Search')), this.#box.explanation, this.#timeFields, this.extras);
     this.show(query, signal);
   }
 
@@ -78,11 +74,11 @@ export class QueryForm {
 
   /** @param {Query} query @param {AbortSignal} signal */
   show(query, signal) {
-    const { topic, where, words, text, ignoresCase, range, sinceMs, untilMs, sources } = this.#query = query;
+    const { topic, range, sinceMs, untilMs, sources } = this.#query = query;
     this.suggestions = new Suggestions(query, signal);
-    [this.#topic.value, this.#where.value, this.#words.value, this.#text.value, this.#ignoresCase.checked] = [topic, where, words, text, ignoresCase];
+    this.#topic.value = topic;
+    this.#box.show(query);
     [this.#both.checked, this.#bothLabel.hidden] = [query.bothDirections, query.kind !== 'flow' && !query.bothDirections && !parameters().has('both')];
-    this.#where.placeholder = EXAMPLES[query.kind];
     const ranges = { ...RANGES, ...(range in RANGES ? {} : { [range]: `Last ${range}` }), custom: 'Custom' };
     this.#range.replaceChildren(...Object.entries(ranges).map(([value, label]) => new Option(label, value, false, value === range)));
     [sinceMs, untilMs].forEach((ms, at) => this.#times[at].value = timeText(ms));
@@ -94,7 +90,8 @@ export class QueryForm {
 
   async #addList() {
     try {
-      const [name, where] = [await saveList(/** @type {FileList} */ (this.#file.files)[0]), this.#where.value.trim()];
+      const name = await saveList(/** @type {FileList} */ (this.#file.files)[0]);
+      const { where } = this.#box.read();
       const test = `${this.#query.kind === 'syslog' ? 'source' : '*_addr'} in @${name}`;
       this.submit({ where: new RegExp(`@${name}\\b`).test(where) ? where : narrowed(where, test) });
     } catch (error) {
@@ -117,14 +114,15 @@ export class QueryForm {
       const typedMs = fromInput(this.#times[at].value);
       return timeText(typedMs) === timeText(ms) ? ms : typedMs;
     });
+    const { where, words, text, ignoresCase } = this.#box.read();
     go(changed({
       ...NO_PAGE,
       ...(this.topic() === this.#query.topic ? {} : NO_FIELDS),
       topic: this.topic(),
-      where: this.#where.value.trim(),
-      words: this.#words.value.trim(),
-      text: this.#text.value,
-      case: this.#ignoresCase.checked ? 'ignore' : null,
+      where,
+      words,
+      text,
+      case: ignoresCase ? 'ignore' : null,
       ...(this.#range.value === 'custom' ? between(sinceMs, untilMs) : { range: this.#range.value, since: null, until: null }),
       ...this.extraValues(),
       ...changes,

@@ -62,5 +62,7 @@ export function statistics(amounts, edges, stepMs, count = amounts.length) {
   const settled = amounts.slice(0, count);
   const average = (1000 * sum(settled)) / (edges[count] - edges[0]);
   const whole = settled.filter((_, at) => edges[at + 1] - edges[at] === stepMs).map((amount) => (1000 * amount) / stepMs).sort((one, other) => one - other);
-  return { total: sum(amounts), average, peak: ratesOf(amounts, edges, stepMs).reduce((most, rate) => Math.max(most, rate)), p95: whole[Math.ceil((95 * whole.length) / 100) - 1] ?? average };
+  const rates = ratesOf(amounts, edges, stepMs);
+  const peak = rates.reduce((most, rate) => Math.max(most, rate));
+  return { total: sum(amounts), average, peak, peakMs: edges[rates.indexOf(peak)], p95: whole[Math.ceil((95 * whole.length) / 100) - 1] ?? average };
 }

@@ -2,7 +2,7 @@
 
 import { changed, go } from './address.js';
 import { ApiError, getLines, messageOf } from './api.js';
-import { button, element, notice } from './dom.js';
+import { button, element, notice, withCode } from './dom.js';
 import { parseJson } from './event.js';
 import { listsOf } from './lists.js';
 
@@ -18,6 +18,16 @@ import { listsOf } from './lists.js';
  * }} Line
  */
 /** @typedef {(line: Line, text: string) => void} Receiver */
+
+/** @type {[RegExp, string][]} The warnings of a search that a setting resolves, and their titles. */
+const ADVICE = [
+  [/than `spread`/, 'some flows exceed the spread'],
+  [/lasted longer than the interval|cut through the windows/, 'traffic is not spread'],
+  [/without the reverse direction/, 'replies are left out'],
+  [/marked as copies|over egress records/, 'copies may count twice'],
+  [/are `partial`/, 'some rows are partial'],
+  [/in its row `other`/, 'the summary omits small groups'],
+];
 
 /**
  * Passes each line of a search to `receive`. Fails unless the engine reports the end of the result.
@@ -51,6 +61,10 @@ export class Searches {
   /** The result in a few words, and the progress. */
   status = element('p', { class: 'status' }, this.#status, this.#running);
   notices = element('div', { id: 'notices', role: 'alert' });
+  /** Facts about the result that are no cause for concern. */
+  remarks = element('p', { class: 'quiet caption remarks' });
+  #adviceTitle = element('summary');
+  #advice = element('details', { class: 'advice' }, this.#adviceTitle);
 
   /** @param {AbortSignal} signal */
   constructor(signal) {
@@ -62,11 +76,30 @@ export class Searches {
     if (!this.signal.aborted) this.#status.textContent = text;
   }
 
-  /** @param {'hint' | 'warning' | 'problem'} severity @param {string} text */
+  /** @param {string} text */
+  #isNew(text) {
+    return !this.signal.aborted && !this.#shown.has(text) && Boolean(this.#shown.add(text));
+  }
+
+  /** @param {'warning' | 'problem'} severity @param {string} text */
   notify(severity, text) {
-    if (this.signal.aborted || this.#shown.has(text)) return;
-    this.#shown.add(text);
-    this.notices.append(notice(severity, text));
+    if (this.#isNew(text)) this.notices.insertBefore(notice(severity, text), this.notices.querySelector('.advice'));
+  }
+
+  /** @param {string} text */
+  remark(text) {
+    if (this.#isNew(text)) this.remarks.append(`${text}. `);
+  }
+
+  /**
+   * Adds to the collapsed line of advice.
+   * @param {string} title @param {string} text
+   */
+  advise(title, text) {
+    if (!this.#isNew(title)) return;
+    this.#adviceTitle.append(this.#adviceTitle.textContent ? ' · ' : 'Advice on settings: ', title);
+    this.#advice.append(element('p', {}, ...withCode(text)));
+    this.notices.append(this.#advice);
   }
 
   cancel() {
@@ -89,7 +122,12 @@ export class Searches {
 
   /** @param {string[]} warnings */
   warn(warnings) {
-    for (const text of warnings) this.notify('warning', text[0].toUpperCase() + text.slice(1));
+    for (const text of warnings) {
+      const sentence = text[0].toUpperCase() + text.slice(1);
+      const title = ADVICE.find(([pattern]) => pattern.test(text))?.[1];
+      if (title) this.advise(title, sentence);
+      else this.notify('warning', sentence);
+    }
   }
 
   /**

@@ -70,11 +70,12 @@ export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spread
   const stepMs = wantedMs * Math.ceil(spanMs / wantedMs / INTERVALS_MAX);
   const topMax = Math.min(Math.floor(AMOUNTS_MAX / Math.ceil(spanMs / stepMs)), 100);
   const drawnMs = stepFor(spanMs, stepMs);
+  const spreadMs = spreads ? Math.min(Math.max(SPREAD_MS, drawnMs), DAY_MS) : 0;
   const search = {
     ...times(range), every: `${stepMs}ms`, by, sum: field ? [field] : [],
-    top: by.length ? Math.min(top, topMax) : null, spread: spreads ? `${Math.min(Math.max(SPREAD_MS, drawnMs), DAY_MS)}ms` : null,
+    top: by.length ? Math.min(top, topMax) : null, spread: spreads ? `${spreadMs}ms` : null,
   };
-  return { range, stepMs, drawnMs, search, topMax, isCoarse: stepMs > wantedMs };
+  return { range, stepMs, drawnMs, spreadMs, search, topMax, isCoarse: stepMs > wantedMs };
 }
 
 /**
@@ -82,15 +83,17 @@ export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spread
  * @param {Period} period @param {Grouping} grouping @param {number} [longestMs]
  */
 export async function loadSeries(searches, selection, period, grouping, longestMs) {
-  const [{ sinceMs, nowMs }, { by }, { range, stepMs, drawnMs, search, topMax, isCoarse }] = [period, grouping, planSeries(period, grouping, longestMs)];
+  const { sinceMs, nowMs } = period;
+  const { by } = grouping;
+  const { range, stepMs, drawnMs, spreadMs, search, topMax, isCoarse } = planSeries(period, grouping, longestMs);
   if (isCoarse) searches.notify('warning', COARSE_WARNING);
-  if (by.length && grouping.top > topMax) searches.notify('hint', `A range of this length shows at most ${topMax} groups`);
+  if (by.length && grouping.top > topMax) searches.remark(`A range of this length shows at most ${topMax} groups`);
   let [groups, delayMs] = [/** @type {Group[]} */ ([]), 0];
   const end = await searches.read({ ...selection, ...search }, { chart: 'true' }, ({ chart }) => chart && ([groups, delayMs] = [groupsOf(chart, by), chart.delay_ms]));
   const [edges, drawnEdges] = [edgesOf(range, stepMs), edgesOf(range, drawnMs)];
   const settled = settledCount(edges, stepMs, nowMs - delayMs);
   return {
-    groups, end, range, stepMs, drawnMs, delayMs, edges, drawnEdges, settled,
+    groups, end, range, stepMs, drawnMs, spreadMs, delayMs, edges, drawnEdges, settled,
     describe: (/** @type {number[]} */ amounts) => statistics(amounts, edges, stepMs, settled || amounts.length),
     /**
      * Returns the rates to draw, in fewer and longer intervals.
@@ -122,7 +125,7 @@ export async function loadPrevious(searches, selection, current, grouping) {
   const previous = await loadSeries(searches, selection, { sinceMs: Math.max(sinceMs - spanMs, 0), untilMs: sinceMs, nowMs }, { ...grouping, top: 100 }, Infinity);
   const totals = totalsOf(previous.groups);
   const [emptyThen, emptyNow] = [previous, current].map((each) => Math.round(emptyPercent(each.drawn(totalsOf(each.groups), 1), Math.floor((each.settled * each.stepMs) / each.drawnMs))));
-  if (grouping.field && Math.abs(emptyThen - emptyNow) > 2) searches.notify('warning', `No traffic is stored for ${emptyNow} % of this period and ${emptyThen} % of the previous one, which counts as 0`);
+  if (grouping.field && Math.abs(emptyThen - emptyNow) > 2) searches.remark(`No traffic is stored for ${emptyNow} % of this period and ${emptyThen} % of the previous one, which counts as 0`);
   return {
     average: totals.length ? previous.describe(totals).average : undefined,
     /**

@@ -14,7 +14,7 @@ const VALUES_MAX = 1000;
 /** Values are counted over this time before the newest event, so that they appear quickly. */
 const VALUES_SPAN_MS = 300_000;
 /** A field, an operator, and the start of a value. */
-const COMPARISON = /(?:`([^`]*)`|([\w.*]+))\s*(?:[=!<>]=|[<>]|\s(?:not\s+)?in\s*\{(?:[^{}]*,)?)\s*("(?:[^"\\]|\\.)*|[^\s"(){},=]*)$/i;
+const COMPARISON = /(?:`([^`]*)`|([\w.*]+))\s*(?:[=!<>]=|[=<>]|\s(?:not\s+)?in\s*\{(?:[^{}]*,)?)\s*("(?:[^"\\]|\\.)*|[^\s"(){},=]*)$/i;
 /** The start of a field name, where a condition can begin. */
 const FIELD = /(?:^|[(!&|]|\b(?:and|or|not)\s)\s*([\w.*]*)$/i;
 
@@ -22,7 +22,7 @@ const FIELD = /(?:^|[(!&|]|\b(?:and|or|not)\s)\s*([\w.*]*)$/i;
  * Returns a field of a flow, followed by those that a search derives from it.
  * @param {string} name
  */
-const withDerived = (name) => [name, ...(/^src_(addr|port|as)$/.test(name) ? [name.replace('src', '*')] : name === 'exporter' ? CALCULATED : [])];
+const withDerived = (name) => [name, ...(/^src_(addr|port|as)$/.test(name) ? [name.replace('src', '*')] : name === 'exporter' ? [...CALCULATED, 'service_port'] : [])];
 
 /**
  * Keeps the choices that contain the typed text, with those that start with it first.

@@ -5,7 +5,7 @@ import { poll, sleep } from './api.js';
 import { Chart, colorAt, swatch } from './chart.js';
 import { onceFor, restricted } from './counting.js';
 import { element } from './dom.js';
-import { Doubts, marksOf } from './doubts.js';
+import { groupDoubts, marksOf } from './doubts.js';
 import { change, measure } from './format.js';
 import { between, durationMs, getSources, readQuery, selection, storedSources } from './query.js';
 import { Searches } from './search.js';
@@ -16,7 +16,7 @@ import { clockText, DAY_MS } from './time.js';
 
 /** @type {Record<string, [text: string, path: string, parameters: Record<string, string>][]>} By the kind of input. */
 const QUESTIONS = {
-  flow: [['Top sources', 'explore', { by: 'src_addr' }], ['Destinations', 'explore', { by: 'dst_addr' }], ['Services', 'explore', { by: 'dst_port,protocol' }], ['Fullest links', 'links', {}]],
+  flow: [['Top sources', 'explore', { by: 'src_addr' }], ['Destinations', 'explore', { by: 'dst_addr' }], ['Services', 'explore', { by: 'service_port,protocol' }], ['Fullest links', 'links', {}]],
   syslog: [['Errors', 'events', { where: 'severity <= err' }], ['All logs', 'events', {}], ['Busiest hosts', 'explore', { by: 'hostname' }]],
   other: [['Events', 'events', {}], ['Busiest topics', 'explore', { by: 'topic' }]],
 };
@@ -53,16 +53,16 @@ function card({ input, kind, topic }, signal) {
       // The time before a new input's first event would lower its rates.
       const spanMs = Math.min(Math.max(nowMs - firstMs, REFRESH_MS), RANGE_MS);
       const all = { ...blank, topic, kind, bothDirections: kind === 'flow', sinceMs: nowMs - spanMs, untilMs: nowMs };
-      const [query, doubts] = [restricted(all, kind === 'flow' ? onceFor(all, by) : ''), new Doubts(searches, 'bytes')];
+      const query = restricted(all, kind === 'flow' ? onceFor(all, by) : '');
       const series = await loadSeries(searches, selection(query), query, grouping);
       const previous = await loadPrevious(searches, selection(query), series, { ...grouping, by: [] });
-      doubts.add(series.end);
-      if (kind === 'flow') await doubts.examineGroups(query, []);
       const { groups, describe, drawn, edges, settled } = series;
-      if (groups.length && !settled && spanMs === RANGE_MS) searches.notify('warning', 'Traffic is reported late, so this rate may still rise');
+      const whole = groups.slice(0, 1).map((group) => ({ ...group, key: [], amounts: totalsOf(groups) }));
+      const subject = { ...series, groups: whole, query, by: [], field: kind === 'flow' ? 'bytes' : 'count', isSettled: settled > 0 || spanMs < RANGE_MS };
+      const [doubts = []] = await groupDoubts(searches, ['average'], subject);
       if (kind === 'syslog') for (const group of groups) group.color = SEVERITY_COLORS[Number(group.key?.[0] ?? NaN)] ?? 'color-other';
-      const { average, total } = groups.length ? describe(totalsOf(groups)) : { average: 0, total: 0 };
-      headline.replaceChildren(element('span', { class: 'rate' }, measure(average * factor, unit)), marksOf(doubts.ofGroup([], [total]))[0] ?? '',
+      const average = whole.length ? describe(whole[0].amounts).average : 0;
+      headline.replaceChildren(element('span', { class: 'rate' }, measure(average * factor, unit)), marksOf(doubts)[0] ?? '',
         ` from ${clockText(edges[0])} to ${clockText(settled ? edges[settled] : nowMs)}`,
         previous?.average ? `, ${change(previous.average, average).text} against the previous period (dashed)` : '');
       chart.draw({ times: series.drawnEdges, series: groups.map(({ label, color, amounts }) => ({ label, color, values: drawn(amounts, factor) })), reference: previous?.line(factor), unit });
@@ -71,7 +71,8 @@ function card({ input, kind, topic }, signal) {
       node.hidden = false;
       searches.fail(error);
     }
-    notices.replaceChildren(...searches.notices.children);
+    searches.notices.querySelector('details')?.toggleAttribute('open', Boolean(notices.querySelector('[open]')));
+    notices.replaceChildren(...searches.notices.children, searches.remarks);
   }
   return { input, node, refresh };
 }
