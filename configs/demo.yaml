@@ -8,12 +8,12 @@ admin:
   port: 8080
 
 inputs:
-  # Show the top talkers, and keep a sample of the flows. The summaries lack `spread`, so that they appear at once.
+  # Show the top talkers, and keep all flows. The summaries lack `spread`, so that they appear at once.
   - name: routers
     udp_port: 2055
     decode: flow
-    topic: flows/sample
-    keep: 1/10
+    topic: 'flows/{source}'
+    default_sampling_rate: 1
     lookup:
       - {key: in_if, table: demo-interfaces.csv, key_columns: index, prefix: in_if_}
       - {key: out_if, table: demo-interfaces.csv, key_columns: index, prefix: out_if_}

@@ -30,15 +30,15 @@ const STATSD_PORT: u16 = 8125;
 type Simulation = (&'static str, &'static str, u64, u64);
 
 const SIMULATIONS: [Simulation; 10] = [
-    ("netflow9", "--rate 12k --exporters 4", 0, 3_600),
-    ("ipfix", "--rate 6k --exporters 2 --templates 2", 0, 3_600),
-    ("sflow", "--rate 1k --exporters 2", 0, 3_600),
+    ("netflow9", "--rate 1200 --exporters 4", 0, 3_600),
+    ("ipfix", "--rate 600 --exporters 2 --templates 2", 0, 3_600),
+    ("sflow", "--rate 100 --exporters 2", 0, 3_600),
     ("syslog", "--rate 1500 --debug-percent 70", 0, 3_600),
     ("syslog", "--rate 1000 --debug-percent 70", 0, 3_600),
     ("statsd", "--rate 2k --series 60 --lines 4 --tags", 0, 3_600),
     // Episodes, so that the charts have something to show.
-    ("netflow5", "--rate 900 --sources 1 --exporters 1", 22, 14),
-    ("ipfix", "--rate 9k --sources 40 --exporters 1", 47, 25),
+    ("netflow5", "--rate 90 --sources 1 --exporters 1", 22, 14),
+    ("ipfix", "--rate 900 --sources 40 --exporters 1", 47, 25),
     ("syslog", "--rate 150 --hosts 1 --debug-percent 0", 33, 10),
     ("syslog", "--rate 250 --hosts 7 --debug-percent 0", 58, 21),
 ];
@@ -86,7 +86,7 @@ impl Demo {
         let directory = directory.map_err(|error| Error::of_io("cannot create a temporary directory", &error))?;
         let ports = free_ports().map_err(|error| Error::of_io("cannot find a free port", &error))?;
         let own = format!(
-            "\nstorage: {{directory: '{path}/data', segment_bytes: 16777216, retention_bytes: 268435456}}\n\
+            "\nstorage: {{directory: '{path}/data', segment_bytes: 16777216, retention_bytes: 536870912}}\n\
              control: {{socket: '{path}/control.sock'}}\n",
             path = directory.path().display()
         );

@@ -50,22 +50,22 @@ impl Router {
 
     /// Sends a datagram with the flows of an office network.
     pub fn send_usual(&mut self) -> io::Result<()> {
-        self.send(0, |number| (Ipv4Addr::new(10, 77, 0, 1 + (number % 40) as u8), 443, 6, 4 + number % 13))
+        self.send(0, |number| (Ipv4Addr::new(10, 77, 0, 1 + (number % 40) as u8), 443, 6, 40 + number % 13 * 10))
     }
 
     /// Sends a datagram with a few of the large flows of the spike.
     pub fn send_spike(&mut self) -> io::Result<()> {
-        self.send(0, |number| (SPIKE_SOURCE, 11211, 17, 90 + number % 20))
+        self.send(0, |number| (SPIKE_SOURCE, 11211, 17, 900 + number % 20 * 10))
     }
 
     /// Sends a datagram with the transfers of a backup, which have reached the active timeout.
     pub fn send_long(&mut self) -> io::Result<()> {
-        self.send(ACTIVE_TIMEOUT_MS, |_| (Ipv4Addr::new(10, 77, 1, 9), 873, 6, 4))
+        self.send(ACTIVE_TIMEOUT_MS, |_| (Ipv4Addr::new(10, 77, 1, 9), 873, 6, 40))
     }
 
-    /// `flow` returns the source, the destination port, the protocol and the sampled packets for a flow's number.
+    /// `flow` returns the source, the destination port, the protocol and the packets for a flow's number.
     fn send(&mut self, duration_ms: u32, flow: impl Fn(u32) -> (Ipv4Addr, u32, u32, u32)) -> io::Result<()> {
-        const SAMPLING_RATE: u32 = 100;
+        const SAMPLING_RATE: u32 = 1;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         // The router has booted at a fixed time.
         let uptime_ms = now.as_millis() as u32;

@@ -76,7 +76,7 @@ fn who_caused_that_spike() {
     assert_eq!(browser.texts("#groups .include")[0], SPIKE_SOURCE.to_string());
     browser.click("#groups .include");
     browser.wait_for_text("#status", "150 events");
-    browser.click(".chip[href*='by=dst_port,protocol']");
+    browser.click(".chip[href*='by=service_port,protocol']");
     browser.wait_for_text("#groups", "udp");
     assert_eq!(browser.texts("#groups .include"), ["11211", "udp"]);
     assert!(browser.click_count <= CLICKS_MAX);
@@ -101,7 +101,7 @@ fn who_caused_that_spike() {
     browser.wait_for_text("#groups", "distinct src_addr");
     assert_eq!(browser.texts("#groups .include"), ["443", "11211"]);
     browser.visit("events?topic=flows/%2B&sort=bytes");
-    browser.wait_for_text("#events tbody tr", "130800");
+    browser.wait_for_text("#events tbody tr", "1308000");
     browser.evaluate(
         "((files) => { const others = Array.from({length: 9999}, (_, n) => `2001:db8::${n}`); \
          files.items.add(new File([[...others, '10.77.0.1'].join('\\r\\n')], 'my list.txt')); \
