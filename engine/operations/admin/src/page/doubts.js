@@ -19,7 +19,7 @@ import { timeText } from './time.js';
 /** @typedef {{label: string, text?: string, faults?: Pick<Fault, 'row' | 'detail'>[]}} Finding It has a text, or is one of the `CAUSES`. */
 /**
  * The statistics of a group or link. Rates are amounts per second.
- * @typedef {Record<Statistic, number> & {peakMs: number, owns: (row: Row) => boolean, parts?: Row[], isRest?: boolean, isTotal?: boolean}} Figure
+ * @typedef {Record<Statistic, number> & {total: number, peakMs: number, owns: (row: Row) => boolean, parts?: Row[], isRest?: boolean, isTotal?: boolean}} Figure
  */
 
 /** @type {Record<string, string>} The explanation of each cause that belongs to routers, by its label. */
@@ -124,10 +124,10 @@ class Assessment {
    * Returns the faults of a figure's routers, with the amount by which each changes its total.
    * @param {Figure} figure @param {Row[]} parts
    */
-  #errors({ average, owns }, parts) {
+  #errors({ total: whole, owns }, parts) {
     const { field } = this.#subject;
     const { side } = this.#evidence;
-    const scale = (average * spanOf(this.#subject)) / 1000 / total(parts, field);
+    const scale = whole / total(parts, field);
     const routers = Map.groupBy(parts, (part) => part.exporter);
     return [...this.#faults].flatMap(([exporter, faults]) => {
       const own = routers.get(exporter) ?? [];
@@ -146,7 +146,7 @@ class Assessment {
   #matters(errors, figure, statistic) {
     const { bucketMs, range } = this.#evidence;
     const lasting = errors.filter(({ atMs }) => statistic === 'average' || atMs === undefined);
-    if (total(lasting, 'size') > (ERROR_MIN * figure.average * spanOf(this.#subject)) / 1000) return true;
+    if (total(lasting, 'size') > ERROR_MIN * figure.total) return true;
     if (statistic === 'average') return false;
     const amountMin = (ERROR_MIN * figure[statistic] * this.#subject.stepMs) / 1000;
     const buckets = [...Map.groupBy(errors, ({ atMs }) => atMs)].flatMap(([atMs, own]) => (atMs !== undefined && total(own, 'size') >= amountMin ? [{ atMs, lagMs: own[0].lagMs ?? 0 }] : []));

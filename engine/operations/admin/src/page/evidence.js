@@ -273,7 +273,8 @@ export class Evidence {
     const { range: { sinceMs, untilMs, nowMs }, field, isSettled } = this.#subject;
     if (this.#summary || (isSettled && nowMs - sinceMs >= HOUR_MS)) return [];
     const pastMs = isSettled ? HOUR_MS : nowMs - sinceMs;
-    const test = isSettled ? `long_duration > ${(nowMs - sinceMs) / 2000}` : longerThan((untilMs - sinceMs) / 10);
+    // The usual active timeout of a minute is no fault, and the views state that delay below the chart.
+    const test = isSettled ? `long_duration > ${(nowMs - sinceMs) / 2000}` : longerThan(Math.max((untilMs - sinceMs) / 10, 1.5 * MINUTE_MS));
     return (await this.ownRows(test, { ...times({ sinceMs: nowMs - pastMs, untilMs: nowMs }), max: ['duration'] })).map((row) => {
       // On average, half of a timeout has passed since a flow's last report.
       const missingMs = Math.max(untilMs - Math.max(nowMs - 500 * toNumber(row.max_duration), sinceMs), 0);

@@ -67,8 +67,9 @@ async function loadSides(searches, query) {
 /** @param {import('./link-data.js').Link} one @param {number} spanMs @returns {import('./doubts.js').Figure} */
 function figureOf({ side: { field }, exporter, indexes, rates, peakMs }, spanMs) {
   const [average, p95, peak] = rates.map((rate) => rate / 8);
-  const parts = indexes.map((index) => ({ exporter, [field]: index, bytes: (average * spanMs) / 1000 / indexes.length }));
-  return { average, p95, peak, peakMs, parts, owns: (row) => row.exporter === exporter && indexes.includes(Number(row[field])) };
+  const total = (average * spanMs) / 1000;
+  const parts = indexes.map((index) => ({ exporter, [field]: index, bytes: total / indexes.length }));
+  return { total, average, p95, peak, peakMs, parts, owns: (row) => row.exporter === exporter && indexes.includes(Number(row[field])) };
 }
 
 /**
