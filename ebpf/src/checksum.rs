@@ -14,13 +14,13 @@ pub const VERIFIED_BYTES_MAX: usize = 4_096;
 const CHUNK_BYTES: usize = 128;
 
 /// Number of bytes that are summed for each bounds check.
-const BLOCK_BYTES: usize = 32;
+const BLOCK_BYTES: usize = 64;
 
 const UDP_PROTOCOL: u16 = 17;
 
 /// Sums bytes as 32-bit words. A 64-bit total cannot overflow within a packet.
 #[inline(always)]
-fn sum_of<const N: usize>(bytes: &[u8; N]) -> u64 {
+pub fn sum_of<const N: usize>(bytes: &[u8; N]) -> u64 {
     bytes.as_chunks().0.iter().fold(0, |sum, word| sum + u64::from(u32::from_ne_bytes(*word)))
 }
 
@@ -36,14 +36,14 @@ pub fn pseudo_header<P: Packet + ?Sized>(packet: &P, addresses_at: usize, is_v6:
     Some(sum)
 }
 
-/// Returns whether the checksum `field` covers only the pseudo-header, whose sum is `seed`.
+/// Returns whether the nonzero checksum `field` covers only the pseudo-header, whose sum is `seed`.
 #[inline(always)]
 pub fn is_partial(field: u16, seed: u64) -> bool {
-    fold(seed) == u64::from(field)
+    is_all_ones(seed + u64::from(!field))
 }
 
-/// Returns whether `seed` plus the UDP datagram of `byte_count` bytes at `position` folds to all ones. `byte_count`
-/// must be between the size of a UDP header and [`VERIFIED_BYTES_MAX`].
+/// Returns whether `seed` plus the `byte_count` bytes at `position` folds to all ones. `byte_count` must not exceed
+/// [`VERIFIED_BYTES_MAX`], and `position` must be at least 8.
 ///
 /// The trailing partial block is added first, so that only the sum is live when the loop exits. Otherwise the verifier
 /// explores the tail separately for every iteration count and exceeds its limit.
@@ -64,7 +64,11 @@ pub fn folds_to_ones<P: Packet + ?Sized>(packet: &P, position: usize, byte_count
         sum += sum_of::<8>(&word);
     }
     if byte_count & 16 != 0 {
-        let Some(half) = packet.bytes::<16>(position + (byte_count & !31)) else { return false };
+        let Some(quarter) = packet.bytes::<16>(position + (byte_count & !31)) else { return false };
+        sum += sum_of(&quarter);
+    }
+    if byte_count & 32 != 0 {
+        let Some(half) = packet.bytes::<32>(position + (byte_count & !63)) else { return false };
         sum += sum_of(&half);
     }
     for round in 0..VERIFIED_BYTES_MAX / BLOCK_BYTES {
@@ -74,7 +78,7 @@ pub fn folds_to_ones<P: Packet + ?Sized>(packet: &P, position: usize, byte_count
         let Some(block) = packet.bytes::<BLOCK_BYTES>(position + BLOCK_BYTES * round) else { return false };
         sum += sum_of(&block);
     }
-    fold(sum) == 0xffff
+    is_all_ones(sum)
 }
 
 /// Like [`folds_to_ones`], for a datagram of up to [`JUMBO_PACKET_BYTES_MAX`] in a multi-buffer packet.
@@ -97,13 +101,15 @@ pub fn chunks_fold_to_ones<P: Packet + ?Sized>(packet: &P, position: usize, byte
         }
         sum += sum_of(&chunk);
     }
-    fold(sum) == 0xffff
+    is_all_ones(sum)
 }
 
+/// Returns whether a nonzero sum folds to all ones, which is to say that it is a multiple of 65,535.
+///
+/// Multiplying by the inverse modulo 2^64 turns each multiple into its quotient, and every other number into a larger one.
 #[inline(always)]
-fn fold(sum: u64) -> u64 {
-    let sum = (sum >> 32) + (sum & 0xffff_ffff);
-    let sum = (sum >> 16) + (sum & 0xffff);
-    let sum = (sum >> 16) + (sum & 0xffff);
-    (sum >> 16) + (sum & 0xffff)
+fn is_all_ones(sum: u64) -> bool {
+    const INVERSE: u64 = 0xfffe_fffe_fffe_ffff;
+    const { assert!(INVERSE.wrapping_mul(0xffff) == 1) };
+    sum.wrapping_mul(INVERSE) <= u64::MAX / 0xffff
 }

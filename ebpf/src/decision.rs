@@ -31,7 +31,7 @@ const ETHERTYPE_QINQ: u16 = 0x88a8;
 /// The second of the [`AddressWords`] of `::ffff:0.0.0.0`.
 const V4_MAPPED: u64 = 0xffff_0000;
 
-const PROTOCOL_UDP: u8 = 17;
+pub(crate) const PROTOCOL_UDP: u8 = 17;
 const IPV6_FRAGMENT: u8 = 44;
 /// Mask for the more-fragments flag and the fragment offset in an IPv4 header. A packet with either set is a fragment.
 const IPV4_FRAGMENT_MASK: u16 = 0x3fff;
@@ -64,6 +64,12 @@ pub trait Policy {
 
     /// Returns whether the host has a link with these VLAN tags and this MAC address on the interface.
     fn has_link(&self, _: &LinkKey) -> bool {
+        false
+    }
+
+    /// Returns whether a port is known to be open to all senders, which saves searching its list. The port is in network
+    /// byte order, because the verifier loses the range of a swapped number.
+    fn is_open(&self, _port: [u8; 2]) -> bool {
         false
     }
 
@@ -149,7 +155,8 @@ fn classify<P: Packet + ?Sized>(packet: &P, policy: &impl Policy) -> Result<Verd
     headers.check_martians(packet, policy)?;
     // Check the sender first, so that the checks below cannot pass a blocked packet on to the kernel at a higher cost.
     let config = policy.config();
-    if config.check_networks != 0 || policy.has_rate() {
+    let is_open = || packet.bytes(headers.udp_at + 2).is_some_and(|port| policy.is_open(port));
+    if policy.has_rate() || (config.check_networks != 0 && !is_open()) {
         let source = headers.source(packet)?;
         if let Some(refusal) = policy.refusal(config.check_networks, headers.destination_port, &source) {
             return Err(refusal);
@@ -305,8 +312,7 @@ impl Headers {
             source == 0 || source >= 0xff00 || destination == 0
         } else {
             let source: [u8; 4] = packet.bytes(self.addresses_at).ok_or(Verdict::Truncated)?;
-            // Some clouds and container networks assign addresses from 240.0.0.0/4, so only its last /8 is excluded.
-            matches!(source[0], 0 | 127 | 224..=239 | 255) || policy.is_local_source(source)
+            is_martian_v4(source[0]) || policy.is_local_source(source)
         };
         if is_martian { Err(Verdict::IpHeader) } else { Ok(()) }
     }
@@ -371,6 +377,13 @@ impl Headers {
         }
         Ok(checksum::folds_to_ones(packet, self.udp_at, udp_bytes, seed))
     }
+}
+
+/// Returns whether the kernel may reject the IPv4 sources that start with this byte. Some clouds and container networks
+/// assign addresses from 240.0.0.0/4, so only its last /8 is included.
+#[inline(always)]
+pub(crate) fn is_martian_v4(first: u8) -> bool {
+    matches!(first, 0 | 127 | 224..=239 | 255)
 }
 
 /// Returns the VLAN tags (at most [`VLAN_TAGS_MAX`]), the EtherType after them, and the position of the network header.

@@ -16,6 +16,7 @@ pub mod decision;
 pub mod maps;
 pub mod packet;
 pub mod senders;
+pub mod shortcut;
 pub mod stamp;
 mod verdict;
 

@@ -16,6 +16,7 @@
 //! | [`OWN_MAC`]   | array        | 0                         | [`mac`]           | userspace  |
 //! | [`LINKS`]     | hash         | [`LinkKey`]               | `u32`, not read   | userspace  |
 //! | [`NETWORKS`]  | prefixes     | [`NetworkKey`](crate::senders::NetworkKey) | `u32`, 0: refused | userspace |
+//! | [`SHORTCUT`]  | array        | 0                         | [`Shortcut`](crate::shortcut::Shortcut) | userspace |
 //! | [`SOURCES`]   | LRU hash     | [`AddressKey`]            | [`SourceState`](crate::senders::SourceState) | program |
 //! | [`REFUSED_SOURCES`] | per-CPU array | [`NOT_ADMITTED`], [`OVER_RATE`] | [`AddressKey`] | program |
 //! | [`MEMBERS`]   | array        | 0                         | [`Members`]       | userspace  |
@@ -51,6 +52,8 @@ pub const OWN_MAC: &str = "OWN_MAC";
 pub const LINKS: &str = "LINKS";
 /// The allowed source networks for each port. Read only if [`SteerConfig::check_networks`] is set.
 pub const NETWORKS: &str = "NETWORKS";
+/// A digest of the maps above, which decides most packets with a single lookup.
+pub const SHORTCUT: &str = "SHORTCUT";
 /// Rate limiter state for each source address. The kernel preallocates the whole map, so its capacity is 1 unless the
 /// loader raises it.
 pub const SOURCES: &str = "SOURCES";

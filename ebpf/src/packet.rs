@@ -1,8 +1,7 @@
 //! Bounds-checked packet access.
 //!
 //! The steering decision reads bytes only through [`Packet`]. In userspace a packet is a slice. In the XDP program it
-//! is a pair of pointers, and the bounds check is the one that the verifier requires before each load. Small arrays are
-//! returned by value, so neither implementation hands out references into packet memory.
+//! is a pair of pointers, and the bounds check is the one that the verifier requires before each load.
 
 /// A packet, starting at the Ethernet header.
 pub trait Packet {
@@ -14,6 +13,13 @@ pub trait Packet {
 
     /// The `N` bytes at `position`, or `None` if the packet ends before them.
     fn bytes<const N: usize>(&self, position: usize) -> Option<[u8; N]>;
+
+    /// Returns the first `N` bytes, whose fields can then be read without further bounds checks. `None` is always
+    /// correct, and only costs time.
+    #[inline(always)]
+    fn head<const N: usize>(&self) -> Option<&[u8; N]> {
+        None
+    }
 
     /// Returns the number of bytes that [`bytes`](Self::bytes) can read.
     #[inline(always)]
@@ -38,7 +44,12 @@ impl Packet for [u8] {
         self.len()
     }
 
+    #[inline(always)]
     fn bytes<const N: usize>(&self, position: usize) -> Option<[u8; N]> {
         self.get(position..)?.first_chunk().copied()
+    }
+
+    fn head<const N: usize>(&self) -> Option<&[u8; N]> {
+        self.first_chunk()
     }
 }

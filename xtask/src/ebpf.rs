@@ -13,7 +13,7 @@ use std::{env, fs};
 use eventstream_support::process::cargo_home;
 
 const TARGET: &str = "bpfel-unknown-none";
-const PROGRAMS: [&str; 2] = ["steer", "blast"];
+const PROGRAMS: [&str; 3] = ["steer", "blast", "raw"];
 /// Environment variable that overrides which `rustc` builds the XDP programs.
 const RUSTC_VARIABLE: &str = "EVENTSTREAM_BPF_RUSTC";
 /// Environment variable that makes the packet tests load objects from a directory instead of using the committed
@@ -193,6 +193,8 @@ impl Toolchain {
         let mut flags = vec![
             format!("-Clinker={}", self.linker.display()),
             "-Clink-arg=--btf".to_owned(),
+            // Otherwise, clearing the bytes of a map key calls a function that loops over them.
+            "-Clink-arg=--disable-expand-memcpy-in-order".to_owned(),
             // Enables 32-bit ALU operations and jumps, which require Linux 5.1 or later.
             "-Ctarget-cpu=v3".to_owned(),
             // Packet fields may be unaligned. Without this feature, they are accessed byte by byte.

@@ -26,9 +26,11 @@ use aya::programs::{TestRun, TestRunOptions, Xdp};
 use aya::{Ebpf, EbpfLoader};
 use eventstream_steer::STEER_OBJECT;
 use eventstream_steer::maps::{
-    self, AddressKey, CHECKSUM_DROP, CHECKSUM_UNVERIFIED, LinkKey, MODE_STEER, link_key, mac, port_bit, v4_mapped,
+    self, AddressKey, CHECKSUM_DROP, CHECKSUM_UNVERIFIED, LinkKey, MODE_STEER, SteerConfig, link_key, mac, port_bit,
+    v4_mapped,
 };
 use eventstream_steer::senders::{NetworkKey, PORT_BITS, SourceRate, network_key};
+use eventstream_steer::shortcut::{Settings, Shortcut};
 use eventstream_tools::packet::{Endpoints, Headers};
 
 const PORT: u16 = 8_082;
@@ -61,7 +63,8 @@ const PASSES_IN_A_ROW: u32 = 2;
 struct Steer {
     rules: Rules,
     object: Ebpf,
-    config: Array<MapData, [u32; 4]>,
+    addresses: Vec<AddressKey>,
+    config: Array<MapData, [u8; size_of::<SteerConfig>()]>,
 }
 
 impl Steer {
@@ -109,12 +112,20 @@ impl Steer {
             }
         }
         let config = Array::try_from(take(maps::CONFIG)?)?;
-        Ok(Self { rules, object, config })
+        Ok(Self { rules, object, addresses: addresses.iter().map(key).collect(), config })
     }
 
     fn configure(&mut self, verify_checksum: bool) -> Result<(), Box<dyn Error>> {
         let verify = if verify_checksum { CHECKSUM_DROP } else { CHECKSUM_UNVERIFIED };
-        self.config.set(0, [MODE_STEER, verify, FRAME_CAPACITY, u32::from(self.rules.networks > 0)], 0)?;
+        let check_networks = u32::from(self.rules.networks > 0);
+        let config =
+            SteerConfig { mode: MODE_STEER, verify_checksum: verify, frame_room: FRAME_CAPACITY, check_networks };
+        self.config.set(0, config.to_bytes(), 0)?;
+        if let Some(map) = self.object.map_mut(maps::SHORTCUT) {
+            let addresses = &self.addresses;
+            let settings = Settings { config, own_mac: mac(OWN_MAC), addresses, ports: &[PORT], ..Settings::default() };
+            Array::<_, [u8; size_of::<Shortcut>()]>::try_from(map)?.set(0, Shortcut::new(&settings).to_bytes(), 0)?;
+        }
         Ok(())
     }
 

@@ -80,6 +80,15 @@ impl Packet for XdpPacket {
         // SAFETY: `pointer` checked the range against the end of the packet, and the verifier enforces that check.
         Some(unsafe { *pointer })
     }
+
+    #[inline(always)]
+    fn head<const N: usize>(&self) -> Option<&[u8; N]> {
+        let pointer = self.pointer::<[u8; N]>(0)?;
+        // SAFETY: the kernel's packet pointer is never null. Without the hint, the program would compare it with zero.
+        unsafe { core::hint::assert_unchecked(!pointer.is_null()) };
+        // SAFETY: as in `bytes`. The steering decision, which is the only caller, does not write to the packet.
+        Some(unsafe { &*pointer })
+    }
 }
 
 /// A packet that may continue after its first buffer. The helpers that read the rest need Linux 5.18.
@@ -109,6 +118,11 @@ impl Packet for MultiBufferPacket<'_> {
     #[inline(always)]
     fn bytes<const N: usize>(&self, position: usize) -> Option<[u8; N]> {
         self.first.bytes(position)
+    }
+
+    #[inline(always)]
+    fn head<const N: usize>(&self) -> Option<&[u8; N]> {
+        self.first.head()
     }
 
     #[inline(always)]

@@ -4,14 +4,19 @@
 mod packets;
 
 use eventstream_steer::maps::{
-    AddressKey, CHECKSUM_DROP, CHECKSUM_UNVERIFIED, LinkKey, MODE_REFUSE, MODE_STEER, SteerConfig, mac,
+    AddressKey, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, LinkKey, MODE_REFUSE, MODE_STEER,
+    PASS_PARTIAL_CHECKSUMS, STEER_PARTIAL_CHECKSUMS, SteerConfig, mac,
 };
+use eventstream_steer::shortcut::{Settings, Shortcut};
 use eventstream_steer::{Datagram, Packet, Policy, Verdict, decide};
 
 use packets::{
     Case, Checksum, FRAME_ROOM, GROUP_V4, OWN_MAC, OWN_V4, OWN_V6, PORT, SENDERS, UdpPacket, cases, own_links,
     sender_cases,
 };
+
+/// One bit away from the source of the test packets.
+const LOCAL_SOURCE: [u8; 4] = [198, 18, 128, 2];
 
 struct Fixed(SteerConfig);
 
@@ -26,6 +31,10 @@ impl Policy for Fixed {
 
     fn has_address(&self, address: &AddressKey) -> bool {
         [OWN_V4, OWN_V6, GROUP_V4].contains(address)
+    }
+
+    fn is_local_source(&self, address: [u8; 4]) -> bool {
+        address == LOCAL_SOURCE
     }
 
     fn own_mac(&self) -> u64 {
@@ -71,6 +80,40 @@ fn senders_are_checked_only_when_configured() {
     }
     policy.0.check_networks = 0;
     assert!(sender_cases().iter().all(|(_, packet, _)| decide(&packet[..], &policy) != Verdict::SourceRefused));
+}
+
+#[test]
+fn the_shortcut_agrees_with_the_decision_on_every_case_with_any_header_bit_flipped() {
+    let mut packets = Vec::from_iter(cases().into_iter().map(|case| case.packet));
+    packets.extend(sender_cases().into_iter().map(|(_, packet, _)| packet));
+    let partial_flags = [0, PASS_PARTIAL_CHECKSUMS, STEER_PARTIAL_CHECKSUMS];
+    let checksums = partial_flags.into_iter().flat_map(|flag| [CHECKSUM_DROP | flag, CHECKSUM_PASS | flag]);
+    for verify_checksum in checksums.chain([CHECKSUM_UNVERIFIED, PASS_PARTIAL_CHECKSUMS]) {
+        for (refuse, check_networks) in [(false, 0), (false, 1), (true, 0)] {
+            let config = SteerConfig { check_networks, ..policy(refuse, verify_checksum).0 };
+            let shortcut = Shortcut::new(&Settings {
+                config,
+                own_mac: mac(OWN_MAC),
+                addresses: &[OWN_V4, OWN_V6, GROUP_V4],
+                ports: &[PORT],
+                open_ports: &[],
+                local_sources: &[LOCAL_SOURCE],
+            });
+            let mut decided_count = 0;
+            for packet in &mut packets {
+                // Nothing reads the source MAC address, so its bits also test the unchanged case.
+                for bit in 0..8 * packet.len().min(48) {
+                    packet[bit / 8] ^= 1 << (bit % 8);
+                    if let Some(verdict) = shortcut.decide(&packet[..], &Fixed(config)) {
+                        assert_eq!(verdict, decide(&packet[..], &Fixed(config)), "{config:?} {packet:02x?}");
+                        decided_count += 1;
+                    }
+                    packet[bit / 8] ^= 1 << (bit % 8);
+                }
+            }
+            assert_eq!(decided_count == 0, refuse, "{config:?}");
+        }
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
 use eventstream_steer::maps::{self, AddressKey, LinkKey, SteerConfig};
 use eventstream_steer::senders::{PORT_BITS, SourceRate, network_key};
+use eventstream_steer::shortcut::{Settings, Shortcut};
 use eventstream_steer::{BLAST_OBJECT, STEER_OBJECT, Verdict, blast};
 use libbpf_rs::btf::Btf;
 use libbpf_rs::btf::types::{DataSec, Var, VarSecInfo};
@@ -197,6 +198,10 @@ impl Steer {
 
     pub fn configure(&mut self, config: SteerConfig) {
         self.update(maps::CONFIG, &0_u32.to_ne_bytes(), &config.to_bytes());
+    }
+
+    pub fn set_shortcut(&mut self, settings: &Settings<'_>) {
+        self.update(maps::SHORTCUT, &0_u32.to_ne_bytes(), &Shortcut::new(settings).to_bytes());
     }
 
     pub fn add_port(&mut self, port: u16) {

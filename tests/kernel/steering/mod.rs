@@ -14,6 +14,7 @@ use eventstream_steer::maps::{
     AddressKey, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, LinkKey, MODE_REFUSE, MODE_STEER,
     PASS_PARTIAL_CHECKSUMS, QUEUE_COUNT, ROW_COUNT, SteerConfig, mac, row,
 };
+use eventstream_steer::shortcut::Settings;
 use eventstream_steer::stamp::{is_due, stamped_time};
 use eventstream_steer::{Policy, Verdict, decide};
 use eventstream_tests::skipped;
@@ -83,6 +84,17 @@ fn configure(mut steer: Steer) -> Steer {
     steer
 }
 
+/// Returns the settings of [`configured`], for the shortcut.
+fn settings(config: SteerConfig) -> Settings<'static> {
+    Settings {
+        config,
+        own_mac: mac(OWN_MAC),
+        addresses: &[OWN_V4, OWN_V6, GROUP_V4],
+        ports: &[PORT],
+        ..Settings::default()
+    }
+}
+
 fn action(verdict: Verdict) -> u32 {
     match verdict {
         Verdict::Steered => XDP_REDIRECT,
@@ -111,10 +123,28 @@ fn every_case_gets_its_verdict_and_its_counter() {
     steer.add_socket(0, &socket);
     for Case { name, packet, verify_checksum, refuse, verdict } in cases() {
         steer.configure(config(refuse, verify_checksum));
+        steer.set_shortcut(&Settings::default());
         check(&mut steer, &packet, verdict, &name);
+        steer.set_shortcut(&settings(config(refuse, verify_checksum)));
+        check(&mut steer, &packet, verdict, &format!("{name}, with the shortcut"));
     }
     for other in 1..ROW_COUNT as u32 {
         assert_eq!(steer.counts(other).runs, 0, "row {other}");
+    }
+}
+
+#[test]
+fn the_shortcut_needs_no_other_map_to_steer_a_plain_packet() {
+    if is_skipped("the_shortcut_needs_no_other_map_to_steer_a_plain_packet") {
+        return;
+    }
+    let mut steer = Steer::load();
+    let config = SteerConfig { check_networks: 1, ..config(false, CHECKSUM_DROP) };
+    steer.set_shortcut(&Settings { open_ports: &[PORT], ..settings(config) });
+    // These lengths cover every combination of the checksum's blocks.
+    for payload_bytes in 0..200 {
+        let packet = UdpPacket::new(OWN_V4, payload_bytes).build();
+        check(&mut steer, &packet, Verdict::NoSocket, &format!("{payload_bytes} bytes"));
     }
 }
 
@@ -250,7 +280,8 @@ fn packets_to_try() -> impl Strategy<Value = Vec<u8>> {
         prop_oneof![any::<u8>(), prop::sample::select(vec![0, 6, 17, 43, 44, 60, 0x08, 0x45, 0x46, 0x60, 0x81, 0xdd])];
     let changes = prop::collection::vec((position, value), 0..4);
     let padding = prop_oneof![9 => 0_usize..40, 1 => 1_600_usize..2_000];
-    (base, 0_usize..11, padding, changes, prop::option::weighted(0.2, 14_usize..140)).prop_map(
+    let options = prop_oneof![Just(0), 0_usize..11];
+    (base, options, padding, changes, prop::option::weighted(0.2, 14_usize..140)).prop_map(
         |((mac, tags, vlan, destination, checksum, port, payload), options, padding, changes, cut)| {
             let option_bytes = options * 4;
             let packet =
@@ -288,6 +319,7 @@ fn program_and_pure_decision_agree_on_changed_packets() {
             let (steer, expected) = &mut *steer_cell.borrow_mut();
             let config = config(refuse, verify_checksum);
             steer.configure(config);
+            steer.set_shortcut(&settings(config));
             let verdict = decide(&packet[..], &MapPolicy(config));
             prop_assert_eq!(steer.run(&packet, Receiver::default()), action(verdict));
             **expected = expected.plus(verdict);

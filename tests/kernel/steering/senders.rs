@@ -8,7 +8,7 @@ use eventstream_steer::senders::SourceRate;
 
 use super::fixtures::XskSocket;
 use super::kernel::{Receiver, Steer, XDP_DROP, XDP_REDIRECT};
-use super::{check, config, configure, configured, is_skipped};
+use super::{check, config, configure, configured, is_skipped, settings};
 use crate::packets::{OWN_V4, OWN_V6, PORT, SENDERS, UdpPacket, sender_cases};
 
 /// A rate so low that a source's allowance never refills during a test.
@@ -27,7 +27,9 @@ fn packets_from_disallowed_networks_are_dropped() {
     }
     let blocked = UdpPacket { source: 16, ..UdpPacket::new(OWN_V4, 64) }.build();
     check(&mut steer, &blocked, Verdict::Steered, "sender check disabled");
-    steer.configure(SteerConfig { check_networks: 1, ..config(false, CHECKSUM_UNVERIFIED) });
+    let with_lists = SteerConfig { check_networks: 1, ..config(false, CHECKSUM_UNVERIFIED) };
+    steer.configure(with_lists);
+    steer.set_shortcut(&settings(with_lists));
     for (name, packet, verdict) in sender_cases() {
         check(&mut steer, &packet, verdict, &name);
     }
@@ -44,6 +46,7 @@ fn a_source_above_its_rate_is_dropped_and_no_other_is() {
         return;
     }
     let mut steer = configure(Steer::load_with_rate(NO_REFILL, 1_024));
+    steer.set_shortcut(&settings(config(false, CHECKSUM_UNVERIFIED)));
     let socket = XskSocket::new().expect("AF_XDP socket");
     steer.add_socket(0, &socket);
     for own in [OWN_V4, OWN_V6] {

@@ -1,9 +1,10 @@
 //! Redirects the engine's datagrams to the AF_XDP socket of their receive queue, and passes other traffic to the
 //! kernel.
 //!
-//! Runs in the NIC's softirq, once per packet. The decision logic is in [`eventstream_steer::decide`]. This file adds
-//! the maps, the counters and the receive timestamps. Invariant: every run increments its queue's `RUNS` counter on
-//! entry and one `VERDICTS` counter on exit. The two are updated independently, so that userspace can cross-check them.
+//! Runs in the NIC's softirq, once per packet. The decision logic is in [`eventstream_steer::decide`] and its
+//! [`Shortcut`]. This file adds the maps, the counters and the receive timestamps. Invariant: every run increments its
+//! queue's `RUNS` counter on entry and one `VERDICTS` counter on exit. The two are updated independently, so that
+//! userspace can cross-check them.
 #![no_std]
 #![no_main]
 
@@ -16,6 +17,7 @@ use aya_ebpf::programs::XdpContext;
 use aya_ebpf::Global;
 use eventstream_steer::maps::{self, AddressKey, AddressWords, ChannelKey, LinkKey, Members, SteerConfig};
 use eventstream_steer::senders::{KEY_BITS, NetworkKey, SourceRate, SourceState, admission, network_key};
+use eventstream_steer::shortcut::Shortcut;
 use eventstream_steer::stamp::{STAMP_BYTES, is_due, stamp};
 use eventstream_steer::{Packet, Policy, Verdict, decide};
 use eventstream_xdp::{MultiBufferPacket, XdpPacket, add_atomically, metadata};
@@ -49,6 +51,9 @@ static LINKS: HashMap<LinkKey, u32, { maps::LINK_COUNT }> = HashMap::new();
 
 #[btf_map]
 static NETWORKS: LpmTrie<NetworkKey, u32, { maps::NETWORK_ENTRY_COUNT }> = LpmTrie::new();
+
+#[btf_map]
+static SHORTCUT: Array<Shortcut, 1> = Array::new();
 
 #[btf_map]
 static SOURCES: LruHashMap<AddressKey, SourceState, 1> = LruHashMap::new();
@@ -134,6 +139,11 @@ impl Policy for Maps {
     #[inline(always)]
     fn has_link(&self, link: &LinkKey) -> bool {
         LINKS.get_ptr(link).is_some()
+    }
+
+    #[inline(always)]
+    fn is_open(&self, port: [u8; 2]) -> bool {
+        SHORTCUT.get(0).is_some_and(|shortcut| shortcut.is_open(port))
     }
 
     #[inline(always)]
@@ -256,27 +266,34 @@ pub fn steer_frags(context: XdpContext) -> u32 {
 }
 
 #[inline(always)]
-fn run<P: Packet>(context: &XdpContext, packet: impl FnOnce() -> P) -> u32 {
+fn run<P: Packet>(context: &XdpContext, packet: impl Fn() -> P) -> u32 {
     let queue = context.rx_queue_index();
     let row = maps::row(queue);
     count(RUNS.get_ptr_mut(row));
     let verdict = match device_position(context).map(|position| maps::socket_index(position, queue)) {
         None => Verdict::StandbyMember,
-        Some(socket) => match decide(&packet(), &Maps) {
-            // The result of the redirect shows whether the queue has a socket, which saves a second lookup.
-            Verdict::Steered if SOCKETS.redirect(socket, xdp_action::XDP_PASS.into()).is_err() => Verdict::NoSocket,
-            verdict => verdict,
-        },
-    };
-    let counted = count(VERDICTS.get_ptr_mut(maps::verdict_index(row, verdict)));
-    match verdict {
-        Verdict::Steered => {
-            if STAMPS.load() != 0 && is_due(counted) {
-                write_timestamp(context);
+        Some(socket) => {
+            let quick = SHORTCUT.get(0).and_then(|shortcut| shortcut.decide(&packet(), &Maps));
+            match quick.unwrap_or_else(|| decide(&packet(), &Maps)) {
+                // The result of the redirect shows whether the queue has a socket, which saves a second lookup.
+                Verdict::Steered if SOCKETS.redirect(socket, xdp_action::XDP_PASS.into()).is_ok() => {
+                    return steered(context, row);
+                }
+                Verdict::Steered => Verdict::NoSocket,
+                verdict => verdict,
             }
-            xdp_action::XDP_REDIRECT
         }
-        dropped if dropped.is_dropped() => xdp_action::XDP_DROP,
-        _ => xdp_action::XDP_PASS,
+    };
+    count(VERDICTS.get_ptr_mut(maps::verdict_index(row, verdict)));
+    if verdict.is_dropped() { xdp_action::XDP_DROP } else { xdp_action::XDP_PASS }
+}
+
+/// Counts a packet that has been redirected, and stamps it if that is due.
+#[inline(always)]
+fn steered(context: &XdpContext, row: u32) -> u32 {
+    let counted = count(VERDICTS.get_ptr_mut(maps::verdict_index(row, Verdict::Steered)));
+    if is_due(counted) && STAMPS.load() != 0 {
+        write_timestamp(context);
     }
+    xdp_action::XDP_REDIRECT
 }

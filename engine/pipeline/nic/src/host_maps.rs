@@ -106,6 +106,18 @@ impl HostMaps {
         })
     }
 
+    pub fn own_mac(&self) -> u64 {
+        self.own_mac
+    }
+
+    pub fn addresses(&self) -> Vec<AddressKey> {
+        self.addresses.installed.iter().copied().collect()
+    }
+
+    pub fn local_sources(&self) -> Vec<[u8; 4]> {
+        self.local_sources.iter().flat_map(|(_, sources)| &sources.installed).copied().collect()
+    }
+
     /// Replaces the multicast channels that are steered.
     pub fn set_channels(&mut self, channels: &[SteeredChannel]) -> Result<AddressChange, String> {
         let Some(map) = &mut self.channels else { return Ok(AddressChange::default()) };

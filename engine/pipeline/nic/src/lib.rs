@@ -49,11 +49,13 @@ mod ring;
 mod rings;
 mod senders;
 mod setting;
+mod shortcut;
 mod stale;
 mod stamps;
 mod udp_port;
 mod udp_socket;
 mod umem;
+mod verdicts;
 mod xsk;
 
 pub use addresses::{NetEvent, NetWatch};
@@ -77,7 +79,7 @@ pub use open::{DeviceLosses, Kept, NicSetup, PreparedNic, QueueMode, XskReady, o
 pub use options::{Attach, Channel, ChecksumPolicy, Mode, PortSenders, Require, SteeredChannel, XdpOptions};
 pub use port_holder::{PortKind, holder_name, holder_of, port_holder};
 pub use privileges::{host_memory_bytes, lockable_bytes, missing_rights};
-pub use program::{QueueVerdicts, SteerProgram, Switch};
+pub use program::{SteerProgram, Switch};
 pub use queue::{BURST, Batch, PREFETCH_AHEAD, PREFETCHED_BYTES, Receipt, Received, XskQueue, zero_copy_frames};
 #[cfg(any(test, feature = "fakes"))]
 pub use rings::fake;
@@ -88,4 +90,5 @@ pub use stamps::StampReader;
 #[cfg(any(test, feature = "fakes"))]
 pub use udp_socket::send_in_segments;
 pub use udp_socket::{Gro, Message, Messages, UdpSocket, UdpSocketOptions};
+pub use verdicts::QueueVerdicts;
 pub use xsk::XskRings;

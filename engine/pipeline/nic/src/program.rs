@@ -33,6 +33,8 @@ use super::options::{ChecksumPolicy, SteeredChannel, XdpOptions};
 use super::other_sockets::OtherSockets;
 use super::privileges;
 use super::senders::{RefusedSources, SenderMap, SourceRefusal};
+use super::shortcut::ShortcutMap;
+use super::verdicts::QueueVerdicts;
 
 const LOG_TARGET: &str = "eventstream::nic::program";
 
@@ -42,46 +44,6 @@ pub enum Switch {
     Steer,
     /// Drops and counts the packets. Used in the PAUSED and DRAINING states.
     Refuse,
-}
-
-/// The steering program's packet counters for one queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct QueueVerdicts {
-    pub runs: u64,
-    /// Packet counts, indexed by [`Verdict`].
-    pub verdicts: [u64; Verdict::COUNT],
-}
-
-impl QueueVerdicts {
-    pub fn count(&self, verdict: Verdict) -> u64 {
-        self.verdicts[verdict as usize]
-    }
-
-    pub fn steered(&self) -> u64 {
-        self.count(Verdict::Steered)
-    }
-
-    pub fn refused(&self) -> u64 {
-        self.count(Verdict::Refused)
-    }
-
-    pub fn filtered(&self) -> u64 {
-        self.count(Verdict::Filtered)
-    }
-
-    /// Returns the number of packets dropped because their source network is not allowed.
-    pub fn source_refused(&self) -> u64 {
-        self.count(Verdict::SourceRefused)
-    }
-
-    /// Returns the number of packets dropped by the per-source rate limit.
-    pub fn source_over_rate(&self) -> u64 {
-        self.count(Verdict::SourceOverRate)
-    }
-
-    pub fn passed(&self) -> u64 {
-        Verdict::PASSED.iter().map(|verdict| self.count(*verdict)).sum()
-    }
 }
 
 /// The loaded steering program and its maps.
@@ -114,6 +76,7 @@ pub struct SteerProgram {
     verdicts: PerCpuArray<MapData, u64>,
     runs: PerCpuArray<MapData, u64>,
     ports: Bitmap,
+    shortcut: ShortcutMap,
 }
 
 impl SteerProgram {
@@ -147,6 +110,7 @@ impl SteerProgram {
         let host = HostMaps::take(&mut ebpf, &options.multicast_groups)?;
         let senders = SenderMap::take(&mut ebpf)?;
         let refused_sources = RefusedSources::take_map(&mut ebpf)?;
+        let shortcut = ShortcutMap::take(&mut ebpf)?;
         let settings = SteerConfig {
             mode: MODE_STEER,
             verify_checksum,
@@ -183,6 +147,7 @@ impl SteerProgram {
             verdicts,
             runs,
             ports,
+            shortcut,
         };
         program.admit(&options.senders)?;
         program.set_ports(&options.udp_ports)?;
@@ -212,12 +177,15 @@ impl SteerProgram {
         let bits = ports.iter().copied().map(maps::port_bit);
         self.ports.replace(bits).map_err(|error| format!("port map: {}", describe(&error)))?;
         self.others.set_ports(ports);
-        Ok(())
+        self.shortcut.ports = ports.to_vec();
+        self.write_shortcut()
     }
 
     /// Adds the given senders to the allow list, and returns the previous list.
     pub(super) fn admit(&mut self, senders: &[PortSenders]) -> Result<Vec<PortSenders>, String> {
         let has_lists = self.senders.begin(senders)?;
+        self.shortcut.open_ports =
+            senders.iter().filter(|port| port.networks.is_none()).map(|open| open.port).collect();
         // Enable the check only after all ports have entries, and disable it before they are removed.
         self.bump_list_version(has_lists)?;
         Ok(std::mem::replace(&mut self.admitted, senders.to_vec()))
@@ -364,7 +332,13 @@ impl SteerProgram {
     fn write_settings(&mut self) -> Result<(), String> {
         let SteerConfig { mode, verify_checksum, frame_room, check_networks } = self.settings;
         let words = [mode, verify_checksum, frame_room, check_networks];
-        self.config.set(0, words, 0).map_err(|error| format!("steering switch: {}", describe(&error)))
+        self.config.set(0, words, 0).map_err(|error| format!("steering switch: {}", describe(&error)))?;
+        self.write_shortcut()
+    }
+
+    /// Brings the shortcut up to date. Call this after each change to the maps that it digests.
+    fn write_shortcut(&mut self) -> Result<(), String> {
+        self.shortcut.update(self.settings, &self.host)
     }
 
     /// Waits until all current runs of the program have finished and their packets are in the rx rings.
@@ -398,6 +372,7 @@ impl SteerProgram {
         let links = self.host.set_links(watch.local_links())?;
         let addresses = self.host.set_addresses(&self.others.ours(&watch.addresses()))?;
         let sources = self.host.set_local_sources(&watch.local_sources())?;
+        self.write_shortcut()?;
         let without_room = links.without_room + addresses.without_room + sources.without_room;
         if without_room > self.without_room {
             tracing::warn!(
@@ -417,7 +392,8 @@ impl SteerProgram {
 
     /// Sets the steered addresses to `own` plus the multicast groups.
     pub fn set_addresses(&mut self, own: &BTreeSet<IpAddr>) -> Result<AddressChange, String> {
-        self.host.set_addresses(own)
+        let change = self.host.set_addresses(own)?;
+        self.write_shortcut().map(|()| change)
     }
 
     /// Returns the `steered` count of [`verdicts`](Self::verdicts), with a single system call.
@@ -485,12 +461,5 @@ mod tests {
             offset_of!(SteerConfig, frame_room),
         ];
         assert_eq!((offsets, offset_of!(SteerConfig, check_networks)), ([0, 4, 8], 12));
-    }
-
-    #[test]
-    fn every_passed_verdict_is_in_the_sum() {
-        let counted = QueueVerdicts { runs: Verdict::COUNT as u64, verdicts: [1; Verdict::COUNT] };
-        let dropped: u64 = Verdict::DROPPED.iter().map(|verdict| counted.count(*verdict)).sum();
-        assert_eq!(counted.steered() + dropped + counted.passed(), counted.runs);
     }
 }
