@@ -80,6 +80,21 @@ pub fn gateway(installer: Installer, features: &[&str], is_verbose: bool) -> Res
     Ok(target_directory()?.join("release").join(NAME))
 }
 
+/// Like [`release`], with the profile `tuning`. Returns the directory of the binaries.
+pub fn tuning(installer: Installer, has_gateway: bool) -> Result<PathBuf> {
+    if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
+        return Ok(directory.into());
+    }
+    installer.ensure(if has_gateway { &[Purpose::Run, Purpose::Gateway] } else { &[Purpose::Run] })?;
+    let mut build = cargo();
+    build.args(["build", "--profile=tuning", "--bin=eventstream", "--bin=blast"]).args(RELEASE_SELECTION);
+    if has_gateway {
+        build.args(["--bin=eventstream-gateway", "--features=eventstream-gateway/default"]);
+    }
+    progress::build(&mut build, false)?;
+    Ok(target_directory()?.join("tuning"))
+}
+
 /// Builds the binary `name` for packages and the image, with every feature and optimization.
 pub fn packaged(installer: Installer, name: &str) -> Result<PathBuf> {
     if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
@@ -113,6 +128,8 @@ pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
 fn cargo_build() -> Command {
     let mut command = cargo();
     command.args(["build", "--release"]);
+    // rustc's allocator then uses huge pages, which saves about 5 % of the CPU time.
+    command.env("MALLOC_CONF", "thp:always,metadata_thp:always");
     command
 }
 

@@ -6,7 +6,7 @@ use eventstream_support::{Error, Result};
 
 use crate::setup::{Installer, Purpose};
 use crate::verification::orderings;
-use crate::{bench, blast, checks, cluster, demo, ebpf, package, run, screenshots, tidy, vm};
+use crate::{bench, blast, checks, cluster, demo, ebpf, package, profile, run, screenshots, tidy, vm};
 
 /// Sets up, runs, benchmarks and tests EventStreamCore.
 #[derive(Debug, Parser)]
@@ -49,6 +49,8 @@ enum Command {
         #[command(subcommand)]
         which: bench::Bench,
     },
+    /// Run a load on a build that recompiles quickly, and print its CPU time by thread and function.
+    Profile(profile::Arguments),
     /// Rebuild the committed XDP programs.
     Ebpf {
         /// Check that the committed programs match their sources, without replacing them.
@@ -88,6 +90,7 @@ impl Cli {
             Command::Cluster(arguments) => cluster::run(&arguments, installer),
             Command::Blast { arguments } => blast::blast(&arguments, installer),
             Command::Bench { which } => bench::run(&which, installer),
+            Command::Profile(arguments) => profile::run(&arguments, installer),
             Command::Ebpf { check } => ebpf::build(&workspace_root(), check).map_err(Error::Failed),
             Command::Package(arguments) => package::run(&arguments, installer),
             Command::Check(arguments) => checks::check(arguments),

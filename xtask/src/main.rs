@@ -14,6 +14,7 @@ mod ebpf;
 mod libtest;
 mod outcome;
 mod package;
+mod profile;
 mod progress;
 mod run;
 mod screenshots;

@@ -31,6 +31,8 @@ pub enum Purpose {
     Pip,
     /// Checking format and lints.
     Style,
+    /// Profiling a load.
+    Profile,
     /// Rebuilding the committed XDP programs.
     Ebpf,
     /// Sanitizers and fuzzing.
@@ -140,6 +142,7 @@ pub const NEEDS: &[Need] = &[
         PkgConfig("libpcap"),
         "required by libxdp's configure script",
     ),
+    package(Purpose::Profile, ["linux-perf", "perf", "perf"], Program("perf"), "samples the threads' CPU time"),
     package(Python, ["python3", "python3", "python"], Program("python3"), "runs the Python client and its tests"),
     package(
         Purpose::Pip,
