@@ -1,12 +1,10 @@
 //! Chooses the records that count for their source address and for their destination address.
 //!
-//! A router that translates addresses shows a host's own only at the interface that faces it. So if both directions
-//! report a path, the ingress record counts for the source, and the egress record for the destination. Until that is
-//! evident, or if one direction reports only a part, each address gets the larger of its two volumes. So does an
-//! address that a lookup table lists while it lists none of the preferred direction's, such as the public one of a NAT.
+//! The choice follows `uncounted`, unless there is evidence about the address itself. A copy counts if the other
+//! direction does not report its address, as behind NAT. If the original does arrive later, it is left out instead.
 //!
 //! - **Threads**: each ingest agent has its own [`AddressCredits`].
-//! - **Overload**: of two addresses with the same slot, the busier one stays. The other may count twice.
+//! - **Overload**: an address that finds no slot follows `uncounted`.
 
 use std::hash::BuildHasher;
 
@@ -15,80 +13,90 @@ use foldhash::quality::FixedState;
 
 use crate::flow::{Originals, PERIOD_NS};
 
-const SLOT_COUNT: usize = 16_384;
-/// The share of a path's traffic that the preferred direction may lack. A smaller difference is more likely due to
-/// sampling or link-layer headers.
+const BUCKET_COUNT: usize = 8_192;
+const BUCKET_SLOTS: usize = 8;
+/// The share of a path's traffic that the originals may lack. A smaller difference is more likely due to link-layer
+/// headers. Beyond it, each address gets the larger of its two volumes.
 const SHORTFALL_MAX: f64 = 0.2;
-/// Number of periods, of about two minutes each, for which a listed address is remembered.
-const LISTED_PERIODS: u32 = 5;
+/// Number of periods, of about two minutes each, for which a direction's report of an address is remembered. They cover
+/// the longest common active timeout.
+const REMEMBERED_PERIODS: u32 = 18;
+/// Number of periods without a record after which another address may take a slot.
+const IDLE_PERIODS: u32 = 3;
+/// Number of sampled copies that show that their network has no originals. By chance, one network in 256 starts so.
+const SAMPLES_MIN: u32 = 8;
 
 /// The properties of a record that decide for both of its addresses.
 pub(crate) struct Report {
     pub(crate) exporter: Address,
-    pub(crate) interfaces: [u32; 2],
+    pub(crate) input: u32,
     pub(crate) direction: usize,
     pub(crate) bytes: f32,
     pub(crate) originals: Originals,
-    /// Whether it is `uncounted`, and sampled. Two samples rarely have the same addresses.
-    pub(crate) is_sampled_copy: bool,
+    pub(crate) is_uncounted: bool,
+    pub(crate) is_sampled: bool,
     pub(crate) now_ns: i64,
 }
 
-/// The state of one address, as a source or a destination, at one router. Arrays are indexed by direction.
+/// The state of one address, as a source or a destination, at one input interface. Arrays are indexed by direction.
 #[derive(Clone, Copy, Default)]
 struct Slot {
     key: u32,
-    period: u32,
+    record_count: u32,
+    /// The period of the latest record.
+    periods: [u32; 2],
     /// The bytes that have counted, and that the other direction has not repeated yet. Negative if that is ahead.
     credit: [f32; 2],
     /// The bytes that have counted in this period.
     counted: [f32; 2],
 }
 
+impl Slot {
+    fn age(&self, period: u32) -> u32 {
+        period.abs_diff(self.periods[0]).min(period.abs_diff(self.periods[1]))
+    }
+
+    /// Notes a record. Credit expires at the end of the period after the one in which it arose.
+    fn advance(&mut self, direction: usize, period: u32) {
+        if self.age(period) > 0 {
+            let recent = if self.age(period) == 1 { self.counted } else { [0.0; 2] };
+            self.credit = [0, 1].map(|at| self.credit[at].min(recent[at]).max(-recent[at]));
+            self.counted = [0.0; 2];
+        }
+        self.periods[direction] = period;
+        self.record_count = self.record_count.saturating_add(1);
+    }
+}
+
 pub(crate) struct AddressCredits {
-    slots: Box<[Slot]>,
-    /// By the hash of a path and a side: the last period in which the preferred direction had a listed address.
-    listed_periods: Box<[u32]>,
+    buckets: Box<[[Slot; BUCKET_SLOTS]]>,
 }
 
 impl AddressCredits {
     pub(crate) fn new() -> Self {
-        Self { slots: vec![Slot::default(); SLOT_COUNT].into(), listed_periods: vec![0; SLOT_COUNT].into() }
+        Self { buckets: vec![Default::default(); BUCKET_COUNT].into() }
     }
 
     /// Returns whether other records count in place of this one. `side` is 0 for its source, and 1 for its destination.
     #[inline]
-    pub(crate) fn is_repeated(&mut self, report: &Report, side: usize, address: Address, is_listed: bool) -> bool {
-        let &Report { direction, bytes, .. } = report;
+    pub(crate) fn is_repeated(&mut self, report: &Report, side: usize, address: Address) -> bool {
+        let &Report { direction, bytes, is_uncounted, is_sampled, .. } = report;
         let period = (report.now_ns as u64 / (2 * PERIOD_NS)) as u32;
-        let hasher = FixedState::with_seed(side as u64);
-        let mut may_yield = direction != side;
-        if is_listed {
-            let index = hasher.hash_one((report.exporter, report.interfaces)) as usize % SLOT_COUNT;
-            if direction == side {
-                self.listed_periods[index] = period;
-            }
-            may_yield &= period.wrapping_sub(self.listed_periods[index]) <= LISTED_PERIODS;
+        // Two samples rarely have the same address, but they do have the same networks.
+        let subject = if is_sampled { network_of(address) } else { address.0 };
+        let hash = FixedState::with_seed(side as u64).hash_one((report.exporter, report.input, subject));
+        let Some(slot) = self.slot(hash, period) else { return is_uncounted };
+        slot.advance(direction, period);
+        let has_originals = period.abs_diff(slot.periods[1 - direction]) <= REMEMBERED_PERIODS;
+        if is_sampled && has_originals {
+            slot.record_count = 0;
         }
-        let is_replaced = match report.originals {
-            Originals::OfPair(shortfall) => may_yield && shortfall <= SHORTFALL_MAX,
-            Originals::OfInterface => report.is_sampled_copy,
-            Originals::Missing => false,
-        };
-        let hash = hasher.hash_one((report.exporter, address));
-        let key = (hash >> 32) as u32;
-        let slot = &mut self.slots[hash as usize % SLOT_COUNT];
-        if slot.period != period {
-            let recent = if period.wrapping_sub(slot.period) == 1 { slot.counted } else { [0.0; 2] };
-            let credit = [0, 1].map(|at| slot.credit[at].min(recent[at]).max(-recent[at]));
-            *slot = Slot { key: slot.key, period, credit, counted: [0.0; 2] };
-        }
-        if slot.key != key {
-            if is_replaced || slot.credit[0] + slot.credit[1] > bytes {
-                return is_replaced;
-            }
-            *slot = Slot { key, period, ..Slot::default() };
-        }
+        let is_replaced = is_uncounted
+            && match report.originals {
+                _ if is_sampled => slot.record_count <= SAMPLES_MIN,
+                Originals::OfPair(shortfall) => has_originals && shortfall <= SHORTFALL_MAX,
+                Originals::OfInterface | Originals::Missing => has_originals,
+            };
         let credit = &mut slot.credit[1 - direction];
         let is_repeated = is_replaced || 2.0 * *credit >= bytes;
         if is_repeated {
@@ -99,4 +107,24 @@ impl AddressCredits {
         }
         is_repeated
     }
+
+    #[inline]
+    fn slot(&mut self, hash: u64, period: u32) -> Option<&mut Slot> {
+        let key = (hash >> 32) as u32;
+        let bucket = &mut self.buckets[hash as usize % BUCKET_COUNT];
+        if let Some(index) = bucket.iter().position(|slot| slot.key == key) {
+            return Some(&mut bucket[index]);
+        }
+        let oldest = bucket.iter_mut().max_by_key(|slot| slot.age(period))?;
+        (oldest.age(period) >= IDLE_PERIODS).then(|| {
+            *oldest = Slot { key, ..Slot::default() };
+            oldest
+        })
+    }
+}
+
+/// Returns the /24 of an IPv4 address, or the /48 of an IPv6 address.
+fn network_of(address: Address) -> u128 {
+    let host_bits = if address.v4().is_some() { 8 } else { 80 };
+    address.0 >> host_bits << host_bits
 }

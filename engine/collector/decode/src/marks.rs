@@ -184,22 +184,23 @@ impl Marks {
         if let Some((outputs, credits)) = self.address_outputs.zip(evidence.credits.as_mut()) {
             let is_internal = is_external == [false; 2] && !matches!(self.edge, Edge::Unknown(_));
             let report = place.filter(|_| !is_internal && base.get(self.discarded).is_absent()).map(
-                |(direction, interfaces)| Report {
-                    interfaces,
+                |(direction, [input, _])| Report {
+                    input,
                     exporter,
                     direction,
                     bytes: bytes as f32,
                     originals: overlap.originals,
-                    is_sampled_copy: is_uncounted && rate() > 1,
+                    is_uncounted,
+                    is_sampled: rate() > 1,
                     now_ns,
                 },
             );
             for (side, field) in outputs.into_iter().enumerate() {
-                let is_repeated = |report| {
-                    let is_listed = self.looked_up[side].iter().any(|&field| !fields.on(base).get(field).is_absent());
-                    credits.is_repeated(report, side, address(base.get(self.addresses[side])), is_listed)
-                };
-                if report.as_ref().map_or(is_internal || is_copy[0], is_repeated) {
+                // With a lookup, only the addresses that it lists need slots, and not the whole internet.
+                let is_listed = self.looked_up[side].is_empty()
+                    || self.looked_up[side].iter().any(|&field| !fields.on(base).get(field).is_absent());
+                let is_repeated = |report| credits.is_repeated(report, side, address(base.get(self.addresses[side])));
+                if report.as_ref().filter(|_| is_listed).map_or(is_internal || is_copy[0], is_repeated) {
                     fields.set(field, Value::Bool(true));
                 }
             }

@@ -156,6 +156,8 @@ impl Cache {
             })
         });
         let key = identity(flow, false, self.exporters[exporter].seed(), mix);
+        // Records for different outputs cover the same time, so neither continues the other.
+        let key = combine(key, flow.view.number(Slot::OutIf).unwrap_or(0));
         let arrival_seconds = (flow.header.arrival_ns / SECOND_NS) as u32;
         let report = LongFlow { key: combine(key, 0), start_ms: short_ms(start_ns), end_ns, arrival_seconds };
         Some(Delta { start_ns: Some(table.as_ref()?.report(report)?), counters: [None; 4] })

@@ -82,9 +82,13 @@ fn the_excess_of_a_sum_is_reported_in_any_order_of_exports() {
 type Export = [u32; 6];
 
 fn billing() -> Input {
+    sampled_billing(1)
+}
+
+fn sampled_billing(rate: u32) -> Input {
     let filter = Some("not dst_uncounted".to_owned());
     let summaries = vec![SummarySpec { filter, ..SummarySpec::new("s", Duration::from_secs(1)) }];
-    Input::new(Spec { mark_doubts: true, summaries, ..marking(None) })
+    Input::new(Spec { mark_doubts: true, summaries, override_sampling_rate: Some(rate), ..marking(None) })
 }
 
 /// Sends the same exports once a minute.
@@ -133,9 +137,34 @@ fn a_total_is_right_or_has_a_doubt_and_addresses_count_once() {
                 let bytes = sum(flows.iter().filter(|flow| flow[field] == host), "bytes", mark);
                 // Records of different sizes cannot cancel each other exactly.
                 let tolerance = if exports[0][3] == exports[1][3] { 0 } else { 2000 };
-                assert!(bytes.abs_diff(40_000) <= tolerance, "{case}, {order}, {field}: {bytes}");
+                // Records that cannot be matched both count, as in the total.
+                let wanted = if expected == [2000, 1000] { 80_000 } else { 40_000 };
+                assert!(bytes.abs_diff(wanted) <= tolerance, "{case}, {order}, {field}: {bytes}");
             }
             exports.reverse();
+        }
+    }
+}
+
+#[test]
+fn an_address_keeps_its_traffic_beside_other_hosts() {
+    // Another network's traffic matches the path. Host 2 receives 1,000 bytes a minute.
+    let others = [[1, 2, 0, 50_000, 1, 999], [1, 2, 1, 50_000, 1, 999]];
+    for (case, own) in [
+        ("both directions", [[1, 2, 1, 1000, 1, 2], [1, 2, 0, 1000, 1, 2]]),
+        ("only ingress", [[1, 2, 0, 500, 1, 2]; 2]),
+        ("only egress", [[1, 2, 1, 500, 1, 2]; 2]),
+        ("the public address of a NAT", [[1, 2, 0, 1000, 1, 2], [1, 2, 1, 1000, 1, 555]]),
+        ("its inside address", [[1, 2, 0, 1000, 1, 555], [1, 2, 1, 1000, 1, 2]]),
+        ("two links with different monitors", [[3, 4, 0, 500, 1, 2], [5, 6, 1, 500, 1, 2]]),
+    ] {
+        // Samples need some records as evidence.
+        for (rate, learning_minutes) in [(1, 0), (100, 8)] {
+            let mut input = sampled_billing(rate);
+            minutes(&mut input, learning_minutes, &[others, own].concat());
+            let flows = minutes(&mut input, 30, &[others, own].concat());
+            let bytes = sum(flows.iter().filter(|flow| flow["dst_addr"] == "0.0.0.2"), "bytes", "dst_uncounted");
+            assert_eq!(bytes, 30_000, "{case}, 1 in {rate}");
         }
     }
 }

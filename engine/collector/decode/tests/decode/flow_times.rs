@@ -104,6 +104,17 @@ fn a_record_with_a_kept_start_begins_at_the_previous_end() {
 }
 
 #[test]
+fn a_record_continues_only_one_with_the_same_output() {
+    let mut input = Input::of(Decoder::Flow);
+    let start = NOW_SECONDS as u64;
+    for (out_if, end, expected) in [(2, 58, None), (3, 60, None), (2, 118, Some(58)), (3, 120, Some(60))] {
+        let record = [(1, 100), (14, out_if), (150, start), (151, start + end)];
+        let flow = input.send(ipfix(0, 0, &[described(256, &record)])).remove(0);
+        assert_eq!(seconds(&flow["delta_start"]), expected, "{flow}");
+    }
+}
+
+#[test]
 fn long_flows_displace_no_running_total() {
     let exporters = Exporters::new(FlowLimits { max_flows: 16, ..FlowLimits::default() }, |step| step());
     let mut input = Input::with_exporters(Spec::new(Decoder::Flow, "t"), exporters);

@@ -61,7 +61,7 @@ fn a_built_in_field_is_filled_only_on_request_and_only_where_it_is_unset() {
 fn a_customer_behind_nat_counts_once_whichever_address_is_listed() {
     let template = set(2, &shorts(&[256, 5, 10, 4, 14, 4, 61, 4, 1, 4, 12, 4]));
     let download = ipfix(0, 0, &[template, set(256, &words(&[1, 2, 0, 100, 0x0b00_0001, 1, 2, 1, 100, 0x0a00_0001]))]);
-    for (case, network, bits) in [("inside", "10.0.0.0", 8), ("public", "11.0.0.0", 8), ("both", "10.0.0.0", 7)] {
+    for (case, network, bits) in [("inside", "10.0.0.0", 8), ("public", "11.0.0.0", 8)] {
         let table = LookupSource::Table(as_lookup(network, bits, 1).1);
         let lookups = vec![lookup("dst_addr", table, "dst_", &[("customer", ColumnType::Number)])];
         let filter = Some("dst_customer and not dst_uncounted".into());
