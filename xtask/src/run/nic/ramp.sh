@@ -1,5 +1,5 @@
 [ -d /proc/net/pktgen ] || modprobe pktgen
-trap '' HUP; cd /proc/net/pktgen; threads=1; most=$(ls kpktgend_* | head -n 16 | wc -l)
+trap '' HUP PIPE; cd /proc/net/pktgen; threads=1; most=$(ls kpktgend_* | head -n 16 | wc -l)
 pg() { for setting; do echo "$setting" > "$DEV@$n"; done; }
 send() {
   echo reset > pgctrl; n=0; burst=$((kpps / threads / 1000 + 1))

@@ -149,11 +149,15 @@ impl Runs {
     fn evaluate(&mut self, is_paused: bool, stays_on_one_queue: bool) {
         let firsts = || self.recent.values().map(|tally| tally.total().lowest);
         let lasts = || self.run.values().map(|tally| tally.total().highest);
+        // If flows overtake each other, a stall can hold back packets with slightly lower numbers.
+        let has_overtaking = self.run.values().any(Tally::may_have_late_packets);
+        let settled = |last: u64| if has_overtaking { last - last / 8 } else { last };
         let goes_back = |(index, tally): (&usize, &Tally)| {
-            self.run.get(index).is_some_and(|before| tally.total().lowest < before.total().highest)
+            self.run.get(index).is_some_and(|before| tally.total().lowest < settled(before.total().highest))
         };
-        let is_new =
-            firsts().any(|number| number == 1) || self.recent.iter().any(goes_back) || firsts().max() < lasts().min();
+        let is_new = firsts().any(|number| number == 1)
+            || self.recent.iter().any(goes_back)
+            || firsts().max() < lasts().min().map(settled);
         let may_lack_start = if is_new {
             lasts().max() == Some(1) || sequences::continues_thread(&self.run, &self.recent)
         } else {

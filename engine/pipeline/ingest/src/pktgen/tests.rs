@@ -178,6 +178,19 @@ fn gaps_are_not_counted_live_once_flows_overtake() {
 }
 
 #[test]
+fn overtaken_packets_fill_their_gaps_after_a_stall() {
+    let mut host = Host::new(1);
+    host.receive(61_440, &Vec::from_iter((1..=200).chain([203])));
+    host.receive(61_441, &[201]);
+    assert_eq!(host.after_ms(300).missing, Some(1));
+    host.receive(61_441, &[202, 204]);
+    let report = host.after_ms(300);
+    assert_eq!((report.received, report.missing, report.missing_total), (204, Some(0), 0));
+    host.receive(61_440, &[2, 3]);
+    assert_eq!(host.after_ms(300).received, 2, "a restart that lost its first packet");
+}
+
+#[test]
 fn a_second_thread_on_another_queue_does_not_fill_the_gaps() {
     let mut host = Host::new(2);
     host.receive(0, &[1, 2, 5]);
