@@ -1,5 +1,6 @@
 //! `cargo xtask profile`: runs a load on the tuning build under `perf`, and prints the CPU time by thread and function.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::ffi::OsString;
 use std::path::Path;
@@ -13,6 +14,8 @@ use crate::setup::{Installer, Purpose};
 
 /// Samples per second. A prime keeps them out of step with timers.
 const FREQUENCY: &str = "1999";
+/// The main threads of the processes to report, as the kernel truncates their names.
+const MAIN_THREADS: &str = "eventstream,eventstream-gat,blast";
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -35,13 +38,25 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     visible(&mut record(&arguments.command, &programs, &samples)?)?;
     let mut report = tool("perf");
     report.args(["report", "--stdio", "--quiet", "--hierarchy", "--show-nr-samples", "--sort=comm,symbol"]);
+    report.args(["--percentage=relative", "--pid", &own_processes(&samples)?]);
     report.arg(format!("--percent-limit={}", arguments.min_share)).arg("--input").arg(&samples);
     println!("\nCPU time by thread and function, with {FREQUENCY} samples per second; [k] marks the kernel:");
-    for line in capture(&mut report)?.lines().map(str::trim_end).filter(|line| !line.is_empty()) {
+    // Some versions of perf add a line of dashes for the instructions per cycle, which were not measured.
+    for line in capture(&mut report)?.lines().map(str::trim_end).filter(|line| line.contains(char::is_alphabetic)) {
         println!("{line}");
     }
     println!("\nTo see a function's instructions, run `perf annotate --input {} FUNCTION`.", samples.display());
     Ok(())
+}
+
+/// Returns the ids of the engines, gateways and generators. The load may also have run a compiler or an interpreter.
+fn own_processes(samples: &Path) -> Result<String> {
+    let text = capture(tool("perf").args(["script", "--fields=pid", "--comms", MAIN_THREADS, "--input"]).arg(samples))?;
+    let pids = BTreeSet::from_iter(text.split_whitespace());
+    if pids.is_empty() {
+        return Err(Error::failed("there is nothing to report: the command must itself start `eventstream`"));
+    }
+    Ok(Vec::from_iter(pids).join(","))
 }
 
 /// Returns the command that samples `load` and every process that it starts.
