@@ -24,8 +24,11 @@ use super::Intake;
 
 /// Minimum expected batch size for a delay to be worthwhile, in datagrams.
 const BATCH_MIN: u64 = 4;
-/// Maximum batch size to wait for, in datagrams. Larger batches save little, and do not fit in the L2 cache.
-const BATCH_MAX: u64 = 256;
+/// Maximum batch size to wait for on a socket, in datagrams. Larger batches save little, and do not fit in the L2 cache.
+const SOCKET_BATCH_MAX: u64 = 256;
+/// The same for an rx ring, whose packets are so cheap that wakeups matter more. With 256, a flood of small packets took
+/// 8 % more CPU time.
+const RING_BATCH_MAX: u64 = 1024;
 /// Minimum delay. This is the kernel's default timer slack.
 const DELAY_MIN_NS: Nanos = 50_000;
 /// Factor by which the delay may be longer if the datagrams are only aggregated, and so do not become events.
@@ -65,8 +68,8 @@ pub(super) enum Traffic {
 /// Schedules the next read of one socket or rx ring.
 #[derive(Debug, Default)]
 pub(super) struct Coalescer {
-    /// Number of datagrams that the kernel can queue.
-    capacity: u64,
+    /// Maximum number of datagrams to wait for. The kernel can queue at least four times as many.
+    batch_max: u64,
     /// Minimum time that a sudden burst needs to fill the kernel's queue.
     fill_ns: Nanos,
     window_start_ns: Nanos,
@@ -91,13 +94,13 @@ impl Coalescer {
     /// Creates a coalescer for a kernel socket, which can receive about 500,000 datagrams per second.
     pub fn for_socket(buffer_bytes: usize) -> Self {
         let capacity = (buffer_bytes / DATAGRAM_BUFFER_BYTES) as u64;
-        Self { capacity, fill_ns: capacity * 2_000, ..Self::default() }
+        Self { batch_max: SOCKET_BATCH_MAX.min(capacity / 4), fill_ns: capacity * 2_000, ..Self::default() }
     }
 
     /// Creates a coalescer for an rx ring, which can receive about 4 million datagrams per second.
     pub fn for_ring(descriptors: u32) -> Self {
         let capacity = u64::from(descriptors);
-        Self { capacity, fill_ns: capacity * 250, ..Self::default() }
+        Self { batch_max: RING_BATCH_MAX.min(capacity / 4), fill_ns: capacity * 250, ..Self::default() }
     }
 
     /// Returns whether the next read from the source should be delayed.
@@ -164,8 +167,7 @@ impl Coalescer {
         let elapsed_ns = now.saturating_sub(self.window_start_ns);
         if elapsed_ns >= WINDOW_NS {
             let gap_ns = elapsed_ns / std::mem::take(&mut self.window_count).max(1);
-            let batch = BATCH_MAX.min(self.capacity / 4);
-            let delay_ns = budget_ns.min(self.fill_ns).min(gap_ns.saturating_mul(batch));
+            let delay_ns = budget_ns.min(self.fill_ns).min(gap_ns.saturating_mul(self.batch_max));
             let pays = delay_ns >= DELAY_MIN_NS.max(gap_ns.saturating_mul(BATCH_MIN)) && now >= self.realtime_until_ns;
             self.delay_ns = if pays { delay_ns } else { 0 };
             (self.window_start_ns, self.samples_left) = (now, SAMPLES_PER_WINDOW);
@@ -183,6 +185,8 @@ pub(super) struct RealtimeSampler {
     /// Maximum delay, or zero if the agent does not coalesce wakeups.
     budget_ns: Nanos,
     class_of: Option<ClassOf>,
+    /// Whether any configured topic is realtime, if that is known.
+    has_realtime_topics: Option<Arc<AtomicBool>>,
     log: Option<LogWait>,
     samples_left: usize,
     has_found: bool,
@@ -221,7 +225,11 @@ impl RealtimeSampler {
     #[inline(never)]
     pub fn sample(&mut self, bytes: &[u8], frames: &[ParsedFrame]) {
         let sampled = &frames[..frames.len().min(self.samples_left)];
-        self.has_found |= sampled.iter().any(|frame| self.class_of(bytes, frame) == Some(Class::Realtime));
+        // Relaxed: seeing a reload late only misses a few samples.
+        let has_topics = self.has_realtime_topics.as_ref().is_none_or(|has_any| has_any.load(Ordering::Relaxed));
+        let mut candidates =
+            sampled.iter().filter(|frame| has_topics || frame.shape.priority().class() == Class::Realtime);
+        self.has_found |= candidates.any(|frame| self.class_of(bytes, frame) == Some(Class::Realtime));
         self.samples_left = if self.has_found { 0 } else { self.samples_left - sampled.len() };
     }
 }
@@ -230,6 +238,13 @@ impl Intake {
     /// Allows the agent's sources to delay a read by up to `budget_ns`.
     pub fn with_coalescing(mut self, budget_ns: Nanos, class_of: ClassOf, log: Option<LogWait>) -> Self {
         self.realtime = RealtimeSampler { budget_ns, class_of: Some(class_of), log, ..RealtimeSampler::default() };
+        self
+    }
+
+    /// Saves most class lookups while no configured topic is realtime. Call this after [`Self::with_coalescing`].
+    #[doc(hidden)]
+    pub fn with_realtime_topics(mut self, has_any: Arc<AtomicBool>) -> Self {
+        self.realtime.has_realtime_topics = Some(has_any);
         self
     }
 }
@@ -271,7 +286,8 @@ mod tests {
 
     #[test]
     fn the_delay_shrinks_at_high_rates_and_for_small_buffers() {
-        assert_eq!(largest_read(&mut Coalescer::for_ring(4096), 1_000), BATCH_MAX);
+        assert_eq!(largest_read(&mut Coalescer::for_ring(8192), 500), RING_BATCH_MAX);
+        assert_eq!(largest_read(&mut Coalescer::for_socket(16 << 20), 1_000), SOCKET_BATCH_MAX);
         assert_eq!(largest_read(&mut Coalescer::for_socket(100 * DATAGRAM_BUFFER_BYTES), 10_000), 20);
         assert_eq!(largest_read(&mut Coalescer::for_ring(64), 10_000), 1);
     }

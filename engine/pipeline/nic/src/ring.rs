@@ -14,6 +14,7 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use eventstream_core::memory::{CACHE_LINE_BYTES, prefetch};
 use rustix::mm::{MapFlags, MremapFlags, ProtFlags, mmap, mmap_anonymous, mremap_fixed, munmap};
 use rustix::net::xdp::{XdpRingFlags, XdpRingOffset};
 
@@ -170,6 +171,15 @@ impl<T: Entry> Ring<T> {
         // SAFETY: the entry is in the mapping, aligned, and made of plain integers. A read that races with the kernel
         // may return garbage, but callers validate entries against the pool.
         unsafe { self.entry(index).read_volatile() }
+    }
+
+    /// Prefetches `count` entries, starting at `index`.
+    #[inline]
+    pub fn prefetch(&self, index: u32, count: u32) {
+        for step in (0..count).step_by(CACHE_LINE_BYTES / size_of::<T>()) {
+            // SAFETY: the entry is in the mapping and aligned, and a reference to an atomic allows the kernel's writes.
+            prefetch(unsafe { self.entry(index.wrapping_add(step)).cast::<AtomicU32>().as_ref() });
+        }
     }
 
     /// Writes the entry at `index`, which must belong to the producer.

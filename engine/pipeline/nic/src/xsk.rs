@@ -317,6 +317,11 @@ impl Rings for XskRings {
         }
         let count = (waiting as usize).min(limit);
         self.received = self.received.wrapping_add(count as u32);
+        // Rings that absorb long bursts do not stay in the cache, so load the entries that the next burst needs.
+        let upcoming = (waiting - count as u32).min(count as u32);
+        self.rx.prefetch(self.received, upcoming);
+        self.fill.prefetch(self.filled, upcoming);
+        self.fill.prefetch(self.unfilled, upcoming);
         count
     }
 

@@ -29,6 +29,8 @@ use super::reader::{LINGER_NS, Outcome};
 
 /// Interval at which a busy runner polls epoll for readiness.
 const POLL_INTERVAL_NS: Nanos = 50_000;
+/// The same while there are no connections, so that only a new one can be waiting.
+const ACCEPT_INTERVAL_NS: Nanos = 500_000;
 /// Maximum number of connections served per duty cycle.
 const CYCLE_SERVES: usize = 128;
 /// Maximum number of bytes read per duty cycle. This equals four slots, which is small enough to stay in the L2 cache
@@ -341,7 +343,8 @@ impl BoxedBackend for TcpBackend {
 impl Backend for TcpBackend {
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
-        if !cycle.busy || cycle.now.saturating_sub(self.last_poll) >= POLL_INTERVAL_NS {
+        let interval_ns = if self.connections.is_empty() { ACCEPT_INTERVAL_NS } else { POLL_INTERVAL_NS };
+        if !cycle.busy || cycle.now.saturating_sub(self.last_poll) >= interval_ns {
             self.poll_readiness();
         }
         self.send_heartbeats(intake);

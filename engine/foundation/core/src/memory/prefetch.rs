@@ -21,3 +21,16 @@ pub(super) fn prefetch_at(address: *const u8) {
     #[cfg(not(all(target_arch = "x86_64", not(loom_model))))]
     let _ = address;
 }
+
+/// Like [`prefetch_at`], but leaves the L1 cache to the data that is needed sooner.
+#[inline]
+pub(super) fn prefetch_to_l2(address: *const u8) {
+    #[cfg(all(target_arch = "x86_64", not(loom_model)))]
+    {
+        use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
+        // SAFETY: as in `prefetch_at`.
+        unsafe { _mm_prefetch::<_MM_HINT_T1>(address.cast()) };
+    }
+    #[cfg(not(all(target_arch = "x86_64", not(loom_model))))]
+    let _ = address;
+}

@@ -170,10 +170,14 @@ impl Region {
     /// Prefetches `positions` in steps of one cache line.
     #[inline(always)]
     pub(super) fn prefetch_lines(&self, positions: Range<usize>) {
-        let first = self.base.as_ptr().wrapping_add(positions.start);
-        for line in 0..positions.len().div_ceil(CACHE_LINE_BYTES) {
-            prefetch_at(first.wrapping_add(line * CACHE_LINE_BYTES));
-        }
+        self.lines(positions).for_each(prefetch_at);
+    }
+
+    /// Returns an address in each cache line of a range. The addresses may be out of bounds.
+    #[inline(always)]
+    pub(super) fn lines(&self, positions: Range<usize>) -> impl Iterator<Item = *const u8> {
+        let first = self.base.as_ptr().cast_const().wrapping_add(positions.start);
+        (0..positions.len().div_ceil(CACHE_LINE_BYTES)).map(move |line| first.wrapping_add(line * CACHE_LINE_BYTES))
     }
 }
 

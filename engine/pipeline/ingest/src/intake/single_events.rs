@@ -39,10 +39,7 @@ impl Intake {
         limit: usize,
         mut locate: impl FnMut(&KernelPacket<'_>, usize) -> Option<(UnicastDatagram, Arrival)>,
     ) -> usize {
-        if self.realtime.is_sampling() {
-            return 0;
-        }
-        let Self { pool, counters, parser, inputs, queue, pktgen, pktgen_template, nic_queue, .. } = self;
+        let Self { pool, counters, parser, inputs, queue, pktgen, pktgen_template, nic_queue, realtime, .. } = self;
         let mut run = pktgen_template.filter(|_| IS_PKTGEN).zip(pktgen.get_mut(*nic_queue));
         let frame_port = inputs.as_ref().map(|inputs| inputs.frame_port());
         let Some(claim) = queue.claim(limit) else { return 0 };
@@ -70,6 +67,10 @@ impl Intake {
                         } else {
                             parse(packet.bytes, &datagram, arrival.consumed_ns, parser, inputs.as_deref_mut())?
                         };
+                        if realtime.is_sampling() {
+                            std::hint::cold_path();
+                            realtime.sample(packet.bytes, &[frame]);
+                        }
                         bytes += length as u64;
                         Some(event(frame, input, arrival, Peer { address: address.to_le_bytes(), port: source_port }))
                     },
@@ -92,6 +93,9 @@ impl Intake {
 /// Prefetches the part of a packet that only the later stages read. Most messages need only one more cache line.
 #[inline(always)]
 fn prefetch_rest(sealer: &PacketSealer<'_>, position: usize, length: usize) {
+    if length <= PREFETCHED_BYTES {
+        return;
+    }
     sealer.prefetch(position + PREFETCHED_BYTES);
     if length > PREFETCHED_BYTES + CACHE_LINE_BYTES {
         sealer.prefetch_positions(position + PREFETCHED_BYTES + CACHE_LINE_BYTES..position + length);

@@ -5,7 +5,7 @@ mod jumbo;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eventstream_core::frame::{FrameHeader, Limits, Parser, Priority, Transport, encode};
+use eventstream_core::frame::{Class, ClassOf, FrameHeader, Limits, Parser, Priority, Transport, encode};
 use eventstream_core::memory::{Event, Frames, PoolSpec, Region, Releaser};
 use eventstream_core::queue::mpsc;
 use eventstream_metrics::Histogram;
@@ -320,6 +320,37 @@ fn drain_completes_after_the_rx_ring_stays_empty() {
     assert!(bench.backend.drained());
     let taken = bench.take();
     bench.release(taken);
+}
+
+#[test]
+fn a_realtime_event_on_the_fast_path_stops_the_coalescing() {
+    for (priority, topic, has_realtime_topics, is_delayed) in [
+        (Priority::Low, "t", true, true),
+        (Priority::Low, "urgent", true, false),
+        (Priority::Critical, "t", false, false),
+    ] {
+        let class_of: ClassOf =
+            Box::new(|_, shape, topic| if topic == b"urgent" { Class::Realtime } else { shape.priority().class() });
+        let mut bench = bench(1024, 1024);
+        bench.backend = bench.backend.coalescing();
+        bench.backend.coalescer = Coalescer::for_ring(4096);
+        let has_any = Arc::new(has_realtime_topics.into());
+        bench.intake = bench.intake.with_coalescing(1_000_000, class_of, None).with_realtime_topics(has_any);
+        bench.step();
+        // Returns whether the next read is delayed, after 20 packets in one measurement window.
+        let mut receive = |priority, topic: &str| {
+            let mut frame = Vec::new();
+            encode(&mut frame, &FrameHeader::new(priority), topic.as_bytes(), b"payload");
+            (0..20).for_each(|_| bench.deliver(&packet(&frame)));
+            bench.now += 4_000_000;
+            assert_eq!(bench.step(), 20);
+            let events = bench.take();
+            bench.release(events);
+            bench.backend.coalescer.deadline().is_some()
+        };
+        assert!(receive(Priority::Low, "t"));
+        assert_eq!(receive(priority, topic), is_delayed, "{priority:?} on {topic}");
+    }
 }
 
 #[test]

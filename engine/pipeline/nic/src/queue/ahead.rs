@@ -56,7 +56,7 @@ impl<R: Rings> XskQueue<R> {
         if self.warmed_bytes > 0 {
             let rings = &mut self.sockets[self.current].rings;
             for position in (0..count).map_while(|_| rings.next_unfilled()) {
-                pool.prefetch_positions(position as usize..position as usize + self.warmed_bytes);
+                pool.warm_positions(position as usize..position as usize + self.warmed_bytes);
             }
         }
     }

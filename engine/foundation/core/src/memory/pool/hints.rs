@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::FramePool;
-use crate::memory::prefetch::prefetch;
+use crate::memory::prefetch::{prefetch, prefetch_to_l2};
 use crate::memory::slot::Slot;
 
 impl FramePool {
@@ -23,6 +23,13 @@ impl FramePool {
     #[inline(always)]
     pub fn prefetch_positions(&self, positions: Range<usize>) {
         self.shared.region.prefetch_lines(positions);
+    }
+
+    /// Like [`prefetch_positions`](Self::prefetch_positions), for bytes that are only needed after the current burst.
+    #[inline(always)]
+    #[doc(hidden)]
+    pub fn warm_positions(&self, positions: Range<usize>) {
+        self.shared.region.lines(positions).for_each(prefetch_to_l2);
     }
 
     /// Prefetches the state of a slot that is about to be [sealed](Self::seal).

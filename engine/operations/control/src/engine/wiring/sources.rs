@@ -256,7 +256,9 @@ fn for_datagrams(
 ) -> Intake {
     let log = linger::log_wait(context, agent).filter(|_| is_only_logged);
     let is_socket = agent.role == Role::Udp;
-    let mut intake = intake.with_coalescing(agent.coalescing_ns, context.topics.classifier(), log);
+    let mut intake = intake
+        .with_coalescing(agent.coalescing_ns, context.topics.classifier(), log)
+        .with_realtime_topics(context.topics.has_realtime());
     let queue_count = if is_socket { 1 } else { intake.pool.slots() / context.config.xdp.frames as usize };
     intake.pktgen.resize_with(queue_count, || assembly.observers.pktgen().recorder());
     intake.with_shedding(assembly.shed_notes(), is_socket)
