@@ -43,7 +43,7 @@ fn the_demo_accounts_for_all_traffic_and_fits_a_screen() {
     assert_eq!(reported.lines().filter(|line| line.starts_with("Fastest generator here: `")).count(), 1, "{reported}");
     assert!(["EOPNOTSUPP", "EINVAL", "os error"].iter().all(|errno| !reported.contains(errno)), "{reported}");
     let latency_us = phases[2]["latency_p99_ns"].as_u64().unwrap().div_ceil(1000);
-    let verdict = format!("events/s through AF_XDP with a p99 latency of {latency_us} µs and lost ");
+    let verdict = format!("datagrams/s through AF_XDP with a p99 latency of {latency_us} µs and lost ");
     assert!(reported.replace(',', "").contains(&verdict), "{reported}");
     let long: Vec<&str> = reported.lines().filter(|line| line.chars().count() > LINE_CHARS_MAX).collect();
     assert!(long.is_empty(), "{long:#?}");
