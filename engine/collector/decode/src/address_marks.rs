@@ -13,7 +13,8 @@ use foldhash::quality::FixedState;
 
 use crate::flow::{Originals, PERIOD_NS};
 
-const BUCKET_COUNT: usize = 8_192;
+/// An address takes one slot for its input interface, and one for its router.
+const BUCKET_COUNT: usize = 16_384;
 const BUCKET_SLOTS: usize = 8;
 /// The share of a path's traffic that the originals may lack. A smaller difference is more likely due to link-layer
 /// headers. Beyond it, each address gets the larger of its two volumes.
@@ -23,8 +24,10 @@ const SHORTFALL_MAX: f64 = 0.2;
 const REMEMBERED_PERIODS: u32 = 18;
 /// Number of periods without a record after which another address may take a slot.
 const IDLE_PERIODS: u32 = 3;
-/// Number of sampled copies that show that their network has no originals. By chance, one network in 256 starts so.
-const SAMPLES_MIN: u32 = 8;
+/// Number of sampled packets that show that their network has no originals. By chance, one network in 256 starts so.
+const SAMPLES_MIN: f32 = 8.0;
+/// The assumed size of a sampled packet.
+const PACKET_BYTES: f32 = 1500.0;
 
 /// The properties of a record that decide for both of its addresses.
 pub(crate) struct Report {
@@ -34,15 +37,16 @@ pub(crate) struct Report {
     pub(crate) bytes: f32,
     pub(crate) originals: Originals,
     pub(crate) is_uncounted: bool,
-    pub(crate) is_sampled: bool,
+    pub(crate) sampling_rate: f32,
     pub(crate) now_ns: i64,
 }
 
-/// The state of one address, as a source or a destination, at one input interface. Arrays are indexed by direction.
+/// The state of one address, as a source or a destination, at an interface or a router. Arrays are indexed by direction.
 #[derive(Clone, Copy, Default)]
 struct Slot {
     key: u32,
-    record_count: u32,
+    /// The sampled packets since the other direction last had records.
+    sample_count: f32,
     /// The period of the latest record.
     periods: [u32; 2],
     /// The bytes that have counted, and that the other direction has not repeated yet. Negative if that is ahead.
@@ -64,7 +68,19 @@ impl Slot {
             self.counted = [0.0; 2];
         }
         self.periods[direction] = period;
-        self.record_count = self.record_count.saturating_add(1);
+    }
+
+    /// Returns whether a record is left out, because it `is_replaced` or the other direction's credit covers it.
+    fn settle(&mut self, direction: usize, bytes: f32, is_replaced: bool) -> bool {
+        let credit = &mut self.credit[1 - direction];
+        let is_repeated = is_replaced || 2.0 * *credit >= bytes;
+        if is_repeated {
+            *credit -= bytes;
+        } else {
+            self.credit[direction] += bytes;
+            self.counted[direction] += bytes;
+        }
+        is_repeated
     }
 }
 
@@ -80,32 +96,35 @@ impl AddressCredits {
     /// Returns whether other records count in place of this one. `side` is 0 for its source, and 1 for its destination.
     #[inline]
     pub(crate) fn is_repeated(&mut self, report: &Report, side: usize, address: Address) -> bool {
-        let &Report { direction, bytes, is_uncounted, is_sampled, .. } = report;
+        let &Report { direction, bytes, is_uncounted, sampling_rate, .. } = report;
+        let is_sampled = sampling_rate > 1.0;
         let period = (report.now_ns as u64 / (2 * PERIOD_NS)) as u32;
         // Two samples rarely have the same address, but they do have the same networks.
         let subject = if is_sampled { network_of(address) } else { address.0 };
-        let hash = FixedState::with_seed(side as u64).hash_one((report.exporter, report.input, subject));
-        let Some(slot) = self.slot(hash, period) else { return is_uncounted };
+        let hash = |input: Option<u32>| FixedState::with_seed(side as u64).hash_one((report.exporter, input, subject));
+        let Some(slot) = self.slot(hash(Some(report.input)), period) else { return is_uncounted };
         slot.advance(direction, period);
         let has_originals = period.abs_diff(slot.periods[1 - direction]) <= REMEMBERED_PERIODS;
-        if is_sampled && has_originals {
-            slot.record_count = 0;
+        if has_originals {
+            slot.sample_count = 0.0;
+        } else if is_sampled {
+            slot.sample_count += (bytes / sampling_rate / PACKET_BYTES).max(1.0);
         }
         let is_replaced = is_uncounted
             && match report.originals {
-                _ if is_sampled => slot.record_count <= SAMPLES_MIN,
+                _ if is_sampled => slot.sample_count <= SAMPLES_MIN,
                 Originals::OfPair(shortfall) => has_originals && shortfall <= SHORTFALL_MAX,
                 Originals::OfInterface | Originals::Missing => has_originals,
             };
-        let credit = &mut slot.credit[1 - direction];
-        let is_repeated = is_replaced || 2.0 * *credit >= bytes;
-        if is_repeated {
-            *credit -= bytes;
-        } else {
-            slot.credit[direction] += bytes;
-            slot.counted[direction] += bytes;
+        if slot.settle(direction, bytes, is_replaced) {
+            return true;
         }
-        is_repeated
+        // An egress record without `in_if` can repeat the ingress records of any known interface.
+        matches!((direction, report.input), (0, 1..) | (1, 0))
+            && self.slot(hash(None), period).is_some_and(|slot| {
+                slot.advance(direction, period);
+                slot.settle(direction, bytes, false)
+            })
     }
 
     #[inline]

@@ -191,7 +191,7 @@ impl Marks {
                     bytes: bytes as f32,
                     originals: overlap.originals,
                     is_uncounted,
-                    is_sampled: rate() > 1,
+                    sampling_rate: rate() as f32,
                     now_ns,
                 },
             );

@@ -137,9 +137,7 @@ fn a_total_is_right_or_has_a_doubt_and_addresses_count_once() {
                 let bytes = sum(flows.iter().filter(|flow| flow[field] == host), "bytes", mark);
                 // Records of different sizes cannot cancel each other exactly.
                 let tolerance = if exports[0][3] == exports[1][3] { 0 } else { 2000 };
-                // Records that cannot be matched both count, as in the total.
-                let wanted = if expected == [2000, 1000] { 80_000 } else { 40_000 };
-                assert!(bytes.abs_diff(wanted) <= tolerance, "{case}, {order}, {field}: {bytes}");
+                assert!(bytes.abs_diff(40_000) <= tolerance, "{case}, {order}, {field}: {bytes}");
             }
             exports.reverse();
         }
