@@ -132,7 +132,8 @@ mod tests {
                 from += on * ALIGN;
                 let until = from + words * ALIGN;
                 let expected = bytes.get(from as usize..until as usize);
-                let expected = expected.map(crc32c::crc32c);
+                // An empty range reads nothing, even beyond the end of the file.
+                let expected = if words == 0 { Some(0) } else { expected.map(crc32c::crc32c) };
                 prop_assert_eq!(sums.checksum(&*file, from, until).unwrap(), expected, "{}..{}", from, until);
             }
         }
