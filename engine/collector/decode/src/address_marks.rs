@@ -2,11 +2,12 @@
 //!
 //! The choice follows `uncounted`, unless there is evidence about the address itself. A copy counts if the other
 //! direction does not report its address, as behind NAT. If the original does arrive later, it is left out instead.
+//! A customer's inside and public address have the same *owner*, for which only one of their records counts.
 //!
 //! - **Threads**: each ingest agent has its own [`AddressCredits`].
-//! - **Overload**: an address that finds no slot follows `uncounted`.
+//! - **Overload**: an address that finds no slot follows `uncounted`, with a warning.
 
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hash};
 
 use eventstream_record::value::Address;
 use foldhash::quality::FixedState;
@@ -47,6 +48,8 @@ struct Slot {
     key: u32,
     /// The sampled packets since the other direction last had records.
     sample_count: f32,
+    /// The periods with records since then.
+    lone_count: u32,
     /// The period of the latest record.
     periods: [u32; 2],
     /// The bytes that have counted, and that the other direction has not repeated yet. Negative if that is ahead.
@@ -60,86 +63,210 @@ impl Slot {
         period.abs_diff(self.periods[0]).min(period.abs_diff(self.periods[1]))
     }
 
+    fn remembers(&self, direction: usize, period: u32) -> bool {
+        period.abs_diff(self.periods[direction]) <= REMEMBERED_PERIODS
+    }
+
     /// Notes a record. Credit expires at the end of the period after the one in which it arose.
     fn advance(&mut self, direction: usize, period: u32) {
         if self.age(period) > 0 {
             let recent = if self.age(period) == 1 { self.counted } else { [0.0; 2] };
             self.credit = [0, 1].map(|at| self.credit[at].min(recent[at]).max(-recent[at]));
             self.counted = [0.0; 2];
+            self.lone_count = self.lone_count.saturating_add(1);
         }
         self.periods[direction] = period;
     }
 
     /// Returns whether a record is left out, because it `is_replaced` or the other direction's credit covers it.
     fn settle(&mut self, direction: usize, bytes: f32, is_replaced: bool) -> bool {
-        let credit = &mut self.credit[1 - direction];
-        let is_repeated = is_replaced || 2.0 * *credit >= bytes;
+        let is_repeated = is_replaced || self.covers(direction, bytes);
+        self.book(direction, bytes, is_repeated);
+        is_repeated
+    }
+
+    fn covers(&self, direction: usize, bytes: f32) -> bool {
+        2.0 * self.credit[1 - direction] >= bytes
+    }
+
+    fn book(&mut self, direction: usize, bytes: f32, is_repeated: bool) {
         if is_repeated {
-            *credit -= bytes;
+            self.credit[1 - direction] -= bytes;
         } else {
             self.credit[direction] += bytes;
             self.counted[direction] += bytes;
         }
-        is_repeated
     }
 }
 
+impl Report {
+    fn period(&self) -> u32 {
+        (self.now_ns as u64 / (2 * PERIOD_NS)) as u32
+    }
+
+    /// Two samples rarely have the same address, but they do have the same networks.
+    fn subject(&self, address: Address) -> u128 {
+        if self.sampling_rate > 1.0 { network_of(address) } else { address.0 }
+    }
+
+    fn hash(&self, key: impl Hash) -> u64 {
+        FixedState::default().hash_one((self.exporter, key))
+    }
+}
+
+/// A fact that egress records show about the traffic from one input interface.
+#[derive(Hash)]
+enum Fact {
+    Reported,
+    /// It leaves the network with a source that no lookup lists.
+    Translated,
+    /// It stays inside if it has this destination.
+    Internal(u128),
+}
+
 pub(crate) struct AddressCredits {
-    buckets: Box<[[Slot; BUCKET_SLOTS]]>,
+    slots: Box<[Slot]>,
+    /// The arrival of the first record.
+    first_ns: Option<i64>,
+    has_egress: bool,
+    /// Whether an address has found no slot.
+    pub(crate) has_overflowed: bool,
 }
 
 impl AddressCredits {
     pub(crate) fn new() -> Self {
-        Self { buckets: vec![Default::default(); BUCKET_COUNT].into() }
+        Self {
+            slots: vec![Slot::default(); BUCKET_COUNT * BUCKET_SLOTS].into(),
+            first_ns: None,
+            has_egress: false,
+            has_overflowed: false,
+        }
     }
 
     /// Returns whether other records count in place of this one. `side` is 0 for its source, and 1 for its destination.
     #[inline]
-    pub(crate) fn is_repeated(&mut self, report: &Report, side: usize, address: Address) -> bool {
+    pub(crate) fn is_repeated(
+        &mut self,
+        report: &Report,
+        side: usize,
+        address: Address,
+        owner: impl Fn() -> Option<u64>,
+    ) -> bool {
         let &Report { direction, bytes, is_uncounted, sampling_rate, .. } = report;
         let is_sampled = sampling_rate > 1.0;
-        let period = (report.now_ns as u64 / (2 * PERIOD_NS)) as u32;
-        // Two samples rarely have the same address, but they do have the same networks.
-        let subject = if is_sampled { network_of(address) } else { address.0 };
-        let hash = |input: Option<u32>| FixedState::with_seed(side as u64).hash_one((report.exporter, input, subject));
-        let Some(slot) = self.slot(hash(Some(report.input)), period) else { return is_uncounted };
+        let period = report.period();
+        let hash = |input: Option<u32>| report.hash((side as u8, input, report.subject(address)));
+        self.has_egress |= direction == 1;
+        let Some(index) = self.slot(hash(Some(report.input)), period) else { return is_uncounted };
+        let slot = &mut self.slots[index];
+        let is_new = !slot.remembers(direction, period);
         slot.advance(direction, period);
-        let has_originals = period.abs_diff(slot.periods[1 - direction]) <= REMEMBERED_PERIODS;
+        let has_originals = slot.remembers(1 - direction, period);
         if has_originals {
             slot.sample_count = 0.0;
+            slot.lone_count = 0;
         } else if is_sampled {
             slot.sample_count += (bytes / sampling_rate / PACKET_BYTES).max(1.0);
         }
-        let is_replaced = is_uncounted
+        let mut is_replaced = is_uncounted
             && match report.originals {
+                Originals::Expected => false,
                 _ if is_sampled => slot.sample_count <= SAMPLES_MIN,
                 Originals::OfPair(shortfall) => has_originals && shortfall <= SHORTFALL_MAX,
                 Originals::OfInterface | Originals::Missing => has_originals,
             };
-        if slot.settle(direction, bytes, is_replaced) {
+        if (is_new || !has_originals)
+            && (self.has_egress || self.is_learning(report))
+            && let Some(owner) = owner()
+        {
+            is_replaced =
+                self.settle_owner(report, report.hash((side, report.input, owner)), self.slots[index], is_replaced);
+        }
+        if self.slots[index].settle(direction, bytes, is_replaced) {
             return true;
         }
         // An egress record without `in_if` can repeat the ingress records of any known interface.
         matches!((direction, report.input), (0, 1..) | (1, 0))
-            && self.slot(hash(None), period).is_some_and(|slot| {
-                slot.advance(direction, period);
-                slot.settle(direction, bytes, false)
+            && self.slot(hash(None), period).is_some_and(|index| {
+                self.slots[index].advance(direction, period);
+                self.slots[index].settle(direction, bytes, false)
             })
     }
 
-    #[inline]
-    fn slot(&mut self, hash: u64, period: u32) -> Option<&mut Slot> {
-        let key = (hash >> 32) as u32;
-        let bucket = &mut self.buckets[hash as usize % BUCKET_COUNT];
-        if let Some(index) = bucket.iter().position(|slot| slot.key == key) {
-            return Some(&mut bucket[index]);
+    /// Balances the addresses of one owner that only one direction reports. Returns whether the record is left out.
+    #[cold]
+    fn settle_owner(&mut self, report: &Report, hash: u64, address: Slot, is_replaced: bool) -> bool {
+        let &Report { direction, bytes, .. } = report;
+        let Some(index) = self.slot(hash, report.period()) else { return is_replaced };
+        let owner = &mut self.slots[index];
+        owner.advance(direction, report.period());
+        if address.remembers(1 - direction, report.period()) {
+            // The address is not translated after all, so it takes back its part of the balance.
+            owner.credit = [0, 1].map(|at| owner.credit[at] - address.credit[at]);
+            return is_replaced;
         }
-        let oldest = bucket.iter_mut().max_by_key(|slot| slot.age(period))?;
-        (oldest.age(period) >= IDLE_PERIODS).then(|| {
-            *oldest = Slot { key, ..Slot::default() };
-            oldest
+        // An original yields only if a whole period has passed without a copy that has its address.
+        let may_yield =
+            !matches!(report.originals, Originals::Missing) && (report.is_uncounted || address.lone_count > 2);
+        let is_repeated = is_replaced || may_yield && owner.covers(direction, bytes);
+        owner.book(direction, bytes, is_repeated);
+        is_repeated
+    }
+
+    /// Learns from an egress record where the traffic goes whose ingress records lack `out_if`.
+    #[cold]
+    pub(crate) fn note_exit(&mut self, report: &Report, is_translated: bool, internal: Option<Address>) {
+        let internal = internal.map(|address| Fact::Internal(report.subject(address)));
+        for fact in [Some(Fact::Reported), is_translated.then_some(Fact::Translated), internal].into_iter().flatten() {
+            if let Some(index) = self.slot(report.hash((report.input, fact)), report.period()) {
+                self.slots[index].advance(1, report.period());
+            }
+        }
+    }
+
+    /// Returns whether the traffic of an ingress record without `out_if` may leave the network with another source.
+    #[cold]
+    pub(crate) fn may_leave_translated(&mut self, report: &Report, destination: Address) -> bool {
+        let is_learning = self.is_learning(report);
+        let knows = |fact: Fact| {
+            self.find(report.hash((report.input, fact)))
+                .is_some_and(|index| self.slots[index].remembers(1, report.period()))
+        };
+        (knows(Fact::Translated) || is_learning && !knows(Fact::Reported))
+            && !knows(Fact::Internal(report.subject(destination)))
+    }
+
+    /// Returns whether the first egress records may still be in the routers.
+    fn is_learning(&mut self, report: &Report) -> bool {
+        report.now_ns.abs_diff(*self.first_ns.get_or_insert(report.now_ns)) < PERIOD_NS
+    }
+
+    #[inline]
+    fn find(&self, hash: u64) -> Option<usize> {
+        let position = self.slots[bucket(hash)].iter().position(|slot| slot.key == (hash >> 32) as u32)?;
+        Some(bucket(hash).start + position)
+    }
+
+    /// Finds or takes a slot, and returns its index.
+    #[inline]
+    fn slot(&mut self, hash: u64, period: u32) -> Option<usize> {
+        self.find(hash).or_else(|| {
+            let oldest = bucket(hash).max_by_key(|&index| self.slots[index].age(period))?;
+            if self.slots[oldest].age(period) < IDLE_PERIODS {
+                // Without egress records, there is nothing to compare.
+                self.has_overflowed |= self.has_egress;
+                return None;
+            }
+            self.slots[oldest] = Slot { key: (hash >> 32) as u32, ..Slot::default() };
+            Some(oldest)
         })
     }
+}
+
+#[inline]
+fn bucket(hash: u64) -> std::ops::Range<usize> {
+    let first = hash as usize % BUCKET_COUNT * BUCKET_SLOTS;
+    first..first + BUCKET_SLOTS
 }
 
 /// Returns the /24 of an IPv4 address, or the /48 of an IPv6 address.

@@ -37,9 +37,12 @@ enum Source {
 
 impl Aggregation {
     pub(crate) fn summary(spec: &SummarySpec, input: &Spec, schema: &mut Schema) -> Result<Self, SpecError> {
-        let summary = Arc::new(Summary::compile(spec, input.context(), schema)?);
+        let mut summary = Summary::compile(spec, input.context(), schema)?;
+        if input.correct_clocks {
+            summary.trust_clocks();
+        }
         let (topic, columns) = (spec.topic.clone(), summary.columns.clone());
-        Ok(Self { topic, every: spec.every, columns, source: Source::Summary(summary) })
+        Ok(Self { topic, every: spec.every, columns, source: Source::Summary(Arc::new(summary)) })
     }
 
     pub(crate) fn series(spec: &Spec, schema: &Schema, topic: Topic) -> Result<Self, SpecError> {
@@ -162,7 +165,7 @@ impl Merger {
 
     /// Ends the current window of arrival time, and returns its report. With `spread`, returns the reports of the
     /// earlier windows that close now, or of all open ones if this window `is_last`.
-    pub fn finish(&mut self, window: Window, is_last: bool) -> Box<dyn Iterator<Item = Report>> {
+    pub fn finish(&mut self, window: Window, is_last: bool) -> Box<dyn Iterator<Item = Report> + '_> {
         self.finish_with(window, is_last, &mut |_| {})
     }
 
@@ -172,13 +175,13 @@ impl Merger {
         window: Window,
         is_last: bool,
         observe: &mut dyn FnMut(SeriesUpdate<'_>),
-    ) -> Box<dyn Iterator<Item = Report>> {
+    ) -> Box<dyn Iterator<Item = Report> + '_> {
         let rows = match &mut self.0 {
             Merged::Summary(merger) => return Box::new(std::iter::once(merger.finish(window))),
             Merged::Held(merger) => return Box::new(merger.close(window, is_last)),
             Merged::Series(merger) => merger.finish(window, is_last, observe),
         };
-        Box::new(std::iter::once(Report { window, rows, alerts: Vec::new() }))
+        Box::new(std::iter::once(Report { window, rows, alerts: Vec::new(), is_late: false }))
     }
 
     /// Returns the number of statsd gauges that were evicted since the last call, if any, and the largest sender.

@@ -43,6 +43,9 @@ pub(crate) const DECLARED: [Declaration; 6] = [
 const FIRST_FLOWS: u32 = 1000;
 const STRIDE: u32 = 251;
 
+/// The default `spread` of a search.
+const SEARCH_SPREAD_NS: i64 = 3600 * SECOND_NS;
+
 /// Selects the flows whose duration is examined.
 #[derive(Default)]
 pub(crate) struct Sample {
@@ -60,6 +63,8 @@ pub(crate) struct Doubts {
     times: [FieldId; 3],
     /// The shortest `spread`, plus 5 % for routers whose active timeout equals it.
     duration_max_ns: i64,
+    /// With `correct_clocks`, summaries count late flows at their own times, and only a search moves them.
+    delay_max_ns: i64,
 }
 
 impl Doubts {
@@ -75,12 +80,14 @@ impl Doubts {
         let [delta_start, start, end] =
             ["delta_start", "start", "end"].map(|name| schema.resolve(name).map_err(failed));
         let spread = spec.summaries.iter().filter_map(|summary| summary.spread).min();
+        let duration_max_ns = spread.map_or(i64::MAX, |spread| (spread.as_nanos() * 21 / 20) as i64);
         Ok(Some(Self {
             lost_flows: lost_flows?,
             long_duration: long_duration?,
             late_seconds: late_seconds?,
             times: [delta_start?.0, start?.0, end?.0],
-            duration_max_ns: spread.map_or(i64::MAX, |spread| (spread.as_nanos() * 21 / 20) as i64),
+            duration_max_ns,
+            delay_max_ns: if spec.correct_clocks { SEARCH_SPREAD_NS } else { duration_max_ns },
         }))
     }
 
@@ -108,7 +115,7 @@ impl Doubts {
             fields.set(self.long_duration, Value::Unsigned((duration_ns as u64).div_ceil(SECOND_NS as u64)));
         }
         let delay_ns = end.map_or(0, |end_ns| now_ns.saturating_sub(end_ns));
-        if delay_ns > self.duration_max_ns {
+        if delay_ns > self.delay_max_ns {
             fields.set(self.late_seconds, Value::Unsigned((delay_ns / SECOND_NS) as u64));
         }
     }

@@ -5,6 +5,7 @@
 //! - **Threads**: each ingest agent runs the plan's [`Marks`] after the lookups. They share a few atomics, which publish
 //!   no other data and change at most once a second.
 
+use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
@@ -16,6 +17,7 @@ use eventstream_record::summary::Reversal;
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::{Address, FieldId, Flag, Record, SOURCE, Value};
 use eventstream_record::vocabulary::{ADDRESS_MARKS, FLOW_MARKS};
+use foldhash::quality::FixedState;
 
 use crate::added::AddedFields;
 use crate::address_marks::{AddressCredits, Report};
@@ -50,6 +52,8 @@ pub(crate) struct Marks {
     addresses: [FieldId; 2],
     /// For each of these, the fields that only a lookup by it can set.
     looked_up: [Vec<FieldId>; 2],
+    /// Those that identify the address's owner. There are none if a summary needs each address's own traffic.
+    owners: [Vec<FieldId>; 2],
     bytes: FieldId,
     sampling_rate: FieldId,
     discarded: FieldId,
@@ -109,10 +113,20 @@ impl Marks {
             address_outputs = Some([source?, destination?]);
         }
         let name = |field: FieldId| schema.fields[field].0.as_str();
-        let looked_up = ["src_addr", "dst_addr"].map(|address| {
+        let looked_up: [Vec<_>; 2] = ["src_addr", "dst_addr"].map(|address| {
             let outputs = schema.lookup_keys.iter().filter(|(_, key)| name(*key) == address).map(|(field, _)| *field);
             outputs.filter(|&field| FIELDS.iter().all(|built_in| built_in.0 != name(field))).collect()
         });
+        let owners =
+            [(0, "src_addr", "src_uncounted"), (1, "dst_addr", "dst_uncounted")].map(|(side, address, mark)| {
+                let is_marked =
+                    |filter: &Option<String>| filter.iter().chain(&spec.filter).any(|text| text.contains(mark));
+                let keys = || spec.summaries.iter().filter(|it| is_marked(&it.filter)).flat_map(|it| &it.by);
+                let is_key = |field: &FieldId| keys().any(|key| key == name(*field));
+                let has_key = looked_up[side].iter().any(is_key);
+                let has_owner = !keys().any(|key| key.starts_with(address));
+                looked_up[side].iter().copied().filter(|field| has_owner && (!has_key || is_key(field))).collect()
+            });
         let mut field = |name| schema.resolve(name).map(|found| found.0).map_err(failed);
         Ok(Some(Self {
             phase: Phase::Summaries,
@@ -124,6 +138,7 @@ impl Marks {
             },
             addresses: [field("src_addr")?, field("dst_addr")?],
             looked_up,
+            owners,
             sampling_rate: field("sampling_rate")?,
             discarded: field("discarded")?,
             bytes: field("bytes")?,
@@ -183,25 +198,23 @@ impl Marks {
         };
         if let Some((outputs, credits)) = self.address_outputs.zip(evidence.credits.as_mut()) {
             let is_internal = is_external == [false; 2] && !matches!(self.edge, Edge::Unknown(_));
-            let report = place.filter(|_| !is_internal && base.get(self.discarded).is_absent()).map(
-                |(direction, [input, _])| Report {
-                    input,
-                    exporter,
-                    direction,
-                    bytes: bytes as f32,
-                    originals: overlap.originals,
-                    is_uncounted,
-                    sampling_rate: rate() as f32,
-                    now_ns,
-                },
-            );
-            for (side, field) in outputs.into_iter().enumerate() {
-                // With a lookup, only the addresses that it lists need slots, and not the whole internet.
-                let is_listed = self.looked_up[side].is_empty()
-                    || self.looked_up[side].iter().any(|&field| !fields.on(base).get(field).is_absent());
-                let is_repeated = |report| credits.is_repeated(report, side, address(base.get(self.addresses[side])));
-                if report.as_ref().filter(|_| is_listed).map_or(is_internal || is_copy[0], is_repeated) {
+            let report = place.filter(|_| base.get(self.discarded).is_absent()).map(|(direction, [input, _])| Report {
+                input,
+                exporter,
+                direction,
+                bytes: bytes as f32,
+                originals: overlap.originals,
+                is_uncounted,
+                sampling_rate: rate() as f32,
+                now_ns,
+            });
+            let marks = self.address_marks(&flow, credits, report.as_ref(), is_internal);
+            for (field, mark) in outputs.into_iter().zip(marks) {
+                if mark.unwrap_or(is_internal || is_copy[0]) {
                     fields.set(field, Value::Bool(true));
+                }
+                if credits.has_overflowed {
+                    self.warnings.set(field, Flag::AddressesUntracked);
                 }
             }
         }
@@ -217,6 +230,66 @@ impl Marks {
             for (field, bytes) in outputs.into_iter().zip(amounts).filter(|(_, bytes)| *bytes >= 1.0) {
                 fields.set(field, Value::Unsigned(bytes.round() as u64));
             }
+        }
+    }
+
+    /// Returns whether a record is left out for its source and for its destination, if there is evidence about them.
+    #[inline]
+    fn address_marks(
+        &self,
+        flow: &impl Record,
+        credits: &mut AddressCredits,
+        report: Option<&Report>,
+        is_internal: bool,
+    ) -> [Option<bool>; 2] {
+        let Some(report) = report else { return [None; 2] };
+        let address_at = |side: usize| address(flow.get(self.addresses[side]));
+        // With a lookup, only the addresses that it lists need slots, and not the whole internet.
+        let is_listed = self
+            .looked_up
+            .each_ref()
+            .map(|fields| fields.is_empty() || fields.iter().any(|&field| !flow.get(field).is_absent()));
+        let mut counts = [!is_internal; 2];
+        // Behind source NAT, the only record with a customer's address may not show that it crosses the edge.
+        if let Edge::Known(filter, ..) = &self.edge
+            && (!is_listed[1] || self.looked_up[1].is_empty())
+            && !self.looked_up[0].is_empty()
+            && !matches!(report.originals, Originals::OfPair(_))
+        {
+            if report.direction == 1 {
+                credits.note_exit(
+                    report,
+                    !is_internal && !is_listed[0],
+                    (is_internal && is_listed[0]).then(|| address_at(1)),
+                );
+            } else if is_internal && is_listed[0] && number(flow.get(self.interfaces[1])) == 0 {
+                counts[0] = self.may_select_router(filter, flow) && credits.may_leave_translated(report, address_at(1));
+            }
+        }
+        [0, 1].map(|side| {
+            (counts[side] && is_listed[side])
+                .then(|| credits.is_repeated(report, side, address_at(side), || self.owner(flow, side)))
+        })
+    }
+
+    /// Returns a hash of the values that the lookups have found for an address.
+    fn owner(&self, flow: &impl Record, side: usize) -> Option<u64> {
+        self.owners[side].iter().fold(None, |hash, &field| {
+            let hasher = FixedState::with_seed(hash.unwrap_or(0));
+            Some(match flow.get(field) {
+                Value::Text(text) => hasher.hash_one(text),
+                value => hasher.hash_one((number(value), address(value))),
+            })
+        })
+    }
+
+    /// Returns whether `external` can match any interface of a flow's router.
+    fn may_select_router(&self, filter: &Filter, flow: &impl Record) -> bool {
+        match filter {
+            Filter::All(terms) => terms.iter().all(|term| self.may_select_router(term, flow)),
+            Filter::Any(terms) => terms.iter().any(|term| self.may_select_router(term, flow)),
+            Filter::Test(field, _) if [self.exporter, SOURCE].contains(field) => filter.matches(flow),
+            _ => true,
         }
     }
 

@@ -52,7 +52,11 @@ const SUMMARY: &[Declaration] = &[
     ("other", Kind::Any, "`true` in the row that adds up the keys beyond `top` or `max_keys`."),
     ("whole_start", Kind::Time, "If a reload or restart may have published a part of the window: its full start."),
     ("whole_end", Kind::Time, "If a reload or stop closed the window early: the time at which it was due."),
-    ("lossless", Kind::Any, "`true` if the row is `partial` only because of a reload or a graceful restart."),
+    (
+        "lossless",
+        Kind::Any,
+        "`true` if the row is `partial` only because of a reload, a graceful restart or late flows.",
+    ),
     ("error_bound", Kind::Number, "If a table was full: the most that any key lacks of the value that ranks it."),
 ];
 

@@ -36,6 +36,8 @@ pub struct Report {
     pub rows: Vec<Row>,
     /// For each of a summary's alerts, the rows that meet its conditions.
     pub alerts: Vec<AlertRows>,
+    /// Whether the window has closed earlier, so that the rows have only the flows that have arrived since.
+    pub is_late: bool,
 }
 
 /// The rows of one window that meet a condition of one alert.
@@ -49,6 +51,8 @@ pub struct AlertRows {
     pub may_lack_keys: bool,
     /// The most that any key lacks of the value that ranks it, if the table was full.
     pub error_bound: Option<f64>,
+    /// For a window that has closed earlier, the longest time that is expected between two late reports of a flow.
+    pub late_interval_ns: Option<i64>,
     /// New warnings about values that the conditions cannot use.
     pub warnings: Vec<String>,
 }

@@ -250,6 +250,7 @@ pub enum Flag {
     CopiesUnmarked,
     SeveralRouters,
     OutCountersDiffer,
+    AddressesUntracked,
 }
 
 impl Flag {

@@ -113,6 +113,18 @@ impl Catalog {
         topics.iter().filter_map(|filter| stored_until(&self.streams[index].view.stream, filter)).max()
     }
 
+    /// Returns the time after a range in which to look for the rows of late flows. It is an hour if `topics` also have
+    /// records, because a day of those takes too long to read.
+    pub(super) fn backlog_ns(&self, topics: &[TopicFilter]) -> i64 {
+        let is_wanted = |topic: &String| TopicFilter::parse(topic).is_ok_and(|filter| overlaps(&filter, topics));
+        let mut summaries = self.sources.iter().flat_map(|source| &source.summaries);
+        if !summaries.any(|summary| summary.has_late_rows && is_wanted(&summary.topic)) {
+            return 0;
+        }
+        let hours = if self.sources.iter().flat_map(|source| &source.topic).any(is_wanted) { 1 } else { 24 };
+        hours * 3600 * eventstream_record::time::SECOND_NS
+    }
+
     /// Returns the longest time from the start of a window until a configured summary publishes it on `topics`.
     pub(super) fn row_delay_ns(&self, topics: &[TopicFilter]) -> Option<i64> {
         let summaries = self.sources.iter().flat_map(|source| &source.summaries);

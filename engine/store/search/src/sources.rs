@@ -34,6 +34,9 @@ pub struct SummarySource {
     sum: Vec<String>,
     pub(super) every_ms: u64,
     pub(super) spread_ms: u64,
+    /// Whether late flows add rows to windows that have closed.
+    #[serde(skip)]
+    pub(super) has_late_rows: bool,
 }
 
 /// Returns a filter for the topics that a template of `input` can produce.
@@ -55,6 +58,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             sum: summary.sum.clone(),
             every_ms: summary.every_ms,
             spread_ms: summary.spread_ms.unwrap_or(0),
+            has_late_rows: summary.spread_ms.is_some() && decoding.is_some_and(|decoding| decoding.correct_clocks),
         });
         let keeps_records = decoding.is_none_or(|decoding| decoding.keep != Keep::None);
         let with_lookups = input.decoder_spec(&config.limits).filter(|spec| !spec.lookups.is_empty());

@@ -67,6 +67,22 @@ pub struct LongFlow {
     start_ms: u32,
     end_ns: i64,
     arrival_seconds: u32,
+    #[serde(default)]
+    bytes: f32,
+    /// The time since the end of the report that it continues, or 0.
+    #[serde(default)]
+    delta_ms: u32,
+}
+
+impl LongFlow {
+    /// Returns whether a report of `bytes` that ends `gap_ms` after this one covers the same time. Juniper's ingress and
+    /// egress records can be equal in all other fields. The short rest of a flow has far fewer bytes.
+    fn is_parallel(&self, gap_ms: i64, bytes: f32) -> bool {
+        let covered_ms =
+            if self.delta_ms > 0 { self.delta_ms } else { short_ms(self.end_ns).wrapping_sub(self.start_ms) };
+        let is_close = gap_ms.abs() < i64::from(1000 * LONG_SECONDS) - i64::from(JITTER_MS);
+        is_close && (gap_ms <= i64::from(JITTER_MS) || bytes * covered_ms as f32 > 3.0 * self.bytes * gap_ms as f32)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +91,8 @@ struct Entry {
     start_ms: AtomicU32,
     end_ns: AtomicI64,
     arrival_seconds: AtomicU32,
+    bytes: AtomicU32,
+    delta_ms: AtomicU32,
 }
 
 impl Entry {
@@ -84,11 +102,15 @@ impl Entry {
             start_ms: self.start_ms.load(Relaxed),
             end_ns: self.end_ns.load(Relaxed),
             arrival_seconds: self.arrival_seconds.load(Relaxed),
+            bytes: f32::from_bits(self.bytes.load(Relaxed)),
+            delta_ms: self.delta_ms.load(Relaxed),
         }
     }
 
     fn store(&self, flow: LongFlow) {
         self.key.store(flow.key, Relaxed);
+        self.bytes.store(flow.bytes.to_bits(), Relaxed);
+        self.delta_ms.store(flow.delta_ms, Relaxed);
         self.start_ms.store(flow.start_ms, Relaxed);
         self.end_ns.store(flow.end_ns, Relaxed);
         self.arrival_seconds.store(flow.arrival_seconds, Relaxed);
@@ -123,9 +145,14 @@ impl LongFlows {
         for entry in bucket.iter().filter(|entry| entry.key.load(Relaxed) == new.key) {
             let old = entry.load();
             if (-JITTER_MS..=JITTER_MS).contains(&(new.start_ms.wrapping_sub(old.start_ms) as i32)) {
-                // A repeated or overtaken record continues nothing.
-                let is_later = new.end_ns.saturating_sub(old.end_ns) > i64::from(JITTER_MS) * 1_000_000;
-                return is_later.then(|| entry.store(new)).map(|()| old.end_ns);
+                let gap_ms = new.end_ns.saturating_sub(old.end_ns) / 1_000_000;
+                if old.is_parallel(gap_ms, new.bytes) {
+                    let start_ns = old.end_ns.saturating_sub(i64::from(old.delta_ms) * 1_000_000);
+                    return (old.delta_ms > 0 && start_ns < new.end_ns).then_some(start_ns);
+                }
+                // An overtaken record continues nothing.
+                entry.store(LongFlow { delta_ms: gap_ms.try_into().ok()?, ..new });
+                return Some(old.end_ns);
             }
             // A router that renews the start in each record needs only one entry for a flow.
             if new.start_ms.wrapping_sub(short_ms(old.end_ns)) as i32 >= -JITTER_MS {
@@ -159,7 +186,15 @@ impl Cache {
         // Records for different outputs cover the same time, so neither continues the other.
         let key = combine(key, flow.view.number(Slot::OutIf).unwrap_or(0));
         let arrival_seconds = (flow.header.arrival_ns / SECOND_NS) as u32;
-        let report = LongFlow { key: combine(key, 0), start_ms: short_ms(start_ns), end_ns, arrival_seconds };
+        let bytes = flow.view.number(Slot::Bytes).unwrap_or(0) as f32;
+        let report = LongFlow {
+            key: combine(key, 0),
+            start_ms: short_ms(start_ns),
+            end_ns,
+            arrival_seconds,
+            bytes,
+            delta_ms: 0,
+        };
         Some(Delta { start_ns: Some(table.as_ref()?.report(report)?), counters: [None; 4] })
     }
 }

@@ -167,7 +167,9 @@ impl Store {
         }
         self.path_quota.clear();
         for (&source, device) in &mut self.devices {
-            device.paths.values().for_each(|path| path.is_removed.store(path.is_expired(now_ns), Relaxed));
+            device.paths.values().for_each(|path| {
+                path.is_removed.store(path.is_expired(now_ns) && !path.is_contradicted(now_ns), Relaxed)
+            });
             device.paths.values().filter(|path| !path.is_removed.load(Relaxed)).for_each(|path| keep(path));
             device.paths.retain(|_, path| !path.is_removed.load(Relaxed));
             device.paths.keys().for_each(|_| self.path_quota.add(source, 0));

@@ -2,16 +2,21 @@
 //!
 //! A record counts on the [`Path`] between its two interfaces. It is a copy if the other direction's records, its
 //! originals, carry at least half as much there. Otherwise it is compared with the originals that name only their own
-//! interface. Arrays have the values for ingress records first, and then those for egress records.
+//! interface, and then its [history] decides.
+//! Arrays have the values for ingress records first, and then those for egress records.
 //!
 //! - **Threads**: agents share the paths without a lock. A router's exports mostly reach one agent, and the volumes are
 //!   estimates, so additions are not atomic. They publish no other data, so all accesses are relaxed.
+
+mod history;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 
 use eventstream_record::time::SECOND_NS;
+
+use self::history::{History, PairTotals};
 
 /// Length of a period. It starts with a record, so each round of exports at the usual timeout of a minute gets its own.
 pub(crate) const PERIOD_NS: u64 = 55 * SECOND_NS as u64;
@@ -70,9 +75,15 @@ struct Volume {
     unmarked: Estimate,
     /// On the path of one interface: the unmarked bytes that these records have repeated, in this period and the last.
     doubled: [Estimate; 2],
+    history: History,
 }
 
 impl Volume {
+    #[inline(always)]
+    fn take_unconfirmed(&self) -> f64 {
+        self.marked.take() + self.history.expected.take()
+    }
+
     fn recent(&self) -> f64 {
         self.past.iter().chain([&self.current]).map(Estimate::get).sum()
     }
@@ -87,6 +98,8 @@ pub(crate) enum Originals {
     OfPair(f64),
     /// They name only their own interface.
     OfInterface,
+    /// They have matched so far, and may still be in the router.
+    Expected,
 }
 
 /// The relation of one record to the other direction's records.
@@ -109,6 +122,7 @@ pub(super) struct Path {
     /// The sum of all ingress records without `out_if`, and the part of it that egress records may have repeated.
     ingress_total: Estimate,
     repeated_total: Estimate,
+    pair_totals: PairTotals,
     pub(super) ends: Ends,
     pub(super) is_removed: AtomicBool,
 }
@@ -161,13 +175,25 @@ impl Path {
     /// Accounts for a record of at least one byte.
     #[inline(always)]
     pub(super) fn observe(&self, direction: usize, bytes: f64, rate: impl Fn() -> f64, now_ns: i64) -> Overlap {
-        self.advance(&rate, now_ns);
+        let is_first = self.advance(&rate, now_ns);
+        let overlap = self.add(direction, bytes, rate, now_ns);
+        if is_first {
+            self.share(direction, bytes, now_ns);
+        }
+        overlap
+    }
+
+    #[inline(always)]
+    fn add(&self, direction: usize, bytes: f64, rate: impl Fn() -> f64, now_ns: i64) -> Overlap {
         let own = &self.volumes[direction];
         let other = &self.volumes[1 - direction];
         let mut overlap = Overlap::default();
         own.current.add(bytes);
         if other.marked.get() > 0.0 {
             overlap.own_doubt_bytes = other.marked.take() * other.shortfall.get();
+        }
+        if other.history.expected.get() > 0.0 {
+            overlap.own_doubt_bytes += self.take_overdue(1 - direction, now_ns);
         }
         if other.unmarked.get() > 0.0 {
             let repeated = other.unmarked.get().min(bytes);
@@ -183,7 +209,7 @@ impl Path {
             }
             (Ends::Both(interfaces), _) => &interfaces[1 - direction],
             (Ends::Input { .. }, 1) | (Ends::Output { .. }, 0) => {
-                overlap.originals = self.compare(direction, bytes);
+                overlap.originals = self.compare(direction, bytes, || None);
                 return overlap;
             }
             _ => {
@@ -194,24 +220,29 @@ impl Path {
         let wider = &interface.volumes[direction];
         interface.advance(&rate, now_ns);
         wider.current.add(bytes);
-        overlap.originals = interface.compare(direction, bytes);
+        overlap.originals = interface.compare(direction, bytes, || {
+            interface.has_history(1 - direction).then_some(())?;
+            [self, interface].into_iter().find_map(|path| path.presume(direction, bytes, rate(), now_ns))
+        });
         if matches!(overlap.originals, Originals::Missing) {
             own.unmarked.add(bytes);
             // The originals may have stopped, in which case the last marks were wrong.
-            overlap.other_doubt_bytes = own.marked.take() + wider.marked.take();
+            overlap.other_doubt_bytes = own.take_unconfirmed() + wider.take_unconfirmed();
         }
         overlap
     }
 
     /// Compares a record with the originals on the path of one interface.
     #[inline(always)]
-    fn compare(&self, direction: usize, bytes: f64) -> Originals {
+    fn compare(&self, direction: usize, bytes: f64, presume: impl Fn() -> Option<Originals>) -> Originals {
         if self.is_covered(direction) {
             self.volumes[direction].marked.add(bytes);
             return Originals::OfInterface;
         }
-        self.volumes[direction].unmarked.add(bytes);
-        Originals::Missing
+        presume().unwrap_or_else(|| {
+            self.volumes[direction].unmarked.add(bytes);
+            Originals::Missing
+        })
     }
 
     #[cold]
@@ -242,12 +273,15 @@ impl Path {
         bytes.min(available + bytes * named / egress)
     }
 
+    /// Returns whether a new period has started.
     #[inline(always)]
-    fn advance(&self, rate: impl Fn() -> f64, now_ns: i64) {
+    fn advance(&self, rate: impl Fn() -> f64, now_ns: i64) -> bool {
         let start_ns = self.period_start_ns.load(Relaxed);
-        if now_ns.abs_diff(start_ns) >= PERIOD_NS {
+        let has_ended = now_ns.abs_diff(start_ns) >= PERIOD_NS;
+        if has_ended {
             self.start_period(start_ns, rate(), now_ns);
         }
+        has_ended
     }
 
     #[cold]
@@ -258,6 +292,7 @@ impl Path {
         if !is_first_agent || is_unused && !is_expired {
             return;
         }
+        self.remember_period(now_ns);
         for Volume { current, past, marked, unmarked, doubled, .. } in &self.volumes {
             if is_expired {
                 past.iter().chain([current, marked]).for_each(|bytes| bytes.set(0.0));

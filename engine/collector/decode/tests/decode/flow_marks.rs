@@ -171,7 +171,7 @@ fn an_address_keeps_its_traffic_beside_other_hosts() {
 fn copies_count_again_when_their_originals_stop_or_fall_behind() {
     let both = [[1, 2, 1, 1000, 1, 2], [1, 2, 0, 1000, 1, 2]];
     for (case, pause_seconds, bytes, missing) in
-        [("a removed monitor", 0, 1000, 3000), ("a long pause", 2400, 1000, 0), ("a flood", 0, 100_000, 0)]
+        [("a removed monitor", 0, 1000, 3000), ("a long pause", 2400, 1000, 0), ("a flood", 0, 100_000, 100_000)]
     {
         let mut input = billing();
         minutes(&mut input, 10, &both);
@@ -180,6 +180,63 @@ fn copies_count_again_when_their_originals_stop_or_fall_behind() {
         let sums = ["bytes", "in_doubt_bytes"].map(|field| sum(&flows, field, "in_copy"));
         assert_eq!(sums, [10 * u64::from(bytes) - missing, missing], "{case}");
     }
+}
+
+#[test]
+fn a_burst_counts_once_if_its_copy_arrives_first() {
+    for (case, usual_out_if, [out_if, copy_out_if]) in
+        [("a busy pair", 2, [2, 2]), ("a new pair", 2, [3, 3]), ("no out_if", 0, [0, 2])]
+    {
+        let usual = [[1, 2, 1, 10, 1, 2], [1, usual_out_if, 0, 10, 1, 2]];
+        let mut input = billing();
+        minutes(&mut input, 5, &usual);
+        let mut flows = minutes(&mut input, 1, &[[1, copy_out_if, 1, 4000, 1, 2], [1, out_if, 0, 4000, 1, 2]]);
+        flows.extend(minutes(&mut input, 5, &usual));
+        assert_eq!(["bytes", "in_doubt_bytes"].map(|field| sum(&flows, field, "in_copy")), [4050, 0], "{case}");
+        assert_eq!(sum(&flows, "bytes", "dst_uncounted"), 4050, "{case}");
+    }
+}
+
+#[test]
+fn of_repeated_bursts_without_originals_only_the_first_is_missing_and_in_doubt() {
+    for out_if in [2, 3] {
+        let mut input = billing();
+        let mut flows = Vec::new();
+        for _ in 0..4 {
+            flows.extend(minutes(&mut input, 50, &[[1, 2, 0, 10, 1, 2], [1, 2, 1, 10, 1, 2]]));
+            flows.extend(minutes(&mut input, 1, &[[1, out_if, 1, 4000, 1, 3]]));
+        }
+        assert!(sum(&flows, "in_doubt_bytes", "in_copy") >= 4000, "{out_if}");
+        flows.retain(|flow| flow["bytes"] == 4000);
+        assert_eq!(["in_copy", "dst_uncounted"].map(|mark| sum(&flows, "bytes", mark)), [12_000, 16_000], "{out_if}");
+    }
+}
+
+#[test]
+fn sparse_samples_follow_their_interface() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut input = sampled_billing(4096);
+    // Each of 20 pairs has a sample every five minutes in each direction. One more has only egress samples.
+    let flows = Vec::from_iter((0..100).flat_map(|_| {
+        let mut exports = Vec::from_iter((0..8).map(|index| [1, random.u32(2..22), index % 2, 1500, 1, 2]));
+        exports.push([1, 99, 1, 1500, 1, 2]);
+        minutes(&mut input, 1, &exports)
+    }));
+    let counted =
+        |is_lone| sum(flows.iter().filter(|flow| (flow["out_if"] == 99) == is_lone), "bytes", "in_copy") / 1500;
+    assert!((400..412).contains(&counted(false)) && counted(true) >= 92, "{:?}", [false, true].map(counted));
+}
+
+#[test]
+fn a_full_table_of_addresses_warns() {
+    let mut input = Input::new(Spec { filter: Some("src_uncounted and dst_uncounted".into()), ..marking(None) });
+    let template = set(2, &shorts(&[256, 4, 14, 4, 61, 4, 8, 4, 12, 4]));
+    let mut warns = |round: u32| {
+        let records = Vec::from_iter((1000 * round..1000 * (round + 1)).flat_map(|host| [2, 1, host, host]));
+        input.send(ipfix(0, 0, &[template.clone(), set(256, &words(&records))]));
+        input.plan.take_warnings().concat().contains("is full")
+    };
+    assert!(!warns(0) && (1..40).any(warns));
 }
 
 #[test]

@@ -86,10 +86,12 @@ fn a_record_with_a_kept_start_begins_at_the_previous_end() {
             ("a short record", 0, 9, None),
             ("the first long one", 0, 10, None),
             ("the second", 0, 120, Some(10)),
-            ("a duplicate", 0, 120, None),
+            ("a duplicate", 0, 120, Some(10)),
+            ("a parallel record", 0, 122, Some(10)),
             ("an overtaken record", 0, 60, None),
             ("a rounded start", 1, 180, Some(120)),
-            ("a renewed start", 180, 240, None),
+            ("a renewed start", 180, 238, None),
+            ("its parallel record", 180, 240, None),
         ] {
             input = input.restarted();
             let record = [(1, 100), value(elements[0], start), value(elements[1], end)];
@@ -111,6 +113,15 @@ fn a_record_continues_only_one_with_the_same_output() {
         let record = [(1, 100), (14, out_if), (150, start), (151, start + end)];
         let flow = input.send(ipfix(0, 0, &[described(256, &record)])).remove(0);
         assert_eq!(seconds(&flow["delta_start"]), expected, "{flow}");
+    }
+}
+
+#[test]
+fn the_short_rest_of_a_flow_is_no_parallel_record() {
+    let mut input = Input::of(Decoder::Flow);
+    for (bytes, end, expected) in [(6000, 60, None), (300, 63, Some(60))] {
+        let record = [(1, bytes), (150, NOW_SECONDS as u64), (151, NOW_SECONDS as u64 + end)];
+        assert_eq!(seconds(&input.send(ipfix(0, 0, &[described(256, &record)]))[0]["delta_start"]), expected);
     }
 }
 

@@ -61,13 +61,34 @@ fn a_built_in_field_is_filled_only_on_request_and_only_where_it_is_unset() {
 fn a_customer_behind_nat_counts_once_whichever_address_is_listed() {
     let template = set(2, &shorts(&[256, 5, 10, 4, 14, 4, 61, 4, 1, 4, 12, 4]));
     let download = ipfix(0, 0, &[template, set(256, &words(&[1, 2, 0, 100, 0x0b00_0001, 1, 2, 1, 100, 0x0a00_0001]))]);
-    for (case, network, bits) in [("inside", "10.0.0.0", 8), ("public", "11.0.0.0", 8)] {
+    for (case, network, bits) in [("inside", "10.0.0.0", 8), ("public", "11.0.0.0", 8), ("both", "10.0.0.0", 7)] {
         let table = LookupSource::Table(as_lookup(network, bits, 1).1);
         let lookups = vec![lookup("dst_addr", table, "dst_", &[("customer", ColumnType::Number)])];
         let filter = Some("dst_customer and not dst_uncounted".into());
         let mut input = Input::new(Spec { lookups, filter, mark_copies: true, ..Spec::new(Decoder::Flow, "t") });
         input.send(&download);
         assert_eq!([(); 3].map(|()| input.send(&download).len()), [1; 3], "{case}");
+    }
+}
+
+#[test]
+fn an_upload_counts_at_the_edge_although_its_ingress_record_lacks_the_output() {
+    let template = set(2, &shorts(&[256, 6, 10, 4, 14, 4, 61, 4, 1, 4, 8, 4, 12, 4]));
+    let table = LookupSource::Table(as_lookup("10.0.0.0", 8, 1).1);
+    let lookups = vec![lookup("src_addr", table, "src_", &[("customer", ColumnType::Number)])];
+    let filter = Some("src_customer and not src_uncounted".into());
+    let external = Some("exporter == 192.0.2.1 and in_if == 1".into());
+    let mut input = Input::new(Spec { lookups, filter, external, ..Spec::new(Decoder::Flow, "t") });
+    // The addresses are the source at ingress and at egress, and the destination.
+    for (case, router, out_if, [inside, outside, peer], expected) in [
+        ("NAT", 1, 1, [0x0a00_0001, 0x0b00_0001, 7], [1, 1, 1]),
+        ("a routed host", 1, 1, [0x0a00_0002, 0x0a00_0002, 7], [1, 1, 1]),
+        ("an internal server, once it is known", 1, 3, [0x0a00_0001, 0x0a00_0001, 8], [1, 0, 0]),
+        ("a core router", 2, 1, [0x0a00_0001, 0x0a00_0001, 7], [0, 0, 0]),
+    ] {
+        let records = words(&[2, 0, 0, 100, inside, peer, 2, out_if, 1, 100, outside, peer]);
+        let upload = ipfix(0, 0, &[template.clone(), set(256, &records)]);
+        assert_eq!([(); 3].map(|()| input.send_to(0, router, &upload).len()), expected, "{case}");
     }
 }
 

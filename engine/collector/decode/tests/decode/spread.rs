@@ -25,11 +25,11 @@ fn add(sums: &mut Sums, window: Window, rows: impl IntoIterator<Item = Row>) {
 }
 
 /// Returns the results of a summary and of a search. Each flow has its arrival, start, end and bytes.
-fn run(flows: &[[i64; 4]], is_stalled: bool) -> [Sums; 2] {
+fn run(flows: &[[i64; 4]], is_stalled: bool, correct_clocks: bool) -> [Sums; 2] {
     let (by, sum, spread) = (vec!["bytes".into()], vec!["bytes".into()], Some(Duration::from_secs(5)));
     let summary = SummarySpec { by, sum, spread, max_keys: 2, ..SummarySpec::new("t", Duration::from_secs(1)) };
     let mut query = PayloadQuery::new(None, Some(&summary), 1 << 20).unwrap();
-    let plan = Plan::new(Spec { summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") }).unwrap();
+    let plan = Plan::new(Spec { summaries: vec![summary], correct_clocks, ..Spec::new(Decoder::Flow, "t") }).unwrap();
     let (mut agent, mut buffer) = (Processor::new(&plan, &Exporters::default()), [0; 2048]);
     let (mut spare, mut merger) = (plan.aggregations()[0].partial(), plan.aggregations()[0].merger());
     let (mut reports, mut sums) = (Vec::new(), <[Sums; 2]>::default());
@@ -51,7 +51,10 @@ fn run(flows: &[[i64; 4]], is_stalled: bool) -> [Sums; 2] {
     }
     assert!(merger.absorb(&mut agent.into_partials()[0]));
     reports.extend(merger.finish(window, true));
-    assert!(reports.is_sorted_by(|a, b| a.window.end_ns <= b.window.start_ns), "windows overlap");
+    assert!(
+        reports.iter().filter(|it| !it.is_late).is_sorted_by(|a, b| a.window.end_ns <= b.window.start_ns),
+        "windows overlap"
+    );
     reports.into_iter().for_each(|report| add(&mut sums[0], report.window, report.rows));
     while let Some(tally) = query.take_closed(i64::MAX, 0) {
         let (window, (ranking, _)) = (tally.window, tally.finish());
@@ -64,8 +67,16 @@ fn run(flows: &[[i64; 4]], is_stalled: bool) -> [Sums; 2] {
 fn a_flow_keeps_its_rate_even_if_the_exporters_clock_is_wrong() {
     for (start, first) in [(6, 6), (3, 5), (-3600, 7), (3600, 7)] {
         let expected = Sums::from([(first, [0, 33]), (first + 1, [0, 33]), (first + 2, [1, 34])]);
-        assert_eq!(run(&[[10, start, start + 3, 100]], false), [expected.clone(), expected]);
+        assert_eq!(run(&[[10, start, start + 3, 100]], false, false), [expected.clone(), expected]);
     }
+}
+
+#[test]
+fn a_backlog_that_fills_its_table_keeps_its_totals() {
+    // 35,000 shares exceed the 32,768 rows for two keys.
+    let flows = Vec::from_iter((0..7000).map(|index| [0, -10 - index % 50, -5 - index % 50, 1 + index]));
+    let [sums, _] = run(&flows, true, true);
+    assert_eq!([0, 1].map(|index| sums.values().map(|sum| sum[index]).sum::<u64>()), [7000, 7000 * 7001 / 2]);
 }
 
 #[test]
@@ -166,6 +177,20 @@ proptest! {
     }
 
     #[test]
+    fn late_flows_count_at_their_own_times_if_clocks_are_corrected(
+        flows in prop::collection::vec((0..900_i64, 1..=5_i64, 1..1000_i64), 1..40),
+    ) {
+        let mut expected = Sums::new();
+        let flows = Vec::from_iter(flows.into_iter().zip(0..).map(|((delay, length, rate), arrival)| {
+            let end = arrival - if rate % 2 == 0 { delay } else { delay % 8 };
+            (end - length..end).for_each(|second| expected.entry(second).or_default()[1] += rate as u64);
+            expected.entry(end - 1).or_default()[0] += 1;
+            [arrival, end - length, end, rate * length]
+        }));
+        prop_assert_eq!(&run(&flows, false, true)[0], &expected);
+    }
+
+    #[test]
     fn totals_are_exact_and_a_search_agrees_with_a_summary(
         flows in prop::collection::vec((0..60_i64, -3..12_i64, -1..9_i64, 1..1_i64 << 32), 1..40),
         is_stalled: bool,
@@ -175,7 +200,7 @@ proptest! {
         };
         let mut flows = Vec::from_iter(flows.iter().map(flow));
         flows.sort_unstable();
-        let [summarized, searched] = run(&flows, is_stalled);
+        let [summarized, searched] = run(&flows, is_stalled, false);
         let totals = [0, 1].map(|index| summarized.values().map(|sum| sum[index]).sum::<u64>());
         prop_assert_eq!(totals, [flows.len() as u64, flows.iter().map(|flow| flow[3] as u64).sum()]);
         prop_assert!(is_stalled || summarized == searched, "{summarized:?} {searched:?}");

@@ -44,6 +44,11 @@ const MESSAGES: &[(u32, &str)] = &[
          `bytes` with id 1",
     ),
     (
+        Flag::AddressesUntracked.bit(),
+        "follows `uncounted` for some addresses, because the table that tracks them is full, so their traffic may be \
+         missing behind NAT; list only your own networks in a lookup, or divide the routers among several inputs",
+    ),
+    (
         Flag::ComparedText.bit(),
         "is text in some records, but the filter compares it with another type, which it never equals; list an \
          extracted field in `types`, or else use `matches`, or `==` with the value in quotes",

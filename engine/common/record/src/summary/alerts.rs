@@ -185,7 +185,13 @@ impl<'a> AlertMatcher<'a> {
                 let record = AlertRecord(values, &alert.schema);
                 alert.continues.iter().chain([&alert.when]).any(|filter| filter.matches(&record))
             });
-            AlertRows { rows, may_lack_keys, error_bound, warnings: alert.schema.take_warnings() }
+            AlertRows {
+                rows,
+                late_interval_ns: None,
+                may_lack_keys,
+                error_bound,
+                warnings: alert.schema.take_warnings(),
+            }
         };
         self.alerts.alerts.iter().zip(self.found).map(rows).collect()
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::cells::ProjectedFlow;
 use super::distortion::Sample;
+use super::late::{LateTable, PastWindows};
 use super::spread::Spread;
 use super::{Summary, SummaryMerger, SummaryTable};
 use crate::rows::{Report, Window};
@@ -25,6 +26,7 @@ pub struct HeldTables {
     open: Vec<(Window, SummaryTable)>,
     /// A stack, so that the reserve stays untouched.
     free: Vec<SummaryTable>,
+    late: Option<Box<LateTable>>,
     sample: Sample,
 }
 
@@ -39,10 +41,18 @@ fn widen(window: &mut Window, other: Window) {
 }
 
 impl HeldTables {
-    /// Creates a container for exchanges, which has no tables of its own.
+    /// Creates a container for exchanges, which has no tables for open windows.
     pub fn new(summary: Arc<Summary>) -> Self {
         let (open, free) = (Vec::with_capacity(summary.table_count()), Vec::with_capacity(summary.table_count()));
-        Self { now_ns: 0, closed_ns: i64::MIN, open, free, sample: Sample::default(), summary }
+        Self {
+            now_ns: 0,
+            closed_ns: i64::MIN,
+            open,
+            free,
+            late: LateTable::new(&summary),
+            sample: Sample::default(),
+            summary,
+        }
     }
 
     /// Allocates an agent's tables.
@@ -74,9 +84,15 @@ impl HeldTables {
 
     #[inline(never)]
     fn divide(&mut self, key: (u64, &[u64]), flow: ProjectedFlow<'_>, period: Range<i64>) {
-        let Self { summary, open, free, .. } = self;
+        let Self { summary, open, free, late, now_ns, closed_ns, .. } = self;
         let Some(spread) = &summary.spread else { return };
         for (window, share) in spread.shares(period) {
+            if window.end_ns <= now_ns.saturating_sub(spread.length_ns).max(*closed_ns)
+                && let Some(late) = late
+            {
+                late.add(window, key.1, flow, share);
+                continue;
+            }
             let mut index = open.partition_point(|(known, _)| known.end_ns <= window.start_ns);
             if open.get(index).is_none_or(|(known, _)| known.start_ns > window.start_ns) {
                 if let Some(table) = free.pop() {
@@ -94,6 +110,7 @@ impl HeldTables {
     pub fn exchange(&mut self, spare: &mut Self) {
         let Some(spread) = &self.summary.spread else { return };
         self.sample = Sample::default();
+        std::mem::swap(&mut self.late, &mut spare.late);
         self.free.append(&mut spare.free);
         (self.now_ns, self.closed_ns) = (self.now_ns.max(spare.now_ns), closed_ns(spread, spare.now_ns));
         // After the clock has been set back, windows in the future must not use up the tables.
@@ -111,11 +128,20 @@ pub struct HeldMerger {
     windows: BTreeMap<i64, (Window, SummaryMerger)>,
     /// The time since which every record has arrived. `None` before the first window has ended.
     complete_ns: Option<i64>,
+    /// The end of the last window that was reported on time.
+    reported_ns: i64,
+    past: PastWindows,
 }
 
 impl HeldMerger {
     pub fn new(summary: Arc<Summary>) -> Self {
-        Self { summary, windows: BTreeMap::new(), complete_ns: None }
+        Self {
+            summary,
+            windows: BTreeMap::new(),
+            complete_ns: None,
+            reported_ns: i64::MIN,
+            past: PastWindows::default(),
+        }
     }
 
     fn merger(&mut self, window: Window) -> &mut SummaryMerger {
@@ -130,22 +156,37 @@ impl HeldMerger {
             self.merger(window).absorb(&mut table);
             tables.free.push(table);
         }
+        if let Some((late, spread)) = tables.late.as_mut().zip(tables.summary.spread.as_ref()) {
+            for (start_ns, rows) in late.take() {
+                self.merger(Window::at(start_ns, spread.every)).add(&rows);
+            }
+        }
     }
 
     /// Returns the windows that close at the end of the arrival time `ended`, or all of them if it `is_last`.
-    pub fn close(&mut self, ended: Window, is_last: bool) -> impl Iterator<Item = Report> + use<> {
+    pub fn close(&mut self, ended: Window, is_last: bool) -> impl Iterator<Item = Report> {
         let complete_ns = if ended.is_partial { ended.end_ns } else { self.complete_ns.unwrap_or(ended.start_ns) };
         self.complete_ns = Some(complete_ns);
+        let reported_ns = self.reported_ns;
         let mut open = BTreeMap::new();
         if let Some(spread) = self.summary.spread.as_ref().filter(|_| !is_last) {
             let closed_ns = closed_ns(spread, ended.end_ns);
             // A window without records is reported too, so that it replaces the previous one on the admin port.
             self.merger(Window::at(closed_ns - 1, spread.every));
             open = self.windows.split_off(&closed_ns);
+            self.reported_ns = closed_ns;
         }
+        let trusted = self.summary.spread.as_ref().filter(|spread| spread.trusts_clocks).map(|spread| spread.length_ns);
+        // After the clock has been set back, the windows that close are not late.
+        let reported_ns = if self.reported_ns < reported_ns { i64::MIN } else { reported_ns };
         std::mem::replace(&mut self.windows, open).into_values().map(move |(mut window, mut merger)| {
-            window.is_partial |= is_last || window.start_ns < complete_ns;
-            merger.finish(window)
+            let late_interval_ns = trusted.filter(|_| window.end_ns <= reported_ns);
+            let is_late = late_interval_ns.is_some();
+            window.is_partial |= is_last || is_late || window.start_ns < complete_ns;
+            let needs_past = trusted.is_some() && !self.summary.alerts.is_empty();
+            let mut report = if needs_past { self.past.report(window, merger) } else { merger.finish(window) };
+            report.alerts.iter_mut().for_each(|rows| rows.late_interval_ns = late_interval_ns);
+            Report { is_late, ..report }
         })
     }
 }

@@ -6,9 +6,10 @@ use foldhash::HashMap;
 
 use super::alerts::AlertMatcher;
 use super::{Listed, Summary, SummaryTable, distinct, extreme_value, key, sum_value};
-use crate::rows::{Report, Role, Row, RowWriter, Window};
+use crate::rows::{AlertRows, Report, Role, Row, RowWriter, Window};
 use crate::value::{FieldId, Record, Value, finite};
 
+#[derive(Clone)]
 pub(super) struct Measures {
     words: Vec<u64>,
     sketches: Vec<u8>,
@@ -103,16 +104,36 @@ impl SummaryMerger {
         last
     }
 
+    pub(super) fn row_count(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub(super) fn add(&mut self, other: &Self) {
+        self.error_bound += other.error_bound;
+        other.rows.iter().for_each(|(key, row)| self.row(key).add(&other.summary, &row.words, &row.sketches));
+    }
+
+    /// Returns a copy of the `count` largest rows.
+    pub(super) fn largest(&self, count: usize) -> Self {
+        let mut rows = Vec::from_iter(self.rows.iter().map(|(key, row)| (row.rank(&self.summary), key, row)));
+        if rows.len() > count {
+            rows.select_nth_unstable_by(count, |a, b| b.0.total_cmp(&a.0));
+        }
+        let rows = rows.into_iter().take(count).map(|(_, key, row)| (key.clone(), row.clone())).collect();
+        Self { summary: self.summary.clone(), rows, error_bound: self.error_bound }
+    }
+
     pub fn finish(&mut self, window: Window) -> Report {
+        let alerts = self.alerts(window);
+        Report { window, alerts, rows: self.rank(self.summary.top).rows(window).collect(), is_late: false }
+    }
+
+    pub(super) fn alerts(&self, window: Window) -> Vec<AlertRows> {
         let mut matcher = AlertMatcher::new(&self.summary, window, self.largest_left_out());
         for (key, row) in self.rows.iter().filter(|(key, _)| !key.is_empty() && !self.summary.alerts.is_empty()) {
             row.with_values(&self.summary, key, |values| matcher.add(values, row.rank(&self.summary)));
         }
-        Report {
-            window,
-            alerts: matcher.finish(self.error_bound),
-            rows: self.rank(self.summary.top).rows(window).collect(),
-        }
+        matcher.finish(self.error_bound)
     }
 
     /// Takes the merged rows, and adds those beyond the top ones to `other`.

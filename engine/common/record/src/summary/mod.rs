@@ -12,6 +12,7 @@ mod distortion;
 mod groups;
 mod held;
 mod key;
+mod late;
 mod listed;
 mod merge;
 mod prefix;
@@ -195,7 +196,8 @@ impl Summary {
 
     /// Returns the size of an agent's tables when they are all full.
     pub fn memory_bytes(&self) -> usize {
-        self.table_count() * self.table_bytes()
+        self.table_count() * self.table_bytes(self.max_keys)
+            + self.late_row_count().map_or(0, |count| 2 * self.table_bytes(count))
     }
 
     /// Returns the size of a row's measures: the count, then a pair of words for each sum and each extreme.

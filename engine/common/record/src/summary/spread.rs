@@ -9,16 +9,21 @@ use std::time::Duration;
 use crate::error::SpecError;
 use crate::rows::Window;
 use crate::schema::{Schema, Warnings};
+use crate::time::{DAY_SECONDS, SECOND_NS};
 use crate::value::{FieldId, Flag, Record};
 
 /// Maximum ratio of `spread` to `every`, which bounds the work per flow.
 const WINDOWS_MAX: u32 = 3600;
+/// Age beyond which a flow's times are more likely wrong than late.
+const LATE_MAX_NS: i64 = DAY_SECONDS * SECOND_NS;
 
 #[derive(Debug)]
 pub(crate) struct Spread {
     pub(super) every: Duration,
     pub(super) length_ns: i64,
     pub(super) times: FlowTimes,
+    /// Whether [late flows](super::late) keep their times.
+    pub(super) trusts_clocks: bool,
     warnings: Arc<Warnings>,
 }
 
@@ -107,7 +112,13 @@ impl Spread {
             return Err(SpecError::new("spread", rule));
         }
         let times = FlowTimes::new(schema).map_err(|why| SpecError::new("spread", why))?;
-        Ok(Self { every, length_ns: length.as_nanos() as i64, times, warnings: schema.warnings.clone() })
+        Ok(Self {
+            every,
+            length_ns: length.as_nanos() as i64,
+            times,
+            trusts_clocks: false,
+            warnings: schema.warnings.clone(),
+        })
     }
 
     pub(super) fn fields(&self) -> impl Iterator<Item = FieldId> {
@@ -121,6 +132,7 @@ impl Spread {
 
     /// Returns the time in which a record counts. It is not empty, and is neither before `closed_ns` nor after the
     /// arrival at `now_ns`. A flow outside of these limits is moved, because shortening it would raise its rate.
+    /// Only a late flow with a trusted clock stays before them.
     pub(crate) fn period(&self, record: &impl Record, now_ns: i64, closed_ns: i64) -> Range<i64> {
         self.place(self.times.read(record), now_ns, closed_ns)
     }
@@ -131,6 +143,11 @@ impl Spread {
         let now_ns = now_ns.max(closed_ns).min(i64::MAX - 1);
         let Range { start: start_ns, end: end_ns } = times.range(now_ns);
         if start_ns.abs_diff(now_ns) > self.length_ns as u64 {
+            if self.trusts_clocks
+                && let Some(period) = self.place_late(start_ns..end_ns, now_ns)
+            {
+                return period;
+            }
             self.warnings.set(self.times.start, Flag::BeyondSpread);
         }
         let oldest_ns = now_ns.saturating_sub(self.length_ns).max(closed_ns);
@@ -138,6 +155,19 @@ impl Spread {
         let latest_ns = now_ns - duration_ns;
         let start_ns = if end_ns < oldest_ns { latest_ns } else { start_ns.clamp(oldest_ns, latest_ns) };
         start_ns..start_ns + duration_ns.max(1)
+    }
+
+    /// Returns the time of a flow that began before the open windows, unless it should be moved into them.
+    #[cold]
+    fn place_late(&self, sent: Range<i64>, now_ns: i64) -> Option<Range<i64>> {
+        let duration_ns = sent.end.saturating_sub(sent.start);
+        if duration_ns > self.length_ns {
+            self.warnings.set(self.times.start, Flag::BeyondSpread);
+        }
+        let start_ns = sent.end - duration_ns.min(self.length_ns);
+        // A move by 5 % of the spread does less harm than a second row for each window.
+        let is_late = (self.length_ns + self.length_ns / 20..LATE_MAX_NS).contains(&now_ns.saturating_sub(start_ns));
+        is_late.then(|| start_ns..sent.end.max(start_ns + 1))
     }
 
     /// Returns each window's share of `period`.

@@ -48,6 +48,7 @@ pub struct SummaryTable {
     row_words: usize,
     key_offset: usize,
     key_count: usize,
+    max_keys: usize,
     /// The ceiling of each bucket. It is untouched until the table is full.
     ceilings: Vec<f64>,
     threshold: f64,
@@ -62,11 +63,11 @@ pub struct SummaryTable {
     sample: Sample,
 }
 
-impl Summary {
-    fn bucket_count(&self) -> usize {
-        (4 * self.max_keys).next_power_of_two()
-    }
+fn bucket_count(max_keys: usize) -> usize {
+    (4 * max_keys).next_power_of_two()
+}
 
+impl Summary {
     #[inline(always)]
     pub(super) fn record_words(&self) -> usize {
         HEAD_WORDS + self.measure_words() + self.key_words + self.distinct.len()
@@ -76,8 +77,8 @@ impl Summary {
         8 * (HEAD_WORDS + self.measure_words() + self.key_words) + self.sketch_bytes()
     }
 
-    pub(super) fn table_bytes(&self) -> usize {
-        (self.max_keys + 1) * (self.row_bytes() + 8) + self.bucket_count() * (4 + 8)
+    pub(super) fn table_bytes(&self, max_keys: usize) -> usize {
+        (max_keys + 1) * (self.row_bytes() + 8) + bucket_count(max_keys) * (4 + 8)
     }
 
     /// Writes a record in the layout of the queue, with its hash in place of the bucket. Returns `false` if the filter
@@ -185,16 +186,22 @@ pub(super) fn weight(sums: &[[u64; 2]], count: u64) -> f64 {
 
 impl SummaryTable {
     pub fn new(summary: Arc<Summary>) -> Self {
-        let (key_offset, row_count) = (HEAD_WORDS + summary.measure_words(), summary.max_keys + 1);
-        let row_words = key_offset + summary.key_words;
-        let record_words = summary.record_words();
+        Self::with_size(summary.clone(), summary.max_keys, summary.key_words)
+    }
+
+    pub(super) fn with_size(summary: Arc<Summary>, max_keys: usize, key_words: usize) -> Self {
+        let key_offset = HEAD_WORDS + summary.measure_words();
+        let row_count = max_keys + 1;
+        let row_words = key_offset + key_words;
+        let record_words = row_words + summary.distinct.len();
         // A summary with `spread` has many small tables, which would otherwise consist mostly of their queues.
-        let queued_count_max = if summary.has_spread() { summary.max_keys.min(QUEUE_RECORDS) } else { QUEUE_RECORDS };
+        let queued_count_max = if summary.has_spread() { max_keys.min(QUEUE_RECORDS) } else { QUEUE_RECORDS };
         Self {
-            buckets: vec![0; summary.bucket_count()],
-            ceilings: vec![0.0; summary.bucket_count()],
+            buckets: vec![0; bucket_count(max_keys)],
+            ceilings: vec![0.0; bucket_count(max_keys)],
             threshold: 0.0,
-            scratch: vec![0; summary.max_keys],
+            scratch: vec![0; max_keys],
+            max_keys,
             words: vec![0; row_count * row_words],
             sketches: vec![0; row_count * summary.sketch_bytes()],
             queue: vec![0; queued_count_max * record_words],
@@ -340,7 +347,7 @@ impl SummaryTable {
     /// Returns the row for a new key, which is `other` if it cannot replace one.
     #[inline(never)]
     fn insert(&mut self, bucket: usize, key: &[u64], weight: f64) -> usize {
-        let index = if self.key_count < self.summary.max_keys {
+        let index = if self.key_count < self.max_keys {
             self.key_count += 1;
             self.key_count
         } else {
@@ -405,7 +412,7 @@ impl SummaryTable {
     }
 
     /// Returns a row's key, measures and sketches. The key of `other` is empty.
-    fn row(&self, index: usize) -> (&[u64], &[u64], &[u8]) {
+    pub(super) fn row(&self, index: usize) -> (&[u64], &[u64], &[u8]) {
         let (row, sketch_bytes) = (&self.words[index * self.row_words..], self.summary.sketch_bytes());
         let key = &row[self.key_offset..][..row[KEY_LENGTH] as usize];
         (key, &row[HEAD_WORDS..self.key_offset], &self.sketches[index * sketch_bytes..][..sketch_bytes])

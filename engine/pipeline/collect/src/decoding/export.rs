@@ -109,13 +109,13 @@ impl DecodingHub {
     }
 
     /// Ends a window. If it has statsd series, adds them to the page.
-    pub(super) fn finish_window(
+    pub(super) fn finish_window<'a>(
         &self,
         input: &InputDecoder,
         index: usize,
-        merger: &mut Merger,
+        merger: &'a mut Merger,
         (window, is_last): (Window, bool),
-    ) -> Box<dyn Iterator<Item = Report>> {
+    ) -> Box<dyn Iterator<Item = Report> + 'a> {
         let export = &input.state.export;
         let mut exporter = input.plan.aggregations()[index].is_statsd().then(|| self.exporter(export));
         let Some(Some(exporter)) = exporter.as_deref_mut() else { return merger.finish(window, is_last) };

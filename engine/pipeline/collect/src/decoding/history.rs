@@ -122,7 +122,10 @@ mod tests {
         let (mut history, rows) = (History::default(), Vec::from_iter((0..100).map(row)));
         for number in 0..count {
             let window = Window::at(number * every.as_nanos() as i64, every);
-            history.push(&plan.aggregations()[0], &Report { window, rows: rows.clone(), alerts: Vec::new() });
+            history.push(
+                &plan.aggregations()[0],
+                &Report { window, rows: rows.clone(), alerts: Vec::new(), is_late: false },
+            );
         }
         history
     }

@@ -221,6 +221,11 @@ impl Merging {
         let (ignores_limit, mut rows) = (is_last && aggregation.has_spread(), 0);
         for mut report in self.hub.finish_window(input, index, merger, (window, is_last)) {
             self.alerting.observe(input, index, &mut report);
+            if report.is_late {
+                add_field(&mut report, aggregation, "lossless", "true");
+                rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
+                continue;
+            }
             let whole = Window::at(report.window.end_ns - 1, aggregation.every);
             let is_successor = input.has_predecessor || self.hub.queued_since_ns.get().is_some();
             if is_successor && whole.start_ns <= report.window.start_ns && whole.start_ns < input.created_ns {

@@ -35,7 +35,7 @@ impl<E> Execution<'_, E> {
         let later =
             |wait_ns| Query { times: query.times.end..until_ns.saturating_add_signed(wait_ns), ..query.clone() };
         self.learn_delay(&Query { text: Vec::new(), ..later(DELAY_MAX_NS) }, catalog)?;
-        let query = later(self.row_wait_ns());
+        let query = later(self.row_wait_ns().saturating_add(catalog.backlog_ns(&query.topics)));
         if query.times.is_empty() {
             return Ok(Continue(()));
         }

@@ -12,6 +12,7 @@
 //! - **Invariant**: the log gets exactly one start event for each activation, and later exactly one end event.
 
 mod journal;
+mod runs;
 mod tracker;
 
 use std::collections::BTreeMap;

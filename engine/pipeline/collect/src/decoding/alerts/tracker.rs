@@ -7,7 +7,7 @@
 //! most, every window can be partial. Nor does a missing row prove anything if the summary's table was too full.
 //!
 //! With `spread`, the many windows at the *edge* of a decoder's life are partial without any overload. Only adjacent
-//! matches count there, or separate spikes would add up.
+//! matches count there, or separate spikes would add up. The same holds for a window that *late* flows have added to.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use super::super::history::key_text;
 use super::super::unix_now_ns;
+use super::runs::Runs;
 
 /// Number of unstored events at which no further alert starts.
 const UNSTORED_MAX: usize = 20_000;
@@ -89,6 +90,8 @@ pub(super) struct Rule {
     #[serde(skip)]
     observed_ns: i64,
     #[serde(skip)]
+    runs: Runs,
+    #[serde(skip)]
     counts: AlertCounts,
 }
 
@@ -111,14 +114,16 @@ fn cell_value(cell: &Cell) -> Value {
 }
 
 impl Activation {
-    fn update(&mut self, columns: &[Column], row: &Row) {
+    /// Notes a match. After a late one, the current windows prove nothing until the next late report is due.
+    fn update(&mut self, columns: &[Column], row: &Row, late_interval_ns: Option<i64>) {
         let values = columns.iter().zip(&row.cells).filter(|(column, _)| column.role != Role::Key);
         self.alert.values = values.map(|(column, cell)| (column.name.clone(), cell_value(cell))).collect();
         self.row =
             if row.payload.len() <= ROW_BYTES_MAX { String::from_utf8_lossy(&row.payload).into() } else { "{}".into() };
         let totals = columns.iter().zip(&row.cells).filter(|(column, _)| column.role == Role::Total);
         self.weight = totals.take(2).last().and_then(|(_, cell)| cell_value(cell).as_f64()).map_or(0.0, f64::abs);
-        (self.quiet_ns, self.alert.is_clearing) = (0, false);
+        self.quiet_ns = self.quiet_ns.min(-late_interval_ns.unwrap_or(0));
+        self.alert.is_clearing = false;
     }
 
     /// Returns the start event, or the end event for a time and a reason.
@@ -182,7 +187,16 @@ impl Tracker {
         let identity = |row: &Row| json!(Vec::from_iter(keys().zip(row.cells.iter().map(cell_value)))).to_string();
         let rows = Vec::from_iter(found.rows.into_iter().map(|(row, starts)| (identity(&row), row, starts)));
         let is_complete = !window.is_partial && !found.may_lack_keys;
-        rule.counts.may_lack_keys = found.may_lack_keys;
+        let is_late = found.late_interval_ns.is_some();
+        let mut earlier = HashMap::new();
+        if !is_late {
+            rule.counts.may_lack_keys = found.may_lack_keys;
+            rule.counts.suppressed = 0;
+            earlier = std::mem::take(&mut rule.pending_ns);
+            if std::mem::replace(&mut rule.observed_ns, window.end_ns) != window.start_ns && is_edge {
+                earlier.clear();
+            }
+        }
 
         if is_complete {
             let matching: HashSet<&String> = rows.iter().map(|(key, ..)| key).collect();
@@ -195,29 +209,32 @@ impl Tracker {
                     rule.counts.may_lack_keys = true;
                     return true;
                 }
-                (active.quiet_ns, active.alert.is_clearing) = (active.quiet_ns + length_ns, true);
-                let has_ended = active.quiet_ns as u128 >= spec.clear_after.as_nanos();
+                active.quiet_ns += length_ns;
+                active.alert.is_clearing = active.quiet_ns >= 0;
+                let has_ended = active.alert.is_clearing && active.quiet_ns as u128 >= spec.clear_after.as_nanos();
                 self.unstored.extend(has_ended.then(|| active.event(key, Some((window.end_ns, Reason::Cleared)))));
                 rule.counts.ended += u64::from(has_ended);
                 !has_ended
             });
         }
 
-        let mut earlier = std::mem::take(&mut rule.pending_ns);
-        if std::mem::replace(&mut rule.observed_ns, window.end_ns) != window.start_ns && is_edge {
-            earlier.clear();
-        }
-        rule.counts.suppressed = 0;
         for (key, row, starts) in rows {
+            let run_ns = starts.then(|| rule.runs.add(&key, window)).flatten();
+            if is_late && starts && run_ns.is_none() {
+                continue;
+            }
             if let Some(active) = rule.active.get_mut(&key) {
-                active.update(columns, &row);
+                active.update(columns, &row, found.late_interval_ns);
             } else if starts {
-                let before_ns = earlier.remove(&key).or((!window.is_partial || is_edge).then_some(0));
+                let before_ns = match run_ns {
+                    Some(run_ns) if is_late => Some(run_ns - length_ns),
+                    _ => earlier.remove(&key).or((!window.is_partial || is_edge).then_some(0)),
+                };
                 let held_ns = before_ns.map_or(0, |before_ns| before_ns + length_ns);
                 let is_due = before_ns.is_some() && held_ns as u128 >= spec.hold.as_nanos();
                 if !is_due || rule.active.len() >= spec.max_active || self.unstored.len() >= UNSTORED_MAX {
                     rule.counts.suppressed += u64::from(is_due);
-                    rule.pending_ns.insert(key, held_ns);
+                    rule.pending_ns.extend((!is_late).then_some((key, held_ns)));
                     continue;
                 }
                 let alert = ActiveAlert {
@@ -229,7 +246,7 @@ impl Tracker {
                     ..ActiveAlert::default()
                 };
                 let mut active = Activation { alert, row: String::new(), weight: 0.0, quiet_ns: 0 };
-                active.update(columns, &row);
+                active.update(columns, &row, found.late_interval_ns);
                 self.unstored.push(active.event(&key, None));
                 rule.active.insert(key, active);
                 rule.counts.started += 1;
@@ -268,16 +285,23 @@ mod tests {
     /// `when` in `x`, only `while` in `w`, and neither in `.`. The windows `X` and `?` are partial `x` and `.`.
     /// In `f`, the table is too full for any key that matches, and in `b` for one as small as this.
     /// `E` and `-` are `X` and `?` at an edge, where an empty window, a space, is not reported.
+    /// A digit is a late match in the window at that position.
     fn play(hold: u64, clear_after: u64, windows: &str) -> String {
         let [hold, clear_after] = [hold, clear_after].map(Duration::from_secs);
         let (spec, mut tracker) =
             (AlertSpec { hold, clear_after, max_active: 1, ..AlertSpec::default() }, Tracker::default());
         let step = |(second, letter): (i64, char)| {
-            let start_ns = second * 1_000_000_000;
-            let window = Window { start_ns, end_ns: start_ns + 1_000_000_000, is_partial: "X?E-".contains(letter) };
+            let late = letter.to_digit(10);
+            let start_ns = late.map_or(second, i64::from) * 1_000_000_000;
+            let window = Window {
+                start_ns,
+                end_ns: start_ns + 1_000_000_000,
+                is_partial: late.is_some() || "X?E-".contains(letter),
+            };
             let row = Row { topic: "t".into(), payload: br#"{"count":1}"#.into(), cells: Vec::new(), is_other: false };
             let mut found = AlertRows::default();
-            found.rows.extend("xXEw".contains(letter).then_some((row, letter != 'w')));
+            found.late_interval_ns = late.map(|_| 2_000_000_000);
+            found.rows.extend((late.is_some() || "xXEw".contains(letter)).then_some((row, letter != 'w')));
             (found.may_lack_keys, found.error_bound) = (letter == 'f', (letter == 'b').then_some(1.0));
             if letter != ' ' {
                 tracker.observe(&spec, window, "E-".contains(letter), &[], found);
@@ -298,6 +322,9 @@ mod tests {
             (2, 2, ["x?x.?.", "  S  E"]),
             (2, 0, ["XXXX?", "  S  "]),
             (2, 0, ["E-E E EE-", "       S "]),
+            (3, 1, ["....0.2.1..3...", "        S     E"]),
+            (2, 0, ["x.1", "  S"]),
+            (2, 0, ["xx.01", " SE  "]),
             (2, 0, ["xE", " S"]),
             (2, 0, ["xfxfbx.", "  S   E"]),
         ] {
