@@ -207,7 +207,8 @@ impl OfflineDecoder {
         let has_spread = aggregation.has_spread();
         let is_merged = (0..=u8::from(has_spread)).all(|_| self.processor.swap(spare) && merger.absorb(spare));
         debug_assert!(is_merged, "the table belongs to another aggregation");
-        for report in merger.finish(window, is_last) {
+        let reports = Vec::from_iter(merger.finish(window, is_last));
+        for report in reports {
             self.row_count += report.rows.len() as u64;
             for row in &report.rows {
                 out.note(|| "row at the end of a window".to_owned())?;
