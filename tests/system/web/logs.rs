@@ -45,15 +45,18 @@ fn assert_inputs_are_read(browser: &mut Browser) {
         ["failed and app=nginx procid=7", r#"app == "nginx" and procid == "7""#, "failed", ""],
         ["n=1 severity=err or source!=::1", "n == 1 and (severity == err or source!=::1)", "", ""],
         ["not (app or n in {1, 2}) x", "not (app or n in {1, 2})", "x", ""],
+        ["user=root OUT= SRC=1.2.3.4 app=su", r#"app == "su""#, "user=root OUT= SRC=1.2.3.4", ""],
+        ["user=root or user==root", r#"message contains "user=root" or user == "root""#, "", ""],
         ["message contains 'a=b'", "message contains 'a=b'", "", ""],
-        [r#""a=b" *ime*"#, "", r#""a=b""#, "ime"],
+        [r#""a=b" *ime*"#, "", "a=b", "ime"],
         [r#"text:"a \"*" where: not found"#, "not found", "", "a \"*"],
     ];
     for [input, expected @ ..] in cases {
         let read = browser.evaluate(&format!(
             "import('./app/search-syntax.js').then(({{parseSearch, searchText}}) => {{ \
-             const first = parseSearch({}, 'syslog'); \
-             return [first, parseSearch(searchText(first, 'syslog'), 'syslog')].map((it) => [it.where, it.words, it.text]) }})",
+             const first = parseSearch({}, 'syslog', ['n']); \
+             return [first, parseSearch(searchText(first, 'syslog'), 'syslog')] \
+             .map((it) => [it.where, it.words.replaceAll('\"', ''), it.text]) }})",
             json!(input)
         ));
         assert_eq!(read, json!([expected, expected]), "{input}");

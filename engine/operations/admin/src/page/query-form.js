@@ -53,7 +53,7 @@ export class QueryForm {
   /** @param {Query} query @param {AbortSignal} signal */
   constructor(query, signal) {
     this.#query = query;
-    this.#box = new SearchBox(textInput('where', 'words, addresses or conditions'), query);
+    this.#box = new SearchBox(textInput('where', 'words, addresses or conditions'), query, () => this.suggestions.fields(this.topic()));
     this.suggestions = new Suggestions(query, signal);
     const onsubmit = (/** @type {Event} */ event) => {
       event.preventDefault();
@@ -107,8 +107,10 @@ export class QueryForm {
    * Shows the events that the form selects.
    * @param {import('./address.js').Changes} changes
    */
-  submit(changes = {}) {
+  async submit(changes = {}) {
     if (!this.node.reportValidity()) return;
+    const loading = this.#box.update();
+    if (loading) await loading;
     // A time that was not edited keeps its milliseconds, and its place in an hour that the zone repeats.
     const [sinceMs, untilMs] = [this.#query.sinceMs, this.#query.untilMs].map((ms, at) => {
       const typedMs = fromInput(this.#times[at].value);

@@ -18,25 +18,40 @@ const listed = (title, values) => [title, ...values.flatMap((value) => [' ', ele
 export class SearchBox {
   explanation = element('p', { id: 'reading', class: 'quiet' });
   #query;
+  #loadFields;
+  /** @type {string[] | undefined} */
+  #fields;
 
-  /** @param {HTMLInputElement} input @param {Query} query */
-  constructor(input, query) {
+  /** @param {HTMLInputElement} input @param {Query} query @param {() => Promise<string[]>} loadFields */
+  constructor(input, query, loadFields) {
+    this.#loadFields = loadFields;
     this.input = input;
     this.#query = query;
     input.setAttribute('aria-describedby', this.explanation.id);
-    for (const name of ['input', 'change']) input.addEventListener(name, () => this.#explain());
+    for (const name of ['input', 'change']) input.addEventListener(name, () => this.update());
+  }
+
+  /** Explains the input. If its reading depends on the fields of the events, returns a promise to wait for. */
+  update() {
+    this.#explain();
+    if (this.#query.kind === 'flow' || !/\w=(?!=)/.test(this.input.value)) return undefined;
+    return this.#loadFields().then((fields) => {
+      this.#fields = fields.length > 0 || this.#query.kind === 'syslog' ? fields : undefined;
+      this.#explain();
+    });
   }
 
   /** @param {Query} query */
   show(query) {
     this.#query = query;
+    this.#fields = undefined;
     this.input.defaultValue = searchText(query, query.kind);
     this.#explain();
   }
 
   /** @returns {import('./search-syntax.js').Reading} */
   read() {
-    return this.input.value === this.input.defaultValue ? this.#query : parseSearch(this.input.value, this.#query.kind);
+    return this.input.value === this.input.defaultValue ? this.#query : parseSearch(this.input.value, this.#query.kind, this.#fields);
   }
 
   #explain() {

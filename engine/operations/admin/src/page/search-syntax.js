@@ -30,6 +30,9 @@ const ITEM = pattern`where:(?<verbatim>[^]*)|(?:${FILTER}|${TEXT}|(?<network>${N
 /** The values that a filter has without quotes. */
 const TYPED = pattern`^(?:-?\d+(?:\.\d+)?(?:e[+-]?\d+)?|0x[\da-f]+|true|false|null|${ADDRESS}|${NETWORK}|\d{4}-\d\d-\d\dT\S+)$`;
 const NAMED_VALUES = /^((syslog\.)?(severity|facility)|protocol|tcp_flags)$/;
+const SYSLOG_FIELD = pattern`^(?:${TEXT_FIELD}|severity|facility|source|topic)$`;
+/** A pair as it appears in a log message. */
+const PAIR = pattern`^([a-z_][\w.-]*)=(?:${QUOTED}|(?!=)[^\s&|]*)$`;
 /** @type {Record<string, string>} */
 const ESCAPES = { n: '\n', r: '\r', t: '\t' };
 
@@ -38,23 +41,33 @@ const unquoted = (text) => (pattern`^${QUOTED}$`.test(text) ? text.slice(1, -1).
 
 /**
  * Rewrites comparisons such as `app=nginx` in the filter language.
- * @param {string} filter
+ * @param {string} filter @param {(pair: string) => boolean} isPasted
  */
-const strict = (filter) => filter.replace(new RegExp(pattern`${COMPARISON}|${QUOTED}`, 'gi'), (all, field, operator, value) => {
+const strict = (filter, isPasted) => filter.replace(new RegExp(pattern`${COMPARISON}|${QUOTED}`, 'gi'), (all, field, operator, value) => {
+  if (isPasted(all)) return `message contains ${quoted(all)}`;
   if (!value || /[<>]/.test(operator)) return all;
   const isText = !/^["'`]/.test(value) && (pattern`^${TEXT_FIELD}$`.test(field) || !(TYPED.test(value) || NAMED_VALUES.test(field)));
   return isText || operator === '=' ? `${field} ${operator === '!=' ? '!=' : '=='} ${isText ? quoted(value) : value}` : all;
 });
 
-/** @param {string} input @param {Kind} kind @returns {Reading} */
-export function parseSearch(input, kind) {
+/**
+ * @param {string} input @param {Kind} kind
+ * @param {string[]} [fields] The fields of recent events. A pair such as `user=root` is text unless it names one.
+ * @returns {Reading}
+ */
+export function parseSearch(input, kind, fields) {
+  const isPasted = (/** @type {string} */ pair) => {
+    const name = PAIR.exec(pair)?.[1];
+    return Boolean(name && fields && !fields.includes(name) && !(SYSLOG_FIELD.test(name) && name === name.toLowerCase()));
+  };
   const filters = [];
   const words = [];
   let text = '';
   let ignoresCase = false;
   for (const { 0: item, groups: { verbatim, filter, exact, part, network } = {} } of input.matchAll(new RegExp(ITEM, 'gi'))) {
     if (verbatim?.trim()) filters.push(verbatim.trim());
-    else if (filter && !/^[\w.]+$/.test(filter)) filters.push(strict(filter));
+    else if (filter && !/["'`]/.test(filter) && filter.split(/\s+/).every(isPasted)) words.push(filter);
+    else if (filter && !/^[\w.]+$/.test(filter)) filters.push(strict(filter, isPasted));
     else if (network) filters.push(`${kind === 'syslog' ? 'source' : '*_addr'} in ${network}`);
     else if ((exact || part) && !text) {
       text = unquoted(exact ?? part);
