@@ -1,7 +1,7 @@
 //! The recipe `traffic-alerts`, from flows to the requests that a webhook receives.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use eventstream_support::wait;
 use eventstream_tests::bridge::web::{Reply, Server};
@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 /// Returns a NetFlow v5 datagram with one flow of 1 MB to each address. It lasts 1 s, longer than the test's `spread`.
 fn flows(sequence: u32, addresses: &[&str]) -> Vec<u8> {
-    let header = [0x0005_0000 | addresses.len() as u32, 9000, 1_700_000_000, 0, sequence, 0];
+    let now = UNIX_EPOCH.elapsed().unwrap();
+    let header = [0x0005_0000 | addresses.len() as u32, 9000, now.as_secs() as u32, now.subsec_nanos(), sequence, 0];
     let record = |address: &&str| {
         let address = address.parse::<Ipv4Addr>().unwrap().to_bits();
         [0xc612_0901, address, 0, 0, 700, 1_000_000, 8000, 9000, 0x0400_0035, 0x1100, 0, 0]

@@ -243,7 +243,7 @@ fn check_history(hour: &Range<u32>) {
         let (text, _) = find(&others, &format!("10.0.0.{router}"));
         match router {
             ONE_SIDED => assert!(text.contains("unmatched copies"), "{text}"),
-            RELAYED => assert!(text.contains("late exports"), "{text}"),
+            RELAYED => assert!(text.matches(" 50 Mbit/s").count() == 3 && !text.contains('⚠'), "{text}"),
             _ => assert!(!text.contains('⚠'), "{text}"),
         }
     }
