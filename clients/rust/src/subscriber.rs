@@ -179,6 +179,12 @@ impl Subscriber {
         self.handle.lock().state.streams().1.clone()
     }
 
+    /// Returns the selections from before the edits of the gateway's bridge.
+    #[doc(hidden)]
+    pub fn bridge_selections(&self) -> serde_json::Value {
+        self.handle.lock().state.selections.clone()
+    }
+
     /// Returns the unique id of the event log that the last delivery came from.
     ///
     /// Copies of a data directory have the same id, so use [`log_ids`](Self::log_ids) to identify events. Returns

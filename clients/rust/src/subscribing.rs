@@ -84,6 +84,8 @@ pub(crate) struct Subscribing {
     rejected: VecDeque<Rejected>,
     /// The stream that a durable or group subscription reads, and the other streams that match its filter.
     streams: (Option<String>, Vec<String>),
+    /// The selections from before a bridge's edits.
+    pub selections: Value,
     /// The identity of the engine's event log.
     log: Option<Arc<str>>,
     /// The log of the last accepted subscription.
@@ -103,6 +105,7 @@ impl Subscribing {
             done: DoneEvents::default(),
             rejected: VecDeque::new(),
             streams: (None, Vec::new()),
+            selections: Value::Null,
             log: None,
             granted_log: Logs::default(),
             was_granted: false,
@@ -415,6 +418,7 @@ impl Subscribing {
         }
         let stream = payload.get("stream").and_then(Value::as_str).map(str::to_owned);
         self.streams = (stream, wire::texts(payload, "left_out"));
+        self.selections = payload.get("selections").cloned().unwrap_or_default();
         if let Some(log) = payload.get("log").and_then(Value::as_str) {
             // For a replicated stream, every node reports the same log identity.
             self.log = Some(log.into());

@@ -14,7 +14,7 @@ use eventstream_text::yaml::environment;
 
 use super::review;
 use super::service::EngineFile;
-use crate::bridge::Bridges;
+use crate::bridge::{Bridges, suspend_scans};
 use crate::config::Config;
 use crate::status::lock;
 use crate::{run, start_log};
@@ -54,7 +54,11 @@ impl EngineLink {
                 let _ = self.orders.send(Some(request));
             } else {
                 let accepted = lock(&self.accepted).clone();
-                let review = self.load(&request).and_then(|config| review::of_reload(&config, &accepted));
+                let review = self.load(&request).and_then(|config| {
+                    let is_replaced = |old: &u64| config.bridges.iter().all(|new| new.origin.fingerprint != *old);
+                    let replaced = accepted.iter().copied().filter(is_replaced);
+                    review::of_reload(&config, &accepted).inspect(|_| suspend_scans(replaced))
+                });
                 self.send(&Message::Verdict { time_ns: request.time_ns, review });
             }
         }

@@ -15,8 +15,8 @@
 //! - **Overload**: a pass pauses while the lanes are full.
 //! - **Invariant**: once a pass skips an event, it skips all later events on that topic, so topics stay in order.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use eventstream_client::{Delivery, Endpoint, Event, Handle, LogIds, Position, Start, Subscriber, Subscription};
@@ -32,7 +32,7 @@ use crate::config::{self, IN_FLIGHT_MAX};
 use crate::lane::Refused;
 use crate::positions::position;
 use crate::shape::Shaper;
-use crate::status::Status;
+use crate::status::{Status, lock};
 
 /// How long the engine may be unreachable before a second subscription is closed.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
@@ -54,6 +54,17 @@ const REFUSED_FACTOR_MAX: usize = 8;
 const BACKLOG_MAX: usize = 65_536;
 /// Minimum number of deliveries that are checked for signs of another gateway.
 const RECENT_MIN: usize = 1024;
+
+/// Time after its check within which a reload is applied, unless the engine has refused it.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The fingerprints of the bridges that a reload is about to replace, each with the time of its check.
+static SUSPENDED: Mutex<Vec<(u64, Instant)>> = Mutex::new(Vec::new());
+
+/// Keeps only these bridges from reading ahead, because the engine cannot stop a scan at the boundary of their edit.
+pub fn suspend_scans(fingerprints: impl IntoIterator<Item = u64>) {
+    *lock(&SUSPENDED) = fingerprints.into_iter().map(|it| (it, Instant::now())).collect();
+}
 
 /// The number of events, and of payload bytes, that a reader's subscription may fill the lanes with.
 #[derive(Clone, Copy)]
@@ -85,6 +96,8 @@ struct Pass {
     skipped_count: usize,
     /// Whether the pass has reached its second step.
     is_scanning: bool,
+    /// Whether a scan has begun before a boundary.
+    is_wide: bool,
     /// The deadline for the last writes, once the pass is over.
     close_at: Option<Instant>,
 }
@@ -201,6 +214,12 @@ impl<'a> ReadAhead<'a> {
             }
             return Some(BUSY_POLL_TIMEOUT);
         };
+        if lock(&SUSPENDED)
+            .iter()
+            .any(|(it, at)| *it == self.config.origin.fingerprint && at.elapsed() < RELOAD_TIMEOUT)
+        {
+            return Some(IDLE_PAUSE);
+        }
         if capacity == 0 || self.progress.rejection_count() > BACKLOG_MAX {
             return Some(if self.status.is_failing() && refused.count == 0 { IDLE_PAUSE } else { BUSY_POLL_TIMEOUT });
         }
@@ -282,6 +301,9 @@ impl<'a> ReadAhead<'a> {
             if let Some((epoch, offset)) = cursor.scan_start().filter(|_| !is_open) {
                 let start = Start::At(Position { stream: self.stream.clone(), epoch, offset });
                 let selection = self.config.selection(self.status.filters_in_gateway.load(Ordering::Relaxed));
+                let wide = lock(&self.progress.selections).covering_filter(offset);
+                pass.is_wide |= wide.is_some();
+                let selection = wide.map_or(selection, |filter| Subscription::new(&filter));
                 // A failure affects only its own stream, which may have been deleted.
                 result = result.and(self.connect(pass, Some(index), selection.start(start)));
             }
@@ -324,6 +346,10 @@ impl<'a> ReadAhead<'a> {
                 is_busy = true;
                 // The bridge's own subscription reports gaps when it reaches them.
                 let Delivery::Event(event) = delivery else { continue };
+                // The group does not deliver the other events of a wide scan, which is no sign of another gateway.
+                if stream.is_some() && pass.is_wide && !lock(&self.progress.selections).has(&event, false) {
+                    continue;
+                }
                 let cursor = cursor_of(&mut self.cursors, &event);
                 if stream.is_none() {
                     cursor.note_delivered(&event, true, self.recent_max);

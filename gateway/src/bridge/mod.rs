@@ -6,6 +6,7 @@
 //! reader      keeps the subscription open, and runs a writer thread per lane
 //! ahead       reads beyond `max_in_flight` through a second subscription
 //! cursor      tracks how far both subscriptions have read a stream
+//! selection   applies the `filter` and `where` under which an event was logged
 //! router      distributes events to the lanes
 //! progress    reports the outcomes of events to the engine
 //! report      reports the bridge's state to the engine
@@ -22,12 +23,14 @@ mod progress;
 mod reader;
 mod report;
 mod router;
+mod selection;
 mod supervisor;
 
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+pub use self::ahead::suspend_scans;
 pub use self::supervisor::Bridges;
 
 /// Read timeout while events are flowing. A subscription counts as idle if nothing arrives within this time.

@@ -16,11 +16,11 @@ use eventstream_client::{Event, Handle, LogIds};
 use foldhash::HashMap;
 
 use super::router::payload_bytes;
+use super::selection::Selections;
 use crate::config::Bridge;
 use crate::item::Item;
 use crate::policy::Outcomes;
 use crate::positions::{LogPosition, PositionSet, position};
-use crate::shape::Selector;
 use crate::status::{Status, lock};
 use crate::targets::Receipt;
 
@@ -31,7 +31,7 @@ pub struct Progress {
     status: Arc<Status>,
     is_buffering: bool,
     /// Only the reader uses it.
-    selector: Mutex<Option<Selector>>,
+    pub selections: Mutex<Selections>,
     state: Mutex<State>,
 }
 
@@ -76,21 +76,25 @@ impl State {
 
 impl Progress {
     pub fn new(status: Arc<Status>, bridge: &Bridge) -> Self {
-        let selector = Mutex::new(Selector::new(bridge));
-        Self { status, is_buffering: bridge.target.is_buffering(), selector, state: Mutex::default() }
+        let selections = Mutex::new(Selections::new(bridge));
+        Self { status, is_buffering: bridge.target.is_buffering(), selections, state: Mutex::default() }
     }
 
-    /// Removes and returns the events that do not match `where`.
+    /// Removes and returns the events that the bridge does not select.
     fn take_unselected(&self, events: &mut Vec<Event>) -> Vec<Event> {
-        match lock(&self.selector).as_mut().filter(|_| self.status.filters_in_gateway.load(Ordering::Relaxed)) {
-            Some(selector) => events.extract_if(.., |event| !selector.selects(event)).collect(),
-            None => Vec::new(),
-        }
+        let is_filtered = !self.status.filters_in_gateway.load(Ordering::Relaxed);
+        let mut selections = lock(&self.selections);
+        events.extract_if(.., |event| !selections.has(event, is_filtered)).collect()
     }
 
     /// Returns the fields in `where` that no event has had.
     pub fn unseen_fields(&self, now: Instant) -> Vec<String> {
-        lock(&self.selector).iter().flat_map(|selector| selector.condition.watch.overdue(now)).collect()
+        lock(&self.selections)
+            .current
+            .selector
+            .iter()
+            .flat_map(|selector| selector.condition.watch.overdue(now))
+            .collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

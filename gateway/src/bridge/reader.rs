@@ -231,6 +231,7 @@ impl<'a> Reader<'a> {
                     self.status.is_standby.store(false, Ordering::Relaxed);
                     return Ok(None);
                 }
+                lock(&self.progress.selections).set_earlier(self.config, subscriber.bridge_selections());
                 self.warn_of_other_streams(&subscriber);
                 ahead.switch_to(ids.clone(), stream.clone(), subscriber.handle());
                 reporter.repeat(

@@ -29,9 +29,20 @@ const MAPPINGS: [&str; 7] = ["add", "add_tags", "columns", "headers", "labels", 
 pub(super) fn with_warnings() -> impl Kind<Bridge> {
     custom(
         section::<Bridge>(),
-        |kind, item| kind.read(item, None).map(|bridge| Bridge { warnings: warnings(&bridge, item), ..bridge }),
+        |kind, item| {
+            kind.read(item, None).map(|bridge| Bridge {
+                warnings: warnings(&bridge, item),
+                relays_original: relays_original(item),
+                ..bridge
+            })
+        },
         |kind, bridge| kind.write(bridge),
     )
+}
+
+fn relays_original(item: &Item<'_>) -> bool {
+    let relay = item.entries().iter().find(|it| it.key == "target").and_then(|it| it.node.child("syslog"));
+    relay.is_some_and(|relay| relay.child("raw").is_none())
 }
 
 fn warnings(bridge: &Bridge, item: &Item<'_>) -> Vec<String> {

@@ -156,6 +156,8 @@ settings! {
         pub is_in_engine_file: bool => Computed;
         /// Further facts, if it is.
         pub origin: Origin => Computed;
+        /// Whether the target is a syslog relay that leaves out the key `raw`.
+        relays_original: bool => Computed;
         /// Warnings about settings that cannot have their effect.
         warnings: Vec<String> => Computed;
     }
@@ -244,6 +246,8 @@ impl Bridge {
             "since_ns": holder.and(Some(plan.since_ns)),
             "former_filter": plan.former_filter,
             "known_filters": plan.known_filters,
+            "condition": self.payload_filter.as_deref().map_or(Some(""), |text| filters_in_gateway.then_some(text)),
+            "knows_boundaries": true,
         });
         let start = match self.start {
             From::Earliest => Start::Earliest,

@@ -81,6 +81,7 @@ impl Bridge {
             reads_all_streams: self.is_in_engine_file,
             time_zone: self.time_zone.clone().map(|(text, _)| text),
             writes_syslog_lines: matches!(&self.target, Target::File(it) if it.all_rules().iter().any(FileRule::is_syslog)),
+            relays_original: self.relays_original,
             uses: uses.0,
         }
     }

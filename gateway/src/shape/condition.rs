@@ -52,9 +52,13 @@ pub struct Selector {
 
 impl Selector {
     pub fn new(bridge: &Bridge) -> Option<Self> {
-        let (filter, mut catalog) = (bridge.condition()?, Catalog::new(bridge.time_zone()));
-        let condition = Condition::new(filter, false, &mut catalog);
-        bridge.filters_in_gateway().then(|| Self { reader: catalog.into_reader(), condition })
+        Self::of(bridge.payload_filter.as_ref().filter(|_| bridge.filters_in_gateway())?, bridge)
+    }
+
+    pub fn of(text: &str, bridge: &Bridge) -> Option<Self> {
+        let mut catalog = Catalog::new(bridge.time_zone());
+        let condition = Condition::new(PayloadFilter::new(text).ok()?, false, &mut catalog);
+        Some(Self { reader: catalog.into_reader(), condition })
     }
 
     pub fn selects(&mut self, event: &Event) -> bool {

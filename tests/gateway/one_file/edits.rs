@@ -1,103 +1,71 @@
 //! Random edits of the bridges under load, compared with a model. `BRIDGE_SEED` and `BRIDGE_EDITS` choose another run.
 //!
-//! Every filter matches the load. Right after each edit, *markers* arrive on all topics, so that the model knows which
-//! settings apply to them.
+//! *Markers* are logged right before and after each edit. Between them, each stream must have one offset at which all
+//! files switch to the new settings. The model ignores the load's topics, so a rename must not affect any of its lines.
 
-use std::net::UdpSocket;
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
-use eventstream::storage::TopicFilter;
-use eventstream::storage::log::Trust;
-use eventstream_support::process::child_command;
-use eventstream_tests::bridge::{publish_to, wait_until};
-use eventstream_tests::data_directory::{DataDir, map_records};
+use eventstream_support::process::{capture, child_command};
+use eventstream_tests::bridge::{child_of, publish_to, wait_until};
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::{binaries, chosen, ports};
+use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
-const FILTERS: [&str; 4] = ["a/x", "a/#", "+/x", "#"];
-/// The first has its own stream. The last also has the load, so its marker shows that a bridge has passed the second.
-const TOPICS: [&str; 3] = ["b/x", "a/y", "a/x"];
+/// The names of the topics' first level. The last has its own stream.
+const NAMES: [&str; 3] = ["a", "b", "c"];
+const LEVEL_COUNT: usize = 6;
 
 #[derive(Clone, Copy, Debug)]
 enum Edit {
-    Filter,
-    /// A new filter with an unknown stream, which is then undone.
-    Typo,
-    Where,
-    Target,
     Rename,
-    Add,
-    Remove,
+    Narrow,
+    Split,
+    Undo,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Way {
     Reload,
     Restart,
     Takeover,
 }
 
-#[derive(Default)]
-struct Bridge {
-    name: String,
-    group: Option<String>,
-    filter_index: usize,
-    stream: Option<&'static str>,
-    has_where: bool,
-    /// The last one is the current target.
-    files: Vec<PathBuf>,
-    /// The markers that it should have written, and the number of those that it has passed.
-    expected: Vec<String>,
-    passed_count: usize,
+#[derive(Clone, Debug)]
+struct Settings {
+    name_index: usize,
+    /// The only input that the filters match.
+    input: Option<usize>,
+    /// The bridge whose `where` has each level.
+    owners: [Option<usize>; LEVEL_COUNT],
 }
 
-impl Bridge {
-    fn settings(&self) -> Value {
-        let target = json!({"file": {"path": self.files.last(), "line": "{payload}"}});
-        let (filter, batch) = (FILTERS[self.filter_index], json!({"wait_ms": 5}));
-        let mut all =
-            json!({"name": self.name, "group": self.group, "filter": filter, "batch": batch, "target": target});
-        all["stream"] = self.stream.into();
-        if self.has_where {
-            all["where"] = "level > 0".into();
-        }
-        all
-    }
-
-    /// Returns the sorted markers, and the lines of the load.
-    fn written(&self) -> (Vec<String>, Vec<String>) {
-        let text: String = self.files.iter().flat_map(fs::read_to_string).collect();
-        let (mut markers, load): (Vec<_>, _) = text.lines().map(str::to_owned).partition(|it| it.contains("topic"));
-        markers.sort();
-        (markers, load)
-    }
-
-    fn expect(&mut self, markers: &[Value]) {
-        let filter = TopicFilter::parse(FILTERS[self.filter_index]).unwrap();
-        let new = markers[self.passed_count..].iter().filter(|it| !self.has_where || it["level"] == 1);
-        self.expected
-            .extend(new.filter(|it| filter.matches(it["topic"].as_str().unwrap().as_bytes())).map(Value::to_string));
-        self.expected.sort();
-        self.passed_count = markers.len();
-        wait_until(&format!("the markers of {}", self.settings()), || self.written().0.len() >= self.expected.len());
-        assert_eq!(self.written().0, self.expected, "{}", self.settings());
+impl Settings {
+    /// Returns the bridge that must write an event. Only markers have a name.
+    fn owner(&self, event: &Value) -> Option<usize> {
+        let has_name = event["name"].as_str().is_none_or(|name| name == NAMES[self.name_index]);
+        let has_input = self.input.is_none_or(|input| event["input"] == input);
+        self.owners[event["level"].as_u64()? as usize].filter(|_| has_name && has_input)
     }
 }
 
 struct Job {
     setup: Setup,
-    /// A link to the latest engine's file, for the service.
-    file: PathBuf,
-    base: String,
+    dir: DataDir,
+    ports: [u16; 2],
     engine: Option<Engine>,
-    bridges: Vec<Bridge>,
-    markers: Vec<Value>,
+    /// The settings after each step.
+    history: Vec<Settings>,
+    bridge_count: usize,
+    is_target_down: bool,
 }
 
 impl Job {
@@ -105,31 +73,97 @@ impl Job {
         self.engine.as_ref().unwrap()
     }
 
-    fn apply(&mut self, way: Way) {
-        let config = format!("{}bridges: {}\n", self.base, Value::from_iter(self.bridges.iter().map(Bridge::settings)));
-        if let Way::Reload = way {
-            self.engine().rewrite_config(&config);
-            self.engine().ask(&["reload", "--strict"]);
-        } else {
-            self.engine
-                .take_if(|_| matches!(way, Way::Restart))
-                .into_iter()
-                .for_each(|it| it.drain().assert_balanced());
-            let new = self.setup.clone().config(&config).launch();
-            let _ = fs::remove_file(&self.file);
-            std::os::unix::fs::symlink(new.config_file(), &self.file).unwrap();
-            self.engine.replace(new.ready()).into_iter().for_each(|old| old.exited().assert_balanced());
-        }
-        let first = self.markers.len();
-        let new =
-            TOPICS.iter().flat_map(|topic| [0, 1].map(|level| json!({"topic": topic, "level": level, "n": first})));
-        self.markers.extend(new);
-        let event = |it: &Value| (it["topic"].as_str().unwrap().to_owned(), it.to_string().into_bytes());
-        publish_to(self.engine(), self.markers[first..].iter().map(event));
+    fn output(&self, bridge: usize) -> PathBuf {
+        self.dir.path().with_file_name(format!("out-{bridge}"))
     }
 
-    fn check_markers(&mut self) {
-        self.bridges.iter_mut().for_each(|bridge| bridge.expect(&self.markers));
+    fn config(&self, Settings { name_index, input, owners }: &Settings) -> String {
+        let name = NAMES[*name_index];
+        let inputs =
+            [0, 1].map(|at| json!({"udp_port": self.ports[at], "format": "datagram", "topic": format!("{name}/{at}")}));
+        let filter = input.map_or(format!("{name}/#"), |at| format!("{name}/{at}"));
+        let bridges = Value::from_iter((0..self.bridge_count).map(|bridge| {
+            let levels = (0..LEVEL_COUNT).filter(|level| owners[*level] == Some(bridge));
+            let condition = levels.fold("level < 0".to_owned(), |text, level| format!("{text} or level == {level}"));
+            let target = match self.is_target_down {
+                true => json!({"http": {"url": "http://127.0.0.1:1"}}),
+                false => json!({"file": {"path": self.output(bridge), "line": "{payload}"}}),
+            };
+            json!({
+                "name": format!("out-{bridge}"), "filter": filter, "where": condition, "start": "latest",
+                "batch": {"wait_ms": 5}, "max_in_flight": 256, "target": target,
+            })
+        }));
+        let storage = self.dir.storage("streams: [{name: c, topics: ['c/#']}]");
+        format!("{storage}layout: {{shards: 4}}\nudp: {{sockets: 4}}\ninputs: {}\nbridges: {bridges}\n", json!(inputs))
+    }
+
+    /// Logs markers on all topics. They have levels, unless the engine has reported that two filters still apply.
+    fn mark(&self, kind: &str, has_levels: bool) {
+        let step = self.history.len() - 1;
+        let marker = |name: &str, n: usize| {
+            let level = has_levels.then_some(n / 2);
+            let event = json!({"marker": kind, "step": step, "name": name, "input": n % 2, "level": level});
+            (format!("{name}/{}", n % 2), event.to_string().into_bytes())
+        };
+        let all = NAMES.into_iter().flat_map(|name| (0..2 * LEVEL_COUNT).map(move |n| (name, n)));
+        publish_to(self.engine(), all.map(|(name, n)| marker(name, n)));
+    }
+
+    /// Returns whether the edit is complete.
+    fn apply(&mut self, settings: &Settings, way: Way) -> bool {
+        let config = self.config(settings);
+        self.history.push(settings.clone());
+        if way == Way::Reload {
+            self.engine().rewrite_config(&config);
+            return !self.engine().ask(&["reload", "--strict"]).contains("previous inputs");
+        }
+        self.engine.take_if(|_| way == Way::Restart).into_iter().for_each(|it| it.drain().assert_balanced());
+        let new = self.setup.clone().config(&config).launch();
+        let link = self.dir.path().with_file_name("engine.yaml");
+        let _ = fs::remove_file(&link);
+        std::os::unix::fs::symlink(new.config_file(), &link).unwrap();
+        self.engine.replace(new.ready()).into_iter().for_each(|old| old.exited().assert_balanced());
+        true
+    }
+
+    fn wait_for_groups(&self, what: &str, holds: impl Fn(&Value) -> bool) {
+        wait_until(what, || {
+            let groups: Vec<Value> =
+                serde_json::from_str(&self.engine().ask(&["subscriptions", "list", "--json"])).unwrap();
+            groups.iter().filter(|group| group["members"] != 0 && holds(group)).count() == self.bridge_count
+        });
+    }
+
+    fn compare_with_model(&self) {
+        let mut written = HashMap::new();
+        for bridge in 0..self.bridge_count {
+            for line in fs::read_to_string(self.output(bridge)).unwrap_or_default().lines() {
+                assert_eq!(written.insert(line.to_owned(), bridge), None, "written twice: {line}");
+            }
+        }
+        assert!(written.keys().any(|line| !line.contains("marker")), "the load must arrive");
+        for stream in ["default", "c"] {
+            let mut export = child_command(binaries::engine());
+            export.args(["log", "export", "--text", "--stream", stream, "--directory"]).arg(self.dir.path());
+            let mut step = 0;
+            let mut may_switch = false;
+            for record in capture(&mut export).unwrap().lines() {
+                let record: Value = serde_json::from_str(record).unwrap();
+                let line = record["payload"].as_str().unwrap();
+                let event: Value = serde_json::from_str(line).unwrap();
+                let found = written.remove(line);
+                if let Some(marked) = event["step"].as_u64() {
+                    assert!(step <= marked as usize, "an edit applies before {record}");
+                    step = marked as usize;
+                    may_switch = event["marker"] == "before";
+                } else if found != self.history[step].owner(&event) && std::mem::take(&mut may_switch) {
+                    step += 1;
+                }
+                assert_eq!(found, self.history[step].owner(&event), "after step {step}: {record}");
+            }
+        }
+        assert!(written.is_empty(), "not in the log: {written:?}");
     }
 }
 
@@ -147,91 +181,94 @@ pub fn supervise(file: &Path, notice: &Path, is_done: &AtomicBool) {
     }
 }
 
-fn send_load(port: u16, is_done: &AtomicBool) {
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    for number in (0..).take_while(|_| !is_done.load(Ordering::Acquire)) {
-        socket.send_to(json!({"level": 1, "n": number}).to_string().as_bytes(), ("127.0.0.1", port)).unwrap();
-        thread::sleep(Duration::from_millis(1));
+fn send_load(ports: [u16; 2], is_done: &AtomicBool) {
+    // The senders spread over the shards. Their number is prime, so that each sends all levels to both inputs.
+    let sockets = Vec::from_iter((1..=13).map(|host| UdpSocket::bind((Ipv4Addr::new(127, 0, 0, host), 0)).unwrap()));
+    for n in (0_usize..).take_while(|_| !is_done.load(Ordering::Acquire)) {
+        let event = json!({"input": n % 2, "level": n / 2 % LEVEL_COUNT, "n": n});
+        sockets[n % sockets.len()].send_to(event.to_string().as_bytes(), ("127.0.0.1", ports[n % 2])).unwrap();
+        thread::sleep(Duration::from_micros(500));
     }
 }
 
-/// Makes the edits. Returns the bridges that were removed.
-fn edit(job: &mut Job, random: &mut fastrand::Rng) -> Vec<Bridge> {
-    let mut edits = [Edit::Filter, Edit::Typo, Edit::Where, Edit::Target, Edit::Rename, Edit::Add, Edit::Remove];
-    let (ways, mut removed) = ([Way::Reload, Way::Restart, Way::Takeover], Vec::new());
-    let rounds = if std::env::var_os("EVENTSTREAM_TEST_FULL").is_some() { 6 } else { 1 };
-    random.shuffle(&mut edits);
-    for step in 0..chosen("BRIDGE_EDITS", rounds * edits.len() as u64) as usize {
-        let (edit, way, index) =
-            (edits[step % edits.len()], ways[step % ways.len()], random.usize(..job.bridges.len()));
-        let (name, bridge) = (format!("step-{step}"), &mut job.bridges[index]);
-        let (file, filter_index) = (job.file.with_file_name(&name), (bridge.filter_index + random.usize(1..4)) % 4);
-        eprintln!("{name}: {edit:?} by {way:?}: {}", bridge.settings());
+/// Twelve steps make each edit in each way. An odd seed starts with the second six.
+fn edit(job: &mut Job, seed: u64, step_count: usize) {
+    let mut random = fastrand::Rng::with_seed(seed);
+    let outage = random.usize(..4);
+    for step in 0..step_count {
+        let index = step + 6 * (seed as usize % 2);
+        let edit = [Edit::Rename, Edit::Narrow, Edit::Split, Edit::Undo][index % 4];
+        let way = [Way::Reload, Way::Restart, Way::Takeover][index % 3];
+        let mut new = job.history[step].clone();
+        let owned = random.choice(Vec::from_iter((0..LEVEL_COUNT).filter(|it| new.owners[*it].is_some()))).unwrap_or(0);
         match edit {
-            Edit::Filter => bridge.filter_index = filter_index,
-            Edit::Typo => {
-                let correct = std::mem::replace(&mut bridge.filter_index, filter_index);
-                bridge.stream = Some("defualt");
-                job.apply(Way::Reload);
-                job.engine().wait_until("the refusal", |it| it["bridges"].to_string().contains("defualt"));
-                (job.bridges[index].filter_index, job.bridges[index].stream) = (correct, None);
+            Edit::Rename => new.name_index = (new.name_index + random.usize(1..3)) % 3,
+            Edit::Narrow => {
+                new.input = Some(new.input.map_or(random.usize(..2), |input| 1 - input));
+                new.owners[owned] = None;
             }
-            Edit::Where => bridge.has_where ^= true,
-            Edit::Target => bridge.files.push(file),
-            Edit::Add => job.bridges.push(Bridge { name, filter_index, files: vec![file], ..Bridge::default() }),
-            Edit::Remove => removed.push(job.bridges.remove(index)),
-            Edit::Rename => {
-                let group = bridge.group.take().unwrap_or(bridge.name.clone());
-                (bridge.name, bridge.filter_index) = (name, filter_index);
-                job.apply(ways[random.usize(..ways.len())]);
-                job.engine()
-                    .wait_until("the advice", |it| it["findings"].to_string().contains(&format!("`group: {group}`")));
-                job.bridges[index].group = Some(group);
+            Edit::Split => {
+                new.owners[owned] = Some(job.bridge_count);
+                job.bridge_count += 1;
             }
+            // Around a rename, both selections apply, so it is undone on its own.
+            Edit::Undo if step >= 3 && random.bool() => new.name_index = job.history[step - 3].name_index,
+            Edit::Undo => new = job.history[step.saturating_sub(2)].clone(),
         }
-        job.apply(way);
-        job.check_markers();
+        job.is_target_down = (outage..outage + 2).contains(&(step % 6));
+        eprintln!("seed {seed}, step {}: {edit:?} by {way:?}, target down: {}: {new:?}", step + 1, job.is_target_down);
+        match step % 6 {
+            2 => child_of(job.engine()).into_iter().for_each(|gateway| _ = kill_process(gateway, Signal::KILL)),
+            4 => job.engine.take().into_iter().for_each(Engine::kill),
+            _ => {}
+        }
+        let is_complete = job.apply(&new, way);
+        job.mark("after", is_complete);
+        // Otherwise, the gateway may never see these settings.
+        if !is_complete || step % 3 != 2 {
+            job.wait_for_groups("the bridges", |it| it["filter"].as_str().unwrap().starts_with(NAMES[new.name_index]));
+        }
+        job.mark("before", true);
     }
-    removed
 }
 
-fn run(is_service: bool) {
+fn run_seed(is_service: bool, seed: u64, step_count: u64) {
     binaries::gateway();
-    let (dir, [port]) = (DataDir::new(), ports::free_ports());
+    let dir = DataDir::new();
+    let ports = ports::free_ports();
     let [file, notice, socket] = ["engine.yaml", "notice.json", "control.sock"].map(|it| dir.path().with_file_name(it));
     let setup = Setup::default().same_tcp_port().taking_over(&socket);
     let setup =
         if is_service { setup.environment("EVENTSTREAM_BRIDGES_NOTICE", notice.to_str().unwrap()) } else { setup };
-    let base = dir.storage("streams: [{name: b, topics: ['b/#']}]")
-        + &format!("inputs: [{{udp_port: {port}, format: datagram, topic: a/x}}]\n");
-    let bridge = |name: &str| Bridge { name: name.into(), files: vec![file.with_file_name(name)], ..Bridge::default() };
-    let bridges = vec![bridge("first"), bridge("second")];
-    let mut job = Job { setup, file: file.clone(), base, engine: None, bridges, markers: Vec::new() };
-    let (is_quiet, is_done) = (AtomicBool::new(false), AtomicBool::new(!is_service));
-    let removed = thread::scope(|scope| {
-        let (load, _service) = (SetWhenDropped(&is_quiet), SetWhenDropped(&is_done));
+    let mut job = Job { setup, dir, ports, engine: None, history: Vec::new(), bridge_count: 1, is_target_down: false };
+    let is_quiet = AtomicBool::new(false);
+    let is_done = AtomicBool::new(!is_service);
+    thread::scope(|scope| {
+        let _service = SetWhenDropped(&is_done);
+        let load = SetWhenDropped(&is_quiet);
         scope.spawn(|| supervise(&file, &notice, &is_done));
-        let sender = scope.spawn(|| send_load(port, &is_quiet));
-        job.apply(Way::Restart);
-        job.check_markers();
-        let removed = edit(&mut job, &mut fastrand::Rng::with_seed(chosen("BRIDGE_SEED", is_service.into())));
+        let sender = scope.spawn(|| send_load(ports, &is_quiet));
+        job.apply(&Settings { name_index: 0, input: None, owners: [Some(0); LEVEL_COUNT] }, Way::Restart);
+        job.wait_for_groups("the bridge", |_| true);
+        job.mark("before", true);
+        edit(&mut job, seed, chosen("BRIDGE_EDITS", step_count) as usize);
         drop(load);
         sender.join().unwrap();
-        // The markers of another run follow all of the load.
-        job.apply(Way::Restart);
-        job.check_markers();
+        // Another run finds all of the load in the log.
+        job.is_target_down = false;
+        let last = job.history.last().unwrap().clone();
+        job.apply(&last, Way::Restart);
+        job.wait_for_groups("the last lines", |group| group["lag"] == 0);
         job.engine.take().unwrap().drain().assert_balanced();
-        removed
     });
-    let text = |payload: &[u8]| String::from_utf8_lossy(payload).into_owned();
-    let (mut stored, _) = map_records(&dir.path().join("log/default"), Trust::Nothing, |it| text(it.event().payload()));
-    stored.retain(|line| !line.contains("topic"));
-    assert!(!stored.is_empty());
-    for (index, bridge) in removed.iter().chain(&job.bridges).enumerate() {
-        let (markers, load) = bridge.written();
-        let is_exact = if index < removed.len() { stored.starts_with(&load) } else { stored == load };
-        assert!(is_exact, "{}: {} lines for {} events", bridge.name, load.len(), stored.len());
-        assert_eq!(markers, bridge.expected, "{}", bridge.name);
+    job.compare_with_model();
+}
+
+fn run(is_service: bool) {
+    let seed = chosen("BRIDGE_SEED", is_service.into());
+    match std::env::var_os("EVENTSTREAM_TEST_FULL") {
+        Some(_) => (0..3).for_each(|round| run_seed(is_service, seed + 3 * round, 12)),
+        None => run_seed(is_service, seed, 6),
     }
 }
 

@@ -92,6 +92,10 @@ fn check_describes_a_file_and_reports_its_mistakes() {
         ("${ROOT}/state", "/proc/state", 1, "state_directory: cannot write /proc/state"),
         ("format: datagram", "decode: syslog", 1, "input raw does not keep the original text"),
         ("format: datagram", "decode: syslog, raw: true", 0, "valid"),
+        ("syslog/{source}", "syslog/all", 1, "target.file.path: `syslog.host` is `-` for all devices"),
+        ("logs/#", "logs/#\n  where: syslog.program != \"CRON\"", 1, "bridge loki: where: input parsed does not keep"),
+        ("{http:", "{syslog: {address: '127.0.0.1:1', transport: tcp}} #", 1, "the receiver gets new headers"),
+        ("{http:", "{syslog: {address: '127.0.0.1:1', transport: tcp, raw: false}} #", 0, "valid"),
         ("line:", "lines:", 2, "line 21, column 7"),
         ("storage:", "#", 2, "set storage.directory"),
     ] {

@@ -126,7 +126,8 @@ fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
     let event = |(topic, line): (&str, &str)| (topic.to_owned(), line.into());
     publish_to(&engine, [("orders/1", "<11>a"), ("other", "<11>b"), ("orders/1", "<14>c")].map(event));
     let target = format!("{{syslog: {{address: '127.0.0.1:{}', transport: tcp}}}}", ports::reserved());
-    reload(&format!("- {{name: out, filter: 'orders/#', target: {target}}}")).unwrap();
+    let added = reload(&format!("- {{name: out, filter: 'orders/#', target: {target}}}")).unwrap();
+    assert!(added.contains("will send the whole stored history"), "{added}");
     let status = engine.wait_until("a failure", |status| status["bridges"][0]["state"] == "failing");
     assert!(status["bridges"][0]["last_error"].as_str().unwrap().contains("refused"), "{}", status["bridges"]);
     assert!(engine.wait_for_log("no input feeds `orders/#`", WAIT_TIMEOUT).is_some());
@@ -134,14 +135,14 @@ fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
     let (gateway, bridge) = (child_of(&engine), file_bridge(&dir, "out", "where: syslog.severity == err"));
     assert!(reload(&bridge.replace("where", "were")).unwrap_err().contains("unknown key"));
     assert!(engine.status()["findings"].to_string().contains("reload_failed"));
-    // The wider filter also applies to the backlog.
+    // The backlog gets the new target, but neither the wider filter nor `where`.
     assert!(reload(&bridge.replace("orders/#", "#")).unwrap().contains("warning: "));
     assert!(!engine.status()["findings"].to_string().contains("reload_failed"));
     let secret = "- {name: a, filter: a, target: {http: {url: 'http://127.0.0.1:1', token_file: /absent}}}";
     assert!(reload(&(bridge.clone() + secret)).unwrap_err().contains("/absent"));
     let copy = file_bridge(&dir, "copy", "group: out").replace("orders/#", "other");
     assert!(reload(&(copy + &bridge)).unwrap_err().contains("the same group, but another filter"));
-    wait_until("the lines", || text(&dir, "out") == "<11>a\n<11>b\n");
+    wait_until("the lines", || text(&dir, "out") == "<11>a\n<14>c\n");
 
     let parquet = json!({"parquet": {"directory": dir.path().with_file_name("parquet")}});
     reload(&format!("- {{name: out, filter: 'orders/#', target: {parquet}}}")).unwrap();
@@ -242,104 +243,98 @@ fn a_reload_refuses_filters_that_would_skip_or_repeat_events() {
     engine.wait_until("a backlog", |status| (0..2_usize).all(|at| status["bridges"][at]["state"] == "failing"));
     for (case, topic, filter, reason) in [
         ("a mistyped filter", "orders/1", "odrers/#", "would skip the events"),
-        ("a renamed topic", "sales/1", "sales/#", "keep the old topics"),
         ("a sibling's stream", "orders/1", "orders/+", "repeat the events of bridge sibling"),
     ] {
         let error = reload(&engine, &config(topic, filter, "a")).expect_err(case);
         assert!(error.contains(reason), "{case}: {error}");
     }
     reload(&engine, &config("orders/1", "orders/+", "b")).expect("another path is another target");
+    let warning = reload(&engine, &config("sales/1", "orders/+", "b")).unwrap();
+    assert!(warning.contains("bridge out: it no longer gets") && warning.contains("offset 1 of"), "{warning}");
     engine.drain().assert_balanced();
 }
 
 #[test]
-fn a_takeover_warns_if_a_new_filter_skips_undelivered_events() {
-    let dir = DataDir::new();
-    let config = |filter: &str| {
+fn a_new_filter_counts_the_replicated_events_that_it_skips() {
+    let dirs = [(); 3].map(|()| DataDir::new());
+    let ports = ports::free_ports::<3>();
+    let config = |at: usize, filter: &str| {
         let bridges = json!([{"name": "out", "filter": filter, "target": {"http": {"url": "http://127.0.0.1:1"}}}]);
-        dir.storage("") + &format!("bridges: {bridges}\n")
+        dirs[at].storage("") + &cluster(ports, at, "+/+") + &format!("bridges: {bridges}\n")
     };
-    let setup = setup("").same_tcp_port().taking_over(&dir.path().with_file_name("control.sock"));
-    let old = setup.clone().config(&config("orders/#")).start();
-    publish_to(&old, ["orders/2", "other/1", "orders/1"].map(|topic| (topic.to_owned(), "a".into())));
-    old.wait_until("a backlog", |status| status["bridges"][0]["state"] == "failing");
-    let new = setup.config(&config("+/2")).start();
-    old.exited().assert_balanced();
-    assert!(new.wait_for_log("skips undelivered events", WAIT_TIMEOUT).is_some(), "{:#?}", new.log());
+    let nodes = [0, 1, 2].map(|at| setup(&config(at, "orders/+")).launch()).map(Engine::ready);
+    let any_has =
+        |key: &str, value: serde_json::Value| nodes.iter().any(|node| node.status()["bridges"][0][key] == value);
     // The first event matches both filters, and the second neither.
-    assert!(new.log().iter().any(|line| line.contains("skips") && line.contains("offset=2")), "{:#?}", new.log());
-    new.wait_until("the count", |status| status["bridges"][0]["excluded"] == 1);
-    new.drain().assert_balanced();
+    publish_to(&nodes[0], ["orders/2", "other/1", "orders/1"].map(|topic| (topic.to_owned(), "a".into())));
+    wait_until("a backlog", || any_has("state", json!("failing")));
+    (0..3).for_each(|at| assert!(reload(&nodes[at], &config(at, "+/2")).unwrap().contains("first widen")));
+    wait_until("the count", || any_has("excluded", json!(1)));
+    wait_until("the finding", || {
+        nodes.iter().any(|it| it.status()["findings"].to_string().contains("events_excluded"))
+    });
+    nodes.into_iter().for_each(Engine::kill);
 }
 
 #[test]
-fn renaming_a_topic_or_a_bridge_gives_the_right_finding() {
-    let (dir, [port]) = (DataDir::new(), ports::free_ports());
+fn renaming_a_topic_or_a_bridge_keeps_each_event() {
+    let dir = DataDir::new();
+    let [port] = ports::free_ports();
     let config = |topic: &str, name: &str| {
         let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: {topic}}}]\n");
         let bridge = only_bridge(&dir, topic).replace("name: out", &format!("name: {name}"));
-        let storage = dir.storage("fsync_every_ms: 60000, streams: [{name: new, topics: [sales], fsync_every_ms: 5}]");
-        // Only within one shard does an ack in one stream cause a sync of the other.
-        storage + "layout: {shards: 1}\n" + &input + &bridge
+        dir.storage("fsync_every_ms: 60000, streams: [{name: new, topics: ['new/+'], fsync_every_ms: 5}]")
+            + &input
+            + &bridge
     };
     let engine = setup(&config("orders", "out")).start();
-    let findings = |condition: &str| {
-        engine.wait_until(condition, |status| status["findings"].to_string().contains(condition))["findings"]
-            .to_string()
-    };
-    engine.wait_until("the bridge", |status| status["bridges"][0]["state"] == "running");
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"unsynced", ("127.0.0.1", port)).unwrap();
     engine.wait_until("the event", |status| status["ledger"]["events"]["accepted"] == 1);
-    reload(&engine, &config("sales", "out")).unwrap();
-    assert!(engine.wait_for_log("continues at its position", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
-    // The ack in the new stream needs a sync of the old one. These events follow the edit, so they do not count.
-    publish_to(&engine, ["orders", "sales"].map(|topic| (topic.to_owned(), topic.into())));
-    assert!(findings("bridge_events_excluded").contains("At the edit, 1 waiting"));
-    wait_until("the new topic", || text(&dir, "out") == "sales\n");
+    reload(&engine, &config("new/1", "out")).unwrap();
+    wait_until("the old topic", || text(&dir, "out") == "unsynced\n");
 
-    reload(&engine, &config("sales", "renamed")).unwrap();
-    findings("may be a renamed bridge");
-    publish_to(&engine, [("sales".to_owned(), "waits".into())]);
+    // The engine refuses this file only after it has recorded the boundary.
+    let moved = config("new/2", "out").replace("format:", "address: 127.0.0.2, format:");
+    assert!(reload(&engine, &moved).unwrap_err().contains("cannot change the address"));
+    publish_to(&engine, [("new/1".to_owned(), "refused".into())]);
+    wait_until("the unchanged bridge", || text(&dir, "out").ends_with("refused\n"));
+
+    reload(&engine, &config("new/2", "out, stream: mistyped")).unwrap();
+    publish_to(&engine, [("new/2".to_owned(), "typo".into())]);
+    reload(&engine, &config("new/2", "renamed")).unwrap();
+    engine.wait_until("the advice", |status| status["findings"].to_string().contains("`group: out`"));
+    publish_to(&engine, [("new/2".to_owned(), "waits".into())]);
     // A consumer's lag takes up to 2 s to reach the findings.
     assert!(engine.wait_for_log("consumer_absent", Duration::from_secs(3)).is_none(), "the position is needed");
+    reload(&engine, &config("new/2", "renamed, group: out")).unwrap();
+    wait_until("all lines", || text(&dir, "out") == "unsynced\nrefused\ntypo\nwaits\n");
     engine.drain().assert_balanced();
 }
 
 #[test]
-fn quick_renames_deliver_or_count_each_event() {
-    let (dir, [port]) = (DataDir::new(), ports::free_ports());
-    let config = |topic: u64| {
-        let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: t{topic}}}]\n");
-        dir.storage("") + &input + &only_bridge(&dir, &format!("t{topic}"))
+fn an_edit_of_a_separate_gateway_applies_from_its_resubscription() {
+    let dir = DataDir::new();
+    let engine = setup(&dir.storage("")).start();
+    let start = |filter: &str, keys: &str| {
+        let address = format!("engine: {{address: '127.0.0.1:{}'}}\n", engine.tcp_port());
+        let bridge = file_bridge(&dir, "out", keys).replace("orders/#", filter);
+        let gateway = Gateway::with_config(&(address + "status: {address: '127.0.0.1:0'}\nbridges:\n" + &bridge));
+        wait_until("the subscription", || engine.ask(&["subscriptions", "list"]).contains(filter));
+        gateway
     };
-    let (engine, socket, renames) = (setup(&config(0)).start(), UdpSocket::bind("127.0.0.1:0").unwrap(), 4);
-    engine.wait_until("the bridge", |status| status["bridges"][0]["state"] == "running");
-    for topic in 1..=renames {
-        reload(&engine, &config(topic)).unwrap();
-        socket.send_to(topic.to_string().as_bytes(), ("127.0.0.1", port)).unwrap();
-    }
-    wait_until("the last topic", || text(&dir, "out").ends_with(&format!("{renames}\n")));
-    let excluded = renames - text(&dir, "out").lines().count() as u64;
-    engine.wait_until("the count", |status| status["bridges"][0]["excluded"] == excluded);
-
-    let with_filter = |keys: &str| config(renames).replace(&format!("filter: 't{renames}'"), keys);
-    let exclude = |count: usize, total: u64| {
-        // A bridge that names a missing stream cannot subscribe, so this filter never takes effect.
-        reload(&engine, &with_filter("filter: unapplied, stream: missing")).unwrap();
-        engine.wait_until("the refusal", |status| status["bridges"].to_string().contains("missing"));
-        publish_to(&engine, vec![("unapplied".to_owned(), "skipped".into()); count]);
-        reload(&engine, &with_filter("filter: last")).unwrap();
-        engine.wait_until("the unapplied filter's count", |status| status["bridges"][0]["excluded"] == total);
+    let line = |topic: &str, n: u8, round: u8| json!({"topic": topic, "n": n, "round": round}).to_string();
+    let send = |round| {
+        let all = [("a/x", 1), ("a/x", 2), ("b/x", 1), ("b/x", 2)];
+        publish_to(&engine, all.map(|(topic, n)| (topic.to_owned(), line(topic, n, round).into_bytes())));
     };
-    exclude(1, excluded + 1);
-
-    // A new bridge with the same name counts from zero. The old total is below 10, so a stale report cannot match.
-    reload(&engine, &(config(renames).split("bridges:").next().unwrap().to_owned() + "bridges: []")).unwrap();
-    wait_until("the deletion", || capture(&mut engine.command(&["subscriptions", "delete", "out"])).is_ok());
-    reload(&engine, &with_filter("filter: new")).unwrap();
-    publish_to(&engine, [("new".to_owned(), "again".into())]);
-    wait_until("the new bridge", || text(&dir, "out").ends_with("again\n"));
-    exclude(10, 10);
+    send(0);
+    start("a/#", "where: n == 1, start: latest").kill();
+    wait_until("the disconnection", || engine.ask(&["subscriptions", "list", "--json"]).contains(r#""members": 0"#));
+    send(1);
+    let _gateway = start("b/#", "where: n == 2");
+    send(2);
+    wait_until("the last line", || text(&dir, "out").contains(&line("b/x", 2, 2)));
+    assert_eq!(Vec::from_iter(text(&dir, "out").lines()), [line("a/x", 1, 1), line("b/x", 2, 2)]);
     engine.drain().assert_balanced();
 }
 

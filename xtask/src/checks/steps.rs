@@ -183,10 +183,10 @@ fn doctests(context: &Context) -> Result<Outcome> {
 }
 
 fn restarts(context: &Context) -> Result<Outcome> {
-    const TARGETS: &[&str] = &["--test", "engine"];
+    const TARGETS: &[&str] = &["--test", "engine", "--test", "gateway"];
     build(context, &[TARGETS, &["--examples"]].concat())?;
     let environment = &[("EVENTSTREAM_TEST_FULL", "1")];
-    Selection { filters: &["restarts::"], environment, ..selection(context, TARGETS) }.run()
+    Selection { filters: &["restarts::", "one_file::edits::"], environment, ..selection(context, TARGETS) }.run()
 }
 
 fn shards(context: &Context) -> Result<Outcome> {

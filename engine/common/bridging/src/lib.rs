@@ -56,7 +56,7 @@ pub struct Request {
 pub struct BridgePlan {
     /// The name as it is written, with any variables.
     pub name: String,
-    /// The Unix time at which its filter and stream were set, and the filter before that.
+    /// The Unix time at which its filter, stream or `where` last changed, and the filter before that.
     pub since_ns: u64,
     pub former_filter: Option<String>,
     /// The latest filters that its group has had in this node's file.
@@ -152,6 +152,8 @@ pub struct BridgeOutline {
     pub time_zone: Option<String>,
     /// Whether it writes files in one of syslog's formats.
     pub writes_syslog_lines: bool,
+    /// Whether it relays syslog, and has not chosen a form for decoded records with the target's `raw`.
+    pub relays_original: bool,
     /// Each key that refers to fields.
     pub uses: Vec<(String, FieldUse)>,
 }

@@ -156,9 +156,15 @@ pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined, brid
         log: Option<&'a str>,
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         bridge_reports: bool,
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        selections: &'a [super::durable::EarlierSelection],
     }
-    let super::durable::Joined { stream, left_out, log } = joined;
-    control(out, control::OK.as_bytes(), &Joined { sub, stream, left_out, log: log.as_deref(), bridge_reports });
+    let super::durable::Joined { stream, left_out, log, selections } = joined;
+    control(
+        out,
+        control::OK.as_bytes(),
+        &Joined { sub, stream, left_out, log: log.as_deref(), bridge_reports, selections },
+    );
 }
 
 /// Appends the first offset and the log id of each range of a subscription's stream.

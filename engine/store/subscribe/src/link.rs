@@ -15,7 +15,7 @@ use eventstream_core::runtime::waker::Waker;
 use eventstream_protocol::control::SEARCH_SUB;
 
 use super::client_request::{ClientRequest, Notices};
-use super::durable::{Listed, NameKind};
+use super::durable::{BridgeEdit, Listed, NameKind, Offsets};
 use super::frames::Refusal;
 use super::request::{Refused, Request};
 use super::write_lock::WriteLock;
@@ -79,6 +79,9 @@ pub enum NameCommand {
     List(Sender<Vec<Listed>>),
     SaveReplicated(Sender<Result<(), String>>),
     Reserve { groups: Vec<String>, holder: u64 },
+    RecordEdits { edits: Vec<BridgeEdit>, at_startup: bool, answer: Sender<Result<Offsets, String>> },
+    UndoEdits,
+    EndOverlaps,
     Delete { kind: Option<NameKind>, name: String, answer: Sender<Result<NameKind, String>> },
 }
 
@@ -108,7 +111,19 @@ impl NameControl {
     /// Reserves the groups of the bridges in the engine's file for the gateway with the number `holder`. This applies to
     /// all later requests.
     pub fn reserve(&self, groups: Vec<String>, holder: u64) {
-        self.0.send_surely(Message::Names(NameCommand::Reserve { groups, holder }));
+        self.send(NameCommand::Reserve { groups, holder });
+    }
+
+    /// Durably records a boundary for each bridge whose selection has changed, and returns its offsets. Even after an
+    /// error, the edits apply until they are undone.
+    pub fn record_edits(&self, edits: Vec<BridgeEdit>, at_startup: bool) -> Result<Offsets, String> {
+        let (answer, reply) = channel();
+        self.send(NameCommand::RecordEdits { edits, at_startup, answer });
+        reply.recv_timeout(REPLY_TIMEOUT).map_err(|_| "the disk is not responding")?
+    }
+
+    pub fn send(&self, command: NameCommand) {
+        self.0.send_surely(Message::Names(command));
     }
 
     /// Waits until a majority has the positions in the replicated stream, if this node is the leader.

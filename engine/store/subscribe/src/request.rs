@@ -78,11 +78,15 @@ pub struct BridgeClaim {
     pub holder: Option<u64>,
     /// Requests only the replicated stream, or all other streams.
     pub replicated: Option<bool>,
-    /// The UNIX time at which the filter was set, and the filter before that.
+    /// The UNIX time at which the selection was set, and the previous filter.
     pub since_ns: Option<u64>,
     pub former_filter: Option<String>,
     /// The latest filters that its group has had in this node's file.
     pub known_filters: Vec<String>,
+    /// Its `where`, unless the engine evaluates that. It is empty if the bridge has none.
+    pub condition: Option<String>,
+    /// Whether it applies the `selections` in the response.
+    pub knows_boundaries: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

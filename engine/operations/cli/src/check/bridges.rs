@@ -57,8 +57,9 @@ pub fn warnings(config: &Config, path: &Path, review: &Review) -> Vec<String> {
 }
 
 /// Returns the warning for a bridge whose filter matches no known topic.
-pub fn unfed_warning(config: &Config, bridge: &BridgeOutline) -> Option<String> {
-    fields::feeds_of(config, &Feed::all(config), bridge).err()
+pub fn unfed_warning(config: &Config, name: &str, filter: &str) -> Option<String> {
+    let bridge = BridgeOutline { name: name.to_owned(), filter: filter.to_owned(), ..BridgeOutline::default() };
+    fields::feeds_of(config, &Feed::all(config), &bridge).err()
 }
 
 /// Returns the warning for a bridge without `stream`, if another one sends one of its streams to the same target.

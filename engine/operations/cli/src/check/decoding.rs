@@ -1,18 +1,80 @@
-//! Warns where an input's syslog decoder changes the times or lines that a bridge writes.
+//! Warns where an input's decoder, or the lack of one, changes the syslog messages that a bridge selects or writes.
 
 use eventstream_bridging::{BridgeOutline, FieldUse};
 use eventstream_config::TimeZone;
 use eventstream_core::runtime::clock::unix_now;
+use eventstream_record::PayloadFilter;
+use eventstream_record::template::{Placeholder, Source, SyslogPart};
 
+use super::distinct;
 use super::feeds::Feed;
 
-/// The names whose values can differ between a message and its decoded fields.
-const SPLIT_NAMES: [&str; 4] = ["syslog.host", "syslog.tag", "syslog.program", "syslog.message"];
-
 pub fn warnings(feeds: &[Feed<'_>], bridge: &BridgeOutline) -> Vec<String> {
-    let decoded = feeds.iter().filter(|feed| feed.is_syslog && feed.is_stored && feed.reaches(&bridge.filter));
-    let problems = decoded.flat_map(|feed| [other_zone(feed, bridge), other_line(feed, bridge)]).flatten();
-    problems.map(|problem| format!("bridge {}: {problem}", bridge.name)).collect()
+    let mut problems = Vec::new();
+    for feed in feeds.iter().filter(|feed| feed.is_stored && feed.reaches(&bridge.filter)) {
+        if feed.is_syslog {
+            let checks = [other_zone, other_line, other_values, other_header];
+            problems.extend(checks.iter().filter_map(|check| check(feed, bridge)));
+        } else {
+            problems.extend(missing_values(feed, bridge));
+        }
+    }
+    problems.iter().map(|problem| format!("bridge {}: {problem}", bridge.name)).collect()
+}
+
+/// Lists the keys that read certain `syslog.*` values, if there are any.
+fn keys_reading(bridge: &BridgeOutline, is_wanted: fn(&SyslogPart) -> bool) -> Option<String> {
+    let names = |usage: &FieldUse| match usage {
+        FieldUse::Condition(text) => {
+            PayloadFilter::new(text).iter().flat_map(|it| it.tested_fields()).map(|(_, name)| name).collect()
+        }
+        FieldUse::Placeholder(text) => Placeholder::parse(text).unwrap_or_default().names,
+        FieldUse::Name(name) => vec![name.clone()],
+        FieldUse::OriginalText | FieldUse::OriginalPayload => Vec::new(),
+    };
+    let reads = |name: &String| matches!(Source::parse(name), Ok(Source::Syslog(part)) if is_wanted(&part));
+    let keys = distinct(bridge.uses.iter().filter(|(_, it)| names(it).iter().any(reads)).map(|(key, _)| key.as_str()));
+    (!keys.is_empty()).then(|| keys.join(", "))
+}
+
+fn missing_values(feed: &Feed<'_>, bridge: &BridgeOutline) -> Option<String> {
+    let input = &feed.input.name;
+    if feed.input.decoding.as_ref().is_some_and(|decoding| decoding.is_text) && feed.topic == feed.input.topic.as_str()
+    {
+        let keys = keys_reading(bridge, |_| true)?;
+        return Some(format!("{keys}: input {input} has `decode: text`, so its records have no `syslog.*` values"));
+    }
+    let keys = keys_reading(bridge, |part| *part == SyslogPart::Host)?;
+    (feed.schema.is_none() && !feed.has_sender_in_topic()).then(|| {
+        format!(
+            "{keys}: `syslog.host` is `-` for all devices that send no host name, because input {input} does not store \
+             their address; make {{source}} a level of its topic"
+        )
+    })
+}
+
+/// Even the priority differs, if it is malformed.
+fn other_values(feed: &Feed<'_>, bridge: &BridgeOutline) -> Option<String> {
+    let keys = keys_reading(bridge, |part| *part != SyslogPart::Sender).filter(|_| !feed.has_field("raw"))?;
+    Some(format!(
+        "{keys}: input {} does not keep the original text, so the `syslog.*` values come from its fields, and can be \
+         absent or differ from those without `decode`; set `raw: true` there, or use the decoder's fields",
+        feed.input.name
+    ))
+}
+
+fn other_header(feed: &Feed<'_>, bridge: &BridgeOutline) -> Option<String> {
+    let mut text = bridge.uses.iter().filter(|(key, _)| key == "shape.text").peekable();
+    let is_json = |name: &str| name == "payload" || (name.starts_with("raw|") && !feed.has_field("raw"));
+    let is_rebuilt =
+        text.peek().is_none() || text.any(|(_, it)| matches!(it, FieldUse::Placeholder(name) if is_json(name)));
+    (bridge.relays_original && is_rebuilt).then(|| {
+        format!(
+            "target.syslog: input {} decodes its messages, so the receiver gets new headers. For the original text, set \
+             `raw: true` on the input, and `shape: {{text: '{{raw}}'}}` here; for RFC 5424, set `raw: false` on the target",
+            feed.input.name
+        )
+    })
 }
 
 /// Returns whether `holds` is true for any placeholder or condition of a file target.
@@ -48,10 +110,8 @@ fn other_line(feed: &Feed<'_>, bridge: &BridgeOutline) -> Option<String> {
              `{{raw|payload}}`, or use `format: json`"
         ));
     }
-    let needs_raw =
-        bridge.writes_syslog_lines || files_use(bridge, |text| SPLIT_NAMES.iter().any(|it| text.contains(it)));
     let is_reported = bridge.uses.iter().any(|(_, usage)| matches!(usage, FieldUse::OriginalText));
-    (needs_raw && !is_reported && !feed.has_field("raw")).then(|| {
+    (bridge.writes_syslog_lines && !is_reported && !feed.has_field("raw")).then(|| {
         format!(
             "target.file: input {input} does not keep the original text, so lines are rebuilt from its fields, and can \
              differ from those without `decode`; set `raw: true` there"

@@ -17,6 +17,9 @@ const ANY: char = '\u{2}';
 const ROW_FIELDS: [&str; 8] =
     ["start", "end", "partial", "lossless", "other", "error_bound", "whole_start", "whole_end"];
 
+/// The port of a feed's input with the kind of its events, which outlast a rename, and its topic.
+pub type FeedId = ((u16, String), String);
+
 pub struct Feed<'a> {
     pub input: &'a Input,
     pub description: String,
@@ -75,6 +78,11 @@ impl<'a> Feed<'a> {
             }
         }
         feeds
+    }
+
+    pub fn id(&self) -> FeedId {
+        let kind = if self.topic == self.input.topic.as_str() { "" } else { &self.description };
+        ((self.input.port(), kind.to_owned()), self.pattern.clone())
     }
 
     /// Returns whether some of its topics can match a filter.

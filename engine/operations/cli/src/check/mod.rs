@@ -2,7 +2,7 @@
 
 pub mod bridges;
 mod decoding;
-mod feeds;
+pub mod feeds;
 mod fields;
 mod host;
 pub mod retention;

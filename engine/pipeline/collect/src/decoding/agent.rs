@@ -53,6 +53,7 @@ impl AgentDecoders {
     #[cold]
     fn add(&mut self, input: &Arc<InputDecoder>) -> Option<usize> {
         let (hub, exchange) = (input.hub.upgrade()?, Arc::new(Exchange::new()));
+        lock(&hub.open_decoders).push(input.clone());
         lock(&hub.new_exchanges).push((input.clone(), exchange.clone()));
         hub.wake_thread();
         let mut processor = Processor::new(&input.plan, &input.state.exporters)

@@ -205,6 +205,7 @@ impl Merging {
                 self.publish(decoder, index, Window { end_ns, is_partial: true, ..window }, true);
             }
             let OpenWindows { input, mut windows, .. } = self.decoders.remove(decoder);
+            lock(&self.hub.open_decoders).retain(|open| !Arc::ptr_eq(open, &input));
             if input.plan.aggregations().last().is_some_and(|last| last.is_statsd()) {
                 *lock(&input.state.gauges) = windows.pop().map(|(_, merger)| merger.into_gauges()).unwrap_or_default();
             }

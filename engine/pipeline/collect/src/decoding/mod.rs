@@ -62,6 +62,8 @@ pub struct DecodingHub {
     inputs: Mutex<Vec<Arc<DecodingState>>>,
     /// The exchanges that the `summaries` thread has not picked up yet.
     new_exchanges: Mutex<Vec<(Arc<InputDecoder>, Arc<Exchange>)>>,
+    /// The decoders whose last windows have not been published.
+    open_decoders: Mutex<Vec<Arc<InputDecoder>>>,
     last_windows: Mutex<Vec<Arc<LastWindow>>>,
     statsd_page: StatsdPage,
     thread: OnceLock<std::thread::Thread>,
@@ -145,6 +147,7 @@ impl DecodingHub {
             alerts: alerts::Alerts::default(),
             inputs: Mutex::default(),
             new_exchanges: Mutex::default(),
+            open_decoders: Mutex::default(),
             last_windows: Mutex::default(),
             statsd_page: StatsdPage::default(),
             thread: OnceLock::new(),
@@ -244,6 +247,15 @@ impl DecodingHub {
     fn accepting_since_ns(&self) -> i64 {
         let is_paused = self.paused_ns.load(Ordering::Relaxed) < i64::MAX;
         if is_paused { i64::MAX } else { self.resumed_ns.load(Ordering::Relaxed) }
+    }
+
+    /// Returns whether rows of closed windows, or of retired decoders, have yet to become events.
+    pub fn has_unpublished_rows(&self) -> bool {
+        let is_closing = lock(&self.open_decoders).iter().any(|decoder| decoder.is_retired(self));
+        if is_closing {
+            self.wake_thread();
+        }
+        is_closing || !self.outbox.is_empty()
     }
 
     /// Returns the number of records that the current inputs have shed.

@@ -375,6 +375,12 @@ impl DeliveryAgent {
                 _ = answer.send(self.durable.save_shared().map_err(|it| it.to_string()))
             }
             NameCommand::Reserve { groups, holder } => self.durable.reserve(groups, holder, self.now),
+            NameCommand::RecordEdits { edits, at_startup, answer } => {
+                let ends = self.spec.streams.ends(at_startup);
+                _ = answer.send(self.durable.record_edits(edits, &ends).map(|()| ends));
+            }
+            NameCommand::UndoEdits => self.durable.undo_edits(),
+            NameCommand::EndOverlaps => self.durable.end_overlaps(&self.spec.streams.ends(false)),
             NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name)),
         }
     }

@@ -9,6 +9,7 @@ use eventstream_storage::log::{Gap, Item, Position, Reader, Start, Truncated, Vi
 
 use super::joining::Joining;
 use super::pending::PendingDeliveries;
+use super::selecting::Selections;
 use super::store::{NameKind, Saved};
 use super::{Listed, truncated, unreadable};
 use crate::filter::MeteredFilter;
@@ -61,9 +62,22 @@ pub(super) struct Consumer {
     pub moved: Option<MovedTopics>,
     /// The offset at which the consumer started, if a member created it in this run.
     pub created_at: Option<u64>,
+    pub selections: Selections,
+    /// The boundary of an edit that the current members do not know.
+    pub paused_at: Option<u64>,
 }
 
 impl Consumer {
+    pub fn is_before_boundary(&self) -> bool {
+        self.pending.next() < self.selections.boundary
+    }
+
+    /// Returns a reader of the new records.
+    pub fn open_reader(&self, view: &Arc<View>) -> Result<Reader, Truncated> {
+        let filter = (!self.is_before_boundary()).then(|| self.filter.clone());
+        view.reader(Start::At(view.position(self.pending.next())), filter)
+    }
+
     pub fn tag(&self) -> StreamTag {
         self.moved.as_ref().map_or(StreamTag(0), |moved| moved.tag)
     }
@@ -132,6 +146,8 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         line: Vec::new(),
         moved: None,
         created_at: Some(next),
+        selections: Selections::default(),
+        paused_at: None,
         is_dirty: true,
     }
 }
@@ -175,6 +191,8 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         line,
         moved: None,
         created_at: None,
+        selections: Selections::default(),
+        paused_at: None,
         is_dirty: true,
     })
 }
@@ -218,6 +236,6 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
         bridges: Vec::new(),
         is_of_bridge: false,
         has_rival: false,
-        excluded: (0, 0),
+        excluded: consumer.selections.excluded(),
     }
 }

@@ -59,7 +59,7 @@ impl DurableConsumers {
         self.serve_followers(streams, context, &mut tally);
         self.send(streams, context, &mut tally);
         self.schedule.settle(&mut self.consumers);
-        self.has_more |= self.exclusions.step() || tally.has_more;
+        self.has_more |= tally.has_more;
         (tally.records, tally.failed)
     }
 

@@ -18,7 +18,7 @@ use crate::filter::MeteredFilter;
 use crate::frames::{self, GapNotice};
 use crate::link::ConnectionKey;
 use crate::reader_budget::ReaderBudget;
-use crate::reading::{body, is_selected, is_wanted, origin};
+use crate::reading::{body, is_selected, origin};
 
 /// Maximum number of records scanned per cycle, whether or not they match the consumer.
 pub(super) const CYCLE_RECORDS: u64 = 4_096;
@@ -118,6 +118,8 @@ impl Consumer {
     /// pause.
     pub fn may_share_reader(&self) -> bool {
         self.payload_filter.is_none()
+            && self.paused_at.is_none()
+            && !self.is_before_boundary()
             && self.pending.may_read()
             && !self.pending.has_ready()
             && self.pending.next_to_dead_letter().is_none()
@@ -140,8 +142,8 @@ impl Consumer {
             match fetch(&mut self.again, view, offset)? {
                 // A bridge's filters can change while its records wait.
                 Fetched::Record(record)
-                    if !self.filter.matches(record.event().topic_bytes())
-                        || !is_wanted(&record, self.classes, &mut self.compiled_filter) =>
+                    if !self.selections.has_topic(&record, &self.filter, &self.name, self.is_shared)
+                        || !self.selections.is_wanted(&record, self.classes, &mut self.compiled_filter) =>
                 {
                     self.pending.end(offset);
                 }
@@ -165,6 +167,7 @@ impl Consumer {
         context: &mut DeliveryContext<'_>,
     ) -> Result<Stepped, StorageError> {
         let (mut passed, mut records) = (0, 0);
+        let end = end.min(self.paused_at.unwrap_or(u64::MAX));
         while self.pending.may_read() {
             let Some(reader) = self.reader.as_mut().filter(|reader| reader.offset() < end) else { break };
             if passed >= CYCLE_RECORDS {
@@ -174,11 +177,17 @@ impl Consumer {
                 break;
             }
             let before = reader.offset();
+            let is_unfiltered = before < self.selections.boundary;
             let (mut gap, mut found) = (None, true);
             // Also bound the number of non-matching records that one call skips.
             match reader.read_before(end.min(before + CYCLE_RECORDS - passed))? {
                 Some(Item::Record(record)) if !is_selected(&record, self.moved.as_ref()) => {}
-                Some(Item::Record(record)) if is_wanted(&record, self.classes, &mut self.compiled_filter) => {
+                Some(Item::Record(record))
+                    if is_unfiltered
+                        && !self.selections.has_topic(&record, &self.filter, &self.name, self.is_shared) => {}
+                Some(Item::Record(record))
+                    if self.selections.is_wanted(&record, self.classes, &mut self.compiled_filter) =>
+                {
                     records += 1;
                     deliver_new(&mut self.pending, &record, context);
                 }
@@ -189,6 +198,9 @@ impl Consumer {
             let after = reader.offset();
             if !found && after == before {
                 break;
+            }
+            if is_unfiltered && after >= self.selections.boundary {
+                *reader = reader.fork(after, self.filter.clone());
             }
             self.pending.set_next(after);
             self.is_dirty |= after > before;
@@ -240,9 +252,7 @@ impl Consumer {
         if gap.until > self.pending.next() {
             // The gap also covers the next new records, so skip past it and report it only once.
             self.pending.set_next(gap.until);
-            let position = view.position(gap.until);
-            let filter = Some(self.filter.clone());
-            self.reader = self.reader.take().and_then(|_| view.reader(Start::At(position), filter).ok());
+            self.reader = self.reader.take().and_then(|_| self.open_reader(view).ok());
         }
         self.send(context);
         self.push_gap_notice(view.last_epoch(), gap, context);

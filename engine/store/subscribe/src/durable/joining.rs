@@ -1,8 +1,9 @@
 //! Adds a member to a durable subscription or consumer group, creating it if the name is new.
 
+use std::ops::Range;
+
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, Counters};
-use eventstream_storage::log::Start;
 
 use super::consumer::Consumer;
 use super::pending::{Key, Member};
@@ -36,7 +37,11 @@ pub struct Joined {
     pub left_out: Vec<String>,
     /// The ID of the cluster's log, if the stream is replicated.
     pub log: Option<String>,
+    pub selections: Vec<EarlierSelection>,
 }
+
+/// Offsets from before a bridge's last edit, with their filter, if they have one, and their `where`, if it is known.
+pub type EarlierSelection = (Range<u64>, Option<String>, Option<String>);
 
 impl Joining<'_> {
     pub(super) const fn kind(&self) -> NameKind {
@@ -116,7 +121,7 @@ impl DurableConsumers {
         }
         let is_replicated = streams.find(stream).is_some_and(|index| streams.is_replicated(index));
         let log = self.cluster.as_ref().filter(|_| is_replicated).and_then(Cluster::identity);
-        Joined { stream: stream.to_owned(), left_out, log }
+        Joined { stream: stream.to_owned(), left_out, log, selections: Vec::new() }
     }
 
     /// Returns the ID of the requested consumer, if it exists.
@@ -183,12 +188,14 @@ impl DurableConsumers {
             None => {
                 self.check_limits(joining, counters)?;
                 let (index, view) = found.ok_or(missing)?;
-                let next = joining.first_offset(index)?;
-                self.create_with_history(joining, (view, next), &earlier, now)?
+                let next = self.first_offset(joining, index)?;
+                let id = self.create_with_history(joining, (view, next), &earlier, now)?;
+                self.apply_periods(id, joining).map(|()| id)?
             }
         };
         let mut joined = self.describe(streams, &self.consumers[&id].stream, asked);
         for part in self.parts_to_join(id, asked, streams) {
+            self.select_earlier(part, joining, &mut joined);
             self.join_part(part, key, joining)?;
             joined.left_out.retain(|stream| !self.consumers[&part].reads_all_of(stream, streams));
         }
@@ -222,8 +229,7 @@ impl DurableConsumers {
         let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(()) };
         if consumer.pending.members().is_empty() {
             if let Some(view) = streams.named(&consumer.stream).filter(|_| consumer.moved.is_none()) {
-                let start = Start::At(view.position(consumer.pending.next()));
-                consumer.reader = Some(view.reader(start, Some(consumer.filter.clone())).map_err(truncated)?);
+                consumer.reader = Some(consumer.open_reader(view).map_err(truncated)?);
             }
             consumer.compiled_filter = joining.filter.cloned();
             self.shared_readers.matcher.add(&consumer.filter, id);

@@ -48,7 +48,7 @@ pub struct Listed {
     /// Whether a separate gateway keeps requesting this name, which belongs to a bridge in the engine's file.
     #[serde(skip)]
     pub has_rival: bool,
-    /// Number of undelivered records that edits of a bridge's filter have excluded: in this run, and in the last hour.
+    /// Number of replicated records that edits of a bridge's filter have excluded: in all, and recently.
     #[serde(skip)]
     pub excluded: (u64, u64),
 }
@@ -60,6 +60,7 @@ impl Listed {
             std::mem::swap(self, &mut other);
         }
         self.lag = self.lag.map(|lag| lag + other.lag.unwrap_or(0));
+        self.excluded = self.excluded.max(other.excluded);
         self.in_flight += other.in_flight;
         self.late_members = self.late_members.max(other.late_members);
         self.bridges.append(&mut other.bridges);
@@ -73,7 +74,6 @@ impl DurableConsumers {
             bridges: self.bridges.range((id, (0, 0))..(id + 1, (0, 0))).map(|(_, it)| it.clone()).collect(),
             is_of_bridge: self.is_of_bridge(&self.consumers[&id]),
             has_rival: self.holders.has_rival(&self.consumers[&id].name),
-            excluded: self.exclusions.counts(&self.consumers[&id].name),
             ..self.list_one(id, streams)
         };
         let twins = Vec::from_iter(self.twins());

@@ -12,6 +12,7 @@
 //!   schedule       tracks which consumers have work to do
 //!   cycle          serves those consumers once per duty cycle
 //!   delivery       reads the log and delivers records to members
+//!   selecting      applies a bridge's earlier filters to the records from before its edits
 //!   shared_reader  reads the log once for all consumers at the same offset
 //!   following      extends consumers to the streams that their topics have moved to
 //!   returning      replays dead letters to their groups
@@ -40,6 +41,7 @@ mod owners;
 mod pending;
 mod returning;
 mod schedule;
+mod selecting;
 mod shared;
 mod shared_reader;
 mod store;
@@ -54,11 +56,11 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::BridgeReport;
 use eventstream_storage::log::{Position, Truncated};
 use eventstream_storage::{ConsumerLetters, StorageError, TopicFilter};
-pub use following::SavedLayouts;
-use following::{Exclusions, Following};
+use following::Following;
+pub use following::{BridgeEdit, BridgeSelection, Offsets, SavedLayouts};
 pub(super) use following::{NO_TOPICS, STANDBY};
 use holders::Holders;
-pub(super) use joining::{IN_USE, Joined, Joining};
+pub(super) use joining::{EarlierSelection, IN_USE, Joined, Joining};
 use keys::EventKeys;
 pub use listing::Listed;
 pub use pending::Key;
@@ -118,7 +120,6 @@ pub struct DurableConsumers {
     returned: Vec<u32>,
     to_leader: ToLeader,
     following: Following,
-    exclusions: Exclusions,
     /// Whether a failed save has been logged and saving has not succeeded since.
     is_failing: bool,
     has_more: bool,
@@ -169,7 +170,6 @@ impl DurableConsumers {
             returned: Vec::new(),
             to_leader: ToLeader::default(),
             following: Following::default(),
-            exclusions: Exclusions::default(),
             is_failing: false,
             has_more: false,
         };
@@ -260,6 +260,7 @@ impl DurableConsumers {
         consumer.is_dirty = true;
         if consumer.pending.members().is_empty() {
             (consumer.reader, consumer.again, consumer.compiled_filter) = (None, None, None);
+            consumer.paused_at = None;
             self.shared_readers.matcher.remove(&consumer.filter, id);
         }
         self.remove_member_keys(key, id);
@@ -459,7 +460,7 @@ impl DurableConsumers {
         }
         self.ids.remove(&name_of(&consumer));
         self.remove_follower(id);
-        self.exclusions.remove(name);
+        self.remove_boundaries(name);
         Ok(())
     }
 }

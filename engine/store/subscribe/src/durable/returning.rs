@@ -55,7 +55,7 @@ impl DurableConsumers {
             let Some(consumer) = self.consumers.get_mut(&id) else { return false };
             let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { return false };
             let end = consumer.pending.next().min(view.end_offset());
-            let found = find(letter, view, Some(consumer.filter.clone()), end);
+            let found = find(letter, view, (consumer.selections.boundary == 0).then(|| consumer.filter.clone()), end);
             match found.map(|offsets| offsets.into_iter().find(|offset| !consumer.pending.is_open(*offset))) {
                 Ok(Some(offset)) => {
                     consumer.pending.reopen(offset);

@@ -7,7 +7,7 @@
 //!   subscriptions/added           consumers created since the last save, so that creating one appends only a line
 //!   subscriptions/owners          one line for each consumer that a user has created
 //!   subscriptions/filters         one line for each consumer that has a `where` filter
-//!   subscriptions/moves           the streams' topics, and the positions in streams that consumers have followed
+//!   subscriptions/moves           the streams' topics, the positions in followed streams, and the bridges' boundaries
 //!   subscriptions/moves-unsaved   an empty file that exists while `moves` lacks a change of the streams
 //!   subscriptions/damaged-N       a copy of a positions file that had a corrupt line
 //! ```

@@ -1,10 +1,12 @@
 //! Lets the bridges deliver the events that arrived before a shutdown. Any others wait in the log for the next run.
+//! It does the same before a reload removes a bridge, or changes its filter of replicated topics.
 
 use std::time::{Duration, Instant};
 
 use eventstream_control::engine::Control;
 use eventstream_subscribe::Listed;
 
+use super::edits::Change;
 use super::gateway::Gateway;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,6 +39,19 @@ pub fn wait(gateway: &mut Gateway, control: &Control) {
     };
     let timeout = deadline.saturating_duration_since(Instant::now());
     gateway.wait(control, timeout, |gateway| !healthy_groups(gateway, control).iter().any(is_behind));
+}
+
+/// Waits until the healthy bridges have reached the boundary, if they cannot deliver the earlier events afterwards.
+pub fn reach_boundary(gateway: &mut Gateway, control: &Control, Change { roster, previous, boundary, .. }: &Change) {
+    let ending = Vec::from_iter(previous.bridges.iter().filter(|old| {
+        roster.find(&old.group).is_none_or(|new| new.selection != old.selection && control.cluster().is_ok())
+    }));
+    let is_behind = |group: &Listed| {
+        ending.iter().any(|old| old.resolved_group() == group.name)
+            && (group.in_flight == 0 || Duration::from_millis(group.hold_ms) < TIMEOUT)
+            && boundary.as_ref().and_then(|ends| ends.get(&group.stream)) > Some(&group.position.offset)
+    };
+    gateway.wait(control, TIMEOUT, |it| ending.is_empty() || !healthy_groups(it, control).iter().any(is_behind));
 }
 
 fn healthy_groups(gateway: &Gateway, control: &Control) -> Vec<Listed> {

@@ -4,6 +4,8 @@
 //!
 //! ```text
 //!   roster   finds the bridges that were edited or renamed
+//!   edits    has the engine record where their selections change
+//!   mistakes refuses or warns about edits that would skip or repeat events
 //!   gateway  has the running gateway check and apply a reload, and collects its states
 //!   child    runs it as a child process
 //!   service  reaches it as a service
@@ -15,7 +17,9 @@
 
 mod catch_up;
 mod child;
+mod edits;
 mod gateway;
+mod mistakes;
 mod roster;
 mod service;
 
@@ -24,27 +28,28 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use eventstream_bridging::{BridgeState, Notice, Request, Review, Task};
-use eventstream_config::Config;
-use eventstream_control::engine::Control;
+use eventstream_config::{Config, refused_file};
+use eventstream_control::engine::{Control, LogBarrier};
 use eventstream_control::health::OwnBridge;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_core::runtime::lock;
 use eventstream_metrics::{BridgeReport, filled};
 use eventstream_server::publish::own_address;
+use eventstream_subscribe::NameCommand;
 use nix::unistd::{Gid, getegid, geteuid, getgroups, setgroups};
 use tokio::sync::Notify;
 
+use self::edits::Change;
 use self::gateway::{Gateway, STEP_INTERVAL};
 use self::roster::{Roster, RosterEntry};
 use self::service::ServiceGateway;
 use super::LOG_TARGET;
-use crate::check::bridges::{overlap_warning, request, review, unfed_warning, warnings};
+use crate::check::bridges::{overlap_warning, request, review, warnings};
 
 const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
 /// Time between attempts to write the roster or the notice.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for an edited bridge to finish its last batch and subscribe again.
-const EDIT_TIMEOUT: Duration = Duration::from_secs(5);
+const OVERLAP: &str = "the edited bridges wait until the events of the previous inputs are logged";
 const UNCHECKED: &str = "the bridges are unchecked, because no gateway has responded; see `eventstream status`";
 
 #[derive(Clone)]
@@ -62,6 +67,10 @@ struct BridgeSupervisor {
     /// `None` until the data directory belongs to this process.
     roster: Option<Roster>,
     is_roster_unsaved: bool,
+    /// The change at startup, until the engine serves.
+    first_change: Change,
+    /// Set while the previous selections still apply to new records.
+    overlap: Option<LogBarrier>,
     /// The time of the next attempt, if the roster or the notice could not be written.
     retry_at: Option<Instant>,
     is_serving: bool,
@@ -93,6 +102,18 @@ impl Bridges {
         Ok(Self(Arc::new(Mutex::new(supervisor))))
     }
 
+    /// Records the edits since the last run, which apply from the first event of this one.
+    pub fn record_edits(&self, control: &Control) {
+        let supervisor = &mut *lock(&self.0);
+        let config = control.config();
+        let review = supervisor.gateway.service.is_none().then_some(&supervisor.review);
+        let mut change = supervisor.compare(control, &config, supervisor.accepted.as_ref(), review);
+        supervisor.overlap = None;
+        let error = supervisor.record(control, None, &config, &mut change).err();
+        change.warnings.extend(error);
+        supervisor.first_change = change;
+    }
+
     /// Keeps other gateways from the bridges' groups. Call this before clients are admitted.
     pub fn reserve(&self, control: &Control) {
         lock(&self.0).reserve_reviewed(control);
@@ -103,11 +124,16 @@ impl Bridges {
         let (this, mut supervisor) = (self.clone(), lock(&self.0));
         supervisor.is_serving = true;
         supervisor.gateway.service.iter_mut().for_each(ServiceGateway::listen);
-        supervisor.apply(&control, false);
+        let change = std::mem::take(&mut supervisor.first_change);
+        supervisor.apply(&control, None, change, false);
         let changed = supervisor.changed.clone();
         async move {
             loop {
-                if this.0.try_lock().is_ok_and(|it| it.gateway.is_idle() && it.retry_at.is_none()) {
+                if this
+                    .0
+                    .try_lock()
+                    .is_ok_and(|it| it.gateway.is_idle() && it.retry_at.is_none() && it.overlap.is_none())
+                {
                     changed.notified().await;
                 }
                 let (this, control) = (this.clone(), control.clone());
@@ -121,9 +147,6 @@ impl Bridges {
     pub fn reload(&self, control: &Control, config: Config) -> Result<Vec<String>, String> {
         let (supervisor, running) = (&mut *lock(&self.0), control.config());
         let is_changed = (&running.bridges, &running.gateway) != (&config.bridges, &config.gateway);
-        if is_changed {
-            supervisor.finish_edits(control);
-        }
         let (mut request, mut reviewed, mut has_checked) = (supervisor.request(&config)?, None, false);
         if let Some(request) = &mut request {
             if let Some(accepted) = supervisor.accepted.as_ref().filter(|_| !is_changed) {
@@ -143,7 +166,6 @@ impl Bridges {
                 mistake.filter(|_| is_changed).cloned().map_or(Ok(()), Err)?;
             }
         }
-        reviewed.iter().try_for_each(|review| supervisor.protect_backlogs(&running, &config, review))?;
         if let Some(review) = &reviewed {
             let old = &supervisor.review.bridges;
             let mut edited = review
@@ -154,12 +176,26 @@ impl Bridges {
         }
         let is_unchecked =
             request.is_some() && !has_checked && (supervisor.gateway.is_expected() || reviewed.is_none());
-        let mut restart_keys = control.reload_from_file(config).map_err(|error| error.to_string())?;
+        refused_file(&running, &config).map_or(Ok(()), Err)?;
+        let mut change = Change::default();
+        let reloaded = control.reload_after(config, &mut |config| {
+            let review = reviewed.as_ref().filter(|_| has_checked || supervisor.gateway.service.is_none());
+            change = supervisor.compare(control, config, request.as_ref(), review);
+            mistakes::check_filters(config, &change)?;
+            supervisor.record(control, Some(&running), config, &mut change)
+        });
+        if let Some(names) = control.names().filter(|_| reloaded.is_err() && change.boundary.is_some()) {
+            names.send(NameCommand::UndoEdits);
+        }
+        let mut restart_keys = reloaded.map_err(|error| error.to_string())?;
+        supervisor.end_overlap(control);
+        change.warnings.extend(supervisor.overlap.as_ref().map(|_| OVERLAP.to_owned()));
+        catch_up::reach_boundary(&mut supervisor.gateway, control, &change);
         (supervisor.accepted, supervisor.review) = (request, reviewed.unwrap_or_default());
         supervisor.review.warnings.extend(is_unchecked.then(|| UNCHECKED.to_owned()));
         if supervisor.is_serving {
             supervisor.reserve_reviewed(control);
-            supervisor.apply(control, has_checked);
+            supervisor.apply(control, Some(&running), change, has_checked);
         }
         restart_keys
             .extend((!supervisor.missing_groups().is_empty()).then(|| "bridges[].target.file.group".to_owned()));
@@ -200,37 +236,6 @@ impl BridgeSupervisor {
         }))
     }
 
-    /// Lets the last reload's filters take effect, because the events that only they match would otherwise be skipped.
-    fn finish_edits(&mut self, control: &Control) {
-        let (Some(roster), Some(names)) = (&self.roster, control.names()) else { return };
-        self.gateway.wait(control, EDIT_TIMEOUT, |gateway| {
-            let is_stuck =
-                |it: &BridgeState| matches!(it.report["state"].as_str(), Some("down" | "waiting" | "standby"));
-            let active = gateway.states.iter().filter(|it| !is_stuck(it));
-            let stored = names.list().unwrap_or_default();
-            !active.filter_map(|it| roster.find(&it.group)).any(|entry| entry.is_unapplied(&stored))
-        });
-    }
-
-    /// Refuses a filter that would skip a failing bridge's whole backlog: a mistyped one, or one for renamed topics.
-    fn protect_backlogs(&self, running: &Config, config: &Config, review: &Review) -> Result<(), String> {
-        let behind = self.reported.iter().filter(|it| matches!(&*it.state.state, "failing" | "down"));
-        for OwnBridge { group, .. } in behind {
-            if let [Some(old), Some(new)] =
-                [&self.review, review].map(|all| all.bridges.iter().find(|it| it.group == *group))
-                && old.filter != new.filter
-                && unfed_warning(running, old).is_none()
-                && let Some(warning) = unfed_warning(config, new).or_else(|| {
-                    let advice = "keep the old topics in it, beside the new ones, until their events are delivered";
-                    unfed_warning(running, new).map(|_| format!("bridge {}: filter: {advice}", new.name))
-                })
-            {
-                return Err(format!("{warning}. The new filter would skip the events that wait for the target"));
-            }
-        }
-        Ok(())
-    }
-
     /// Returns the groups of text files that a child process would not be a member of.
     fn missing_groups(&self) -> Vec<Gid> {
         let (own, needed) =
@@ -243,6 +248,7 @@ impl BridgeSupervisor {
             self.pass_on(control, self.gateway.is_up_to_date());
         }
         if self.is_serving {
+            self.end_overlap(control);
             self.gateway.step(control, STEP_INTERVAL);
             self.report(control);
         }
@@ -262,23 +268,14 @@ impl BridgeSupervisor {
     }
 
     /// Runs the accepted bridges, and logs the warnings, which also depend on the inputs.
-    fn apply(&mut self, control: &Control, has_checked: bool) {
-        let (config, Request { path, text, time_ns, .. }) =
-            (control.config(), self.accepted.clone().unwrap_or_default());
-        let written = Roster::of(&text.unwrap_or_default(), time_ns);
-        let previous = self.roster.take().or_else(|| Roster::load(config.storage.directory.as_ref()?));
-        let mut roster = written.after(&previous.clone().unwrap_or_else(|| {
-            let names = control.names().filter(|_| !written.bridges.is_empty());
-            written.guess_previous(&names.and_then(|names| names.list().ok()).unwrap_or_default())
-        }));
-        if let Some(previous) = previous.as_ref().filter(|previous| **previous != roster) {
-            roster.keep_unapplied(previous, &control.names().and_then(|names| names.list().ok()).unwrap_or_default());
-        }
-        let previous = previous.unwrap_or_default();
-        self.is_roster_unsaved |= roster != previous;
-        self.warnings = warnings(&config, &path, &self.review);
-        self.warnings.extend(roster.rename_warnings(&previous, &config.cluster.topics));
-        for RosterEntry { plan, .. } in &self.roster.insert(roster).bridges {
+    fn apply(&mut self, control: &Control, running: Option<&Config>, change: Change, has_checked: bool) {
+        let config = control.config();
+        let stored = control.names().filter(|_| change.boundary.is_some()).and_then(|names| names.list().ok());
+        self.is_roster_unsaved |= change.roster != change.previous;
+        self.warnings = warnings(&config, &self.path.clone().unwrap_or_default(), &self.review);
+        self.warnings.extend(mistakes::warnings(running, &config, &change, &stored.unwrap_or_default()));
+        self.warnings.extend(change.warnings);
+        for RosterEntry { plan, .. } in &self.roster.insert(change.roster).bridges {
             self.warnings.extend(plan.wait_reason.as_ref().map(|reason| format!("bridge {}: {reason}", plan.name)));
         }
         for warning in self.warnings.iter().chain(&self.review.mistakes) {

@@ -6,14 +6,17 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use eventstream_bridging::BridgePlan;
+use eventstream_bridging::{BridgePlan, Review};
+use eventstream_config::Config;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::{TopicFilter, checked_line};
 use eventstream_subscribe::Listed;
+use eventstream_subscribe::durable::BridgeSelection;
 use eventstream_text::yaml::{Node, Value};
 use serde::{Deserialize, Serialize};
 
 use super::LOG_TARGET;
+use crate::check::feeds::{Feed, FeedId};
 
 const FILE: &str = "bridge-roster";
 /// Number of filters that are kept for a group. Each of its subscribe requests lists them.
@@ -32,10 +35,17 @@ pub struct RosterEntry {
     pub plan: BridgePlan,
     pub group: String,
     has_explicit_group: bool,
-    filter: String,
+    pub has_start: bool,
+    pub filter: String,
     stream: Option<String>,
+    condition: String,
+    /// The group and the selection with the values of their variables, as far as the gateway has reported them.
+    resolved_group: Option<String>,
+    pub selection: BridgeSelection,
+    /// The inputs' events that it reads.
+    pub feeds: Vec<FeedId>,
     /// The key under `target`.
-    target: String,
+    pub target: String,
     /// The removed bridges whose positions it may be meant to continue.
     predecessors: Vec<RosterEntry>,
 }
@@ -54,7 +64,9 @@ impl Roster {
                 filter: value("filter")?,
                 stream: value("stream"),
                 target: target.first()?.key.to_string(),
-                predecessors: Vec::new(),
+                has_start: value("start").is_some(),
+                condition: value("where").unwrap_or_default(),
+                ..RosterEntry::default()
             })
         };
         match document.as_ref().and_then(|document| document.child("bridges")).map(|node| &node.value) {
@@ -108,16 +120,56 @@ impl Roster {
         self.bridges.iter().find(|entry| entry.group == group)
     }
 
-    /// Dates a new filter from the previous edit, if that never reached the stored position.
-    pub fn keep_unapplied(&mut self, previous: &Self, stored: &[Listed]) {
-        for RosterEntry { plan, group, filter, .. } in &mut self.bridges {
-            if let Some(old) = previous.find(group)
-                && old.is_unapplied(stored)
-                && old.plan.former_filter.as_ref() != Some(filter)
-            {
-                (plan.since_ns, plan.former_filter) = (old.plan.since_ns, old.plan.former_filter.clone());
-            }
+    /// Returns the bridge that has last run with a group, even if a renamed one is waiting in its place.
+    pub fn started(&self, group: &str) -> Option<&RosterEntry> {
+        self.bridges.iter().flat_map(RosterEntry::origins).find(|entry| entry.group == group)
+    }
+
+    /// Returns the bridges of separate gateways.
+    pub fn separate(&self, stored: &[Listed]) -> Self {
+        let is_own = |it: &Listed| {
+            self.bridges.iter().any(|own| own.resolved_group() == it.name)
+                || (it.members == 0 && self.filters.contains_key(&it.name))
+        };
+        let entry = |Listed { name, filter, .. }: &Listed| {
+            let plan = BridgePlan { name: name.clone(), ..BridgePlan::default() };
+            RosterEntry { plan, group: name.clone(), filter: filter.clone(), ..RosterEntry::default() }
+        };
+        Self {
+            bridges: stored.iter().filter(|it| it.is_of_bridge && !is_own(it)).map(entry).collect(),
+            ..Self::default()
         }
+    }
+
+    /// Returns the selections of a group's bridges, as they are written.
+    fn written(&self, group: &str) -> Vec<(&String, &Option<String>, &String)> {
+        self.bridges.iter().filter(|it| it.group == group).map(|it| (&it.filter, &it.stream, &it.condition)).collect()
+    }
+
+    /// Determines what each bridge selects.
+    pub fn resolved(&self, config: &Config, review: Option<&Review>) -> Self {
+        let feeds = Feed::all(config);
+        let mut roster = self.clone();
+        for (index, entry) in roster.bridges.iter_mut().enumerate() {
+            let outline = review.filter(|it| it.bridges.len() == self.bridges.len()).map(|it| &it.bridges[index]);
+            let value = |written: &String, reported: Option<&String>| {
+                [Some(written), reported].into_iter().flatten().find(|text| !text.contains("${")).cloned()
+            };
+            entry.resolved_group = value(&entry.group, outline.map(|it| &it.group)).or(entry.resolved_group.take());
+            if self.written(&entry.group).windows(2).any(|pair| pair[0] != pair[1]) {
+                continue;
+            }
+            let filter = value(&entry.filter, outline.map(|it| &it.filter));
+            let stream = outline.and_then(|it| it.stream.clone()).or(entry.stream.clone());
+            let is_read = |feed: &&Feed<'_>| {
+                filter.as_ref().is_some_and(|filter| feed.is_stored && feed.reaches(filter))
+                    && stream.as_deref().is_none_or(|only| feed.streams(config).contains(&only))
+            };
+            entry.feeds = feeds.iter().filter(is_read).map(Feed::id).collect();
+            let condition = value(&entry.condition, outline.and_then(|it| it.condition.as_ref()));
+            entry.selection = BridgeSelection { filter, stream, condition };
+        }
+        roster
     }
 
     /// Warns about filters that were replaced, as for renamed topics, because a cluster's nodes change one at a time.
@@ -149,20 +201,17 @@ impl Roster {
         }
         let planned = |mut entry: RosterEntry| {
             entry.plan.known_filters.clone_from(&filters[&entry.group]);
-            let started = previous.bridges.iter().flat_map(RosterEntry::origins).find(|old| old.group == entry.group);
+            let started = previous.started(&entry.group);
             let known = started.or(previous.find(&entry.group));
-            match known {
-                Some(old) if (&old.filter, &old.stream) == (&entry.filter, &entry.stream) => {
-                    (entry.plan.since_ns, entry.plan.former_filter) =
-                        (old.plan.since_ns, old.plan.former_filter.clone());
+            entry.plan.former_filter = started.map(|old| old.filter.clone());
+            entry.resolved_group = known.and_then(|old| old.resolved_group.clone());
+            match previous.find(&entry.group) {
+                Some(old) if previous.written(&old.group) == self.written(&old.group) => {
+                    entry.plan.since_ns = old.plan.since_ns;
+                    entry.plan.former_filter.clone_from(&old.plan.former_filter);
                 }
-                _ => {
-                    // The filter may have changed when the bridge began to wait.
-                    let is_waiting = |old: &&RosterEntry| old.predecessors.iter().any(|it| it.group == entry.group);
-                    let waiting = previous.bridges.iter().filter(is_waiting).find(|old| old.filter == entry.filter);
-                    entry.plan.since_ns = waiting.unwrap_or(&entry).plan.since_ns;
-                    entry.plan.former_filter = started.map(|old| old.filter.clone());
-                }
+                // The engine recognizes an outdated gateway by this time, even if the clock was set back.
+                old => entry.plan.since_ns = entry.plan.since_ns.max(old.map_or(0, |old| old.plan.since_ns + 1)),
             }
             if !entry.has_explicit_group {
                 let alike = previous.bridges.iter().filter(is_removed).filter(|old| old.target == entry.target);
@@ -186,10 +235,8 @@ impl Roster {
 }
 
 impl RosterEntry {
-    /// Returns whether its position still has the filter from before its latest edit.
-    pub fn is_unapplied(&self, stored: &[Listed]) -> bool {
-        let former = self.plan.former_filter.as_ref().filter(|former| **former != self.filter);
-        stored.iter().any(|it| it.name == self.group && Some(&it.filter) == former)
+    pub fn resolved_group(&self) -> &str {
+        self.resolved_group.as_ref().unwrap_or(&self.group)
     }
 
     /// Returns the bridge itself or, if it is waiting, those that it stands for.
@@ -231,21 +278,6 @@ mod tests {
         let roster = with_filter("a", 1);
         for text in [checked_line::encode(&roster), checked_line::encode(&roster.bridges)] {
             assert!(Roster::decode(text.as_bytes()) == Some(roster.clone()), "{text}");
-        }
-    }
-
-    #[test]
-    fn an_edit_dates_from_an_earlier_one_that_was_never_applied() {
-        let previous = with_filter("b", 2).after(&with_filter("a", 1));
-        for (case, stored_filter, since_ns) in [("unapplied", "a", 2), ("applied", "b", 3)] {
-            let stored = serde_json::json!({
-                "kind": "group", "name": "out", "filter": stored_filter, "classes": [], "stream": "default",
-                "by_topic": false, "position": {"epoch": 1, "offset": 0}, "members": 0, "in_flight": 0,
-            });
-            let mut roster = with_filter("c", 3).after(&previous);
-            roster.keep_unapplied(&previous, &[serde_json::from_value(stored).unwrap()]);
-            let plan = &roster.bridges[0].plan;
-            assert_eq!((plan.since_ns, plan.former_filter.as_deref()), (since_ns, Some(stored_filter)), "{case}");
         }
     }
 

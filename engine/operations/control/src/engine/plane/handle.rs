@@ -63,7 +63,17 @@ impl Control {
     }
 
     /// Applies the reloadable settings in `config`. Returns the changed settings that require a restart.
-    pub fn reload(&self, mut config: Config) -> Result<Vec<String>, ReloadError> {
+    pub fn reload(&self, config: Config) -> Result<Vec<String>, ReloadError> {
+        self.reload_after(config, &mut |_| Ok(()))
+    }
+
+    /// Like [`reload`](Self::reload), but calls `prepare` once the tables are loaded, just before the inputs switch.
+    #[doc(hidden)]
+    pub fn reload_after(
+        &self,
+        mut config: Config,
+        prepare: &mut dyn FnMut(&Config) -> Result<(), String>,
+    ) -> Result<Vec<String>, ReloadError> {
         config.validate().map_err(|errors| ReloadError(errors.to_string()))?;
         // Large tables take seconds to read, which must not hold up the control thread.
         let running = self.0.lock();
@@ -73,6 +83,7 @@ impl Control {
         for warning in config.table_warnings() {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         }
+        prepare(&config).map_err(ReloadError)?;
         let restart_keys = self.0.on_control_thread(|plane| reload::reload(plane, config))?;
         tables.commit();
         Ok(restart_keys)
@@ -162,6 +173,12 @@ impl Control {
     #[doc(hidden)]
     pub fn spawn(&self, mut command: Command) -> std::io::Result<Child> {
         self.0.on_control_thread(move |_| command.spawn())
+    }
+
+    /// Returns whether events from the previous run still wait for the disk.
+    #[doc(hidden)]
+    pub fn has_inherited_events(&self) -> bool {
+        self.0.observers.spools.has_inherited()
     }
 
     /// Sets the states of the bridges in the engine's file.

@@ -10,6 +10,7 @@
 //! - **Threads**: the control thread, the admin interface and applications that embed the engine. Data threads never
 //!   run this code, so its lock cannot delay an event.
 
+mod barrier;
 pub(super) mod control_loop;
 mod handle;
 mod liveness;
@@ -29,6 +30,7 @@ use eventstream_config::Config;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{NapiReport, Report};
 
+pub use self::barrier::LogBarrier;
 pub use self::handle::{Control, ReloadError};
 use self::liveness::Liveness;
 use self::pipeline::Pipeline;

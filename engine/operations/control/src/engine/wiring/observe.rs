@@ -91,6 +91,9 @@ impl Progress {
     }
 }
 
+/// Returns the number of events that a worker has taken, and the number of those that it still holds.
+type WorkerCounts = Box<dyn Fn() -> (u64, u64) + Send + Sync>;
+
 /// The counters and gauges that the agents publish.
 #[derive(Default)]
 pub(crate) struct Observers {
@@ -112,6 +115,7 @@ pub(crate) struct Observers {
     pub lags: Vec<Arc<AtomicU64>>,
     /// The name and total busy time of each worker.
     pub workers: Vec<(String, Arc<AtomicU64>)>,
+    pub worker_counts: Vec<WorkerCounts>,
     pub spans: Spans,
     /// The workers' histograms of `socket_to_handler`.
     pub socket_spans: Vec<Histogram>,

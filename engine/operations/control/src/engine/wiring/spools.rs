@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 
 use eventstream_core::runtime::waker::Waker;
@@ -28,6 +28,10 @@ pub(crate) struct Spools {
 }
 
 impl Spools {
+    pub fn has_inherited(&self) -> bool {
+        self.held.load(Ordering::Relaxed) > 0
+    }
+
     /// Registers the files for the next run.
     pub fn register(&self, descriptors: &Descriptors) {
         ROLES.into_iter().zip(&self.files).for_each(|(role, file)| descriptors.add(Name::only(role), file.as_fd()));

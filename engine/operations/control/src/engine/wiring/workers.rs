@@ -1,10 +1,11 @@
 //! Builds the workers, and the rings that lead to them.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use eventstream_config::Config;
 use eventstream_core::acks::{AckSender, AckStatus};
+use eventstream_core::counters::Counter;
 use eventstream_core::dedup::Claimer;
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, FramePool, Frames};
@@ -88,6 +89,12 @@ pub(super) fn build(
         let observers = &mut assembly.observers;
         observers.blocks.push(worker.counters().block());
         observers.held.push(worker.held_gauge());
+        let counters = worker.counters().block();
+        let held = worker.held_gauge();
+        // Acquire: pairs with the worker's Release store.
+        observers
+            .worker_counts
+            .push(Box::new(move || (counters.get(Counter::taken(class)), held.load(Ordering::Acquire))));
         observers.lags.push(worker.lag_gauge());
         observers.workers.push((agent.name.clone(), worker.busy_gauge()));
         observers.spans.extend(worker.spans());

@@ -4,36 +4,20 @@
 //! - **Invariant**: a consumer changes only while it has no members. If a crash loses the change, the bridge's next
 //!   request makes it again.
 
-use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use eventstream_core::runtime::clock::{Nanos, unix_now};
+use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::TopicFilter;
-use eventstream_storage::log::{Item, Start, View};
 
-use super::super::consumer::{Consumer, start};
-use super::super::delivery::CYCLE_RECORDS;
-use super::super::pending::PendingDeliveries;
-use super::super::{DurableConsumers, Joining, NameKind, name_of};
-use super::{Follower, LOG_TARGET};
+use super::super::consumer::Consumer;
+use super::super::{DurableConsumers, Joined, Joining, NameKind, name_of};
+use super::boundaries::{BridgeEdit, BridgeSelection, Period, offset_in};
+use super::{Follower, LOG_TARGET, STANDBY};
 use crate::frames::Refusal;
-use crate::request::{BridgeClaim, StartFrom, Subscribe};
+use crate::request::BridgeClaim;
 
-/// Limits a scan of the records that the old filter has passed, because all subscribers wait for it.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Age beyond which an earlier leader may have applied the same change, and delivered the records since then.
-const RECENT_CHANGE_NS: u64 = 30_000_000_000;
-
-impl Joining<'_> {
-    /// Returns the end that a stream had when the bridge's filter was set.
-    pub(super) fn change_offset(&self, index: usize) -> Result<u64, Refusal> {
-        let since_ns = self.options.bridge.as_ref().and_then(|claim| claim.since_ns);
-        let asked = Subscribe { from: since_ns.map_or(StartFrom::Live, StartFrom::Time), ..self.asked.clone() };
-        start(&asked, self.classes, self.streams, index)
-    }
-}
+/// Number of periods beyond which a separate gateway must deliver its backlog before the next edit.
+const PERIODS_MAX: usize = 256;
 
 impl DurableConsumers {
     /// Gives the bridge's consumer the requested settings, if that is allowed. Otherwise, the join fails as usual.
@@ -43,59 +27,45 @@ impl DurableConsumers {
         claim: &BridgeClaim,
         now: Nanos,
     ) -> Result<(), Refusal> {
-        let (Joining { asked, streams, .. }, kind) = (joining, joining.kind());
+        let Joining { asked, options, streams, .. } = joining;
+        let kinds = [joining.kind(), NameKind::Group, NameKind::Durable];
+        let found = kinds.into_iter().find_map(|kind| self.known(joining, kind));
+        let edited_ns = self.following.timelines.get(&options.name).and_then(|timeline| timeline.since_ns);
+        if (claim.holder.is_some() && claim.since_ns < edited_ns)
+            || self.periods(&options.name).iter().rev().skip(1).any(|period| period.until.is_none())
+            || found.is_some_and(|id| self.consumers[&id].paused_at.is_some())
+        {
+            return Err(Refusal::new(STANDBY, "an edit of the bridge is taking effect"));
+        }
         if asked.stream.as_ref().is_some_and(|stream| streams.find(stream).is_none()) {
             // The join fails, and must leave the position as it is.
             return Ok(());
         }
-        let found = [kind, NameKind::Group, NameKind::Durable].into_iter().find_map(|kind| self.known(joining, kind));
         let Some(id) = found.filter(|id| self.may_edit(*id, joining)) else { return Ok(()) };
-        let (old, condition) = (&self.consumers[&id], asked.payload_filter.as_deref());
+        let old = &self.consumers[&id];
         let knows_old = claim.known_filters.iter().any(|it| it == old.filter.as_str() || it.contains("${"));
         if old.is_shared && claim.holder.is_some() && !knows_old && !asked.filter.covers(&old.filter) {
             // This node's file lacks another node's edit. The join fails, so that the new topics' events wait.
             return Ok(());
         }
-        let has_new_topics =
-            old.filter != asked.filter || (claim.former_filter.is_some() && self.has_other_streams(id, joining));
-        if !has_new_topics && old.kind == kind && old.payload_filter.as_deref() == condition {
-            return Ok(());
-        }
         let old_name @ (old_kind, is_shared, _) = name_of(old);
-        let name = &joining.options.name;
-        let is_recent = claim.since_ns > Some(unix_now().saturating_sub(RECENT_CHANGE_NS));
-        // The old subscription has continued to read while the gateway stopped it. After two quick edits, its filter can
-        // be the one between them.
-        let has_overrun = claim.former_filter.as_deref().is_some_and(|former| match is_shared {
-            true => former == old.filter.as_str() && is_recent,
-            false => former == old.filter.as_str() || (knows_old && is_recent),
-        });
-        let mut starts = Vec::new();
-        for stream in joining.wanted_streams() {
-            starts.extend(streams.find(stream).map(|it| joining.change_offset(it)).transpose()?.map(|at| (stream, at)));
+        let name = &options.name;
+        let kind = joining.kind();
+        let condition = asked.payload_filter.as_deref();
+        let is_unchanged = old.filter == asked.filter && old.kind == kind && old.payload_filter.as_deref() == condition;
+        self.apply_periods(id, joining)?;
+        if is_unchanged {
+            return Ok(());
         }
         if let Some(store) = self.store.as_mut().filter(|_| !is_shared) {
             store.set_filter(kind, name, condition).map_err(|error| Refusal::new("not_kept", error.to_string()))?;
         }
         tracing::info!(target: LOG_TARGET, name, filter = %asked.filter, "a changed bridge continues at its position");
-        for part in self.local_parts(id).iter().filter_map(|part| self.consumers.get(part)) {
-            if let Some(view) = streams.named(&part.stream) {
-                self.exclusions.check_backlog(part, view, &asked.filter);
-            }
-        }
-        self.exclusions.check_unapplied(&self.consumers[&id], joining, claim);
-        if has_new_topics && !is_shared {
-            self.set_streams(id, joining, &starts);
-        }
         for part in self.parts(id) {
             let Some(part) = self.consumers.get_mut(&part) else { continue };
-            let changed_at = starts.iter().find(|(stream, _)| has_overrun && *stream == part.stream);
-            if let Some(view) = streams.named(&part.stream)
-                && (!part.filter.covers(&asked.filter) || part.payload_filter.as_deref() != condition)
-                && part.rewind(view, &asked.filter, changed_at.map_or(u64::MAX, |(_, offset)| *offset)).is_none()
-            {
-                tracing::warn!(target: LOG_TARGET, name, stream = part.stream, offset = part.pending.next(),
-                    "cannot reread a bridge's backlog in time; its new topics start at this offset");
+            if let Some(view) = streams.named(&part.stream).filter(|_| is_shared) {
+                let from = std::mem::replace(&mut part.selections.boundary, view.end_offset());
+                part.selections.filters.push((from..part.selections.boundary, part.filter.clone()));
             }
             (part.kind, part.filter, part.is_dirty) = (kind, asked.filter.clone(), true);
             part.payload_filter = condition.map(str::to_owned);
@@ -128,85 +98,136 @@ impl DurableConsumers {
             })
     }
 
-    /// Returns whether the consumer would receive new records from other streams than the requested ones.
-    fn has_other_streams(&self, id: u32, joining: &Joining<'_>) -> bool {
-        let (wanted, follower) = (joining.wanted_streams(), self.following.followers.get(&id));
-        let all = self.local_parts(id).into_iter().map(|part| &*self.consumers[&part].stream);
-        let open = all.filter(|stream| follower.is_none_or(|follower| !follower.left_at.contains_key(*stream)));
-        !wanted.is_empty() && BTreeSet::from_iter(open) != BTreeSet::from_iter(wanted)
+    /// Records the selection that a bridge requests, and extends its local consumer to the streams of new periods.
+    pub(in super::super) fn apply_periods(&mut self, id: u32, joining: &Joining<'_>) -> Result<(), Refusal> {
+        let Joining { asked, options, streams, .. } = joining;
+        let Some(claim) = options.bridge.as_ref().filter(|_| !self.consumers[&id].is_shared) else { return Ok(()) };
+        let name = &options.name;
+        if [NameKind::Group, NameKind::Durable].iter().all(|kind| self.known(joining, *kind).is_some()) {
+            // Two bridges use this name, so the periods may be those of the other one.
+            self.following.timelines.remove(name);
+        }
+        let last = self.periods(name).last().map(|period| &period.selection);
+        let condition = claim.condition.as_deref().or(asked.payload_filter.as_deref()).map(str::to_owned);
+        let condition = condition.or_else(|| claim.holder.and(last)?.condition.clone());
+        let selection =
+            BridgeSelection { filter: Some(asked.filter.to_string()), stream: asked.stream.clone(), condition };
+        if last != Some(&selection) {
+            let is_behind = self.list_one(id, streams).lag > Some(0);
+            if claim.holder.is_none() && is_behind && self.periods(name).len() >= PERIODS_MAX {
+                return Err(Refusal::new(
+                    "not_kept",
+                    "the bridge has too many edits; let it catch up with the last one",
+                ));
+            }
+            let edit = BridgeEdit { group: name.clone(), selection, ..BridgeEdit::default() };
+            self.add_boundary(Some(id), &edit, &streams.ends(false));
+            self.save_due = Some(0);
+        }
+        let topics = |it: &Period| (it.selection.filter.clone(), it.selection.stream.clone());
+        let is_new = |pair: &[Period]| !pair[1].is_applied && topics(&pair[0]) != topics(&pair[1]);
+        if self.consumers[&id].filter != asked.filter || self.periods(name).windows(2).any(is_new) {
+            self.set_streams(id, joining)?;
+        }
+        for period in self.following.timelines.get_mut(name).into_iter().flat_map(|it| &mut it.periods) {
+            self.following.is_dirty |= !std::mem::replace(&mut period.is_applied, true);
+        }
+        Ok(())
     }
 
-    /// Makes a local consumer read all matching topics in these streams. New ones start at the given offsets.
-    fn set_streams(&mut self, id: u32, Joining { asked, options, streams, .. }: &Joining<'_>, starts: &[(&str, u64)]) {
-        if !matches!(starts, [(only, _)] if *only == self.consumers[&id].stream) {
-            self.make_follower(id, Follower::default());
-        }
-        for (stream, next) in starts {
-            if self.part_in(id, stream).is_none() {
-                self.set_part(id, self.starting_at(id, stream, *next, streams), streams);
+    /// Makes a local consumer read the requested streams, and the others up to the last boundary.
+    fn set_streams(&mut self, id: u32, joining: &Joining<'_>) -> Result<(), Refusal> {
+        let Joining { asked, options, streams, .. } = joining;
+        let periods = self.periods(&options.name).to_vec();
+        let wanted = joining.wanted_streams();
+        let stored_until = self.stored_until(streams);
+        for (index, view) in self.following.views.clone().iter().enumerate() {
+            let stream = &*view.stream;
+            let is_wanted = wanted.contains(&stream);
+            let needs_stream = |Period { selection, from, is_applied, .. }: &Period| {
+                let Some(Ok(filter)) = selection.filter.as_deref().map(TopicFilter::parse) else { return false };
+                let has_moved =
+                    offset_in(from, stream) < streams.end_at_startup(stream) && stored_until(stream, &filter).is_some();
+                let has_topics = has_moved || streams.of_filter(&filter).contains(&stream);
+                !is_applied && has_topics && selection.stream.as_ref().is_none_or(|only| only == stream)
+            };
+            let start = match periods.iter().position(needs_stream) {
+                _ if streams.is_replicated(index) && !is_wanted => continue,
+                Some(0) => Some(self.first_offset(joining, index)?),
+                found => found.map(|at| offset_in(&periods[at].from, stream)),
+            };
+            if self.consumers[&id].stream == stream && !is_wanted {
+                self.make_follower(id, Follower::default());
+            } else if let Some(next) = start.filter(|_| self.part_in(id, stream).is_none()) {
+                self.make_follower(id, Follower::default());
+                self.set_part(id, self.starting_at(id, stream, next, streams), streams);
+            }
+            let part = self.part_in(id, stream).and_then(|part| self.consumers.get_mut(&part));
+            let Some((part, follower)) = part.zip(self.following.followers.get_mut(&id)) else { continue };
+            let left_at = follower.left_at.remove(stream);
+            if let Some((_, start)) =
+                left_at.zip(start).filter(|(end, start)| (*end..*start).contains(&part.pending.next()))
+            {
+                part.pass_to(start);
+            }
+            if !is_wanted {
+                follower
+                    .left_at
+                    .insert(stream.to_owned(), left_at.filter(|_| start.is_none()).unwrap_or(view.end_offset()));
             }
         }
-        let replicated = streams.replicated_name();
-        let (replica, stored_until) = (replicated.and_then(|it| self.part_in(id, it)), self.stored_until(streams));
-        let Some(follower) = self.following.followers.get_mut(&id) else { return };
+        let replica = streams.replicated_name().filter(|it| wanted == [*it]).and_then(|it| self.part_in(id, it));
+        let Some(follower) = self.following.followers.get_mut(&id) else { return Ok(()) };
         let selection = asked.stream.as_ref().and_then(|only| streams.routing().selection(only, &asked.filter));
         follower.selection = selection.unwrap_or_default();
         if options.bridge.as_ref().is_some_and(|claim| claim.holder.is_none()) {
-            follower.leader_part = replica.filter(|_| matches!(starts, [(only, _)] if Some(*only) == replicated));
+            follower.leader_part = replica;
         }
-        for part in follower.parts.iter().filter(|part| Some(**part) != replica) {
-            let Some(part) = self.consumers.get_mut(part) else { continue };
+        for (_, part) in self.consumers.iter_mut().filter(|(part, _)| follower.parts.contains(part)) {
             part.moved.iter_mut().for_each(|moved| moved.selection = Arc::new(follower.selection.clone()));
-            let end = streams.named(&part.stream).map_or(0, |view| view.end_offset());
-            // Topics that have moved away may have left a backlog.
-            let has_history = stored_until(&part.stream, &asked.filter).is_some();
-            match starts.iter().find(|(stream, _)| *stream == part.stream) {
-                Some((_, next)) => {
-                    if follower.left_at.remove(&part.stream).is_some_and(|at| !has_history || part.pending.next() >= at)
-                    {
-                        part.pass_to(*next);
-                    }
+        }
+        Ok(())
+    }
+
+    /// Gives a local part the filters of its earlier records, and a new member their conditions.
+    pub(in super::super) fn select_earlier(&mut self, id: u32, joining: &Joining<'_>, joined: &mut Joined) {
+        let Joining { asked, options, user, .. } = joining;
+        let periods = self.periods(&options.name).to_vec();
+        // Another kind of consumer can have the same name.
+        let periods = if options.wants_runs || self.is_of_bridge(&self.consumers[&id]) { &periods[..] } else { &[] };
+        let Some(part) = self.consumers.get_mut(&id).filter(|part| !part.is_shared) else { return };
+        let until = |period: &Period| period.until.as_ref().map(|until| offset_in(until, &part.stream));
+        let boundary = periods.iter().filter_map(until).max().unwrap_or(0);
+        let has_one_stream = periods.iter().all(|period| period.selection.stream == asked.stream);
+        let knows_boundaries = options.bridge.as_ref().is_some_and(|claim| claim.knows_boundaries);
+        let tag = part.tag();
+        part.selections.filters.clear();
+        for (index, period @ Period { selection, from, .. }) in periods.iter().enumerate() {
+            let range = if index == 0 { 0 } else { offset_in(from, &part.stream) }..until(period).unwrap_or(boundary);
+            let mut filter = TopicFilter::parse(selection.filter.as_deref().unwrap_or(asked.filter.as_str())).ok();
+            if let Some(old_filter) = filter.take_if(|it| user.is_some_and(|user| !user.may_subscribe(it))) {
+                if part.pending.position() < range.end {
+                    tracing::warn!(target: LOG_TARGET, name = options.name, stream = part.stream, %old_filter, offset = part.pending.position(),
+                        "a bridge's user may not read all of its old filter, so the new one also limits the events from this offset on");
                 }
-                None => {
-                    follower.left_at.entry(part.stream.clone()).or_insert(end);
-                    if !has_history {
-                        part.pending = PendingDeliveries::new(part.by_topic, end, []);
-                    }
-                }
+                filter = old_filter.intersection(&asked.filter);
             }
+            filter.take_if(|_| !has_one_stream && selection.stream.as_ref().is_some_and(|only| *only != part.stream));
+            if knows_boundaries && !range.is_empty() {
+                let text = filter.as_ref().map(TopicFilter::to_string);
+                joined.selections.push((
+                    tag.offset(range.start)..tag.offset(range.end),
+                    text,
+                    selection.condition.clone(),
+                ));
+            }
+            part.selections.filters.extend(filter.map(|filter| (range, filter)));
         }
-    }
-}
-
-impl Consumer {
-    /// Goes back for the records that only `filter` matches: those from `changed_at` on, and those among the backlog
-    /// after the last acknowledged record. Returns `None`, and changes nothing, if it cannot read them.
-    fn rewind(&mut self, view: &Arc<View>, filter: &TopicFilter, changed_at: u64) -> Option<()> {
-        let mut next = self.pending.position().min(changed_at);
-        scan(view, &self.filter, next..self.pending.next(), |offset, _| {
-            next = if self.pending.is_open(offset) { next } else { offset + 1 };
-        })?;
-        let mut undone = Vec::from_iter(self.pending.undone().filter(|(offset, _)| *offset < next));
-        scan(view, filter, changed_at..next, |offset, topic| {
-            undone.extend((!self.filter.matches(topic) && !self.pending.is_open(offset)).then_some((offset, 0)));
-        })?;
-        undone.sort_unstable();
-        self.pending = PendingDeliveries::new(self.by_topic, next, undone);
-        Some(())
-    }
-}
-
-/// Calls `visit` with the offset and the topic of each matching record.
-fn scan(view: &Arc<View>, filter: &TopicFilter, offsets: Range<u64>, mut visit: impl FnMut(u64, &[u8])) -> Option<()> {
-    if offsets.is_empty() {
-        return Some(());
-    }
-    let mut reader = view.reader(Start::At(view.position(offsets.start)), Some(filter.clone())).ok()?;
-    let deadline = Instant::now() + SCAN_TIMEOUT;
-    while reader.offset() < offsets.end && Instant::now() < deadline {
-        if let Some(Item::Record(record)) = reader.read_before(offsets.end.min(reader.offset() + CYCLE_RECORDS)).ok()? {
-            visit(record.offset, record.event().topic_bytes());
+        if let Some(moved) = part.moved.as_mut().filter(|_| !has_one_stream) {
+            moved.selects_from = moved.selects_from.max(boundary);
         }
+        let all_know = knows_boundaries && (part.pending.members().is_empty() || part.selections.where_from > 0);
+        part.selections.where_from = if all_know { boundary } else { 0 };
+        part.selections.boundary = boundary;
     }
-    (reader.offset() >= offsets.end).then_some(())
 }

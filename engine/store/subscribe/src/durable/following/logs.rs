@@ -14,6 +14,7 @@ use super::super::consumer::{Consumer, made, restored, saved, start};
 use super::super::{DurableConsumers, Joining, NameKind};
 use super::Follower;
 use crate::frames::Refusal;
+use crate::request::{StartFrom, Subscribe};
 
 /// The error code for a bridge whose replicated events the leader's gateway delivers.
 pub const STANDBY: &str = "standby";
@@ -43,7 +44,10 @@ impl DurableConsumers {
         let Some(is_replicated) = claim.replicated else { return Ok(()) };
         let id = match self.known(joining, joining.kind()) {
             Some(id) => id,
-            None => self.create_for_log(joining, now, counters)?,
+            None => {
+                let id = self.create_for_log(joining, now, counters)?;
+                self.apply_periods(id, joining).map(|()| id)?
+            }
         };
         if !is_replicated && joining.check(&self.consumers[&id], true).is_ok() {
             self.confine_to_node(id, joining);
@@ -85,7 +89,7 @@ impl DurableConsumers {
         // Reversed, so that the default stream is the first part, as it is for other consumers.
         let names = current.iter().rev().copied().chain(follower.left_at.keys().map(String::as_str));
         let found = names.filter_map(|name| streams.find(name).zip(streams.named(name)));
-        let starts = found.map(|(index, view)| Ok((view, joining.first_offset(index)?)));
+        let starts = found.map(|(index, view)| Ok((view, self.first_offset(joining, index)?)));
         let starts = starts.collect::<Result<Vec<_>, Refusal>>()?;
         let ((view, next), others) = starts.split_first().ok_or_else(no_topics)?;
         self.check_limits(joining, counters)?;
@@ -97,6 +101,23 @@ impl DurableConsumers {
             }
         }
         self.save_new(id)
+    }
+
+    /// Returns the offset at which a new consumer starts in a stream.
+    pub(in super::super) fn first_offset(&self, joining: &Joining<'_>, index: usize) -> Result<u64, Refusal> {
+        let Joining { asked, options, classes, streams, .. } = joining;
+        let Some(claim) = &options.bridge else { return start(asked, *classes, streams, index) };
+        let former = claim.former_filter.as_ref().and_then(|former| TopicFilter::parse(former).ok());
+        let is_this_log = |name: &&str| (streams.replicated_name() == Some(name)) == streams.is_replicated(index);
+        // Such a bridge is not new, but its position is in the other log.
+        let has_moved = former.is_some_and(|former| !streams.of_filter(&former).iter().any(is_this_log));
+        if !has_moved && asked.from != StartFrom::Latest {
+            return start(asked, *classes, streams, index);
+        }
+        let added = claim.holder.and(self.periods(&options.name).first()).filter(|_| !has_moved);
+        let boundary = added.and_then(|period| period.from.get(&streams.view(index)?.stream));
+        let since = Subscribe { from: claim.since_ns.map_or(StartFrom::Live, StartFrom::Time), ..(*asked).clone() };
+        boundary.copied().map_or_else(|| start(&since, *classes, streams, index), Ok)
     }
 
     /// Returns a replicated consumer at the position to which the local one has followed that stream, if it has.
@@ -121,19 +142,5 @@ impl Joining<'_> {
     /// Returns those of the requested streams that store matching topics now.
     pub(super) fn wanted_streams(&self) -> Vec<&str> {
         self.streams.of_filter(&self.asked.filter).into_iter().filter(|stream| self.reads(stream)).collect()
-    }
-
-    /// Returns the offset at which a new consumer starts in a stream.
-    pub(in super::super) fn first_offset(&self, index: usize) -> Result<u64, Refusal> {
-        let Self { asked, options, classes, streams, .. } = self;
-        let former = options.bridge.as_ref().and_then(|claim| TopicFilter::parse(claim.former_filter.as_ref()?).ok());
-        let is_this_log = |name: &&str| (streams.replicated_name() == Some(name)) == streams.is_replicated(index);
-        let changed_at = self.change_offset(index)?;
-        if former.is_some_and(|former| !streams.of_filter(&former).iter().any(is_this_log)) {
-            // The bridge is not new, but its position is in the other log.
-            return Ok(changed_at);
-        }
-        let next = start(asked, *classes, streams, index)?;
-        Ok(if options.bridge.is_some() { next.min(changed_at) } else { next })
     }
 }

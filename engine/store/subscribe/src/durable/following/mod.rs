@@ -12,14 +12,14 @@
 //!   take_back   takes them back when their topics are no longer replicated
 //!   logs        gives a bridge in the engine's file one consumer for each log instead
 //!   edits       adapts a bridge's consumer to its changed settings
-//!   excluded    counts the records that such a change leaves undelivered
+//!   boundaries  records the offsets at which those settings have changed
 //! ```
 //!
 //! - **Thread**: the delivery agent's runner.
 //! - **Invariant**: a record that was logged before a move is delivered before any that was logged after it.
 
+mod boundaries;
 mod edits;
-mod excluded;
 mod history;
 mod logs;
 mod moves;
@@ -32,7 +32,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::excluded::Exclusions;
+use self::boundaries::Timeline;
+pub use self::boundaries::{BridgeEdit, BridgeSelection, Offsets};
 pub use self::logs::{NO_TOPICS, STANDBY};
 use self::moves::Layout;
 pub use self::moves::SavedLayouts;
@@ -50,6 +51,10 @@ const LOG_TARGET: &str = "eventstream::subscribe::durable::following";
 pub(super) struct Following {
     /// The followers, by the ID of their first part.
     followers: BTreeMap<u32, Follower>,
+    /// The selections of each bridge, by its group.
+    timelines: BTreeMap<String, Timeline>,
+    /// The groups that the last reload has edited, each with its earlier timeline and its paused parts.
+    undo: Vec<(String, Timeline, Vec<u32>)>,
     /// The followed streams. A stream's tag is its index plus one.
     tags: Vec<String>,
     /// The earlier layouts, oldest first.
@@ -152,13 +157,23 @@ impl DurableConsumers {
             );
         }
         self.following.is_dirty |= std::mem::replace(&mut follower.is_pinned, is_pinned) != is_pinned;
-        if is_pinned { vec![id] } else { follower.local_parts().collect() }
+        // A bridge finishes the streams that it read before its `stream` was edited.
+        let mut periods = self.following.timelines.get(&**name).into_iter().flat_map(|timeline| &timeline.periods);
+        let is_edited = periods.any(|period| period.selection.stream != asked.stream);
+        let is_left = |part: &u32| is_edited && follower.left_at.contains_key(&self.consumers[part].stream);
+        follower.local_parts().filter(|part| !is_pinned || *part == id || is_left(part)).collect()
     }
 
     /// Removes the further parts of a deleted consumer.
     pub(super) fn remove_follower(&mut self, id: u32) {
         if let Some(follower) = self.following.followers.remove(&id) {
             follower.parts.iter().for_each(|part| _ = self.consumers.remove(part));
+            (self.following.is_dirty, self.save_due) = (true, Some(0));
+        }
+    }
+
+    pub(super) fn remove_boundaries(&mut self, name: &str) {
+        if self.following.timelines.remove(name).is_some() {
             (self.following.is_dirty, self.save_due) = (true, Some(0));
         }
     }
@@ -203,7 +218,10 @@ impl DurableConsumers {
         let StartFrom::At { stream, position } = &asked.from else { return None };
         self.following.followers.keys().find_map(|id| {
             let (first, part) = (&self.consumers[id], &self.consumers[&self.locate(*id, position.offset).0]);
-            let is_match = first.stream == **stream && first.filter == asked.filter && !part.is_first_part();
+            // Before a boundary, a gateway reads ahead with a filter that covers the earlier ones too.
+            let is_wider = part.pending.position() < part.selections.boundary && asked.filter.covers(&first.filter);
+            let is_match =
+                first.stream == **stream && (first.filter == asked.filter || is_wider) && !part.is_first_part();
             Some((&*part.stream, part.moved.clone().filter(|_| is_match)?))
         })
     }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::super::consumer::{Consumer, restored, saved};
 use super::super::store::MOVES;
 use super::super::{DurableConsumers, NameKind, Saved};
-use super::{Follower, Following};
+use super::{Follower, Following, Timeline};
 use crate::reading::Streams;
 use crate::routing::{MovedTopics, Routing, SavedFilter, Selection, StreamTag};
 
@@ -75,6 +75,8 @@ struct MovesFile {
     tags: Vec<String>,
     /// Each follower with its parts. The first part only identifies the consumer.
     followers: Vec<(Follower, Vec<Saved>)>,
+    #[serde(default)]
+    timelines: BTreeMap<String, Timeline>,
 }
 
 /// The layouts that a data directory has had, if they are known.
@@ -122,7 +124,7 @@ impl DurableConsumers {
             None
         });
         let is_guessed = file.is_none();
-        let MovesFile { layout: mut previous, mut history, tags, followers, .. } =
+        let MovesFile { layout: mut previous, mut history, tags, followers, timelines, .. } =
             file.unwrap_or_else(|| MovesFile { layout: self.guess_layout(streams), ..MovesFile::default() });
         let views: Vec<_> = (0..).map_while(|index| streams.view(index).cloned()).collect();
         let end = |stream: &str| streams.end_at_startup(stream).max(previous.next_offset(stream, streams));
@@ -151,6 +153,7 @@ impl DurableConsumers {
         let is_dirty = has_moved || is_guessed || !followers.is_empty();
         self.following = Following { tags, history, layout, views, is_dirty, ..Following::default() };
         followers.into_iter().for_each(|(follower, parts)| self.restore_follower(follower, parts, streams));
+        self.restore_timelines(timelines, streams);
         let mut ids: Vec<u32> = self.ids.values().copied().collect();
         ids.sort_unstable();
         for id in ids {
@@ -289,6 +292,7 @@ impl DurableConsumers {
                  same name on another node receives the replicated events too"
             );
         }
+        let awaits_edit = self.periods(&self.consumers[&id].name).iter().any(|period| !period.is_applied);
         let is_reunited = streams.of_filter(&self.consumers[&id].filter) == [&self.consumers[&id].stream];
         let leader_part = all_replicated.and_then(|stream| self.part_in(id, stream));
         let Some(follower) = self.following.followers.get_mut(&id) else { return };
@@ -308,7 +312,7 @@ impl DurableConsumers {
             if streams.named(&part.stream).is_none() && part.pending.position() < left_at.unwrap_or(known_end) {
                 tracing::warn!(target: LOG_TARGET, name = %part.name, stream = part.stream, "a stream was deleted before a subscription had read all of it");
             }
-            if left_at.is_some_and(|left_at| part.pending.next() >= left_at) {
+            if !awaits_edit && left_at.is_some_and(|left_at| part.pending.next() >= left_at) {
                 part.pass_to(known_end);
             }
             if !current.contains(&&*part.stream) && replicated != Some(&part.stream) {
@@ -320,7 +324,7 @@ impl DurableConsumers {
 
     /// Saves the layout and the followers if they have changed.
     pub(in super::super) fn save_moves(&mut self) -> Result<(), StorageError> {
-        let Following { followers, tags, history, layout, views, is_dirty, .. } = &mut self.following;
+        let Following { followers, timelines, tags, history, layout, views, is_dirty, .. } = &mut self.following;
         for id in followers.values().flat_map(|follower| &follower.parts[1..]) {
             *is_dirty |= self.consumers.get_mut(id).is_some_and(|part| std::mem::take(&mut part.is_dirty));
         }
@@ -331,7 +335,14 @@ impl DurableConsumers {
         let parts = |follower: &Follower| follower.parts.iter().map(|id| saved(&self.consumers[id])).collect();
         let followers = followers.values().map(|follower| (follower.clone(), parts(follower))).collect();
         let (layout, history, tags) = (layout.clone(), history.clone(), tags.clone());
-        store.write_moves(&MovesFile { format: FORMAT, layout, history, tags, followers })?;
+        store.write_moves(&MovesFile {
+            format: FORMAT,
+            layout,
+            history,
+            tags,
+            followers,
+            timelines: timelines.clone(),
+        })?;
         *is_dirty = false;
         Ok(())
     }

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, HashMap};
 
 use eventstream_storage::StorageError;
-use eventstream_storage::log::Start;
 
 use super::super::DurableConsumers;
 use super::super::consumer::Consumer;
@@ -93,7 +92,7 @@ fn serve(
     let Some(view) = streams.named(&part.stream) else { return Ok(Stepped::default()) };
     if part.reader.is_none() {
         // This fails until the node's copy of the replicated stream has reached the position.
-        part.reader = view.reader(Start::At(view.position(part.pending.next())), Some(part.filter.clone())).ok();
+        part.reader = part.open_reader(view).ok();
     }
     part.begin_cycle(context);
     let (old, new) = (part.redeliver(view, end, context)?, part.read_on(view, end, context)?);

@@ -38,14 +38,14 @@ impl Runners {
         self.handles.iter().for_each(RunnerHandle::wake);
     }
 
-    /// Waits until every agent has published fresh counters.
-    pub fn wait_for_counters(&self, timeout: Duration) {
+    /// Waits until every agent has published fresh counters. Returns whether all have.
+    pub fn wait_for_counters(&self, timeout: Duration) -> bool {
         let rounds: Vec<u64> = self.handles.iter().map(RunnerHandle::housekeeping_rounds).collect();
         wait_until(timeout, || {
             self.wake();
             let published = |(runner, before): (&RunnerHandle, &u64)| runner.housekeeping_rounds() >= before + 2;
             self.handles.iter().zip(&rounds).all(published)
-        });
+        })
     }
 
     pub fn busy_ns(&self, now: Nanos) -> Vec<Nanos> {

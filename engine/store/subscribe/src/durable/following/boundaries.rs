@@ -1,0 +1,187 @@
+//! Records the offsets at which each bridge's selection has changed.
+//!
+//! - **Thread**: the delivery agent's runner.
+//! - **Invariant**: a member that joined before a boundary was recorded receives no record beyond it.
+
+use std::collections::BTreeMap;
+
+use eventstream_storage::log::View;
+use serde::{Deserialize, Serialize};
+
+use super::super::{DurableConsumers, NameKind};
+use crate::reading::Streams;
+
+/// Number of periods that are kept after a bridge has passed them, for redeliveries and replayed dead letters.
+const PASSED_MAX: usize = 16;
+
+/// An offset in each stream. A stream that was added later has none.
+pub type Offsets = BTreeMap<String, u64>;
+
+/// The events that a bridge wants. An unknown filter or condition is `None`, and gets the next value that is known.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct BridgeSelection {
+    pub filter: Option<String>,
+    pub stream: Option<String>,
+    /// The text of `where`, which is empty if the bridge has none.
+    pub condition: Option<String>,
+}
+
+/// The selection that the engine's file gives to a group.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct BridgeEdit {
+    pub group: String,
+    pub selection: BridgeSelection,
+    /// The time of the edit, which the gateway repeats in its claim.
+    pub since_ns: u64,
+    /// Whether events for the previous selection may still be logged after the boundary.
+    pub overlaps: bool,
+    pub is_removed: bool,
+}
+
+/// The part of the log to which a selection applies. A bridge's first period also covers all earlier records.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Period {
+    pub selection: BridgeSelection,
+    pub from: Offsets,
+    pub until: Option<Offsets>,
+    /// Whether the consumer has got a part in each stream of the selection.
+    pub is_applied: bool,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Timeline {
+    pub periods: Vec<Period>,
+    /// The time of the last edit in this run.
+    #[serde(skip)]
+    pub since_ns: Option<u64>,
+}
+
+pub(super) fn offset_in(offsets: &Offsets, stream: &str) -> u64 {
+    offsets.get(stream).copied().unwrap_or(0)
+}
+
+impl Streams {
+    /// Returns the end of each stream. At startup, that of the replicated stream is not known yet.
+    pub(crate) fn ends(&self, at_startup: bool) -> Offsets {
+        let known = (0..self.len()).filter(|index| !at_startup || !self.is_replicated(*index));
+        let end = |view: &View| if at_startup { self.end_at_startup(&view.stream) } else { view.end_offset() };
+        known.filter_map(|index| self.view(index)).map(|view| (view.stream.clone(), end(view))).collect()
+    }
+}
+
+impl DurableConsumers {
+    fn local_id(&self, group: &str) -> Option<u32> {
+        [NameKind::Group, NameKind::Durable]
+            .iter()
+            .find_map(|kind| self.ids.get(&(*kind, false, group.into())).copied())
+    }
+
+    pub(super) fn periods(&self, group: &str) -> &[Period] {
+        self.following.timelines.get(group).map_or(&[], |timeline| &timeline.periods)
+    }
+
+    /// Starts a period at `ends`, unless the selection is unchanged. Returns whether it has.
+    pub(super) fn add_boundary(&mut self, id: Option<u32>, edit: &BridgeEdit, ends: &Offsets) -> bool {
+        let new = &edit.selection;
+        let parts = Vec::from_iter(id.iter().flat_map(|id| self.local_parts(*id)).map(|id| &self.consumers[&id]));
+        let periods = &mut self.following.timelines.entry(edit.group.clone()).or_default().periods;
+        if let Some(first) = parts.first().filter(|_| periods.is_empty()) {
+            // An older version has stored only this much about the selection.
+            let read = |name: &String| parts.iter().find(|it| it.stream == *name).unwrap_or(first).stream.clone();
+            let filter = Some(first.filter.to_string());
+            let stream = new.stream.as_ref().map(read);
+            let selection = BridgeSelection { filter, stream, condition: first.payload_filter.clone() };
+            periods.push(Period { selection, is_applied: true, ..Period::default() });
+        }
+        for Period { selection, .. } in &mut *periods {
+            if selection.filter.is_none() {
+                *selection = BridgeSelection { condition: selection.condition.take(), ..new.clone() };
+            }
+            selection.condition = selection.condition.take().or(new.condition.clone());
+        }
+        self.following.is_dirty = true;
+        match periods.last_mut() {
+            Some(last) if last.selection == *new => return false,
+            Some(last) => last.until = (!edit.overlaps).then(|| ends.clone()),
+            None => {}
+        }
+        let is_passed = |until: &Offsets| {
+            let left_at = |stream| self.following.followers.get(&id?)?.left_at.get(stream).copied();
+            let end = |stream| left_at(stream).unwrap_or(u64::MAX).min(offset_in(until, stream));
+            parts.iter().all(|part| part.pending.position() >= end(&part.stream))
+        };
+        let passed = periods.iter().take_while(|it| it.is_applied && it.until.as_ref().is_some_and(is_passed)).count();
+        periods.drain(..passed.saturating_sub(PASSED_MAX));
+        periods.push(Period { selection: new.clone(), from: ends.clone(), ..Period::default() });
+        true
+    }
+
+    /// Durably records the edits in the engine's file, and stops their gateways at `ends`.
+    pub(crate) fn record_edits(&mut self, edits: Vec<BridgeEdit>, ends: &Offsets) -> Result<(), String> {
+        self.following.undo.clear();
+        for mut edit in edits {
+            // A bridge with a mistyped stream cannot run, so its correction applies from here.
+            edit.selection.filter.take_if(|_| edit.selection.stream.as_ref().is_some_and(|it| !ends.contains_key(it)));
+            let before = self.following.timelines.get(&edit.group).cloned().unwrap_or_default();
+            if before.since_ns == Some(edit.since_ns) {
+                continue;
+            }
+            let id = self.local_id(&edit.group);
+            let is_changed = self.add_boundary(id, &edit, ends);
+            let timeline = self.following.timelines.entry(edit.group.clone()).or_default();
+            timeline.since_ns = Some(edit.since_ns);
+            timeline.periods.retain(|_| id.is_some() || !edit.is_removed);
+            let mut paused = Vec::new();
+            for (id, part) in self.consumers.iter_mut().filter(|(_, part)| *part.name == edit.group) {
+                let has_gateway = part.pending.members().iter().any(|it| self.keys.members.contains(&it.key));
+                let is_outdated = is_changed || edit.selection.filter.as_deref() != Some(part.filter.as_str());
+                if has_gateway && is_outdated && part.paused_at.is_none() {
+                    self.shared_readers.detach(*id, part);
+                    self.schedule.wake(*id, part);
+                    part.paused_at = Some(offset_in(ends, &part.stream));
+                    paused.push(*id);
+                }
+            }
+            self.following.undo.push((edit.group, before, paused));
+        }
+        self.save_due = Some(0);
+        if self.following.undo.is_empty() { Ok(()) } else { self.save_moves().map_err(|error| error.to_string()) }
+    }
+
+    /// Takes back the last [`record_edits`](Self::record_edits), because its reload has failed.
+    pub(crate) fn undo_edits(&mut self) {
+        for (group, timeline, paused) in self.following.undo.drain(..) {
+            self.following.timelines.insert(group, timeline);
+            for (id, part) in self.consumers.iter_mut().filter(|(id, _)| paused.contains(id)) {
+                part.paused_at = None;
+                self.schedule.wake(*id, part);
+            }
+            (self.following.is_dirty, self.save_due) = (true, Some(0));
+        }
+    }
+
+    /// Ends the periods that were left open for the events of the previous inputs.
+    pub(crate) fn end_overlaps(&mut self, ends: &Offsets) {
+        for period in self.following.timelines.values_mut().flat_map(|it| it.periods.iter_mut().rev().skip(1)) {
+            period.until.get_or_insert_with(|| ends.clone());
+            (self.following.is_dirty, self.save_due) = (true, Some(0));
+        }
+    }
+
+    /// Adopts the saved timelines. Since then, a stream may have been truncated, or an older version may have run.
+    pub(super) fn restore_timelines(&mut self, mut timelines: BTreeMap<String, Timeline>, streams: &Streams) {
+        let ends = streams.ends(true);
+        timelines.retain(|group, Timeline { periods, .. }| {
+            for (stream, offset) in periods.iter_mut().flat_map(|it| it.until.iter_mut().flatten().chain(&mut it.from))
+            {
+                *offset = ends.get(stream).map_or(*offset, |end| *end.min(offset));
+            }
+            let filter = self.local_id(group).map(|id| self.consumers[&id].filter.to_string());
+            periods.iter().any(|it| filter.is_none() || it.selection.filter == filter)
+        });
+        self.following.timelines = timelines;
+        self.end_overlaps(&ends);
+    }
+}
