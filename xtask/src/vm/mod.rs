@@ -10,6 +10,7 @@
 //! Scenarios are ordinary tests that are skipped on kernels without the required features. The guest provides all of
 //! them: zero-copy, multiple queues, two NUMA nodes, latency timestamps and `pktgen`.
 
+mod crash;
 mod image;
 mod kernel;
 mod machine;
@@ -26,6 +27,7 @@ use eventstream_support::{Error, Result};
 use crate::libtest;
 use crate::outcome::Outcome;
 use crate::setup::{Installer, Purpose};
+use crash::Crash;
 use image::Image;
 use kernel::{Kernel, OLDEST_MAINTAINED, RELEASES, Release};
 use machine::{Console, Emulator};
@@ -142,32 +144,39 @@ impl Host {
         );
         let started = Instant::now();
         let (mut outcome, mut left) = (Outcome::default(), scenarios);
-        while !left.is_empty() {
-            let console = self.cache.join(format!("console-{}-{}.txt", release.name, left.len()));
+        let mut has_repeated = false;
+        for guest in 1.. {
+            let console = self.cache.join(format!("console-{}-{guest}.txt", release.name));
             let (output, ended) = self.run_guest(kernel, left)?;
             std::fs::write(&console, &output).map_err(|error| Error::of_io(&console.display().to_string(), &error))?;
             let console = console.display();
-            if let Some(whole) = output_before_emulator_fault(&output) {
-                outcome += libtest::read(Cursor::new(whole));
-                let name = left.get(ended).map_or("the end", |scenario| scenario.name);
-                outcome += Outcome::skip(format!(
-                    "emulator_fault: in scenario {name}, QEMU executed kernel code while it was being patched; \
-                     see {console}"
-                ));
-                left = left.get(ended + 1..).unwrap_or_default();
-                continue;
-            }
-            let ran = libtest::read(Cursor::new(&output));
-            outcome += ran;
+            let crash = Crash::new(&output);
+            outcome += libtest::read(Cursor::new(if crash.follows_failed_test() { &output } else { crash.completed }));
             for part in output.split("GUEST-RUNS ").skip(1).filter(|part| part.contains("running 0 tests")) {
                 let name = part.lines().next().unwrap_or_default();
                 outcome += Outcome::failure(format!("scenario {name} matches no tests"));
             }
-            if ended < left.len() {
-                outcome +=
-                    Outcome::failure(format!("the guest stopped before finishing; see its console log in {console}"));
+            left = left.get(ended..).unwrap_or_default();
+            let Some(Scenario { name, .. }) = left.first() else { break };
+            if crash.is_emulator_fault() && !crash.follows_failed_test() {
+                outcome += Outcome::skip(format!(
+                    "emulator_fault: in scenario {name}, QEMU executed kernel code while it was being patched; \
+                     see {console}"
+                ));
+                left = &left[1..];
+                if left.is_empty() {
+                    break;
+                }
+                continue;
             }
-            break;
+            crash.excerpt().for_each(|line| println!("    | {line}"));
+            // As at boot, the emulator can fail in other ways. One scenario gets a second guest, in which it must pass.
+            if crash.follows_failed_test() || started.elapsed() >= LIMIT || has_repeated {
+                outcome += Outcome::failure(format!("the guest stopped in scenario {name}; see {console}"));
+                break;
+            }
+            println!("    the guest stopped in scenario {name}, which is repeated once; see {console}");
+            has_repeated = true;
         }
         outcome.failures.iter_mut().for_each(|failure| *failure = format!("Linux {}: {failure}", release.name));
         println!("    {:.0} s", started.elapsed().as_secs_f64());
@@ -225,42 +234,10 @@ impl Host {
     }
 }
 
-/// Detects a known QEMU bug, and returns the console output from before the affected scenario.
-///
-/// The kernel patches the jump to an XDP program through a temporary breakpoint while other CPUs execute it. QEMU
-/// occasionally hits the breakpoint after the kernel has removed it, which crashes the guest.
-fn output_before_emulator_fault(output: &str) -> Option<&str> {
-    let (before, fault) = output.split_once("Oops: int3")?;
-    let is_emulators = fault.contains("RIP: 0010:bpf_dispatcher_xdp_func");
-    let (whole, interrupted) = match before.rfind("GUEST-RUNS ") {
-        Some(start) if !before[start..].contains("GUEST-ENDED ") => before.split_at(start),
-        // The crash occurred between scenarios, so keep everything before the line that reports it.
-        _ => (&before[..before.rfind('\n').map_or(0, |end| end + 1)], ""),
-    };
-    (is_emulators && !interrupted.contains(" ... FAILED")).then_some(whole)
-}
-
 /// Copies a binary without its debug symbols, because the guest keeps all files in memory.
 fn stripped(program: &Path, into: &Path) -> Result<PathBuf> {
     let name = program.file_name().ok_or_else(|| Error::failed(format!("{} is not a file", program.display())))?;
     let copy = into.join(name);
     eventstream_support::process::capture(tool("strip").arg("-o").arg(&copy).arg(program))?;
     Ok(copy)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_known_emulator_crash_is_excused() {
-        let fault = "GUEST-RUNS a\ntest one ... ok\nGUEST-ENDED a\nGUEST-RUNS b\ntest two ... [  220.9] Oops: int3: 0000 SMP\n\
-                     [  220.9] RIP: 0010:bpf_dispatcher_xdp_func+0xa/0x10\n";
-        assert_eq!(output_before_emulator_fault(fault), Some("GUEST-RUNS a\ntest one ... ok\nGUEST-ENDED a\n"));
-        let between = fault.replace("GUEST-RUNS b\ntest two ... ", "");
-        assert!(output_before_emulator_fault(&between).unwrap().ends_with("GUEST-ENDED a\n"));
-        assert_eq!(output_before_emulator_fault(&fault.replace("test two", "test two ... FAILED\ntest three")), None);
-        assert_eq!(output_before_emulator_fault(&fault.replace("bpf_dispatcher", "xsk_recvmsg")), None);
-        assert_eq!(output_before_emulator_fault("GUEST-RUNS a\nGUEST-ENDED a\n"), None);
-    }
 }

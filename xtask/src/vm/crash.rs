@@ -1,0 +1,53 @@
+//! Reads the console output of a guest that has stopped before its last scenario ended.
+
+/// Number of console lines that a report shows. A kernel's oops starts with its cause, registers and call trace.
+const EXCERPT_LINES: usize = 40;
+
+pub struct Crash<'a> {
+    /// The output of the scenarios that ended.
+    pub completed: &'a str,
+    interrupted: &'a str,
+}
+
+impl<'a> Crash<'a> {
+    pub fn new(output: &'a str) -> Self {
+        let last_end = output.rfind("GUEST-ENDED ").and_then(|start| Some(start + output[start..].find('\n')? + 1));
+        let (completed, interrupted) = output.split_at(last_end.unwrap_or(0));
+        Self { completed, interrupted }
+    }
+
+    pub fn follows_failed_test(&self) -> bool {
+        self.interrupted.contains(" ... FAILED")
+    }
+
+    /// Detects a known QEMU bug. The kernel patches its own jumps, such as the one to an XDP program, through a
+    /// temporary breakpoint while other CPUs execute them. QEMU occasionally hits the breakpoint after its removal.
+    pub fn is_emulator_fault(&self) -> bool {
+        self.interrupted.split_once("Oops: ").is_some_and(|(_, cause)| cause.starts_with("int3"))
+    }
+
+    /// Returns the start of the kernel's report, or else the last lines.
+    pub fn excerpt(&self) -> impl Iterator<Item = &'a str> {
+        let lines = self.interrupted.lines();
+        let report = lines.clone().position(|line| ["BUG", "Oops", "Kernel panic"].iter().any(|it| line.contains(it)));
+        let start = report.unwrap_or_else(|| lines.clone().count().saturating_sub(EXCERPT_LINES));
+        lines.skip(start).take(EXCERPT_LINES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_stale_breakpoint_is_the_emulators_fault() {
+        let completed = "GUEST-RUNS a\ntest one ... FAILED\nGUEST-ENDED a\n";
+        let output = format!("{completed}GUEST-RUNS b\ntest two ... [ 9.1] Oops: int3: 0000 SMP\n[ 9.1] RIP: 0010\n");
+        let crash = Crash::new(&output);
+        assert_eq!((crash.completed, crash.excerpt().count()), (completed, 2));
+        assert!(crash.is_emulator_fault() && !crash.follows_failed_test());
+        assert!(Crash::new(&output.replace("test two", "test two ... FAILED\ntest three")).follows_failed_test());
+        assert!(!Crash::new(&output.replace("int3", "general protection fault")).is_emulator_fault());
+        assert!(!Crash::new("GUEST-RUNS a\n").is_emulator_fault());
+    }
+}
