@@ -16,6 +16,8 @@ const ERROR_MAX_NS: u64 = 60 * SECOND_NS as u64;
 /// An offset is steady if it varies by at most the first time during the second.
 const JITTER_NS: u64 = 3 * SECOND_NS as u64;
 const STEADY_NS: u64 = 115 * SECOND_NS as u64;
+/// Number of further seconds in which the same header time arrives before its clock counts as frozen.
+const FROZEN_SECONDS: i64 = 10;
 const UNKNOWN: i64 = i64::MIN;
 
 /// The time that must be added to an exporter's clock.
@@ -25,11 +27,22 @@ pub(super) struct ClockOffset {
     /// The offset of the latest datagrams, and the arrival of the first of them.
     candidate_ns: AtomicI64,
     since_ns: AtomicI64,
+    /// The latest header time, the second in which it last arrived, and the number of earlier such seconds.
+    export_ns: AtomicI64,
+    arrival_second: AtomicI64,
+    repeat_count: AtomicI64,
 }
 
 impl Default for ClockOffset {
     fn default() -> Self {
-        Self { accepted_ns: UNKNOWN.into(), candidate_ns: UNKNOWN.into(), since_ns: 0.into() }
+        Self {
+            accepted_ns: UNKNOWN.into(),
+            candidate_ns: UNKNOWN.into(),
+            since_ns: 0.into(),
+            export_ns: UNKNOWN.into(),
+            arrival_second: 0.into(),
+            repeat_count: 0.into(),
+        }
     }
 }
 
@@ -47,6 +60,23 @@ impl ClockOffset {
         self.set(other.get());
         self.candidate_ns.store(other.candidate_ns.load(Relaxed), Relaxed);
         self.since_ns.store(other.since_ns.load(Relaxed), Relaxed);
+    }
+
+    /// Accounts for the time of one header, which in a backlog advances. Returns whether the clock is frozen.
+    #[inline]
+    fn observe_progress(&self, export_ns: i64, now_ns: i64) -> bool {
+        let previous_ns = self.export_ns.load(Relaxed);
+        // A wrong clock that steps back has started again, as in a reboot or a looped capture.
+        if export_ns < previous_ns.saturating_sub_unsigned(JITTER_NS) && self.get() != Some(0) {
+            self.set(None);
+        }
+        let second = now_ns / SECOND_NS;
+        let is_later = self.arrival_second.load(Relaxed) != second;
+        let count = if export_ns == previous_ns { self.repeat_count.load(Relaxed) + i64::from(is_later) } else { 0 };
+        self.export_ns.store(export_ns, Relaxed);
+        self.arrival_second.store(second, Relaxed);
+        self.repeat_count.store(count, Relaxed);
+        count >= FROZEN_SECONDS
     }
 
     /// Accounts for the offset of one datagram. Returns whether the accepted one has changed.
@@ -78,11 +108,13 @@ impl FlowDecoder {
         let earliest_ns = if self.stall.contains(&now_ns) { self.stall.start } else { now_ns };
         let error_ns = export_ns.clamp(earliest_ns, now_ns).saturating_sub(export_ns);
         let is_wrong = error_ns.unsigned_abs() > ERROR_MAX_NS;
-        if offset.observe(if is_wrong { error_ns.saturating_sub(error_ns.rem_euclid(SECOND_NS)) } else { 0 }, now_ns) {
+        let own_ns = if is_wrong { error_ns.saturating_sub(error_ns.rem_euclid(SECOND_NS)) } else { 0 };
+        let is_frozen = offset.observe_progress(export_ns, now_ns);
+        if offset.observe(own_ns, now_ns) {
             self.cache.shared.with_store(|store| store.version += 1);
         }
         if now_ns.abs_diff(export_ns) > ERROR_MAX_NS {
-            self.cursor.header.shift_ns = offset.get().unwrap_or(0);
+            self.cursor.header.shift_ns = if is_frozen { own_ns } else { offset.get().unwrap_or(0) };
         }
     }
 }

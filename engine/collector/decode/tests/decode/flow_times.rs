@@ -56,6 +56,7 @@ fn only_a_steady_offset_is_a_wrong_clock() {
         ("a backlog and a wrong clock", [[0, -500, 0], [900, -440, 60], [900, -380, 120], [900, 400, 900]]),
         ("a backlog at first", [[900, 0, 900], [900, 60, 60], [900, 120, 120], [900, 900, 900]]),
         ("a clock goes wrong", [[0, 0, 0], [60, 660, 660], [120, 721, 721], [180, 780, 180]]),
+        ("a capture in a loop", [[0, -500, 0], [30, -470, 30], [60, -500, 60], [90, -470, 90]]),
         ("a clock is set", [[0, -500, 0], [60, 60, 60], [180, 180, 180], [900, 240, 240]]),
     ] {
         let mut input = correcting();
@@ -71,6 +72,16 @@ fn only_a_steady_offset_is_a_wrong_clock() {
     }
     let replayed = correcting().send(v5_at(-86_400, -86_400, -80_000)).remove(0);
     assert_eq!([seconds(&replayed["start"]), seconds(&replayed["end"])], [Some(-86_400), Some(-80_000)]);
+}
+
+#[test]
+fn a_frozen_clock_follows_the_arrivals_after_ten_seconds() {
+    let mut input = correcting();
+    for arrival in 0..15 {
+        input.now_ns = NOW_NS + arrival * SECOND_NS;
+        let stored = seconds(&input.send(v5_at(-500, -500, -500))[0]["end"]);
+        assert_eq!(stored, Some(if arrival < 10 { 0 } else { arrival }), "second {arrival}");
+    }
 }
 
 #[test]
