@@ -77,6 +77,7 @@ fn a_backlog_that_fills_its_table_keeps_its_totals() {
     let flows = Vec::from_iter((0..7000).map(|index| [0, -10 - index % 50, -5 - index % 50, 1 + index]));
     let [sums, _] = run(&flows, true, true);
     assert_eq!([0, 1].map(|index| sums.values().map(|sum| sum[index]).sum::<u64>()), [7000, 7000 * 7001 / 2]);
+    assert!(sums.contains_key(&0), "the shares that do not fit count at their arrival");
 }
 
 #[test]

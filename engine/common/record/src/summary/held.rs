@@ -86,12 +86,15 @@ impl HeldTables {
     fn divide(&mut self, key: (u64, &[u64]), flow: ProjectedFlow<'_>, period: Range<i64>) {
         let Self { summary, open, free, late, now_ns, closed_ns, .. } = self;
         let Some(spread) = &summary.spread else { return };
-        for (window, share) in spread.shares(period) {
+        for (mut window, share) in spread.shares(period) {
             if window.end_ns <= now_ns.saturating_sub(spread.length_ns).max(*closed_ns)
                 && let Some(late) = late
             {
-                late.add(window, key.1, flow, share);
-                continue;
+                if !late.is_exhausted() {
+                    late.add(window, key.1, flow, share);
+                    continue;
+                }
+                window = spread.arrival_window((*now_ns).max(*closed_ns));
             }
             let mut index = open.partition_point(|(known, _)| known.end_ns <= window.start_ns);
             if open.get(index).is_none_or(|(known, _)| known.start_ns > window.start_ns) {

@@ -4,6 +4,7 @@
 //! - **Threads**: an agent fills one [`LateTable`] for all closed windows, and never allocates. The merging thread
 //!   takes it in each exchange, and owns the [`PastWindows`].
 //! - **Overload**: a full table keeps its largest rows, and their windows share its `other` row. Totals stay exact.
+//!   A summary that lists all keys, as for a bill, counts the further flows at their arrival instead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -47,6 +48,12 @@ impl LateTable {
             table: SummaryTable::with_size(summary.clone(), summary.late_row_count()?, key.len()),
             key,
         }))
+    }
+
+    /// Returns whether a further flow must give up its time to keep its key. With alerts, that would look like a flood.
+    pub(super) fn is_exhausted(&self) -> bool {
+        let summary = &self.table.summary;
+        self.table.is_full() && summary.top == summary.max_keys && summary.alerts.is_empty()
     }
 
     #[cold]

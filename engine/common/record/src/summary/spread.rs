@@ -170,6 +170,13 @@ impl Spread {
         is_late.then(|| start_ns..sent.end.max(start_ns + 1))
     }
 
+    /// Returns the window for a late flow that cannot count in its own, and notes the warning.
+    #[cold]
+    pub(super) fn arrival_window(&self, now_ns: i64) -> Window {
+        self.warnings.set(self.times.start, Flag::BeyondSpread);
+        Window::at(now_ns, self.every)
+    }
+
     /// Returns each window's share of `period`.
     pub(super) fn shares(&self, period: Range<i64>) -> impl Iterator<Item = (Window, Share)> {
         let mut next_ns = period.start;

@@ -422,6 +422,10 @@ impl SummaryTable {
         (0..=self.key_count).map(|index| self.row(index))
     }
 
+    pub(super) fn is_full(&self) -> bool {
+        self.key_count == self.max_keys
+    }
+
     pub(super) fn clear(&mut self) {
         if std::mem::take(&mut self.threshold) > 0.0 {
             self.ceilings.fill(0.0);
