@@ -57,6 +57,26 @@ fn rows_count_in_their_windows_and_their_gaps_are_reported() {
 }
 
 #[test]
+fn a_directory_search_finds_the_rows_of_a_backlog() {
+    let line = |hour: u64, stored_hour: u64| {
+        let [start, end, stored] = [hour, hour + 1, stored_hour].map(|hour| format!("2026-03-14T{hour:02}:00:00.000Z"));
+        let row = format!(r#"{{"start":"{start}","end":"{end}","count":1,"bytes":100}}"#);
+        let time_ns = eventstream::admin::parse_time(&stored).unwrap();
+        format!("{}\n", json!({"topic": "rows", "payload": row, "received_time_ns": time_ns}))
+    };
+    let dir = DataDir::new();
+    let directory = dir.path();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    // The second hour's rows keep the late one out of the first block after the range.
+    std::fs::write(&file, [line(0, 1), line(1, 2).repeat(40_000), line(0, 9)].concat()).unwrap();
+    let mut import = Command::new(binaries::engine());
+    capture(import.args(["log", "import", "--text", "--directory"]).arg(dir.path()).arg(file.path())).unwrap();
+    let arguments = "rows --csv --until 2026-03-14T01:00 --sum bytes --directory";
+    let found = search(&Vec::from_iter(arguments.split(' ').chain(directory.to_str())));
+    assert_eq!(found.stdout.lines().nth(1), Some("2,200"), "{found:?}");
+}
+
+#[test]
 fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
     let (dir, copy, [port, flow_port]) = (DataDir::new(), DataDir::new(), free_ports());
     let input = format!(

@@ -61,6 +61,9 @@ struct Execution<'a, E> {
     is_second_pass: bool,
     /// The longest time from the start of a summary's window until its rows are stored, as far as it is known.
     row_delay_ns: Option<i64>,
+    /// The further time that the rows of late flows may take, and the longest delay of the other rows.
+    backlog_ns: i64,
+    usual_delay_max_ns: i64,
     /// The end of the newest interval that has been emitted, and whether a summary's row came too late for that.
     emitted_ns: i64,
     has_late_row: bool,
@@ -110,9 +113,13 @@ impl Plan {
         let scan = Scan::new(&catalog.streams, &query, &scans[0].1, &offsets, self.limits.memory_bytes);
         // Check retention after starting the scan, because the scan reports all later deletions.
         let expired = if self.has_range() { catalog.expired(&self.topics, query.times.start) } else { Vec::new() };
+        let row_delay_ns = catalog.row_delay_ns(&self.topics);
+        let backlog_ns = catalog.backlog_ns(&self.topics);
         let mut execution = Execution {
             end: SearchEnd { incomplete: catalog.omissions(&self.topics), ..SearchEnd::default() },
-            row_delay_ns: catalog.row_delay_ns(&self.topics),
+            row_delay_ns,
+            backlog_ns,
+            usual_delay_max_ns: row_delay_ns.filter(|_| backlog_ns > 0).unwrap_or(i64::MAX),
             emitted_ns: i64::MIN,
             has_late_row: false,
             order: TimeOrder::new(scan.step_back_ns()),
@@ -301,7 +308,7 @@ impl<E> Execution<'_, E> {
     }
 
     fn finish_chart(&self) -> Option<Value> {
-        Some(chart::to_json(self.plan.chart.as_ref()?, self.plan.query.columns(), self.seen_delay_ns().unwrap_or(0)))
+        Some(chart::to_json(self.plan.chart.as_ref()?, self.plan.query.columns(), self.usual_delay_ns()))
     }
 
     fn finish_page(&mut self, catalog: &Catalog) -> Option<Value> {

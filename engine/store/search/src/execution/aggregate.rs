@@ -24,7 +24,7 @@ impl<E> Execution<'_, E> {
         *span = span.start.min(own.start)..span.end.max(own.end);
         self.has_late_row |= matched.earliest_row_ns.is_some_and(|start_ns| start_ns < self.emitted_ns);
         self.plan.chart.iter_mut().for_each(|chart| chart.delay_ns = chart.delay_ns.max(matched.spread_delay_ns));
-        let delay_ns = matched.spread_delay_ns.max(self.seen_delay_ns().unwrap_or(0));
+        let delay_ns = matched.spread_delay_ns.max(self.usual_delay_ns());
         self.plan.links.iter_mut().for_each(|links| links.delay_ns = links.delay_ns.max(delay_ns));
         if !self.is_second_pass {
             self.end.matched += matched.count;
@@ -36,8 +36,8 @@ impl<E> Execution<'_, E> {
 
     /// Emits the windows to which an event at `time_ns` cannot add.
     pub(super) fn emit_closed(&mut self, time_ns: i64, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
-        let wait_ns =
-            self.row_wait_ns().max(signed(self.plan.spread_ns())).saturating_add(signed(self.order.step_back_ns));
+        let row_wait_ns = self.row_wait_ns().saturating_add(self.backlog_ns);
+        let wait_ns = row_wait_ns.max(signed(self.plan.spread_ns())).saturating_add(signed(self.order.step_back_ns));
         while let Some(tally) = self.plan.query.take_closed(time_ns, wait_ns) {
             if self.plan.chart.as_ref().is_none_or(|chart| self.is_second_pass || !chart.has_keys) {
                 self.order.note_interval(tally.window.start_ns);

@@ -24,6 +24,11 @@ impl<E> Execution<'_, E> {
         self.plan.query.seen_rows()?.delay_ns
     }
 
+    /// Returns the time by which the newest rows lag. The rows of a past backlog do not show that.
+    pub(super) fn usual_delay_ns(&self) -> i64 {
+        self.seen_delay_ns().unwrap_or(0).min(self.usual_delay_max_ns.saturating_add(SLACK_NS))
+    }
+
     /// Returns the time after an interval in which rows may still add to it.
     pub(super) fn row_wait_ns(&self) -> i64 {
         self.row_delay_ns.map_or(0, |delay_ns| delay_ns.max(0).saturating_add(SLACK_NS))
@@ -34,8 +39,14 @@ impl<E> Execution<'_, E> {
         let Some((until_ns, _)) = self.plan.until_ns.zip(self.plan.query.seen_rows()) else { return Ok(Continue(())) };
         let later =
             |wait_ns| Query { times: query.times.end..until_ns.saturating_add_signed(wait_ns), ..query.clone() };
-        self.learn_delay(&Query { text: Vec::new(), ..later(DELAY_MAX_NS) }, catalog)?;
-        let query = later(self.row_wait_ns().saturating_add(catalog.backlog_ns(&query.topics)));
+        let has_records = self.learn_delay(&Query { text: Vec::new(), ..later(DELAY_MAX_NS) }, catalog)?;
+        // A directory has no configuration, so any of its summaries may have late rows.
+        let backlog_ns = match (catalog.sources.is_empty() && self.row_delay_ns.is_some(), has_records) {
+            (true, true) => 3600 * SECOND_NS,
+            (true, false) => DAY_SECONDS * SECOND_NS,
+            (false, _) => self.backlog_ns,
+        };
+        let query = later(self.row_wait_ns().saturating_add(backlog_ns));
         if query.times.is_empty() {
             return Ok(Continue(()));
         }
@@ -44,7 +55,9 @@ impl<E> Execution<'_, E> {
     }
 
     /// Examines each stream's first block with matches, because a summary need not be in the configuration.
-    fn learn_delay(&mut self, query: &Query, catalog: &Catalog) -> Result<(), E> {
+    /// Returns whether these blocks have events other than rows.
+    fn learn_delay(&mut self, query: &Query, catalog: &Catalog) -> Result<bool, E> {
+        let mut has_records = false;
         for stream in &catalog.streams {
             let mut search = stream.view.search(query.clone());
             while search.record_count() == 0 && matches!(search.advance(), Ok(Some(_))) {
@@ -53,9 +66,10 @@ impl<E> Execution<'_, E> {
             for record in search.records() {
                 let delay_ns = row_window(record.event().payload()).map(|it| signed(record.time_ns) - it.start_ns);
                 self.row_delay_ns = self.row_delay_ns.max(delay_ns);
+                has_records |= delay_ns.is_none();
             }
         }
-        Ok(())
+        Ok(has_records)
     }
 
     pub(super) fn warn_about_late_rows(&mut self) {
