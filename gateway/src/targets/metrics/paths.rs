@@ -178,7 +178,9 @@ impl Paths {
             None if record.is_summary_row(item) => Row {
                 window_ns: ["start", "end"].map(|name| record.time_ns(name).unwrap_or(time_ns)),
                 is_cut: has("whole_end"),
-                needs_first_part: has("whole_start") && record.time_ns("start") < Some(self.created_ns),
+                // The rows of late flows are `lossless`, and continue a window too.
+                needs_first_part: (has("whole_start") || has("lossless") && !has("whole_end"))
+                    && record.time_ns("start") < Some(self.created_ns),
                 ..plain
             },
             None => plain,

@@ -113,6 +113,8 @@ fn records_for_one_point_are_merged_or_reported() {
         (vec![one(), two(), row(r#""count":4,"other":true"#)], "count=7", 0),
         (vec![row(r#""count":1,"whole_end":"1970-01-01T00:16:40Z""#), rest()], "count=3", 0),
         (vec![rest()], "count=2", 1),
+        (vec![row(r#""count":2,"partial":true,"lossless":true"#)], "count=2", 1),
+        (vec![one(), row(r#""count":2,"partial":true,"lossless":true"#)], "count=3", 0),
         (vec![one(), two().replace("16:35", "15:40")], "count=2", 1),
         (vec![row(r#""count":1,"distinct_a":5"#); 2], "count=2 distinct_a=5", 1),
         (vec![row(r#""celsius":21"#), row(r#""celsius":20"#)], "celsius=20", 1),
