@@ -124,7 +124,7 @@ settings! {
             => optional(range(0, 1 << 30, "bytes")).or(FlowLimits::default().max_held_bytes), only(FLOW);
         /// Number of flows whose running totals are remembered, in 57 bytes each. Set it to three times the number of such
         /// concurrent flows. `refused.flows` and `refused.flows_before_crash` count the records that may count twice.
-        /// A second table remembers the last report of as many long flows, in 24 bytes each.
+        /// A second table remembers the last report of as many long flows, in 32 bytes each.
         pub max_flows: Option<usize>
             => optional(range(16, 16_000_000, "flows")).or(FlowLimits::default().max_flows), only(FLOW);
         /// Interval at which statsd series are published, in milliseconds.
