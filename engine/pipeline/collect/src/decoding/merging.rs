@@ -30,6 +30,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Time in which the agents drain at a shutdown, or catch up after a restart.
 const CHANGEOVER_NS: i64 = 2_000_000_000;
+/// Time after a late row in which the latest window probably lacks flows too. It covers an exporter's next report.
+const LATENESS_NS: i64 = 120_000_000_000;
 
 /// A handle to the `summaries` thread. Dropping it stops the thread without waiting for the agents.
 pub struct SummaryThread {
@@ -107,6 +109,8 @@ struct OpenWindows {
     exchanges: Vec<Arc<Exchange>>,
     /// One entry for each aggregation of the plan.
     windows: Vec<(WindowTimer, Merger)>,
+    /// For each aggregation, the time until which more late flows are expected.
+    late_until_ns: Vec<i64>,
     /// The time of the first message.
     opened_ns: i64,
 }
@@ -213,7 +217,7 @@ impl Merging {
     }
 
     fn publish(&mut self, decoder: usize, index: usize, window: Window, is_last: bool) {
-        let OpenWindows { input, windows, opened_ns, .. } = &mut self.decoders[decoder];
+        let OpenWindows { input, windows, late_until_ns, opened_ns, .. } = &mut self.decoders[decoder];
         let (aggregation, merger) = (&input.plan.aggregations()[index], &mut windows[index].1);
         if aggregation.is_statsd() {
             merger.inherit(std::mem::take(&mut *lock(&input.state.gauges)));
@@ -223,6 +227,7 @@ impl Merging {
         for mut report in self.hub.finish_window(input, index, merger, (window, is_last)) {
             self.alerting.observe(input, index, &mut report);
             if report.is_late {
+                late_until_ns[index] = window.end_ns + LATENESS_NS;
                 add_field(&mut report, aggregation, "lossless", "true");
                 rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
                 continue;
@@ -245,6 +250,7 @@ impl Merging {
                 add_field(&mut report, aggregation, "lossless", "true");
             }
             rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
+            report.window.is_partial |= window.end_ns < late_until_ns[index];
             self.hub.set_last_window(input, index, report);
         }
         if let Some((count, sender)) = merger.take_forgotten() {
@@ -305,7 +311,8 @@ impl OpenWindows {
             };
             (timer, aggregation.merger())
         });
-        Self { windows: windows.collect(), exchanges: vec![exchange], input, opened_ns: now_ns }
+        let late_until_ns = vec![0; windows.len()];
+        Self { windows: windows.collect(), late_until_ns, exchanges: vec![exchange], input, opened_ns: now_ns }
     }
 
     fn absorb_closed_exchanges(&mut self) {
