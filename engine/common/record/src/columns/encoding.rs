@@ -1,6 +1,6 @@
 //! The building blocks of the format: numbers, packed bytes, and lists of numbers as byte planes.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::{Range, RangeInclusive, Shr, Sub};
 
 use zstd::bulk::Decompressor;
 use zstd::zstd_safe::get_frame_content_size;
@@ -232,11 +232,20 @@ impl Unpacker {
 }
 
 /// A type to which numbers are unpacked.
-pub(super) trait Width: Copy + Into<u64> + TryFrom<u64> {
+pub(super) trait Width:
+    Copy + Ord + Sub<Output = Self> + Shr<u32, Output = Self> + Into<u64> + TryFrom<u64>
+{
     fn truncated(number: u64) -> Self;
 }
 
 impl Width for u16 {
+    #[inline(always)]
+    fn truncated(number: u64) -> Self {
+        number as Self
+    }
+}
+
+impl Width for u32 {
     #[inline(always)]
     fn truncated(number: u64) -> Self {
         number as Self

@@ -6,7 +6,7 @@ use zstd::bulk::Compressor;
 use zstd::zstd_safe::{CParameter, compress_bound};
 
 use super::BODY_VERSION;
-use super::encoding::{plane_bits, plane_count, put_number};
+use super::encoding::{Width, plane_bits, plane_count, put_number};
 use crate::vector::vectorized;
 
 const ZSTD_LEVEL: i32 = 1;
@@ -57,37 +57,45 @@ impl Packer {
         self.put(text, false)
     }
 
-    /// Appends a list of numbers, which are in multiples of `unit`.
-    pub(super) fn put_numbers(&mut self, values: &[u64], unit: u64) -> io::Result<()> {
+    /// Appends a list of equal numbers.
+    pub(super) fn put_constant(&mut self, number: u64) {
+        put_number(&mut self.head, number);
+        self.head.push(0);
+    }
+
+    /// Appends a list of numbers, each of which is `base` plus a value times `unit`.
+    pub(super) fn put_numbers<T: Width>(&mut self, values: &[T], base: u64, unit: u64) -> io::Result<()> {
         let (min, max) = vectorized(
             #[inline(always)]
             || {
-                let (mut min, mut max) = (u64::MAX, 0);
+                let mut min = T::truncated(u64::MAX);
+                let mut max = T::truncated(0);
                 for value in values {
                     (min, max) = (min.min(*value), max.max(*value));
                 }
                 (min.min(max), max)
             },
         );
-        put_number(&mut self.head, min * unit);
-        put_number(&mut self.head, max - min);
+        let span: u64 = (max - min).into();
+        put_number(&mut self.head, base + min.into() * unit);
+        put_number(&mut self.head, span);
         if min == max {
             return Ok(());
         }
         put_number(&mut self.head, unit);
         let mut plane = std::mem::take(&mut self.plane);
         plane.resize(values.len(), 0);
-        for shift in (0..plane_count(max - min)).map(|plane| 8 * plane) {
+        for shift in (0..plane_count(span)).map(|plane| 8 * plane) {
             let bytes = &mut plane[..];
             vectorized(
                 #[inline(always)]
                 move || {
                     for (byte, value) in bytes.iter_mut().zip(values) {
-                        *byte = (value.wrapping_sub(min) >> shift) as u8;
+                        *byte = ((*value - min) >> shift).into() as u8;
                     }
                 },
             );
-            let bits = plane_bits((max - min) >> shift);
+            let bits = plane_bits(span >> shift);
             let (packed, rest) = plane.split_at_mut(values.len().div_ceil(8 / bits));
             for (stripe, shift) in rest.chunks(packed.len()).zip((bits..8).step_by(bits)) {
                 packed.iter_mut().zip(stripe).for_each(|(byte, value)| *byte |= value << shift);

@@ -2,6 +2,7 @@
 
 mod column;
 mod rows;
+mod values;
 
 use std::io;
 
@@ -46,7 +47,7 @@ pub struct ColumnWriter {
     columns: Vec<Column>,
     slots: Box<Slots>,
     /// The shape of each row.
-    shapes: Vec<u64>,
+    shapes: Column,
     size: Size,
     extension: Vec<u8>,
 }
@@ -61,7 +62,7 @@ impl ColumnWriter {
             layout: (Vec::new(), 0),
             columns: Vec::new(),
             slots: Box::new([0; _]),
-            shapes: Vec::new(),
+            shapes: Column::default(),
             size: Size::default(),
             extension: Vec::new(),
         })
@@ -73,7 +74,7 @@ impl ColumnWriter {
         debug_assert!(self.shapes.len() < ROWS_MAX);
         let is_candidate = payload.first() == Some(&b'{') && self.size.plus(payload.len(), payload.len()).is_some();
         let shape = is_candidate.then(|| self.splitter.split(payload)).flatten();
-        self.shapes.push(shape.unwrap_or(0).into());
+        self.shapes.values.push(shape.unwrap_or(0).into());
         if shape.is_none() {
             return false;
         }
@@ -114,7 +115,7 @@ impl ColumnWriter {
         let size = self
             .size
             .plus(source.printed.total_bytes, used.iter().filter(|it| !it.1.is_numeric()).map(text_bytes).sum())?;
-        if self.shapes.is_empty() {
+        if self.shapes.len() == 0 {
             self.forget_shapes();
         }
         let (table, mut columns, mut shapes) =
@@ -132,7 +133,7 @@ impl ColumnWriter {
         for (column, kind) in used {
             let (target, values) = (&mut self.columns[usize::from(columns[column])], source.values_of(column));
             if kind.is_numeric() {
-                target.values.extend_from_slice(values);
+                values.iter().for_each(|value| target.values.push(*value));
                 continue;
             }
             for run in values.chunk_by(|a, b| a == b) {
@@ -140,9 +141,8 @@ impl ColumnWriter {
                 target.repeat_text(run.len() - 1);
             }
         }
-        let end = self.shapes.len() + row_count;
-        self.shapes.extend(source.shapes.iter().map(|shape| shapes[*shape as usize]));
-        self.shapes.resize(end, 0);
+        self.shapes.values.narrow.extend(source.shapes.iter().map(|shape| shapes[*shape as usize]));
+        self.shapes.repeat_number(0, row_count - source.shapes.len());
         self.size = size;
         Some(())
     }
@@ -160,25 +160,33 @@ impl ColumnWriter {
     /// Appends a body with `lists` and the columns to `out`, and starts the next block. After an error, the writer must
     /// not be used again.
     pub fn finish(&mut self, lists: &[&[u8]], packing: Packing, out: &mut Vec<u8>) -> io::Result<()> {
-        let mut is_used = vec![false; self.splitter.table.shape_count() + 1];
-        self.shapes.iter().for_each(|shape| is_used[*shape as usize] = true);
-        let used_count = is_used[1..].iter().filter(|is_used| **is_used).count();
+        let keeps_shapes = !self.splitter.table.is_exhausted && self.uses_enough_shapes();
         self.packer.packing = packing;
         put_number(&mut self.packer.head, lists.len() as u64);
         lists.iter().try_for_each(|list| self.packer.put_text(list))?;
-        if used_count > 0 {
+        if self.has_columns() {
             self.encode()?;
         }
         self.packer.finish(out);
-        self.shapes.clear();
+        self.shapes.values.clear();
         self.size = Size::default();
-        if self.splitter.table.is_exhausted || self.splitter.table.shape_count() > 2 * used_count + UNUSED_SHAPES_KEPT {
+        if !keeps_shapes {
             self.forget_shapes();
         }
         if self.columns.iter().map(Column::buffer_bytes).sum::<usize>() > KEPT_BYTES_MAX {
             self.columns.clear();
         }
         Ok(())
+    }
+
+    /// Returns whether the rows have half of the shapes beyond [`UNUSED_SHAPES_KEPT`].
+    fn uses_enough_shapes(&mut self) -> bool {
+        let shape_count = self.splitter.table.shape_count();
+        let Some(excess) = shape_count.checked_sub(UNUSED_SHAPES_KEPT + 1) else { return true };
+        let mut is_unused = vec![true; shape_count + 1];
+        is_unused[0] = false;
+        let shapes = self.shapes.values.all_narrow().iter();
+        shapes.filter(|shape| std::mem::take(&mut is_unused[**shape as usize])).nth(excess / 2).is_some()
     }
 
     fn forget_shapes(&mut self) {
@@ -193,8 +201,8 @@ impl ColumnWriter {
         packer.head.push(MARKER);
         packer.head.extend_from_slice(&self.layout.0);
         put_number(&mut packer.head, self.size.json_bytes as u64);
-        packer.put_numbers(&self.shapes, 1)?;
-        let mut columns = self.columns.iter_mut().zip(&table.kinds).filter(|(column, _)| !column.values.is_empty());
+        self.shapes.values.pack(false, packer)?;
+        let mut columns = self.columns.iter_mut().zip(&table.kinds).filter(|(column, _)| column.len() > 0);
         columns.try_for_each(|(column, kind)| column.finish(*kind, &mut self.slots, packer))
     }
 }

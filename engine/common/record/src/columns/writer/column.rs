@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use foldhash::fast::FixedState;
 
+use super::values::Values;
 use crate::columns::Kind;
 use crate::columns::encoding::put_number;
 use crate::columns::packer::{Packer, Packing};
@@ -18,8 +19,8 @@ pub(super) type Slots = [u16; SLOT_COUNT];
 
 #[derive(Default)]
 pub(super) struct Column {
-    /// The numbers, or the codes of the entries.
-    pub(super) values: Vec<u64>,
+    /// The numbers, or the indexes of the entries.
+    pub(super) values: Values,
     /// The entries of the dictionary, each followed by a newline.
     text: Vec<u8>,
     /// The position after each entry's newline.
@@ -27,6 +28,34 @@ pub(super) struct Column {
 }
 
 impl Column {
+    #[inline(always)]
+    pub(super) fn len(&self) -> usize {
+        self.values.len()
+    }
+
+    /// Adds little-endian numbers.
+    #[inline(always)]
+    pub(super) fn extend_narrow(&mut self, values: &[[u8; 4]]) {
+        self.values.narrow.extend(values.iter().map(|value| u32::from_le_bytes(*value)));
+    }
+
+    /// Adds little-endian numbers.
+    #[inline(always)]
+    pub(super) fn extend_wide(&mut self, values: &[[u8; 8]]) {
+        let numbers = values.iter().map(|value| u64::from_le_bytes(*value));
+        let is_wide = |number: u64| number > u32::MAX.into();
+        if numbers.clone().next().is_some_and(is_wide) || is_wide(numbers.clone().fold(0, |bits, it| bits | it)) {
+            self.values.wide().extend(numbers);
+        } else {
+            self.values.narrow.extend(numbers.map(|number| number as u32));
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn repeat_number(&mut self, number: u64, count: usize) {
+        self.values.repeat(number, count);
+    }
+
     /// Returns the location of an entry, without its newline.
     #[inline(always)]
     fn entry(&self, index: usize) -> Range<usize> {
@@ -37,61 +66,53 @@ impl Column {
     #[inline(always)]
     pub(super) fn push_text(&mut self, text: &[u8]) {
         let count = self.ends.len();
-        if count > 0 && self.text[self.entry(count - 1)] == *text {
-            return self.values.push(count as u64);
+        if count == 0 || self.text[self.entry(count - 1)] != *text {
+            self.text.extend_from_slice(text);
+            self.text.push(b'\n');
+            self.ends.push(self.text.len() as u32);
         }
-        self.values.push(0);
-        self.text.extend_from_slice(text);
-        self.text.push(b'\n');
-        self.ends.push(self.text.len() as u32);
+        self.repeat_text(1);
     }
 
     /// Adds the last entry again.
+    #[inline(always)]
     pub(super) fn repeat_text(&mut self, count: usize) {
-        self.values.resize(self.values.len() + count, self.ends.len() as u64);
+        self.repeat_number((self.ends.len() as u32 - 1).into(), count);
     }
 
     /// Removes the entries that repeat earlier ones. Doing this one column at a time keeps the slots in the L1 cache.
     fn deduplicate(&mut self, slots: &mut Slots) {
-        let (mut values, mut read_count, mut start) = (std::mem::take(&mut self.values), 0, 0);
-        let (mut kept_count, mut kept_bytes, mut code) = (0, 0, 0);
-        for value in &mut values {
-            if *value != 0 {
-                *value = code;
-                continue;
-            }
-            let end = self.ends[read_count] as usize;
+        let mut new_indexes = vec![0; self.ends.len()];
+        let mut start = 0;
+        let mut kept_count = 0;
+        let mut kept_bytes = 0;
+        for (index, new_index) in new_indexes.iter_mut().enumerate() {
+            let end = self.ends[index] as usize;
             let text = &self.text[start..end - 1];
             let slot = &mut slots[FixedState::default().hash_one(text) as usize % SLOT_COUNT];
-            if usize::from(*slot) < kept_count && self.text[self.entry(usize::from(*slot))] == *text {
-                *value = u64::from(*slot) + 1;
-            } else {
+            if usize::from(*slot) >= kept_count || self.text[self.entry(usize::from(*slot))] != *text {
                 if kept_bytes < start {
                     self.text.copy_within(start..end, kept_bytes);
                 }
                 kept_bytes += end - start;
-                (*slot, self.ends[kept_count]) = (kept_count as u16, kept_bytes as u32);
+                *slot = kept_count as u16;
+                self.ends[kept_count] = kept_bytes as u32;
                 kept_count += 1;
             }
-            (code, read_count, start) = (u64::from(*slot) + 1, read_count + 1, end);
+            *new_index = *slot;
+            start = end;
         }
-        self.values = values;
+        self.values.all_narrow().iter_mut().for_each(|index| *index = new_indexes[*index as usize].into());
         self.text.truncate(kept_bytes);
         self.ends.truncate(kept_count);
     }
 
     /// Packs the column, and empties it.
     pub(super) fn finish(&mut self, kind: Kind, slots: &mut Slots, packer: &mut Packer) -> io::Result<()> {
-        if !kind.is_numeric() {
-            if packer.packing == Packing::Compressed && self.ends.len() > 2 {
-                self.deduplicate(slots);
-            }
-            put_number(&mut packer.head, self.ends.len() as u64);
-            packer.put_text(&self.text)?;
-        }
-        if self.ends.len() != 1 && self.ends.len() != self.values.len() {
-            let unit = if kind == Kind::Time { coarsen(&mut self.values) } else { 1 };
-            packer.put_numbers(&self.values, unit)?;
+        if kind.is_numeric() {
+            self.values.pack(kind == Kind::Time, packer)?;
+        } else {
+            self.pack_dictionary(slots, packer)?;
         }
         self.values.clear();
         self.text.clear();
@@ -99,18 +120,25 @@ impl Column {
         Ok(())
     }
 
-    pub(super) fn buffer_bytes(&self) -> usize {
-        8 * self.values.capacity() + self.text.capacity() + 4 * self.ends.capacity()
+    fn pack_dictionary(&mut self, slots: &mut Slots, packer: &mut Packer) -> io::Result<()> {
+        if packer.packing == Packing::Compressed && self.ends.len() > 2 {
+            self.deduplicate(slots);
+        }
+        put_number(&mut packer.head, self.ends.len() as u64);
+        packer.put_text(&self.text)?;
+        if self.ends.len() == 1 || self.ends.len() == self.len() {
+            return Ok(());
+        }
+        let mut next_unused = 0;
+        for value in self.values.all_narrow() {
+            let is_first_use = *value == next_unused;
+            next_unused += u32::from(is_first_use);
+            *value = std::hint::select_unpredictable(is_first_use, 0, *value + 1);
+        }
+        self.values.pack(false, packer)
     }
-}
 
-/// Divides times by their precision, and returns that in nanoseconds.
-fn coarsen(times_ns: &mut [u64]) -> u64 {
-    fn divide<const UNIT: u64>(times_ns: &mut [u64]) -> Option<u64> {
-        times_ns.iter().all(|time_ns| time_ns.is_multiple_of(UNIT)).then_some(())?;
-        times_ns.iter_mut().for_each(|time_ns| *time_ns /= UNIT);
-        Some(UNIT)
+    pub(super) fn buffer_bytes(&self) -> usize {
+        self.values.buffer_bytes() + self.text.capacity() + 4 * self.ends.capacity()
     }
-    let unit = divide::<1_000_000_000>(times_ns).or_else(|| divide::<1_000_000>(times_ns));
-    unit.or_else(|| divide::<1000>(times_ns)).unwrap_or(1)
 }

@@ -80,7 +80,7 @@ impl ColumnWriter {
         let (columns, mut text) = (&mut self.columns[..], row.text);
         let narrow = |position: usize| row.words[position..position + 4].try_into().map_or(0, u32::from_le_bytes);
         for &(position, column) in &route.narrow {
-            columns[column].values.push(narrow(position).into());
+            columns[column].values.narrow.push(narrow(position));
         }
         for &(position, column) in &route.wide {
             columns[column].values.push(row.words[position..position + 8].try_into().map_or(0, u64::from_le_bytes));
@@ -88,7 +88,7 @@ impl ColumnWriter {
         for &(position, column) in &route.texts {
             columns[column].push_text(text.split_off(..narrow(position) as usize).unwrap_or_default());
         }
-        self.shapes.push(route.shape.into());
+        self.shapes.values.push(route.shape.into());
         Some(())
     }
 }

@@ -50,17 +50,29 @@ impl Envelopes {
         })
     }
 
+    /// Adds one or more records that have no extras, and whose payloads are in the columns.
     #[inline(always)]
-    fn push(&mut self, (key, template_bytes): (u64, usize), time_ns: u64, extras: Extras<'_>, whole: Option<&[u8]>) {
+    fn push_run(&mut self, (key, template_bytes): (u64, usize), time_ns: u64, count: usize) {
         let lists = &mut self.lists;
-        put_number(&mut lists.keys, key);
+        if key < 0x80 {
+            lists.keys.extend(std::iter::repeat_n(key as u8, count));
+        } else {
+            (0..count).for_each(|_| put_number(&mut lists.keys, key));
+        }
         if time_ns != self.last_time_ns || self.run_length == 0 {
             if self.run_length > 0 {
                 put_number(&mut lists.times, std::mem::take(&mut self.run_length));
             }
             put_difference(&mut lists.times, &mut self.last_time_ns, time_ns);
         }
-        self.run_length += 1;
+        self.run_length += count as u64;
+        self.bytes += count * (RECORD_BYTES_MIN + size_of::<u64>() + RECORD_ALIGN + template_bytes);
+    }
+
+    #[inline(always)]
+    fn push(&mut self, template: (u64, usize), time_ns: u64, extras: Extras<'_>, whole: Option<&[u8]>) {
+        self.push_run(template, time_ns, 1);
+        let lists = &mut self.lists;
         if !extras.optional.is_empty() {
             put_number(&mut lists.extras, extras.optional.len() as u64);
             lists.extras.extend_from_slice(extras.optional);
@@ -75,8 +87,7 @@ impl Envelopes {
             put_number(&mut lists.lengths, payload.len() as u64);
             lists.payloads.extend_from_slice(payload);
         }
-        let variable_bytes = template_bytes + extras.optional.len() + extras.id.len() + whole.map_or(0, <[u8]>::len);
-        self.bytes += RECORD_BYTES_MIN + size_of::<u64>() + RECORD_ALIGN + variable_bytes;
+        self.bytes += extras.optional.len() + extras.id.len() + whole.map_or(0, <[u8]>::len);
     }
 }
 
