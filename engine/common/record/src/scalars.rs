@@ -7,11 +7,13 @@
 
 use crate::time;
 
-/// Space for any value in this module, and for a closing quote.
+/// Space for any value in this module but an IPv6 address, and for a closing quote.
 pub(crate) type Window = [u8; WINDOW_BYTES];
 pub(crate) const WINDOW_BYTES: usize = 32;
+/// Space for seven groups with their colons, and the word that has the last one.
+pub(crate) const IPV6_WINDOW_BYTES: usize = 7 * 5 + 8;
 
-pub(crate) const HEX: &[u8; 16] = b"0123456789abcdef";
+const HEX: &[u8; 16] = b"0123456789abcdef";
 const HOUR_NS: i64 = 3600 * time::SECOND_NS;
 const MILLION: u64 = 1_000_000;
 
@@ -49,6 +51,17 @@ static OCTETS: ([u32; 256], [u8; 256]) = {
         octet += 1;
     }
     (texts, lengths)
+};
+
+/// Each byte value as two hexadecimal digits and a colon.
+static HEX_BYTES: [u32; 256] = {
+    let mut table = [0; 256];
+    let mut byte = 0;
+    while byte < 256 {
+        table[byte] = u32::from_le_bytes([HEX[byte >> 4], HEX[byte & 15], b':', 0]);
+        byte += 1;
+    }
+    table
 };
 
 #[inline(always)]
@@ -101,18 +114,45 @@ pub(crate) fn ipv4(out: &mut Window, address: u32) -> usize {
     length - 1
 }
 
+/// Writes the canonical form of RFC 5952.
+#[inline(never)]
+pub(crate) fn ipv6(out: &mut [u8; IPV6_WINDOW_BYTES], address: &[u8; 16]) -> usize {
+    let groups = address.as_chunks::<2>().0;
+    let put_group = |out: &mut [u8; IPV6_WINDOW_BYTES], at: usize, &[high, low]: &[u8; 2]| {
+        let digits = HEX_BYTES[usize::from(high)] as u16 as u64 | u64::from(HEX_BYTES[usize::from(low)]) << 16;
+        let zero_bits = (digits as u32 ^ 0x30_3030 | 1 << 31).trailing_zeros() & 24;
+        out[at..at + 8].copy_from_slice(&(digits >> zero_bits).to_le_bytes());
+        at + 2 + ((zero_bits as usize / 8) ^ 3)
+    };
+    if address.windows(4).step_by(2).all(|two_groups| two_groups != [0; 4]) {
+        return groups.iter().fold(0, |at, group| put_group(out, at, group)) - 1;
+    }
+    // Each round shortens all runs of zeros by one, until only the starts of the longest are left.
+    let mut starts = groups.iter().rev().fold(0_u32, |bits, group| bits << 1 | u32::from(*group == [0; 2]));
+    let mut gap_length = 1;
+    while starts & starts >> 1 != 0 {
+        starts &= starts >> 1;
+        gap_length += 1;
+    }
+    let (before, rest) = groups.split_at(starts.trailing_zeros() as usize);
+    let after = &rest[gap_length..];
+    let gap = before.iter().fold(0, |at, group| put_group(out, at, group)).saturating_sub(1);
+    out[gap..gap + 2].copy_from_slice(b"::");
+    after.iter().fold(gap + 2, |at, group| put_group(out, at, group)) - usize::from(!after.is_empty())
+}
+
 #[inline(always)]
 pub(crate) fn mac(out: &mut Window, mac: u64) -> usize {
-    for (text, byte) in out.chunks_exact_mut(3).zip(&mac.to_be_bytes()[2..]) {
-        let [high, low] = hex(*byte);
-        text.copy_from_slice(&[high, low, b':']);
+    for index in 0..6 {
+        let byte = (mac >> (40 - 8 * index)) as u8;
+        out[3 * index..][..4].copy_from_slice(&HEX_BYTES[usize::from(byte)].to_le_bytes());
     }
     17
 }
 
 #[inline(always)]
 pub(crate) fn hex(byte: u8) -> [u8; 2] {
-    [HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]
+    (HEX_BYTES[usize::from(byte)] as u16).to_le_bytes()
 }
 
 /// The text of the most recently formatted hour.

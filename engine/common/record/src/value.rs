@@ -32,8 +32,33 @@ impl Address {
         Self(IPV4_PREFIX | u128::from(address))
     }
 
+    /// Accepts the same text as [`IpAddr`], but is several times faster for IPv6.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        str::from_utf8(text).ok()?.parse::<IpAddr>().ok().map(Self::from)
+        let mut groups = [[0; 2]; 8];
+        let mut count = 0;
+        let mut gap = text.starts_with(b"::").then_some(0);
+        let mut rest = if gap.is_some() { &text[2..] } else { text };
+        while !(rest.is_empty() && gap == Some(count)) {
+            let Some((group, after)) = hex_group(rest) else {
+                rest = rest.strip_prefix(b":").filter(|_| count > 0 && gap.is_none())?;
+                gap = Some(count);
+                continue;
+            };
+            *groups.get_mut(count)? = group.to_be_bytes();
+            count += 1;
+            match after {
+                [b':', after @ ..] => rest = after,
+                [] => break,
+                [b'.', ..] => return str::from_utf8(text).ok()?.parse::<IpAddr>().ok().map(Self::from),
+                _ => return None,
+            }
+        }
+        let bits = u128::from_be_bytes(*groups.as_flattened().first_chunk()?);
+        let Some(gap) = gap else { return (count == 8).then_some(Self(bits)) };
+        (count < 8).then(|| {
+            let after_gap = bits & u128::MAX >> (16 * gap);
+            Self(bits ^ after_gap | after_gap.unbounded_shr(16 * (8 - count as u32)))
+        })
     }
 
     #[inline(always)]
@@ -44,6 +69,31 @@ impl Address {
     pub fn ip(self) -> IpAddr {
         IpAddr::V6(self.0.into()).to_canonical()
     }
+}
+
+/// Parses one to four hexadecimal digits, and returns the text after them.
+#[inline(always)]
+fn hex_group(text: &[u8]) -> Option<(u16, &[u8])> {
+    /// The value of each digit, and -1 for other bytes.
+    static DIGITS: [i32; 256] = {
+        let mut table = [-1; 256];
+        let mut byte = 0;
+        while byte < 256 {
+            if let Some(digit) = (byte as u8 as char).to_digit(16) {
+                table[byte] = digit as i32;
+            }
+            byte += 1;
+        }
+        table
+    };
+    let mut group = 0;
+    for length in 0..4 {
+        match text.get(length).map(|byte| DIGITS[usize::from(*byte)]) {
+            Some(digit @ 0..) => group = group << 4 | digit,
+            _ => return (length > 0).then(|| (group as u16, &text[length..])),
+        }
+    }
+    Some((group as u16, &text[4..]))
 }
 
 impl From<IpAddr> for Address {
@@ -274,6 +324,16 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn addresses_parse_as_in_the_standard_library() {
+        let pieces = ["0", "a1", "0Fe", "ffff", "1234", "c", "db8", "", "", "12345", "1.2.3.4", "g"];
+        let mut random = fastrand::Rng::with_seed(1);
+        for _ in 0..20_000 {
+            let text = Vec::from_iter((0..random.usize(..11)).map(|_| pieces[random.usize(..pieces.len())])).join(":");
+            assert_eq!(Address::parse(text.as_bytes()), text.parse::<IpAddr>().ok().map(Address::from), "{text}");
+        }
+    }
 
     proptest! {
         #[test]

@@ -21,21 +21,26 @@ fn bits_max() -> u32 {
 pub(crate) fn vectorized<R>(work: impl FnOnce() -> R) -> R {
     #[cfg(target_arch = "x86_64")]
     {
-        #[target_feature(enable = "avx512bw")]
+        #[target_feature(enable = "avx512bw,bmi1,bmi2")]
         fn with_avx512<R>(work: impl FnOnce() -> R) -> R {
             work()
         }
-        #[target_feature(enable = "avx2")]
+        #[target_feature(enable = "avx2,bmi1,bmi2")]
         fn with_avx2<R>(work: impl FnOnce() -> R) -> R {
             work()
         }
+        let has_bmi = is_x86_feature_detected!("bmi1") && is_x86_feature_detected!("bmi2");
         // CPUs from before VBMI2 lower their clock for AVX-512, which would slow down the data threads.
-        if bits_max() >= 512 && is_x86_feature_detected!("avx512vbmi2") && is_x86_feature_detected!("avx512bw") {
-            // SAFETY: the CPU has just reported the feature.
+        if bits_max() >= 512
+            && has_bmi
+            && is_x86_feature_detected!("avx512vbmi2")
+            && is_x86_feature_detected!("avx512bw")
+        {
+            // SAFETY: the CPU has just reported the features.
             return unsafe { with_avx512(work) };
         }
-        if bits_max() >= 256 && is_x86_feature_detected!("avx2") {
-            // SAFETY: the CPU has just reported the feature.
+        if bits_max() >= 256 && has_bmi && is_x86_feature_detected!("avx2") {
+            // SAFETY: the CPU has just reported the features.
             return unsafe { with_avx2(work) };
         }
     }

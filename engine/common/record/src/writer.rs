@@ -5,7 +5,7 @@
 
 use std::fmt::{self, Write};
 
-use crate::scalars::{self, HEX, HourCache, WINDOW_BYTES, Window, hex};
+use crate::scalars::{self, HourCache, IPV6_WINDOW_BYTES, WINDOW_BYTES, Window, hex};
 use crate::scan::{first_word, is_plain, plain_prefix};
 use crate::value::Value;
 
@@ -99,27 +99,18 @@ impl<'a> Writer<'a> {
         );
     }
 
-    /// Writes the canonical form of RFC 5952.
-    #[inline(never)]
+    #[inline(always)]
     fn ipv6(&mut self, address: u128) {
-        let groups = std::net::Ipv6Addr::from_bits(address).segments();
-        let (mut gap, mut run) = (0..0, 0);
-        for (index, &group) in groups.iter().enumerate() {
-            run = if group == 0 { run + 1 } else { 0 };
-            if run > gap.len().max(1) {
-                gap = index + 1 - run..index + 1;
-            }
+        let bytes = address.to_be_bytes();
+        if let Some(window) = self.free.first_chunk_mut() {
+            let length = scalars::ipv6(window, &bytes);
+            return self.advance(length, |_| length);
         }
-        for (index, &group) in groups.iter().enumerate() {
-            if !gap.contains(&index) {
-                self.put(b":", usize::from(index != gap.end && index != 0));
-                let zeros = (group | 1).leading_zeros() / 4;
-                let group = usize::from(group << (zeros * 4));
-                self.put(&[12, 8, 4, 0].map(|shift| HEX[group >> shift & 15]), 4 - zeros as usize);
-            } else if index == gap.start {
-                self.raw(b"::");
-            }
-        }
+        // The window is larger than the slack, so a short address may still fit.
+        std::hint::cold_path();
+        let mut window = [0; IPV6_WINDOW_BYTES];
+        let length = scalars::ipv6(&mut window, &bytes);
+        self.raw(&window[..length]);
     }
 
     /// Writes the inside of a JSON string. Bytes that are not valid UTF-8 are read as Latin-1.
@@ -250,6 +241,19 @@ mod tests {
         String::from_utf8(buffer[..length].to_vec()).unwrap()
     }
 
+    #[test]
+    fn every_pattern_of_zero_groups_is_shortened_and_fits_with_the_slack() {
+        for bits in 0..256_u16 {
+            let ip = std::net::IpAddr::from(std::array::from_fn::<u16, 8, _>(|index| bits & 1 << index));
+            let expected = ip.to_string();
+            let mut buffer = vec![0; expected.len() + SLACK_BYTES];
+            let mut writer = Writer::new(&mut buffer);
+            writer.bare(Value::Address(ip.into()), &mut HourCache::default());
+            assert_eq!(writer.finish().map(|length| &buffer[..length]), Some(expected.as_bytes()));
+            assert_eq!(crate::value::Address::parse(expected.as_bytes()), Some(ip.into()));
+        }
+    }
+
     proptest! {
         #[test]
         fn numbers_match_the_standard_library(number: u64) {
@@ -264,6 +268,11 @@ mod tests {
             for ip in [std::net::IpAddr::from(groups).to_canonical(), v4.into()] {
                 prop_assert_eq!(bare(Value::Address(ip.into())), ip.to_string());
             }
+        }
+
+        #[test]
+        fn macs_round_trip(mac in 0..1_u64 << 48) {
+            prop_assert_eq!(crate::value::parse_mac(bare(Value::Mac(mac)).as_bytes()), Some(mac));
         }
 
         #[test]

@@ -16,10 +16,12 @@
 //!
 //! **Invariant**: a page that cannot be read or verified contains every key.
 
+use super::loaded::Loaded;
 use super::{ColumnReader, Kind, PREVIOUS_TEXT};
 use crate::json::unescape;
 use crate::stored::ROW_START;
 use crate::value::Address;
+use crate::vector::vectorized;
 use crate::words::{Words, escapes, mix};
 
 const PAGE_BYTES: usize = 256;
@@ -41,12 +43,37 @@ fn shortened(key: u64) -> u32 {
     (key >> 32) as u32 | 1
 }
 
-/// Returns the page, the cell and the bits of a key.
 #[inline(always)]
-fn locate(key: u32, page_count: usize) -> (usize, usize, u64) {
-    let hash = mix(0, u64::from(key) << 32 | u64::from(key));
-    let cell = (((hash >> 32) * (page_count * PAGE_CELLS) as u64) >> 32) as usize;
-    (cell / PAGE_CELLS, cell % PAGE_CELLS, (0..5).fold(0, |bits, index| bits | 1 << (hash >> (6 * index) & 63)))
+fn hash(key: u32) -> u64 {
+    mix(0, u64::from(key) << 32 | u64::from(key))
+}
+
+/// Returns the cell for a key's hash, counted through all pages, and its bits.
+#[inline(always)]
+fn locate(hash: u64, cell_count: u32) -> (usize, u64) {
+    let cell = (((hash >> 32) * u64::from(cell_count)) >> 32) as usize;
+    (cell, (0..5).fold(0, |bits, index| bits | 1 << (hash >> (6 * index) & 63)))
+}
+
+/// Adds keys to the cells of a filter. It takes three loops, so that the second one can be vectorized.
+#[inline(always)]
+fn set_bits(keys: &[u32], cells: &mut [u64]) {
+    let mut words = [0; 256];
+    let mut indexes = [0; 256];
+    for keys in keys.chunks(words.len()) {
+        let words = &mut words[..keys.len()];
+        for (word, key) in words.iter_mut().zip(keys) {
+            *word = hash(*key);
+        }
+        for (word, index) in words.iter_mut().zip(&mut indexes) {
+            (*index, *word) = locate(*word, cells.len() as u32);
+        }
+        for (bits, index) in words.iter().zip(&indexes) {
+            if let Some(cell) = cells.get_mut(*index) {
+                *cell |= bits;
+            }
+        }
+    }
 }
 
 /// A list of keys with few duplicates, so that the size of a filter can follow from its length.
@@ -63,15 +90,32 @@ impl Default for Keys {
 }
 
 impl Keys {
-    /// Whether a key is new is unpredictable, so this does not branch on it.
+    /// Adds at most `count_max` keys. Whether one is new is unpredictable, so this does not branch on it.
     #[inline(always)]
-    fn add(&mut self, key: u64) {
-        if self.count >= self.list.len() {
-            self.list.resize(2 * self.count + 1024, 0);
+    fn add(&mut self, count_max: usize, keys: impl Iterator<Item = u64>) {
+        let mut count = self.count;
+        if count + count_max > self.list.len() {
+            self.list.resize(count + count_max + 1024, 0);
         }
-        let (recent, key) = (&mut self.recent[(key >> 49) as usize], shortened(key));
-        self.list[self.count] = key;
-        self.count += usize::from(std::mem::replace(recent, key) != key);
+        let list = &mut self.list[..];
+        let recent = &mut *self.recent;
+        for key in keys {
+            let short = shortened(key);
+            list[count] = short;
+            count += usize::from(std::mem::replace(&mut recent[(key >> 49) as usize], short) != short);
+        }
+        self.count = count;
+    }
+
+    #[inline(never)]
+    fn add_ipv4(&mut self, addresses: &[u32]) {
+        let key = |address: &u32| address_key(Address::of_v4(*address));
+        // An exporter's address comes in runs, which are cheaper to skip. For other columns, the test would not pay.
+        if addresses.iter().take(4).all(|address| *address == addresses[0]) {
+            self.add(addresses.len(), addresses.chunk_by(|a, b| a == b).map(|run| key(&run[0])));
+        } else {
+            self.add(addresses.len(), addresses.iter().map(key));
+        }
     }
 }
 
@@ -102,16 +146,18 @@ impl FilterBuilder {
         self.has_exceptions |= reader.used_shapes().any(|shape| reader.first_fragment(shape) == ROW_START);
         let mut needs_printing = false;
         for (column, kind) in reader.used_columns() {
-            let (values, range, mut entries) =
-                (reader.values_of(column), reader.range(column), reader.entries_of(column));
+            let mut entries = reader.entries_of(column);
             match kind {
-                Kind::Ipv4 => {
-                    let values = if range.start() == range.end() { &values[..1] } else { values };
-                    values.iter().for_each(|value| self.keys.add(address_key(Address::of_v4(*value as u32))));
-                }
+                Kind::Ipv4 => match reader.loaded(column) {
+                    Loaded::Scaled { values, base: 0, unit: 1 } => self.keys.add_ipv4(values),
+                    _ => {
+                        let (min, max) = reader.range(column).into_inner();
+                        self.keys.add_ipv4(&[u32::try_from(min).ok().filter(|_| min == max)?]);
+                    }
+                },
                 Kind::Text => {
-                    let candidates = entries.map(|entry| reader.entry(entry)).filter(|text| may_be_address(text));
-                    candidates.filter_map(Address::parse).for_each(|address| self.keys.add(address_key(address)));
+                    let addresses = entries.filter_map(|entry| Address::parse(reader.entry(entry)));
+                    self.keys.add(reader.columns[column].count, addresses.map(address_key));
                 }
                 Kind::Extension => {
                     needs_printing |=
@@ -131,12 +177,23 @@ impl FilterBuilder {
     /// Appends a filter of at most `bytes_max` bytes to `out`, and starts the next one.
     pub fn finish(&mut self, seed: u32, bytes_max: usize, out: &mut Vec<u8>) {
         let keys = &mut self.keys;
-        self.words.drain(|key| keys.add(key));
+        vectorized(
+            #[inline(always)]
+            || {
+                self.words.drain(
+                    #[inline(always)]
+                    |found| keys.add(found.len(), found.iter().copied()),
+                )
+            },
+        );
         let page_count = (keys.count / (KEYS_PER_CELL * PAGE_CELLS) + 1).min(bytes_max / PAGE_BYTES);
         let mut pages = vec![[0_u64; PAGE_CELLS]; page_count];
-        for (page, cell, bits) in keys.list[..keys.count].iter().map(|key| locate(*key, page_count)) {
-            pages.get_mut(page).into_iter().for_each(|page| page[cell] |= bits);
-        }
+        let cells = pages.as_flattened_mut();
+        let list = &keys.list[..keys.count];
+        vectorized(
+            #[inline(always)]
+            move || set_bits(list, cells),
+        );
         for (index, cells) in (0..).zip(pages) {
             let start = out.len();
             out.extend_from_slice(cells.map(u64::to_le_bytes).as_flattened());
@@ -196,12 +253,12 @@ impl BlockFilter<'_> {
     }
 
     fn look_up(&self, key: u64, is_ascii: bool, is_word: bool) -> bool {
-        let (page, cell, bits) = locate(shortened(key), self.bytes / PAGE_BYTES);
-        let page = self.page(page).filter(|page| {
+        let (cell, bits) = locate(hash(shortened(key)), (self.bytes / PAGE_BYTES * PAGE_CELLS) as u32);
+        let page = self.page(cell / PAGE_CELLS).filter(|page| {
             let [major, minor, last] = [1, 2, 3].map(|at| page[8 * PAGE_CELLS + at]);
             (is_ascii || [major, minor, last & !HAS_WORDS] == UNICODE) && (!is_word || last & HAS_WORDS != 0)
         });
-        page.is_none_or(|page| u64::from_le_bytes(page.as_chunks().0[cell]) & bits == bits)
+        page.is_none_or(|page| u64::from_le_bytes(page.as_chunks().0[cell % PAGE_CELLS]) & bits == bits)
     }
 
     pub(crate) fn may_have_exceptions(&self) -> bool {

@@ -151,6 +151,18 @@ pub(super) struct Numbers {
     parts_end: usize,
 }
 
+impl Numbers {
+    /// Returns the same planes as numbers of 32 bits, and the base and the unit that restore the stored ones.
+    pub(super) fn scaled(&self) -> Option<(Self, u64, u64)> {
+        let (min, max) = self.range.clone().into_inner();
+        if max <= u32::MAX.into() {
+            return Some((self.clone(), 0, 1));
+        }
+        let span = (max - min).checked_div(self.unit).filter(|span| *span <= u32::MAX.into())?;
+        Some((Self { range: 0..=span, unit: 1, ..self.clone() }, min, self.unit))
+    }
+}
+
 /// Decompresses the contents of one body.
 #[derive(Default)]
 pub(super) struct Unpacker {
@@ -208,7 +220,11 @@ impl Unpacker {
         T::try_from(*numbers.range.end()).ok()?;
         self.fetch(numbers.part_position.unwrap_or(0)..numbers.parts_end, size_of::<u64>() * count)?;
         let (start, mut plane) = (out.len(), std::mem::take(&mut self.plane));
-        out.resize(start + count, T::truncated(*numbers.range.start()));
+        let min = T::truncated(*numbers.range.start());
+        vectorized(
+            #[inline(always)]
+            || out.extend(std::iter::repeat_n(min, count)),
+        );
         let (mut position, mut part_position, mut weight) = (numbers.planes.start, numbers.part_position, numbers.unit);
         while position < numbers.planes.end {
             let mut cursor = Cursor::at(&self.bytes, position, part_position);
@@ -220,9 +236,13 @@ impl Unpacker {
             } else {
                 8
             };
-            self.text(&packed, &mut plane, count).filter(|()| plane.len() == count.div_ceil(8 / bits))?;
-            for (stripe, skipped) in out[start..].chunks_mut(plane.len().max(1)).zip((0..8).step_by(bits)) {
-                add_plane(stripe, plane.iter().map(move |byte| byte >> skipped & u8::MAX >> (8 - bits)), weight);
+            self.text(&packed, &mut plane, count).filter(|()| plane.len() == (count * bits).div_ceil(8))?;
+            if bits == 8 {
+                add_plane(&mut out[start..], &plane, |byte| byte, weight);
+            } else {
+                for (index, stripe) in out[start..].chunks_mut(plane.len().max(1)).enumerate() {
+                    add_plane(stripe, &plane, move |byte| byte >> (index * bits) & u8::MAX >> (8 - bits), weight);
+                }
             }
             weight <<= 8;
         }
@@ -259,14 +279,14 @@ impl Width for u64 {
     }
 }
 
-fn add_plane<T: Width>(values: &mut [T], plane: impl Iterator<Item = u8>, weight: u64) {
+fn add_plane<T: Width>(values: &mut [T], plane: &[u8], select: impl Fn(u8) -> u8, weight: u64) {
     vectorized(
         #[inline(always)]
         move || {
             // With 64 bits, the shift is cheaper than the multiplication.
             let (is_shift, shift) = (size_of::<T>() == 8 && weight.is_power_of_two(), weight.trailing_zeros());
             for (value, byte) in values.iter_mut().zip(plane) {
-                let byte = u64::from(byte);
+                let byte = u64::from(select(*byte));
                 let summand = if is_shift { byte << shift } else { byte.wrapping_mul(weight) };
                 *value = T::truncated(summand.wrapping_add((*value).into()));
             }

@@ -1,9 +1,10 @@
 //! Parses the layout: the columns of a block, and the shapes of its rows.
 
 use std::ops::Range;
+use std::sync::OnceLock;
 
 use super::encoding::Cursor;
-use super::{COLUMNS_MAX, Kind, SHAPES_MAX};
+use super::{COLUMNS_MAX, Digest, Kind, SHAPES_MAX};
 
 /// Number of zeros after the text, so that a short fragment can be copied with a fixed size.
 pub(super) const PADDING_BYTES: usize = 32;
@@ -23,6 +24,7 @@ pub(super) struct Shape {
     /// The fragment before each value, and the value's column.
     pub(super) members: Vec<(Range<usize>, usize)>,
     pub(super) closing: Range<usize>,
+    hash: OnceLock<u64>,
 }
 
 impl Layout {
@@ -40,10 +42,20 @@ impl Layout {
                 columns[column].1 = quotes.next()? + 1..quotes.next()?;
                 members.push((fragment, column));
             }
-            shapes.push(Shape { members, closing: cursor.sized()? });
+            shapes.push(Shape { members, closing: cursor.sized()?, hash: OnceLock::new() });
         }
         text.extend([0; PADDING_BYTES]);
         Some(Self { text, columns, shapes })
+    }
+
+    /// Returns a hash of a shape's fragments and types, which is the same in every layout.
+    pub(super) fn shape_hash(&self, shape: usize) -> u64 {
+        let Shape { members, closing, hash } = &self.shapes[shape];
+        *hash.get_or_init(|| {
+            members.iter().fold(Digest::hash(&self.text[closing.clone()]), |hash, (fragment, column)| {
+                Digest::hash((hash, &self.text[fragment.clone()], self.columns[*column].0))
+            })
+        })
     }
 
     pub(super) fn key(&self, column: usize) -> &[u8] {

@@ -3,18 +3,16 @@
 use std::io;
 
 use zstd::bulk::Compressor;
-use zstd::zstd_safe::{CParameter, compress_bound};
+use zstd::zstd_safe::compress_bound;
 
 use super::BODY_VERSION;
 use super::encoding::{Width, plane_bits, plane_count, put_number};
+use super::plane_coder::PlaneCoder;
 use crate::vector::vectorized;
 
-const ZSTD_LEVEL: i32 = 1;
+pub(super) const ZSTD_LEVEL: i32 = 1;
 /// Size below which a zstd frame's own overhead exceeds what it can save.
 const COMPRESSED_BYTES_MIN: usize = 48;
-/// Shortest match in a byte plane, which is the most that zstd allows. Shorter ones are mostly chance, and cost more
-/// space and time than entropy coding.
-const PLANE_MATCH_BYTES: u32 = 7;
 /// Size from which bytes become a part. Fewer are not worth a read of their own.
 const PART_BYTES_MIN: usize = 128;
 
@@ -30,19 +28,29 @@ pub enum Packing {
 pub(super) struct Packer {
     pub(super) packing: Packing,
     pub(super) head: Vec<u8>,
+    /// A hash of the name of the column that is being packed.
+    pub(super) column_id: u64,
     parts: Vec<u8>,
     text_zstd: Compressor<'static>,
-    plane_zstd: Compressor<'static>,
+    planes: PlaneCoder,
     plane: Vec<u8>,
     frame: Vec<u8>,
 }
 
 impl Packer {
     pub(super) fn new() -> io::Result<Self> {
-        let (text_zstd, mut plane_zstd) = (Compressor::new(ZSTD_LEVEL)?, Compressor::new(ZSTD_LEVEL)?);
-        plane_zstd.set_parameter(CParameter::MinMatch(PLANE_MATCH_BYTES))?;
+        let text_zstd = Compressor::new(ZSTD_LEVEL)?;
         let (head, parts, plane, frame) = Default::default();
-        Ok(Self { packing: Packing::Quick, head, parts, text_zstd, plane_zstd, plane, frame })
+        Ok(Self {
+            packing: Packing::Quick,
+            head,
+            column_id: 0,
+            parts,
+            text_zstd,
+            planes: PlaneCoder::new()?,
+            plane,
+            frame,
+        })
     }
 
     /// Returns text in a packed form that can be copied to the head of any body.
@@ -54,7 +62,7 @@ impl Packer {
     }
 
     pub(super) fn put_text(&mut self, text: &[u8]) -> io::Result<()> {
-        self.put(text, false)
+        self.put(text, None)
     }
 
     /// Appends a list of equal numbers.
@@ -96,23 +104,25 @@ impl Packer {
                 },
             );
             let bits = plane_bits(span >> shift);
-            let (packed, rest) = plane.split_at_mut(values.len().div_ceil(8 / bits));
-            for (stripe, shift) in rest.chunks(packed.len()).zip((bits..8).step_by(bits)) {
+            let (packed, rest) = plane.split_at_mut((values.len() * bits).div_ceil(8));
+            for (index, stripe) in rest.chunks(packed.len()).enumerate() {
+                let shift = (index + 1) * bits;
                 packed.iter_mut().zip(stripe).for_each(|(byte, value)| *byte |= value << shift);
             }
-            self.put(packed, true)?;
+            self.put(packed, Some(shift + bits as u32))?;
         }
         self.plane = plane;
         Ok(())
     }
 
-    fn put(&mut self, bytes: &[u8], is_plane: bool) -> io::Result<()> {
+    fn put(&mut self, bytes: &[u8], plane: Option<u32>) -> io::Result<()> {
         let (is_final, mut stored) = (self.packing == Packing::Compressed, bytes);
         if is_final && bytes.len() >= COMPRESSED_BYTES_MIN {
-            self.frame.clear();
-            self.frame.reserve(compress_bound(bytes.len()));
-            let zstd = if is_plane { &mut self.plane_zstd } else { &mut self.text_zstd };
-            if zstd.compress_to_buffer(bytes, &mut self.frame)? < bytes.len() {
+            let size = match plane {
+                Some(plane) => self.planes.compress((self.column_id, plane), bytes, &mut self.frame)?,
+                None => compress(&mut self.text_zstd, bytes, &mut self.frame)?,
+            };
+            if size < bytes.len() {
                 stored = &self.frame;
             }
         }
@@ -138,4 +148,11 @@ impl Packer {
         out.append(&mut self.head);
         out.append(&mut self.parts);
     }
+}
+
+/// Replaces the contents of `frame`, and returns its size.
+pub(super) fn compress(zstd: &mut Compressor<'_>, bytes: &[u8], frame: &mut Vec<u8>) -> io::Result<usize> {
+    frame.clear();
+    frame.reserve(compress_bound(bytes.len()));
+    zstd.compress_to_buffer(bytes, frame)
 }

@@ -17,13 +17,15 @@ pub(super) struct Column {
     /// Number of rows that have a value.
     pub(super) count: usize,
     /// The numbers, or the codes of the entries.
-    numbers: Option<Numbers>,
+    pub(super) numbers: Option<Numbers>,
     /// The number of entries, and their text.
     dictionary: (usize, Packed),
     /// The index of the column's first value in `values`, once it is loaded.
     pub(super) start: Option<usize>,
     /// The same in `narrow`.
-    narrow_start: Option<usize>,
+    pub(super) narrow_start: Option<usize>,
+    /// The same in `scaled`, with the base and the unit.
+    pub(super) scaled: Option<(usize, u64, u64)>,
     /// The indexes of its entries, once it is loaded.
     pub(super) entries: Range<u64>,
 }
@@ -31,21 +33,23 @@ pub(super) struct Column {
 /// Reads the columns of one block after another. Each method that returns `None` has found the block to be malformed.
 #[derive(Default)]
 pub struct ColumnReader {
-    unpacker: Unpacker,
+    pub(super) unpacker: Unpacker,
     /// The caller's lists.
     lists: Vec<Packed>,
     /// The packed form of `layout`, which the next block is likely to repeat.
-    packed_layout: (Vec<u8>, bool),
+    pub(super) packed_layout: (Vec<u8>, bool),
     pub(super) layout: Layout,
     /// The shape of each row. It is empty if the block has no columns.
     pub(super) shapes: Vec<u16>,
     /// The number of rows of each shape.
-    shape_counts: Vec<usize>,
+    pub(super) shape_counts: Vec<usize>,
     pub(super) columns: Vec<Column>,
     /// The values of the loaded columns: numbers, or indexes in `entries`.
     pub(super) values: Vec<u64>,
     /// The values of the [narrow](Self::is_narrow) columns: numbers, or indexes among the column's own entries.
-    narrow: Vec<u16>,
+    pub(super) narrow: Vec<u16>,
+    /// The values that [`load_all`](Self::load_all) has unpacked to 32 bits.
+    pub(super) scaled: Vec<u32>,
     /// The location of each entry in `text`, as it is stored and without its escapes.
     pub(super) entries: Vec<[Range<u32>; 2]>,
     pub(super) text: Vec<u8>,
@@ -63,6 +67,7 @@ impl ColumnReader {
     pub fn open_head(&mut self, bytes: &[u8], row_count: usize, source: Option<PartSource>) -> Option<()> {
         [&mut self.shapes, &mut self.narrow].into_iter().for_each(Vec::clear);
         self.values.clear();
+        self.scaled.clear();
         self.text.clear();
         self.shape_counts.clear();
         self.columns.clear();
@@ -148,6 +153,7 @@ impl ColumnReader {
     /// Returns the approximate size of the reader's buffers.
     pub fn buffer_bytes(&self) -> usize {
         let lists = 2 * (self.shapes.capacity() + self.narrow.capacity())
+            + 4 * self.scaled.capacity()
             + 8 * self.values.capacity()
             + 16 * self.entries.capacity();
         lists
@@ -190,10 +196,10 @@ impl ColumnReader {
 
     /// Returns the columns that have values, and their types.
     pub(crate) fn used_columns(&self) -> Vec<(usize, Kind)> {
-        (0..self.columns.len())
-            .filter(|at| self.columns[*at].count > 0)
-            .map(|at| (at, self.layout.columns[at].0))
-            .collect()
+        let mut used = Vec::with_capacity(self.columns.len());
+        let columns = self.columns.iter().zip(&self.layout.columns).enumerate();
+        used.extend(columns.filter(|(_, (column, _))| column.count > 0).map(|(at, (_, (kind, _)))| (at, *kind)));
+        used
     }
 
     /// Returns the text around the values of a shape.
@@ -297,11 +303,6 @@ impl ColumnReader {
         self.shapes_with(column).for_each(|shape| has_column[shape] = true);
         let marks = marks.iter_mut().zip(&self.shapes).filter(|(_, shape)| has_column[**shape as usize]);
         marks.zip(self.values_of(column)).for_each(|((mark, _), value)| *mark |= test(*value));
-    }
-
-    /// Decompresses all columns.
-    pub fn load_all(&mut self) -> Option<()> {
-        self.used_columns().into_iter().try_for_each(|(column, _)| self.load(column).map(drop))
     }
 
     /// Decompresses a column unless that has been done, and returns the index of its first value.

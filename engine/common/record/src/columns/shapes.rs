@@ -3,7 +3,7 @@
 use foldhash::HashMap;
 
 use super::encoding::{put_number, put_sized};
-use super::{COLUMNS_MAX, Kind, LAYOUT_BYTES_MAX, SHAPES_MAX};
+use super::{COLUMNS_MAX, Digest, Kind, LAYOUT_BYTES_MAX, SHAPES_MAX};
 
 /// Each method that returns `None` has reached a limit.
 #[derive(Default)]
@@ -11,6 +11,8 @@ pub(super) struct ShapeTable {
     columns: HashMap<(Box<[u8]>, Kind), u16>,
     /// The type of each column.
     pub(super) kinds: Vec<Kind>,
+    /// A hash of the key and the type of each column.
+    pub(super) ids: Vec<u64>,
     /// The number of each shape, by its stored form.
     numbers: HashMap<Vec<u8>, u16>,
     /// The shapes, as the layout stores them.
@@ -31,6 +33,7 @@ impl ShapeTable {
         }
         self.admit(self.kinds.len() < COLUMNS_MAX)?;
         self.kinds.push(kind);
+        self.ids.push(Digest::hash(&name));
         Some(*self.columns.entry(name).or_insert(self.kinds.len() as u16 - 1))
     }
 

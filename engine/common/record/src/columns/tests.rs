@@ -238,3 +238,75 @@ fn typed_rows_print_the_same_in_every_form_and_corrupt_parts_are_refused() {
         assert_eq!(read_in_parts(body, payloads.len()), None, "{seed}");
     }
 }
+
+/// Merges blocks of `block_rows` payloads, checks the result, and returns its digest.
+fn digest_of_merged(writers: &mut [ColumnWriter; 2], payloads: &[String], block_rows: usize) -> Digest {
+    let [small, large] = writers;
+    let mut reader = ColumnReader::default();
+    let mut body = Vec::new();
+    let mut of_sources = Digest::default();
+    for block in payloads.chunks(block_rows) {
+        block.iter().for_each(|payload| assert!(small.push(payload.as_bytes())));
+        let packing = if block_rows.is_multiple_of(2) { Packing::Quick } else { Packing::Compressed };
+        small.finish(&[], packing, &mut body).unwrap();
+        reader.open(&std::mem::take(&mut body), block.len()).and_then(|()| reader.load_all()).unwrap();
+        of_sources.add_columns(&reader, block.len());
+        large.append(&reader, block.len()).unwrap();
+    }
+    large.finish(&[], Packing::Compressed, &mut body).unwrap();
+    reader.open(&body, payloads.len()).and_then(|()| reader.load_all()).unwrap();
+    let mut digest = Digest::default();
+    digest.add_columns(&reader, payloads.len());
+    assert_eq!(digest, of_sources);
+    reader.print(&Vec::from_iter(0..payloads.len() as u32)).unwrap();
+    (0..).zip(payloads).for_each(|(row, payload)| assert_eq!(reader.payload(row), payload.as_bytes()));
+    digest
+}
+
+#[test]
+fn columns_of_any_width_merge_and_only_their_contents_decide_the_digest() {
+    let writers = &mut [(); 2].map(|()| ColumnWriter::new().unwrap());
+    for seed in 0..150 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut payloads = Vec::new();
+        for _ in 0..random.usize(1..4) {
+            let base = random.choice([0, u64::from(u32::MAX) - 1, 1 << 40, u64::MAX - 300]).unwrap();
+            let span = random.choice([0, 0, 3, 300, 1 << 31, 1 << 32]).unwrap();
+            let unit_ns = 1000_u64.pow(random.u32(..4));
+            let first_ns = random.choice([0, 1_700_000_000_000_000_000]).unwrap();
+            let key = random.char('a'..='b');
+            for _ in 0..40 {
+                let step = random.u64(..=span);
+                let mut time = [0; _];
+                let length = HourCache::default().time(&mut time, (first_ns + step * unit_ns) as i64);
+                let time = time[..length].escape_ascii();
+                payloads.push(format!(r#"{{"n":{},"t":"{time}","{key}":"{step:x^30}"}}"#, base.wrapping_add(step)));
+            }
+        }
+        let digest = in_all_variants(|| digest_of_merged(writers, &payloads, 40));
+        assert_eq!(digest_of_merged(writers, &payloads, 17), digest, "{seed}");
+        let other = random.usize(..payloads.len());
+        payloads.swap(0, other);
+        assert_eq!(digest_of_merged(writers, &payloads, 40) == digest, payloads[0] == payloads[other], "{seed}");
+    }
+}
+
+#[test]
+fn the_compression_of_a_plane_follows_its_contents() {
+    let mut coder = plane_coder::PlaneCoder::new().unwrap();
+    let mut size = |plane: &[u8]| coder.compress((0, 8), plane, &mut Vec::new()).unwrap();
+    let mut random = fastrand::Rng::with_seed(1);
+    let noise = Vec::from_iter((0..4096).map(|_| random.u8(..)));
+    assert!(size(&noise) >= 4096);
+    // Two values need one bit each, which a search for matches would spoil.
+    let two_values = Vec::from_iter(noise.iter().map(|byte| byte % 2));
+    let port_scan = Vec::from_iter((0..4096).map(|port| port as u8));
+    for _ in 0..2 {
+        assert!(size(&two_values) < 4096 / 8 + 50);
+        assert!(size(&port_scan) < 256 + 50);
+    }
+    // This looks like noise until the next comparison.
+    let repeated = noise[..1000].repeat(4);
+    assert_eq!(size(&repeated), 4000);
+    assert!((0..40).map(|_| size(&repeated)).min() < Some(1000 + 50));
+}

@@ -1,17 +1,19 @@
 //! Collects the values of objects in columns, and encodes them.
 
+mod blocks;
 mod column;
 mod rows;
 mod values;
 
 use std::io;
 
+use self::blocks::Mapping;
 use self::column::{Column, Slots};
 use self::rows::Routes;
 use super::encoding::put_number;
 use super::packer::{Packer, Packing};
 use super::splitter::Splitter;
-use super::{ColumnReader, JSON_BYTES_MAX, Kind, MARKER, PREVIOUS_TEXT, ROWS_MAX, TEXT_BYTES_MAX};
+use super::{JSON_BYTES_MAX, Kind, MARKER, PREVIOUS_TEXT, ROWS_MAX, TEXT_BYTES_MAX};
 
 /// The size at which a block is full. Larger blocks compress little better, and need more memory in each reader.
 const FULL: Size = Size { json_bytes: 9 << 19, text_bytes: 1 << 20 };
@@ -41,6 +43,7 @@ pub struct ColumnWriter {
     /// Keeps its shapes from one block to the next, so that their layout is usually compressed and parsed only once.
     splitter: Splitter,
     routes: Routes,
+    mapping: Mapping,
     packer: Packer,
     /// The packed layout, and the number of shapes in it.
     layout: (Vec<u8>, usize),
@@ -58,6 +61,7 @@ impl ColumnWriter {
         Ok(Self {
             splitter: Splitter::default(),
             routes: Routes::default(),
+            mapping: Mapping::default(),
             packer: Packer::new()?,
             layout: (Vec::new(), 0),
             columns: Vec::new(),
@@ -104,49 +108,6 @@ impl ColumnWriter {
         true
     }
 
-    /// Adds the `row_count` rows of a block whose columns are [loaded](ColumnReader::load_all). Returns `None`, and adds
-    /// nothing, if they do not fit.
-    pub fn append(&mut self, source: &ColumnReader, row_count: usize) -> Option<()> {
-        let (layout, used) = (&source.layout, source.used_columns());
-        let text_bytes = |&(column, _): &(usize, Kind)| {
-            let runs = source.values_of(column).chunk_by(|a, b| a == b);
-            runs.map(|run| source.stored_entry(run[0]).len() + 1).sum::<usize>()
-        };
-        let size = self
-            .size
-            .plus(source.printed.total_bytes, used.iter().filter(|it| !it.1.is_numeric()).map(text_bytes).sum())?;
-        if self.shapes.len() == 0 {
-            self.forget_shapes();
-        }
-        let (table, mut columns, mut shapes) =
-            (&mut self.splitter.table, vec![0; source.columns.len()], vec![0; source.shape_count()]);
-        for &(column, kind) in &used {
-            columns[column] = table.column(layout.key(column), kind)?;
-        }
-        for number in source.used_shapes() {
-            let shape = &layout.shapes[number];
-            let members =
-                shape.members.iter().map(|(fragment, column)| (&layout.text[fragment.clone()], columns[*column]));
-            shapes[number] = table.shape(&Vec::from_iter(members), &layout.text[shape.closing.clone()])?.into();
-        }
-        self.columns.resize_with(table.kinds.len().max(self.columns.len()), Column::default);
-        for (column, kind) in used {
-            let (target, values) = (&mut self.columns[usize::from(columns[column])], source.values_of(column));
-            if kind.is_numeric() {
-                values.iter().for_each(|value| target.values.push(*value));
-                continue;
-            }
-            for run in values.chunk_by(|a, b| a == b) {
-                target.push_text(source.escaped_entry(run[0]));
-                target.repeat_text(run.len() - 1);
-            }
-        }
-        self.shapes.values.narrow.extend(source.shapes.iter().map(|shape| shapes[*shape as usize]));
-        self.shapes.repeat_number(0, row_count - source.shapes.len());
-        self.size = size;
-        Some(())
-    }
-
     /// Returns whether any row's payload is in the columns.
     pub fn has_columns(&self) -> bool {
         self.size.json_bytes > 0
@@ -191,6 +152,7 @@ impl ColumnWriter {
 
     fn forget_shapes(&mut self) {
         (self.splitter, self.routes, self.layout) = Default::default();
+        self.mapping = Mapping::default();
     }
 
     fn encode(&mut self) -> io::Result<()> {
@@ -201,8 +163,12 @@ impl ColumnWriter {
         packer.head.push(MARKER);
         packer.head.extend_from_slice(&self.layout.0);
         put_number(&mut packer.head, self.size.json_bytes as u64);
+        packer.column_id = 0;
         self.shapes.values.pack(false, packer)?;
-        let mut columns = self.columns.iter_mut().zip(&table.kinds).filter(|(column, _)| column.len() > 0);
-        columns.try_for_each(|(column, kind)| column.finish(*kind, &mut self.slots, packer))
+        for (index, column) in self.columns.iter_mut().enumerate().filter(|(_, column)| column.len() > 0) {
+            packer.column_id = table.ids[index];
+            column.finish(table.kinds[index], &mut self.slots, packer)?;
+        }
+        Ok(())
     }
 }

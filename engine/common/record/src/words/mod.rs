@@ -78,18 +78,25 @@ impl Words {
         }
     }
 
-    /// Calls `each` with the key of each word, and discards the text.
+    /// Calls `each` with the keys of a few words at a time, and discards the text.
     #[inline(always)]
-    pub(crate) fn drain(&mut self, mut each: impl FnMut(u64)) {
+    pub(crate) fn drain(&mut self, mut each: impl FnMut(&[u64])) {
         self.text.resize(self.text.len().next_multiple_of(64) + 8, 0);
-        let (text, mut carry) = (&self.text[..], 0);
-        for (index, chunk) in text.as_chunks::<64>().0.iter().enumerate() {
+        let mut text = &self.text[..];
+        let mut carry = 0;
+        let mut keys = [0; 32];
+        while let Some((chunk, window)) = text.first_chunk().zip(text.first_chunk::<72>()) {
             let in_word = mask(chunk, |byte| byte != 0);
             let mut starts = in_word & !(in_word << 1 | std::mem::replace(&mut carry, in_word >> 63));
-            while starts != 0 {
-                each(key(&text[64 * index + starts.trailing_zeros() as usize..]));
+            let keys = &mut keys[..starts.count_ones() as usize];
+            for found in &mut *keys {
+                let start = starts.trailing_zeros() as usize;
+                let word = window[start..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+                *found = before_zero(word).map_or_else(|| key(&text[start..]), |word| mix(0, word));
                 starts &= starts - 1;
             }
+            each(keys);
+            text = &text[64..];
         }
         self.text.clear();
     }
@@ -100,10 +107,11 @@ pub(crate) fn keys<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<u64> {
     words.into_iter().filter(|word| !word.is_empty()).map(|word| key(&[word.as_bytes(), &[0; 8]].concat())).collect()
 }
 
-/// Sets the high bit of each byte that is not zero, and clears all other bits.
+/// Returns the bytes before the first zero, if there is one.
 #[inline(always)]
-const fn non_zero(word: u64) -> u64 {
-    (word | ((word & !HIGH_BITS) + !HIGH_BITS)) & HIGH_BITS
+fn before_zero(word: u64) -> Option<u64> {
+    let zeros = word.wrapping_sub(ONES) & !word & HIGH_BITS;
+    (zeros != 0).then(|| word & (zeros ^ (zeros - 1)))
 }
 
 /// Hashes `text` up to its first zero.
@@ -112,11 +120,10 @@ fn key(mut text: &[u8]) -> u64 {
     let mut state = 0;
     while let Some((bytes, rest)) = text.split_first_chunk() {
         let word = u64::from_le_bytes(*bytes);
-        let zeros = non_zero(word) ^ HIGH_BITS;
-        state = mix(state, word & (zeros ^ zeros.wrapping_sub(1)));
-        if zeros != 0 {
-            break;
+        if let Some(last) = before_zero(word) {
+            return mix(state, last);
         }
+        state = mix(state, word);
         text = rest;
     }
     state
@@ -135,7 +142,7 @@ mod tests {
             let found = in_all_variants(|| {
                 let (mut words, mut keys) = (Words::default(), Vec::new());
                 words.push(text.as_bytes());
-                words.drain(|key| keys.push(key));
+                words.drain(|found| keys.extend_from_slice(found));
                 keys
             });
             prop_assert_eq!(found, keys(text.to_lowercase().split(|letter: char| !letter.is_alphanumeric())));

@@ -26,6 +26,8 @@ use super::view::{Segment, View};
 
 /// Maximum number of threads that compress a segment. Each needs about 20 MiB.
 const THREADS_MAX: usize = 16;
+/// Size of the backlog for which a thread is started. For less, filling its buffers and caches costs too large a share.
+const THREAD_BYTES: u64 = 32 << 20;
 /// Number of bytes written between two syncs. Small steps keep the log's own syncs and a shutdown from waiting long.
 const SYNC_BYTES: u64 = 4 << 20;
 
@@ -41,6 +43,14 @@ impl View {
             segment.index().is_some_and(is_plain) && segment.replacement.get().is_none()
         };
         segments[..segments.len() - usize::from(small_last)].iter().filter(is_compressible).cloned().collect()
+    }
+
+    /// Returns the number of threads that the backlog justifies.
+    fn compression_threads(&self) -> usize {
+        let wanted: u64 = self.compressible().iter().map(|segment| (segment.end() / THREAD_BYTES).max(1)).sum();
+        let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+        let allowed = self.pool.get().map_or(THREADS_MAX, |(count, _)| 2 * count).min(THREADS_MAX);
+        cpu_count.min(allowed).min(wanted as usize)
     }
 
     /// Compresses all closed segments, and waits for that. The log must be open for writing.
@@ -129,11 +139,7 @@ fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) 
     let mut scan = Scan { file: source, salt, epoch, end, limit_offset, has_blocks: true };
     out.write(&header.encode_as(Form::Compressed))?;
     let mut blocks = BlockWriter { segment, out, pool: Pool::new(Merger::default()), table: Vec::new(), summary: None };
-    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-    blocks.pool.start_threads(
-        "compress",
-        cpu_count.min(blocks.out.view.pool.get().map_or(THREADS_MAX, |(count, _)| 2 * count)).min(THREADS_MAX),
-    );
+    blocks.pool.start_threads("compress", blocks.out.view.compression_threads());
     let (mut window, mut job) = (Window::default(), MergeJob::default());
     let (mut position, mut offset) = (HEADER_BYTES as u64, segment.base_offset());
     while offset < limit_offset {

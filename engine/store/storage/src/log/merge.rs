@@ -1,6 +1,6 @@
 //! Turns the plain records and small blocks of a closed segment into full, compressed blocks with filters.
 //!
-//! - **Threads**: those of a [`Pool`](super::pool::Pool) that the compression thread has started.
+//! - **Threads**: the compression thread, or those of a [`Pool`](super::pool::Pool) that it has started.
 //! - **Invariant**: each new block has been decoded again, and compared with what it was made from.
 
 use std::io::{self, ErrorKind};

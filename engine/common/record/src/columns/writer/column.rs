@@ -1,13 +1,11 @@
 //! The values of one column of a block that is being written.
 
-use std::hash::BuildHasher;
 use std::io;
 use std::ops::Range;
 
-use foldhash::fast::FixedState;
-
 use super::values::Values;
 use crate::columns::Kind;
+use crate::columns::digest::hash_text;
 use crate::columns::encoding::put_number;
 use crate::columns::packer::{Packer, Packing};
 
@@ -80,6 +78,19 @@ impl Column {
         self.repeat_number((self.ends.len() as u32 - 1).into(), count);
     }
 
+    /// Adds the entries of another dictionary, which end at `ends` in `text`, and the values that refer to them.
+    pub(super) fn extend_texts(&mut self, text: &[u8], ends: impl ExactSizeIterator<Item = u32>, indexes: &[u16]) {
+        if ends.len() == 1 {
+            self.push_text(&text[..text.len() - 1]);
+            return self.repeat_text(indexes.len() - 1);
+        }
+        let first_index = self.ends.len() as u32;
+        let first_byte = self.text.len() as u32;
+        self.text.extend_from_slice(text);
+        self.ends.extend(ends.map(move |end| first_byte + end));
+        self.values.narrow.extend(indexes.iter().map(move |index| first_index + u32::from(*index)));
+    }
+
     /// Removes the entries that repeat earlier ones. Doing this one column at a time keeps the slots in the L1 cache.
     fn deduplicate(&mut self, slots: &mut Slots) {
         let mut new_indexes = vec![0; self.ends.len()];
@@ -89,7 +100,7 @@ impl Column {
         for (index, new_index) in new_indexes.iter_mut().enumerate() {
             let end = self.ends[index] as usize;
             let text = &self.text[start..end - 1];
-            let slot = &mut slots[FixedState::default().hash_one(text) as usize % SLOT_COUNT];
+            let slot = &mut slots[hash_text(text) as usize % SLOT_COUNT];
             if usize::from(*slot) >= kept_count || self.text[self.entry(usize::from(*slot))] != *text {
                 if kept_bytes < start {
                     self.text.copy_within(start..end, kept_bytes);

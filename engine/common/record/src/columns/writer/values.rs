@@ -47,6 +47,25 @@ impl Values {
         }
     }
 
+    /// Adds `base` plus each value times `unit`.
+    pub(super) fn extend_scaled(&mut self, values: &[u32], base: u64, unit: u64) {
+        if base == 0 && unit == 1 {
+            return self.narrow.extend_from_slice(values);
+        }
+        let wide = self.wide();
+        let start = wide.len();
+        wide.resize(start + values.len(), 0);
+        let numbers = &mut wide[start..];
+        vectorized(
+            #[inline(always)]
+            move || {
+                for (number, value) in numbers.iter_mut().zip(values) {
+                    *number = base.wrapping_add(unit.wrapping_mul((*value).into()));
+                }
+            },
+        );
+    }
+
     /// Returns the list to which wide numbers can be added.
     #[inline(always)]
     pub(super) fn wide(&mut self) -> &mut Vec<u64> {

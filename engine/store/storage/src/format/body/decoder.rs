@@ -25,8 +25,8 @@ pub(crate) struct BlockDecoder {
     pub columns: ColumnReader,
     templates: Vec<Range<usize>>,
     /// For each row, the index of its template. It is empty if there is only one.
-    keys: Vec<u32>,
-    times_ns: Vec<u64>,
+    pub(super) keys: Vec<u32>,
+    pub(super) times_ns: Vec<u64>,
     is_in_order: bool,
     /// For each row, the location of its payload if that is not in the columns.
     payloads: Vec<Range<u32>>,
@@ -96,8 +96,19 @@ impl BlockDecoder {
         self.decompress(Lists::KEYS).and_then(|()| self.decompress(Lists::TIMES))?;
         let (mut keys, mut times, mut time_ns) = (Cursor::new(&self.lists.keys), Cursor::new(&self.lists.times), 0);
         let (row_count, has_runs) = (self.row_count(), self.body.first() == Some(&BODY_VERSION));
-        for _ in 0..if self.templates.len() == 1 { 0 } else { row_count } {
-            self.keys.push(keys.number().filter(|key| *key < self.templates.len() as u64)? as u32);
+        match self.templates.len() {
+            1 => {}
+            // Each key is then a single byte.
+            count @ ..=0x80 => {
+                let keys = self.lists.keys.get(..row_count)?;
+                (usize::from(keys.iter().fold(0, |highest, key| *key.max(&highest))) < count).then_some(())?;
+                self.keys.extend(keys.iter().map(|key| u32::from(*key)));
+            }
+            count => {
+                for _ in 0..row_count {
+                    self.keys.push(keys.number().filter(|key| *key < count as u64)? as u32);
+                }
+            }
         }
         self.is_in_order = true;
         while let left @ 1.. = row_count - self.times_ns.len() {
@@ -156,7 +167,6 @@ impl BlockDecoder {
     #[inline(always)]
     pub(super) fn extras(&self) -> impl Iterator<Item = Extras<'_>> {
         let (list, mut sent_ns) = (&self.lists.extras[..], 0);
-        let flags = |template: &[u8]| (template[CODES_BYTES - 1], template[CODES_BYTES] & (FLAG_ID | FLAG_TIME));
         let (mut cursor, has_any) = (Cursor::new(list), self.templates().any(|template| flags(template) != (0, 0)));
         (0..self.row_count() as u32).map_while(move |row| {
             if !has_any {
@@ -179,8 +189,17 @@ impl BlockDecoder {
     /// Decompresses everything, but prints nothing.
     pub fn load_all(&mut self) -> Option<()> {
         self.load_rows().and_then(|()| self.decompress(Lists::EXTRAS))?;
-        self.load_whole(&Vec::from_iter(0..self.row_count() as u32)).and_then(|()| self.columns.load_all())?;
+        self.columns.load_all()?;
+        if self.has_only_columns() {
+            return Some(());
+        }
+        self.load_whole(&Vec::from_iter(0..self.row_count() as u32))?;
         (self.extras().count() == self.row_count()).then_some(())
+    }
+
+    /// Returns whether all payloads are in the columns, and no record has extras.
+    pub(super) fn has_only_columns(&self) -> bool {
+        self.columns.is_all_split() && self.templates().all(|template| flags(template) == (0, 0))
     }
 
     /// Returns the payloads of a loaded block that are not in the columns.
@@ -192,8 +211,11 @@ impl BlockDecoder {
     pub fn add_to_digest(&self, digest: &mut Digest) {
         let templates = Vec::from_iter(self.templates().map(Digest::hash));
         let extras = self.extras().take_while(|_| !self.lists.extras.is_empty()).filter(|it| *it != Extras::default());
-        digest.add(Lists::KEYS, (0..self.row_count() as u32).map(|row| templates[self.row(row).0]));
-        digest.add(Lists::TIMES, self.times_ns.iter().copied());
+        match templates[..] {
+            [template] => digest.add_run(Lists::KEYS, template, self.row_count()),
+            _ => digest.add(Lists::KEYS, self.keys.iter().map(|key| templates[*key as usize])),
+        }
+        digest.add_numbers(Lists::TIMES, &self.times_ns);
         digest.add(Lists::EXTRAS, extras.map(Digest::hash));
         digest.add(Lists::PAYLOADS, self.each_whole().map(Digest::hash));
         digest.add_columns(&self.columns, self.row_count());
@@ -275,6 +297,12 @@ impl BlockDecoder {
         buffer.truncate(start + bytes);
         out.ranges.push(start..start + bytes);
     }
+}
+
+/// Returns those flags of a template's record and frame that announce extras.
+#[inline(always)]
+fn flags(template: &[u8]) -> (u8, u8) {
+    (template[CODES_BYTES - 1], template[CODES_BYTES] & (FLAG_ID | FLAG_TIME))
 }
 
 /// Reads a difference, adds it to `last`, and returns the sum.

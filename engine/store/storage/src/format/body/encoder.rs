@@ -52,13 +52,24 @@ impl Envelopes {
 
     /// Adds one or more records that have no extras, and whose payloads are in the columns.
     #[inline(always)]
-    fn push_run(&mut self, (key, template_bytes): (u64, usize), time_ns: u64, count: usize) {
-        let lists = &mut self.lists;
+    fn push_run(&mut self, template: (u64, usize), time_ns: u64, count: usize) {
+        self.push_keys(template, count);
+        self.push_times(time_ns, count);
+    }
+
+    #[inline(always)]
+    fn push_keys(&mut self, (key, template_bytes): (u64, usize), count: usize) {
         if key < 0x80 {
-            lists.keys.extend(std::iter::repeat_n(key as u8, count));
+            self.lists.keys.extend(std::iter::repeat_n(key as u8, count));
         } else {
-            (0..count).for_each(|_| put_number(&mut lists.keys, key));
+            (0..count).for_each(|_| put_number(&mut self.lists.keys, key));
         }
+        self.bytes += count * (RECORD_BYTES_MIN + size_of::<u64>() + RECORD_ALIGN + template_bytes);
+    }
+
+    #[inline(always)]
+    fn push_times(&mut self, time_ns: u64, count: usize) {
+        let lists = &mut self.lists;
         if time_ns != self.last_time_ns || self.run_length == 0 {
             if self.run_length > 0 {
                 put_number(&mut lists.times, std::mem::take(&mut self.run_length));
@@ -66,7 +77,6 @@ impl Envelopes {
             put_difference(&mut lists.times, &mut self.last_time_ns, time_ns);
         }
         self.run_length += count as u64;
-        self.bytes += count * (RECORD_BYTES_MIN + size_of::<u64>() + RECORD_ALIGN + template_bytes);
     }
 
     #[inline(always)]
@@ -149,6 +159,14 @@ impl BlockEncoder {
         let header = self.header.insert(header);
         let keys =
             Vec::from_iter(source.templates().map(|template| (self.envelopes.key(template, header), template.len())));
+        if source.has_only_columns() {
+            match keys[..] {
+                [key] => self.envelopes.push_keys(key, source.row_count()),
+                _ => runs(&source.keys).for_each(|(key, count)| self.envelopes.push_keys(keys[key as usize], count)),
+            }
+            runs(&source.times_ns).for_each(|(time_ns, count)| self.envelopes.push_times(time_ns, count));
+            return Some(());
+        }
         for (row, extras) in (0..).zip(source.extras()) {
             let ((key, time_ns), whole) =
                 (source.row(row), (!source.columns.is_split(row)).then(|| source.payload(row)));
@@ -183,6 +201,18 @@ impl BlockEncoder {
         (self.envelopes.lists, self.envelopes.keys) = (lists, keys);
         Ok(Some(header.with_body(&out[start..])))
     }
+}
+
+/// Returns the value and the length of each run of equal values.
+fn runs<T: Copy + PartialEq>(mut values: &[T]) -> impl Iterator<Item = (T, usize)> {
+    std::iter::from_fn(move || {
+        let first = *values.first()?;
+        let chunks = values.as_chunks::<8>().0.iter();
+        let mut length = 8 * chunks.take_while(|chunk| chunk.iter().all(|value| *value == first)).count();
+        length += values[length..].iter().take_while(|value| **value == first).count();
+        values = &values[length..];
+        Some((first, length))
+    })
 }
 
 fn put_difference(list: &mut Vec<u8>, last: &mut u64, value: u64) {

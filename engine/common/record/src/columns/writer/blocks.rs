@@ -1,0 +1,92 @@
+//! Appends the columns of smaller blocks.
+
+use super::ColumnWriter;
+use super::column::Column;
+use crate::columns::ColumnReader;
+use crate::columns::loaded::Loaded;
+use crate::columns::shapes::ShapeTable;
+
+/// The writer's numbers for the columns and shapes of a source's layout, which the next source is likely to repeat.
+#[derive(Default)]
+pub(super) struct Mapping {
+    packed_layout: (Vec<u8>, bool),
+    columns: Vec<u16>,
+    /// A shape that no source has used yet has the number 0.
+    shapes: Vec<u16>,
+}
+
+impl Mapping {
+    /// Returns the number of the source's shapes that are mapped.
+    fn known_count(&self, source: &ColumnReader) -> usize {
+        let is_same = self.packed_layout == source.packed_layout;
+        source.used_shapes().filter(|shape| is_same && self.shapes[*shape] != 0).count()
+    }
+
+    /// Adds what the source uses. Returns `None` if the table has reached a limit.
+    fn extend(&mut self, source: &ColumnReader, table: &mut ShapeTable) -> Option<()> {
+        let layout = &source.layout;
+        if self.packed_layout != source.packed_layout {
+            self.packed_layout.clone_from(&source.packed_layout);
+            self.columns = vec![0; layout.columns.len()];
+            self.shapes = vec![0; layout.shapes.len()];
+        }
+        if source.used_shapes().all(|shape| self.shapes[shape] != 0) {
+            return Some(());
+        }
+        for (column, kind) in source.used_columns() {
+            self.columns[column] = table.column(layout.key(column), kind)?;
+        }
+        for number in source.used_shapes() {
+            if self.shapes[number] == 0 {
+                let shape = &layout.shapes[number];
+                let members = shape
+                    .members
+                    .iter()
+                    .map(|(fragment, column)| (&layout.text[fragment.clone()], self.columns[*column]));
+                self.shapes[number] = table.shape(&Vec::from_iter(members), &layout.text[shape.closing.clone()])?;
+            }
+        }
+        Some(())
+    }
+}
+
+impl ColumnWriter {
+    /// Adds the `row_count` rows of a block whose columns are [loaded](ColumnReader::load_all). Returns `None`, and adds
+    /// nothing, if they do not fit.
+    pub fn append(&mut self, source: &ColumnReader, row_count: usize) -> Option<()> {
+        let used = source.used_columns();
+        let texts = used.iter().filter(|(_, kind)| !kind.is_numeric());
+        let text_bytes = texts.map(|(column, _)| source.dictionary(*column).len()).sum();
+        let size = self.size.plus(source.printed.total_bytes, text_bytes)?;
+        // A merged block is kept for long, so it inherits no shapes that it may not use.
+        if self.shapes.len() == 0 && self.mapping.known_count(source) < self.splitter.table.shape_count() {
+            self.forget_shapes();
+        }
+        self.mapping.extend(source, &mut self.splitter.table)?;
+        self.columns.resize_with(self.splitter.table.kinds.len().max(self.columns.len()), Column::default);
+        for (column, _) in used {
+            let target = &mut self.columns[usize::from(self.mapping.columns[column])];
+            match source.loaded(column) {
+                Loaded::Constant(number) => target.repeat_number(number, source.columns[column].count),
+                Loaded::Scaled { values, base, unit } => target.values.extend_scaled(values, base, unit),
+                Loaded::Wide(values) => target.values.wide().extend_from_slice(values),
+                Loaded::Entries(indexes) => {
+                    let entries = source.entries_of(column);
+                    let entries = &source.entries[entries.start as usize..entries.end as usize];
+                    let start = entries[0][0].start;
+                    let ends = entries.iter().map(move |[stored, _]| stored.end + 1 - start);
+                    target.extend_texts(source.dictionary(column), ends, indexes);
+                }
+            }
+        }
+        let numbers = &self.mapping.shapes[..];
+        match source.only_shape() {
+            Some(shape) => self.shapes.repeat_number(numbers.get(shape).map_or(0, |it| (*it).into()), row_count),
+            None => {
+                self.shapes.values.narrow.extend(source.shapes.iter().map(|it| u32::from(numbers[usize::from(*it)])))
+            }
+        }
+        self.size = size;
+        Some(())
+    }
+}
