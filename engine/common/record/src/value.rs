@@ -3,6 +3,8 @@
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
+use crate::vector::{mask, vectorized};
+
 /// Index of a field in its schema.
 pub type FieldId = usize;
 
@@ -10,6 +12,8 @@ pub type FieldId = usize;
 pub const SOURCE: FieldId = 0;
 
 const IPV4_PREFIX: u128 = 0xffff << 32;
+/// Maximum length of an IPv6 address without a dotted part.
+const IPV6_BYTES_MAX: usize = 39;
 /// The magnitude from which a float can be a rounded integer.
 pub(crate) const INEXACT: i64 = 1 << 53;
 
@@ -34,31 +38,58 @@ impl Address {
 
     /// Accepts the same text as [`IpAddr`], but is several times faster for IPv6.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let mut groups = [[0; 2]; 8];
-        let mut count = 0;
-        let mut gap = text.starts_with(b"::").then_some(0);
-        let mut rest = if gap.is_some() { &text[2..] } else { text };
-        while !(rest.is_empty() && gap == Some(count)) {
-            let Some((group, after)) = hex_group(rest) else {
-                rest = rest.strip_prefix(b":").filter(|_| count > 0 && gap.is_none())?;
-                gap = Some(count);
-                continue;
-            };
-            *groups.get_mut(count)? = group.to_be_bytes();
-            count += 1;
-            match after {
-                [b':', after @ ..] => rest = after,
-                [] => break,
-                [b'.', ..] => return str::from_utf8(text).ok()?.parse::<IpAddr>().ok().map(Self::from),
-                _ => return None,
-            }
+        if text.iter().take(5).find(|byte| matches!(byte, b':' | b'.'))? == &b'.' || text.len() > IPV6_BYTES_MAX {
+            return Self::parse_any(text);
         }
-        let bits = u128::from_be_bytes(*groups.as_flattened().first_chunk()?);
-        let Some(gap) = gap else { return (count == 8).then_some(Self(bits)) };
-        (count < 8).then(|| {
-            let after_gap = bits & u128::MAX >> (16 * gap);
-            Self(bits ^ after_gap | after_gap.unbounded_shr(16 * (8 - count as u32)))
-        })
+        vectorized(
+            #[inline(always)]
+            || Self::parse_groups(text),
+        )
+    }
+
+    #[inline(never)]
+    fn parse_any(text: &[u8]) -> Option<Self> {
+        str::from_utf8(text).ok()?.parse::<IpAddr>().ok().map(Self::from)
+    }
+
+    /// Parses an IPv6 address without branching on the length of its groups, which is unpredictable.
+    #[inline(always)]
+    fn parse_groups(text: &[u8]) -> Option<Self> {
+        let mut padded = [b':'; 64];
+        padded.get_mut(..text.len())?.copy_from_slice(text);
+        let mut digits = [0; 64 + 4];
+        let mut has_others = false;
+        for at in 0..64 {
+            let is_letter = (padded[at] | 0x20).wrapping_sub(b'a') < 6;
+            has_others |= !is_letter & (padded[at].wrapping_sub(b'0') > b':' - b'0');
+            digits[at] = padded[at].wrapping_add(if is_letter { 9 } else { 0 }) & 15;
+        }
+        if has_others {
+            return Self::parse_any(text);
+        }
+        // Without its outer colon, a gap at either end is one empty group, like any other gap.
+        let mut start = u32::from(text.starts_with(b"::"));
+        let last = text.len() as u32 - u32::from(text.ends_with(b"::"));
+        let mut ends = mask(&padded, |byte| byte == b':') & ((2 << last) - (1 << start));
+        let count = ends.count_ones();
+        let mut bits = 0_u128;
+        let mut before_gap = None;
+        while ends != 0 {
+            let end = ends.trailing_zeros();
+            if (1..=4).contains(&(end - start)) {
+                let word =
+                    u32::from_be_bytes(*digits[start as usize % 64..].first_chunk()?) >> (32 - 8 * (end - start));
+                let pairs = (word | word >> 4) & 0x00ff_00ff;
+                bits = bits << 16 | u128::from((pairs | pairs >> 8) as u16);
+            } else if end == start && before_gap.is_none() && count <= 8 && (1..text.len()).contains(&(end as usize)) {
+                before_gap = Some(std::mem::take(&mut bits).unbounded_shl(16 * (8 - count + ends.count_ones())));
+            } else {
+                return None;
+            }
+            start = end + 1;
+            ends &= ends - 1;
+        }
+        before_gap.or((count == 8).then_some(0)).map(|high| Self(high | bits))
     }
 
     #[inline(always)]
@@ -69,31 +100,6 @@ impl Address {
     pub fn ip(self) -> IpAddr {
         IpAddr::V6(self.0.into()).to_canonical()
     }
-}
-
-/// Parses one to four hexadecimal digits, and returns the text after them.
-#[inline(always)]
-fn hex_group(text: &[u8]) -> Option<(u16, &[u8])> {
-    /// The value of each digit, and -1 for other bytes.
-    static DIGITS: [i32; 256] = {
-        let mut table = [-1; 256];
-        let mut byte = 0;
-        while byte < 256 {
-            if let Some(digit) = (byte as u8 as char).to_digit(16) {
-                table[byte] = digit as i32;
-            }
-            byte += 1;
-        }
-        table
-    };
-    let mut group = 0;
-    for length in 0..4 {
-        match text.get(length).map(|byte| DIGITS[usize::from(*byte)]) {
-            Some(digit @ 0..) => group = group << 4 | digit,
-            _ => return (length > 0).then(|| (group as u16, &text[length..])),
-        }
-    }
-    Some((group as u16, &text[4..]))
 }
 
 impl From<IpAddr> for Address {

@@ -256,39 +256,38 @@ pub(super) trait Width:
     Copy + Ord + Sub<Output = Self> + Shr<u32, Output = Self> + Into<u64> + TryFrom<u64>
 {
     fn truncated(number: u64) -> Self;
+
+    /// Adds a byte times its weight, and wraps around.
+    fn plus(self, byte: u8, weight: Self) -> Self;
 }
 
-impl Width for u16 {
-    #[inline(always)]
-    fn truncated(number: u64) -> Self {
-        number as Self
-    }
-}
+macro_rules! widths {
+    ($($width:ty),*) => {$(
+        impl Width for $width {
+            #[inline(always)]
+            fn truncated(number: u64) -> Self {
+                number as Self
+            }
 
-impl Width for u32 {
-    #[inline(always)]
-    fn truncated(number: u64) -> Self {
-        number as Self
-    }
+            #[inline(always)]
+            fn plus(self, byte: u8, weight: Self) -> Self {
+                // Above 16 bits, the shift is cheaper than the multiplication.
+                let is_shift = Self::BITS > 16 && weight.is_power_of_two();
+                let byte = Self::from(byte);
+                self.wrapping_add(if is_shift { byte << weight.trailing_zeros() } else { byte.wrapping_mul(weight) })
+            }
+        }
+    )*};
 }
-
-impl Width for u64 {
-    #[inline(always)]
-    fn truncated(number: u64) -> Self {
-        number
-    }
-}
+widths!(u16, u32, u64);
 
 fn add_plane<T: Width>(values: &mut [T], plane: &[u8], select: impl Fn(u8) -> u8, weight: u64) {
+    let weight = T::truncated(weight);
     vectorized(
         #[inline(always)]
         move || {
-            // With 64 bits, the shift is cheaper than the multiplication.
-            let (is_shift, shift) = (size_of::<T>() == 8 && weight.is_power_of_two(), weight.trailing_zeros());
             for (value, byte) in values.iter_mut().zip(plane) {
-                let byte = u64::from(select(*byte));
-                let summand = if is_shift { byte << shift } else { byte.wrapping_mul(weight) };
-                *value = T::truncated(summand.wrapping_add((*value).into()));
+                *value = value.plus(select(*byte), weight);
             }
         },
     );

@@ -98,8 +98,19 @@ impl Packer {
             vectorized(
                 #[inline(always)]
                 move || {
-                    for (byte, value) in bytes.iter_mut().zip(values) {
-                        *byte = ((*value - min) >> shift).into() as u8;
+                    let select = |value: T| ((value - min) >> shift).into() as u8;
+                    // With chunks of a whole vector of bytes, the compiler needs far fewer shuffles.
+                    let (byte_chunks, last_bytes) = bytes.as_chunks_mut::<32>();
+                    let (chunks, last_values) = values.as_chunks::<32>();
+                    for (bytes, chunk) in byte_chunks.iter_mut().zip(chunks) {
+                        let mut selected = [0; 32];
+                        for at in 0..32 {
+                            selected[at] = select(chunk[at]);
+                        }
+                        *bytes = selected;
+                    }
+                    for (byte, value) in last_bytes.iter_mut().zip(last_values) {
+                        *byte = select(*value);
                     }
                 },
             );

@@ -152,6 +152,13 @@ fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) 
             Step::Block { bytes, next_offset } => {
                 let (header, body) = BlockHeader::split(window.peek(position, bytes), salt).ok_or_else(corrupt)?;
                 job.add_block(header, body);
+                if blocks.pool.thread_count() == 0 {
+                    // One block at a time stays in the CPU's cache, and reuses the memory of the previous one.
+                    blocks.pool.local.add_sources(&mut job);
+                    if !job.blocks.is_empty() {
+                        blocks.write(&mut job)?;
+                    }
+                }
                 (bytes, next_offset)
             }
             _ => return Err(corrupt()),
@@ -176,27 +183,32 @@ struct BlockWriter<'a, 'd> {
 
 impl BlockWriter<'_, '_> {
     fn submit(&mut self, job: MergeJob) -> io::Result<()> {
+        self.pool.submit(job);
         if self.pool.is_full() {
             self.write_next()?;
         }
-        self.pool.submit(job);
         Ok(())
     }
 
     /// Writes the blocks of the oldest job. Returns whether there was one.
     fn write_next(&mut self) -> io::Result<bool> {
         let Some(mut job) = self.pool.take() else { return Ok(false) };
+        self.write(&mut job).map(|()| true)
+    }
+
+    fn write(&mut self, job: &mut MergeJob) -> io::Result<()> {
         job.error.take().map_or(Ok(()), Err)?;
         if self.out.stop.load(Ordering::Relaxed) || !self.out.view.has(self.segment) {
             return Err(ErrorKind::Interrupted.into());
         }
-        for (header, body) in job.blocks.drain(..) {
+        for (header, mut bytes) in job.blocks.drain(..) {
             let encoded = header.encode(BLOCK_MAGIC, self.segment.header.name.salt);
-            self.out.write(&[&encoded[..], &body].concat())?;
+            bytes[..encoded.len()].copy_from_slice(&encoded);
+            self.out.write(&bytes)?;
             self.table.extend(encoded);
             self.summary = Some(self.summary.map_or(header, |summary| summary.followed_by(&header)));
         }
-        Ok(true)
+        Ok(())
     }
 
     fn finish(mut self) -> io::Result<Index> {

@@ -8,7 +8,9 @@ use std::io::{self, ErrorKind};
 use eventstream_record::columns::{BODY_VERSION, Digest, FilterBuilder, Packing, head_bytes};
 
 use super::pool::Worker;
-use crate::format::{BLOCK_RECORDS_FULL, BlockDecoder, BlockEncoder, BlockHeader, RecordView, Records};
+use crate::format::{
+    BLOCK_HEADER_BYTES, BLOCK_RECORDS_FULL, BlockDecoder, BlockEncoder, BlockHeader, RecordView, Records,
+};
 
 /// The size of a job. It makes several blocks, because the last one is seldom full.
 const JOB_RECORDS: u64 = 4 * BLOCK_RECORDS_FULL;
@@ -16,12 +18,12 @@ const JOB_BYTES: usize = 4 << 20;
 /// A filter takes at most this fraction of its body's size. If it would need more, it has more false positives.
 const FILTER_DIVISOR: usize = 4;
 
-/// A block's header, and its body followed by its filter.
+/// A block's header, and its bytes: space for the header, the body and the filter.
 pub(super) type EncodedBlock = (BlockHeader, Vec<u8>);
 
 enum Source {
     Records(Records),
-    Block(EncodedBlock),
+    Block(BlockHeader, Vec<u8>),
 }
 
 /// Consecutive records, and the blocks that they have become.
@@ -47,7 +49,7 @@ impl MergeJob {
 
     /// Adds a block whose checksum has been verified.
     pub fn add_block(&mut self, header: BlockHeader, body: &[u8]) {
-        self.sources.push(Source::Block((header, body.to_vec())));
+        self.sources.push(Source::Block(header, body.to_vec()));
         (self.record_count, self.bytes) = (self.record_count + header.record_count(), self.bytes + body.len());
     }
 
@@ -68,11 +70,22 @@ impl Worker for Merger {
     }
 
     fn run(&mut self, job: &mut MergeJob) {
-        let merged = self.0.take().map_or_else(Buffers::new, Ok).and_then(|mut buffers| {
-            job.sources.drain(..).try_for_each(|source| buffers.add(source, &mut job.blocks))?;
-            buffers.finish(&mut job.blocks).map(|()| self.0 = Some(buffers))
-        });
-        job.error = merged.err();
+        self.add_sources(job);
+        self.attempt(job, |buffers, job| buffers.finish(&mut job.blocks));
+    }
+}
+
+impl Merger {
+    /// Merges the sources that a job has so far. The same merger must then run the job.
+    pub fn add_sources(&mut self, job: &mut MergeJob) {
+        self.attempt(job, |buffers, job| job.sources.drain(..).try_for_each(|it| buffers.add(it, &mut job.blocks)));
+    }
+
+    fn attempt(&mut self, job: &mut MergeJob, step: impl FnOnce(&mut Buffers, &mut MergeJob) -> io::Result<()>) {
+        if job.error.is_none() {
+            let buffers = self.0.take().map_or_else(Buffers::new, Ok);
+            job.error = buffers.and_then(|mut buffers| step(&mut buffers, job).map(|()| self.0 = Some(buffers))).err();
+        }
     }
 }
 
@@ -105,7 +118,7 @@ impl Buffers {
     fn add(&mut self, source: Source, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
         match source {
             Source::Records(records) => self.add_records(&records, out),
-            Source::Block((header, body)) => {
+            Source::Block(header, body) => {
                 self.source.body = body;
                 self.source.open_verified(&header, None).ok_or_else(|| malformed(&header))?;
                 self.add_source(header, out)
@@ -169,13 +182,16 @@ impl Buffers {
 
 /// Returns a loaded block with its filter. A block of binary payloads gets none, because its words are noise.
 fn with_filter(header: BlockHeader, block: &mut BlockDecoder, filter: &mut FilterBuilder) -> io::Result<EncodedBlock> {
-    let (mut bytes, sample) =
-        (block.body.clone(), block.whole_payloads().ok_or_else(|| malformed(&header))?.iter().take(4096));
+    let body_bytes = block.body.len();
+    let mut bytes = Vec::with_capacity(BLOCK_HEADER_BYTES + body_bytes + body_bytes / FILTER_DIVISOR);
+    bytes.resize(BLOCK_HEADER_BYTES, 0);
+    bytes.extend_from_slice(&block.body);
+    let sample = block.whole_payloads().ok_or_else(|| malformed(&header))?.iter().take(4096);
     if sample.filter(|byte| **byte < b'\t').count() < 64 {
         block.add_to_filter(filter).ok_or_else(|| malformed(&header))?;
-        filter.finish(header.body_checksum, bytes.len() / FILTER_DIVISOR, &mut bytes);
+        filter.finish(header.body_checksum, body_bytes / FILTER_DIVISOR, &mut bytes);
     }
-    Ok((BlockHeader { filter_bytes: (bytes.len() - block.body.len()) as u32, ..header }, bytes))
+    Ok((BlockHeader { filter_bytes: (bytes.len() - BLOCK_HEADER_BYTES - body_bytes) as u32, ..header }, bytes))
 }
 
 fn malformed(block: &BlockHeader) -> io::Error {
