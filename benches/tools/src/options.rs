@@ -250,6 +250,7 @@ impl CommonArgs {
         if malformed > 0 && content != Content::Frames {
             return Err("--malformed: only frames can be malformed; remove --devices, --text or --pktgen".to_owned());
         }
+        content::check(&content)?;
         let mix = Mix {
             content,
             events_per_datagram: self.events_per_datagram,

@@ -7,6 +7,8 @@ use super::{Random, Totals};
 
 /// Number of flows in a NetFlow or IPFIX datagram.
 pub const FLOWS_PER_DATAGRAM: usize = 28;
+/// The same if some datagrams have IPv6 flows, which are larger.
+const DUAL_STACK_FLOWS_PER_DATAGRAM: usize = 16;
 /// Number of packet samples in an sFlow datagram.
 const SAMPLES_PER_DATAGRAM: usize = 10;
 /// A template is sent again after this many datagrams have used it. This is the default of Cisco IOS.
@@ -36,17 +38,38 @@ pub struct Flows {
     pub templates: u32,
     /// The sampling rate in sFlow samples.
     pub sflow_sampling_rate: u32,
+    /// Whether the flows are as varied as those of an Internet link. `sources` then has no effect.
+    pub is_varied: bool,
+    /// Share of IPv6 flows, up to 100. It must be 0 for NetFlow v5 and sFlow.
+    pub ipv6_percent: u32,
 }
 
 impl Default for Flows {
     fn default() -> Self {
-        Self { format: FlowFormat::Netflow9, sources: 10_000, exporters: 10, templates: 1, sflow_sampling_rate: 1 }
+        Self {
+            format: FlowFormat::Netflow9,
+            sources: 10_000,
+            exporters: 10,
+            templates: 1,
+            sflow_sampling_rate: 1,
+            is_varied: false,
+            ipv6_percent: 0,
+        }
     }
 }
 
 impl Flows {
+    /// Returns the default settings, with varied flows.
+    pub fn varied() -> Self {
+        Self { is_varied: true, ..Self::default() }
+    }
+
     pub(super) fn records_per_datagram(&self) -> usize {
-        if self.format == FlowFormat::Sflow { SAMPLES_PER_DATAGRAM } else { FLOWS_PER_DATAGRAM }
+        match self.format {
+            FlowFormat::Sflow => SAMPLES_PER_DATAGRAM,
+            FlowFormat::Netflow9 | FlowFormat::Ipfix if self.ipv6_percent > 0 => DUAL_STACK_FLOWS_PER_DATAGRAM,
+            _ => FLOWS_PER_DATAGRAM,
+        }
     }
 }
 
@@ -58,6 +81,8 @@ const FIELDS: [(u16, usize); 16] = [
 ];
 /// In IPFIX, `flowStartSeconds` and `flowEndSeconds` replace the times since boot.
 const IPFIX_TIMES: [(u16, u16); 2] = [(22, 150), (21, 151)];
+/// The element ids that replace those of the first fields, which are the addresses, in an IPv6 template.
+const IPV6_FIELDS: [u16; 3] = [27, 28, 62];
 const TCP: u32 = 6;
 const UDP: u32 = 17;
 #[rustfmt::skip]
@@ -100,7 +125,17 @@ impl Routers {
         };
         self.datagram_count += 1;
         let mut totals = Totals::default();
-        let flows = (0..settings.records_per_datagram()).map(|_| flow(&settings, &export, random, &mut totals));
+        let flows = (0..settings.records_per_datagram()).map(|_| {
+            let flow = if settings.is_varied {
+                internet_flow(&settings, &export, random)
+            } else {
+                campus_flow(&settings, &export, random)
+            };
+            let [_, _, _, _, _, packets, bytes, ..] = flow;
+            totals +=
+                Totals { records: 1, flow_bytes: bytes.into(), flow_packets: packets.into(), ..Totals::default() };
+            flow
+        });
         match settings.format {
             FlowFormat::Netflow5 => write_v5(out, &export, flows),
             FlowFormat::Netflow9 | FlowFormat::Ipfix => write_sets(out, &settings, &export, flows),
@@ -110,27 +145,71 @@ impl Routers {
     }
 }
 
-/// Makes up a flow, and adds it to `totals`.
-fn flow(settings: &Flows, export: &Export, random: &mut Random, totals: &mut Totals) -> Flow {
+/// Returns the start and the end of a flow, in the unit of its format.
+fn times(format: FlowFormat, export: &Export, age_ms: u32, duration_ms: u32) -> (u32, u32) {
+    let (end, duration) = match format {
+        FlowFormat::Ipfix => ((export.unix_ms / 1_000) as u32, duration_ms / 1_000),
+        _ => ((export.uptime_ms as u32).wrapping_sub(age_ms), duration_ms),
+    };
+    (end.wrapping_sub(duration), end)
+}
+
+/// Makes up a flow from one of the sources to one of 508 servers.
+fn campus_flow(settings: &Flows, export: &Export, random: &mut Random) -> Flow {
     let (source, server) = (random.skewed(settings.sources), random.zipf(508));
     let destination = [0xcb00_7101, 0xc633_6401][server as usize % 2] + server / 2;
     let (protocol, port) = random.pick(&SERVICES);
     let packets = if settings.format == FlowFormat::Sflow { 1 } else { 1 + random.zipf(1_000) };
     let bytes = packets * (64 + random.below(1_437));
-    let (age_ms, duration_ms) = (random.below(1_000), random.zipf(60_000));
-    let (end, duration) = match settings.format {
-        FlowFormat::Ipfix => ((export.unix_ms / 1_000) as u32, duration_ms / 1_000),
-        _ => ((export.uptime_ms as u32).wrapping_sub(age_ms), duration_ms),
-    };
-    *totals += Totals { records: 1, flow_bytes: bytes.into(), flow_packets: packets.into(), ..Totals::default() };
+    let (start, end) = times(settings.format, export, random.below(1_000), random.zipf(60_000));
     #[rustfmt::skip]
     let flow = [
         0x0a00_0001_u32.wrapping_add(source), destination, 0xc000_0201 + server % 4, 1 + source % 24, 49 + server % 4,
-        packets, bytes, end.wrapping_sub(duration), end, 32_768 + random.below(28_000), port,
+        packets, bytes, start, end, 32_768 + random.below(28_000), port,
         if protocol == TCP { 0x1b } else { 0 }, protocol, if port == 22 { 0x10 } else { 0 },
         64_512 + source % 16, 64_496 + server % 16,
     ];
     flow
+}
+
+/// Makes up a flow in either direction between a host in 10.0.0.0/16 and one of 262,143 remote networks, which are in
+/// 16,383 autonomous systems. A few of each have most of the flows.
+fn internet_flow(settings: &Flows, export: &Export, random: &mut Random) -> Flow {
+    let host = random.zipf(0xffff);
+    let network = random.zipf(0x3_ffff);
+    // A generator that is seeded with the network's number stands in for a routing table.
+    let mut route = Random::new(network.into());
+    let remote_address = (0x0b_0000 + route.below(0xd4_0000)) << 8 | random.zipf(255);
+    let remote_as = 1 + route.zipf(0x3fff) * 104_729 % 399_989;
+    let uplink = route.below(6);
+    let [direction, service, state, _, port_high, port_low, ..] = random.bits().to_le_bytes();
+    let (protocol, port) = match service {
+        0..205 => SERVICES[usize::from(service % 6).saturating_sub(2)],
+        _ => (SERVICES[usize::from(service % 2)].0, u16::from_be_bytes([port_high, port_low]).into()),
+    };
+    let sides = [
+        [0x0a00_0000 + host * 1_057 % 0x1_0000, 1_024 + random.below(64_512), 1 + host % 40, 0, 0xc000_0201],
+        [remote_address, port, 101 + uplink, remote_as, 0xc000_0202 + uplink],
+    ];
+    let [source, source_port, input, source_as, _] = sides[usize::from(direction % 2)];
+    let [destination, port, output, destination_as, next_hop] = sides[usize::from(!direction % 2)];
+    // One flow in n has at least n packets.
+    let packets = if settings.format == FlowFormat::Sflow { 1 } else { 2_000_000 / (1 + random.below(2_000_000)) };
+    let bytes = packets * (64 + random.below(1_437));
+    let duration_ms = u32::from(packets > 1) * random.zipf(60_000);
+    let (start, end) = times(settings.format, export, random.below(1_000), duration_ms);
+    let flags = u32::from(protocol == TCP) * [0x02, 0x10, 0x18, 0x1b][usize::from(state % 4)];
+    #[rustfmt::skip]
+    let flow = [
+        source, destination, next_hop, input, output, packets, bytes, start, end, source_port, port, flags, protocol, 0,
+        source_as, destination_as,
+    ];
+    flow
+}
+
+/// Appends the IPv6 address that stands for an IPv4 one. Each /24 becomes a /64, and the rest looks random.
+fn put_ipv6(out: &mut Vec<u8>, address: u64) {
+    put(out, [(0x2001_0db8, 4), (address >> 8, 4), (Random::new(address).bits(), 8)]);
 }
 
 /// Appends the lowest `length` bytes of each value, in network byte order.
@@ -167,10 +246,17 @@ fn write_v5(out: &mut Vec<u8>, export: &Export, flows: impl Iterator<Item = Flow
 }
 
 fn write_sets(out: &mut Vec<u8>, settings: &Flows, export: &Export, flows: impl Iterator<Item = Flow>) {
-    let (is_ipfix, count) = (settings.format == FlowFormat::Ipfix, FLOWS_PER_DATAGRAM as u64);
+    let is_ipfix = settings.format == FlowFormat::Ipfix;
+    let count = settings.records_per_datagram() as u64;
+    // The domain staggers the exporters, so that they do not all send IPv6 at the same time.
+    let ipv6_count = |sequence: u64| (sequence * u64::from(settings.ipv6_percent) + export.domain * 37 % 100) / 100;
+    let ipv6_before = ipv6_count(export.sequence);
+    let is_ipv6 = ipv6_count(export.sequence + 1) > ipv6_before;
+    let turn = if is_ipv6 { ipv6_before } else { export.sequence - ipv6_before };
     let templates = u64::from(settings.templates.max(1));
-    let template = export.sequence % templates;
-    let has_template = (export.sequence / templates).is_multiple_of(TEMPLATE_REFRESH_DATAGRAMS);
+    let template = turn % templates + u64::from(is_ipv6) * templates;
+    let has_template = (turn / templates).is_multiple_of(TEMPLATE_REFRESH_DATAGRAMS);
+    let field = |index: usize| IPV6_FIELDS.get(index).filter(|_| is_ipv6).map_or(FIELDS[index], |id| (*id, 16));
     let order = (0..FIELDS.len()).map(|index| (index + template as usize) % FIELDS.len());
     if is_ipfix {
         put_words(out, [10 << 16, export.unix_ms / 1_000, export.sequence * count, export.domain]);
@@ -181,7 +267,7 @@ fn write_sets(out: &mut Vec<u8>, settings: &Flows, export: &Export, flows: impl 
     if has_template {
         let start = out.len();
         put(out, [(if is_ipfix { 2 } else { 0 }, 2), (0, 2), (FIRST_TEMPLATE_ID + template, 2), (16, 2)]);
-        for (id, length) in order.clone().map(|index| FIELDS[index]) {
+        for (id, length) in order.clone().map(field) {
             let replaced = IPFIX_TIMES.iter().find(|(old, _)| is_ipfix && *old == id);
             put(out, [(replaced.map_or(id, |(_, new)| *new).into(), 2), (length as u64, 2)]);
         }
@@ -190,7 +276,10 @@ fn write_sets(out: &mut Vec<u8>, settings: &Flows, export: &Export, flows: impl 
     let start = out.len();
     put(out, [(FIRST_TEMPLATE_ID + template, 2), (0, 2)]);
     for flow in flows {
-        order.clone().for_each(|index| put(out, [(flow[index].into(), FIELDS[index].1)]));
+        order.clone().for_each(|index| match field(index) {
+            (_, 16) => put_ipv6(out, flow[index].into()),
+            (_, length) => put(out, [(flow[index].into(), length)]),
+        });
     }
     close(out, start);
     if is_ipfix {

@@ -60,6 +60,13 @@ pub struct DeviceArgs {
     #[arg(long, value_name = "N", default_value_t = Flows::default().sources, requires = "devices")]
     #[arg(value_parser = value_parser!(u32).range(1..))]
     sources: u32,
+    /// Flows: make them as varied as those of an Internet link, with many addresses, ports and AS numbers.
+    #[arg(long, requires = "devices", conflicts_with = "sources")]
+    varied: bool,
+    /// NetFlow v9 and IPFIX: share of IPv6 flows. Unless it is 0, a datagram has 16 flows instead of 28.
+    #[arg(long, value_name = "0-100", default_value_t = 0, requires = "devices", conflicts_with = "templates")]
+    #[arg(value_parser = value_parser!(u32).range(..=100))]
+    ipv6_percent: u32,
     /// Flows: number of exporters.
     #[arg(long, value_name = "N", default_value_t = Flows::default().exporters, requires = "devices")]
     #[arg(value_parser = value_parser!(u32).range(1..=65_535))]
@@ -84,7 +91,17 @@ pub struct DeviceArgs {
 impl DeviceArgs {
     pub fn content(&self) -> Content {
         let Self { hosts, debug_percent, sources, exporters, templates, series, lines, tags, .. } = *self;
-        let flows = |format| Traffic::Flows(Flows { format, sources, exporters, templates, ..Flows::default() });
+        let flows = |format| {
+            Traffic::Flows(Flows {
+                format,
+                sources,
+                exporters,
+                templates,
+                is_varied: self.varied,
+                ipv6_percent: self.ipv6_percent,
+                ..Flows::default()
+            })
+        };
         let traffic = self.devices.map(|protocol| match protocol {
             Protocol::Syslog => Traffic::Syslog(Syslog { hosts, debug_percent, is_firewall: self.firewall }),
             Protocol::Netflow5 => flows(FlowFormat::Netflow5),
@@ -94,5 +111,17 @@ impl DeviceArgs {
             Protocol::Statsd => Traffic::Statsd(Statsd { series, lines, has_tags: tags }),
         });
         traffic.map_or(Content::Frames, Content::Devices)
+    }
+}
+
+/// Refuses settings that the protocol cannot follow.
+pub(super) fn check(content: &Content) -> Result<(), String> {
+    match content {
+        Content::Devices(Traffic::Flows(Flows {
+            format: FlowFormat::Netflow5 | FlowFormat::Sflow,
+            ipv6_percent: 1..,
+            ..
+        })) => Err("--ipv6-percent: these devices send only IPv4 flows; use netflow9 or ipfix".to_owned()),
+        _ => Ok(()),
     }
 }

@@ -23,7 +23,8 @@ fn datagrams_follow_from_the_seed_and_fit_the_mtu() {
     let formats = [FlowFormat::Netflow5, FlowFormat::Netflow9, FlowFormat::Ipfix, FlowFormat::Sflow];
     let flows = formats.map(|format| Traffic::Flows(Flows { format, ..Flows::default() }));
     let statsd = Traffic::Statsd(Statsd { series: u32::MAX, lines: 100, has_tags: true });
-    for traffic in flows.into_iter().chain([Traffic::Syslog(Syslog::default()), statsd]) {
+    let varied = Traffic::Flows(Flows { ipv6_percent: 20, ..Flows::varied() });
+    for traffic in flows.into_iter().chain([varied, Traffic::Syslog(Syslog::default()), statsd]) {
         let datagrams = |seed| {
             let mut devices = Generator::new(traffic, seed);
             Vec::from_iter((0..200).map(|_| devices.next(NOW_NS).0.to_vec()))
@@ -78,5 +79,6 @@ fn generators_refuse_traffic_that_they_cannot_send() {
     for arguments in ["gso --devices syslog --count 0", "tcp --devices ipfix --count 0"] {
         assert!(blast(arguments).unwrap_err().starts_with("--devices"), "{arguments}");
     }
+    assert!(blast("udp --devices sflow --count 0 --ipv6-percent 1").unwrap_err().starts_with("--ipv6-percent"));
     assert!(blast("udp --devices syslog --count 0 --malformed 0.1").unwrap_err().starts_with("--malformed"));
 }
