@@ -7,6 +7,7 @@ mod copies;
 mod decoding;
 mod extract;
 mod feeds;
+mod flow_sets;
 mod formats;
 mod lookups;
 mod model;

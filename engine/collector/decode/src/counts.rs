@@ -70,6 +70,8 @@ named! {
         Mistyped = "mistyped",
         /// Records that lack some extracted fields because of a limit.
         Limited = "limited",
+        /// Kept flows that traveled as the columns of a set.
+        KeptInSets = "kept_in_sets",
     }
 }
 
@@ -177,14 +179,19 @@ impl Counts {
         self.0[counter as usize] += 1;
     }
 
+    #[inline(always)]
+    pub(crate) fn add(&mut self, counter: Counter, count: usize) {
+        self.0[counter as usize] += count as u64;
+    }
+
     #[inline]
     pub(crate) fn count_dropped(&mut self, reason: Dropped) {
         self.0[DROPPED + reason as usize] += 1;
     }
 
     #[inline(always)]
-    pub(crate) fn count_lookup(&mut self, index: usize, is_hit: bool) {
-        self.0[LOOKUPS + 2 * index + usize::from(!is_hit)] += 1;
+    pub(crate) fn count_lookups(&mut self, index: usize, is_hit: bool, count: u32) {
+        self.0[LOOKUPS + 2 * index + usize::from(!is_hit)] += u64::from(count);
     }
 
     #[inline]

@@ -3,11 +3,10 @@
 //! - **Threads**: each ingest agent has its own [`Sample`].
 
 use eventstream_record::error::SpecError;
-use eventstream_record::schema::{Declaration, Kind, Schema};
+use eventstream_record::schema::{Declaration, Kind, Phase, Schema};
 use eventstream_record::time::SECOND_NS;
-use eventstream_record::value::{FieldId, Record, Value};
+use eventstream_record::value::{Extensible, FieldId, Value};
 
-use crate::added::AddedFields;
 use crate::spec::Spec;
 
 pub(crate) const DECLARED: [Declaration; 6] = [
@@ -56,6 +55,7 @@ pub(crate) struct Sample {
 
 #[derive(Debug)]
 pub(crate) struct Doubts {
+    pub(crate) phase: Phase,
     lost_flows: FieldId,
     long_duration: FieldId,
     late_seconds: FieldId,
@@ -82,6 +82,7 @@ impl Doubts {
         let spread = spec.summaries.iter().filter_map(|summary| summary.spread).min();
         let duration_max_ns = spread.map_or(i64::MAX, |spread| (spread.as_nanos() * 21 / 20) as i64);
         Ok(Some(Self {
+            phase: Phase::Summaries,
             lost_flows: lost_flows?,
             long_duration: long_duration?,
             late_seconds: late_seconds?,
@@ -91,19 +92,25 @@ impl Doubts {
         }))
     }
 
+    /// Chooses the phase. If possible, it follows the input's filter, so that dropped flows do not use up the sample.
+    pub(crate) fn schedule(&mut self, schema: &Schema) {
+        let outputs = [self.lost_flows, self.long_duration, self.late_seconds];
+        self.phase = outputs.iter().map(|&field| schema.first_use(field)).fold(self.phase, Phase::min);
+    }
+
     #[inline]
-    pub(crate) fn run(&self, (flow, fields): (&impl Record, &mut AddedFields), sample: &mut Sample, now_ns: i64) {
+    pub(crate) fn run(&self, flow: &mut impl Extensible, sample: &mut Sample, now_ns: i64) {
         if flow.lost_share() != 0.0 {
-            fields.set(self.lost_flows, Value::number((f64::from(flow.lost_share()) * 1000.0).round() / 1000.0));
+            flow.set(self.lost_flows, Value::number((f64::from(flow.lost_share()) * 1000.0).round() / 1000.0));
         }
         match sample.skip_count.checked_sub(1) {
             Some(count) => sample.skip_count = count,
-            None => self.examine((flow, fields), sample, now_ns),
+            None => self.examine(flow, sample, now_ns),
         }
     }
 
     #[cold]
-    fn examine(&self, (flow, fields): (&impl Record, &mut AddedFields), sample: &mut Sample, now_ns: i64) {
+    fn examine(&self, flow: &mut impl Extensible, sample: &mut Sample, now_ns: i64) {
         let second = now_ns / SECOND_NS;
         let examined_count = if second == sample.second { sample.examined_count.saturating_add(1) } else { 1 };
         *sample =
@@ -112,11 +119,11 @@ impl Doubts {
         let duration_ns =
             end.zip(delta_start.or(start)).map_or(0, |(end_ns, start_ns)| end_ns.saturating_sub(start_ns));
         if duration_ns > self.duration_max_ns {
-            fields.set(self.long_duration, Value::Unsigned((duration_ns as u64).div_ceil(SECOND_NS as u64)));
+            flow.set(self.long_duration, Value::Unsigned((duration_ns as u64).div_ceil(SECOND_NS as u64)));
         }
         let delay_ns = end.map_or(0, |end_ns| now_ns.saturating_sub(end_ns));
         if delay_ns > self.delay_max_ns {
-            fields.set(self.late_seconds, Value::Unsigned((delay_ns / SECOND_NS) as u64));
+            flow.set(self.late_seconds, Value::Unsigned((delay_ns / SECOND_NS) as u64));
         }
     }
 }

@@ -2,9 +2,12 @@
 //!
 //! - **Overload**: a frame that does not fit into the caller's buffer waits here. There is space for one.
 
+use std::ops::Range;
+
 use eventstream_protocol::{FLAG_ROW, HEADER_BYTES, LENGTH_BYTES};
-use eventstream_record::columns::RowBuilder;
+use eventstream_record::columns::{RowBuilder, SetBuilder};
 use eventstream_record::scalars::HourCache;
+use eventstream_record::set::RecordSet;
 use eventstream_record::value::Record;
 use eventstream_record::writer::SLACK_BYTES;
 
@@ -88,6 +91,23 @@ impl FrameWriter {
             buffer.get_mut(..payload.len())?.copy_from_slice(payload);
             Some(payload.len())
         })
+    }
+
+    /// Appends one frame for several rows with the same topic. Returns `false` if they do not fit.
+    #[inline]
+    pub(crate) fn write_set(
+        &mut self,
+        plan: &Plan,
+        builder: &mut SetBuilder,
+        (set, rows): (&RecordSet, Range<usize>),
+        target: &mut Target<'_>,
+    ) -> bool {
+        let json_bytes_max = plan.spec.event_bytes_max.saturating_sub(plan.spec.topic_bytes_max);
+        let mut payload = |free: &mut [u8], _: &mut HourCache| builder.write(set, rows.clone(), free, json_bytes_max);
+        let buffer = &mut target.buffer[target.used..];
+        let bytes = frame(plan, &set.row(rows.start), self.priority | FLAG_ROW, &mut self.cache, buffer, &mut payload);
+        target.used += bytes.unwrap_or(0);
+        bytes.is_some()
     }
 
     /// `payload` writes to the start of a buffer and returns the length, or `None` if the buffer is too small.

@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use eventstream_record::error::SpecError;
 use eventstream_record::filter::{Filter, compile_filter};
 use eventstream_record::schema::{Phase, Schema, Warnings};
+use eventstream_record::set::{RecordSet, first_rows, rows_in, rows_where};
 use eventstream_record::summary::Reversal;
 use eventstream_record::time::SECOND_NS;
-use eventstream_record::value::{Address, FieldId, Flag, Record, SOURCE, Value};
+use eventstream_record::value::{Address, Extensible, FieldId, Flag, Record, SOURCE, Value};
 use eventstream_record::vocabulary::{ADDRESS_MARKS, FLOW_MARKS};
 use foldhash::quality::FixedState;
 
-use crate::added::AddedFields;
 use crate::address_marks::{AddressCredits, Report};
 use crate::counts::Counts;
 use crate::flow::{Exporters, FIELDS, Originals, Overlap, PathCache};
@@ -166,52 +166,94 @@ impl Marks {
         missed.load(Relaxed) - matched.load(Relaxed) > UNMATCHED_SECONDS
     }
 
+    /// Marks each flow of a set.
+    pub(crate) fn run_on_set(&self, set: &mut RecordSet, evidence: &mut Evidence, now_ns: i64, counts: &mut Counts) {
+        if self.run_on_columns(set, evidence, now_ns).is_none() {
+            (0..set.row_count()).for_each(|row| self.run(&mut set.row_mut(row), evidence, now_ns, counts));
+        }
+    }
+
+    /// Does nothing and returns `None`, unless the flows have one router, whole numbers, and paths that are known.
+    #[inline(never)]
+    fn run_on_columns(&self, set: &mut RecordSet, evidence: &mut Evidence, now_ns: i64) -> Option<()> {
+        let Evidence { paths, credits } = evidence;
+        let all = first_rows(set.row_count());
+        let router = [SOURCE, self.exporter].map(|field| address(set.row(0).get(field)));
+        (set.run_length(self.exporter, 0) == set.row_count()).then_some(())?;
+        // Without `external` or address marks, only an overlap causes a mark, and the first flow stands for the router.
+        let mut unmarked = if credits.is_some() || !matches!(self.edge, Edge::Unknown(_)) { all } else { 1 };
+        if set.rows_with(self.direction) != 0 {
+            let directions = *set.numbers(self.direction)?;
+            let inputs = *set.numbers(self.interfaces[0])?;
+            let outputs = *set.numbers(self.interfaces[1])?;
+            let amounts = *set.numbers(set.measure_column(self.bytes))?;
+            let discarded = set.rows_with(self.discarded);
+            let place_of = |row: usize| place(directions[row], Some(inputs[row]), outputs[row]);
+            let placed = rows_where(all, |row| place_of(row).is_some());
+            let paths = paths.find_all(router.into(), placed, |row| (inputs[row] as u32, outputs[row] as u32))?;
+            for (row, path) in rows_in(placed).filter_map(|row| Some((row, paths[row]?))) {
+                let direction = directions[row] as usize % 2;
+                let bytes = volume(direction, discarded >> row & 1 == 1, amounts[row]);
+                let overlap =
+                    path.observe(direction, bytes, || number(set.row(row).get(self.sampling_rate)) as f64, now_ns);
+                if unmarked >> row & 1 == 1 || !overlap.is_empty() {
+                    self.mark(&mut set.row_mut(row), (place_of(row), bytes, overlap), credits, now_ns);
+                }
+            }
+            unmarked &= !placed;
+        }
+        rows_in(unmarked).for_each(|row| self.mark(&mut set.row_mut(row), Default::default(), credits, now_ns));
+        Some(())
+    }
+
     #[inline]
-    pub(crate) fn run(
-        &self,
-        (base, fields): (&impl Record, &mut AddedFields),
-        evidence: &mut Evidence,
-        now_ns: i64,
-        counts: &mut Counts,
-    ) {
-        let flow = fields.on(base);
-        let exporter = address(flow.get(self.exporter));
-        let rate = || number(base.get(self.sampling_rate));
-        let mut is_copy = [false; 2];
+    pub(crate) fn run(&self, flow: &mut impl Extensible, evidence: &mut Evidence, now_ns: i64, counts: &mut Counts) {
         let mut overlap = Overlap::default();
         let mut bytes = 1.0;
-        let place = self.place(&flow);
+        let place = self.place(flow);
         if let Some((direction, [input, output])) = place {
-            // Dropped traffic never reaches an egress monitor.
-            if direction == 1 || base.get(self.discarded).is_absent() {
-                bytes = number(base.measure(self.bytes)).max(1) as f64;
-            }
-            let key = (address(base.get(SOURCE)), (exporter, input, output));
-            overlap = evidence.paths.observe(key, direction, bytes, || rate() as f64, now_ns, counts);
-            is_copy[1 - direction] = !matches!(overlap.originals, Originals::Missing);
+            bytes = volume(direction, !flow.get(self.discarded).is_absent(), number(flow.measure(self.bytes)));
+            let key = (address(flow.get(SOURCE)), (address(flow.get(self.exporter)), input, output));
+            let rate = || number(flow.get(self.sampling_rate)) as f64;
+            overlap = evidence.paths.observe(key, direction, bytes, rate, now_ns, counts);
         }
-        let is_external = self.external_sides(&flow, exporter, now_ns);
+        self.mark(flow, (place, bytes, overlap), &mut evidence.credits, now_ns);
+    }
+
+    /// Sets the marks of a flow, whose `bytes` have been counted on its path.
+    #[inline(never)]
+    fn mark(
+        &self,
+        flow: &mut impl Extensible,
+        (place, bytes, overlap): (Option<Place>, f64, Overlap),
+        credits: &mut Option<AddressCredits>,
+        now_ns: i64,
+    ) {
+        let exporter = address(flow.get(self.exporter));
+        let copy_direction = place.filter(|_| !matches!(overlap.originals, Originals::Missing)).map(|place| place.0);
+        let is_copy = [1, 0].map(|direction| copy_direction == Some(direction));
+        let is_external = self.external_sides(flow, exporter, now_ns);
         let is_uncounted = match (is_external, &self.edge) {
             ([true, _], _) | (_, Edge::Unknown(_)) => is_copy[0],
             ([_, true], _) => is_copy[1],
             _ => true,
         };
-        if let Some((outputs, credits)) = self.address_outputs.zip(evidence.credits.as_mut()) {
+        if let Some((outputs, credits)) = self.address_outputs.zip(credits.as_mut()) {
             let is_internal = is_external == [false; 2] && !matches!(self.edge, Edge::Unknown(_));
-            let report = place.filter(|_| base.get(self.discarded).is_absent()).map(|(direction, [input, _])| Report {
+            let report = place.filter(|_| flow.get(self.discarded).is_absent()).map(|(direction, [input, _])| Report {
                 input,
                 exporter,
                 direction,
                 bytes: bytes as f32,
                 originals: overlap.originals,
                 is_uncounted,
-                sampling_rate: rate() as f32,
+                sampling_rate: number(flow.get(self.sampling_rate)) as f32,
                 now_ns,
             });
-            let marks = self.address_marks(&flow, credits, report.as_ref(), is_internal);
+            let marks = self.address_marks(flow, credits, report.as_ref(), is_internal);
             for (field, mark) in outputs.into_iter().zip(marks) {
                 if mark.unwrap_or(is_internal || is_copy[0]) {
-                    fields.set(field, Value::Bool(true));
+                    flow.set(field, Value::Bool(true));
                 }
                 if credits.has_overflowed {
                     self.warnings.set(field, Flag::AddressesUntracked);
@@ -220,7 +262,7 @@ impl Marks {
         }
         let marks = [is_copy[0], is_copy[1], is_external[0], is_external[1], is_uncounted];
         for (&field, _) in self.outputs.iter().zip(marks).filter(|(_, is_set)| *is_set) {
-            fields.set(field, Value::Bool(true));
+            flow.set(field, Value::Bool(true));
         }
         if overlap.own_doubt_bytes + overlap.other_doubt_bytes > 0.0
             && let Some((doubts, (direction, _))) = self.doubts.zip(place)
@@ -228,7 +270,7 @@ impl Marks {
             let outputs = [doubts[direction], doubts[1 - direction], doubts[2]];
             let amounts = [overlap.own_doubt_bytes, overlap.other_doubt_bytes, overlap.doubled_bytes];
             for (field, bytes) in outputs.into_iter().zip(amounts).filter(|(_, bytes)| *bytes >= 1.0) {
-                fields.set(field, Value::Unsigned(bytes.round() as u64));
+                flow.set(field, Value::Unsigned(bytes.round() as u64));
             }
         }
     }
@@ -293,15 +335,11 @@ impl Marks {
         }
     }
 
-    /// Returns the direction and the interfaces of a record that the other direction may report too.
     #[inline(always)]
-    fn place(&self, flow: &impl Record) -> Option<(usize, [u32; 2])> {
-        // Juniper's direction 255 is neither ingress nor egress.
-        let Value::Unsigned(direction @ 0..=1) = flow.get(self.direction) else { return None };
-        let input = flow.get(self.interfaces[0]);
-        let indices = [number(input) as u32, number(flow.get(self.interfaces[1])) as u32];
-        // A probe such as softflowd reports its only interface on both sides.
-        (indices[0] != indices[1] || input.is_absent()).then_some((direction as usize, indices))
+    fn place(&self, flow: &impl Record) -> Option<Place> {
+        let Value::Unsigned(direction) = flow.get(self.direction) else { return None };
+        let input = Some(flow.get(self.interfaces[0])).filter(|input| !input.is_absent());
+        place(direction, input.map(number), number(flow.get(self.interfaces[1])))
     }
 
     /// Returns whether the input and the output interface are external, and notices if the edge is in doubt.
@@ -333,6 +371,22 @@ impl Marks {
         }
         [false; 2]
     }
+}
+
+/// The direction and the interfaces of a record that the other direction may report too.
+type Place = (usize, [u32; 2]);
+
+#[inline(always)]
+fn place(direction: u64, input: Option<u64>, output: u64) -> Option<Place> {
+    let indices = [input.unwrap_or(0) as u32, output as u32];
+    // Juniper's direction 255 is neither ingress nor egress, and softflowd reports its only interface on both sides.
+    (direction <= 1 && (indices[0] != indices[1] || input.is_none())).then_some((direction as usize, indices))
+}
+
+/// Returns the bytes that a record adds to its path. Dropped traffic never reaches an egress monitor.
+#[inline(always)]
+fn volume(direction: usize, is_discarded: bool, bytes: u64) -> f64 {
+    if direction == 0 && is_discarded { 1.0 } else { bytes.max(1) as f64 }
 }
 
 #[inline(always)]

@@ -75,7 +75,7 @@ impl Plan {
         let mut extraction = Extraction::compile(&spec, &mut schema)?;
         schema.phase = Phase::Render;
         let mut lookups = Lookups::compile(&spec, &mut schema)?;
-        let doubts = Doubts::compile(&spec, &mut schema)?;
+        let mut doubts = Doubts::compile(&spec, &mut schema)?;
         let mut marks = Marks::compile(&spec, &mut schema)?;
         schema.phase = Phase::Filter;
         let filter = compile_filter(spec.filter.as_deref(), &mut schema)?;
@@ -96,6 +96,7 @@ impl Plan {
             (0..schema.fields.len()).for_each(|field| schema.use_in(field, Phase::Summaries));
         }
         marks.iter_mut().for_each(|marks| marks.schedule(&mut schema));
+        doubts.iter_mut().for_each(|doubts| doubts.schedule(&schema));
         lookups.schedule(&mut schema);
         if spec.decoder == Decoder::Statsd && spec.keep == Keep::All {
             if topic.fields().any(|field| schema.is_added(field)) {

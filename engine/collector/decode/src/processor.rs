@@ -6,8 +6,10 @@
 
 mod adder;
 mod extended;
+mod flows;
 mod sampler;
 mod sender;
+mod sets;
 mod tables;
 
 use std::ops::Range;
@@ -15,22 +17,27 @@ use std::sync::Arc;
 
 use eventstream_record::canonical::with_utf8;
 use eventstream_record::json::{JsonError, Scanner};
+use eventstream_record::prefetch::prefetch_start;
 use eventstream_record::scan::trim_line;
-use eventstream_record::value::{Address, FieldId, Flag, Record};
+use eventstream_record::value::{Address, Record};
 
 use self::adder::Adder;
 use self::sampler::Sampler;
 pub use self::sender::SenderSample;
+use self::sets::FlowSets;
 use self::tables::Tables;
 use crate::aggregation::{Partial, Table};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
-use crate::flow::{Exporters, Flow, FlowDecoder, OriginCache, Sink};
+use crate::flow::{Exporters, FlowDecoder, OriginCache};
 use crate::frames::{FrameWriter, Target};
 use crate::invalid_json::InvalidJson;
 use crate::plan::Plan;
 use crate::spec::{Decoder, Keep};
 use crate::text::Line;
 use crate::{statsd, syslog};
+
+/// A bound on the usual size of a datagram, and of the frame for its flows.
+const DATAGRAM_BYTES: usize = 2048;
 
 /// The reason why [`Processor::fill`] stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +89,7 @@ struct Stages {
     origin: OriginCache,
     frames: FrameWriter,
     adder: Option<Box<Adder>>,
+    sets: Option<Box<FlowSets>>,
 }
 
 impl Processor {
@@ -104,6 +112,7 @@ impl Processor {
             origin: OriginCache::default(),
             frames: FrameWriter::new(spec.event_bytes_max),
             adder: Adder::new(plan, exporters),
+            sets: None,
         };
         Self { state, stages, source: Address::default(), now_ns: 0, outcome: Some(None) }
     }
@@ -117,6 +126,12 @@ impl Processor {
     /// Lets [`fill`](Self::fill) write frames with typed rows instead of JSON.
     pub fn with_rows(mut self, keeps_rows: bool) -> Self {
         self.stages.frames.keeps_rows = keeps_rows;
+        self
+    }
+
+    /// Lets [`fill`](Self::fill) write one frame for several flows, where the template and the settings allow it.
+    pub fn with_sets(mut self, keeps_sets: bool) -> Self {
+        self.stages.sets = keeps_sets.then(|| FlowSets::new(&self.stages.plan)).flatten();
         self
     }
 
@@ -164,7 +179,7 @@ impl Processor {
     /// Declares that the payloads that are started during `stall` may have arrived at any time in it. Summaries with
     /// `spread` distribute flows without times evenly over it, and the delay is not taken for a wrong clock.
     pub fn set_stall(&mut self, stall: Range<i64>) {
-        self.stages.tables.batch.iter_mut().for_each(|batch| batch.stall = stall.clone());
+        self.stages.tables.batch.iter_mut().for_each(|batch| batch.set_stall(stall.clone()));
         if let State::Flow(decoder) = &mut self.state {
             decoder.stall = stall;
         }
@@ -187,9 +202,10 @@ impl Processor {
     pub fn fill(&mut self, payload: &[u8], buffer: &mut [u8]) -> (usize, Step) {
         if let State::Flow(_) = self.state {
             self.stages.tables.partials.iter_mut().for_each(|table| table.set_time(self.now_ns));
+            prefetch_start(payload, DATAGRAM_BYTES);
         }
         let mut output = Output { stages: &mut self.stages, target: Target { buffer, used: 0 } };
-        while output.stages.frames.flush(&mut output.target) {
+        while output.stages.frames.flush(&mut output.target) && output.write_set() {
             if let Some(outcome) = self.outcome {
                 return (output.target.used, Step::Done(outcome));
             }
@@ -431,36 +447,6 @@ impl Output<'_> {
             count_rendered(counts, frames.write_copy(plan, record, payload, &mut self.target));
         }
         true
-    }
-
-    /// Writes a flow. Returns whether there may be space for another.
-    #[inline(never)]
-    fn keep_flow(&mut self, flow: &Flow<'_>) -> bool {
-        let Stages { plan, counts, sampler, origin, frames, .. } = self.stages;
-        let rendered = if sampler.one_in > 1 { &flow.sampled(sampler.one_in) } else { flow };
-        rendered.build(&mut frames.row, origin, &plan.element_keys);
-        count_rendered(counts, frames.write_row(plan, flow, &mut self.target));
-        !frames.has_pending()
-    }
-}
-
-impl Sink for Output<'_> {
-    #[inline(always)]
-    fn flow(&mut self, flow: &Flow<'_>) -> bool {
-        if let Some((mut steps, origin)) = self.stages.extended() {
-            return steps.flow(flow, origin, &mut self.target);
-        }
-        let Stages { plan, counts, tables, sampler, shed, .. } = self.stages;
-        !admit(plan, tables, (sampler, *shed), counts, flow) || self.keep_flow(flow)
-    }
-
-    #[inline(always)]
-    fn counts(&mut self) -> &mut Counts {
-        &mut self.stages.counts
-    }
-
-    fn warn(&self, field: FieldId, flag: Flag) {
-        self.stages.plan.schema.warnings.set(field, flag);
     }
 }
 

@@ -29,6 +29,7 @@ pub mod rows;
 pub mod scalars;
 pub mod scan;
 pub mod schema;
+pub mod set;
 pub mod spec;
 mod stored;
 pub mod summary;

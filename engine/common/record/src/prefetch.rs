@@ -9,12 +9,26 @@ pub const PREFETCH_DISTANCE: usize = 8;
 /// Prefetches the cache line that contains `place`. This is only a performance hint.
 #[inline]
 pub fn prefetch<T>(place: &T) {
+    prefetch_address(place);
+}
+
+/// Like [`prefetch`], for an address that needs no bounds check, because it need not be valid.
+#[inline(always)]
+pub(crate) fn prefetch_address<T>(place: *const T) {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         // SAFETY: a prefetch has no visible memory effects. SSE is part of x86_64.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(place).cast()) };
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(place.cast()) };
     }
     #[cfg(not(target_arch = "x86_64"))]
     let _ = place;
+}
+
+/// Prefetches the first `bytes` bytes of a list, or all if it is shorter.
+#[inline(always)]
+pub fn prefetch_start<T>(list: &[T], bytes: usize) {
+    const CACHE_LINE_BYTES: usize = 64;
+    let count = list.len().min(bytes / size_of::<T>());
+    list[..count].chunks(CACHE_LINE_BYTES / size_of::<T>()).for_each(|line| prefetch(&line[0]));
 }

@@ -283,6 +283,14 @@ pub trait Record {
     }
 }
 
+/// A record whose [declared](crate::schema::Schema::declare) fields can be set.
+pub trait Extensible: Record {
+    fn set(&mut self, field: FieldId, value: Value<'_>);
+
+    /// Sets a field to the value of one of the decoder's.
+    fn copy(&mut self, from: FieldId, to: FieldId);
+}
+
 /// An observation about one field.
 #[derive(Clone, Copy)]
 pub enum Flag {

@@ -45,6 +45,8 @@ pub struct InputRecords {
     pub dropped: BTreeMap<String, u64>,
     /// Kept records that were shortened to fit in an event.
     pub shortened: u64,
+    /// Kept flows that traveled as the columns of a flow set, which costs less than single records.
+    pub kept_in_sets: u64,
     /// Records that no `extract` rule matched. They continue without extracted fields.
     pub unmatched: u64,
     /// Extracted values that stayed text, because they did not fit their type.
@@ -111,6 +113,7 @@ impl From<&Counts> for InputRecords {
             waiting_for_template: counts.waiting(),
             dropped: nonzero(Dropped::ALL.iter().map(|reason| (reason.name(), counts.dropped(*reason)))),
             shortened: counts.get(Counter::Shortened),
+            kept_in_sets: counts.get(Counter::KeptInSets),
             unmatched: counts.get(Counter::Unmatched),
             mistyped: counts.get(Counter::Mistyped),
             limited: counts.get(Counter::Limited),

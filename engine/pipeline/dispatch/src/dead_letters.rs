@@ -6,7 +6,7 @@ use eventstream_core::frame::Class;
 use eventstream_core::memory::Event;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason, LostReason};
-use eventstream_storage::Sent;
+use eventstream_storage::{Sent, ShedBudget};
 
 use super::dispatcher::{Dispatcher, Router};
 use super::spill::SpillPool;
@@ -44,7 +44,7 @@ impl Router {
         // The native port and summary rows have the input number 0.
         if let Some((senders, input)) = self.shed_senders.as_mut().zip(self.frames.input(event).checked_sub(1)) {
             let address = u128::from_le_bytes(self.frames.sender(event).address);
-            senders.recent.count(input.into(), address, now, &mut senders.publish);
+            senders.recent.count(input.into(), address, event.count() as u32, now, &mut senders.publish);
         }
     }
 
@@ -59,11 +59,12 @@ impl Router {
 
     pub(super) fn dead_letter(&mut self, mut event: Event, class: Class, reason: DeadLetterReason, now: Nanos) {
         self.count_for_sender(&event, now);
+        let count = event.count();
         let source_pool = usize::from(event.pool());
         if let Some(pool) = &mut self.letter_pool
             && pool.can_hold(&event)
             && !self.frames.slot(&event).is_reliable()
-            && self.dead_letters.would_keep(event.length(), now)
+            && self.dead_letters.would_keep(ShedBudget::cost_of(&event), now)
         {
             let Some(copy) = pool.copy(&event, &self.frames) else {
                 self.dead_letters.forget_explanation();
@@ -80,7 +81,7 @@ impl Router {
             Sent::Kept(_) => (Counter::DISPATCHER_DEAD_LETTERED, Some(AckStatus::dead_lettered(reason))),
             Sent::Lost(lost, _) => (Counter::DISPATCHER_LOST, Some(AckStatus::lost(lost))),
         };
-        self.counters.add(counter, 1);
+        self.counters.add(counter, count);
         if let (Some(request), Some(status)) = (request, status) {
             self.acks.acknowledge(request, status);
         }
@@ -94,8 +95,8 @@ impl Router {
 
     fn count_lost(&mut self, event: Event, reason: LostReason) {
         self.settled[usize::from(event.pool())] += 1;
-        self.counters.add(Counter::lost(reason), 1);
-        self.counters.add(Counter::DISPATCHER_LOST, 1);
+        self.counters.add(Counter::lost(reason), event.count());
+        self.counters.add(Counter::DISPATCHER_LOST, event.count());
         if let Some(request) = self.acks.request(&event, &self.frames) {
             self.acks.acknowledge(request, AckStatus::lost(reason));
         }

@@ -239,8 +239,8 @@ impl Router {
         }
     }
 
-    /// Dispatches a single event on the slow path, which is used for gap tracking, load shedding, replication and table
-    /// changes.
+    /// Dispatches a single event on the slow path, which is used for gap tracking, load shedding, replication, table
+    /// changes and flow sets.
     #[inline(never)]
     fn dispatch_slow(&mut self, event: Event, to: Destination, shedding: Option<Shedding>, now: Nanos) {
         if fault::drops(Stage::Dispatcher) {
@@ -355,7 +355,7 @@ impl Router {
         let Some(copy) = spill.copy(&event, &self.frames) else {
             return if waits { Ok(event) } else { Err(event) };
         };
-        self.counters.add(Counter::COPIED_OUT, 1);
+        self.counters.add(Counter::COPIED_OUT, event.count());
         self.settled[usize::from(event.pool())] += 1;
         self.releaser.release(event);
         Ok(copy)
@@ -398,8 +398,10 @@ impl Agent for Dispatcher {
                 sampler.look(&run);
             }
             router.routes.of_run(table, &lane.peek(0..available), destinations);
+            let extra = lane.take_extra(count, Event::extra_count);
             let events = lane.take_picks(count);
-            if needs_slow_path {
+            if needs_slow_path || extra > 0 {
+                router.counters.add(Counter::DISPATCHER_TAKEN, extra);
                 events.for_each(|(at, event)| router.dispatch_slow(event, destinations.get(at), shedding, cycle.now));
             } else {
                 router.dispatch(events, destinations, cycle.now);

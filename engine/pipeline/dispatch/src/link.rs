@@ -82,6 +82,8 @@ pub struct Link {
     /// A ring sequence number, and the number of frames that the feed had received when it was consumed.
     checkpoint: (u64, u64),
     completed: u64,
+    /// The extra count of the events that are not published yet.
+    extra: u64,
 }
 
 impl Link {
@@ -99,6 +101,7 @@ impl Link {
             feed: None,
             checkpoint: (0, 0),
             completed: 0,
+            extra: 0,
             spec,
         }
     }
@@ -167,7 +170,10 @@ impl Link {
     #[inline(always)]
     pub fn push(&mut self, priority: AdmissionPriority, event: impl FnOnce() -> Event, word: u32) -> bool {
         let limit = self.limits[priority as usize];
-        self.spec.producer.push_below(limit, event, |event| event.set_topic(word))
+        self.spec.producer.push_below(limit, event, |event| {
+            event.set_topic(word);
+            self.extra += u64::from(event.extra_count());
+        })
     }
 
     #[deprecated(note = "use `pin_slot`")]
@@ -184,7 +190,7 @@ impl Link {
     /// Pushes several events along with their topic words (topic numbers and flags).
     ///
     /// Stops at the first event that would need reserved capacity, exceed `pin_limits` or come from a different pool.
-    /// Also stops when the ring wraps around.
+    /// Also stops when the ring wraps around. No event may be a flow set.
     #[inline]
     pub(super) fn push_picks(
         &mut self,
@@ -236,7 +242,8 @@ impl Link {
         if let Some(marker) = &mut self.marker {
             marker.sample(self.spec.producer.sequence());
         }
-        let count = self.spec.producer.publish();
+        self.spec.producer.add_extra(self.extra);
+        let count = self.spec.producer.publish() + std::mem::take(&mut self.extra);
         if count > 0
             && let Some(waker) = &self.spec.waker
         {

@@ -94,8 +94,9 @@ impl Sampler {
         let mut topic = [0; TOPIC_BYTES];
         topic[..length].copy_from_slice(&name[..length]);
         let peer = self.frames.peer(event).into();
+        let events = self.interval * event.count();
         // If the ring is full, the control thread has fallen behind, so drop the sample.
-        let _ = self.ring.push(TrafficSample { events: self.interval, peer, topic_length: length as u8, topic });
+        let _ = self.ring.push(TrafficSample { events, peer, topic_length: length as u8, topic });
     }
 
     pub(super) fn housekeeping(&mut self, now: Nanos) {

@@ -48,6 +48,8 @@ pub(super) const DATAGRAM_BUFFER_BYTES: usize = 2304;
 #[doc(hidden)]
 pub struct LogWait {
     pub linger_ns: Nanos,
+    /// The longer wait that a long sync interval allows, if the socket's buffer is large enough.
+    pub long_ns: Nanos,
     pub deadline: LingerDeadline,
     /// Whether any configured topic is realtime, so that an input's event may bypass the log.
     pub has_realtime_topics: Arc<AtomicBool>,
@@ -61,6 +63,8 @@ pub(super) enum Traffic {
     Mixed,
     /// The payloads of one input, which become events.
     Input,
+    /// The same without the long wait, which would distort short windows.
+    TimedInput,
     /// The payloads of inputs that only count in summaries or statsd series.
     Aggregated,
 }
@@ -87,6 +91,8 @@ pub(super) struct Coalescer {
     next_log_due_ns: Option<Nanos>,
     /// The same for the datagrams that have been read, until the workers are told.
     log_due_ns: Option<Nanos>,
+    /// The longest time that they have waited.
+    waited_ns: Nanos,
     pub traffic: Traffic,
 }
 
@@ -139,9 +145,12 @@ impl Coalescer {
                 self.realtime_until_ns = now + HOLD_NS;
                 self.stop();
             }
-            let budget_ns = sampler.budget_for(if now < self.mixed_until_ns { Traffic::Mixed } else { self.traffic });
+            let traffic = if now < self.mixed_until_ns { Traffic::Mixed } else { self.traffic };
+            let budget_ns = sampler.budget_for(traffic, self.fill_ns);
+            self.waited_ns = self.waited_ns.max(self.delay_ns);
             self.record(budget_ns, now, count as u64, is_empty);
-            let uses_log_wait = self.traffic == Traffic::Input && self.next_read_ns > now + sampler.budget_ns;
+            let uses_log_wait =
+                matches!(traffic, Traffic::Input | Traffic::TimedInput) && self.next_read_ns > now + sampler.budget_ns;
             let mut next = uses_log_wait.then_some(now + budget_ns);
             if next == Some(self.next_read_ns) {
                 // Move toward a multiple of the delay, so that the sockets of all shards share their syncs.
@@ -158,6 +167,7 @@ impl Coalescer {
     pub fn after_burst(&mut self, sampler: &RealtimeSampler, now: Nanos) {
         if let (Some(due), Some(log)) = (self.log_due_ns.take(), &sampler.log) {
             log.deadline.set(now, due);
+            log.deadline.note_wait(std::mem::take(&mut self.waited_ns).saturating_sub(sampler.budget_ns));
         }
     }
 
@@ -198,14 +208,15 @@ impl RealtimeSampler {
         self.class_of.iter().for_each(|class_of| _ = class_of(0, Shape::default(), b""));
     }
 
-    /// Returns the maximum delay for `traffic`.
+    /// Returns the maximum delay for `traffic`, in a queue that a burst can fill in `fill_ns`.
     #[inline]
-    fn budget_for(&self, traffic: Traffic) -> Nanos {
+    fn budget_for(&self, traffic: Traffic, fill_ns: Nanos) -> Nanos {
         // Relaxed: seeing a reload late only affects the length of one delay.
         match (traffic, self.log.as_ref().filter(|log| !log.has_realtime_topics.load(Ordering::Relaxed))) {
             (Traffic::Aggregated, _) => AGGREGATED_FACTOR * self.budget_ns,
-            (Traffic::Input, Some(log)) => self.budget_ns + log.linger_ns,
-            (Traffic::Input | Traffic::Mixed, _) => self.budget_ns,
+            (Traffic::Input, Some(log)) => (self.budget_ns + log.linger_ns).max(log.long_ns.min(fill_ns / 4)),
+            (Traffic::TimedInput, Some(log)) => self.budget_ns + log.linger_ns,
+            (Traffic::Input | Traffic::TimedInput | Traffic::Mixed, _) => self.budget_ns,
         }
     }
 
@@ -297,10 +308,11 @@ mod tests {
         let inputs = "inputs:
           - {udp_port: 1, format: datagram, topic: a}
           - {udp_port: 2, format: datagram, topic: b, id: payload}
-          - {udp_port: 3, decode: statsd, topic: c}";
+          - {udp_port: 3, decode: statsd, topic: c}
+          - {udp_port: 4, decode: flow, topic: d, summaries: [{topic: e, every: 1s}]}";
         let mut reader = reader(inputs);
-        let traffic = [1, 2, 3].map(|port| reader.traffic_of(Destination { port, multicast: None }));
-        assert_eq!(traffic, [Traffic::Input, Traffic::Mixed, Traffic::Aggregated]);
+        let traffic = [1, 2, 3, 4].map(|port| reader.traffic_of(Destination { port, multicast: None }));
+        assert_eq!(traffic, [Traffic::Input, Traffic::Mixed, Traffic::Aggregated, Traffic::TimedInput]);
     }
 
     #[test]
@@ -336,20 +348,28 @@ mod tests {
         let budgets = |has_realtime_topics: Option<bool>| {
             let log = has_realtime_topics.map(|has_any| LogWait {
                 linger_ns: 5,
+                long_ns: 100,
                 deadline: LingerDeadline::default(),
                 has_realtime_topics: Arc::new(has_any.into()),
             });
             let sampler = RealtimeSampler { budget_ns: 1, log, ..RealtimeSampler::default() };
-            [Traffic::Mixed, Traffic::Input, Traffic::Aggregated].map(|traffic| sampler.budget_for(traffic))
+            let inputs = [8, 80, 800].map(|fill_ns| sampler.budget_for(Traffic::Input, fill_ns));
+            (inputs, [Traffic::Mixed, Traffic::TimedInput, Traffic::Aggregated].map(|it| sampler.budget_for(it, 800)))
         };
-        assert_eq!([None, Some(false), Some(true)].map(budgets), [[1, 1, 10], [1, 6, 10], [1, 1, 10]]);
+        assert_eq!(budgets(Some(false)), ([6, 20, 100], [1, 6, 10]));
+        assert_eq!([None, Some(true)].map(budgets), [([1; 3], [1, 1, 10]); 2]);
     }
 
     #[test]
     fn a_logged_input_is_read_once_per_sync_and_its_events_are_then_due_at_once() {
         const LINGER_NS: Nanos = 5_000_000;
         let deadline = LingerDeadline::default();
-        let log = LogWait { linger_ns: LINGER_NS, deadline: deadline.clone(), has_realtime_topics: Arc::default() };
+        let log = LogWait {
+            linger_ns: LINGER_NS,
+            long_ns: 0,
+            deadline: deadline.clone(),
+            has_realtime_topics: Arc::default(),
+        };
         let mut sampler = RealtimeSampler { budget_ns: BUDGET_NS, log: Some(log), ..RealtimeSampler::default() };
         let mut coalescer = Coalescer { traffic: Traffic::Input, ..Coalescer::for_socket(16 << 20) };
         coalescer.after_read(&mut sampler, WINDOW_NS, 40, true);

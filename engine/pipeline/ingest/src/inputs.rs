@@ -16,6 +16,7 @@ mod feed;
 mod head;
 mod head_cache;
 mod senders;
+mod traffic;
 mod unknown;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,7 +42,6 @@ use self::head_cache::HeadCache;
 pub use self::senders::CarriedSenders;
 use self::unknown::Sampler;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
-use super::coalescing::Traffic;
 use super::framing::stream::{Refusal, StreamTotals};
 
 /// Counters of one input, summed over all agents and preserved across reloads.
@@ -402,21 +402,6 @@ impl InputReader {
 
     pub(super) fn has_decoders(&self) -> bool {
         self.table.entries.iter().any(|entry| entry.decoder.is_some())
-    }
-
-    pub(super) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
-        match self.find(to).map(|(index, _)| &self.table.entries[index]) {
-            Some(entry) if entry.only_aggregates() => Traffic::Aggregated,
-            // A message that only one copy of an A/B feed has would arrive far out of order after a longer wait.
-            // Copies would leave in bursts that overflow a receiver's buffer.
-            Some(entry) if !entry.head.has_ids() && entry.copies.is_none() => Traffic::Input,
-            _ => Traffic::Mixed,
-        }
-    }
-
-    pub(super) fn ring_traffic(&self) -> Traffic {
-        let mut udp = self.table.configured().iter().filter(|entry| entry.input.udp_port.is_some()).peekable();
-        if udp.peek().is_some() && udp.all(InputEntry::only_aggregates) { Traffic::Aggregated } else { Traffic::Mixed }
     }
 
     pub(super) fn note_progress(&self, now: Nanos, is_blocked: bool) {

@@ -71,6 +71,8 @@ pub struct Intake {
     /// Temporary storage for the frames parsed from one datagram of a coalesced read, before they are appended to
     /// `frames`.
     segment: Vec<ParsedFrame>,
+    /// The extra count of each of `frames`, if they include flow sets.
+    extra_counts: Vec<u8>,
     /// Accepted events that did not fit in the queue, in reverse order.
     pending: Vec<Event>,
     pending_gauge: Arc<AtomicU64>,
@@ -111,6 +113,7 @@ impl Intake {
             waker: spec.waker,
             frames: Vec::with_capacity(capacity),
             segment: Vec::with_capacity(capacity),
+            extra_counts: Vec::with_capacity(capacity),
             pending: Vec::with_capacity(capacity),
             pending_gauge: Arc::default(),
             inputs: None,
@@ -337,6 +340,15 @@ impl Intake {
 
     #[cold]
     fn push_pending_slow(&mut self) -> usize {
+        let mut pushed = self.queue_pending();
+        if self.pending.is_empty() {
+            pushed += self.resume_split();
+        }
+        self.wake();
+        pushed
+    }
+
+    fn queue_pending(&mut self) -> usize {
         let mut pushed = 0;
         while !self.pending.is_empty() {
             let count = self.pending.len().min(CLAIM_EVENTS);
@@ -346,10 +358,6 @@ impl Intake {
             }
             pushed += count;
         }
-        if self.pending.is_empty() {
-            pushed += self.resume_split();
-        }
-        self.wake();
         pushed
     }
 

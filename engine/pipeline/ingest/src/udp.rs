@@ -385,6 +385,10 @@ impl Backend for UdpBackend {
         let reads = self.pending.is_empty() && self.is_due(state, cycle);
         if reads {
             self.coalescer.traffic = self.input().map_or(Traffic::Mixed, |to| intake.traffic_of(to));
+            if state != State::Running && self.coalescer.traffic == Traffic::Input {
+                // The events of a long wait would overflow the link to the dead letter queue.
+                self.coalescer.traffic = Traffic::TimedInput;
+            }
             if !self.has_hop_limits && self.input().is_some_and(|to| intake.copies_for(to)) {
                 self.has_hop_limits = self.socket.report_hop_limits().is_ok();
             }

@@ -50,7 +50,7 @@ impl Numbering {
     /// Creates the numbering for a slab of at most `limit` entries.
     fn new(limit: usize, agent: u32, agents: u32) -> Self {
         let index_bits = usize::BITS - limit.leading_zeros();
-        let generations = (u32::MAX / agents) >> index_bits;
+        let generations = (eventstream_core::memory::Route::SET_CONNECTION / agents) >> index_bits;
         Self { agent, agents, index_bits, generations: generations.max(1) }
     }
 

@@ -240,7 +240,7 @@ impl<H: Handler> Worker<H> {
             self.offer_all(ring, count);
         }
         release(&mut self.spec.rings[ring], count, &self.spec.frames, &self.waits, started);
-        self.counters.add(Counter::processed(self.spec.class), count as u64 - self.burst.duplicates);
+        self.counters.add(Counter::processed(self.spec.class), self.burst.event_count - self.burst.duplicates);
         self.counters.add(Counter::DUPLICATE, self.burst.duplicates);
     }
 
@@ -321,8 +321,8 @@ impl<H: Handler> Worker<H> {
             if !self.pace.begins(started) {
                 return 0;
             }
-            self.counters.add(Counter::taken(self.spec.class), count as u64);
             self.burst.begin(count, self.acks.are_wanted());
+            self.count_taken(ring, count, started);
             if let Some(first) = self.spec.rings[ring].peek(0..1).next() {
                 let arrived = self.spec.frames.arrival_ns(first);
                 self.lag_ns.store(started.saturating_sub(arrived), Ordering::Relaxed);

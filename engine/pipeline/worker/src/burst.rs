@@ -26,6 +26,8 @@ pub(super) struct Burst {
     pub(super) verdicts: Vec<Verdict>,
     /// The tokens of successful deduplication claims, each with its event's index. Not sorted.
     pub(super) tokens: Vec<(u32, ClaimToken)>,
+    /// Number of events, which exceeds that of the verdicts if there are flow sets.
+    pub(super) event_count: u64,
     pub(super) duplicates: u64,
     /// Whether any event in the burst may request an ack.
     pub(super) may_request_ack: bool,
@@ -46,6 +48,7 @@ impl Burst {
         Self {
             verdicts: Vec::with_capacity(BURST),
             tokens: Vec::with_capacity(BURST),
+            event_count: 0,
             duplicates: 0,
             may_request_ack: false,
             originals: Vec::with_capacity(BURST),

@@ -69,6 +69,14 @@ impl Waits {
         }
     }
 
+    /// Records the latency of all events in flow sets but the first, which is recorded when its frame is released.
+    #[inline(never)]
+    pub(super) fn ended_in_sets<'a>(&self, events: impl Iterator<Item = &'a Event>, frames: &Frames, started: Nanos) {
+        for event in events {
+            self.ended(ArrivalBatch { count: event.extra_count(), ..frames.run_of_one(event) }, started);
+        }
+    }
+
     #[cold]
     fn stamped(&self, in_kernel_ns: u32, here_ns: Nanos, count: u32) {
         let span = match StampOrigin::of(in_kernel_ns) {

@@ -25,7 +25,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, DeadLetterReason};
-use eventstream_storage::format::rows::{FramePrinter, printed_bytes};
+use eventstream_storage::format::rows::FramePrinter;
 use eventstream_storage::{DeadLetterSender, Sent};
 
 use super::batch::{BATCH_BYTES, EXPIRED, Statuses, frame_bytes, frames_of, push_frame};
@@ -170,25 +170,10 @@ impl Forwarding {
                 if self.held_bytes >= self.spec.buffer_bytes {
                     break;
                 }
+                count += 1 + self.spec.rings[ring].take_extra(1, Event::extra_count) as usize;
                 let Some(event) = self.spec.rings[ring].take() else { break };
-                let bytes = frame_bytes(printed_bytes(self.spec.frames.bytes(&event)));
-                let date = date.no_later_than(self.spec.frames.arrival_ns(&event) + BATCH_SPAN_NS);
-                let is_replay = event.connection() == REPLAY;
-                let is_over = is_replay != self.filling.is_replay
-                    || self.filling.frames.len() + bytes > BATCH_BYTES
-                    || date.clock_ns.abs_diff(self.filling.date.clock_ns) > BATCH_SPAN_NS;
-                if is_over {
-                    self.close_batch();
-                }
-                if self.filling.requests.is_empty() {
-                    (self.filling.date, self.filling.is_replay, self.close_at) =
-                        (date, is_replay, self.now + BATCH_SPAN_NS);
-                }
-                self.filling.requests.push(self.spec.acks.request(&event, &self.spec.frames));
-                self.filling.without_id += u32::from(!event.shape().has(FLAG_ID));
-                push_frame(&mut self.filling.frames, self.printer.body(self.spec.frames.bytes(&event)));
+                (0..event.count()).for_each(|index| self.add_to_batch(&event, index as usize, date));
                 self.releaser.release(event);
-                (self.held_bytes, self.held_events, count) = (self.held_bytes + bytes, self.held_events + 1, count + 1);
             }
             self.releaser.flush();
             self.spec.rings[ring].release();
@@ -201,6 +186,30 @@ impl Forwarding {
         self.counters.add(Counter::taken(Class::Transactional), count as u64);
         self.spec.waits.store(self.held_bytes >= self.spec.buffer_bytes, Ordering::Relaxed);
         count
+    }
+
+    /// Copies one event of a frame.
+    fn add_to_batch(&mut self, event: &Event, index: usize, date: Date) {
+        let body = self.printer.event(self.spec.frames.bytes(event), index);
+        let bytes = frame_bytes(body.len());
+        let date = date.no_later_than(self.spec.frames.arrival_ns(event) + BATCH_SPAN_NS);
+        let is_replay = event.connection() == REPLAY;
+        let is_over = is_replay != self.filling.is_replay
+            || self.filling.frames.len() + bytes > BATCH_BYTES
+            || date.clock_ns.abs_diff(self.filling.date.clock_ns) > BATCH_SPAN_NS;
+        if is_over && !self.filling.requests.is_empty() {
+            self.queued.push_back(std::mem::take(&mut self.filling).close());
+        }
+        if self.filling.requests.is_empty() {
+            self.filling.date = date;
+            self.filling.is_replay = is_replay;
+            self.close_at = self.now + BATCH_SPAN_NS;
+        }
+        self.filling.requests.push(self.spec.acks.request(event, &self.spec.frames));
+        self.filling.without_id += u32::from(!event.shape().has(FLAG_ID));
+        push_frame(&mut self.filling.frames, body);
+        self.held_bytes += bytes;
+        self.held_events += 1;
     }
 
     fn close_batch(&mut self) {

@@ -139,7 +139,13 @@ impl DeadLetterSender {
 
     /// Returns whether [`send`](Self::send) would now keep a shed event of `length` bytes.
     pub fn would_keep(&mut self, length: u32, now: Nanos) -> bool {
-        self.budget.has(length, now) && !self.is_refused() && self.link.room(1) > 0
+        self.budget.has(length, now) && !self.is_refused() && self.link_has_room()
+    }
+
+    /// Counts each flow of a set, so that the writer's buffer can absorb a full link.
+    fn link_has_room(&mut self) -> bool {
+        let extra = self.link.extra() as usize;
+        self.link.room(extra + 1) > extra
     }
 
     /// Returns the number of dead letters in the link, which still hold their slots.
@@ -161,32 +167,34 @@ impl DeadLetterSender {
         let is_explained = matches!(reason, DeadLetterReason::Rejected | DeadLetterReason::LinkFull);
         let rejection = self.rejection.take().filter(|_| is_explained);
         let has_quorum = ack_status(reason, rejection) != AckStatus::NO_QUORUM;
+        let count = event.count();
         let mut lose = |event, reason, token| {
-            counters.add(Counter::lost(reason), 1);
+            counters.add(Counter::lost(reason), count);
             releaser.release(event);
             Sent::Lost(reason, token)
         };
-        if reason.is_shed() && !self.budget.take(event.length(), now) {
+        if reason.is_shed() && !self.budget.take(ShedBudget::cost_of(&event), now) {
             return lose(event, LostReason::ShedOverBudget, token);
         }
         if self.is_refused() {
             return lose(event, LostReason::DeadLetterDisk, token);
         }
+        if !self.link_has_room() {
+            return lose(event, LostReason::DeadLetterLinkFull, token);
+        }
         // A replayed event is already on disk.
         let ends_later = self.disk.is_some() && !is_replay(event.connection());
         let (token, kept) = if ends_later { (token, None) } else { (None, token) };
-        match self.link.push(DeadLetter { event, class, reason, rejection, token }) {
-            Ok(()) => {
-                counters.add(if has_quorum { Counter::dead_lettered(reason) } else { Counter::EVENTS_NO_QUORUM }, 1);
-                if ends_later { Sent::Later } else { Sent::Kept(kept) }
-            }
-            Err(letter) => lose(letter.event, LostReason::DeadLetterLinkFull, letter.token.or(kept)),
-        }
+        self.link.add_extra(count - 1);
+        let pushed = self.link.push(DeadLetter { event, class, reason, rejection, token });
+        debug_assert!(pushed.is_ok(), "the link has room");
+        counters.add(if has_quorum { Counter::dead_lettered(reason) } else { Counter::EVENTS_NO_QUORUM }, count);
+        if ends_later { Sent::Later } else { Sent::Kept(kept) }
     }
 
     /// Returns whether the link has capacity for another event that is not [shed](DeadLetterReason::is_shed).
     pub fn has_room(&mut self) -> bool {
-        self.link.room(1) > 0 || self.is_refused()
+        self.link_has_room() || self.is_refused()
     }
 
     /// Publishes the sent dead letters to the receiver. Call this once per batch.

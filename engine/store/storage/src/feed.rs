@@ -277,8 +277,9 @@ impl LogProducer {
         debug_assert!(self.current.room() >= bytes, "appended more events than `fits` allowed");
         self.current.replayed.extend(replayed.map(|number| (self.current.bytes.len(), number)));
         format::encode_unplaced(&mut self.current.bytes, self.class, body);
-        self.outstanding += 1;
-        self.progress.count_appended();
+        let count = format::rows::event_count(body);
+        self.outstanding += count;
+        self.progress.count_appended(count as u64);
     }
 
     /// Checksums the bodies of all new records. Call this after each burst, while the data is still in the L1 cache.

@@ -86,6 +86,8 @@ pub struct LetterAgent {
     /// Scratch buffer for one frame, including its length prefix.
     frame: Vec<u8>,
     printer: FramePrinter,
+    /// For each link, the number of flows in its first dead letter that are already appended.
+    kept_counts: Vec<u32>,
     /// Number of dead letters that were too large for a segment.
     refused: u64,
     segments_begun: u64,
@@ -114,6 +116,7 @@ impl LetterAgent {
             counters: Counters::default(),
             gauges,
             printer: FramePrinter::default(),
+            kept_counts: vec![0; spec.links.len()],
             frame: Vec::with_capacity(LENGTH_BYTES + spec.frame_bytes),
             refused: 0,
             segments_begun: 0,
@@ -160,17 +163,24 @@ impl LetterAgent {
             if available == 0 {
                 continue;
             }
-            for _ in 0..available {
+            let end = self.spec.links[link].sequence() + available as u64;
+            while self.spec.links[link].sequence() < end {
                 let place = if fault::drops(Stage::DeadLetter) { None } else { self.keep_next(link, time_ns) };
                 if let Some(Err(Refused::Full)) = place {
                     break;
                 }
+                count += 1;
+                let has_more = |letter: &DeadLetter| u32::from(self.kept_counts[link] < letter.event.extra_count());
+                if self.spec.links[link].take_extra(1, has_more) > 0 {
+                    self.kept_counts[link] += 1;
+                    continue;
+                }
+                self.kept_counts[link] = 0;
                 let Some(letter) = self.spec.links[link].take() else { break };
                 if let Some(place) = place {
                     self.await_disk(&letter.event, (letter.ack_status(), letter.token), place.ok());
                 }
                 self.releaser.release(letter.event);
-                count += 1;
             }
             // Release the frames before the ring slots, so that an empty link implies that its frames have been
             // returned.
@@ -190,7 +200,7 @@ impl LetterAgent {
         let LetterAgentSpec { links, failed, shed, frames, claims, .. } = &mut self.spec;
         let DeadLetter { event, class, reason, rejection, .. } = links[link].peek(0..1).next()?;
         self.frame.clear();
-        self.printer.push_frame(frames.bytes(event), &mut self.frame);
+        self.printer.push_frame(frames.bytes(event), self.kept_counts[link] as usize, &mut self.frame);
         // The wall clock is read once per cycle. Subtract the event's age on the engine's monotonic clock.
         let arrival_ns = time_ns.saturating_sub(self.now.saturating_sub(frames.arrival_ns(event)));
         let number = is_replay(event.connection()).then(|| frames.ordinal(event));

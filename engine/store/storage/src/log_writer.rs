@@ -31,6 +31,7 @@ use self::source::{Destination, Source};
 use super::directory::DataDirectory;
 use super::disk_status::{Change, DiskTroubles};
 use super::feed::{Batch, LogConsumer, Part};
+use super::format::rows::record_count;
 use super::format::{Prefix, Record, topic_of};
 use super::log::{Appended, EventLog, Refused};
 use super::log_readers::LogReaders;
@@ -44,7 +45,7 @@ const LOG_TARGET: &str = "eventstream::storage::log_writer";
 /// Threshold for light load, in unsynced bytes of all streams. Up to this threshold, the writer syncs inline, because
 /// using the sync thread would cost two extra wakeups. Under such a load, the workers can buffer events during a slow
 /// sync.
-const LIGHT_BYTES: usize = 64 << 10;
+const LIGHT_BYTES: usize = 128 << 10;
 /// Time after which the writer checks on a background sync that nothing waits for. Under a steady load the next batch
 /// arrives first, which saves a wakeup.
 const SYNC_POLL_NS: Nanos = 10_000_000;
@@ -163,7 +164,8 @@ impl LogWriter {
                     let noted = match taken {
                         Ok(taken) => (Destination::Stream(stream), taken),
                         Err((Refused::TooLarge, bytes)) => {
-                            (Destination::Refused, Appended { offset: 0, records: 1, bytes })
+                            let records = record_count(&batch.records()[at..at + bytes]) as u32;
+                            (Destination::Refused, Appended { offset: 0, records, bytes })
                         }
                         Err((Refused::Full, _)) => break,
                     };

@@ -4,10 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use eventstream_core::clock::Nanos;
+use eventstream_core::memory::Event;
 
 const SECOND_NS: Nanos = 1_000_000_000;
 /// All reserves together are one part in this many of the budget.
 const RESERVES_DIVISOR: u64 = 16;
+/// The size of the topic, keys and constants that a flow shares with its set, but not as a dead letter.
+const SHARED_BYTES: u32 = 96;
 
 /// A token bucket with a burst size of one second.
 #[derive(Clone, Debug)]
@@ -44,6 +47,12 @@ impl ShedBudget {
         let reserve = if count > 1 { bytes_per_s / RESERVES_DIVISOR / count } else { 0 };
         let common = Bucket::new(bytes_per_s - count * reserve);
         (0..count).map(|_| Self([common.clone(), Bucket::new(reserve)])).collect()
+    }
+
+    /// Returns the bytes that shedding an event takes from the budget.
+    #[doc(hidden)]
+    pub fn cost_of(event: &Event) -> u32 {
+        event.length() + SHARED_BYTES * event.extra_count()
     }
 
     pub(crate) fn has(&self, bytes: u32, now: Nanos) -> bool {

@@ -17,7 +17,7 @@ use eventstream_core::memory::{Event, Frames};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Clock;
 use eventstream_core::runtime::waker::Waker;
-use eventstream_storage::format::rows::{FramePrinter, printed_bytes};
+use eventstream_storage::format::rows::{FramePrinter, event_count};
 
 use super::frames::{self, DELIVERY_BYTES, Made, NO_OFFSET, Origin};
 use super::interest::Interest;
@@ -73,7 +73,8 @@ pub struct LiveProducer {
     /// Wakes the delivery agent's runner.
     waker: Option<Waker>,
     last: LastTopic,
-    printer: FramePrinter,
+    /// `None` while it is in use.
+    printer: Option<Box<FramePrinter>>,
     /// The offset that converts an arrival time to nanoseconds since the Unix epoch.
     to_unix: i64,
 }
@@ -127,7 +128,7 @@ pub fn live_link(
         waker,
         last: LastTopic { topic: Vec::with_capacity(usize::from(u16::MAX)), ..LastTopic::default() },
         to_unix: 0,
-        printer: FramePrinter::default(),
+        printer: Some(Box::default()),
     };
     (producer, LiveConsumer { class, full: filled, empty: back, overflowed, is_held_back, worker })
 }
@@ -147,10 +148,18 @@ impl LiveProducer {
     /// Like [`offer`](Self::offer), for a frame that need not be in a pool.
     #[inline]
     pub fn offer_frame(&mut self, topic: &[u8], body: &[u8], arrival_ns: impl FnOnce() -> u64) {
-        if !self.wants(topic) {
-            return;
+        if self.wants(topic)
+            && let Some(mut printer) = self.printer.take()
+        {
+            let arrival_ns = arrival_ns();
+            (0..event_count(body)).for_each(|index| self.push(topic, printer.event(body, index), arrival_ns));
+            self.printer = Some(printer);
         }
-        let bytes = LENGTH_BYTES + DELIVERY_BYTES + printed_bytes(body);
+    }
+
+    #[inline]
+    fn push(&mut self, topic: &[u8], body: &[u8], arrival_ns: u64) {
+        let bytes = LENGTH_BYTES + DELIVERY_BYTES + body.len();
         let fits = |batch: &Batch| batch.frames.capacity() - batch.frames.len() >= bytes;
         if self.current.as_ref().is_some_and(|batch| !fits(batch)) {
             self.hand_over();
@@ -163,9 +172,9 @@ impl LiveProducer {
             self.overflowed.fetch_add(1, Ordering::Relaxed);
             return self.missed.add(topic);
         };
-        let received_ns = arrival_ns().saturating_add_signed(self.to_unix);
+        let received_ns = arrival_ns.saturating_add_signed(self.to_unix);
         let origin = Origin { class: self.class, epoch: 0, offset: NO_OFFSET, received_ns };
-        frames::event(&mut batch.frames, 0, 1, &origin, self.printer.body(body));
+        frames::event(&mut batch.frames, 0, 1, &origin, body);
     }
 
     #[inline]

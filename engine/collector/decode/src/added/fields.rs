@@ -1,11 +1,12 @@
 //! Holds the fields that have been added to the current record, and appends them to its row.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use eventstream_record::columns::RowBuilder;
 use eventstream_record::json::{members, unescape};
 use eventstream_record::schema::{Schema, Warnings};
-use eventstream_record::value::{FieldId, Flag, Record, Value};
+use eventstream_record::value::{Extensible, FieldId, Flag, Record, Value};
 
 use super::names::{Names, Stored};
 
@@ -86,7 +87,13 @@ impl AddedFields {
 
     /// Returns `base` together with the added fields.
     #[inline(always)]
-    pub(crate) fn on<'a, R: Record>(&'a self, base: &'a R) -> Extended<'a, R> {
+    pub(crate) fn on<'a, R: Record>(&'a self, base: &'a R) -> Extended<'a, R, &'a Self> {
+        Extended { base, added: self }
+    }
+
+    /// Like [`on`](Self::on), for a stage that sets fields.
+    #[inline(always)]
+    pub(crate) fn extend<'a, R: Record>(&'a mut self, base: &'a R) -> Extended<'a, R, &'a mut Self> {
         Extended { base, added: self }
     }
 
@@ -142,12 +149,24 @@ impl AddedFields {
 }
 
 /// A decoder's record with its added fields.
-pub(crate) struct Extended<'a, R> {
+pub(crate) struct Extended<'a, R, A> {
     base: &'a R,
-    added: &'a AddedFields,
+    added: A,
 }
 
-impl<R: Record> Extended<'_, R> {
+impl<R: Record> Extensible for Extended<'_, R, &mut AddedFields> {
+    #[inline(always)]
+    fn set(&mut self, field: FieldId, value: Value<'_>) {
+        self.added.set(field, value);
+    }
+
+    #[inline(always)]
+    fn copy(&mut self, from: FieldId, to: FieldId) {
+        self.added.set(to, self.base.get(from));
+    }
+}
+
+impl<R: Record, A: Deref<Target = AddedFields>> Extended<'_, R, A> {
     #[inline(never)]
     fn extracted(&self, field: FieldId, name: &[u8]) -> Value<'_> {
         match self.added.names.get(name) {
@@ -157,7 +176,7 @@ impl<R: Record> Extended<'_, R> {
     }
 }
 
-impl<R: Record> Record for Extended<'_, R> {
+impl<R: Record, A: Deref<Target = AddedFields>> Record for Extended<'_, R, A> {
     #[inline(always)]
     fn get(&self, field: FieldId) -> Value<'_> {
         match &self.added.origins[field] {
@@ -169,6 +188,16 @@ impl<R: Record> Record for Extended<'_, R> {
 
     fn is_decoded(&self) -> bool {
         self.base.is_decoded()
+    }
+
+    #[inline(always)]
+    fn origin(&self) -> (u32, u16) {
+        self.base.origin()
+    }
+
+    #[inline(always)]
+    fn lost_share(&self) -> f32 {
+        self.base.lost_share()
     }
 
     fn flag(&self, field: FieldId, flag: Flag) {

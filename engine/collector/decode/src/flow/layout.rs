@@ -122,6 +122,8 @@ const ELEMENTS: &[(Slot, &[u16])] = {
 #[derive(Clone, Debug)]
 pub(super) struct Spans {
     spans: [(u16, u16); SLOT_COUNT],
+    /// The size of a record, if it is fixed.
+    pub(super) record_bytes: u16,
     /// The elements in the `Start` and `End` slots, which determine their units.
     pub(super) time_elements: [u16; 2],
     /// Whether the IPv6 addresses come before the IPv4 addresses, as in the outer header of a tunnel.
@@ -138,6 +140,7 @@ pub(super) struct Spans {
 impl Spans {
     pub(super) const EMPTY: Self = Self {
         spans: [(0, 0); SLOT_COUNT],
+        record_bytes: 0,
         time_elements: [0; 2],
         is_ipv6_first: false,
         is_packet: false,
@@ -161,17 +164,6 @@ impl Spans {
     pub(super) fn range(&self, index: usize) -> std::ops::Range<usize> {
         let (offset, length) = self.spans[index];
         usize::from(offset)..usize::from(offset) + usize::from(length)
-    }
-
-    /// Returns a copy that reads the counters from `OUT_BYTES` and `OUT_PKTS`.
-    #[inline(never)]
-    pub(super) fn with_out_counters(&self) -> Self {
-        let mut copy = self.clone();
-        copy.spans[Slot::Bytes as usize] = self.spans[Slot::OutBytes as usize];
-        if self.has(Slot::OutPackets) {
-            copy.spans[Slot::Packets as usize] = self.spans[Slot::OutPackets as usize];
-        }
-        copy
     }
 
     /// Sets a slot unless it is set already. Datagrams are shorter than 64 KiB, so the positions fit.
@@ -328,8 +320,10 @@ impl Layout {
         };
         let mut fixed: Vec<_> = fields.iter().map(|field| field.2).zip(slots).collect();
         let tail = fixed.split_off(fixed.iter().position(|field| field.0 == VARIABLE).unwrap_or(fixed.len()));
+        let fixed_bytes = walk(&fixed, &[], 0, &mut spans).unwrap_or(0);
+        spans.record_bytes = fixed_bytes as u16;
         Self {
-            fixed_bytes: walk(&fixed, &[], 0, &mut spans).unwrap_or(0),
+            fixed_bytes,
             is_fixed: tail.is_empty() && !spans.is_packet && !has_ports_by_protocol,
             duration: DurationTest::new(&spans, has(&[Slot::DurationMs, Slot::DurationUs])),
             has_out_counters: counters[0] == 1 && has(&[Slot::OutBytes]) && !configured.iter().any(settles_counters),

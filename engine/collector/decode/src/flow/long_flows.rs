@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64};
 
+use eventstream_record::prefetch::prefetch;
 use eventstream_record::time::SECOND_NS;
 use serde::{Deserialize, Serialize};
 
@@ -137,10 +138,15 @@ impl LongFlows {
         flows
     }
 
+    #[inline(always)]
+    fn bucket(&self, key: u64) -> &[Entry; BUCKET_ENTRIES] {
+        &self.0[(((key >> 32) * self.0.len() as u64) >> 32) as usize]
+    }
+
     /// Records a report, and returns the end of the previous one with the same start.
     #[inline(always)]
     fn report(&self, new: LongFlow) -> Option<i64> {
-        let bucket = &self.0[(((new.key >> 32) * self.0.len() as u64) >> 32) as usize];
+        let bucket = self.bucket(new.key);
         let mut finished = None;
         for entry in bucket.iter().filter(|entry| entry.key.load(Relaxed) == new.key) {
             let old = entry.load();
@@ -168,10 +174,27 @@ fn short_ms(time_ns: i64) -> u32 {
     (time_ns / 1_000_000) as u32
 }
 
+/// A report whose bucket is on its way into the cache.
+#[derive(Clone, Copy)]
+pub(super) struct PreparedReport<'a>(&'a LongFlows, LongFlow);
+
+impl PreparedReport<'_> {
+    #[inline(never)]
+    pub(super) fn submit(self) -> Option<Delta> {
+        Some(Delta { start_ns: Some(self.0.report(self.1)?), counters: [None; 4] })
+    }
+}
+
 impl Cache {
     /// Returns the start of a record's own traffic, if it continues an earlier one of the exporter at this index.
     #[inline(never)]
     pub(super) fn continue_flow(&self, exporter: usize, flow: &Flow<'_>) -> Option<Delta> {
+        self.prepare_report(exporter, flow)?.submit()
+    }
+
+    /// Returns `None` for a short flow.
+    #[inline(never)]
+    pub(super) fn prepare_report(&self, exporter: usize, flow: &Flow<'_>) -> Option<PreparedReport<'_>> {
         let start_ns = flow.time_ns(Slot::Start)?;
         let end_ns = flow.time_ns(Slot::End)?;
         if end_ns.saturating_sub(start_ns) < i64::from(LONG_SECONDS) * SECOND_NS {
@@ -195,7 +218,8 @@ impl Cache {
             bytes,
             delta_ms: 0,
         };
-        Some(Delta { start_ns: Some(table.as_ref()?.report(report)?), counters: [None; 4] })
+        table.as_ref()?.bucket(report.key).iter().for_each(prefetch);
+        Some(PreparedReport(table.as_ref()?, report))
     }
 }
 

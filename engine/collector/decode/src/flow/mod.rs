@@ -1,7 +1,7 @@
 //! The flow decoder: NetFlow v5 and v9, IPFIX and sFlow v5.
 //!
 //! Every format is reduced to the same thing: the bytes of a record, and the position of each known element in them
-//! ([`layout::Spans`]). Fields are read from there on demand.
+//! ([`layout::Spans`]). Fields are read from there on demand, or into [`columns`].
 //!
 //! - **Threads**: each ingest agent has a [`FlowDecoder`] with a private cache of the shared [`Exporters`]. It takes
 //!   a lock only for a new exporter or port, a changed template, a sampling option, held data, and a datagram that is
@@ -10,9 +10,11 @@
 
 mod cache;
 mod clock_offset;
+mod columns;
 mod drops;
 mod expiry;
 mod exporters;
+mod fields;
 mod held;
 mod interfaces;
 mod layout;
@@ -43,7 +45,11 @@ use eventstream_record::value::{Address, FieldId, Flag};
 use serde::{Deserialize, Serialize};
 
 use self::cache::Cache;
+pub(crate) use self::columns::Gathered;
 pub use self::exporters::{ColdPath, Exporters, FlowLimits};
+#[cfg(test)]
+pub(crate) use self::fields::DECLARED;
+pub(crate) use self::fields::{FIELDS, ORIGIN_FIELDS};
 use self::held::HeldSet;
 pub(crate) use self::interfaces::InterfaceCache;
 pub(crate) use self::layout::ELEMENTS_MAX;
@@ -53,14 +59,15 @@ use self::long_flows::DurationTest;
 pub use self::long_flows::LongFlow;
 pub(crate) use self::monitors::PathCache;
 pub use self::rates::DefaultRate;
-#[cfg(test)]
-pub(crate) use self::record::DECLARED;
-pub(crate) use self::record::{ElementKeys, FIELDS, Flow, OriginCache};
+pub(crate) use self::record::{ElementKeys, Flow, OriginCache};
 pub use self::saved::{ExporterInfo, HeldData, OptionInfo, OptionKey, SavedSequence};
 pub use self::template::{Template, TemplateField};
 pub use self::totals::SavedFlow;
 pub(crate) use self::volumes::{Originals, Overlap, PERIOD_NS};
 use crate::counts::{Counts, Undecodable};
+
+/// The fewest records that cost less as columns than one by one.
+const SET_RECORDS_MIN: usize = 2;
 
 /// The protocol of a flow exporter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -137,6 +144,19 @@ impl Header {
 pub(crate) trait Sink {
     /// Returns `false` to pause the decoder after this flow.
     fn flow(&mut self, flow: &Flow<'_>) -> bool;
+
+    /// Returns whether the sink can [gather](Self::gather) flows.
+    fn gathers(&self) -> bool;
+
+    /// Like [`flow`](Self::flow), for flows that have the layout and the header of `common`, and are among its bytes.
+    /// Unless the sink pauses, the last one must be followed by [`end_set`](Self::end_set).
+    fn gather(&mut self, flow: &Flow<'_>, common: &Flow<'_>) -> bool;
+
+    /// Returns the gathered flows, for adding several at once, unless a filter must see each.
+    fn unfiltered(&mut self) -> Option<&mut Gathered>;
+
+    /// Returns `false` to pause the decoder.
+    fn end_set(&mut self, common: &Flow<'_>) -> bool;
 
     fn counts(&mut self) -> &mut Counts;
 
@@ -272,7 +292,14 @@ impl FlowDecoder {
     /// Returns a flow of a format without templates.
     #[inline(always)]
     fn flow<'a>(&'a self, view: View<'a>, rate: Rate) -> Flow<'a> {
-        Flow { view, header: &self.cursor.header, elements: &self.cache.elements, rate, delta: None }
+        Flow {
+            view,
+            header: &self.cursor.header,
+            elements: &self.cache.elements,
+            rate,
+            delta: None,
+            has_out_counters: false,
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use eventstream_record::set::{ROWS_MAX, RowMask, rows_in};
 use eventstream_record::value::Address;
 use foldhash::HashMap;
 use foldhash::quality::FixedState;
@@ -37,17 +38,58 @@ pub(super) fn by_path(&(exporter, index, is_egress): &Monitor<u32>) -> Monitor<[
     (exporter, if is_egress { [0, index] } else { [index, 0] }, is_egress)
 }
 
+/// A sender and an exporter.
+type Router = (Address, Address);
+/// A refused path is `None`.
+type Paths = HashMap<(u32, u32), Option<Arc<Path>>>;
+
 /// One agent's references to the paths.
 pub(crate) struct PathCache {
     shared: Exporters,
     generation: u64,
-    paths: HashMap<(Address, PathKey), Option<Arc<Path>>>,
+    /// The paths of each router, by their interfaces. A small table for each keeps a datagram's lookups close together.
+    routers: Vec<(Router, Paths)>,
+    indexes: HashMap<Router, usize>,
+    last_index: usize,
     refused_count: usize,
 }
 
 impl PathCache {
     pub(crate) fn new(shared: &Exporters) -> Self {
-        Self { shared: shared.clone(), generation: 0, paths: HashMap::default(), refused_count: 0 }
+        let shared = shared.clone();
+        Self {
+            shared,
+            generation: 0,
+            routers: Vec::new(),
+            indexes: HashMap::default(),
+            last_index: 0,
+            refused_count: 0,
+        }
+    }
+
+    #[inline(always)]
+    fn paths_of(&mut self, router: Router) -> Option<&Paths> {
+        if self.routers.get(self.last_index).is_none_or(|last| last.0 != router) {
+            self.last_index = *self.indexes.get(&router)?;
+        }
+        Some(&self.routers[self.last_index].1)
+    }
+
+    /// Finds the path between the interfaces of each of `rows`, and fetches its memory. Returns `None` unless all are known.
+    #[inline(always)]
+    pub(crate) fn find_all(
+        &mut self,
+        router: Router,
+        rows: RowMask,
+        interfaces: impl Fn(usize) -> (u32, u32),
+    ) -> Option<[Option<&Path>; ROWS_MAX]> {
+        (self.shared.path_generation.load(Relaxed) == self.generation).then_some(())?;
+        let paths = self.paths_of(router)?;
+        let mut found = [None; ROWS_MAX];
+        for row in rows_in(rows) {
+            found[row].insert(paths.get(&interfaces(row))?.as_deref()?).prefetch();
+        }
+        Some(found)
     }
 
     /// Accounts for a record from the sender and on the path in `key`.
@@ -64,11 +106,10 @@ impl PathCache {
         let generation = self.shared.path_generation.load(Relaxed);
         if generation != self.generation {
             self.generation = generation;
-            self.refused_count = 0;
-            let is_current = |path: &Arc<Path>| !path.is_removed.load(Relaxed);
-            self.shared.cold(|| self.paths.retain(|_, path| path.as_ref().is_some_and(is_current)));
+            self.forget_removed();
         }
-        let found = match self.paths.get(&key) {
+        let (source, (exporter, input, output)) = key;
+        let found = match self.paths_of((source, exporter)).and_then(|paths| paths.get(&(input, output))) {
             Some(path) => path.as_deref(),
             None => self.add(key, now_ns),
         };
@@ -80,15 +121,32 @@ impl PathCache {
     }
 
     #[cold]
-    fn add(&mut self, key: (Address, PathKey), now_ns: i64) -> Option<&Path> {
+    fn forget_removed(&mut self) {
+        self.refused_count = 0;
         self.shared.cold(|| {
-            let path = self.shared.lock().path(key.0, key.1, now_ns);
+            self.routers.retain_mut(|(_, paths)| {
+                paths.retain(|_, path| path.as_ref().is_some_and(|path| !path.is_removed.load(Relaxed)));
+                !paths.is_empty()
+            });
+            self.indexes = self.routers.iter().map(|(router, _)| *router).zip(0..).collect();
+        });
+    }
+
+    #[cold]
+    fn add(&mut self, (source, key): (Address, PathKey), now_ns: i64) -> Option<&Path> {
+        let (exporter, input, output) = key;
+        self.shared.cold(|| {
+            let path = self.shared.lock().path(source, key, now_ns);
             if path.is_some() || self.refused_count < REFUSED_MAX {
                 self.refused_count += usize::from(path.is_none());
-                self.paths.insert(key, path);
+                let index = self.indexes.entry((source, exporter)).or_insert_with(|| {
+                    self.routers.push(((source, exporter), Paths::default()));
+                    self.routers.len() - 1
+                });
+                self.routers[*index].1.insert((input, output), path);
             }
         });
-        self.paths.get(&key)?.as_deref()
+        self.paths_of((source, exporter))?.get(&(input, output))?.as_deref()
     }
 }
 

@@ -3,7 +3,7 @@
 use super::layout::{Slot, Spans, View};
 use super::session::Clock;
 use super::template::FIRST_ID;
-use super::{FlowDecoder, FlowFormat, Sink, be16, be32};
+use super::{Flow, FlowDecoder, FlowFormat, SET_RECORDS_MIN, Sink, be16, be32};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
 
 const V5_HEADER_BYTES: usize = 24;
@@ -13,6 +13,7 @@ const V5_RECORD_BYTES: usize = 48;
 pub(super) fn v5_spans() -> Spans {
     use Slot::*;
     let mut spans = Spans::EMPTY;
+    spans.record_bytes = V5_RECORD_BYTES as u16;
     spans.time_elements = [22, 21];
     for (slot, offset, length) in [
         (Src4, 0, 4), (Dst4, 4, 4), (NextHop4, 8, 4), (InIf, 12, 2), (OutIf, 14, 2), (Packets, 16, 4), (Bytes, 20, 4),
@@ -41,22 +42,42 @@ impl FlowDecoder {
             self.check_clock();
         }
         let rate = self.sampling_rate(self.cursor.sampling_rate);
-        while self.cursor.remaining > 0 {
-            let bytes = datagram.get(self.cursor.position..).filter(|bytes| bytes.len() >= V5_RECORD_BYTES)?;
+        let gathers = self.cursor.remaining as usize >= SET_RECORDS_MIN && sink.gathers();
+        let common = Flow {
+            view: View { bytes: datagram.get(self.cursor.position..)?, spans: &self.v5 },
+            header: &self.cursor.header,
+            elements: &self.cache.elements,
+            rate,
+            delta: None,
+            has_out_counters: false,
+        };
+        if gathers {
+            let long_flows = (self.cursor.exporter, self.v5_duration);
+            let count = self.cache.gather_run(long_flows, &common, self.cursor.remaining as usize, sink);
+            self.cursor.position += count * V5_RECORD_BYTES;
+            self.cursor.remaining -= count as u32;
+        }
+        while self.cursor.remaining > 0
+            && let Some(bytes) = datagram.get(self.cursor.position..).filter(|bytes| bytes.len() >= V5_RECORD_BYTES)
+        {
             self.cursor.position += V5_RECORD_BYTES;
             self.cursor.remaining -= 1;
             sink.counts().count(Counter::Decoded);
             let delta;
-            let mut flow = self.flow(View { bytes, spans: &self.v5 }, rate);
+            let mut flow = Flow { view: View { bytes, spans: &self.v5 }, ..common };
             if self.v5_duration.may_be_long(bytes) {
                 delta = self.cursor.exporter.and_then(|exporter| self.cache.continue_flow(exporter, &flow));
                 flow.delta = delta.as_ref();
             }
-            if !sink.flow(&flow) {
+            let has_space = if gathers { sink.gather(&flow, &common) } else { sink.flow(&flow) };
+            if !has_space {
                 return Some(false);
             }
         }
-        Some(true)
+        if gathers && !sink.end_set(&common) {
+            return Some(false);
+        }
+        (self.cursor.remaining == 0).then_some(true)
     }
 
     /// Returns whether the datagram is complete.

@@ -7,13 +7,13 @@ use eventstream_record::value::Flag;
 
 use super::cache::{CachedExporter, CachedTemplate};
 use super::drops::DROP_KINDS;
+use super::fields::Id;
 use super::held::HeldSet;
 use super::interfaces::Interface;
-use super::layout::{Slot, Stop};
+use super::layout::{Slot, Stop, View};
 use super::options::{Announcement, Scope, Setting};
 use super::rates::combine;
-use super::record::BYTES;
-use super::{Flow, FlowDecoder, Header, Sink, be16};
+use super::{Flow, FlowDecoder, Header, SET_RECORDS_MIN, Sink, be16};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
 
 /// Time after a new template for which flows wait for the rate of the sampler that they name.
@@ -177,16 +177,30 @@ impl FlowDecoder {
         let rate = self.override_rate.known().or(rates.general.known()).unwrap_or(exporter.default_rate);
         let has_own_rates = self.override_rate.known().is_none() && (layout.has_sampling_rate || !rates.is_uniform());
         let is_plain = !has_own_rates && flows.is_none() && !layout.has_out_counters;
+        let gathers = layout.is_fixed && bytes.len() >= SET_RECORDS_MIN * layout.fixed_bytes && sink.gathers();
+        let common = Flow {
+            view: View { bytes, spans: &layout.spans },
+            header: &set.header,
+            elements: &self.cache.elements,
+            rate,
+            delta: None,
+            has_out_counters: false,
+        };
+        // Padding can look like a record of under four bytes.
+        if gathers && is_plain && !set.is_waiting && layout.fixed_bytes >= 4 {
+            count = self.cache.gather_run((Some(set.exporter), layout.duration), &common, usize::MAX, sink) as u32;
+            bytes = &bytes[count as usize * layout.fixed_bytes..];
+        }
         let stop = loop {
             let view = match layout.next(&mut bytes, &mut self.spans) {
                 Ok(view) => view,
+                Err(_) if gathers && !sink.end_set(&common) => break Stop::Paused,
                 Err(stop) => break stop,
             };
             count += 1;
             let delta;
             let continued;
-            let out_spans;
-            let mut flow = Flow { view, header: &set.header, elements: &self.cache.elements, rate, delta: None };
+            let mut flow = Flow { view, ..common };
             if !is_plain {
                 if has_own_rates {
                     let own = if layout.has_sampling_rate { view.sampling_rate().known() } else { None };
@@ -194,12 +208,9 @@ impl FlowDecoder {
                 }
                 if layout.has_out_counters {
                     match (view.number(Slot::Bytes), view.number(Slot::OutBytes)) {
-                        (Some(0), Some(1..)) => {
-                            out_spans = view.spans.with_out_counters();
-                            flow.view.spans = &out_spans;
-                        }
+                        (Some(0), Some(1..)) => flow.has_out_counters = true,
                         (bytes, out_bytes @ Some(1..)) if bytes != out_bytes => {
-                            sink.warn(BYTES, Flag::OutCountersDiffer)
+                            sink.warn(Id::bytes as usize, Flag::OutCountersDiffer)
                         }
                         _ => {}
                     }
@@ -214,7 +225,8 @@ impl FlowDecoder {
                 flow.delta = continued.as_ref();
             }
             sink.counts().count(if std::mem::take(&mut set.is_waiting) { Counter::Released } else { Counter::Decoded });
-            if !sink.flow(&flow) {
+            let has_space = if gathers { sink.gather(&flow, &common) } else { sink.flow(&flow) };
+            if !has_space {
                 break Stop::Paused;
             }
         };

@@ -40,8 +40,7 @@ impl Flow<'_> {
             let since_boot = |boot_ms: u64| (export_ms as u64).wrapping_sub(boot_ms) as u32;
             let uptime_ms =
                 self.view.number(Slot::BootTime).filter(|ms| *ms > 0).map(since_boot).or(self.header.uptime_ms)?;
-            let age_ms = uptime_ms.wrapping_sub(self.view.number(slot)? as u32).wrapping_add(AHEAD_MAX_MS);
-            (export_ms + i64::from(AHEAD_MAX_MS) - i64::from(age_ms)).checked_mul(1_000_000)
+            Some(time_of_uptime(export_ms, uptime_ms, self.view.number(slot)? as u32))
         } else if let 152 | 153 | 323 = element {
             scaled(self.view.number(slot).filter(|ms| *ms > 0)?, 1_000_000)
         } else if let 150 | 151 | 322 = element {
@@ -76,6 +75,13 @@ impl Flow<'_> {
             _ => None,
         }
     }
+}
+
+/// Converts the uptime `sent_ms` to a time. An export time has 32 bits of seconds, so the result cannot overflow.
+#[inline(always)]
+pub(super) fn time_of_uptime(export_ms: i64, uptime_ms: u32, sent_ms: u32) -> i64 {
+    let age_ms = uptime_ms.wrapping_sub(sent_ms).wrapping_add(AHEAD_MAX_MS);
+    (export_ms + i64::from(AHEAD_MAX_MS) - i64::from(age_ms)).wrapping_mul(1_000_000)
 }
 
 #[inline(always)]

@@ -45,7 +45,7 @@ pub(super) enum Repetition {
 }
 
 /// The new part of each counter that differs from the value as sent.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Delta {
     pub(super) counters: [Option<u64>; 4],
     /// The end of the previous report.

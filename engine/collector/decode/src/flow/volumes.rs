@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 
+use eventstream_record::prefetch::prefetch;
 use eventstream_record::time::SECOND_NS;
 
 use self::history::{History, PairTotals};
@@ -58,24 +59,25 @@ impl Estimate {
     }
 }
 
-/// The scaled bytes of one direction's records on a path.
+/// The scaled bytes of one direction's records on a path. The fields that every record needs come first.
 #[derive(Debug, Default)]
+#[repr(C)]
 struct Volume {
     current: Estimate,
-    /// Newest first.
-    past: [Estimate; PAST_PERIODS],
     /// The bytes that the past periods' originals can still cover. It is infinite in the first period after a restart,
     /// if they covered this direction before.
     allowance: Estimate,
-    /// The share that the originals have lacked in the past periods, or 0 if it is insignificant.
-    shortfall: Estimate,
     /// The bytes that were marked as copies since the last original.
     marked: Estimate,
     /// The recent bytes that were not marked, and that no original has repeated yet.
     unmarked: Estimate,
+    history: History,
+    /// Newest first.
+    past: [Estimate; PAST_PERIODS],
+    /// The share that the originals have lacked in the past periods, or 0 if it is insignificant.
+    shortfall: Estimate,
     /// On the path of one interface: the unmarked bytes that these records have repeated, in this period and the last.
     doubled: [Estimate; 2],
-    history: History,
 }
 
 impl Volume {
@@ -114,16 +116,24 @@ pub(crate) struct Overlap {
     pub(crate) doubled_bytes: f64,
 }
 
+impl Overlap {
+    #[inline(always)]
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(self.originals, Originals::Missing) && self.own_doubt_bytes + self.other_doubt_bytes == 0.0
+    }
+}
+
 /// The traffic from one interface to another. Either can be unknown.
 #[derive(Debug, Default)]
-pub(super) struct Path {
-    volumes: [Volume; 2],
+#[repr(C)]
+pub(crate) struct Path {
     period_start_ns: AtomicI64,
+    pub(super) ends: Ends,
+    volumes: [Volume; 2],
     /// The sum of all ingress records without `out_if`, and the part of it that egress records may have repeated.
     ingress_total: Estimate,
     repeated_total: Estimate,
     pair_totals: PairTotals,
-    pub(super) ends: Ends,
     pub(super) is_removed: AtomicBool,
 }
 
@@ -150,6 +160,15 @@ impl Path {
         Self { ends, period_start_ns: (now_ns - PERIOD_NS as i64).into(), ..Self::default() }
     }
 
+    #[inline(always)]
+    pub(super) fn prefetch(&self) {
+        prefetch(&self.period_start_ns);
+        for volume in &self.volumes {
+            prefetch(&volume.current);
+            prefetch(&volume.history.expected);
+        }
+    }
+
     pub(super) fn is_expired(&self, now_ns: i64) -> bool {
         now_ns.abs_diff(self.period_start_ns.load(Relaxed)) > SILENCE_MAX_NS
     }
@@ -174,7 +193,7 @@ impl Path {
 
     /// Accounts for a record of at least one byte.
     #[inline(always)]
-    pub(super) fn observe(&self, direction: usize, bytes: f64, rate: impl Fn() -> f64, now_ns: i64) -> Overlap {
+    pub(crate) fn observe(&self, direction: usize, bytes: f64, rate: impl Fn() -> f64, now_ns: i64) -> Overlap {
         let is_first = self.advance(&rate, now_ns);
         let overlap = self.add(direction, bytes, rate, now_ns);
         if is_first {

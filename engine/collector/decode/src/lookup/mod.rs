@@ -6,11 +6,11 @@
 mod plan;
 
 use eventstream_record::schema::{Kind, Phase};
-use eventstream_record::value::{Record, SOURCE, Value};
+use eventstream_record::set::RecordSet;
+use eventstream_record::value::{Extensible, SOURCE, Value};
 
 pub(crate) use self::plan::Lookups;
 use self::plan::{Lookup, Output};
-use crate::added::AddedFields;
 use crate::counts::Counts;
 use crate::flow::{Exporters, InterfaceCache};
 use crate::spec::{LookupSource, LookupSpec};
@@ -41,53 +41,65 @@ impl Searcher {
 
     /// Runs the lookups that are due before `phase`.
     #[inline]
-    pub(crate) fn run(
-        &mut self,
-        lookups: &Lookups,
-        phase: Phase,
-        (base, fields): (&impl Record, &mut AddedFields),
-        counts: &mut Counts,
-    ) {
+    pub(crate) fn run(&mut self, lookups: &Lookups, phase: Phase, record: &mut impl Extensible, counts: &mut Counts) {
         for &index in lookups.due(phase) {
-            let (Lookup { key, outputs, has_fallbacks }, record) = (&lookups.all[index], fields.on(base));
-            let first = record.get(key[0]);
-            let has_key = !first.is_absent();
-            let is_hit = match &mut self.sources[index] {
-                Source::Table(reader) => {
-                    reader.refresh();
-                    let part = |part: usize| if part == 0 { first } else { record.get(key[part]) };
-                    let mut row = reader.table.find(key.len(), part, &mut self.key);
-                    if row.is_some() || *has_fallbacks {
-                        for output in outputs {
-                            output.set(row.as_mut().map_or(Value::Absent, table::TableRow::take), base, fields);
-                        }
-                    }
-                    row.is_some()
-                }
-                Source::Resolver(reader) => {
-                    let name = resolved(reader, first, &mut self.key);
-                    outputs.iter().for_each(|output| output.set(name, base, fields));
-                    !name.is_absent()
-                }
-                Source::Exporter(cache) => {
-                    let found = match (base.get(SOURCE), first) {
-                        (Value::Address(source), Value::Unsigned(interface)) => {
-                            cache.get(source, base.origin(), interface)
-                        }
-                        _ => None,
-                    };
-                    for output in outputs {
-                        let text = found.map(|it| if output.is_description { &it.description } else { &it.name });
-                        let text = text.filter(|text| !text.is_empty());
-                        output.set(text.map_or(Value::Absent, |text| Value::Text(text.as_bytes())), base, fields);
-                    }
-                    found.is_some()
-                }
-            };
-            if has_key {
-                counts.count_lookup(index, is_hit);
-            }
+            self.look_up(index, &lookups.all[index], record, counts);
         }
+    }
+
+    /// Like [`run`](Self::run), for each record of a set.
+    pub(crate) fn run_on_set(&mut self, lookups: &Lookups, phase: Phase, set: &mut RecordSet, counts: &mut Counts) {
+        for &index in lookups.due(phase) {
+            let lookup = &lookups.all[index];
+            if let Source::Table(reader) = &mut self.sources[index] {
+                reader.refresh();
+                if reader.table.entry_count() == 0 && !lookup.has_fallbacks {
+                    counts.count_lookups(index, false, set.rows_with(lookup.key[0]).count_ones());
+                    continue;
+                }
+            }
+            (0..set.row_count()).for_each(|row| self.look_up(index, lookup, &mut set.row_mut(row), counts));
+        }
+    }
+
+    #[inline(always)]
+    fn look_up(&mut self, index: usize, lookup: &Lookup, record: &mut impl Extensible, counts: &mut Counts) {
+        let Lookup { key, outputs, has_fallbacks } = lookup;
+        let first = record.get(key[0]);
+        let has_key = !first.is_absent();
+        let is_hit = match &mut self.sources[index] {
+            Source::Table(reader) => {
+                reader.refresh();
+                let part = |part: usize| if part == 0 { first } else { record.get(key[part]) };
+                let mut row = reader.table.find(key.len(), part, &mut self.key);
+                if row.is_some() || *has_fallbacks {
+                    for output in outputs {
+                        output.set(row.as_mut().map_or(Value::Absent, table::TableRow::take), record);
+                    }
+                }
+                row.is_some()
+            }
+            Source::Resolver(reader) => {
+                let name = resolved(reader, first, &mut self.key);
+                outputs.iter().for_each(|output| output.set(name, record));
+                !name.is_absent()
+            }
+            Source::Exporter(cache) => {
+                let found = match (record.get(SOURCE), first) {
+                    (Value::Address(source), Value::Unsigned(interface)) => {
+                        cache.get(source, record.origin(), interface)
+                    }
+                    _ => None,
+                };
+                for output in outputs {
+                    let text = found.map(|it| if output.is_description { &it.description } else { &it.name });
+                    let text = text.filter(|text| !text.is_empty());
+                    output.set(text.map_or(Value::Absent, |text| Value::Text(text.as_bytes())), record);
+                }
+                found.is_some()
+            }
+        };
+        counts.count_lookups(index, is_hit, has_key.into());
     }
 }
 
@@ -105,24 +117,17 @@ fn resolved<'a>(reader: &'a mut TableReader, key: Value<'_>, buffer: &mut Vec<u8
 
 impl Output {
     #[inline(always)]
-    fn set(&self, found: Value<'_>, base: &impl Record, fields: &mut AddedFields) {
+    fn set(&self, found: Value<'_>, record: &mut impl Extensible) {
         let value = match (found, self.kind) {
             (Value::Unsigned(_) | Value::Float(_), Kind::Number) | (Value::Text(_), Kind::Text) => found,
             (_, Kind::Any) if !found.is_absent() => found,
             _ => self.default_text.as_deref().map_or(self.default_number, Value::Text),
         };
         let is_unset = |own: Value<'_>| matches!(own, Value::Absent | Value::Unsigned(0));
-        match self.original {
-            None => fields.set(self.field, value),
-            Some(original) if original == self.field => {
-                if !value.is_absent() && is_unset(fields.on(base).get(original)) {
-                    fields.set(self.field, value);
-                }
-            }
-            Some(original) => {
-                let own = base.get(original);
-                fields.set(self.field, if is_unset(own) && !value.is_absent() { value } else { own });
-            }
+        match self.original.filter(|&original| value.is_absent() || !is_unset(record.get(original))) {
+            None => record.set(self.field, value),
+            Some(original) if original != self.field => record.copy(original, self.field),
+            Some(_) => {}
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Runs the stages that [add fields](crate::added): extraction, lookups, then the marks of flows.
 
 use eventstream_record::schema::Phase;
+use eventstream_record::set::RecordSet;
 use eventstream_record::value::Record;
 
 use crate::added::AddedFields;
@@ -44,12 +45,24 @@ impl Adder {
         if let Some(extractor) = self.extractor.as_mut().filter(|_| phase == plan.extraction.phase) {
             extractor.run(&plan.extraction, base, (&plan.syslog.zones, self.now_ns), &mut self.fields, counts);
         }
-        self.searcher.run(&plan.lookups, phase, (base, &mut self.fields), counts);
-        if let Some(doubts) = plan.doubts.as_ref().filter(|_| phase == Phase::Filter) {
-            doubts.run((base, &mut self.fields), &mut self.sample, self.now_ns);
+        let record = &mut self.fields.extend(base);
+        self.searcher.run(&plan.lookups, phase, record, counts);
+        if let Some(doubts) = plan.doubts.as_ref().filter(|doubts| doubts.phase == phase) {
+            doubts.run(record, &mut self.sample, self.now_ns);
         }
         if let Some(marks) = plan.marks.as_ref().filter(|marks| marks.phase == phase) {
-            marks.run((base, &mut self.fields), &mut self.evidence, self.now_ns, counts);
+            marks.run(record, &mut self.evidence, self.now_ns, counts);
+        }
+    }
+
+    /// Like [`run`](Self::run), for each flow of a set.
+    pub(super) fn run_on_set(&mut self, plan: &Plan, phase: Phase, set: &mut RecordSet, counts: &mut Counts) {
+        self.searcher.run_on_set(&plan.lookups, phase, set, counts);
+        if let Some(doubts) = plan.doubts.as_ref().filter(|doubts| doubts.phase == phase) {
+            (0..set.row_count()).for_each(|row| doubts.run(&mut set.row_mut(row), &mut self.sample, self.now_ns));
+        }
+        if let Some(marks) = plan.marks.as_ref().filter(|marks| marks.phase == phase) {
+            marks.run_on_set(set, &mut self.evidence, self.now_ns, counts);
         }
     }
 }

@@ -30,7 +30,7 @@ impl Stages {
     /// Returns `None` if the input adds no fields.
     #[inline(always)]
     pub(super) fn extended(&mut self) -> Option<(Steps<'_>, &mut OriginCache)> {
-        let Self { plan, counts, tables, sampler, shed, frames, adder, origin } = self;
+        let Self { plan, counts, tables, sampler, shed, frames, adder, origin, .. } = self;
         Some((Steps { adder: adder.as_deref_mut()?, plan, counts, tables, sampler, shed: *shed, frames }, origin))
     }
 }

@@ -1,5 +1,6 @@
 //! One agent's tables for the summaries and series of an input.
 
+use eventstream_record::set::RecordSet;
 use eventstream_record::summary::{FlowBatch, HeldTables};
 use eventstream_record::value::Record;
 
@@ -23,7 +24,7 @@ impl Tables {
     pub(super) fn new(plan: &Plan) -> Self {
         let mut partials = Vec::from_iter(plan.aggregations().iter().map(Aggregation::agent_partial));
         let summaries = Vec::from_iter(held(&mut partials).map(|tables| tables.summary.clone()));
-        Self { partials, batch: (!summaries.is_empty()).then(|| Box::new(FlowBatch::new(&summaries))) }
+        Self { partials, batch: (!summaries.is_empty()).then(|| Box::new(FlowBatch::new(&summaries, &plan.schema))) }
     }
 
     /// Adds a record to the summaries. After the last flow, call [`flush`](Self::flush).
@@ -38,6 +39,22 @@ impl Tables {
         }
         if self.batch.as_mut().is_some_and(|batch| batch.push(record)) {
             self.flush();
+        }
+    }
+
+    /// Adds each flow of a set.
+    pub(super) fn add_set(&mut self, set: &RecordSet) {
+        for partial in &mut self.partials {
+            match &mut partial.0 {
+                Table::Summary(table) => (0..set.row_count()).for_each(|row| table.add(&set.row(row))),
+                Table::Held(tables) => tables.examine_set(set),
+                Table::Series(_) => {}
+            }
+        }
+        if let Some(batch) = &mut self.batch {
+            batch.drain(held(&mut self.partials));
+            batch.add_set(set, held(&mut self.partials));
+            batch.drain(held(&mut self.partials));
         }
     }
 

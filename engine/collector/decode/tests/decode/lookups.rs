@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::packets::{described, ipfix, set, shorts, v5, v9, words};
 use crate::{Input, NOW_NS, assert_fields, sender};
 
-fn lookup(key: &str, source: LookupSource, prefix: &str, fields: &[(&str, ColumnType)]) -> LookupSpec {
+pub fn lookup(key: &str, source: LookupSource, prefix: &str, fields: &[(&str, ColumnType)]) -> LookupSpec {
     let field = |&(name, column_type): &(&str, _)| LookupField {
         name: name.to_owned(),
         column: name.to_owned(),
@@ -33,7 +33,7 @@ fn publish(shared: &SharedTable, network: &str, bits: u8, number: u64) {
 }
 
 /// Returns a lookup that fills `src_as` for one network.
-fn as_lookup(network: &str, bits: u8, number: u64) -> (LookupSpec, Arc<SharedTable>) {
+pub fn as_lookup(network: &str, bits: u8, number: u64) -> (LookupSpec, Arc<SharedTable>) {
     let shared = Arc::new(SharedTable::default());
     publish(&shared, network, bits, number);
     (lookup("src_addr", LookupSource::Table(shared.clone()), "src_", &[("as", ColumnType::Number)]), shared)

@@ -7,6 +7,7 @@ mod extract;
 mod filters;
 mod flow_exporters;
 mod flow_marks;
+mod flow_sets;
 mod flow_sums;
 mod flow_times;
 mod flows;
@@ -29,6 +30,7 @@ use eventstream_decode::{
     Counts, Decoder, Exporters, Measurement, Merger, Plan, Processor, SeriesUpdate, Shed, Spec, Step, Totals,
 };
 use eventstream_record::Window;
+use eventstream_record::columns::{TypedRow, TypedSet};
 use serde_json::Value;
 
 /// 2026-03-14T09:26:53Z.
@@ -54,14 +56,22 @@ struct Input {
     now_ns: i64,
 }
 
-/// Reads a payload, which is either JSON or a typed row.
-fn parse(payload: &[u8]) -> Value {
-    serde_json::from_slice(payload).unwrap_or_else(|_| {
-        let row = eventstream_record::columns::TypedRow::parse(payload).unwrap();
-        let mut json = vec![0; row.json_bytes() + eventstream_record::writer::SLACK_BYTES];
-        assert_eq!(row.print(&mut json, &mut Default::default()), Some(row.json_bytes()));
-        serde_json::from_slice(&json[..row.json_bytes()]).unwrap()
-    })
+/// Returns the JSON of each event in a payload, which is JSON, a typed row or a typed set.
+fn printed(payload: &[u8]) -> Vec<String> {
+    let mut buffer = vec![0; 2 * payload.len() + 8192];
+    let mut print = |index| {
+        let length = match TypedSet::parse(payload) {
+            Some(set) => set.print(index, &mut buffer, &mut Default::default()),
+            None if serde_json::from_slice::<Value>(payload).is_ok() => return payload.to_vec(),
+            None => {
+                let row = TypedRow::parse(payload).unwrap();
+                row.print(&mut buffer, &mut Default::default()).filter(|length| *length == row.json_bytes())
+            }
+        };
+        buffer[..length.unwrap()].to_vec()
+    };
+    let count = TypedSet::parse(payload).map_or(1, |set| set.row_count());
+    (0..count).map(|index| String::from_utf8(print(index)).unwrap()).collect()
 }
 
 impl Input {
@@ -75,7 +85,7 @@ impl Input {
 
     fn with_exporters(spec: Spec, exporters: Exporters) -> Self {
         let plan = Plan::new(spec).unwrap();
-        let agents = (0..3).map(|_| Processor::new(&plan, &exporters).with_rows(true)).collect();
+        let agents = (0..3).map(|_| Processor::new(&plan, &exporters).with_rows(true).with_sets(true)).collect();
         let mergers = plan.aggregations().iter().map(|aggregation| aggregation.merger()).collect();
         Self {
             plan,
@@ -114,9 +124,11 @@ impl Input {
             let (bytes, step) = agent.fill(payload.as_ref(), &mut buffer);
             // As in the engine, an event that fits into an empty buffer waits for the next one.
             let oversized = if bytes == 0 { agent.take_pending() } else { None };
-            for (topic, json) in eventstream_decode::events(&buffer[..bytes]).chain(oversized) {
-                self.topics.push(String::from_utf8(topic.to_vec()).unwrap());
-                events.push(parse(json));
+            for (topic, payload) in eventstream_decode::events(&buffer[..bytes]).chain(oversized) {
+                for json in printed(payload) {
+                    self.topics.push(String::from_utf8(topic.to_vec()).unwrap());
+                    events.push(serde_json::from_str(&json).unwrap());
+                }
             }
             if step != Step::Full {
                 break;

@@ -12,7 +12,8 @@ use crate::{Input, NOW_NS, sender};
 fn samples() -> Vec<(Spec, Vec<u8>)> {
     let syslog = r#"<165>1 2026-03-14T10:26:53.5+01:00 h a 7 ID [x@1 k="\]"] ä"#;
     let samples: [(_, _, Vec<u8>); 11] = [
-        (Decoder::Flow, "src_addr", v5(0, 2)),
+        // With this field in the topic, the flows travel as a set.
+        (Decoder::Flow, "exporter", v5(0, 2)),
         (Decoder::Flow, "src_addr", v9(1, &[set(0, &shorts(&[256, 2, 8, 4, 22, 4])), set(256, &words(&[1, 2, 3, 4]))])),
         (Decoder::Flow, "src_addr", rich_ipfix()),
         (Decoder::Flow, "src_addr", sflow()),
@@ -62,7 +63,7 @@ fn truncation_and_corruption_at_every_byte_keep_the_ledger_balanced() {
 fn the_steady_state_does_not_allocate() {
     for (spec, payload) in samples() {
         let plan = Plan::new(spec).unwrap();
-        let (mut processor, mut buffer) = (Processor::new(&plan, &Exporters::default()), [0; 2048]);
+        let (mut processor, mut buffer) = (Processor::new(&plan, &Exporters::default()).with_sets(true), [0; 2048]);
         let mut partials: Vec<_> = plan.aggregations().iter().map(Aggregation::partial).collect();
         let mut run = || {
             for _ in 0..100 {

@@ -4,7 +4,8 @@
 //! `,"bytes":`. There is one column for each key and type. A value becomes a number only if printing that number gives
 //! the same text. An object that is nested, invalid, or beyond a limit is not split, and the caller stores it whole.
 //!
-//! The objects come from JSON text, from a decoder's [typed rows](TypedRow), or from the columns of smaller blocks.
+//! The objects come from JSON text, from a decoder's [typed rows](TypedRow) and [sets](TypedSet), or from the columns
+//! of smaller blocks.
 //!
 //! ```text
 //!   body                                          layout
@@ -70,7 +71,7 @@ pub use self::encoding::{Cursor, PartSource, head_bytes, put_number};
 pub use self::packer::Packing;
 pub(crate) use self::parse::{TimeParser, typed_text};
 pub use self::reader::ColumnReader;
-pub use self::typed::{Key, RowBuilder, RowPrefix, TypedRow};
+pub use self::typed::{Key, RowBuilder, RowPrefix, SetBuilder, TypedRow, TypedSet};
 pub use self::writer::ColumnWriter;
 
 /// Maximum number of rows, whether they are split or not.

@@ -3,6 +3,7 @@
 mod blocks;
 mod column;
 mod rows;
+mod sets;
 mod values;
 
 use std::io;
@@ -10,6 +11,7 @@ use std::io;
 use self::blocks::Mapping;
 use self::column::{Column, Slots};
 use self::rows::Routes;
+use self::sets::RowShape;
 use super::encoding::put_number;
 use super::packer::{Packer, Packing};
 use super::splitter::Splitter;
@@ -43,6 +45,7 @@ pub struct ColumnWriter {
     /// Keeps its shapes from one block to the next, so that their layout is usually compressed and parsed only once.
     splitter: Splitter,
     routes: Routes,
+    row_shape: RowShape,
     mapping: Mapping,
     packer: Packer,
     /// The packed layout, and the number of shapes in it.
@@ -61,6 +64,7 @@ impl ColumnWriter {
         Ok(Self {
             splitter: Splitter::default(),
             routes: Routes::default(),
+            row_shape: RowShape::default(),
             mapping: Mapping::default(),
             packer: Packer::new()?,
             layout: (Vec::new(), 0),

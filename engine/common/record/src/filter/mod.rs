@@ -23,6 +23,7 @@ use crate::canonical::{with_sorted_tags, with_utf8};
 use crate::error::SpecError;
 use crate::json::Scanner;
 use crate::schema::{Kind, Schema};
+use crate::set::{RecordSet, RowMask, rows_where};
 use crate::time;
 use crate::value::{Address, FieldId, Flag, Record, Value, parse_mac};
 
@@ -169,6 +170,17 @@ impl Filter {
             Self::Quoted(field, quoted) => quoted.holds(record, *field),
             Self::Fields(comparison) => comparison
                 .holds(comparison.fields.map(|field| record.get(field)), |field, flag| record.flag(field, flag)),
+        }
+    }
+
+    /// Returns those of `rows` that match.
+    pub(crate) fn select_rows(&self, set: &RecordSet, rows: RowMask) -> RowMask {
+        match self {
+            Self::All(filters) => filters.iter().fold(rows, |rows, filter| filter.select_rows(set, rows)),
+            Self::Any(filters) => filters.iter().fold(0, |found, one| found | one.select_rows(set, rows & !found)),
+            Self::Not(filter) => rows & !filter.select_rows(set, rows),
+            Self::Test(field, Test::Present) => rows & set.rows_with(*field),
+            _ => rows_where(rows, |row| self.matches(&set.row(row))),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Collects the flows of a datagram for all summaries with `spread`, so that they share the work on each flow: equal
-//! filters, reading its fields, and placing it in time. Each summary then adds the whole batch.
+//! Adds sets of flows to all summaries with `spread`, which share equal filters and the placing of each flow in time.
+//! Single flows and reverse directions are collected in a set first.
 //!
 //! - **Threads**: each ingest agent has one per input. It never allocates.
 //! - **Invariant**: it is empty whenever tables are exchanged or the arrival time changes.
@@ -7,170 +7,181 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::cells::{Cells, FLOWS_MAX, Projection};
-use super::spread::{SentTimes, Spread};
-use super::{HeldTables, Summary, key};
-use crate::filter::{Filter, Test};
-use crate::value::Record;
+use super::projection::{Keys, Projection};
+use super::spread::{Periods, Spread};
+use super::{HeldTables, Summary};
+use crate::filter::Filter;
+use crate::schema::Schema;
+use crate::set::{ROWS_MAX, RecordSet, RowMask, first_rows, rows_in};
+use crate::value::{FieldId, Record};
 
 /// 2^64 divided by the golden ratio. Its multiples cover a range evenly, however many there are.
 const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A set of summaries, with one bit for each.
-type Selection = u32;
-
 pub struct FlowBatch {
-    /// One summary for each different filter, and all that share it.
-    filters: Vec<(Arc<Summary>, Selection)>,
-    /// The same for `both_directions`.
-    reversing: Option<(Arc<Summary>, Selection)>,
-    /// The columns of each summary, and all summaries with the same `spread`.
-    projections: Vec<(Projection, Selection)>,
-    cells: Cells,
-    /// A reverse direction is a flow of its own.
-    flows: Vec<BatchedFlow>,
-    /// The keys for the summary that is being added.
-    keys: Vec<u64>,
-    /// The last stall, including the time to catch up.
-    pub stall: Range<i64>,
-    /// The position in `stall` of the last flow without times, as a fraction of 2^64.
-    stall_position: u64,
+    /// A summary with `both_directions`.
+    reversing: Option<Arc<Summary>>,
+    collected: Collected,
+    adder: SetAdder,
 }
 
+/// Copies of the fields that the summaries use.
+struct Collected {
+    set: RecordSet,
+    fields: Vec<FieldId>,
+    measured: Vec<FieldId>,
+    /// The rows that are the reverse direction of a flow.
+    reversed: RowMask,
+}
+
+struct SetAdder {
+    /// Each summary, and the index of the first one with the same filter.
+    summaries: Vec<(Arc<Summary>, usize)>,
+    /// The flows that pass each summary's filter.
+    selections: Vec<RowMask>,
+    periods: Periods,
+    keys: Keys,
+    stall: Stall,
+}
+
+/// The last stall, including the time to catch up.
 #[derive(Default)]
-struct BatchedFlow {
-    /// The summaries in which it counts.
-    selection: Selection,
-    times: SentTimes,
-    /// The time in which it counts.
+struct Stall {
     period: Range<i64>,
-    /// Its position in the batch's keys, and the hash of that key.
-    key: Range<usize>,
-    hash: u64,
+    /// The position of the last flow without times, as a fraction of 2^64.
+    position: u64,
 }
 
 impl FlowBatch {
     /// Prepares for the tables of these summaries, in this order.
-    pub fn new(summaries: &[Arc<Summary>]) -> Self {
-        let select = |test: &dyn Fn(&Summary) -> bool| -> Selection {
-            summaries.iter().enumerate().map(|(index, other)| Selection::from(test(other)) << index).sum()
-        };
-        let length_ns = |summary: &Summary| summary.spread.as_ref().map(|spread| spread.length_ns);
-        let (mut cells, mut filters, mut projections) = (Cells::default(), Vec::new(), Vec::new());
-        for (summary, index) in summaries.iter().zip(0..) {
-            let sharing = select(&|other| other.filter_text == summary.filter_text);
-            filters.extend((sharing.trailing_zeros() == index).then(|| (summary.clone(), sharing)));
-            projections.push((cells.project(summary), select(&|other| length_ns(other) == length_ns(summary))));
+    pub fn new(summaries: &[Arc<Summary>], schema: &Schema) -> Self {
+        let mut fields = Vec::new();
+        let mut measured = Vec::new();
+        for summary in summaries {
+            fields.extend(summary.by.iter().chain(&summary.distinct));
+            fields.extend(summary.filter.iter().flat_map(Filter::fields));
+            fields.extend(summary.spread.iter().flat_map(Spread::fields));
+            measured.extend(summary.sums.iter().chain(summary.extremes.iter().map(|(field, _)| field)));
         }
-        let reversing = summaries.iter().rfind(|summary| summary.reversal.is_some());
+        for list in [&mut fields, &mut measured] {
+            list.sort_unstable();
+            list.dedup();
+        }
+        let set = RecordSet::new(schema.fields.len(), &measured, schema.warnings.clone());
+        let first_alike = |own: &Summary| summaries.iter().take_while(|it| it.filter_text != own.filter_text).count();
         Self {
-            filters,
-            reversing: reversing.map(|summary| (summary.clone(), select(&|other| other.reversal.is_some()))),
-            projections,
-            cells,
-            flows: Vec::with_capacity(FLOWS_MAX),
-            keys: vec![0; FLOWS_MAX * summaries.iter().map(|summary| summary.key_words).max().unwrap_or(0)],
-            stall: 0..0,
-            stall_position: 0,
+            reversing: summaries.iter().rfind(|summary| summary.reversal.is_some()).cloned(),
+            collected: Collected { set, fields, measured, reversed: 0 },
+            adder: SetAdder {
+                summaries: summaries.iter().map(|summary| (summary.clone(), first_alike(summary))).collect(),
+                selections: vec![0; summaries.len()],
+                periods: Periods::default(),
+                keys: Keys::new(summaries.iter().map(|summary| summary.key_words).max().unwrap_or(0)),
+                stall: Stall::default(),
+            },
         }
     }
 
-    /// Adds a flow. Returns whether the batch is full, and must be [drained](Self::drain).
+    /// Declares that the flows that are added during `period` may have arrived at any time in it.
+    pub fn set_stall(&mut self, period: Range<i64>) {
+        self.adder.stall.period = period;
+    }
+
+    /// Collects a flow. Returns whether the batch is full, and must be [drained](Self::drain).
     #[inline]
     #[must_use]
     pub fn push(&mut self, flow: &impl Record) -> bool {
-        let Self { filters, reversing, cells, flows, .. } = self;
-        read(filters, Selection::MAX, flow, cells, flows);
-        if let Some((summary, candidates)) = reversing
-            && let Some(reversed) = summary.reversal.as_ref().and_then(|reversal| reversal.of(flow))
-        {
-            read(filters, *candidates, &reversed, cells, flows);
+        self.collected.push(flow);
+        if let Some(reversed) = self.reversing.as_ref().and_then(|summary| summary.reversal.as_ref()?.of(flow)) {
+            self.collected.reversed |= self.collected.push(&reversed);
         }
-        flows.len() + 2 > FLOWS_MAX
+        self.collected.set.row_count() + 2 > ROWS_MAX
     }
 
-    /// Moves the flows to the tables.
+    /// Adds the flows of `set` to the tables, and collects their reverse directions. [Drain](Self::drain) the batch
+    /// before and after.
+    pub fn add_set<'a>(&mut self, set: &RecordSet, all: impl Iterator<Item = &'a mut HeldTables>) {
+        self.adder.add(set, 0, all);
+        let Some(reversal) = self.reversing.as_ref().and_then(|summary| summary.reversal.as_ref()) else { return };
+        for row in rows_in(reversal.candidates_in(set)) {
+            if let Some(reversed) = reversal.of(&set.row(row)) {
+                self.collected.reversed |= self.collected.push(&reversed);
+            }
+        }
+    }
+
+    /// Moves the collected flows to the tables.
+    #[inline]
     pub fn drain<'a>(&mut self, all: impl Iterator<Item = &'a mut HeldTables>) {
-        let mut placed = None;
-        for (index, tables) in all.enumerate() {
-            let Some(spread) = &tables.summary.spread else { continue };
-            let limits = (spread.length_ns, tables.now_ns, tables.closed_ns);
-            if placed.replace(limits) != Some(limits) {
-                self.place(self.projections[index].1, spread, tables.now_ns, tables.closed_ns);
-            }
-            self.add_to(tables, index);
-        }
-        self.flows.clear();
-    }
-
-    /// Sets the periods of the flows that count in the `wanted` summaries. Others must not cause a warning.
-    fn place(&mut self, wanted: Selection, spread: &Spread, now_ns: i64, closed_ns: i64) {
-        for flow in self.flows.iter_mut().filter(|flow| flow.selection & wanted != 0) {
-            if !(self.stall.contains(&now_ns) && flow.times.are_missing(now_ns)) {
-                flow.period = spread.place(flow.times, now_ns, closed_ns);
-                continue;
-            }
-            // Each flow goes to one window, because dividing it would slow down an agent that is already behind.
-            let start_ns = self.stall.start.max(closed_ns).min(now_ns);
-            self.stall_position = self.stall_position.wrapping_add(GOLDEN_STEP);
-            let offset_ns = (u128::from(self.stall.end.abs_diff(start_ns)) * u128::from(self.stall_position)) >> 64;
-            let time_ns = start_ns.saturating_add_unsigned(offset_ns as u64).max(closed_ns).min(i64::MAX - 1);
-            flow.period = time_ns..time_ns + 1;
-        }
-    }
-
-    fn add_to(&mut self, tables: &mut HeldTables, summary: usize) {
-        let (projection, seed, mut used) = (&self.projections[summary].0, tables.summary.seed, 0);
-        let counts = |flow: &BatchedFlow| flow.selection >> summary & 1 == 1;
-        for (index, flow) in self.flows.iter_mut().enumerate().filter(|(_, flow)| counts(flow)) {
-            let key = &mut self.keys[used..];
-            let length = self.cells.flow(projection, index).write_key(key);
-            (flow.key, flow.hash) = (used..used + length, key::hash(&key[..length], seed));
-            used += length;
-        }
-        tables.prefetch(self.flows.iter().filter(|flow| counts(flow)).map(|flow| flow.hash));
-        for (index, flow) in self.flows.iter().enumerate().filter(|(_, flow)| counts(flow)) {
-            tables.add((flow.hash, &self.keys[flow.key.clone()]), self.cells.flow(projection, index), &flow.period);
+        let Collected { set, reversed, .. } = &mut self.collected;
+        if set.row_count() > 0 {
+            self.adder.add(set, std::mem::take(reversed), all);
+            set.reset(0);
         }
     }
 }
 
-/// Appends one direction of a flow, unless the filters of all `candidates` reject it.
-#[inline(never)]
-fn read(
-    filters: &[(Arc<Summary>, Selection)],
-    candidates: Selection,
-    flow: &impl Record,
-    cells: &mut Cells,
-    flows: &mut Vec<BatchedFlow>,
-) {
-    let mut selection = 0;
-    for (summary, sharing) in filters {
-        if sharing & candidates != 0 && matches(&summary.filter, flow) {
-            selection |= sharing & candidates;
+impl Collected {
+    /// Appends one direction of a flow, and returns its row.
+    #[inline(never)]
+    fn push(&mut self, flow: &impl Record) -> RowMask {
+        let row = self.set.push_row();
+        for &field in &self.fields {
+            let value = flow.get(field);
+            if !value.is_absent() {
+                self.set.set(field, row, value);
+            }
         }
-    }
-    if let Some(spread) = filters[0].0.spread.as_ref().filter(|_| selection != 0) {
-        cells.read(flows.len(), flow);
-        flows.push(BatchedFlow { selection, times: spread.times.read(flow), ..BatchedFlow::default() });
+        for &field in &self.measured {
+            let value = flow.measure(field);
+            if !value.is_absent() {
+                self.set.set(self.set.measure_column(field), row, value);
+            }
+        }
+        1 << row
     }
 }
 
-/// Evaluates a filter. Nearly every sum of flows has terms such as `not uncounted`, so those avoid the recursion.
-#[inline(always)]
-fn matches(filter: &Option<Filter>, flow: &impl Record) -> bool {
-    let terms = if let Some(Filter::All(terms)) = filter { terms } else { filter.as_slice() };
-    for term in terms {
-        let holds = if let Filter::Not(negated) = term
-            && let Filter::Test(field, Test::Present) = **negated
-        {
-            flow.get(field).is_absent()
-        } else {
-            term.matches(flow)
-        };
-        if !holds {
-            return false;
+impl SetAdder {
+    #[inline(never)]
+    fn add<'a>(&mut self, set: &RecordSet, reversed: RowMask, all: impl Iterator<Item = &'a mut HeldTables>) {
+        let Self { summaries, selections, periods, keys, stall } = self;
+        let every_row = first_rows(set.row_count());
+        let mut placed_within = None;
+        for (index, ((summary, first_alike), tables)) in summaries.iter().zip(all).enumerate() {
+            selections[index] = match *first_alike == index {
+                true => summary.filter.as_ref().map_or(every_row, |filter| filter.select_rows(set, every_row)),
+                false => selections[*first_alike],
+            };
+            let rows = selections[index] & if summary.reversal.is_some() { every_row } else { !reversed };
+            let Some(spread) = summary.spread.as_ref().filter(|_| rows != 0) else { continue };
+            let HeldTables { now_ns, closed_ns, .. } = *tables;
+            let limits = (spread.length_ns, now_ns, closed_ns);
+            if placed_within.replace(limits) != Some(limits) {
+                periods.clear();
+            }
+            let times_of = spread.times.reader(set);
+            let is_stalled = stall.period.contains(&now_ns);
+            // Flows that count in no summary are not placed, because they must not cause a warning.
+            periods.extend(rows, |row| match times_of(row) {
+                times if is_stalled && times.are_missing(now_ns) => stall.place(now_ns, closed_ns),
+                times => spread.place(times, now_ns, closed_ns),
+            });
+            keys.encode(summary, set, rows);
+            tables.add(rows, keys, &Projection::new(summary, set, rows), periods);
         }
     }
-    true
+}
+
+impl Stall {
+    /// Returns the time for a flow that has none. It is in one window, because dividing the flow would slow down an agent
+    /// that is already behind.
+    #[cold]
+    fn place(&mut self, now_ns: i64, closed_ns: i64) -> Range<i64> {
+        let start_ns = self.period.start.max(closed_ns).min(now_ns);
+        self.position = self.position.wrapping_add(GOLDEN_STEP);
+        let offset_ns = (u128::from(self.period.end.abs_diff(start_ns)) * u128::from(self.position)) >> 64;
+        let time_ns = start_ns.saturating_add_unsigned(offset_ns as u64).max(closed_ns).min(i64::MAX - 1);
+        time_ns..time_ns + 1
+    }
 }

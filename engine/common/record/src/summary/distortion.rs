@@ -9,6 +9,7 @@ use super::{REVERSE_COUNTERS, Summary, has_traffic};
 use crate::amount::COUNTERS;
 use crate::columns::{Cells, ColumnReader, Kind};
 use crate::schema::{Schema, Warnings};
+use crate::set::RecordSet;
 use crate::spec::SummarySpec;
 use crate::value::{FieldId, Flag, Record, Value};
 use crate::vocabulary::{ADDRESS_MARKS, is_flow_mark};
@@ -115,6 +116,14 @@ impl Sample {
         match self.skip_count.checked_sub(1) {
             Some(count) => self.skip_count = count,
             None => self.examine(summary, record),
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn offer_set(&mut self, summary: &Summary, set: &RecordSet) {
+        match self.skip_count.checked_sub(set.row_count() as u32) {
+            Some(count) => self.skip_count = count,
+            None => (0..set.row_count()).for_each(|row| self.offer(summary, &set.row(row))),
         }
     }
 

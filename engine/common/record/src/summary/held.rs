@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::cells::ProjectedFlow;
 use super::distortion::Sample;
 use super::late::{LateTable, PastWindows};
-use super::spread::Spread;
+use super::projection::{Keys, ProjectedFlow, Projection};
+use super::spread::{Periods, Spread};
 use super::{Summary, SummaryMerger, SummaryTable};
 use crate::rows::{Report, Window};
+use crate::set::{RecordSet, RowMask, rows_in};
 use crate::value::Record;
 
 pub struct HeldTables {
@@ -66,20 +67,25 @@ impl HeldTables {
         self.sample.offer(&self.summary, flow);
     }
 
+    /// Like [`examine`](Self::examine), for each flow of a set.
     #[inline]
-    pub(super) fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
-        self.open.last().into_iter().for_each(|(_, table)| table.prefetch(hashes.clone()));
+    pub fn examine_set(&mut self, set: &RecordSet) {
+        self.sample.offer_set(&self.summary, set);
     }
 
-    /// Adds a flow that counts during `period`. Its `key` comes with its hash.
-    #[inline(always)]
-    pub(super) fn add(&mut self, key: (u64, &[u64]), flow: ProjectedFlow<'_>, period: &Range<i64>) {
-        match self.open.last_mut() {
-            Some((newest, table)) if newest.start_ns <= period.start && period.end <= newest.end_ns => {
-                table.add_flow(key, flow)
+    /// Adds one or more flows. Most are within one of the two newest windows, and need no division.
+    pub(super) fn add(&mut self, mut rows: RowMask, keys: &Keys, projection: &Projection<'_>, periods: &Periods) {
+        let oldest_ns = self.summary.spread.as_ref().map_or(0, |spread| self.now_ns.saturating_sub(spread.length_ns));
+        for (window, table) in self.open.iter_mut().rev().take(2).filter(|(window, _)| window.end_ns > oldest_ns) {
+            table.prefetch(&keys.hashes[..=rows.ilog2() as usize]);
+            let whole = periods.within(window, rows);
+            table.add_flows(whole, keys, projection);
+            rows &= !whole;
+            if rows == 0 {
+                return;
             }
-            _ => self.divide(key, flow, period.clone()),
         }
+        rows_in(rows).for_each(|row| self.divide(keys.get(row), projection.flow(row), periods.each[row].clone()));
     }
 
     #[inline(never)]
@@ -105,7 +111,7 @@ impl HeldTables {
                     widen(&mut open[index].0, window);
                 }
             }
-            open[index].1.add_share(key, flow, share);
+            open[index].1.add_flow(key, flow, Some(share));
         }
     }
 

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::cells::ProjectedFlow;
+use super::projection::ProjectedFlow;
 use super::spread::Share;
 use super::{Summary, SummaryMerger, SummaryTable, key};
 use crate::rows::{Report, Window};
@@ -61,12 +61,11 @@ impl LateTable {
         let dated = &mut self.key[..=key.len()];
         dated[0] = window.start_ns as u64;
         dated[1..].copy_from_slice(key);
-        self.table.add_share((key::hash(dated, self.table.summary.seed), dated), flow, share);
+        self.table.add_flow((key::hash(dated, self.table.summary.seed), dated), flow, Some(share));
     }
 
     /// Empties the table, and returns its rows by the start of their window.
     pub(super) fn take(&mut self) -> BTreeMap<i64, SummaryMerger> {
-        self.table.apply_queue();
         let summary = &self.table.summary;
         let mut windows = BTreeMap::new();
         for (key, words, sketches) in self.table.rows().skip(1) {

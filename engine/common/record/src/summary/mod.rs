@@ -6,7 +6,6 @@
 mod aggregator;
 mod alerts;
 mod batch;
-mod cells;
 mod distinct;
 mod distortion;
 mod groups;
@@ -16,6 +15,7 @@ mod late;
 mod listed;
 mod merge;
 mod prefix;
+mod projection;
 mod rank;
 mod reverse;
 mod spread;

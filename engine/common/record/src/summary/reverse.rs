@@ -3,6 +3,7 @@
 use crate::amount::COUNTERS;
 use crate::error::SpecError;
 use crate::schema::Schema;
+use crate::set::{RecordSet, RowMask};
 use crate::value::{FieldId, Record, Value};
 
 /// The prefixes of fields that trade places.
@@ -84,6 +85,12 @@ impl Reversal {
             }
         }
         (Self { fields, counters: REVERSE_COUNTERS.map(find), direction }, one_sided)
+    }
+
+    /// Returns the flows that have counters for the reverse direction.
+    #[inline]
+    pub(super) fn candidates_in(&self, set: &RecordSet) -> RowMask {
+        self.counters.into_iter().flatten().fold(0, |rows, field| rows | set.rows_with(set.measure_column(field)))
     }
 
     /// Returns the reverse direction, if it had traffic.

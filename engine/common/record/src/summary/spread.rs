@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::error::SpecError;
 use crate::rows::Window;
 use crate::schema::{Schema, Warnings};
+use crate::set::{ROWS_MAX, RecordSet, RowMask, Type, rows_in, rows_where};
 use crate::time::{DAY_SECONDS, SECOND_NS};
 use crate::value::{FieldId, Flag, Record};
 
@@ -51,6 +52,21 @@ impl FlowTimes {
         let time = |field| record.get(field).as_time();
         SentTimes { start_ns: self.delta_start.and_then(time).or_else(|| time(self.start)), end_ns: time(self.end) }
     }
+
+    /// Returns a function that [reads](Self::read) a row of `set`.
+    #[inline(always)]
+    pub(super) fn reader(&self, set: &RecordSet) -> impl Fn(usize) -> SentTimes {
+        let columns = set.words_of(self.start, Type::Time).zip(set.words_of(self.end, Type::Time));
+        let continued = self.delta_start.map_or(0, |field| set.rows_with(field));
+        #[inline(always)]
+        move |row| match columns.filter(|_| continued >> row & 1 == 0) {
+            Some((starts, ends)) => SentTimes { start_ns: Some(starts[row] as i64), end_ns: Some(ends[row] as i64) },
+            None => {
+                std::hint::cold_path();
+                self.read(&set.row(row))
+            }
+        }
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -70,6 +86,45 @@ impl SentTimes {
     /// Returns whether there is no time other than the millisecond of the arrival, which sFlow samples are given.
     pub(super) fn are_missing(self, now_ns: i64) -> bool {
         [self.start_ns, self.end_ns].into_iter().flatten().all(|time_ns| time_ns == now_ns - now_ns % 1_000_000)
+    }
+}
+
+/// The times in which the flows of a set count.
+#[derive(Default)]
+pub(super) struct Periods {
+    pub(super) each: [Range<i64>; ROWS_MAX],
+    /// The flows that have their period, with their earliest start and latest end.
+    known: RowMask,
+    start_ns: i64,
+    end_ns: i64,
+}
+
+impl Periods {
+    #[inline(always)]
+    pub(super) fn clear(&mut self) {
+        self.known = 0;
+        self.start_ns = i64::MAX;
+        self.end_ns = i64::MIN;
+    }
+
+    /// Sets the periods of those of `rows` that have none.
+    #[inline(always)]
+    pub(super) fn extend(&mut self, rows: RowMask, mut period_of: impl FnMut(usize) -> Range<i64>) {
+        let mut bounds = (self.start_ns, self.end_ns);
+        for row in rows_in(rows & !self.known) {
+            let period = period_of(row);
+            bounds = (bounds.0.min(period.start), bounds.1.max(period.end));
+            self.each[row] = period;
+        }
+        (self.start_ns, self.end_ns) = bounds;
+        self.known |= rows;
+    }
+
+    /// Returns those of `rows` that count only in `window`.
+    #[inline(always)]
+    pub(super) fn within(&self, window: &Window, rows: RowMask) -> RowMask {
+        let contains = |period: &Range<i64>| (window.start_ns <= period.start) & (period.end <= window.end_ns);
+        if contains(&(self.start_ns..self.end_ns)) { rows } else { rows_where(rows, |row| contains(&self.each[row])) }
     }
 }
 
@@ -142,6 +197,10 @@ impl Spread {
         // The agent's clock can be slightly behind that of the thread that closes windows.
         let now_ns = now_ns.max(closed_ns).min(i64::MAX - 1);
         let Range { start: start_ns, end: end_ns } = times.range(now_ns);
+        let oldest_ns = now_ns.saturating_sub(self.length_ns).max(closed_ns);
+        if oldest_ns <= start_ns && end_ns <= now_ns {
+            return start_ns..end_ns.max(start_ns + 1);
+        }
         if start_ns.abs_diff(now_ns) > self.length_ns as u64 {
             if self.trusts_clocks
                 && let Some(period) = self.place_late(start_ns..end_ns, now_ns)
@@ -150,7 +209,6 @@ impl Spread {
             }
             self.warnings.set(self.times.start, Flag::BeyondSpread);
         }
-        let oldest_ns = now_ns.saturating_sub(self.length_ns).max(closed_ns);
         let duration_ns = end_ns.saturating_sub(start_ns).min(now_ns - oldest_ns);
         let latest_ns = now_ns - duration_ns;
         let start_ns = if end_ns < oldest_ns { latest_ns } else { start_ns.clamp(oldest_ns, latest_ns) };

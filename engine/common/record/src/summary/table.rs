@@ -13,12 +13,12 @@
 //! A record adds at most its weight to the rows' excess over the threshold, and a rise by `d` takes `d` from at least
 //! half of the rows. The bound is linear in the weight, so it also holds for merged tables.
 
+mod flows;
+
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::cells::ProjectedFlow;
 use super::distortion::Sample;
-use super::spread::Share;
 use super::{Summary, add, distinct, improve, key};
 use crate::prefetch::{PREFETCH_DISTANCE, prefetch};
 use crate::time;
@@ -36,8 +36,6 @@ const OTHER: usize = 0;
 /// ceiling. The hashes for its distinct counts follow.
 const BUCKET: usize = NEXT;
 const QUEUE_RECORDS: usize = 64;
-/// Number of keys up to which the rows and buckets in use fit into a second-level cache.
-const CACHED_KEYS_MAX: usize = 512;
 
 pub struct SummaryTable {
     pub summary: Arc<Summary>,
@@ -235,37 +233,6 @@ impl SummaryTable {
         if summary.reversal.as_ref().and_then(|reversal| reversal.of(record)).is_some_and(encode) {
             self.enqueue();
         }
-    }
-
-    /// Fetches the memory for the keys with these hashes, unless the table is small enough to be in the cache.
-    #[inline]
-    pub(super) fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
-        if self.key_count > CACHED_KEYS_MAX {
-            hashes.clone().for_each(|hash| prefetch(&self.buckets[hash as usize & (self.buckets.len() - 1)]));
-            hashes.for_each(|hash| self.prefetch_row(&[hash, 1]));
-        }
-    }
-
-    /// Adds a whole flow. It needs no queue, because its batch has been [prefetched](Self::prefetch).
-    #[inline(always)]
-    pub(super) fn add_flow(&mut self, (hash, key): (u64, &[u64]), flow: ProjectedFlow<'_>) {
-        let bucket = hash as usize & (self.buckets.len() - 1);
-        flow.add_to(self.enter(bucket, key, flow.weight(), flow.hashes()).1);
-    }
-
-    /// Adds a share of the sums of a flow. The flow itself counts with its last share.
-    pub(super) fn add_share(&mut self, (hash, key): (u64, &[u64]), flow: ProjectedFlow<'_>, share: Share) {
-        let queued = &mut self.queue[self.queued_count * self.record_words..][..self.record_words];
-        queued[..self.key_offset].fill(0);
-        (queued[BUCKET], queued[KEY_LENGTH]) = (hash, key.len() as u64);
-        flow.add_to(&mut queued[HEAD_WORDS..self.key_offset]);
-        queued[self.key_offset..][..key.len()].copy_from_slice(key);
-        queued[self.row_words..].iter_mut().zip(flow.hashes()).for_each(|(word, hash)| *word = hash);
-        let (head, measures) = queued.split_at_mut(HEAD_WORDS + 1);
-        let (sums, count) = (&mut measures.as_chunks_mut().0[..self.summary.sums.len()], share.is_last().into());
-        sums.iter_mut().for_each(|sum| *sum = share.of(*sum));
-        (head[CEILING], head[HEAD_WORDS]) = (weight(sums, count).to_bits(), count);
-        self.enqueue();
     }
 
     /// Extends the queue by the record that has been written after its end.

@@ -48,6 +48,12 @@ impl<T> Depth<T> {
         self.0.iter().map(spsc::Depth::len).sum()
     }
 
+    /// See [`spsc::Depth::item_count`].
+    #[doc(hidden)]
+    pub fn item_count(&self) -> u64 {
+        self.0.iter().map(spsc::Depth::item_count).sum()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -65,6 +71,13 @@ impl<T: Send> Producer<T> {
     #[inline]
     pub fn claim(&mut self, count: usize) -> Option<Claim<'_, T>> {
         (self.0.room(count) == count).then(|| Claim { ring: &mut self.0, left: count })
+    }
+
+    /// See [`spsc::Producer::add_extra`].
+    #[doc(hidden)]
+    #[inline]
+    pub fn add_extra(&self, count: u64) {
+        self.0.add_extra(count);
     }
 
     /// [Rewinds](spsc::Producer::rewind) this producer's ring.

@@ -14,6 +14,8 @@
 //! taking them anyway. On the producer side it slows down both ends. `CLDEMOTE` halves the read time but doubles the
 //! write time.
 
+mod extra;
+
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
@@ -29,6 +31,8 @@ struct Ring<T> {
     producer: CachePadded<Published>,
     /// Position of the next value to consume. Only the consumer writes it.
     consumer: CachePadded<AtomicU64>,
+    /// See [`extra`]. It orders no other access, so the model checkers need not know it.
+    extra: CachePadded<std::sync::atomic::AtomicU64>,
 }
 
 /// Shared state that only the producer writes.
@@ -76,6 +80,7 @@ pub fn ring<T: Send>(capacity: usize) -> (Producer<T>, Consumer<T>) {
         cells: Cells::new(capacity, |_| UnsafeCell::new(MaybeUninit::uninit())),
         producer: CachePadded::new(Published { next: AtomicU64::new(0), origin: AtomicU64::new(0) }),
         consumer: CachePadded::new(AtomicU64::new(0)),
+        extra: CachePadded::default(),
     });
     let producer = Producer {
         ring: ring.clone(),

@@ -58,7 +58,8 @@ impl AgentDecoders {
         hub.wake_thread();
         let mut processor = Processor::new(&input.plan, &input.state.exporters)
             .with_priority(input.priority as u8)
-            .with_rows(hub.keeps_rows.load(Ordering::Relaxed));
+            .with_rows(hub.keeps_rows.load(Ordering::Relaxed))
+            .with_sets(hub.keeps_sets.load(Ordering::Relaxed));
         let now_ns = exchange.created_ns;
         if let Some(since_ns) = hub.queued_since_ns(input, now_ns) {
             processor.set_stall(since_ns..now_ns + catch_up_ns(now_ns.abs_diff(since_ns)) as i64);

@@ -87,6 +87,8 @@ pub struct DecodingHub {
     pub has_unsaved_templates: AtomicBool,
     /// Whether records stay typed instead of being printed at ingest. It is set before the first message.
     pub keeps_rows: AtomicBool,
+    /// Whether the flows of a set may share one frame.
+    pub keeps_sets: AtomicBool,
 }
 
 /// The counters and templates of a decoding input, which are preserved across reloads.
@@ -158,6 +160,7 @@ impl DecodingHub {
             queued_since_ns: OnceLock::new(),
             started_ns: OnceLock::new(),
             keeps_rows: AtomicBool::new(false),
+            keeps_sets: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             keeps_held_data: AtomicBool::new(false),
             has_unsaved_templates: AtomicBool::new(false),
@@ -335,6 +338,12 @@ impl InputDecoder {
     pub fn only_aggregates(&self) -> bool {
         let spec = self.plan.spec();
         spec.keep == Keep::None || spec.decoder == Decoder::Statsd
+    }
+
+    /// Returns the length of the shortest window of its summaries and series.
+    #[doc(hidden)]
+    pub fn shortest_window(&self) -> Option<std::time::Duration> {
+        self.plan.aggregations().iter().map(|aggregation| aggregation.every).min()
     }
 
     /// Records that records were shed or dropped before they reached the summaries, which makes the open windows

@@ -33,18 +33,18 @@ impl Default for RecentSenders {
 }
 
 impl RecentSenders {
-    /// Counts one datagram or event. If that evicts another sender, it is passed to `publish`.
+    /// Counts datagrams or events. If that evicts another sender, it is passed to `publish`.
     #[inline(always)]
-    pub fn count(&mut self, input: usize, address: u128, now: Nanos, publish: impl FnOnce(SenderRun)) {
+    pub fn count(&mut self, input: usize, address: u128, count: u32, now: Nanos, publish: impl FnOnce(SenderRun)) {
         // Fibonacci hashing spreads consecutive addresses evenly.
         let (host, input) = (((address >> 96) as u32).swap_bytes(), input as u32);
         let index = host.wrapping_add(input << 12).wrapping_mul(0x9e37_79b9) >> (32 - INDEX_BITS);
         let run = &mut self.runs[index as usize];
         if run.address == address && run.input == input && run.count > 0 {
-            (run.count, run.last_ns) = (run.count + 1, now);
+            (run.count, run.last_ns) = (run.count + count, now);
         } else {
             std::hint::cold_path();
-            let evicted = std::mem::replace(run, SenderRun { address, last_ns: now, count: 1, input });
+            let evicted = std::mem::replace(run, SenderRun { address, last_ns: now, count, input });
             self.due_ns.get_or_insert(now + FLUSH_INTERVAL_NS);
             if evicted.count > 0 {
                 publish(evicted);

@@ -177,7 +177,7 @@ fn private_counts_are_passed_on_exactly_once() {
     let (mut recent, mut counts) = (RecentSenders::default(), [0; 2]);
     for number in 0..9000 {
         let sender = u128::from_le_bytes(address(number / 2 % 1500));
-        recent.count(number as usize % 2, sender, 0, |run| counts[run.input as usize] += run.count);
+        recent.count(number as usize % 2, sender, 1, 0, |run| counts[run.input as usize] += run.count);
     }
     recent.flush(1, |_| panic!("the flush is not due"));
     recent.flush(u64::MAX, |run| counts[run.input as usize] += run.count);

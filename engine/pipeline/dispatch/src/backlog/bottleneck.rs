@@ -163,9 +163,9 @@ impl Bottleneck {
         self.division_bytes = (free_bytes / 16).max(1);
     }
 
-    pub fn count_shed(&mut self, sender: SenderSlot, now: Nanos) {
+    pub fn count_shed(&mut self, sender: SenderSlot, count: u64, now: Nanos) {
         self.watch(now);
-        self.shares.count_shed(sender, 1);
+        self.shares.count_shed(sender, count);
         self.trend.has_shed = true;
     }
 
@@ -228,7 +228,7 @@ mod tests {
                     match shard.admit(origin, EVENT_BYTES, 1 << 30) {
                         (_, true) => shard.levels[priority as usize] += EVENT_BYTES,
                         (sender, false) => {
-                            shard.count_shed(sender, ms * 1_000_000);
+                            shard.count_shed(sender, 1, ms * 1_000_000);
                             shed[index] += 1;
                         }
                     }

@@ -193,9 +193,9 @@ impl Backlog {
             return false;
         }
         let (priority, bytes) = (event.shape().priority() as usize, record_bytes(event));
-        self.len += 1;
+        self.len += event.count();
         self.key_counts[usize::from(target.key)] += queue as u32 % 2;
-        self.links[target.previous_link as usize].moved_count += u64::from(target.has_moved());
+        self.links[target.previous_link as usize].moved_count += u64::from(target.has_moved()) * event.count();
         self.links[target.previous_link as usize].levels[priority] += bytes;
         let bottleneck = self.bottleneck(target.previous_link);
         bottleneck.levels[priority] += bytes;
@@ -208,9 +208,9 @@ impl Backlog {
     fn pop(&mut self, queue: usize, target: Target) -> Option<Event> {
         let event = self.queues[queue].pop(&mut self.spec.pool)?;
         let (priority, bytes) = (event.shape().priority() as usize, record_bytes(&event));
-        self.len -= 1;
+        self.len -= event.count();
         self.key_counts[usize::from(target.key)] -= queue as u32 % 2;
-        self.links[target.previous_link as usize].moved_count -= u64::from(target.has_moved());
+        self.links[target.previous_link as usize].moved_count -= u64::from(target.has_moved()) * event.count();
         self.links[target.previous_link as usize].levels[priority] -= bytes;
         self.bottleneck(target.previous_link).levels[priority] -= bytes;
         Some(event)

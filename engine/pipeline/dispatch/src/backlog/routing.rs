@@ -79,7 +79,7 @@ impl Router {
                 self.settled[usize::from(event.pool())] += 1;
                 self.releaser.release(event);
             } else if let Some(sender) = sender {
-                backlog.bottleneck(previous_link).count_shed(sender, now);
+                backlog.bottleneck(previous_link).count_shed(sender, event.count(), now);
                 let competes =
                     backlog.waits_for_log(previous_link) && !backlog.bottleneck(previous_link).has_stopped(now);
                 self.shed(event, link, competes, now);

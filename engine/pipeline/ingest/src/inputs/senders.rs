@@ -76,7 +76,7 @@ impl InputReader {
     /// Counts a message of an input without a decoder. `address` is a little-endian integer.
     #[inline(always)]
     pub(crate) fn count_sender(&mut self, index: usize, address: u128, now: Nanos) {
-        self.recent.count(index, address, now, |run| self.table.count_run(&self.cell, run));
+        self.recent.count(index, address, 1, now, |run| self.table.count_run(&self.cell, run));
     }
 
     #[cold]

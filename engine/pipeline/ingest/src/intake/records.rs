@@ -1,15 +1,18 @@
-//! Turns the datagrams of a decoding input into events, one for each kept record.
+//! Turns the datagrams of a decoding input into events, one for each kept record. The flows of a set share one
+//! descriptor.
 //!
 //! - **Overload**: as for [lines](super::payloads), the rest of a datagram waits for free slots, and the backend stops
 //!   receiving.
 //! - **Invariant**: a datagram counts as parsed unless it is empty. The decoder's own counts record its outcome.
 
-use eventstream_core::memory::Slot;
+use eventstream_core::frame::ParsedFrame;
+use eventstream_core::memory::{Route, Slot};
 use eventstream_decode::Step;
 use eventstream_metrics::{Counter, MalformedReason};
+use eventstream_storage::format::rows::event_count;
 
 use super::payloads::Split;
-use super::{Intake, input_number};
+use super::{Arrival, FrameOrigin, Intake, input_number, miscount};
 use crate::coalescing::Traffic;
 use crate::framing::datagram::Next;
 use crate::inputs::Destination;
@@ -96,7 +99,7 @@ impl Intake {
         })?
     }
 
-    /// Publishes the frames in the first `used` bytes of `slot`, and returns their number.
+    /// Publishes the frames in the first `used` bytes of `slot`, and returns the number of their events.
     #[inline]
     fn accept_decoded(&mut self, split: &Split, slot: Slot, used: usize) -> usize {
         let Some(inputs) = self.inputs.as_mut().filter(|_| used > 0) else {
@@ -105,8 +108,35 @@ impl Intake {
         };
         let frames = &self.pool.bytes(&slot)[..used];
         inputs.parser.decoded(frames, &mut self.frames);
-        inputs.count(split.index).events += self.frames.len() as u64;
-        self.accept(slot, 0, split.arrival, (split.peer, input_number(split.index)))
+        let count_of = |frame: &ParsedFrame| event_count(&frames[frame.offset as usize..]);
+        let count: usize = self.frames.iter().map(count_of).sum();
+        inputs.count(split.index).events += count as u64;
+        if count == self.frames.len() {
+            return self.accept(slot, 0, split.arrival, (split.peer, input_number(split.index)));
+        }
+        self.extra_counts.clear();
+        self.extra_counts.extend(self.frames.iter().map(|frame| count_of(frame) as u8 - 1));
+        self.accept_sets(split, slot, count);
+        count
+    }
+
+    /// Like [`accept`](Self::accept), for frames that have `count` events together.
+    fn accept_sets(&mut self, split: &Split, slot: Slot, count: usize) {
+        let Self { pool, counters, queue, frames, extra_counts, pending, realtime, .. } = self;
+        let Arrival { consumed_ns, waited_ns } = split.arrival;
+        if realtime.is_sampling() {
+            realtime.sample(pool.bytes(&slot), frames);
+        }
+        counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
+        queue.add_extra((count - frames.len()) as u64);
+        let origin = (split.peer, input_number(split.index));
+        let mut maker = pool.seal_from(slot, frames.len() as u32, consumed_ns.saturating_sub(waited_ns.into()), origin);
+        pending.extend(frames.iter().zip(&*extra_counts).rev().map(move |(frame, &extra)| {
+            let connection = Route::SET_CONNECTION + u32::from(extra);
+            FrameOrigin { at: 0, connection, arrival_delta_ns: waited_ns }.make(frame, &mut maker)
+        }));
+        self.queue_pending();
+        self.counters.add(Counter::MPSC_BACKPRESSURED, (!self.pending.is_empty()).into());
     }
 }
 

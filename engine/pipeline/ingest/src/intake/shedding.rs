@@ -20,6 +20,7 @@ use crate::kernel_queue::Pressure;
 const SOCKET_READ_COST: i64 = 24;
 const RING_READ_COST: i64 = 3;
 const RENDER_COST: i64 = 24;
+const RENDER_IN_SET_COST: i64 = 4;
 const SUMMARIZE_COST: i64 = 3;
 const COUNT_COST: i64 = 1;
 /// Maximum cost of a run of shed messages.
@@ -114,8 +115,9 @@ impl Shedder {
         let Some(Message { sender, shed, read_cost }) = &mut self.message else { return };
         let added = |counter| (after.get(counter) - before.get(counter)) as i64;
         let record_cost = if *shed == Shed::Records { COUNT_COST } else { SUMMARIZE_COST };
-        let cost =
-            std::mem::take(read_cost) + added(Counter::Decoded) * record_cost + added(Counter::Kept) * RENDER_COST;
+        let in_sets = added(Counter::KeptInSets);
+        let render_cost = (added(Counter::Kept) - in_sets) * RENDER_COST + in_sets * RENDER_IN_SET_COST;
+        let cost = std::mem::take(read_cost) + added(Counter::Decoded) * record_cost + render_cost;
         self.credit = (self.credit + if *shed == Shed::Nothing { cost / 3 } else { -cost }).min(CREDIT_MAX);
         self.shares.count_shed(*sender, after.dropped(Dropped::Overload) - before.dropped(Dropped::Overload));
     }

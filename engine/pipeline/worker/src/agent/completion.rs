@@ -12,6 +12,17 @@ use crate::burst::Verdict;
 use crate::handler::Handler;
 
 impl<H: Handler> Worker<H> {
+    /// Counts the events of a burst of `count` descriptors, each of which then needs an outcome.
+    #[inline(always)]
+    pub(super) fn count_taken(&mut self, ring: usize, count: usize, started: Nanos) {
+        let extra = self.spec.rings[ring].take_extra(count, Event::extra_count);
+        if extra > 0 {
+            self.waits.ended_in_sets(self.spec.rings[ring].peek(0..count), &self.spec.frames, started);
+        }
+        self.burst.event_count = count as u64 + extra;
+        self.counters.add(Counter::taken(self.spec.class), self.burst.event_count);
+    }
+
     #[inline]
     pub(super) fn settle(&mut self, token: Option<ClaimToken>, done: bool) {
         if let (Some(token), Some(claimer)) = (token, &self.spec.claimer) {
@@ -72,7 +83,7 @@ impl<H: Handler> Worker<H> {
                 if let Some(outlet) = self.outlet.as_mut().filter(|outlet| outlet.is_wanted()) {
                     outlet.offer(&event, &self.spec.frames);
                 }
-                self.record_success(1, token, request, AckStatus::PROCESSED);
+                self.record_success(event.count() as u32, token, request, AckStatus::PROCESSED);
             }
         }
         self.releaser.release(event);

@@ -10,6 +10,7 @@ use eventstream_core::memory::Event;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, LostReason};
+use eventstream_storage::format::rows::event_count;
 use eventstream_storage::{FeedProgress, LogOutcome, LogProducer, OUTSTANDING_MAX, feed_bytes};
 
 use super::Worker;
@@ -165,17 +166,15 @@ impl Logged {
             self.progress.set_awaited(self.progress.appended(), true);
         }
         self.producer.append(body, request.as_ref().and_then(AckRequest::replayed));
-        self.push(Unsettled { count: 1, token, request, is_tick: false });
+        self.push(Unsettled { count: event_count(body) as u32, token, request, is_tick: false });
     }
 
     /// Appends events that have neither a deduplication claim nor an ack request.
     #[inline(never)]
     fn append_bare<'a>(&mut self, bodies: impl Iterator<Item = &'a [u8]>) {
-        let mut count = 0;
-        for body in bodies {
-            self.producer.append(body, None);
-            count += 1;
-        }
+        let before = self.progress.appended();
+        bodies.for_each(|body| self.producer.append(body, None));
+        let count = (self.progress.appended() - before) as u32;
         self.push(Unsettled { count, token: None, request: None, is_tick: false });
     }
 

@@ -159,7 +159,7 @@ impl<H> Worker<H> {
         let depths: Vec<_> = self.spec.rings.iter().map(spsc::Consumer::depth).collect();
         QueueGauge {
             name: format!("the worker {}", self.spec.name),
-            waiting: Box::new(move || depths.iter().map(spsc::Depth::len).sum()),
+            waiting: Box::new(move || depths.iter().map(spsc::Depth::item_count).sum()),
             counter: (self.counters.block(), Counter::taken(self.spec.class)),
         }
     }

@@ -18,14 +18,23 @@ const OUTCOME_POLL_NS: Nanos = 20_000_000;
 
 /// Lets a source shorten the lingering of the workers on its thread, after its events have waited in the kernel.
 #[derive(Clone, Debug, Default)]
-pub struct LingerDeadline(Arc<AtomicU64>);
+pub struct LingerDeadline {
+    due_ns: Arc<AtomicU64>,
+    waited_ns: Arc<AtomicU64>,
+}
 
 impl LingerDeadline {
     /// Makes all events that the workers have handled by `now` due at `deadline` or earlier.
     pub fn set(&self, now: Nanos, deadline: Nanos) {
         // Relaxed: only one thread uses the value.
-        let earlier = Some(self.0.load(Ordering::Relaxed)).filter(|earlier| *earlier >= now);
-        self.0.store(deadline.max(now).min(earlier.unwrap_or(Nanos::MAX)), Ordering::Relaxed);
+        let earlier = Some(self.due_ns.load(Ordering::Relaxed)).filter(|earlier| *earlier >= now);
+        self.due_ns.store(deadline.max(now).min(earlier.unwrap_or(Nanos::MAX)), Ordering::Relaxed);
+    }
+
+    /// Lets the writer deduct a wait in the kernel from its sync interval, even if it exceeds that of a batch.
+    #[doc(hidden)]
+    pub fn note_wait(&self, waited_ns: Nanos) {
+        self.waited_ns.fetch_max(waited_ns, Ordering::Relaxed);
     }
 }
 
@@ -61,7 +70,7 @@ impl Linger {
     }
 
     fn due_ns(&self, since: Nanos) -> Nanos {
-        let (deadline, latest) = (self.deadline.0.load(Ordering::Relaxed), since + self.length_ns);
+        let (deadline, latest) = (self.deadline.due_ns.load(Ordering::Relaxed), since + self.length_ns);
         if deadline >= since { deadline.min(latest) } else { latest }
     }
 }
@@ -108,7 +117,9 @@ impl LogProducer {
         if matches!(linger.state, State::Since(_)) || now >= due {
             let _ = linger.start.compare_exchange(since, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
-        self.current.lingered_ns = self.current.lingered_ns.max((now + linger.length_ns).saturating_sub(due));
+        let waited_ns = linger.deadline.waited_ns.swap(0, Ordering::Relaxed) + now.saturating_sub(since);
+        self.current.lingered_ns =
+            self.current.lingered_ns.max(waited_ns).max((now + linger.length_ns).saturating_sub(due));
         // Relaxed: publishing the batch orders this store before the writer's check for that batch. The flag is clear if
         // the writer has no empty batch to return, because the worker must then retry as soon as it has one.
         self.polls.store(!is_urgent && self.empty.available(1) > 0, Ordering::Relaxed);

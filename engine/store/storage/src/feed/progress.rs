@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// Size of the bitmap of awaited frames. A burst can exceed the limit on outstanding frames slightly.
 const AWAITED_WORDS: usize = 2 * super::OUTSTANDING_MAX / 64;
 
-/// The numbers of frames that have entered and left a feed. Only the worker writes them.
+/// The numbers of frames that have entered and left a feed, with each flow of a set as one. Only the worker writes them.
 ///
 /// All accesses are Relaxed. The worker counts a frame before it releases the event's ring entry, so a thread that has
 /// seen that release also sees the count.
@@ -67,8 +67,8 @@ impl FeedProgress {
     }
 
     #[inline]
-    pub(super) fn count_appended(&self) {
-        self.appended.store(self.appended() + 1, Ordering::Relaxed);
+    pub(super) fn count_appended(&self, count: u64) {
+        self.appended.store(self.appended() + count, Ordering::Relaxed);
     }
 
     pub(super) fn count_settled(&self, count: u32) {

@@ -10,7 +10,7 @@ use super::super::topics::TopicSet;
 use super::event_log::EventLog;
 use super::index::RecordRange;
 use super::pending::Pending;
-use crate::format::rows::has_row;
+use crate::format::rows::{has_row, record_count};
 
 /// The reason why a record could not be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,6 +135,7 @@ impl Placer<'_> {
             range.bytes += prefix.bytes;
             range.records += 1;
             if has_row(record) {
+                range.records += record_count(record) as u32 - 1;
                 *self.rows_end = *self.next_offset + u64::from(range.records);
             }
         }

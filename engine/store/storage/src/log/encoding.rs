@@ -22,7 +22,7 @@ use super::pool::{Pool, Worker};
 use super::unwritten::encoded_records;
 use super::view::View;
 use crate::error::StorageError;
-use crate::format::rows::FramePrinter;
+use crate::format::rows::{FramePrinter, record_count};
 use crate::format::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockEncoder, BlockHeader, HEADER_BYTES};
 
 /// The smallest flood.
@@ -105,24 +105,27 @@ impl Encoder {
         job.bytes.clear();
         loop {
             let (start, mut record_bytes) = (job.bytes.len(), 0);
+            let mut count = 0;
             while let Some(record) =
                 records.next_if(|record| !encoder.is_full() && encoder.push(record, job.has_rows).is_some())
             {
                 record_bytes += record.len();
+                count += 1;
             }
             job.bytes.resize(start + BLOCK_HEADER_BYTES, 0);
             let Some(header) = encoder.finish(Packing::Quick, &mut job.bytes)? else { break };
             job.bytes[start..][..BLOCK_HEADER_BYTES].copy_from_slice(&header.encode(BLOCK_MAGIC, self.salt));
             job.blocks.push((header, record_bytes));
             self.view.recent_blocks.offer(&header, self.buffer_bytes, |copy| {
-                for record in all().skip(done_count).take(header.record_count() as usize) {
+                for record in all().skip(done_count).take(count) {
                     match job.has_rows {
-                        true => copy.push_with(|out| self.printer.push_record(record, out)),
+                        true => (0..record_count(record))
+                            .for_each(|index| copy.push_with(|out| self.printer.push_record(record, index, out))),
                         false => copy.push(record),
                     }
                 }
             });
-            done_count += header.record_count() as usize;
+            done_count += count;
         }
         (job.is_complete, self.encoder) = (records.peek().is_none(), Some(encoder));
         Ok(())

@@ -17,6 +17,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::super::format::Prefix;
+use super::super::format::rows::record_count;
 use super::index::RecordRange;
 
 /// Size of a chunk, which is written with one system call. A larger record gets a larger chunk.
@@ -226,8 +227,8 @@ impl Pending {
         let mut records = self.unwritten().next().and_then(|part| part.get(..bytes)).unwrap_or_default();
         (first.bytes, first.records) = (bytes, 0);
         while let Some(prefix) = Prefix::parse(records) {
+            first.records += records.get(..prefix.bytes).map_or(1, record_count) as u32;
             records = records.get(prefix.bytes..).unwrap_or_default();
-            first.records += 1;
         }
         let rest = &mut self.ranges[self.written_ranges];
         rest.bytes -= first.bytes;

@@ -18,7 +18,7 @@ use eventstream_core::counters::{Counter, LostReason};
 use eventstream_core::frame::Class;
 
 use super::{Health, LOG_TARGET, LogWriter};
-use crate::format::rows::FramePrinter;
+use crate::format::rows::{FramePrinter, record_count};
 use crate::format::topic_of;
 use crate::log::{EventLog, Refused, encoded_records, records_in};
 use crate::spool::Spool;
@@ -137,7 +137,9 @@ impl LogWriter {
             let (mut printer, mut printed) = (FramePrinter::default(), Vec::new());
             for records in log.unwritten() {
                 printed.clear();
-                encoded_records(records).for_each(|record| printer.push_record(record, &mut printed));
+                for record in encoded_records(records) {
+                    (0..record_count(record)).for_each(|index| printer.push_record(record, index, &mut printed));
+                }
                 spool.push(records_in(&printed).filter(|record| !awaited.contains(&record.offset)));
             }
             count += log.discard_unwritten() as usize;

@@ -13,6 +13,20 @@ use crate::writer::{SLACK_BYTES, Writer};
 const MEMBERS_MAX: usize = 1024;
 /// The first time that a column does not store as a number, in the year 2255.
 const TIME_END_NS: i64 = 9_000_000_000_000_000_000;
+/// A bound on the size of a member without its name and text, both typed and printed.
+pub(super) const MEMBER_BYTES_MAX: usize = PADDING_BYTES + WINDOW_BYTES;
+
+/// Returns the type of the column for a value, and its number if that type is numeric.
+#[inline(always)]
+pub(super) fn stored_as(value: Value<'_>) -> (Kind, u64) {
+    match value {
+        Value::Unsigned(number) => (Kind::Unsigned, number),
+        Value::Time(time_ns @ 0..TIME_END_NS) => (Kind::Time, time_ns as u64),
+        Value::Address(address) => address.v4().map_or((Kind::Text, 0), |v4| (Kind::Ipv4, v4.into())),
+        Value::Negative(_) | Value::Float(_) | Value::Bool(_) => (Kind::Literal, 0),
+        _ => (Kind::Text, 0),
+    }
+}
 
 /// The extent of a row's first members. The default has none.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,17 +72,16 @@ impl RowBuilder {
     /// Adds a member, unless its value is absent.
     #[inline(always)]
     pub fn push(&mut self, key: Key, value: Value<'_>) {
-        match value {
-            Value::Absent => {}
-            Value::Unsigned(number) if number <= u32::MAX.into() => self.put(key, Kind::Unsigned as u16, number, 1),
-            Value::Unsigned(number) => {
+        match (value, stored_as(value)) {
+            (Value::Absent, _) => {}
+            (Value::Text(text), _) => self.push_text(key, text),
+            (_, (Kind::Unsigned, number)) if number > u32::MAX.into() => {
                 std::hint::cold_path();
                 self.put(key, WIDE, number, 2);
             }
-            Value::Time(time_ns @ 0..TIME_END_NS) => self.put(key, Kind::Time as u16, time_ns as u64, 2),
-            Value::Address(address) if address.v4().is_some() => self.push_ipv4(key, address.0 as u32),
-            Value::Text(text) => self.push_text(key, text),
-            _ => self.push_printed(key, value),
+            (_, (kind @ (Kind::Unsigned | Kind::Ipv4), number)) => self.put(key, kind as u16, number, 1),
+            (_, (Kind::Time, time_ns)) => self.put(key, Kind::Time as u16, time_ns, 2),
+            (_, (kind, _)) => self.push_printed(key, kind, value),
         }
     }
 
@@ -123,7 +136,7 @@ impl RowBuilder {
     /// Returns a bound on the size of the row, both typed and printed.
     #[inline(always)]
     pub fn bytes_max(&self) -> usize {
-        self.used.member_count * (PADDING_BYTES + WINDOW_BYTES) + self.used.name_bytes + 2 * self.used.text_bytes
+        self.used.member_count * MEMBER_BYTES_MAX + self.used.name_bytes + 2 * self.used.text_bytes
     }
 
     /// The remainders remove the bounds checks. They have an effect only in a row that [`row`](Self::row) refuses.
@@ -152,9 +165,8 @@ impl RowBuilder {
     }
 
     #[inline(never)]
-    fn push_printed(&mut self, key: Key, value: Value<'_>) {
-        let is_literal = matches!(value, Value::Negative(_) | Value::Float(_) | Value::Bool(_));
-        self.put_text(key, if is_literal { Kind::Literal } else { Kind::Text }, |out, hours| out.bare(value, hours));
+    fn push_printed(&mut self, key: Key, kind: Kind, value: Value<'_>) {
+        self.put_text(key, kind, |out, hours| out.bare(value, hours));
     }
 
     #[inline(always)]

@@ -13,10 +13,15 @@
 
 mod builder;
 mod key;
+mod set;
+mod set_builder;
 
 pub use self::builder::{RowBuilder, RowPrefix};
 pub use self::key::Key;
 use self::key::{FRAGMENTS, NAMES};
+pub use self::set::TypedSet;
+pub(super) use self::set::{SET_COLUMNS_MAX, SetColumn, count_rows};
+pub use self::set_builder::SetBuilder;
 use super::Kind;
 use super::print::Output;
 use crate::scalars::HourCache;
@@ -42,10 +47,34 @@ pub(super) struct Member<'a> {
     pub(super) is_wide: bool,
 }
 
-impl Member<'_> {
+impl<'a> Member<'a> {
+    /// Reads a code. A key that is not known is removed from the start of `names`.
+    #[inline(always)]
+    fn new(code: u16, names: &mut &'a [u8]) -> Option<Self> {
+        let key = usize::from(code / 8);
+        let name = NAMES.get(key).map(|name| name.as_bytes()).or_else(|| names.split_off(..Self::name_bytes(code)))?;
+        let kind = Kind::ALL.get(usize::from(code % 8)).copied().unwrap_or(Kind::Unsigned);
+        Some(Self { key, name, kind, is_wide: code % 8 == WIDE || kind == Kind::Time })
+    }
+
+    /// Returns the size of the key that is stored beside a code.
+    #[inline(always)]
+    fn name_bytes(code: u16) -> usize {
+        usize::from(code / 8).saturating_sub(NAMES.len())
+    }
+
+    /// Prints a comma, the key and a colon.
+    #[inline(always)]
+    fn print_key(self, out: &mut Output<'_>) -> Option<()> {
+        match FRAGMENTS.get(self.key) {
+            Some((fragment, length)) => out.copy(fragment, 0..*length),
+            None => out.raw(b",\"").and_then(|()| out.raw(self.name)).and_then(|()| out.raw(b"\":")),
+        }
+    }
+
     /// Removes the member's number from the start of `words`.
     #[inline(always)]
-    fn take(self, words: &mut &[u8]) -> Option<u64> {
+    pub(super) fn take(self, words: &mut &[u8]) -> Option<u64> {
         Some(match self.is_wide {
             true => u64::from_le_bytes(*words.split_off(..8)?.first_chunk()?),
             false => u32::from_le_bytes(*words.split_off(..4)?.first_chunk()?).into(),
@@ -71,6 +100,11 @@ impl Member<'_> {
 }
 
 impl<'a> TypedRow<'a> {
+    /// Returns a row that has only a shape.
+    pub(super) fn without_values(codes: &'a [u8], names: &'a [u8]) -> Self {
+        Self { codes, names, words: &[], text: &[] }
+    }
+
     /// Reads the output of [`write`](Self::write).
     #[inline(always)]
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
@@ -102,12 +136,7 @@ impl<'a> TypedRow<'a> {
     #[inline(always)]
     pub(super) fn members(&self) -> impl Iterator<Item = Member<'a>> {
         let mut names = self.names;
-        self.codes.as_chunks().0.iter().map_while(move |code| {
-            let (key, code) = (usize::from(u16::from_le_bytes(*code) / 8), u16::from_le_bytes(*code) % 8);
-            let name = NAMES.get(key).map(|name| name.as_bytes()).or_else(|| names.split_off(..key - NAMES.len()))?;
-            let kind = Kind::ALL.get(usize::from(code)).copied().unwrap_or(Kind::Unsigned);
-            Some(Member { key, name, kind, is_wide: code == WIDE || kind == Kind::Time })
-        })
+        self.codes.as_chunks().0.iter().map_while(move |code| Member::new(u16::from_le_bytes(*code), &mut names))
     }
 
     /// Returns the size of the printed object.
@@ -139,10 +168,7 @@ impl<'a> TypedRow<'a> {
             out.raw(object.split_last()?.1)?;
         }
         for member in self.members() {
-            match FRAGMENTS.get(member.key) {
-                Some((fragment, length)) => out.copy(fragment, 0..*length)?,
-                None => out.raw(b",\"").and_then(|()| out.raw(member.name)).and_then(|()| out.raw(b"\":"))?,
-            }
+            member.print_key(&mut out)?;
             let number = member.take(&mut words)?;
             if member.kind.is_numeric() {
                 out.number(member.kind, number, hours)?;

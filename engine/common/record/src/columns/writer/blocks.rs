@@ -51,8 +51,8 @@ impl Mapping {
 }
 
 impl ColumnWriter {
-    /// Adds the `row_count` rows of a block whose columns are [loaded](ColumnReader::load_all). Returns `None`, and adds
-    /// nothing, if they do not fit.
+    /// Adds the `row_count` rows of a block whose columns are [loaded](ColumnReader::load_all). Returns `None`, and
+    /// adds nothing, if they do not fit.
     pub fn append(&mut self, source: &ColumnReader, row_count: usize) -> Option<()> {
         let used = source.used_columns();
         let texts = used.iter().filter(|(_, kind)| !kind.is_numeric());

@@ -8,6 +8,7 @@ use crate::columns::Kind;
 use crate::columns::digest::hash_text;
 use crate::columns::encoding::put_number;
 use crate::columns::packer::{Packer, Packing};
+use crate::prefetch::prefetch_start;
 
 /// Number of entries that a dictionary can look up. An entry that loses its slot to another is added again.
 const SLOT_COUNT: usize = 8192;
@@ -35,6 +36,8 @@ impl Column {
     #[inline(always)]
     pub(super) fn extend_narrow(&mut self, values: &[[u8; 4]]) {
         self.values.narrow.extend(values.iter().map(|value| u32::from_le_bytes(*value)));
+        // A set adds to more columns than the CPU follows by itself.
+        prefetch_start(self.values.narrow.spare_capacity_mut(), 192);
     }
 
     /// Adds little-endian numbers.

@@ -8,11 +8,13 @@ use crate::columns::{Kind, SHAPES_MAX, TypedRow};
 
 /// The destination of the values of one shape.
 #[derive(Default)]
-struct Route {
+pub(super) struct Route {
     row_shape: Box<[u8]>,
-    shape: u16,
+    pub(super) shape: u16,
+    /// The column of each member.
+    pub(super) columns: Vec<u16>,
     /// A bound on the printed size of a row, without its text.
-    json_bytes: usize,
+    pub(super) json_bytes: usize,
     /// The number of times that a text may be printed.
     text_factor: usize,
     /// The position among the words and the column, for each number of 4 bytes, each of 8, and each text.
@@ -30,7 +32,7 @@ pub(super) struct Routes {
 
 impl Routes {
     #[inline(always)]
-    fn find(&mut self, row: &TypedRow<'_>, row_shape: &[u8], table: &mut ShapeTable) -> Option<&Route> {
+    pub(super) fn find(&mut self, row: &TypedRow<'_>, row_shape: &[u8], table: &mut ShapeTable) -> Option<&Route> {
         if self.all.get(self.last).is_none_or(|last| *last.row_shape != *row_shape) {
             self.last = self.indexes.get(row_shape).copied().or_else(|| self.add(row, row_shape, table))?;
         }
@@ -54,6 +56,7 @@ impl Routes {
                 (false, _) => (&mut route.texts, 0, 4),
             };
             list.push((position, column.into()));
+            route.columns.push(column);
             position += bytes;
             route.json_bytes += member.json_bytes(largest);
             route.text_factor += usize::from(member.kind == Kind::Extension);

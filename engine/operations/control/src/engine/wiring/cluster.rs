@@ -144,7 +144,9 @@ impl Clustering {
         let (ring, events) = spsc::ring(RING_DEPTH);
         let (name, probe) = (format!("{ADMISSION} -> {WORKER}"), ring.depth());
         // This ring does not count as load: its events already count in other queues, on this node or another.
-        assembly.observers.queue(Edge::Worker(Class::Transactional), name, u64::MAX, move || probe.len());
+        assembly
+            .observers
+            .queue(Edge::Worker(Class::Transactional), name, u64::MAX, move || (probe.len(), probe.item_count()));
         let admission = Admission::new(AdmissionSpec {
             node: node.clone(),
             forwarded,

@@ -51,7 +51,9 @@ impl<'c> DeadLetterLinks<'c> {
     fn link(&mut self, assembly: &mut Assembly, label: &str, waker: Option<Waker>) -> DeadLetterSender {
         let (producer, consumer) = spsc::ring(DEAD_LETTER_LINK_DEPTH as usize);
         let (name, probe) = (format!("{label} -> {DEAD_LETTER}"), producer.depth());
-        assembly.observers.queue(Edge::DeadLetter, name, DEAD_LETTER_LINK_DEPTH, move || probe.len());
+        assembly
+            .observers
+            .queue(Edge::DeadLetter, name, DEAD_LETTER_LINK_DEPTH, move || (probe.len(), probe.item_count()));
         self.consumers.push(consumer);
         DeadLetterSender::new(producer, self.budgets[0].clone(), waker)
     }

@@ -82,7 +82,9 @@ pub(super) fn build<'c>(
             replay = ends.next();
         }
         let probe = queue.depth();
-        assembly.observers.queue(Edge::Ingest, format!("ingest -> {name}"), probe.capacity(), move || probe.len());
+        assembly.observers.queue(Edge::Ingest, format!("ingest -> {name}"), probe.capacity(), move || {
+            (probe.len(), probe.item_count())
+        });
         let [realtime, transactional, batch] = Class::ALL.map(|class| assembly.pool(&format!("{name} spill {class}")));
         let route = clustering.as_mut().map(|clustering| clustering.route(context, assembly, agent, frames));
         let (sampler, samples) = Sampler::new(frames.clone());

@@ -8,15 +8,23 @@ use eventstream_storage::is_logged;
 use super::{Context, PlacedAgent};
 use crate::topology::Role;
 
+/// The longest wait in a socket. A crash can lose these datagrams, and their stored times are this late.
+const SOCKET_WAIT_MAX_NS: Nanos = 100_000_000;
+
 /// Returns how long a worker may buffer records that no client is waiting for.
 ///
 /// A record becomes durable and visible to subscribers only at the next sync, so buffering it until then adds no
 /// latency. Buffered records are lost if the process crashes, so the delay is capped.
 pub(super) fn length_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
     const LINGER_MAX_NS: Nanos = 5_000_000;
+    sync_interval_ns(storage, coalescing_ns).min(LINGER_MAX_NS)
+}
+
+/// Returns the shortest sync interval, or 0 if any records must not wait.
+fn sync_interval_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
     let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
     let limits = policies.map(|policy| match policy.fsync {
-        FsyncPolicy::Every if coalescing_ns > 0 => LINGER_MAX_NS.min(policy.fsync_every.as_nanos() as u64),
+        FsyncPolicy::Every if coalescing_ns > 0 => policy.fsync_every.as_nanos() as u64,
         FsyncPolicy::Every | FsyncPolicy::Always | FsyncPolicy::Never => 0,
     });
     limits.min().unwrap_or(0)
@@ -29,6 +37,7 @@ pub(super) fn log_wait(context: &Context<'_>, source: &PlacedAgent) -> Option<Lo
         context.run.plan.shards > 0 || workers.iter().all(|worker| worker.runner_index == source.runner_index);
     are_local.then(|| LogWait {
         linger_ns: length_ns(&context.config.storage, source.coalescing_ns),
+        long_ns: SOCKET_WAIT_MAX_NS.min(sync_interval_ns(&context.config.storage, source.coalescing_ns) / 2),
         deadline: source.linger_deadline.clone(),
         has_realtime_topics: context.topics.has_realtime(),
     })

@@ -185,6 +185,8 @@ pub(crate) fn build(
     let keeps_rows =
         !handlers.are_custom() && log.is_some() && config.storage.compression != eventstream_config::Compression::None;
     inputs.decoding().keeps_rows.store(keeps_rows, std::sync::atomic::Ordering::Relaxed);
+    // A window can end between any two events.
+    inputs.decoding().keeps_sets.store(keeps_rows && !config.has_windows(), std::sync::atomic::Ordering::Relaxed);
     inputs.open(config).map_err(EngineError)?;
     let summaries = decoding::start(context, &inputs, log.as_ref(), &searches, cluster.clone())?;
     let senders = log.as_ref().map(|log| SenderFile::restore(log.directory(), &inputs.cell));

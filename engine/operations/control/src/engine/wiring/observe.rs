@@ -38,7 +38,7 @@ pub(crate) struct DepthProbe {
     pub edge: Edge,
     pub name: String,
     pub capacity: u64,
-    pub read: Box<dyn Fn() -> u64 + Send + Sync>,
+    pub read: Box<dyn Fn() -> (u64, u64) + Send + Sync>,
     /// Set while the queue's consumer is blocked on the event log.
     pub waits: Option<Arc<AtomicBool>>,
 }
@@ -49,7 +49,7 @@ impl DepthProbe {
     /// A backlog caused by the log does not count as overload. TCP publishers simply wait. If other events overflow the
     /// queue, the controller detects that through the loss rate.
     fn load_percent(&self) -> Option<u32> {
-        (!self.waits()).then(|| percent((self.read)(), self.capacity))
+        (!self.waits()).then(|| percent((self.read)().0, self.capacity))
     }
 
     fn waits(&self) -> bool {
@@ -151,13 +151,14 @@ impl Observers {
         self.pools.push((owner, pool.gauges()));
     }
 
-    /// Registers a queue. With a capacity of `u64::MAX`, its depth never counts as load.
+    /// Registers a queue. `depth` returns the number of its descriptors, and of their events, which is higher with flow
+    /// sets. With a capacity of `u64::MAX`, its depth never counts as load.
     pub fn queue(
         &mut self,
         edge: Edge,
         name: String,
         capacity: u64,
-        depth: impl Fn() -> u64 + Send + Sync + 'static,
+        depth: impl Fn() -> (u64, u64) + Send + Sync + 'static,
     ) -> &mut DepthProbe {
         self.depths.push_mut(DepthProbe { edge, name, capacity, read: Box::new(depth), waits: None })
     }
@@ -216,7 +217,7 @@ impl Observers {
     }
 
     fn depth_of(&self, edge: Edge) -> u64 {
-        self.depths.iter().filter(|probe| probe.edge == edge).map(|probe| (probe.read)()).sum()
+        self.depths.iter().filter(|probe| probe.edge == edge).map(|probe| (probe.read)().1).sum()
     }
 
     /// Returns the ledger, excluding the XDP program's counters. The counters are read in reverse pipeline order,
@@ -294,7 +295,7 @@ impl Observers {
     }
 
     pub fn depths(&self) -> BTreeMap<String, u64> {
-        self.depths.iter().map(|probe| (probe.name.clone(), (probe.read)())).collect()
+        self.depths.iter().map(|probe| (probe.name.clone(), (probe.read)().0)).collect()
     }
 
     pub fn capacities(&self) -> BTreeMap<String, u64> {
@@ -424,7 +425,7 @@ mod tests {
         let mut observers = Observers::default();
         let mut probe = |full: u64, waits: Option<bool>| {
             let waits = waits.map(|waits| Arc::new(AtomicBool::new(waits)));
-            observers.queue(Edge::Worker(Class::Batch), String::new(), 200, move || full).waits = waits.clone();
+            observers.queue(Edge::Worker(Class::Batch), String::new(), 200, move || (full, full)).waits = waits.clone();
             waits
         };
         let logged = [probe(100, None), probe(60, Some(false)), probe(200, Some(true))].into_iter().flatten().last();

@@ -63,7 +63,9 @@ impl Subscribing {
             let ((store, saved), letters) = (log.saved_positions()?, log.consumer_letters(waker.clone()));
             let (name, depth) = (format!("{SUBSCRIBERS} -> {DEAD_LETTER}"), letters.depth());
             // This queue is not on the data path, so its depth must not trigger load shedding.
-            assembly.observers.queue(Edge::DeadLetter, name, u64::MAX, move || depth.load(Ordering::Acquire));
+            assembly
+                .observers
+                .queue(Edge::DeadLetter, name, u64::MAX, move || [depth.load(Ordering::Acquire); 2].into());
             (durable.store, durable.saved, durable.letters) = (Some(store), saved, Some(letters));
         }
         let interest = Arc::new(Interest::new(context.run.hash_seed));

@@ -116,7 +116,8 @@ pub(super) fn ring(
     let depth = u64::from(config.queues.spsc_depth);
     let (producer, consumer) = spsc::ring(depth as usize);
     let probe = producer.depth();
-    assembly.observers.queue(Edge::Worker(class), name, depth, move || probe.len()).waits = waits.clone();
+    assembly.observers.queue(Edge::Worker(class), name, depth, move || (probe.len(), probe.item_count())).waits =
+        waits.clone();
     let reserved = if config.tcp.enabled { depth / 2 } else { 0 };
     // Critical events are rare, so this reserve covers a burst. After that, the worker drains them faster than they
     // arrive.

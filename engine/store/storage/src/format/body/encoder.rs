@@ -3,7 +3,7 @@
 use std::io;
 
 use eventstream_core::frame::{FLAG_ROW, HEADER_BYTES, LENGTH_BYTES, Shape};
-use eventstream_record::columns::{ColumnWriter, Packing, put_number};
+use eventstream_record::columns::{ColumnWriter, Packing, TypedSet, put_number};
 use foldhash::HashMap;
 
 use super::{BLOCK_RECORDS_FULL, BlockDecoder, CODES_BYTES, ENVELOPE_BYTES_FULL, Extras, Lists};
@@ -108,19 +108,26 @@ impl BlockEncoder {
     }
 
     /// Adds an encoded record to a block that is not full. Returns `None`, and adds nothing, if the record does not
-    /// contain a well-formed frame. Only records that come from a worker can have rows.
+    /// contain a well-formed frame. Only records that come from a worker can have rows or sets.
     pub fn push(&mut self, bytes: &[u8], may_have_row: bool) -> Option<()> {
         let record = RecordView::parse(bytes)?;
         let (body, event) = (record.frame.get(LENGTH_BYTES..)?, record.event());
         let mut frame_header = *body.first_chunk()?;
-        let payload_start =
-            Some(Shape::from_header(frame_header).payload_start()).filter(|start| *start <= body.len())?;
+        (Shape::from_header(frame_header).payload_start() <= body.len()).then_some(())?;
         let mut whole = Some(event.payload());
+        let mut count = 1;
         if may_have_row && has_row(bytes) {
             frame_header[0] &= !FLAG_ROW;
-            whole = whole
-                .filter(|row| self.columns.push_row(row).is_none())
-                .map(|_| &self.printer.body(body)[payload_start..]);
+            let set = TypedSet::parse(event.payload());
+            count = set.map_or(1, |set| set.row_count());
+            let pushed = match set {
+                Some(set) => self.columns.push_set(set),
+                None => self.columns.push_row(event.payload()),
+            };
+            if pushed.is_none() {
+                return self.push_printed(bytes, count);
+            }
+            whole = None;
         }
         let whole = whole.filter(|payload| !self.columns.push(payload));
 
@@ -132,7 +139,7 @@ impl BlockEncoder {
             earliest_ns: time_ns,
             ..BlockHeader::default()
         });
-        header.next_offset = record.offset + 1;
+        header.next_offset = record.offset + count as u64;
         (header.earliest_ns, header.latest_ns) = (header.earliest_ns.min(time_ns), header.latest_ns.max(time_ns));
         let (codes, topic, (template, key)) =
             (&bytes[CLASS_AT..RECORD_BYTES_MIN], event.topic_bytes(), &mut self.template);
@@ -146,7 +153,21 @@ impl BlockEncoder {
             (&bytes[RECORD_BYTES_MIN..bytes.len() - record.frame.len().next_multiple_of(RECORD_ALIGN)], event.id());
         let extras = Extras { optional, id: id.as_ref().map_or(&[], |id| id), sent_ns: event.sent_time_ns() };
         self.envelopes.push((*key, template.len()), time_ns, extras, whole);
+        if count > 1 {
+            self.envelopes.push_run((*key, template.len()), time_ns, count - 1);
+        }
         Some(())
+    }
+
+    /// Adds the `count` events of a record that the columns have refused.
+    #[cold]
+    fn push_printed(&mut self, record: &[u8], count: usize) -> Option<()> {
+        let mut printed = Vec::new();
+        (0..count).try_for_each(|index| {
+            printed.clear();
+            self.printer.push_record(record, index, &mut printed);
+            self.push(&printed, false)
+        })
     }
 
     /// Adds the records of a [loaded](BlockDecoder::load_all) block, without printing them. Returns `None`, and adds

@@ -3,8 +3,10 @@
 use std::ops::Range;
 
 use eventstream_core::frame::FLAG_ROW;
-use eventstream_record::columns::{RowBuilder, RowPrefix};
-use eventstream_record::value::Value;
+use eventstream_record::columns::{RowBuilder, SetBuilder};
+use eventstream_record::schema::Schema;
+use eventstream_record::set::RecordSet;
+use eventstream_record::value::{Address, Value};
 use eventstream_record::{PayloadQuery, WordFilter};
 
 use super::*;
@@ -37,17 +39,26 @@ fn write_batch(log: &mut EventLog, count: u64) -> Result<(), StorageError> {
     log.write(log.next_offset() << 30)
 }
 
-/// Like [`write_batch`], with typed rows in place of the objects, as they come from a worker.
+/// Like [`write_batch`], with typed rows and sets in place of the objects, as they come from a worker.
 fn write_rows(log: &mut EventLog, count: u64) -> Result<(), StorageError> {
-    let (mut row, mut buffer, mut records) = (RowBuilder::new(1000), [0; 1000], Vec::new());
-    for number in log.next_offset()..log.next_offset() + count {
-        row.start(RowPrefix::default());
-        row.push_named(b"n", Value::Unsigned(number));
-        row.push_named(b"addr", Value::Text(format!("10.0.0.{}", number % 7).as_bytes()));
-        row.push_named(b"text", Value::Text(&[b'x'; 150]));
-        let (length, start) = (row.row().unwrap().write(&mut buffer).unwrap(), records.len());
+    let (mut row, mut buffer, mut records) = (RowBuilder::new(1000), [0; 8192], Vec::new());
+    let mut set = RecordSet::new(3, &[], Schema::json().warnings);
+    let mut builder = SetBuilder::new(["n", "addr", "text"].into_iter().enumerate());
+    let numbers = Vec::from_iter(log.next_offset()..log.next_offset() + count);
+    // Of every hundred records, the first 60 form sets of up to 20.
+    for numbers in numbers.chunk_by(|_, next| next % 100 < 60 && next % 20 > 0) {
+        set.reset(numbers.len());
+        set.fill(0, |row| Value::Unsigned(numbers[row]));
+        set.fill(1, |row| Value::Address(Address::of_v4(0x0a00_0000 + numbers[row] as u32 % 7)));
+        set.fill(2, |_| Value::Text(&[b'x'; 150]));
+        builder.build_row(&set.row(0), &mut row);
+        let length = match numbers.len() {
+            1 => row.row().unwrap().write(&mut buffer).unwrap(),
+            count => builder.write(&set, 0..count, &mut buffer, usize::MAX).unwrap(),
+        };
+        let start = records.len();
         let (flags, payload) =
-            if number % 100 == 99 { (0, payload(number)) } else { (FLAG_ROW, buffer[..length].to_vec()) };
+            if numbers[0] % 100 == 99 { (0, payload(numbers[0])) } else { (FLAG_ROW, buffer[..length].to_vec()) };
         encode_unplaced(&mut records, Class::Transactional, &[&[flags, 0, 1, b't'], &payload[..]].concat());
         checksum_body(&mut records[start..]);
     }

@@ -1,0 +1,214 @@
+//! Writes the rows of a [`RecordSet`] as a [`TypedSet`](super::TypedSet), on the data path.
+
+use std::ops::Range;
+
+use super::builder::{MEMBER_BYTES_MAX, stored_as};
+use super::key::{Key, NAMES};
+use super::set::{COLUMN_HEADER_BYTES, CONSTANT, MARKER, SET_COLUMNS_MAX, count_rows};
+use super::{RowBuilder, RowPrefix, WIDE};
+use crate::columns::{Kind, TimeParser, typed_text};
+use crate::scalars::HourCache;
+use crate::set::{self, ROWS_MAX, RecordSet, RowMask, Type, first_rows, rows_in};
+use crate::value::{FieldId, Record, Value};
+use crate::vector::vectorized;
+use crate::writer::Writer;
+
+/// Maximum size of a payload. It keeps the size of each column below the flag for constants.
+const SET_BYTES_MAX: usize = 16 << 10;
+
+/// A field that rows store.
+struct Stored {
+    field: FieldId,
+    key: Key,
+    /// Empty for a known key.
+    name: Box<[u8]>,
+}
+
+pub struct SetBuilder {
+    fields: Vec<Stored>,
+    hours: HourCache,
+    times: TimeParser,
+}
+
+/// A payload that is being written. Each method that returns `None` has run out of space.
+struct Payload<'a> {
+    free: &'a mut [u8],
+    column_count: usize,
+}
+
+impl Payload<'_> {
+    /// Adds a column. `write` writes its values, and returns their size.
+    #[inline(always)]
+    fn column(
+        &mut self,
+        (stored, rows): (&Stored, RowMask),
+        type_code: u16,
+        is_constant: bool,
+        write: impl FnOnce(&mut [u8]) -> Option<usize>,
+    ) -> Option<()> {
+        let header = self.free.split_off_mut(..COLUMN_HEADER_BYTES)?;
+        if !stored.name.is_empty() {
+            self.free.split_off_mut(..stored.name.len())?.copy_from_slice(&stored.name);
+        }
+        let bytes = write(self.free)?;
+        self.free.split_off_mut(..bytes)?;
+        let size = bytes as u64 + u64::from(is_constant) * u64::from(CONSTANT);
+        let word = u64::from(rows) << 32 | size << 16 | u64::from(stored.key.0 << 3 | type_code);
+        header.copy_from_slice(&word.to_le_bytes());
+        self.column_count += 1;
+        Some(())
+    }
+
+    /// Adds a column with the first `count` of `numbers`. A single one stands for all rows.
+    #[inline(always)]
+    fn numbers(
+        &mut self,
+        member: (&Stored, RowMask),
+        (kind, is_large): (Kind, bool),
+        numbers: &[u64],
+        count: usize,
+    ) -> Option<()> {
+        let is_large = is_large && kind == Kind::Unsigned;
+        self.column(
+            member,
+            if is_large { WIDE } else { kind as u16 },
+            count == 1,
+            #[inline(always)]
+            |free| match is_large || kind == Kind::Time {
+                true => write_each(free, numbers, count, u64::to_le_bytes),
+                false => write_each(free, numbers, count, |number| (number as u32).to_le_bytes()),
+            },
+        )
+    }
+}
+
+#[inline(always)]
+fn write_each<const WIDTH: usize>(
+    free: &mut [u8],
+    numbers: &[u64],
+    count: usize,
+    bytes: impl Fn(u64) -> [u8; WIDTH],
+) -> Option<usize> {
+    let targets = free.as_chunks_mut().0;
+    // Writing more than is needed takes a few vector instructions, and no loop.
+    if let Some((targets, numbers)) = targets.first_chunk_mut::<ROWS_MAX>().zip(numbers.first_chunk::<ROWS_MAX>()) {
+        for row in 0..ROWS_MAX {
+            targets[row] = bytes(numbers[row]);
+        }
+    } else {
+        std::hint::cold_path();
+        targets.get_mut(..count)?.iter_mut().zip(numbers).for_each(|(target, number)| *target = bytes(*number));
+    }
+    Some(WIDTH * count)
+}
+
+impl SetBuilder {
+    /// Creates a builder for rows with these fields, in this order. Their names need no escapes.
+    pub fn new<'a>(fields: impl Iterator<Item = (FieldId, &'a str)>) -> Self {
+        let stored = |(field, name): (FieldId, &str)| match NAMES.iter().position(|known| *known == name) {
+            Some(index) => Stored { field, key: Key(index as u16), name: Box::default() },
+            None => Stored { field, key: Key((NAMES.len() + name.len()) as u16), name: name.as_bytes().into() },
+        };
+        Self { fields: fields.map(stored).collect(), hours: HourCache::default(), times: TimeParser::default() }
+    }
+
+    /// Builds a row of its own for one record.
+    #[cold]
+    pub fn build_row(&self, record: &impl Record, row: &mut RowBuilder) {
+        row.start(RowPrefix::default());
+        for Stored { field, key, name } in &self.fields {
+            row.push_named(NAMES.get(usize::from(key.0)).map_or(name, |known| known.as_bytes()), record.get(*field));
+        }
+    }
+
+    /// Writes `rows` to the start of `buffer`, and returns their size. Returns `None` if they do not fit, or if one of
+    /// them may exceed `json_bytes_max` when it is printed.
+    #[inline(never)]
+    pub fn write(
+        &mut self,
+        set: &RecordSet,
+        rows: Range<usize>,
+        buffer: &mut [u8],
+        json_bytes_max: usize,
+    ) -> Option<usize> {
+        let capacity = buffer.len().min(SET_BYTES_MAX);
+        let (header, free) = buffer[..capacity].split_first_chunk_mut()?;
+        *header = [MARKER, rows.len() as u8];
+        let mut out = Payload { free, column_count: 0 };
+        vectorized(
+            #[inline(always)]
+            || self.write_columns(set, rows, &mut out),
+        )?;
+        let bytes = capacity - out.free.len();
+        (out.column_count <= SET_COLUMNS_MAX && bytes + out.column_count * MEMBER_BYTES_MAX <= json_bytes_max)
+            .then_some(bytes)
+    }
+
+    #[inline(always)]
+    fn write_columns(&mut self, set: &RecordSet, range: Range<usize>, out: &mut Payload<'_>) -> Option<()> {
+        let all = first_rows(range.len());
+        for stored in &self.fields {
+            let outline = set.outline(stored.field);
+            let rows = outline.rows >> range.start & all;
+            if rows == 0 {
+                continue;
+            }
+            let kind = match rows == all {
+                true if outline.has_only(Type::Unsigned) => Kind::Unsigned,
+                true if outline.has_only(Type::Ipv4) => Kind::Ipv4,
+                true if outline.has_only(Type::Time) && outline.sizes & set::HUGE == 0 => Kind::Time,
+                _ => {
+                    write_any(set, range.start, (stored, rows), (&self.times, &mut self.hours), out)?;
+                    continue;
+                }
+            };
+            let words = set.words(stored.field).get(range.start..)?;
+            let count = if outline.is_constant { 1 } else { range.len() };
+            out.numbers((stored, rows), (kind, outline.sizes & set::WIDE != 0), words, count)?;
+        }
+        Some(())
+    }
+}
+
+/// Writes a field that has gaps, text or several types, as one column for each type. `rows` count from `start`.
+#[inline(never)]
+fn write_any(
+    set: &RecordSet,
+    start: usize,
+    (stored, rows): (&Stored, RowMask),
+    (times, hours): (&TimeParser, &mut HourCache),
+    out: &mut Payload<'_>,
+) -> Option<()> {
+    let outline = set.outline(stored.field);
+    let typed = |row: usize| match set.get(stored.field, start + row) {
+        Value::Text(text) => stored_as(typed_text(text, times)),
+        value => stored_as(value),
+    };
+    let distinct = if outline.is_constant { 1 } else { rows };
+    let mut rows_by_kind = [0; Kind::ALL.len()];
+    if outline.has_only(Type::Ipv6) || outline.has_only(Type::Mac) {
+        rows_by_kind[Kind::Text as usize] = distinct;
+    } else {
+        rows_in(distinct).for_each(|row| rows_by_kind[typed(row).0 as usize] |= 1 << row);
+    }
+    for (kind, own) in Kind::ALL.into_iter().zip(rows_by_kind).filter(|(_, own)| *own != 0) {
+        let member = (stored, if outline.is_constant { rows } else { own });
+        if kind.is_numeric() {
+            let mut numbers = [0; ROWS_MAX];
+            numbers.iter_mut().zip(rows_in(own)).for_each(|(number, row)| *number = typed(row).1);
+            out.numbers(member, (kind, outline.sizes & set::WIDE != 0), &numbers, count_rows(own))?;
+            continue;
+        }
+        out.column(member, kind as u16, outline.is_constant, |free| {
+            let mut end = 2 * count_rows(own);
+            for (index, row) in rows_in(own).enumerate() {
+                let mut text = Writer::new(free.get_mut(end..)?);
+                text.bare(set.get(stored.field, start + row), hours);
+                end += text.finish()?;
+                *free.as_chunks_mut().0.get_mut(index)? = (end as u16).to_le_bytes();
+            }
+            Some(end)
+        })?;
+    }
+    Some(())
+}

@@ -1,0 +1,383 @@
+//! A few records as one column for each field, so that a stage can decide once what holds for all of them.
+//!
+//! - **Threads**: an ingest agent owns its sets. They allocate only when they are created.
+
+use std::sync::Arc;
+
+use crate::schema::Warnings;
+use crate::value::{Address, Extensible, FieldId, Flag, Record, Value};
+
+/// More than the flows in a datagram of 1,500 bytes, and few enough for the first-level cache.
+pub const ROWS_MAX: usize = RowMask::BITS as usize;
+/// Capacity for text and IPv6 addresses. Memory that no value has reached is not resident.
+const LONG_BYTES: usize = ROWS_MAX * (16 << 10);
+
+/// A selection of rows, with one bit for each.
+pub type RowMask = u32;
+
+/// Returns the selection of the first `count` rows.
+#[inline(always)]
+pub fn first_rows(count: usize) -> RowMask {
+    ((1_u64 << count) - 1) as RowMask
+}
+
+/// Returns the indexes of the selected rows, in ascending order.
+#[inline(always)]
+pub fn rows_in(mut rows: RowMask) -> impl Iterator<Item = usize> + Clone {
+    std::iter::from_fn(move || {
+        let row = std::num::NonZero::new(rows)?.trailing_zeros();
+        rows &= rows - 1;
+        Some(row as usize % ROWS_MAX)
+    })
+}
+
+/// Returns those of `rows` that pass a test.
+#[inline(always)]
+pub fn rows_where(rows: RowMask, mut test: impl FnMut(usize) -> bool) -> RowMask {
+    rows_in(rows).fold(0, |found, row| found | RowMask::from(test(row)) << row)
+}
+
+/// The meaning of a cell's word. For the last two types, it is the start and the end of the value's bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Type {
+    Unsigned,
+    Negative,
+    Float,
+    Bool,
+    Time,
+    Mac,
+    Ipv4,
+    Ipv6,
+    Text,
+}
+
+/// The properties of a whole column.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Outline {
+    /// The rows that have a value.
+    pub(crate) rows: RowMask,
+    /// One bit for each type that may occur.
+    types: u16,
+    /// Whether all rows are known to have the same value.
+    pub(crate) is_constant: bool,
+    /// Whether any word may be [`WIDE`] or [`HUGE`].
+    pub(crate) sizes: u8,
+}
+
+/// Flags for a word of more than 32 bits, and of more than 62.
+pub(crate) const WIDE: u8 = 1;
+pub(crate) const HUGE: u8 = 2;
+
+#[inline(always)]
+fn sizes_of(word: u64) -> u8 {
+    u8::from(word >> 32 != 0) * WIDE + u8::from(word >> 62 != 0) * HUGE
+}
+
+impl Outline {
+    #[inline(always)]
+    pub(crate) fn has_only(self, only: Type) -> bool {
+        self.types == 1 << only as u16
+    }
+
+    /// Returns whether the values have one type, and are equal exactly if their words are.
+    #[inline(always)]
+    pub(crate) fn has_plain_words(self) -> bool {
+        self.types < 1 << Type::Ipv6 as u16 && self.types & self.types.wrapping_sub(1) == 0
+    }
+}
+
+#[derive(Clone, Copy)]
+#[repr(align(32))]
+struct Cells {
+    words: [u64; ROWS_MAX],
+    types: [Type; ROWS_MAX],
+}
+
+pub struct RecordSet {
+    /// The fields have the first columns. Their [measures](Record::measure) follow, as far as those can differ.
+    outlines: Box<[Outline]>,
+    cells: Box<[Cells]>,
+    /// The column with the measure of each field.
+    measures: Box<[usize]>,
+    long_bytes: Vec<u8>,
+    row_count: usize,
+    /// See [`Record::origin`].
+    pub origin: (u32, u16),
+    /// See [`Record::lost_share`].
+    pub lost_share: f32,
+    warnings: Arc<Warnings>,
+}
+
+#[inline(always)]
+fn encode(value: Value<'_>, long_bytes: &mut Vec<u8>) -> Option<(Type, u64)> {
+    let mut push = |bytes: &[u8]| {
+        let start = long_bytes.len() as u64;
+        long_bytes.extend_from_slice(bytes);
+        start << 32 | long_bytes.len() as u64
+    };
+    Some(match value {
+        Value::Absent => return None,
+        Value::Unsigned(number) => (Type::Unsigned, number),
+        Value::Negative(number) => (Type::Negative, number as u64),
+        Value::Float(number) => (Type::Float, number.to_bits()),
+        Value::Bool(is_true) => (Type::Bool, is_true.into()),
+        Value::Time(time_ns) => (Type::Time, time_ns as u64),
+        Value::Mac(mac) => (Type::Mac, mac),
+        Value::Address(address) if address.v4().is_some() => (Type::Ipv4, address.0 as u64),
+        Value::Address(address) => (Type::Ipv6, push(&address.0.to_be_bytes())),
+        Value::Text(text) => (Type::Text, push(text)),
+    })
+}
+
+impl RecordSet {
+    /// Creates an empty set. Each of the `measured` fields gets a second column, for its measure.
+    pub fn new(field_count: usize, measured: &[FieldId], warnings: Arc<Warnings>) -> Self {
+        let column_count = field_count + measured.len();
+        let measure = |field| measured.iter().position(|it| *it == field).map_or(field, |index| field_count + index);
+        Self {
+            outlines: vec![Outline::default(); column_count].into(),
+            cells: vec![Cells { words: [0; _], types: [Type::Unsigned; _] }; column_count].into(),
+            measures: (0..field_count).map(measure).collect(),
+            long_bytes: Vec::with_capacity(LONG_BYTES),
+            row_count: 0,
+            origin: (0, 0),
+            lost_share: 0.0,
+            warnings,
+        }
+    }
+
+    /// Starts again with up to [`ROWS_MAX`] rows that have no values.
+    #[inline]
+    pub fn reset(&mut self, row_count: usize) {
+        self.outlines.fill(Outline::default());
+        self.long_bytes.clear();
+        self.row_count = row_count;
+    }
+
+    /// Adds a row without values, and returns its index.
+    #[inline(always)]
+    pub(crate) fn push_row(&mut self) -> usize {
+        self.row_count += 1;
+        self.row_count - 1
+    }
+
+    #[inline(always)]
+    pub fn row_count(&self) -> usize {
+        self.row_count.min(ROWS_MAX)
+    }
+
+    /// Returns the column that has the measure of a field.
+    #[inline(always)]
+    pub fn measure_column(&self, field: FieldId) -> usize {
+        self.measures[field]
+    }
+
+    /// Returns the rows that have a value in a column.
+    #[inline(always)]
+    pub fn rows_with(&self, column: usize) -> RowMask {
+        self.outlines[column].rows
+    }
+
+    #[inline(always)]
+    pub(crate) fn outline(&self, column: usize) -> Outline {
+        self.outlines[column]
+    }
+
+    /// Returns the words of a column. Those of rows without a value are arbitrary.
+    #[inline(always)]
+    pub(crate) fn words(&self, column: usize) -> &[u64; ROWS_MAX] {
+        &self.cells[column].words
+    }
+
+    /// Returns the values of a column, if every row has a whole number. Those after the last row are arbitrary.
+    #[inline(always)]
+    pub fn numbers(&self, column: usize) -> Option<&[u64; ROWS_MAX]> {
+        self.words_of(column, Type::Unsigned)
+    }
+
+    /// Returns the words of a column, if every row has a value of this type.
+    #[inline(always)]
+    pub(crate) fn words_of(&self, column: usize, only: Type) -> Option<&[u64; ROWS_MAX]> {
+        let outline = self.outlines[column];
+        (outline.rows == first_rows(self.row_count) && outline.has_only(only)).then(|| self.words(column))
+    }
+
+    /// Returns the number of rows from `start` on that have the same value in a column.
+    #[inline]
+    pub fn run_length(&self, column: usize, start: usize) -> usize {
+        let rows = start..self.row_count;
+        match self.outlines[column].is_constant {
+            true => rows.len(),
+            false => rows.take_while(|&row| self.get(column, row) == self.get(column, start)).count(),
+        }
+    }
+
+    /// Gives each row of an empty column its value.
+    #[inline(always)]
+    pub fn fill<'a>(&mut self, column: usize, mut value: impl FnMut(usize) -> Value<'a>) {
+        let row_count = self.row_count();
+        let mut outline = Outline { rows: first_rows(row_count), ..Outline::default() };
+        let mut bits = 0;
+        let cells = &mut self.cells[column];
+        for row in 0..row_count {
+            match encode(value(row), &mut self.long_bytes) {
+                Some((own, word)) => {
+                    outline.types |= 1 << own as u16;
+                    bits |= word;
+                    cells.types[row] = own;
+                    cells.words[row] = word;
+                }
+                None => outline.rows &= !(1 << row),
+            }
+        }
+        self.outlines[column] = Outline { sizes: sizes_of(bits), ..outline };
+    }
+
+    /// Like [`fill`](Self::fill), with a value from each of `sources`. All values must be present, and have one type.
+    #[inline(always)]
+    pub fn fill_alike<T>(
+        &mut self,
+        column: usize,
+        sources: impl Iterator<Item = T>,
+        value: impl Fn(T) -> Value<'static>,
+    ) {
+        let row_count = self.row_count();
+        let cells = &mut self.cells[column];
+        let mut only = Type::Unsigned;
+        let mut high_bits = 0;
+        for (word, source) in cells.words[..row_count].iter_mut().zip(sources) {
+            (only, *word) = encode(value(source), &mut self.long_bytes).unwrap_or((only, 0));
+            high_bits |= *word >> 32;
+        }
+        cells.types.fill(only);
+        let sizes = sizes_of(high_bits << 32);
+        self.outlines[column] =
+            Outline { rows: first_rows(row_count), types: 1 << only as u16, is_constant: false, sizes };
+    }
+
+    #[inline]
+    pub fn copy_column(&mut self, from: usize, to: usize) {
+        self.outlines[to] = self.outlines[from];
+        self.cells.copy_within(from..=from, to);
+    }
+
+    /// Gives all rows of an empty column the same value.
+    #[inline(always)]
+    pub fn fill_constant(&mut self, column: usize, value: Value<'_>) {
+        if !value.is_absent() {
+            self.repeat(column, value);
+        }
+    }
+
+    #[inline(never)]
+    fn repeat(&mut self, column: usize, value: Value<'_>) {
+        let Some((own, word)) = encode(value, &mut self.long_bytes) else { return };
+        self.cells[column].words.fill(word);
+        self.cells[column].types.fill(own);
+        self.outlines[column] = Outline {
+            rows: first_rows(self.row_count),
+            types: 1 << own as u16,
+            is_constant: true,
+            sizes: sizes_of(word),
+        };
+    }
+
+    #[inline(always)]
+    pub(crate) fn set(&mut self, column: usize, row: usize, value: Value<'_>) {
+        let row = row % ROWS_MAX;
+        let outline = &mut self.outlines[column];
+        outline.is_constant = false;
+        let Some((own, word)) = encode(value, &mut self.long_bytes) else {
+            outline.rows &= !(1 << row);
+            return;
+        };
+        outline.rows |= 1 << row;
+        outline.sizes |= sizes_of(word);
+        outline.types |= 1 << own as u16;
+        self.cells[column].types[row] = own;
+        self.cells[column].words[row] = word;
+    }
+
+    #[inline(always)]
+    pub(crate) fn get(&self, column: usize, row: usize) -> Value<'_> {
+        let row = row % ROWS_MAX;
+        if self.outlines[column].rows >> row & 1 == 0 {
+            return Value::Absent;
+        }
+        let word = self.cells[column].words[row];
+        let bytes = || self.long_bytes.get((word >> 32) as usize..word as u32 as usize).unwrap_or_default();
+        match self.cells[column].types[row] {
+            Type::Unsigned => Value::Unsigned(word),
+            Type::Negative => Value::Negative(word as i64),
+            Type::Float => Value::Float(f64::from_bits(word)),
+            Type::Bool => Value::Bool(word != 0),
+            Type::Time => Value::Time(word as i64),
+            Type::Mac => Value::Mac(word),
+            Type::Ipv4 => Value::Address(Address::of_v4(word as u32)),
+            Type::Ipv6 => Value::Address(Address(bytes().first_chunk().copied().map_or(0, u128::from_be_bytes))),
+            Type::Text => Value::Text(bytes()),
+        }
+    }
+
+    #[inline(always)]
+    pub fn row(&self, index: usize) -> Row<&Self> {
+        Row(self, index)
+    }
+
+    #[inline(always)]
+    pub fn row_mut(&mut self, index: usize) -> Row<&mut Self> {
+        Row(self, index)
+    }
+}
+
+/// One record of a set.
+#[derive(Clone, Copy)]
+pub struct Row<S>(S, usize);
+
+impl<S: std::ops::Deref<Target = RecordSet>> Record for Row<S> {
+    #[inline(always)]
+    fn get(&self, field: FieldId) -> Value<'_> {
+        self.0.get(field, self.1)
+    }
+
+    #[inline(always)]
+    fn origin(&self) -> (u32, u16) {
+        self.0.origin
+    }
+
+    #[inline(always)]
+    fn lost_share(&self) -> f32 {
+        self.0.lost_share
+    }
+
+    fn flag(&self, field: FieldId, flag: Flag) {
+        self.0.warnings.set(field, flag);
+    }
+
+    #[inline(always)]
+    fn measure(&self, field: FieldId) -> Value<'_> {
+        self.0.get(self.0.measures[field], self.1)
+    }
+}
+
+impl Extensible for Row<&mut RecordSet> {
+    #[inline(always)]
+    fn set(&mut self, field: FieldId, value: Value<'_>) {
+        self.0.set(field, self.1, value);
+    }
+
+    #[inline]
+    fn copy(&mut self, from: FieldId, to: FieldId) {
+        let Self(set, row) = self;
+        set.cells[to].words[*row] = set.cells[from].words[*row];
+        set.cells[to].types[*row] = set.cells[from].types[*row];
+        let [source, target] = [from, to].map(|column| set.outlines[column]);
+        let rows = target.rows & !(1 << *row) | source.rows & 1 << *row;
+        set.outlines[to] = Outline {
+            rows,
+            types: target.types | source.types,
+            is_constant: false,
+            sizes: target.sizes | source.sizes,
+        };
+    }
+}
