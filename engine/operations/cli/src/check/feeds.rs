@@ -17,8 +17,8 @@ const ANY: char = '\u{2}';
 const ROW_FIELDS: [&str; 8] =
     ["start", "end", "partial", "lossless", "other", "error_bound", "whole_start", "whole_end"];
 
-/// The port of a feed's input with the kind of its events, which outlast a rename, and its topic.
-pub type FeedId = ((u16, String), String);
+/// The ports and name of a feed's input with the kind of its events, which outlast a rename, and its topic.
+pub type FeedId = (([Option<u16>; 2], String, String), String);
 
 pub struct Feed<'a> {
     pub input: &'a Input,
@@ -82,7 +82,13 @@ impl<'a> Feed<'a> {
 
     pub fn id(&self) -> FeedId {
         let kind = if self.topic == self.input.topic.as_str() { "" } else { &self.description };
-        ((self.input.port(), kind.to_owned()), self.pattern.clone())
+        let Input { udp_port, tcp_port, name, .. } = self.input;
+        (([*udp_port, *tcp_port], name.to_string(), kind.to_owned()), self.pattern.clone())
+    }
+
+    /// Returns a filter that matches all of its topics.
+    pub fn filter(&self) -> String {
+        Vec::from_iter(self.pattern.split('/').map(|it| if it.contains([ADDRESS, ANY]) { "+" } else { it })).join("/")
     }
 
     /// Returns whether some of its topics can match a filter.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use eventstream_bridging::{Request, Review};
-use eventstream_config::{Config, Input};
+use eventstream_config::Config;
 use eventstream_control::engine::{Control, LogBarrier};
+use eventstream_storage::TopicFilter;
 use eventstream_subscribe::NameCommand;
 use eventstream_subscribe::durable::{BridgeEdit, Offsets};
 
@@ -52,17 +53,23 @@ impl BridgeSupervisor {
         change: &mut Change,
     ) -> Result<(), String> {
         let Change { roster, previous, boundary, .. } = change;
-        let output =
-            |it: &Input| (it.name.clone(), it.port(), it.topic.clone(), it.format, it.priority, it.decoding.clone());
+        let output = |feed @ Feed { input, .. }: &Feed<'_>| {
+            (input.udp_port, input.tcp_port, feed.id().1, input.format, input.priority, input.decoding.clone())
+        };
+        let outputs = Vec::from_iter(Feed::all(config).iter().map(output));
         let mut changed = running.map(Feed::all).unwrap_or_default();
-        changed.retain(|feed| config.inputs.iter().all(|input| output(input) != output(feed.input)));
+        changed.retain(|feed| !outputs.contains(&output(feed)));
+        let late = changed.iter().filter(|_| !control.has_inherited_events());
+        let late_topics = Vec::from_iter(late.filter_map(|it| TopicFilter::parse(&it.filter()).ok()));
         let reads_changed =
             |old: &RosterEntry| changed.iter().any(|it| old.selection.filter.is_none() || old.feeds.contains(&it.id()));
         let edit = |entry: &RosterEntry, is_removed: bool| BridgeEdit {
             group: entry.resolved_group().to_owned(),
             selection: if is_removed { Default::default() } else { entry.selection.clone() },
             since_ns: entry.plan.since_ns + u64::from(is_removed),
-            overlaps: previous.find(&entry.group).is_some_and(reads_changed) || control.has_inherited_events(),
+            overlaps: previous.started(&entry.group).map_or(!changed.is_empty(), reads_changed)
+                || control.has_inherited_events(),
+            late_topics: late_topics.clone(),
             is_removed,
         };
         let removed = previous.bridges.iter().filter(|old| roster.find(&old.group).is_none());

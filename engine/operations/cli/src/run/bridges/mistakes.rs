@@ -49,7 +49,8 @@ fn abandoned_inputs(config: &Config, previous: &Roster, roster: &Roster, boundar
         for feed in &feeds {
             let is_renamed = |id: &FeedId| feeds.iter().all(|other| other.id() != *id);
             let id = feed.id();
-            if old.feeds.iter().any(|it| *it == id || (it.0 == id.0 && is_renamed(it)))
+            let is_alike = |((ports, name, kind), _): &FeedId| *kind == id.0.2 && (*ports == id.0.0 || *name == id.0.1);
+            if old.feeds.iter().any(|it| *it == id || (is_alike(it) && is_renamed(it)))
                 && !heirs.clone().any(|new| new.selection.filter.is_none() || new.feeds.contains(&id))
             {
                 let place = |it: &&str| format!("offset {} of stream `{it}`", boundary.get(*it).unwrap_or(&0));

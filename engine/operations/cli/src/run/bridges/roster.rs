@@ -174,10 +174,19 @@ impl Roster {
 
     /// Warns about filters that were replaced, as for renamed topics, because a cluster's nodes change one at a time.
     pub fn rename_warnings(&self, previous: &Self, replicated: &[TopicFilter]) -> Vec<String> {
-        let warning = |RosterEntry { plan, group, filter, .. }: &RosterEntry| {
+        let warning = |RosterEntry { plan, group, filter, condition, .. }: &RosterEntry| {
             let (old, new) =
                 (TopicFilter::parse(&previous.find(group)?.filter).ok()?, TopicFilter::parse(filter).ok()?);
             let is_replicated = |filter| replicated.iter().any(|topics| topics.intersection(filter).is_some());
+            let is_split = old != new && self.bridges.iter().any(|it| previous.find(&it.group).is_none());
+            if is_replicated(&old) && (is_split || previous.find(group)?.condition != *condition) {
+                return Some(format!(
+                    "bridge {}: replicated events have no boundary, so this edit also applies to undelivered ones, \
+                     and a split can skip or repeat some; let the bridge catch up first, and reload the nodes \
+                     instead of restarting them",
+                    plan.name
+                ));
+            }
             (!new.covers(&old) && !old.covers(&new) && (is_replicated(&old) || is_replicated(&new))).then(|| {
                 format!(
                     "bridge {}: filter: only the leader's filter applies to replicated events, so while the nodes' \

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use eventstream_storage::TopicFilter;
 use eventstream_storage::log::View;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,8 @@ pub struct BridgeEdit {
     pub since_ns: u64,
     /// Whether events for the previous selection may still be logged after the boundary.
     pub overlaps: bool,
+    /// The filters of those events, or none if they are unknown.
+    pub late_topics: Vec<TopicFilter>,
     pub is_removed: bool,
 }
 
@@ -53,6 +56,9 @@ pub(super) struct Period {
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Timeline {
     pub periods: Vec<Period>,
+    /// Whether the last period began with the bridge's removal.
+    #[serde(default)]
+    is_removed: bool,
     /// The time of the last edit in this run.
     #[serde(skip)]
     pub since_ns: Option<u64>,
@@ -86,7 +92,13 @@ impl DurableConsumers {
     pub(super) fn add_boundary(&mut self, id: Option<u32>, edit: &BridgeEdit, ends: &Offsets) -> bool {
         let new = &edit.selection;
         let parts = Vec::from_iter(id.iter().flat_map(|id| self.local_parts(*id)).map(|id| &self.consumers[&id]));
-        let periods = &mut self.following.timelines.entry(edit.group.clone()).or_default().periods;
+        let Timeline { periods, is_removed, .. } = self.following.timelines.entry(edit.group.clone()).or_default();
+        if std::mem::replace(is_removed, edit.is_removed)
+            && let [.., before, _] = &mut periods[..]
+        {
+            // Its topics may have been renamed at any time while the bridge was away, so both selections apply.
+            before.until = (!edit.overlaps).then(|| ends.clone());
+        }
         if let Some(first) = parts.first().filter(|_| periods.is_empty()) {
             // An older version has stored only this much about the selection.
             let read = |name: &String| parts.iter().find(|it| it.stream == *name).unwrap_or(first).stream.clone();
@@ -104,7 +116,18 @@ impl DurableConsumers {
         self.following.is_dirty = true;
         match periods.last_mut() {
             Some(last) if last.selection == *new => return false,
-            Some(last) => last.until = (!edit.overlaps).then(|| ends.clone()),
+            Some(last) => {
+                let old = last.selection.filter.as_deref().and_then(|it| TopicFilter::parse(it).ok());
+                let late = edit.late_topics.iter().filter(|_| edit.overlaps && !edit.is_removed);
+                let late = Vec::from_iter(late.filter_map(|it| old.as_ref()?.intersection(it)).map(|filter| Period {
+                    selection: BridgeSelection { filter: Some(filter.to_string()), ..last.selection.clone() },
+                    from: ends.clone(),
+                    until: None,
+                    is_applied: last.is_applied,
+                }));
+                last.until = (!edit.overlaps || !late.is_empty()).then(|| ends.clone());
+                periods.extend(late);
+            }
             None => {}
         }
         let is_passed = |until: &Offsets| {
