@@ -23,8 +23,9 @@ impl<E> Execution<'_, E> {
         let span = self.span.get_or_insert(own.clone());
         *span = span.start.min(own.start)..span.end.max(own.end);
         self.has_late_row |= matched.earliest_row_ns.is_some_and(|start_ns| start_ns < self.emitted_ns);
-        self.plan.chart.iter_mut().for_each(|chart| chart.delay_ns = chart.delay_ns.max(matched.spread_delay_ns));
-        let delay_ns = matched.spread_delay_ns.max(self.usual_delay_ns());
+        let delay_max_ns = self.seen_delay_ns().map_or(i64::MAX, |_| self.usual_delay_max_ns);
+        let delay_ns = matched.spread_delay_ns.min(delay_max_ns).max(self.usual_delay_ns());
+        self.plan.chart.iter_mut().for_each(|chart| chart.delay_ns = chart.delay_ns.max(delay_ns));
         self.plan.links.iter_mut().for_each(|links| links.delay_ns = links.delay_ns.max(delay_ns));
         if !self.is_second_pass {
             self.end.matched += matched.count;
