@@ -60,7 +60,8 @@ impl Settings {
 struct Job {
     setup: Setup,
     dir: DataDir,
-    ports: [u16; 2],
+    /// The last input gets no load.
+    ports: [u16; 3],
     engine: Option<Engine>,
     /// The settings after each step.
     history: Vec<Settings>,
@@ -79,8 +80,13 @@ impl Job {
 
     fn config(&self, Settings { name_index, input, owners }: &Settings) -> String {
         let name = NAMES[*name_index];
-        let inputs =
-            [0, 1].map(|at| json!({"udp_port": self.ports[at], "format": "datagram", "topic": format!("{name}/{at}")}));
+        // A split also renames the inputs and the idle one's topic, which must not make its halves overlap.
+        let inputs = [(0, 0), (1, 1), (2, 1 + self.bridge_count)].map(|(at, level)| {
+            json!({
+                "name": format!("in-{at}-{}", self.bridge_count), "udp_port": self.ports[at], "format": "datagram",
+                "topic": format!("{name}/{level}"),
+            })
+        });
         let filter = input.map_or(format!("{name}/#"), |at| format!("{name}/{at}"));
         let bridges = Value::from_iter((0..self.bridge_count).map(|bridge| {
             let levels = (0..LEVEL_COUNT).filter(|level| owners[*level] == Some(bridge));
@@ -181,7 +187,7 @@ pub fn supervise(file: &Path, notice: &Path, is_done: &AtomicBool) {
     }
 }
 
-fn send_load(ports: [u16; 2], is_done: &AtomicBool) {
+fn send_load(ports: [u16; 3], is_done: &AtomicBool) {
     // The senders spread over the shards. Their number is prime, so that each sends all levels to both inputs.
     let sockets = Vec::from_iter((1..=13).map(|host| UdpSocket::bind((Ipv4Addr::new(127, 0, 0, host), 0)).unwrap()));
     for n in (0_usize..).take_while(|_| !is_done.load(Ordering::Acquire)) {

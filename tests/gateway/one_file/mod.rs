@@ -1,5 +1,6 @@
 //! Bridges in the engine's file: checking, trying, installing and running them.
 
 mod edits;
+mod mistakes;
 mod offline;
 mod running;

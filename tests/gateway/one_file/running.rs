@@ -16,7 +16,7 @@ use eventstream_tests::{binaries, chosen, ports};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-fn setup(config: &str) -> Setup {
+pub fn setup(config: &str) -> Setup {
     binaries::gateway();
     Setup::default().config(config)
 }
@@ -37,7 +37,7 @@ fn only_bridge(dir: &DataDir, filter: &str) -> String {
     "bridges:\n".to_owned() + &file_bridge(dir, "out", "").replace("orders/#", filter)
 }
 
-fn reload(engine: &Engine, config: &str) -> Result<String, String> {
+pub fn reload(engine: &Engine, config: &str) -> Result<String, String> {
     engine.rewrite_config(config);
     capture(&mut engine.command(&["reload", "--strict"])).map_err(|error| error.to_string())
 }
@@ -156,6 +156,11 @@ fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
     assert_eq!(child_of(&engine), gateway);
     reload("  []").unwrap();
     wait_until("the gateway's exit", || child_of(&engine).is_none());
+
+    // The boundaries are deleted with the position, so the history gets a filter that it never had.
+    wait_until("the deletion", || capture(&mut engine.command(&["subscriptions", "delete", "out"])).is_ok());
+    reload(&file_bridge(&dir, "replay", "group: out").replace("orders/#", "other")).unwrap();
+    wait_until("the history", || text(&dir, "replay") == "<11>b\n");
     engine.drain().assert_balanced();
 }
 
@@ -226,32 +231,43 @@ fn a_field_that_never_occurs_becomes_a_finding() {
     engine.drain().assert_balanced();
 }
 
+/// The rows of a statsd input's open window are always in transit during a reload.
 #[test]
-fn a_reload_refuses_filters_that_would_skip_or_repeat_events() {
-    let (dir, [port]) = (DataDir::new(), ports::free_ports());
-    let config = |topic: &str, filter: &str, sibling_path: &str| {
-        let target = |path: &str| json!({"http": {"url": format!("http://127.0.0.1:1/{path}")}});
-        let bridges = json!([
-            {"name": "out", "filter": filter, "target": target("a")},
-            {"name": "sibling", "filter": "#", "stream": "default", "target": target(sibling_path)},
-        ]);
-        dir.storage("")
-            + &format!("inputs: [{{udp_port: {port}, format: datagram, topic: {topic}}}]\nbridges: {bridges}\n")
+fn a_merge_keeps_the_events_in_transit_of_a_renamed_topic() {
+    let dir = DataDir::new();
+    let [port] = ports::free_ports();
+    let bridge = |name: &str, filter: &str, condition: &str| {
+        let keys = format!("group: {name}, start: latest, where: '{condition}'");
+        file_bridge(&dir, name, &keys).replace("orders/#", filter).replace("{payload}", "{name}")
     };
-    let engine = setup(&config("orders/1", "orders/#", "a")).start();
-    publish_to(&engine, [("orders/1".to_owned(), "a".into())]);
-    engine.wait_until("a backlog", |status| (0..2_usize).all(|at| status["bridges"][at]["state"] == "failing"));
-    for (case, topic, filter, reason) in [
-        ("a mistyped filter", "orders/1", "odrers/#", "would skip the events"),
-        ("a sibling's stream", "orders/1", "orders/+", "repeat the events of bridge sibling"),
+    let config = |topic: &str, bridges: &[&str]| {
+        let input = format!("inputs: [{{udp_port: {port}, decode: statsd, flush: 1h, topic: {topic}}}]\nbridges:\n");
+        dir.storage("streams: [{name: y, topics: [y]}]") + &input + &bridges.concat()
+    };
+    let unedited = bridge("c", "y", "value < 3");
+    let halves = [bridge("a", "w", "value == 1"), bridge("b", "w", "value == 2")];
+    let engine = setup(&config("w", &[&halves[0], &halves[1], &unedited])).start();
+    engine.wait_until("the second half", |status| status["bridges"][1]["state"] == "running");
+    let lines = || {
+        let mut lines =
+            Vec::from_iter(["a", "b", "c", "d"].map(|it| text(&dir, it)).concat().lines().map(String::from));
+        lines.sort();
+        lines
+    };
+    for (round, case, merged) in [
+        (1, "into a wider condition", config("x", &[&bridge("a", "x", "value < 3"), &unedited])),
+        (2, "into an unedited bridge of another stream", config("y", &[&unedited])),
+        (3, "into a new bridge", config("z", &[&bridge("d", "z", "value < 3")])),
     ] {
-        let error = reload(&engine, &config(topic, filter, "a")).expect_err(case);
-        assert!(error.contains(reason), "{case}: {error}");
+        let metrics = format!("one{round}:1|c\ntwo{round}:2|c\nunwanted:3|c");
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(metrics.as_bytes(), ("127.0.0.1", port)).unwrap();
+        engine.wait_until(case, |status| status["ledger"]["datagrams"]["parsed"] == round);
+        let output = reload(&engine, &merged).unwrap();
+        assert!(!output.contains("no longer gets"), "{case}: {output}");
+        wait_until(case, || lines().len() >= 2 * round);
     }
-    reload(&engine, &config("orders/1", "orders/+", "b")).expect("another path is another target");
-    let warning = reload(&engine, &config("sales/1", "orders/+", "b")).unwrap();
-    assert!(warning.contains("bridge out: it no longer gets") && warning.contains("offset 1 of"), "{warning}");
     engine.drain().assert_balanced();
+    assert_eq!(lines(), ["one1", "one2", "one3", "two1", "two2", "two3"]);
 }
 
 #[test]
@@ -306,7 +322,7 @@ fn renaming_a_topic_or_a_bridge_keeps_each_event() {
     publish_to(&engine, [("new/2".to_owned(), "waits".into())]);
     // A consumer's lag takes up to 2 s to reach the findings.
     assert!(engine.wait_for_log("consumer_absent", Duration::from_secs(3)).is_none(), "the position is needed");
-    reload(&engine, &config("new/2", "renamed, group: out")).unwrap();
+    reload(&engine, &config("new/3", "renamed, group: out")).unwrap();
     wait_until("all lines", || text(&dir, "out") == "unsynced\nrefused\ntypo\nwaits\n");
     engine.drain().assert_balanced();
 }

@@ -56,12 +56,6 @@ pub fn warnings(config: &Config, path: &Path, review: &Review) -> Vec<String> {
     super::distinct(review.warnings.iter().cloned().chain(own).map(|warning| format!("{}: {warning}", path.display())))
 }
 
-/// Returns the warning for a bridge whose filter matches no known topic.
-pub fn unfed_warning(config: &Config, name: &str, filter: &str) -> Option<String> {
-    let bridge = BridgeOutline { name: name.to_owned(), filter: filter.to_owned(), ..BridgeOutline::default() };
-    fields::feeds_of(config, &Feed::all(config), &bridge).err()
-}
-
 /// Returns the warning for a bridge without `stream`, if another one sends one of its streams to the same target.
 pub fn overlap_warning(config: &Config, review: &Review, bridge: &BridgeOutline) -> Option<String> {
     if bridge.stream.is_some() || !bridge.reads_all_streams {

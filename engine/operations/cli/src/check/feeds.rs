@@ -9,6 +9,8 @@ use eventstream_record::summary::ALERT_DECLARED;
 use eventstream_record::template::{self, Part, Placeholder, Source, SyslogPart};
 use eventstream_record::vocabulary::TAG_PREFIX;
 use eventstream_record::{Column, Role};
+use eventstream_storage::TopicFilter;
+use serde::{Deserialize, Serialize};
 
 /// Stand for placeholders in a topic's pattern.
 const ADDRESS: char = '\u{1}';
@@ -17,8 +19,22 @@ const ANY: char = '\u{2}';
 const ROW_FIELDS: [&str; 8] =
     ["start", "end", "partial", "lossless", "other", "error_bound", "whole_start", "whole_end"];
 
-/// The ports and name of a feed's input with the kind of its events, which outlast a rename, and its topic.
-pub type FeedId = (([Option<u16>; 2], String, String), String);
+/// Identifies a feed across edits and restarts.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct FeedId {
+    ports: [Option<u16>; 2],
+    input_name: String,
+    /// The description of its events, which is empty for those on the input's own topic.
+    kind: String,
+    pub pattern: String,
+}
+
+impl FeedId {
+    /// Returns whether both have the same events of the same input, on any topic.
+    pub fn is_alike(&self, other: &Self) -> bool {
+        self.kind == other.kind && (self.ports == other.ports || self.input_name == other.input_name)
+    }
+}
 
 pub struct Feed<'a> {
     pub input: &'a Input,
@@ -83,12 +99,14 @@ impl<'a> Feed<'a> {
     pub fn id(&self) -> FeedId {
         let kind = if self.topic == self.input.topic.as_str() { "" } else { &self.description };
         let Input { udp_port, tcp_port, name, .. } = self.input;
-        (([*udp_port, *tcp_port], name.to_string(), kind.to_owned()), self.pattern.clone())
+        let ports = [*udp_port, *tcp_port];
+        FeedId { ports, input_name: name.to_string(), kind: kind.to_owned(), pattern: self.pattern.clone() }
     }
 
     /// Returns a filter that matches all of its topics.
-    pub fn filter(&self) -> String {
-        Vec::from_iter(self.pattern.split('/').map(|it| if it.contains([ADDRESS, ANY]) { "+" } else { it })).join("/")
+    pub fn filter(&self) -> Option<TopicFilter> {
+        let levels = self.pattern.split('/').map(|it| if it.contains([ADDRESS, ANY]) { "+" } else { it });
+        TopicFilter::parse(&Vec::from_iter(levels).join("/")).ok()
     }
 
     /// Returns whether some of its topics can match a filter.

@@ -23,8 +23,12 @@ const WITHOUT_DECODER: [(&str, &str); 6] = [
 
 /// Returns the stored feeds that a bridge reads, or the warning that there are none. The list is empty if clients
 /// publish some of its events, which can have any fields.
-pub fn feeds_of<'a>(config: &Config, all: &'a [Feed<'a>], bridge: &BridgeOutline) -> Result<Vec<&'a Feed<'a>>, String> {
-    let BridgeOutline { name, filter, .. } = bridge;
+pub fn feeds_of<'a>(
+    config: &Config,
+    all: &'a [Feed<'a>],
+    name: &str,
+    filter: &str,
+) -> Result<Vec<&'a Feed<'a>>, String> {
     let Ok(parsed) = TopicFilter::parse(filter) else { return Ok(Vec::new()) };
     let mut listed =
         config.topics.iter().filter(|it| it.class != Class::Realtime && parsed.matches(it.name.as_bytes()));
@@ -45,7 +49,7 @@ pub fn feeds_of<'a>(config: &Config, all: &'a [Feed<'a>], bridge: &BridgeOutline
 }
 
 pub fn warnings(config: &Config, all: &[Feed<'_>], bridge: &BridgeOutline) -> Vec<String> {
-    let feeds = match feeds_of(config, all, bridge) {
+    let feeds = match feeds_of(config, all, &bridge.name, &bridge.filter) {
         Ok(feeds) if !feeds.is_empty() => feeds,
         other => return Vec::from_iter(other.err()),
     };
@@ -100,7 +104,7 @@ fn problems(feeds: &[&Feed<'_>], usage: &FieldUse) -> Vec<String> {
     }
 }
 
-fn condition_problems(feeds: &[&Feed<'_>], text: &str) -> Vec<String> {
+pub fn condition_problems(feeds: &[&Feed<'_>], text: &str) -> Vec<String> {
     let Ok(filter) = PayloadFilter::new(text) else { return Vec::new() };
     let names = Vec::from_iter(filter.tested_fields().into_iter().map(|(_, name)| name));
     let source = |name: &str| Source::parse(name).unwrap_or_else(|_| Source::Field(name.to_owned()));

@@ -3,7 +3,7 @@
 pub mod bridges;
 mod decoding;
 pub mod feeds;
-mod fields;
+pub mod fields;
 mod host;
 pub mod retention;
 mod summary;

@@ -5,9 +5,8 @@ use std::time::Duration;
 use eventstream_bridging::{Request, Review};
 use eventstream_config::Config;
 use eventstream_control::engine::{Control, LogBarrier};
-use eventstream_storage::TopicFilter;
 use eventstream_subscribe::NameCommand;
-use eventstream_subscribe::durable::{BridgeEdit, Offsets};
+use eventstream_subscribe::durable::{BridgeEdit, BridgeSelection, Offsets};
 
 use super::BridgeSupervisor;
 use super::roster::{Roster, RosterEntry};
@@ -54,13 +53,13 @@ impl BridgeSupervisor {
     ) -> Result<(), String> {
         let Change { roster, previous, boundary, .. } = change;
         let output = |feed @ Feed { input, .. }: &Feed<'_>| {
-            (input.udp_port, input.tcp_port, feed.id().1, input.format, input.priority, input.decoding.clone())
+            (input.udp_port, input.tcp_port, feed.id().pattern, input.format, input.priority, input.decoding.clone())
         };
         let outputs = Vec::from_iter(Feed::all(config).iter().map(output));
         let mut changed = running.map(Feed::all).unwrap_or_default();
         changed.retain(|feed| !outputs.contains(&output(feed)));
-        let late = changed.iter().filter(|_| !control.has_inherited_events());
-        let late_topics = Vec::from_iter(late.filter_map(|it| TopicFilter::parse(&it.filter()).ok()));
+        let late_topics =
+            Vec::from_iter(changed.iter().filter(|_| !control.has_inherited_events()).flat_map(Feed::filter));
         let reads_changed =
             |old: &RosterEntry| changed.iter().any(|it| old.selection.filter.is_none() || old.feeds.contains(&it.id()));
         let edit = |entry: &RosterEntry, is_removed: bool| BridgeEdit {
@@ -70,28 +69,37 @@ impl BridgeSupervisor {
             overlaps: previous.started(&entry.group).map_or(!changed.is_empty(), reads_changed)
                 || control.has_inherited_events(),
             late_topics: late_topics.clone(),
+            inherited: Vec::new(),
             is_removed,
         };
-        let removed = previous.bridges.iter().filter(|old| roster.find(&old.group).is_none());
-        let is_edited = |new: &&RosterEntry| {
-            running.is_none() || previous.find(&new.group).is_none_or(|old| old.plan.since_ns != new.plan.since_ns)
-        };
-        let edited = roster.bridges.iter().filter(is_edited).map(|new| edit(new, false));
-        let edits = Vec::from_iter(removed.map(|old| edit(old, true)).chain(edited));
+        let removed = Vec::from_iter(previous.bridges.iter().filter(|old| roster.find(&old.group).is_none()));
+        let mut edits = Vec::from_iter(removed.iter().map(|old| edit(old, true)));
+        for new in &mut roster.bridges {
+            let pairs = removed.iter().flat_map(|old| changed.iter().map(move |feed| (old, feed)));
+            let inherited = Vec::from_iter(pairs.filter_map(|(old, feed)| inherited_selection(old, new, feed)));
+            // The changed plan makes even an unedited bridge resubscribe.
+            new.plan.since_ns += u64::from(!inherited.is_empty());
+            if running.is_none() || previous.find(&new.group).is_none_or(|old| old.plan.since_ns != new.plan.since_ns) {
+                edits.push(BridgeEdit { inherited, ..edit(new, false) });
+            }
+        }
         let has_edits = !edits.is_empty();
         let Some(names) = control.names().filter(|_| has_edits || !changed.is_empty()) else { return Ok(()) };
-        if edits.iter().any(|edit| edit.overlaps) {
+        if edits.iter().any(|edit| edit.overlaps || !edit.inherited.is_empty()) {
             self.overlap = Some(LogBarrier::Inputs);
         }
         if running.is_some() && has_edits {
             LogBarrier::Inputs.wait(control, LOG_TIMEOUT);
         }
         let recorded = names.record_edits(edits, running.is_none());
-        *boundary = Some(recorded.clone().unwrap_or_default());
-        recorded
-            .err()
-            .filter(|_| has_edits)
-            .map_or(Ok(()), |error| Err(format!("cannot record the bridges' edits: {error}")))
+        let ends = boundary.insert(recorded.clone().unwrap_or_default());
+        for new in roster.bridges.iter_mut().filter(|new| previous.find(&new.group).is_none()) {
+            new.added_at.clone_from(ends);
+        }
+        match recorded {
+            Err(error) if has_edits => Err(format!("cannot record the bridges' edits: {error}")),
+            _ => Ok(()),
+        }
     }
 
     /// Ends the previous selections, once the events of the previous inputs are logged.
@@ -100,4 +108,19 @@ impl BridgeSupervisor {
             control.names().iter().for_each(|names| names.send(NameCommand::EndOverlaps));
         }
     }
+}
+
+/// Returns the late events of a renamed `feed` that `removed` would have sent, and that `heir` wants on the new topic.
+fn inherited_selection(removed: &RosterEntry, heir: &RosterEntry, feed: &Feed<'_>) -> Option<BridgeSelection> {
+    let late = removed.topics()?.intersection(&feed.filter()?)?;
+    if !heir.reads(&feed.id()) || heir.topics()?.covers(&late) {
+        return None;
+    }
+    let conditions = [removed, heir].into_iter().flat_map(|it| &it.selection.condition).filter(|it| !it.is_empty());
+    let both = Vec::from_iter(conditions.map(|it| format!("({it})"))).join(" and ");
+    Some(BridgeSelection {
+        filter: Some(late.to_string()),
+        stream: removed.selection.stream.clone(),
+        condition: heir.selection.condition.as_ref().and(Some(both)),
+    })
 }

@@ -1,13 +1,14 @@
 //! Finds the edits that keep events from a target, or send it events that it may already have.
 
 use eventstream_config::Config;
+use eventstream_storage::TopicFilter;
 use eventstream_subscribe::Listed;
 use eventstream_subscribe::durable::Offsets;
 
 use super::edits::Change;
 use super::roster::{Roster, RosterEntry};
-use crate::check::bridges::unfed_warning;
 use crate::check::feeds::{Feed, FeedId};
+use crate::check::fields::{condition_problems, feeds_of};
 
 /// Refuses a changed filter that no input feeds, if one fed the old filter.
 pub fn check_filters(config: &Config, Change { roster, previous, .. }: &Change) -> Result<(), String> {
@@ -15,7 +16,7 @@ pub fn check_filters(config: &Config, Change { roster, previous, .. }: &Change) 
         if let Some((old, filter)) = previous.started(&new.group).zip(new.selection.filter.as_ref())
             && old.filter != new.filter
             && !old.feeds.is_empty()
-            && let Some(warning) = unfed_warning(config, &new.plan.name, filter)
+            && let Err(warning) = feeds_of(config, &Feed::all(config), &new.plan.name, filter)
         {
             return Err(format!("{warning}. The new filter would skip the events of `{}`", old.filter));
         }
@@ -27,76 +28,161 @@ pub fn check_filters(config: &Config, Change { roster, previous, .. }: &Change) 
 pub fn warnings(running: Option<&Config>, config: &Config, change: &Change, stored: &[Listed]) -> Vec<String> {
     let Change { roster, previous, boundary: Some(boundary), .. } = change else { return Vec::new() };
     let mut warnings = roster.rename_warnings(previous, &config.cluster.topics);
-    warnings.extend(abandoned_inputs(config, previous, roster, boundary));
+    let comparison = Comparison { running, config, previous, roster, stored, boundary };
+    warnings.extend(comparison.abandoned_inputs());
     if let Some(running) = running {
         let [before, after] = [running, config].map(|config| previous.separate(stored).resolved(config, None));
-        warnings.extend(abandoned_inputs(config, &before, &after, boundary));
+        warnings.extend(Comparison { previous: &before, roster: &after, ..comparison }.abandoned_inputs());
     }
     if running.is_some() || !previous.bridges.is_empty() || boundary.values().any(|end| *end > 0) {
-        warnings.extend(unexpected_positions(previous, roster, stored, boundary));
+        for new in roster.bridges.iter().filter(|it| it.plan.wait_reason.is_none()) {
+            let problems = [comparison.unexpected_start(new), comparison.unusable_condition(new)];
+            warnings.extend(problems.iter().flatten().map(|problem| format!("bridge {}: {problem}", new.plan.name)));
+        }
+        warnings.extend(previous.bridges.iter().filter_map(|old| {
+            let place = places(&comparison.left_undelivered(old))?;
+            Some(format!("bridge {}: it is removed, and its target may lack the events from {place} on", old.plan.name))
+        }));
     }
     warnings
 }
 
-/// Warns about each input that one of the `previous` bridges has read, but no longer reads from `boundary` on.
-fn abandoned_inputs(config: &Config, previous: &Roster, roster: &Roster, boundary: &Offsets) -> Vec<String> {
-    let feeds = Feed::all(config);
-    let mut warnings = Vec::new();
-    for old in &previous.bridges {
-        // The other half of a split may take over some inputs.
-        let is_split_off = |new: &RosterEntry| new.target == old.target && previous.find(&new.group).is_none();
-        let heirs = roster.bridges.iter().filter(|new| new.group == old.group || is_split_off(new));
-        for feed in &feeds {
-            let is_renamed = |id: &FeedId| feeds.iter().all(|other| other.id() != *id);
+fn places(offsets: &Offsets) -> Option<String> {
+    let all = offsets.iter().map(|(stream, offset)| format!("offset {offset} of stream `{stream}`"));
+    all.reduce(|text, next| format!("{text} and {next}"))
+}
+
+fn replay_advice(from: &Offsets) -> Option<String> {
+    Some(format!(
+        "if that is a mistake, correct it, and replay them from {} with `eventstream log export`",
+        places(from)?
+    ))
+}
+
+/// The bridges before and after a boundary.
+struct Comparison<'a> {
+    running: Option<&'a Config>,
+    config: &'a Config,
+    previous: &'a Roster,
+    roster: &'a Roster,
+    stored: &'a [Listed],
+    boundary: &'a Offsets,
+}
+
+impl Comparison<'_> {
+    /// Warns about each input that one of the previous bridges has read, but no longer reads.
+    fn abandoned_inputs(&self) -> Vec<String> {
+        let Self { config, previous, roster, boundary, .. } = self;
+        let feeds = Feed::all(config);
+        let is_renamed = |id: &FeedId| feeds.iter().all(|other| other.id() != *id);
+        let mut warnings = Vec::new();
+        for (old, feed) in previous.bridges.iter().flat_map(|old| feeds.iter().map(move |feed| (old, feed))) {
             let id = feed.id();
-            let is_alike = |((ports, name, kind), _): &FeedId| *kind == id.0.2 && (*ports == id.0.0 || *name == id.0.1);
-            if old.feeds.iter().any(|it| *it == id || (is_alike(it) && is_renamed(it)))
-                && !heirs.clone().any(|new| new.selection.filter.is_none() || new.feeds.contains(&id))
+            // The other half of a split is new, and the result of a merge has another condition or more inputs.
+            let takes_over = |new: &RosterEntry| {
+                previous.find(&new.group).is_none_or(|before| {
+                    roster.find(&old.group).is_none() && (before.condition != new.condition || !before.reads(&id))
+                })
+            };
+            let mut heirs =
+                roster.bridges.iter().filter(|it| it.group == old.group || (it.target == old.target && takes_over(it)));
+            if old.feeds.iter().any(|it| *it == id || (it.is_alike(&id) && is_renamed(it)))
+                && !heirs.any(|new| new.selection.filter.is_none() || new.feeds.contains(&id))
             {
-                let place = |it: &&str| format!("offset {} of stream `{it}`", boundary.get(*it).unwrap_or(&0));
-                let places = Vec::from_iter(feed.streams(config).iter().map(place)).join(" and ");
-                let advice = match feed.is_stored {
-                    true => format!(
-                        "if that is a mistake, correct it, and replay them from {places} with `eventstream log export`"
-                    ),
-                    false => "they are not stored either".to_owned(),
-                };
+                let mut from = Offsets::clone(boundary);
+                from.extend(self.left_undelivered(old));
+                let advice = replay_advice(&self.in_streams(feed.filter(), &from)).filter(|_| feed.is_stored);
+                let advice = advice.as_deref().unwrap_or("they are not stored either");
                 warnings.push(format!(
                     "bridge {}: it no longer gets the {} of input {}, on {}; {advice}",
                     old.plan.name, feed.description, feed.input.name, feed.topic
                 ));
             }
         }
+        warnings
     }
-    warnings
-}
 
-/// Warns about the added bridges that send earlier events, and about the removed ones that leave some undelivered.
-fn unexpected_positions(previous: &Roster, roster: &Roster, stored: &[Listed], boundary: &Offsets) -> Vec<String> {
-    let position = |entry: &RosterEntry| stored.iter().find(|it| it.name == entry.resolved_group());
-    let backlog = |it: &Listed| {
-        let is_behind = boundary.get(&it.stream).is_some_and(|end| it.position.offset < *end);
-        is_behind.then(|| format!("offset {} of stream `{}`", it.position.offset, it.stream))
-    };
-    let added =
-        roster.bridges.iter().filter(|it| previous.started(&it.group).is_none() && it.plan.wait_reason.is_none());
-    let added = added.filter_map(|new| {
-        let problem = match position(new) {
-            None if new.has_start => return None,
-            None => "it is new, and will send the whole stored history; set `start: latest` when you add a bridge to \
-                     send only new events, or `start: earliest` to confirm this"
-                .to_owned(),
-            Some(old) => format!(
+    /// Describes an added bridge that sends earlier events, or a corrected one that does not.
+    fn unexpected_start(&self, new: &RosterEntry) -> Option<String> {
+        match (self.previous.started(&new.group), self.position(new)) {
+            (None, None) if new.start.is_none() => Some(
+                "it is new, and will send the whole stored history; set `start: latest` when you add a bridge to \
+                 send only new events, or `start: earliest` to confirm this"
+                    .to_owned(),
+            ),
+            (None, Some(position)) => Some(format!(
                 "its group already has a position, so it ignores `start`, and sends the history from {}; only a new \
                  `group` starts at the edit",
-                backlog(old)?
-            ),
+                places(&self.before_boundary(position))?
+            )),
+            (Some(old), _) if old.feeds.is_empty() && !new.feeds.is_empty() && old.topics()? != new.topics()? => {
+                Some(format!(
+                    "no input fed `{}`, and the new filter applies only from {}; to send the whole stored history, give \
+                 the bridge a new `group`, with `start: earliest`",
+                    old.filter,
+                    places(&self.in_streams(new.topics(), self.boundary))?
+                ))
+            }
+            _ => None,
+        }
+    }
+
+    /// Describes a `where` that has stopped fitting the inputs. It is not refused, because undecoded JSON has any fields.
+    fn unusable_condition(&self, new: &RosterEntry) -> Option<String> {
+        let problems = |config: &Config, RosterEntry { plan, selection, .. }: &RosterEntry| {
+            let all = Feed::all(config);
+            let feeds = feeds_of(config, &all, &plan.name, selection.filter.as_ref()?).ok()?;
+            Some(condition_problems(&feeds, selection.condition.as_ref()?))
         };
-        Some(format!("bridge {}: {problem}", new.plan.name))
-    });
-    let removed = previous.bridges.iter().filter(|old| roster.started(&old.group).is_none()).filter_map(|old| {
-        let place = backlog(position(old)?)?;
-        Some(format!("bridge {}: it is removed, and its target may lack the events from {place} on", old.plan.name))
-    });
-    added.chain(removed).collect()
+        let old = self.previous.started(&new.group);
+        let known = old.and_then(|old| problems(self.running.unwrap_or(self.config), old)).unwrap_or_default();
+        problems(self.config, new)?.iter().find(|problem| !known.contains(problem))?;
+        let from = if old.is_some() { self.in_streams(new.topics(), self.boundary) } else { self.start(new) };
+        Some(format!(
+            "its `where` does not fit the inputs' fields, so it may skip their events; {}",
+            replay_advice(&from)?
+        ))
+    }
+
+    /// Returns the start of the backlog that a bridge leaves, if it is removed. It has no position if it never ran.
+    fn left_undelivered(&self, old: &RosterEntry) -> Offsets {
+        if self.roster.started(&old.group).is_some() || old.plan.wait_reason.is_some() {
+            return Offsets::new();
+        }
+        // Only the cluster's leader has the position in the replicated stream.
+        let cluster = &self.config.cluster;
+        let local_start = || {
+            self.start(old).into_iter().filter(|(stream, _)| !cluster.is_on() || **stream != *cluster.stream).collect()
+        };
+        self.before_boundary(self.position(old).unwrap_or_else(local_start))
+    }
+
+    fn position(&self, entry: &RosterEntry) -> Option<Offsets> {
+        let group = self.stored.iter().find(|it| it.name == entry.resolved_group())?;
+        Some(Offsets::from([(group.stream.clone(), group.position.offset)]))
+    }
+
+    fn start(&self, entry: &RosterEntry) -> Offsets {
+        let from = if entry.start.as_deref() == Some("latest") { &entry.added_at } else { &Offsets::new() };
+        self.in_streams(entry.topics(), from)
+    }
+
+    fn before_boundary(&self, offsets: Offsets) -> Offsets {
+        offsets.into_iter().filter(|(stream, offset)| Some(offset) < self.boundary.get(stream)).collect()
+    }
+
+    /// Returns an offset for each stream that can store `topics`, or for all streams if they are unknown.
+    fn in_streams(&self, topics: Option<TopicFilter>, offsets: &Offsets) -> Offsets {
+        let mut found = Offsets::new();
+        for (stream, filters) in self.config.routes() {
+            let has_some = |topics| filters.iter().any(|it| it.intersection(topics).is_some());
+            if filters.is_empty() || topics.as_ref().is_none_or(has_some) {
+                found.insert(stream.to_owned(), offsets.get(stream).copied().unwrap_or(0));
+            }
+            if topics.as_ref().is_some_and(|topics| filters.iter().any(|it| it.covers(topics))) {
+                break;
+            }
+        }
+        found
+    }
 }

@@ -11,7 +11,7 @@ use eventstream_config::Config;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::{TopicFilter, checked_line};
 use eventstream_subscribe::Listed;
-use eventstream_subscribe::durable::BridgeSelection;
+use eventstream_subscribe::durable::{BridgeSelection, Offsets};
 use eventstream_text::yaml::{Node, Value};
 use serde::{Deserialize, Serialize};
 
@@ -35,10 +35,12 @@ pub struct RosterEntry {
     pub plan: BridgePlan,
     pub group: String,
     has_explicit_group: bool,
-    pub has_start: bool,
+    pub start: Option<String>,
+    /// The boundary at which it was added.
+    pub added_at: Offsets,
     pub filter: String,
     stream: Option<String>,
-    condition: String,
+    pub condition: String,
     /// The group and the selection with the values of their variables, as far as the gateway has reported them.
     resolved_group: Option<String>,
     pub selection: BridgeSelection,
@@ -64,7 +66,7 @@ impl Roster {
                 filter: value("filter")?,
                 stream: value("stream"),
                 target: target.first()?.key.to_string(),
-                has_start: value("start").is_some(),
+                start: value("start"),
                 condition: value("where").unwrap_or_default(),
                 ..RosterEntry::default()
             })
@@ -147,16 +149,18 @@ impl Roster {
     }
 
     /// Determines what each bridge selects.
-    pub fn resolved(&self, config: &Config, review: Option<&Review>) -> Self {
+    pub fn resolved(mut self, config: &Config, review: Option<&Review>) -> Self {
         let feeds = Feed::all(config);
-        let mut roster = self.clone();
-        for (index, entry) in roster.bridges.iter_mut().enumerate() {
-            let outline = review.filter(|it| it.bridges.len() == self.bridges.len()).map(|it| &it.bridges[index]);
+        let review = review.filter(|it| it.bridges.len() == self.bridges.len());
+        for index in 0..self.bridges.len() {
+            let is_ambiguous = self.written(&self.bridges[index].group).windows(2).any(|pair| pair[0] != pair[1]);
+            let entry = &mut self.bridges[index];
+            let outline = review.map(|it| &it.bridges[index]);
             let value = |written: &String, reported: Option<&String>| {
                 [Some(written), reported].into_iter().flatten().find(|text| !text.contains("${")).cloned()
             };
             entry.resolved_group = value(&entry.group, outline.map(|it| &it.group)).or(entry.resolved_group.take());
-            if self.written(&entry.group).windows(2).any(|pair| pair[0] != pair[1]) {
+            if is_ambiguous {
                 continue;
             }
             let filter = value(&entry.filter, outline.map(|it| &it.filter));
@@ -169,7 +173,7 @@ impl Roster {
             let condition = value(&entry.condition, outline.and_then(|it| it.condition.as_ref()));
             entry.selection = BridgeSelection { filter, stream, condition };
         }
-        roster
+        self
     }
 
     /// Warns about filters that were replaced, as for renamed topics, because a cluster's nodes change one at a time.
@@ -214,6 +218,7 @@ impl Roster {
             let known = started.or(previous.find(&entry.group));
             entry.plan.former_filter = started.map(|old| old.filter.clone());
             entry.resolved_group = known.and_then(|old| old.resolved_group.clone());
+            entry.added_at = known.map(|old| old.added_at.clone()).unwrap_or_default();
             match previous.find(&entry.group) {
                 Some(old) if previous.written(&old.group) == self.written(&old.group) => {
                     entry.plan.since_ns = old.plan.since_ns;
@@ -246,6 +251,15 @@ impl Roster {
 impl RosterEntry {
     pub fn resolved_group(&self) -> &str {
         self.resolved_group.as_ref().unwrap_or(&self.group)
+    }
+
+    pub fn topics(&self) -> Option<TopicFilter> {
+        TopicFilter::parse(self.selection.filter.as_ref()?).ok()
+    }
+
+    /// Returns whether it reads a feed, whose topic may have been renamed.
+    pub fn reads(&self, feed: &FeedId) -> bool {
+        self.feeds.iter().any(|it| it.is_alike(feed))
     }
 
     /// Returns the bridge itself or, if it is waiting, those that it stands for.

@@ -40,6 +40,8 @@ pub struct BridgeEdit {
     pub overlaps: bool,
     /// The filters of those events, or none if they are unknown.
     pub late_topics: Vec<TopicFilter>,
+    /// The late events that it delivers in place of removed bridges, which stop at the boundary.
+    pub inherited: Vec<BridgeSelection>,
     pub is_removed: bool,
 }
 
@@ -78,7 +80,7 @@ impl Streams {
 }
 
 impl DurableConsumers {
-    fn local_id(&self, group: &str) -> Option<u32> {
+    pub(super) fn local_id(&self, group: &str) -> Option<u32> {
         [NameKind::Group, NameKind::Durable]
             .iter()
             .find_map(|kind| self.ids.get(&(*kind, false, group.into())).copied())
@@ -107,29 +109,32 @@ impl DurableConsumers {
             let selection = BridgeSelection { filter, stream, condition: first.payload_filter.clone() };
             periods.push(Period { selection, is_applied: true, ..Period::default() });
         }
-        for Period { selection, .. } in &mut *periods {
+        for Period { selection, is_applied, .. } in &mut *periods {
+            // A bridge with a mistyped stream cannot run, so the correction also applies to that time.
+            let is_mistyped = !*is_applied && selection.stream.as_ref().is_some_and(|it| !ends.contains_key(it));
+            if is_mistyped && !edit.is_removed {
+                selection.stream.clone_from(&new.stream);
+            }
             if selection.filter.is_none() {
                 *selection = BridgeSelection { condition: selection.condition.take(), ..new.clone() };
             }
             selection.condition = selection.condition.take().or(new.condition.clone());
         }
         self.following.is_dirty = true;
-        match periods.last_mut() {
-            Some(last) if last.selection == *new => return false,
-            Some(last) => {
-                let old = last.selection.filter.as_deref().and_then(|it| TopicFilter::parse(it).ok());
-                let late = edit.late_topics.iter().filter(|_| edit.overlaps && !edit.is_removed);
-                let late = Vec::from_iter(late.filter_map(|it| old.as_ref()?.intersection(it)).map(|filter| Period {
-                    selection: BridgeSelection { filter: Some(filter.to_string()), ..last.selection.clone() },
-                    from: ends.clone(),
-                    until: None,
-                    is_applied: last.is_applied,
-                }));
-                last.until = (!edit.overlaps || !late.is_empty()).then(|| ends.clone());
-                periods.extend(late);
-            }
-            None => {}
-        }
+        let starting = |selection| Period { selection, from: ends.clone(), ..Period::default() };
+        let is_first = periods.is_empty();
+        periods.extend(is_first.then(|| starting(new.clone())));
+        let Some(last) = periods.last_mut().filter(|last| last.selection != *new || !edit.inherited.is_empty()) else {
+            return is_first;
+        };
+        let old = last.selection.filter.as_deref().and_then(|it| TopicFilter::parse(it).ok());
+        let late = edit.late_topics.iter().filter(|_| edit.overlaps && !edit.is_removed);
+        let late = Vec::from_iter(late.filter_map(|it| old.as_ref()?.intersection(it)).map(|filter| Period {
+            is_applied: last.is_applied,
+            ..starting(BridgeSelection { filter: Some(filter.to_string()), ..last.selection.clone() })
+        }));
+        last.until = (!edit.overlaps || !late.is_empty()).then(|| ends.clone());
+        periods.extend(late.into_iter().chain(edit.inherited.iter().cloned().map(starting)));
         let is_passed = |until: &Offsets| {
             let left_at = |stream| self.following.followers.get(&id?)?.left_at.get(stream).copied();
             let end = |stream| left_at(stream).unwrap_or(u64::MAX).min(offset_in(until, stream));
@@ -137,16 +142,14 @@ impl DurableConsumers {
         };
         let passed = periods.iter().take_while(|it| it.is_applied && it.until.as_ref().is_some_and(is_passed)).count();
         periods.drain(..passed.saturating_sub(PASSED_MAX));
-        periods.push(Period { selection: new.clone(), from: ends.clone(), ..Period::default() });
+        periods.push(starting(new.clone()));
         true
     }
 
     /// Durably records the edits in the engine's file, and stops their gateways at `ends`.
     pub(crate) fn record_edits(&mut self, edits: Vec<BridgeEdit>, ends: &Offsets) -> Result<(), String> {
         self.following.undo.clear();
-        for mut edit in edits {
-            // A bridge with a mistyped stream cannot run, so its correction applies from here.
-            edit.selection.filter.take_if(|_| edit.selection.stream.as_ref().is_some_and(|it| !ends.contains_key(it)));
+        for edit in edits {
             let before = self.following.timelines.get(&edit.group).cloned().unwrap_or_default();
             if before.since_ns == Some(edit.since_ns) {
                 continue;
@@ -175,13 +178,13 @@ impl DurableConsumers {
 
     /// Takes back the last [`record_edits`](Self::record_edits), because its reload has failed.
     pub(crate) fn undo_edits(&mut self) {
-        for (group, timeline, paused) in self.following.undo.drain(..) {
+        for (group, timeline, paused) in std::mem::take(&mut self.following.undo) {
             self.following.timelines.insert(group, timeline);
             for (id, part) in self.consumers.iter_mut().filter(|(id, _)| paused.contains(id)) {
                 part.paused_at = None;
                 self.schedule.wake(*id, part);
             }
-            (self.following.is_dirty, self.save_due) = (true, Some(0));
+            self.save_moves_soon();
         }
     }
 
@@ -189,7 +192,8 @@ impl DurableConsumers {
     pub(crate) fn end_overlaps(&mut self, ends: &Offsets) {
         for period in self.following.timelines.values_mut().flat_map(|it| it.periods.iter_mut().rev().skip(1)) {
             period.until.get_or_insert_with(|| ends.clone());
-            (self.following.is_dirty, self.save_due) = (true, Some(0));
+            self.following.is_dirty = true;
+            self.save_due = Some(0);
         }
     }
 

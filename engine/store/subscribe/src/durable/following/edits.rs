@@ -78,7 +78,7 @@ impl DurableConsumers {
         }
         self.following.followers.entry(id).and_modify(|follower| follower.is_edited = true);
         self.have_owners_changed |= !is_shared && self.consumers[&id].owner.is_some();
-        (self.following.is_dirty, self.save_due) = (true, Some(now));
+        self.save_moves_soon();
         self.save_if_due(now);
         Ok(())
     }

@@ -11,7 +11,7 @@ use eventstream_metrics::Counters;
 use eventstream_storage::TopicFilter;
 
 use super::super::consumer::{Consumer, made, restored, saved, start};
-use super::super::{DurableConsumers, Joining, NameKind};
+use super::super::{DurableConsumers, Joining};
 use super::Follower;
 use crate::frames::Refusal;
 use crate::request::{StartFrom, Subscribe};
@@ -68,7 +68,7 @@ impl DurableConsumers {
         let leader_part = self.part_in(id, replicated);
         if let Some(follower) = self.following.followers.get_mut(&id).filter(|follower| !follower.is_per_log) {
             (follower.is_per_log, follower.leader_part) = (true, leader_part);
-            (self.following.is_dirty, self.save_due) = (true, Some(0));
+            self.save_moves_soon();
         }
     }
 
@@ -123,8 +123,7 @@ impl DurableConsumers {
     /// Returns a replicated consumer at the position to which the local one has followed that stream, if it has.
     fn followed_replica(&self, Joining { options, streams, .. }: &Joining<'_>) -> Option<Consumer> {
         options.bridge.as_ref()?.replicated.filter(|is_replicated| *is_replicated)?;
-        let local = |kind| self.ids.get(&(kind, false, options.name.as_str().into()));
-        let id = *local(NameKind::Group).or_else(|| local(NameKind::Durable))?;
+        let id = self.local_id(&options.name)?;
         let mut part = saved(&self.consumers[&self.part_in(id, streams.replicated_name()?)?]);
         part.epoch = streams.named(&part.stream)?.last_epoch();
         let is_new = !self.ids.contains_key(&(part.kind, true, options.name.as_str().into()));

@@ -168,13 +168,15 @@ impl DurableConsumers {
     pub(super) fn remove_follower(&mut self, id: u32) {
         if let Some(follower) = self.following.followers.remove(&id) {
             follower.parts.iter().for_each(|part| _ = self.consumers.remove(part));
-            (self.following.is_dirty, self.save_due) = (true, Some(0));
+            self.save_moves_soon();
         }
     }
 
+    /// Clears the boundaries of a deleted consumer, unless they belong to a bridge with the same name.
     pub(super) fn remove_boundaries(&mut self, name: &str) {
-        if self.following.timelines.remove(name).is_some() {
-            (self.following.is_dirty, self.save_due) = (true, Some(0));
+        let is_in_use = self.local_id(name).is_some_and(|id| self.is_of_bridge(&self.consumers[&id]));
+        if !is_in_use && self.following.timelines.remove(name).is_some() {
+            self.save_moves_soon();
         }
     }
 

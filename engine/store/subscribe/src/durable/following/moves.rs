@@ -322,6 +322,11 @@ impl DurableConsumers {
         }
     }
 
+    pub(super) fn save_moves_soon(&mut self) {
+        self.following.is_dirty = true;
+        self.save_due = Some(0);
+    }
+
     /// Saves the layout and the followers if they have changed.
     pub(in super::super) fn save_moves(&mut self) -> Result<(), StorageError> {
         let Following { followers, timelines, tags, history, layout, views, is_dirty, .. } = &mut self.following;
@@ -351,7 +356,7 @@ impl DurableConsumers {
     /// not count its older records as lag.
     pub(in super::super) fn note_stream_ends(&mut self) {
         if self.following.views.len() > 1 && (!self.ids.is_empty() || self.cluster.is_some()) {
-            (self.following.is_dirty, self.save_due) = (true, Some(0));
+            self.save_moves_soon();
         }
     }
 }
