@@ -324,6 +324,12 @@ fn renaming_a_topic_or_a_bridge_keeps_each_event() {
     assert!(engine.wait_for_log("consumer_absent", Duration::from_secs(3)).is_none(), "the position is needed");
     reload(&engine, &config("new/3", "renamed, group: out")).unwrap();
     wait_until("all lines", || text(&dir, "out") == "unsynced\nrefused\ntypo\nwaits\n");
+
+    // A condition that comes with a new name applies while the bridge waits.
+    reload(&engine, &config("new/3", "half, where: n == 2")).unwrap();
+    publish_to(&engine, [1, 2].map(|n| ("new/3".to_owned(), json!({"n": n}).to_string().into())));
+    reload(&engine, &config("new/3", "half, where: n == 2, group: out")).unwrap();
+    wait_until("only its half", || text(&dir, "out").ends_with("waits\n{\"n\":2}\n"));
     engine.drain().assert_balanced();
 }
 

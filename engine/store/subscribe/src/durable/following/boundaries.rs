@@ -95,8 +95,11 @@ impl DurableConsumers {
         let new = &edit.selection;
         let parts = Vec::from_iter(id.iter().flat_map(|id| self.local_parts(*id)).map(|id| &self.consumers[&id]));
         let Timeline { periods, is_removed, .. } = self.following.timelines.entry(edit.group.clone()).or_default();
+        // These include the selection with which a renamed bridge has waited for its group.
+        let mut replaced = self.following.undo.iter().filter_map(|(_, timeline, _)| timeline.periods.last());
         if std::mem::replace(is_removed, edit.is_removed)
-            && let [.., before, _] = &mut periods[..]
+            && let [.., before, away] = &mut periods[..]
+            && !replaced.any(|it| it.selection == *new && it.from == away.from)
         {
             // Its topics may have been renamed at any time while the bridge was away, so both selections apply.
             before.until = (!edit.overlaps).then(|| ends.clone());
