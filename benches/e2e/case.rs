@@ -40,7 +40,7 @@ pub struct Stream {
 /// Traffic that a receiver must store, and what happens to the receiver meanwhile.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Overload {
-    /// The protocol, as `blast --devices` names it.
+    /// The protocol, as `blast --devices` names it, and its options.
     pub protocol: &'static str,
     pub records_per_s: u64,
     pub disturbance: Disturbance,

@@ -33,7 +33,8 @@ impl Work {
     /// Returns the arguments for `blast`.
     pub fn traffic(self) -> &'static str {
         match self {
-            Self::SumFlows | Self::StoreFlows => "--devices netflow9",
+            Self::SumFlows => "--devices netflow9",
+            Self::StoreFlows => "--devices netflow9 --varied",
             Self::FilterSyslog => "--devices syslog --debug-percent 90",
             Self::Statsd => "--devices statsd --lines 37",
             Self::WriteFiles => "--devices syslog --debug-percent 10",

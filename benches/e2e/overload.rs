@@ -8,7 +8,7 @@ use super::collector::{Collector, RSYSLOG, rsyslog};
 use super::decoding::{NFCAPD, STORE, STORES, peer, with_xdp};
 use super::metric::{FLOOD_RATE, FLOOD_STORED, LOST, MEMORY, Metric, OFFERED_RATE, STORED, STORED_RATE};
 
-pub const FLOWS: &str = "netflow9";
+pub const FLOWS: &str = "netflow9 --varied";
 pub const FLOOD_COLLECTOR: &Collector = &NFCAPD;
 
 /// The configuration that loses least. The one that is tuned for CPU time has no queue, and so stops reading its socket

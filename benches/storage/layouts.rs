@@ -47,7 +47,7 @@ pub fn measure(case: &str, scale: Scale) -> Vec<Row> {
     let mut rows = Vec::new();
     for (metric, load) in [
         ("CPU to store syslog", ("syslog", Traffic::Syslog(Syslog::default()), 20_000.0)),
-        ("CPU to store flows", ("flow", Traffic::Flows(Flows::default()), FLOWS_PER_SECOND)),
+        ("CPU to store flows", ("flow", Traffic::Flows(Flows::varied()), FLOWS_PER_SECOND)),
     ] {
         let round = |_| LAYOUTS.map(|(_, layout)| record_ns(scale, layout, load));
         let rounds = Vec::from_iter((0..scale.rounds.min(3)).map(round));

@@ -76,7 +76,7 @@ fn run_script(package: &Package, arguments: &[&str]) -> String {
 
 /// Sends flows at a steady rate, and returns their number.
 pub fn send_flows(port: u16, count: usize, per_second: f64) -> u64 {
-    send(Traffic::Flows(Flows::default()), port, count, per_second)
+    send(Traffic::Flows(Flows::varied()), port, count, per_second)
 }
 
 /// Sends records at a steady rate, and returns their number.

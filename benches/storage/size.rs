@@ -31,7 +31,7 @@ pub fn decoded_syslog(case: &str, scale: Scale) -> Vec<Row> {
 }
 
 pub fn decoded_flows(case: &str, scale: Scale) -> Vec<Row> {
-    measure(case, scale, Traffic::Flows(Flows::default()), "decode: flow, topic: flows")
+    measure(case, scale, Traffic::Flows(Flows::varied()), "decode: flow, topic: flows")
 }
 
 pub fn directory_bytes(directory: &Path) -> u64 {

@@ -1,4 +1,4 @@
-//! The CPU time of each stage per stored flow, and the rate that would follow from it on a larger host.
+//! The CPU time of each stage per stored flow.
 
 use std::fs;
 
@@ -10,15 +10,7 @@ use eventstream_tests::ports::free_ports;
 use crate::Scale;
 use crate::peers::{FLOWS_PER_SECOND, send_flows};
 
-const METRICS: [(&str, &str, Better); 7] = [
-    ("receive to worker", "ns/flow", Better::Less),
-    ("encode", "ns/flow", Better::Less),
-    ("order and write", "ns/flow", Better::Less),
-    ("sync", "ns/flow", Better::Less),
-    ("compress", "ns/flow", Better::Less),
-    ("projection, 8 cores", "M flows/s", Better::More),
-    ("projection, 32 cores", "M flows/s", Better::More),
-];
+const METRICS: [&str; 3] = ["receive to worker", "encode, write and sync", "compress"];
 
 /// Returns the CPU time of the threads with this name, in nanoseconds.
 fn thread_ns(engine: &Engine, name: &str) -> f64 {
@@ -40,22 +32,21 @@ fn round(scale: Scale) -> [f64; METRICS.len()] {
     let (startup, count) =
         (engine.cpu_time(), send_flows(port, if scale.is_measured { 2_000_000 } else { 1000 }, FLOWS_PER_SECOND));
     engine.wait_until("the flows", |status| sum(status, "/events/processed") == count);
-    let [encode, write, sync] = ["encode", "log", "sync"].map(|name| thread_ns(&engine, name) / count as f64);
-    let rest = (engine.cpu_time() - startup).as_nanos() as f64 / count as f64 - encode - write - sync;
+    let write: f64 = ["encode", "log", "sync"].iter().map(|name| thread_ns(&engine, name) / count as f64).sum();
+    let rest = (engine.cpu_time() - startup).as_nanos() as f64 / count as f64 - write;
     engine.drain().assert_balanced();
     let engine = setup.start();
     engine.wait_until("compression", |status| status["storage"]["compression_backlog_segments"] == 0);
     let compress = engine.cpu_time().saturating_sub(startup).as_nanos() as f64 / count as f64;
     engine.drain().assert_balanced();
-    // Each stage can use any number of cores, except that one thread writes. Syncs do not become more frequent.
-    let projected = |cores: f64| 1e3 / ((rest + encode + write + sync + compress) / cores).max(write);
-    [rest, encode, write, sync, compress, projected(8.0), projected(32.0)]
+    [rest, write, compress]
 }
 
 pub fn flows(case: &str, scale: Scale) -> Vec<Row> {
     let rounds = Vec::from_iter((0..scale.rounds.min(3)).map(|_| round(scale)));
-    let row = |(index, (metric, unit, better))| {
-        Row::of_rounds((case, metric, unit), &Vec::from_iter(rounds.iter().map(|round| round[index])), "", &[], better)
+    let row = |(index, metric)| {
+        let values = Vec::from_iter(rounds.iter().map(|round| round[index]));
+        Row::of_rounds((case, metric, "ns/flow"), &values, "", &[], Better::Less)
     };
     METRICS.into_iter().enumerate().map(row).collect()
 }
