@@ -191,8 +191,9 @@ impl Marks {
             let place_of = |row: usize| place(directions[row], Some(inputs[row]), outputs[row]);
             let placed = rows_where(all, |row| place_of(row).is_some());
             let paths = paths.find_all(router.into(), placed, |row| (inputs[row] as u32, outputs[row] as u32))?;
-            for (row, path) in rows_in(placed).filter_map(|row| Some((row, paths[row]?))) {
-                let direction = directions[row] as usize % 2;
+            let found = rows_in(placed).filter_map(|row| Some((row, paths[row]?, directions[row] as usize % 2)));
+            found.clone().for_each(|(_, path, direction)| path.prefetch_interface(direction));
+            for (row, path, direction) in found {
                 let bytes = volume(direction, discarded >> row & 1 == 1, amounts[row]);
                 let overlap =
                     path.observe(direction, bytes, || number(set.row(row).get(self.sampling_rate)) as f64, now_ns);

@@ -59,7 +59,7 @@ fn tables(index: usize, decoding: &mut Decoding, spec: Spec, agents: usize) -> V
             table("max_templates", &mut decoding.max_templates, flows.max_templates, 8 << 10),
             table("max_held_bytes", &mut decoding.max_held_bytes, flows.max_held_bytes, 8),
             // A lower limit makes sums wrong, so the brief copies at shutdown are left to the budget's margin.
-            table("max_flows", &mut decoding.max_flows, flows.max_flows, 84),
+            table("max_flows", &mut decoding.max_flows, flows.max_flows, 92),
         ],
         _ => Vec::new(),
     };

@@ -62,7 +62,8 @@ settings! {
         /// applies only while a socket or NIC queue receives at least four datagrams in this time, and never to TCP or
         /// to a source of realtime events. Events that need no ack are also passed to the log once per sync interval,
         /// or every 5 ms if that is shorter, and an input's datagrams may spend that time in their socket. 0 turns both
-        /// off. statsd inputs, and inputs with `keep: none`, wait up to ten times as long.
+        /// off. statsd inputs, and inputs with `keep: none`, wait up to ten times as long. With a long sync
+        /// interval and a large socket buffer, a busy input waits for up to half of the interval, or 100 ms.
         pub coalesce as "coalesce_us": Duration = Duration::from_millis(1) => range(0, 10_000, "us, 0: off");
         /// Threads for explicit mode, such as `{name: rx0, cpu: 2, idle: busy_spin, agents: [xdp-0]}`.
         pub runners using(cpus): Vec<Runner> => runners(cpus);

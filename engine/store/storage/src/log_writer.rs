@@ -45,7 +45,7 @@ const LOG_TARGET: &str = "eventstream::storage::log_writer";
 /// Threshold for light load, in unsynced bytes of all streams. Up to this threshold, the writer syncs inline, because
 /// using the sync thread would cost two extra wakeups. Under such a load, the workers can buffer events during a slow
 /// sync.
-const LIGHT_BYTES: usize = 128 << 10;
+const LIGHT_BYTES: usize = 256 << 10;
 /// Time after which the writer checks on a background sync that nothing waits for. Under a steady load the next batch
 /// arrives first, which saves a wakeup.
 const SYNC_POLL_NS: Nanos = 10_000_000;

@@ -125,6 +125,7 @@ impl Cache {
             let flow = Flow { view: View { bytes: record(row), spans }, ..*first };
             reports[row] = exporter.and_then(|exporter| self.prepare_report(exporter, &flow));
         }
+        rows_in(long).flat_map(|row| &reports[row]).for_each(PreparedReport::prefetch);
         rows_in(long).for_each(|row| gathered.set_delta(row, reports[row].and_then(PreparedReport::submit)));
         sink.counts().add(Counter::Decoded, count);
         count

@@ -118,8 +118,12 @@ impl Entry {
     }
 }
 
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Bucket([Entry; BUCKET_ENTRIES]);
+
 #[derive(Debug)]
-pub(super) struct LongFlows(Box<[[Entry; BUCKET_ENTRIES]]>);
+pub(super) struct LongFlows(Box<[Bucket]>);
 
 impl LongFlows {
     pub(super) fn new(capacity: usize, saved: &[LongFlow]) -> Arc<Self> {
@@ -130,7 +134,8 @@ impl LongFlows {
 
     /// Returns the longest of the recent flows, because their rates would be furthest off.
     pub(super) fn save(&self) -> Vec<LongFlow> {
-        let mut flows = Vec::from_iter(self.0.iter().flatten().map(Entry::load).filter(|flow| flow.key != 0));
+        let mut flows =
+            Vec::from_iter(self.0.iter().flat_map(|it| &it.0).map(Entry::load).filter(|flow| flow.key != 0));
         let newest_seconds = flows.iter().map(|flow| flow.arrival_seconds).max().unwrap_or(0);
         flows.retain(|flow| newest_seconds - flow.arrival_seconds <= SAVED_AGE_SECONDS);
         flows.sort_unstable_by_key(|flow| Reverse(short_ms(flow.end_ns).wrapping_sub(flow.start_ms)));
@@ -140,7 +145,7 @@ impl LongFlows {
 
     #[inline(always)]
     fn bucket(&self, key: u64) -> &[Entry; BUCKET_ENTRIES] {
-        &self.0[(((key >> 32) * self.0.len() as u64) >> 32) as usize]
+        &self.0[(((key >> 32) * self.0.len() as u64) >> 32) as usize].0
     }
 
     /// Records a report, and returns the end of the previous one with the same start.
@@ -174,11 +179,16 @@ fn short_ms(time_ns: i64) -> u32 {
     (time_ns / 1_000_000) as u32
 }
 
-/// A report whose bucket is on its way into the cache.
+/// A report, and the table that it is for.
 #[derive(Clone, Copy)]
 pub(super) struct PreparedReport<'a>(&'a LongFlows, LongFlow);
 
 impl PreparedReport<'_> {
+    #[inline(always)]
+    pub(super) fn prefetch(&self) {
+        self.0.bucket(self.1.key).iter().step_by(2).for_each(prefetch);
+    }
+
     #[inline(never)]
     pub(super) fn submit(self) -> Option<Delta> {
         Some(Delta { start_ns: Some(self.0.report(self.1)?), counters: [None; 4] })
@@ -218,7 +228,6 @@ impl Cache {
             bytes,
             delta_ms: 0,
         };
-        table.as_ref()?.bucket(report.key).iter().for_each(prefetch);
         Some(PreparedReport(table.as_ref()?, report))
     }
 }

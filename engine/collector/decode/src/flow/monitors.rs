@@ -75,7 +75,7 @@ impl PathCache {
         Some(&self.routers[self.last_index].1)
     }
 
-    /// Finds the path between the interfaces of each of `rows`, and fetches its memory. Returns `None` unless all are known.
+    /// Finds the path of each of `rows`, and fetches its memory. Returns `None` unless all are known.
     #[inline(always)]
     pub(crate) fn find_all(
         &mut self,
@@ -87,8 +87,9 @@ impl PathCache {
         let paths = self.paths_of(router)?;
         let mut found = [None; ROWS_MAX];
         for row in rows_in(rows) {
-            found[row].insert(paths.get(&interfaces(row))?.as_deref()?).prefetch();
+            found[row] = Some(paths.get(&interfaces(row))?.as_deref()?);
         }
+        found.iter().flatten().for_each(|path| path.prefetch());
         Some(found)
     }
 

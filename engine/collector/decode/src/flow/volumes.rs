@@ -59,9 +59,8 @@ impl Estimate {
     }
 }
 
-/// The scaled bytes of one direction's records on a path. The fields that every record needs come first.
+/// The scaled bytes of one direction's records on a path, as far as every record needs them.
 #[derive(Debug, Default)]
-#[repr(C)]
 struct Volume {
     current: Estimate,
     /// The bytes that the past periods' originals can still cover. It is infinite in the first period after a restart,
@@ -71,9 +70,18 @@ struct Volume {
     marked: Estimate,
     /// The recent bytes that were not marked, and that no original has repeated yet.
     unmarked: Estimate,
+    /// The bytes that were marked ahead of their originals.
+    expected: Estimate,
+    /// The bytes of all past periods, with less weight for older ones.
+    total: Estimate,
+}
+
+/// The rest of one direction's state.
+#[derive(Debug, Default)]
+struct Past {
     history: History,
     /// Newest first.
-    past: [Estimate; PAST_PERIODS],
+    periods: [Estimate; PAST_PERIODS],
     /// The share that the originals have lacked in the past periods, or 0 if it is insignificant.
     shortfall: Estimate,
     /// On the path of one interface: the unmarked bytes that these records have repeated, in this period and the last.
@@ -83,11 +91,7 @@ struct Volume {
 impl Volume {
     #[inline(always)]
     fn take_unconfirmed(&self) -> f64 {
-        self.marked.take() + self.history.expected.take()
-    }
-
-    fn recent(&self) -> f64 {
-        self.past.iter().chain([&self.current]).map(Estimate::get).sum()
+        self.marked.take() + self.expected.take()
     }
 }
 
@@ -123,17 +127,18 @@ impl Overlap {
     }
 }
 
-/// The traffic from one interface to another. Either can be unknown.
+/// The traffic from one interface to another. Either can be unknown. Most records need only the first two cache lines.
 #[derive(Debug, Default)]
-#[repr(C)]
+#[repr(C, align(64))]
 pub(crate) struct Path {
     period_start_ns: AtomicI64,
     pub(super) ends: Ends,
     volumes: [Volume; 2],
+    pair_totals: PairTotals,
     /// The sum of all ingress records without `out_if`, and the part of it that egress records may have repeated.
     ingress_total: Estimate,
     repeated_total: Estimate,
-    pair_totals: PairTotals,
+    pasts: [Past; 2],
     pub(super) is_removed: AtomicBool,
 }
 
@@ -163,10 +168,20 @@ impl Path {
     #[inline(always)]
     pub(super) fn prefetch(&self) {
         prefetch(&self.period_start_ns);
-        for volume in &self.volumes {
-            prefetch(&volume.current);
-            prefetch(&volume.history.expected);
+        prefetch(&self.volumes[1]);
+    }
+
+    /// Fetches the path that a record of `direction` needs after this one.
+    #[inline(always)]
+    pub(crate) fn prefetch_interface(&self, direction: usize) {
+        if let Ends::Both(interfaces) = &self.ends {
+            interfaces[1 - direction].prefetch();
+            prefetch(&interfaces[1 - direction].pair_totals);
         }
+    }
+
+    fn recent(&self, direction: usize) -> f64 {
+        self.pasts[direction].periods.iter().chain([&self.volumes[direction].current]).map(Estimate::get).sum()
     }
 
     pub(super) fn is_expired(&self, now_ns: i64) -> bool {
@@ -183,7 +198,7 @@ impl Path {
     /// Returns whether `direction` has records that make the other direction's records copies.
     pub(super) fn has_originals(&self, direction: usize) -> bool {
         let is_trusted = self.volumes[1 - direction].allowance.get().is_infinite();
-        is_trusted || self.volumes[direction].recent() > 0.0 && self.is_covered(1 - direction)
+        is_trusted || self.recent(direction) > 0.0 && self.is_covered(1 - direction)
     }
 
     /// Assumes that `direction` has originals, until they have had one period to arrive.
@@ -209,9 +224,9 @@ impl Path {
         let mut overlap = Overlap::default();
         own.current.add(bytes);
         if other.marked.get() > 0.0 {
-            overlap.own_doubt_bytes = other.marked.take() * other.shortfall.get();
+            overlap.own_doubt_bytes = other.marked.take() * self.pasts[1 - direction].shortfall.get();
         }
-        if other.history.expected.get() > 0.0 {
+        if other.expected.get() > 0.0 {
             overlap.own_doubt_bytes += self.take_overdue(1 - direction, now_ns);
         }
         if other.unmarked.get() > 0.0 {
@@ -223,7 +238,7 @@ impl Path {
         let interface = match (&self.ends, direction) {
             (Ends::Both(_), _) if self.is_covered(direction) => {
                 own.marked.add(bytes);
-                overlap.originals = Originals::OfPair(own.shortfall.get());
+                overlap.originals = Originals::OfPair(self.pasts[direction].shortfall.get());
                 return overlap;
             }
             (Ends::Both(interfaces), _) => &interfaces[1 - direction],
@@ -268,7 +283,7 @@ impl Path {
     fn add_doubled(&self, direction: usize, bytes: f64, rate: f64, now_ns: i64) -> f64 {
         let interface = if let Ends::Both(interfaces) = &self.ends { &interfaces[direction] } else { self };
         interface.advance(|| rate, now_ns);
-        let [current, previous] = &interface.volumes[direction].doubled;
+        let [current, previous] = &interface.pasts[direction].doubled;
         current.add(bytes) + previous.get()
     }
 
@@ -282,7 +297,7 @@ impl Path {
             }
             return 0.0;
         }
-        let [ingress, egress] = self.volumes.each_ref().map(Volume::recent);
+        let [ingress, egress] = [0, 1].map(|direction| self.recent(direction));
         let (total, named) = match &self.ends {
             Ends::Output { router, inbound } => (router.ingress_total.get() - inbound.ingress_total.get(), ingress),
             _ => (self.ingress_total.get(), 0.0),
@@ -306,13 +321,14 @@ impl Path {
     #[cold]
     fn start_period(&self, old_start_ns: i64, rate: f64, now_ns: i64) {
         let is_expired = self.is_expired(now_ns);
-        let is_unused = self.volumes.iter().all(|volume| volume.recent() + volume.doubled[0].get() == 0.0);
+        let is_unused = (0..2).all(|direction| self.recent(direction) + self.pasts[direction].doubled[0].get() == 0.0);
         let is_first_agent = self.period_start_ns.compare_exchange(old_start_ns, now_ns, Relaxed, Relaxed).is_ok();
         if !is_first_agent || is_unused && !is_expired {
             return;
         }
         self.remember_period(now_ns);
-        for Volume { current, past, marked, unmarked, doubled, .. } in &self.volumes {
+        for (Volume { current, marked, unmarked, .. }, rest) in self.volumes.iter().zip(&self.pasts) {
+            let Past { periods: past, doubled, .. } = rest;
             if is_expired {
                 past.iter().chain([current, marked]).for_each(|bytes| bytes.set(0.0));
             }
@@ -328,12 +344,12 @@ impl Path {
     /// Uses the best match among the last two, three or more periods, because any one boundary can separate a large
     /// flow from its copy.
     fn compare_past(&self, direction: usize, rate: f64) {
-        let own = &self.volumes[direction];
+        let own = &self.pasts[direction];
         let mut copies = 0.0;
         let mut originals = 0.0;
         let mut allowance = f64::MIN;
         let mut coverage = 0.0_f64;
-        for (age, (copy, original)) in own.past.iter().zip(&self.volumes[1 - direction].past).enumerate() {
+        for (age, (copy, original)) in own.periods.iter().zip(&self.pasts[1 - direction].periods).enumerate() {
             copies += copy.get();
             originals += original.get();
             if age > 0 {
@@ -341,14 +357,14 @@ impl Path {
                 coverage = coverage.max(originals / copies.max(1.0));
             }
         }
-        own.allowance.set(allowance);
+        self.volumes[direction].allowance.set(allowance);
         // The rest of a pair's originals may be among those that name only one interface.
         if let Ends::Both(interfaces) = &self.ends {
-            coverage += interfaces[1 - direction].volumes[1 - direction].recent() / copies.max(1.0);
+            coverage += interfaces[1 - direction].recent(1 - direction) / copies.max(1.0);
         }
         // Three standard errors of the difference between two independent samples.
         let noise = 3.0 * (2.0 * (rate - 1.0).max(0.0) * PACKET_BYTES / copies.max(1.0)).sqrt();
-        let is_lasting = copies > own.past[0].get() && 1.0 - coverage > noise.max(SHORTFALL_MAX);
+        let is_lasting = copies > own.periods[0].get() && 1.0 - coverage > noise.max(SHORTFALL_MAX);
         own.shortfall.set(if is_lasting { 1.0 - coverage } else { 0.0 });
     }
 }

@@ -99,10 +99,18 @@ impl Keys {
         }
         let list = &mut self.list[..];
         let recent = &mut *self.recent;
+        // A repeated key becomes 0. Closing the gaps in a second loop lets the cache misses of the first overlap.
+        let mut end = count;
         for key in keys {
             let short = shortened(key);
+            let is_new = std::mem::replace(&mut recent[(key >> 49) as usize], short) != short;
+            list[end] = std::hint::select_unpredictable(is_new, short, 0);
+            end += 1;
+        }
+        for index in self.count..end {
+            let short = list[index];
             list[count] = short;
-            count += usize::from(std::mem::replace(&mut recent[(key >> 49) as usize], short) != short);
+            count += usize::from(short != 0);
         }
         self.count = count;
     }

@@ -4,7 +4,7 @@
 //! merged and compressed once their segment is closed, as are the smaller batches that were written as plain records.
 //!
 //! - **Threads**: the writer divides the records among the stream's `encode` threads, and writes the blocks in order as
-//!   they arrive. It encodes a few records itself, because waking a thread would cost more.
+//!   they arrive. It runs a single job itself, because it would only wait for the thread.
 //! - **Overload**: a flood without rows gets a share of the writer's time. Records beyond that are written plain.
 //! - **Invariant**: only a segment that was created as [`Form::Mixed`](crate::format::Form::Mixed) gets blocks. Until
 //!   its first block, a log therefore stays readable by releases that do not know them.
@@ -172,8 +172,7 @@ impl EventLog {
     }
 
     fn encode_and_write(&mut self, has_rows: bool, bytes: usize, now: Nanos) -> Result<(), StorageError> {
-        let is_small = bytes < JOB_BYTES_MIN;
-        if !is_small
+        if bytes >= JOB_BYTES_MIN
             && self.pool().thread_count() == 0
             && let Some((count, cpus)) = self.view.clone().pool.get()
         {
@@ -189,7 +188,7 @@ impl EventLog {
                 && let Some(records) = runs.next()
             {
                 let job = Job { records, has_rows, ..self.encoding.spare.pop().unwrap_or_default() };
-                if is_small { self.pool().local.run(finished.insert(job)) } else { self.pool().submit(job) }
+                if job_count == 1 { self.pool().local.run(finished.insert(job)) } else { self.pool().submit(job) }
             }
             let Some(mut job) = finished.or_else(|| self.pool().take()) else { return Ok(()) };
             if !self.write_job(&mut job, now)? {

@@ -23,7 +23,7 @@ use super::index::RecordRange;
 /// Size of a chunk, which is written with one system call. A larger record gets a larger chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Minimum size of a batch that becomes a chunk. A smaller one would leave most of its buffer unused until the sync.
-const ADOPTED_BYTES_MIN: usize = 128 << 10;
+const ADOPTED_BYTES_MIN: usize = 64 << 10;
 
 /// Consecutive records, as parts of chunks.
 pub(super) type Run = Vec<(Arc<Vec<u8>>, Range<usize>)>;

@@ -24,13 +24,9 @@ const INTERFACE_HALF_LIFE_NS: f64 = 600.0 * SECOND_NS as f64;
 /// The past of one direction's records on a path.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// The bytes of the past periods, with less weight for older ones.
-    total: Estimate,
     /// The bytes of this period that the totals of the interfaces already have.
     shared: Estimate,
-    /// The bytes that were marked ahead of their originals.
-    pub(super) expected: Estimate,
-    /// The time at which these originals are or were due. It is 0 once they have arrived.
+    /// The time at which expected originals are or were due. It is 0 once they have arrived.
     due_ns: AtomicI64,
 }
 
@@ -49,7 +45,7 @@ impl Path {
     #[cold]
     pub(super) fn share(&self, direction: usize, bytes: f64, now_ns: i64) {
         let Ends::Both(interfaces) = &self.ends else { return };
-        self.volumes[direction].history.shared.add(bytes);
+        self.pasts[direction].history.shared.add(bytes);
         for totals in interfaces.iter().map(|interface| &interface.pair_totals) {
             let age_ns = now_ns.abs_diff(totals.updated_ns.swap(now_ns, Relaxed));
             let decay = (-(age_ns as f64) / INTERFACE_HALF_LIFE_NS).exp2();
@@ -61,13 +57,13 @@ impl Path {
     /// Adds the period that ends to the totals.
     pub(super) fn remember_period(&self, now_ns: i64) {
         for (direction, volume) in self.volumes.iter().enumerate() {
-            let History { total, shared, .. } = &volume.history;
+            let shared = &self.pasts[direction].history.shared;
             self.share(direction, (volume.current.get() - shared.get()).max(0.0), now_ns);
             shared.set(0.0);
             if let Ends::Both(interfaces) = &self.ends {
                 interfaces.iter().for_each(|it| _ = it.pair_totals.completed[direction].add(volume.current.get()));
             }
-            total.set((total.get() * PATH_DECAY).floor() + volume.current.get());
+            volume.total.set((volume.total.get() * PATH_DECAY).floor() + volume.current.get());
         }
     }
 
@@ -75,13 +71,13 @@ impl Path {
     /// its next burst would be marked again.
     pub(in crate::flow) fn is_contradicted(&self, now_ns: i64) -> bool {
         let is_recent = |due_ns: i64| due_ns != 0 && now_ns.abs_diff(due_ns) < (DAY_SECONDS * SECOND_NS) as u64;
-        self.volumes.iter().any(|volume| is_recent(volume.history.due_ns.load(Relaxed)))
+        self.pasts.iter().any(|past| is_recent(past.history.due_ns.load(Relaxed)))
     }
 
     /// Returns whether this interface has had any records of `direction`.
     #[inline(always)]
     pub(super) fn has_history(&self, direction: usize) -> bool {
-        self.pair_totals.bytes[direction].get() + self.volumes[direction].history.total.get() > 0.0
+        self.pair_totals.bytes[direction].get() + self.volumes[direction].total.get() > 0.0
     }
 
     /// Decides about a record that the recent originals do not cover.
@@ -89,7 +85,7 @@ impl Path {
     pub(super) fn presume(&self, direction: usize, bytes: f64, rate: f64, now_ns: i64) -> Option<Originals> {
         let sides = [direction, 1 - direction];
         let [own, other] = sides.map(|side| &self.volumes[side]);
-        let [copies, originals] = [own, other].map(|volume| volume.history.total.get());
+        let [copies, originals] = [own, other].map(|volume| volume.total.get());
         let ([all_copies, all_originals], found) = match &self.ends {
             Ends::Both(interfaces) => {
                 (sides.map(|side| interfaces[1 - direction].pair_totals.bytes[side].get()), Originals::OfPair(0.0))
@@ -97,7 +93,8 @@ impl Path {
             _ => ([copies, originals], Originals::OfInterface),
         };
         let lacking = copies + own.current.get() - 2.0 * (originals + other.current.get());
-        let is_noise = lacking.max(own.recent() - 2.0 * other.recent()) < SAMPLES_MAX * (rate - 1.0) * PACKET_BYTES;
+        let is_noise = lacking.max(self.recent(direction) - 2.0 * self.recent(1 - direction))
+            < SAMPLES_MAX * (rate - 1.0) * PACKET_BYTES;
         if rate > 1.0 && is_noise && 2.0 * all_originals > all_copies {
             own.marked.add(bytes);
             return Some(found);
@@ -110,12 +107,12 @@ impl Path {
         } else {
             false
         };
-        let History { expected, due_ns, .. } = &own.history;
+        let due_ns = &self.pasts[direction].history.due_ns;
         if has_matched && now_ns.abs_diff(due_ns.load(Relaxed)) > 4 * PERIOD_NS {
             due_ns.store(now_ns.saturating_add_unsigned(PERIOD_NS), Relaxed);
         }
         (1..=PERIOD_NS as i64).contains(&due_ns.load(Relaxed).saturating_sub(now_ns)).then(|| {
-            expected.add(bytes);
+            own.expected.add(bytes);
             Originals::Expected
         })
     }
@@ -124,11 +121,12 @@ impl Path {
     #[cold]
     pub(super) fn take_overdue(&self, direction: usize, now_ns: i64) -> f64 {
         let own = &self.volumes[direction];
-        let overdue_ns = now_ns.saturating_sub(own.history.due_ns.load(Relaxed));
+        let due_ns = &self.pasts[direction].history.due_ns;
+        let overdue_ns = now_ns.saturating_sub(due_ns.load(Relaxed));
         if overdue_ns < PERIOD_NS as i64 && self.is_covered(direction) {
-            own.marked.add(own.history.expected.take());
-            own.history.due_ns.store(0, Relaxed);
+            own.marked.add(own.expected.take());
+            due_ns.store(0, Relaxed);
         }
-        if overdue_ns >= 0 { own.history.expected.take() } else { 0.0 }
+        if overdue_ns >= 0 { own.expected.take() } else { 0.0 }
     }
 }
