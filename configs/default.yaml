@@ -685,7 +685,8 @@ layout:
   # while a socket or NIC queue receives at least four datagrams in this time, and never to TCP or to a source of
   # realtime events. Events that need no ack are also passed to the log once per sync interval, or every 5 ms if that is
   # shorter, and an input's datagrams may spend that time in their socket. 0 turns both off. statsd inputs, and inputs
-  # with `keep: none`, wait up to ten times as long.
+  # with `keep: none`, wait up to ten times as long. With a long sync interval and a large socket buffer, a busy input
+  # waits for up to half of the interval, or 100 ms.
   # 0..=10000 (us, 0: off)
   coalesce_us: 1000
 

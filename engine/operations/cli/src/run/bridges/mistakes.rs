@@ -117,8 +117,8 @@ impl Comparison<'_> {
             )),
             (Some(old), _) if old.feeds.is_empty() && !new.feeds.is_empty() && old.topics()? != new.topics()? => {
                 Some(format!(
-                    "no input fed `{}`, and the new filter applies only from {}; to send the whole stored history, give \
-                 the bridge a new `group`, with `start: earliest`",
+                    "no input fed `{}`, and the new filter applies only from {}; to send the whole stored history, \
+                     give the bridge a new `group`, with `start: earliest`",
                     old.filter,
                     places(&self.in_streams(new.topics(), self.boundary))?
                 ))
