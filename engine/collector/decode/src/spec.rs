@@ -153,7 +153,16 @@ impl Spec {
             override_sampling_rate,
             reads_interfaces,
             corrects_clocks: self.correct_clocks,
+            tracks_long_flows: self.may_read_delta_start(),
         }
+    }
+
+    fn may_read_delta_start(&self) -> bool {
+        let fields = self.summaries.iter().flat_map(|it| [&it.by, &it.min, &it.max, &it.distinct]).flatten();
+        let filters = self.summaries.iter().flat_map(|it| &it.filter).chain(&self.filter);
+        self.keep != Keep::None
+            || self.summaries.iter().any(|summary| summary.spread.is_some())
+            || fields.chain(filters).any(|text| text.contains("delta_start"))
     }
 
     /// Returns the default settings.

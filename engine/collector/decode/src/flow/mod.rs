@@ -205,6 +205,7 @@ pub(crate) struct FlowSettings {
     /// Whether a lookup needs the names of interfaces.
     pub(crate) reads_interfaces: bool,
     pub(crate) corrects_clocks: bool,
+    pub(crate) tracks_long_flows: bool,
 }
 
 pub(crate) struct FlowDecoder {
@@ -219,6 +220,7 @@ pub(crate) struct FlowDecoder {
     override_rate: Rate,
     reads_interfaces: bool,
     corrects_clocks: bool,
+    tracks_long_flows: bool,
     /// The last stall. A datagram that is read during it may have arrived at its start.
     pub(crate) stall: Range<i64>,
 }
@@ -235,6 +237,7 @@ impl FlowDecoder {
             override_rate: Rate::whole(settings.override_sampling_rate.unwrap_or(0).into()),
             reads_interfaces: settings.reads_interfaces,
             corrects_clocks: settings.corrects_clocks,
+            tracks_long_flows: settings.tracks_long_flows,
             stall: 0..0,
         }
     }

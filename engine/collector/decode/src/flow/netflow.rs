@@ -65,7 +65,7 @@ impl FlowDecoder {
             sink.counts().count(Counter::Decoded);
             let delta;
             let mut flow = Flow { view: View { bytes, spans: &self.v5 }, ..common };
-            if self.v5_duration.may_be_long(bytes) {
+            if self.tracks_long_flows && self.v5_duration.may_be_long(bytes) {
                 delta = self.cursor.exporter.and_then(|exporter| self.cache.continue_flow(exporter, &flow));
                 flow.delta = delta.as_ref();
             }

@@ -220,7 +220,7 @@ impl FlowDecoder {
                     flow.delta = delta.as_ref();
                 }
             }
-            if layout.duration.may_be_long(view.bytes) && flows.is_none() {
+            if self.tracks_long_flows && layout.duration.may_be_long(view.bytes) && flows.is_none() {
                 continued = self.cache.continue_flow(set.exporter, &flow);
                 flow.delta = continued.as_ref();
             }
