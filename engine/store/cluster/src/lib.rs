@@ -7,6 +7,7 @@
 //!
 //! ```text
 //! storage     connects raft to the `replica` crate's log
+//! decoding    decodes raft's messages from a peer's bytes
 //! ids         ids of committed events
 //! node        raft, id claims, acknowledgements and membership
 //! admission   tracks the events of a forwarded batch on the leader
@@ -30,6 +31,7 @@
 
 pub mod admission;
 pub mod bootstrap;
+mod decoding;
 pub mod driver;
 mod ids;
 mod node;

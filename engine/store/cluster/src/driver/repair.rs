@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded, select};
 use protobuf::Message as _;
-use raft::eraftpb;
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::Request;
+use crate::decoding;
 use crate::disk::FileDisk;
 use crate::format::Entry;
 use crate::format::Kind;
@@ -277,12 +277,10 @@ impl Repairer {
                 Ok(Some(read)) if read.last < first => "the peer has not applied the entry yet".into(),
                 // That node's copy is also corrupt.
                 Ok(Some(read)) if read.entries.is_empty() => continue,
-                Ok(Some(read)) => {
-                    match read.entries.iter().map(eraftpb::Entry::parse_from_carllerche_bytes).collect() {
-                        Ok(entries) => return Ok(from_raft(entries)),
-                        Err(error) => format!("the peer sent an invalid entry: {error}"),
-                    }
-                }
+                Ok(Some(read)) => match read.entries.iter().map(decoding::entry).collect() {
+                    Ok(entries) => return Ok(from_raft(entries)),
+                    Err(error) => format!("the peer sent an invalid entry: {error}"),
+                },
             };
             reasons.push(format!("node {node}: {why}"));
         }

@@ -1,9 +1,7 @@
 //! Applies committed entries in log order.
 
-use protobuf::Message as _;
-use raft::eraftpb::ConfChangeV2;
-
 use super::{Node, Records};
+use crate::decoding;
 use crate::format::{Entry, Kind, Stamp, lost_checksum};
 use crate::safeguard::{Safeguard, is_enabled};
 
@@ -38,7 +36,7 @@ impl<R: Records> Node<R> {
     }
 
     fn apply_change(&mut self, entry: &Entry) {
-        let Ok(change) = ConfChangeV2::parse_from_bytes(&entry.data) else { return };
+        let Ok(change) = decoding::membership_change(&entry.data) else { return };
         let applied = self.raft.apply_conf_change(&change);
         debug_assert!(applied.is_ok(), "the leader proposed a membership change that raft rejected: {applied:?}");
         // Otherwise raft would panic on the next follower response, because the leader's own progress entry is gone.

@@ -6,10 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use crossbeam_channel::TrySendError;
-use protobuf::Message as _;
-use raft::eraftpb::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
@@ -24,6 +21,7 @@ use super::wire::peer_server::Peer;
 use super::wire::raft_frame::Content;
 use super::wire::{ForwardAnswer, ForwardFrame, Founding, Hello, NodeState, Operation, RaftFrame};
 use super::{Incoming, TransportState};
+use crate::decoding;
 
 pub struct Receiver(pub Arc<TransportState>);
 
@@ -111,7 +109,8 @@ impl Peer for Receiver {
 async fn receive(mut frames: Streaming<RaftFrame>, shared: &TransportState, from: Arc<Hello>) -> Result<(), Status> {
     while let Some(frame) = frames.message().await? {
         let message = match frame.content {
-            Some(Content::Message(bytes)) => decode(&bytes)?,
+            Some(Content::Message(bytes)) => decoding::message(&bytes)
+                .map_err(|why| Status::invalid_argument(format!("invalid raft message: {why}")))?,
             _ => return Err(Status::invalid_argument("every frame after the first must be a raft message")),
         };
         if (message.from, message.to) != (from.node, shared.hello.node) {
@@ -127,10 +126,4 @@ async fn receive(mut frames: Streaming<RaftFrame>, shared: &TransportState, from
         }
     }
     Ok(())
-}
-
-/// Decodes a raft message without copying the entries out of the frame.
-fn decode(bytes: &Bytes) -> Result<Message, Status> {
-    Message::parse_from_carllerche_bytes(bytes)
-        .map_err(|error| Status::invalid_argument(format!("invalid raft message: {error}")))
 }
