@@ -15,6 +15,7 @@ pub mod acks;
 #[allow(unsafe_code)]
 pub mod clock;
 pub mod counters;
+pub mod dead_letter;
 #[allow(unsafe_code)]
 pub mod dedup;
 pub mod fault;

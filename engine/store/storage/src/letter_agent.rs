@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 use eventstream_core::acks::{AckSender, AckStatus, is_replay};
 use eventstream_core::clock::{Nanos, unix_now};
 use eventstream_core::counters::{Counter, Counters};
+use eventstream_core::dead_letter::{DeadLetter, DeadLetterGauges, Refusing};
 use eventstream_core::dedup::{ClaimToken, DedupTable, EventId, Scope};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::LENGTH_BYTES;
@@ -30,7 +31,6 @@ use eventstream_core::runtime::{DrainStatus, State, StateCell};
 
 use self::unsettled::{PendingAck, Unsettled};
 use super::consumer_letters::ConsumerLetterReceiver;
-use super::dead_letter::{DeadLetter, DeadLetterGauges, Refusing};
 use super::disk_status::{Change, DiskTroubles};
 use super::format::rows::FramePrinter;
 use super::format::{LetterQueue, rejection_text};

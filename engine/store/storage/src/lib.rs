@@ -1,7 +1,6 @@
-//! Event storage: the on-disk event log, and the dead letter queue on disk or in bounded memory.
+//! Event storage: the on-disk event log, and the dead letter queue on disk.
 //!
 //! ```text
-//! byte_ring, dead_letter   the in-memory dead letter queue, for an engine without a data directory
 //! disk                     the file system operations that storage needs
 //! format                   on-disk layout of segments and records
 //! topics                   topic filters, and the set of topics in a segment
@@ -25,11 +24,9 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
-mod byte_ring;
 #[doc(hidden)]
 pub mod checked_line;
 mod consumer_letters;
-mod dead_letter;
 pub mod directory;
 pub mod disk;
 mod disk_status;
@@ -55,7 +52,6 @@ mod run_file;
 pub mod run_loader;
 #[doc(hidden)]
 pub mod runs;
-mod shed_budget;
 mod spool;
 mod streams;
 #[cfg(test)]
@@ -67,12 +63,13 @@ pub mod version;
 
 use eventstream_core::frame::Class;
 
-pub use byte_ring::ByteRing;
 pub use consumer_letters::{
     ConsumerLetter, ConsumerLetterReceiver, ConsumerLetters, Returned, ReturnedLetter, Ticket, consumer_letters,
 };
-pub use dead_letter::{DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, Refusing, Sent};
 pub use error::StorageError;
+pub use eventstream_core::dead_letter::{
+    ByteRing, DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, Refusing, Sent, ShedBudget,
+};
 pub use feed::{
     BATCHES, FeedProgress, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX, Settled, feed,
     feed_bytes,
@@ -83,7 +80,6 @@ pub use log_readers::LogReaders;
 pub use log_writer::{LogWriter, LogWriterSpec};
 pub use maintenance::{Maintenance, MaintenanceSpec, MaintenanceStatus, StorageReport};
 pub use replay::{Queues, REPLAYED_MAX, ReplayOrder, ReplaySource, ReplayStatus, Replays, of_other_queue};
-pub use shed_budget::ShedBudget;
 /// Returns whether events of `class` are stored in the event log.
 pub const fn is_logged(class: Class) -> bool {
     matches!(class, Class::Transactional | Class::Batch)

@@ -2,39 +2,43 @@
 //!
 //! - **Threads**: each agent that produces dead letters owns a [`DeadLetterSender`]. The [`DeadLetterAgent`] copies
 //!   them into two bounded rings, one for failed events and one for shed events, so that load shedding cannot evict a
-//!   poison message. If a data directory is configured, a [`LetterAgent`](super::LetterAgent) writes them to disk
+//!   poison message. If a data directory is configured, the storage crate's `LetterAgent` writes them to disk
 //!   instead.
 //! - **Overload**: shed events are rate limited in bytes per second. Events over the limit, or that find the link full,
 //!   are counted as `lost` with a reason. When a ring is full, the oldest records are evicted and counted.
 //! - **Invariant**: received = replayed + purged + evicted + held.
 
+mod byte_ring;
+mod shed_budget;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use eventstream_core::acks::{AckStatus, is_replay};
-use eventstream_core::clock::Nanos;
-use eventstream_core::counters::{Counter, Counters, DeadLetterReason, LostReason, NO_QUORUM};
-use eventstream_core::dedup::ClaimToken;
-use eventstream_core::fault::{self, Stage};
-use eventstream_core::frame::{Class, FLAGS_RESERVED};
-use eventstream_core::memory::{Event, Frames, Releaser};
-use eventstream_core::queue::spsc;
-use eventstream_core::runtime::agent::{Agent, Cycle};
-use eventstream_core::runtime::waker::Waker;
+use crate::acks::{AckStatus, is_replay};
+use crate::clock::Nanos;
+use crate::counters::{Counter, Counters, DeadLetterReason, LostReason, NO_QUORUM};
+use crate::dedup::ClaimToken;
+use crate::fault::{self, Stage};
+use crate::frame::{Class, FLAGS_RESERVED};
+use crate::memory::{Event, Frames, Releaser};
+use crate::queue::spsc;
+use crate::runtime::agent::{Agent, Cycle};
+use crate::runtime::waker::Waker;
 
-use super::ShedBudget;
-use super::byte_ring::ByteRing;
+pub use byte_ring::ByteRing;
+pub use shed_budget::ShedBudget;
 
 /// An event in transit to the dead letter queue.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct DeadLetter {
-    pub(super) event: Event,
-    pub(super) class: Class,
-    pub(super) reason: DeadLetterReason,
+    pub event: Event,
+    pub class: Class,
+    pub reason: DeadLetterReason,
     /// The handler's rejection message, or additional detail about `reason`.
-    pub(super) rejection: Option<&'static str>,
+    pub rejection: Option<&'static str>,
     /// The event's claim token. Set if the claim must be settled once the dead letter is on disk.
-    pub(super) token: Option<ClaimToken>,
+    pub token: Option<ClaimToken>,
 }
 
 /// The result of sending an event to the dead letter queue. It determines who must settle the event's claim.
@@ -55,7 +59,7 @@ pub struct Refusing(Arc<AtomicBool>);
 
 impl Refusing {
     /// Sets the flag. Called by the dead letter writer.
-    pub(super) fn set(&self, refusing: bool) {
+    pub fn set(&self, refusing: bool) {
         // Relaxed: it is harmless if senders see the change a few dead letters late.
         self.0.store(refusing, Ordering::Relaxed);
     }
@@ -93,7 +97,7 @@ impl DeadLetterSender {
         Self { budget, ..self }
     }
 
-    /// Marks this sender as feeding a [`LetterAgent`](super::LetterAgent), which writes to disk.
+    /// Marks this sender as feeding a `LetterAgent`, which writes to disk.
     pub fn to_disk(self, refusing: Refusing) -> Self {
         Self { disk: Some(refusing), ..self }
     }
@@ -211,7 +215,7 @@ impl DeadLetterSender {
 
 impl DeadLetter {
     /// Returns the status that the event's publisher receives.
-    pub(crate) fn ack_status(&self) -> AckStatus {
+    pub fn ack_status(&self) -> AckStatus {
         ack_status(self.reason, self.rejection)
     }
 }

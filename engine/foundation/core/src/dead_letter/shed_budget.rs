@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eventstream_core::clock::Nanos;
-use eventstream_core::memory::Event;
+use crate::clock::Nanos;
+use crate::memory::Event;
 
 const SECOND_NS: Nanos = 1_000_000_000;
 /// All reserves together are one part in this many of the budget.

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use eventstream_core::memory::Slab;
+use crate::memory::Slab;
 
 /// A ring of records, packed into a single allocation made at startup.
 pub struct ByteRing {
