@@ -110,7 +110,8 @@ pub mod worker {
 /// ```
 #[cfg(feature = "cli")]
 pub fn run_cli(handlers: impl worker::Handlers + 'static) -> std::process::ExitCode {
-    eventstream_cli::main(env!("EVENTSTREAM_VERSION"), eventstream_worker::SharedHandlers::new(handlers))
+    let is_quick = env!("EVENTSTREAM_QUICK") == "true";
+    eventstream_cli::main(env!("EVENTSTREAM_VERSION"), is_quick, eventstream_worker::SharedHandlers::new(handlers))
 }
 
 // Compiles the README's handler as a doctest.

@@ -11,7 +11,7 @@ use eventstream_support::process::{cargo, visible, workspace_root};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 use serde_json::{Value, json};
 
-use crate::build::{self, Tools};
+use crate::build::{self, Build, Profile};
 use crate::setup::{Installer, Purpose};
 
 /// The cases for ClickHouse and Parquet download their servers and baselines only in a full run.
@@ -219,8 +219,10 @@ impl Nic {
 }
 
 pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
-    let benchmark = |target: &[&str], tools: Option<Tools>| {
-        let mut command = with_binaries(cargo(), installer, tools)?;
+    let engine = release(false);
+    let all_tools = Build { has_all_tools: true, ..engine };
+    let benchmark = |target: &[&str], build: Option<Build>| {
+        let mut command = with_binaries(cargo(), installer, build)?;
         // The options after `--` are for criterion.
         command.args(target).args(["--package", "eventstream-benches", "--", "--quiet", "--noplot"]);
         Ok::<_, Error>(command)
@@ -230,31 +232,28 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
         Bench::Jobs(arguments) => (costs(installer, "costs_of_jobs")?, arguments),
         Bench::Micro(arguments) => (benchmark(&["bench", "--bench", "micro"], None)?, arguments),
         Bench::Core(arguments) => (benchmark(&["bench", "--bench", "core"], None)?, arguments),
-        Bench::Clients(rounds) => rounds.apply(benchmark(&["bench", "--bench", "clients"], Some(Tools::Blast))?),
-        Bench::Growth(arguments) => (benchmark(&["bench", "--bench", "growth"], Some(Tools::Blast))?, arguments),
+        Bench::Clients(rounds) => rounds.apply(benchmark(&["bench", "--bench", "clients"], Some(engine))?),
+        Bench::Growth(arguments) => (benchmark(&["bench", "--bench", "growth"], Some(engine))?, arguments),
         Bench::Storage(arguments) if arguments.may_select(&TIMED_CLIENT_CASES) => {
-            (benchmark(&["bench", "--bench", "storage"], Some(Tools::Blast))?, arguments)
+            (benchmark(&["bench", "--bench", "storage"], Some(engine))?, arguments)
         }
-        Bench::Storage(arguments) => (driver(installer, &["--bench", "storage"])?, arguments),
-        Bench::Restart(arguments) => (benchmark(&["bench", "--bench", "restart"], Some(Tools::Blast))?, arguments),
-        Bench::E2e(rounds) => {
-            build::gateway(installer, build::WHOLE_GATEWAY, true)?;
-            rounds.apply(benchmark(E2E, Some(Tools::All))?)
-        }
+        Bench::Storage(arguments) => (driver(installer, engine, &["--bench", "storage"])?, arguments),
+        Bench::Restart(arguments) => (benchmark(&["bench", "--bench", "restart"], Some(engine))?, arguments),
+        Bench::E2e(rounds) => rounds.apply(benchmark(E2E, Some(Build { has_gateway: true, ..all_tools }))?),
         Bench::Overload(rounds) => {
-            let mut command = benchmark(E2E, Some(Tools::Blast))?;
+            let mut command = benchmark(E2E, Some(engine))?;
             command.env(variables::OVERLOAD, "1");
             rounds.apply(command)
         }
         Bench::Gateway(arguments) => (gateway_tests(arguments, installer)?, arguments),
         Bench::Recipes(arguments) => (costs(installer, "costs_of_recipes")?, arguments),
         Bench::Nic(nic) => {
-            return visible(benchmark(E2E, Some(Tools::All))?.env(variables::NIC, nic.to_json().to_string()));
+            return visible(benchmark(E2E, Some(all_tools))?.env(variables::NIC, nic.to_json().to_string()));
         }
         Bench::Flood(Flood { case, candidate, seconds }) => {
             let options = json!({"case": case, "candidate": candidate, "seconds": seconds});
             // The driver only starts processes, so it needs no optimized build.
-            let mut driver = benchmark(&["run", "--bin", "e2e"], Some(Tools::Blast))?;
+            let mut driver = benchmark(&["run", "--bin", "e2e"], Some(engine))?;
             return visible(driver.env(variables::FLOOD, options.to_string()));
         }
         Bench::Pages => return pages::write(&workspace_root()),
@@ -269,11 +268,16 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
     visible(&mut command)
 }
 
-/// Builds the engine and `tools`, if any. Makes the children of `command` use those binaries.
-fn with_binaries(mut command: Command, installer: Installer, tools: Option<Tools>) -> Result<Command> {
+fn release(has_gateway: bool) -> Build<'static> {
+    Build::for_whole_gateway(Profile::Release, has_gateway)
+}
+
+/// Runs `build`, if any, and makes the children of `command` use its binaries.
+fn with_binaries(mut command: Command, installer: Installer, build: Option<Build>) -> Result<Command> {
     installer.ensure(&[Purpose::Run])?;
-    let binaries = tools.map(|tools| build::release(installer, tools, true)).transpose()?;
-    command.envs(binaries.as_ref().and_then(|built| built.eventstream.parent()).map(|path| (PROGRAMS_VARIABLE, path)));
+    if let Some(build) = build {
+        command.env(PROGRAMS_VARIABLE, build.run(installer)?.directory());
+    }
     Ok(command)
 }
 
@@ -285,8 +289,7 @@ fn gateway_tests(arguments: &Arguments, installer: Installer) -> Result<Command>
         ));
     }
     eventstream_harness::select(arguments.only.as_deref().unwrap_or_default(), &gateway::CASES, |name| name)?;
-    build::gateway(installer, build::WHOLE_GATEWAY, true)?;
-    let mut command = with_binaries(cargo(), installer, Some(Tools::Blast))?;
+    let mut command = with_binaries(cargo(), installer, Some(release(true)))?;
     command.env(FULL_RUN, "1").args(["test", "--release", "--no-fail-fast", "--package", "eventstream-tests"]);
     command.args([
         "--test",
@@ -303,17 +306,16 @@ fn gateway_tests(arguments: &Arguments, installer: Installer) -> Result<Command>
 
 /// Returns the command for a benchmark that measures only other processes. It shares the tests' build, because
 /// optimizing it would take longer than running it.
-fn driver(installer: Installer, target: &[&str]) -> Result<Command> {
+fn driver(installer: Installer, binaries: Build, target: &[&str]) -> Result<Command> {
     installer.ensure(&[Purpose::Xdp, Purpose::Gateway])?;
     let mut command = build::cargo_for_tests(&["test"], build::TEST_FEATURES);
     command.args(target);
-    with_binaries(command, installer, Some(Tools::Blast))
+    with_binaries(command, installer, Some(binaries))
 }
 
 /// Returns the command that runs a test of the recipes as a benchmark.
 fn costs(installer: Installer, test: &str) -> Result<Command> {
-    build::gateway(installer, build::WHOLE_GATEWAY, true)?;
-    let mut command = driver(installer, &["--test", "system", "--", test, "--nocapture"])?;
+    let mut command = driver(installer, release(true), &["--test", "system", "--", test, "--nocapture"])?;
     command.env(FULL_RUN, "1");
     Ok(command)
 }

@@ -12,7 +12,7 @@ use eventstream_support::process::{capture, visible};
 use eventstream_support::testbed::Link;
 use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT};
 
-use crate::build::{self, Binaries, Tools};
+use crate::build::{Binaries, Build, Profile};
 use crate::demo::default_port;
 use crate::run::run_one_load;
 use crate::setup::Installer;
@@ -30,7 +30,7 @@ pub fn blast(given: &[String], installer: Installer) -> Result<()> {
     }
     // `pktgen` falls back to AF_XDP on kernels without the module.
     let needs_xsk = given.first().is_some_and(|name| name == "afxdp" || name == "pktgen");
-    let build = || build::release(installer, if needs_xsk { Tools::All } else { Tools::Blast }, false);
+    let build = || Build { has_all_tools: needs_xsk, ..Build::new(Profile::Quick) }.run(installer);
     if given.iter().any(|argument| ["--dst", "--iface", "--help", "-h"].contains(&key(argument))) {
         let binaries = build()?;
         return visible(std::process::Command::new(binaries.blast).args(given));

@@ -1,6 +1,6 @@
-//! Runs the cargo builds for the release binaries and for the tests.
+//! Runs the cargo builds for the binaries and for the tests.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
@@ -14,25 +14,52 @@ use crate::setup::{Installer, Purpose};
 pub const TEST_FEATURES: &str = "eventstream-tests/kernel,eventstream-tools/afxdp";
 /// The gateway's optional targets. Each is a cargo feature, and the key that configures it.
 pub const OPTIONAL_TARGETS: [&str; 5] = ["kafka", "nats", "parquet", "postgres", "snmp"];
-/// The features of the gateway that packages have.
-pub const WHOLE_GATEWAY: &[&str] = &["default"];
-/// Every release build selects these packages, whichever binary it builds. Cargo then gives their dependencies the same
-/// features, and compiles each of them once.
-const RELEASE_SELECTION: [&str; 5] = [
+/// The gateway's feature that enables all others.
+const ALL_FEATURES: &str = "default";
+/// The packages of a build. The gateway is selected even if it is not built, so that a later build with it can reuse the
+/// engine's crates.
+const SELECTION: [&str; 5] = [
     "--package=eventstream",
     "--package=eventstream-gateway",
     "--package=eventstream-tools",
     "--no-default-features",
     "--features=eventstream/default",
 ];
+/// The packages of a quick build, which never has a gateway.
+const QUICK_SELECTION: [&str; 2] = ["--package=eventstream", "--package=eventstream-tools"];
+const GATEWAY: &str = "eventstream-gateway";
 
-/// The tools to build besides the engine.
+/// A profile of the root `Cargo.toml`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tools {
-    /// `blast`, without the AF_XDP generator.
-    Blast,
-    /// `blast` with the AF_XDP generator, `walk` and `publish`.
-    All,
+pub enum Profile {
+    Quick,
+    Release,
+    Tuning,
+    Dist,
+}
+
+impl Profile {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Quick => "quick",
+            Self::Release => "release",
+            Self::Tuning => "tuning",
+            Self::Dist => "dist",
+        }
+    }
+}
+
+/// The binaries to build: the engine, `blast`, and optionally more.
+#[derive(Clone, Copy, Debug)]
+pub struct Build<'a> {
+    pub profile: Profile,
+    pub has_gateway: bool,
+    /// The gateway's cargo features. They enable features of crates that the engine uses too, so builds share those
+    /// crates only if they name the same ones, with or without the gateway.
+    pub gateway_features: &'a [&'a str],
+    /// Whether to add `walk`, `publish`, and the AF_XDP generator of `blast`.
+    pub has_all_tools: bool,
+    pub is_verbose: bool,
 }
 
 /// Paths of the built binaries.
@@ -42,72 +69,74 @@ pub struct Binaries {
     pub blast: PathBuf,
 }
 
-/// Installs the build prerequisites, then builds the engine and `tools`.
-///
-/// If [`PROGRAMS_VARIABLE`] is set, as it is in tests, uses the prebuilt binaries in that directory instead.
-pub fn release(installer: Installer, tools: Tools, is_verbose: bool) -> Result<Binaries> {
-    let in_directory = |path: PathBuf| Binaries { eventstream: path.join("eventstream"), blast: path.join("blast") };
-    if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
-        return Ok(in_directory(directory.into()));
+impl Binaries {
+    pub fn in_directory(directory: &Path) -> Self {
+        Self { eventstream: directory.join("eventstream"), blast: directory.join("blast") }
     }
-    installer.ensure(if tools == Tools::All { &[Purpose::Run, Purpose::Xdp] } else { &[Purpose::Run] })?;
-    let binaries = in_directory(target_directory()?.join("release"));
-    let estimate = " The first build takes about 15 minutes on two 2 GHz cores.";
-    println!(
-        "Building the engine and the load generator.{}",
-        if binaries.eventstream.exists() { "" } else { estimate }
-    );
-    progress::build(cargo_build().args(RELEASE_SELECTION).args(["--bin=eventstream", "--bin=blast"]), is_verbose)?;
-    if tools == Tools::All {
-        // Build this separately, because libxdp's dependencies enable features that would force a rebuild of the
-        // engine.
-        progress::build(cargo_build().args(["--package", "eventstream-tools", "--features", "afxdp"]), is_verbose)?;
+
+    pub fn directory(&self) -> &Path {
+        self.eventstream.parent().unwrap_or(Path::new("."))
     }
-    Ok(binaries)
+
+    pub fn gateway(&self) -> PathBuf {
+        self.directory().join(GATEWAY)
+    }
 }
 
-/// Like [`release`], for a gateway with the given cargo features.
-pub fn gateway(installer: Installer, features: &[&str], is_verbose: bool) -> Result<PathBuf> {
-    const NAME: &str = "eventstream-gateway";
-    if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
-        return Ok(PathBuf::from(directory).join(NAME));
+impl Build<'_> {
+    pub fn new(profile: Profile) -> Self {
+        Self { profile, has_gateway: false, gateway_features: &[], has_all_tools: false, is_verbose: false }
     }
-    let has_kafka = features == WHOLE_GATEWAY || features.contains(&"kafka");
-    installer.ensure(if has_kafka { &[Purpose::Run, Purpose::Gateway] } else { &[Purpose::Run] })?;
-    println!("Building the gateway.");
-    let features = features.iter().map(|feature| format!("--features={NAME}/{feature}"));
-    progress::build(cargo_build().args(RELEASE_SELECTION).args(features).args(["--bin", NAME]), is_verbose)?;
-    Ok(target_directory()?.join("release").join(NAME))
-}
 
-/// Like [`release`], with the profile `tuning`. Returns the directory of the binaries.
-pub fn tuning(installer: Installer, has_gateway: bool) -> Result<PathBuf> {
-    if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
-        return Ok(directory.into());
+    /// Returns a build whose engine shares its crates with a gateway that has every feature.
+    pub fn for_whole_gateway(profile: Profile, has_gateway: bool) -> Self {
+        Self { has_gateway, gateway_features: &[ALL_FEATURES], is_verbose: true, ..Self::new(profile) }
     }
-    installer.ensure(if has_gateway { &[Purpose::Run, Purpose::Gateway] } else { &[Purpose::Run] })?;
-    let mut build = cargo();
-    build.args(["build", "--profile=tuning", "--bin=eventstream", "--bin=blast"]).args(RELEASE_SELECTION);
-    if has_gateway {
-        build.args(["--bin=eventstream-gateway", "--features=eventstream-gateway/default"]);
-    }
-    progress::build(&mut build, false)?;
-    Ok(target_directory()?.join("tuning"))
-}
 
-/// Builds the binary `name` for packages and the image, with every feature and optimization.
-pub fn packaged(installer: Installer, name: &str) -> Result<PathBuf> {
-    if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
-        return Ok(PathBuf::from(directory).join(name));
+    /// Installs the prerequisites, and builds the binaries.
+    ///
+    /// If [`PROGRAMS_VARIABLE`] is set, as it is in tests, uses the prebuilt binaries in that directory instead.
+    pub fn run(self, installer: Installer) -> Result<Binaries> {
+        if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
+            return Ok(Binaries::in_directory(directory.as_ref()));
+        }
+        let has_kafka =
+            self.has_gateway && self.gateway_features.iter().any(|name| [ALL_FEATURES, "kafka"].contains(name));
+        let purposes =
+            [Some(Purpose::Run), has_kafka.then_some(Purpose::Gateway), self.has_all_tools.then_some(Purpose::Xdp)];
+        installer.ensure(&Vec::from_iter(purposes.into_iter().flatten()))?;
+        let binaries = Binaries::in_directory(&target_directory()?.join(self.profile.name()));
+        let estimate = match self.profile {
+            _ if binaries.eventstream.exists() => "",
+            Profile::Quick => " The first build takes about 6 minutes on two 2 GHz cores.",
+            _ => " The first build with this profile takes 15 minutes or more on two 2 GHz cores.",
+        };
+        println!("Building with the profile `{}`.{estimate}", self.profile.name());
+        progress::build(self.cargo().args(self.selection()), self.is_verbose)?;
+        if self.has_all_tools {
+            // Build these separately, because libxdp's dependencies enable features that would force a rebuild of the
+            // engine.
+            progress::build(self.cargo().args(["--package=eventstream-tools", "--features=afxdp"]), self.is_verbose)?;
+        }
+        println!("The engine is {}", binaries.eventstream.display());
+        Ok(binaries)
     }
-    installer.ensure(if name == "eventstream" { &[Purpose::Run] } else { &[Purpose::Run, Purpose::Gateway] })?;
-    progress::build(
-        cargo()
-            .args(["build", "--profile=dist", "--features=eventstream-gateway/default", "--bin", name])
-            .args(RELEASE_SELECTION),
-        true,
-    )?;
-    Ok(target_directory()?.join("dist").join(name))
+
+    fn cargo(self) -> Command {
+        let mut command = compiling_cargo();
+        command.args(["build", "--profile", self.profile.name()]);
+        command
+    }
+
+    /// Selects the engine and the gateway in one command, so that they share their compiled dependencies.
+    fn selection(self) -> Vec<String> {
+        let packages: &[&str] = if self.profile == Profile::Quick { &QUICK_SELECTION } else { &SELECTION };
+        let binaries = ["eventstream", "blast"].into_iter().chain(self.has_gateway.then_some(GATEWAY));
+        let mut arguments = Vec::from_iter(packages.iter().map(ToString::to_string));
+        arguments.extend(binaries.map(|name| format!("--bin={name}")));
+        arguments.extend(self.gateway_features.iter().map(|feature| format!("--features={GATEWAY}/{feature}")));
+        arguments
+    }
 }
 
 /// Returns a `cargo VERB` command for the tests.
@@ -117,7 +146,7 @@ pub fn packaged(installer: Installer, name: &str) -> Result<PathBuf> {
 /// would analyze every crate again.
 pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
     static HAS_CLIPPY: LazyLock<bool> = LazyLock::new(|| capture(tool("clippy-driver").arg("--version")).is_ok());
-    let mut command = cargo();
+    let mut command = compiling_cargo();
     command.args(verb).args(["--workspace", "--features", features]);
     // librdkafka ignores the profile. A different CFLAGS would make a plain `cargo test` rebuild every C library.
     command.env("GNUMAKEFLAGS", "--eval=%.o:CFLAGS+=-O0");
@@ -125,9 +154,8 @@ pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
     command
 }
 
-fn cargo_build() -> Command {
+fn compiling_cargo() -> Command {
     let mut command = cargo();
-    command.args(["build", "--release"]);
     // rustc's allocator then uses huge pages, which saves about 5 % of the CPU time.
     command.env("MALLOC_CONF", "thp:always,metadata_thp:always");
     command
@@ -151,25 +179,20 @@ mod tests {
     }
 
     #[test]
-    fn the_first_run_builds_the_same_engine_as_cargo_and_no_optional_target() {
-        let first_run = crates("normal,build", &RELEASE_SELECTION);
+    fn the_first_run_builds_the_same_engine_as_cargo_and_nothing_of_the_gateway() {
+        let first_run = crates("normal,build", &QUICK_SELECTION);
         let rebuilt = &crates("normal,build", &["--package", "eventstream"]) - &first_run;
-        assert!(rebuilt.is_empty(), "the gateway or the tools enable more features of {rebuilt:#?}");
+        assert!(rebuilt.is_empty(), "the tools enable more features of {rebuilt:#?}");
         assert!(has(&first_run, "aya"));
-        for name in ["async-nats", "libxdp-sys", "parquet", "protox", "rdkafka", "tokio-postgres"] {
+        for name in ["eventstream-gateway", "libxdp-sys", "protox"] {
             assert!(!has(&first_run, name), "{name}");
         }
     }
 
     #[test]
-    fn every_gateway_reuses_the_crates_of_the_first_run() {
-        let first_run = crates("normal", &RELEASE_SELECTION);
-        let whole = crates("normal", &[&RELEASE_SELECTION[..], &["--features=eventstream-gateway/default"]].concat());
+    fn released_binaries_have_no_features_for_tests() {
+        let whole = crates("normal", &[&SELECTION[..], &["--features=eventstream-gateway/default"]].concat());
         assert!(!whole.iter().any(|line| line.contains("test-util") || line.contains("fault-injection")));
-        // WebSockets would lengthen the first run, and only the gateway itself depends on its build of axum.
-        let is_exempt = |line: &&String| ["eventstream-gateway ", "axum "].iter().any(|name| line.starts_with(name));
-        let rebuilt = Vec::from_iter(first_run.difference(&whole).filter(|line| !is_exempt(line)));
-        assert!(rebuilt.is_empty(), "enable the missing features in engine/operations/cli/Cargo.toml: {rebuilt:#?}");
     }
 
     #[test]

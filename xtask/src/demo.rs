@@ -13,7 +13,7 @@ use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT};
 use tempfile::TempDir;
 
-use crate::build::{self, Binaries, Tools};
+use crate::build::{Binaries, Build, Profile};
 use crate::run::engine::{Engine, Settings};
 use crate::run::screen;
 use crate::setup::Installer;
@@ -53,7 +53,7 @@ pub fn default_port(protocol: &str) -> u16 {
 }
 
 pub fn run(installer: Installer) -> Result<()> {
-    let binaries = build::release(installer, Tools::Blast, false)?;
+    let binaries = Build::new(Profile::Quick).run(installer)?;
     let stop = Stop::on_signals()?;
     let Some(mut demo) = Demo::start(&binaries, &stop)? else { return Ok(()) };
     screen::print(&demo.instructions());
@@ -216,7 +216,7 @@ mod tests {
         let Some(programs) = std::env::var_os(PROGRAMS_VARIABLE).map(PathBuf::from) else {
             return skipped("the_demo_avoids_ports_in_use_decodes_all_traffic_and_cleans_up", "needs built binaries");
         };
-        let binaries = Binaries { eventstream: programs.join("eventstream"), blast: programs.join("blast") };
+        let binaries = Binaries::in_directory(&programs);
         // If binding fails, the port is already in use.
         let _in_use = (TcpListener::bind(("127.0.0.1", ADMIN_PORT)), UdpSocket::bind(("127.0.0.1", FLOW_PORT)));
         let (stop, deadline) = (Stop::default(), Instant::now() + Duration::from_secs(30));

@@ -6,7 +6,7 @@ use eventstream_packaging::{Contents, ENGINE, GATEWAY, archive, build, check_too
 use eventstream_support::process::{find_program, target_directory};
 use eventstream_support::{Error, Result};
 
-use crate::build::packaged;
+use crate::build::{Build, Profile};
 use crate::setup::Installer;
 
 #[derive(Debug, clap::Args)]
@@ -33,14 +33,15 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if arguments.all && find_program("buildah").is_none() {
         return Err(Error::Prerequisites("buildah is missing. On Debian or Ubuntu, run: apt install buildah".into()));
     }
-    let engine = || packaged(installer, "eventstream");
-    let gateway = || packaged(installer, "eventstream-gateway");
+    let has_gateway = arguments.all || arguments.container || arguments.gateway;
+    let binaries = Build::for_whole_gateway(Profile::Dist, has_gateway).run(installer)?;
+    let gateway = binaries.gateway();
+    let engine = binaries.eventstream;
     let out = arguments.out.clone().map_or_else(|| target_directory().map(|target| target.join("package")), Ok)?;
     let package = |product, program: PathBuf| {
         build(&Contents { product, documented_by: program.clone(), program, version: version() }, &out)
     };
     if arguments.all {
-        let (engine, gateway) = (engine()?, gateway()?);
         let name = format!("eventstream-{}-{}", version(), std::env::consts::ARCH);
         let [image, tar] = ["image.tar", "tar.gz"].map(|ending| out.join(format!("{name}.{ending}")));
         container::archive(&container::fill(&engine, &gateway, out.join("container"))?, &image)?;
@@ -50,14 +51,14 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
         return Ok(());
     }
     if arguments.container {
-        let directory = container::fill(&engine()?, &gateway()?, out.join("container"))?;
+        let directory = container::fill(&engine, &gateway, out.join("container"))?;
         println!(
             "{0}\nTo build the image: podman build --tag eventstream --file configs/kubernetes/Containerfile {0}",
             directory.display()
         );
         return Ok(());
     }
-    let package = if arguments.gateway { package(&GATEWAY, gateway()?) } else { package(&ENGINE, engine()?) }?;
+    let package = if arguments.gateway { package(&GATEWAY, gateway) } else { package(&ENGINE, engine) }?;
     println!(
         "{}\nTo install it, as root: apt install {}",
         package.display(),

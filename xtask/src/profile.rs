@@ -9,7 +9,7 @@ use std::process::Command;
 use eventstream_support::process::{capture, target_directory, tool, visible};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
-use crate::build;
+use crate::build::{Build, Profile};
 use crate::setup::{Installer, Purpose};
 
 /// Samples per second. A prime keeps them out of step with timers.
@@ -33,9 +33,10 @@ pub struct Arguments {
 
 pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     installer.ensure(&[Purpose::Profile])?;
-    let programs = build::tuning(installer, arguments.gateway)?;
+    let build = Build { is_verbose: false, ..Build::for_whole_gateway(Profile::Tuning, arguments.gateway) };
+    let binaries = build.run(installer)?;
     let samples = target_directory()?.join("perf.data");
-    visible(&mut record(&arguments.command, &programs, &samples)?)?;
+    visible(&mut record(&arguments.command, binaries.directory(), &samples)?)?;
     let mut report = tool("perf");
     report.args(["report", "--stdio", "--quiet", "--hierarchy", "--show-nr-samples", "--sort=comm,symbol"]);
     report.args(["--percentage=relative", "--pid", &own_processes(&samples)?]);

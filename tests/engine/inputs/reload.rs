@@ -4,7 +4,9 @@ use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::held::Held;
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::subscriber::Subscriber;
 
@@ -97,5 +99,27 @@ fn a_reload_that_cannot_be_served_changes_nothing() {
     assert!(refused.status.code() == Some(2) && why.contains(&format!("input udp-{taken}: ")), "{why}");
     UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().send_to(b"still", (Ipv4Addr::LOCALHOST, port)).unwrap();
     wait_for_events(&engine, "good", 1);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_reload_that_a_stalled_thread_misses_finishes_and_warns() {
+    let [port] = free_ports();
+    let config = |name: &str| {
+        format!(
+            "layout: {{mode: shared, cpus: [0]}}\ninputs: [{{udp_port: {port}, format: datagram, topic: t, name: {name}}}]\n"
+        )
+    };
+    let engine = Setup::default().config(&config("old")).start();
+    let held = Held::data_thread(&engine);
+    engine.rewrite_config(&config("new"));
+    let warning = "the threads [data] did not respond within 1s, so they use the previous inputs until they do";
+    assert_eq!(engine.ask(&["reload"]), format!("configuration reloaded; warning: {warning}\n"));
+    assert!(engine.wait_for_log(warning, WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
+    drop(held);
+    engine.wait_until("an event of the new input", |report| {
+        UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().send_to(b"message", (Ipv4Addr::LOCALHOST, port)).unwrap();
+        flow(report, "new")[3] > 0
+    });
     engine.drain().assert_balanced();
 }

@@ -16,7 +16,7 @@ use eventstream_support::signals::Stop;
 use eventstream_support::testbed::network::Network;
 use eventstream_support::{Error, Result};
 
-use crate::build::{self, Tools};
+use crate::build::{Build, Profile};
 use crate::setup::Installer;
 use keys::Keys;
 use node::Node;
@@ -85,7 +85,7 @@ impl FromStr for Fault {
 }
 
 pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
-    let binary = &build::release(installer, Tools::Blast, false)?.eventstream;
+    let binary = &Build::new(Profile::Release).run(installer)?.eventstream;
     let stop = Stop::on_signals()?;
     let directory = std::env::temp_dir().join(format!("eventstream-cluster-{}", std::process::id()));
     let network = Network::create(NODES)?;

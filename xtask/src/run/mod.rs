@@ -34,7 +34,7 @@ use self::nic::measurement::Measurement;
 use self::nic::summary::Summary;
 use self::phase::{Phase, SOCKETS_ON_LINK, SOCKETS_ON_LOOPBACK, XDP};
 use self::report::PhaseResult;
-use crate::build::{self, Binaries, Tools};
+use crate::build::{Binaries, Build, Profile};
 use crate::setup::Installer;
 
 /// Default duration of the demo, long enough to show several status updates per phase.
@@ -60,7 +60,8 @@ pub struct Arguments {
     /// By default, the engine runs under load on a new veth pair.
     #[arg(long, value_name = "IF")]
     pub iface: Option<String>,
-    /// The engine's configuration [default: configs/default.yaml]
+    /// The engine's configuration. With it, the engine is a release build instead of a quick one [default:
+    /// configs/default.yaml]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Run the engine and the gateway of a recipe, and generate no load. Give its name in configs/recipes, or a path.
@@ -117,7 +118,9 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if let Some(name) = &arguments.recipe {
         return recipe::run(name, arguments, installer);
     }
-    let binaries = &build::release(installer, Tools::Blast, arguments.verbose)?;
+    // The default configuration neither stores nor decodes.
+    let profile = if arguments.config.is_some() { Profile::Release } else { Profile::Quick };
+    let binaries = &Build { is_verbose: arguments.verbose, ..Build::new(profile) }.run(installer)?;
     // From here on, Ctrl-C triggers a graceful shutdown instead of terminating immediately.
     let stop = Stop::on_signals()?;
     let network = match &arguments.iface {

@@ -12,7 +12,7 @@ use eventstream_support::{Error, Result};
 
 use super::engine::{Engine, Settings};
 use super::{Arguments, SETTLE_STEP, screen};
-use crate::build::{self, Tools};
+use crate::build::{self, Build, Profile};
 use crate::setup::{Installer, Purpose};
 
 /// Time that the gateway gets to start, and to deliver its last batches.
@@ -20,12 +20,16 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(name: &str, arguments: &Arguments, installer: Installer) -> Result<()> {
     let source = find(name)?;
-    let binaries = build::release(installer, Tools::Blast, arguments.verbose)?;
     let text = [ENGINE_FILE, GATEWAY_FILE].map(|name| fs::read(source.join(name)).unwrap_or_default()).join(&b'\n');
-    let build_gateway = || build::gateway(installer, &optional_targets(&text), arguments.verbose);
+    let build = Build {
+        has_gateway: has_key(&text, "bridges") || has_key(&text, "snmp"),
+        gateway_features: &optional_targets(&text),
+        is_verbose: arguments.verbose,
+        ..Build::new(Profile::Release)
+    };
+    let binaries = build.run(installer)?;
     // The engine starts the gateway itself for the bridges in its own file.
-    let gateway = (has_key(&text, "bridges") || has_key(&text, "snmp")).then(build_gateway).transpose()?;
-    let gateway = gateway.filter(|_| source.join(GATEWAY_FILE).exists());
+    let gateway = (build.has_gateway && source.join(GATEWAY_FILE).exists()).then(|| binaries.gateway());
     let root = target_directory()?.join("recipes").join(source.file_name().unwrap_or_default());
     let installed = Installed::new(&source, &root)?;
     if let Some([certificate, key]) = installed.certificate_and_key().filter(|[certificate, _]| !certificate.exists()) {

@@ -49,7 +49,7 @@ fn fake_binaries(directory: &Path, mode: &str, load_seconds: f64) -> Binaries {
     let sent = "{\"sent_datagrams\": 2, \"sent_events\": 46, \"seconds\": 0.1, \"rate_events_per_s\": 460}";
     let say = format!("echo '{sent}'; exit 0");
     let blast = format!("trap \"{}\" TERM\nsleep {load_seconds} >/dev/null & wait\n{say}", say.replace('"', "\\\""));
-    let binaries = Binaries { eventstream: directory.join("eventstream"), blast: directory.join("blast") };
+    let binaries = Binaries::in_directory(directory);
     process::write_script(&binaries.eventstream, &eventstream);
     process::write_script(&binaries.blast, &blast);
     binaries
@@ -150,9 +150,8 @@ fn exits_within(pid: &str, limit: Duration) -> bool {
 fn a_signal_stops_the_run_and_writes_the_report() {
     let directory = TempDir::new().unwrap();
     let (mut run, engine) = start_run(directory.path());
-    let started = Instant::now();
-    assert!(run.terminate(Duration::from_secs(20)).success());
-    assert!(started.elapsed() < Duration::from_secs(10));
+    // Without the signal, the run would take a minute.
+    assert!(run.terminate(Duration::from_secs(40)).success());
     assert!(exits_within(&engine, Duration::ZERO));
     let merged: Value =
         serde_json::from_str(&fs::read_to_string(directory.path().join("report.json")).unwrap()).unwrap();

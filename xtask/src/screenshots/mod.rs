@@ -14,7 +14,7 @@ use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result, browser};
 
 use self::camera::Camera;
-use crate::build::{self, Tools};
+use crate::build::{Build, Profile};
 use crate::demo::Demo;
 use crate::setup::Installer;
 
@@ -34,7 +34,7 @@ const VIEWS: [(&str, &str, u32); 4] = [
 ];
 
 pub fn run(installer: Installer) -> Result<()> {
-    let binaries = build::release(installer, Tools::Blast, false)?;
+    let binaries = Build::new(Profile::Release).run(installer)?;
     let profile = tempfile::tempdir().map_err(|error| Error::of_io("temporary directory", &error))?;
     let failed = |error| Error::of_io("the browser", &error);
     let mut camera = Camera::start(&browser::command(profile.path()).map_err(Error::failed)?).map_err(failed)?;

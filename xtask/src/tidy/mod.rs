@@ -1,9 +1,10 @@
 //! Project-specific lints. For source code, they check dependency cycles, the location of unsafe code, file length,
-//! forbidden strings and vocabulary. For the manual, they check that every configuration key is documented and that
-//! commands, links, keys and the tests of guarantees are valid.
+//! untested examples, forbidden strings and vocabulary. For the manual, they check that every configuration key is
+//! documented and that commands, links, keys and the tests of guarantees are valid.
 
 mod configuration;
 mod dialect;
+mod doctests;
 mod documentation;
 mod evolution;
 mod guarantees;
@@ -47,6 +48,7 @@ fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
     for (page, _) in eventstream_harness::pages::outdated(root)? {
         violations.push(format!("{page}: the figures differ from the stored results; run `cargo xtask bench pages`"));
     }
+    let without_doctests = doctests::untested_directories(metadata()?, root);
     let (mut pages, mut tests) = (BTreeMap::new(), BTreeSet::new());
     for path in files {
         let Ok(text) = fs::read_to_string(root.join(&path)) else {
@@ -59,6 +61,9 @@ fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
             violations.extend(evolution::check(&name, &text));
             violations.extend(source::length(&name, &text));
             violations.extend(source::unsafe_code(&name, &text));
+            if without_doctests.iter().any(|directory| path.starts_with(directory)) {
+                violations.extend(doctests::check(&name, &text));
+            }
             tests.extend(guarantees::test_names(&text));
         }
         if name.ends_with(".md") {

@@ -16,8 +16,8 @@ settings! {
 }
 
 fn endpoint(text: &str) -> Result<String, String> {
-    let address: Option<hyper::Uri> = text.parse().ok();
-    let is_http = |address: &hyper::Uri| matches!(address.scheme_str(), Some("http" | "https"));
+    let address: Option<http::Uri> = text.parse().ok();
+    let is_http = |address: &http::Uri| matches!(address.scheme_str(), Some("http" | "https"));
     let Some(address) = address.filter(|address| is_http(address) && address.query().is_none()) else {
         return Err(format!("value `{}` is not an address such as http://127.0.0.1:4318", shown(text)));
     };

@@ -184,8 +184,9 @@ enum Command {
     },
 }
 
-/// Runs the command in the process's arguments. `version` is the text for `--version`.
-pub fn main(version: &'static str, handlers: SharedHandlers) -> ExitCode {
+/// Runs the command in the process's arguments. `version` is the text for `--version`. `is_quick` is set if the
+/// binary was built with the profile `quick`.
+pub fn main(version: &'static str, is_quick: bool, handlers: SharedHandlers) -> ExitCode {
     let definition = || Cli::command().version(version);
     let cli = match definition().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -197,6 +198,7 @@ pub fn main(version: &'static str, handlers: SharedHandlers) -> ExitCode {
         Err(help) => help.exit(),
     };
     options::HAS_CUSTOM_HANDLERS.store(handlers.are_custom(), std::sync::atomic::Ordering::Relaxed);
+    run::quick_build::WARNING.set_due(is_quick);
     let result = match cli.command {
         Command::Run(options) => run::run(&options, handlers),
         Command::Check(options) => options.run(),

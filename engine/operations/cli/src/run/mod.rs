@@ -4,6 +4,7 @@ mod announcement;
 mod bridges;
 pub mod failed_start;
 mod process;
+pub mod quick_build;
 mod reloads;
 mod report_file;
 mod serving;
@@ -124,6 +125,7 @@ fn run_configured(options: &RunOptions, config: &Config, handlers: SharedHandler
         tracing::warn!(target: LOG_TARGET, %error, "cannot raise the open file limit; fewer TCP clients will be able to connect");
     }
     crate::check::retention::warnings(config).iter().for_each(|it| tracing::warn!(target: LOG_TARGET, "{it}"));
+    quick_build::WARNING.log_once(config);
     let result = run_engine(options, config.clone(), privileges.confine(handlers), &log, &privileges, bridges);
     log.print_rest();
     if let Err(message) = &result {

@@ -5,6 +5,7 @@ use eventstream_control::engine::Control;
 use tokio::sync::mpsc::Receiver;
 
 use super::bridges::Bridges;
+use super::quick_build;
 use crate::check::retention;
 use crate::options::{LayoutOptions, configured};
 
@@ -35,9 +36,12 @@ fn reload(
         None => Err("the engine was started without --config, so it has no configuration file to reload".to_owned()),
         // Reapply the command-line overrides, or they would be seen as changes.
         Some(_) => configured(layout).and_then(|config| {
+            quick_build::WARNING.log_once(&config);
             *warnings = retention::warnings(&config);
             warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
-            bridges.reload(control, config).inspect(|_| warnings.extend(bridges.warnings()))
+            let reloaded = bridges.reload(control, config)?;
+            warnings.extend(bridges.warnings().into_iter().chain(reloaded.warning));
+            Ok(reloaded.restart_keys)
         }),
     };
     let reloaded = reloaded

@@ -36,7 +36,7 @@ pub use eventstream_storage::letters::LetterFilter;
 pub use eventstream_storage::{LetterControl, ReplayOrder, ReplayStatus};
 use eventstream_worker::{CountingHandler, Handlers, SharedHandlers};
 use plane::ControlPlane;
-pub use plane::{Control, LogBarrier, ReloadError};
+pub use plane::{Control, LogBarrier, ReloadError, Reloaded};
 use run::Run;
 #[doc(hidden)]
 pub use wiring::multicast::check_multicast;

@@ -27,7 +27,7 @@ pub struct RunnerPlan {
 }
 
 impl RunnerPlan {
-    pub(super) fn has_source(&self) -> bool {
+    pub(crate) fn has_source(&self) -> bool {
         self.agents.iter().any(|agent| agent.role.is_ingest())
     }
 }

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_bridging::{BridgeState, Notice, Request, Review, Task};
 use eventstream_config::{Config, refused_file};
-use eventstream_control::engine::{Control, LogBarrier};
+use eventstream_control::engine::{Control, LogBarrier, Reloaded};
 use eventstream_control::health::OwnBridge;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_core::runtime::lock;
@@ -153,8 +153,8 @@ impl Bridges {
         });
     }
 
-    /// Applies a configuration to the engine and the bridges, or to neither. Returns the keys that need a restart.
-    pub fn reload(&self, control: &Control, config: Config) -> Result<Vec<String>, String> {
+    /// Applies a configuration to the engine and the bridges, or to neither.
+    pub fn reload(&self, control: &Control, config: Config) -> Result<Reloaded, String> {
         let (supervisor, running) = (&mut *lock(&self.0), control.config());
         let is_changed = (&running.bridges, &running.gateway) != (&config.bridges, &config.gateway);
         let (mut request, mut reviewed, mut has_checked) = (supervisor.request(&config)?, None, false);
@@ -197,7 +197,7 @@ impl Bridges {
         if let Some(names) = control.names().filter(|_| reloaded.is_err() && change.boundary.is_some()) {
             names.send(NameCommand::UndoEdits);
         }
-        let mut restart_keys = reloaded.map_err(|error| error.to_string())?;
+        let mut outcome = reloaded.map_err(|error| error.to_string())?;
         supervisor.end_overlap(control);
         change.warnings.extend(supervisor.overlap.as_ref().map(|_| OVERLAP.to_owned()));
         catch_up::reach_boundary(&mut supervisor.gateway, control, &change);
@@ -208,9 +208,10 @@ impl Bridges {
             supervisor.apply(control, Some(&running), change, has_checked);
             self.keep_stepping(supervisor);
         }
-        restart_keys
+        outcome
+            .restart_keys
             .extend((!supervisor.missing_groups().is_empty()).then(|| "bridges[].target.file.group".to_owned()));
-        Ok(restart_keys)
+        Ok(outcome)
     }
 
     /// Returns the warnings about the running bridges.

@@ -64,7 +64,7 @@ impl Control {
 
     /// Applies the reloadable settings in `config`. Returns the changed settings that require a restart.
     pub fn reload(&self, config: Config) -> Result<Vec<String>, ReloadError> {
-        self.reload_after(config, &mut |_| Ok(()))
+        self.reload_after(config, &mut |_| Ok(())).map(|reloaded| reloaded.restart_keys)
     }
 
     /// Like [`reload`](Self::reload), but calls `prepare` once the tables are loaded, just before the inputs switch.
@@ -73,7 +73,7 @@ impl Control {
         &self,
         mut config: Config,
         prepare: &mut dyn FnMut(&Config) -> Result<(), String>,
-    ) -> Result<Vec<String>, ReloadError> {
+    ) -> Result<reload::Reloaded, ReloadError> {
         config.validate().map_err(|errors| ReloadError(errors.to_string()))?;
         // Large tables take seconds to read, which must not hold up the control thread.
         let running = self.0.lock();
@@ -84,9 +84,9 @@ impl Control {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         }
         prepare(&config).map_err(ReloadError)?;
-        let restart_keys = self.0.on_control_thread(|plane| reload::reload(plane, config))?;
+        let reloaded = self.0.on_control_thread(|plane| reload::reload(plane, config))?;
         tables.commit();
-        Ok(restart_keys)
+        Ok(reloaded)
     }
 
     /// Like [`reload`](Self::reload), for a configuration that was read from a file. To guard against partially written

@@ -37,6 +37,7 @@ use self::liveness::Liveness;
 use self::pipeline::Pipeline;
 pub(super) use self::pipeline::interface::Interface;
 use self::pipeline::runners::Runners;
+pub use self::reload::Reloaded;
 use self::restart::Restarts;
 use self::restart::disk::DiskWait;
 use self::states::States;

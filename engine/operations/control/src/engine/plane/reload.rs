@@ -17,6 +17,19 @@ use crate::engine::wiring::topics::topic_entries;
 
 const LOG_TARGET: &str = "eventstream::engine::shared::reload";
 
+/// Maximum time that a reload waits for the ingest agents to switch to new inputs.
+const INPUTS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The outcome of a reload that has been applied.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Reloaded {
+    /// The changed settings that need a restart.
+    pub restart_keys: Vec<String>,
+    /// Set if a thread may still have the previous inputs.
+    pub warning: Option<String>,
+}
+
 /// The current contents of the certificate and user files, which may have changed even if their paths have not.
 #[derive(Default)]
 struct Files {
@@ -26,14 +39,14 @@ struct Files {
     users: Option<Directory>,
 }
 
-pub(super) fn reload(plane: &ControlPlane, config: Config) -> Result<Vec<String>, ReloadError> {
+pub(super) fn reload(plane: &ControlPlane, config: Config) -> Result<Reloaded, ReloadError> {
     let mut guarded = plane.lock();
     let result = apply(plane, &mut guarded, config);
     omit_payloads(&plane.observers.omitted_payloads, &[&guarded.config]);
     result
 }
 
-fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -> Result<Vec<String>, ReloadError> {
+fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -> Result<Reloaded, ReloadError> {
     if plane.run.descriptors.is_handed_over() {
         return Err(ReloadError("the engine is restarting; reload the new process instead".into()));
     }
@@ -58,6 +71,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     let files = read_files(plane, &config, guarded).map_err(ReloadError)?;
     // A new input can cause dead letters as soon as it opens.
     omit_payloads(&plane.observers.omitted_payloads, &[&guarded.config, &config]);
+    let mut warning = None;
     if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
         // Keep the other settings that affect inputs as they are, because changing them needs a restart.
         let udp = eventstream_config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
@@ -75,7 +89,8 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         config.udp = inputs.udp;
         SocketMoves::start(plane, guarded, None).finish(plane, &guarded.pipeline);
         // Each agent then has the new inputs, so they apply to the first message after the reload's reply.
-        guarded.pipeline.runners.wait_for_counters(Duration::from_secs(1));
+        warning =
+            guarded.pipeline.runners.wait_for_ingest(INPUTS_TIMEOUT, "they use the previous inputs until they do");
     } else {
         // The inputs' certificate files may have been renewed.
         let certificates = guarded.pipeline.inputs.handshakes.prepare(&config).map_err(ReloadError)?;
@@ -103,7 +118,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         target: LOG_TARGET, topics = count, live = ?diff.live, restart = ?diff.restart,
         "configuration reloaded"
     );
-    Ok(diff.restart.iter().map(ToString::to_string).collect())
+    Ok(Reloaded { restart_keys: diff.restart.iter().map(ToString::to_string).collect(), warning })
 }
 
 /// Applies the users file of the running configuration. Returns whether there is a valid one.

@@ -28,7 +28,12 @@ impl Runners {
         }
         let unstored_count = observers.sum(Counter::EVENTS_EMITTED_UNSTORED);
         self.tick(observers, &workers, timeout, Duration::ZERO);
-        self.wait_for_counters(Duration::from_millis(250));
+        if !self.wait_for_counters(Duration::from_secs(1)) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "a data thread did not respond after the last ticks; check events_emitted_unstored in the final report"
+            );
+        }
         // Findings are not logged during a drain.
         if let events @ 1.. = observers.sum(Counter::EVENTS_EMITTED_UNSTORED) - unstored_count {
             tracing::warn!(

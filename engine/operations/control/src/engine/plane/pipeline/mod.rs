@@ -115,8 +115,14 @@ impl Pipeline {
                 is_extended |= observers.is_log_awaited();
                 is_quiescent(observers)
             }) || (is_extended && wait_for_progress(observers));
-            self.runners.wait_for_counters(left().max(Duration::from_millis(250)));
+            let are_fresh = self.runners.wait_for_counters(left().max(Duration::from_millis(250)));
             if is_quiescent(observers) || left().is_zero() {
+                if seemed_empty && !are_fresh {
+                    tracing::warn!(
+                        target: LOG_TARGET,
+                        "a data thread did not respond within drain.timeout_ms, and may still hold events"
+                    );
+                }
                 break seemed_empty;
             }
         }

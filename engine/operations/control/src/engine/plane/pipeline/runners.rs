@@ -26,6 +26,8 @@ pub(crate) struct Runners {
     /// The number of events that the log had refused before any last tick.
     pub(super) refused_count: Option<u64>,
     handles: Vec<RunnerHandle>,
+    /// The threads that have an ingest agent.
+    ingest_names: Vec<String>,
     shutdown: Shutdown,
     /// The data threads, which are still reported after they have stopped.
     loads: Vec<(RunnerReport, Arc<RunnerLoad>)>,
@@ -34,7 +36,16 @@ pub(crate) struct Runners {
 impl Runners {
     pub fn new(plan: &Plan, handles: Vec<RunnerHandle>, shutdown: Shutdown) -> Self {
         let loads = plan.runners.iter().zip(&handles).map(runner_report).collect();
-        Self { started: Instant::now(), unfinished: Vec::new(), refused_count: None, handles, shutdown, loads }
+        let ingest_names = plan.runners.iter().filter(|it| it.has_source()).map(|it| it.name.clone()).collect();
+        Self {
+            started: Instant::now(),
+            unfinished: Vec::new(),
+            refused_count: None,
+            handles,
+            ingest_names,
+            shutdown,
+            loads,
+        }
     }
 
     pub fn wake(&self) {
@@ -42,13 +53,31 @@ impl Runners {
     }
 
     /// Waits until every agent has published fresh counters. Returns whether all have.
+    #[must_use = "after a timeout, some counters are stale"]
     pub fn wait_for_counters(&self, timeout: Duration) -> bool {
-        let rounds: Vec<u64> = self.handles.iter().map(RunnerHandle::housekeeping_rounds).collect();
+        self.wait_for_rounds(self.handles.iter(), timeout).is_empty()
+    }
+
+    /// Waits until every ingest agent has seen the changes made so far. After a timeout, logs and returns a warning,
+    /// which names the threads that have not, and ends with `consequence`.
+    pub fn wait_for_ingest(&self, timeout: Duration, consequence: &str) -> Option<String> {
+        let ingest = self.handles.iter().filter(|runner| self.ingest_names.contains(&runner.name));
+        let late = self.wait_for_rounds(ingest, timeout);
+        (!late.is_empty())
+            .then(|| format!("the threads [{}] did not respond within {timeout:?}, so {consequence}", late.join(", ")))
+            .inspect(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"))
+    }
+
+    /// Waits until each of `runners` has run a whole round of housekeeping. Returns the names of those that have not.
+    fn wait_for_rounds<'r>(&self, runners: impl Iterator<Item = &'r RunnerHandle>, timeout: Duration) -> Vec<&'r str> {
+        // The round in progress may have started before this call.
+        let mut waiting = Vec::from_iter(runners.map(|runner| (runner, runner.housekeeping_rounds() + 2)));
         wait_until(timeout, || {
             self.wake();
-            let published = |(runner, before): (&RunnerHandle, &u64)| runner.housekeeping_rounds() >= before + 2;
-            self.handles.iter().zip(&rounds).all(published)
-        })
+            waiting.retain(|(runner, awaited)| runner.housekeeping_rounds() < *awaited);
+            waiting.is_empty()
+        });
+        waiting.into_iter().map(|(runner, _)| runner.name.as_str()).collect()
     }
 
     pub fn busy_ns(&self, now: Nanos) -> Vec<Nanos> {

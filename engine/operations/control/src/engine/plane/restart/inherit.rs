@@ -159,7 +159,8 @@ fn read_inherited_sockets(
     guarded.pipeline.runners.wake();
     report.gap_seconds = previous.as_ref().map(|previous| seconds_since(previous.stopped_ns));
     moves.finish(plane, &guarded.pipeline);
-    guarded.pipeline.runners.wait_for_counters(guarded.config.drain.timeout);
+    let consequence = "they may not be reading the inherited sockets yet";
+    guarded.pipeline.runners.wait_for_ingest(guarded.config.drain.timeout, consequence);
     for (name, socket) in unwanted {
         report.discarded_datagrams += discard(guarded, &socket);
         tracing::info!(target: LOG_TARGET, address = %name.address, "closed a UDP socket that is no longer configured");

@@ -43,10 +43,14 @@ pub(in crate::engine) fn commit_to_restart(plane: &ControlPlane) -> Bundle {
 fn stop_reading(ControlState { config, pipeline, .. }: &ControlState) {
     let inputs = &pipeline.inputs;
     inputs.agents.udp_restart.iter().for_each(|agent| agent.push(UdpRestartStep::Hold(true)));
-    pipeline.runners.wait_for_counters(config.drain.timeout);
+    pipeline
+        .runners
+        .wait_for_ingest(config.drain.timeout, "they may still read datagrams beside the next run, out of order");
     if inputs.layout.is_by_address && inputs.agents.udp.len() > 1 {
         config.inputs.iter().filter_map(|input| input.udp_port).for_each(|port| inputs.keep_first_socket(port));
-        pipeline.runners.wait_for_counters(config.drain.timeout);
+        pipeline
+            .runners
+            .wait_for_ingest(config.drain.timeout, "their sockets stay open, and the next run may reorder datagrams");
     }
 }
 

@@ -64,7 +64,7 @@ impl States {
             self.apply(plane, pipeline, &transition);
             if transition.from == State::Paused {
                 // The sockets refuse datagrams until their agents have seen the new state.
-                pipeline.runners.wait_for_counters(RESUME_TIMEOUT);
+                pipeline.runners.wait_for_ingest(RESUME_TIMEOUT, "they refuse datagrams until they do");
             }
         }
         Ok(())
