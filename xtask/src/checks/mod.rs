@@ -83,7 +83,7 @@ fn run(steps: &[Step], context: &Context) -> Result<()> {
         let stopwatch = Stopwatch::start();
         let mut outcome = step.outcome(context);
         if context.is_strict {
-            skips::enforce(step.name, &mut outcome);
+            skips::enforce(step.name, context.is_full, &mut outcome);
         }
         let result = match (outcome.failed, outcome.passed) {
             (0, 0) => "skipped",

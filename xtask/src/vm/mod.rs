@@ -144,9 +144,8 @@ impl Host {
         );
         let started = Instant::now();
         let (mut outcome, mut left) = (Outcome::default(), scenarios);
-        let mut has_repeated = false;
-        for guest in 1.. {
-            let console = self.cache.join(format!("console-{}-{guest}.txt", release.name));
+        for repeat_count in 0.. {
+            let console = self.cache.join(format!("console-{}-{}.txt", release.name, repeat_count + 1));
             let (output, ended) = self.run_guest(kernel, left)?;
             std::fs::write(&console, &output).map_err(|error| Error::of_io(&console.display().to_string(), &error))?;
             let console = console.display();
@@ -158,25 +157,12 @@ impl Host {
             }
             left = left.get(ended..).unwrap_or_default();
             let Some(Scenario { name, .. }) = left.first() else { break };
-            if crash.is_emulator_fault() && !crash.follows_failed_test() {
-                outcome += Outcome::skip(format!(
-                    "emulator_fault: in scenario {name}, QEMU executed kernel code while it was being patched; \
-                     see {console}"
-                ));
-                left = &left[1..];
-                if left.is_empty() {
-                    break;
-                }
-                continue;
-            }
             crash.excerpt().for_each(|line| println!("    | {line}"));
-            // As at boot, the emulator can fail in other ways. One scenario gets a second guest, in which it must pass.
-            if crash.follows_failed_test() || started.elapsed() >= LIMIT || has_repeated {
+            if !crash.may_repeat(repeat_count) || started.elapsed() >= LIMIT {
                 outcome += Outcome::failure(format!("the guest stopped in scenario {name}; see {console}"));
                 break;
             }
-            println!("    the guest stopped in scenario {name}, which is repeated once; see {console}");
-            has_repeated = true;
+            println!("    QEMU ran a stale breakpoint in scenario {name}, which is repeated; see {console}");
         }
         outcome.failures.iter_mut().for_each(|failure| *failure = format!("Linux {}: {failure}", release.name));
         println!("    {:.0} s", started.elapsed().as_secs_f64());
