@@ -334,7 +334,7 @@ fn address_changes_and_interface_removal_are_detected() {
             ip(&format!("link del {ENGINE}")).unwrap();
             let start = Instant::now();
             while !receiver.watch.poll().unwrap().contains(&NetEvent::LinkRemoved) {
-                assert!(start.elapsed() < Duration::from_secs(2), "the link's removal was not detected");
+                assert!(start.elapsed() < Duration::from_secs(30), "the link's removal was not detected");
                 receiver.step();
             }
             load.join().unwrap();

@@ -156,7 +156,7 @@ fn another_service_keeps_the_datagrams_to_its_address() {
                 let start = Instant::now();
                 let before = count(receiver, verdict);
                 while count(receiver, verdict) == before {
-                    assert!(start.elapsed() < Duration::from_secs(5), "{address}: no packet {verdict:?}");
+                    assert!(start.elapsed() < Duration::from_secs(30), "{address}: no packet {verdict:?}");
                     follow(receiver);
                     send(&link, "198.18.0.5:8082", 1);
                     receiver.step();

@@ -53,8 +53,12 @@ impl Gateway {
         );
         std::fs::write(&file, text).unwrap();
         let mut command = child_command(binaries::gateway());
-        let mut process =
-            Process::spawn(command.args(["serve", "--config"]).arg(&file).stdout(Stdio::piped())).unwrap();
+        command.args(["serve", "--config"]).arg(&file).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let print_and_keep = |line: &str| {
+            eprintln!("{line}");
+            true
+        };
+        let mut process = Process::spawn_with(&mut command, |_| true, print_and_keep).unwrap();
         let ready = process.ready(WAIT_TIMEOUT).unwrap();
         let mut ports = ready.trim().split(',').map(|address| address.rsplit(':').next()?.parse::<u16>().ok());
         let port = ports.next().flatten().unwrap_or_else(|| panic!("not ready: {ready:?}"));
@@ -110,7 +114,11 @@ impl Gateway {
     /// Sends SIGTERM and waits for the gateway to exit.
     pub fn stop(mut self) -> ExitStatus {
         self.process.signal(Signal::TERM);
-        self.process.wait()
+        let status = self.process.wait();
+        self.process.wait_for_output();
+        let log = self.process.stderr.text();
+        assert!(!log.contains("still in flight at shutdown"), "the gateway waited until its deadline: {log}");
+        status
     }
 }
 

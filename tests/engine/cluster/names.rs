@@ -119,20 +119,24 @@ fn a_group_resumes_with_each_new_leader() {
     let sent: HashSet<u64> = senders.wait().into_iter().collect();
     group.wait_for(sent.len());
 
-    // Acks survive leader changes once they are logged. An earlier election causes some redeliveries.
-    let logged = || {
-        let before = cluster.engine(cluster.leader()).status()["cluster"]["term"].clone();
-        wait_for_zero(&cluster, "lag");
-        sleep(4 * SAVED_WITHIN);
-        cluster.engine(cluster.leader()).status()["cluster"]["term"] == before
-    };
-    assert!((0..5).any(|_| logged()), "the leadership is not stable");
     assert_eq!(group.leave(), sent);
-    transfer_leadership(&cluster);
-    assert_eq!(listed(&cluster)[0]["lag"], 0);
+
+    // Acks survive leader changes once they are logged. If an election comes first, some events are delivered again.
+    let survives_transfer = || {
+        let group = Group::join(&addresses, 1);
+        wait_for_zero(&cluster, "lag");
+        sleep(2 * SAVED_WITHIN);
+        group.leave();
+        transfer_leadership(&cluster);
+        listed(&cluster)[0]["lag"] == 0
+    };
+    assert!(wait::until(WAIT_TIMEOUT, 0, survives_transfer), "the acks are never logged");
+    // A group with one member gets its events in order, so any repeated event would precede this one.
     let group = Group::join(&addresses, 1);
-    sleep(Duration::from_millis(500));
-    assert_eq!(group.leave().len(), 0, "delivered again");
+    let last = ("orders/last".to_owned(), u64::MAX.to_be_bytes().to_vec());
+    eventstream_tests::bridge::publish_to(cluster.engine(cluster.leader()), [last]);
+    group.wait_for(1);
+    assert_eq!(group.leave(), HashSet::from([u64::MAX]));
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 

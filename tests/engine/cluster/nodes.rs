@@ -8,6 +8,8 @@ use std::time::Duration;
 use std::{fmt, fs};
 
 use eventstream_support::testbed::network::{self, Network};
+use eventstream_support::wait;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Exited, Setup};
 use eventstream_tests::publisher::payload_of;
@@ -236,14 +238,12 @@ impl Cluster {
     /// Runs `action` on the leader, and retries if the leadership changed in the meantime. A busy machine can cause
     /// elections.
     pub fn at_leader<T>(&self, action: impl Fn(&Engine) -> T) -> T {
-        loop {
+        let attempt = || {
             let node = self.leader();
-            let Some(term) = self.leader_term(node) else { continue };
-            let result = action(self.engine(node));
-            if self.leader_term(node) == Some(term) {
-                return result;
-            }
-        }
+            let term = self.leader_term(node)?;
+            Some(action(self.engine(node))).filter(|_| self.leader_term(node) == Some(term))
+        };
+        wait::poll(WAIT_TIMEOUT, 0, || attempt().ok_or(())).expect("no node stays the leader for long enough")
     }
 
     /// Transfers leadership to `node` by sending the request to the first node.

@@ -74,27 +74,30 @@ fn unacknowledged_events_are_redelivered_and_dead_lettered() {
     engine.wait_until("a dead letter", |status| {
         count(status, "/dlq/held") == 1 && count(status, "/subscriptions/dead_lettered") == 1
     });
-    engine.wait_until("nothing left", |_| {
+    let is_nothing_left = |_: &Value| {
         let listed: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
         listed[0]["lag"] == 0
-    });
-    assert!(one.is_silent(Duration::from_millis(1500)) && other.is_silent(Duration::from_millis(1)));
+    };
+    engine.wait_until("nothing left", is_nothing_left);
+    // Another delivery of the poison would precede this event.
+    drop(one);
     publish(&engine, "work/good", &[b"good"]);
-    let good = other.take(1, 1).pop().unwrap();
-    assert_eq!(good.payload, b"good");
+    assert_eq!(other.take(1, 1)[0].payload, b"good");
+    engine.wait_until("the ack", is_nothing_left);
     let stats = engine.ask(&["dlq", "stats", "--reason", "consumer:workers", "--json"]);
     let stats: Value = serde_json::from_str(&stats).unwrap();
     assert_eq!((&stats[0]["reason"], &stats[0]["letters"]), (&json!("consumer:workers"), &json!(1)));
     assert_eq!(engine.ask(&["dlq", "stats", "--reason", "consumer:others", "--json"]).trim(), "[]");
     assert!(engine.ask(&["dlq", "list", "--reason", "consumer:workers"]).contains("consumer:workers"));
-    drop((one, other));
+    drop(other);
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.count("/dlq/received"), 1);
     // After a restart, the dead letter is still stored and the event is not redelivered.
     let engine = start(&dir, "");
     let mut late = Consumer::subscribed(engine.tcp_port(), group(&wait));
-    assert!(late.is_silent(Duration::from_millis(200)));
+    publish(&engine, "work/new", &[b"new"]);
+    assert_eq!(late.take(1, 1)[0].payload, b"new");
     drop(late);
     let ended = engine.drain();
     ended.assert_balanced();

@@ -61,27 +61,49 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
 }
 
 #[test]
-fn a_member_rejects_one_event_and_has_more_time_for_another() {
+fn a_member_that_reports_its_work_gets_more_time() {
     let dir = DataDir::new();
     let engine = start(&dir, "");
-    let mut member = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 1000})));
-    publish(&engine, "jobs/a", &[b"bad", b"long", b"good"]);
-    let [bad, long, good] = [(); 3].map(|()| member.event().unwrap());
+    publish(&engine, "jobs/a", &[b"long"]);
+    // Works for two ack timeouts. Returns whether the event came again, or `None` if a stall could justify that.
+    let work = |ack_wait_ms: u64| {
+        let ack_wait = Duration::from_millis(ack_wait_ms);
+        let asked = json!({"group": format!("in-{ack_wait_ms}-ms"), "start": "earliest", "ack_wait_ms": ack_wait_ms});
+        let mut extended = Instant::now();
+        let mut member = Consumer::subscribed(engine.tcp_port(), group(&asked));
+        let offset = member.event().unwrap().offset;
+        let received = Instant::now();
+        while received.elapsed() < 2 * ack_wait {
+            std::thread::sleep(ack_wait / 10);
+            let previous = std::mem::replace(&mut extended, Instant::now());
+            member.tell("$esc/working", &json!({"sub": 1, "offset": offset})).unwrap();
+            // The response shows that the engine has handled the previous request too.
+            assert_eq!(member.refusal("$esc/working", &json!({"sub": 2, "offset": 1})), "no_such_sub");
+            if previous.elapsed() >= ack_wait * 3 / 4 {
+                return None;
+            }
+        }
+        Some(!member.is_silent(Duration::from_millis(1)))
+    };
+    assert_eq!([500, 2_000, 8_000].into_iter().find_map(work), Some(false));
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_member_rejects_one_event_and_completes_another() {
+    let dir = DataDir::new();
+    let engine = start(&dir, "");
+    let mut member = Consumer::subscribed(engine.tcp_port(), group(&json!({})));
+    publish(&engine, "jobs/a", &[b"bad", b"good"]);
+    let [bad, good] = [(); 2].map(|()| member.event().unwrap());
     member.tell("$esc/reject", &json!({"sub": 1, "offset": bad.offset, "reason": "no such card"})).unwrap();
     member.done(1, &[good.offset]).unwrap();
-    for _ in 0..8 {
-        std::thread::sleep(Duration::from_millis(250));
-        member.tell("$esc/working", &json!({"sub": 1, "offset": long.offset})).unwrap();
-    }
-    assert!(member.is_silent(Duration::from_millis(10)), "the event was redelivered");
-    member.done(1, &[long.offset]).unwrap();
     let listed = engine.wait_until("a dead letter", |status| count(status, "/dlq/held") == 1);
     assert_eq!(count(&listed, "/subscriptions/dead_lettered"), 1);
     let letter = engine.ask(&["dlq", "list", "--json"]);
     let letter: Value = serde_json::from_str(&letter).unwrap();
     assert_eq!((&letter["reason"], &letter["rejection"]), (&json!("consumer:workers"), &json!("no such card")));
     assert_eq!(member.refusal("$esc/reject", &json!({"sub": 1})), "bad_request");
-    assert_eq!(member.refusal("$esc/working", &json!({"sub": 2, "offset": 1})), "no_such_sub");
     drop(member);
     engine.drain().assert_balanced();
 }

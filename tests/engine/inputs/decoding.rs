@@ -144,6 +144,7 @@ fn only_a_sample_of_undecodable_datagrams_is_dead_lettered() {
 
 #[test]
 fn summaries_stay_exact_across_sockets_windows_reloads_and_shutdown() {
+    wait::for_open_window(wait::DAY);
     let ([port], dir) = (free_ports(), DataDir::new());
     let config = |keep: &str| {
         let summaries = "[{topic: short, every: 100ms, by: [src_addr], sum: [bytes], top: 2}, \

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use eventstream_support::testbed::{in_namespace, network::Network};
+use eventstream_support::wait;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, finding};
 use eventstream_tests::ports::free_ports;
@@ -23,6 +24,7 @@ fn wait_for_entries(engine: &Engine, count: u64) {
 
 #[test]
 fn a_table_is_replaced_within_a_window_and_a_broken_one_is_never_used() {
+    wait::for_open_window(wait::DAY);
     let ([port], dir, files) = (free_ports(), DataDir::new(), TempDir::new().unwrap());
     let write =
         |text: &str| fs::write(files.path().join("t.csv"), format!("network,customer,as,price\n{text}")).unwrap();
@@ -72,9 +74,7 @@ fn a_table_is_replaced_within_a_window_and_a_broken_one_is_never_used() {
         ["first", 64_500, "10.0.0.0/24", 1, 2],
         ["watched", 64_503, "10.0.0.0/24", 1, 0.5]
     ]);
-    let rows: Vec<Value> = rows.collect();
-    // At midnight UTC, the window ends by itself.
-    assert!(json!(rows) == expected || records(&exited.report, 0)["rows"]["produced"] == 4, "{rows:?}");
+    assert_eq!(Value::from_iter(rows), expected);
 }
 
 #[test]

@@ -111,6 +111,7 @@ fn top_shows_rows_as_text_and_reports_undecodable_messages() {
 
 #[test]
 fn the_last_window_stays_after_a_reload_unless_its_summary_is_gone() {
+    wait::for_open_window(wait::DAY);
     let [port] = free_ports();
     let config = |filter: &str, topic: &str| {
         let summaries = format!("[{{topic: {topic}, every: 24h}}]");

@@ -4,6 +4,7 @@ use std::net::UdpSocket;
 use std::process::Command;
 
 use eventstream_support::process::capture;
+use eventstream_support::wait;
 use eventstream_tests::binaries;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
@@ -78,6 +79,7 @@ fn a_directory_search_finds_the_rows_of_a_backlog() {
 
 #[test]
 fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
+    wait::for_open_window(wait::HOUR);
     let (dir, copy, [port, flow_port]) = (DataDir::new(), DataDir::new(), free_ports());
     let input = format!(
         "inputs: [{{udp_port: {port}, decode: json, topic: a, summaries: [{{topic: rows, every: 1h}}]}}, \

@@ -1,6 +1,6 @@
 //! Clients that omit TLS, use it on a plaintext port, or stall in the handshake.
 
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
@@ -16,6 +16,11 @@ use super::{address, publisher, statuses};
 fn is_served(engine: &Engine, authority: &TestCa) {
     let publisher = publisher(engine, authority.trusted());
     assert_eq!(statuses(&[publisher.publish(Message::new("tls/one", "1")).unwrap()]), [Status::Processed]);
+}
+
+/// Waits until the engine closes the connection. Returns `false` if the read times out instead.
+fn is_closed(client: &mut TcpStream) -> bool {
+    client.read(&mut [0; 64]).map_or_else(|error| error.kind() == ErrorKind::ConnectionReset, |count| count == 0)
 }
 
 #[test]
@@ -62,13 +67,16 @@ fn stalled_handshakes_do_not_block_other_clients() {
     let mut stalled: Vec<TcpStream> = (0..20).map(|_| stall()).collect();
     is_served(&engine, &authority);
     for client in &mut stalled[..16] {
-        assert!(matches!(client.read(&mut [0; 64]), Ok(0) | Err(_)), "the oldest connections are closed first");
+        assert!(is_closed(client), "the oldest connections are closed first");
     }
     drop(stalled);
-    let short = "handshake_timeout_ms: 100";
-    engine.rewrite_config(&authority.sign("127.0.0.1").section(short));
-    engine.ask(&["reload"]);
-    assert!(matches!(stall().read(&mut [0; 64]), Ok(0) | Err(_)), "the handshake times out");
+    let reload = |keys| {
+        engine.rewrite_config(&authority.sign("127.0.0.1").section(keys));
+        engine.ask(&["reload"]);
+    };
+    reload("handshake_timeout_ms: 100");
+    assert!(is_closed(&mut stall()), "the handshake times out");
+    reload(more);
     is_served(&engine, &authority);
     engine.drain().assert_balanced();
 }

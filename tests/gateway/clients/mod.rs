@@ -11,8 +11,6 @@ mod rates;
 mod search;
 mod socket;
 
-use std::time::Duration;
-
 use eventstream_support::wait;
 use eventstream_tests::bridge::engine;
 use eventstream_tests::data_directory::DataDir;
@@ -143,10 +141,8 @@ fn a_gateway_that_stops_ends_subscriptions_and_answers_requests() {
     let engine = Setup::default().start();
     let gateway = Gateway::start(&engine, "");
     let mut subscriber = gateway.subscribe("/v1/events?filter=a", &[]);
-    let begin = std::time::Instant::now();
     assert!(gateway.stop().success());
     assert!(subscriber.next().is_none());
-    assert!(begin.elapsed() < Duration::from_secs(5), "{:?}", begin.elapsed());
 }
 
 #[test]

@@ -76,6 +76,12 @@ fn doubtful_reports(now_s: u64) -> Vec<(u64, String)> {
     records.into_iter().flat_map(|(router, ages, fields)| ages.map(move |age| report(router, age, &fields))).collect()
 }
 
+/// Returns the 15 minutes before `now_s`. With `range=15m`, the result would depend on how long the test has taken.
+fn last_15_minutes(now_s: u64) -> String {
+    let [since, until] = [now_s - 900, now_s].map(|seconds| time::shown(seconds * 1_000_000_000));
+    format!("since={since}&until={until}")
+}
+
 /// Returns the causes that each row of a view names.
 fn marks(browser: &mut Browser, view: &str) -> Value {
     browser.visit(&format!("{view}&topic=routers&unit=bits"));
@@ -90,7 +96,7 @@ fn assert_doubts_are_named(browser: &mut Browser, now_s: u64) {
     let expected =
         ["", "lost exports", "unknown sampling rate", "few samples", "may count twice", "unmatched copies", "", "", ""];
     for (view, rows_each) in [("explore?by=exporter&sort-groups=exporter", 1), ("links?sort-groups=router", 2)] {
-        let shown = marks(browser, &format!("{view}&range=15m"));
+        let shown = marks(browser, &format!("{view}&{}", last_15_minutes(now_s)));
         assert_eq!(shown, json!(expected.map(|text| vec![text; rows_each]).concat()), "{view}");
         let notices = browser.texts("#notices .finding");
         assert!(notices.len() == 5 && notices.concat().contains("too low for 192.0.2.2 (about 20 %)."), "{notices:?}");
@@ -127,7 +133,7 @@ fn rates_are_true_or_name_the_cause() {
     let [since, until] = [2500, 1500].map(|ago| time::shown((now_s - ago) * 1_000_000_000));
     // In the last 15 minutes, the slowest exporter has not yet reported a third of the traffic.
     for (range, truth) in
-        [(format!("since={since}&until={until}"), [192.0, 700.0, 300.0]), ("range=15m".into(), [100.0; 3])]
+        [(format!("since={since}&until={until}"), [192.0, 700.0, 300.0]), (last_15_minutes(now_s), [100.0; 3])]
     {
         browser.evaluate("document.querySelector('#groups')?.remove()");
         browser.visit(&format!("explore?topic=flows&unit=bits&by=domain&{range}"));

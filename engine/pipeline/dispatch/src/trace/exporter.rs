@@ -172,3 +172,17 @@ impl ExportLoop {
         Ok(ExportTraceServiceResponse::decode(&*body.map_err(|error| error.to_string())?).unwrap_or_default())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shutdown_does_not_wait_for_a_request_that_hangs() {
+        let (response, awaited) = mpsc::channel::<()>();
+        let thread = std::thread::spawn(move || _ = awaited.recv_timeout(Duration::from_secs(60)));
+        let exporter = Exporter { _shutdown: mpsc::channel().0, thread, counters: Counters::default().block() };
+        exporter.end(Duration::from_millis(10));
+        assert!(response.send(()).is_ok(), "the thread has already exited");
+    }
+}

@@ -77,17 +77,20 @@ fn a_sleeping_runner_is_woken_by_each_frame() {
     let mut running = start();
     let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, running.port)).unwrap();
     client.set_nodelay(true).unwrap();
-    let start = Instant::now();
+    let mut prompt_count = 0;
     for number in 0..50 {
         // Wait long enough for the runner to go to sleep.
         std::thread::sleep(Duration::from_millis(2));
         let stream = numbered(number..number + 1);
+        let sent = Instant::now();
         client.write_all(&stream[..9]).unwrap();
         client.write_all(&stream[9..]).unwrap();
         running.take(1);
+        // A missed wakeup would cost almost 100 ms, the runner's maximum sleep.
+        prompt_count += u32::from(sent.elapsed() < Duration::from_millis(80));
     }
-    // Each missed wakeup would cost 100 ms, the runner's maximum sleep.
-    assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
+    // A stalled machine delays some frames, but not all.
+    assert!(prompt_count >= 10, "{prompt_count} of 50 frames woke the runner");
     running.shutdown.request();
     running.handle.wake();
     assert!(running.handle.join());

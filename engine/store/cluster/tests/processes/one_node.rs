@@ -11,12 +11,13 @@ use eventstream_cluster::disk::FileDisk;
 use eventstream_cluster::driver::{Driver, DriverOptions, Proposed, Request, StartError};
 use eventstream_cluster::format::{IDENTITY_FILE, Identity, Member, State, Tip, epoch_of};
 use eventstream_cluster::recovery::Survivor;
-use eventstream_cluster::{Age, Claim, Job, Node, Place, Role, create, transport};
+use eventstream_cluster::{Age, Claim, Job, Node, Place, create, transport};
 use tempfile::TempDir;
 
 use crate::common::{Follower, Plain, options, record};
 
 const TICK_NS: u64 = 1_000_000;
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn open(directory: &Path) -> Node<Plain> {
     let (mut disk, reader) = (FileDisk::new(directory).unwrap(), Box::new(FileDisk::new(directory).unwrap()));
@@ -147,8 +148,8 @@ fn only_a_member_with_a_log_can_be_recovered() {
     }
 }
 
-/// Starts a driver, and returns it with a channel that yields each event's offset once it is readable.
-fn start(directory: &Path) -> Result<(Driver, Receiver<u64>), StartError> {
+/// Starts a driver, and returns it with a channel that yields each event's offset and number once it is readable.
+fn start(directory: &Path) -> Result<(Driver, Receiver<(u64, u8)>), StartError> {
     let (offsets, readable) = channel();
     let mut follower = Follower::new(directory.to_owned());
     let options = DriverOptions {
@@ -162,8 +163,8 @@ fn start(directory: &Path) -> Result<(Driver, Receiver<u64>), StartError> {
         protocol: transport::PROTOCOL,
         applied: Box::new(move |log, tip| {
             follower.follow(log, tip, |offset, records| {
-                assert_eq!(records[16..], [offset as u8; 16]);
-                offsets.send(offset).unwrap();
+                assert_eq!(records, record(&[records[16]; 16]));
+                offsets.send((offset, records[16])).unwrap();
             });
         }),
         maintenance: Arc::default(),
@@ -173,7 +174,8 @@ fn start(directory: &Path) -> Result<(Driver, Receiver<u64>), StartError> {
     Ok((Driver::start(options, Plain)?.0, readable))
 }
 
-/// Appends one event, retrying until the node is the leader.
+/// Appends one event, retrying until the node is the leader. If a slow disk makes the node step down, a retry can
+/// append the event a second time.
 fn log(driver: &Driver, number: u8) -> Place {
     loop {
         let (answer, answered) = channel();
@@ -192,10 +194,23 @@ fn log(driver: &Driver, number: u8) -> Place {
                 })
                 .is_ok()
         );
-        if let Proposed::Replicated(place) = answered.recv().unwrap() {
+        if let Proposed::Replicated(place) = answered.recv_timeout(TIMEOUT).unwrap() {
             return place;
         }
         std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Asserts that the log has contiguous offsets, and the numbered events in order, each at its place.
+fn assert_readable(readable: &Receiver<(u64, u8)>, places: &[Place]) {
+    let mut offsets = 0..;
+    for (place, number) in places.iter().zip(0..) {
+        for offset in offsets.by_ref() {
+            assert_eq!(readable.recv_timeout(TIMEOUT), Ok((offset, number)));
+            if offset == place.first_offset {
+                break;
+            }
+        }
     }
 }
 
@@ -203,16 +218,14 @@ fn log(driver: &Driver, number: u8) -> Place {
 fn committed_events_are_readable_from_files_across_a_restart() {
     let directory = make();
     let (driver, readable) = start(directory.path()).unwrap();
-    let places: Vec<Place> = (0..200).map(|number| log(&driver, number)).collect();
-    assert_eq!(driver.handle().status().role, Role::Leader);
-    assert!(places.iter().zip(0..).all(|(place, offset)| place.first_offset == offset));
-    assert_eq!(readable.iter().take(200).collect::<Vec<_>>(), (0..200).collect::<Vec<u64>>());
+    let mut places: Vec<Place> = (0..200).map(|number| log(&driver, number)).collect();
+    assert_readable(&readable, &places);
     assert!(matches!(start(directory.path()), Err(StartError::InUse(_))));
     driver.stop();
     assert!(readable.recv().is_err(), "the node should have stopped");
 
     let (driver, readable) = start(directory.path()).unwrap();
-    log(&driver, 200);
-    assert_eq!(readable.iter().take(201).collect::<Vec<_>>(), (0..=200).collect::<Vec<u64>>());
+    places.push(log(&driver, 200));
+    assert_readable(&readable, &places);
     driver.stop();
 }
