@@ -5,7 +5,7 @@
 //! - **Overload**: a lane is unbounded, because the engine limits unacknowledged events to `max_in_flight` and the
 //!   reader limits the bytes held.
 //! - **Invariant**: an event is held from delivery until it is stored or rejected. Only one copy is held, however often
-//!   the engine redelivers it.
+//!   the engine redelivers it. The events that a closed lane still has are not acked, and so stay in the log.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use eventstream_client::EventRef;
 use foldhash::{HashMap, HashSet};
 
 use crate::heap::wait_for_work;
-use crate::item::ChunkSlice;
+use crate::item::{ChunkSlice, FileLine};
 use crate::positions::{LogPosition, position};
 
 /// Limits for one batch of events.
@@ -48,7 +48,7 @@ impl Batch {
 pub struct Refused {
     pub count: usize,
     pub payload_bytes: usize,
-    /// The [routes](crate::template::Route) of these events, with one set per lane.
+    /// The [routes](crate::template::Route) that these events wait for, with one set per lane.
     topics: Vec<Arc<HashSet<String>>>,
 }
 
@@ -90,7 +90,18 @@ struct State {
     refused: Refused,
     /// Whether the next batch should be sent without waiting for it to fill up.
     is_flush_requested: bool,
-    is_closed: bool,
+    /// Once the lane is closed, the time from which the writer begins nothing new.
+    stops_at: Option<Instant>,
+}
+
+impl State {
+    fn is_closed(&self) -> bool {
+        self.stops_at.is_some()
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.stops_at.is_some_and(|at| at <= Instant::now())
+    }
 }
 
 impl BridgeLane {
@@ -149,23 +160,31 @@ impl BridgeLane {
         self.has_changed.notify_one();
     }
 
-    /// Closes the lane. The writer stops after draining the queue.
-    pub fn close(&self) {
-        self.lock().is_closed = true;
+    /// Closes the lane. The writer may take further batches until `stops_at`.
+    pub fn close(&self, stops_at: Instant) {
+        self.lock().stops_at.get_or_insert(stops_at);
         self.has_changed.notify_one();
     }
 
+    /// Returns whether the writer may only finish what it has begun to send.
+    pub fn has_stopped(&self) -> bool {
+        self.lock().has_stopped()
+    }
+
     /// Waits for the next batch. Returns an empty batch if no events are ready by `retry_at`, and `None` once the lane
-    /// is closed and drained.
+    /// is closed and empty, or has stopped.
     pub fn next_batch(&self, retry_at: Option<Instant>) -> Option<Vec<ChunkSlice>> {
         let batch = &self.batch;
-        let is_empty = |state: &mut State| state.queued.is_empty() && !state.is_closed;
+        let is_empty = |state: &mut State| state.queued.is_empty() && !state.is_closed();
         let until_retry = || retry_at.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
         let state = wait_for_work(&self.has_changed, self.lock(), until_retry(), is_empty);
         let has_capacity =
-            |state: &mut State| state.queued_count < batch.events && !state.is_flush_requested && !state.is_closed;
+            |state: &mut State| state.queued_count < batch.events && !state.is_flush_requested && !state.is_closed();
         let waited = self.has_changed.wait_timeout_while(state, batch.wait.min(until_retry()), has_capacity);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if state.has_stopped() {
+            return None;
+        }
         state.is_flush_requested = false;
         let mut count = 0;
         let is_needed = |slice: &&ChunkSlice| {
@@ -174,7 +193,7 @@ impl BridgeLane {
         };
         let front = Vec::from_iter(state.queued.iter().take_while(is_needed).cloned());
         if front.is_empty() {
-            return (!state.is_closed).then_some(front);
+            return (!state.is_closed()).then_some(front);
         }
         // The sizes are known only after shaping, and the reader must not wait for that.
         drop(state);
@@ -217,7 +236,8 @@ impl BridgeLane {
         *refused = Refused::default();
         if are_refused {
             let items = || taken.iter().flat_map(ChunkSlice::items);
-            let topics: HashSet<&str> = items().map(|item| item.route().key).collect();
+            let due = items().flat_map(|item| item.file_lines()).filter(FileLine::is_due);
+            let topics: HashSet<&str> = due.map(|line| line.path).collect();
             *refused = Refused {
                 count: taken.len(),
                 payload_bytes: items().map(|item| item.event.payload.len()).sum(),
@@ -274,8 +294,16 @@ mod tests {
         for expected in [&[0, 1, 2][..], &[3, 97], &[500], &[501]] {
             assert_eq!(Vec::from_iter(lane.next_items().iter().map(Item::offset)), expected);
         }
-        lane.close();
-        assert!(lane.next_batch(None).is_none());
+    }
+
+    #[test]
+    fn a_closed_lane_hands_out_its_queue_only_until_it_stops() {
+        for (drain_s, batch_count) in [(0, 0), (3600, 2)] {
+            let lane = BridgeLane::new(BATCH);
+            lane.offer("log", &[0, 1, 2, 3]);
+            lane.close(Instant::now() + Duration::from_secs(drain_s));
+            assert_eq!(std::iter::from_fn(|| lane.next_batch(None)).count(), batch_count);
+        }
     }
 
     #[test]

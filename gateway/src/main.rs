@@ -12,6 +12,7 @@
 //! ```text
 //! heap      the allocator
 //! positions sets of log positions
+//! inputs    the topics that no decoder of the engine feeds
 //! schema    column types and table definitions
 //! template  templates that derive target names from topics and fields
 //! config    the configuration file
@@ -42,6 +43,7 @@ mod config;
 #[cfg(test)]
 mod documented;
 mod heap;
+mod inputs;
 mod item;
 mod lane;
 mod policy;
@@ -211,7 +213,7 @@ fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     }
     config.warnings().iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
     start_log(&config.log);
-    run(path, config, true, &Notify::new(), &mut |_| {}).map_err(|error| (FAILED, error))
+    run(path, config, false, &Notify::new(), &mut |_| {}).map_err(|error| (FAILED, error))
 }
 
 /// Runs the `serve` command. On failure, returns the exit code and an error message.
@@ -298,12 +300,12 @@ fn signalled(writes_files: bool) -> Result<impl Future<Output = ()>, String> {
 }
 
 /// Runs the bridges until a signal arrives or they shut down. Calls `steer` before each step, and at once when `has_order` is
-/// notified.
+/// notified. A process that `is_child` of the engine gets its signal only after the engine has waited for the bridges.
 #[tokio::main(flavor = "current_thread")]
 async fn run(
     path: &Path,
     config: Config,
-    prints_ready: bool,
+    is_child: bool,
     has_order: &Notify,
     steer: &mut dyn FnMut(&mut Bridges),
 ) -> Result<(), String> {
@@ -328,7 +330,7 @@ async fn run(
         },
         None => String::new(),
     };
-    if prints_ready {
+    if !is_child {
         println!("READY {count} bridges{bound}");
     }
     notify_supervisor(&[NotifyState::Ready]);
@@ -338,7 +340,7 @@ async fn run(
             () = &mut signalled, if !is_signalled => {
                 is_signalled = true;
                 notify_supervisor(&[NotifyState::Stopping]);
-                bridges.shut_down();
+                bridges.shut_down(!is_child);
             }
             () = has_order.notified() => {}
             () = tokio::time::sleep(bridges.step_interval()) => {}

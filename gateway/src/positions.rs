@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use eventstream_client::EventRef;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Size of one block of a [`PositionSet`], in 64-bit words.
 const BLOCK_WORDS: usize = 64;
@@ -15,8 +16,37 @@ pub fn position(event: EventRef<'_>) -> LogPosition {
 }
 
 /// A sparse bitmap of log positions.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct PositionSet(BTreeMap<LogPosition, [u64; BLOCK_WORDS]>);
+
+impl FromIterator<LogPosition> for PositionSet {
+    fn from_iter<I: IntoIterator<Item = LogPosition>>(positions: I) -> Self {
+        let mut set = Self::default();
+        positions.into_iter().for_each(|position| _ = set.insert(position));
+        set
+    }
+}
+
+/// The stored form lists each word that has a bit set, after its epoch and its number.
+impl Serialize for PositionSet {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.iter().flat_map(|((epoch, block), words)| {
+            let numbered = (block * BLOCK_WORDS as u64..).zip(words).filter(|(_, word)| **word != 0);
+            numbered.map(move |(number, word)| (epoch, number, word))
+        }))
+    }
+}
+
+impl<'de> Deserialize<'de> for PositionSet {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut set = Self::default();
+        for (epoch, number, word) in Vec::<(u32, u64, u64)>::deserialize(deserializer)? {
+            let words = set.0.entry((epoch, number / BLOCK_WORDS as u64)).or_insert([0; BLOCK_WORDS]);
+            words[(number % BLOCK_WORDS as u64) as usize] = word;
+        }
+        Ok(set)
+    }
+}
 
 impl PositionSet {
     /// Returns the location of a log position in the bitmap, as `(block, word index, bit mask)`.

@@ -17,6 +17,7 @@ use crate::item::Item;
 use crate::lane::BridgeLane;
 
 /// The state of a bridge, which has one reader or, for unreplicated topics in a cluster, one for each node.
+#[derive(Default)]
 pub struct BridgeStatus {
     name: String,
     /// Readers that have stopped stay in the list, so that no counter decreases.
@@ -24,6 +25,8 @@ pub struct BridgeStatus {
     connection_log: Throttle<60>,
     /// The reason why the bridge has not started, or has stopped.
     pub failure: Mutex<Option<String>>,
+    /// Whether the bridge is no longer in the file, and runs only up to its boundary.
+    pub is_removed: AtomicBool,
 }
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -32,7 +35,7 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl BridgeStatus {
     pub fn new(name: String) -> Self {
-        Self { name, readers: Mutex::default(), connection_log: Throttle::default(), failure: Mutex::default() }
+        Self { name, ..Self::default() }
     }
 
     pub fn fail(&self, error: &str) {
@@ -74,6 +77,11 @@ impl BridgeStatus {
         lock(&self.readers).iter().map(|reader| counter(reader).load(Ordering::Relaxed)).sum()
     }
 
+    /// Returns the number of events that have an outcome.
+    pub fn settled_count(&self) -> u64 {
+        self.total(|it| &it.delivered) + self.total(|it| &it.rejected) + self.total(|it| &it.filtered)
+    }
+
     /// Returns the readers that should be subscribed, but are not. Only one node serves a replicated stream.
     pub fn disconnected(&self) -> Vec<Arc<Status>> {
         let mut readers = self.running();
@@ -111,7 +119,7 @@ impl BridgeStatus {
         !readers.is_empty() && readers.iter().all(|reader| reader.is_standby.load(Ordering::Relaxed))
     }
 
-    fn target_error(&self) -> Option<String> {
+    pub fn target_error(&self) -> Option<String> {
         self.running().iter().find_map(|reader| lock(&reader.lane_errors).values().next().cloned())
     }
 
@@ -223,6 +231,13 @@ impl Status {
                 }
             }
         }
+    }
+
+    /// Records or clears a stall, unless a lane has a more specific error.
+    pub fn note_stall(&self, is_stalled: bool) {
+        const NO_LANE: usize = usize::MAX;
+        let is_unexplained = is_stalled && lock(&self.lane_errors).keys().all(|lane| *lane == NO_LANE);
+        self.note(NO_LANE, is_unexplained.then_some("the target has stopped reading or responding"));
     }
 
     /// Logs a failure to report an outcome. The engine will redeliver the event.

@@ -23,7 +23,7 @@ pub use self::service::follow;
 use crate::config::Log;
 use crate::status::lock;
 use crate::targets::ENGINE_OUTPUT;
-use crate::{FAILED, start_log};
+use crate::{FAILED, inputs, start_log};
 
 /// Limits a check, which can block on a file, because the engine's start waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,6 +59,7 @@ pub fn serve() -> Result<(), String> {
                 Err(error) => return respond::<()>(Err(error)),
             };
             start_log(&Log::default());
+            inputs::set(&request.inputs);
             respond(Ok(()))?;
             std::iter::from_fn(receive).try_for_each(|sample| respond(Ok(preview.explain(sample))))
         }

@@ -58,10 +58,10 @@ pub fn of(request: &Request) -> Result<Review, String> {
     Ok(describe(&config, findings))
 }
 
-/// Refuses a reload if a bridge cannot start, unless it is unchanged: its fingerprint is among the `accepted`.
-pub fn of_reload(config: &Config, accepted: &[u64]) -> Result<Review, String> {
+/// Refuses a reload if a bridge cannot start, unless it is among the `accepted` ones as it is.
+pub fn of_reload(config: &Config, accepted: &[Bridge]) -> Result<Review, String> {
     let mut changed = config.clone();
-    changed.bridges.retain(|bridge| !accepted.contains(&bridge.origin.fingerprint));
+    changed.bridges.retain(|bridge| accepted.iter().all(|old| old.origin.fingerprint != bridge.origin.fingerprint));
     if let Some((name, error)) = changed.bridges.iter().find_map(|it| Some((&it.name, it.origin.error.as_ref()?))) {
         return Err(format!("the gateway refuses bridge {name}: {error}"));
     }
@@ -69,7 +69,18 @@ pub fn of_reload(config: &Config, accepted: &[u64]) -> Result<Review, String> {
     findings.errors.iter().chain(&findings.missing_files).next().cloned().map_or(Ok(()), Err)?;
     findings.warnings =
         BTreeSet::from_iter(findings.warnings.into_iter().chain(config.warnings())).into_iter().collect();
-    Ok(describe(config, findings))
+    Ok(Review { merged: merged_groups(accepted, &config.bridges), ..describe(config, findings) })
+}
+
+/// A bridge that only gets a new `group` is not merged, because that is how an operator skips or replays its backlog.
+fn merged_groups(old: &[Bridge], new: &[Bridge]) -> Vec<String> {
+    let remaining = Vec::from_iter(new.iter().filter(|new| old.iter().any(|old| old.group() == new.group())));
+    let is_merged = |old: &&Bridge| {
+        old.origin.may_start()
+            && new.iter().all(|new| new.group() != old.group() && new.name != old.name)
+            && remaining.iter().any(|new| new.target.is_shared_with(&old.target))
+    };
+    old.iter().filter(is_merged).map(|old| old.group().to_owned()).collect()
 }
 
 fn without_files(config: &Config) -> Findings {
@@ -109,5 +120,32 @@ fn describe(config: &Config, Findings { mut warnings, errors: mistakes, missing_
         mistakes,
         missing_files,
         file_groups,
+        merged: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_bridge_is_merged_if_a_remaining_one_shares_its_target() {
+        let bridges = |list: &[(&str, &str)]| {
+            let bridge = |(keys, target): &(&str, &str)| format!("- {{{keys}, filter: a, target: {{{target}}}}}\n");
+            let list = String::from_iter(list.iter().map(bridge));
+            Config::parse(&format!("engine: {{address: 'a:1'}}\nbridges:\n{list}")).unwrap().bridges
+        };
+        let first = "file: {path: /a}";
+        let second = "file: {path: /b}";
+        let both = "file: {rules: [{where: b, path: /b}], path: /a}";
+        let old = bridges(&[("name: a", first), ("name: b", second)]);
+        for (case, new, expected) in [
+            ("into a rule", &[("name: a", both)][..], &["b"][..]),
+            ("another path", &[("name: a", first)], &[]),
+            ("a new bridge", &[("name: c", both)], &[]),
+            ("a new group", &[("name: a", both), ("name: b, group: c", second)], &[]),
+        ] {
+            assert_eq!(merged_groups(&old, &bridges(new)), expected, "{case}");
+        }
     }
 }

@@ -16,9 +16,9 @@ use tokio::sync::Notify;
 use super::review;
 use super::service::EngineFile;
 use crate::bridge::{Bridges, suspend_scans};
-use crate::config::Config;
+use crate::config::{Bridge, Config};
 use crate::status::lock;
-use crate::{run, start_log};
+use crate::{inputs, run, start_log};
 
 /// Time after which unchanged states are sent again, to show that the gateway is alive.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,8 +33,8 @@ pub struct EngineLink {
     has_order: Notify,
     /// The source of the text, for a service.
     file: Option<EngineFile>,
-    /// The fingerprints of the accepted bridges.
-    accepted: Mutex<Vec<u64>>,
+    /// The bridges of the last request to run.
+    accepted: Mutex<Vec<Bridge>>,
 }
 
 impl EngineLink {
@@ -74,9 +74,10 @@ impl EngineLink {
                 let accepted = lock(&self.accepted).clone();
                 let review = self.load(&request).and_then(|config| {
                     let is_replaced = |old: &u64| config.bridges.iter().all(|new| new.origin.fingerprint != *old);
-                    let replaced = accepted.iter().copied().filter(is_replaced);
+                    let replaced = accepted.iter().map(|old| old.origin.fingerprint).filter(is_replaced);
                     review::of_reload(&config, &accepted).inspect(|_| suspend_scans(replaced))
                 });
+                inputs::expect(&request);
                 self.send(&Message::Verdict { time_ns: request.time_ns, review });
             }
         }
@@ -87,7 +88,8 @@ impl EngineLink {
         let config = text.and_then(|text| Config::of_valid_bridges(request, &text, &environment));
         let config = config.map_err(|error| format!("{}: {error}", request.path.display()))?;
         if request.task == Task::Run {
-            *lock(&self.accepted) = config.bridges.iter().map(|bridge| bridge.origin.fingerprint).collect();
+            lock(&self.accepted).clone_from(&config.bridges);
+            inputs::set(&request.inputs);
         }
         Ok(config)
     }
@@ -95,21 +97,22 @@ impl EngineLink {
     /// Runs the `first` request, and the later `orders`, until the process must exit.
     pub fn run(&self, first: &Request, config: Config, orders: &Receiver<Order>) -> Result<(), String> {
         let (fingerprint, mut applied_ns, mut report_at) = (config.fingerprint, first.time_ns, Instant::now());
-        let mut reported = Vec::new();
+        let mut reported = (Vec::new(), Vec::new());
         start_log(&config.log);
-        run(&first.path, config, self.file.is_some(), &self.has_order, &mut |bridges: &mut Bridges| {
+        run(&first.path, config, self.file.is_none(), &self.has_order, &mut |bridges: &mut Bridges| {
             if let Some(order) = orders.try_iter().last() {
                 let config = order.as_ref().and_then(|request| self.load(request).ok());
                 match config.filter(|config| config.fingerprint == fingerprint) {
                     Some(config) => bridges.replace(config),
-                    None => bridges.shut_down(),
+                    None => bridges.shut_down(false),
                 }
                 (applied_ns, report_at) = (order.map_or(0, |request| request.time_ns), Instant::now());
             }
-            let states = bridges.states();
-            if states != reported || Instant::now() >= report_at {
-                reported.clone_from(&states);
-                self.send(&Message::States { applied_ns, bridges: states });
+            let current = (bridges.states(), bridges.finishing());
+            if current != reported || Instant::now() >= report_at {
+                reported.clone_from(&current);
+                let (bridges, finishing) = current;
+                self.send(&Message::States { applied_ns, bridges, finishing });
                 report_at = Instant::now() + REPORT_INTERVAL;
             }
         })

@@ -57,13 +57,15 @@ fn stay_connected(link: &EngineLink, socket: &Path) {
 }
 
 fn watch_notice(link: &EngineLink, [path, notice_path]: &[PathBuf; 2]) {
-    let request = |Notice { engine, accepted_ns: time_ns, checksum, plans }| Request {
+    let request = |Notice { engine, accepted_ns: time_ns, checksum, plans, finishing, inputs }| Request {
         task: Task::Run,
         path: path.clone(),
         engine,
         time_ns,
         checksum,
         plans,
+        finishing,
+        inputs,
         ..Request::default()
     };
     let mut seen = Vec::new();

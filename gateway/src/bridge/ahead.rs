@@ -32,7 +32,7 @@ use super::progress::Progress;
 use super::shapers::Shapers;
 use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE};
 use crate::config::{self, IN_FLIGHT_MAX};
-use crate::item::Events;
+use crate::item::{Events, READ_AHEAD_SUB};
 use crate::lane::Refused;
 use crate::positions::position;
 use crate::status::{Status, lock};
@@ -203,9 +203,17 @@ impl<'a> ReadAhead<'a> {
     }
 
     /// Appends the events of one step, if reading ahead is needed. Returns how soon the next step is due, if at all.
-    pub fn read(&mut self, shapers: Option<&mut Shapers<'_>>, events: &mut Events) -> Option<Duration> {
+    ///
+    /// A bridge that `is_removed` must not pass its boundary, at which the engine stops only the group.
+    pub fn read(
+        &mut self,
+        is_removed: bool,
+        shapers: Option<&mut Shapers<'_>>,
+        events: &mut Events,
+    ) -> Option<Duration> {
         let refused = Refused::of(&self.status.lanes);
-        let is_allowed = (self.config.read_ahead || self.config.is_exclusive()) && self.status.is_subscribed();
+        let is_enabled = self.config.read_ahead || self.config.is_exclusive();
+        let is_allowed = is_enabled && !is_removed && self.status.is_subscribed();
         let capacity =
             if self.config.target.is_buffering() { self.buffering_capacity() } else { self.refused_capacity(&refused) };
         // Start a new pass if a skipped topic has recovered, even though another topic may still block the group.
@@ -342,7 +350,7 @@ impl<'a> ReadAhead<'a> {
             if unread.is_empty() {
                 // The events will be acked through the first subscription, where this number has another meaning.
                 let mut keep = |event: EventRef<'_>| {
-                    unread.push(EventRef { metadata: &EventMetadata { sub: 0, ..*event }, ..event })
+                    unread.push(EventRef { metadata: &EventMetadata { sub: READ_AHEAD_SUB, ..*event }, ..event })
                 };
                 // The bridge's own subscription reports gaps when it reaches them.
                 subscriber.read_within(BUSY_POLL_TIMEOUT, &mut keep).map_err(|error| error.to_string())?;
@@ -372,11 +380,13 @@ impl<'a> ReadAhead<'a> {
                 } else if !cursor.check(position(event)) || cursor.is_shared() {
                     continue;
                 }
-                let may_skip = !self.config.target.is_buffering();
-                let route = shapers.as_mut().filter(|_| may_skip).and_then(|shapers| shapers.route(event));
-                let route = route.as_deref().unwrap_or(event.topic);
-                if may_skip && refused.has_topic(route) {
-                    pass.skipped_topics.insert(route.to_owned());
+                let refused_route = match &mut shapers {
+                    _ if self.config.target.is_buffering() => None,
+                    Some(shapers) => shapers.find_route(event, |route| refused.has_topic(route)),
+                    None => refused.has_topic(event.topic).then(|| event.topic.to_owned()),
+                };
+                if let Some(route) = refused_route {
+                    pass.skipped_topics.insert(route);
                     pass.skipped_count += 1;
                 } else {
                     new.push(event);

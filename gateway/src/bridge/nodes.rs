@@ -47,7 +47,7 @@ pub struct Launcher {
     pub engine: config::Engine,
     pub status: Arc<BridgeStatus>,
     pub merger: Arc<Mutex<targets::Merger>>,
-    pub stop: Stop,
+    pub stop: Arc<Stop>,
 }
 
 impl Launcher {

@@ -323,4 +323,8 @@ impl Outcomes for Arc<Progress> {
     fn failed_attempt(&self) {
         self.status.failed_attempts.fetch_add(1, Ordering::Relaxed);
     }
+
+    fn has_stopped(&self, lane: usize) -> bool {
+        self.status.lanes[lane].has_stopped()
+    }
 }

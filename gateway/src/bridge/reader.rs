@@ -19,7 +19,7 @@ use super::nodes::{is_followed_replica, subscription};
 use super::progress::Progress;
 use super::report::Reporter;
 use super::router::Router;
-use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, Stop, spawn};
+use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, Stop, UNACKNOWLEDGED, spawn};
 use crate::item::{ChunkSlice, Events, UniqueTimes};
 use crate::policy::{Evidence, Policy};
 use crate::status::{BridgeStatus, Status, lock};
@@ -52,7 +52,7 @@ pub struct Reader<'a> {
     config: &'a config::Bridge,
     bridge: &'a BridgeStatus,
     status: Arc<Status>,
-    stop: &'a Stop,
+    stop: &'a Arc<Stop>,
     /// One endpoint for each address that the reader can try first. With several, it moves between the nodes.
     endpoints: Vec<Endpoint>,
     /// Whether this is the reader of an address other than the first.
@@ -68,7 +68,7 @@ impl<'a> Reader<'a> {
         engine: &config::Engine,
         bridge: &'a BridgeStatus,
         status: Arc<Status>,
-        stop: &'a Stop,
+        stop: &'a Arc<Stop>,
     ) -> Self {
         let nodes = engine.nodes();
         let starting_at = |first| engine.endpoint(Some(&[&nodes[first..], &nodes[..first]].concat().join(",")));
@@ -92,7 +92,8 @@ impl<'a> Reader<'a> {
         for (lane, target) in targets.into_iter().enumerate() {
             let policy = Policy::new(target, self.progress.clone(), lane, self.config.batch(), evidence.clone());
             let status = self.status.clone();
-            self.writers.push(spawn("writer", move || write(policy, &status, lane))?);
+            let stop = self.stop.clone();
+            self.writers.push(spawn("writer", move || write(policy, &status, lane, &stop))?);
         }
         let keeper_stop = Arc::new(Stop::default());
         if !self.config.is_exclusive() {
@@ -105,8 +106,15 @@ impl<'a> Reader<'a> {
         }
         let exit = self.follow_until_stopped();
         self.close_lanes();
-        let has_failed = self.writers.into_iter().any(|writer| writer.join().is_err());
-        keeper_stop.request();
+        while self.is_writing() {
+            std::thread::sleep(IDLE_PAUSE);
+        }
+        let (finished, abandoned): (Vec<_>, Vec<_>) = self.writers.into_iter().partition(JoinHandle::is_finished);
+        if !abandoned.is_empty() {
+            tracing::warn!(bridge = self.config.name, "{UNACKNOWLEDGED}");
+        }
+        let has_failed = finished.into_iter().any(|writer| writer.join().is_err());
+        keeper_stop.request(Duration::ZERO);
         if has_failed { Err("a writer thread failed".to_owned()) } else { exit.map_err(|error| error.to_string()) }
     }
 
@@ -114,8 +122,15 @@ impl<'a> Reader<'a> {
         self.stop.is_requested() || self.writers.iter().any(JoinHandle::is_finished)
     }
 
+    /// Returns whether to wait for the writers. After the deadline, a request is left to its own timeout, but a write to
+    /// a file has none, and keeps the journal locked.
+    fn is_writing(&self) -> bool {
+        !self.writers.iter().all(JoinHandle::is_finished)
+            && (self.config.target.is_file() || !self.stop.is_overdue(Duration::ZERO))
+    }
+
     fn close_lanes(&self) {
-        self.status.lanes.iter().for_each(|lane| lane.close());
+        self.status.lanes.iter().for_each(|lane| lane.close(self.stop.drain_until()));
     }
 
     fn flush_lanes(&self) {
@@ -267,7 +282,8 @@ impl<'a> Reader<'a> {
             router.push(accepted, &ids, &stream).map_err(Error::Protocol)?;
             events.clear();
 
-            let pause = ahead.read(router.shapers.as_mut(), &mut events);
+            let is_removed = self.bridge.is_removed.load(Ordering::Relaxed);
+            let pause = ahead.read(is_removed, router.shapers.as_mut(), &mut events);
             router.push(events.iter().collect(), &ids, &stream).map_err(Error::Protocol)?;
             events.clear();
             if self.status.held_bytes.load(Ordering::Relaxed) as usize > limits.bytes {
@@ -309,19 +325,25 @@ impl<'a> Reader<'a> {
         mut events: Events,
     ) -> Result<(), Error> {
         self.close_lanes();
-        while !self.writers.iter().all(JoinHandle::is_finished) {
-            std::thread::sleep(IDLE_PAUSE);
-        }
-        ahead.close();
         // Events that were read ahead can be acked only once the subscription has delivered them.
-        while self.progress.has_unreported() && Arc::ptr_eq(ids, &subscriber.log_ids()) {
+        let mut report = |timeout| -> Result<bool, Error> {
+            if !self.progress.has_unreported() || !Arc::ptr_eq(ids, &subscriber.log_ids()) {
+                return Ok(false);
+            }
             self.progress.accept(&mut events.iter().collect(), false);
             events.clear();
-            self.read(subscriber, FINAL_READ_TIMEOUT, &mut events)?;
-            if events.is_empty() {
-                break;
+            if self.progress.has_unreported() {
+                self.read(subscriber, timeout, &mut events)?;
+            }
+            Ok(!events.is_empty())
+        };
+        while self.is_writing() {
+            if !report(BUSY_POLL_TIMEOUT)? {
+                std::thread::sleep(IDLE_PAUSE);
             }
         }
+        ahead.close();
+        while report(FINAL_READ_TIMEOUT)? {}
         Ok(())
     }
 
@@ -358,9 +380,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Writes one lane's events to the target until the lane is closed. The engine redelivers any unwritten events when the
+/// Writes one lane's events to the target until the lane stops. The engine redelivers any unwritten events when the
 /// bridge restarts.
-fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize) {
+fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop: &Stop) {
     let lane = &status.lanes[number];
     let report = |policy: &mut Policy<_>| {
         status.note(number, policy.hold_reason().or_else(|| policy.target().outage()).as_deref());
@@ -372,14 +394,17 @@ fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize) {
         let mut items = Vec::with_capacity(slices.iter().map(ChunkSlice::len).sum());
         slices.iter().for_each(|slice| items.extend(slice.items().inspect(|item| times.assign(item))));
         policy.deliver(&items, Instant::now());
-        // A flush that is already due would cut the next batch short.
-        if policy.target().flush_at().is_some_and(|due| due <= Instant::now()) {
+        // A flush that is already due would cut the next batch short. A backlog needs many of them.
+        while policy.is_flush_due() && !lane.has_stopped() {
             policy.deliver(&[], Instant::now());
+            report(&mut policy);
         }
         report(&mut policy);
         lane.release_settled();
         lane.set_refused(policy.is_refusing_topics());
     }
-    policy.flush(None);
+    while policy.finish() && stop.is_unlimited() {
+        report(&mut policy);
+    }
     report(&mut policy);
 }

@@ -18,6 +18,8 @@ use crate::status::{BridgeStatus, Status, lock};
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Time after which a bridge that has not subscribed is down.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time without a response after which a target is failing, whatever its own timeout. A write to a file has none.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// These limits keep a report within the size of a request.
 const ERROR_BYTES_MAX: usize = 400;
 const FIELDS_MAX: usize = 8;
@@ -27,6 +29,8 @@ pub struct Reporter {
     checked_at: Option<Instant>,
     sent: Value,
     logged_fields: BTreeSet<String>,
+    /// The number of outcomes and failed attempts while events are held, and the time at which that last changed.
+    activity: Option<(u64, Instant)>,
 }
 
 impl Reporter {
@@ -51,6 +55,10 @@ impl Reporter {
             return;
         }
         self.checked_at = Some(now);
+        // The upload of a Parquet file can take much longer.
+        if !config.is_exclusive() {
+            self.check_for_stall(status, config.hold_time(), now);
+        }
         let unseen = unseen(now);
         for field in unseen.iter().filter(|field| self.logged_fields.insert((*field).clone())) {
             tracing::warn!(
@@ -65,6 +73,15 @@ impl Reporter {
             status.log_report_error(subscriber.handle().report_bridge(&state));
             self.sent = state;
         }
+    }
+
+    /// Reports a target whose writers are blocked, and so cannot do that themselves.
+    fn check_for_stall(&mut self, status: &Status, hold_time: Duration, now: Instant) {
+        let counters = [&status.delivered, &status.rejected, &status.failed_attempts];
+        let count = counters.iter().map(|it| it.load(Ordering::Relaxed)).sum();
+        let unchanged = self.activity.filter(|(earlier, _)| *earlier == count);
+        self.activity = (status.unsettled() > 0).then(|| unchanged.unwrap_or((count, now)));
+        status.note_stall(self.activity.is_some_and(|(_, since)| now >= since + hold_time + STALL_TIMEOUT));
     }
 }
 
@@ -109,4 +126,30 @@ fn of_readers(config: &Bridge, readers: &[Arc<Status>], idle: Option<(&str, Opti
         "last_error": error.as_ref().map(|error| &error[..error.floor_char_boundary(ERROR_BYTES_MAX)]),
         "unseen_fields": Vec::from_iter(unseen.iter().take(FIELDS_MAX)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_is_failing_while_it_responds_to_nothing() {
+        let status = Status::default();
+        let mut reporter = Reporter::default();
+        let start = Instant::now();
+        // With a hold time of 5 s, the limit is 20 s.
+        for (case, seconds, read, delivered, is_failing) in [
+            ("idle", 0, 0, 0, false),
+            ("the first events", 100, 2, 0, false),
+            ("slow", 119, 3, 0, false),
+            ("stalled", 120, 3, 0, true),
+            ("a response", 121, 3, 1, false),
+            ("idle again", 200, 3, 3, false),
+        ] {
+            status.read.store(read, Ordering::Relaxed);
+            status.delivered.store(delivered, Ordering::Relaxed);
+            reporter.check_for_stall(&status, Duration::from_secs(5), start + Duration::from_secs(seconds));
+            assert_eq!(status.is_failing(), is_failing, "{case}");
+        }
+    }
 }

@@ -88,10 +88,10 @@ impl<'a> Shapers<'a> {
         Ok(())
     }
 
-    /// Returns the route that an event gets in the next job, unless that is just its topic.
-    pub fn route(&mut self, event: EventRef<'_>) -> Option<String> {
+    /// Returns the first route that `is_wanted`, of those that an event gets in the next job.
+    pub fn find_route(&mut self, event: EventRef<'_>, is_wanted: impl Fn(&str) -> bool) -> Option<String> {
         self.local.start_job(self.job_count);
-        let route = self.local.route(event);
+        let route = self.local.find_route(event, is_wanted);
         self.status.dns_failures.fetch_add(self.local.take_dns_failure_count(), Ordering::Relaxed);
         route
     }

@@ -15,6 +15,8 @@ use super::{Bridge, Config, TlsFiles};
 pub struct Origin {
     /// The hash of its text, and of the versions of its certificates and other files.
     pub fingerprint: u64,
+    /// The hash of the text of `target`.
+    pub target_fingerprint: u64,
     pub plan: BridgePlan,
     pub holder: Option<u64>,
     pub is_in_cluster: bool,
@@ -75,6 +77,7 @@ impl Config {
             Ok::<_, String>(Self { bridges: each.into_iter().zip(nodes).map(bridge).collect(), ..valid })
         })?;
         config.fail_conflicting_bridges();
+        config.finishing.clone_from(&request.finishing);
         config.fingerprint = hash((engine, document.child("gateway").map(|node| node.fingerprint(text))));
         for (Bridge { target, origin, .. }, node) in config.bridges.iter_mut().zip(nodes) {
             let tls = target.tls();
@@ -83,6 +86,7 @@ impl Config {
             let paths = files.map(|(_, path)| path.to_owned()).chain(system_ca_paths().filter(|_| uses_system_cas));
             let versions = paths.map(|path| path.metadata().ok().map(|it| (it.ino(), it.ctime(), it.ctime_nsec())));
             origin.fingerprint = hash((node.fingerprint(text), Vec::from_iter(versions), origin.error.is_some()));
+            origin.target_fingerprint = hash(node.child("target").map(|target| target.fingerprint(text)));
             (origin.holder, origin.is_in_cluster) = (engine.holder, engine.is_in_cluster);
             let name = node.child("name").map(|name| name.scalar(text));
             origin.plan = plans.iter().find(|plan| Some(&plan.name) == name.as_ref()).cloned().unwrap_or_else(|| {

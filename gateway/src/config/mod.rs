@@ -82,6 +82,8 @@ settings! {
         yaml_warnings: Vec<String> => Computed;
         /// For the engine's file, the hash of all settings but the bridges.
         pub fingerprint: u64 => Computed;
+        /// The groups of the bridges that were removed from the engine's file, but must still reach their boundaries.
+        pub finishing: Vec<String> => Computed;
     }
 }
 
@@ -258,7 +260,7 @@ impl Bridge {
             self.selection(filters_in_gateway).start(start).max_in_flight(self.in_flight() as u32).with_runs();
         // Without the claim, the engine refuses the second filter, instead of taking it for an edit.
         let subscription = if self.origin.rival.is_some() { subscription } else { subscription.bridge(claim) };
-        let subscription = subscription.hold_ms((self.batch().wait + self.target.hold_time()).as_millis() as u64);
+        let subscription = subscription.hold_ms(self.hold_time().as_millis() as u64);
         let subscription = match self.is_exclusive() {
             true => subscription.durable(self.group()),
             false => subscription.group(self.group()).ack_wait_ms(self.ack_wait_ms),
@@ -297,6 +299,11 @@ impl Bridge {
 
     pub fn max_series(&self) -> usize {
         self.max_field_values.unwrap_or(100_000)
+    }
+
+    /// Returns the time for which the bridge holds an event before it acks it, if nothing fails.
+    pub fn hold_time(&self) -> Duration {
+        self.batch().wait + self.target.hold_time()
     }
 
     pub fn ack_wait(&self) -> Duration {

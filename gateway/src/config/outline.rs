@@ -4,7 +4,7 @@ use eventstream_bridging::{BridgeOutline, FieldUse};
 use ureq::http::Uri;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Added, Bridge, FileRule, LineFormat, RecordKey, Target};
+use super::{Added, Bridge, FileRule, FileTarget, LineFormat, RecordKey, Target};
 use crate::template::Placeholder;
 
 #[derive(Default)]
@@ -91,6 +91,18 @@ impl Target {
     fn path_hash(&self) -> Option<u64> {
         let Self::Http(http) = self else { return None };
         Some(xxh3_64(format!("{} {}", http.uri().ok()?.path(), http.index).as_bytes()))
+    }
+
+    /// Returns whether both write to the same receiver, table or topic, or have a path in common.
+    pub fn is_shared_with(&self, other: &Self) -> bool {
+        let paths = |file: &FileTarget| {
+            Vec::from_iter(file.all_rules().iter().flat_map(|rule| &rule.path).map(ToString::to_string))
+        };
+        match (self, other) {
+            (Self::File(own), Self::File(other)) => paths(own).iter().any(|path| paths(other).contains(path)),
+            (Self::Syslog(own), Self::Syslog(other)) => own.address == other.address,
+            _ => (self.describe(), self.path_hash()) == (other.describe(), other.path_hash()),
+        }
     }
 
     /// Returns the destination. Of a URL it has only the host and port, because any other part can be a secret.

@@ -131,6 +131,10 @@ impl Shape {
             Target::Kafka(kafka) => Arc::make_mut(kafka).has_envelope = self.envelope,
             Target::Nats(nats) => Arc::make_mut(nats).has_envelope = self.envelope,
             Target::Postgres(postgres) => Arc::make_mut(postgres).json |= self.changes_fields(),
+            Target::Syslog(syslog) => {
+                let builds_text = self.text.as_ref().is_some_and(|text| text.parts().len() > 1);
+                Arc::make_mut(syslog).is_shaped = self.changes_fields() || builds_text;
+            }
             _ => {}
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use eventstream_settings::{Boolean, list, nullable, range, section, settings, words};
+use eventstream_settings::{Boolean, Computed, list, nullable, range, section, settings, words};
 use ring::digest::{self, Algorithm};
 
 use super::kinds::{STRING, TIMEOUT, parsed};
@@ -49,6 +49,8 @@ settings! {
         pub fingerprints: Vec<Fingerprint> => list(64, "fingerprints", parsed("a certificate fingerprint"));
         /// Timeout for connecting, and for a receiver that does not read.
         pub timeout_ms: u64 = 5000 => TIMEOUT;
+        /// Whether the bridge's `shape` changes fields, or has a text with several parts.
+        pub is_shaped: bool => Computed;
     }
 }
 

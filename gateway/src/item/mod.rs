@@ -17,6 +17,9 @@ use self::shaped::EarlierLine;
 pub use self::shaped::{Draft, Shaped, ShapedEvents};
 use crate::template::Route;
 
+/// The subscription number of an event that was read ahead. The engine does not use it.
+pub const READ_AHEAD_SUB: u32 = 0;
+
 /// A logged event that the engine has delivered. It is not acked until the target has stored it.
 #[derive(Clone, Copy)]
 pub struct Item<'a> {
@@ -38,7 +41,7 @@ impl std::fmt::Debug for Item<'_> {
     }
 }
 
-/// One of the lines that the file target writes for an event.
+/// One of the lines that the file target writes for an event. For other targets, it is the whole event with its route.
 #[derive(Clone, Copy)]
 pub struct FileLine<'a> {
     pub path: &'a str,
@@ -46,6 +49,12 @@ pub struct FileLine<'a> {
     pub text: &'a [u8],
     /// Whether the line is in its file, although the event must be retried for another.
     pub is_written: &'a AtomicBool,
+}
+
+impl FileLine<'_> {
+    pub fn is_due(&self) -> bool {
+        !self.is_written.load(Ordering::Relaxed)
+    }
 }
 
 /// Assigns each event a distinct timestamp, because the engine uses one timestamp for all events that it logs together.
@@ -114,6 +123,11 @@ impl<'a> Item<'a> {
 
     pub fn is_from(&self, log: &Arc<str>) -> bool {
         Arc::ptr_eq(self.log, log) || self.log == log
+    }
+
+    /// Returns whether the event came through a second subscription, so that its ack may have to wait.
+    pub fn is_read_ahead(&self) -> bool {
+        self.event.sub == READ_AHEAD_SUB
     }
 
     /// Returns a number that identifies this delivery within its lane, also across retries.

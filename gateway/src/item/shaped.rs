@@ -67,6 +67,12 @@ impl Draft {
         self.shaped.route.map(|route| &self.names[route.range()])
     }
 
+    /// Returns the paths of the event's earlier lines, and its route.
+    pub fn routes<'a>(&'a self, topic: &'a str) -> impl Iterator<Item = &'a str> {
+        let earlier = self.earlier_lines.iter().map(|line| &self.names[line.path.range()]);
+        earlier.chain([self.route().unwrap_or(topic)])
+    }
+
     pub fn set_route(&mut self, route: &str) {
         self.shaped.route = Some(Span::of_appended_text(&mut self.names, route));
     }

@@ -47,6 +47,8 @@ pub trait Outcomes {
     fn rejected(&self, item: &Item<'_>, reason: &str);
     /// Records a failed attempt to write events that will be retried.
     fn failed_attempt(&self);
+    /// Returns whether the bridge is stopping, so that a lane must begin no further request.
+    fn has_stopped(&self, lane: usize) -> bool;
 }
 
 /// An event that the target has rejected, but that has not been dead-lettered yet.
@@ -137,6 +139,11 @@ impl<O: Outcomes> Policy<O> {
         self.retry_at.into_iter().chain(flush_at).min()
     }
 
+    /// Returns whether a buffering target has more to send or store, which should precede the next batch.
+    pub fn is_flush_due(&self) -> bool {
+        !self.is_unavailable() && self.target.flush_at().is_some_and(|due| due <= Instant::now())
+    }
+
     /// See [`Target::take_incomplete_count`].
     pub fn take_incomplete_count(&mut self) -> u64 {
         self.target.take_incomplete_count()
@@ -205,9 +212,23 @@ impl<O: Outcomes> Policy<O> {
         self.schedule_retry();
     }
 
+    /// Completes what the target has begun to send, and drops all other events, which stay in the log. Returns whether
+    /// a receiver has stalled, and may still confirm some at the next call.
+    pub fn finish(&mut self) -> bool {
+        let begun = self.target.stop();
+        let waiting = std::mem::take(&mut self.waiting);
+        let items = Vec::from_iter(waiting.iter().map(HeldItem::item).filter(|item| begun.contains(item.position())));
+        self.resume();
+        if !items.is_empty() {
+            self.request(&items);
+        }
+        self.flush(None);
+        self.is_unavailable() && !begun.is_empty()
+    }
+
     /// Makes a buffering target store what is due at `now`. `None` stores everything, even during a backoff. A failure
     /// pauses the lane, so that the buffers stop growing.
-    pub fn flush(&mut self, now: Option<Instant>) {
+    fn flush(&mut self, now: Option<Instant>) {
         while self.target.flush_at().is_some_and(|due| now.is_none_or(|now| due <= now && !self.is_unavailable())) {
             match self.target.flush() {
                 Ok(receipt) => receipt.into_iter().for_each(|receipt| self.outcomes.flushed(receipt)),
@@ -242,7 +263,7 @@ impl<O: Outcomes> Policy<O> {
             (self.is_paused, self.hold_reason) =
                 (true, Some("waiting for the target's Retry-After delay to elapse".to_owned()));
         }
-        !self.is_paused
+        !self.is_paused && !self.outcomes.has_stopped(self.lane)
     }
 
     /// Sends events in as many requests as the limits require, or holds them.
@@ -254,7 +275,7 @@ impl<O: Outcomes> Policy<O> {
             }
             let (request, rest) = items.split_at(self.fitting(items));
             items = rest;
-            if self.blocked.is_empty() {
+            if self.blocked.is_empty() || self.target.orders_destinations() {
                 self.request(request);
             } else {
                 let (held, free): (Vec<_>, Vec<_>) =

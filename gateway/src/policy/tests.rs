@@ -15,6 +15,8 @@ struct Record {
     needs_identical_retries: bool,
     stored: Vec<u64>,
     rejected: Vec<u64>,
+    /// Number of stored events at which the bridge stops.
+    stops_after: usize,
 }
 
 /// A mock target that responds according to a rule, and records the outcomes.
@@ -44,12 +46,18 @@ impl Outcomes for Script {
     }
 
     fn failed_attempt(&self) {}
+
+    fn has_stopped(&self, _: usize) -> bool {
+        let record = self.0.lock().unwrap();
+        record.stored.len() >= record.stops_after
+    }
 }
 
 impl Policy<Script> {
     fn scripted(rule: Rule, lane: usize, evidence: &Arc<Evidence>) -> Self {
         let (requests, batches, needs_identical_retries, stored, rejected) = Default::default();
-        let record = Record { rule, requests, batches, needs_identical_retries, stored, rejected };
+        let record =
+            Record { rule, requests, batches, needs_identical_retries, stored, rejected, stops_after: usize::MAX };
         let script = Script(Arc::new(Mutex::new(record)));
         let batch = Batch { events: 1000, bytes: 1 << 20, wait: Duration::ZERO };
         Self::new(Box::new(script.clone()), script, lane, batch, evidence.clone())
@@ -95,6 +103,17 @@ fn an_interrupted_request_is_repeated_without_newer_events() {
     policy.retry(1);
     assert!(policy.record().batches.ends_with(&[(5, 5), (5, 5), (5, 5), (0, 2)]));
     assert_eq!((policy.hold_reason(), policy.retry_at()), (None, None));
+}
+
+#[test]
+fn a_stop_during_a_retry_leaves_the_other_held_events() {
+    let mut policy = Policy::alone(|_| Some(Fault::UNAVAILABLE));
+    policy.offer("a", 0..3000);
+    policy.record().rule = |_| None;
+    policy.record().stops_after = 1;
+    policy.retry(1);
+    assert!(!policy.finish());
+    assert_eq!(policy.record().stored, range(0..1000), "one batch");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use eventstream_client::EventRef;
 use eventstream_record::filter::watch::FieldWatch;
 use eventstream_record::{Field, PayloadFilter};
 
-use super::record::{Catalog, Record, RecordReader, Slot};
+use super::record::{Catalog, RAW, Record, RecordReader, Slot};
 use crate::config::Bridge;
 use crate::item::without_trailing_nuls;
 use crate::template::Source;
@@ -26,7 +26,7 @@ impl Condition {
             let field = Source::Field(name.clone());
             let source = Source::parse(&name).unwrap_or_else(|_| field.clone());
             let is_direct = source == field || is_rule && matches!(source, Source::Syslog(_));
-            let slot = catalog.value_slot(source);
+            let slot = if name == RAW { catalog.raw_slot() } else { catalog.value_slot(source) };
             slots.resize_with(index, || None);
             slots.push(Some(if is_direct { slot } else { catalog.field_or(&name, slot) }));
         }

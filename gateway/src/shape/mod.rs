@@ -216,10 +216,10 @@ impl Shaper {
         rules.into_iter().flat_map(Rules::conditions).map(|condition| &condition.watch)
     }
 
-    /// Returns an event's route, unless that is just its topic.
-    pub fn route(&mut self, event: EventRef<'_>) -> Option<String> {
+    /// Returns the first of an event's routes that `is_wanted`. Only an event with several lines has more than one.
+    pub fn find_route(&mut self, event: EventRef<'_>, is_wanted: impl Fn(&str) -> bool) -> Option<String> {
         self.shape_resolved(event, &std::iter::empty());
-        self.draft.route().map(str::to_owned)
+        self.draft.routes(event.topic).find(|route| is_wanted(route)).map(str::to_owned)
     }
 
     /// Shapes an event. If it needs a DNS lookup, those of the `later` events run at the same time.

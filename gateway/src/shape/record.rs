@@ -13,6 +13,7 @@ use super::names::address_in;
 use super::syslog::{Header, trim_end};
 use super::turns::Turn;
 use crate::config::SYSLOG_FIELDS;
+use crate::inputs::is_undecoded;
 use crate::item::without_trailing_nuls;
 use crate::targets::is_syslog_record;
 use crate::targets::text::write_time;
@@ -20,6 +21,7 @@ use crate::template::{Source, SyslogPart};
 
 /// The field in which a payload that is not a JSON object appears. It is also in `raw`.
 pub const MESSAGE: &str = "message";
+pub const RAW: &str = "raw";
 #[rustfmt::skip]
 const NUMBERS: [&str; 25] = [
     "0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16", "17", "18", "19", "20",
@@ -47,6 +49,8 @@ enum Fallback {
     /// One of the statsd tags in the field with this index.
     Tag(usize),
     Other(Box<Slot>),
+    /// The whole payload, unless it is a record of the syslog decoder.
+    Payload,
 }
 
 /// Collects the fields that a bridge reads.
@@ -90,13 +94,19 @@ impl Catalog {
         if is_tag { Slot { fallback: Some(Fallback::Tag(self.index("tags"))), ..slot } } else { slot }
     }
 
+    /// Returns the slot of `raw`, which is the payload itself unless a decoder or the sender has added that field.
+    pub fn raw_slot(&mut self) -> Slot {
+        self.read_syslog();
+        Slot { fallback: Some(Fallback::Payload), ..self.slot(Source::Field(RAW.to_owned())) }
+    }
+
     /// Returns the slot of a payload's field, which `other` replaces where it is absent.
     pub fn field_or(&mut self, name: &str, other: Slot) -> Slot {
         Slot { fallback: Some(Fallback::Other(Box::new(other))), ..self.slot(Source::Field(name.to_owned())) }
     }
 
     pub fn read_syslog(&mut self) {
-        self.syslog = Some((SYSLOG_FIELDS.map(|name| self.index(name)), self.index("raw")));
+        self.syslog = Some((SYSLOG_FIELDS.map(|name| self.index(name)), self.index(RAW)));
     }
 
     pub fn into_reader(self) -> RecordReader {
@@ -118,8 +128,8 @@ impl RecordReader {
     pub fn read<'a>(&'a mut self, event: EventRef<'a>) -> Record<'a> {
         let Self { catalog, fields, resolver, turn } = self;
         let fields = if catalog.ignores_payload { None } else { fields.read(without_trailing_nuls(event.payload)) };
-        let (header, program, sender_name, tag, received) = Default::default();
-        Record { event, fields, catalog, resolver, turn, header, program, sender_name, tag, received }
+        let (is_decoded, header, program, sender_name, tag, received) = Default::default();
+        Record { event, fields, catalog, resolver, turn, is_decoded, header, program, sender_name, tag, received }
     }
 }
 
@@ -130,6 +140,7 @@ pub struct Record<'a> {
     catalog: &'a Catalog,
     pub resolver: &'a SharedResolver,
     pub turn: &'a Turn,
+    is_decoded: OnceCell<bool>,
     header: OnceCell<Header<'a>>,
     program: OnceCell<&'a [u8]>,
     sender_name: OnceCell<Vec<u8>>,
@@ -153,6 +164,14 @@ impl<'a> Record<'a> {
                 let range = tag_value(tags, &name.as_bytes()[TAG_PREFIX.len()..]);
                 range.map_or(Field::Absent, |range| Field::Text(&tags[range]))
             }
+            (_, Some(Fallback::Other(other)), _)
+                if other.source == Source::Syslog(SyslogPart::Sender) && is_undecoded(self.event) =>
+            {
+                self.get(other)
+            }
+            (Field::Absent, Some(Fallback::Payload), _) if self.fields.is_some() && self.decoded().is_none() => {
+                Field::Text(trim_end(self.event.payload))
+            }
             (Field::Absent, Some(Fallback::Other(other)), _)
                 if !matches!(other.source, Source::Syslog(_)) || self.may_be_syslog() =>
             {
@@ -172,7 +191,7 @@ impl<'a> Record<'a> {
         let number = |number: u8| Field::Number(NUMBERS[usize::from(number)].as_bytes());
         match (&slot.source, self.fields) {
             (Source::Field(_), Some(fields)) => fields.get(slot.index),
-            (Source::Field(name), None) if name == MESSAGE || name == "raw" => text(trim_end(self.event.payload)),
+            (Source::Field(name), None) if name == MESSAGE || name == RAW => text(trim_end(self.event.payload)),
             (Source::Field(_), _) => Field::Absent,
             (Source::Received, _) => Field::Text(self.received.get_or_init(|| {
                 let mut time = Vec::new();
@@ -205,7 +224,8 @@ impl<'a> Record<'a> {
     /// Returns the fields if the payload is a record of the syslog decoder.
     pub fn decoded(&self) -> Option<SyslogFields<'a>> {
         let (fields, (indexes, _)) = self.fields.zip(self.catalog.syslog)?;
-        Some(indexes.map(|index| fields.get(index))).filter(is_syslog_record)
+        let fields = indexes.map(|index| fields.get(index));
+        self.is_decoded.get_or_init(|| is_syslog_record(&fields) && !is_undecoded(self.event)).then_some(fields)
     }
 
     /// Returns the message as it was received, unless the decoder has not kept it.

@@ -113,6 +113,9 @@ fn fields_are_kept_renamed_dropped_and_added() {
         ("rename: {s: s.ip}", r#"{"s":1,"s.port":2}"#, r#"{"s":{"ip":1},"s.port":2}"#),
         ("drop: [a.b]", r#"{"\u0061" : { "b":"\\", "c:\"":["},"] }}"#, r#"{"\u0061" : {"c:\"":["},"]}}"#),
         ("text: '{message}, {raw}'", "plain\n", "plain, plain"),
+        ("text: '{a}, {raw}, {raw|a}, {payload.raw}.'", "{\"a\":1}\n", r#"1, {"a":1}, 1, ."#),
+        ("text: '{raw}'", r#"{"raw":"a"}"#, "a"),
+        ("text: '{raw}.'", RECORD, "."),
         ("add: {site: x}", "plain \"text\"\n", r#"{"site":"x","message":"plain \"text\""}"#),
         ("rename: {message: line}", "[1]", r#"{"line":"[1]"}"#),
     ] {

@@ -3,7 +3,7 @@
 use eventstream_record::Field;
 
 use super::clock::{Clock, read_time};
-use super::record::{Catalog, Record, Slot};
+use super::record::{Catalog, RAW, Record, Slot};
 use crate::targets::text::{text, write_time};
 use crate::template::{Case, Conversion, Part, Placeholder, Source, Template};
 
@@ -47,7 +47,14 @@ impl Value {
     pub fn new(placeholder: &Placeholder, catalog: &mut Catalog) -> Self {
         let clock = placeholder.time_format.clone().map(|format| Clock::new(format, catalog.zone.clone()));
         let alternatives = placeholder.alternatives.iter().cloned();
-        let alternatives = alternatives.map(|(source, conversion)| (catalog.value_slot(source), conversion)).collect();
+        let mut alternatives =
+            Vec::from_iter(alternatives.map(|(source, conversion)| (catalog.value_slot(source), conversion)));
+        // An alternative that the operator has named after `raw` takes the place of the payload.
+        if let Some((slot, _)) =
+            alternatives.last_mut().filter(|_| placeholder.names.last().is_some_and(|it| it == RAW))
+        {
+            *slot = catalog.raw_slot();
+        }
         Self { alternatives, case: placeholder.case, clock, is_label: false }
     }
 

@@ -129,6 +129,13 @@ pub trait Target: Send {
         false
     }
 
+    /// Returns whether the target itself keeps new events from overtaking those that failed with
+    /// [`Fault::Destination`]. The policy then passes it all events, so that one with several destinations reaches the
+    /// healthy ones.
+    fn orders_destinations(&self) -> bool {
+        false
+    }
+
     /// Returns how many events since the last call were stored, but without their content or not in every view.
     fn take_incomplete_count(&mut self) -> u64 {
         0
@@ -144,6 +151,12 @@ pub trait Target: Send {
     /// Stores the buffered events that are due first. After a failure, they stay buffered.
     fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
         Ok(None)
+    }
+
+    /// Discards the buffered events that it has not begun to send. Returns those that a receiver may still confirm,
+    /// and that it would get twice if the bridge stopped now.
+    fn stop(&mut self) -> PositionSet {
+        PositionSet::default()
     }
 
     /// Returns why the target is not known to work, although the last request did not fail.

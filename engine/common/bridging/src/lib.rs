@@ -6,15 +6,22 @@
 
 #![forbid(unsafe_code)]
 
+mod inputs;
 mod link;
 mod process;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::inputs::InputTopics;
 pub use self::link::Link;
 pub use self::process::{GatewayProcess, receive_output};
+
+/// Time that a healthy bridge gets to deliver its backlog at a shutdown, or when it is removed. The engine waits for the
+/// bridges that ack events within that time, and the gateway grants it to the others.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The work that the gateway does for a request.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +55,9 @@ pub struct Request {
     /// The checksum of the text, for a service, which reads the file itself.
     pub checksum: u32,
     pub plans: Vec<BridgePlan>,
+    /// The groups of the removed bridges that keep running, because they have not reached their boundaries.
+    pub finishing: Vec<String>,
+    pub inputs: InputTopics,
 }
 
 /// The result of comparing a bridge with those that the file had before.
@@ -71,7 +81,13 @@ pub enum Message {
     /// The response to a check. An error refuses the reload.
     Verdict { time_ns: u64, review: Result<Review, String> },
     /// The bridges of the request from `applied_ns`. There are none while the gateway exits.
-    States { applied_ns: u64, bridges: Vec<BridgeState> },
+    States {
+        applied_ns: u64,
+        bridges: Vec<BridgeState>,
+        /// The groups of the removed bridges that may still ack events.
+        #[serde(default)]
+        finishing: Vec<String>,
+    },
     /// The reason why no bridge can run.
     Err(String),
 }
@@ -106,6 +122,8 @@ pub struct Notice {
     /// The checksum of the accepted file, which may have been edited since.
     pub checksum: u32,
     pub plans: Vec<BridgePlan>,
+    pub finishing: Vec<String>,
+    pub inputs: InputTopics,
 }
 
 impl Notice {
@@ -131,6 +149,8 @@ pub struct Review {
     pub missing_files: Vec<String>,
     /// The ids of the groups that file targets give to their files.
     pub file_groups: Vec<u32>,
+    /// The groups of the running bridges that a reload removes, and whose target a remaining bridge shares.
+    pub merged: Vec<String>,
 }
 
 /// A description of a bridge, without its secrets.

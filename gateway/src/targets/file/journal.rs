@@ -19,6 +19,7 @@ use foldhash::{HashMap, HashSet};
 use rustix::fs::OFlags;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::unacked::Unacked;
 use crate::config::IN_FLIGHT_MAX;
 use crate::item::{FileLine, Item};
 use crate::positions::LogPosition;
@@ -130,6 +131,8 @@ impl History {
 }
 
 pub struct Journal {
+    /// The first field, so that it is saved before the lock is released.
+    pub unacked: Unacked,
     /// An empty file whose lock keeps other gateways out.
     lock: File,
     /// The paths of the previous and the current part. Each full part covers all events that can be unacknowledged.
@@ -168,6 +171,7 @@ impl Journal {
         let older_entries: Vec<_> = std::iter::from_fn(|| Entry::read(&mut older_rest)).collect();
         let entries: Vec<_> = std::iter::from_fn(|| Entry::read(&mut rest)).collect();
         Ok(Self {
+            unacked: Unacked::load(directory.join(format!("{group}.unacked"))),
             lock,
             file: open_private(&current)?,
             paths: [previous, current],

@@ -3,15 +3,17 @@
 //! A batch collects the lines of each file in one buffer, and appends that with one write.
 //!
 //! - **Thread**: the bridge's only writer thread. The writers of several nodes take turns.
-//! - **Overload**: a file that cannot be written holds only its own events.
+//! - **Overload**: a file that cannot be written holds only its own lines.
 //! - **Invariant**: a file gets all of its lines in a batch or none, and they are confirmed only after a sync.
 
+mod failing;
 mod journal;
 mod kept;
 mod pipe;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod unacked;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 
+use self::failing::FailingFiles;
 use self::journal::{History, Journal, Line};
 use self::kept::KeptFiles;
 pub use self::pipe::{ENGINE_OUTPUT, is_pipe};
@@ -47,10 +50,15 @@ const OPEN_FILES_MAX: usize = 16;
 /// The reason for each path that could not be written.
 type Errors<'a> = HashMap<&'a str, String>;
 
-pub struct Files(Arc<Mutex<Writer>>);
+pub struct Files {
+    writer: Arc<Mutex<Writer>>,
+    failing: FailingFiles,
+}
 
 /// The properties of a rule's files.
 struct Output {
+    /// The path with its placeholders.
+    template: String,
     /// The number of slashes in the part of the path that has no placeholders.
     root_depth: usize,
     /// The first line of a new file, or nothing.
@@ -103,7 +111,7 @@ impl Files {
         // The list stays unlocked, because the disk can hang. One thread opens all targets of a bridge.
         let key = format!("{} {}", bridge.name, bridge.origin.fingerprint);
         if let Some(writer) = lock(&WRITERS).get(&key).and_then(Weak::upgrade) {
-            return Ok(Self(writer));
+            return Ok(Self { writer, failing: FailingFiles::default() });
         }
         let mut writer = Writer {
             outputs: config.all_rules().iter().map(|rule| Output::new(rule, config)).collect(),
@@ -125,16 +133,17 @@ impl Files {
         let mut writers = lock(&WRITERS);
         writers.retain(|_, writer| writer.strong_count() > 0);
         writers.insert(key, Arc::downgrade(&writer));
-        Ok(Self(writer))
+        Ok(Self { writer, failing: FailingFiles::default() })
     }
 }
 
 impl Target for Files {
     fn send(&mut self, items: &[Item<'_>]) -> Response {
-        let (writer, mut errors) = (&mut *lock(&self.0), Errors::default());
+        let writer = &mut *lock(&self.writer);
+        let mut errors = self.failing.begin(items);
         let start = Instant::now();
         writer.write_pipes(items, &mut errors);
-        if let Err(reason) = writer.write_files(items, &mut errors) {
+        if let Err(reason) = writer.write_files(items, &mut errors, !self.failing.is_empty()) {
             writer.kept = KeptFiles::default();
             return Response::unavailable(reason);
         }
@@ -143,8 +152,9 @@ impl Target for Files {
         if errors.is_empty() {
             return Response::Stored;
         }
+        self.failing.note(items, &errors);
         let result = |item: &Item<'_>| {
-            let Some(error) = item.file_lines().find_map(|line| errors.get(line.path).filter(|_| is_due(&line))) else {
+            let Some(error) = item.file_lines().find_map(|line| errors.get(line.path).filter(|_| line.is_due())) else {
                 return Ok(());
             };
             let written = item.file_lines().filter(|line| !errors.contains_key(line.path));
@@ -159,18 +169,22 @@ impl Target for Files {
         count_in_first_log(items)
     }
 
+    fn orders_destinations(&self) -> bool {
+        true
+    }
+
     fn flush_at(&self) -> Option<Instant> {
-        lock(&self.0).kept.idle_at
+        lock(&self.writer).kept.idle_at
     }
 
     /// Closes the files. Their lines are already stored.
     fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
-        lock(&self.0).kept = KeptFiles::default();
+        lock(&self.writer).kept = KeptFiles::default();
         Ok(None)
     }
 
     fn take_resent_count(&mut self) -> u64 {
-        std::mem::take(&mut lock(&self.0).possible_duplicate_count)
+        std::mem::take(&mut lock(&self.writer).possible_duplicate_count)
     }
 }
 
@@ -189,7 +203,8 @@ impl Output {
             header.push(b'\n');
         }
         let root_depth = rule.root().map_or(0, |root| root.matches('/').count());
-        Self { root_depth, header, fixed_path: rule.fixed_path().map(str::to_owned), is_pipe: false }
+        let template = rule.path.as_ref().map(ToString::to_string).unwrap_or_default();
+        Self { template, root_depth, header, fixed_path: rule.fixed_path().map(str::to_owned), is_pipe: false }
     }
 }
 
@@ -210,7 +225,9 @@ impl Writer {
             return;
         }
         let mut pipes = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
-        for (item, line) in due_lines(items).filter(|(_, line)| self.output(line).is_pipe) {
+        for (item, line) in
+            due_lines(items).filter(|(_, line)| self.output(line).is_pipe && !errors.contains_key(line.path))
+        {
             let (lines, redelivered) = pipes.entry(line.path).or_default();
             lines.push(line);
             redelivered.extend((item.event.delivery_count > 1).then_some(line));
@@ -219,7 +236,7 @@ impl Writer {
             if let Err(error) = pipe::write(path, &self.output(&lines[0]).header, &lines) {
                 errors.insert(path, format!("cannot write {path}: {error}"));
             }
-            self.possible_duplicate_count += redelivered.iter().filter(|line| !is_due(line)).count() as u64;
+            self.possible_duplicate_count += redelivered.iter().filter(|line| !line.is_due()).count() as u64;
         }
     }
 
@@ -227,13 +244,19 @@ impl Writer {
         &self.outputs[usize::from(line.rule_index)]
     }
 
-    /// Fails if the journal cannot be opened.
-    fn write_files<'a>(&mut self, items: &'a [Item<'_>], errors: &mut Errors<'a>) -> Result<(), String> {
+    /// Fails if the journal cannot be opened. `has_held` is whether lines of earlier batches wait for a retry.
+    fn write_files<'a>(
+        &mut self,
+        items: &'a [Item<'_>],
+        errors: &mut Errors<'a>,
+        has_held: bool,
+    ) -> Result<(), String> {
         if due_lines(items).all(|(_, line)| self.output(&line).is_pipe) {
             return Ok(());
         }
         let (log, mut journal) = (&**items[0].log, self.take_journal()?);
-        let lines = due_lines(items).filter(|(_, line)| !self.output(line).is_pipe);
+        journal.unacked.mark_written(items, &self.outputs);
+        let lines = due_lines(items).filter(|(_, line)| !self.output(line).is_pipe && !errors.contains_key(line.path));
         let (mut appends, mut tree) = (group_by_file(lines, journal.history(log)), Tree::new(self.permissions));
         appends.chunks_mut(OPEN_FILES_MAX).for_each(|group| self.append(group, log, &mut tree, &mut journal));
         if let Err(error) = tree.sync() {
@@ -248,6 +271,7 @@ impl Writer {
         let stored = appends.iter().filter(|append| append.error.is_none());
         self.possible_duplicate_count += stored.map(|append| append.possible_duplicate_count).sum::<u64>();
         errors.extend(appends.into_iter().filter_map(|append| Some((append.path, append.error?))));
+        journal.unacked.record(items, &self.outputs, errors, has_held);
         self.journal = Some(journal);
         Ok(())
     }
@@ -317,12 +341,8 @@ impl Writer {
     }
 }
 
-fn is_due(line: &FileLine<'_>) -> bool {
-    !line.is_written.load(Ordering::Relaxed)
-}
-
 fn due_lines<'a>(items: &'a [Item<'a>]) -> impl Iterator<Item = (&'a Item<'a>, FileLine<'a>)> {
-    prefetched(items).flat_map(|item| item.file_lines().filter(is_due).map(move |line| (item, line)))
+    prefetched(items).flat_map(|item| item.file_lines().filter(FileLine::is_due).map(move |line| (item, line)))
 }
 
 /// Sorts the lines by file. Files in the same directory become neighbors, so that it is opened only once.

@@ -7,8 +7,8 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::config::Config;
-use crate::item::Draft;
 use crate::item::tests::item_with;
+use crate::item::{Draft, READ_AHEAD_SUB};
 
 struct Fixture(TempDir);
 
@@ -142,7 +142,7 @@ fn a_busy_file_stays_open_until_it_is_rotated_or_idle() {
             .any(|path| path == fixture.path(name).canonicalize().unwrap())
     };
     let mut files = fixture.start("");
-    lock(&files.0).batch_wait = Duration::from_secs(3600);
+    lock(&files.writer).batch_wait = Duration::from_secs(3600);
     let next_batch_at = Instant::now() + Duration::from_secs(3600);
     for offset in 0..4 {
         if offset == 3 {
@@ -159,17 +159,48 @@ fn a_busy_file_stays_open_until_it_is_rotated_or_idle() {
 #[test]
 fn an_event_with_two_files_is_retried_only_for_the_one_that_failed() {
     let fixture = Fixture::new();
-    let items = [item_with(0, "a", b"a\nb\n", |it| {
-        fixture.route(&mut it.draft, "f");
-        it.draft.start_line(0, 2);
-        fixture.route(&mut it.draft, "g");
-    })];
+    let start = || fixture.start(&format!("rules: [{{path: {:?}, continue: true}}]", fixture.path("f")));
+    let event = |offset, delivery_count| {
+        item_with(offset, "a", format!("f{offset}\ng{offset}\n").as_bytes(), |it| {
+            it.event.delivery_count = delivery_count;
+            fixture.route(&mut it.draft, "f");
+            it.draft.start_line(1, 3);
+            fixture.route(&mut it.draft, "g");
+        })
+    };
     fs::create_dir(fixture.path("g")).unwrap();
-    let mut files = fixture.start("");
-    assert_ne!(files.send(&items), Response::Stored);
+    let mut files = start();
+    assert_ne!(files.send(&[event(0, 1)]), Response::Stored);
     fs::remove_dir(fixture.path("g")).unwrap();
-    assert_eq!(files.send(&items), Response::Stored);
-    assert_eq!([fixture.read("f"), fixture.read("g")], ["a\n", "b\n"]);
+    assert_ne!(files.send(&[event(1, 1)]), Response::Stored, "it must not overtake the first line");
+    drop(files);
+    fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
+    assert_eq!(start().send(&[event(0, 2), event(1, 2), event(2, 1)]), Response::Stored);
+    assert_eq!(["f.1", "f", "g"].map(|name| fixture.read(name)), ["f0\nf1\n", "f2\n", "g0\ng1\ng2\n"]);
+}
+
+#[test]
+fn lines_that_were_read_ahead_are_not_written_again_after_a_rotation_but_in_a_replay() {
+    for (case, delivery_count, expected) in [("a restart", 2, "3\n"), ("a replay", 1, "1\n2\n3\n")] {
+        let fixture = Fixture::new();
+        let event = |offset, name, sub, delivery_count| {
+            item_with(offset, "a", format!("{offset}\n").as_bytes(), |it| {
+                (it.event.sub, it.event.delivery_count) = (sub, delivery_count);
+                fixture.route(&mut it.draft, name);
+            })
+        };
+        fs::create_dir(fixture.path("g")).unwrap();
+        let ahead = [1, 2].map(|offset| event(offset, "f", READ_AHEAD_SUB, 1));
+        fixture.start("").send(&[event(0, "g", 1, 1), ahead[0], ahead[1]]);
+        fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
+        fs::remove_dir(fixture.path("g")).unwrap();
+        let mut files = fixture.start("");
+        assert_eq!(files.send(&[event(0, "g", 1, delivery_count)]), Response::Stored);
+        (1..4).for_each(|offset| assert_eq!(files.send(&[event(offset, "f", 1, 1)]), Response::Stored));
+        assert_eq!(["f.1", "f", "g"].map(|name| fixture.read(name)), ["1\n2\n", expected, "0\n"], "{case}");
+        drop(files);
+        assert!(fs::read(fixture.path(".eventstream/g.unacked")).unwrap().ends_with(b"[]"), "{case}");
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ use super::merge::Merger;
 use super::paths::Paths;
 use crate::config::{GraphiteTarget, Shape};
 use crate::item::{Item, count_in_first_log};
+use crate::positions::PositionSet;
 use crate::targets::stream::Unconfirmed;
 use crate::targets::{Failure, Fault, Receipt, Response, Target};
 
@@ -28,15 +29,15 @@ impl Graphite {
 
 impl Target for Graphite {
     fn send(&mut self, items: &[Item<'_>]) -> Response {
-        let (mut lines, mut positions, mut failures) = (String::new(), Vec::new(), Vec::new());
+        let (mut lines, mut ends, mut failures) = (String::new(), Vec::new(), Vec::new());
         for (index, item) in items.iter().enumerate() {
             match self.paths.append(item, &mut lines) {
-                Ok(()) => positions.push(item.position()),
+                Ok(()) => ends.push((item.position(), lines.len())),
                 Err(reason) => failures.push((index, Fault::Event.because(reason))),
             }
         }
-        if !positions.is_empty() {
-            self.unconfirmed.push(items[0].log.clone(), positions, lines.into_bytes());
+        if let Some(first) = items.first() {
+            self.unconfirmed.push(first.log, lines.as_bytes(), ends.into_iter());
         }
         Response::stored_except(items.len(), failures)
     }
@@ -56,6 +57,10 @@ impl Target for Graphite {
 
     fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
         self.unconfirmed.advance().map_err(|reason| Fault::UNAVAILABLE.because(format!("{}: {reason}", self.address)))
+    }
+
+    fn stop(&mut self) -> PositionSet {
+        self.unconfirmed.stop()
     }
 
     fn outage(&self) -> Option<String> {

@@ -2,9 +2,9 @@
 //!
 //! **Invariant**: one event becomes exactly one message, whatever its sender put into it.
 //!
-//! A decoded record is recognized by an address in `source`, and by `facility`, `severity` and `message`. A missing
-//! host becomes the sender's address, and a missing time that of arrival, in UTC. Header fields are cut to the lengths
-//! of RFC 5424, and malformed structured data moves to the start of the text.
+//! A decoded record is recognized by an address in `source`, and by `facility`, `severity` and `message`, unless its
+//! topic is known to be undecoded. A missing host becomes the sender's address, and a missing time that of arrival, in
+//! UTC. Header fields are cut to the lengths of RFC 5424, and malformed structured data moves to the start of the text.
 //!
 //! With newline framing, line breaks and NULs are escaped, and a message that starts with a digit gets the priority
 //! `<13>`, because receivers would read the digit as a length.
@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use eventstream_record::{Field, FieldReader, parse_time};
 
 use crate::config::{Framing, SYSLOG_FIELDS as FIELDS, SyslogTarget};
+use crate::inputs::is_undecoded;
 use crate::item::{Item, without_trailing_nuls};
 use crate::targets::text::write_time;
 use crate::targets::{Failure, Fault};
@@ -21,6 +22,8 @@ use crate::targets::{Failure, Fault};
 pub struct Formatter {
     /// `None` if all payloads are relayed unchanged.
     reader: Option<FieldReader>,
+    /// Whether the bridge's `shape` builds the payloads, which can make a record of any event.
+    is_shaped: bool,
     /// `None` for UDP and RELP, which delimit messages themselves.
     framing: Option<Framing>,
     bytes_max: usize,
@@ -31,6 +34,7 @@ impl Formatter {
     pub fn new(config: &SyslogTarget) -> Self {
         Self {
             reader: (!config.raw).then(|| FieldReader::new(&FIELDS)),
+            is_shaped: config.is_shaped,
             framing: config.is_plain_stream().then(|| config.framing.unwrap_or_default()),
             bytes_max: config.max_message_bytes,
             message: Vec::new(),
@@ -42,6 +46,7 @@ impl Formatter {
         let payload = item.event.payload;
         self.message.clear();
         let fields = self.reader.as_mut().and_then(|reader| reader.read(without_trailing_nuls(payload)));
+        let fields = fields.filter(|_| self.is_shaped || !is_undecoded(item.event));
         let fields = fields.map(|fields| std::array::from_fn(|index| fields.get(index)));
         let is_decoded =
             fields.and_then(|fields| write_rfc5424(&fields, item.event.received_time_ns, &mut self.message)).is_some();
@@ -165,8 +170,13 @@ mod tests {
     use crate::item::tests::item;
 
     fn framed(framing: Option<Framing>, payload: &str) -> Option<String> {
-        let mut formatter =
-            Formatter { reader: Some(FieldReader::new(&FIELDS)), framing, bytes_max: 200, message: Vec::new() };
+        let mut formatter = Formatter {
+            reader: Some(FieldReader::new(&FIELDS)),
+            is_shaped: false,
+            framing,
+            bytes_max: 200,
+            message: Vec::new(),
+        };
         let mut out = Vec::new();
         let appended = formatter.append(&item(0, "a", payload.as_bytes()), &mut out);
         assert_eq!(appended.is_err(), out.is_empty());

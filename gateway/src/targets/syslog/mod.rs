@@ -16,6 +16,7 @@ use super::stream::{Unconfirmed, trust};
 use super::{Failure, Fault, Receipt, Response, Target};
 use crate::config::{SyslogTarget, Transport};
 use crate::item::{Item, count_in_first_log};
+use crate::positions::PositionSet;
 
 pub struct Syslog {
     config: Arc<SyslogTarget>,
@@ -70,7 +71,7 @@ impl Target for Syslog {
                 Err(failure) => failures.push((index, failure)),
             }
         }
-        let messages = spans.into_iter().map(|span| &frames[span]);
+        let messages = spans.iter().map(|span| &frames[span.clone()]);
         let redelivered_count = valid.iter().filter(|index| is_redelivered(&items[**index])).count() as u64;
         match &mut self.sender {
             _ if valid.is_empty() => {}
@@ -82,8 +83,8 @@ impl Target for Syslog {
                 Err(reason) => return Response::Failed(self.at_receiver(Fault::UNAVAILABLE.because(reason))),
             },
             Sender::Stream(unconfirmed) => {
-                let positions = valid.iter().map(|index| items[*index].position()).collect();
-                unconfirmed.push(items[0].log.clone(), positions, frames);
+                let ends = valid.iter().zip(&spans).map(|(index, span)| (items[*index].position(), span.end));
+                unconfirmed.push(items[0].log, &frames, ends);
                 self.redelivered_count += redelivered_count;
             }
             Sender::Relp(relp) => {
@@ -95,9 +96,10 @@ impl Target for Syslog {
         Response::stored_except(items.len(), failures)
     }
 
-    /// A receipt names only one log.
+    /// A receipt names only one log. A request over UDP takes at most a second, so that a stop need not wait longer.
     fn fitting(&self, items: &[Item<'_>]) -> usize {
-        count_in_first_log(items)
+        let count_max = if let Sender::Udp(_) = self.sender { self.config.udp_rate() as usize } else { usize::MAX };
+        count_in_first_log(items).min(count_max)
     }
 
     fn flush_at(&self) -> Option<Instant> {
@@ -107,6 +109,14 @@ impl Target for Syslog {
     fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
         let Sender::Stream(unconfirmed) = &mut self.sender else { return Ok(None) };
         unconfirmed.advance().map_err(|reason| self.at_receiver(Fault::UNAVAILABLE.because(reason)))
+    }
+
+    fn stop(&mut self) -> PositionSet {
+        match &mut self.sender {
+            Sender::Udp(_) => PositionSet::default(),
+            Sender::Stream(unconfirmed) => unconfirmed.stop(),
+            Sender::Relp(relp) => relp.awaited(),
+        }
     }
 
     fn outage(&self) -> Option<String> {

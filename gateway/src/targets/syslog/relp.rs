@@ -86,6 +86,11 @@ impl Relp {
         are_acked.iter().filter_map(|is_acked| if *is_acked { Some(Ok(())) } else { others.next() }).collect()
     }
 
+    /// Returns the messages whose responses can still arrive after a timeout.
+    pub fn awaited(&self) -> PositionSet {
+        self.overdue.as_ref().map(|_| self.unanswered.clone()).unwrap_or_default()
+    }
+
     /// Waits for the replies to a batch that has timed out. Fails if they can still arrive.
     fn finish_overdue(&mut self) -> io::Result<()> {
         let (Some(mut batch), Some(session)) = (self.overdue.take(), &mut self.session) else { return Ok(()) };

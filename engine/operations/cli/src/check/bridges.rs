@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::{Child, Command};
 
-use eventstream_bridging::{BridgeOutline, EngineSettings, GatewayProcess, Request, Review};
+use eventstream_bridging::{BridgeOutline, EngineSettings, GatewayProcess, InputTopics, Request, Review};
 use eventstream_config::{Config, LogFormat, load_users};
 use eventstream_server::publish::own_address;
 
@@ -28,7 +28,16 @@ pub fn request(config: &Config, path: Option<&Path>) -> Result<Option<Request>, 
         logs_json: config.log.format == LogFormat::Json,
         ..EngineSettings::default()
     };
-    Ok(Some(Request { path: path.to_owned(), text: Some(text.to_owned()), engine, ..Request::default() }))
+    let inputs = input_topics(config);
+    Ok(Some(Request { path: path.to_owned(), text: Some(text.to_owned()), engine, inputs, ..Request::default() }))
+}
+
+pub fn input_topics(config: &Config) -> InputTopics {
+    let mut topics = InputTopics::default();
+    for Feed { input, topic, .. } in Feed::all(config) {
+        topics.add(&topic, &input.name, input.port(), input.decoding.is_some());
+    }
+    topics
 }
 
 /// Returns the user who will run the bridges, if the file names one or belongs to the packages' services.

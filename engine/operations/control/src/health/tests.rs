@@ -201,6 +201,7 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         unread_streams: Vec::new(),
         unseen_fields: Vec::new(),
         bridges: Vec::new(),
+        offsets: Default::default(),
         is_of_bridge: false,
         has_rival: false,
         excluded: (0, 0),

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use eventstream_bridging::{Request, Task};
+use eventstream_bridging::{InputTopics, Request, Task};
 use eventstream_config::{Config, Decoder, Input, LookupFrom};
 use eventstream_metrics::InputRecords;
 use serde_json::json;
@@ -77,8 +77,13 @@ impl DecodeOptions {
         }
         let own = config.bridges.file_text().map(|text| (self.config.clone(), Some(text.to_owned())));
         let files = own.into_iter().chain(self.gateway.clone().map(|path| (path, None)));
-        let bridges =
-            Vec::from_iter(files.map(|(path, text)| Request { task: Task::Preview, path, text, ..Request::default() }));
+        let mut topics = InputTopics::default();
+        config.inputs.iter().for_each(|it| topics.add(it.topic.as_str(), &it.name, it.port(), it.decoding.is_some()));
+        let bridges = Vec::from_iter(files.map(|(path, text)| {
+            // A separate gateway does not know the inputs.
+            let inputs = if text.is_some() { topics.clone() } else { InputTopics::default() };
+            Request { task: Task::Preview, path, text, inputs, ..Request::default() }
+        }));
         let out = &mut Events::new(&config, explains, &bridges)?;
         let read = if is_text { Self::read_lines } else { Self::read_capture };
         read(self, file, inputs, &config, out).map(|()| ExitCode::SUCCESS)

@@ -234,6 +234,7 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
         unread_streams: Vec::new(),
         unseen_fields: consumer.compiled_filter.as_ref().map(MeteredFilter::unseen_fields).unwrap_or_default(),
         bridges: Vec::new(),
+        offsets: [(consumer.stream.clone(), offset)].into(),
         is_of_bridge: false,
         has_rival: false,
         excluded: consumer.selections.excluded(),

@@ -197,6 +197,9 @@ impl DurableConsumers {
         for part in self.parts_to_join(id, asked, streams) {
             self.select_earlier(part, joining, &mut joined);
             self.join_part(part, key, joining)?;
+            if joining.options.bridge.is_some() {
+                self.pause_if_finishing(part);
+            }
             joined.left_out.retain(|stream| !self.consumers[&part].reads_all_of(stream, streams));
         }
         // The leader delivers the replicated part after the backlog.

@@ -3,7 +3,7 @@
 use eventstream_metrics::BridgeReport;
 use eventstream_storage::log::Position;
 
-use super::{DurableConsumers, NameKind};
+use super::{DurableConsumers, NameKind, Offsets};
 use crate::reading::Streams;
 
 /// A durable subscription or consumer group, as listed for operators.
@@ -42,6 +42,9 @@ pub struct Listed {
     /// The state of each member that is a bridge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bridges: Vec<BridgeReport>,
+    /// The offset of the first unacknowledged record, in each stream that it still reads.
+    #[serde(skip)]
+    pub offsets: Offsets,
     /// Whether the latest member was a bridge. Unknown, and so `false`, for the replicated stream.
     #[serde(skip)]
     pub is_of_bridge: bool,
@@ -63,6 +66,7 @@ impl Listed {
         self.excluded = self.excluded.max(other.excluded);
         self.in_flight += other.in_flight;
         self.late_members = self.late_members.max(other.late_members);
+        self.offsets.append(&mut other.offsets);
         self.bridges.append(&mut other.bridges);
     }
 }

@@ -1,15 +1,15 @@
 //! Lets the bridges deliver the events that arrived before a shutdown. Any others wait in the log for the next run.
-//! It does the same before a reload removes a bridge, or changes its filter of replicated topics.
+//! It does the same before a reload removes a bridge that is not merged, or changes its filter of replicated topics.
 
 use std::time::{Duration, Instant};
 
+use eventstream_bridging::CATCH_UP_TIMEOUT as TIMEOUT;
 use eventstream_control::engine::Control;
 use eventstream_subscribe::Listed;
 
 use super::edits::Change;
 use super::gateway::Gateway;
 
-const TIMEOUT: Duration = Duration::from_secs(3);
 /// Time in which the engine reads and counts what is already in its sockets. It can leave them unread for 100 ms.
 const READ_DELAY: Duration = Duration::from_millis(120);
 
@@ -42,8 +42,9 @@ pub fn wait(gateway: &mut Gateway, control: &Control) {
 }
 
 /// Waits until the healthy bridges have reached the boundary, if they cannot deliver the earlier events afterwards.
-pub fn reach_boundary(gateway: &mut Gateway, control: &Control, Change { roster, previous, boundary, .. }: &Change) {
-    let ending = Vec::from_iter(previous.bridges.iter().filter(|old| {
+pub fn reach_boundary(gateway: &mut Gateway, control: &Control, change: &Change) {
+    let Change { roster, previous, boundary, .. } = change;
+    let ending = Vec::from_iter(previous.bridges.iter().filter(|old| !change.is_merged(old)).filter(|old| {
         roster.find(&old.group).is_none_or(|new| new.selection != old.selection && control.cluster().is_ok())
     }));
     let is_behind = |group: &Listed| {

@@ -11,8 +11,8 @@ use eventstream_bridging::{GatewayProcess, Link, Request};
 use eventstream_control::engine::Control;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
-/// The gateway gives its last batches 10 s.
-pub const STOP_TIMEOUT: Duration = Duration::from_secs(12);
+/// The gateway gives a bridge up to 3 s to catch up, and its last batches 10 s.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 

@@ -10,6 +10,7 @@ use eventstream_subscribe::{NameCommand, NameControl};
 
 use super::BridgeSupervisor;
 use super::roster::{Roster, RosterEntry};
+use crate::check::bridges::input_topics;
 use crate::check::feeds::Feed;
 
 /// Time for which a reload waits for the accepted events to be logged. They usually take milliseconds.
@@ -22,6 +23,8 @@ pub struct Change {
     pub previous: Roster,
     /// `None` if there was nothing to record.
     pub boundary: Option<Offsets>,
+    /// The groups of the removed bridges that run to the boundary, because a remaining one shares their target.
+    pub merged: Vec<String>,
     pub warnings: Vec<String>,
 }
 
@@ -39,9 +42,13 @@ pub fn changed_feeds<'a>(running: &'a Config, config: &Config) -> Vec<Feed<'a>> 
 }
 
 impl Change {
+    pub fn is_merged(&self, old: &RosterEntry) -> bool {
+        self.merged.iter().any(|group| group == old.resolved_group())
+    }
+
     /// Returns the edits to record. At startup, the `changed` feeds are unknown, and every bridge is listed.
     pub fn edits(&mut self, changed: Option<&[Feed<'_>]>, has_inherited: bool) -> Vec<BridgeEdit> {
-        let Self { roster, previous, .. } = self;
+        let Self { roster, previous, merged, .. } = self;
         let at_startup = changed.is_none();
         let changed = changed.unwrap_or_default();
         let reads_changed =
@@ -56,6 +63,7 @@ impl Change {
             late_topics: changed.iter().filter(|_| !has_inherited).flat_map(Feed::filter).collect(),
             inherited: Vec::new(),
             is_removed,
+            finishes: merged.iter().any(|group| group == entry.resolved_group()),
             skips_absence: split_off.contains(&entry.group),
         };
         let removed = previous.without(roster);
@@ -88,7 +96,13 @@ impl BridgeSupervisor {
             let names = names.filter(|_| !written.bridges.is_empty());
             written.guess_previous(&names.and_then(|names| names.list().ok()).unwrap_or_default())
         });
-        Change { roster: written.after(&previous).resolved(config, review), previous, ..Change::default() }
+        let mut roster = written.after(&previous).resolved(config, review);
+        roster.inputs = input_topics(config);
+        // A renamed bridge that waits for its `group` may continue the removed one.
+        let removed = previous.without(&roster).into_iter().filter(|old| roster.started(&old.group).is_none());
+        let groups = removed.map(|old| old.resolved_group().to_owned());
+        let merged = groups.filter(|group| review.is_some_and(|it| it.merged.contains(group))).collect();
+        Change { roster, previous, merged, ..Change::default() }
     }
 
     /// Records a boundary after the events that are already accepted. Without edits, only the warnings need it.
@@ -99,6 +113,10 @@ impl BridgeSupervisor {
         change: &mut Change,
     ) -> Result<(), String> {
         let edits = change.edits(Some(changed), control.has_inherited_events());
+        // The bridges must know when the last record of a removed decoder is logged.
+        if !change.roster.bridges.is_empty() && change.previous.inputs.decodes_more_than(&change.roster.inputs) {
+            self.overlap = Some(LogBarrier::Inputs);
+        }
         if !edits.is_empty() {
             LogBarrier::Inputs.wait(control, LOG_TIMEOUT);
         }

@@ -42,6 +42,8 @@ pub struct Gateway {
     wanted_ns: Option<u64>,
     applied_ns: Option<u64>,
     pub states: Vec<BridgeState>,
+    /// The groups of the merged bridges that it still runs.
+    finishing: Vec<String>,
     verdict: Option<(u64, Result<Review, String>)>,
     /// It grows by steps, so that a pause of the whole host does not count.
     silence: Duration,
@@ -62,6 +64,11 @@ impl Gateway {
         self.applied_ns == self.wanted_ns
     }
 
+    /// Returns `false` once a merged bridge has stopped, or is lost with the gateway that knew its settings.
+    pub fn may_be_finishing(&self, group: &str) -> bool {
+        self.applied_ns.is_some() && (!self.is_up_to_date() || self.finishing.iter().any(|it| it == group))
+    }
+
     fn link(&mut self) -> Option<&mut Link> {
         self.service.as_mut().map_or(self.child.link(), |service| service.link.as_mut())
     }
@@ -78,8 +85,9 @@ impl Gateway {
         let mut reason = None;
         while let Some(message) = self.link().and_then(|link| link.receive(false).transpose()) {
             match message {
-                Ok(Message::States { applied_ns, bridges }) => {
-                    (self.applied_ns, self.states) = (Some(applied_ns), bridges)
+                Ok(Message::States { applied_ns, bridges, finishing }) => {
+                    (self.applied_ns, self.states) = (Some(applied_ns), bridges);
+                    self.finishing = finishing;
                 }
                 Ok(Message::Verdict { time_ns, review }) => self.verdict = Some((time_ns, review)),
                 Ok(Message::Err(error)) => reason = Some(error),

@@ -44,12 +44,18 @@ pub fn warnings(running: Option<&Config>, config: &Config, change: &Change, stor
             ];
             warnings.extend(problems.iter().flatten().map(|problem| format!("bridge {}: {problem}", new.plan.name)));
         }
-        warnings.extend(previous.bridges.iter().filter_map(|old| {
-            let place = places(&comparison.left_undelivered(old))?;
-            Some(format!("bridge {}: it is removed, and its target may lack the events from {place} on", old.plan.name))
-        }));
+        let stopped = previous.bridges.iter().filter(|old| comparison.is_removed(old) && !change.is_merged(old));
+        warnings.extend(stopped.filter_map(|old| backlog_warning(config, old, stored, boundary)));
     }
     warnings
+}
+
+/// Returns the warning about a removed bridge, unless it has reached the `boundary` of its removal.
+pub fn backlog_warning(config: &Config, old: &RosterEntry, stored: &[Listed], boundary: &Offsets) -> Option<String> {
+    let none = &Roster::default();
+    let comparison = Comparison { running: None, config, previous: none, roster: none, stored, boundary };
+    let place = places(&comparison.backlog_start(old))?;
+    Some(format!("bridge {}: it is removed, and its target may lack the events from {place} on", old.plan.name))
 }
 
 /// Warns about the edits that need a boundary, which replicated events lack because the nodes change one at a time.
@@ -128,7 +134,9 @@ impl Comparison<'_> {
             {
                 let share = if readers.is_empty() { "the" } else { "all" };
                 let mut from = Offsets::clone(boundary);
-                from.extend(self.left_undelivered(old));
+                if self.is_removed(old) {
+                    from.extend(self.backlog_start(old));
+                }
                 let advice = replay_advice(&self.in_streams(feed.filter(), &from)).filter(|_| feed.is_stored);
                 let advice = advice.as_deref().unwrap_or("they are not stored either");
                 warnings.push(format!(
@@ -218,15 +226,11 @@ impl Comparison<'_> {
         ))
     }
 
-    /// Returns the start of the backlog that a bridge leaves, if it is removed. It has no position if it never ran.
-    fn left_undelivered(&self, old: &RosterEntry) -> Offsets {
-        if self.roster.started(&old.group).is_some() || old.plan.wait_reason.is_some() {
-            return Offsets::new();
-        }
-        self.backlog_start(old)
+    fn is_removed(&self, old: &RosterEntry) -> bool {
+        self.roster.started(&old.group).is_none() && old.plan.wait_reason.is_none()
     }
 
-    /// Returns the start of a bridge's backlog in each stream in which it has one.
+    /// Returns the start of a bridge's backlog in each stream in which it has one. It has no position if it never ran.
     fn backlog_start(&self, old: &RosterEntry) -> Offsets {
         // Only the cluster's leader has the position in the replicated stream.
         let cluster = &self.config.cluster;
@@ -237,8 +241,7 @@ impl Comparison<'_> {
     }
 
     fn position(&self, entry: &RosterEntry) -> Option<Offsets> {
-        let group = self.stored.iter().find(|it| it.name == entry.resolved_group())?;
-        Some(Offsets::from([(group.stream.clone(), group.position.offset)]))
+        self.stored.iter().find(|it| it.name == entry.resolved_group()).map(|group| group.offsets.clone())
     }
 
     fn start(&self, entry: &RosterEntry) -> Offsets {
@@ -289,7 +292,7 @@ mod tests {
             ("no upgrade", resolved("a"), halves, 5, 0),
         ] {
             let boundary = Some(Offsets::from([("default".to_owned(), end)]));
-            let change = Change { roster: resolved(new), previous, boundary, warnings: Vec::new() };
+            let change = Change { roster: resolved(new), previous, boundary, ..Change::default() };
             let found = warnings(None, &Config::default(), &change, &[]);
             assert_eq!(found.iter().filter(|it| it.contains("from offset 0 ")).count(), count, "{case}: {found:?}");
         }

@@ -3,13 +3,14 @@
 //! The gateway is a child process, unless [`NOTICE_VARIABLE`] names a file through which to control its own service.
 //!
 //! ```text
-//!   roster   finds the bridges that were edited or renamed
-//!   edits    has the engine record where their selections change
-//!   mistakes refuses or warns about edits that would skip or repeat events
-//!   gateway  has the running gateway check and apply a reload, and collects its states
-//!   child    runs it as a child process
-//!   service  reaches it as a service
-//!   catch_up lets it deliver the last events before a shutdown
+//!   roster    finds the bridges that were edited or renamed
+//!   edits     has the engine record where their selections change
+//!   mistakes  refuses or warns about edits that would skip or repeat events
+//!   finishing follows merged bridges to their boundaries
+//!   gateway   has the running gateway check and apply a reload, and collects its states
+//!   child     runs it as a child process
+//!   service   reaches it as a service
+//!   catch_up  lets it deliver the last events before a shutdown
 //! ```
 //!
 //! - **Threads**: the runtime's blocking threads. Once the sandbox is closed, the control thread starts processes.
@@ -18,6 +19,7 @@
 mod catch_up;
 mod child;
 mod edits;
+mod finishing;
 mod gateway;
 mod mistakes;
 mod roster;
@@ -39,6 +41,7 @@ use eventstream_subscribe::{NameCommand, NameControl};
 use nix::unistd::{Gid, getegid, geteuid, getgroups, setgroups};
 
 use self::edits::{Change, changed_feeds};
+use self::finishing::MergedBridge;
 use self::gateway::{Gateway, wait_for_step};
 use self::roster::{Roster, RosterEntry};
 use self::service::ServiceGateway;
@@ -70,7 +73,8 @@ struct BridgeSupervisor {
     first_change: Change,
     /// Set while the previous selections still apply to new records.
     overlap: Option<LogBarrier>,
-    /// The time of the next attempt, if the roster or the notice could not be written.
+    finishing: Vec<MergedBridge>,
+    /// The time at which to pass on the bridges again, such as after the roster or the notice could not be written.
     retry_at: Option<Instant>,
     /// The engine, while it serves.
     serving: Option<Control>,
@@ -139,8 +143,10 @@ impl Bridges {
             let mut elapsed = Duration::ZERO;
             loop {
                 let mut supervisor = lock(&this.0);
-                let has_work =
-                    !supervisor.gateway.is_idle() || supervisor.retry_at.is_some() || supervisor.overlap.is_some();
+                let has_work = !supervisor.gateway.is_idle()
+                    || supervisor.retry_at.is_some()
+                    || supervisor.overlap.is_some()
+                    || !supervisor.finishing.is_empty();
                 let Some(control) = supervisor.serving.clone().filter(|_| has_work) else {
                     supervisor.is_stepped = false;
                     return;
@@ -228,6 +234,7 @@ impl Bridges {
             catch_up::wait(&mut supervisor.gateway, control);
         }
         supervisor.gateway.stop(control);
+        supervisor.step_finishing(control);
         // A leader steps down before the next periodic save.
         let names = control.names().filter(|_| supervisor.accepted.is_some() && control.cluster().is_ok());
         if let Some(Err(error)) = names.map(|names| names.save_replicated()) {
@@ -257,11 +264,12 @@ impl BridgeSupervisor {
     }
 
     fn step(&mut self, control: &Control, elapsed: Duration) {
+        self.end_overlap(control);
+        self.gateway.step(control, elapsed);
+        self.step_finishing(control);
         if self.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.pass_on(control, self.gateway.is_up_to_date());
         }
-        self.end_overlap(control);
-        self.gateway.step(control, elapsed);
         self.report(control);
     }
 
@@ -279,12 +287,19 @@ impl BridgeSupervisor {
     }
 
     /// Runs the accepted bridges, and logs the warnings, which also depend on the inputs.
-    fn apply(&mut self, control: &Control, running: Option<&Config>, change: Change, has_checked: bool) {
+    fn apply(&mut self, control: &Control, running: Option<&Config>, mut change: Change, has_checked: bool) {
         let config = control.config();
         let stored = control.names().filter(|_| change.boundary.is_some()).and_then(|names| names.list().ok());
-        self.is_roster_unsaved |= change.roster != change.previous;
+        let mut stored = stored.unwrap_or_default();
+        // A merged bridge of an earlier reload would be taken for that of a separate gateway.
+        let is_finishing = |group: &str| self.finishing.iter().any(|it| it.entry.resolved_group() == group);
+        stored.retain(|it| !is_finishing(&it.name) || change.roster.find(&it.name).is_some());
+        self.note_merged(&change);
+        // The records of a removed decoder are logged by now.
+        change.roster.inputs.include_decoded(&change.previous.inputs, unix_now());
+        self.is_roster_unsaved |= change.roster != change.previous && change.roster.has_had_bridges();
         self.warnings = warnings(&config, &self.path.clone().unwrap_or_default(), &self.review);
-        self.warnings.extend(mistakes::warnings(running, &config, &change, &stored.unwrap_or_default()));
+        self.warnings.extend(mistakes::warnings(running, &config, &change, &stored));
         self.warnings.extend(change.warnings);
         for RosterEntry { plan, .. } in &self.roster.insert(change.roster).bridges {
             self.warnings.extend(plan.wait_reason.as_ref().map(|reason| format!("bridge {}: {reason}", plan.name)));
@@ -299,7 +314,8 @@ impl BridgeSupervisor {
         errors
             .iter()
             .for_each(|error| tracing::error!(target: LOG_TARGET, %error, "cannot record the bridges; retrying"));
-        self.warnings.extend(errors);
+        let abandoned = self.step_finishing(control);
+        self.warnings.extend(errors.into_iter().chain(abandoned));
         self.report(control);
     }
 
@@ -316,6 +332,8 @@ impl BridgeSupervisor {
             Request {
                 task: Task::Run,
                 plans: roster.bridges.iter().map(|entry| entry.plan.clone()).collect(),
+                finishing: self.finishing.iter().map(|it| it.entry.resolved_group().to_owned()).collect(),
+                inputs: roster.inputs.clone(),
                 ..request
             }
         });

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use eventstream_bridging::{BridgePlan, Review};
+use eventstream_bridging::{BridgePlan, InputTopics, Review};
 use eventstream_config::Config;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::{TopicFilter, checked_line};
@@ -27,6 +27,9 @@ pub struct Roster {
     pub bridges: Vec<RosterEntry>,
     /// The latest filters of each group, also of removed ones, because their positions remain.
     filters: BTreeMap<String, Vec<String>>,
+    /// The topics of the inputs, and those that decoders have fed earlier.
+    #[serde(default)]
+    pub inputs: InputTopics,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -118,6 +121,10 @@ impl Roster {
     pub fn groups_of(&self, group: &str) -> Vec<String> {
         let predecessors = self.find(group).into_iter().flat_map(|entry| &entry.predecessors);
         predecessors.map(|old| &*old.group).chain([group]).map(str::to_owned).collect()
+    }
+
+    pub fn has_had_bridges(&self) -> bool {
+        !self.filters.is_empty()
     }
 
     pub fn find(&self, group: &str) -> Option<&RosterEntry> {
@@ -239,7 +246,7 @@ impl Roster {
             entry
         };
         let bridges = self.bridges.iter().cloned().map(planned).collect();
-        Self { bridges, filters }
+        Self { bridges, filters, inputs: InputTopics::default() }
     }
 }
 

@@ -55,8 +55,10 @@ impl ServiceGateway {
     /// Replaces the notice, or removes it if there are no bridges.
     pub fn notify(&self, wanted: Option<Request>) -> Result<(), String> {
         let write = || {
-            let Some(Request { engine, time_ns, checksum, plans, .. }) = wanted else { return remove(&self.notice) };
-            let notice = Notice { engine, accepted_ns: time_ns, checksum, plans };
+            let Some(Request { engine, time_ns, checksum, plans, finishing, inputs, .. }) = wanted else {
+                return remove(&self.notice);
+            };
+            let notice = Notice { engine, accepted_ns: time_ns, checksum, plans, finishing, inputs };
             state_file::replace(&Access::Public, &self.notice, &serde_json::to_vec(&notice)?)
         };
         write().map_err(|error| format!("{}: {error}", self.notice.display()))

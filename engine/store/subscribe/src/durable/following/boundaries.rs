@@ -43,6 +43,8 @@ pub struct BridgeEdit {
     /// The late events that it delivers in place of removed bridges, which stop at the boundary.
     pub inherited: Vec<BridgeSelection>,
     pub is_removed: bool,
+    /// Whether the removed bridge keeps running up to the boundary. Its `since_ns` is one less than the edit's.
+    pub finishes: bool,
     /// Whether another bridge has had its events since it was removed.
     pub skips_absence: bool,
 }
@@ -66,6 +68,9 @@ pub(super) struct Timeline {
     /// The time of the last edit in this run.
     #[serde(skip)]
     pub since_ns: Option<u64>,
+    /// Whether the removed bridge may still join. The last period then only marks where it stops.
+    #[serde(skip)]
+    pub is_finishing: bool,
 }
 
 pub(super) fn offset_in(offsets: &Offsets, stream: &str) -> u64 {
@@ -89,7 +94,17 @@ impl DurableConsumers {
     }
 
     pub(super) fn periods(&self, group: &str) -> &[Period] {
-        self.following.timelines.get(group).map_or(&[], |timeline| &timeline.periods)
+        let timeline = self.following.timelines.get(group);
+        timeline.map_or(&[], |it| &it.periods[..it.periods.len() - usize::from(it.is_finishing)])
+    }
+
+    /// Stops a part that a removed bridge joins at the boundary of its removal.
+    pub(in super::super) fn pause_if_finishing(&mut self, id: u32) {
+        let Some(part) = self.consumers.get_mut(&id) else { return };
+        let timeline = self.following.timelines.get(&*part.name).filter(|timeline| timeline.is_finishing);
+        if let Some(absence) = timeline.and_then(|timeline| timeline.periods.last()) {
+            part.paused_at = Some(offset_in(&absence.from, &part.stream));
+        }
     }
 
     /// Starts a period at `ends`, unless the selection is unchanged. Returns whether it has.
@@ -170,7 +185,7 @@ impl DurableConsumers {
                 // Only a start that has failed knew this bridge.
                 edits.push(BridgeEdit { group: group.clone(), is_removed: true, ..BridgeEdit::default() });
             }
-            if edits.iter().any(|edit| edit.group == *group && edit.is_removed) {
+            if edits.iter().any(|edit| edit.group == *group && edit.is_removed && !edit.finishes) {
                 abandoned.extend(timeline.periods.first().map(|period| period.from.clone()));
             }
         }
@@ -191,7 +206,8 @@ impl DurableConsumers {
             let is_changed = self.add_boundary(id, &edit, ends);
             let timeline = self.following.timelines.entry(edit.group.clone()).or_default();
             timeline.since_ns = Some(edit.since_ns);
-            timeline.periods.retain(|_| id.is_some() || !edit.is_removed);
+            timeline.is_finishing = edit.finishes && is_changed;
+            timeline.periods.retain(|_| id.is_some() || !edit.is_removed || edit.finishes);
             let mut paused = Vec::new();
             for (id, part) in self.consumers.iter_mut().filter(|(_, part)| *part.name == edit.group) {
                 let has_gateway = part.pending.members().iter().any(|it| self.keys.members.contains(&it.key));

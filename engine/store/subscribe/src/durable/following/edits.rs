@@ -30,7 +30,12 @@ impl DurableConsumers {
         let Joining { asked, options, streams, .. } = joining;
         let kinds = [joining.kind(), NameKind::Group, NameKind::Durable];
         let found = kinds.into_iter().find_map(|kind| self.known(joining, kind));
-        let edited_ns = self.following.timelines.get(&options.name).and_then(|timeline| timeline.since_ns);
+        let timeline = self.following.timelines.get_mut(&options.name);
+        let edited_ns = timeline.as_ref().and_then(|it| Some(it.since_ns? - u64::from(it.is_finishing)));
+        if let Some(timeline) = timeline.filter(|_| claim.holder.is_none() || claim.since_ns > edited_ns) {
+            // Another gateway continues the removed bridge.
+            timeline.is_finishing = false;
+        }
         if (claim.holder.is_some() && claim.since_ns < edited_ns)
             || self.periods(&options.name).iter().rev().skip(1).any(|period| period.until.is_none())
             || found.is_some_and(|id| self.consumers[&id].paused_at.is_some())
@@ -112,7 +117,8 @@ impl DurableConsumers {
         let condition = condition.or_else(|| claim.holder.and(last)?.condition.clone());
         let selection =
             BridgeSelection { filter: Some(asked.filter.to_string()), stream: asked.stream.clone(), condition };
-        if last != Some(&selection) {
+        let is_finishing = self.following.timelines.get(name).is_some_and(|timeline| timeline.is_finishing);
+        if last != Some(&selection) && !is_finishing {
             let is_behind = self.list_one(id, streams).lag > Some(0);
             if claim.holder.is_none() && is_behind && self.periods(name).len() >= PERIODS_MAX {
                 return Err(Refusal::new(
@@ -129,7 +135,8 @@ impl DurableConsumers {
         if self.consumers[&id].filter != asked.filter || self.periods(name).windows(2).any(is_new) {
             self.set_streams(id, joining)?;
         }
-        for period in self.following.timelines.get_mut(name).into_iter().flat_map(|it| &mut it.periods) {
+        let count = self.periods(name).len();
+        for period in self.following.timelines.get_mut(name).into_iter().flat_map(|it| &mut it.periods[..count]) {
             self.following.is_dirty |= !std::mem::replace(&mut period.is_applied, true);
         }
         Ok(())

@@ -212,6 +212,7 @@ impl DurableConsumers {
         if let Some(next) = parts.iter().filter(is_open).min_by_key(urgency).map(|part| list(part)) {
             (all.stream, all.position) = (next.stream, next.position);
         }
+        all.offsets = parts.iter().filter(is_open).flat_map(|part| list(part).offsets).collect();
         all.lag = Some(parts.iter().map(|part| follower.lag(part, streams)).sum());
         all.in_flight = parts.iter().map(|part| part.pending.in_flight()).sum();
         all.late_members = parts.iter().map(|part| part.pending.late_members()).max().unwrap_or(0);
