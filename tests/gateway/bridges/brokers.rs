@@ -27,6 +27,12 @@ const READY: &str = "brokers at ";
 pub enum Command {
     Up,
     Down,
+    /// Closes the connection of the next produce request.
+    Disconnect,
+    /// Delays each response by this many milliseconds.
+    Delay(u64),
+    /// Whether the metadata of `orders.0` has TOPIC_AUTHORIZATION_FAILED.
+    ForbidTopic(bool),
     /// Responds to produce requests with THROTTLING_QUOTA_EXCEEDED.
     Throttle,
     /// Responds to produce requests with CLUSTER_AUTHORIZATION_FAILED.
@@ -108,6 +114,14 @@ fn serve(topics: u64) -> ! {
         match serde_json::from_str(&line.unwrap()).unwrap() {
             Command::Up => (1..=BROKERS).for_each(|broker| cluster.broker_up(broker).unwrap()),
             Command::Down => (1..=BROKERS).for_each(|broker| cluster.broker_down(broker).unwrap()),
+            Command::Delay(ms) => (1..=BROKERS).for_each(|broker| {
+                cluster.broker_round_trip_time(broker, std::time::Duration::from_millis(ms)).unwrap()
+            }),
+            Command::ForbidTopic(is_on) => {
+                let error = is_on.then_some(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED);
+                cluster.topic_error("orders.0", error.unwrap_or(RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR)).unwrap();
+            }
+            Command::Disconnect => fail(RDKafkaRespErr::RD_KAFKA_RESP_ERR__TRANSPORT, 1),
             Command::Throttle => fail(RDKafkaRespErr::RD_KAFKA_RESP_ERR_THROTTLING_QUOTA_EXCEEDED, 10_000),
             Command::Forbid => fail(RDKafkaRespErr::RD_KAFKA_RESP_ERR_CLUSTER_AUTHORIZATION_FAILED, 10_000),
             Command::RejectSize => fail(RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE, 2),

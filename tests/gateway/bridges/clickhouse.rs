@@ -73,6 +73,10 @@ impl Target for Mock {
         }
     }
 
+    fn relay(&self) -> Option<&Relay> {
+        Some(&self.0)
+    }
+
     fn stored(&mut self) -> Vec<String> {
         self.1.lock().unwrap().payloads.clone()
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use eventstream_tests::bridge::conformance::{Condition, PAYLOAD_BYTES_MAX, TOPICS, Target, run};
 use eventstream_tests::bridge::mocks::Mock;
+use eventstream_tests::bridge::siem::Siem;
 use rdkafka::consumer::BaseConsumer;
 use rdkafka::message::Message as _;
 
@@ -34,6 +35,11 @@ fn elasticsearch_conforms() {
     }
 }
 
+#[test]
+fn a_tcp_relay_conforms() {
+    run(&mut Siem::start());
+}
+
 struct Kafka {
     consumer: BaseConsumer,
     brokers: Brokers,
@@ -54,6 +60,19 @@ impl Target for Kafka {
             (Condition::Misconfigured, true) => Command::Forbid,
             (Condition::SmallRequests, true) => Command::RejectSize,
         });
+    }
+
+    fn set_slow(&mut self, is_slow: bool) {
+        self.brokers.command(Command::Delay(if is_slow { 20 } else { 0 }));
+    }
+
+    fn disconnect(&mut self) {
+        self.brokers.command(Command::Disconnect);
+    }
+
+    fn set_broken(&mut self, is_broken: bool) -> bool {
+        self.brokers.command(Command::ForbidTopic(is_broken));
+        true
     }
 
     fn stored(&mut self) -> Vec<String> {

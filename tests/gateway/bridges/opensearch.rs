@@ -49,6 +49,10 @@ impl Target for OpenSearch {
         self.request("PUT", "/_settings", &json!({block: is_on.then_some(true)}).to_string()).unwrap();
     }
 
+    fn relay(&self) -> Option<&Relay> {
+        Some(&self.relay)
+    }
+
     fn stored(&mut self) -> Vec<String> {
         self.request("POST", "/_refresh", "").unwrap();
         let found = self.request("POST", "/_search", r#"{"size": 10000, "sort": "_seq_no"}"#).unwrap();

@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
 
+use eventstream_tests::bridge::siem::{Pace, Siem};
 use eventstream_tests::bridge::{Gateway, check, engine, group, publish, wait_until};
 use eventstream_tests::data_directory::DataDir;
 use rustix::net::sockopt::{Timeout, set_socket_recv_buffer_size, set_socket_timeout};
@@ -41,6 +42,29 @@ fn a_receiver_that_closes_or_stalls_gets_each_message_once() {
     wait_until("the recovery", || gateway.metric("events_delivered_total") == 1000);
     assert!(gateway.stop().status.success());
     assert!(reader.join().unwrap() == (1..1000).map(message).collect::<Vec<_>>());
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_backlog_is_acked_while_it_is_sent() {
+    // At the slow pace, these take 10 s, or 100 times `settle_ms`.
+    const COUNT: u64 = 1000;
+    let dir = DataDir::new();
+    let engine = engine(&dir);
+    let siem = Siem::start();
+    siem.set_listening(false);
+    publish(&engine, numbered(COUNT).map(|line| line + &" ".repeat(4000)));
+    let gateway = Gateway::start(&engine, "", &siem.target(""));
+    wait_until("the outage", || gateway.metric("held_events") == COUNT && gateway.metric("target_up") == 0);
+    siem.set_pace(Pace::Slow);
+    siem.set_listening(true);
+    wait_until("the first acks", || gateway.metric("events_delivered_total") > 0);
+    assert!(gateway.metric("events_delivered_total") < COUNT / 2);
+    wait_until("the recovery", || gateway.metric("target_up") == 1);
+    siem.close_connections();
+    siem.set_pace(Pace::Fast);
+    wait_until("all acks", || group(&engine)["lag"] == 0);
+    assert_eq!(siem.lines().iter().filter(|line| line.starts_with("<13>0 ")).count(), 1, "it must not start over");
     engine.drain().assert_balanced();
 }
 

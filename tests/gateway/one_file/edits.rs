@@ -2,16 +2,21 @@
 //!
 //! *Markers* are logged right before and after each edit. Between them, each stream must have one offset at which all
 //! files switch to the new settings. The model ignores the load's topics, so a rename must not affect any of its lines.
+//!
+//! Each edit also gives the bridges a target in another [`Condition`].
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, thread};
 
 use eventstream_support::process::{capture, child_command};
+use eventstream_tests::bridge::relay::SLOW_PAUSE;
+use eventstream_tests::bridge::web::{DISCONNECT, Reply, Request, Server};
 use eventstream_tests::bridge::{child_of, publish_to, wait_until};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
@@ -37,6 +42,18 @@ enum Way {
     Reload,
     Restart,
     Takeover,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Condition {
+    Healthy,
+    Down,
+    /// The file for one input's lines cannot be written.
+    BrokenFile,
+    /// An HTTP server that responds late.
+    Slow,
+    /// An HTTP server that closes the connection instead of storing every fifth request.
+    Disconnecting,
 }
 
 #[derive(Clone, Debug)]
@@ -66,7 +83,44 @@ struct Job {
     /// The settings after each step.
     history: Vec<Settings>,
     bridge_count: usize,
-    is_target_down: bool,
+    condition: Condition,
+    web: WebTarget,
+}
+
+struct WebTarget {
+    port: u16,
+    /// Each stored line with its bridge.
+    lines: Arc<Mutex<Vec<(String, usize)>>>,
+}
+
+fn output(data: &Path, bridge: usize) -> PathBuf {
+    data.with_file_name(format!("out-{bridge}"))
+}
+
+impl WebTarget {
+    fn start(data: PathBuf) -> Self {
+        let server = Server::new();
+        let target = Self { port: server.port(), lines: Arc::default() };
+        let lines = target.lines.clone();
+        let request_count = AtomicUsize::new(0);
+        server.listen(move |Request { path, body, .. }| {
+            let (condition, bridge) = path[1..].split_once('/').unwrap();
+            let bridge = bridge.parse().unwrap();
+            if condition == "Slow" {
+                thread::sleep(2 * SLOW_PAUSE);
+            } else if request_count.fetch_add(1, Ordering::Relaxed).is_multiple_of(5) {
+                return Reply { status: DISCONNECT, body: String::new() };
+            }
+            // After a kill, only the file target knows which of the redelivered events it has written.
+            let in_file = fs::read_to_string(output(&data, bridge)).unwrap_or_default();
+            let in_file = HashSet::<&str>::from_iter(in_file.lines());
+            let events = body.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+            let new = events.map(|it| it["payload"].as_str().unwrap().to_owned()).filter(|it| !in_file.contains(&**it));
+            lines.lock().unwrap().extend(new.map(|line| (line, bridge)));
+            Reply { status: 200, body: String::new() }
+        });
+        target
+    }
 }
 
 impl Job {
@@ -74,8 +128,16 @@ impl Job {
         self.engine.as_ref().unwrap()
     }
 
-    fn output(&self, bridge: usize) -> PathBuf {
-        self.dir.path().with_file_name(format!("out-{bridge}"))
+    fn target(&self, bridge: usize) -> Value {
+        let file =
+            |rules| json!({"file": {"rules": rules, "path": output(&self.dir.path(), bridge), "line": "{payload}"}});
+        let web = |port| json!({"http": {"url": format!("http://127.0.0.1:{port}/{:?}/{bridge}", self.condition)}});
+        match self.condition {
+            Condition::Healthy => file(json!([])),
+            Condition::BrokenFile => file(json!([{"where": "input == 0", "path": self.dir.path()}])),
+            Condition::Down => web(1),
+            Condition::Slow | Condition::Disconnecting => web(self.web.port),
+        }
     }
 
     fn config(&self, Settings { name_index, input, owners }: &Settings) -> String {
@@ -91,13 +153,9 @@ impl Job {
         let bridges = Value::from_iter((0..self.bridge_count).map(|bridge| {
             let levels = (0..LEVEL_COUNT).filter(|level| owners[*level] == Some(bridge));
             let condition = levels.fold("level < 0".to_owned(), |text, level| format!("{text} or level == {level}"));
-            let target = match self.is_target_down {
-                true => json!({"http": {"url": "http://127.0.0.1:1"}}),
-                false => json!({"file": {"path": self.output(bridge), "line": "{payload}"}}),
-            };
             json!({
                 "name": format!("out-{bridge}"), "filter": filter, "where": condition, "start": "latest",
-                "batch": {"wait_ms": 5}, "max_in_flight": 256, "target": target,
+                "batch": {"wait_ms": 5}, "lanes": 1, "max_in_flight": 256, "target": self.target(bridge),
             })
         }));
         let storage = self.dir.storage("streams: [{name: c, topics: ['c/#']}]");
@@ -142,11 +200,14 @@ impl Job {
     }
 
     fn compare_with_model(&self) {
-        let mut written = HashMap::new();
+        let mut lines = self.web.lines.lock().unwrap().clone();
         for bridge in 0..self.bridge_count {
-            for line in fs::read_to_string(self.output(bridge)).unwrap_or_default().lines() {
-                assert_eq!(written.insert(line.to_owned(), bridge), None, "written twice: {line}");
-            }
+            let text = fs::read_to_string(output(&self.dir.path(), bridge)).unwrap_or_default();
+            lines.extend(text.lines().map(|line| (line.to_owned(), bridge)));
+        }
+        let mut written = HashMap::new();
+        for (line, bridge) in &lines {
+            assert_eq!(written.insert(&**line, *bridge), None, "written twice: {line}");
         }
         assert!(written.keys().any(|line| !line.contains("marker")), "the load must arrive");
         for stream in ["default", "c"] {
@@ -200,7 +261,16 @@ fn send_load(ports: [u16; 3], is_done: &AtomicBool) {
 /// Twelve steps make each edit in each way. An odd seed starts with the second six.
 fn edit(job: &mut Job, seed: u64, step_count: usize) {
     let mut random = fastrand::Rng::with_seed(seed);
-    let outage = random.usize(..4);
+    // An HTTP target gets its last events again after a kill, so the steps before the kills have the other conditions.
+    let mut conditions = [
+        Condition::Slow,
+        Condition::Healthy,
+        Condition::Down,
+        Condition::BrokenFile,
+        Condition::Disconnecting,
+        Condition::Slow,
+    ];
+    random.shuffle(&mut conditions[1..4]);
     for step in 0..step_count {
         let index = step + 6 * (seed as usize % 2);
         let edit = [Edit::Rename, Edit::Narrow, Edit::Split, Edit::Undo][index % 4];
@@ -221,8 +291,8 @@ fn edit(job: &mut Job, seed: u64, step_count: usize) {
             Edit::Undo if step >= 3 && random.bool() => new.name_index = job.history[step - 3].name_index,
             Edit::Undo => new = job.history[step.saturating_sub(2)].clone(),
         }
-        job.is_target_down = (outage..outage + 2).contains(&(step % 6));
-        eprintln!("seed {seed}, step {}: {edit:?} by {way:?}, target down: {}: {new:?}", step + 1, job.is_target_down);
+        job.condition = conditions[step % 6];
+        eprintln!("seed {seed}, step {}: {edit:?} by {way:?}, target {:?}: {new:?}", step + 1, job.condition);
         match step % 6 {
             2 => child_of(job.engine()).into_iter().for_each(|gateway| _ = kill_process(gateway, Signal::KILL)),
             4 => job.engine.take().into_iter().for_each(Engine::kill),
@@ -246,7 +316,17 @@ fn run_seed(is_service: bool, seed: u64, step_count: u64) {
     let setup = Setup::default().same_tcp_port().taking_over(&socket);
     let setup =
         if is_service { setup.environment("EVENTSTREAM_BRIDGES_NOTICE", notice.to_str().unwrap()) } else { setup };
-    let mut job = Job { setup, dir, ports, engine: None, history: Vec::new(), bridge_count: 1, is_target_down: false };
+    let web = WebTarget::start(dir.path());
+    let mut job = Job {
+        setup,
+        dir,
+        ports,
+        engine: None,
+        history: Vec::new(),
+        bridge_count: 1,
+        condition: Condition::Healthy,
+        web,
+    };
     let is_quiet = AtomicBool::new(false);
     let is_done = AtomicBool::new(!is_service);
     thread::scope(|scope| {
@@ -261,7 +341,7 @@ fn run_seed(is_service: bool, seed: u64, step_count: u64) {
         drop(load);
         sender.join().unwrap();
         // Another run finds all of the load in the log.
-        job.is_target_down = false;
+        job.condition = Condition::Healthy;
         let last = job.history.last().unwrap().clone();
         job.apply(&last, Way::Restart);
         job.wait_for_groups("the last lines", |group| group["lag"] == 0);

@@ -3,5 +3,6 @@
 mod edits;
 mod mistakes;
 mod offline;
+mod relays;
 mod running;
 mod streams;

@@ -4,9 +4,10 @@
 //! OpenSearch if you provide one. Kafka is librdkafka's mock cluster. Elasticsearch, Loki and VictoriaLogs are mocks
 //! based on their documentation and source.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
+use super::relay::Relay;
 use super::{Gateway, dead_letters, group, publish_to, wait_until};
 use crate::data_directory::DataDir;
 use crate::engine_process::{Engine, Setup};
@@ -39,6 +40,26 @@ pub trait Target {
 
     fn set(&mut self, condition: Condition, is_on: bool);
 
+    /// Returns the relay through which the gateway reaches the target, for the next two methods.
+    fn relay(&self) -> Option<&Relay> {
+        None
+    }
+
+    /// Makes the target take its time, without failing.
+    fn set_slow(&mut self, is_slow: bool) {
+        self.relay().inspect(|relay| relay.set_slow(is_slow));
+    }
+
+    /// Closes the target's connections, if it has any.
+    fn disconnect(&mut self) {
+        self.relay().inspect(|relay| relay.disconnect());
+    }
+
+    /// Breaks or repairs only the destination of `orders/0`. Returns `false` if all topics have the same destination.
+    fn set_broken(&mut self, _is_broken: bool) -> bool {
+        false
+    }
+
     /// Returns the stored payloads, including duplicates, in arrival order within each topic.
     fn stored(&mut self) -> Vec<String>;
 
@@ -64,6 +85,8 @@ struct Suite<'a> {
     published_count: u64,
     /// Events that may be reordered, because the gateway tries later events while the target is rejecting earlier ones.
     unordered: Range<usize>,
+    /// Events that may be stored twice and reordered, because their connections broke.
+    interrupted: Range<usize>,
 }
 
 /// Runs all scenarios, one after the other.
@@ -72,8 +95,22 @@ pub fn run(target: &mut dyn Target) {
     let setup = Setup::default().same_tcp_port().config(&dir.storage("fsync: every"));
     let (engine, config) = (setup.start(), target.config());
     let start = |engine: &Engine| Gateway::start(engine, "lanes: 2", &config);
-    let mut suite =
-        Suite { gateway: start(&engine), target, engine, event_count: 0, published_count: 0, unordered: 0..0 };
+    let mut suite = Suite {
+        gateway: start(&engine),
+        target,
+        engine,
+        event_count: 0,
+        published_count: 0,
+        unordered: 0..0,
+        interrupted: 0..0,
+    };
+    // This comes first, because a client can cache the state of a destination.
+    if suite.target.set_broken(true) {
+        suite.publish_past_broken_destination();
+        suite.target.set_broken(false);
+        suite.settle("a broken destination");
+    }
+
     suite.publish(40, 0, None);
     suite.settle("no failure");
 
@@ -99,6 +136,17 @@ pub fn run(target: &mut dyn Target) {
     suite.publish(200, 4000, None);
     suite.settle("oversized batch");
     suite.target.set(Condition::SmallRequests, false);
+
+    suite.target.set_slow(true);
+    suite.publish(40, 1000, None);
+    wait_until("the first request", || suite.gateway.metric("events_read_total") == suite.event_count as u64);
+    assert!(suite.gateway.stop().status.success());
+    suite.gateway = start(&suite.engine);
+    suite.settle("a stop during slow requests");
+
+    suite.publish_between_disconnects();
+    suite.target.set_slow(false);
+    suite.settle("regular disconnects");
 
     suite.fail(Condition::Down);
     suite.gateway.kill();
@@ -149,25 +197,48 @@ impl Suite<'_> {
         assert_eq!(self.gateway.metric("events_rejected_total"), 0, "{condition:?}");
     }
 
+    /// Checks that only the events of `orders/0` are held.
+    fn publish_past_broken_destination(&mut self) {
+        self.publish(40, 0, None);
+        wait_until("the other destinations", || {
+            self.gateway.metric("held_events") == 10
+                && self.gateway.readiness().contains("the target is failing")
+                && self.stored_numbers().len() == self.event_count - 10
+        });
+    }
+
+    /// Closes the connections three times, each when the target has stored a part of the new events.
+    fn publish_between_disconnects(&mut self) {
+        self.interrupted = self.event_count..self.event_count + 3 * 20;
+        for _ in 0..3 {
+            self.publish(20, 1000, None);
+            wait_until("progress between disconnects", || self.stored_numbers().len() > self.event_count - 20);
+            self.target.disconnect();
+        }
+    }
+
     /// Waits until the bridge is idle and ready. The target must then have every valid event exactly once.
     fn settle(&mut self, scenario: &str) {
         wait_until(&format!("the recovery from {scenario}"), || {
-            self.target_has_all()
+            self.stored_numbers().len() >= self.event_count
                 && self.gateway.metric("held_events") == 0
                 && self.gateway.readiness() == "ready\n"
                 && group(&self.engine)["lag"] == 0
         });
-        let number = |payload: &String| payload.split(' ').next().unwrap().parse().unwrap();
-        let mut numbers: Vec<usize> = self.target.stored().iter().map(number).collect();
+        let mut numbers = self.stored_numbers();
         let mut last = HashMap::new();
-        let mut ordered = numbers.iter().filter(|number| !self.unordered.contains(*number));
+        let mut ordered = numbers.iter().filter(|it| !self.unordered.contains(*it) && !self.interrupted.contains(*it));
         let is_ordered = ordered.all(|number| last.insert(number % TOPICS, *number) < Some(*number));
         assert!(is_ordered || !self.target.keeps_order(), "{scenario}: {numbers:?}");
         numbers.sort_unstable();
         assert_eq!(numbers, (0..self.event_count).collect::<Vec<_>>(), "{scenario}");
     }
 
-    fn target_has_all(&mut self) -> bool {
-        self.target.stored().len() >= self.event_count
+    /// Returns the numbers of the stored events, without the duplicates that disconnects can cause.
+    fn stored_numbers(&mut self) -> Vec<usize> {
+        let number = |payload: &String| payload.split(' ').next().unwrap().parse().unwrap();
+        let mut seen = HashSet::new();
+        let stored = self.target.stored();
+        stored.iter().map(number).filter(|it| !self.interrupted.contains(it) || seen.insert(*it)).collect()
     }
 }

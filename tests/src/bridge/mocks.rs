@@ -15,6 +15,8 @@ type Handler = fn(&mut State, &str) -> (u16, String);
 #[derive(Default)]
 struct State {
     condition: Option<Condition>,
+    /// Whether the index of `orders/0` is missing.
+    is_index_missing: bool,
     payloads: Vec<String>,
     /// The deduplication keys that the target has seen.
     keys: HashSet<String>,
@@ -111,13 +113,15 @@ impl Mock {
     /// Mocks the bulk API, which responds with 200 and a separate status for each document. See
     /// <https://docs.opensearch.org/latest/api-reference/document-apis/bulk/>.
     pub fn elasticsearch() -> Self {
-        Self::start("format: elasticsearch", |state, body| {
+        Self::start("format: elasticsearch, index: 'orders-{2}'", |state, body| {
             if body.is_empty() || body.len() > REQUEST_BYTES_MAX {
                 return (if body.is_empty() { 400 } else { 413 }, String::new());
             }
             let create = |lines: &[Value]| {
                 let (status, kind) = if state.condition == Some(Condition::Misconfigured) {
                     (403, "cluster_block_exception")
+                } else if state.is_index_missing && lines[0]["create"]["_index"] == "orders-0" {
+                    (404, "index_not_found_exception")
                 } else if payload(&lines[1]).len() > PAYLOAD_BYTES_MAX {
                     (400, "illegal_argument_exception")
                 } else if !state.keys.insert(lines[0].to_string()) {
@@ -145,6 +149,15 @@ impl Target for Mock {
             Condition::Down => self.relay.set_cut(is_on),
             _ => self.state.lock().unwrap().condition = is_on.then_some(condition),
         }
+    }
+
+    fn relay(&self) -> Option<&Relay> {
+        Some(&self.relay)
+    }
+
+    fn set_broken(&mut self, is_broken: bool) -> bool {
+        self.state.lock().unwrap().is_index_missing = is_broken;
+        self.options.contains("index:")
     }
 
     fn stored(&mut self) -> Vec<String> {

@@ -7,6 +7,7 @@ pub mod mocks;
 pub mod parquet;
 mod process;
 pub mod relay;
+pub mod siem;
 mod status;
 pub mod web;
 

@@ -27,6 +27,9 @@ pub struct Request {
     pub binary_body: Vec<u8>,
 }
 
+/// The status with which the server closes the connection instead of responding.
+pub const DISCONNECT: u16 = 0;
+
 pub struct Reply {
     pub status: u16,
     pub body: String,
@@ -116,6 +119,7 @@ fn serve(stream: impl Read + Write, answer: impl Fn(Request) -> Reply) -> Option
         let (body, binary_body) =
             String::from_utf8(body).map_or_else(|error| (String::new(), error.into_bytes()), |text| (text, Vec::new()));
         let Reply { status, body } = answer(Request { path, head: head.join("\n"), body, binary_body });
+        (status != DISCONNECT).then_some(())?;
         // Send the response in one packet, to avoid the client's delayed TCP ack.
         let answer = format!("HTTP/1.1 {status} -\r\netag: \"1\"\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         reader.get_mut().write_all(answer.as_bytes()).ok()?;

@@ -47,6 +47,10 @@ impl Target for Table<'_> {
         });
     }
 
+    fn relay(&self) -> Option<&Relay> {
+        Some(&self.relay)
+    }
+
     fn stored(&mut self) -> Vec<String> {
         self.server.ask("SELECT substring(text, 1, 8) FROM events ORDER BY offset").lines().map(str::to_owned).collect()
     }

@@ -1,7 +1,7 @@
 //! The conformance suite, against real servers.
 
 use async_nats::jetstream::{self, stream};
-use eventstream_tests::bridge::conformance::{Condition, PAYLOAD_BYTES_MAX, Target, run};
+use eventstream_tests::bridge::conformance::{Condition, PAYLOAD_BYTES_MAX, TOPICS, Target, run};
 use eventstream_tests::bridge::relay::Relay;
 use eventstream_tests::bridge::wait_until;
 use eventstream_tests::skipped;
@@ -21,6 +21,7 @@ impl<'a> Table<'a> {
             "CREATE TABLE events (log text, stream text, epoch bigint, \"offset\" bigint, arrival bigint GENERATED ALWAYS AS IDENTITY, \
              payload text CHECK (length(payload) <= {PAYLOAD_BYTES_MAX}), PRIMARY KEY (log, stream, epoch, \"offset\")); \
              CREATE USER writer; GRANT INSERT ON events TO writer; REVOKE TEMP ON DATABASE postgres FROM PUBLIC; \
+             CREATE POLICY others ON events WITH CHECK (split_part(payload, ' ', 1)::int % {TOPICS} > 0); \
              CREATE FUNCTION is_full() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END'"
         ));
         Self { database, relay: Relay::to(port) }
@@ -41,6 +42,16 @@ impl Target for Table<'_> {
             (Condition::Misconfigured, true) => "REVOKE INSERT ON events FROM writer",
             (Condition::Misconfigured, false) => "GRANT INSERT ON events TO writer",
         });
+    }
+
+    fn relay(&self) -> Option<&Relay> {
+        Some(&self.relay)
+    }
+
+    fn set_broken(&mut self, is_broken: bool) -> bool {
+        self.database
+            .ask(&format!("ALTER TABLE events {} ROW LEVEL SECURITY", if is_broken { "ENABLE" } else { "DISABLE" }));
+        true
     }
 
     fn stored(&mut self) -> Vec<String> {
@@ -70,11 +81,10 @@ struct Stream {
 }
 
 impl Stream {
-    fn configure(&self, condition: Option<Condition>) {
-        let is_full = condition == Some(Condition::Throttled);
+    fn configure(&self, subjects: &[&str], is_full: bool) {
         let config = stream::Config {
             name: "orders".into(),
-            subjects: vec![if condition == Some(Condition::Misconfigured) { "other.>" } else { "orders.>" }.into()],
+            subjects: subjects.iter().map(ToString::to_string).collect(),
             max_message_size: PAYLOAD_BYTES_MAX as i32,
             discard: stream::DiscardPolicy::New,
             max_messages: if is_full { self.server.messages() as i64 } else { -1 },
@@ -95,8 +105,18 @@ impl Target for Stream {
         match condition {
             Condition::Down => self.relay.set_cut(is_on),
             Condition::SmallRequests => {}
-            _ => self.configure(is_on.then_some(condition)),
+            Condition::Misconfigured if is_on => self.configure(&["other.>"], false),
+            _ => self.configure(&["orders.>"], is_on),
         }
+    }
+
+    fn relay(&self) -> Option<&Relay> {
+        Some(&self.relay)
+    }
+
+    fn set_broken(&mut self, is_broken: bool) -> bool {
+        self.configure(if is_broken { &["orders.1", "orders.2", "orders.3"] } else { &["orders.>"] }, false);
+        true
     }
 
     fn stored(&mut self) -> Vec<String> {
@@ -117,6 +137,6 @@ fn nats_conforms() {
     wait_until("the stream", || server.is_ready());
     let relay = Relay::to(server.url().rsplit(':').next().unwrap().parse().unwrap());
     let mut stream = Stream { server, relay };
-    stream.configure(None);
+    stream.configure(&["orders.>"], false);
     run(&mut stream);
 }

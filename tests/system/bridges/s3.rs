@@ -143,6 +143,10 @@ impl Target for Bucket {
         }
     }
 
+    fn relay(&self) -> Option<&Relay> {
+        Some(&self.1)
+    }
+
     fn stored(&mut self) -> Vec<String> {
         parquet::column(&self.0.download(), "text")
     }
