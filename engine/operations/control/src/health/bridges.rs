@@ -18,6 +18,10 @@ pub struct OwnBridge {
     pub is_unlinked: bool,
 }
 
+pub(super) fn is_failing(bridge: &BridgeReport) -> bool {
+    matches!(&*bridge.state, "failing" | "down" | "partial" | "waiting")
+}
+
 #[derive(Default)]
 struct Missed {
     total: u64,
@@ -46,8 +50,9 @@ impl BridgeWatch {
             states.push(state);
         }
         let is_separate = |it: &&Listed| self.own.iter().all(|own| own.group != it.name);
-        for Listed { bridges, excluded, .. } in consumers.iter().filter(is_separate) {
+        for Listed { name, bridges, excluded, .. } in consumers.iter().filter(is_separate) {
             for mut state in bridges.iter().cloned() {
+                state.groups = vec![name.clone()];
                 (state.excluded, state.recently_excluded) = *excluded;
                 (state.has_rival, state.may_overwrite) = (false, state.merges_rows && bridges.len() > 1);
                 states.push(state);

@@ -1,10 +1,11 @@
 use eventstream_metrics::{
-    ClusterMember, ClusterReport, ClusterTrouble, DiskTrouble, IngestReport, QueueReport, RestartReport, RunnerReport,
-    TrafficShare,
+    BridgeReport, ClusterMember, ClusterReport, ClusterTrouble, DiskTrouble, IngestReport, QueueReport, RestartReport,
+    RunnerReport, TrafficShare,
 };
 use eventstream_storage::log::Position;
 use eventstream_subscribe::{Listed, NameKind};
 
+use super::bridges::BridgeWatch;
 use super::overview::{Overview, Watcher};
 use super::*;
 
@@ -230,6 +231,20 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         "all events were dead-lettered"
     );
     run.names[0].lag = Some(300);
+    let mut with_bridge = |group: &str, state: &str| {
+        let mut bridge = BridgeReport::default();
+        bridge.state = state.into();
+        let groups = [Listed { name: group.into(), bridges: vec![bridge], ..run.names[0].clone() }];
+        let overview = run.after(1.0, |report| report.bridges = BridgeWatch::default().states(report, &groups));
+        let has = |start: &str| Run::titles(&overview).iter().any(|title| title.starts_with(start));
+        [has("A consumer is stalled"), has("A bridge is not delivering")]
+    };
+    assert_eq!(with_bridge("billing", "running"), [true, false]);
+    assert_eq!(with_bridge("other", "failing"), [true, true]);
+    assert_eq!(with_bridge("billing", "failing"), [false, true]);
+    assert_eq!(with_bridge("billing", "running"), [false, false], "its acks may still be on their way");
+    assert_eq!(Run::titles(&run.after(60.0, |_| {})), ["A consumer is stalled: group billing"]);
+    run.report.bridges.clear();
     (run.names[0].members, run.names[0].late_members) = (0, 0);
     assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["No consumer is connected: group billing"]);
     run.names[0].unread_streams.push("orders".into());

@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 use eventstream_metrics::{BridgeReport, Subscriptions};
 
 use super::{Alert, Condition, Evidence, PROBLEM, WARNING, at_least_one};
+use crate::health::bridges::is_failing;
 use crate::health::overview::Consumer;
 
 /// Number of seconds without progress, beyond its `hold_ms`, after which a consumer with events in flight is stalled.
 const STALLED_S: f64 = 5.0;
+/// The same for a bridge, also after a failure. It waits 5 seconds for a broker before it reports the actual cause.
+const BRIDGE_STALLED_S: f64 = 8.0;
 
 pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
@@ -46,8 +49,12 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "A consumer is stalled: {}",
         remedy: "Check the client: it has received events but is not acknowledging them.",
         detect: |all, out| {
-            for (&Consumer { members, late_members, in_flight, stands_for_s, hold_s, .. }, name, lag) in lagging(all) {
-                if members > 0 && (late_members > 0 || (in_flight > 0 && stands_for_s >= hold_s + STALLED_S)) {
+            for (consumer, name, lag) in lagging(all) {
+                let &Consumer { members, late_members, in_flight, stands_for_s, hold_s, .. } = consumer;
+                let is_bridge = all.report.bridges.iter().any(|bridge| bridge.groups.contains(&consumer.name));
+                let limit_s = hold_s + if is_bridge { BRIDGE_STALLED_S } else { STALLED_S };
+                let is_stalled = members > 0 && (late_members > 0 || (in_flight > 0 && stands_for_s >= limit_s));
+                if is_stalled && consumer.since_bridge_failure_s.is_none_or(|since_s| since_s >= BRIDGE_STALLED_S) {
                     let late = format!("{} of {members} clients are not acknowledging events", late_members.max(1));
                     out.add(&name, format!("{late}; {lag} events are waiting, and {in_flight} are in flight."));
                 }
@@ -60,12 +67,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "A bridge is not delivering: {}",
         remedy: "Correct the error, which the gateway also logs. Events wait for as long as retention allows.",
         detect: |all, out| {
-            for bridge in all
-                .report
-                .bridges
-                .iter()
-                .filter(|bridge| matches!(&*bridge.state, "failing" | "down" | "partial" | "waiting"))
-            {
+            for bridge in all.report.bridges.iter().filter(|bridge| is_failing(bridge)) {
                 out.add(
                     &bridge.name,
                     bridge.last_error.as_deref().unwrap_or("It is not connected; see the gateway's log."),

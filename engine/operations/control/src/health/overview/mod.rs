@@ -12,6 +12,7 @@ use eventstream_subscribe::{Listed, NameKind};
 use serde::Serialize;
 pub use stages::{Loss, Stage};
 
+use super::bridges::is_failing;
 use super::conditions;
 
 /// A summary of the engine's activity between two reports.
@@ -103,6 +104,9 @@ pub struct Consumer {
     pub unread_streams: Vec<String>,
     /// The fields in its `where` that no event has had.
     pub unseen_fields: Vec<String>,
+    /// Time since a bridge with this group was last failing, in seconds.
+    #[serde(skip)]
+    pub since_bridge_failure_s: Option<f64>,
 }
 
 /// Builds overviews by comparing each report with the previous one.
@@ -111,6 +115,8 @@ pub struct Watcher {
     before: Option<Report>,
     /// Each consumer's progress and the time at which it last changed, keyed by kind and name.
     positions: HashMap<(&'static str, String), (Progress, f64)>,
+    /// The last time at which a bridge was failing, by its group.
+    bridge_failures: HashMap<String, f64>,
 }
 
 /// A consumer's position, and whether it has events waiting and in flight.
@@ -151,14 +157,18 @@ impl Watcher {
             links: links(now),
             threads: step.threads(),
             traffic: now.traffic.clone(),
-            consumers: self.consumers(now.seconds, names),
+            consumers: self.consumers(now, names),
             bridges: now.bridges.clone(),
             disk_troubles: now.disk_troubles.clone(),
             cluster: now.cluster.clone(),
         }
     }
 
-    fn consumers(&mut self, seconds: f64, names: Vec<Listed>) -> Vec<Consumer> {
+    fn consumers(&mut self, now: &Report, names: Vec<Listed>) -> Vec<Consumer> {
+        let seconds = now.seconds;
+        let failing_groups = now.bridges.iter().filter(|bridge| is_failing(bridge)).flat_map(|bridge| &bridge.groups);
+        self.bridge_failures.extend(failing_groups.map(|group| (group.clone(), seconds)));
+        self.bridge_failures.retain(|group, _| names.iter().any(|listed| listed.name == *group));
         let mut positions = HashMap::new();
         let consumers = names.into_iter().map(|name| {
             let kind = if name.kind == NameKind::Group { "group" } else { "durable" };
@@ -169,6 +179,7 @@ impl Watcher {
             let since = seen.map_or(seconds, |(_, since)| since);
             positions.insert(key.clone(), (progress, since));
             Consumer {
+                since_bridge_failure_s: self.bridge_failures.get(&key.1).map(|failed_s| seconds - failed_s),
                 name: key.1,
                 kind,
                 stream: name.stream,
