@@ -62,11 +62,22 @@ fn flows_to_kafka() {
     assert!(sent.records > 0);
     assert_eq!(records.iter().map(|(_, flow)| flow["octets"].as_u64().unwrap()).sum::<u64>(), sent.flow_bytes);
     for (_, flow) in &records {
+        assert!(flow["time_received"].as_str().is_some_and(|time| time.ends_with('Z')), "{flow}");
         let mut names: Vec<_> = flow.as_object().unwrap().keys().collect();
         names.sort();
         assert_eq!(
             names,
-            ["dport", "dst_ip", "octets", "proto", "sampler_address", "sport", "src_ip", "time_flow_end"]
+            [
+                "dport",
+                "dst_ip",
+                "octets",
+                "proto",
+                "sampler_address",
+                "sport",
+                "src_ip",
+                "time_flow_end",
+                "time_received"
+            ]
         );
     }
     engine.drain().assert_balanced();
