@@ -51,7 +51,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Bridge {{ $labels.bridge }} keeps sending events that its target may already have.
-          description: The gateway's log shows whether a syslog receiver keeps closing connections, the gateway keeps restarting, or another one is in the same group.
+          description: The gateway's log shows whether a syslog receiver keeps closing connections, Kafka does not confirm records, the gateway keeps restarting, or another one is in the same group.
 
       - alert: EventStreamSnmpFailing
         expr: eventstream_gateway_snmp_up == 0

@@ -345,7 +345,7 @@ pub fn families() -> [Metric; 15] {
         (
             "possible_duplicates_total",
             "counter",
-            "Events resent to syslog, ClickHouse or a file, or also sent by another gateway.",
+            "Events resent to syslog, Kafka, ClickHouse or a file, or also sent by another gateway.",
             |s| s.total(|reader| &reader.possible_duplicates),
         ),
         ("dns_failures_total", "counter", "Reverse DNS lookups that failed or took too long.", |s| {

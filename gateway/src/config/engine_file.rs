@@ -8,7 +8,7 @@ use eventstream_bridging::{BridgePlan, EngineSettings, Request};
 use eventstream_settings::Settings as _;
 use eventstream_text::yaml::{Entry, Lookup, Node, Position, Value};
 
-use super::{Bridge, Config, TlsFiles};
+use super::{Bridge, Config, TlsFiles, file_version};
 
 /// The facts about a bridge in the engine's file, besides its settings. A reload restarts it if they change.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -84,7 +84,7 @@ impl Config {
             let files = tls.iter().chain(&config.engine.tls).flat_map(TlsFiles::files).chain(target.files());
             let uses_system_cas = tls.iter().chain(&config.engine.tls).any(|tls| tls.ca_file.is_none());
             let paths = files.map(|(_, path)| path.to_owned()).chain(system_ca_paths().filter(|_| uses_system_cas));
-            let versions = paths.map(|path| path.metadata().ok().map(|it| (it.ino(), it.ctime(), it.ctime_nsec())));
+            let versions = paths.map(|path| file_version(&path));
             origin.fingerprint = hash((node.fingerprint(text), Vec::from_iter(versions), origin.error.is_some()));
             origin.target_fingerprint = hash(node.child("target").map(|target| target.fingerprint(text)));
             (origin.holder, origin.is_in_cluster) = (engine.holder, engine.is_in_cluster);

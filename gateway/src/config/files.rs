@@ -1,6 +1,7 @@
-//! Lists the files that a configuration refers to, for `--check-config`.
+//! Lists the files that a configuration refers to, for `--check-config` and to detect their changes.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::ServerName;
@@ -9,6 +10,13 @@ use super::{Engine, Snmp, Target, TlsFiles};
 
 /// A configuration key and its file.
 pub type NamedFile<'a> = (&'static str, &'a Path);
+
+/// A file's inode, size and time of change, or `None` if it is missing.
+pub type FileVersion = Option<(u64, u64, i64, i64)>;
+
+pub fn file_version(path: &Path) -> FileVersion {
+    path.metadata().ok().map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+}
 
 fn configured<'a>(files: &[(&'static str, &'a Option<PathBuf>)]) -> Vec<NamedFile<'a>> {
     files.iter().filter_map(|&(key, path)| Some((key, path.as_deref()?))).collect()
@@ -77,9 +85,7 @@ impl Target {
             }
             Self::Http(http) => configured(&[("token_file", &http.token_file), ("password_file", &http.password_file)]),
             Self::Kafka(kafka) => {
-                let is_file = |name: &str| name.starts_with("ssl.") && name.ends_with(".location");
-                let settings = kafka.settings.iter().filter(|(name, value)| is_file(name) && *value != "probe");
-                let files = settings.map(|(_, path)| ("settings", Path::new(path)));
+                let files = kafka.files_in_settings().map(|path| ("settings", path));
                 files.chain(configured(&[("password_file", &kafka.password_file)])).collect()
             }
             Self::Nats(nats) => configured(&[

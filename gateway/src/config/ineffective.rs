@@ -46,7 +46,7 @@ fn relays_original(item: &Item<'_>) -> bool {
 }
 
 fn warnings(bridge: &Bridge, item: &Item<'_>) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let mut warnings = if let Target::Kafka(kafka) = &bridge.target { kafka.warnings() } else { Vec::new() };
     for Entry { key, node, .. } in item.entries().iter().filter(|it| ["shape", "target"].contains(&&*it.key)) {
         visit(bridge, key, key, &node.value, &mut warnings);
     }

@@ -38,9 +38,7 @@ fn target_mistake(target: &Target) -> Option<String> {
         Target::Graphite(graphite) => graphite.mistake(),
         Target::Influxdb(influx) => influx.mistake(),
         Target::Http(http) => http_mistake(http),
-        Target::Kafka(kafka) => kafka.settings.contains_key("transactional.id").then(|| {
-            "kafka.settings.transactional.id: the gateway does not use transactions; remove this setting".to_owned()
-        }),
+        Target::Kafka(kafka) => kafka.mistake(),
         Target::Nats(nats) => nats.subject.has_empty_level().then(|| {
             "nats.subject: a subject cannot have an empty token; remove the leading, trailing or doubled dot".to_owned()
         }),

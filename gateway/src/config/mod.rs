@@ -4,6 +4,7 @@ mod database;
 mod engine_file;
 mod files;
 mod ineffective;
+mod kafka;
 mod kinds;
 mod link;
 mod log;
@@ -38,7 +39,8 @@ use jiff::tz::TimeZone;
 
 pub use self::database::SslMode;
 use self::engine_file::Origin;
-pub use self::files::NamedFile;
+pub use self::files::{FileVersion, NamedFile, file_version};
+pub use self::kafka::{KafkaTarget, NO_KERBEROS, RecordKey};
 use self::kinds::{ADDRESS, PATH, STRING};
 pub use self::link::{Link, host_of};
 pub use self::log::{Log, LogFormat};
@@ -51,7 +53,7 @@ pub use self::syslog::{Fingerprint, Framing, SYSLOG_FIELDS, SyslogTarget, Transp
 use self::target::OneTarget;
 #[cfg(not(feature = "serve"))]
 pub use self::target::missing_feature;
-pub use self::target::{Compression, Format, HttpTarget, KafkaTarget, NatsTarget, PostgresTarget, RecordKey, Target};
+pub use self::target::{Format, HttpTarget, NatsTarget, PostgresTarget, Target};
 pub use self::text_files::{FileRule, FileTarget, LineFormat, STANDARD_ERROR, is_standard_stream};
 pub use self::tls::TlsFiles;
 use crate::lane::Batch;

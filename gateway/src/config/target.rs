@@ -15,6 +15,7 @@ use ureq::http::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use ureq::http::{HeaderMap, HeaderName, Uri};
 
 use super::database::{DatabaseUrl, SslMode};
+use super::kafka::KafkaTarget;
 use super::kinds::{PATH, STRING, TEMPLATE, TIMEOUT, parsed, shared};
 use super::metrics::{GraphiteTarget, InfluxTarget};
 use super::stores::{ClickHouseTarget, ParquetTarget};
@@ -383,85 +384,6 @@ impl PostgresTarget {
         };
         let files = self.tls.clone().unwrap_or_default();
         is_verified.then(|| TlsFiles { ca_file: files.ca_file.or_else(|| self.url.ca_file.clone()), ..files })
-    }
-}
-
-settings! {
-    #[derive(Clone, Debug)]
-    pub struct KafkaTarget {
-        /// Comma-separated `host:port` list of bootstrap brokers.
-        pub brokers: String => STRING, required;
-        /// The Kafka topic.
-        pub topic: Template = Template::built_in("{topic}") => TEMPLATE;
-        /// The record key: the event's topic, its id, or a template.
-        pub key: RecordKey => parsed("topic | id | a template"), defaults_to("`topic`");
-        /// Compression of record batches.
-        pub compression: Compression = Compression::Lz4 => Compression::WORDS;
-        /// SASL user name. The default mechanism is PLAIN.
-        pub username: Option<String> => nullable(STRING);
-        /// File with the password, to keep it out of the configuration.
-        pub password_file: Option<PathBuf> => nullable(PATH);
-        /// TLS for the connections. `server_name` is not supported. With TLS, each broker's certificate must match both
-        /// its name in `brokers` and its advertised name. `settings: {ssl.endpoint.identification.algorithm: none}`
-        /// accepts any certificate from your CA, which must then sign nothing else.
-        pub tls: Option<TlsFiles> => nullable(section());
-        /// Other [librdkafka properties](https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md).
-        pub settings: BTreeMap<String, String> => map(STRING);
-        /// The bridge's `shape.envelope`.
-        pub has_envelope: bool = true => Computed;
-    }
-}
-
-impl KafkaTarget {
-    fn check(&self) -> Result<(), String> {
-        if self.brokers.trim().is_empty() {
-            return Err("brokers: at least one broker is required; use a comma-separated list of host:port".to_owned());
-        }
-        // Without acks or delivery reports, the gateway cannot confirm that a record was stored.
-        let unconfirmed = [("acks", "0"), ("request.required.acks", "0"), ("delivery.report.only.error", "true")];
-        let is_set = |(name, value): &(&str, &str)| self.settings.get(*name).is_some_and(|set| set == value);
-        if let Some((name, value)) = unconfirmed.into_iter().find(is_set) {
-            return Err(format!(
-                "settings.{name}: the brokers do not acknowledge events when this is set to {value}; remove this \
-                 setting"
-            ));
-        }
-        Naming::Kafka.check(&self.topic).map_err(|error| format!("topic: {error}"))
-    }
-}
-
-/// The record key, which determines the Kafka partition.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum RecordKey {
-    /// Key by topic, which keeps the events of each topic in order.
-    #[default]
-    Topic,
-    /// Key by event id. Events without an id are spread across partitions.
-    Id,
-    /// Key by a template. Events for which it is empty are spread across partitions.
-    Template(Template),
-}
-
-impl TryFrom<String> for RecordKey {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        match &*text {
-            "topic" => Ok(Self::Topic),
-            "id" => Ok(Self::Id),
-            _ if text.contains('{') => text.try_into().map(Self::Template),
-            _ => Err("expected topic, id, or a template such as '{payload.NAME}'".to_owned()),
-        }
-    }
-}
-
-words! {
-    Compression {
-        None = "none",
-        Gzip = "gzip",
-        Lz4 = "lz4",
-        Snappy = "snappy",
-        Zstd = "zstd",
     }
 }
 

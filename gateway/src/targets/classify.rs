@@ -119,14 +119,32 @@ pub fn postgres(error: SqlError<'_>) -> Fault {
 ///
 /// A broker accepts or rejects a record batch as a whole, so the record with the error is not necessarily its cause.
 #[cfg(feature = "kafka")]
-pub fn kafka(code: Option<RDKafkaErrorCode>) -> Fault {
+pub fn kafka(code: RDKafkaErrorCode) -> Fault {
     use RDKafkaErrorCode as Code;
     match code {
-        Some(Code::MessageSizeTooLarge | Code::MessageBatchTooLarge) => Fault::Size,
-        Some(Code::InvalidRecord | Code::InvalidDifferentRecord | Code::InvalidTimestamp) => Fault::Content,
-        Some(Code::InvalidTopic) => Fault::Event,
+        Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => Fault::Size,
+        Code::InvalidRecord | Code::InvalidDifferentRecord | Code::InvalidTimestamp => Fault::Content,
+        Code::InvalidTopic => Fault::Event,
         _ => Fault::Destination,
     }
+}
+
+/// Returns whether Kafka may have stored a record despite this error. Only a known refusal rules that out.
+#[cfg(feature = "kafka")]
+pub fn may_be_in_kafka(code: RDKafkaErrorCode) -> bool {
+    use RDKafkaErrorCode as Code;
+    const REFUSALS: [Code; 9] = [
+        Code::UnknownTopic,
+        Code::UnknownPartition,
+        Code::UnknownTopicOrPartition,
+        Code::TopicAuthorizationFailed,
+        Code::ClusterAuthorizationFailed,
+        Code::NotEnoughReplicas,
+        Code::ThrottlingQuotaExceeded,
+        Code::UnsupportedCompressionType,
+        Code::PolicyViolation,
+    ];
+    kafka(code) == Fault::Destination && !REFUSALS.contains(&code)
 }
 
 /// Classifies a JetStream publish error. The codes are from nats-server's `server/errors.json`.

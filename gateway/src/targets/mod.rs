@@ -24,6 +24,7 @@ mod stream;
 mod syslog;
 pub mod text;
 mod tls;
+mod watch;
 mod web;
 mod writable;
 

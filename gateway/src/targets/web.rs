@@ -1,6 +1,7 @@
 //! The HTTP client of the HTTP, ClickHouse and S3 targets.
 
 use std::io::ErrorKind;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -15,6 +16,7 @@ use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Proxy, ProxyProtocol};
 
 use super::redact::without_secrets;
+use super::watch::{FileWatch, UNUSABLE_FILES, warn_of_unusable_files};
 use super::{Failure, Fault, tls};
 use crate::config::TlsFiles;
 
@@ -30,12 +32,47 @@ pub enum LostBody {
 }
 
 pub struct Client {
-    agent: Agent,
+    connector: Mutex<Connector>,
     uri: Uri,
     /// The host and port of the configured address.
     host: String,
     /// Whether `uri` has the certificate's name instead of `host`.
     is_renamed: bool,
+}
+
+/// Keeps an agent with the current certificates.
+struct Connector {
+    agent: Agent,
+    create: Box<dyn Fn() -> Result<Agent, String> + Send>,
+    certificates: FileWatch,
+    /// The reason why the agent still has earlier certificates.
+    error: Option<String>,
+}
+
+impl Connector {
+    /// Returns the agent, and the reason if its certificates are outdated.
+    fn current(&mut self) -> (Agent, Option<String>) {
+        if self.certificates.has_changed() {
+            self.error = (self.create)().map(|agent| self.agent = agent).err();
+            self.error.iter().for_each(|error| warn_of_unusable_files(error));
+        }
+        (self.agent.clone(), self.error.clone())
+    }
+}
+
+fn agent(address: &Uri, files: &TlsFiles, timeout_ms: u64, proxy: Option<Proxy>) -> Result<Agent, String> {
+    let mut settings = Agent::config_builder()
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .timeout_global(Some(Duration::from_millis(timeout_ms)));
+    if address.scheme_str() == Some("https") {
+        settings = settings.tls_config(eventstream_net::tls::https::config(tls::client_files(files))?);
+    }
+    Ok(if files.server_name.is_some() {
+        Agent::with_parts(settings.proxy(None).build(), DefaultConnector::new(), FixedAddress(address.clone()))
+    } else {
+        settings.proxy(proxy).build().into()
+    })
 }
 
 impl Client {
@@ -51,34 +88,28 @@ impl Client {
     }
 
     fn with_proxy(address: &Uri, files: &TlsFiles, timeout_ms: u64, proxy: Option<Proxy>) -> Result<Self, String> {
-        let is_https = address.scheme_str() == Some("https");
-        let mut settings = Agent::config_builder()
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .timeout_global(Some(Duration::from_millis(timeout_ms)));
-        if is_https {
-            settings = settings.tls_config(eventstream_net::tls::https::config(tls::client_files(files))?);
-        }
+        let certificates = FileWatch::new(files.files().into_iter().map(|(_, path)| path));
+        let create = {
+            let address = address.clone();
+            let files = files.clone();
+            Box::new(move || agent(&address, &files, timeout_ms, proxy.clone()))
+        };
+        let connector = Mutex::new(Connector { agent: create()?, create, certificates, error: None });
         let authority = address.authority().map_or("", |authority| authority.as_str());
         let host = authority.rsplit('@').next().unwrap_or_default();
-        let (uri, agent) = match files.server_name.as_deref() {
-            // ureq verifies the certificate against the URI's host, so put `server_name` in the URI and resolve it to
-            // the configured address.
+        let uri = match files.server_name.as_deref() {
+            // ureq verifies the certificate against the URI's host, so put `server_name` in the URI. The agent resolves
+            // it to the configured address.
             Some(name) => {
                 let credentials = authority.strip_suffix(host).unwrap_or_default();
                 let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
                 let path = address.path_and_query().map_or("/", |path| path.as_str());
                 let uri = format!("https://{credentials}{name}{path}").parse();
-                let agent = Agent::with_parts(
-                    settings.proxy(None).build(),
-                    DefaultConnector::new(),
-                    FixedAddress(address.clone()),
-                );
-                (uri.map_err(|_| "server_name: the value is not a host name")?, agent)
+                uri.map_err(|_| "server_name: the value is not a host name")?
             }
-            None => (address.clone(), settings.proxy(proxy).build().into()),
+            None => address.clone(),
         };
-        Ok(Self { agent, uri, host: host.to_owned(), is_renamed: files.server_name.is_some() })
+        Ok(Self { connector, uri, host: host.to_owned(), is_renamed: files.server_name.is_some() })
     }
 
     /// Returns the address that requests must start with.
@@ -96,17 +127,19 @@ impl Client {
         if self.is_renamed && request.headers_ref().is_some_and(|headers| !headers.contains_key(HOST)) {
             request = request.header(HOST, &self.host);
         }
+        let (agent, outdated) = self.connector.lock().unwrap_or_else(PoisonError::into_inner).current();
         let sent = request.headers_ref().cloned();
         let response = match request.method_ref() {
-            Some(&Method::GET) => request.body(()).map(|request| self.agent.run(request)),
-            _ => request.body(body).map(|request| self.agent.run(request)),
+            Some(&Method::GET) => request.body(()).map(|request| agent.run(request)),
+            _ => request.body(body).map(|request| agent.run(request)),
         };
         let response = response.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
             // A server may respond with 413 and close before it has read the body (RFC 9110, section 15.5.14). The
             // write then fails, and the response is lost.
             let is_cut_off = body.len() > SINGLE_WRITE_BYTES
                 && matches!(&error, ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset));
-            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(error.to_string())
+            let note = outdated.map(|reason| format!("; {UNUSABLE_FILES}: {reason}")).unwrap_or_default();
+            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(format!("{error}{note}"))
         })?;
         let (mut head, mut body) = response.into_parts();
         let body = body.with_config().limit(response_bytes_max).read_to_vec().unwrap_or_else(|error| {

@@ -66,6 +66,10 @@ fn errors_that_need_no_server_are_found_and_show_no_password() {
         ("kafka: {brokers: '127.0.0.1:1', settings: {sasl.pasword: secret}}", "sasl.pasword"),
         ("kafka: {brokers: '127.0.0.1:1', settings: {acks: 1}}", "acks"),
         ("kafka: {brokers: '127.0.0.1:1', settings: {transactional.id: a}}", "transactional.id"),
+        (
+            "kafka: {brokers: '127.0.0.1:1', username: a, settings: {sasl.mechanisms: GSSAPI}}",
+            "Kerberos (GSSAPI) is not",
+        ),
         ("kafka: {brokers: '127.0.0.1:1', tls: {server_name: a.test}}", "server_name: not supported"),
         ("http: {url: 'http://u:secret@127.0.0.1:1/_bulk/?a=b', format: elasticsearch}", "remove /_bulk"),
         ("http: {url: 'http://127.0.0.1:1/loki/api/v1/push', format: loki}", "remove /loki"),
@@ -79,6 +83,7 @@ fn errors_that_need_no_server_are_found_and_show_no_password() {
     ] {
         let (code, output) = checked(target, &[]);
         assert!(code == Some(2) && output.contains(expected) && !output.contains("secret"), "{target}: {output}");
+        assert!(!output.contains("recompile"), "{target}: {output}");
     }
 }
 

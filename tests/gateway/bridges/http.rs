@@ -54,13 +54,13 @@ fn a_413_before_the_body_splits_the_batch() {
 }
 
 #[test]
-fn certificates_configured_headers_and_retry_after_are_honored() {
+fn certificates_their_rotation_configured_headers_and_retry_after_are_honored() {
     let authority = TestCa::new();
     let signed = authority.sign("logs.test");
     let (certificate, key) =
         (CertificateDer::from_pem_file(signed.certificate), PrivateKeyDer::from_pem_file(signed.key));
     let provider = authority.trusted().client_config().unwrap().crypto_provider().clone();
-    let (mut roots, client) = (RootCertStore::empty(), authority.sign("gateway"));
+    let (mut roots, client) = (RootCertStore::empty(), authority.sign_until("gateway", 2020));
     roots.add(CertificateDer::from_pem_file(authority.file()).unwrap()).unwrap();
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build().unwrap();
     let tls = ServerConfig::builder_with_provider(provider);
@@ -91,6 +91,11 @@ fn certificates_configured_headers_and_retry_after_are_honored() {
     wait_until("the certificate error", || gateway.readiness().contains("not valid for name"));
     gateway.kill();
     let gateway = start("logs.test");
+    wait_until("the refusal of the expired certificate", || gateway.readiness().contains("the target is failing"));
+    let renewed = authority.sign("gateway");
+    std::fs::rename(renewed.certificate, &client.certificate).unwrap();
+    wait_until("the error about the old key", || gateway.readiness().contains("does not match the certificate"));
+    std::fs::rename(renewed.key, &client.key).unwrap();
     wait_until("the event", || gateway.metric("events_delivered_total") == 1);
     let requests = requests.lock().unwrap().clone();
     assert!(requests[1].0 - requests[0].0 >= Duration::from_secs(1));

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, group, publish, wait_until};
+use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, group, publish, publish_to, wait_until};
 use eventstream_tests::data_directory::DataDir;
 use rdkafka::message::{Headers as _, Message as _};
 
-use super::brokers::Brokers;
+use super::brokers::{Brokers, Command};
 
 const LANES: u64 = 2;
 
@@ -123,4 +123,40 @@ fn kafka_has_every_event_in_order_whatever_fails() {
     assert_eq!(there, (0..events).collect::<Vec<_>>());
     println!("Kafka: {events} events, {repeated} duplicates after {kills} faults");
     assert!(repeated <= Load::chosen().repeated_max(LANES * batch), "{repeated} duplicates, more than were in flight");
+}
+
+#[test]
+fn unconfirmed_records_are_reported_and_count_as_duplicates_after_a_stop() {
+    let mut brokers = Brokers::start(1);
+    let dir = DataDir::new();
+    let engine = engine(&dir);
+    let target = format!("kafka: {{brokers: '{}'}}", brokers.addresses);
+    let start = || Gateway::start(&engine, "lanes: 1", &target);
+    let publish = |count| publish_to(&engine, vec![("orders/0".to_owned(), b"1".to_vec()); count]);
+    let gateway = start();
+    publish(1);
+    wait_until("the first record", || gateway.metric("events_delivered_total") == 1);
+    assert_eq!(gateway.metric("possible_duplicates_total"), 0);
+
+    // The brokers store the records, but do not confirm them.
+    brokers.command(Command::Delay(3_600_000));
+    publish(20);
+    wait_until("the error", || gateway.readiness().contains("the records are unconfirmed"));
+    let state = gateway.readiness();
+    assert!(state.contains("min.insync.replicas") && state.contains("quota"), "{state}");
+    assert!(gateway.stop().status.success());
+
+    brokers.command(Command::Delay(0));
+    let gateway = start();
+    wait_until("the count", || gateway.metric("possible_duplicates_total") == 20 && group(&engine)["lag"] == 0);
+    let consumer = brokers.consumer(1);
+    let mut stored_count = 0;
+    wait_until("a doubled record", || {
+        stored_count += std::iter::from_fn(|| consumer.poll(Duration::from_millis(10))).flatten().count();
+        stored_count > 21
+    });
+    assert!(stored_count <= 41, "{stored_count} records");
+    let exited = engine.drain();
+    exited.assert_balanced();
+    assert_eq!(exited.processed(), 21);
 }

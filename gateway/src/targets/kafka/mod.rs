@@ -2,29 +2,33 @@
 //!
 //! librdkafka retries each record until the brokers confirm it, without creating duplicates. A record is therefore
 //! enqueued only once. If it has no delivery report yet, the attempt reports it as waiting, and the next attempt checks
-//! again.
+//! again. Only a record that has failed, or whose producer has closed, is enqueued again.
+//!
+//! - **Thread**: the lane's writer thread.
+//! - **Invariant**: a record that is enqueued again counts as a possible duplicate, unless Kafka cannot have stored it.
 
-mod poller;
+mod health;
+mod producer;
+#[cfg(test)]
+mod tests;
 
-use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use eventstream_json::hex;
 use foldhash::{HashMap, HashSet};
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _, RDKafkaLogLevel};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
-use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
-use rdkafka::{ClientContext, Message as _};
+use rdkafka::config::ClientConfig;
+use rdkafka::error::RDKafkaErrorCode as Code;
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{BaseRecord, Producer as _};
 
-use self::poller::Poller;
+use self::health::Health;
+use self::producer::{Client, Inbox, Producer, Report, code_of, describe, is_purged};
+use super::watch::{FileWatch, warn_of_unusable_files};
 use super::{Failure, Fault, Response, Target, classify, read_secret};
-use crate::config::{Compression, KafkaTarget, RecordKey};
+use crate::config::{KafkaTarget, RecordKey, TlsFiles};
 use crate::item::{Item, prefetched};
 use crate::template::{Names, Naming};
-
-const LOG_TARGET: &str = "eventstream_gateway::target::kafka";
 
 /// How long an attempt waits for the delivery reports of new records.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,19 +36,15 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// because other topics are blocked in the meantime.
 const LATE_REPORT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The failure is boxed, because a batch has a report for each record, and nearly all are successes.
-type Report = Result<(), Box<Failure>>;
-
 pub struct Kafka {
     config: Arc<KafkaTarget>,
-    session: Option<Session>,
-}
-
-struct Session {
-    poller: Poller,
-    producer: Arc<BaseProducer<Reports>>,
-    /// The records that earlier attempts have left in the producer, by [`record_id`], with their reports if those have come.
+    producer: Option<Producer>,
+    certificates: FileWatch,
+    /// Whether the certificates have changed since the producer read them.
+    is_outdated: bool,
+    /// The records that earlier attempts have left in a producer, by [`record_id`], with any reports since then.
     late: HashMap<usize, Option<Report>>,
+    resent_count: u64,
     names: Names,
     key: String,
 }
@@ -53,94 +53,20 @@ fn record_id(item: &Item<'_>) -> usize {
     item.sequence() as usize
 }
 
-/// Collects delivery reports and broker errors on the producer's thread.
-#[derive(Default)]
-struct Reports {
-    received: Mutex<Received>,
-    /// Signaled once per batch, when all awaited reports have arrived.
-    are_complete: Condvar,
-    broker_error: Mutex<String>,
-}
-
-#[derive(Default)]
-struct Received {
-    /// Delivery reports, each with its record id.
-    reports: Vec<(usize, Report)>,
-    /// The number of reports that the lane waits for.
-    awaited: usize,
-    /// Whether all brokers were unreachable since the last report.
-    is_cluster_down: bool,
-}
-
-impl Reports {
-    fn is_cluster_down(&self) -> bool {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner).is_cluster_down
-    }
-
-    /// Waits for `count` reports, and returns those that arrive before the timeout.
-    fn take(&self, count: usize, timeout: Duration) -> Vec<(usize, Report)> {
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
-        received.awaited = count;
-        let waited = self.are_complete.wait_timeout_while(received, timeout, |received| received.reports.len() < count);
-        std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.reports)
-    }
-}
-
-impl ClientContext for Reports {
-    /// Logs librdkafka's messages at debug level, because the bridge itself reports errors that affect events.
-    fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
-        tracing::debug!(target: LOG_TARGET, facility, "{message}");
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        reason.clone_into(&mut self.broker_error.lock().unwrap_or_else(PoisonError::into_inner));
-        if error.rdkafka_error_code() == Some(RDKafkaErrorCode::AllBrokersDown) {
-            self.received.lock().unwrap_or_else(PoisonError::into_inner).is_cluster_down = true;
-        }
-    }
-}
-
-impl ProducerContext for Reports {
-    /// The id of the record.
-    type DeliveryOpaque = usize;
-
-    fn delivery(&self, result: &DeliveryResult<'_>, id: usize) {
-        let report = result.as_ref().map(drop).map_err(|(error, record)| failure(error, record.topic()).into());
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
-        received.reports.push((id, report));
-        received.is_cluster_down = false;
-        if received.reports.len() == received.awaited {
-            self.are_complete.notify_one();
-        }
-    }
-}
-
-fn failure(error: &KafkaError, topic: &str) -> Failure {
-    let code = error.rdkafka_error_code();
-    classify::kafka(code).because(format!("topic {topic}: {}", code.map_or(error.to_string(), |code| code.to_string())))
-}
-
-/// Describes a configuration error without the setting's value, which may be a password.
-fn describe(error: KafkaError) -> String {
-    match error {
-        KafkaError::ClientConfig(_, description, name, _) => format!("settings.{name}: {description}"),
-        error => error.to_string(),
-    }
-}
-
-impl Kafka {
-    /// Validates the names and values of the settings, without reading secrets or connecting.
-    pub fn new(config: &Arc<KafkaTarget>) -> Result<Self, String> {
-        settings(config).create_native_config().map_err(describe)?;
-        Ok(Self { config: config.clone(), session: None })
-    }
+/// Returns how many bridges have had an event before this one. Each may have left a copy in Kafka.
+fn earlier_delivery_count(item: &Item<'_>) -> u64 {
+    u64::from(item.event.delivery_count).saturating_sub(1)
 }
 
 /// Validates the settings by creating a producer without brokers. librdkafka detects conflicting settings only at that
 /// point.
 pub fn check(config: &KafkaTarget, has_files: bool) -> Result<(), String> {
-    let mut settings = settings(config);
+    let mut settings = ClientConfig::from_iter(config.properties());
     settings.create_native_config().map_err(describe)?;
+    if config.kerberos_setting().is_some() {
+        // The configuration already reports this mistake.
+        return Ok(());
+    }
     settings.remove("bootstrap.servers").remove("metadata.broker.list");
     if let Some(path) = &config.password_file {
         settings.set("sasl.password", if has_files { read_secret(path)? } else { "unread".to_owned() });
@@ -150,102 +76,78 @@ pub fn check(config: &KafkaTarget, has_files: bool) -> Result<(), String> {
             settings.remove(&format!("ssl.{file}.location"));
         }
     }
-    BaseProducer::from_config_and_context(&settings, Reports::default()).map(drop).map_err(describe)
-}
-
-fn settings(config: &KafkaTarget) -> ClientConfig {
-    let mut settings = ClientConfig::new();
-    let mut set = |name: &str, value: &str| {
-        settings.set(name, value);
-    };
-    set("bootstrap.servers", &config.brokers);
-    set("client.id", "eventstream-gateway");
-    set("enable.idempotence", "true");
-    // Never time out, because a record that librdkafka gives up on might still have been stored.
-    set("message.timeout.ms", "0");
-    // The lane has already built a batch, so linger only for about as long as it takes to enqueue it.
-    set("linger.ms", "1");
-    // By default, librdkafka reports an unknown topic only after 30 s. The lane retries the topic anyway.
-    set("topic.metadata.propagation.max.ms", "1000");
-    // Partition keys in the same way as the Java client.
-    set("partitioner", "murmur2_random");
-    set(
-        "compression.type",
-        match config.compression {
-            Compression::None => "none",
-            Compression::Gzip => "gzip",
-            Compression::Lz4 => "lz4",
-            Compression::Snappy => "snappy",
-            Compression::Zstd => "zstd",
-        },
-    );
-    let protocol = match (&config.tls, &config.username) {
-        (None, None) => "plaintext",
-        (None, Some(_)) => "sasl_plaintext",
-        (Some(_), None) => "ssl",
-        (Some(_), Some(_)) => "sasl_ssl",
-    };
-    set("security.protocol", protocol);
-    if let Some(username) = &config.username {
-        set("sasl.mechanism", "PLAIN");
-        set("sasl.username", username);
-    }
-    if let Some(tls) = &config.tls {
-        // Debian's OpenSSL finds the system's CAs through links in this directory, which a minimal image lacks.
-        let is_chosen = ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some());
-        if !is_chosen && !Path::new("/usr/lib/ssl/certs").exists() {
-            set("ssl.ca.location", "probe");
-        }
-        let files = [
-            ("ssl.ca.location", &tls.ca_file),
-            ("ssl.certificate.location", &tls.certificate_file),
-            ("ssl.key.location", &tls.key_file),
-        ];
-        for (name, file) in files {
-            if let Some(file) = file {
-                set(name, &file.to_string_lossy());
-            }
-        }
-    }
-    config.settings.iter().for_each(|(name, value)| set(name, value));
-    settings
+    settings.create_with_context::<_, Client>(Inbox::default()).map(drop).map_err(describe)
 }
 
 impl Target for Kafka {
     fn send(&mut self, items: &[Item<'_>]) -> Response {
-        let is_alive = |session: &Session| session.producer.client().fatal_error().is_none();
-        let session = match self.session.take().filter(is_alive) {
-            Some(session) => Ok(session),
-            None => Session::open(&self.config),
+        let failures = match self.client() {
+            Ok(client) => self.attempt(client, items),
+            Err(reason) => return Response::unavailable(reason),
         };
-        match session {
-            Ok(session) => Response::stored_except(items.len(), self.session.insert(session).send(items, &self.config)),
-            Err(reason) => Response::unavailable(reason),
-        }
+        let failed = failures.iter().map(|(index, _)| &items[*index]);
+        self.resent_count += items.iter().map(earlier_delivery_count).sum::<u64>();
+        self.resent_count -= failed.map(earlier_delivery_count).sum::<u64>();
+        Response::stored_except(items.len(), failures)
+    }
+
+    fn take_resent_count(&mut self) -> u64 {
+        let uncertain_count = self.producer.as_ref().map_or(0, |producer| producer.inbox.take_uncertain_count());
+        uncertain_count + std::mem::take(&mut self.resent_count)
     }
 }
 
-impl Session {
-    fn open(config: &KafkaTarget) -> Result<Self, String> {
-        let mut settings = settings(config);
-        if let Some(path) = &config.password_file {
-            settings.set("sasl.password", read_secret(path)?);
-        }
-        let producer =
-            Arc::new(BaseProducer::from_config_and_context(&settings, Reports::default()).map_err(describe)?);
+impl Kafka {
+    /// Validates the names and values of the settings, without reading secrets or connecting.
+    pub fn new(config: &Arc<KafkaTarget>) -> Result<Self, String> {
+        ClientConfig::from_iter(config.properties()).create_native_config().map_err(describe)?;
+        let certificates = config.tls.iter().flat_map(TlsFiles::files).map(|(_, path)| path);
         Ok(Self {
-            poller: Poller::start(producer.clone()).map_err(|error| format!("cannot start a thread: {error}"))?,
-            producer,
+            config: config.clone(),
+            producer: None,
+            certificates: FileWatch::new(certificates.chain(config.files_in_settings())),
+            is_outdated: false,
             late: HashMap::default(),
+            resent_count: 0,
             names: Names::new(Naming::Kafka),
             key: String::new(),
         })
     }
 
+    /// Returns the client for the next attempt. Replaces a producer that has closed, and one with old certificates
+    /// that is idle or cannot connect.
+    fn client(&mut self) -> Result<Arc<Client>, String> {
+        self.is_outdated |= self.certificates.has_changed();
+        let current = self.producer.as_ref().and_then(Producer::client);
+        if let Some(client) = &current {
+            self.collect_late(client.context());
+            let is_replaceable =
+                || self.late.values().all(Option::is_some) || client.context().health(Health::cannot_connect);
+            if !self.is_outdated || !is_replaceable() {
+                return Ok(client.clone());
+            }
+        }
+        self.is_outdated = false;
+        // A new producer sends nothing before the old one has closed, because it has no records yet.
+        let (producer, client) = match Producer::open(&self.config) {
+            Ok(opened) => opened,
+            Err(error) => return current.inspect(|_| warn_of_unusable_files(&error)).ok_or(error),
+        };
+        drop(current);
+        if let Some(inbox) = self.producer.replace(producer).map(Producer::close) {
+            self.collect_late(&inbox);
+            let unreported = self.late.extract_if(|_, report| report.is_none());
+            self.resent_count += inbox.take_uncertain_count() + unreported.count() as u64;
+        }
+        Ok(client)
+    }
+
+    fn collect_late(&mut self, inbox: &Inbox) {
+        self.late.extend(inbox.take(0, Duration::ZERO).into_iter().map(|(id, report)| (id, Some(report))));
+    }
+
     /// Returns the index of each event that is not stored, with the reason.
-    fn send(&mut self, items: &[Item<'_>], config: &KafkaTarget) -> Vec<(usize, Failure)> {
-        let arrived = self.producer.client().context().take(0, Duration::ZERO);
-        self.late.extend(arrived.into_iter().map(|(id, report)| (id, Some(report))));
+    fn attempt(&mut self, client: Arc<Client>, items: &[Item<'_>]) -> Vec<(usize, Failure)> {
         let mut timeout = LATE_REPORT_TIMEOUT;
         let mut blocked = HashSet::default();
         let mut failures = Vec::new();
@@ -261,7 +163,7 @@ impl Session {
                 }
                 _ => {
                     timeout = REPORT_TIMEOUT;
-                    self.give(item, config)
+                    self.give(&client, item)
                 }
             };
             match given {
@@ -272,56 +174,57 @@ impl Session {
                 }
             }
         }
-        self.poller.wake();
-        let reports = self.wait_for(awaited.len(), timeout);
-        let context = self.producer.client().context();
-        let mut broker_error = context.broker_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let inbox = client.context().clone();
+        drop(client);
+        self.producer.iter().for_each(Producer::wake);
+        let reports = self.wait_for(&inbox, awaited.len(), timeout);
         if reports.len() < awaited.len() || reports.iter().any(|(_, report)| report.is_err()) {
-            let mut reports = HashMap::from_iter(reports);
-            let fault = if context.is_cluster_down() { Fault::UNAVAILABLE } else { Fault::Destination };
-            let cause = if broker_error.is_empty() { "the brokers are not responding" } else { &broker_error };
+            let reports = HashMap::from_iter(reports);
+            let Failure { fault, reason } = inbox.health(Health::diagnosis);
             for index in awaited {
                 let item = &items[index];
-                let report = reports.remove(&record_id(item)).unwrap_or_else(|| {
-                    self.late.insert(record_id(item), None);
-                    Err(fault.because(format!("topic {}: {cause}", self.names.of(&config.topic, item.route()))).into())
-                });
-                failures.extend(report.err().map(|failure| (index, *failure)));
+                let topic = self.names.of(&self.config.topic, item.route());
+                let failure = match reports.get(&record_id(item)) {
+                    Some(Ok(())) => continue,
+                    Some(Err(Code::MessageTimedOut)) => fault.because(format!("topic {topic}: timed out: {reason}")),
+                    Some(Err(code)) if !is_purged(*code) => refusal(*code, topic),
+                    report => {
+                        self.late.extend(report.is_none().then_some((record_id(item), None)));
+                        fault.because(format!("topic {topic}: {reason}"))
+                    }
+                };
+                failures.push((index, failure));
             }
-        }
-        if self.late.is_empty() {
-            broker_error.clear();
         }
         failures
     }
 
     /// Returns the reports of the current attempt's `count` records, as far as they arrive in time.
-    fn wait_for(&mut self, count: usize, timeout: Duration) -> Vec<(usize, Report)> {
-        let context = self.producer.client().context();
+    fn wait_for(&mut self, inbox: &Inbox, count: usize, timeout: Duration) -> Vec<(usize, Report)> {
         let deadline = Instant::now() + timeout;
         let mut reports = Vec::with_capacity(count);
         while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|_| reports.len() < count) {
-            for (id, report) in context.take(count - reports.len(), left.min(LATE_REPORT_TIMEOUT)) {
+            for (id, report) in inbox.take(count - reports.len(), left.min(LATE_REPORT_TIMEOUT)) {
                 match self.late.get_mut(&id) {
                     Some(late) => *late = Some(report),
                     None => reports.push((id, report)),
                 }
             }
-            if context.is_cluster_down() {
+            if inbox.health(Health::is_cluster_down) {
                 break;
             }
         }
         reports
     }
 
-    fn give(&mut self, item: &Item<'_>, config: &KafkaTarget) -> Result<(), Failure> {
+    fn give(&mut self, client: &Client, item: &Item<'_>) -> Result<(), Failure> {
         let event = &item.event;
-        let topic = self.names.of(&config.topic, item.route());
+        let topic = self.names.of(&self.config.topic, item.route());
         let id = event.id.map(|id| hex(&id));
         let mut record = BaseRecord::with_opaque_to(topic, record_id(item))
             .payload(event.payload)
             .timestamp((item.time_ns() / 1_000_000) as i64);
-        if config.has_envelope {
+        if self.config.has_envelope {
             let mut headers = OwnedHeaders::new_with_capacity(3)
                 .insert(Header { key: "eventstream-key", value: Some(item.key_in(&mut self.key)) })
                 .insert(Header { key: "eventstream-topic", value: Some(event.topic) });
@@ -330,15 +233,22 @@ impl Session {
             }
             record = record.headers(headers);
         }
-        record.key = match &config.key {
+        record.key = match &self.config.key {
             RecordKey::Topic => Some(event.topic),
             RecordKey::Id => id.as_deref(),
             RecordKey::Template(_) => item.record_key(),
         };
-        self.producer.send(record).map_err(|(error, _)| match failure(&error, topic) {
-            // The producer's own `message.max.bytes` applies to a single record.
-            Failure { fault: Fault::Size, reason } => Fault::Event.because(reason),
-            failure => failure,
+        client.send(record).map_err(|(error, _)| {
+            match (client.client().fatal_error(), refusal(code_of(&error), topic)) {
+                (Some((_, text)), _) => Fault::UNAVAILABLE.because(format!("topic {topic}: Fatal error: {text}")),
+                // The producer's own `message.max.bytes` applies to a single record.
+                (None, Failure { fault: Fault::Size, reason }) => Fault::Event.because(reason),
+                (None, failure) => failure,
+            }
         })
     }
+}
+
+fn refusal(code: Code, topic: &str) -> Failure {
+    classify::kafka(code).because(format!("topic {topic}: {code}"))
 }
