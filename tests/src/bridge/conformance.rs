@@ -1,7 +1,7 @@
 //! The conformance suite: the failures that every target must survive. To test a new target, implement [`Target`] and call [`run`].
 //!
-//! PostgreSQL, PgBouncer, NATS and rsyslog are real servers. ClickHouse and S3 (SeaweedFS) are real in a full run, and
-//! OpenSearch if you provide one. Kafka is librdkafka's mock cluster. Elasticsearch, Loki and VictoriaLogs are mocks
+//! PostgreSQL, PgBouncer, NATS and rsyslog are real servers. ClickHouse, Kafka and S3 (SeaweedFS) are real in a full
+//! run, and OpenSearch if you provide one. Kafka also has a mock cluster. Elasticsearch, Loki and VictoriaLogs are mocks
 //! based on their documentation and source.
 
 use std::collections::{HashMap, HashSet};

@@ -6,6 +6,8 @@ mod column_rates;
 mod conformance;
 pub mod flows;
 pub mod full_run;
+mod kafka;
+mod kafka_server;
 mod manual;
 mod nats;
 mod postgres;

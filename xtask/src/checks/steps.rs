@@ -304,6 +304,12 @@ fn benches(context: &Context) -> Result<Outcome> {
 }
 
 fn servers(context: &Context) -> Result<Outcome> {
+    // Without these tools, only Kafka's tests are skipped.
+    if context.is_full
+        && let Err(error) = context.installer.ensure(&[Purpose::Kafka])
+    {
+        println!("    {error}");
+    }
     system_tests(context, &[], &[&BROWSER_TESTS[..], &PACKAGE_TESTS].concat())
 }
 

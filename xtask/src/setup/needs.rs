@@ -40,6 +40,8 @@ pub enum Purpose {
     Fuzz,
     /// PostgreSQL, and the Go example for gRPC.
     Servers,
+    /// Downloading and running Apache Kafka, in a full run.
+    Kafka,
     /// Building the first release, for compatibility tests.
     FirstRelease,
     #[cfg(test)]
@@ -163,6 +165,13 @@ pub const NEEDS: &[Need] = &[
         "database server for testing the PostgreSQL bridge",
     ),
     package(Servers, ["pgbouncer"; 3], Program("pgbouncer"), "connection pooler for testing the PostgreSQL bridge"),
+    package(
+        Purpose::Kafka,
+        ["default-jre-headless", "java-latest-openjdk-headless", "jre-openjdk-headless"],
+        Program("java"),
+        "runs Apache Kafka",
+    ),
+    package(Purpose::Kafka, ["maven"; 3], Program("mvn"), "downloads Apache Kafka into the target directory"),
     check(Servers, "golang-go", Tool::Package, Program("go"), GO_EXAMPLE),
     check(
         Servers,
