@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use eventstream_client::{Message, Publisher};
 use eventstream_tests::bridge::conformance::{Condition, Target, run};
+use eventstream_tests::bridge::relay::Relay;
 use eventstream_tests::bridge::{Gateway, WAIT_TIMEOUT, engine, wait_until};
 use eventstream_tests::data_directory::DataDir;
 use rustix::process::Signal;
@@ -29,6 +30,10 @@ impl Target for Kafka {
             Condition::Misconfigured => self.set_denied(is_on),
             Condition::SmallRequests => {}
         }
+    }
+
+    fn relay(&self) -> Option<&Relay> {
+        Some(&self.nodes[0].relay)
     }
 
     fn stored(&mut self) -> Vec<String> {

@@ -28,6 +28,7 @@ use super::watch::{FileWatch, warn_of_unusable_files};
 use super::{Failure, Fault, Response, Target, classify, read_secret};
 use crate::config::{KafkaTarget, RecordKey, TlsFiles};
 use crate::item::{Item, prefetched};
+use crate::positions::{LogPosition, PositionSet};
 use crate::template::{Names, Naming};
 
 /// How long an attempt waits for the delivery reports of new records.
@@ -42,11 +43,18 @@ pub struct Kafka {
     certificates: FileWatch,
     /// Whether the certificates have changed since the producer read them.
     is_outdated: bool,
-    /// The records that earlier attempts have left in a producer, by [`record_id`], with any reports since then.
-    late: HashMap<usize, Option<Report>>,
+    /// The records that earlier attempts have left in a producer, by [`record_id`].
+    late: HashMap<usize, LateRecord>,
+    /// When a stopping bridge abandons its unconfirmed records.
+    abandon_at: Option<Instant>,
     resent_count: u64,
     names: Names,
     key: String,
+}
+
+struct LateRecord {
+    position: LogPosition,
+    report: Option<Report>,
 }
 
 fn record_id(item: &Item<'_>) -> usize {
@@ -91,6 +99,13 @@ impl Target for Kafka {
         Response::stored_except(items.len(), failures)
     }
 
+    /// Waits for one more [`REPORT_TIMEOUT`] at most, because one partition must not keep the bridge from restarting.
+    fn stop(&mut self) -> PositionSet {
+        let is_waiting = Instant::now() < *self.abandon_at.get_or_insert_with(|| Instant::now() + REPORT_TIMEOUT);
+        let is_begun = |late: &&LateRecord| late.report.as_ref().map_or(is_waiting, Result::is_ok);
+        self.late.values().filter(is_begun).map(|late| late.position).collect()
+    }
+
     fn take_resent_count(&mut self) -> u64 {
         let uncertain_count = self.producer.as_ref().map_or(0, |producer| producer.inbox.take_uncertain_count());
         uncertain_count + std::mem::take(&mut self.resent_count)
@@ -108,6 +123,7 @@ impl Kafka {
             certificates: FileWatch::new(certificates.chain(config.files_in_settings())),
             is_outdated: false,
             late: HashMap::default(),
+            abandon_at: None,
             resent_count: 0,
             names: Names::new(Naming::Kafka),
             key: String::new(),
@@ -121,8 +137,9 @@ impl Kafka {
         let current = self.producer.as_ref().and_then(Producer::client);
         if let Some(client) = &current {
             self.collect_late(client.context());
-            let is_replaceable =
-                || self.late.values().all(Option::is_some) || client.context().health(Health::cannot_connect);
+            let is_replaceable = || {
+                self.late.values().all(|late| late.report.is_some()) || client.context().health(Health::cannot_connect)
+            };
             if !self.is_outdated || !is_replaceable() {
                 return Ok(client.clone());
             }
@@ -136,14 +153,16 @@ impl Kafka {
         drop(current);
         if let Some(inbox) = self.producer.replace(producer).map(Producer::close) {
             self.collect_late(&inbox);
-            let unreported = self.late.extract_if(|_, report| report.is_none());
+            let unreported = self.late.extract_if(|_, late| late.report.is_none());
             self.resent_count += inbox.take_uncertain_count() + unreported.count() as u64;
         }
         Ok(client)
     }
 
     fn collect_late(&mut self, inbox: &Inbox) {
-        self.late.extend(inbox.take(0, Duration::ZERO).into_iter().map(|(id, report)| (id, Some(report))));
+        for (id, report) in inbox.take(0, Duration::ZERO) {
+            self.late.entry(id).and_modify(|late| late.report = Some(report));
+        }
     }
 
     /// Returns the index of each event that is not stored, with the reason.
@@ -155,7 +174,7 @@ impl Kafka {
         for (index, item) in prefetched(items).enumerate() {
             // Skip records that are pending or stored. Resend those that failed since the last attempt, so that later
             // records do not overtake them.
-            let given = match self.late.remove(&record_id(item)) {
+            let given = match self.late.remove(&record_id(item)).map(|late| late.report) {
                 Some(Some(Ok(()))) => continue,
                 Some(None) => Ok(()),
                 _ if blocked.contains(item.route().key) => {
@@ -189,7 +208,8 @@ impl Kafka {
                     Some(Err(Code::MessageTimedOut)) => fault.because(format!("topic {topic}: timed out: {reason}")),
                     Some(Err(code)) if !is_purged(*code) => refusal(*code, topic),
                     report => {
-                        self.late.extend(report.is_none().then_some((record_id(item), None)));
+                        let late = LateRecord { position: item.position(), report: None };
+                        self.late.extend(report.is_none().then_some((record_id(item), late)));
                         fault.because(format!("topic {topic}: {reason}"))
                     }
                 };
@@ -206,7 +226,7 @@ impl Kafka {
         while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|_| reports.len() < count) {
             for (id, report) in inbox.take(count - reports.len(), left.min(LATE_REPORT_TIMEOUT)) {
                 match self.late.get_mut(&id) {
-                    Some(late) => *late = Some(report),
+                    Some(late) => late.report = Some(report),
                     None => reports.push((id, report)),
                 }
             }
