@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
@@ -38,7 +38,6 @@ fn steady_datagrams_share_wakeups_and_all_reach_the_log() {
     let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: syslog}}]");
     let config = format!("{}\n{input}\nlayout: {{mode: shared, coalesce_us: 10000}}\n", directory.storage(""));
     let engine = Setup::default().config(&config).start();
-    let started = Instant::now();
     let before = data_thread_status(&engine, "voluntary_ctxt_switches");
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     for _ in 0..COUNT {
@@ -46,12 +45,10 @@ fn steady_datagrams_share_wakeups_and_all_reach_the_log() {
         std::thread::sleep(Duration::from_micros(100));
     }
     let wakeups = data_thread_status(&engine, "voluntary_ctxt_switches") - before;
-    // Timers wake the thread too, so a slow sender allows more. A fast one sends about six datagrams per millisecond.
-    let limit = (COUNT * 3 / 4).max(3 * started.elapsed().as_millis() as u64);
     // The last datagrams are still waiting for the timer when the shutdown starts.
     let exited = engine.drain();
     exited.assert_balanced();
     // A logged event counts as processed only once it has been synced.
     assert_eq!(exited.processed(), COUNT);
-    assert!(wakeups < limit, "{wakeups} wakeups for {COUNT} datagrams");
+    assert!(wakeups < COUNT * 3 / 4, "{wakeups} wakeups for {COUNT} datagrams");
 }
