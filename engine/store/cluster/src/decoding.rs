@@ -1,8 +1,8 @@
 //! Decodes raft's messages from a peer's bytes.
 //!
-//! protobuf 2.28, which raft requires, skips nested groups by recursion without a limit, so a few kilobytes can overflow
-//! the stack (RUSTSEC-2024-0437). Raft's messages have no groups, and none contains itself. Rejecting every group
-//! therefore bounds the nesting to that of the schema.
+//! raft requires protobuf 2, which gets no fixes, and is listed in an advisory about stack overflows from nested groups
+//! (RUSTSEC-2024-0437). Raft's messages have no groups, and none contains itself. Rejecting every group therefore bounds
+//! the nesting to that of the schema, however the parser would treat one.
 
 use bytes::Bytes;
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -62,7 +62,7 @@ mod tests {
     /// The key that starts a group in field 20, which no message of raft has.
     const START_GROUP: [u8; 2] = [0xa3, 0x01];
 
-    /// Returns enough nested groups to overflow the stack, inside the fields of `path`.
+    /// Returns deeply nested groups, inside the fields of `path`.
     fn groups_in(path: &[u32]) -> Bytes {
         let wrap = |value: Vec<u8>, number: &u32| {
             let mut field = Vec::new();
