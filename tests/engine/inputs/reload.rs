@@ -113,8 +113,10 @@ fn a_reload_that_a_stalled_thread_misses_finishes_and_warns() {
     let engine = Setup::default().config(&config("old")).start();
     let held = Held::data_thread(&engine);
     engine.rewrite_config(&config("new"));
-    let warning = "the threads [data] did not respond within 1s, so they use the previous inputs until they do";
-    assert_eq!(engine.ask(&["reload"]), format!("configuration reloaded; warning: {warning}\n"));
+    let warning = "the threads [data] did not respond within 1s, so they may still use earlier inputs";
+    for attempt in ["the change", "a repetition"] {
+        assert_eq!(engine.ask(&["reload"]), format!("configuration reloaded; warning: {warning}\n"), "{attempt}");
+    }
     assert!(engine.wait_for_log(warning, WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
     drop(held);
     engine.wait_until("an event of the new input", |report| {

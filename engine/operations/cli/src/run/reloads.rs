@@ -36,10 +36,10 @@ fn reload(
         None => Err("the engine was started without --config, so it has no configuration file to reload".to_owned()),
         // Reapply the command-line overrides, or they would be seen as changes.
         Some(_) => configured(layout).and_then(|config| {
-            quick_build::WARNING.log_once(&config);
             *warnings = retention::warnings(&config);
             warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
             let reloaded = bridges.reload(control, config)?;
+            quick_build::WARNING.log_once(&control.config());
             warnings.extend(bridges.warnings().into_iter().chain(reloaded.warning));
             Ok(reloaded.restart_keys)
         }),

@@ -71,7 +71,6 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     let files = read_files(plane, &config, guarded).map_err(ReloadError)?;
     // A new input can cause dead letters as soon as it opens.
     omit_payloads(&plane.observers.omitted_payloads, &[&guarded.config, &config]);
-    let mut warning = None;
     if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
         // Keep the other settings that affect inputs as they are, because changing them needs a restart.
         let udp = eventstream_config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
@@ -88,14 +87,13 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         config.inputs = inputs.inputs;
         config.udp = inputs.udp;
         SocketMoves::start(plane, guarded, None).finish(plane, &guarded.pipeline);
-        // Each agent then has the new inputs, so they apply to the first message after the reload's reply.
-        warning =
-            guarded.pipeline.runners.wait_for_ingest(INPUTS_TIMEOUT, "they use the previous inputs until they do");
     } else {
         // The inputs' certificate files may have been renewed.
         let certificates = guarded.pipeline.inputs.handshakes.prepare(&config).map_err(ReloadError)?;
         guarded.pipeline.inputs.handshakes.apply(certificates);
     }
+    // The inputs must apply to the first message after the reply, also if an earlier reload has changed them.
+    let warning = guarded.pipeline.runners.wait_for_ingest(INPUTS_TIMEOUT, "they may still use earlier inputs");
     apply_files(plane, files, guarded);
     let count = guarded.topics.table.publish(&topic_entries(&config));
     guarded.states.controller.configure(&config.control);
