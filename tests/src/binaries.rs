@@ -133,6 +133,8 @@ fn build_release(commit: &str, edits: &[[&str; 3]], subdirectory: &str, name: &s
     command.args(["build", "--quiet", "--package", "eventstream", "--target-dir"]).arg(&target).current_dir(&sources);
     // `cargo xtask` compiles with clippy, whose lints are of no interest here.
     command.env_remove("RUSTC_WORKSPACE_WRAPPER");
+    // These settings of our own profile save CPU time here too.
+    command.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1");
     capture(&mut command).unwrap_or_else(|error| panic!("building the release {commit}: {error}"));
     Ok(Released { sources, engine: target.join("debug").join(name) })
 }

@@ -16,8 +16,8 @@ pub const TEST_FEATURES: &str = "eventstream-tests/kernel,eventstream-tools/afxd
 pub const OPTIONAL_TARGETS: [&str; 5] = ["kafka", "nats", "parquet", "postgres", "snmp"];
 /// The gateway's feature that enables all others.
 const ALL_FEATURES: &str = "default";
-/// The packages of a build. The gateway is selected even if it is not built, so that a later build with it can reuse the
-/// engine's crates.
+/// The packages of a build. The gateway is selected even if it is not built, so that its features apply to the engine's
+/// dependencies.
 const SELECTION: [&str; 5] = [
     "--package=eventstream",
     "--package=eventstream-gateway",
@@ -49,7 +49,7 @@ impl Profile {
     }
 }
 
-/// The binaries to build: the engine, `blast`, and optionally more.
+/// The binaries to build: the engine, `blast` unless it is for a package, and optionally more.
 #[derive(Clone, Copy, Debug)]
 pub struct Build<'a> {
     pub profile: Profile,
@@ -131,7 +131,8 @@ impl Build<'_> {
     /// Selects the engine and the gateway in one command, so that they share their compiled dependencies.
     fn selection(self) -> Vec<String> {
         let packages: &[&str] = if self.profile == Profile::Quick { &QUICK_SELECTION } else { &SELECTION };
-        let binaries = ["eventstream", "blast"].into_iter().chain(self.has_gateway.then_some(GATEWAY));
+        let blast = (self.profile != Profile::Dist).then_some("blast");
+        let binaries = ["eventstream"].into_iter().chain(blast).chain(self.has_gateway.then_some(GATEWAY));
         let mut arguments = Vec::from_iter(packages.iter().map(ToString::to_string));
         arguments.extend(binaries.map(|name| format!("--bin={name}")));
         arguments.extend(self.gateway_features.iter().map(|feature| format!("--features={GATEWAY}/{feature}")));
@@ -146,7 +147,8 @@ impl Build<'_> {
 /// would analyze every crate again.
 pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
     static HAS_CLIPPY: LazyLock<bool> = LazyLock::new(|| capture(tool("clippy-driver").arg("--version")).is_ok());
-    let mut command = compiling_cargo();
+    // Tests and benchmarks must not inherit the settings of the compiler's allocator.
+    let mut command = if verb == ["build"] { compiling_cargo() } else { cargo() };
     command.args(verb).args(["--workspace", "--features", features]);
     // librdkafka ignores the profile. A different CFLAGS would make a plain `cargo test` rebuild every C library.
     command.env("GNUMAKEFLAGS", "--eval=%.o:CFLAGS+=-O0");
@@ -205,6 +207,11 @@ mod tests {
     fn the_stages_need_neither_raft_nor_grpc() {
         let stages = crates("normal", &["-peventstream-ingest", "-peventstream-dispatch", "-peventstream-worker"]);
         assert!(has(&stages, "eventstream-config") && !has(&stages, "raft-proto") && !has(&stages, "tonic"));
+    }
+
+    #[test]
+    fn the_quick_profile_has_the_settings_by_which_the_engine_recognizes_it() {
+        assert!(include_str!("../../Cargo.toml").contains("[profile.quick]\ninherits = \"release\"\nopt-level = 0 "));
     }
 
     #[test]

@@ -179,7 +179,9 @@ fn doctests(context: &Context) -> Result<Outcome> {
     if context.filter.is_some() {
         return Ok(Outcome::default());
     }
-    selection(context, &["--doc"]).run_with_cargo()
+    // With `--doc`, cargo would also run rustdoc on the crates that set `doctest = false`. Only doctests have a line in
+    // their names.
+    Selection { filters: &["(line"], ..selection(context, &[]) }.run_with_cargo()
 }
 
 fn restarts(context: &Context) -> Result<Outcome> {
