@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, group, publish, publish_to, wait_until};
 use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::finding;
 use rdkafka::message::{Headers as _, Message as _};
 
 use super::brokers::{Brokers, Command};
@@ -144,6 +145,11 @@ fn unconfirmed_records_are_reported_and_count_as_duplicates_after_a_stop() {
     wait_until("the error", || gateway.readiness().contains("the records are unconfirmed"));
     let state = gateway.readiness();
     assert!(state.contains("min.insync.replicas") && state.contains("quota"), "{state}");
+    // A consumer that is not covered by another finding counts as stalled after 8 s.
+    let seconds = |report: &serde_json::Value| report["seconds"].as_f64().unwrap();
+    let failed_s = seconds(&engine.wait_until("the finding", |report| finding(report, "bridge_failing").is_some()));
+    let later = engine.wait_until("a longer failure", |report| seconds(report) > failed_s + 6.0);
+    assert_eq!(finding(&later, "consumer_stalled"), None);
     assert!(gateway.stop().status.success());
 
     brokers.command(Command::Delay(0));

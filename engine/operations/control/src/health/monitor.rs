@@ -44,18 +44,21 @@ impl Monitor {
         subscriptions: Option<&SubscriptionLink>,
         exporters: impl FnOnce() -> Vec<ExporterReport>,
     ) -> Report {
+        let is_running = |now: &Report| report.seconds < now.seconds + RATE_INTERVAL_S;
+        if !self.interval.as_ref().is_some_and(|(_, now)| is_running(now)) {
+            self.poll_consumers(subscriptions);
+        }
+        let bridges = self.bridges.states(&report, &self.consumers);
         let (before, now) = match self.interval.take() {
-            Some((before, now)) if report.seconds < now.seconds + RATE_INTERVAL_S => (before, now),
+            Some((before, now)) if is_running(&now) => (before, now),
             last => {
-                let now = Report { exporters: exporters(), ..report.clone() };
+                let now = Report { exporters: exporters(), bridges: bridges.clone(), ..report.clone() };
                 // The first interval is empty, because the counters may continue those of an earlier run.
                 let before = last.map_or_else(|| now.clone(), |(_, end)| end);
-                self.poll_consumers(subscriptions);
                 self.overview = self.watcher.measure(&Step::between(&before, &now), self.consumers.clone());
                 (before, now)
             }
         };
-        let bridges = self.bridges.states(&report, &self.consumers);
         let report = Report { bridges, reload_error: self.reload_error.clone(), ..report };
         let findings = conditions::detect(&report, &Step::between(&before, &now), &self.overview);
         self.interval = Some((before, now));

@@ -51,10 +51,12 @@ pub(super) const CONDITIONS: &[Condition] = &[
         detect: |all, out| {
             for (consumer, name, lag) in lagging(all) {
                 let &Consumer { members, late_members, in_flight, stands_for_s, hold_s, .. } = consumer;
-                let is_bridge = all.report.bridges.iter().any(|bridge| bridge.groups.contains(&consumer.name));
+                let bridges = || all.report.bridges.iter().filter(|bridge| bridge.groups.contains(&consumer.name));
+                let is_bridge = bridges().next().is_some();
                 let limit_s = hold_s + if is_bridge { BRIDGE_STALLED_S } else { STALLED_S };
                 let is_stalled = members > 0 && (late_members > 0 || (in_flight > 0 && stands_for_s >= limit_s));
-                if is_stalled && consumer.since_bridge_failure_s.is_none_or(|since_s| since_s >= BRIDGE_STALLED_S) {
+                let has_failed = consumer.since_bridge_failure_s.is_some_and(|since_s| since_s < BRIDGE_STALLED_S);
+                if is_stalled && !has_failed && !bridges().any(is_failing) {
                     let late = format!("{} of {members} clients are not acknowledging events", late_members.max(1));
                     out.add(&name, format!("{late}; {lag} events are waiting, and {in_flight} are in flight."));
                 }
