@@ -59,9 +59,9 @@ impl KafkaTarget {
             return Err("brokers: at least one broker is required; use a comma-separated list of host:port".to_owned());
         }
         // Without acks or delivery reports, the gateway cannot confirm that a record was stored.
-        let unconfirmed = [("acks", "0"), ("request.required.acks", "0"), ("delivery.report.only.error", "true")];
-        let is_set = |(name, value): &(&str, &str)| self.settings.get(*name).is_some_and(|set| set == value);
-        if let Some((name, value)) = unconfirmed.into_iter().find(is_set) {
+        let no_acks = self.setting("acks").filter(|(_, value)| value.trim() == "0");
+        let no_reports = self.setting("delivery.report.only.error").filter(|(_, value)| is_true(value));
+        if let Some((name, value)) = no_acks.or(no_reports) {
             return Err(format!(
                 "settings.{name}: the brokers do not acknowledge events when this is set to {value}; remove this \
                  setting"
@@ -80,10 +80,6 @@ impl KafkaTarget {
         set("bootstrap.servers", &self.brokers);
         set("client.id", "eventstream-gateway");
         set("enable.idempotence", "true");
-        if !self.is_idempotent() {
-            // Any retry can then double a record, so leave them to the lane, which counts that.
-            set("retries", "0");
-        }
         // Never time out, because a record that librdkafka gives up on might still have been stored.
         set("message.timeout.ms", "0");
         // The lane has already built a batch, so linger only for about as long as it takes to enqueue it.
@@ -133,11 +129,6 @@ impl KafkaTarget {
         settings.rfind(|(name, _)| main_name(name) == main_name(property))
     }
 
-    fn is_idempotent(&self) -> bool {
-        let is_false = |value: &str| ["false", "f", "0"].iter().any(|word| value.eq_ignore_ascii_case(word));
-        !self.setting("enable.idempotence").is_some_and(|(_, value)| is_false(value))
-    }
-
     /// Returns the files that `settings` names.
     pub fn files_in_settings(&self) -> impl Iterator<Item = &Path> {
         let is_file = |name: &str| name.starts_with("ssl.") && name.ends_with(".location");
@@ -153,7 +144,7 @@ impl KafkaTarget {
         // Without `username`, librdkafka's default mechanism applies, which is Kerberos.
         let is_default = |protocol: &str| self.username.is_none() && protocol.to_lowercase().starts_with("sasl");
         let protocol = self.setting("security.protocol").filter(|(_, protocol)| is_default(protocol));
-        let own = self.settings.keys().find(|name| name.starts_with(KERBEROS_PREFIX));
+        let own = self.settings.keys().find(|name| self.username.is_none() && name.starts_with(KERBEROS_PREFIX));
         own.map(String::as_str).or(protocol.map(|(name, _)| name))
     }
 
@@ -172,7 +163,7 @@ impl KafkaTarget {
             ("message.timeout.ms", _) if value != "0" => {
                 Some("records that time out are sent again, which can double and reorder them".to_owned())
             }
-            ("message.send.max.retries", _) if value != "0" && !self.is_idempotent() => {
+            ("enable.idempotence", _) if !is_true(value) => {
                 Some("without idempotence, retries can double records, and the gateway cannot count them".to_owned())
             }
             _ if name.starts_with(KERBEROS_PREFIX) && self.kerberos_setting().is_none() => {
@@ -183,6 +174,11 @@ impl KafkaTarget {
         let problems = self.settings.iter().filter_map(|(name, value)| Some((name, problem(name, value)?)));
         problems.map(|(name, text)| format!("target.kafka.settings.{name}: {text}; remove this setting")).collect()
     }
+}
+
+/// Parses a boolean as librdkafka does.
+fn is_true(value: &str) -> bool {
+    ["true", "t", "1"].iter().any(|word| value.trim().eq_ignore_ascii_case(word))
 }
 
 /// Returns the name by which librdkafka's aliases refer to a property. It also accepts the properties of topics with

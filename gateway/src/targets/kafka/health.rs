@@ -17,6 +17,8 @@ const ERROR_LIFETIME: Duration = Duration::from_secs(60);
 /// Number of refused logins after which a producer is closed, even with unconfirmed records. A single one proves
 /// nothing, because a broker that stops during a login causes the same error.
 const REFUSALS_MAX: usize = 10;
+/// OpenSSL's text if the gateway does not accept a broker's certificate.
+const UNTRUSTED_BROKER: &str = "certificate verify failed";
 const SILENT_CAUSES: &str =
     "check that the topic has enough replicas for `min.insync.replicas`, and that no quota throttles the gateway";
 
@@ -67,7 +69,7 @@ impl Health {
     }
 
     pub fn note_error(&mut self, code: Code, text: &str) {
-        let is_refusal = code == Code::Authentication || is_certificate_alert(text);
+        let is_refusal = code == Code::Authentication || is_certificate_alert(text) || text.contains(UNTRUSTED_BROKER);
         self.refusal_count += usize::from(is_refusal);
         match code {
             // Its text is only a count of brokers.
@@ -150,7 +152,7 @@ impl Health {
         let is_closed_in =
             |state| !self.has_connected && text.contains(state) && !text.to_lowercase().contains("timed out");
         let hints = [
-            (text.contains("certificate verify failed"), "check `tls.ca_file` and the names in that certificate"),
+            (text.contains(UNTRUSTED_BROKER), "check `tls.ca_file` and the names in that certificate"),
             (is_certificate_alert(text), "check `tls.cert_file`"),
             (text.contains("Unsupported SASL mechanism"), "set `sasl.mechanism` in `settings`"),
             (!self.has_tls && is_closed_in("in state APIVERSION_QUERY"), "the broker may require `tls`"),

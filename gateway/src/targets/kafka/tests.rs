@@ -70,10 +70,9 @@ fn a_setting_replaces_the_default_under_each_of_its_names() {
             "900",
         ),
         (&["partitioner", "topic.partitioner"], "fnv1a"),
-        (&["retries", "message.send.max.retries"], "3"),
     ] {
         for name in names {
-            let keys = format!("username: a, settings: {{enable.idempotence: false, {name}: '{value}'}}");
+            let keys = format!("username: a, settings: {{{name}: '{value}'}}");
             let settings = ClientConfig::from_iter(target("127.0.0.1:1", &keys).config.properties());
             assert_eq!(names.iter().filter(|name| settings.get(name).is_some()).count(), 1, "{name}");
             assert_eq!(settings.create_native_config().unwrap().get(names[0]).unwrap(), value, "{name}");
@@ -87,7 +86,7 @@ fn risky_settings_are_warnings_and_kerberos_is_a_mistake() {
         ("message.timeout.ms: 0, linger.ms: 5, queue.buffering.max.ms: 5", "", ""),
         ("delivery.timeout.ms: 900", "delivery.timeout.ms: records that time out", ""),
         ("linger.ms: 5, queue.buffering.max.ms: 6", "linger.ms: queue.buffering.max.ms is another name", ""),
-        ("enable.idempotence: false, retries: 3", "retries: without idempotence", ""),
+        ("enable.idempotence: false", "enable.idempotence: without idempotence", ""),
         ("sasl.mechanism: PLAIN, sasl.kerberos.principal: a", "has no effect", ""),
         ("sasl.kerberos.principal: a", "", "sasl.kerberos.principal: Kerberos"),
         ("security.protocol: SASL_SSL", "", "security.protocol: Kerberos"),
@@ -97,6 +96,8 @@ fn risky_settings_are_warnings_and_kerberos_is_a_mistake() {
             assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{settings}: {found}");
         }
     }
+    let leftover = parse("127.0.0.1:1", "username: a, settings: {sasl.kerberos.service.name: kafka}");
+    assert!(leftover.mistakes().is_empty() && leftover.warnings().concat().contains("has no effect"));
     let mut kafka = target("127.0.0.1:1", "username: a, settings: {sasl.mechanism: GSSAPI}");
     assert_eq!(send_until(&mut kafka, event(0, 1), "Kerberos"), config::NO_KERBEROS);
 }
@@ -181,7 +182,7 @@ fn a_fatal_error_keeps_its_text_and_heals() {
 #[test]
 fn only_records_that_kafka_may_have_stored_count_as_duplicates() {
     let cluster = cluster();
-    let mut kafka = target(&cluster.bootstrap_servers(), "settings: {enable.idempotence: false}");
+    let mut kafka = target(&cluster.bootstrap_servers(), "settings: {enable.idempotence: false, retries: 0}");
     for (sequence, error, text, delivery_count, expected) in [
         (0, Error::RD_KAFKA_RESP_ERR_NOT_ENOUGH_REPLICAS, "Not enough in-sync replicas", 1, 0),
         (1, Error::RD_KAFKA_RESP_ERR_NOT_ENOUGH_REPLICAS_AFTER_APPEND, "insufficient number of in-sync replicas", 1, 1),
