@@ -27,6 +27,8 @@ pub struct BridgeStatus {
     pub failure: Mutex<Option<String>>,
     /// Whether the bridge is no longer in the file, and runs only up to its boundary.
     pub is_removed: AtomicBool,
+    /// Possible duplicates that only a stopping bridge knows of. It shares this count with its successors.
+    pub repeated_after_stop: Arc<AtomicU64>,
 }
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -346,7 +348,7 @@ pub fn families() -> [Metric; 15] {
             "possible_duplicates_total",
             "counter",
             "Events resent to syslog, Kafka, ClickHouse or a file, or also sent by another gateway.",
-            |s| s.total(|reader| &reader.possible_duplicates),
+            |s| s.total(|reader| &reader.possible_duplicates) + s.repeated_after_stop.load(Ordering::Relaxed),
         ),
         ("dns_failures_total", "counter", "Reverse DNS lookups that failed or took too long.", |s| {
             s.total(|reader| &reader.dns_failures)

@@ -51,6 +51,8 @@ struct State {
     rejections: HashMap<LogPosition, String>,
     /// Whether outcomes are kept back, so that the subscription stays at its limit.
     is_withholding: bool,
+    /// Whether `stored` can have events that the group has not delivered.
+    has_scanned: bool,
 }
 
 struct Unacked {
@@ -190,6 +192,13 @@ impl Progress {
                 && !state.rejections.contains_key(&position)
                 && state.taken.insert(position)
         });
+        state.has_scanned |= !events.is_empty();
+    }
+
+    /// Returns an upper bound of the stored events that a scan has read, and that could not be acked.
+    pub fn scanned_unacked_count(&self) -> u64 {
+        let state = self.lock();
+        if state.has_scanned { state.stored.len() } else { 0 }
     }
 
     /// Drops the outcomes of events that the subscription has passed without delivering them, because another gateway
@@ -197,7 +206,7 @@ impl Progress {
     pub fn forget_undelivered(&self) {
         let state = &mut *self.lock();
         if state.taken.is_empty() && state.unacked.is_empty() {
-            (state.stored, state.rejections) = Default::default();
+            (state.stored, state.rejections, state.has_scanned) = Default::default();
         }
     }
 

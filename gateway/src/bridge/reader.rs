@@ -109,6 +109,7 @@ impl<'a> Reader<'a> {
         while self.is_writing() {
             std::thread::sleep(IDLE_PAUSE);
         }
+        self.count_repeats();
         let (finished, abandoned): (Vec<_>, Vec<_>) = self.writers.into_iter().partition(JoinHandle::is_finished);
         if !abandoned.is_empty() {
             tracing::warn!(bridge = self.config.name, "{UNACKNOWLEDGED}");
@@ -120,6 +121,19 @@ impl<'a> Reader<'a> {
 
     fn is_stopping(&self) -> bool {
         self.stop.is_requested() || self.writers.iter().any(JoinHandle::is_finished)
+    }
+
+    /// Reports the events that the next bridge will take for new ones, if the target cannot recognize them.
+    fn count_repeats(&self) {
+        let count = self.progress.scanned_unacked_count();
+        if count > 0 && matches!(self.config.target, config::Target::Kafka(_) | config::Target::Syslog(_)) {
+            self.bridge.repeated_after_stop.fetch_add(count, Ordering::Relaxed);
+            tracing::warn!(
+                bridge = self.config.name,
+                events = count,
+                "events that were read ahead are stored but not acknowledged, so they will be sent again"
+            );
+        }
     }
 
     /// Returns whether to wait for the writers. After the deadline, a request is left to its own timeout, but a write to

@@ -50,7 +50,9 @@ pub struct Bridges {
 
 impl Slot {
     fn new(config: Bridge, engine: Engine, replaced: Option<&Launcher>) -> Self {
-        let status = Arc::new(BridgeStatus::new(config.name.clone()));
+        let mut status = BridgeStatus::new(config.name.clone());
+        status.repeated_after_stop = replaced.map(|old| old.status.repeated_after_stop.clone()).unwrap_or_default();
+        let status = Arc::new(status);
         config.origin.error.iter().chain(&config.origin.plan.wait_reason).for_each(|reason| status.fail(reason));
         // The rest of a window must be added to the rows that have been sent.
         let output = |bridge: &Bridge| match &bridge.target {
