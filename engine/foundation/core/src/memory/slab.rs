@@ -179,9 +179,11 @@ mod tests {
 
     #[test]
     fn a_lightly_used_queue_occupies_no_huge_page() {
-        let uninit = |_| std::mem::MaybeUninit::<u8>::uninit();
-        let mut slab = Paging::OnDemand.scope(|| Slab::for_access(Access::FromStart, 64 << 20, uninit));
-        std::hint::black_box(slab[0].write(1));
+        // A queue's cells are uninitialized, but an unoptimized `for_access` would still write them.
+        let mut slab = Paging::OnDemand.scope(|| Slab::<u8>::with_capacity(64 << 20, Access::FromStart));
+        slab.len = 1;
+        slab[0] = 1;
+        std::hint::black_box(&slab);
         let mut pages = vec![0_u8; HUGE_PAGE_BYTES / page_size()];
         // SAFETY: the range is mapped and page-aligned, and the kernel writes one byte per page.
         assert_eq!(unsafe { libc::mincore(slab.as_mut_ptr().cast(), HUGE_PAGE_BYTES, pages.as_mut_ptr()) }, 0);

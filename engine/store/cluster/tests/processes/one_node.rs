@@ -163,7 +163,7 @@ fn start(directory: &Path) -> Result<(Driver, Receiver<(u64, u8)>), StartError> 
         protocol: transport::PROTOCOL,
         applied: Box::new(move |log, tip| {
             follower.follow(log, tip, |offset, records| {
-                assert_eq!(records, record(&[records[16]; 16]));
+                assert_eq!(records[16..], [records[16]; 16]);
                 offsets.send((offset, records[16])).unwrap();
             });
         }),
