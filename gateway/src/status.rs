@@ -79,9 +79,11 @@ impl BridgeStatus {
         lock(&self.readers).iter().map(|reader| counter(reader).load(Ordering::Relaxed)).sum()
     }
 
-    /// Returns the number of events that have an outcome.
-    pub fn settled_count(&self) -> u64 {
-        self.total(|it| &it.delivered) + self.total(|it| &it.rejected) + self.total(|it| &it.filtered)
+    /// Returns the number of events that have an outcome, plus those that the target has begun to send.
+    pub fn progress_count(&self) -> u64 {
+        let settled_count =
+            self.total(|it| &it.delivered) + self.total(|it| &it.rejected) + self.total(|it| &it.filtered);
+        settled_count + self.total(|it| &it.begun)
     }
 
     /// Returns the readers that should be subscribed, but are not. Only one node serves a replicated stream.
@@ -148,6 +150,8 @@ pub struct Status {
     pub omission: Mutex<Option<String>>,
     pub unseen_fields: Mutex<BTreeSet<String>>,
     pub read: AtomicU64,
+    /// Number of events that a target without acknowledgements has begun to send.
+    pub begun: AtomicU64,
     pub delivered: AtomicU64,
     pub rejected: AtomicU64,
     /// Number of events that a file target's rules have discarded. They also count as delivered.

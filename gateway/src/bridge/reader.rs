@@ -401,6 +401,7 @@ fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop
     let report = |policy: &mut Policy<_>| {
         status.note(number, policy.hold_reason().or_else(|| policy.target().outage()).as_deref());
         status.possible_duplicates.fetch_add(policy.target().take_resent_count(), Ordering::Relaxed);
+        status.begun.fetch_add(policy.target().take_begun_count(), Ordering::Relaxed);
         status.incomplete.fetch_add(policy.take_incomplete_count(), Ordering::Relaxed);
     };
     let mut times = UniqueTimes::default();

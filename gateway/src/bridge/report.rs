@@ -29,7 +29,7 @@ pub struct Reporter {
     checked_at: Option<Instant>,
     sent: Value,
     logged_fields: BTreeSet<String>,
-    /// The number of outcomes and failed attempts while events are held, and the time at which that last changed.
+    /// The number of sends, outcomes and failed attempts while events are held, and the time at which that last changed.
     activity: Option<(u64, Instant)>,
 }
 
@@ -77,7 +77,7 @@ impl Reporter {
 
     /// Reports a target whose writers are blocked, and so cannot do that themselves.
     fn check_for_stall(&mut self, status: &Status, hold_time: Duration, now: Instant) {
-        let counters = [&status.delivered, &status.rejected, &status.failed_attempts];
+        let counters = [&status.begun, &status.delivered, &status.rejected, &status.failed_attempts];
         let count = counters.iter().map(|it| it.load(Ordering::Relaxed)).sum();
         let unchanged = self.activity.filter(|(earlier, _)| *earlier == count);
         self.activity = (status.unsettled() > 0).then(|| unchanged.unwrap_or((count, now)));

@@ -32,7 +32,7 @@ const LAST_ACKS_TIMEOUT: Duration = Duration::from_secs(5);
 struct Slot {
     launcher: Arc<Launcher>,
     started_at: Option<Instant>,
-    /// For a merged bridge, the number of its settled events, and the time at which that last changed.
+    /// For a merged bridge, its progress count, and the time at which that last changed.
     progress: Option<(u64, Instant)>,
 }
 
@@ -74,8 +74,8 @@ impl Slot {
     fn has_stalled(&mut self, now: Instant) -> bool {
         let Launcher { config, status, .. } = &*self.launcher;
         let Some((count, changed_at)) = &mut self.progress else { return false };
-        let settled_count = status.settled_count();
-        if std::mem::replace(count, settled_count) != settled_count {
+        let progress_count = status.progress_count();
+        if std::mem::replace(count, progress_count) != progress_count {
             *changed_at = now;
         }
         let hold_time = if status.target_error().is_some() { Duration::ZERO } else { config.hold_time() };
@@ -267,6 +267,8 @@ mod tests {
             reader.delivered.store(delivered_count, Ordering::Relaxed);
             assert_eq!(slot.has_stalled(start + Duration::from_secs(seconds)), has_stalled, "after {seconds} s");
         }
+        reader.begun.store(1, Ordering::Relaxed);
+        assert!(!slot.has_stalled(start + Duration::from_secs(63)), "the receiver accepts more");
     }
 
     #[test]

@@ -165,6 +165,11 @@ pub trait Target: Send {
         None
     }
 
+    /// Returns the number of events that it has begun to send since the last call, if they settle much later.
+    fn take_begun_count(&mut self) -> u64 {
+        0
+    }
+
     /// Returns the number of events sent again since the last call, if the receiver cannot discard duplicates.
     fn take_resent_count(&mut self) -> u64 {
         0

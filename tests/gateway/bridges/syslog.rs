@@ -69,6 +69,25 @@ fn a_backlog_is_acked_while_it_is_sent() {
 }
 
 #[test]
+fn a_receiver_that_keeps_stalling_gets_acks_for_what_it_has_read() {
+    let dir = DataDir::new();
+    let listener = listen(32 << 10);
+    let engine = engine(&dir);
+    publish(&engine, numbered(1000).map(|line| line + &" ".repeat(1000)));
+    let options = "transport: tcp, framing: lines, timeout_ms: 200, settle_ms: 1s";
+    let gateway = Gateway::start(&engine, "", &relay_to(&listener, options));
+    let mut lines = BufReader::new(listener.accept().unwrap().0).lines();
+    // Each round reads more than the buffer of 64 KiB.
+    for _ in 0..5 {
+        let failed_count = gateway.metric("failed_attempts_total");
+        wait_until("a stall", || gateway.metric("failed_attempts_total") > failed_count);
+        assert_eq!(lines.by_ref().take(100).count(), 100);
+    }
+    wait_until("the acks", || gateway.metric("events_delivered_total") > 200);
+    assert!(gateway.metric("events_delivered_total") <= 510, "unread messages count as delivered");
+}
+
+#[test]
 fn a_close_that_overtakes_the_batch_confirms_nothing() {
     let (dir, listener) = (DataDir::new(), listen(1 << 10));
     let engine = engine(&dir);

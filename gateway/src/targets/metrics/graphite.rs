@@ -51,6 +51,10 @@ impl Target for Graphite {
         std::mem::take(&mut self.paths.incomplete_count)
     }
 
+    fn take_begun_count(&mut self) -> u64 {
+        std::mem::take(&mut self.unconfirmed.begun_count)
+    }
+
     fn flush_at(&self) -> Option<Instant> {
         self.unconfirmed.due_at()
     }

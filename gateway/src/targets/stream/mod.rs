@@ -4,6 +4,7 @@
 //! With `confirm`, the gateway also closes its side and waits for the receiver to close the other. A receiver that
 //! closes with unread data, or before the data arrives, causes a reset instead.
 
+mod backpressure;
 pub mod trust;
 mod unconfirmed;
 

@@ -5,6 +5,7 @@
 //! the receiver has closed the connection in order.
 //!
 //! Messages are sent and settle in small pieces, so a slow receiver makes progress within a batch and within a backlog.
+//! While the receiver pushes back, the pieces that may still be in its buffer do not settle.
 //!
 //! - **Thread**: the lane's writer thread.
 //! - **Overload**: sending does not wait for earlier messages to settle, unless they exceed [`BYTES_MAX`].
@@ -15,14 +16,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Stream;
+use super::backpressure::{Backpressure, WAIT_MIN};
 use crate::config::Link;
 use crate::positions::{LogPosition, PositionSet};
 use crate::targets::Receipt;
 
 /// Maximum size of the kept messages. With the default `settle_ms`, this allows for 100 MB/s.
 const BYTES_MAX: usize = 512 << 20;
-/// Size from which a piece takes no further message. The kernel accepts about this much for each write anyway.
-const PIECE_BYTES: usize = 60 << 10;
+/// Size from which a piece takes no further message. Linux frees a receive buffer in units of up to 17
+/// writes, so a slow receiver's window reopens in half the time of that for writes of 16 KiB.
+const PIECE_BYTES: usize = 4 << 10;
+/// Maximum number of pieces in a write. The kernel accepts about this much at once anyway.
+const WRITE_PIECES_MAX: usize = 15;
+/// Number of bytes that a receiver must accept without a wait for each further piece in a write.
+const BURST_BYTES_PER_PIECE: usize = 256 << 10;
 /// How often an idle connection is checked, and settled messages are reported.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of connections in a row that must break, without a message settling, for an outage.
@@ -44,11 +51,14 @@ pub struct Unconfirmed {
     stream: Option<Stream>,
     pieces: VecDeque<Piece>,
     bytes: usize,
-    /// Number of pieces that `stream` has transmitted.
+    /// Number and size of the pieces that `stream` has transmitted.
     sent_count: usize,
-    /// Whether `stream` has a part of the next piece. After a stall, it continues there, because starting again would
-    /// cut off one message and repeat others.
-    is_sending: bool,
+    sent_bytes: usize,
+    /// Number of further pieces that `stream` has had since `queued_at`. After a stall, it continues there, because
+    /// starting again would cut off one message and repeat others.
+    sending_count: usize,
+    queued_at: Instant,
+    backpressure: Backpressure,
     check_at: Instant,
     /// Number of connections that have broken since a message last settled.
     break_count: u32,
@@ -59,6 +69,8 @@ pub struct Unconfirmed {
     /// Whether the bridge is stopping, so that nothing is resent after a break.
     is_stopping: bool,
     pub resent_count: u64,
+    /// Number of messages that a connection has taken for the first time.
+    pub begun_count: u64,
 }
 
 impl Unconfirmed {
@@ -70,7 +82,10 @@ impl Unconfirmed {
             pieces: VecDeque::new(),
             bytes: 0,
             sent_count: 0,
-            is_sending: false,
+            sent_bytes: 0,
+            sending_count: 0,
+            queued_at: now,
+            backpressure: Backpressure::default(),
             check_at: now,
             break_count: 0,
             last_break: String::new(),
@@ -78,6 +93,7 @@ impl Unconfirmed {
             is_trusted: false,
             is_stopping: false,
             resent_count: 0,
+            begun_count: 0,
         }
     }
 
@@ -101,7 +117,7 @@ impl Unconfirmed {
     /// Keeps only the messages that are on the current connection, and returns them.
     pub fn stop(&mut self) -> PositionSet {
         self.is_stopping = true;
-        self.pieces.truncate(self.sent_count + usize::from(self.is_sending));
+        self.pieces.truncate(self.sent_count + self.sending_count);
         self.bytes = self.pieces.iter().map(|piece| piece.frames.len()).sum();
         self.pieces.iter().flat_map(|piece| piece.positions.iter().copied()).collect()
     }
@@ -143,6 +159,9 @@ impl Unconfirmed {
             }
             Ok(None) => {
                 self.stream = Some(stream);
+                if let Some(receipt) = self.settle(Instant::now()) {
+                    return Ok(Some(receipt));
+                }
                 let what = if self.config.confirm {
                     "has not read the batch and closed the connection"
                 } else {
@@ -151,7 +170,7 @@ impl Unconfirmed {
                 Err(format!("the receiver {what}"))
             }
             Err(error) => {
-                (self.sent_count, self.is_sending) = (0, false);
+                (self.sent_count, self.sent_bytes, self.sending_count) = (0, 0, 0);
                 if self.is_stopping {
                     self.stop();
                 }
@@ -165,12 +184,13 @@ impl Unconfirmed {
 
     fn connection(&mut self) -> Result<Stream, String> {
         // Receivers close idle connections, which loses nothing.
-        let is_in_use = self.sent_count > 0 || self.is_sending;
+        let is_in_use = self.sent_count + self.sending_count > 0;
         if let Some(stream) =
             self.stream.take().and_then(|mut stream| (is_in_use || stream.is_open()).then_some(stream))
         {
             return Ok(stream);
         }
+        self.backpressure = Backpressure::default();
         match self.outage().filter(|_| Instant::now() < self.reconnect_at) {
             Some(outage) => Err(outage),
             None => Stream::connect(&self.config, self.config.confirm && !self.is_trusted),
@@ -179,30 +199,43 @@ impl Unconfirmed {
 
     /// Sends unsent pieces. Returns a time at which the connection still worked, or `None` if the receiver stalls.
     fn transfer(&mut self, stream: &mut Stream) -> io::Result<Option<Instant>> {
-        let has_stalled = self.is_sending;
-        while let Some(piece) = self.pieces.get_mut(self.sent_count) {
-            if !std::mem::replace(&mut self.is_sending, true) {
-                self.resent_count += piece.sent_at.replace(Instant::now()).map_or(0, |_| piece.positions.len() as u64);
-                stream.queue(&piece.frames)?;
+        while self.has_unsent() {
+            if self.sending_count == 0 {
+                self.queue(stream)?;
             }
-            if !stream.transfer()? {
+            let is_sent = stream.transfer()?;
+            let now = Instant::now();
+            let sending = self.sent_count..self.sent_count + self.sending_count;
+            let bytes = self.pieces.range(sending.clone()).map(|piece| piece.frames.len()).sum();
+            let elapsed = (now - self.queued_at).max(if is_sent { Duration::ZERO } else { WAIT_MIN });
+            self.backpressure.note_write(bytes, elapsed, now, self.config.settle_time);
+            if !is_sent {
                 return Ok(None);
             }
-            let sent_at = *piece.sent_at.insert(Instant::now());
-            self.sent_count += 1;
-            self.is_sending = false;
+            self.pieces.range_mut(sending).for_each(|piece| piece.sent_at = Some(now));
+            self.sent_count += std::mem::take(&mut self.sending_count);
+            self.sent_bytes += bytes;
             if self.config.confirm {
-                return Ok(Some(sent_at));
-            } else if sent_at >= self.check_at {
+                return Ok(Some(now));
+            } else if now >= self.check_at {
                 break;
             }
         }
         let now = Instant::now();
-        if has_stalled {
-            // The earlier messages may have been unread until now.
-            self.pieces.iter_mut().take(self.sent_count).for_each(|piece| piece.sent_at = Some(now));
-        }
         stream.expect_open().map(|()| Some(now))
+    }
+
+    /// Starts the next write. It has one piece, unless the receiver has proven to be fast.
+    fn queue(&mut self, stream: &mut Stream) -> io::Result<()> {
+        let extra_count = if self.config.confirm { 0 } else { self.backpressure.burst_bytes / BURST_BYTES_PER_PIECE };
+        self.queued_at = Instant::now();
+        for piece in self.pieces.range_mut(self.sent_count..).take(WRITE_PIECES_MAX.min(1 + extra_count)) {
+            let is_resent = piece.sent_at.replace(self.queued_at).is_some();
+            *(if is_resent { &mut self.resent_count } else { &mut self.begun_count }) += piece.positions.len() as u64;
+            self.sending_count += 1;
+            stream.queue(&piece.frames)?;
+        }
+        Ok(())
     }
 
     fn settle(&mut self, alive_at: Instant) -> Option<Receipt> {
@@ -211,15 +244,25 @@ impl Unconfirmed {
         }
         self.check_at = alive_at + CHECK_INTERVAL;
         let settle_time = if self.config.confirm { Duration::ZERO } else { self.config.settle_time };
+        // A receiver that is reading still gets the rest of its buffer after an orderly close.
+        let is_closing = self.config.confirm || (self.is_stopping && self.sending_count == 0);
+        let unread_bytes = if is_closing { 0 } else { self.backpressure.unread_bytes(alive_at) };
         let mut receipt = Receipt::new(self.pieces.front()?.log.clone());
-        let has_settled = |piece: &&Piece| {
-            piece.log == receipt.log && piece.sent_at.is_some_and(|sent_at| sent_at + settle_time <= alive_at)
-        };
-        let count = self.pieces.iter().take(self.sent_count).take_while(has_settled).count();
-        for piece in self.pieces.drain(..count) {
+        while let Some(piece) = self.pieces.pop_front_if(|piece| {
+            self.sent_count > 0
+                && self.sent_bytes >= piece.frames.len() + unread_bytes
+                && piece.log == receipt.log
+                && piece.sent_at.is_some_and(|sent_at| sent_at + settle_time <= alive_at)
+        }) {
             piece.positions.into_iter().for_each(|position| _ = receipt.positions.insert(position));
-            (self.bytes, self.sent_count, self.break_count) = (self.bytes - piece.frames.len(), self.sent_count - 1, 0);
+            self.bytes -= piece.frames.len();
+            self.sent_bytes -= piece.frames.len();
+            self.sent_count -= 1;
+            self.break_count = 0;
         }
-        (count > 0).then_some(receipt)
+        if self.pieces.is_empty() {
+            self.backpressure.burst_bytes = 0;
+        }
+        (!receipt.positions.is_empty()).then_some(receipt)
     }
 }

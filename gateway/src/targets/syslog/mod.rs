@@ -124,6 +124,11 @@ impl Target for Syslog {
         unconfirmed.outage().map(|reason| format!("{}: {reason}", self.config.address))
     }
 
+    fn take_begun_count(&mut self) -> u64 {
+        let Sender::Stream(unconfirmed) = &mut self.sender else { return 0 };
+        std::mem::take(&mut unconfirmed.begun_count)
+    }
+
     fn take_resent_count(&mut self) -> u64 {
         let resent_count = match &mut self.sender {
             Sender::Udp(_) => 0,
