@@ -96,10 +96,14 @@ impl Target for Syslog {
         Response::stored_except(items.len(), failures)
     }
 
-    /// A receipt names only one log. A request over UDP takes at most a second, so that a stop need not wait longer.
+    /// A receipt names only one log. A request over UDP or RELP takes a second or two, so that a stop need not wait longer.
     fn fitting(&self, items: &[Item<'_>]) -> usize {
-        let count_max = if let Sender::Udp(_) = self.sender { self.config.udp_rate() as usize } else { usize::MAX };
-        count_in_first_log(items).min(count_max)
+        let count_max = match &self.sender {
+            Sender::Udp(_) => self.config.udp_rate() as usize,
+            Sender::Stream(_) => usize::MAX,
+            Sender::Relp(relp) => relp.request_count_max,
+        };
+        count_in_first_log(&items[..items.len().min(count_max)])
     }
 
     fn flush_at(&self) -> Option<Instant> {

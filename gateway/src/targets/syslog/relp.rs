@@ -1,7 +1,7 @@
 //! RELP, in which the receiver acknowledges each message (<https://www.rsyslog.com/doc/relp.html>).
 //!
 //! A frame is `NUMBER COMMAND LENGTH[ DATA]` and a line feed. The receiver responds to each command with an `rsp` frame
-//! that has the same number, and whose data starts with a status code. A whole batch is sent without waiting.
+//! that has the same number, and whose data starts with a status code. A whole request is sent without waiting.
 //!
 //! A timeout is reported, but the session stays open: a receiver that has only paused will still store what it was sent.
 //!
@@ -32,6 +32,12 @@ const DATA_BYTES_MAX: usize = 128 << 10;
 const ALWAYS_ACCEPTED_BYTES: usize = 480;
 /// Time without a response after which a session is closed. It is the default `timeout` of rsyslog's omrelp.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time that a request should take. Its acks count only when it is complete, and a stop waits for it.
+const REQUEST_TIME: Duration = Duration::from_secs(2);
+/// Initial and lowest limit on the number of messages in a request.
+const REQUEST_COUNT_MIN: usize = 32;
+/// Maximum ratio of the limit to the request that raises it, because a few quick acks do not show a receiver's rate.
+const GROWTH_MAX: usize = 8;
 
 /// The receiver's response to a command: `Err` with its text unless the status is 200.
 type Reply = Result<(), String>;
@@ -53,6 +59,8 @@ pub struct Relp {
     acked_late: HashSet<String>,
     /// The largest message size that the receiver is known to accept.
     accepted_bytes: usize,
+    /// Maximum number of messages in the next request.
+    pub request_count_max: usize,
     pub resent_count: u64,
 }
 
@@ -66,6 +74,7 @@ impl Relp {
             overdue: None,
             acked_late: HashSet::default(),
             accepted_bytes,
+            request_count_max: REQUEST_COUNT_MIN,
             resent_count: 0,
         }
     }
@@ -114,7 +123,12 @@ impl Relp {
             Err(reason) => return vec![Err(Fault::UNAVAILABLE.because(reason)); messages.len()],
         };
         let mut replies = vec![None; messages.len()];
+        let started_at = Instant::now();
         let error = session.request("syslog", messages, &mut replies).err();
+        if !messages.is_empty() {
+            let reply_count = replies.iter().flatten().count();
+            self.request_count_max = next_limit(self.request_count_max, reply_count, started_at.elapsed());
+        }
         self.overdue = error.as_ref().filter(|error| session.may_respond(error)).map(|_| {
             let missing = (0..items.len()).filter(|index| replies[*index].is_none());
             OverdueBatch { keys: missing.map(|index| (index, items[index].key())).collect(), replies: replies.clone() }
@@ -143,6 +157,12 @@ impl Relp {
         };
         items.iter().zip(messages).zip(replies).map(outcome).collect()
     }
+}
+
+/// Returns the limit on a request's messages, after one that got `reply_count` replies in `elapsed`.
+fn next_limit(limit: usize, reply_count: usize, elapsed: Duration) -> usize {
+    let fitting_count = (reply_count as f64 * REQUEST_TIME.div_duration_f64(elapsed)) as usize;
+    fitting_count.clamp(REQUEST_COUNT_MIN, limit.max(GROWTH_MAX * reply_count))
 }
 
 fn closes_at(message: &[u8]) -> Failure {
@@ -277,6 +297,19 @@ impl<'a> Frame<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_is_limited_to_two_seconds_of_acks() {
+        for (case, limit, reply_count, elapsed_ms, expected) in [
+            ("40 per second", 1000, 1000, 25_000, 80),
+            ("fast", 32, 32, 1, 256),
+            ("a distant receiver", 32, 32, 500, 128),
+            ("light traffic", 1000, 1, 1, 1000),
+            ("silent", 1000, 0, 5000, 32),
+        ] {
+            assert_eq!(next_limit(limit, reply_count, Duration::from_millis(elapsed_ms)), expected, "{case}");
+        }
+    }
 
     #[test]
     fn a_frame_is_taken_only_when_it_is_complete() {
