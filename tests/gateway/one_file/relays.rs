@@ -85,6 +85,18 @@ fn a_merged_bridge_that_cannot_finish_stops_with_a_warning() {
 }
 
 #[test]
+fn a_merge_that_a_crash_interrupts_causes_a_warning_at_the_next_start() {
+    let dir = DataDir::new();
+    let siem = Siem::start();
+    let engine = start_stalled(&dir, &siem);
+    let merged = config(&dir, &siem, "", &[("a", "half/+")]);
+    assert!(!reload(&engine, &merged).unwrap().contains(LOSS));
+    engine.kill();
+    let engine = setup(&merged).start();
+    assert!(engine.wait_for_log(LOSS, WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
+}
+
+#[test]
 fn a_json_line_is_a_record_only_if_a_decoder_can_have_made_it() {
     let dir = DataDir::new();
     let siem = Siem::start();

@@ -2,27 +2,43 @@
 //!
 //! The gateway decides which removed bridges are merged, and stops one that makes no progress.
 //!
-//! **Invariant**: each of them reaches its boundary, returns to the file, or causes a warning.
+//! **Invariant**: each of them reaches its boundary, returns to the file, or causes a warning. The roster lists
+//! them, so that the next run warns after a crash.
 
 use std::time::Instant;
 
 use eventstream_control::engine::Control;
 use eventstream_subscribe::durable::Offsets;
+use serde::{Deserialize, Serialize};
 
 use super::edits::Change;
 use super::mistakes::backlog_warning;
-use super::roster::RosterEntry;
+use super::roster::{Roster, RosterEntry};
 use super::{BridgeSupervisor, LOG_TARGET};
 
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct MergedBridge {
     pub entry: RosterEntry,
     boundary: Offsets,
 }
 
+/// Returns the warnings about the merged bridges that the last run has left short of their boundaries.
+pub fn interrupted(control: &Control, Change { roster, previous, .. }: &Change) -> Vec<String> {
+    let names = control.names().filter(|_| !previous.finishing.is_empty());
+    let stored = names.and_then(|names| names.list().ok()).unwrap_or_default();
+    let removed = previous.finishing.iter().filter(|it| !it.is_in(roster));
+    removed.filter_map(|it| backlog_warning(&control.config(), &it.entry, &stored, &it.boundary)).collect()
+}
+
+impl MergedBridge {
+    fn is_in(&self, roster: &Roster) -> bool {
+        roster.bridges.iter().any(|it| it.resolved_group() == self.entry.resolved_group())
+    }
+}
+
 impl BridgeSupervisor {
     pub(super) fn note_merged(&mut self, change: &Change) {
-        let has_returned = |group: &str| change.roster.bridges.iter().any(|it| it.resolved_group() == group);
-        self.finishing.retain(|it| !has_returned(it.entry.resolved_group()));
+        self.finishing.retain(|it| !it.is_in(&change.roster));
         for old in change.previous.bridges.iter().filter(|old| change.is_merged(old)) {
             let boundary = change.boundary.clone().unwrap_or_default();
             self.finishing.push(MergedBridge { entry: old.clone(), boundary });
@@ -47,8 +63,8 @@ impl BridgeSupervisor {
             !has_stopped
         });
         warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
-        // The gateway must now stop those that are complete.
-        if self.finishing.len() + warnings.len() < count && !is_exiting {
+        // The gateway must now stop those that are complete, and the roster must be saved.
+        if self.finishing.len() < count && !is_exiting {
             self.retry_at = Some(Instant::now());
         }
         warnings

@@ -300,6 +300,9 @@ impl BridgeSupervisor {
         self.is_roster_unsaved |= change.roster != change.previous && change.roster.has_had_bridges();
         self.warnings = warnings(&config, &self.path.clone().unwrap_or_default(), &self.review);
         self.warnings.extend(mistakes::warnings(running, &config, &change, &stored));
+        if running.is_none() {
+            self.warnings.extend(finishing::interrupted(control, &change));
+        }
         self.warnings.extend(change.warnings);
         for RosterEntry { plan, .. } in &self.roster.insert(change.roster).bridges {
             self.warnings.extend(plan.wait_reason.as_ref().map(|reason| format!("bridge {}: {reason}", plan.name)));
@@ -322,6 +325,8 @@ impl BridgeSupervisor {
     /// Saves the roster, and gives the bridges to the gateway. Returns the errors.
     fn pass_on(&mut self, control: &Control, has_checked: bool) -> Vec<String> {
         let (config, roster) = (control.config(), self.roster.get_or_insert_default());
+        self.is_roster_unsaved |= roster.finishing != self.finishing;
+        roster.finishing.clone_from(&self.finishing);
         let directory = config.storage.directory.as_ref().filter(|_| self.is_roster_unsaved);
         let mut errors = Vec::from_iter(directory.and_then(|directory| roster.save(directory).err()));
         self.is_roster_unsaved = !errors.is_empty();

@@ -16,6 +16,7 @@ use eventstream_text::yaml::{Node, Value};
 use serde::{Deserialize, Serialize};
 
 use super::LOG_TARGET;
+use super::finishing::MergedBridge;
 use crate::check::feeds::{Feed, FeedId};
 
 const FILE: &str = "bridge-roster";
@@ -30,6 +31,9 @@ pub struct Roster {
     /// The topics of the inputs, and those that decoders have fed earlier.
     #[serde(default)]
     pub inputs: InputTopics,
+    /// The merged bridges that have not reached their boundaries.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub finishing: Vec<MergedBridge>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -246,7 +250,7 @@ impl Roster {
             entry
         };
         let bridges = self.bridges.iter().cloned().map(planned).collect();
-        Self { bridges, filters, inputs: InputTopics::default() }
+        Self { bridges, filters, ..Self::default() }
     }
 }
 
