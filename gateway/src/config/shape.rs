@@ -9,7 +9,7 @@ use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
 
 use super::kinds::{STRING, TEMPLATE};
 use super::{Format, LineFormat, SYSLOG_FIELDS, Target};
-use crate::template::{Placeholder, Template, placeholder};
+use crate::template::{Part, Placeholder, Template, placeholder};
 
 /// Maximum number of entries in each list of fields.
 pub(super) const FIELDS_MAX: usize = 1000;
@@ -132,8 +132,9 @@ impl Shape {
             Target::Nats(nats) => Arc::make_mut(nats).has_envelope = self.envelope,
             Target::Postgres(postgres) => Arc::make_mut(postgres).json |= self.changes_fields(),
             Target::Syslog(syslog) => {
-                let builds_text = self.text.as_ref().is_some_and(|text| text.parts().len() > 1);
-                Arc::make_mut(syslog).is_shaped = self.changes_fields() || builds_text;
+                let first_part = self.text.as_ref().and_then(|text| text.parts().first());
+                let builds_json = matches!(first_part, Some(Part::Text(text)) if text.trim_start().starts_with('{'));
+                Arc::make_mut(syslog).is_shaped = builds_json || self.new_names().any(|name| name == "source");
             }
             _ => {}
         }

@@ -49,7 +49,7 @@ settings! {
         pub fingerprints: Vec<Fingerprint> => list(64, "fingerprints", parsed("a certificate fingerprint"));
         /// Timeout for connecting, and for a receiver that does not read.
         pub timeout_ms: u64 = 5000 => TIMEOUT;
-        /// Whether the bridge's `shape` changes fields, or has a text with several parts.
+        /// Whether the bridge's `shape` sets `source`, or has a text that is a JSON object.
         pub is_shaped: bool => Computed;
     }
 }

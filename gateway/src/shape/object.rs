@@ -8,7 +8,7 @@
 use eventstream_record::{Field, Fields};
 
 use super::members::{Copier, Omission, close, find_dotted, inside, members_of};
-use super::record::{Catalog, MESSAGE, Record, Slot};
+use super::record::{Catalog, MESSAGE, RAW, Record, Slot};
 use super::value::{Appended, Expansion, replace_text, write_field};
 use crate::config::{Added, Format, Shape};
 use crate::targets::text::text;
@@ -67,7 +67,8 @@ impl Object {
         let kept: Vec<&str> =
             shape.keep.iter().flatten().map(|name| &**name).filter(|name| !removed.contains(name)).collect();
         let original = |path: &str, catalog: &mut Catalog| {
-            Content::Original(path.to_owned(), catalog.slot(Source::of_field(path)))
+            let slot = if path == RAW { catalog.raw_slot() } else { catalog.slot(Source::of_field(path)) };
+            Content::Original(path.to_owned(), slot)
         };
         let mut fields = Vec::from_iter(shape.rename.iter().map(|(from, to)| (&**to, original(from, catalog))));
         fields.extend(shape.add.iter().map(|(name, value)| match value {

@@ -116,6 +116,10 @@ fn fields_are_kept_renamed_dropped_and_added() {
         ("text: '{a}, {raw}, {raw|a}, {payload.raw}.'", "{\"a\":1}\n", r#"1, {"a":1}, 1, ."#),
         ("text: '{raw}'", r#"{"raw":"a"}"#, "a"),
         ("text: '{raw}.'", RECORD, "."),
+        (r#"text: '{raw|"-"}'"#, r#"{"a":1}"#, r#"{"a":1}"#),
+        (r#"text: '{raw|"-"}'"#, RECORD, "-"),
+        ("keep: [raw]", r#"{"a":1}"#, r#"{"raw":"{\"a\":1}"}"#),
+        ("rename: {raw: b}", r#"{"a":1}"#, r#"{"b":"{\"a\":1}","a":1}"#),
         ("add: {site: x}", "plain \"text\"\n", r#"{"site":"x","message":"plain \"text\""}"#),
         ("rename: {message: line}", "[1]", r#"{"line":"[1]"}"#),
     ] {

@@ -49,11 +49,10 @@ impl Value {
         let alternatives = placeholder.alternatives.iter().cloned();
         let mut alternatives =
             Vec::from_iter(alternatives.map(|(source, conversion)| (catalog.value_slot(source), conversion)));
-        // An alternative that the operator has named after `raw` takes the place of the payload.
-        if let Some((slot, _)) =
-            alternatives.last_mut().filter(|_| placeholder.names.last().is_some_and(|it| it == RAW))
-        {
-            *slot = catalog.raw_slot();
+        // A field that the operator has named after `raw` takes the place of the payload, but a literal does not.
+        let last = alternatives.iter().rposition(|(slot, _)| !matches!(slot.source, Source::Literal(_)));
+        if let Some(index) = last.filter(|index| placeholder.names.get(*index).is_some_and(|it| it == RAW)) {
+            alternatives[index].0 = catalog.raw_slot();
         }
         Self { alternatives, case: placeholder.case, clock, is_label: false }
     }

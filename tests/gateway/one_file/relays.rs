@@ -105,7 +105,8 @@ fn a_json_line_is_a_record_only_if_a_decoder_can_have_made_it() {
         let input = format!("inputs: [{{udp_port: {port}, topic: 'orders/{{source}}', {input}}}]\n");
         dir.storage("") + &input + "bridges:\n" + bridges
     };
-    let relay = format!("- {{name: siem, filter: 'orders/#', target: {{{}}}}}\n", siem.target(""));
+    let relay =
+        format!("- {{name: siem, filter: 'orders/#', shape: {{drop: [x]}}, target: {{{}}}}}\n", siem.target(""));
     let send =
         |line: &str| UdpSocket::bind("127.0.0.1:0").unwrap().send_to(line.as_bytes(), ("127.0.0.1", port)).unwrap();
     let engine = setup(&config("decode: syslog, raw: true", &relay)).start();

@@ -22,7 +22,7 @@ use crate::targets::{Failure, Fault};
 pub struct Formatter {
     /// `None` if all payloads are relayed unchanged.
     reader: Option<FieldReader>,
-    /// Whether the bridge's `shape` builds the payloads, which can make a record of any event.
+    /// Whether the bridge's `shape` sets the source itself, which can make a record of any event.
     is_shaped: bool,
     /// `None` for UDP and RELP, which delimit messages themselves.
     framing: Option<Framing>,
