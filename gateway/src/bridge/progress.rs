@@ -49,6 +49,9 @@ struct State {
     /// Outcomes that are not reported yet.
     stored: PositionSet,
     rejections: HashMap<LogPosition, String>,
+    /// Events that a buffering target has stored since the last socket read began. The client library filters out the
+    /// redeliveries of those that were acked earlier.
+    just_flushed: PositionSet,
     /// Whether outcomes are kept back, so that the subscription stays at its limit.
     is_withholding: bool,
     /// Whether `stored` can have events that the group has not delivered.
@@ -137,6 +140,12 @@ impl Progress {
         !self.lock().reserved.is_empty()
     }
 
+    /// Forgets the recently stored events. Must be called before each read from the engine's socket.
+    pub fn forget_stored(&self) {
+        self.lock().just_flushed = PositionSet::default();
+        self.status.lanes.iter().for_each(|lane| lane.forget_stored());
+    }
+
     /// Handles events that the engine has delivered to the group or durable subscription, and keeps those that must be
     /// written. They `are_reserved` if they came through the second subscription.
     pub fn accept(&self, events: &mut Vec<EventRef<'_>>, are_reserved: bool) {
@@ -145,7 +154,7 @@ impl Progress {
         let (state, mut stored) = (&mut *self.lock(), Vec::new());
         events.retain(|&event| {
             let position = position(event);
-            if state.stored.remove(position) {
+            if state.stored.remove(position) || (event.delivery_count > 1 && state.just_flushed.contains(position)) {
                 state.unacked.remove(&position.1);
                 stored.push(event);
                 false
@@ -308,6 +317,7 @@ impl Outcomes for Arc<Progress> {
         let new_count = count - receipt.positions.len() + state.taken.remove_all(&receipt.positions);
         self.status.delivered.fetch_add(new_count, Ordering::Relaxed);
         state.stored.insert_all(&receipt.positions);
+        state.just_flushed.insert_all(&receipt.positions);
         self.report_unacked(state);
     }
 
@@ -335,5 +345,24 @@ impl Outcomes for Arc<Progress> {
 
     fn has_stopped(&self, lane: usize) -> bool {
         self.status.lanes[lane].has_stopped()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::item::tests::item_with;
+
+    #[test]
+    fn a_redelivery_that_was_read_before_its_ack_is_not_new() {
+        let bridge = "{name: a, filter: a, target: {syslog: {address: 'a:1', transport: tcp}}}";
+        let config = Config::parse(&format!("engine: {{address: 'a:1'}}\nbridges: [{bridge}]")).unwrap();
+        let progress = Progress::new(Arc::default(), &config.bridges[0]);
+        let items = [0, 1].map(|offset| item_with(offset, "a", b"", |parts| parts.event.delivery_count = 2));
+        progress.lock().just_flushed.insert(items[0].position());
+        let mut events = Vec::from_iter(items.map(|item| item.event));
+        progress.accept(&mut events, false);
+        assert_eq!(Vec::from_iter(events.into_iter().map(position)), [items[1].position()]);
     }
 }

@@ -313,7 +313,7 @@ impl<'a> Reader<'a> {
                 None if pause.is_some() || is_at_limit() => BUSY_POLL_TIMEOUT,
                 None => IDLE_POLL_TIMEOUT,
             };
-            self.status.lanes.iter().for_each(|lane| lane.forget_stored());
+            self.progress.forget_stored();
             self.read(&mut subscriber, timeout, &mut events)?;
             idle_since = events.is_empty().then(Instant::now);
             if idle_since.is_none() {
