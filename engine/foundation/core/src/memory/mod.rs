@@ -39,7 +39,6 @@ pub use event::{ArrivalBatch, BYTES_BEFORE_COPY, Event, EventMaker, EventSlot, F
 pub use heap::{TrimTimer, trim_heap};
 pub use leak_checker::LostSlot;
 pub use node::{Placement, Policy, on_node};
-pub(crate) use paging::Access;
 pub use paging::{HUGE_PAGE_BYTES, Paging};
 pub use peer::Peer;
 pub use pool::{FramePool, KernelPacket, PacketEvent, PacketSealer, PoolGauges, PoolSpec};

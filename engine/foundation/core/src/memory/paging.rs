@@ -22,7 +22,7 @@ const REGULAR_START_BYTES: usize = 2 * HUGE_PAGE_BYTES;
 
 /// The order in which an allocation is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(super) enum Access {
     /// From its start, as far as the load requires.
     FromStart,
     Random,

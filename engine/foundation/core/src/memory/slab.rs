@@ -4,6 +4,7 @@
 //! Each lookup would then cost a page table walk in addition to its cache miss.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
+use std::mem::MaybeUninit;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
@@ -11,6 +12,7 @@ use std::sync::atomic::AtomicU64;
 use rustix::param::page_size;
 
 use super::paging::{Access, HUGE_PAGE_BYTES, Paging};
+use crate::sync::UnsafeCell;
 
 /// Allocations of at least this size are rounded up to whole huge pages, which wastes at most half of the memory.
 const HUGE_FROM_BYTES: usize = 1 << 20;
@@ -40,13 +42,8 @@ impl<T> Slab<T> {
     /// # Panics
     ///
     /// Panics if the size exceeds the address space. Configuration validation rules this out.
-    pub fn from_fn(len: usize, make: impl FnMut(usize) -> T) -> Self {
-        Self::for_access(Access::Random, len, make)
-    }
-
-    /// Like [`from_fn`](Self::from_fn), but chooses the page size for `access`.
-    pub(crate) fn for_access(access: Access, len: usize, mut make: impl FnMut(usize) -> T) -> Self {
-        let mut slab = Self::with_capacity(len, access);
+    pub fn from_fn(len: usize, mut make: impl FnMut(usize) -> T) -> Self {
+        let mut slab = Self::with_capacity(len, Access::Random);
         for index in 0..len {
             // SAFETY: the allocation is large enough for `len` elements.
             let place = unsafe { slab.start.add(index) };
@@ -93,6 +90,18 @@ impl<T> Slab<T> {
         // SAFETY: the memory was just allocated, and is page-aligned if it is at least one page long.
         let _ = unsafe { Paging::current().prepare(start.as_ptr().cast(), bytes, access) };
         Self { start: start.cast(), len: 0, allocation: Some((memory, layout)) }
+    }
+}
+
+impl<T> Slab<UnsafeCell<MaybeUninit<T>>> {
+    /// Creates the `len` empty cells of a queue without touching their memory, even in an unoptimized build.
+    pub(crate) fn empty_cells(len: usize) -> Self {
+        if cfg!(any(loom_model, shuttle_model)) {
+            return Self::from_fn(len, |_| UnsafeCell::new(MaybeUninit::uninit()));
+        }
+        let mut slab = Self::with_capacity(len, Access::FromStart);
+        slab.len = len;
+        slab
     }
 }
 
@@ -179,10 +188,8 @@ mod tests {
 
     #[test]
     fn a_lightly_used_queue_occupies_no_huge_page() {
-        // A queue's cells are uninitialized, but an unoptimized `for_access` would still write them.
-        let mut slab = Paging::OnDemand.scope(|| Slab::<u8>::with_capacity(64 << 20, Access::FromStart));
-        slab.len = 1;
-        slab[0] = 1;
+        let mut slab = Paging::OnDemand.scope(|| Slab::empty_cells(64 << 20));
+        slab[0] = UnsafeCell::new(MaybeUninit::new(1_u8));
         std::hint::black_box(&slab);
         let mut pages = vec![0_u8; HUGE_PAGE_BYTES / page_size()];
         // SAFETY: the range is mapped and page-aligned, and the kernel writes one byte per page.

@@ -2,21 +2,23 @@
 
 use std::mem::MaybeUninit;
 
-use crate::memory::{Access, Slab};
+use crate::memory::Slab;
 use crate::sync::UnsafeCell;
 
 /// An array of queue cells whose length is a power of two.
 pub(super) struct Cells<C>(Slab<C>);
 
-impl<C> Cells<C> {
+impl<T> Cells<UnsafeCell<MaybeUninit<T>>> {
     /// # Panics
     ///
     /// Panics if `count` is not a power of two. Configuration validation rules this out.
-    pub(super) fn new(count: usize, cell: impl FnMut(usize) -> C) -> Self {
+    pub(super) fn new(count: usize) -> Self {
         assert!(count.is_power_of_two(), "queue capacity {count} is not a power of two");
-        Self(Slab::for_access(Access::FromStart, count, cell))
+        Self(Slab::empty_cells(count))
     }
+}
 
+impl<C> Cells<C> {
     #[inline(always)]
     pub(super) fn count(&self) -> u64 {
         self.0.len() as u64

@@ -77,7 +77,7 @@ impl<T> Drop for Ring<T> {
 /// Panics if `capacity` is not a power of two. Configuration validation rules this out.
 pub fn ring<T: Send>(capacity: usize) -> (Producer<T>, Consumer<T>) {
     let ring = Arc::new(Ring {
-        cells: Cells::new(capacity, |_| UnsafeCell::new(MaybeUninit::uninit())),
+        cells: Cells::new(capacity),
         producer: CachePadded::new(Published { next: AtomicU64::new(0), origin: AtomicU64::new(0) }),
         consumer: CachePadded::new(AtomicU64::new(0)),
         extra: CachePadded::default(),
