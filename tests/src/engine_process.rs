@@ -2,6 +2,8 @@
 //! in parallel. Dropping it kills the process and deletes the directory.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -9,7 +11,7 @@ use std::time::{Duration, Instant};
 use eventstream_support::process::{self, Process};
 use eventstream_support::wait;
 use rustix::process::Pid;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::client::WAIT_TIMEOUT;
@@ -268,7 +270,23 @@ impl Engine {
 
     /// Returns the current report.
     pub fn status(&self) -> Value {
-        serde_json::from_str(&self.ask(&["status", "--json"])).expect("status is JSON")
+        self.request("status")
+    }
+
+    /// Returns the result of a command on the control socket. Tests poll with this, because starting the CLI takes several
+    /// times as much CPU time.
+    pub fn request(&self, command: &str) -> Value {
+        let exchange = || -> std::io::Result<Value> {
+            let mut stream = UnixStream::connect(&self.socket)?;
+            stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+            stream.write_all(format!("{}\n", json!({"command": command})).as_bytes())?;
+            let mut line = String::new();
+            BufReader::new(stream).read_line(&mut line)?;
+            Ok(serde_json::from_str(&line)?)
+        };
+        let mut reply = exchange().unwrap_or_else(|error| panic!("{command} on {}: {error}", self.socket.display()));
+        assert!(reply["error"].is_null(), "{command}: {reply}");
+        reply["ok"].take()
     }
 
     pub fn set_state(&self, state: &str) {

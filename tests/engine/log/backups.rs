@@ -44,18 +44,23 @@ fn twenty_backups_under_load_verify_and_have_every_acknowledged_event() {
     let engine = Setup::default().config(&config(&dir, "fsync: every")).start();
     assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], 0..6000), [DURABLE]);
     let (acknowledged, stop) = (AtomicU64::new(6000), AtomicBool::new(false));
+    // Each round checks the whole log. Without a limit, a slow round would make the next one slower.
+    let limit = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let _stop = Stop(&stop);
         scope.spawn(|| {
             while !stop.load(SeqCst) {
                 let first = acknowledged.load(SeqCst);
-                assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], first..first + BATCH), [DURABLE]);
-                acknowledged.store(first + BATCH, SeqCst);
+                if first < limit.load(SeqCst) {
+                    assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], first..first + BATCH), [DURABLE]);
+                    acknowledged.store(first + BATCH, SeqCst);
+                }
                 std::thread::sleep(Duration::from_millis(10));
             }
         });
         for round in 0..20 {
             let (fresh, before) = (DataDir::new(), acknowledged.load(SeqCst));
+            limit.store(before + 10 * BATCH, SeqCst);
             let target = if round % 4 == 3 { &fresh } else { &updated };
             back_up(&engine, target);
             for directory in [target.path(), dir.path()] {

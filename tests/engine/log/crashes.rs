@@ -49,7 +49,8 @@ impl Crashes {
 
     fn setup(&mut self) -> Setup {
         let fault_spec = self.dir.next_run();
-        let config = config(&self.dir, self.policy);
+        // The publishers resend ids from all earlier rounds, however long those have taken.
+        let config = config(&self.dir, self.policy) + "dedup: {window_ms: 1h}\n";
         Setup::default().config(&config).environment("EVENTSTREAM_DISK_FAULT", &fault_spec)
     }
 

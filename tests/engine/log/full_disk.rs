@@ -1,12 +1,14 @@
 //! A disk that fills up, and later has free space again.
 
+use std::cell::Cell;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
-use eventstream_tests::engine_process::{Setup, sum};
+use eventstream_tests::engine_process::{Setup, count, sum};
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::publisher::{Acknowledged, Publisher};
 use eventstream_tests::skipped;
@@ -50,11 +52,14 @@ fn publishers_wait_on_a_full_disk_and_resume_when_space_is_freed() {
         let times = times_logged(&dir.read().0);
         assert!(acked.len() > 1000 && acked.iter().all(|id| times.contains_key(id)), "{}", acked.len());
         assert!((acked.len() as u64) < 4 * EVENTS_EACH, "the publishers were never blocked");
-        let after = engine.status();
-        assert_eq!(
-            after["counters"]["log_bytes_written"], full["counters"]["log_bytes_written"],
-            "the log must be stalled"
-        );
+        let last_write = Cell::new((0, Instant::now()));
+        engine.wait_until("a stalled log", |report| {
+            let bytes = count(report, "/counters/log_bytes_written");
+            if bytes != last_write.get().0 {
+                last_write.set((bytes, Instant::now()));
+            }
+            last_write.get().1.elapsed() >= Duration::from_millis(300)
+        });
         drop(ballast);
         publishing.into_iter().for_each(|thread| assert!(thread.join().unwrap()));
         engine

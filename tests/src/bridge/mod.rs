@@ -88,10 +88,9 @@ pub fn child_of(engine: &Engine) -> Option<Pid> {
     children.pop()
 }
 
-/// Returns the bridge's consumer group from `subscriptions list`.
+/// Returns the bridge's consumer group, as `subscriptions list` shows it.
 pub fn group(engine: &Engine) -> Value {
-    let names: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
-    names[0].clone()
+    engine.request("subscriptions")[0].clone()
 }
 
 /// Waits for at least one dead letter and returns the listing. The wait is needed because the gateway counts a

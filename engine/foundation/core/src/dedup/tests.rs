@@ -361,6 +361,10 @@ proptest! {
             prop_assert_eq!(table.lookup(id(n.into()), oracle.now), oracle.state(n));
         }
     }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(if cfg!(miri) { 4 } else { 64 }))]
 
     /// In a table that is constantly full, every early eviction is counted and no pending claim is evicted.
     #[test]

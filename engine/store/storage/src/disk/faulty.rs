@@ -131,9 +131,11 @@ impl FaultyFile {
         let kept = bytes.min(old_length.saturating_sub(position));
         let mut old = vec![0; kept as usize];
         self.file.pread(&mut old, position)?;
-        // Trim trailing zeros, because unwritten preallocated space can be large.
-        let significant = old.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        old.truncate(significant);
+        // Trim trailing zeros, because unwritten preallocated space can be large. Whole pages are much faster to compare.
+        while old.ends_with(&[0; 4096]) {
+            old.truncate(old.len() - 4096);
+        }
+        old.truncate(old.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
         let change = Change::Changed { position, bytes, old, old_length, new_length };
         self.shared.journal.add(&self.path, &change);
         Ok(())
