@@ -21,7 +21,7 @@ pub fn set(topics: &InputTopics) {
 pub fn expect(request: &Request) {
     TOPICS.rcu(|topics| {
         let mut topics = InputTopics::clone(topics);
-        topics.include_decoded(&request.inputs, request.time_ns + RELOAD_TIMEOUT_NS);
+        topics.include(&request.inputs, request.time_ns + RELOAD_TIMEOUT_NS);
         topics
     });
 }

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct InputTopics {
     undecoded: Vec<String>,
+    /// Each with the Unix time until which an undecoded input has fed it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    formerly_undecoded: BTreeMap<String, u64>,
     /// Each with the Unix time until which a decoder has fed it. That is `u64::MAX` while one does.
     decoded: BTreeMap<String, u64>,
 }
@@ -36,12 +39,21 @@ impl InputTopics {
         }
     }
 
-    /// Adds the decoded topics of another configuration, which applies at most until `until_ns`.
-    pub fn include_decoded(&mut self, other: &Self, until_ns: u64) {
-        for (template, other_ns) in &other.decoded {
-            let own_ns = self.decoded.entry(template.clone()).or_default();
-            *own_ns = until_ns.min(*other_ns).max(*own_ns);
+    /// Adds the topics of another configuration, which applies at most until `until_ns`.
+    pub fn include(&mut self, other: &Self, until_ns: u64) {
+        let extend = |own: &mut BTreeMap<String, u64>, template: &String, other_ns: u64| {
+            let own_ns = own.entry(template.clone()).or_default();
+            *own_ns = until_ns.min(other_ns).max(*own_ns);
+        };
+        other.decoded.iter().for_each(|(template, ns)| extend(&mut self.decoded, template, *ns));
+        for (template, ns) in other.all_undecoded().filter(|(template, _)| !self.undecoded.contains(template)) {
+            extend(&mut self.formerly_undecoded, template, ns);
         }
+    }
+
+    fn all_undecoded(&self) -> impl Iterator<Item = (&String, u64)> {
+        let former = self.formerly_undecoded.iter().map(|(template, until_ns)| (template, *until_ns));
+        self.undecoded.iter().map(|template| (template, u64::MAX)).chain(former)
     }
 
     /// Returns whether a decoder feeds a topic that it does not feed in `other`.
@@ -51,7 +63,7 @@ impl InputTopics {
 
     /// Returns whether only undecoded inputs feed a topic, and have done so since an event was logged.
     pub fn is_undecoded(&self, topic: &str, logged_ns: u64) -> bool {
-        self.undecoded.iter().any(|template| fits(template, topic))
+        self.all_undecoded().any(|(template, until_ns)| logged_ns <= until_ns && fits(template, topic))
             && !self.decoded.iter().any(|(template, until_ns)| logged_ns <= *until_ns && fits(template, topic))
     }
 }
@@ -64,14 +76,17 @@ mod tests {
     fn a_topic_is_undecoded_unless_a_decoder_can_have_fed_it() {
         let mut before = InputTopics::default();
         before.add("old/{source}", "a", 514, true);
+        before.add("renamed/{source}", "c", 516, false);
         let mut topics = InputTopics::default();
         ["old/{source}", "port/{port}", "both/{source}"].iter().for_each(|it| topics.add(it, "a", 514, false));
         ["port/{port}", "both/{hostname}"].iter().for_each(|it| topics.add(it, "b", 515, true));
         assert!(before.decodes_more_than(&topics));
-        topics.include_decoded(&before, 100);
+        topics.include(&before, 100);
         for (case, topic, logged_ns, expected) in [
             ("its decoder was removed", "old/192.0.2.1", 101, true),
             ("the backlog of that decoder", "old/192.0.2.1", 100, false),
+            ("the backlog of a renamed topic", "renamed/192.0.2.1", 100, true),
+            ("that topic after its renaming", "renamed/192.0.2.1", 101, false),
             ("a client's topic", "old/app", 101, false),
             ("a longer topic", "old/192.0.2.1/a", 101, false),
             ("its own port", "port/514", 0, true),

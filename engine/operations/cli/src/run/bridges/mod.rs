@@ -295,8 +295,8 @@ impl BridgeSupervisor {
         let is_finishing = |group: &str| self.finishing.iter().any(|it| it.entry.resolved_group() == group);
         stored.retain(|it| !is_finishing(&it.name) || change.roster.find(&it.name).is_some());
         self.note_merged(&change);
-        // The records of a removed decoder are logged by now.
-        change.roster.inputs.include_decoded(&change.previous.inputs, unix_now());
+        // The events of a removed input are logged by now.
+        change.roster.inputs.include(&change.previous.inputs, unix_now());
         self.is_roster_unsaved |= change.roster != change.previous && change.roster.has_had_bridges();
         self.warnings = warnings(&config, &self.path.clone().unwrap_or_default(), &self.review);
         self.warnings.extend(mistakes::warnings(running, &config, &change, &stored));
