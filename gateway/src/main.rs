@@ -12,6 +12,7 @@
 //! ```text
 //! heap      the allocator
 //! positions sets of log positions
+//! stop      tells a bridge's threads when to stop
 //! inputs    the topics that no decoder of the engine feeds
 //! schema    column types and table definitions
 //! template  templates that derive target names from topics and fields
@@ -56,6 +57,7 @@ mod shape;
 mod snmp;
 mod status;
 mod status_port;
+mod stop;
 mod targets;
 mod template;
 

@@ -2,7 +2,6 @@
 //!
 //! ```text
 //! supervisor  starts, replaces and stops the bridges
-//! stop        tells a bridge's threads when to stop
 //! nodes       starts one reader for the engine or cluster, or one for each node or log
 //! reader      keeps the subscription open, and runs a writer thread per lane
 //! ahead       reads beyond `max_in_flight` through a second subscription
@@ -27,14 +26,12 @@ mod report;
 mod router;
 mod selection;
 mod shapers;
-mod stop;
 mod supervisor;
 
 use std::thread;
 use std::time::Duration;
 
 pub use self::ahead::suspend_scans;
-use self::stop::Stop;
 pub use self::supervisor::Bridges;
 
 /// Read timeout while events are flowing. A subscription counts as idle if nothing arrives within this time.

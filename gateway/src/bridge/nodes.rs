@@ -20,9 +20,10 @@ use eventstream_client::{EventRef, LogIds, Subscription};
 use eventstream_protocol::FOLLOWED_STREAM_SHIFT;
 
 use super::reader::{Exit, Reader};
-use super::{Stop, spawn};
+use super::spawn;
 use crate::lane::BridgeLane;
 use crate::status::{BridgeStatus, Status, lock};
+use crate::stop::Stop;
 use crate::{config, targets};
 
 /// Returns a reader's durable or group subscription.

@@ -19,10 +19,11 @@ use super::nodes::{is_followed_replica, subscription};
 use super::progress::Progress;
 use super::report::Reporter;
 use super::router::Router;
-use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, Stop, UNACKNOWLEDGED, spawn};
+use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, UNACKNOWLEDGED, spawn};
 use crate::item::{ChunkSlice, Events, UniqueTimes};
 use crate::policy::{Evidence, Policy};
 use crate::status::{BridgeStatus, Status, lock};
+use crate::stop::Stop;
 use crate::targets::Target;
 use crate::{config, heap};
 
@@ -396,7 +397,7 @@ impl<'a> Reader<'a> {
 
 /// Writes one lane's events to the target until the lane stops. The engine redelivers any unwritten events when the
 /// bridge restarts.
-fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop: &Stop) {
+fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop: &Arc<Stop>) {
     let lane = &status.lanes[number];
     let report = |policy: &mut Policy<_>| {
         status.note(number, policy.hold_reason().or_else(|| policy.target().outage()).as_deref());
@@ -418,7 +419,7 @@ fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop
         lane.release_settled();
         lane.set_refused(policy.is_refusing_topics());
     }
-    while policy.finish() && stop.is_unlimited() {
+    while policy.finish(stop) && stop.is_unlimited() {
         report(&mut policy);
     }
     report(&mut policy);

@@ -17,6 +17,7 @@ use super::{UNACKNOWLEDGED, report, spawn};
 use crate::SHUTDOWN_TIMEOUT;
 use crate::config::{Bridge, Config, Engine, Target};
 use crate::status::{BridgeStatus, lock};
+use crate::targets::CLOSE_TIMEOUT;
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Time after which a bridge that is not connected is logged.
@@ -205,8 +206,9 @@ impl Bridges {
             if self.is_shutting_down || old.target.is_file() {
                 stop.limit(SHUTDOWN_TIMEOUT);
             } else if !self.successor(old).is_some_and(is_same) {
-                // Messages need their time to settle, but a Parquet file is stored at once.
-                stop.limit(SHUTDOWN_TIMEOUT + if old.is_exclusive() { Duration::ZERO } else { old.target.hold_time() });
+                // Messages need their time to settle and to be read, but a Parquet file is stored at once.
+                let settle_time = Some(old.target.hold_time()).filter(|time| !time.is_zero() && !old.is_exclusive());
+                stop.limit(SHUTDOWN_TIMEOUT + settle_time.map_or(Duration::ZERO, |time| time + CLOSE_TIMEOUT));
             }
         }
         let margin = if self.is_shutting_down { Duration::ZERO } else { LAST_ACKS_TIMEOUT };

@@ -25,6 +25,7 @@ use foldhash::HashSet;
 pub use self::evidence::Evidence;
 use crate::item::{HeldItem, Item};
 use crate::lane::Batch;
+use crate::stop::Stop;
 use crate::targets::{Failure, Fault, Receipt, Response, Target};
 
 /// Initial and maximum retry delay. The delay doubles after each retry.
@@ -214,8 +215,8 @@ impl<O: Outcomes> Policy<O> {
 
     /// Completes what the target has begun to send, and drops all other events, which stay in the log. Returns whether
     /// a receiver has stalled, and may still confirm some at the next call.
-    pub fn finish(&mut self) -> bool {
-        let begun = self.target.stop();
+    pub fn finish(&mut self, stop: &Arc<Stop>) -> bool {
+        let begun = self.target.stop(stop);
         let waiting = std::mem::take(&mut self.waiting);
         let items = Vec::from_iter(waiting.iter().map(HeldItem::item).filter(|item| begun.contains(item.position())));
         self.resume();

@@ -112,7 +112,7 @@ fn a_stop_during_a_retry_leaves_the_other_held_events() {
     policy.record().rule = |_| None;
     policy.record().stops_after = 1;
     policy.retry(1);
-    assert!(!policy.finish());
+    assert!(!policy.finish(&Arc::default()));
     assert_eq!(policy.record().stored, range(0..1000), "one batch");
 }
 

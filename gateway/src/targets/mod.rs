@@ -36,11 +36,13 @@ pub use self::documents::LOKI_LABEL_BYTES_MAX;
 pub use self::file::{ENGINE_OUTPUT, Permissions};
 pub use self::metrics::{Merger, ROW_FIELDS, series_of_lines};
 pub use self::preview::preview;
+pub use self::stream::CLOSE_TIMEOUT;
 pub use self::syslog::{is_syslog_record, write_after_timestamp, write_rfc5424};
 pub use self::writable::unwritable_paths;
 use crate::config;
 use crate::item::Item;
 use crate::positions::PositionSet;
+use crate::stop::Stop;
 
 /// The cause of a failure, which determines how the policy handles it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,7 +158,7 @@ pub trait Target: Send {
 
     /// Discards the buffered events that it has not begun to send. Returns those that a receiver may still confirm,
     /// and that it would get twice if the bridge stopped now.
-    fn stop(&mut self) -> PositionSet {
+    fn stop(&mut self, _: &Arc<Stop>) -> PositionSet {
         PositionSet::default()
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
 
+use eventstream_support::wait;
 use eventstream_tests::bridge::siem::{Pace, Siem};
 use eventstream_tests::bridge::{WAIT_TIMEOUT, child_of, publish_to, wait_until};
 use eventstream_tests::data_directory::DataDir;
@@ -65,6 +66,22 @@ fn an_edit_and_a_merge_cost_a_stalled_receiver_no_line() {
     let exited = engine.drain();
     exited.assert_balanced();
     assert_eq!((exited.processed() as usize, siem.lines().len()), (2 * COUNT, 2 * COUNT));
+}
+
+#[test]
+fn an_edit_loses_no_line_in_the_buffer_of_a_receiver_that_then_closes() {
+    let dir = DataDir::new();
+    let siem = Siem::start();
+    let engine = setup(&config(&dir, &siem, "", &[("a", "half/+")])).start();
+    siem.set_pace(Pace::Frozen);
+    publish_backlog(&engine, 0);
+    engine.wait_until("the stall", |status| status["bridges"][0]["state"] == "failing");
+    reload(&engine, &config(&dir, &siem, "batch: {events: 100}", &[("a", "half/+")])).unwrap();
+    siem.set_pace(Pace::Discarding);
+    let line_count = || BTreeSet::from_iter(siem.lines()).len();
+    assert!(wait::until(WAIT_TIMEOUT, 20, || line_count() == COUNT), "{} lines: {:#?}", line_count(), engine.log());
+    assert!(siem.lines().len() > COUNT, "the receiver has discarded nothing, or its last lines were not sent again");
+    engine.drain().assert_balanced();
 }
 
 /// A full run also waits for the timeout of 30 s.

@@ -1,10 +1,12 @@
 //! A syslog receiver over TCP with newline framing (RFC 6587, section 3.4.2), which can be slow, frozen or down.
 
 use std::io::{BufRead as _, BufReader};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::ioctl_fionread;
 use rustix::net::sockopt::set_socket_recv_buffer_size;
 
 use super::conformance::{Condition, PAYLOAD_BYTES_MAX, Target};
@@ -21,12 +23,15 @@ pub enum Pace {
     /// It pauses after each 8 KiB.
     Slow,
     Frozen,
+    /// Whenever it has made space for more data, it pauses. If the sender closes its side meanwhile, it discards its
+    /// buffer, and is fast from then on.
+    Discarding,
 }
 
 #[derive(Default)]
 struct State {
     pace: Pace,
-    connections: Vec<TcpStream>,
+    connections: Vec<Weak<TcpStream>>,
     lines: Vec<String>,
 }
 
@@ -46,17 +51,22 @@ impl Siem {
             while let Some(accepted) = listener.upgrade().map(|listener| listener.accept()) {
                 // This fails while the socket is not listening.
                 let Ok((socket, _)) = accepted.inspect_err(|_| thread::sleep(SLOW_PAUSE)) else { continue };
-                state.lock().unwrap().connections.push(socket.try_clone().unwrap());
+                let socket = Arc::new(socket);
+                state.lock().unwrap().connections.push(Arc::downgrade(&socket));
                 let state = state.clone();
-                thread::spawn(move || receive(socket, &state));
+                thread::spawn(move || receive(&socket, &state));
             }
         });
         siem
     }
 
+    pub fn address(&self) -> SocketAddr {
+        self.listener.local_addr().unwrap()
+    }
+
     /// Returns a bridge's target, with further `keys`.
     pub fn target(&self, keys: &str) -> String {
-        let address = self.listener.local_addr().unwrap();
+        let address = self.address();
         format!("syslog: {{address: '{address}', transport: tcp, framing: newline, settle_ms: 100, {keys}}}")
     }
 
@@ -76,7 +86,8 @@ impl Siem {
 
     /// Closes its side of each connection. It still reads what has arrived, so that a slow machine loses nothing.
     pub fn close_connections(&self) {
-        self.state.lock().unwrap().connections.drain(..).for_each(|socket| _ = socket.shutdown(Shutdown::Write));
+        let connections = std::mem::take(&mut self.state.lock().unwrap().connections);
+        connections.iter().filter_map(Weak::upgrade).for_each(|socket| _ = socket.shutdown(Shutdown::Write));
     }
 
     /// Returns the complete lines of all connections.
@@ -85,9 +96,11 @@ impl Siem {
     }
 }
 
-fn receive(socket: TcpStream, state: &Mutex<State>) {
+fn receive(socket: &TcpStream, state: &Mutex<State>) {
     let pace = || state.lock().unwrap().pace;
-    let mut reader = BufReader::new(socket);
+    // A larger buffer would hide unread lines from the kernel, which then could not report their loss.
+    let mut reader = BufReader::with_capacity(256, socket);
+    let mut unread_bytes = u64::MAX;
     let mut line = String::new();
     let mut read_bytes = 0;
     while reader.read_line(&mut line).is_ok() && line.pop() == Some('\n') {
@@ -96,6 +109,15 @@ fn receive(socket: TcpStream, state: &Mutex<State>) {
         while pace() == Pace::Frozen || (pace() == Pace::Slow && read_bytes >= 8 << 10) {
             thread::sleep(SLOW_PAUSE);
             read_bytes = 0;
+        }
+        if pace() == Pace::Discarding {
+            thread::sleep(SLOW_PAUSE);
+            let before = std::mem::replace(&mut unread_bytes, ioctl_fionread(socket).unwrap());
+            let mut closes = [PollFd::new(socket, PollFlags::RDHUP)];
+            if unread_bytes > before && poll(&mut closes, Some(&Timespec { tv_sec: 2, tv_nsec: 0 })) == Ok(1) {
+                state.lock().unwrap().pace = Pace::Fast;
+                return;
+            }
         }
     }
 }

@@ -29,6 +29,7 @@ use super::{Failure, Fault, Response, Target, classify, read_secret};
 use crate::config::{KafkaTarget, RecordKey, TlsFiles};
 use crate::item::{Item, prefetched};
 use crate::positions::{LogPosition, PositionSet};
+use crate::stop::Stop;
 use crate::template::{Names, Naming};
 
 /// How long an attempt waits for the delivery reports of new records.
@@ -100,7 +101,7 @@ impl Target for Kafka {
     }
 
     /// Waits for one more [`REPORT_TIMEOUT`] at most, because one partition must not keep the bridge from restarting.
-    fn stop(&mut self) -> PositionSet {
+    fn stop(&mut self, _: &Arc<Stop>) -> PositionSet {
         let is_waiting = Instant::now() < *self.abandon_at.get_or_insert_with(|| Instant::now() + REPORT_TIMEOUT);
         let is_begun = |late: &&LateRecord| late.report.as_ref().map_or(is_waiting, Result::is_ok);
         self.late.values().filter(is_begun).map(|late| late.position).collect()

@@ -222,9 +222,9 @@ fn a_new_certificate_replaces_a_producer_that_is_idle_or_cannot_connect() {
     rotate();
     send_until(&mut kafka, event(2, 1), "unconfirmed");
     assert!(Arc::ptr_eq(&second, &inbox(&kafka)), "a busy producer was replaced");
-    assert!(kafka.stop().contains(position), "a stopping bridge waits for the record");
+    assert!(kafka.stop(&Arc::default()).contains(position), "a stopping bridge waits for the record");
     kafka.abandon_at = Some(Instant::now());
-    assert!(kafka.stop().is_empty(), "until its deadline");
+    assert!(kafka.stop(&Arc::default()).is_empty(), "until its deadline");
     assert_eq!(kafka.take_resent_count(), 0);
 
     cluster.broker_down(1).unwrap();

@@ -8,6 +8,7 @@ use super::paths::Paths;
 use crate::config::{GraphiteTarget, Shape};
 use crate::item::{Item, count_in_first_log};
 use crate::positions::PositionSet;
+use crate::stop::Stop;
 use crate::targets::stream::Unconfirmed;
 use crate::targets::{Failure, Fault, Receipt, Response, Target};
 
@@ -63,8 +64,8 @@ impl Target for Graphite {
         self.unconfirmed.advance().map_err(|reason| Fault::UNAVAILABLE.because(format!("{}: {reason}", self.address)))
     }
 
-    fn stop(&mut self) -> PositionSet {
-        self.unconfirmed.stop()
+    fn stop(&mut self, stop: &Arc<Stop>) -> PositionSet {
+        self.unconfirmed.stop(stop)
     }
 
     fn outage(&self) -> Option<String> {

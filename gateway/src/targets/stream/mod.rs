@@ -17,7 +17,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
 use socket2::{SockRef, TcpKeepalive};
 
-pub use self::unconfirmed::Unconfirmed;
+pub use self::unconfirmed::{CLOSE_TIMEOUT, Unconfirmed};
 use crate::config::Link;
 
 /// How long a new socket is watched for a refusal before it is trusted. A proxy without a backend, a TLS 1.3 server
@@ -126,6 +126,33 @@ impl Stream {
         Ok(false)
     }
 
+    /// Closes our side. All output must have been transmitted.
+    pub fn close_output(&mut self) -> io::Result<()> {
+        self.notify_close();
+        // The kernel would also apply the timeout to a receiver that merely does not read.
+        SockRef::from(&self.socket).set_tcp_user_timeout(None)?;
+        self.socket.shutdown(Shutdown::Write)
+    }
+
+    /// Returns whether the receiver has followed our close with its own, which shows that it has read everything.
+    pub fn has_closed_in_order(&mut self) -> io::Result<bool> {
+        // The receiver's FIN may have crossed our data. The socket keeps its peer until either our own FIN, and with it
+        // every byte, is acknowledged, or the data has provoked a reset.
+        if !self.has_closed()? || self.socket.peer_addr().is_ok() {
+            return Ok(false);
+        }
+        self.socket.take_error()?.map_or(Ok(true), Err)
+    }
+
+    /// Sends the `close_notify` alert that RFC 5425 requires, unless a batch is incomplete.
+    fn notify_close(&mut self) {
+        if let Some(tls) = self.tls.as_mut().filter(|_| self.written_bytes == self.output.len() && !self.config.confirm)
+        {
+            tls.send_close_notify();
+            let _ = tls.write_tls(&mut self.socket);
+        }
+    }
+
     /// Waits until the socket is ready for `events` or the deadline has passed. Returns whether it is writable.
     fn wait(&self, events: PollFlags, deadline: Instant) -> io::Result<bool> {
         let left = Timespec::try_from(deadline.saturating_duration_since(Instant::now())).map_err(io::Error::other)?;
@@ -158,14 +185,10 @@ impl Stream {
             let is_written = self.written_bytes == self.output.len();
             if is_written && self.config.confirm {
                 self.wait(PollFlags::IN, deadline)?;
-                if self.has_closed()? {
-                    // The receiver's FIN may have crossed the batch. The socket keeps its peer until either our own
-                    // FIN, and with it every byte, is acknowledged, or the batch has provoked a reset.
-                    if self.socket.peer_addr().is_err() {
-                        return self.socket.take_error()?.map_or(Ok(true), Err);
-                    }
-                    std::thread::sleep(CLOSE_CHECK_INTERVAL);
+                if self.has_closed_in_order()? {
+                    return Ok(true);
                 }
+                std::thread::sleep(CLOSE_CHECK_INTERVAL);
                 continue;
             }
             let is_writable = self.wait(PollFlags::IN | PollFlags::OUT, deadline)?;
@@ -203,12 +226,7 @@ impl Stream {
 }
 
 impl Drop for Stream {
-    /// Sends the `close_notify` alert that RFC 5425 requires, unless a batch is incomplete.
     fn drop(&mut self) {
-        if let Some(tls) = self.tls.as_mut().filter(|_| self.written_bytes == self.output.len() && !self.config.confirm)
-        {
-            tls.send_close_notify();
-            let _ = tls.write_tls(&mut self.socket);
-        }
+        self.notify_close();
     }
 }

@@ -5,7 +5,8 @@
 //! the receiver has closed the connection in order.
 //!
 //! Messages are sent and settle in small pieces, so a slow receiver makes progress within a batch and within a backlog.
-//! While the receiver pushes back, the pieces that may still be in its buffer do not settle.
+//! While the receiver pushes back, the pieces that may still be in its buffer do not settle. A stopping bridge
+//! has nothing to displace them with, so it closes its side, and waits for the receiver to read on to that close.
 //!
 //! - **Thread**: the lane's writer thread.
 //! - **Overload**: sending does not wait for earlier messages to settle, unless they exceed [`BYTES_MAX`].
@@ -19,7 +20,10 @@ use super::Stream;
 use super::backpressure::{Backpressure, WAIT_MIN};
 use crate::config::Link;
 use crate::positions::{LogPosition, PositionSet};
+use crate::stop::Stop;
 use crate::targets::Receipt;
+
+const LOG_TARGET: &str = "eventstream_gateway::target::stream";
 
 /// Maximum size of the kept messages. With the default `settle_ms`, this allows for 100 MB/s.
 const BYTES_MAX: usize = 512 << 20;
@@ -36,6 +40,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const BREAKS_FOR_OUTAGE: u32 = 2;
 /// Maximum delay between connections during such an outage, each of which can create duplicates.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Time for which a stopping bridge waits for the receiver's close. Without a limit, one that never closes would block it.
+pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time before its deadline at which a stopping bridge closes its side in any case, because `settle_ms` can be longer.
+const CLOSE_MARGIN: Duration = Duration::from_secs(4);
+/// Time before its deadline at which it gives up waiting, so that its acks are still sent.
+const ACKS_MARGIN: Duration = Duration::from_secs(2);
 
 /// Consecutive messages that settle together. With `confirm`, a piece is a whole batch.
 struct Piece {
@@ -66,8 +76,14 @@ pub struct Unconfirmed {
     reconnect_at: Instant,
     /// Whether the last transfer succeeded.
     is_trusted: bool,
-    /// Whether the bridge is stopping, so that nothing is resent after a break.
-    is_stopping: bool,
+    /// Whether the receiver has ever closed a connection with unread data.
+    has_discarded: bool,
+    /// The signal, once the bridge is stopping. Nothing is then resent after a break.
+    stop: Option<Arc<Stop>>,
+    /// When a stopping bridge closed its side of `stream`.
+    closed_at: Option<Instant>,
+    /// Whether the receiver has followed with its own close, which confirms all pieces.
+    is_closed_in_order: bool,
     pub resent_count: u64,
     /// Number of messages that a connection has taken for the first time.
     pub begun_count: u64,
@@ -91,7 +107,10 @@ impl Unconfirmed {
             last_break: String::new(),
             reconnect_at: now,
             is_trusted: false,
-            is_stopping: false,
+            has_discarded: false,
+            stop: None,
+            closed_at: None,
+            is_closed_in_order: false,
             resent_count: 0,
             begun_count: 0,
         }
@@ -115,11 +134,15 @@ impl Unconfirmed {
     }
 
     /// Keeps only the messages that are on the current connection, and returns them.
-    pub fn stop(&mut self) -> PositionSet {
-        self.is_stopping = true;
+    pub fn stop(&mut self, stop: &Arc<Stop>) -> PositionSet {
+        self.stop = Some(stop.clone());
+        self.drop_unbegun();
+        self.pieces.iter().flat_map(|piece| piece.positions.iter().copied()).collect()
+    }
+
+    fn drop_unbegun(&mut self) {
         self.pieces.truncate(self.sent_count + self.sending_count);
         self.bytes = self.pieces.iter().map(|piece| piece.frames.len()).sum();
-        self.pieces.iter().flat_map(|piece| piece.positions.iter().copied()).collect()
     }
 
     fn has_unsent(&self) -> bool {
@@ -150,7 +173,8 @@ impl Unconfirmed {
             std::thread::sleep(self.check_at.saturating_duration_since(Instant::now()));
         }
         let mut stream = self.connection()?;
-        let transferred = self.transfer(&mut stream);
+        let transferred =
+            if self.awaits_close() { self.check_for_close(&mut stream) } else { self.transfer(&mut stream) };
         self.is_trusted = matches!(transferred, Ok(Some(_)));
         match transferred {
             Ok(Some(alive_at)) => {
@@ -171,15 +195,27 @@ impl Unconfirmed {
             }
             Err(error) => {
                 (self.sent_count, self.sent_bytes, self.sending_count) = (0, 0, 0);
-                if self.is_stopping {
-                    self.stop();
+                if self.stop.is_some() {
+                    self.drop_unbegun();
                 }
-                (self.break_count, self.last_break) = (self.break_count.saturating_add(1), error.to_string());
+                self.has_discarded |= error.kind() == io::ErrorKind::ConnectionReset;
+                self.break_count = self.break_count.saturating_add(1);
+                self.last_break = error.to_string();
                 let delay = CHECK_INTERVAL * 2_u32.saturating_pow(self.break_count - 1);
                 self.reconnect_at = Instant::now() + delay.min(RECONNECT_DELAY_MAX);
-                Err(self.outage().unwrap_or_else(|| error.to_string()))
+                Err(self.outage().unwrap_or_else(|| self.explain(&error)))
             }
         }
+    }
+
+    /// Describes a break. A reset is the only sign that the receiver has discarded data, and it does not show how much.
+    fn explain(&self, error: &io::Error) -> String {
+        if error.kind() != io::ErrorKind::ConnectionReset || self.config.confirm {
+            return error.to_string();
+        }
+        format!(
+            "{error}; if the receiver was more than `settle_ms` behind, it has lost messages that are not sent again"
+        )
     }
 
     fn connection(&mut self) -> Result<Stream, String> {
@@ -225,6 +261,46 @@ impl Unconfirmed {
         stream.expect_open().map(|()| Some(now))
     }
 
+    fn is_near_deadline(&self, margin: Duration) -> bool {
+        self.stop.as_ref().is_some_and(|stop| stop.is_near_deadline(margin))
+    }
+
+    /// Returns whether only the receiver's close can still confirm the remaining pieces of a stopping bridge.
+    fn awaits_close(&self) -> bool {
+        let Some(sent_at) = self.pieces.back().and_then(|piece| piece.sent_at) else { return false };
+        let may_be_unread = sent_at.elapsed() >= self.config.settle_time && self.unread_bytes(sent_at) > 0;
+        let needs_close = self.closed_at.is_some() || may_be_unread || self.is_near_deadline(CLOSE_MARGIN);
+        self.stop.is_some() && !self.has_unsent() && needs_close
+    }
+
+    /// Closes our side, and checks whether the receiver has closed the other. If time runs out first, its buffer counts
+    /// as read unless it is known to discard data, because most receivers would get those messages twice.
+    fn check_for_close(&mut self, stream: &mut Stream) -> io::Result<Option<Instant>> {
+        let now = Instant::now();
+        if self.closed_at.is_none() {
+            stream.close_output()?;
+        }
+        let is_late = now >= *self.closed_at.get_or_insert(now) + CLOSE_TIMEOUT || self.is_near_deadline(ACKS_MARGIN);
+        self.is_closed_in_order = stream.has_closed_in_order()?;
+        if is_late && !self.is_closed_in_order && self.unread_bytes(now) > 0 {
+            if self.has_discarded {
+                return Err(io::Error::other("the receiver is still reading"));
+            }
+            tracing::warn!(
+                target: LOG_TARGET, address = self.config.address,
+                "the receiver may still be reading the last messages; they count as delivered, and are not sent again"
+            );
+            self.backpressure = Backpressure::default();
+        }
+        Ok(Some(now))
+    }
+
+    /// Returns how many of the last transmitted bytes may be unread. For a stopping bridge, waiting does not reduce them.
+    fn unread_bytes(&self, now: Instant) -> usize {
+        let last_sent_at = self.pieces.back().and_then(|piece| piece.sent_at).filter(|_| self.stop.is_some());
+        self.backpressure.unread_bytes(last_sent_at.unwrap_or(now))
+    }
+
     /// Starts the next write. It has one piece, unless the receiver has proven to be fast.
     fn queue(&mut self, stream: &mut Stream) -> io::Result<()> {
         let extra_count = if self.config.confirm { 0 } else { self.backpressure.burst_bytes / BURST_BYTES_PER_PIECE };
@@ -243,10 +319,9 @@ impl Unconfirmed {
             return None;
         }
         self.check_at = alive_at + CHECK_INTERVAL;
-        let settle_time = if self.config.confirm { Duration::ZERO } else { self.config.settle_time };
-        // A receiver that is reading still gets the rest of its buffer after an orderly close.
-        let is_closing = self.config.confirm || (self.is_stopping && self.sending_count == 0);
-        let unread_bytes = if is_closing { 0 } else { self.backpressure.unread_bytes(alive_at) };
+        let is_confirmed = self.config.confirm || self.is_closed_in_order;
+        let settle_time = if is_confirmed { Duration::ZERO } else { self.config.settle_time };
+        let unread_bytes = if is_confirmed { 0 } else { self.unread_bytes(alive_at) };
         let mut receipt = Receipt::new(self.pieces.front()?.log.clone());
         while let Some(piece) = self.pieces.pop_front_if(|piece| {
             self.sent_count > 0

@@ -17,6 +17,7 @@ use super::{Failure, Fault, Receipt, Response, Target};
 use crate::config::{SyslogTarget, Transport};
 use crate::item::{Item, count_in_first_log};
 use crate::positions::PositionSet;
+use crate::stop::Stop;
 
 pub struct Syslog {
     config: Arc<SyslogTarget>,
@@ -115,10 +116,10 @@ impl Target for Syslog {
         unconfirmed.advance().map_err(|reason| self.at_receiver(Fault::UNAVAILABLE.because(reason)))
     }
 
-    fn stop(&mut self) -> PositionSet {
+    fn stop(&mut self, stop: &Arc<Stop>) -> PositionSet {
         match &mut self.sender {
             Sender::Udp(_) => PositionSet::default(),
-            Sender::Stream(unconfirmed) => unconfirmed.stop(),
+            Sender::Stream(unconfirmed) => unconfirmed.stop(stop),
             Sender::Relp(relp) => relp.awaited(),
         }
     }
