@@ -1,8 +1,11 @@
 //! The conformance suite, for the targets that need no third-party server.
 
+use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use eventstream_tests::bridge::conformance::{Condition, PAYLOAD_BYTES_MAX, TOPICS, Target, run};
+use eventstream_tests::bridge::files::read_tree;
 use eventstream_tests::bridge::mocks::Mock;
 use eventstream_tests::bridge::siem::Siem;
 use rdkafka::consumer::BaseConsumer;
@@ -38,6 +41,100 @@ fn elasticsearch_conforms() {
 #[test]
 fn a_tcp_relay_conforms() {
     run(&mut Siem::start());
+}
+
+#[test]
+fn influxdb_conforms() {
+    run(&mut Mock::influxdb());
+}
+
+/// Carbon's plain text receiver, which reads lines and never responds, like a syslog receiver.
+struct Carbon(Siem);
+
+impl Target for Carbon {
+    fn config(&self) -> String {
+        format!("graphite: {{address: '{}', name: '{{number}}', settle_ms: 100}}", self.0.address())
+    }
+
+    fn set(&mut self, condition: Condition, is_on: bool) {
+        self.0.set(condition, is_on);
+    }
+
+    fn set_slow(&mut self, is_slow: bool) {
+        self.0.set_slow(is_slow);
+    }
+
+    fn disconnect(&mut self) {
+        self.0.disconnect();
+    }
+
+    /// Puts the event's number in the path, and its padding in the name of the value.
+    fn payload(&self, text: String) -> String {
+        let record = |(number, padding)| format!(r#"{{"number":"{number}","x{padding}":1}}"#);
+        text.split_once(' ').map(record).unwrap_or(text)
+    }
+
+    fn stored(&mut self) -> Vec<String> {
+        self.0.lines().iter().map(|line| line.replacen('.', " ", 1)).collect()
+    }
+}
+
+#[test]
+fn graphite_conforms() {
+    run(&mut Carbon(Siem::start()));
+}
+
+/// Text files. A directory in a file's place makes it unwritable, because permissions do not stop root.
+struct Files(PathBuf);
+
+impl Files {
+    fn set_writable(&self, topic: usize, is_writable: bool) {
+        let file = self.0.join(format!("logs/{topic}"));
+        let aside = self.0.join("aside");
+        let kept = aside.with_extension(topic.to_string());
+        if is_writable {
+            fs::write(&aside, "").unwrap();
+            let flags = rustix::fs::RenameFlags::EXCHANGE;
+            let from = if kept.exists() { &kept } else { &aside };
+            rustix::fs::renameat_with(rustix::fs::CWD, from, rustix::fs::CWD, &file, flags).unwrap();
+            fs::remove_dir(from).unwrap();
+        } else {
+            // The file may not exist yet.
+            let _ = fs::rename(&file, kept);
+            fs::create_dir_all(file).unwrap();
+        }
+    }
+}
+
+impl Target for Files {
+    fn config(&self) -> String {
+        format!("file: {{path: '{0}/logs/{{2}}', line: '{{payload}}', state_directory: '{0}/state'}}", self.0.display())
+    }
+
+    fn set(&mut self, condition: Condition, is_on: bool) {
+        if condition != Condition::SmallRequests {
+            (0..TOPICS).for_each(|topic| self.set_writable(topic, !is_on));
+        }
+    }
+
+    fn set_broken(&mut self, is_broken: bool) -> bool {
+        self.set_writable(0, !is_broken);
+        true
+    }
+
+    fn can_reject(&self) -> bool {
+        false
+    }
+
+    fn stored(&mut self) -> Vec<String> {
+        read_tree(&self.0.join("logs")).values().flat_map(|text| text.lines().map(str::to_owned)).collect()
+    }
+}
+
+#[test]
+fn text_files_conform() {
+    let root = tempfile::tempdir().unwrap();
+    run(&mut Files(root.path().to_owned()));
 }
 
 struct Kafka {

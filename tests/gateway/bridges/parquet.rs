@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use eventstream_tests::bridge::conformance::{Condition, Target, run};
+use eventstream_tests::bridge::conformance::{Condition, Target, record, run};
 use eventstream_tests::bridge::parquet::{column, file_column, files};
 use eventstream_tests::bridge::{Gateway, dead_letters, engine, group, publish, wait_until};
 use eventstream_tests::data_directory::DataDir;
@@ -34,8 +34,8 @@ impl Target for Directory {
         column(&self.0, "text")
     }
 
-    fn has_fields(&self) -> bool {
-        true
+    fn payload(&self, text: String) -> String {
+        record(&text)
     }
 }
 

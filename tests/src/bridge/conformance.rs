@@ -1,8 +1,8 @@
 //! The conformance suite: the failures that every target must survive. To test a new target, implement [`Target`] and call [`run`].
 //!
 //! PostgreSQL, PgBouncer, NATS and rsyslog are real servers. ClickHouse, Kafka and S3 (SeaweedFS) are real in a full
-//! run, and OpenSearch if you provide one. Kafka also has a mock cluster. Elasticsearch, Loki and VictoriaLogs are mocks
-//! based on their documentation and source.
+//! run, and OpenSearch if you provide one. Kafka also has a mock cluster. Elasticsearch, Loki, VictoriaLogs, InfluxDB
+//! and Graphite are mocks based on their documentation and source.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -68,11 +68,20 @@ pub trait Target {
         true
     }
 
-    /// Returns whether the target stores fields. Each payload is then sent as the field `text`, and the poison event also
-    /// has a field `n` that does not fit in a byte.
-    fn has_fields(&self) -> bool {
-        false
+    /// Returns the payload that makes the target store `text`, or one that it rejects if `text` has [`POISON_BYTES`].
+    fn payload(&self, text: String) -> String {
+        text
     }
+
+    /// Returns `false` if no event can be invalid for the target.
+    fn can_reject(&self) -> bool {
+        true
+    }
+}
+
+/// Returns a record with the field `text`. The poison event's field `n` does not fit in a byte.
+pub fn record(text: &str) -> String {
+    serde_json::json!({"text": text, "n": if text.len() == POISON_BYTES { 256 } else { 0 }}).to_string()
 }
 
 struct Suite<'a> {
@@ -156,11 +165,13 @@ pub fn run(target: &mut dyn Target) {
     suite.settle("gateway restart");
     assert_eq!(suite.engine.ask(&["dlq", "list"]), "");
 
-    suite.publish(40, 0, Some(20));
-    suite.settle("poison event");
-    assert_eq!(dead_letters(&suite.engine).lines().count(), 1);
-    let counts = ["read", "delivered", "rejected"].map(|name| suite.gateway.metric(&format!("events_{name}_total")));
-    assert_eq!(counts, [81, 80, 1]);
+    if suite.target.can_reject() {
+        suite.publish(40, 0, Some(20));
+        suite.settle("poison event");
+        assert_eq!(dead_letters(&suite.engine).lines().count(), 1);
+        let count = |name| suite.gateway.metric(&format!("events_{name}_total"));
+        assert_eq!(["read", "delivered", "rejected"].map(count), [81, 80, 1]);
+    }
 
     assert!(suite.gateway.stop().status.success());
     let ended = suite.engine.drain();
@@ -170,16 +181,11 @@ pub fn run(target: &mut dyn Target) {
 
 impl Suite<'_> {
     fn publish(&mut self, count: usize, padding_bytes: usize, poison_index: Option<usize>) {
-        let event = |number| {
-            (format!("orders/{}", number % TOPICS), format!("{number} {}", "x".repeat(padding_bytes)).into_bytes())
-        };
-        let mut events: Vec<_> = (self.event_count..self.event_count + count).map(event).collect();
+        let event = |topic: usize, text| (format!("orders/{topic}"), self.target.payload(text).into_bytes());
+        let valid = |number| event(number % TOPICS, format!("{number} {}", "x".repeat(padding_bytes)));
+        let mut events = Vec::from_iter((self.event_count..self.event_count + count).map(valid));
         if let Some(index) = poison_index {
-            events.insert(index, ("orders/0".to_owned(), vec![b'p'; POISON_BYTES]));
-        }
-        for (_, payload) in events.iter_mut().filter(|_| self.target.has_fields()) {
-            let n = if payload.len() == POISON_BYTES { 256 } else { 0 };
-            *payload = serde_json::json!({"text": str::from_utf8(payload).unwrap(), "n": n}).to_string().into_bytes();
+            events.insert(index, event(0, "p".repeat(POISON_BYTES)));
         }
         self.event_count += count;
         self.published_count += events.len() as u64;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 
-use super::conformance::{Condition, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX, Target};
+use super::conformance::{Condition, PAYLOAD_BYTES_MAX, POISON_BYTES, REQUEST_BYTES_MAX, Target};
 use super::relay::Relay;
 use super::web::{Reply, Server};
 
@@ -23,6 +23,8 @@ struct State {
 }
 
 pub struct Mock {
+    /// The key of the bridge's target.
+    kind: &'static str,
     options: String,
     relay: Relay,
     state: Arc<Mutex<State>>,
@@ -46,7 +48,7 @@ impl Mock {
             let (status, body) = if is_throttled { (429, String::new()) } else { handler(&mut state, &request.body) };
             Reply { status, body }
         });
-        Self { options: options.to_owned(), relay, state }
+        Self { kind: "http", options: options.to_owned(), relay, state }
     }
 
     /// Mocks a server that stores each request atomically and responds with RFC 9110 status codes.
@@ -137,11 +139,33 @@ impl Mock {
             (200, json!({"errors": errors, "items": items}).to_string())
         })
     }
+
+    /// Mocks InfluxDB 1, which stores the valid points of a write, and replaces those with the same series and time. See
+    /// <https://docs.influxdata.com/influxdb/v1/tools/api/#status-codes-and-responses-2>.
+    pub fn influxdb() -> Self {
+        let mock = Self::start("database: orders, measurement: m, values: [text]", |state, body| {
+            if state.condition == Some(Condition::Misconfigured) {
+                return (401, json!({"error": "authorization failed"}).to_string());
+            } else if body.len() > REQUEST_BYTES_MAX {
+                return (413, json!({"error": "Request Entity Too Large"}).to_string());
+            }
+            let mut response = (204, String::new());
+            for line in body.lines() {
+                match line.split('"').collect::<Vec<_>>()[..] {
+                    [_, text, time] if state.keys.insert(time.to_owned()) => state.payloads.push(text.to_owned()),
+                    [_, _, _] => {}
+                    _ => response = (400, json!({"error": "partial write: field type conflict"}).to_string()),
+                }
+            }
+            response
+        });
+        Self { kind: "influxdb", ..mock }
+    }
 }
 
 impl Target for Mock {
     fn config(&self) -> String {
-        format!("http: {{url: 'http://127.0.0.1:{}', {}}}", self.relay.port, self.options)
+        format!("{}: {{url: 'http://127.0.0.1:{}', {}}}", self.kind, self.relay.port, self.options)
     }
 
     fn set(&mut self, condition: Condition, is_on: bool) {
@@ -158,6 +182,14 @@ impl Target for Mock {
     fn set_broken(&mut self, is_broken: bool) -> bool {
         self.state.lock().unwrap().is_index_missing = is_broken;
         self.options.contains("index:")
+    }
+
+    fn payload(&self, text: String) -> String {
+        match self.kind {
+            "influxdb" if text.len() == POISON_BYTES => json!({"text": 1}).to_string(),
+            "influxdb" => json!({"text": text}).to_string(),
+            _ => text,
+        }
     }
 
     fn stored(&mut self) -> Vec<String> {

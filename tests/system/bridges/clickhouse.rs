@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use eventstream_tests::bridge::conformance::{Condition, Target, run};
+use eventstream_tests::bridge::conformance::{Condition, Target, record, run};
 use eventstream_tests::bridge::relay::Relay;
 use eventstream_tests::bridge::{Gateway, dead_letters, engine, publish, wait_until};
 use eventstream_tests::data_directory::DataDir;
@@ -55,8 +55,8 @@ impl Target for Table<'_> {
         self.server.ask("SELECT substring(text, 1, 8) FROM events ORDER BY offset").lines().map(str::to_owned).collect()
     }
 
-    fn has_fields(&self) -> bool {
-        true
+    fn payload(&self, text: String) -> String {
+        record(&text)
     }
 }
 

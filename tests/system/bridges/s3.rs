@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use eventstream_support::process::{Daemon, capture, child_command, target_directory, tool};
 use eventstream_support::{Result, http};
-use eventstream_tests::bridge::conformance::{Condition, Target, run};
+use eventstream_tests::bridge::conformance::{Condition, Target, record, run};
 use eventstream_tests::bridge::relay::Relay;
 use eventstream_tests::bridge::{WAIT_TIMEOUT, parquet};
 use eventstream_tests::ports::free_ports;
@@ -151,8 +151,8 @@ impl Target for Bucket {
         parquet::column(&self.0.download(), "text")
     }
 
-    fn has_fields(&self) -> bool {
-        true
+    fn payload(&self, text: String) -> String {
+        record(&text)
     }
 }
 
