@@ -130,7 +130,7 @@ fields! { flow;
         domain: Number [] = Value::Unsigned(flow.header.key.domain.into()),
     }
     common {
-        /// Start of the flow. For sFlow, the arrival time. Absent if IPFIX gives only uptimes and no boot time.
+        /// Start of the flow. For sFlow, the arrival time. If IPFIX gives uptimes but no boot time, that is estimated.
         start: Time (Start BootTime DurationMs DurationUs) = flow.time(flow.time_ns(Start)),
         /// End of the flow, with the same rules as `start`.
         end: Time (End BootTime DurationMs DurationUs) = flow.time(flow.time_ns(End)),

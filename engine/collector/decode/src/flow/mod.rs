@@ -8,6 +8,7 @@
 //!   out of sequence.
 //! - **Overload**: beyond a limit in [`FlowLimits`], the sender that holds the most is refused, which is counted.
 
+mod boot_time;
 mod cache;
 mod clock_offset;
 mod columns;
@@ -281,6 +282,11 @@ impl FlowDecoder {
     pub(crate) fn export_time_ns(&self) -> Option<i64> {
         let Header { key, export_ms, .. } = self.cursor.header;
         (key.format != FlowFormat::Sflow5).then(|| export_ms.saturating_mul(1_000_000))
+    }
+
+    /// Returns the correction of that time.
+    pub(crate) fn shift_ns(&self) -> i64 {
+        self.cursor.header.shift_ns
     }
 
     /// Applies the configuration to the rate that an exporter reported. 0 stands for an unknown rate.

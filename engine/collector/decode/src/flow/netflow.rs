@@ -38,8 +38,8 @@ impl FlowDecoder {
             (cursor.position, cursor.remaining, cursor.header.sequence) =
                 (V5_HEADER_BYTES, be16(datagram, 2)?.into(), be32(datagram, 16)?);
             self.cache.visit(cursor, sink.counts());
-            self.cache.observe(cursor, Some(cursor.remaining), 0);
             self.check_clock();
+            self.cache.observe(&self.cursor, Some(self.cursor.remaining), 0);
         }
         let rate = self.sampling_rate(self.cursor.sampling_rate);
         let gathers = self.cursor.remaining as usize >= SET_RECORDS_MIN && sink.gathers();

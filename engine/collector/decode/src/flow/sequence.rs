@@ -24,6 +24,8 @@ const REORDER_MAX: u32 = 1 << 16;
 /// share of the sequence. Another exporter is unlikely to be that close.
 const OUTAGE_MIN_NS: i64 = 10 * SECOND_NS;
 const OUTAGE_SHARE: u32 = 32;
+/// The most records that a datagram usually has.
+const MESSAGE_RECORDS_MAX: u32 = 64;
 /// Number of gaps that late messages can still fill.
 const GAPS_MAX: usize = 256;
 /// Number of observations after which a way of numbering is certain.
@@ -71,6 +73,22 @@ impl Message {
             && (numbering == INCLUSIVE || step == u32::from((last >> 32) as u16))
             && (numbering == EXCLUSIVE || Some(step) == self.count.map(u32::from))
             && session.position.compare_exchange(last, next, Relaxed, Relaxed).is_ok()
+    }
+}
+
+impl Session {
+    /// Returns whether the port's position is the message `previous`, and `number` differs from it and continues it.
+    #[cold]
+    pub(super) fn is_next(&self, previous: u32, number: u32) -> bool {
+        let position = self.position.load(Relaxed);
+        let Some(last) = Message::unpack(position).filter(|last| last.number == previous) else { return false };
+        let step = number.wrapping_sub(previous);
+        if position & INCLUSIVE != 0 {
+            // The step is the size of a message that has not been read yet.
+            return (1..=MESSAGE_RECORDS_MAX).contains(&step);
+        }
+        let fits = |count: u16| [count, count.saturating_sub(last.option_count)].map(u32::from).contains(&step);
+        step > 0 && last.count.is_some_and(fits)
     }
 }
 

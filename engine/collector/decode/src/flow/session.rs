@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64};
 
 use serde::{Deserialize, Serialize};
 
+use super::boot_time::BootEstimate;
 use super::clock_offset::ClockOffset;
 use super::sequence::NUMBERS_PER_MS_MAX;
 use super::{FlowFormat, Header};
@@ -122,6 +123,7 @@ pub(super) struct Session {
     pub(super) is_retired: AtomicBool,
     pub(super) arrival_ns: AtomicI64,
     pub(super) clock_offset: ClockOffset,
+    pub(super) boot_estimate: BootEstimate,
     export_ms: AtomicI64,
     uptime_ms: AtomicU32,
     number: AtomicU32,

@@ -35,6 +35,8 @@ pub(super) struct DataSet {
     is_released: bool,
     /// Whether the set is still counted as one waiting record.
     is_waiting: bool,
+    /// Whether its flows have uptimes, but the uptime at their export has yet to be estimated.
+    needs_uptime: bool,
 }
 
 impl FlowDecoder {
@@ -47,11 +49,20 @@ impl FlowDecoder {
         is_released: bool,
     ) {
         let since_boot = |boot_ms| (header.export_ms as u64).wrapping_sub(boot_ms) as u32;
-        let boot_ms = self.cache.exporters[exporter].templates[template].1.boot_ms;
+        let CachedTemplate { boot_ms, layout, .. } = &*self.cache.exporters[exporter].templates[template].1;
         header.uptime_ms = header.uptime_ms.or(boot_ms.map(since_boot));
+        let needs_uptime = header.uptime_ms.is_none() && layout.spans.time_element(Slot::End) == 21;
         let (position, end) = (range.start, range.end);
-        self.cursor.set =
-            Some(DataSet { header, exporter, template, position, end, is_released, is_waiting: is_released });
+        self.cursor.set = Some(DataSet {
+            header,
+            exporter,
+            template,
+            position,
+            end,
+            is_released,
+            is_waiting: is_released,
+            needs_uptime,
+        });
     }
 
     /// Opens the oldest released set, unless it has to wait for its rate.
@@ -174,6 +185,9 @@ impl FlowDecoder {
         let CachedTemplate { layout, rates, flows, .. } = &*exporter.templates[set.template].1;
         let source = self.released.last().filter(|_| set.is_released).map_or(datagram, |held| &held.bytes);
         let (mut bytes, mut count) = (&source[set.position..set.end], 0);
+        if std::mem::take(&mut set.needs_uptime) {
+            set.header.uptime_ms = exporter.session.boot_estimate.for_set(&set.header, layout, bytes, &mut self.spans);
+        }
         let rate = self.override_rate.known().or(rates.general.known()).unwrap_or(exporter.default_rate);
         let has_own_rates = self.override_rate.known().is_none() && (layout.has_sampling_rate || !rates.is_uniform());
         let is_plain = !has_own_rates && flows.is_none() && !layout.has_out_counters;

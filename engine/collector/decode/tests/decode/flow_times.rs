@@ -75,6 +75,50 @@ fn only_a_steady_offset_is_a_wrong_clock() {
 }
 
 #[test]
+fn a_step_back_applies_at_once_and_a_correction_continues_below_a_minute() {
+    // Each datagram has its arrival, its sequence number, the time in its header and flow, and the stored time.
+    for (case, datagrams) in [
+        ("a step of 50 s", [[0, 0, 0, 0], [200, 1, 200, 200], [201, 2, 151, 201], [900, 3, 850, 900]]),
+        ("a step of 10 minutes", [[0, 0, 0, 0], [200, 1, 200, 200], [201, 2, -399, 201], [202, 3, -398, 202]]),
+        ("a step that is repaired", [[0, 0, 0, 0], [200, 1, 200, 200], [201, 2, 151, 201], [202, 3, 202, 202]]),
+        ("a fast clock that is set", [[0, 0, 50, 50], [200, 1, 250, 250], [201, 2, 201, 201], [202, 3, 202, 202]]),
+        ("an overtaken datagram", [[0, 0, 0, 0], [200, 2, 200, 200], [201, 1, 151, 151], [202, 3, 202, 202]]),
+        ("a step after a loss", [[0, 0, 0, 0], [200, 1, 200, 200], [201, 3, 151, 151], [202, 4, 152, 152]]),
+        ("a step in a backlog", [[0, 0, 0, 0], [200, 1, 160, 160], [201, 2, 145, 145], [202, 3, 146, 146]]),
+        ("a clock near a minute", [[0, 0, -61, 0], [200, 1, 141, 202], [300, 2, 239, 300], [400, 3, 341, 402]]),
+    ] {
+        let mut input = correcting();
+        for [arrival, number, sent, stored] in datagrams {
+            input.now_ns = NOW_NS + arrival * SECOND_NS;
+            let mut datagram = v5_at(sent, sent, sent);
+            datagram[16..20].copy_from_slice(&words(&[number as u32]));
+            assert_eq!(seconds(&input.send(datagram)[0]["end"]), Some(stored), "{case}, at {arrival}");
+        }
+    }
+}
+
+#[test]
+fn uptimes_without_a_boot_time_are_dated_by_the_most_prompt_export() {
+    for clock_error in [0, -1200] {
+        let mut input = correcting();
+        // Uptimes are in seconds since the counter wrapped. The results are `start`, `delta_start` and `end`.
+        for (case, arrival, uptimes, expected) in [
+            ("an idle flow, 15 s late", 15, [-91, -90], [Some(14), None, Some(15)]),
+            ("an active timeout", 60, [-90, -30], [Some(0), None, Some(60)]),
+            ("a kept start across the wrap", 120, [-90, 30], [Some(0), Some(60), Some(120)]),
+            ("the flow's rest, 15 s late", 165, [-90, 60], [Some(0), Some(120), Some(150)]),
+            ("a reboot", 900, [10, 20], [Some(890), None, Some(900)]),
+        ] {
+            input.now_ns = NOW_NS + i64::from(arrival) * SECOND_NS;
+            let [start, end] = uptimes.map(|seconds: i32| u64::from((1000 * seconds) as u32));
+            let datagram = ipfix(0, 0, &[described(256, &[(1, 100), (22, start), (21, end)])]);
+            let flow = input.send(later(arrival + clock_error, datagram)).remove(0);
+            assert_eq!(["start", "delta_start", "end"].map(|name| seconds(&flow[name])), expected, "{case}: {flow}");
+        }
+    }
+}
+
+#[test]
 fn a_frozen_clock_follows_the_arrivals_after_ten_seconds() {
     let mut input = correcting();
     for arrival in 0..15 {
