@@ -59,7 +59,7 @@ use crate::targets::text::text;
 use crate::template::{FIELD_SEPARATOR, Placeholder, Source};
 
 /// The fields by which the Graphite target recognizes the parts of a summary's window. They never become points.
-const WINDOW_FIELDS: [&str; 2] = ["whole_start", "whole_end"];
+const WINDOW_FIELDS: [&str; 3] = ["whole_start", "whole_end", "continues"];
 
 /// Returns the `syslog.*` fields of an event as a JSON object, unless its payload is some other JSON.
 pub fn syslog_fields(event: EventRef<'_>) -> Option<String> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
+use std::time::{Duration, SystemTime};
 
 use eventstream_support::wait;
 use eventstream_tests::binaries;
@@ -42,6 +43,16 @@ pub fn netflow5(sequence: u32, hosts: std::ops::Range<u8>) -> Vec<u8> {
         record[31] = 250;
         datagram.extend(record);
     }
+    datagram
+}
+
+/// Builds a NetFlow v5 datagram with one flow of 100 bytes, which has no duration, and ended `age` before the export.
+pub(super) fn dated_netflow5(sequence: u32, exported_at: SystemTime, age: Duration) -> Vec<u8> {
+    let export = exported_at.duration_since(SystemTime::UNIX_EPOCH).unwrap();
+    let header = [250 + age.as_millis() as u32, export.as_secs() as u32, export.subsec_nanos()];
+    let mut datagram = netflow5(sequence, 0..1);
+    datagram[4..16].copy_from_slice(header.map(u32::to_be_bytes).as_flattened());
+    datagram[51] = 250;
     datagram
 }
 

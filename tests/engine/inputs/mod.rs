@@ -9,6 +9,7 @@ mod extract;
 mod feeds;
 mod flow_sets;
 mod formats;
+mod late_rows;
 mod lookups;
 mod model;
 mod reload;

@@ -123,6 +123,12 @@ impl Searches {
         self.catalog.store(Arc::new(catalog));
     }
 
+    /// Returns the Unix time of the previous run's last write. Call this at startup, after a crash.
+    #[doc(hidden)]
+    pub fn last_write_ns(&self) -> Option<u64> {
+        self.catalog.load().last_write_ns()
+    }
+
     /// Reads the gaps in the summaries, and records those that an `interruption` has left. Call this at startup.
     pub fn load_gaps(
         &self,

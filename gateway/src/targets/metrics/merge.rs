@@ -30,6 +30,8 @@ const UNMERGEABLE: Doubt = "several events have values for it that cannot be add
 const UNORDERED: Doubt = "its rows use several connections, so their total may not arrive last; set `lanes: 1`, and send \
                           each series to one node";
 const UNSEEN: Doubt = "this gateway has not seen the first part of its window, or no longer remembers it";
+const SKIPPED: Doubt = "it lacks a late row, which would replace a total that this gateway has not seen, or no longer \
+                        remembers";
 const UNALIGNED: Doubt = "its statsd row is partial and has no `interval`, so it may replace the previous flush; upgrade \
                           the engine, and keep that field in the bridge's `shape`";
 
@@ -68,6 +70,8 @@ pub struct Row {
     pub is_cut: bool,
     /// Whether it continues a summary's window, whose first part may have gone to an earlier process.
     pub needs_first_part: bool,
+    /// Whether it has only late flows, of a window that may already have had rows.
+    pub is_late: bool,
     /// Whether it is a part of a statsd flush whose end is unknown.
     pub is_unaligned: bool,
     /// Whether its values include those of the earlier rows of its series.
@@ -188,12 +192,16 @@ fn hash_of(path: &str) -> u64 {
 }
 
 impl Merge<'_> {
-    /// Adds a value, and returns the one to send.
-    pub fn add(&mut self, path: &str, rule: Rule, amount: Amount) -> f64 {
+    /// Adds a value, and returns the one to send, unless that could replace a larger one.
+    pub fn add(&mut self, path: &str, rule: Rule, amount: Amount) -> Option<f64> {
         let Row { series, window_ns, connection, is_partial, weight, .. } = self.row;
         let new = Point { value: amount.value, weight: weight.value, series, window_ns, connection, rule, is_partial };
         let is_full = self.points.len() >= POINTS_PER_SECOND_MAX;
         let (point, doubt) = match self.points.entry(hash_of(path)) {
+            Entry::Vacant(_) if self.row.is_late && self.lacks_rows => {
+                self.note_doubt(path, Some(SKIPPED));
+                return None;
+            }
             Entry::Vacant(_) if is_full => (new, Some(UNSEEN)),
             Entry::Vacant(entry) => {
                 *self.point_count += 1;
@@ -226,11 +234,15 @@ impl Merge<'_> {
             }
         };
         let doubt = doubt.or(self.lacks_rows.then_some(UNSEEN)).or(self.row.is_unaligned.then_some(UNALIGNED));
+        self.note_doubt(path, doubt);
+        let seconds = point.window_ns[1].saturating_sub(point.window_ns[0]).max(self.row.interval_ns) as f64 / 1e9;
+        Some(if point.rule == Rule::Rate { (point.value / seconds).clamp(f64::MIN, f64::MAX) } else { point.value })
+    }
+
+    fn note_doubt(&mut self, path: &str, doubt: Option<Doubt>) {
         if let Some(doubt) = doubt.filter(|_| !self.is_repeated) {
             self.doubt.get_or_insert_with(|| (path.to_owned(), doubt));
         }
-        let seconds = point.window_ns[1].saturating_sub(point.window_ns[0]).max(self.row.interval_ns) as f64 / 1e9;
-        if point.rule == Rule::Rate { (point.value / seconds).clamp(f64::MIN, f64::MAX) } else { point.value }
     }
 }
 

@@ -49,7 +49,10 @@ impl Lines<'_> {
         };
         let start = self.out.len();
         self.out.extend(path);
-        let merged = self.merge.add(&self.out[start..], rule, Amount { value, own: self.own.number(field) });
+        let Some(merged) = self.merge.add(&self.out[start..], rule, Amount { value, own: self.own.number(field) })
+        else {
+            return self.out.truncate(start);
+        };
         // Writing to a string cannot fail.
         let _ = match merged == value {
             true => writeln!(self.out, " {text} {}", self.time_s),
@@ -160,7 +163,7 @@ impl Paths {
             time_s: time_ns.div_euclid(SECOND_NS),
             connection: self.connection,
             interval_ns: interval_ns(record),
-            is_partial: ["partial", "whole_start", "whole_end"].into_iter().any(has),
+            is_partial: ["partial", "whole_start", "whole_end", "continues"].into_iter().any(has),
             ..Row::default()
         };
         match statsd {
@@ -178,8 +181,9 @@ impl Paths {
             None if record.is_summary_row(item) => Row {
                 window_ns: ["start", "end"].map(|name| record.time_ns(name).unwrap_or(time_ns)),
                 is_cut: has("whole_end"),
-                // The rows of late flows are `lossless`, and continue a window too.
-                needs_first_part: (has("whole_start") || has("lossless") && !has("whole_end"))
+                // The rest of a window that was open at a restart can well be its larger part.
+                is_late: has("continues") && !(has("whole_start") && record.time_ns("end") > Some(self.created_ns)),
+                needs_first_part: (has("whole_start") || has("continues"))
                     && record.time_ns("start") < Some(self.created_ns),
                 ..plain
             },
@@ -247,8 +251,9 @@ impl Paths {
             // Graphite reserves the tag `name` for the path.
             Some(format!(";{}={}", if key == "name" { "_name".into() } else { plain(key, "") }, plain(value, ":/@")))
         };
-        let (path, tags, start) =
-            (self.names.of(name, item.route()), String::from_iter(tags.iter().filter_map(tag)), lines.out.len());
+        let path = self.names.of(name, item.route());
+        let tags = String::from_iter(tags.iter().filter_map(tag));
+        let mut has_value = false;
         for (field, _) in record.0.iter().filter(|(field, value)| !field.is_empty() && value.number().is_some()) {
             if values.contains(field) || (values.is_empty() && is_value(field)) {
                 let rule = match (kind, self.rules.get(field)) {
@@ -258,9 +263,10 @@ impl Paths {
                     (None, _) => Rule::Single,
                 };
                 lines.push([path, ".", &plain(field, ""), &tags], field, rule);
+                has_value = true;
             }
         }
-        if lines.out.len() > start { Ok(()) } else { Err("the record has no number to write; see `values`".to_owned()) }
+        if has_value { Ok(()) } else { Err("the record has no number to write; see `values`".to_owned()) }
     }
 }
 

@@ -110,12 +110,16 @@ fn merged(keys: &str, connection_count: usize, rows: &[String]) -> (String, u64)
 fn records_for_one_point_are_merged_or_reported() {
     let (one, two) = (|| row(r#""count":1"#), || row(r#""count":2"#));
     let rest = || row(r#""count":2,"whole_start":"1970-01-01T00:16:30Z""#);
+    let first_late = || row(r#""count":2,"partial":true,"lossless":true"#);
+    let late = || row(r#""count":2,"partial":true,"continues":true,"lossless":true"#);
     for (rows, expected, reported) in [
         (vec![one(), two(), row(r#""count":4,"other":true"#)], "count=7", 0),
         (vec![row(r#""count":1,"whole_end":"1970-01-01T00:16:40Z""#), rest()], "count=3", 0),
         (vec![rest()], "count=2", 1),
-        (vec![row(r#""count":2,"partial":true,"lossless":true"#)], "count=2", 1),
-        (vec![one(), row(r#""count":2,"partial":true,"lossless":true"#)], "count=3", 0),
+        (vec![first_late()], "count=2", 0),
+        (vec![first_late(), late()], "count=4", 0),
+        (vec![one(), late()], "count=3", 0),
+        (vec![late(), late()], "", 2),
         (vec![one(), two().replace("16:35", "15:40")], "count=2", 1),
         (vec![row(r#""count":1,"distinct_a":5"#); 2], "count=2 distinct_a=5", 1),
         (vec![row(r#""celsius":21"#), row(r#""celsius":20"#)], "celsius=20", 1),

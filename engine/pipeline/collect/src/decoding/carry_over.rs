@@ -27,6 +27,8 @@ pub struct CarriedInput {
     sequences: Vec<SavedSequence>,
     flows: Vec<SavedFlow>,
     long_flows: Vec<LongFlow>,
+    /// The end of the last window for which any input has published rows.
+    rows_end_ns: Option<i64>,
     /// Older versions save only the name.
     identity: Option<InputIdentity>,
 }
@@ -47,6 +49,11 @@ impl DecodingHub {
     /// Returns whether the engine is stopping, and its successor will get the flow data that is waiting.
     pub(super) fn is_handing_over(&self) -> bool {
         self.keeps_held_data.load(Ordering::Relaxed)
+    }
+
+    /// Returns the Unix time up to which earlier runs may have published rows.
+    pub(super) fn earlier_rows_end_ns(&self) -> i64 {
+        self.carried_rows_end_ns.get().copied().unwrap_or_else(|| self.previous_end_ns.load(Ordering::Relaxed))
     }
 
     /// Makes the shutdown keep the flow data that is waiting for a template or a sampling rate.
@@ -81,6 +88,7 @@ impl DecodingHub {
                 sequences: state.exporters.sequences(),
                 flows: state.exporters.flows(),
                 long_flows: state.exporters.long_flows(),
+                rows_end_ns: Some(self.earlier_rows_end_ns().max(self.rows_end_ns.load(Ordering::Relaxed))),
                 identity: Some(lock(&state.identity).clone()),
             };
             (name, input)
@@ -108,6 +116,9 @@ impl DecodingHub {
 
     /// Restores the state of the inputs that still exist.
     pub fn carry_in(&self, mut carried: BTreeMap<String, CarriedInput>) {
+        if let Some(end_ns) = carried.values().find_map(|input| input.rows_end_ns) {
+            self.carried_rows_end_ns.get_or_init(|| end_ns);
+        }
         let identify = |(name, input): (&String, &CarriedInput)| {
             input.identity.clone().unwrap_or_else(|| InputIdentity::named(name, input.decoder()))
         };

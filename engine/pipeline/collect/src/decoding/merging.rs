@@ -17,6 +17,7 @@ use eventstream_record::{Report, Window};
 
 use super::alerts::{AlertStore, Alerting};
 use super::exchange::Exchange;
+use super::published::Published;
 use super::timing::{Action, WindowTimer};
 use super::{DecodingHub, InputDecoder, TemplateFile, lock, unix_now_ns};
 
@@ -65,7 +66,9 @@ impl SummaryThread {
         hub.unix_offset_ns.store(clock.to_unix_at_first(), Ordering::Relaxed);
         let work = if templates.is_some() { ThreadWork::Files } else { ThreadWork::Data };
         let alerting = Alerting::new(hub.clone(), alert_store);
-        let mut merging = Merging { hub: hub.clone(), agents, clock, templates, alerting, decoders: Vec::new() };
+        let published = Published::default();
+        let mut merging =
+            Merging { hub: hub.clone(), agents, clock, templates, alerting, published, decoders: Vec::new() };
         let is_stopped = Arc::new(AtomicBool::new(false));
         let stop_flag = is_stopped.clone();
         let run = move || {
@@ -100,6 +103,7 @@ struct Merging {
     /// `None` without a data directory.
     templates: Option<TemplateFile>,
     alerting: Alerting,
+    published: Published,
     decoders: Vec<OpenWindows>,
 }
 
@@ -226,6 +230,13 @@ impl Merging {
         let (ignores_limit, mut rows) = (is_last && aggregation.has_spread(), 0);
         for mut report in self.hub.finish_window(input, index, merger, (window, is_last)) {
             self.alerting.observe(input, index, &mut report);
+            if !report.rows.is_empty() {
+                self.hub.rows_end_ns.fetch_max(report.window.end_ns, Ordering::Relaxed);
+                let had_rows = self.published.insert(aggregation.topic.to_string(), report.window);
+                if had_rows || report.window.start_ns < self.hub.earlier_rows_end_ns() {
+                    add_field(&mut report, aggregation, "continues", "true");
+                }
+            }
             if report.is_late {
                 late_until_ns[index] = window.end_ns + LATENESS_NS;
                 add_field(&mut report, aggregation, "lossless", "true");
@@ -233,7 +244,9 @@ impl Merging {
                 continue;
             }
             let whole = Window::at(report.window.end_ns - 1, aggregation.every);
-            let is_successor = input.has_predecessor || self.hub.queued_since_ns.get().is_some();
+            let is_successor = input.has_predecessor
+                || self.hub.queued_since_ns.get().is_some()
+                || whole.start_ns < self.hub.earlier_rows_end_ns();
             if is_successor && whole.start_ns <= report.window.start_ns && whole.start_ns < input.created_ns {
                 add_field(&mut report, aggregation, "whole_start", &quoted(whole.start_ns));
             }

@@ -21,6 +21,7 @@ mod identity;
 mod last_window;
 mod merging;
 mod outbox;
+mod published;
 mod template_format;
 mod templates;
 mod timing;
@@ -75,6 +76,12 @@ pub struct DecodingHub {
     resumed_ns: AtomicI64,
     /// Whether the previous run published its open windows just before this one started.
     pub continues_run: AtomicBool,
+    /// Unix time at which the previous run ended, or 0. It is set before the `summaries` thread starts.
+    pub previous_end_ns: AtomicI64,
+    /// The end of the last window for which earlier runs have published rows, if the previous one has passed that on.
+    carried_rows_end_ns: OnceLock<i64>,
+    /// The same for this run.
+    rows_end_ns: AtomicI64,
     /// Unix time at which the previous run stopped reading the sockets that this one has inherited.
     queued_since_ns: OnceLock<i64>,
     /// Unix time at which the ingest agents started.
@@ -157,6 +164,9 @@ impl DecodingHub {
             paused_ns: AtomicI64::new(i64::MAX),
             resumed_ns: AtomicI64::new(0),
             continues_run: AtomicBool::new(false),
+            previous_end_ns: AtomicI64::new(0),
+            carried_rows_end_ns: OnceLock::new(),
+            rows_end_ns: AtomicI64::new(0),
             queued_since_ns: OnceLock::new(),
             started_ns: OnceLock::new(),
             keeps_rows: AtomicBool::new(false),

@@ -83,6 +83,16 @@ fn last_restored_ns(View { directory, stream, .. }: &View) -> Option<u64> {
     last_write_ns(&ReplicatedView::of_extents(disk, directory.clone(), stream, &archive.extents()))
 }
 
+impl Stream {
+    fn last_write_ns(&self, cause: Interruption) -> Option<u64> {
+        match (&self.is_current, cause) {
+            (Some(_), Interruption::Crash) => last_modified_ns(&self.view),
+            (Some(_), _) => last_restored_ns(&self.view),
+            (None, _) => last_write_ns(&self.view),
+        }
+    }
+}
+
 /// Adds a gap, or extends one that it overlaps. Inputs can share a topic, and an engine can crash repeatedly.
 fn insert(gaps: &mut Vec<SummaryGap>, new: SummaryGap) {
     let Range { start, end } = new.times_ns;
@@ -117,15 +127,15 @@ impl Catalog {
         })
     }
 
+    /// Returns the time of this engine's last write before a crash.
+    pub(crate) fn last_write_ns(&self) -> Option<u64> {
+        self.streams.iter().filter_map(|stream| stream.last_write_ns(Interruption::Crash)).max()
+    }
+
     /// Records the gaps from this engine's last write until now.
     pub(crate) fn add_gaps(&self, cause: Interruption) {
         let (now_ns, mut gaps) = (unix_now(), self.gaps.load().to_vec());
-        let last_ns = |stream: &Stream| match (&stream.is_current, cause) {
-            (Some(_), Interruption::Crash) => last_modified_ns(&stream.view),
-            (Some(_), _) => last_restored_ns(&stream.view),
-            (None, _) => last_write_ns(&stream.view),
-        };
-        let written_ns = LazyCell::new(|| Vec::from_iter(self.streams.iter().map(last_ns)));
+        let written_ns = LazyCell::new(|| Vec::from_iter(self.streams.iter().map(|it| it.last_write_ns(cause))));
         let stopped_ns = |topic: &str| {
             if let Interruption::Stop(time_ns) = cause {
                 return time_ns;

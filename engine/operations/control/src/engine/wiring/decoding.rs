@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
 use eventstream_collect::decoding::alerts::AlertStore;
-use eventstream_collect::decoding::{SummaryThread, TemplateFile};
+use eventstream_collect::decoding::{SummaryThread, TemplateFile, unix_now_ns};
 use eventstream_config::{Compression, Config};
 use eventstream_replication::NodeLink;
 use eventstream_search::{GapExchange, Interruption, Searches};
@@ -35,6 +35,18 @@ fn interruption(log: &Logging, has_inherited_sockets: bool) -> Option<Interrupti
     Some(Interruption::Stop(stopped_at.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64))
 }
 
+/// Returns the Unix time at which the previous run ended, or 0 if there was none.
+fn previous_end_ns(log: &Logging, searches: &Searches) -> i64 {
+    match &log.crashed_run {
+        // The backup's engine may have been running until now.
+        Some(run) if run == backup::RUN_ID => unix_now_ns(),
+        Some(_) => searches.last_write_ns().map_or_else(unix_now_ns, u64::cast_signed),
+        None => {
+            log.stopped_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map_or(0, |it| it.as_nanos() as i64)
+        }
+    }
+}
+
 /// Runs even if no input has a decoder, because a reload can add one.
 pub(super) fn start(
     context: &Context<'_>,
@@ -57,6 +69,7 @@ pub(super) fn start(
         templates
     });
     if let Some(log) = log {
+        hub.previous_end_ns.store(previous_end_ns(log, searches), Ordering::Relaxed);
         let interruption = interruption(log, run.is_restart);
         searches.load_gaps(&log.directory(), interruption, node.map(gap_exchange));
         hub.continues_run.store(log.stopped_at.is_some() && interruption.is_none(), Ordering::Relaxed);
