@@ -566,6 +566,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="exporter_clock_wrong", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="exporter_clock_wrong", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamExporterClockWrong", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="sender_list_full", instance="bad"}', values: '1x30'}
       - {series: 'eventstream_condition{condition="sender_list_full", instance="good"}', values: '0 1x30'}
     promql_expr_test:

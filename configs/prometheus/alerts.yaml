@@ -472,6 +472,14 @@ groups:
           summary: "Sender NAME has gone silent."
           description: "Check the device and its network path. If it is retired, run `eventstream senders forget ADDRESS`. `eventstream status` shows the details."
 
+      - alert: EventStreamExporterClockWrong
+        expr: eventstream_condition{condition="exporter_clock_wrong"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Exporter NAME has a wrong clock, or its datagrams are late."
+          description: "Synchronize the clocks of the exporter and this host, and check any relay between them. `correct_clocks` corrects only a steady offset of over a minute, or a step back. `eventstream status` shows the details."
+
       - alert: EventStreamSenderListFull
         expr: eventstream_condition{condition="sender_list_full"} == 1
         for: 30m

@@ -8,13 +8,13 @@ use eventstream::storage::checked_line;
 use eventstream_support::wait;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
-use eventstream_tests::engine_process::{Engine, Setup, count};
+use eventstream_tests::engine_process::{Engine, Setup, count, finding};
 use eventstream_tests::http;
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::users::Users;
 use serde_json::{Value, json};
 
-use super::decoding::netflow5;
+use super::decoding::{dated_netflow5, netflow5};
 
 fn socket(host: u8) -> UdpSocket {
     UdpSocket::bind(format!("127.0.0.{host}:0")).unwrap()
@@ -128,6 +128,26 @@ fn a_full_list_reports_what_it_left_out_and_rate_limits_are_attributed() {
     assert!(limited > 0, "{report}");
     wait_for(&engine, &["address", "messages", "rate_limited"], json!([["127.0.0.2", 50 - limited, limited]]));
     assert!(engine.ask(&["senders"]).contains("3 messages came from senders that are not listed"));
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn an_exporter_whose_clock_stays_wrong_is_a_finding() {
+    let [port] = free_ports();
+    let config =
+        format!("inputs: [{{udp_port: {port}, decode: flow, keep: none, correct_clocks: true, name: routers}}]\n");
+    let engine = Setup::default().config(&config).start();
+    // Only the second clock is neither right nor corrected.
+    let routers = [(socket(2), 0), (socket(3), 50), (socket(4), 3600)];
+    wait::until(2 * WAIT_TIMEOUT, 200, || {
+        for (router, slow_s) in &routers {
+            send(router, port, &dated_netflow5(0, SystemTime::now() - Duration::from_secs(*slow_s), Duration::ZERO));
+        }
+        finding(&engine.status(), "exporter_clock_wrong").is_some()
+    });
+    let text = engine.status()["findings"].to_string();
+    assert!(text.contains("127.0.0.3 on routers") && text.contains("s before their arrival"), "{text}");
+    assert!(!text.contains("127.0.0.2") && !text.contains("127.0.0.4"), "{text}");
     engine.drain().assert_balanced();
 }
 

@@ -26,9 +26,10 @@ const SOAK_SECONDS_FULL: &str = "1800";
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
 /// Tests that take ten seconds or more each.
-const SLOW_TESTS: [&str; 6] = [
+const SLOW_TESTS: [&str; 7] = [
     "a_dead_clients_subscription_is_released",
     "a_field_that_never_occurs",
+    "an_exporter_whose_clock_stays_wrong",
     "every_node_names_the_gap",
     "hysteresis_halves_the_transitions",
     "members_that_stop_in_turn",

@@ -100,6 +100,10 @@ pub struct SenderCounts {
     /// The senders that went silent first. Only findings show them, subject to the user's permissions.
     #[serde(skip)]
     pub first_silent: Vec<SenderReport>,
+    /// The flow exporters whose times are steadily off, each with the seconds by which they are ahead. Only findings show
+    /// them too.
+    #[serde(skip)]
+    pub skewed: BTreeMap<IpAddr, i32>,
     /// The sender that holds the most of each of the decoder's tables. Only findings show them too.
     #[serde(skip)]
     pub largest: BTreeMap<&'static str, IpAddr>,

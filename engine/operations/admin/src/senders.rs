@@ -9,7 +9,7 @@ use std::sync::Arc;
 use eventstream_collect::decoding::unix_now_ns;
 use eventstream_config::{Decoder, Input, Keep};
 use eventstream_control::engine::Control;
-use eventstream_control::health::{hide_largest_sender, silent_sender};
+use eventstream_control::health::{hide_largest_sender, named_sender};
 use eventstream_ingest::inputs::InputEntry;
 use eventstream_metrics::{Finding, SenderCounts, SenderListing, SenderState, filled};
 use eventstream_protocol::TopicFilter;
@@ -153,7 +153,7 @@ impl Viewer {
         }
     }
 
-    /// Replaces the findings about senders that the client may not know with one for each input, which names none.
+    /// Replaces the findings about senders that the client may not know with one per input and cause, which names none.
     pub fn redact(&self, control: &Control, findings: &mut Vec<Finding>) {
         let (table, mut hidden) = (control.inputs(), BTreeSet::new());
         let may_know = |address: IpAddr, name: &str| {
@@ -162,15 +162,14 @@ impl Viewer {
         };
         findings.retain_mut(|finding| {
             hide_largest_sender(finding, may_know);
-            let Some((address, name)) = silent_sender(finding) else { return true };
+            let Some((address, name, title)) = named_sender(finding) else { return true };
             if may_know(address, name) {
                 return true;
             }
-            let name = name.to_owned();
-            finding.title = format!("A sender on input {name} has gone silent");
+            finding.subject = name.to_owned();
+            finding.title.clone_from(&title);
             finding.detail = "Only users who may subscribe to its topics see which one.".to_owned();
-            finding.subject.clone_from(&name);
-            hidden.insert(name)
+            hidden.insert(title)
         });
     }
 }

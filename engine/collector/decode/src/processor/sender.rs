@@ -1,5 +1,7 @@
 //! Reads what a message reveals about its sender. Callers do this for a sample of the messages.
 
+use eventstream_record::time::SECOND_NS;
+
 use super::{Processor, State};
 use crate::syslog;
 
@@ -11,6 +13,8 @@ pub struct SenderSample<'a> {
     pub hostname: &'a [u8],
     /// The syslog timestamp or the flow export time, minus the arrival time.
     pub clock_offset_ns: Option<i64>,
+    /// The part of a flow exporter's offset that was not corrected, in whole seconds. It is 0 for other senders.
+    pub uncorrected_seconds: i32,
 }
 
 impl Processor {
@@ -23,6 +27,12 @@ impl Processor {
             State::Flow(decoder) => (&[][..], decoder.export_time_ns()),
             _ => (&[][..], None),
         };
-        SenderSample { hostname, clock_offset_ns: time_ns.map(|time_ns| time_ns.saturating_sub(self.now_ns)) }
+        let clock_offset_ns = time_ns.map(|time_ns| time_ns.saturating_sub(self.now_ns));
+        let uncorrected_seconds = match (&self.state, clock_offset_ns) {
+            (State::Flow(decoder), Some(offset_ns)) => offset_ns.saturating_add(decoder.shift_ns()) / SECOND_NS,
+            _ => 0,
+        };
+        let uncorrected_seconds = uncorrected_seconds.clamp(i32::MIN.into(), i32::MAX.into()) as i32;
+        SenderSample { hostname, clock_offset_ns, uncorrected_seconds }
     }
 }

@@ -8,6 +8,7 @@ import { element, update, withCode } from './dom.js';
 /** @type {Record<string, (finding: Finding) => {text: string, href: string}>} The view that explains a condition. */
 const LINKS = {
   sender_silent: () => ({ text: 'Show the senders', href: link('senders') }),
+  exporter_clock_wrong: () => ({ text: 'Show the senders', href: link('senders') }),
   sender_list_full: ({ subject }) => ({ text: 'Show the senders', href: link('senders', { find: subject }) }),
 };
 

@@ -21,7 +21,7 @@ mod tests;
 
 #[doc(hidden)]
 pub use bridges::OwnBridge;
-pub use conditions::{hide_largest_sender, silent_sender};
+pub use conditions::{hide_largest_sender, named_sender};
 use eventstream_metrics::{Finding, Report};
 pub(crate) use monitor::Monitor;
 

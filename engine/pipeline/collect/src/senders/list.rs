@@ -13,7 +13,8 @@ use eventstream_text::escape::escaped;
 use serde::{Deserialize, Serialize};
 
 use super::rhythm::Rhythm;
-use super::table::{Loss, SenderTable, Tally};
+use super::skew::Skew;
+use super::table::{Loss, Sample, SenderTable, Tally};
 
 /// Time constant with which messages stop protecting a sender from eviction.
 const ACTIVITY_S: f32 = 600.0;
@@ -48,6 +49,8 @@ struct Sender {
     hostname: String,
     hostname_changes: u8,
     clock_offset_ns: Option<i64>,
+    #[serde(skip)]
+    skew: Skew,
     first_ns: i64,
     last_ns: i64,
     messages: u64,
@@ -119,7 +122,10 @@ impl Sender {
         self.activity += tally.messages as f32;
     }
 
-    fn add_sample(&mut self, (hostname, clock_offset_ns): (Vec<u8>, Option<i64>)) {
+    fn add_sample(&mut self, Sample { hostname, clock_offset_ns, uncorrected_seconds }: Sample) {
+        if clock_offset_ns.is_some() {
+            self.skew.observe(uncorrected_seconds, self.last_ns);
+        }
         self.clock_offset_ns = clock_offset_ns.or(self.clock_offset_ns);
         let hostname = escaped(&hostname);
         if !hostname.is_empty() && hostname != self.hostname {
@@ -256,7 +262,9 @@ impl SenderList {
         let named = silent.iter().take(NAMED_MAX);
         let steady = self.senders.values().filter(|sender| sender.rhythm.is_steady && !sender.is_silent).count() as u64;
         self.version += u64::from((steady, silent.len() as u64) != (self.counts.steady, self.counts.silent));
+        let skewed = self.senders.iter().filter_map(|(address, it)| Some((*address, it.skew.steady_seconds(unix_ns)?)));
         self.counts = filled!(SenderCounts {
+            skewed: skewed.collect(),
             listed: self.senders.len() as u64,
             steady,
             silent: silent.len() as u64,

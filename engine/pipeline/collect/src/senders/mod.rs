@@ -13,6 +13,7 @@
 mod list;
 mod recent;
 mod rhythm;
+mod skew;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -32,7 +32,8 @@ const HOSTNAME: usize = 9;
 const SLOT_WORDS: usize = 24;
 const HOSTNAME_BYTES_MAX: usize = (SLOT_WORDS - HOSTNAME) * 8;
 
-// The states of a slot's sample. A ready sample has the length of its host name added.
+// The states of a slot's sample. A ready sample has the length of its host name added, and its uncorrected offset in
+// the high half.
 const WANTED: u64 = 0;
 const WRITING: u64 = 1;
 const IDLE: u64 = 2;
@@ -70,6 +71,13 @@ pub(super) struct Tally {
     pub last_ns: i64,
     /// Indexed by [`Loss`].
     pub losses: [u64; 3],
+}
+
+/// An owned [`SenderSample`].
+pub(super) struct Sample {
+    pub hostname: Vec<u8>,
+    pub clock_offset_ns: Option<i64>,
+    pub uncorrected_seconds: i32,
 }
 
 impl Default for SenderTable {
@@ -194,19 +202,22 @@ impl Slot<'_> {
                 word.store(u64::from_ne_bytes(bytes), Relaxed);
             }
             self.0[CLOCK_OFFSET_NS].store(sample.clock_offset_ns.unwrap_or(NO_OFFSET) as u64, Relaxed);
+            let state = READY + sample.hostname.len().min(HOSTNAME_BYTES_MAX) as u64;
             // Release: pairs with the Acquire in `take_sample`.
-            self.0[SAMPLE_STATE].store(READY + sample.hostname.len().min(HOSTNAME_BYTES_MAX) as u64, Release);
+            self.0[SAMPLE_STATE].store((sample.uncorrected_seconds as u64) << 32 | state, Release);
         }
     }
 
-    /// Returns the host name and the clock offset of a new sample.
-    pub(super) fn take_sample(self) -> Option<(Vec<u8>, Option<i64>)> {
-        let length = self.0[SAMPLE_STATE].load(Acquire).checked_sub(READY)?;
+    pub(super) fn take_sample(self) -> Option<Sample> {
+        let state = self.0[SAMPLE_STATE].load(Acquire).checked_sub(READY)?;
         let bytes = self.0[HOSTNAME..].iter().flat_map(|word| word.load(Relaxed).to_ne_bytes());
-        let (hostname, offset_ns) =
-            (bytes.take(length as usize).collect(), self.0[CLOCK_OFFSET_NS].load(Relaxed) as i64);
+        let sample = Sample {
+            hostname: bytes.take(state as u32 as usize).collect(),
+            clock_offset_ns: Some(self.0[CLOCK_OFFSET_NS].load(Relaxed) as i64).filter(|ns| *ns != NO_OFFSET),
+            uncorrected_seconds: (state >> 32) as i32,
+        };
         self.0[SAMPLE_STATE].store(IDLE, Relaxed);
-        Some((hostname, (offset_ns != NO_OFFSET).then_some(offset_ns)))
+        Some(sample)
     }
 
     pub(super) fn request_sample(self) {

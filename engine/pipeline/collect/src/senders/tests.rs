@@ -173,6 +173,30 @@ fn host_names_are_escaped_and_a_relay_is_recognized() {
 }
 
 #[test]
+fn an_uncorrected_offset_is_reported_once_it_has_been_steady() {
+    let mut input = Simulation::new(1);
+    for (case, at_s, seconds, expected) in [
+        ("within the tolerance", 0.0, -10, None),
+        ("still", 60.0, -10, None),
+        ("a backlog", 61.0, -300, None),
+        ("that drains", 91.0, -200, None),
+        ("a slow clock", 100.0, -50, None),
+        ("for 29 s", 129.0, -52, None),
+        ("for 30 s", 130.0, -48, Some(-50)),
+        ("it changes", 131.0, 3600, Some(3600)),
+        ("it is corrected", 132.0, 0, None),
+    ] {
+        let mut sample = SenderSample::default();
+        sample.clock_offset_ns = Some(0);
+        sample.uncorrected_seconds = seconds;
+        input.now_s = at_s;
+        input.senders.table.count(&address(1), 1, 1, input.now_ns()).unwrap().put_sample(sample);
+        input.step(STEP_S);
+        assert_eq!(input.senders.list().counts().skewed.values().next().copied(), expected, "{case}");
+    }
+}
+
+#[test]
 fn private_counts_are_passed_on_exactly_once() {
     let (mut recent, mut counts) = (RecentSenders::default(), [0; 2]);
     for number in 0..9000 {

@@ -15,7 +15,7 @@ use eventstream_metrics::{Finding, Report, Severity};
 use tracing::Level;
 
 pub use self::decoders::hide_largest_sender;
-pub use self::senders::silent_sender;
+pub use self::senders::named_sender;
 use super::overview::{Loss, Overview, Step};
 
 /// Share of the total load above which a single queue or sender is reported as dominant.

@@ -1,8 +1,8 @@
-//! Conditions of senders whose traffic is refused, malformed, excessive or missing.
+//! Conditions of senders whose traffic is refused, malformed, excessive, misdated or missing.
 
 use std::net::IpAddr;
 
-use eventstream_metrics::{Finding, rate_text, seconds_text};
+use eventstream_metrics::{Finding, SenderCounts, rate_text, seconds_text};
 
 use super::{Alert, Condition, Evidence, Findings, LARGE_SHARE, MIN_RATE_PER_S, WARNING};
 use crate::health::overview::short;
@@ -11,6 +11,9 @@ use crate::health::overview::stages::{
 };
 
 const SENDER_SILENT: &str = "sender_silent";
+const EXPORTER_CLOCK: &str = "exporter_clock_wrong";
+/// Number of exporters per input that get their own finding about their clock.
+const CLOCKS_NAMED_MAX: usize = 10;
 
 pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
@@ -19,6 +22,14 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Check the device and its network path. If it is retired, run `eventstream senders forget ADDRESS`.",
         alert: Alert::AfterMinutes(1),
         detect: silence,
+        ..WARNING
+    },
+    Condition {
+        name: EXPORTER_CLOCK,
+        title: "Exporter {} has a wrong clock, or its datagrams are late",
+        remedy: "Synchronize the clocks of the exporter and this host, and check any relay between them. \
+                 `correct_clocks` corrects only a steady offset of over a minute, or a step back.",
+        detect: wrong_clocks,
         ..WARNING
     },
     Condition {
@@ -138,8 +149,31 @@ fn silence(all: &Evidence<'_>, out: &mut Findings) {
     }
 }
 
-/// Returns the address and the input of the silent sender that `finding` names, if it names one.
-pub fn silent_sender(finding: &Finding) -> Option<(IpAddr, &str)> {
-    let (address, input) = finding.subject.split_once(" on ").filter(|_| finding.condition == SENDER_SILENT)?;
-    Some((address.parse().ok()?, input))
+fn wrong_clocks(all: &Evidence<'_>, out: &mut Findings) {
+    for SenderCounts { input, skewed, .. } in &all.report.senders {
+        for (address, seconds) in skewed.iter().take(CLOCKS_NAMED_MAX) {
+            let side = if *seconds < 0 { "before" } else { "after" };
+            let detail = format!(
+                "Its export times are {} {side} their arrival: its clock is wrong, or its datagrams are late. Its flows \
+                 keep these times, so rates and alerts can be wrong.",
+                seconds_text(seconds.unsigned_abs().into())
+            );
+            out.add(&format!("{address} on {input}"), detail);
+        }
+        if skewed.len() > CLOCKS_NAMED_MAX {
+            let detail = format!("{} are affected in all. `eventstream senders` lists their clocks.", skewed.len());
+            out.add(input, detail).title = format!("More exporters on input {input} have a wrong clock, or are late");
+        }
+    }
+}
+
+/// Returns the address and the input of the sender that `finding` is about, if it names one, and a title that does not.
+pub fn named_sender(finding: &Finding) -> Option<(IpAddr, &str, String)> {
+    let (address, input) = finding.subject.split_once(" on ")?;
+    let title = match finding.condition.as_str() {
+        SENDER_SILENT => format!("A sender on input {input} has gone silent"),
+        EXPORTER_CLOCK => format!("An exporter on input {input} has a wrong clock, or its datagrams are late"),
+        _ => return None,
+    };
+    Some((address.parse().ok()?, input, title))
 }
