@@ -76,6 +76,22 @@ fn doubtful_reports(now_s: u64) -> Vec<(u64, String)> {
     records.into_iter().flat_map(|(router, ages, fields)| ages.map(move |age| report(router, age, &fields))).collect()
 }
 
+/// Returns the only report of an input: a flood of 100 Mbit/s that has lasted a minute.
+fn first_report(now_s: u64) -> (u64, String) {
+    let [start, end] = [now_s - 60, now_s].map(|seconds| time::shown(seconds * 1_000_000_000));
+    let flow = json!({
+        "format": "ipfix", "exporter": "192.0.2.1", "start": start, "end": end, "in_if": 1, "out_if": 2,
+        "bytes": 750_000_000, "packets": 500_000, "sampling_rate": 1,
+    });
+    (
+        now_s,
+        format!(
+            "{}\n",
+            json!({"topic": "new", "payload": flow.to_string(), "received_time_ns": now_s * 1_000_000_000})
+        ),
+    )
+}
+
 /// Returns the 15 minutes before `now_s`. With `range=15m`, the result would depend on how long the test has taken.
 fn last_15_minutes(now_s: u64) -> String {
     let [since, until] = [now_s - 900, now_s].map(|seconds| time::shown(seconds * 1_000_000_000));
@@ -83,8 +99,8 @@ fn last_15_minutes(now_s: u64) -> String {
 }
 
 /// Returns the causes that each row of a view names.
-fn marks(browser: &mut Browser, view: &str) -> Value {
-    browser.visit(&format!("{view}&topic=routers&unit=bits"));
+fn marks(browser: &mut Browser, view: &str, topic: &str) -> Value {
+    browser.visit(&format!("{view}&topic={topic}&unit=bits"));
     browser.wait_for("document.querySelector('#groups td') !== null");
     browser.evaluate(
         "[...document.querySelectorAll('#groups tbody tr')].map((row) => \
@@ -96,7 +112,7 @@ fn assert_doubts_are_named(browser: &mut Browser, now_s: u64) {
     let expected =
         ["", "lost exports", "unknown sampling rate", "few samples", "may count twice", "unmatched copies", "", "", ""];
     for (view, rows_each) in [("explore?by=exporter&sort-groups=exporter", 1), ("links?sort-groups=router", 2)] {
-        let shown = marks(browser, &format!("{view}&{}", last_15_minutes(now_s)));
+        let shown = marks(browser, &format!("{view}&{}", last_15_minutes(now_s)), "routers");
         assert_eq!(shown, json!(expected.map(|text| vec![text; rows_each]).concat()), "{view}");
         let notices = browser.texts("#notices .finding");
         assert!(notices.len() == 5 && notices.concat().contains("too low for 192.0.2.2 (about 20 %)."), "{notices:?}");
@@ -113,7 +129,7 @@ fn assert_doubts_are_named(browser: &mut Browser, now_s: u64) {
     ] {
         let [since, until] = ages.map(|age| time::shown((now_s - 60 * age) * 1_000_000_000));
         let view = format!("explore?by=none&where=exporter in {{192.0.2.{routers}}}&since={since}&until={until}");
-        assert_eq!(marks(browser, &view), json!([cause]), "{case}");
+        assert_eq!(marks(browser, &view, "routers"), json!([cause]), "{case}");
         assert_eq!(browser.texts("#notices .finding").len(), usize::from(!cause.is_empty()), "{case}");
     }
 }
@@ -125,6 +141,7 @@ fn rates_are_true_or_name_the_cause() {
     let now_s = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let mut lines = TIMEOUTS_S.map(|timeout_s| reports(timeout_s, now_s)).concat();
     lines.extend(doubtful_reports(now_s));
+    lines.push(first_report(now_s));
     lines.sort();
     import(&dir.path(), lines.into_iter().map(|(_, line)| line));
     let engine = Setup::default().with_http().config(&dir.storage("")).start();
@@ -148,5 +165,10 @@ fn rates_are_true_or_name_the_cause() {
         assert_eq!(browser.texts("#notices"), [""]);
     }
     assert_doubts_are_named(&mut browser, now_s);
+    for view in ["explore?by=exporter&range=15m", "explore?by=exporter&range=24h", "links?range=7d"] {
+        assert_eq!(marks(&mut browser, view, "new")[0], "", "{view}");
+        let average = browser.evaluate("document.querySelector('#groups [data-label=average]').dataset.number / 1e6");
+        assert!((95.0..105.0).contains(&average.as_f64().unwrap()), "{view}: {average}");
+    }
     engine.drain().assert_balanced();
 }

@@ -12,6 +12,7 @@ import { DAY_MS, rangeText, timeText, zone } from './time.js';
  * @property {Series[]} series
  * @property {Series} [reference] A dashed line over a stacked chart.
  * @property {string} unit
+ * @property {number} [pendingMs] The time from which the values are too low, because reports are still to arrive.
  */
 
 // The script defines a global, because uPlot has no minified module.
@@ -58,6 +59,7 @@ export class Chart {
   /** @type {ChartData} */
   #data = { times: [], series: [], unit: '' };
   #tooltip = element('div', { class: 'tooltip', hidden: true });
+  #pending = element('div', { class: 'pending', hidden: true }, element('span', {}, 'still arriving'));
   #options;
 
   /**
@@ -84,8 +86,19 @@ export class Chart {
     const before = colors();
     this.#data = data;
     this.node.ariaLabel = `Chart of ${data.unit}, ${rangeText(data.times[0], data.times[data.times.length - 1])}`;
+    this.#showPending();
     if (this.#plot && colors() === before) this.#plot.setData(this.#columns());
     else this.#create();
+  }
+
+  #showPending() {
+    const { times, pendingMs = Infinity } = this.#data;
+    const lastMs = times[times.length - 1];
+    // The whole interval is too low.
+    const sinceMs = times.findLast((ms) => ms <= pendingMs) ?? times[0];
+    this.#pending.hidden = sinceMs >= lastMs;
+    this.#pending.style.width = `${(100 * (lastMs - sinceMs)) / (lastMs - times[0])}%`;
+    if (!this.#pending.hidden) this.node.ariaLabel += `. Reports from ${timeText(sinceMs)} on are still arriving`;
   }
 
   #size() {
@@ -121,7 +134,7 @@ export class Chart {
       series: [{}, ...this.#data.series.map(style).reverse(), ...dashed],
       hooks: { setSelect: [(plot) => this.#zoom(plot)], setCursor: [(plot) => this.#showTooltip(plot)] },
     }, this.#columns(), this.node);
-    this.#plot.over.append(this.#tooltip);
+    this.#plot.over.append(this.#pending, this.#tooltip);
   }
 
   /** @param {Plot} plot */

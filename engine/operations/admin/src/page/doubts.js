@@ -30,6 +30,7 @@ const CAUSES = {
   'late exports': "Flows arrived too late to count at their own times, so peaks may be too high for ROUTERS. Check for a relay's backlog or a wrong clock.",
   'not yet reported': 'Long flows are reported late, so recent traffic may be missing for ROUTERS. Choose a longer range, or shorten the active timeout.',
   'unmatched copies': 'Ingress and egress records do not match, so traffic may count twice or be missing for ROUTERS. Export only ingress, on all interfaces.',
+  'first reports': 'The engine was still learning which records are copies, so the first minute of stored traffic may count twice for ROUTERS. Choose a later range.',
   'may count twice': 'Ingress and egress records of the same traffic were stored without marks, so it counts twice for ROUTERS. Check that the input has `mark_copies`.',
 };
 const SEVERAL_ROUTERS = "Traffic counts at each router that it passes. Select one exporter, or for totals, mark the edge of your network with the input's `external`, which applies only to new traffic.";
@@ -262,7 +263,10 @@ export function groupDoubts(searches, statistics, series) {
   const figures = groups.map(({ key, amounts }, at) => (
     { ...describe(amounts), isRest: !key, isTotal: groups.length === 1 && !by.includes('exporter'), owns: (row) => (key ? keyOf(row) === keys[at] : !keys.includes(keyOf(row))) }));
   if (groups.length > 1) figures.push({ ...describe(totalsOf(groups)), isTotal: true, owns: () => true });
-  return findDoubts(searches, statistics, [{ ...series, figures }]);
+  // The time without stored events would make errors look small, and samples many.
+  const firstMs = series.edges[Math.max(totalsOf(groups).findIndex(Boolean), 0)];
+  const range = series.isClipped ? { ...series.range, sinceMs: Math.min(firstMs, series.measured.sinceMs) } : series.range;
+  return findDoubts(searches, statistics, [{ ...series, range, figures }]);
 }
 
 /** @param {Doubt[]} doubts */

@@ -5,7 +5,7 @@ import { duration } from './format.js';
 import { loadLosses } from './losses.js';
 import { msOf, total } from './probes.js';
 import { selection, times } from './query.js';
-import { toNumber } from './series.js';
+import { firstStoredMs, toNumber } from './series.js';
 import { toAddress } from './time.js';
 
 /** @typedef {import('./probes.js').Row} Row */
@@ -18,6 +18,7 @@ import { toAddress } from './time.js';
  * @property {string[]} by
  * @property {string} field
  * @property {import('./series.js').Period} range
+ * @property {{sinceMs: number}} [measured] The period of the averages and percentiles, if it can start later.
  * @property {number} stepMs
  * @property {number} spreadMs
  * @property {number} delayMs
@@ -202,20 +203,34 @@ export class Evidence {
     const doubled = summary ? 'max_doubled_bytes' : 'doubled_bytes';
     const tests = [`(${doubt} > 0 or ${doubled}${summary ? '' : ` and direction == ${Number(side === 'out_if')}`})`];
     if (this.isAtEdge && (summary?.by.includes(external) ?? true)) tests.push(side === 'in_if' ? external : `${external} and not in_external`);
-    const rows = await this.#probes.rows({ filter, where: tests.join(' and '), ...this.#buckets(), by: ['exporter', side], sum: [doubt], max: [doubled] });
+    const rows = await this.#probes.rows({ filter, where: tests.join(' and '), ...this.#buckets(), by: ['exporter', side], sum: [doubt], max: [doubled, doubt] });
+    const learnedMs = rows.length ? await this.#learnedMs(records) : 0;
     return this.#shares([...Map.groupBy(rows, (row) => interfaceOf(row, side)).values()].flatMap((own) => {
       // Older data has only a running total.
       const increase = (/** @type {number} */ at) => Math.max(toNumber(own[at][`max_${doubled}`]) - toNumber(own[at - 1]?.[`max_${doubled}`]), 0);
-      const isOlder = total(own, doubt) === 0;
-      return own.map((row, at) => ({ label: 'unmatched copies', row: { [side]: 0, ...row }, size: isOlder ? increase(at) : toNumber(row[doubt]), atMs: msOf(row.start), lagMs: MINUTE_MS }));
+      const isOlder = total(own, `max_${doubt}`) === 0;
+      const label = own.every((row) => msOf(row.start) < learnedMs) ? 'first reports' : 'unmatched copies';
+      /** @type {Fault['spares']} */
+      const spares = own.every((row) => msOf(row.end) <= (this.#subject.measured?.sinceMs ?? 0)) ? ['average', 'p95'] : [];
+      return own.map((row, at) => ({ label, spares, row: { [side]: 0, ...row }, size: isOlder ? increase(at) : toNumber(row[doubt]), atMs: msOf(row.start), lagMs: MINUTE_MS }));
     }));
+  }
+
+  /**
+   * Returns the time by which the decoder had seen a report of every flow, if it had nothing to compare them with before.
+   * @param {Records} records
+   */
+  async #learnedMs({ filter }) {
+    const sinceMs = this.range.sinceMs - 2 * HOUR_MS;
+    const firstMs = await firstStoredMs(this.#probes.searches, filter, sinceMs);
+    return firstMs - sinceMs > HOUR_MS ? firstMs + MINUTE_MS : 0;
   }
 
   /** Finds the traffic that was stored in both directions without `mark_copies`. */
   async #unmarked() {
     const hasBoth = [...this.routers.values()].some((rows) => [0, 1].every((direction) => rows.some((row) => row.direction === direction)));
     if (!hasBoth) return [];
-    const rows = await this.#probes.rows({ ...this.#flows(this.side), ...times(this.range), by: ['exporter', 'in_if', 'out_if', 'direction'], sum: ['bytes'], top: GROUPS_MAX });
+    const rows = await this.#probes.rows({ ...this.#flows(this.side), ...this.#buckets('366d'), by: ['exporter', 'in_if', 'out_if', 'direction'], sum: ['bytes'], top: GROUPS_MAX });
     return this.#shares(rows.filter((row) => row.direction === 1 && row.in_if && row.in_if !== row.out_if).flatMap((row) => {
       const originals = rows.filter((other) => other.direction === 0 && other.exporter === row.exporter && other.in_if === row.in_if && (other.out_if ? other.out_if === row.out_if : this.side === 'in_if'));
       return originals.length ? [{ label: 'may count twice', row, size: Math.min(toNumber(row.bytes), total(originals, 'bytes')) }] : [];

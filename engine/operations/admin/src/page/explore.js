@@ -13,8 +13,8 @@ import { explainEmpty } from './hints.js';
 import { isDetail, isInterface, loadDetails, nameOf } from './names.js';
 import { chip, field, NO_FIELDS, select, textInput } from './query-form.js';
 import { readQuery, selection, shared, times } from './query.js';
-import { keyText, loadPrevious, loadSeries, totalsOf } from './series.js';
-import { DAY_MS, timeText } from './time.js';
+import { keyText, loadPrevious, loadStored, totalsOf } from './series.js';
+import { DAY_MS, rangeText, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 /** @typedef {{rate: string, total: string, field?: string, factor: number}} Unit `factor` converts the total's unit to the rate's. */
@@ -129,8 +129,8 @@ async function showRates(view, query, options) {
   const [{ searches, form, chart }, { by, unit, isTraffic }] = [view, options];
   const once = isTraffic ? onceFor(query, by) : '';
   const [summed, grouping] = [restricted(query, once), { ...options, field: unit.field }];
-  const series = await loadSeries(searches, selection(summed), query, grouping);
-  const { groups, edges, settled, stepMs, drawnMs } = series;
+  const series = await loadStored(searches, selection(summed), query, grouping);
+  const { groups, edges, settled, measured, stepMs, drawnMs } = series;
   const previous = options.compares ? await loadPrevious(searches, selection(summed), series, grouping) : undefined;
   if (options.compares && !previous) searches.notify('warning', `${settled ? 'The log does not cover both periods' : 'This period is not complete yet'}, so there is no comparison`);
   chart.node.hidden = groups.length === 0;
@@ -142,7 +142,7 @@ async function showRates(view, query, options) {
   const drawChart = (/** @type {import('./names.js').Fields[]} */ details) => {
     const drawn = groups.map(({ key, label, color, amounts }, index) => (
       { label: key?.map((value, at) => nameOf(by[at], details[index]) || keyText(by[at], value)).join(', ') || label, color, values: series.drawn(amounts, unit.factor) }));
-    chart.draw({ times: series.drawnEdges, series: drawn, reference: previous?.line(unit.factor), unit: unit.rate });
+    chart.draw({ times: series.drawnEdges, series: drawn, reference: previous?.line(unit.factor), unit: unit.rate, pendingMs: series.pendingMs });
   };
   drawChart([]);
   view.describe(series.range, `intervals of ${duration(drawnMs / 1000)}`, previous && 'dashed: the previous period', 'drag to zoom in');
@@ -151,7 +151,7 @@ async function showRates(view, query, options) {
   showOutcome(view, { ...series.end, warnings: otherWarnings(series.end) }, unit.rate, by);
   const firstMs = edges[totalsOf(groups).findIndex(Boolean)];
   const delay = `Traffic is reported up to ${duration(Math.ceil(series.delayMs / 1000))} late`;
-  if (settled === 0) searches.remark(`${delay}, so these rates may still rise`);
+  if (settled === 0 && series.delayMs >= 1000) searches.remark(`${delay}, so these rates may still rise`);
   const table = groupTable(query, options, { ...series, doubts }, [], previous);
   view.offerCsv(() => saveGroups(options, { ...series, doubts }));
   view.showTable('Groups', table, [
@@ -160,7 +160,8 @@ async function showRates(view, query, options) {
     once && `The filter \`${once}\` is added, to count each packet once.`,
     by.includes('service_port') && 'A service has both its requests and its replies.',
     by.some((name) => name.startsWith('*_')) && 'A flow counts for both of its sides, so the totals have it twice.',
-    firstMs - edges[0] > 2 * drawnMs && `Nothing matches before ${timeText(firstMs)}, and that time counts as 0.`,
+    series.isClipped && `Nothing is stored for the start of the range, so the average and the percentile cover ${rangeText(measured.sinceMs, measured.untilMs)}.`,
+    firstMs - measured.sinceMs > 2 * drawnMs && `Nothing matches before ${timeText(firstMs)}, and that time counts as 0.`,
     stepMs < drawnMs && `The peak and the percentile use intervals of ${duration(stepMs / 1000)}.`,
     settled > 0 && settled < edges.length - 1 && `${delay}, so the average and the percentile end at ${timeText(edges[settled])}.`,
   ]);

@@ -9,7 +9,8 @@ import { BILLING_MS, firstStoredMs, loadSeries, planSeries, totalsOf } from './s
 
 /** @typedef {import('./query.js').Query} Query */
 /** @typedef {import('./search.js').Searches} Searches */
-/** @typedef {{field: 'in_if' | 'out_if', query: Query, windowMs: number, firstMs: number}} Side `query` selects its traffic. */
+/** `query` selects a side's traffic. That begins at `firstMs` at the earliest, and is complete and matched from `fullMs` on. */
+/** @typedef {{field: 'in_if' | 'out_if', query: Query, windowMs: number, firstMs: number, fullMs: number}} Side */
 /** @typedef {Awaited<ReturnType<typeof loadLinks>>['links'][number]} Link */
 /**
  * A link in the engine's response. Rates are in bytes per second, and pairs have the 95th percentile and the peak.
@@ -21,6 +22,8 @@ const CARRIED = { in_if: ONCE.in_if, out_if: `not discarded and ${ONCE.out_if}` 
 /** The newest rows of a summary are minutes old, so shorter ranges use the flows. */
 const SUMMARIZED_MS = 6 * 3_600_000;
 const ROW_DELAY_MS = 3 * BILLING_MS;
+/** The usual time in which a router reports each flow once. Until then, the engine cannot recognize all copies. */
+const FIRST_REPORTS_MS = 60_000;
 
 /** @param {string} field */
 const keysOf = (field) => ['exporter', field, `${field}_name`, `${field}_speed`, `${field}_description`, 'exporter_name'];
@@ -45,11 +48,11 @@ export async function sideOf(searches, query, field) {
   const [{ sinceMs, untilMs }, topic] = [query, summaryTopic(query, field)];
   const flowsMs = query.topic === '#' ? Infinity : await firstStoredMs(searches, query.topic, sinceMs);
   // Among all topics, only flows have a `format`.
-  const flows = { field, query: restricted(restricted(query, query.topic === '#' ? 'format' : ''), CARRIED[field]), windowMs: 1, firstMs: flowsMs };
+  const flows = { field, query: restricted(restricted(query, query.topic === '#' ? 'format' : ''), CARRIED[field]), windowMs: 1, firstMs: flowsMs, fullMs: flowsMs + FIRST_REPORTS_MS };
   if (!topic) return flows;
   const rowsMs = await firstStoredMs(searches, topic, sinceMs);
   const needsFlows = rowsMs > flowsMs + ROW_DELAY_MS || (untilMs - flowsMs < SUMMARIZED_MS && flowsMs <= rowsMs + ROW_DELAY_MS);
-  return needsFlows ? flows : { field, query: { ...query, topic, kind: 'other' }, windowMs: BILLING_MS, firstMs: rowsMs - ROW_DELAY_MS };
+  return needsFlows ? flows : { field, query: { ...query, topic, kind: 'other' }, windowMs: BILLING_MS, firstMs: rowsMs - ROW_DELAY_MS, fullMs: rowsMs };
 }
 
 /** @param {Side} side @param {Statistics} statistics */

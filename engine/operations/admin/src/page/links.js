@@ -9,9 +9,9 @@ import { csvLine, save } from './download.js';
 import { Explorer } from './explorer.js';
 import { counted, duration, measure } from './format.js';
 import { loadLines, loadLinks, sideOf } from './link-data.js';
-import { between, shared } from './query.js';
+import { between, selection, shared } from './query.js';
 import { edgesOf, settledCount } from './rates.js';
-import { BILLING_MS, COARSE_WARNING } from './series.js';
+import { BILLING_MS, COARSE_WARNING, loadStored } from './series.js';
 import { percent, sortableTable } from './table.js';
 import { timeText } from './time.js';
 
@@ -58,7 +58,12 @@ async function loadSides(searches, query) {
   // A filter can leave one direction with only the flows, which do not reach back as far as the summary of the other.
   const firstMs = Math.max(...sides.map((side) => side.firstMs).filter((ms) => ms < query.untilMs));
   if (firstMs - query.sinceMs > Math.min(Math.max((query.untilMs - query.sinceMs) / 100, 60_000), 12 * BILLING_MS)) {
-    for (const each of [query, ...sides.map((side) => side.query)]) Object.assign(each, { range: 'custom', sinceMs: Math.min(firstMs, query.untilMs - 60_000) });
+    const fullMs = Math.max(...sides.map((side) => side.fullMs).filter(Number.isFinite));
+    const [{ query: inbound, windowMs }] = sides;
+    const period = query.untilMs - fullMs >= BILLING_MS
+      ? { sinceMs: fullMs }
+      : (await loadStored(searches, selection(inbound), query, { by: [], field: 'bytes', top: 1, spreads: true, windowMs })).measured;
+    for (const each of [query, ...sides.map((side) => side.query)]) Object.assign(each, { range: 'custom', ...period });
     searches.remark(`This range has no stored traffic before about ${timeText(firstMs)}, so the view starts there`);
   }
   return sides;
@@ -113,6 +118,7 @@ async function drawChart(view, sides, links, colorOf) {
     series: lines.map(({ link: one, values }) => (
       { label: one.names.join(' '), color: colorOf(one), isDashed: one.side.field === 'out_if', values: values.map((rate) => (isShare ? (100 * rate) / Number(one.speed) : rate)) })),
     unit: isShare ? '%' : 'bit/s',
+    pendingMs: series.pendingMs,
   });
   view.describe(series.range, `intervals of ${duration(series.drawnMs / 1000)}`, 'solid: in, dashed: out', 'drag to zoom in');
   return isShare ? '% of the latest speed' : 'bit/s';

@@ -43,25 +43,30 @@ export function ratesOf(amounts, edges, stepMs) {
 }
 
 /**
- * Returns the number of intervals that end by `settledMs`, the time up to which all traffic has been reported.
- * Returns 0 if they are less than half, and so cannot stand for the range.
+ * Returns the number of intervals that end by `settledMs`, the time up to which all traffic has been reported. Every
+ * event takes a moment to be stored, which must not cost an interval.
+ * @param {number[]} edges @param {number} stepMs @param {number} settledMs
+ */
+export const reportedCount = (edges, stepMs, settledMs) => edges.slice(1).filter((endMs) => endMs - settledMs <= stepMs / 10).length;
+
+/**
+ * Like `reportedCount`, but returns 0 if the intervals are less than half, and so cannot stand for the range.
  * @param {number[]} edges @param {number} stepMs @param {number} settledMs
  */
 export function settledCount(edges, stepMs, settledMs) {
-  // Every event takes a moment to be stored, which must not cost an interval.
-  const count = edges.slice(1).filter((endMs) => endMs - settledMs <= stepMs / 10).length;
+  const count = reportedCount(edges, stepMs, settledMs);
   return 2 * count < edges.length - 1 ? 0 : count;
 }
 
 /**
- * Returns the total and the highest rate in the chart. For the first `count` intervals, also returns the average rate,
- * and the 95th percentile (nearest rank) of the whole intervals' rates.
- * @param {number[]} amounts @param {number[]} edges @param {number} stepMs @param {number} count
+ * Returns the total and the highest rate in the chart. For the intervals from `from` to before `until`, also returns the
+ * average rate, and the 95th percentile (nearest rank) of the whole intervals' rates.
+ * @param {number[]} amounts @param {number[]} edges @param {number} stepMs @param {number} from @param {number} until
  */
-export function statistics(amounts, edges, stepMs, count = amounts.length) {
-  const settled = amounts.slice(0, count);
-  const average = (1000 * sum(settled)) / (edges[count] - edges[0]);
-  const whole = settled.filter((_, at) => edges[at + 1] - edges[at] === stepMs).map((amount) => (1000 * amount) / stepMs).sort((one, other) => one - other);
+export function statistics(amounts, edges, stepMs, from, until) {
+  const measured = amounts.slice(from, until);
+  const average = (1000 * sum(measured)) / (edges[until] - edges[from]);
+  const whole = measured.filter((_, at) => edges[from + at + 1] - edges[from + at] === stepMs).map((amount) => (1000 * amount) / stepMs).sort((one, other) => one - other);
   const rates = ratesOf(amounts, edges, stepMs);
   const peak = rates.reduce((most, rate) => Math.max(most, rate));
   return { total: sum(amounts), average, peak, peakMs: edges[rates.indexOf(peak)], p95: whole[Math.ceil((95 * whole.length) / 100) - 1] ?? average };

@@ -4,7 +4,7 @@ import { colorAt } from './chart.js';
 import { toEvent } from './event.js';
 import { shortText } from './filter.js';
 import { times } from './query.js';
-import { edgesOf, ratesOf, settledCount, statistics, stepFor, sum } from './rates.js';
+import { edgesOf, ratesOf, reportedCount, settledCount, statistics, stepFor, sum } from './rates.js';
 import { DAY_MS, toAddress } from './time.js';
 
 /** @typedef {{label: string, color: string, key?: unknown[], amounts: number[]}} Group The group `other` has no key. */
@@ -26,6 +26,9 @@ export const BILLING_MS = 300_000;
 /** The engine's limits on the intervals of a chart, and on those times its groups. */
 const INTERVALS_MAX = 110_000;
 const AMOUNTS_MAX = 1_100_000;
+/** Stored traffic that fills fewer intervals than this gets a shorter range, of at least the second value. */
+const STORED_INTERVALS_MIN = 30;
+const STORED_RANGE_MIN_MS = 60_000;
 export const COARSE_WARNING = 'Peaks and percentiles use longer intervals than 5 minutes, so they are too low; choose a year or less';
 
 /** @param {string} name @param {unknown} value */
@@ -79,6 +82,17 @@ export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spread
 }
 
 /**
+ * Returns the period of the averages and percentiles, and a function that calculates them. A group without traffic in
+ * that period, such as a flood that has only just been reported, is measured from the interval `first` on.
+ * @param {number[]} edges @param {number} stepMs @param {number} from @param {number} until @param {number} first
+ */
+const measuring = (edges, stepMs, from, until, first) => ({
+  measured: { sinceMs: edges[from], untilMs: edges[until] },
+  describe: (/** @type {number[]} */ amounts) => (
+    amounts.slice(from, until).some(Boolean) ? statistics(amounts, edges, stepMs, from, until) : statistics(amounts, edges, stepMs, first, amounts.length)),
+});
+
+/**
  * @param {import('./search.js').Searches} searches @param {object} selection The keys of the search that select events.
  * @param {Period} period @param {Grouping} grouping @param {number} [longestMs]
  */
@@ -94,7 +108,11 @@ export async function loadSeries(searches, selection, period, grouping, longestM
   const settled = settledCount(edges, stepMs, nowMs - delayMs);
   return {
     groups, end, range, stepMs, drawnMs, spreadMs, delayMs, edges, drawnEdges, settled,
-    describe: (/** @type {number[]} */ amounts) => statistics(amounts, edges, stepMs, settled || amounts.length),
+    ...measuring(edges, stepMs, 0, settled || edges.length - 1, 0),
+    /** The start of the intervals whose traffic may still rise, if there are any. */
+    pendingMs: delayMs >= 1000 && nowMs - delayMs < range.untilMs - drawnMs / 10 ? nowMs - delayMs : undefined,
+    /** Whether the range begins before the stored events do. */
+    isClipped: false,
     /**
      * Returns the rates to draw, in fewer and longer intervals.
      * @param {number[]} amounts @param {number} factor
@@ -105,6 +123,34 @@ export async function loadSeries(searches, selection, period, grouping, longestM
       return ratesOf(sums, drawnEdges, drawnMs);
     },
   };
+}
+
+/**
+ * Like `loadSeries`, but the averages and percentiles leave out the time before the first event of the selected topics.
+ * @param {import('./search.js').Searches} searches @param {{filter: string}} selection @param {Period} period @param {Grouping} grouping
+ * @returns {Promise<Series>}
+ */
+export async function loadStored(searches, selection, period, grouping) {
+  // A pause between events is a true rate of 0, but routers do not pause.
+  const storedMs = await firstStoredMs(searches, selection.filter, period.sinceMs - (grouping.field ? 0 : DAY_MS));
+  let series = await loadSeries(searches, selection, period, grouping);
+  const firstOf = (/** @type {Series} */ { groups }) => totalsOf(groups).findIndex(Boolean);
+  const { range } = series;
+  if (firstOf(series) <= 0 || storedMs - range.sinceMs <= series.delayMs + series.stepMs) return series;
+  const sinceMs = Math.min(series.edges[firstOf(series)], storedMs, range.untilMs - STORED_RANGE_MIN_MS);
+  if (sinceMs > range.sinceMs && range.untilMs - sinceMs < STORED_INTERVALS_MIN * series.stepMs) {
+    series = await loadSeries(searches, selection, { ...period, sinceMs }, grouping);
+  }
+  const { edges, stepMs, delayMs, groups } = series;
+  // The first reports reach back before their arrival, but have only a part of that time's traffic.
+  const from = edges.findIndex((ms) => ms >= storedMs);
+  const reported = reportedCount(edges, stepMs, range.nowMs - delayMs);
+  const first = Math.max(firstOf(series), 0);
+  const totals = totalsOf(groups);
+  const isSettled = from >= 0 && totals.slice(from, reported).some(Boolean);
+  const last = grouping.field ? Math.max(totals.findLastIndex(Boolean), first) : edges.length - 2;
+  const [start, end] = isSettled ? [from, reported] : [first, last + 1];
+  return { ...series, ...measuring(edges, stepMs, start, end, Math.min(first, start)), settled: isSettled ? reported : 0, isClipped: true };
 }
 
 /**
@@ -120,7 +166,7 @@ const emptyPercent = (amounts, settled) => (100 * amounts.slice(0, settled).filt
 export async function loadPrevious(searches, selection, current, grouping) {
   const { range: { sinceMs, untilMs, nowMs }, drawnEdges, drawnMs, settled } = current;
   const spanMs = untilMs - sinceMs;
-  if (!settled || await firstStoredMs(searches, selection.filter, sinceMs - spanMs - DAY_MS) > sinceMs - spanMs + drawnMs) return undefined;
+  if (!settled || current.isClipped || await firstStoredMs(searches, selection.filter, sinceMs - spanMs - DAY_MS) > sinceMs - spanMs + drawnMs) return undefined;
   // A group may have had a much lower rank then.
   const previous = await loadSeries(searches, selection, { sinceMs: Math.max(sinceMs - spanMs, 0), untilMs: sinceMs, nowMs }, { ...grouping, top: 100 }, Infinity);
   const totals = totalsOf(previous.groups);

@@ -9,7 +9,7 @@ import { groupDoubts, marksOf } from './doubts.js';
 import { change, measure } from './format.js';
 import { between, durationMs, getSources, readQuery, selection, storedSources } from './query.js';
 import { Searches } from './search.js';
-import { firstStoredMs, loadPrevious, loadSeries, totalsOf } from './series.js';
+import { firstStoredMs, loadPrevious, loadStored, totalsOf } from './series.js';
 import { clockText, DAY_MS } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
@@ -47,25 +47,22 @@ function card({ input, kind, topic }, signal) {
   async function refresh(blank) {
     const [searches, { nowMs }] = [new Searches(signal), blank];
     try {
-      const firstMs = await firstStoredMs(searches, topic, nowMs - DAY_MS);
-      node.hidden = firstMs === Infinity;
+      node.hidden = await firstStoredMs(searches, topic, nowMs - DAY_MS) === Infinity;
       if (node.hidden) return;
-      // The time before a new input's first event would lower its rates.
-      const spanMs = Math.min(Math.max(nowMs - firstMs, REFRESH_MS), RANGE_MS);
-      const all = { ...blank, topic, kind, bothDirections: kind === 'flow', sinceMs: nowMs - spanMs, untilMs: nowMs };
+      const all = { ...blank, topic, kind, bothDirections: kind === 'flow', sinceMs: nowMs - RANGE_MS, untilMs: nowMs };
       const query = restricted(all, kind === 'flow' ? onceFor(all, by) : '');
-      const series = await loadSeries(searches, selection(query), query, grouping);
+      const series = await loadStored(searches, selection(query), query, grouping);
       const previous = await loadPrevious(searches, selection(query), series, { ...grouping, by: [] });
-      const { groups, describe, drawn, edges, settled } = series;
+      const { groups, describe, drawn, measured, settled, pendingMs } = series;
       const whole = groups.slice(0, 1).map((group) => ({ ...group, key: [], amounts: totalsOf(groups) }));
-      const subject = { ...series, groups: whole, query, by: [], field: kind === 'flow' ? 'bytes' : 'count', isSettled: settled > 0 || spanMs < RANGE_MS };
+      const subject = { ...series, groups: whole, query, by: [], field: kind === 'flow' ? 'bytes' : 'count', isSettled: settled > 0 || series.isClipped };
       const [doubts = []] = await groupDoubts(searches, ['average'], subject);
       if (kind === 'syslog') for (const group of groups) group.color = SEVERITY_COLORS[Number(group.key?.[0] ?? NaN)] ?? 'color-other';
       const average = whole.length ? describe(whole[0].amounts).average : 0;
       headline.replaceChildren(element('span', { class: 'rate' }, measure(average * factor, unit)), marksOf(doubts)[0] ?? '',
-        ` from ${clockText(edges[0])} to ${clockText(settled ? edges[settled] : nowMs)}`,
+        ` from ${clockText(measured.sinceMs)} to ${clockText(measured.untilMs)}`,
         previous?.average ? `, ${change(previous.average, average).text} against the previous period (dashed)` : '');
-      chart.draw({ times: series.drawnEdges, series: groups.map(({ label, color, amounts }) => ({ label, color, values: drawn(amounts, factor) })), reference: previous?.line(factor), unit });
+      chart.draw({ times: series.drawnEdges, series: groups.map(({ label, color, amounts }) => ({ label, color, values: drawn(amounts, factor) })), reference: previous?.line(factor), unit, pendingMs });
       legend.replaceChildren(...groups.map(({ label, color }) => element('span', {}, swatch(color), element('bdi', {}, label))));
     } catch (error) {
       node.hidden = false;
