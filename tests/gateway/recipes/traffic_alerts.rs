@@ -55,3 +55,34 @@ fn the_webhook_is_called_once_at_the_start_and_once_at_the_end() {
         "{events:?}"
     );
 }
+
+/// Returns an sFlow datagram with one sample that stands for 1 MB to 192.0.2.130.
+fn sample(sequence: u32) -> Vec<u8> {
+    let packet = [0x4500_03e8, 0, 0x4011_0000, 0xc612_0901, 0xc000_0282, 0x0400_0035, 0x03d4_0000];
+    let header = [5, 1, 0x7f00_0001, 0, sequence, 9000 + sequence, 1];
+    let flow_sample = [1, 84, sequence, 1, 1000, 0, 0, 1, 2, 1];
+    // The header's protocol 11 is IPv4.
+    let record = [1, 44, 11, 1000, 0, 28];
+    [&header[..], &flow_sample, &record, &packet].concat().into_iter().flat_map(u32::to_be_bytes).collect()
+}
+
+#[test]
+fn an_sflow_flood_does_not_wait_for_the_spread() {
+    let recipe = Recipe::install("traffic-alerts");
+    let webhook = Server::new();
+    recipe.replace("http://127.0.0.1:9000", &webhook.url()).replace("every: 5s", "every: 200ms");
+    recipe.replace("for: 10s", "for: 400ms").replace("max_keys: 100000", "max_keys: 100");
+    let webhook = webhook.answer(|_| Reply { status: 200, body: String::new() });
+    let engine = recipe.engine().start();
+    let mut sequence = 0;
+    let has_started = wait::until(WAIT_TIMEOUT, 10, || {
+        sequence += 1;
+        recipe.send(2055, &sample(sequence));
+        !webhook.requests().is_empty()
+    });
+    assert!(has_started && webhook.requests()[0].body.contains("sflow_flood"), "{:#}", engine.status());
+    let exited = engine.drain();
+    exited.assert_balanced();
+    assert_eq!(exited.count("/inputs/0/records/decoded"), u64::from(sequence));
+    assert_eq!(exited.report["alerts"]["published_events"], 1, "the summary for NetFlow has none of the samples");
+}

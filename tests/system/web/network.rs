@@ -49,6 +49,10 @@ const KEPT_START: u32 = 11;
 const OUT_COUNTERS: u32 = 12;
 /// Its sequence numbers include the message's own records, and its first message is short.
 const SOFTFLOWD: u32 = 13;
+/// It reports a download only at ingress, with the customer in `nat_dst_addr`.
+const NAT_FIELD: u32 = 14;
+/// It reports the same at ingress, and the customer's address at egress too.
+const NAT_FIELD_AND_EGRESS: u32 = 15;
 const EXTERNAL: &str = "external: 'exporter in {10.0.0.1, 10.0.0.2} and in_if == 1' #";
 const SAMPLING_RATE: u32 = 100;
 const HOUR_S: u32 = 3600;
@@ -60,6 +64,7 @@ const DOWNLOAD: Traffic = [64_500, 0xc000_0205, 1, 2, 600];
 const UPLOAD: Traffic = [64_496, 0xc633_6401, 2, 1, 100];
 const CUSTOMER: u32 = 0xc000_0207;
 const BACKUP: Traffic = [64_502, CUSTOMER, 1, 2, 50];
+const TO_PUBLIC: Traffic = [64_502, 0xcb00_7101, 1, 2, 50];
 const BGP: Traffic = [64_502, 0x0a00_0007, 1, 0, 0];
 const BY_AS: [(&str, u32); 3] = [("64501", 1500), ("64500", 600), ("64496", 100)];
 
@@ -71,7 +76,8 @@ fn export(router: u32, first_s: u32, now_s: u32) -> Option<Vec<u32>> {
         CORE => &[(FLOOD, 0), (DOWNLOAD, 0), (UPLOAD, 0)],
         LOSSY..=LONG_TIMEOUT => &[(DOWNLOAD, 0)],
         MPLS => &[(BGP, 0), (BACKUP, 1)],
-        NAT => &[([64_502, 0xcb00_7101, 1, 2, 50], 0), (BACKUP, 1)],
+        NAT | NAT_FIELD_AND_EGRESS => &[(TO_PUBLIC, 0), (BACKUP, 1)],
+        NAT_FIELD => &[(TO_PUBLIC, 0)],
         ONE_SIDED => &[([64_502, CUSTOMER, 1, 0, 50], 0), ([64_502, CUSTOMER, 0, 2, 50], 1)],
         SOFTFLOWD if now_s > first_s => &[(BACKUP, 0), (BGP, 0)],
         _ => &[(BACKUP, 0)],
@@ -80,14 +86,15 @@ fn export(router: u32, first_s: u32, now_s: u32) -> Option<Vec<u32>> {
     let own_s = if router == SLOW { now_s - 1200 } else { now_s };
     let rate = if router == WITHOUT_RATE { 0 } else { SAMPLING_RATE };
     let start_s = if router == KEPT_START { first_s } else { own_s } - timeout_s;
+    let nat_dst_addr = if router >= NAT_FIELD { CUSTOMER } else { 0 };
     let records = seen.iter().flat_map(|&([src_as, dst_addr, in_if, out_if, megabits], direction)| {
         let packets = (megabits * 100 * timeout_s / SAMPLING_RATE).max(1);
-        [src_as, dst_addr, in_if, out_if, direction, start_s, own_s, rate, 1250 * packets, packets, 0, 0]
+        [src_as, dst_addr, in_if, out_if, direction, start_s, own_s, rate, 1250 * packets, packets, 0, 0, nat_dst_addr]
     });
     let set = |id: u32, body: Vec<u32>| [vec![id << 16 | (4 + 4 * body.len() as u32)], body].concat();
     let counters = if router == OUT_COUNTERS { [23, 24, 1, 2] } else { [1, 2, 23, 24] };
-    let fields = [16, 12, 10, 14, 61, 150, 151, 34].into_iter().chain(counters).map(|id| id << 16 | 4);
-    let template = [256 << 16 | 12].into_iter().chain(fields).collect();
+    let fields = [16, 12, 10, 14, 61, 150, 151, 34].into_iter().chain(counters).chain([226]).map(|id| id << 16 | 4);
+    let template = [256 << 16 | 13].into_iter().chain(fields).collect();
     let header = vec![own_s, now_s / timeout_s * if router == SOFTFLOWD { 2 } else { seen.len() as u32 }, 1];
     let arrives = now_s.is_multiple_of(timeout_s) && !(router == LOSSY && now_s.is_multiple_of(300));
     arrives.then(|| set(10, [header, set(2, template), set(256, records.collect())].concat()))
@@ -101,7 +108,7 @@ fn decode(recipe: &Recipe, seconds: Range<u32>, options: &[&str]) -> String {
         past_s @ 1200..2100 if router == RELAYED => sent_s + 2100 - past_s,
         _ => sent_s,
     };
-    let round = |sent_s| (EDGE..=SOFTFLOWD).map(move |router| (arrival_s(sent_s, router), sent_s, router));
+    let round = |sent_s| (EDGE..=NAT_FIELD_AND_EGRESS).map(move |router| (arrival_s(sent_s, router), sent_s, router));
     for (now_s, sent_s, router) in BTreeSet::from_iter(seconds.step_by(60).flat_map(round)) {
         let Some(message) = export(router, first_s, sent_s) else { continue };
         let bytes = 28 + 4 * message.len() as u32;
@@ -193,7 +200,7 @@ fn check_bills(start_s: u32) {
     let output = decode(&Recipe::install("traffic-per-customer"), start_s..start_s + 600, &[]);
     let rows =
         Vec::from_iter(output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["payload"].take()));
-    for (router, megabits) in (MPLS..=SOFTFLOWD).map(|router| (router, 50)).chain([(EDGE, 600)]) {
+    for (router, megabits) in (MPLS..=NAT_FIELD_AND_EGRESS).map(|router| (router, 50)).chain([(EDGE, 600)]) {
         let own =
             rows.iter().filter(|row| row["exporter"] == format!("10.0.0.{router}") && row["dst_customer"] == "Acme");
         assert_eq!(own.filter_map(|row| row["bytes"].as_u64()).sum::<u64>(), megabits * 125_000 * 600, "{router}");
@@ -230,8 +237,17 @@ fn check_history(hour: &Range<u32>) {
     assert_true(&links, &truth);
     assert!(truth.iter().all(|(link, _)| !find(&links, link).0.contains('⚠')), "{links:?}");
     assert_true(&table(&mut browser, "explore?by=src_as&unit=bits", hour), &BY_AS);
+    for view in
+        ["links?", "explore?topic=flows/%23&by=exporter&unit=bits", "explore?topic=traffic/in_if&by=exporter&unit=bits"]
+    {
+        // Most of this day is from before the first start.
+        let day = table(&mut browser, view, &(hour.end - 24 * HOUR_S..hour.end));
+        let (key, megabits) = if view == "links?" { ("10.0.0.1 1 in", 600) } else { ("10.0.0.3", 2200) };
+        assert_true(&day, &[(key, megabits)]);
+        assert!(!find(&day, key).0.contains('⚠'), "{view}: {day:?}");
+    }
     let first = table(&mut browser, "links?", &(hour.start - 300..hour.end));
-    assert!(find(&first, "10.0.0.1 1 in").0.contains("unmatched copies"), "{first:?}");
+    assert!(find(&first, "10.0.0.1 1 in").0.contains("first reports"), "{first:?}");
     let routers =
         table(&mut browser, "explore?topic=traffic/in_if&by=exporter&unit=bits&where=exporter+in+10.0.0.0/29", hour);
     for (router, cause) in [(LOSSY, "lost exports"), (WITHOUT_RATE, "sampling rate"), (LONG_TIMEOUT, "long flows")] {
