@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, UNIX_EPOCH};
 
+use eventstream::search::time;
 use eventstream_support::scenes::{INCIDENT, Router, SPIKE_SOURCE, incident_line};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
@@ -52,6 +53,9 @@ fn who_caused_that_spike() {
     let recipe = Recipe::install("flow-history");
     let engine = recipe.engine().start();
     let mut router = Router::new(Ipv4Addr::LOCALHOST, recipe.port(2055)).unwrap();
+    // The flows start with a second, so that a range can have no time without them.
+    let since_s = UNIX_EPOCH.elapsed().unwrap().as_secs() + 1;
+    std::thread::sleep(Duration::from_secs(since_s).saturating_sub(UNIX_EPOCH.elapsed().unwrap()));
     for tick in 0..30 {
         router.send_usual().unwrap();
         if (10..15).contains(&tick) {
@@ -71,8 +75,8 @@ fn who_caused_that_spike() {
     browser.wait_for_text("#shortcuts .legend", &SPIKE_SOURCE.to_string());
     browser.click("#shortcuts a[href*='by=src_addr']");
     browser.wait_for_text("#status", "1,050 events");
-    // About the last two minutes. The end is rounded up to the next second.
-    browser.drag(".u-over", 0.86, 0.9999);
+    // The chart shows at least a minute. The end is rounded up to the next second.
+    browser.drag(".u-over", 0.01, 0.9999);
     browser.wait_for("location.search.includes('since') && document.querySelector('#groups') !== null");
     assert_eq!(browser.texts("#groups .include")[0], SPIKE_SOURCE.to_string());
     browser.click("#groups .include");
@@ -83,10 +87,9 @@ fn who_caused_that_spike() {
     assert!(browser.click_count <= CLICKS_MAX);
 
     // The average leaves out the newest intervals, so this range ends right after the flows, well before now.
-    let range = "((until) => `since=${new Date(until - 150000).toISOString()}&until=${new Date(until).toISOString()}`)";
-    let range = browser.evaluate(&format!("{range}({until_s}000)"));
+    let [since, until] = [since_s, until_s].map(|seconds| time::shown(seconds * 1_000_000_000));
     std::thread::sleep(Duration::from_secs(1));
-    browser.visit(&format!("explore?{}", range.as_str().unwrap()));
+    browser.visit(&format!("explore?since={since}&until={until}"));
     browser.wait_for_text("#groups", "other");
     assert_same_as_search(&mut browser, &engine);
     browser.click("#groups .exclude");
