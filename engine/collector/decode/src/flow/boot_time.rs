@@ -13,7 +13,8 @@ use super::layout::{Layout, Slot, Spans};
 
 /// The greatest age of a set's newest flow that confirms the estimate. Headers have only whole seconds.
 const CONFIRMING_AGE_MS: u32 = 2000;
-/// A greater age means that the exporter has rebooted, or that its clock was set.
+/// A greater age can also be due to an unnoticed reboot, or to a clock that was set. Such a set ends at its export, and
+/// leaves the estimate as it is.
 const AGE_MAX_MS: u32 = 300_000;
 /// Time after which an unconfirmed estimate is dropped. It exceeds the longest common active timeout.
 const LIFETIME_MS: u64 = 35 * 60_000;
@@ -22,6 +23,7 @@ const LIFETIME_MS: u64 = 35 * 60_000;
 pub(super) struct BootEstimate {
     /// The lower half of the Unix time, which wraps as the uptime does.
     boot_ms: AtomicU32,
+    /// The export time at which it was last confirmed, or 0.
     confirmed_ms: AtomicI64,
 }
 
@@ -52,13 +54,19 @@ impl BootEstimate {
     fn uptime_ms(&self, export_ms: i64, end_ms: u32) -> u32 {
         let uptime_ms = (export_ms as u32).wrapping_sub(self.boot_ms.load(Relaxed));
         let age_ms = uptime_ms.wrapping_sub(end_ms);
-        let holds = age_ms <= AGE_MAX_MS && export_ms.abs_diff(self.confirmed_ms.load(Relaxed)) <= LIFETIME_MS;
+        let is_current = export_ms.abs_diff(self.confirmed_ms.load(Relaxed)) <= LIFETIME_MS;
+        let holds = is_current && age_ms as i32 >= 0;
         if !holds {
             self.boot_ms.store((export_ms as u32).wrapping_sub(end_ms), Relaxed);
         }
         if !holds || age_ms <= CONFIRMING_AGE_MS {
             self.confirmed_ms.store(export_ms, Relaxed);
         }
-        if holds { uptime_ms } else { end_ms }
+        if holds && age_ms <= AGE_MAX_MS { uptime_ms } else { end_ms }
+    }
+
+    /// Drops the estimate after a reboot.
+    pub(super) fn reset(&self) {
+        self.confirmed_ms.store(0, Relaxed);
     }
 }

@@ -357,6 +357,7 @@ impl CachedExporter {
         }
         if clock.shows_reboot(last, format) {
             store.reboot(&mut sequences, index, self.origin, last, counts);
+            self.session.boot_estimate.reset();
         } else if format == FlowFormat::Ipfix
             && sequences.ports[index].before_reboot.is_some_and(|old| clock.resumes(old, last))
         {

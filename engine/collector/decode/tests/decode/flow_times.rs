@@ -107,7 +107,9 @@ fn uptimes_without_a_boot_time_are_dated_by_the_most_prompt_export() {
             ("an active timeout", 60, [-90, -30], [Some(0), None, Some(60)]),
             ("a kept start across the wrap", 120, [-90, 30], [Some(0), Some(60), Some(120)]),
             ("the flow's rest, 15 s late", 165, [-90, 60], [Some(0), Some(120), Some(150)]),
-            ("a reboot", 900, [10, 20], [Some(890), None, Some(900)]),
+            ("a flow that was idle for 400 s", 500, [9, 10], [Some(499), None, Some(500)]),
+            ("one that was idle for 15 s", 515, [409, 410], [Some(499), None, Some(500)]),
+            ("an unnoticed reboot", 900, [10, 20], [Some(890), None, Some(900)]),
         ] {
             input.now_ns = NOW_NS + i64::from(arrival) * SECOND_NS;
             let [start, end] = uptimes.map(|seconds: i32| u64::from((1000 * seconds) as u32));
