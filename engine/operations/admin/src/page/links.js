@@ -60,7 +60,7 @@ async function loadSides(searches, query) {
   if (firstMs - query.sinceMs > Math.min(Math.max((query.untilMs - query.sinceMs) / 100, 60_000), 12 * BILLING_MS)) {
     const fullMs = Math.max(...sides.map((side) => side.fullMs).filter(Number.isFinite));
     const [{ query: inbound, windowMs }] = sides;
-    const period = query.untilMs - fullMs >= BILLING_MS
+    const period = Math.min(query.untilMs, query.nowMs) - fullMs >= BILLING_MS
       ? { sinceMs: fullMs }
       : (await loadStored(searches, selection(inbound), query, { by: [], field: 'bytes', top: 1, spreads: true, windowMs })).measured;
     for (const each of [query, ...sides.map((side) => side.query)]) Object.assign(each, { range: 'custom', ...period });
