@@ -184,9 +184,7 @@ impl Job {
         }
         self.engine.take_if(|_| way == Way::Restart).into_iter().for_each(|it| it.drain().assert_balanced());
         let new = self.setup.clone().config(&config).launch();
-        let link = self.dir.path().with_file_name("engine.yaml");
-        let _ = fs::remove_file(&link);
-        std::os::unix::fs::symlink(new.config_file(), &link).unwrap();
+        link_config(&new, &self.dir.path().with_file_name("engine.yaml"));
         self.engine.replace(new.ready()).into_iter().for_each(|old| old.exited().assert_balanced());
         true
     }
@@ -232,6 +230,12 @@ impl Job {
         }
         assert!(written.is_empty(), "not in the log: {written:?}");
     }
+}
+
+/// Makes `link` the file that a service reads for `engine`.
+fn link_config(engine: &Engine, link: &Path) {
+    let _ = fs::remove_file(link);
+    std::os::unix::fs::symlink(engine.config_file(), link).unwrap();
 }
 
 /// Runs the gateway as eventstream-bridges.service does.
@@ -366,4 +370,51 @@ fn edits_keep_each_line_once_in_a_child() {
 #[test]
 fn edits_keep_each_line_once_in_a_service() {
     run(true);
+}
+
+#[test]
+fn a_takeover_waits_for_the_request_of_a_service_that_has_not_reported_yet() {
+    binaries::gateway();
+    let (dir, server) = (DataDir::new(), Server::new());
+    let [file, notice, socket] = ["engine.yaml", "notice.json", "control.sock"].map(|it| dir.path().with_file_name(it));
+    let setup = Setup::default().same_tcp_port().taking_over(&socket).config(&dir.storage(""));
+    let setup = setup.environment("EVENTSTREAM_BRIDGES_NOTICE", notice.to_str().unwrap());
+    let target = json!({"http": {"url": format!("http://127.0.0.1:{}", server.port()), "timeout_ms": 60_000}});
+    let start = |filter: &str| {
+        let bridge = json!({"name": "out", "filter": filter, "lanes": 1, "target": target});
+        let engine = setup.clone().config(&format!("bridges: [{bridge}]\n")).launch();
+        link_config(&engine, &file);
+        engine
+    };
+    let payloads = Arc::new(Mutex::new(Vec::new()));
+    let may_respond = Arc::new(AtomicBool::new(false));
+    let shared = (payloads.clone(), may_respond.clone());
+    server.listen(move |Request { body, .. }| {
+        let payload = |line| serde_json::from_str::<Value>(line).unwrap()["payload"].clone();
+        shared.0.lock().unwrap().extend(body.lines().map(payload));
+        wait_until("the takeover", || shared.1.load(Ordering::Acquire));
+        Reply { status: 200, body: String::new() }
+    });
+    let is_done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _service = SetWhenDropped(&is_done);
+        let old = start("a/0").ready();
+        // Without the socket, the service never reports.
+        wait_until("the notice", || notice.exists());
+        fs::remove_file(notice.with_extension("sock")).unwrap();
+        scope.spawn(|| supervise(&file, &notice, &is_done));
+        publish_to(&old, [("a/0".to_owned(), b"first".to_vec())]);
+        wait_until("the request", || !payloads.lock().unwrap().is_empty());
+        let new = start("a/#");
+        wait_until("the request to stop", || !notice.exists() || old.log().iter().any(|it| it.contains("handing")));
+        // An engine that does not wait closes the connection within this time.
+        thread::sleep(Duration::from_millis(300));
+        may_respond.store(true, Ordering::Release);
+        let new = new.ready();
+        old.exited().assert_balanced();
+        publish_to(&new, [("a/1".to_owned(), b"second".to_vec())]);
+        wait_until("the second event", || payloads.lock().unwrap().contains(&json!("second")));
+        new.drain().assert_balanced();
+    });
+    assert_eq!(*payloads.lock().unwrap(), ["first", "second"]);
 }

@@ -150,11 +150,16 @@ impl Gateway {
         Ok(())
     }
 
-    /// Waits until the bridges have sent their last acks.
-    pub fn stop(&mut self, control: &Control) {
+    /// Waits until the bridges have sent their last acks. `groups` are those that are reserved for them.
+    pub fn stop(&mut self, control: &Control, groups: &[String]) {
+        // A service starts its bridges from the notice, so they can be running before it has reported anything.
+        let has_members = || {
+            let mut listed = control.names().and_then(|names| names.list().ok()).into_iter().flatten();
+            listed.any(|group| group.members > 0 && groups.contains(&group.name))
+        };
         if self.run(control, None, false).is_ok() {
             self.wait(control, STOP_TIMEOUT + STEP_INTERVAL, |it| {
-                it.is_idle() && (it.is_up_to_date() || it.is_silent())
+                it.is_idle() && (it.is_silent() || it.is_up_to_date() && (groups.is_empty() || !has_members()))
             });
         }
         self.service.iter_mut().for_each(ServiceGateway::close);

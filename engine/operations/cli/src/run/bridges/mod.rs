@@ -233,7 +233,7 @@ impl Bridges {
         if is_shutdown {
             catch_up::wait(&mut supervisor.gateway, control);
         }
-        supervisor.gateway.stop(control);
+        supervisor.gateway.stop(control, &supervisor.reserved);
         supervisor.step_finishing(control);
         // A leader steps down before the next periodic save.
         let names = control.names().filter(|_| supervisor.accepted.is_some() && control.cluster().is_ok());
