@@ -366,9 +366,10 @@ impl Output<'_> {
             return true;
         }
         let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
-        let message = syslog::Message::new(text, source, &plan.syslog, now_ns);
+        let mut message = syslog::Message::new(text, source, &plan.syslog, now_ns);
         counts.count(Counter::Decoded);
         if admit(plan, tables, (sampler, *shed), counts, &message) {
+            message.parse_header();
             write_or_shorten(plan, counts, text.len(), |text_bytes_max| {
                 message.build(&mut frames.row, sampler.one_in, text_bytes_max);
                 frames.write_row(plan, &message, &mut self.target)

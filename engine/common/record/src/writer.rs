@@ -151,6 +151,17 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Like [`escaped`](Self::escaped), without a call for a short word, such as a program's name.
+    #[inline(always)]
+    pub(crate) fn escaped_word(&mut self, text: &[u8]) {
+        let word = first_word(text);
+        if (1..=plain_prefix(word)).contains(&text.len()) {
+            self.put(&word.to_le_bytes(), text.len());
+        } else {
+            self.escaped(text);
+        }
+    }
+
     #[inline(never)]
     fn float(&mut self, number: f64) {
         // The writer itself never fails. Without an exponent, a number could have hundreds of digits.

@@ -31,20 +31,19 @@ pub(super) struct Header<'a> {
 }
 
 impl<'a> Header<'a> {
-    /// Parses the text after the priority. `now` is the arrival time in seconds.
-    pub(super) fn parse(text: &'a [u8], now: i64) -> Self {
-        let mut header = Self { message: text, ..Self::default() };
+    /// Parses the text after the priority into an empty header. `now` is the arrival time in seconds.
+    pub(super) fn parse(&mut self, text: &'a [u8], now: i64) {
+        self.message = text;
         let start = text.trim_ascii_start();
-        if start.strip_prefix(b"1 ").and_then(|rest| header.rfc5424(rest, now)).is_none() {
-            if header.rfc3164(start, now).is_none() {
-                header.other_forms(start, now);
+        if start.strip_prefix(b"1 ").and_then(|rest| self.rfc5424(rest, now)).is_none() {
+            if self.rfc3164(start, now).is_none() {
+                self.other_forms(start, now);
             }
-            if header.hostname.is_empty() || header.time.is_none() {
-                header.complete_from_pairs(now);
+            if self.hostname.is_empty() || self.time.is_none() {
+                self.complete_from_pairs(now);
             }
         }
-        header.message = skip(header.message, BYTE_ORDER_MARK);
-        header
+        self.message = skip(self.message, BYTE_ORDER_MARK);
     }
 
     /// Parses the text after the version.

@@ -55,15 +55,20 @@ pub(crate) struct SyslogOptions {
     pub(crate) replaced: u64,
 }
 
-pub(crate) struct Message<'a> {
+/// Where and when a message was received.
+struct Origin<'a> {
     source: Address,
+    options: &'a SyslogOptions,
+    now_ns: i64,
+}
+
+pub(crate) struct Message<'a> {
+    origin: Origin<'a>,
     priority: u64,
     raw: &'a [u8],
     /// The text after the priority.
     text: &'a [u8],
     header: OnceCell<Header<'a>>,
-    options: &'a SyslogOptions,
-    now_ns: i64,
 }
 
 impl<'a> Message<'a> {
@@ -71,22 +76,24 @@ impl<'a> Message<'a> {
     pub(crate) fn new(raw: &'a [u8], source: Address, options: &'a SyslogOptions, now_ns: i64) -> Self {
         let text = words::skip(raw, BYTE_ORDER_MARK);
         let (priority, text) = priority(text).unwrap_or((DEFAULT_PRIORITY, text));
-        Self { source, priority, raw, text, header: OnceCell::new(), options, now_ns }
+        Self { origin: Origin { source, options, now_ns }, priority, raw, text, header: OnceCell::new() }
     }
 
     fn header(&self) -> &Header<'a> {
         self.header.get_or_init(|| {
-            let mut text = self.text;
-            while let [rest @ .., 0 | b'\n' | b'\r'] = text {
-                text = rest;
-            }
-            let mut header = Header::parse(text, self.now_ns / SECOND_NS);
-            // A reader may understand an ambiguous zone or an impossible date, so the message keeps that timestamp.
-            if header.time.as_ref().is_some_and(DeviceTime::is_doubtful) && self.time(&header).is_absent() {
-                header.message = text;
-            }
+            let mut header = Header::default();
+            self.origin.parse_header(self.text, &mut header);
             header
         })
+    }
+
+    /// Parses the header now. This writes it in place, whereas the first use would copy it twice.
+    #[inline(always)]
+    pub(crate) fn parse_header(&mut self) {
+        if self.header.get().is_none() {
+            self.header = OnceCell::from(Header::default());
+            self.header.get_mut().into_iter().for_each(|header| self.origin.parse_header(self.text, header));
+        }
     }
 
     /// Builds the row of the message. With `text_bytes_max`, its two unbounded fields are cut, `raw` is omitted, and it
@@ -96,11 +103,12 @@ impl<'a> Message<'a> {
         let header = self.header();
         row.start(RowPrefix::default());
         let cut = |text: &'a [u8]| text_bytes_max.map_or(text, |bytes| &text[..floor_char_boundary(text, bytes)]);
-        row.push(const { Key::of("source") }, Value::Address(self.source));
-        row.push(const { Key::of("time") }, self.time(header));
+        row.push(const { Key::of("source") }, Value::Address(self.origin.source));
+        row.push(const { Key::of("time") }, self.origin.time(header));
         row.push(const { Key::of("facility") }, Value::Unsigned(self.priority / 8));
         row.push(const { Key::of("severity") }, Value::Unsigned(self.priority % 8));
-        let own = |field: FieldId, text: &'a [u8]| if self.options.replaced >> field & 1 == 0 { text } else { b"" };
+        let own =
+            |field: FieldId, text: &'a [u8]| if self.origin.options.replaced >> field & 1 == 0 { text } else { b"" };
         row.push(const { Key::of("hostname") }, optional(own(4, header.hostname)));
         row.push(const { Key::of("app") }, optional(own(5, header.app)));
         row.push(const { Key::of("procid") }, optional(header.procid));
@@ -112,7 +120,7 @@ impl<'a> Message<'a> {
         }
         if text_bytes_max.is_some() {
             row.push(const { Key::of("truncated") }, Value::Bool(true));
-        } else if self.options.keeps_raw {
+        } else if self.origin.options.keeps_raw {
             row.push_repetition(const { Key::of("raw") }, self.raw);
         }
     }
@@ -120,7 +128,20 @@ impl<'a> Message<'a> {
     /// Returns the host name, which may be empty, and the timestamp.
     pub(crate) fn hostname_and_time(&self) -> (&'a [u8], Option<i64>) {
         let header = self.header();
-        (header.hostname, if let Value::Time(time_ns) = self.time(header) { Some(time_ns) } else { None })
+        (header.hostname, if let Value::Time(time_ns) = self.origin.time(header) { Some(time_ns) } else { None })
+    }
+}
+
+impl Origin<'_> {
+    fn parse_header<'a>(&self, mut text: &'a [u8], header: &mut Header<'a>) {
+        while let [rest @ .., 0 | b'\n' | b'\r'] = text {
+            text = rest;
+        }
+        header.parse(text, self.now_ns / SECOND_NS);
+        // A reader may understand an ambiguous zone or an impossible date, so the message keeps that timestamp.
+        if header.time.as_ref().is_some_and(DeviceTime::is_doubtful) && self.time(header).is_absent() {
+            header.message = text;
+        }
     }
 
     fn time(&self, header: &Header<'_>) -> Value<'static> {
@@ -135,10 +156,10 @@ impl Record for Message<'_> {
     #[inline]
     fn get(&self, field: FieldId) -> Value<'_> {
         match field {
-            0 => Value::Address(self.source),
+            0 => Value::Address(self.origin.source),
             1 => Value::Unsigned(self.priority / 8),
             2 => Value::Unsigned(self.priority % 8),
-            3 => self.time(self.header()),
+            3 => self.origin.time(self.header()),
             4 => optional(self.header().hostname),
             5 => optional(self.header().app),
             6 => optional(self.header().procid),

@@ -161,7 +161,7 @@ impl RowBuilder {
 
     #[inline(never)]
     fn push_text(&mut self, key: Key, text: &[u8]) {
-        self.put_text(key, Kind::Text, |out, _| out.escaped(text));
+        self.put_text(key, Kind::Text, |out, _| out.escaped_word(text));
     }
 
     #[inline(never)]

@@ -79,7 +79,9 @@ impl Column {
     #[inline(always)]
     pub(super) fn push_text(&mut self, text: &[u8]) {
         let count = self.ends.len();
-        if count == 0 || self.text[self.entry(count - 1)] != *text {
+        // Most texts of equal length differ in their last byte, which saves a call.
+        let is_same = |previous: &[u8]| previous.last() == text.last() && previous == text;
+        if count == 0 || !is_same(&self.text[self.entry(count - 1)]) {
             self.text.extend_from_slice(text);
             self.text.push(b'\n');
             self.ends.push(self.text.len() as u32);
