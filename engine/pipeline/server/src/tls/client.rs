@@ -2,7 +2,7 @@
 //!
 //! - **Invariant**: an idle client holds no buffers except the small ones inside rustls.
 
-use std::io::{self, ErrorKind, IoSlice, Write};
+use std::io::{self, BufRead as _, ErrorKind, IoSlice, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ impl Client {
     }
 
     /// Reads and decrypts more data from the client. Call this only after all earlier plaintext has been consumed.
-    pub fn receive(&mut self) -> io::Result<Received> {
+    fn receive(&mut self) -> io::Result<Received> {
         if self.is_closed {
             return Ok(Received::End);
         }
@@ -107,6 +107,35 @@ impl Client {
         self.has_sent_close_notify = state.peer_has_closed();
         self.is_closed |= self.has_sent_close_notify;
         Ok(Received::Something)
+    }
+
+    /// Reads once from the client, and appends the plaintext of all complete records. If a record is invalid, those
+    /// before it are still appended.
+    pub fn receive_all(&mut self, plaintext: &mut Vec<u8>) -> io::Result<Received> {
+        // The handshake's last read may have included data.
+        if self.take_plaintext(plaintext) {
+            return Ok(Received::Something);
+        }
+        loop {
+            let received = self.receive();
+            self.take_plaintext(plaintext);
+            if received.as_ref().ok() != Some(&Received::Something) || self.taken == self.records.len() {
+                return received;
+            }
+        }
+    }
+
+    /// Moves the decrypted bytes to `plaintext`. Returns whether there were any.
+    fn take_plaintext(&mut self, plaintext: &mut Vec<u8>) -> bool {
+        let before = plaintext.len();
+        // An error means that no plaintext is available, either for now or for good.
+        while let Ok(chunk @ [_, ..]) = self.tls.reader().into_first_chunk() {
+            let count = chunk.len();
+            plaintext.reserve(count + self.records.len() - self.taken);
+            plaintext.extend_from_slice(chunk);
+            self.tls.reader().consume(count);
+        }
+        plaintext.len() > before
     }
 
     /// Sends as many pending TLS records as the socket accepts. Returns whether all were sent.

@@ -8,7 +8,7 @@
 //! client, and read only 4 KiB at a time.
 
 use std::cell::RefCell;
-use std::io::{self, BufRead as _, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Write as _};
 
 use rustix::net::Shutdown;
 use tokio::io::Interest;
@@ -20,8 +20,8 @@ use super::{RelayHandle, Stage};
 
 /// Maximum number of bytes read from the engine at once.
 const READ_BYTES: usize = 64 << 10;
-/// Number of steps after which a relay yields to other clients. This amounts to a few hundred KiB.
-const TURN_STEPS: usize = 64;
+/// Number of reads after which a relay yields to other clients. This amounts to a few hundred KiB.
+const TURN_STEPS: usize = 8;
 
 thread_local! {
     /// A read buffer shared by all relays on a thread. It is never held across an await point.
@@ -42,8 +42,10 @@ enum Wait {
 pub struct Relay {
     client: Client,
     engine: UnixStream,
-    /// Whether the engine has stopped reading, so that the client's data is discarded.
-    discards: bool,
+    /// The plaintext of the last read from the client that the engine has not received yet.
+    plaintext: Vec<u8>,
+    /// The error that ends the relay once `plaintext` has been passed on.
+    inbound_error: Option<io::Error>,
     is_shut: bool,
     is_engine_closed: bool,
     /// Whether anything was sent to the client. If not, a drain does not wait for the client to close.
@@ -56,7 +58,8 @@ impl Relay {
         Self {
             client,
             engine,
-            discards: false,
+            plaintext: Vec::new(),
+            inbound_error: None,
             is_shut: false,
             is_engine_closed: false,
             has_sent_output: false,
@@ -98,23 +101,24 @@ impl Relay {
     /// Relays data from the client to the engine.
     fn relay_inbound(&mut self) -> io::Result<Wait> {
         for _ in 0..TURN_STEPS {
-            // An error means that no plaintext is available, either for now or for good.
-            while let Ok(plaintext @ [_, ..]) = self.client.tls.reader().fill_buf() {
-                let count = match self.engine.try_write(plaintext) {
-                    _ if self.discards => plaintext.len(),
-                    Ok(count) => count,
+            while !self.plaintext.is_empty() {
+                match self.engine.try_write(&self.plaintext) {
+                    Ok(count) => drop(self.plaintext.drain(..count)),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(Wait::ForEngine),
-                    Err(_) => {
-                        self.discards = true;
-                        plaintext.len()
-                    }
-                };
-                self.client.tls.reader().consume(count);
+                    // The engine has stopped reading.
+                    Err(_) => self.plaintext.clear(),
+                }
             }
-            match self.client.receive()? {
-                Received::Something => {}
-                Received::NothingYet => return Ok(Wait::ForClient),
-                Received::End => {
+            self.inbound_error.take().map_or(Ok(()), Err)?;
+            match self.client.receive_all(&mut self.plaintext) {
+                Err(error) => self.inbound_error = Some(error),
+                Ok(Received::Something) => {}
+                Ok(_) if !self.plaintext.is_empty() => {}
+                Ok(Received::NothingYet) => {
+                    self.plaintext = Vec::new();
+                    return Ok(Wait::ForClient);
+                }
+                Ok(Received::End) => {
                     if !std::mem::replace(&mut self.is_shut, true) {
                         if let Some(handle) = self.handle.as_ref().filter(|_| self.client.has_sent_close_notify) {
                             handle.set_closed_normally();
