@@ -1,4 +1,4 @@
-//! Returns freed heap memory to the kernel.
+//! Controls when freed heap memory returns to the kernel.
 
 use crate::clock::Nanos;
 
@@ -28,4 +28,35 @@ pub fn trim_heap() {
     unsafe {
         libc::malloc_trim(0)
     };
+}
+
+/// What glibc's allocator does with freed memory.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FreedMemory {
+    Returned,
+    /// Unmapping memory interrupts every CPU that runs the process, which a spinning thread would notice.
+    Kept,
+}
+
+/// Fixes the allocator's thresholds for the whole process, unless the environment sets them.
+///
+/// By default, they rise with the largest block that has been freed, up to 64 MiB. Each thread's arena then keeps that
+/// much at its top, where [`trim_heap`] does not reach, and zeroed buffers become resident at once. See mallopt(3).
+#[doc(hidden)]
+pub fn set_heap_thresholds(freed: FreedMemory) {
+    let is_set = |name| std::env::var_os(name).is_some();
+    let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
+    if is_set("MALLOC_MMAP_THRESHOLD_") || is_set("MALLOC_TRIM_THRESHOLD_") || tunables.contains("_threshold=") {
+        return;
+    }
+    let (mapped_bytes, trimmed_bytes) = match freed {
+        FreedMemory::Returned => (128 << 10, 1 << 20),
+        FreedMemory::Kept => (32 << 20, i32::MAX),
+    };
+    #[cfg(target_env = "gnu")]
+    for (parameter, bytes) in [(libc::M_MMAP_THRESHOLD, mapped_bytes), (libc::M_TRIM_THRESHOLD, trimmed_bytes)] {
+        // SAFETY: `mallopt` takes the allocator's lock, and any threshold is valid at any time.
+        unsafe { libc::mallopt(parameter, bytes) };
+    }
 }

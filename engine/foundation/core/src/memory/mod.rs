@@ -36,7 +36,7 @@ pub use allocations::{data_path_allocations, off_data_path, on_data_path};
 pub use crc::crc32c_append;
 pub use event::SlotCounter;
 pub use event::{ArrivalBatch, BYTES_BEFORE_COPY, Event, EventMaker, EventSlot, Frames, Releaser, Route};
-pub use heap::{TrimTimer, trim_heap};
+pub use heap::{FreedMemory, TrimTimer, set_heap_thresholds, trim_heap};
 pub use leak_checker::LostSlot;
 pub use node::{Placement, Policy, on_node};
 pub use paging::{HUGE_PAGE_BYTES, Paging};

@@ -8,6 +8,7 @@ use std::time::Duration;
 use eventstream_admin::{ControlSocket, Signal, Signals};
 use eventstream_config::Config;
 use eventstream_control::engine::{Engine, EngineError};
+use eventstream_core::memory::{FreedMemory, set_heap_thresholds};
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_handover::store::Store;
 use eventstream_handover::takeover::{Predecessor, Release, SuccessorProcess};
@@ -81,7 +82,15 @@ impl<'a> Process<'a> {
     /// Runs the engine until it shuts down or another process has replaced it. Returns the final report.
     pub fn run(&mut self, config: Config, handlers: SharedHandlers) -> Result<Report, String> {
         let mut runtime = new_runtime()?;
+        // An application's heap is its own.
+        let owns_heap = !config.places.has_custom_handlers;
+        if owns_heap {
+            set_heap_thresholds(FreedMemory::Returned);
+        }
         let mut engine = self.start(&runtime, config, handlers)?;
+        if owns_heap && engine.control().plan().spins() {
+            set_heap_thresholds(FreedMemory::Kept);
+        }
         loop {
             let outcome = runtime.block_on(self.serve(engine));
             // Do not let a scrape that is blocked on the disk delay the exit.

@@ -78,7 +78,8 @@ pub struct Plan {
 impl Plan {
     /// Chooses the settings whose defaults depend on the number of cores. Each TCP agent needs memory of its own, so a
     /// memory limit keeps their number.
-    pub(crate) fn choose_defaults(config: &mut Config, machine: &Machine) {
+    #[doc(hidden)]
+    pub fn choose_defaults(config: &mut Config, machine: &Machine) {
         let is_listed = |cpu: u32| config.layout.cpus.is_empty() || config.layout.cpus.contains(&cpu);
         let core_count =
             machine.cpus.iter().filter(|cpu| cpu.is_usable && cpu.thread == 0 && is_listed(cpu.number)).count();
@@ -89,6 +90,12 @@ impl Plan {
             let plan = Self::derive(candidate, machine, &Nic::default()).ok()?;
             (plan.shards >= candidate.udp.sockets as usize).then(|| plan.memory_bytes())
         });
+    }
+
+    /// Returns whether any data thread busy-spins.
+    #[doc(hidden)]
+    pub fn spins(&self) -> bool {
+        self.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin)
     }
 
     /// Returns the number of threads that encode the blocks of a stream. With one CPU, the log's own thread does that.

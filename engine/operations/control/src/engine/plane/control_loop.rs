@@ -72,7 +72,7 @@ pub(in crate::engine) fn spawn(
             }
             let now = plane.run.clock.now();
             plane.evaluate(now);
-            if trims.take_due(now) {
+            if trims.take_due(now) && !plane.run.plan.spins() {
                 trim_heap();
             }
             run_tasks(&plane, &tasks, load.observe(plane.liveness.busy_ns(now), now));

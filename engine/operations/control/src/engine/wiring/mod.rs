@@ -39,7 +39,7 @@ use eventstream_core::memory::Paging;
 use eventstream_core::overload::ShedNote;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::kernel_now;
-use eventstream_core::runtime::{IdleStrategy, RunnerHandle, Shutdown};
+use eventstream_core::runtime::{RunnerHandle, Shutdown};
 use eventstream_dispatch::TrafficSample;
 use eventstream_dispatch::trace::Exporter;
 use eventstream_handover::state::State;
@@ -139,8 +139,7 @@ pub(crate) struct Built {
 /// Returns the paging policy, which determines when memory becomes resident. Layouts that are tuned for latency
 /// prefault their memory at startup.
 pub(crate) fn paging(config: &Config, plan: &Plan) -> Paging {
-    let spins = plan.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin);
-    if spins || config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }
+    if plan.spins() || config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }
 }
 
 /// Builds everything and starts the threads.
