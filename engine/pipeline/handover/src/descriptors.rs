@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use eventstream_nic::{Channel, Membership, SocketHandle, UdpSocket, UdpSocketOptions};
+use eventstream_nic::{Channel, Membership, SocketHandle, Spread, UdpSocket, UdpSocketOptions};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
@@ -126,6 +126,17 @@ impl Descriptors {
 
     /// Returns `count` sockets on a UDP port: the inherited ones, and new ones for the rest.
     pub fn bind_udp(&self, role: Role, options: &UdpSocketOptions, count: usize) -> Result<Vec<UdpSocket>, String> {
+        self.bind_spread_udp(role, options, count, Spread::ByPort)
+    }
+
+    /// Like [`bind_udp`](Self::bind_udp). If no socket is inherited, the port has `rule` from the start.
+    pub fn bind_spread_udp(
+        &self,
+        role: Role,
+        options: &UdpSocketOptions,
+        count: usize,
+        rule: Spread,
+    ) -> Result<Vec<UdpSocket>, String> {
         let table = &mut *self.lock();
         let (inherited, address) = (&mut table.inherited.udp, SocketAddr::new(options.address, options.port));
         let names: Vec<Name> =
@@ -134,7 +145,7 @@ impl Descriptors {
         // Inherited sockets with another address stay open until they are empty.
         let others = inherited.iter().filter(|(name, _)| name.is_on_port(role, options.port));
         let is_port_shared = others.map(|(_, socket)| socket.allow_sharing(true)).count() > 0;
-        let sockets = UdpSocket::complete_port(options, count, sockets, is_port_shared)?;
+        let sockets = UdpSocket::complete_spread_port(options, count, sockets, is_port_shared, rule)?;
         for (index, socket) in (0..).zip(&sockets).skip(names.len()) {
             table.share_new_socket(
                 Name::socket(role, SocketAddr::new(address.ip(), socket.local_port()), index),

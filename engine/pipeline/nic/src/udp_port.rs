@@ -77,13 +77,27 @@ impl UdpSocket {
         inherited: Vec<Self>,
         is_port_shared: bool,
     ) -> Result<Vec<Self>, String> {
+        Self::complete_spread_port(options, count, inherited, is_port_shared, Spread::ByPort)
+    }
+
+    /// Like [`complete_port`](Self::complete_port). If no socket is inherited, the port has `rule` from the start.
+    pub fn complete_spread_port(
+        options: &UdpSocketOptions,
+        count: usize,
+        inherited: Vec<Self>,
+        is_port_shared: bool,
+        rule: Spread,
+    ) -> Result<Vec<Self>, String> {
         let mut sockets = inherited;
         sockets.iter_mut().try_for_each(|socket| socket.reconfigure(options))?;
         if sockets.is_empty() {
             // Set SO_REUSEPORT only after the first bind. Otherwise the bind would succeed on a port that another
             // engine uses.
             let options = UdpSocketOptions { reuse_port: false, ..options.clone() };
-            sockets.push(Self::bind_beside(&options, &|fd| Ok(set_socket_reuseaddr(fd, is_port_shared)?))?);
+            sockets.push(Self::bind_beside(&options, &|fd| {
+                set_socket_reuseaddr(fd, is_port_shared)?;
+                rule.attach_before_bind(fd)
+            })?);
         }
         let options = UdpSocketOptions { port: sockets[0].local_port(), ..options.clone() };
         while sockets.len() < count {
@@ -162,10 +176,14 @@ mod tests {
     const COUNT: usize = 100;
 
     fn port(count: usize, port: u16) -> Result<Vec<UdpSocket>, String> {
+        spread_port(count, port, Spread::ByPort)
+    }
+
+    fn spread_port(count: usize, port: u16, rule: Spread) -> Result<Vec<UdpSocket>, String> {
         let address = Ipv6Addr::UNSPECIFIED.into();
         let options =
             UdpSocketOptions { address, port, reuse_port: false, receive_buffer_bytes: 1 << 20, gro: Gro::Off };
-        UdpSocket::bind_port(&options, count)
+        UdpSocket::complete_spread_port(&options, count, Vec::new(), false, rule)
     }
 
     /// Returns the lengths of the datagrams on each socket. Loopback delivers a datagram as soon as it is sent.
@@ -220,7 +238,7 @@ mod tests {
 
     #[test]
     fn the_address_alone_can_choose_the_socket() {
-        let sockets = port(4, 0).unwrap();
+        let sockets = spread_port(4, 0, Spread::ByAddress(4)).unwrap();
         let used = |from: IpAddr, bytes: &[u8]| {
             for _ in 0..COUNT {
                 std::net::UdpSocket::bind((from, 0)).unwrap().send_to(bytes, (from, sockets[0].local_port())).unwrap();
@@ -230,7 +248,6 @@ mod tests {
             Vec::from_iter((0..4).filter(|index| !shares[*index].is_empty()))
         };
         let host = |number| IpAddr::from([127, 0, 0, number]);
-        sockets[0].handle().spread(Spread::ByAddress(4)).unwrap();
         let chosen = Vec::from_iter((1..=8).flat_map(|number| used(host(number), b"a")));
         assert!(chosen.len() == 8 && (0..4).all(|index| chosen.contains(&index)), "{chosen:?}");
         assert!((1..=8).all(|number| used(host(number), b"") == [0]), "only the first accepts empty datagrams");
@@ -247,7 +264,7 @@ mod tests {
     #[test]
     fn a_port_that_is_shared_already_is_refused() {
         let sockets = port(2, 0).unwrap();
-        let error = port(2, sockets[0].local_port()).unwrap_err();
+        let error = spread_port(2, sockets[0].local_port(), Spread::ByAddress(2)).unwrap_err();
         assert!(error.contains("EADDRINUSE") && error.contains(&std::process::id().to_string()), "{error}");
     }
 }

@@ -7,7 +7,7 @@
 //! the hash, it also selects sockets that have [stepped aside](SocketHandle::step_aside).
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use libc::{
     BPF_A, BPF_ABS, BPF_ADD, BPF_ALU, BPF_B, BPF_JEQ, BPF_JMP, BPF_LD, BPF_LEN, BPF_MISC, BPF_MUL, BPF_RET, BPF_RSH,
@@ -78,19 +78,37 @@ const FOR_FIRST_SOCKET: [libc::sock_filter; 5] = [
     plain(BPF_RET, 0),
 ];
 
+impl Spread {
+    /// Returns the rule's program, unless it needs none.
+    fn program(self) -> Option<Vec<libc::sock_filter>> {
+        let steps = match self {
+            Self::ByAddress(count @ 2..) => by_address(count),
+            Self::Only(position) => vec![plain(BPF_RET, position as u32)],
+            Self::ByPort | Self::ByAddress(_) => return None,
+        };
+        Some([&FOR_FIRST_SOCKET[..], &steps].concat())
+    }
+
+    /// Gives the rule to a port's first socket before it is bound, so that it applies from the first datagram.
+    pub(super) fn attach_before_bind(self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        let Some(program) = self.program() else { return Ok(()) };
+        // The kernel takes the program only with SO_REUSEPORT, which would let the bind join another process's port.
+        set_int(socket, libc::SOL_SOCKET, libc::SO_REUSEPORT, 1)?;
+        // The caller sets the rule again after the bind, and reports a failure then.
+        let _ = attach(socket, libc::SO_ATTACH_REUSEPORT_CBPF, &program);
+        set_int(socket, libc::SOL_SOCKET, libc::SO_REUSEPORT, 0)
+    }
+}
+
 impl SocketHandle {
     /// Sets the rule for this socket's port. The kernel refuses a program until the port has had a second socket.
     pub fn spread(&self, spread: Spread) -> io::Result<()> {
         let fd = self.descriptor()?;
-        let steps = match spread {
-            Spread::ByAddress(count @ 2..) => by_address(count),
-            Spread::Only(position) => vec![plain(BPF_RET, position as u32)],
-            Spread::ByPort | Spread::ByAddress(_) => {
-                // This fails if there is no program to remove.
-                let _ = set_int(fd.as_fd(), libc::SOL_SOCKET, libc::SO_DETACH_REUSEPORT_BPF, 0);
-                return Ok(());
-            }
+        let Some(program) = spread.program() else {
+            // This fails if there is no program to remove.
+            let _ = set_int(fd.as_fd(), libc::SOL_SOCKET, libc::SO_DETACH_REUSEPORT_BPF, 0);
+            return Ok(());
         };
-        attach(fd.as_fd(), libc::SO_ATTACH_REUSEPORT_CBPF, &[&FOR_FIRST_SOCKET[..], &steps].concat())
+        attach(fd.as_fd(), libc::SO_ATTACH_REUSEPORT_CBPF, &program)
     }
 }

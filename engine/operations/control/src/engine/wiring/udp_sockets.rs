@@ -97,9 +97,10 @@ pub(crate) fn bind_input(
     let options = input_options(config, input);
     let inherited_count = descriptors.inherited_udp_count(Role::UdpInput, (options.address, options.port).into());
     let count = inherited_count.unwrap_or(usize::MAX).clamp(1, layout.count_for(input));
-    let sockets = descriptors.bind_udp(Role::UdpInput, &options, count)?;
+    let rule = input_rule(layout, count);
+    let sockets = descriptors.bind_spread_udp(Role::UdpInput, &options, count, rule)?;
     if inherited_count.is_none() {
-        spread(&sockets[0].handle(), input_rule(layout, count));
+        spread(&sockets[0].handle(), rule);
     }
     if options.address.is_multicast() {
         leave_group_to_its_socket(&sockets[0])?;
