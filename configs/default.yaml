@@ -123,15 +123,15 @@ udp:
   # 0..=10000000 (datagrams, 0: one second's worth)
   burst_per_source: 0
 
-  # Number of sockets on each port (SO_REUSEPORT), each with its own agent. Unless you set it, inputs get one socket per
-  # two cores, up to 4: see docs/sizing.md. A statsd input always has one, and the first socket handles all broadcast
-  # and multicast datagrams.
-  # 1..=64 (sockets)
-  sockets: 1
+  # Number of sockets on each port (SO_REUSEPORT), each with its own agent. With `auto`, inputs get one socket per two
+  # cores, up to 4: see docs/sizing.md. A statsd input always has one, and the first socket handles all broadcast and
+  # multicast datagrams.
+  # auto | 1..=64 (sockets)
+  sockets: auto
 
   # How an input's datagrams are spread over its sockets. `address` keeps each host on one socket, and so in order.
-  # `port` also spreads the source ports of one host, such as a relay. `auto` means `address`, or `port` if you set
-  # `sockets`. listen.udp_port always uses `port`.
+  # `port` also spreads the source ports of one host, such as a relay. `auto` means `address`, or `port` if `sockets` is
+  # a number. listen.udp_port always uses `port`.
   # auto | address | port
   spread: auto
 
@@ -146,7 +146,8 @@ udp:
   gro: auto
 
   # Receive buffer size of each socket (SO_RCVBUF). Without CAP_NET_ADMIN, the kernel caps it at net.core.rmem_max.
-  # Datagrams wait here during a restart, so the systemd service's default is 128 MiB: see docs/restarts.md.
+  # Datagrams wait here during a restart, so the systemd service's default is 128 MiB: see docs/restarts.md. Either
+  # default shrinks until all sockets fit the first value of net.ipv4.udp_mem.
   # 4096..=1073741824 (bytes)
   receive_buffer_bytes: 8388608
 
@@ -694,12 +695,10 @@ layout:
   # 1..=10000 (us)
   poll_interval_us: 50
 
-  # Maximum latency that a backoff thread adds to datagrams, so that one wakeup reads several of them. It applies only
-  # while a socket or NIC queue receives at least four datagrams in this time, and never to TCP or to a source of
-  # realtime events. Events that need no ack are also passed to the log once per sync interval, or every 5 ms if that is
-  # shorter, and an input's datagrams may spend that time in their socket. 0 turns both off. statsd inputs, and inputs
-  # with `keep: none`, wait up to ten times as long. With a long sync interval and a large socket buffer, a busy input
-  # waits for up to half of the interval, or 100 ms.
+  # Maximum latency that a backoff thread adds to a busy source, so that one wakeup reads several messages. It applies
+  # to UDP sockets, NIC queues, and TCP and TLS inputs, but not to realtime events or the native TCP port. Inputs that
+  # are only logged or aggregated wait longer: see docs/internals/tuning.md. Events that need no ack are also passed to
+  # the log once per sync interval, or every 5 ms if that is shorter. 0 turns both off.
   # 0..=10000 (us, 0: off)
   coalesce_us: 1000
 

@@ -185,3 +185,14 @@ fn topology_can_plan_for_a_synthetic_machine() {
         assert!(text.contains(&format!("\n{line}")), "{line}: {text}");
     }
 }
+
+#[test]
+fn the_effective_configuration_has_the_planned_number_of_sockets() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, "udp: {sockets: auto}\ninputs: [{udp_port: 5514, format: datagram, topic: t}]").unwrap();
+    let arguments = ["run", "--check-config", "--json", "--config", file.path().to_str().unwrap()];
+    let output = engine(&arguments, Some("package:1 [numa(memory=64GB)] core:16 pu:1"));
+    assert!(output.status.success(), "{output:?}");
+    let config: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!((config["udp"]["sockets"].as_u64(), config["udp"]["spread"].as_str()), (Some(4), Some("address")));
+}

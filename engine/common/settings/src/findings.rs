@@ -51,6 +51,10 @@ impl Findings {
         self.state.borrow_mut().positions.insert(path, at);
     }
 
+    pub(crate) fn remove_place(&self, path: &str) {
+        self.state.borrow_mut().positions.remove(path);
+    }
+
     pub fn is_clean(&self) -> bool {
         self.state.borrow().errors.is_empty()
     }

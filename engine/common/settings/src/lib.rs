@@ -28,7 +28,7 @@ mod reference;
 
 pub use document::{TEXT_BYTES_MAX, parse, parse_redacted, read, read_redacted};
 pub use findings::Findings;
-pub use kinds::adapters::{Computed, convert, custom, nullable, optional, word_or, zero_is_none};
+pub use kinds::adapters::{Computed, convert, custom, nullable, optional, unset_or, word_or, zero_is_none};
 pub use kinds::collections::{brackets, list, map, section};
 pub use kinds::limit::{Limit, power_of_two, range};
 pub use kinds::scalars::{Boolean, Text, Words, decimal, scalar, string, text, text_with};

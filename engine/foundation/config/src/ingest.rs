@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use eventstream_protocol::FRAME_BYTES_MAX;
 use eventstream_settings::{
-    Boolean, Kind, Limit, convert, list, nullable, power_of_two, range, settings, text, word_or, zero_is_none,
+    Boolean, Kind, Limit, convert, list, nullable, power_of_two, range, settings, text, unset_or, word_or, zero_is_none,
 };
 use eventstream_steer::senders::SourceRate;
 use serde::{Serialize, Serializer};
@@ -67,13 +67,13 @@ settings! {
         pub rate_per_source: u32 = 0 => RATE_PER_SOURCE;
         /// Number of datagrams that an address may send in one burst before the rate limit applies.
         pub burst_per_source: u32 = 0 => BURST_PER_SOURCE;
-        /// Number of sockets on each port (SO_REUSEPORT), each with its own agent. Unless you set it, inputs get one
-        /// socket per two cores, up to 4: see docs/sizing.md. A statsd input always has one, and the first socket
-        /// handles all broadcast and multicast datagrams.
-        pub sockets: u32 = 1 => range(1, 64, "sockets");
+        /// Number of sockets on each port (SO_REUSEPORT), each with its own agent. With `auto`, inputs get one socket
+        /// per two cores, up to 4: see docs/sizing.md. A statsd input always has one, and the first socket handles all
+        /// broadcast and multicast datagrams.
+        pub sockets: u32 = 1 => unset_or("auto", range(1, 64, "sockets"));
         /// How an input's datagrams are spread over its sockets. `address` keeps each host on one socket, and so in
         /// order. `port` also spreads the source ports of one host, such as a relay. `auto` means `address`, or `port`
-        /// if you set `sockets`. listen.udp_port always uses `port`.
+        /// if `sockets` is a number. listen.udp_port always uses `port`.
         pub spread: UdpSpread = UdpSpread::Auto => UdpSpread::WORDS;
         /// Maximum number of datagrams per recvmmsg call.
         // The kernel accepts at most UIO_MAXIOV messages per call.
@@ -84,7 +84,7 @@ settings! {
         pub gro: Gro = Gro::Auto => Gro::WORDS;
         /// Receive buffer size of each socket (SO_RCVBUF). Without CAP_NET_ADMIN, the kernel caps it at
         /// net.core.rmem_max. Datagrams wait here during a restart, so the systemd service's default is 128 MiB: see
-        /// docs/restarts.md.
+        /// docs/restarts.md. Either default shrinks until all sockets fit the first value of net.ipv4.udp_mem.
         pub receive_buffer_bytes: u32 = 8 << 20 => range(4096, 1 << 30, "bytes");
         /// Number of slots in each socket's frame pool, at least twice `batch`. Only the parts of a slot that have been
         /// written to use physical memory.

@@ -58,12 +58,11 @@ settings! {
         // An empty recvmmsg takes 0.4 µs and an empty epoll_wait 0.15 µs, so polling every 50 µs uses about 1 % of a
         // core.
         pub poll_interval as "poll_interval_us": Duration = Duration::from_micros(50) => range(1, 10_000, "us");
-        /// Maximum latency that a backoff thread adds to datagrams, so that one wakeup reads several of them. It
-        /// applies only while a socket or NIC queue receives at least four datagrams in this time, and never to TCP or
-        /// to a source of realtime events. Events that need no ack are also passed to the log once per sync interval,
-        /// or every 5 ms if that is shorter, and an input's datagrams may spend that time in their socket. 0 turns both
-        /// off. statsd inputs, and inputs with `keep: none`, wait up to ten times as long. With a long sync
-        /// interval and a large socket buffer, a busy input waits for up to half of the interval, or 100 ms.
+        /// Maximum latency that a backoff thread adds to a busy source, so that one wakeup reads several messages. It
+        /// applies to UDP sockets, NIC queues, and TCP and TLS inputs, but not to realtime events or the native TCP
+        /// port. Inputs that are only logged or aggregated wait longer: see docs/internals/tuning.md. Events that need
+        /// no ack are also passed to the log once per sync interval, or every 5 ms if that is shorter. 0 turns both
+        /// off.
         pub coalesce as "coalesce_us": Duration = Duration::from_millis(1) => range(0, 10_000, "us, 0: off");
         /// Threads for explicit mode, such as `{name: rx0, cpu: 2, idle: busy_spin, agents: [xdp-0]}`.
         pub runners using(cpus): Vec<Runner> => runners(cpus);

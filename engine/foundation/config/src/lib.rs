@@ -89,7 +89,7 @@ pub use search::Search;
 pub use sender_tracking::SenderTracking;
 pub use senders::{NETWORKS_MAX, Network, Senders};
 #[doc(hidden)]
-pub use sockets::SocketLayout;
+pub use sockets::{SocketLayout, UdpMemory};
 pub use storage::{Storage, Stream, StreamPolicy};
 pub use stream::StreamOptions;
 pub use subscriptions::Subscriptions;

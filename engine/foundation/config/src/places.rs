@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::UdpMemory;
 use super::error::Position;
 
 /// The source of every key: a position in a file, a command-line option, or the default.
@@ -24,6 +25,11 @@ pub struct Places {
     pub(super) has_chosen_tcp_agents: bool,
     /// Whether `udp.sockets` has been chosen for the host.
     pub(super) has_chosen_sockets: bool,
+    /// The host's limit for all UDP buffers, if they were fitted to it.
+    #[doc(hidden)]
+    pub udp_memory: Option<UdpMemory>,
+    /// The default of `udp.receive_buffer_bytes` before it was fitted.
+    pub(super) default_buffer_bytes: Option<u32>,
     /// Number of datagram agents whose tables were fitted to the memory limit.
     pub(super) fitted_agent_count: Option<usize>,
     /// The configured `xdp.frame_bytes`, if the driver needs larger frames.

@@ -63,12 +63,11 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     // Compare the topics directly, because they can be far larger than the rest when written out.
     let mut live = Vec::from_iter((old.topics != new.topics).then(|| "topics".to_owned()));
     live.extend((old.bridges != new.bridges || old.gateway != new.gateway).then(|| "bridges".to_owned()));
-    let wants_one_socket = new.sets_sockets() && new.udp.sockets == 1;
     let [mut running, new] = [old, new].map(|config| Config {
         topics: Vec::new(),
         xdp: config.xdp_as_configured(),
         tcp: config.tcp_as_configured(),
-        udp: if wants_one_socket { config.udp.clone() } else { config.udp_as_configured() },
+        udp: config.udp_as_compared_with(new),
         ..config.clone()
     });
 

@@ -1,4 +1,4 @@
-//! Decides how many sockets each UDP port has, and how datagrams are spread over them.
+//! Decides how many sockets each UDP port has, how large they are, and how datagrams are spread over them.
 
 use super::{Config, Decoder, Input, Udp, UdpSpread};
 
@@ -10,6 +10,17 @@ const DEFAULT_SOCKETS_MAX: usize = 4;
 const KERNEL_SHARE: u64 = 8;
 /// Sockets may take one part in this many from a table that the memory limit has already reduced.
 const TOLERATED_SHARE: usize = 4;
+/// The default receive buffer is a multiple of this size, and at least as large.
+const BUFFER_STEP_BYTES: u64 = 1 << 20;
+
+/// The memory that the kernel grants to all UDP sockets together. Beyond it, even an empty socket drops datagrams.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct UdpMemory {
+    pub bytes: u64,
+    /// Whether `bytes` is the kernel's default, because a network namespace hides the setting.
+    pub is_assumed: bool,
+}
 
 impl Input {
     pub(super) fn is_statsd(&self) -> bool {
@@ -74,10 +85,57 @@ impl Config {
         for count in (1..=most.min(core_count / CORES_PER_SOCKET)).rev() {
             self.udp.sockets = count as u32;
             self.places.has_chosen_sockets = count > 1;
-            if count > 1 && planned_bytes(self).is_some_and(|bytes| self.do_sockets_fit(bytes)) {
+            let fits_kernel = self.socket_buffer_warning().is_none();
+            if count > 1 && fits_kernel && planned_bytes(self).is_some_and(|bytes| self.do_sockets_fit(bytes)) {
                 return;
             }
         }
+    }
+
+    /// Sets `udp.receive_buffer_bytes` to as much of `default_bytes` as `memory` holds, unless the file has the key.
+    /// Call this before [`choose_sockets`](Self::choose_sockets), which adds sockets only if they fit too.
+    #[doc(hidden)]
+    pub fn fit_socket_buffers(&mut self, default_bytes: u32, memory: UdpMemory) {
+        self.places.udp_memory = Some(memory);
+        if !self.places.has("udp.receive_buffer_bytes") {
+            let step_count = (memory.bytes / self.socket_count() / 2 / BUFFER_STEP_BYTES).max(1);
+            self.udp.receive_buffer_bytes = (step_count * BUFFER_STEP_BYTES).min(default_bytes.into()) as u32;
+            self.places.default_buffer_bytes = Some(default_bytes);
+        }
+    }
+
+    /// Returns a warning if full receive buffers would exceed the host's limit.
+    #[doc(hidden)]
+    pub fn socket_buffer_warning(&self) -> Option<String> {
+        let socket_count = self.socket_count();
+        let needed_bytes = socket_count * self.kernel_buffer_bytes();
+        let memory = self.places.udp_memory.filter(|memory| memory.bytes < needed_bytes)?;
+        Some(format!(
+            "{}: {socket_count} UDP sockets can take {} MiB, but the first value of net.ipv4.udp_mem allows {} MiB{}, so \
+             a full socket can make the others drop datagrams. Raise that limit, or use fewer or smaller sockets",
+            self.places.of("udp.receive_buffer_bytes"),
+            needed_bytes.div_ceil(1 << 20),
+            memory.bytes >> 20,
+            if memory.is_assumed { " by default (this network namespace cannot read it)" } else { "" },
+        ))
+    }
+
+    /// Returns the number of UDP sockets, including those of the native port and of multicast channels.
+    fn socket_count(&self) -> u64 {
+        let layout = self.socket_layout();
+        let group_count = self.xdp.multicast_groups.len();
+        let of_input = |input: &Input| {
+            let unicast_count = if input.takes_unicast(&self.inputs) { layout.count_for(input) } else { 0 };
+            let joins_xdp_groups = input.multicast_groups.is_empty() && input.address.is_none();
+            unicast_count + if joins_xdp_groups { group_count } else { input.channels().len() }
+        };
+        let input_count: usize = self.inputs.iter().filter(|input| input.udp_port.is_some()).map(of_input).sum();
+        (layout.native_count() + group_count + input_count) as u64
+    }
+
+    /// Returns the memory that one socket can take. The kernel doubles the requested size.
+    fn kernel_buffer_bytes(&self) -> u64 {
+        2 * u64::from(self.udp.receive_buffer_bytes)
     }
 
     /// Returns whether the sockets fit the memory limit, and leave the tables their space.
@@ -94,14 +152,77 @@ impl Config {
         let ports = self.inputs.iter().filter(|input| input.udp_port.is_some());
         let socket_count: usize = ports.map(|input| layout.count_for(input)).sum();
         let kernel_bytes = limit_bytes / KERNEL_SHARE;
-        // The kernel doubles the requested size.
-        socket_count as u64 * 2 * u64::from(self.udp.receive_buffer_bytes) <= kernel_bytes
+        socket_count as u64 * self.kernel_buffer_bytes() <= kernel_bytes
             && buffer_bytes + table_bytes <= limit_bytes - kernel_bytes
             && keeps_limits
     }
 
-    /// Returns the `udp` section as it was before [`choose_sockets`](Self::choose_sockets).
-    pub(super) fn udp_as_configured(&self) -> Udp {
-        Udp { sockets: if self.places.has_chosen_sockets { 1 } else { self.udp.sockets }, ..self.udp.clone() }
+    /// Returns the `udp` section as it was before it was fitted to the host. A value stays fitted if `new` sets it,
+    /// because an explicit value must not match a default that is not in effect.
+    pub(super) fn udp_as_compared_with(&self, new: &Self) -> Udp {
+        let wants_one_socket = new.sets_sockets() && new.udp.sockets == 1;
+        let default_bytes = self.places.default_buffer_bytes.filter(|_| !new.places.has("udp.receive_buffer_bytes"));
+        Udp {
+            sockets: if self.places.has_chosen_sockets && !wants_one_socket { 1 } else { self.udp.sockets },
+            receive_buffer_bytes: default_bytes.unwrap_or(self.udp.receive_buffer_bytes),
+            ..self.udp.clone()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diff_reload;
+
+    const INPUT: &str = "{udp_port: 514, format: datagram, topic: t}";
+
+    /// Fits the service's default to a host with 32 cores.
+    fn fitted(udp: &str, inputs: &str, limit_mib: u64) -> Config {
+        let mut config = Config::parse(&format!("udp: {{{udp}}}\ninputs: [{inputs}]"), "c.yaml").unwrap();
+        config.fit_socket_buffers(128 << 20, UdpMemory { bytes: limit_mib << 20, is_assumed: false });
+        config.choose_sockets(32, &|_| Some(0));
+        config
+    }
+
+    #[test]
+    fn defaults_lose_sockets_before_size_and_set_values_get_a_warning() {
+        let groups = "{udp_port: 9, format: datagram, topic: t, multicast_groups: [239.0.0.1, 239.0.0.2]}";
+        // The native port has a socket too, and the kernel doubles each size.
+        for (udp, inputs, limit_mib, expected) in [
+            ("", INPUT, 1280, (4, 128, false)),
+            ("", INPUT, 1279, (3, 128, false)),
+            ("", INPUT, 512, (1, 128, false)),
+            ("", INPUT, 400, (1, 100, false)),
+            ("", INPUT, 3, (1, 1, true)),
+            ("", groups, 400, (1, 50, false)),
+            ("sockets: 4", INPUT, 400, (4, 25, false)),
+            ("receive_buffer_bytes: 64MiB", INPUT, 400, (2, 64, false)),
+            ("receive_buffer_bytes: 128MiB", INPUT, 400, (1, 128, true)),
+        ] {
+            let config = fitted(udp, inputs, limit_mib);
+            let warns = config.warnings().iter().any(|warning| warning.contains("net.ipv4.udp_mem"));
+            let found = (config.udp.sockets, config.udp.receive_buffer_bytes >> 20, warns);
+            assert_eq!(found, expected, "{udp} {inputs} in {limit_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn a_reload_needs_a_restart_only_for_a_size_that_it_sets_to_another_value() {
+        let more = fitted("", &format!("{INPUT}, {}", INPUT.replace("514", "515")), 400);
+        assert_eq!(more.udp.receive_buffer_bytes, 66 << 20);
+        assert!(diff_reload(&fitted("", INPUT, 400), &more).restart.is_empty());
+        for (size, needs_restart) in [("100MiB", false), ("128MiB", true)] {
+            let set = fitted(&format!("receive_buffer_bytes: {size}"), INPUT, 400);
+            assert_eq!(!diff_reload(&fitted("", INPUT, 400), &set).restart.is_empty(), needs_restart, "{size}");
+        }
+    }
+
+    #[test]
+    fn auto_means_that_sockets_is_not_set() {
+        let [auto, unset, one] = ["sockets: auto", "", "sockets: 1"].map(|udp| fitted(udp, INPUT, 4096));
+        assert_eq!((auto.socket_layout(), auto.udp.sockets, one.udp.sockets), (unset.socket_layout(), 4, 1));
+        assert!(diff_reload(&auto, &unset).is_empty());
+        assert_eq!(serde_json::to_value(&auto).unwrap()["udp"]["sockets"], 4);
     }
 }

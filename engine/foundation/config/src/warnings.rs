@@ -33,6 +33,7 @@ impl Config {
         warnings.extend(self.unreachable_inputs().into_iter().chain(self.unreachable_statsd_pages()));
         warnings.extend(self.unauthenticated_ports().into_iter().chain(self.refused_pages()));
         warnings.extend(self.readable_tokens());
+        warnings.extend(self.socket_buffer_warning());
         warnings.extend(self.unrestricted_udp_port().into_iter().chain(self.anonymous_admin_port()));
         if self.access.is_on() && self.dedup.scope.is_none() {
             warnings.push(format!(

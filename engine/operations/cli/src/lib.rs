@@ -18,6 +18,7 @@ mod recipe;
 mod run;
 mod sandbox;
 mod senders;
+mod socket_buffers;
 mod state;
 mod status;
 mod subscriptions;

@@ -7,10 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use eventstream_config::{Config, LayoutMode};
 use eventstream_control::topology::{Machine, Plan};
 
-/// The default of `udp.receive_buffer_bytes` if systemd keeps the sockets open. It holds 3 s of 100,000 small datagrams
-/// per second. It is not in the packaged configuration, because dpkg stops an upgrade to ask about a changed file.
-pub const SERVICE_RECEIVE_BUFFER_BYTES: u32 = 128 << 20;
-
 /// Whether this binary has an application's handlers, so that every command plans the layout that `run` builds.
 pub static HAS_CUSTOM_HANDLERS: AtomicBool = AtomicBool::new(false);
 
@@ -74,9 +70,7 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
         config.layout.cpus = cpus.clone();
         config.places.override_by("layout.cpus", "--cpus");
     }
-    if eventstream_handover::store::capacity().is_some() && !config.places.has("udp.receive_buffer_bytes") {
-        config.udp.receive_buffer_bytes = SERVICE_RECEIVE_BUFFER_BYTES;
-    }
+    crate::socket_buffers::fit(&mut config, eventstream_handover::store::capacity().is_some());
     config.places.has_custom_handlers = HAS_CUSTOM_HANDLERS.load(Ordering::Relaxed);
     crate::cgroup::fit_memory_limit(&mut config);
     Ok(config)

@@ -68,7 +68,7 @@ impl<T: Clone, K: Kind<T>> Kind<Option<T>> for Optional<K> {
     }
 
     fn shape(&self, default: Option<&Option<T>>) -> Shape {
-        self.kind.shape(default.and_then(Option::as_ref)).optional(self.is_nullable, self.fallback)
+        self.kind.shape(default.and_then(Option::as_ref)).optional(self.is_nullable, self.fallback.map(Into::into))
     }
 
     fn reload(&self, running: &mut Option<T>, new: &Option<T>, is_live: bool) {
@@ -98,6 +98,31 @@ impl<T: Clone + PartialEq, K: Kind<T>> Kind<T> for WordOr<T, K> {
 
     fn shape(&self, default: Option<&T>) -> Shape {
         Shape::words(&[self.0], &[]).or(self.2.shape(default))
+    }
+}
+
+struct UnsetOr<K>(&'static str, K);
+
+/// Returns a kind in which `word` means the same as omitting the key. The word is documented as the default.
+pub fn unset_or<T: Clone>(word: &'static str, kind: impl Kind<T>) -> impl Kind<T> {
+    UnsetOr(word, kind)
+}
+
+impl<T: Clone, K: Kind<T>> Kind<T> for UnsetOr<K> {
+    fn read(&self, item: &Item<'_>, default: Option<&T>) -> Option<T> {
+        if item.text() != Some(self.0) {
+            return self.1.read(item, default);
+        }
+        item.forget();
+        default.cloned()
+    }
+
+    fn write(&self, value: &T) -> Written {
+        self.1.write(value)
+    }
+
+    fn shape(&self, default: Option<&T>) -> Shape {
+        Shape::words(&[self.0], &[]).or(self.1.shape(default)).optional(false, Some(self.0.into()))
     }
 }
 

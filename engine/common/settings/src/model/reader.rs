@@ -126,6 +126,11 @@ impl<'a> Item<'a> {
         kind.read(&Item { findings: &Findings::default(), is_tracked: false, ..*self }, None)
     }
 
+    /// Makes the key count as omitted.
+    pub(crate) fn forget(&self) {
+        self.findings.remove_place(&self.path.to_string());
+    }
+
     /// Records the value's position. Fails if it refers to an unset variable.
     pub(crate) fn enter(self) -> Option<Self> {
         if self.is_tracked {

@@ -15,7 +15,7 @@ pub struct Shape {
     /// The keys of the section, or of each item of the list.
     pub(crate) keys: Vec<Described>,
     pub(crate) is_list: bool,
-    fallback: Option<usize>,
+    fallback: Option<Json>,
 }
 
 /// A key with its default and its allowed values.
@@ -36,7 +36,7 @@ impl Described {
 
     fn push(keys: &mut Vec<Self>, key: &'static Key, default: Written, shape: Shape) {
         let is_fixed = default != Written::Absent && key.if_missing.or(key.default_text).is_none();
-        let default = shape.fallback.map(Json::from).or_else(|| is_fixed.then(|| json!(default)));
+        let default = shape.fallback.clone().or_else(|| is_fixed.then(|| json!(default)));
         if key.is_flat { keys.extend(shape.keys) } else { keys.push(Self { key, default, shape }) }
     }
 
@@ -119,7 +119,7 @@ impl Shape {
         Self { allowed, schema: json!({"anyOf": [self.schema, other.schema]}), ..other }
     }
 
-    pub(crate) fn optional(self, is_nullable: bool, fallback: Option<usize>) -> Self {
+    pub(crate) fn optional(self, is_nullable: bool, fallback: Option<Json>) -> Self {
         let shape = Self { fallback, ..self };
         if is_nullable { Self::new("null", json!({"type": "null"})).or(shape) } else { shape }
     }

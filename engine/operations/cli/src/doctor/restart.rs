@@ -9,7 +9,7 @@ use eventstream_metrics::Report;
 use super::check::Check;
 use super::service::Service;
 use crate::control_socket::socket_paths;
-use crate::options::SERVICE_RECEIVE_BUFFER_BYTES;
+use crate::socket_buffers;
 
 const CHECK: &str = "restart gap";
 /// Time between the two reports from which the current rate is computed.
@@ -60,23 +60,16 @@ pub fn checks(config: &Config, service: Option<&Service>) -> Vec<Check> {
     // The kernel doubles the requested size.
     let granted = running.as_ref().map(|report| report.udp_buffer_bytes).filter(|bytes| *bytes > 0);
     let has_store = service.map(|service| service.value("FileDescriptorStoreMax").is_some_and(|max| max != "0"));
-    let is_raised = has_store == Some(true) && !config.places.has("udp.receive_buffer_bytes");
-    let requested = if is_raised { SERVICE_RECEIVE_BUFFER_BYTES } else { config.udp.receive_buffer_bytes };
-    let buffer_bytes = granted.unwrap_or(2 * u64::from(requested));
+    let mut fitted = config.clone();
+    socket_buffers::fit(&mut fitted, has_store == Some(true));
+    let buffer_bytes = granted.unwrap_or(2 * u64::from(fitted.udp.receive_buffer_bytes));
     let last_gap = running.and_then(|report| report.restart?.gap_seconds);
-    let mut checks = vec![coverage(buffer_bytes, host_limit_bytes(), traffic, last_gap)];
+    let mut checks = vec![coverage(buffer_bytes, socket_buffers::host_memory().bytes, traffic, last_gap)];
     if has_store == Some(false) {
         let advice = Check::advice(CHECK, "the unit has no descriptor store", "every restart loses datagrams");
         checks.push(advice.with_fix("add the settings in docs/restarts.md#your-own-systemd-unit to the unit"));
     }
     checks
-}
-
-/// Returns the memory that all UDP sockets together may use.
-fn host_limit_bytes() -> u64 {
-    let limits = std::fs::read_to_string("/proc/sys/net/ipv4/udp_mem").unwrap_or_default();
-    let pages = limits.split_whitespace().last().and_then(|pages| pages.parse::<u64>().ok());
-    pages.map_or(u64::MAX, |pages| pages.saturating_mul(rustix::param::page_size() as u64))
 }
 
 fn coverage(buffer_bytes: u64, host_limit_bytes: u64, measured: Option<Traffic>, last_gap: Option<f64>) -> Check {

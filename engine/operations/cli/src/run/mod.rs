@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use bridges::Bridges;
 use eventstream_admin::{ledger_table, time_table};
-use eventstream_config::{Config, LogFormat};
+use eventstream_config::{Config, LogFormat, UdpSpread};
+use eventstream_control::topology::Plan;
 use eventstream_core::runtime::descriptors;
 use eventstream_metrics::LostReason;
 use eventstream_worker::SharedHandlers;
@@ -81,9 +82,15 @@ pub struct RunOptions {
 /// Validates the configuration and prints its thread layout. With `json`, prints the effective configuration instead.
 fn check_config(config: &mut Config, path: Option<&Path>, json: bool) -> Result<ExitCode, String> {
     config.load_tables()?;
-    let plan = planned(config, &machine_of(config))?;
+    let machine = machine_of(config);
+    let plan = planned(config, &machine)?;
     crate::check::conclude(config, path, &crate::check::examine(config, path, None)?.1)?;
     if json {
+        Plan::choose_defaults(config, &machine);
+        // Beside a number of sockets, `auto` would mean `port`.
+        if config.udp.sockets > 1 && config.socket_layout().is_by_address {
+            config.udp.spread = UdpSpread::Address;
+        }
         print(serde_json::to_string_pretty(config).map_err(|error| error.to_string())?)?;
     } else {
         print(plan)?;
