@@ -15,7 +15,7 @@ use eventstream_decode::{Aggregation, Counter, Dropped, FRAME_HEADER_BYTES, Proc
 use super::exchange::Exchange;
 use super::timing::catch_up_ns;
 use super::{Content, DecodingHub, InputDecoder, lock, unix_now_ns};
-use crate::senders::Loss;
+use crate::senders::{Loss, RecentSenders, SenderRun};
 
 /// The decoders that an agent has used.
 #[derive(Default)]
@@ -28,6 +28,8 @@ pub struct AgentDecoder {
     pub processor: Processor,
     exchange: Arc<Exchange>,
     tracks_stalls: bool,
+    /// Its times are Unix times.
+    recent: RecentSenders,
     peer: Peer,
     /// Unix time at which the current message arrived.
     arrival_ns: i64,
@@ -72,6 +74,7 @@ impl AgentDecoders {
             processor,
             exchange,
             tracks_stalls,
+            recent: RecentSenders::default(),
             peer: Peer::NONE,
             arrival_ns: 0,
             is_busy: false,
@@ -103,6 +106,8 @@ impl AgentDecoders {
             if has_delayed_flows && !decoder.is_busy {
                 off_data_path(|| decoder.release_overdue(if is_retired { i64::MAX } else { unix_now_ns() }));
             }
+            let now_ns = if decoder.was_used { decoder.arrival_ns as Nanos } else { Nanos::MAX };
+            decoder.recent.flush(now_ns, |run| decoder.input.senders.table.count_run(run, run.last_ns as i64));
             let is_in_use = std::mem::take(&mut decoder.was_used) || decoder.is_busy || has_delayed_flows;
             // A message that finished after the last housekeeping may have started before it.
             decoder.was_used = decoder.is_busy;
@@ -168,9 +173,18 @@ impl AgentDecoder {
 
     /// Attributes one call of [`fill`](Self::fill) to the sender. `before` are the earlier record counts.
     #[inline]
-    fn count_sender(&self, message: &[u8], before: (u64, u64), step: Step) {
+    fn count_sender(&mut self, message: &[u8], before: (u64, u64), step: Step) {
         let ((decoded, shed), messages) = (self.record_counts(), u64::from(matches!(step, Step::Done(_))));
         let senders = &self.input.senders.table;
+        if matches!(step, Step::Done(None)) && (decoded, shed) == (before.0 + 1, before.1) {
+            let address = u128::from_le_bytes(self.peer.address);
+            let run = SenderRun { address, last_ns: self.arrival_ns as Nanos, count: 1, input: 0 };
+            if self.recent.extend(run) {
+                return;
+            }
+            // The first message after a flush goes to the shared table, which may want a sample.
+            self.recent.insert(SenderRun { count: 0, ..run }, |old| senders.count_run(old, old.last_ns as i64));
+        }
         let Some(slot) = senders.count(&self.peer.address, messages, decoded - before.0, self.arrival_ns) else {
             return;
         };

@@ -350,6 +350,13 @@ impl InputDecoder {
         spec.keep == Keep::None || spec.decoder == Decoder::Statsd
     }
 
+    /// Returns the number of the input's known senders.
+    #[doc(hidden)]
+    #[inline]
+    pub fn sender_count(&self) -> usize {
+        self.senders.table.sender_count()
+    }
+
     /// Returns the length of the shortest window of its summaries and series.
     #[doc(hidden)]
     pub fn shortest_window(&self) -> Option<std::time::Duration> {

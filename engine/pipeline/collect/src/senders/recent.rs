@@ -14,10 +14,20 @@ pub struct SenderRun {
     /// The address as a little-endian integer.
     pub address: u128,
     pub last_ns: Nanos,
-    /// Zero if the entry is unused.
     pub count: u32,
     /// The input's index in the input table.
     pub input: u32,
+}
+
+impl SenderRun {
+    const UNUSED: Self = Self { address: 0, last_ns: 0, count: 0, input: u32::MAX };
+
+    #[inline(always)]
+    fn index(&self) -> usize {
+        // Fibonacci hashing spreads consecutive addresses evenly.
+        let host = ((self.address >> 96) as u32).swap_bytes();
+        (host.wrapping_add(self.input << 12).wrapping_mul(0x9e37_79b9) >> (32 - INDEX_BITS)) as usize
+    }
 }
 
 pub struct RecentSenders {
@@ -28,7 +38,7 @@ pub struct RecentSenders {
 
 impl Default for RecentSenders {
     fn default() -> Self {
-        Self { runs: Box::new([SenderRun::default(); 1 << INDEX_BITS]), due_ns: None }
+        Self { runs: Box::new([SenderRun::UNUSED; 1 << INDEX_BITS]), due_ns: None }
     }
 }
 
@@ -36,27 +46,40 @@ impl RecentSenders {
     /// Counts datagrams or events. If that evicts another sender, it is passed to `publish`.
     #[inline(always)]
     pub fn count(&mut self, input: usize, address: u128, count: u32, now: Nanos, publish: impl FnOnce(SenderRun)) {
-        // Fibonacci hashing spreads consecutive addresses evenly.
-        let (host, input) = (((address >> 96) as u32).swap_bytes(), input as u32);
-        let index = host.wrapping_add(input << 12).wrapping_mul(0x9e37_79b9) >> (32 - INDEX_BITS);
-        let run = &mut self.runs[index as usize];
-        if run.address == address && run.input == input && run.count > 0 {
-            (run.count, run.last_ns) = (run.count + count, now);
-        } else {
+        let run = SenderRun { address, last_ns: now, count, input: input as u32 };
+        if !self.extend(run) {
             std::hint::cold_path();
-            let evicted = std::mem::replace(run, SenderRun { address, last_ns: now, count, input });
-            self.due_ns.get_or_insert(now + FLUSH_INTERVAL_NS);
-            if evicted.count > 0 {
-                publish(evicted);
-            }
+            self.insert(run, publish);
         }
     }
 
-    /// Passes all counts to `publish`, if that is due at `now`.
+    /// Adds `more` to its sender's entry. Returns `false` if there is none.
+    #[inline(always)]
+    pub fn extend(&mut self, more: SenderRun) -> bool {
+        let run = &mut self.runs[more.index()];
+        let is_known = run.address == more.address && run.input == more.input;
+        if is_known {
+            (run.count, run.last_ns) = (run.count + more.count, more.last_ns);
+        }
+        is_known
+    }
+
+    /// Makes an entry that lasts until the next flush. If that evicts another sender, it is passed to `publish`.
+    #[inline(always)]
+    pub fn insert(&mut self, run: SenderRun, publish: impl FnOnce(SenderRun)) {
+        self.due_ns.get_or_insert(run.last_ns + FLUSH_INTERVAL_NS);
+        let evicted = std::mem::replace(&mut self.runs[run.index()], run);
+        if evicted.count > 0 {
+            publish(evicted);
+        }
+    }
+
+    /// Passes all counts to `publish`, if that is due at `now`, or if the clock has been set back.
     #[inline]
     pub fn flush(&mut self, now: Nanos, publish: impl FnMut(SenderRun)) {
-        if self.due_ns.take_if(|due_ns| *due_ns <= now).is_some() {
-            self.runs.iter_mut().filter(|run| run.count > 0).map(std::mem::take).for_each(publish);
+        if self.due_ns.take_if(|due_ns| *due_ns <= now || *due_ns - now > 2 * FLUSH_INTERVAL_NS).is_some() {
+            let used = self.runs.iter_mut().filter(|run| run.input != SenderRun::UNUSED.input);
+            used.map(|run| std::mem::replace(run, SenderRun::UNUSED)).filter(|run| run.count > 0).for_each(publish);
         }
     }
 }

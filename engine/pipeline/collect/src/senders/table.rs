@@ -8,10 +8,12 @@
 
 use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use eventstream_core::memory::sparse_atomics;
 use eventstream_decode::SenderSample;
+
+use super::SenderRun;
 
 /// With this many slots per listed sender, about one address in 100,000 finds none free before the list is full.
 const SLOTS_PER_SENDER: usize = 4;
@@ -55,7 +57,7 @@ pub struct SenderTable {
     start_count: u64,
     /// Senders choose their addresses, so they must not be able to predict collisions.
     hasher: foldhash::quality::RandomState,
-    is_used: AtomicBool,
+    claimed_count: AtomicUsize,
     unlisted_count: AtomicU64,
 }
 
@@ -94,7 +96,7 @@ impl SenderTable {
             words: sparse_atomics((start_count + PROBES) * SLOT_WORDS),
             start_count: start_count as u64,
             hasher: foldhash::quality::RandomState::default(),
-            is_used: AtomicBool::new(false),
+            claimed_count: AtomicUsize::new(0),
             unlisted_count: AtomicU64::new(0),
         }
     }
@@ -109,6 +111,17 @@ impl SenderTable {
         slot.0[LAST_NS].store(unix_ns as u64, Relaxed);
         slot.0[COUNTS].fetch_add(messages << 32 | records, Relaxed);
         Some(slot)
+    }
+
+    /// Counts a run of messages that have one record each. `unix_ns` is the time of the last.
+    #[inline(never)]
+    pub fn count_run(&self, run: SenderRun, unix_ns: i64) {
+        self.count(&run.address.to_le_bytes(), run.count.into(), run.count.into(), unix_ns);
+    }
+
+    /// Returns the number of senders that have a slot, which includes the listed ones that are quiet.
+    pub fn sender_count(&self) -> usize {
+        self.claimed_count.load(Relaxed)
     }
 
     /// Counts a message that has no records, because it is invalid.
@@ -151,16 +164,16 @@ impl SenderTable {
             known.load(Relaxed) == FREE && known.compare_exchange(FREE, tag, Relaxed, Relaxed).is_ok()
         };
         let slot = self.at(start + tags.iter().position(claim)?)?;
+        self.claimed_count.fetch_add(1, Relaxed);
         slot.0[ADDRESS].store(address as u64, Relaxed);
         slot.0[ADDRESS + 1].store((address >> 64) as u64, Relaxed);
-        self.is_used.store(true, Relaxed);
         Some(slot)
     }
 
     /// Calls `keep` with the index, address and contents of each claimed slot, and frees those for which it returns
     /// `false`.
     pub(super) fn retain(&self, mut keep: impl FnMut(usize, [u8; 16], Slot<'_>) -> bool) {
-        let tags = if self.is_used.load(Relaxed) { &self.tags[..] } else { &[] };
+        let tags = if self.sender_count() > 0 { &self.tags[..] } else { &[] };
         for (index, known) in tags.iter().enumerate() {
             let tag = known.load(Relaxed);
             let Some(slot) = (tag != FREE).then(|| self.at(index)).flatten() else { continue };
@@ -169,6 +182,7 @@ impl SenderTable {
             // The address does not match while the slot is being claimed.
             if self.tag(address) == tag && !keep(index, address.to_ne_bytes(), slot) {
                 known.store(FREE, Relaxed);
+                self.claimed_count.fetch_sub(1, Relaxed);
             }
         }
     }

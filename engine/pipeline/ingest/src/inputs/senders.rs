@@ -42,10 +42,9 @@ impl InputTable {
     }
 
     #[inline(never)]
-    fn count_run(&self, cell: &InputCell, SenderRun { address, last_ns, count, input }: SenderRun) {
-        if let Some(entry) = self.entries.get(input as usize) {
-            let (count, unix_ns) = (count.into(), cell.decoding.unix_ns(last_ns));
-            entry.sender_table().count(&address.to_le_bytes(), count, count, unix_ns);
+    fn count_run(&self, cell: &InputCell, run: SenderRun) {
+        if let Some(entry) = self.entries.get(run.input as usize) {
+            entry.sender_table().count_run(run, cell.decoding.unix_ns(run.last_ns));
         }
     }
 }
