@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::subscriber::Subscriber;
@@ -231,4 +232,30 @@ fn senders_that_fill_their_windows_are_read_to_the_end() {
         super::wait_for_events(&engine, &format!("tcp-{port}"), sender * LINES as u64);
     }
     engine.drain().assert_balanced();
+}
+
+#[test]
+fn lines_that_wait_behind_tls_keep_their_topic_in_a_reload_and_survive_a_shutdown() {
+    let (dir, ca, [port]) = (DataDir::new(), TestCa::new(), free_ports());
+    let before = dir.storage("fsync_every_ms: 200") + &config(port, &tls_keys(&ca.sign("127.0.0.1"), ""));
+    let engine = Setup::default().config(&before).start();
+    let mut subscriber = Subscriber::connect(engine.tcp_port());
+    subscriber.subscribe(r##"{"sub":1,"filter":"#"}"##);
+    let mut sender = secure(send(3, port, b""), &ca, None);
+    // A connection starts to wait after one second.
+    let mut send_steadily = || {
+        for number in 0..120 {
+            std::thread::sleep(Duration::from_millis(10));
+            sender.write_all(format!("{number}\n").as_bytes()).and_then(|()| sender.flush()).unwrap();
+        }
+    };
+    engine.rewrite_config(&before.replace("{source}", "renamed"));
+    send_steadily();
+    engine.ask(&["reload"]);
+    (0..120).for_each(|number| assert_event(&mut subscriber, "127.0.0.3", &number.to_string()));
+    drop(subscriber);
+    send_steadily();
+    let exited = engine.drain();
+    exited.assert_balanced();
+    assert_eq!((exited.processed(), exited.count("/inputs/0/lines_refused")), (240, 0));
 }

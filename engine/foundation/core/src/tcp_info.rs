@@ -75,10 +75,27 @@ pub fn send_queue(socket: &impl AsFd) -> Option<SendQueue> {
 /// Makes a TCP socket refuse writes while it has `bytes` of unsent data. `None` restores the host's default. Unlike a
 /// smaller send buffer, this does not limit the data in flight, and so does not slow down a distant peer.
 pub fn limit_unsent_bytes(socket: &impl AsFd, bytes: Option<u32>) -> io::Result<()> {
-    let (socket, value) = (socket.as_fd().as_raw_fd(), bytes.unwrap_or(0));
+    set_option(socket.as_fd(), libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, bytes.unwrap_or(0))
+}
+
+/// Makes epoll report a TCP socket as readable only once it holds `bytes`, its window closes, or the peer hangs up. A
+/// non-blocking read still returns fewer. Lowering the mark reports the bytes that have arrived (Linux 4.18).
+pub fn set_low_water_mark(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
+    set_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes)
+}
+
+/// Makes the kernel acknowledge unread data after a few milliseconds instead of 40. Does nothing before Linux 6.15.
+pub fn shorten_ack_delay(socket: &impl AsFd) {
+    const TCP_DELACK_MAX_US: libc::c_int = 46;
+    // The minimum is two ticks, and a value is rounded up to whole ticks. These suit 1,000, 250 and 100 Hz.
+    let is_accepted = |us: &u32| set_option(socket.as_fd(), libc::IPPROTO_TCP, TCP_DELACK_MAX_US, *us).is_ok();
+    let _ = [2_000, 5_000, 11_000].into_iter().find(is_accepted);
+}
+
+fn set_option(socket: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: u32) -> io::Result<()> {
     let (pointer, length) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
     // SAFETY: `pointer` refers to a live local of `length` bytes, which the kernel only reads.
-    let result = unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, pointer, length) };
+    let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, pointer, length) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 

@@ -6,24 +6,18 @@
 //!
 //! - **Thread**: the ingest agent's thread.
 //! - **Overload**: if a read does not empty the source, the next read follows immediately.
-//! - **Invariant**: no event reaches a custom handler or a subscriber more than `layout.coalesce_us` later than it
-//!   otherwise would, apart from the rounding of the timer. The delay is too short for a burst at a typical peak rate
-//!   to overflow the kernel's buffer.
-//!
-//! The limit has one exception. The native port shares each rx ring with the inputs. If all of those only aggregate,
-//! the first frames after [`HOLD_NS`] without any can wait as long as the inputs' datagrams.
+//! - **Invariant**: the delay is within the source's [`Allowance`], and too short for a burst at a typical peak rate to
+//!   overflow the kernel's buffer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use eventstream_core::frame::{Class, ClassOf, FrameView, ParsedFrame, Shape};
+use eventstream_core::frame::{Class, ClassOf, FrameView, ParsedFrame, Priority, Shape};
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_storage::LingerDeadline;
 
 use super::Intake;
+use super::allowance::{Allowance, LogWait, WaitRule};
 
-/// Minimum expected batch size for a delay to be worthwhile, in datagrams.
-const BATCH_MIN: u64 = 4;
 /// Maximum batch size to wait for on a socket, in datagrams. Larger batches save little, and do not fit in the L2 cache.
 const SOCKET_BATCH_MAX: u64 = 256;
 /// The same for an rx ring, whose packets are so cheap that wakeups matter more. With 256, a flood of small packets took
@@ -31,45 +25,18 @@ const SOCKET_BATCH_MAX: u64 = 256;
 const RING_BATCH_MAX: u64 = 1024;
 /// If a batch takes this long to arrive, the caches are cold by then, so its size no longer limits the delay.
 const COLD_NS: Nanos = 5_000_000;
-/// Minimum delay. This is the kernel's default timer slack.
-const DELAY_MIN_NS: Nanos = 50_000;
-/// Factor by which the delay may be longer if the datagrams are only aggregated, and so do not become events.
-const AGGREGATED_FACTOR: u64 = 10;
+/// Maximum time that a ring's events then stay in their worker, if their inputs allow more than the ring does. Waking the
+/// log's writer at every read would add a tenth to the cost of flows.
+const RING_HOLD_NS: Nanos = 25_000_000;
 /// Minimum time over which the arrival rate is measured.
 const WINDOW_NS: Nanos = 4_000_000;
-/// How long a source is expected to deliver more events, or more realtime events, after it has delivered one.
+/// How long a source is expected to deliver more realtime events after it has delivered one.
 const HOLD_NS: Nanos = 60_000_000_000;
 /// Maximum number of class lookups per measurement window. At up to 128,000 events per second, every event is looked
 /// up.
 const SAMPLES_PER_WINDOW: usize = 512;
 /// Socket buffer space that the kernel charges for a datagram of up to 1,500 bytes.
 pub(super) const DATAGRAM_BUFFER_BYTES: usize = 2304;
-
-/// The time that events wait for the event log's next sync. Nothing observes a logged event before then, so an input's
-/// datagrams can spend this time in their socket instead, and share one wakeup with the sync.
-#[doc(hidden)]
-pub struct LogWait {
-    pub linger_ns: Nanos,
-    /// The longer wait that a long sync interval allows, if the socket's buffer is large enough.
-    pub long_ns: Nanos,
-    pub deadline: LingerDeadline,
-    /// Whether any configured topic is realtime, so that an input's event may bypass the log.
-    pub has_realtime_topics: Arc<AtomicBool>,
-}
-
-/// The kind of datagrams that a source receives, which determines how long they may wait.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Traffic {
-    /// Frames, payloads with ids, or any mix of traffic.
-    #[default]
-    Mixed,
-    /// The payloads of one input, which become events.
-    Input,
-    /// The same without the long wait, which would distort short windows.
-    TimedInput,
-    /// The payloads of inputs that only count in summaries or statsd series.
-    Aggregated,
-}
 
 /// Schedules the next read of one socket or rx ring.
 #[derive(Debug, Default)]
@@ -78,6 +45,12 @@ pub(super) struct Coalescer {
     batch_max: u64,
     /// Minimum time that a sudden burst needs to fill the kernel's queue.
     fill_ns: Nanos,
+    /// The limit for a wait that a long sync interval allows.
+    long_wait_max_ns: Nanos,
+    /// See [`RING_HOLD_NS`]. A socket can outlive a crash, so its datagrams wait there or not at all.
+    hold_max_ns: Nanos,
+    /// The time by which the held events must reach the log writer.
+    held_until_ns: Option<Nanos>,
     window_start_ns: Nanos,
     window_count: u64,
     samples_left: usize,
@@ -87,28 +60,39 @@ pub(super) struct Coalescer {
     /// Whether any datagram has arrived since the source was last empty.
     has_arrivals: bool,
     realtime_until_ns: Nanos,
-    /// The time until which [`Traffic::Aggregated`] counts as mixed, because the source has delivered an event.
-    mixed_until_ns: Nanos,
     /// The time by which the datagrams that are waiting for the next read must reach the log writer.
     next_log_due_ns: Option<Nanos>,
     /// The same for the datagrams that have been read, until the workers are told.
     log_due_ns: Option<Nanos>,
     /// The longest time that they have waited.
     waited_ns: Nanos,
-    pub traffic: Traffic,
+    pub allowance: Allowance,
 }
 
 impl Coalescer {
     /// Creates a coalescer for a kernel socket, which can receive about 500,000 datagrams per second.
     pub fn for_socket(buffer_bytes: usize) -> Self {
         let capacity = (buffer_bytes / DATAGRAM_BUFFER_BYTES) as u64;
-        Self { batch_max: SOCKET_BATCH_MAX.min(capacity / 4), fill_ns: capacity * 2_000, ..Self::default() }
+        let fill_ns = capacity * 2_000;
+        Self {
+            batch_max: SOCKET_BATCH_MAX.min(capacity / 4),
+            fill_ns,
+            long_wait_max_ns: fill_ns / 4,
+            ..Self::default()
+        }
     }
 
     /// Creates a coalescer for an rx ring, which can receive about 4 million datagrams per second.
     pub fn for_ring(descriptors: u32) -> Self {
         let capacity = u64::from(descriptors);
-        Self { batch_max: RING_BATCH_MAX.min(capacity / 4), fill_ns: capacity * 250, ..Self::default() }
+        let fill_ns = capacity * 250;
+        Self {
+            batch_max: RING_BATCH_MAX.min(capacity / 4),
+            fill_ns,
+            long_wait_max_ns: fill_ns,
+            hold_max_ns: RING_HOLD_NS,
+            ..Self::default()
+        }
     }
 
     /// Returns whether the next read from the source should be delayed.
@@ -135,42 +119,53 @@ impl Coalescer {
 
     /// Records a read of `count` datagrams. `is_empty` indicates whether the read emptied the source.
     #[inline]
-    pub fn after_read(&mut self, sampler: &mut RealtimeSampler, now: Nanos, count: usize, is_empty: bool) {
-        if sampler.budget_ns > 0 {
-            // The first event of each window is always sampled.
-            if self.traffic == Traffic::Aggregated && sampler.samples_left < self.samples_left {
-                self.mixed_until_ns = now + HOLD_NS;
-                self.delay_ns = self.delay_ns.min(sampler.budget_ns);
-            }
-            self.samples_left = std::mem::take(&mut sampler.samples_left);
-            if std::mem::take(&mut sampler.has_found) {
-                self.realtime_until_ns = now + HOLD_NS;
-                self.stop();
-            }
-            let traffic = if now < self.mixed_until_ns { Traffic::Mixed } else { self.traffic };
-            let budget_ns = sampler.budget_for(traffic, self.fill_ns);
-            self.waited_ns = self.waited_ns.max(self.delay_ns);
-            self.record(budget_ns, now, count as u64, is_empty);
-            let uses_log_wait =
-                matches!(traffic, Traffic::Input | Traffic::TimedInput) && self.next_read_ns > now + sampler.budget_ns;
-            let mut next = uses_log_wait.then_some(now + budget_ns);
-            if next == Some(self.next_read_ns) {
-                // Move toward a multiple of the delay, so that the sockets of all shards share their syncs.
-                self.next_read_ns -= (now % budget_ns).min(budget_ns / 2);
-                next = Some(self.next_read_ns);
-            }
-            self.log_due_ns = self.log_due_ns.or(std::mem::replace(&mut self.next_log_due_ns, next));
+    pub fn after_read(&mut self, intake: &mut Intake, now: Nanos, count: usize, is_empty: bool) {
+        if self.allowance.longest_ns > 0 {
+            self.schedule(&mut intake.realtime, &intake.wait_rule, now, count, is_empty);
         }
+    }
+
+    #[inline]
+    fn schedule(&mut self, sampler: &mut RealtimeSampler, rule: &WaitRule, now: Nanos, count: usize, is_empty: bool) {
+        self.samples_left = std::mem::take(&mut sampler.samples_left);
+        if std::mem::take(&mut sampler.has_found) {
+            self.realtime_until_ns = now + HOLD_NS;
+            self.stop();
+        }
+        let budget_ns = self.budget_ns();
+        self.waited_ns = self.waited_ns.max(self.delay_ns);
+        self.record(budget_ns, now, count as u64, is_empty);
+        let uses_log_wait = self.allowance.is_from_log && self.next_read_ns > now + rule.coalesce_ns;
+        let mut next = uses_log_wait.then_some(now + budget_ns);
+        if next == Some(self.next_read_ns) {
+            // Move toward a multiple of the delay, so that the sources of all shards share their syncs.
+            self.next_read_ns -= (now % budget_ns).min(budget_ns / 2);
+            next = Some(self.next_read_ns);
+        }
+        self.log_due_ns = self.log_due_ns.or(std::mem::replace(&mut self.next_log_due_ns, next));
     }
 
     /// Deducts the time that the datagrams waited from the log's wait. Call this once they have all been ingested, so
     /// that they share a sync.
     #[inline]
-    pub fn after_burst(&mut self, sampler: &RealtimeSampler, now: Nanos) {
-        if let (Some(due), Some(log)) = (self.log_due_ns.take(), &sampler.log) {
-            log.deadline.set(now, due);
-            log.deadline.note_wait(std::mem::take(&mut self.waited_ns).saturating_sub(sampler.budget_ns));
+    pub fn after_burst(&mut self, rule: &WaitRule, now: Nanos) {
+        let Some(due_ns) = self.log_due_ns.take() else { return };
+        let waited_ns = std::mem::take(&mut self.waited_ns);
+        let hold_ns = self.hold_max_ns.min(self.allowance.longest_ns - self.budget_ns());
+        let until_ns = self.held_until_ns.take().unwrap_or(due_ns + hold_ns);
+        // The last read within the limit hands the events over, which saves a wakeup.
+        if hold_ns > 0 && self.deadline().is_some_and(|next_ns| next_ns <= until_ns) {
+            self.held_until_ns = Some(until_ns);
+            rule.hold(until_ns, waited_ns);
+        } else {
+            rule.deduct(now, due_ns.min(until_ns), waited_ns);
         }
+    }
+
+    /// Returns the time for which a datagram may be held back, in the source and then in a worker.
+    #[inline]
+    fn budget_ns(&self) -> Nanos {
+        self.allowance.longest_ns.min(self.long_wait_max_ns).max(self.allowance.short_ns)
     }
 
     fn record(&mut self, budget_ns: Nanos, now: Nanos, count: u64, is_empty: bool) {
@@ -181,7 +176,7 @@ impl Coalescer {
             let gap_ns = elapsed_ns / std::mem::take(&mut self.window_count).max(1);
             let batch_ns = Some(gap_ns.saturating_mul(self.batch_max)).filter(|batch_ns| *batch_ns < COLD_NS);
             let delay_ns = budget_ns.min(self.fill_ns).min(batch_ns.unwrap_or(Nanos::MAX));
-            let pays = delay_ns >= DELAY_MIN_NS.max(gap_ns.saturating_mul(BATCH_MIN)) && now >= self.realtime_until_ns;
+            let pays = WaitRule::pays(delay_ns, gap_ns) && now >= self.realtime_until_ns;
             self.delay_ns = if pays { delay_ns } else { 0 };
             (self.window_start_ns, self.samples_left) = (now, SAMPLES_PER_WINDOW);
         }
@@ -195,12 +190,9 @@ impl Coalescer {
 /// Samples the classes of incoming events to detect sources that deliver realtime events.
 #[derive(Default)]
 pub(super) struct RealtimeSampler {
-    /// Maximum delay, or zero if the agent does not coalesce wakeups.
-    budget_ns: Nanos,
     class_of: Option<ClassOf>,
     /// Whether any configured topic is realtime, if that is known.
     has_realtime_topics: Option<Arc<AtomicBool>>,
-    log: Option<LogWait>,
     samples_left: usize,
     has_found: bool,
 }
@@ -211,16 +203,10 @@ impl RealtimeSampler {
         self.class_of.iter().for_each(|class_of| _ = class_of(0, Shape::default(), b""));
     }
 
-    /// Returns the maximum delay for `traffic`, in a queue that a burst can fill in `fill_ns`.
     #[inline]
-    fn budget_for(&self, traffic: Traffic, fill_ns: Nanos) -> Nanos {
-        // Relaxed: seeing a reload late only affects the length of one delay.
-        match (traffic, self.log.as_ref().filter(|log| !log.has_realtime_topics.load(Ordering::Relaxed))) {
-            (Traffic::Aggregated, _) => AGGREGATED_FACTOR * self.budget_ns,
-            (Traffic::Input, Some(log)) => (self.budget_ns + log.linger_ns).max(log.long_ns.min(fill_ns / 4)),
-            (Traffic::TimedInput, Some(log)) => self.budget_ns + log.linger_ns,
-            (Traffic::Input | Traffic::TimedInput | Traffic::Mixed, _) => self.budget_ns,
-        }
+    fn has_topics(&self) -> bool {
+        // Relaxed: seeing a reload late only misses a few samples.
+        self.has_realtime_topics.as_ref().is_none_or(|has_any| has_any.load(Ordering::Relaxed))
     }
 
     #[inline]
@@ -239,8 +225,7 @@ impl RealtimeSampler {
     #[inline(never)]
     pub fn sample(&mut self, bytes: &[u8], frames: &[ParsedFrame]) {
         let sampled = &frames[..frames.len().min(self.samples_left)];
-        // Relaxed: seeing a reload late only misses a few samples.
-        let has_topics = self.has_realtime_topics.as_ref().is_none_or(|has_any| has_any.load(Ordering::Relaxed));
+        let has_topics = self.has_topics();
         let mut candidates =
             sampled.iter().filter(|frame| has_topics || frame.shape.priority().class() == Class::Realtime);
         self.has_found |= candidates.any(|frame| self.class_of(bytes, frame) == Some(Class::Realtime));
@@ -251,8 +236,15 @@ impl RealtimeSampler {
 impl Intake {
     /// Allows the agent's sources to delay a read by up to `budget_ns`.
     pub fn with_coalescing(mut self, budget_ns: Nanos, class_of: ClassOf, log: Option<LogWait>) -> Self {
-        self.realtime = RealtimeSampler { budget_ns, class_of: Some(class_of), log, ..RealtimeSampler::default() };
+        self.realtime = RealtimeSampler { class_of: Some(class_of), ..RealtimeSampler::default() };
+        self.wait_rule = WaitRule { coalesce_ns: budget_ns, log };
         self
+    }
+
+    /// Returns whether an event with this priority can be realtime.
+    #[doc(hidden)]
+    pub fn may_be_realtime(&self, priority: Priority) -> bool {
+        priority.class() == Class::Realtime || self.realtime.has_topics()
     }
 
     /// Saves most class lookups while no configured topic is realtime. Call this after [`Self::with_coalescing`].
@@ -265,18 +257,11 @@ impl Intake {
 
 #[cfg(test)]
 mod tests {
-    use eventstream_core::frame::{Limits, Parser, Priority, Transport};
-
     use super::*;
-    use crate::inputs::{Destination, InputCell, InputReader};
+    use crate::allowance::Traffic;
+    use crate::allowance::tests::recipe_rule;
 
     const BUDGET_NS: Nanos = 1_000_000;
-
-    fn reader(inputs: &str) -> InputReader {
-        let cell = InputCell::new(&eventstream_config::Config::parse(inputs, "test").unwrap().inputs);
-        let limits = Limits { frame_bytes: 128, topic_bytes: 64 };
-        InputReader::new(cell, 8082, Parser::new(limits, Transport::Udp, Priority::Critical, 1))
-    }
 
     /// Simulates 100 ms of evenly spaced datagrams. Returns the largest read in the second half.
     fn largest_read(coalescer: &mut Coalescer, gap_ns: Nanos) -> u64 {
@@ -307,89 +292,54 @@ mod tests {
     }
 
     #[test]
-    fn an_input_with_ids_gets_no_extra_delay() {
-        let inputs = "inputs:
-          - {udp_port: 1, format: datagram, topic: a}
-          - {udp_port: 2, format: datagram, topic: b, id: payload}
-          - {udp_port: 3, decode: statsd, topic: c}
-          - {udp_port: 4, decode: flow, topic: d, summaries: [{topic: e, every: 1s}]}";
-        let mut reader = reader(inputs);
-        let traffic = [1, 2, 3, 4].map(|port| reader.traffic_of(Destination { port, multicast: None }));
-        assert_eq!(traffic, [Traffic::Input, Traffic::Mixed, Traffic::Aggregated, Traffic::TimedInput]);
-    }
-
-    #[test]
-    fn a_ring_gets_extra_delay_only_while_all_udp_inputs_aggregate() {
-        const STATSD: &str = "{udp_port: 1, decode: statsd, topic: a}";
-        let traffic = |inputs: &[&str]| reader(&format!("inputs: [{}]", inputs.join(","))).ring_traffic();
-        assert_eq!(traffic(&[STATSD, "{tcp_port: 2, format: lines, topic: b}"]), Traffic::Aggregated);
-        assert_eq!(traffic(&[STATSD, "{udp_port: 2, format: lines, topic: b}"]), Traffic::Mixed);
-        assert_eq!(traffic(&[]), Traffic::Mixed);
-    }
-
-    #[test]
-    fn an_event_suspends_the_extra_delay_of_a_ring() {
-        let mut sampler = RealtimeSampler { budget_ns: BUDGET_NS, ..RealtimeSampler::default() };
-        let mut coalescer = Coalescer { traffic: Traffic::Aggregated, ..Coalescer::for_ring(1 << 16) };
-        let mut now = WINDOW_NS;
-        let mut next_delay = |frames: &[ParsedFrame]| {
-            coalescer.before_read(&mut sampler);
-            sampler.sample(&[], frames);
-            coalescer.after_read(&mut sampler, now, 5 * (coalescer.delay_ns / BUDGET_NS).max(1) as usize, true);
-            now = coalescer.deadline().unwrap();
-            coalescer.delay_ns
-        };
-        assert_eq!([next_delay(&[]), next_delay(&[])], [AGGREGATED_FACTOR * BUDGET_NS; 2]);
-        let frame = ParsedFrame { offset: 0, shape: Shape::default(), length: 1, topic_hash: 0 };
-        assert_eq!(next_delay(&[frame]), BUDGET_NS);
-        let short_count = (0..2 * HOLD_NS / BUDGET_NS).take_while(|_| next_delay(&[]) == BUDGET_NS).count() as u64;
-        assert!((short_count * BUDGET_NS).abs_diff(HOLD_NS) <= WINDOW_NS, "{short_count}");
-    }
-
-    #[test]
-    fn datagrams_wait_longer_only_if_nothing_can_observe_the_delay() {
-        let budgets = |has_realtime_topics: Option<bool>| {
-            let log = has_realtime_topics.map(|has_any| LogWait {
-                linger_ns: 5,
-                long_ns: 100,
-                deadline: LingerDeadline::default(),
-                has_realtime_topics: Arc::new(has_any.into()),
-            });
-            let sampler = RealtimeSampler { budget_ns: 1, log, ..RealtimeSampler::default() };
-            let inputs = [8, 80, 800].map(|fill_ns| sampler.budget_for(Traffic::Input, fill_ns));
-            (inputs, [Traffic::Mixed, Traffic::TimedInput, Traffic::Aggregated].map(|it| sampler.budget_for(it, 800)))
-        };
-        assert_eq!(budgets(Some(false)), ([6, 20, 100], [1, 6, 10]));
-        assert_eq!([None, Some(true)].map(budgets), [([1; 3], [1, 1, 10]); 2]);
+    fn the_buffer_limits_the_long_wait() {
+        let allowance = recipe_rule(false).allowance(Traffic::Input);
+        let sockets = [8, 128, 1024].map(|mib| Coalescer::for_socket(2 * (mib << 20)));
+        assert_eq!(sockets.map(|socket| Coalescer { allowance, ..socket }.budget_ns() / 1_000_000), [6, 58, 100]);
+        assert_eq!(Coalescer { allowance, ..Coalescer::for_ring(32_768) }.budget_ns(), 8_192_000);
     }
 
     #[test]
     fn a_logged_input_is_read_once_per_sync_and_its_events_are_then_due_at_once() {
-        const LINGER_NS: Nanos = 5_000_000;
-        let deadline = LingerDeadline::default();
-        let log = LogWait {
-            linger_ns: LINGER_NS,
-            long_ns: 0,
-            deadline: deadline.clone(),
-            has_realtime_topics: Arc::default(),
-        };
-        let mut sampler = RealtimeSampler { budget_ns: BUDGET_NS, log: Some(log), ..RealtimeSampler::default() };
-        let mut coalescer = Coalescer { traffic: Traffic::Input, ..Coalescer::for_socket(16 << 20) };
-        coalescer.after_read(&mut sampler, WINDOW_NS, 40, true);
-        coalescer.after_burst(&sampler, WINDOW_NS);
+        let rule = recipe_rule(false);
+        let LogWait { linger_ns, deadline, .. } = rule.log.as_ref().unwrap();
+        let mut sampler = RealtimeSampler::default();
+        let mut coalescer = Coalescer { allowance: rule.allowance(Traffic::Input), ..Coalescer::for_socket(16 << 20) };
+        coalescer.schedule(&mut sampler, &rule, WINDOW_NS, 40, true);
+        coalescer.after_burst(&rule, WINDOW_NS);
         let now = coalescer.deadline().unwrap();
         assert_eq!(now, 7_000_000, "half of the 6 ms, on the way to a multiple of them");
 
         let (producer, mut inlet) = eventstream_storage::feed(Class::Batch, 100, None, None);
-        let mut producer = producer.with_linger(LINGER_NS).with_linger_deadline(deadline);
-        coalescer.after_read(&mut sampler, now, 60, true);
+        let mut producer = producer.with_linger(*linger_ns).with_linger_deadline(deadline.clone());
+        coalescer.schedule(&mut sampler, &rule, now, 60, true);
         assert_eq!(coalescer.deadline(), Some(12_000_000));
         producer.append(b"\0\0\x01t", None);
         producer.publish_when_due(now, false);
         assert!(inlet.full.take().is_none(), "the rest of the burst must share the batch");
-        coalescer.after_burst(&sampler, now);
+        coalescer.after_burst(&rule, now);
         producer.publish_when_due(now, false);
         assert!(inlet.full.take().is_some());
+    }
+
+    #[test]
+    fn a_ring_wakes_the_log_once_for_several_reads() {
+        let rule = recipe_rule(false);
+        let LogWait { linger_ns, deadline, .. } = rule.log.as_ref().unwrap();
+        let (producer, mut inlet) = eventstream_storage::feed(Class::Batch, 100, None, None);
+        let mut producer = producer.with_linger(*linger_ns).with_linger_deadline(deadline.clone());
+        let mut coalescer = Coalescer { allowance: rule.allowance(Traffic::Input), ..Coalescer::for_ring(32_768) };
+        let budget_ns = coalescer.budget_ns();
+        coalescer.schedule(&mut RealtimeSampler::default(), &rule, budget_ns, 40, true);
+        let handed_over = [(); 5].map(|()| {
+            let now = coalescer.deadline().unwrap();
+            coalescer.schedule(&mut RealtimeSampler::default(), &rule, now, 40, true);
+            coalescer.after_burst(&rule, now);
+            producer.append(b"\0\0\x01t", None);
+            producer.publish_when_due(now, false);
+            inlet.full.take().is_some()
+        });
+        assert_eq!(handed_over, [false, false, false, true, false]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ mod senders;
 mod traffic;
 mod unknown;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -209,6 +209,7 @@ pub struct InputCell {
     pub decoding: Arc<DecodingHub>,
     pub copies: Arc<CopyHub>,
     max_senders: usize,
+    is_frame_port_closed: AtomicBool,
 }
 
 impl InputCell {
@@ -226,6 +227,7 @@ impl InputCell {
             decoding: DecodingHub::new(config.limits.clone()),
             max_senders: config.senders.max_per_input as usize,
             copies: Arc::default(),
+            is_frame_port_closed: AtomicBool::new(false),
         };
         cell.publish(inputs);
         Arc::new(cell)

@@ -28,6 +28,7 @@ pub use self::outbox::OutboxReader;
 use self::payloads::Split;
 use self::shedding::Shedder;
 pub(super) use self::single_events::UnicastDatagram;
+use super::allowance::WaitRule;
 use super::coalescing::RealtimeSampler;
 use super::inputs::InputReader;
 use super::pktgen::{self, HEAD_BYTES};
@@ -94,6 +95,8 @@ pub struct Intake {
     shedder: Option<Box<Shedder>>,
     outbox: Option<Box<OutboxReader>>,
     pub(super) realtime: RealtimeSampler,
+    #[doc(hidden)]
+    pub wait_rule: WaitRule,
 }
 
 impl Intake {
@@ -106,6 +109,7 @@ impl Intake {
             shedder: None,
             outbox: None,
             realtime: RealtimeSampler::default(),
+            wait_rule: WaitRule::default(),
             pool: spec.pool,
             counters: Counters::default(),
             parser: spec.parser,

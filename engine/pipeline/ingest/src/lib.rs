@@ -5,6 +5,7 @@
 //! [`intake`] turns the received bytes into events in the dispatcher's queue.
 #![forbid(unsafe_code)]
 
+mod allowance;
 mod changes;
 mod coalescing;
 mod drop_checks;
@@ -20,8 +21,8 @@ pub mod xdp;
 
 use std::os::fd::BorrowedFd;
 
+pub use allowance::{Allowance, LogWait, Traffic, WaitRule};
 pub use changes::Changes;
-pub use coalescing::LogWait;
 pub use eventstream_core::runtime::DrainStatus;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;

@@ -15,6 +15,7 @@
 //! `datagrams_socket_refused` counts that subset. Around a restart, a socket is *held* instead: it accepts datagrams
 //! and is not read.
 
+mod drops;
 mod ports;
 mod waits;
 
@@ -28,11 +29,13 @@ use eventstream_core::runtime::agent::{Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::{Counter, StampOrigin};
-use eventstream_nic::{Messages, UdpSocket};
+use eventstream_nic::{Messages, PREFETCHED_BYTES, UdpSocket};
 
+use self::drops::Drops;
 pub use self::ports::{GroupChange, UdpChange, UdpPorts, UdpRestartStep};
 use self::waits::SocketWaits;
-use super::coalescing::{Coalescer, DATAGRAM_BUFFER_BYTES, Traffic};
+use super::allowance::Traffic;
+use super::coalescing::{Coalescer, DATAGRAM_BUFFER_BYTES};
 use super::drop_checks::DropChecks;
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
 use super::kernel_queue::KernelQueue;
@@ -44,6 +47,8 @@ use super::{Arrival, Backend, Intake};
 const DRAIN_PAUSE_NS: Nanos = 1_000_000;
 /// Polling interval while waiting for free slots, because no file descriptor signals their return.
 const SLOT_PAUSE_NS: Nanos = 1_000_000;
+/// Interval between checks of a full socket's level, each of which is a system call.
+const LEVEL_INTERVAL_NS: Nanos = 1_000_000;
 /// Number of events after which a duty cycle stops early, so that the data is still in the L1 cache for later stages on
 /// this core.
 ///
@@ -95,18 +100,6 @@ enum Drain {
     Over,
 }
 
-/// The last value read from a 32-bit kernel counter that wraps around.
-#[derive(Debug, Default)]
-struct Drops(u32);
-
-impl Drops {
-    /// Stores a new value and returns the increase since the last one.
-    fn advance(&mut self, now: u32) -> u64 {
-        let new = now.wrapping_sub(std::mem::replace(&mut self.0, now));
-        u64::from(new)
-    }
-}
-
 /// The ingest backend for one UDP socket.
 pub struct UdpBackend {
     socket: UdpSocket,
@@ -124,6 +117,8 @@ pub struct UdpBackend {
     /// Whether the pool had no free slot at the last read.
     starving: bool,
     kernel_queue: KernelQueue,
+    /// How full the buffer was, and the time at which to check that again.
+    level: (f32, Nanos),
     /// Whether the engine's state requires the socket to reject new datagrams. `refuses` records whether the socket
     /// filter that does so is attached.
     should_refuse: bool,
@@ -165,6 +160,7 @@ impl UdpBackend {
             next_batch: batch.min(BATCH_MIN),
             starving: false,
             kernel_queue: KernelQueue::default(),
+            level: (0.0, 0),
             should_refuse: false,
             refuses: false,
             is_held: false,
@@ -235,6 +231,9 @@ impl UdpBackend {
             return 0;
         }
         let offered = self.slots.len().min(self.next_batch);
+        let needs_control =
+            self.socket.gro() || self.socket.leaves_copies() || self.has_hop_limits || !self.gate.is_open();
+        self.messages.limit_control(self.waits.as_ref().filter(|_| !needs_control).map(SocketWaits::next_samples));
         let received = self.messages.receive(&self.socket, &intake.pool, &mut self.slots[..offered]);
         let expected = received.as_ref().map_or(0, |count| if *count < offered { 2 * count } else { usize::MAX });
         self.next_batch = expected.max(BATCH_MIN).min(self.messages.capacity());
@@ -252,9 +251,13 @@ impl UdpBackend {
         self.next_poll = if received < offered { self.now + self.options.poll_interval_ns } else { 0 };
         // The smallest batches often fill up under a light load, which is not worth a system call. Their level stays unknown.
         if self.is_input && (received < offered || received > BATCH_MIN || received == self.messages.capacity()) {
-            let level = if received == offered { self.socket.fill_level().unwrap_or(0.0) } else { 0.0 };
+            if received < offered {
+                self.level = (0.0, 0);
+            } else if self.now >= self.level.1 {
+                self.level = (self.socket.fill_level().unwrap_or(0.0), self.now + LEVEL_INTERVAL_NS);
+            }
             intake.note_pressure(
-                self.kernel_queue.observe(level, self.now),
+                self.kernel_queue.observe(self.level.0, self.now),
                 self.socket.local_port(),
                 received,
                 self.now,
@@ -344,38 +347,6 @@ impl UdpBackend {
         self.needs_wakeups = !is_held;
         self.state_changed(intake, state);
     }
-
-    /// Attaches or detaches the reject filter to match the state. Housekeeping retries on failure.
-    fn apply_refusal(&mut self, intake: &mut Intake) {
-        if self.refuses == self.should_refuse {
-            return;
-        }
-        self.count_drops(intake);
-        if self.socket.refuse(self.should_refuse).is_ok() {
-            self.refuses = self.should_refuse;
-        }
-    }
-
-    /// Updates the drop counters. While the reject filter is attached, all drops are counted as refused, because the
-    /// kernel runs the filter before it checks for buffer space.
-    fn count_drops(&mut self, intake: &mut Intake) {
-        if self.is_held {
-            // These drops belong to the gap, which the run that reads next counts.
-            return;
-        }
-        // This fails only if the socket is gone. Keep the last value.
-        let Ok(drops) = self.socket.drops() else { return };
-        let new = self.drops.advance(drops);
-        // Relaxed: the final value is read after this thread has been joined.
-        self.socket.counted_drops().store(drops, Ordering::Relaxed);
-        intake.counters.add(Counter::DATAGRAMS_SOCKET_DROPPED, new);
-        if self.refuses {
-            intake.counters.add(Counter::DATAGRAMS_SOCKET_REFUSED, new);
-        } else if new > 0 && self.is_input {
-            self.kernel_queue.has_dropped = true;
-            intake.note_kernel_drops(Some(self.socket.local_port()), self.now);
-        }
-    }
 }
 
 impl Backend for UdpBackend {
@@ -384,11 +355,12 @@ impl Backend for UdpBackend {
         let mut done = 0;
         let reads = self.pending.is_empty() && self.is_due(state, cycle);
         if reads {
-            self.coalescer.traffic = self.input().map_or(Traffic::Mixed, |to| intake.traffic_of(to));
-            if state != State::Running && self.coalescer.traffic == Traffic::Input {
+            let traffic = match self.input().map_or(Traffic::Prompt, |to| intake.traffic_of(to)) {
                 // The events of a long wait would overflow the link to the dead letter queue.
-                self.coalescer.traffic = Traffic::TimedInput;
-            }
+                Traffic::Input if state != State::Running => Traffic::TimedInput,
+                traffic => traffic,
+            };
+            self.coalescer.allowance = intake.wait_rule.allowance(traffic);
             if !self.has_hop_limits && self.input().is_some_and(|to| intake.copies_for(to)) {
                 self.has_hop_limits = self.socket.report_hop_limits().is_ok();
             }
@@ -403,6 +375,10 @@ impl Backend for UdpBackend {
             let arrival = Arrival { consumed_ns: cycle.now, waited_ns };
             intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
             events += if let Some(to) = self.input() {
+                // All slots start in the same cache sets, so the kernel's copies have evicted each other.
+                if let Some(next) = self.pending.front() {
+                    intake.pool.prefetch_range(&next.slot, 0, HEADROOM + next.bytes.min(PREFETCHED_BYTES));
+                }
                 let payload = HEADROOM..HEADROOM + bytes;
                 intake.hop_limit = hop_limit;
                 intake.payloads(to, slot, payload, segment_bytes, arrival, peer)
@@ -418,10 +394,10 @@ impl Backend for UdpBackend {
             intake.wake();
         }
         if reads && !self.should_refuse {
-            self.coalescer.after_read(&mut intake.realtime, cycle.now, done, self.next_poll != 0);
+            self.coalescer.after_read(intake, cycle.now, done, self.next_poll != 0);
         }
         if self.pending.is_empty() && self.next_poll != 0 {
-            self.coalescer.after_burst(&intake.realtime, cycle.now);
+            self.coalescer.after_burst(&intake.wait_rule, cycle.now);
         }
         let waits = self.starving || self.is_suspended(state);
         self.needs_wakeups = !waits && self.coalescer.deadline().is_none();

@@ -306,7 +306,10 @@ impl<R: Rings> Backend for XdpBackend<R> {
                     && self.batch.is_empty()
                     && ingested < BURST
                     && !self.queue.has_unpolled_packets();
-                self.coalescer.after_read(&mut intake.realtime, cycle.now, ingested, is_empty);
+                self.coalescer.after_read(intake, cycle.now, ingested, is_empty);
+                if is_empty {
+                    self.coalescer.after_burst(&intake.wait_rule, cycle.now);
+                }
             }
             self.readiness.watch(self.queue.files(), self.coalescer.deadline().is_none());
         }
@@ -321,7 +324,8 @@ impl<R: Rings> Backend for XdpBackend<R> {
         !self.batch.is_empty() || self.queue.has_packets(&intake.pool)
     }
 
-    fn state_changed(&mut self, _intake: &mut Intake, state: State) {
+    fn state_changed(&mut self, intake: &mut Intake, state: State) {
+        intake.wait_rule.hold(0, 0);
         self.drain = Drain::Open;
         self.drop_checks.request();
         self.coalescer.stop();
@@ -341,7 +345,9 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
         self.decodes = intake.has_decoders();
-        self.coalescer.traffic = intake.ring_traffic();
+        if self.may_coalesce {
+            self.coalescer.allowance = intake.ring_allowance();
+        }
         self.waits.stamps.compare_clocks();
         if let (_, Some(pool)) = intake.pools() {
             pool.reclaim();

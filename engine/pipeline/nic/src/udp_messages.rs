@@ -53,6 +53,8 @@ pub struct Messages {
     received: usize,
     /// Number of bytes left free in each slot before the message.
     headroom: usize,
+    /// The first message that gets its control data, and the interval between the others.
+    controlled: (usize, usize),
 }
 
 // SAFETY: the pointers refer to this value's own boxes, or to slots that an earlier `receive` borrowed. Only `receive`
@@ -71,12 +73,20 @@ impl Messages {
             controls: vec![Control([0; _]); batch].into(),
             received: 0,
             headroom: 0,
+            controlled: (0, 1),
         }
     }
 
     /// Leaves `headroom` bytes free before each message.
     pub fn behind(self, headroom: usize) -> Self {
         Self { headroom, ..self }
+    }
+
+    /// Requests control data only for the message at an index, and at an interval from there. Copying it costs a twentieth
+    /// of a read. `None` requests it for all.
+    #[inline]
+    pub fn limit_control(&mut self, first_and_interval: Option<(usize, usize)>) {
+        self.controlled = first_and_interval.unwrap_or((0, 1));
     }
 
     /// Returns the maximum number of messages per call.
@@ -90,6 +100,7 @@ impl Messages {
     pub fn receive(&mut self, socket: &UdpSocket, pool: &FramePool, slots: &mut [Slot]) -> io::Result<usize> {
         self.received = 0;
         let count = slots.len().min(self.capacity());
+        let (mut controlled, interval) = self.controlled;
         for (index, slot) in slots[..count].iter_mut().enumerate() {
             let bytes = pool.bytes_mut(slot).get_mut(self.headroom..).unwrap_or_default();
             self.iovecs[index] = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
@@ -99,7 +110,11 @@ impl Messages {
             header.msg_iov = &raw mut self.iovecs[index];
             header.msg_iovlen = 1;
             header.msg_control = self.controls[index].0.as_mut_ptr().cast();
-            header.msg_controllen = CONTROL_BYTES;
+            header.msg_controllen = 0;
+            if index == controlled {
+                header.msg_controllen = CONTROL_BYTES;
+                controlled += interval;
+            }
             header.msg_flags = 0;
         }
         // MSG_TRUNC reports the full length, which gives the number of datagrams in a truncated coalesced message.

@@ -8,7 +8,7 @@
 //! - **Invariant**: `position` is the stream offset of the first unprocessed byte. A partial frame in `partial` or
 //!   `large` starts at that offset.
 
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{Slot, off_data_path};
@@ -25,6 +25,7 @@ use super::acks::ConnectionAcks;
 use super::control::RESPONSE_BYTES_MAX;
 use super::gate::Gate;
 use super::reassembly::ReassemblyBuffer;
+use super::waiting::Wait;
 
 /// Capacity of the response buffer. A request is processed only if there is space for its response.
 const OUT_BYTES_MAX: usize = 4 * RESPONSE_BYTES_MAX;
@@ -121,6 +122,7 @@ pub(super) struct Connection {
     pub(super) gate: Option<Box<Gate>>,
     /// The framing state of a line-based input. Such clients receive no responses.
     pub(super) lines: Option<Box<Lines>>,
+    pub(super) wait: Wait,
 }
 
 impl Connection {
@@ -159,7 +161,13 @@ impl Connection {
             heartbeat_due: None,
             gate: None,
             lines: None,
+            wait: Wait::default(),
         }
+    }
+
+    /// Returns the peer's own socket, which differs from `socket` under TLS.
+    pub(super) fn tcp_socket(&self) -> BorrowedFd<'_> {
+        self.origin.as_ref().map_or(self.socket.as_fd(), AsFd::as_fd)
     }
 
     /// Reads from the socket without blocking.

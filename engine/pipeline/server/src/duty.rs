@@ -60,6 +60,7 @@ impl TcpBackend {
     fn serve(&mut self, index: u32, from: List, intake: &mut Intake) -> (Outcome, usize) {
         let now = self.now;
         let Some(connection) = self.connections.get_mut(index) else { return (Outcome::Idle, 0) };
+        connection.start_timed_read();
         let (outcome, bytes) = self.reader.serve(connection, intake, now);
         if connection.waits_for_reassembly_memory
             || connection.large.is_some()
@@ -74,6 +75,7 @@ impl TcpBackend {
         if connection.notices.heartbeat && connection.heartbeat_due.is_none() && !connection.is_unauthenticated() {
             self.heartbeats.start(index, connection, now);
         }
+        self.schedule_wait(index, intake);
         match outcome {
             Outcome::Idle => {}
             Outcome::Again => self.lists.push(List::Ready, index),
@@ -356,6 +358,7 @@ impl Backend for TcpBackend {
         work += self.accept(intake) + self.empty_inbox(intake);
         self.resume_classes();
         self.resume_retries();
+        self.resume_waiting();
         work += self.serve_waiting(intake);
         work += self.serve_ready(intake);
         if self.reader.take_published() {
@@ -375,6 +378,9 @@ impl Backend for TcpBackend {
     fn state_changed(&mut self, intake: &mut Intake, state: State) {
         // Connections that a restart closes are read despite a pause.
         let state = if state == State::Paused && self.restart.wanted.is_some() { State::Running } else { state };
+        if !state.takes_in() {
+            off_data_path(|| drop(self.end_waits()));
+        }
         match (self.state, state) {
             (State::Draining, _) => {}
             (_, State::Draining) => self.start_draining(intake),
@@ -443,13 +449,14 @@ impl Backend for TcpBackend {
         if Class::ALL.iter().any(|class| !self.lists.is_empty(List::Large(*class))) {
             return until(LARGE_RETRY_NS);
         }
-        match due {
+        let for_deadlines = match due {
             Some(due) => Blocking::Until(due),
             None if self.now < self.watch_until => until(SWEEP_RETRY_NS),
             // A sweep of this many connections takes several rounds, so a rest would delay their timeouts.
             None if self.connections.capacity() > SWEEP_CONNECTIONS => until(BLOCK_MAX_NS),
             None => Blocking::Allowed,
-        }
+        };
+        for_deadlines.min(self.next_timed_read().map_or(Blocking::Allowed, Blocking::Until))
     }
 
     fn woken(&mut self, now: Nanos, ready: u32) {

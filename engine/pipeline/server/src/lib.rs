@@ -19,9 +19,9 @@
 //!   complete, or when its stream is refused or closes in the middle of it. A frame that was never read is not counted.
 //!
 //! [`listener`] accepts connections, and [`slab`] and [`connection`] hold their state. [`duty`] schedules connections
-//! using [`lists`], [`reader`] serves one connection, and [`scan`] finds the frames in its bytes. [`reassembly`]
-//! buffers partial frames between reads, [`control`] responds to control frames, [`gate`] enforces permissions, and
-//! [`acks`] sends acknowledgements.
+//! using [`lists`] and [`waiting`], [`reader`] serves one connection, and [`scan`] finds the frames in its bytes.
+//! [`reassembly`] buffers partial frames between reads, [`control`] responds to control frames, [`gate`] enforces
+//! permissions, and [`acks`] sends acknowledgements.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -48,6 +48,7 @@ mod states;
 #[cfg(test)]
 mod tests;
 pub mod tls;
+mod waiting;
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -63,7 +64,7 @@ use eventstream_core::queue::{Feedback, Progress};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{State, descriptors};
 use eventstream_handover::{Descriptors, Role};
-use eventstream_ingest::{Changes, Intake};
+use eventstream_ingest::{Changes, Intake, Traffic};
 use eventstream_metrics::Counter;
 use eventstream_replication::Topics;
 use eventstream_subscribe::SubscriptionLink;
@@ -85,6 +86,7 @@ use self::reader::Reader;
 use self::restart::RestartProgress;
 pub use self::restart::TcpRestartStep;
 use self::slab::{Key, Slab};
+use self::waiting::ReadTimer;
 use crate::access::AccessControl;
 
 const LOG_TARGET: &str = "eventstream::ingest::tcp";
@@ -243,6 +245,7 @@ pub struct TcpBackend {
     unauthenticated: VecDeque<(u32, u32)>,
     /// The time at which the connections on the retry list are next served.
     retries_due: Nanos,
+    read_timers: [ReadTimer; Traffic::ALL.len()],
 }
 
 impl TcpBackend {
@@ -307,6 +310,7 @@ impl TcpBackend {
             access_version: 0,
             unauthenticated: VecDeque::new(),
             retries_due: 0,
+            read_timers: Default::default(),
         })
     }
 

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use eventstream_core::frame::Class;
 use eventstream_core::queue::Lane;
+use eventstream_ingest::Traffic;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum List {
@@ -29,10 +30,12 @@ pub(super) enum List {
     /// Connections whose next frame is for a destination that is full. The destination is either a class or the
     /// cluster.
     Full(Lane),
+    /// Connections of inputs that wait for the timer of their kind of traffic.
+    Waiting(Traffic),
 }
 
 impl List {
-    const COUNT: usize = 6 + Class::ALL.len() + Lane::COUNT;
+    const COUNT: usize = 6 + Class::ALL.len() + Lane::COUNT + Traffic::ALL.len();
 
     const fn index(self) -> usize {
         match self {
@@ -44,21 +47,22 @@ impl List {
             Self::Retry => 5,
             Self::Large(class) => 6 + class as usize,
             Self::Full(lane) => 6 + Class::ALL.len() + lane.index(),
+            Self::Waiting(traffic) => 6 + Class::ALL.len() + Lane::COUNT + traffic as usize,
         }
     }
 
-    const fn bit(self) -> u16 {
+    const fn bit(self) -> u32 {
         1 << self.index()
     }
 }
 
-const _: () = assert!(List::COUNT <= u16::BITS as usize);
+const _: () = assert!(List::COUNT <= u32::BITS as usize);
 
 #[derive(Debug, Default)]
 pub(super) struct Lists {
     queues: [VecDeque<u32>; List::COUNT],
     /// A bit mask of the lists that each connection is on, indexed by connection.
-    listed: Vec<u16>,
+    listed: Vec<u32>,
 }
 
 impl Lists {

@@ -5,7 +5,7 @@
 //! - **Invariant**: an input's connection that is not passed on is read until its sender closes it, or until the
 //!   control plane stops waiting. This also holds while the engine is paused.
 
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,6 +23,7 @@ use rustix::net::Shutdown;
 use super::connection::{Connection, Phase};
 use super::listener::Listener;
 use super::passing::Adoption;
+use super::waiting::MARK_BYTES_MAX;
 use super::{LineListener, TcpBackend};
 
 /// Interval between checks of a step's progress, which may visit every connection.
@@ -31,7 +32,8 @@ const CHECK_INTERVAL_NS: Nanos = 10_000_000;
 /// wait at the sender for the window to open.
 const EMPTY_CHECKS: u8 = 3;
 
-/// A request from the control plane during a restart. It comes with a flag, which the agent sets once it is complete.
+/// A request from the control plane during a restart, reload or shutdown. It comes with a flag, which the agent sets
+/// once it is complete. Each step ends the connections' [waits](super::waiting).
 #[doc(hidden)]
 pub enum TcpRestartStep {
     /// Stops accepting senders on the inputs, and half-closes the connections that the next run does not want. Complete
@@ -51,6 +53,8 @@ pub enum TcpRestartStep {
     Adopt(Vec<Adoption>, Arc<AtomicU64>),
     /// Accepts the backlog of an input's inherited listener that another listener has replaced, and closes it.
     Retire(OwnedFd, InputEntry),
+    /// Complete once the bytes that were waiting for a timer have been read.
+    ReadWaiting,
 }
 
 /// The agent's progress through a restart.
@@ -88,10 +92,6 @@ impl Connection {
     pub(super) fn is_sender(&self) -> bool {
         let is_write_only = !self.acks.has_requested() && self.write_lock.is_none();
         self.phase == Phase::Open && is_write_only && (self.has_published || self.notices == Notices::default())
-    }
-
-    fn tcp_socket(&self) -> BorrowedFd<'_> {
-        self.origin.as_ref().map_or(self.socket.as_fd(), AsFd::as_fd)
     }
 
     fn has_unread_data(&self) -> bool {
@@ -138,7 +138,11 @@ impl TcpBackend {
     /// Returns `None` if the step is already complete.
     #[cold]
     fn start_step(&mut self, step: TcpRestartStep, intake: &mut Intake) -> Option<Completion> {
+        let waiting = self.end_waits();
         match step {
+            // A step that is in progress must not be replaced.
+            TcpRestartStep::ReadWaiting if self.restart.current.is_some() => {}
+            TcpRestartStep::ReadWaiting => return Some(self.catch_up(waiting, MARK_BYTES_MAX.into())),
             TcpRestartStep::CloseInputs(wanted) => {
                 // The next run would discard the backlog of a plain input that it does not have.
                 let is_removed = |known: &LineListener| {
@@ -160,11 +164,7 @@ impl TcpBackend {
             }
             TcpRestartStep::CatchUp { except, bytes } => {
                 let senders = self.find_all(|connection| connection.is_sender() && !connection.is_wanted(&except));
-                let backlog = |index| {
-                    let Connection { number, last_active, position, .. } = *self.connections.get_mut(index)?;
-                    Some(SenderBacklog { index, number, last_active, end_position: position + bytes, empty_count: 0 })
-                };
-                return Some(Completion::CaughtUp(senders.into_iter().filter_map(backlog).collect()));
+                return Some(self.catch_up(senders, bytes));
             }
             TcpRestartStep::Detach(wanted, detached) => {
                 drop(self.listener.take_if(|listener| !listener.is_relayed()));
@@ -197,6 +197,15 @@ impl TcpBackend {
             }
         }
         None
+    }
+
+    /// Returns the condition that each of `senders` is empty or has advanced by `bytes`.
+    fn catch_up(&mut self, senders: Vec<u32>, bytes: u64) -> Completion {
+        let backlog = |index| {
+            let Connection { number, last_active, position, .. } = *self.connections.get_mut(index)?;
+            Some(SenderBacklog { index, number, last_active, end_position: position + bytes, empty_count: 0 })
+        };
+        Completion::CaughtUp(senders.into_iter().filter_map(backlog).collect())
     }
 
     #[cold]

@@ -61,6 +61,8 @@ struct Group {
     crowd: Demand,
     /// Number of bytes that each sender is entitled to.
     share_bytes: f64,
+    /// Number of senders that want more than half of that.
+    heavy_count: usize,
     /// The other dispatchers' senders: those within their share, and those above it.
     others: [Demand; 2],
     /// This dispatcher's parts of the [`SharedDemand`].
@@ -221,6 +223,8 @@ impl FairShare {
                 demands.clear();
                 demands.extend(own_demands(senders, index, *group).chain(group.others).filter(is_active));
                 group.share_bytes = water_level(demands, input_bytes);
+                let heavy = demands.iter().filter(|demand| demand.bytes > demand.count * group.share_bytes / 2.0);
+                group.heavy_count = heavy.count();
             }
         }
     }
@@ -270,6 +274,12 @@ impl FairShare {
         let share_bytes = self.groups[usize::from(sender.group)].share_bytes;
         let bytes = sender.bytes + sender.other_bytes;
         bytes <= share_bytes || self.random.f64() * bytes < fraction * share_bytes
+    }
+
+    /// Returns how many senders of the same input wanted more than half of their share at the last division.
+    #[inline]
+    pub fn heavy_count(&self, slot: SenderSlot) -> usize {
+        self.groups[usize::from(self.senders[slot.0].group)].heavy_count
     }
 
     #[inline]

@@ -102,8 +102,8 @@ impl Intake {
     ) -> usize {
         let arrival = arrival.into();
         let is_run = segment_bytes > 0 && segment_bytes < bytes.len();
-        match self.inputs.as_mut().and_then(|inputs| inputs.find(to.into())) {
-            Some((index, format)) if is_run => {
+        match self.inputs.as_mut().filter(|_| is_run).and_then(|inputs| inputs.find(to.into())) {
+            Some((index, format)) => {
                 self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
                 self.copy_to_receivers(index, &slot, &bytes, segment_bytes, peer);
                 let (end, payloads) = (bytes.end, Payloads::new(format, bytes, segment_bytes));
@@ -118,7 +118,7 @@ impl Intake {
                     message: None,
                 })
             }
-            _ => self.payload(to, slot, bytes, arrival, peer, |_| {}),
+            None => self.payload(to, slot, bytes, arrival, peer, |_| {}),
         }
     }
 

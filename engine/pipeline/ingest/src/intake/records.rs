@@ -12,20 +12,21 @@ use eventstream_metrics::{Counter, MalformedReason};
 use eventstream_storage::format::rows::event_count;
 
 use super::payloads::Split;
+use super::shedding::Work;
 use super::{Arrival, FrameOrigin, Intake, input_number, miscount};
-use crate::coalescing::Traffic;
+use crate::allowance::{Allowance, Traffic};
 use crate::framing::datagram::Next;
 use crate::inputs::Destination;
 
 impl Intake {
     /// Returns the kind of the datagrams for `to`, which determines how long they may wait in their socket.
     pub(crate) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
-        self.inputs.as_mut().map_or(Traffic::Mixed, |inputs| inputs.traffic_of(to))
+        self.inputs.as_mut().map_or(Traffic::Prompt, |inputs| inputs.traffic_of(to))
     }
 
-    /// Returns the kind of the datagrams in an rx ring, which all UDP inputs share.
-    pub(crate) fn ring_traffic(&self) -> Traffic {
-        self.inputs.as_ref().map_or(Traffic::Mixed, |inputs| inputs.ring_traffic())
+    pub(crate) fn ring_allowance(&self) -> Allowance {
+        let of_ports = self.inputs.as_ref().and_then(|inputs| inputs.ring_allowance(&self.wait_rule));
+        of_ports.unwrap_or_else(|| self.wait_rule.allowance(Traffic::Prompt))
     }
 
     pub(crate) fn has_decoders(&self) -> bool {
@@ -46,10 +47,10 @@ impl Intake {
         let progress = loop {
             if let Some(range) = message.clone() {
                 let shedder = self.shedder.as_mut().filter(|shedder| shedder.is_accounting());
-                let accounted = shedder.map(|shedder| (shedder, *decoder.processor.counts()));
+                let accounted = shedder.map(|shedder| (shedder, Work::of(decoder.processor.counts())));
                 let (bytes, step) = decoder.fill(&source[range], &mut buffer[used..]);
                 if let Some((shedder, before)) = accounted {
-                    shedder.account(&before, decoder.processor.counts());
+                    shedder.account(before, Work::of(decoder.processor.counts()));
                 }
                 used += bytes;
                 match step {

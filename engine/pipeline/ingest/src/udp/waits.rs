@@ -17,6 +17,12 @@ impl SocketWaits {
         Self { to_unix: clock.to_unix_at_first(), clock, skip_count: 0 }
     }
 
+    /// Returns the number of datagrams before the next one in the sample, and the interval between the later ones.
+    #[inline]
+    pub fn next_samples(&self) -> (usize, usize) {
+        (self.skip_count as usize, StampOrigin::SOCKET_INTERVAL as usize)
+    }
+
     /// Returns the next datagram's arrival time by the engine's clock, if it is in the sample.
     #[inline]
     pub fn sample(&mut self, unix_ns: impl FnOnce() -> Option<u64>) -> Option<Nanos> {

@@ -9,6 +9,7 @@ mod limits;
 mod runner;
 mod states;
 mod streams;
+mod waiting;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -69,6 +70,7 @@ struct Setup {
     ack_depth: usize,
     options: TcpOptions,
     access: Option<Arc<AccessControl>>,
+    coalesce_ns: u64,
 }
 
 impl Default for Setup {
@@ -93,7 +95,16 @@ impl Default for Setup {
             run_id: "run-7".into(),
             credits: Credits { limit: 1 << 20, feedback: Arc::default() },
         };
-        Self { slots: 8, large_slots: 2, queue: 4096, topic_bytes: 255, ack_depth: 64, options, access: None }
+        Self {
+            slots: 8,
+            large_slots: 2,
+            queue: 4096,
+            topic_bytes: 255,
+            ack_depth: 64,
+            options,
+            access: None,
+            coalesce_ns: 0,
+        }
     }
 }
 
@@ -117,7 +128,9 @@ impl Setup {
         let (mut queues, events) = mpsc::queue(self.queue, 1);
         let limits = Limits { frame_bytes: MAX_FRAME, topic_bytes: self.topic_bytes };
         let parser = Parser::new(limits, Transport::Tcp, Priority::Critical, 7);
-        let intake = Intake::new(IntakeSpec { pool, queue: queues.remove(0), parser, waker: None });
+        let intake = Intake::new(IntakeSpec { pool, queue: queues.remove(0), parser, waker: None })
+            .with_coalescing(self.coalesce_ns, Box::new(class_of), None)
+            .with_realtime_topics(Arc::default());
         (backend, intake, events, frames, acks)
     }
 

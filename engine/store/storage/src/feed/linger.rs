@@ -17,11 +17,12 @@ const LINGER_BYTES: usize = BATCH_BYTES_MIN / 4 * 3;
 /// wait in the kernel is added, so that under a steady load the next read wakes the worker first.
 const OUTCOME_POLL_NS: Nanos = 20_000_000;
 
-/// Lets a source shorten the lingering of the workers on its thread, after its events have waited in the kernel.
+/// Lets a source adjust the lingering of the workers on its thread to the time that its events wait in the kernel.
 #[derive(Clone, Debug, Default)]
 pub struct LingerDeadline {
     due_ns: Arc<AtomicU64>,
     waited_ns: Arc<AtomicU64>,
+    held_until_ns: Arc<AtomicU64>,
 }
 
 impl LingerDeadline {
@@ -30,6 +31,12 @@ impl LingerDeadline {
         // Relaxed: only one thread uses the value.
         let earlier = Some(self.due_ns.load(Ordering::Relaxed)).filter(|earlier| *earlier >= now);
         self.due_ns.store(deadline.max(now).min(earlier.unwrap_or(Nanos::MAX)), Ordering::Relaxed);
+    }
+
+    /// Lets batches linger until `until_ns`, if that is longer than usual. A deadline still applies.
+    #[doc(hidden)]
+    pub fn hold(&self, until_ns: Nanos) {
+        self.held_until_ns.store(until_ns, Ordering::Relaxed);
     }
 
     /// Lets the writer deduct a wait in the kernel from its sync interval, even if it exceeds that of a batch.
@@ -73,7 +80,8 @@ impl Linger {
     }
 
     fn due_ns(&self, since: Nanos) -> Nanos {
-        let (deadline, latest) = (self.deadline.due_ns.load(Ordering::Relaxed), since + self.length_ns);
+        let deadline = self.deadline.due_ns.load(Ordering::Relaxed);
+        let latest = (since + self.length_ns).max(self.deadline.held_until_ns.load(Ordering::Relaxed));
         if deadline >= since { deadline.min(latest) } else { latest }
     }
 }

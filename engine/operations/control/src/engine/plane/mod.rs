@@ -157,6 +157,7 @@ impl ControlPlane {
     /// Refuses new traffic, and drains.
     pub fn drain(&self) -> Drained {
         let guarded = &mut *self.lock();
+        restart::connections::read_waiting(guarded);
         self.run.descriptors.close();
         guarded.pipeline.interface.refuse();
         self.drain_stages(guarded)

@@ -9,6 +9,7 @@ use eventstream_config::{Config, diff_reload, refused_move};
 use eventstream_server::access::Directory;
 use eventstream_server::tls::{Prepared, load_peers};
 
+use super::restart::connections::read_waiting;
 use super::socket_moves::SocketMoves;
 use super::{ControlPlane, ControlState, ReloadError};
 use crate::engine::wiring::dead_letters::omit_payloads;
@@ -69,6 +70,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         return Err(ReloadError(why));
     }
     let files = read_files(plane, &config, guarded).map_err(ReloadError)?;
+    read_waiting(guarded);
     // A new input can cause dead letters as soon as it opens.
     omit_payloads(&plane.observers.omitted_payloads, &[&guarded.config, &config]);
     if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
@@ -83,9 +85,12 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
             tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
         }
-        warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
         config.inputs = inputs.inputs;
         config.udp = inputs.udp;
+        // The sockets keep their number and size until a restart, but the host's limit may have changed.
+        config.places.udp_memory = inputs.places.udp_memory;
+        warnings.extend(config.socket_buffer_warning().filter(|warning| !warnings.contains(warning)));
+        warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
         SocketMoves::start(plane, guarded, None).finish(plane, &guarded.pipeline);
     } else {
         // The inputs' certificate files may have been renewed.

@@ -1,4 +1,4 @@
-//! Decides how long events that are waiting for the log's next sync may stay in a worker or in a socket.
+//! Decides how long events that are waiting for the log's next sync may stay in a worker or in the kernel.
 
 use eventstream_config::{Config, FsyncPolicy, Storage};
 use eventstream_core::runtime::clock::Nanos;
@@ -8,8 +8,8 @@ use eventstream_storage::is_logged;
 use super::{Context, PlacedAgent};
 use crate::topology::Role;
 
-/// The longest wait in a socket. A crash can lose these datagrams, and their stored times are this late.
-const SOCKET_WAIT_MAX_NS: Nanos = 100_000_000;
+/// The longest wait in the kernel. A crash can lose these messages, and their stored times are this late.
+const LONG_WAIT_MAX_NS: Nanos = 100_000_000;
 
 /// Returns how long a worker may buffer records that no client is waiting for.
 ///
@@ -30,13 +30,13 @@ fn sync_interval_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
     limits.min().unwrap_or(0)
 }
 
-/// Returns the long wait of a logged input's socket, or 0 if it must be read as often as a worker flushes.
-fn socket_wait_ns(config: &Config, coalescing_ns: Nanos) -> Nanos {
+/// Returns the long wait of a logged input, or 0 if it must be read as often as a worker flushes.
+fn long_wait_ns(config: &Config, coalescing_ns: Nanos) -> Nanos {
     // A sender has one allowance for all ports. Datagrams that are read after its newer ones would count as a burst.
     if config.udp.rate_per_source > 0 {
         return 0;
     }
-    SOCKET_WAIT_MAX_NS.min(sync_interval_ns(&config.storage, coalescing_ns) / 2)
+    LONG_WAIT_MAX_NS.min(sync_interval_ns(&config.storage, coalescing_ns) / 2)
 }
 
 /// Returns the log's wait if the workers that log the events of `source` run on its thread.
@@ -46,7 +46,7 @@ pub(super) fn log_wait(context: &Context<'_>, source: &PlacedAgent) -> Option<Lo
         context.run.plan.shards > 0 || workers.iter().all(|worker| worker.runner_index == source.runner_index);
     are_local.then(|| LogWait {
         linger_ns: length_ns(&context.config.storage, source.coalescing_ns),
-        long_ns: socket_wait_ns(context.config, source.coalescing_ns),
+        long_ns: long_wait_ns(context.config, source.coalescing_ns),
         deadline: source.linger_deadline.clone(),
         has_realtime_topics: context.topics.has_realtime(),
     })
@@ -57,11 +57,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_wait_for_half_a_sync_interval_unless_senders_have_a_rate_limit() {
+    fn inputs_wait_for_half_a_sync_interval_unless_senders_have_a_rate_limit() {
         for (sync_ms, rate, wait_ms) in [(50, 0, 25), (1000, 0, 100), (200, 2000, 0)] {
             let text =
                 format!("storage: {{directory: /a, fsync_every_ms: {sync_ms}}}\nudp: {{rate_per_source: {rate}}}");
-            assert_eq!(socket_wait_ns(&Config::parse(&text, "").unwrap(), 1), wait_ms * 1_000_000, "{text}");
+            assert_eq!(long_wait_ns(&Config::parse(&text, "").unwrap(), 1), wait_ms * 1_000_000, "{text}");
         }
     }
 }

@@ -234,8 +234,12 @@ impl Sources<'_> {
             // The operator configures the priority of an input, so the listener's priority cap does not apply.
             let parser = context.parser(transport, Priority::Critical);
             intake = intake.with_inputs(InputReader::new(inputs.cell.clone(), self.ports.udp, parser));
+            let log = linger::log_wait(context, agent).filter(|_| is_only_logged);
+            intake = intake
+                .with_coalescing(agent.coalescing_ns, context.topics.classifier(), log)
+                .with_realtime_topics(context.topics.has_realtime());
             if agent.role != Role::Tcp {
-                intake = for_datagrams(context, assembly, agent, is_only_logged, intake);
+                intake = for_datagrams(context, assembly, agent, intake);
             }
             intake = intake.with_outbox((agent.role == Role::Udp && agent.index == 0).then(|| {
                 OutboxReader::new(
@@ -254,19 +258,9 @@ impl Sources<'_> {
     }
 }
 
-/// Lets a datagram source coalesce its wakeups, count pktgen's packets, and shed records under overload.
-fn for_datagrams(
-    context: &Context<'_>,
-    assembly: &mut Assembly,
-    agent: &PlacedAgent,
-    is_only_logged: bool,
-    intake: Intake,
-) -> Intake {
-    let log = linger::log_wait(context, agent).filter(|_| is_only_logged);
+/// Lets a datagram source count pktgen's packets, and shed records under overload.
+fn for_datagrams(context: &Context<'_>, assembly: &mut Assembly, agent: &PlacedAgent, mut intake: Intake) -> Intake {
     let is_socket = agent.role == Role::Udp;
-    let mut intake = intake
-        .with_coalescing(agent.coalescing_ns, context.topics.classifier(), log)
-        .with_realtime_topics(context.topics.has_realtime());
     let queue_count = if is_socket { 1 } else { intake.pool.slots() / context.config.xdp.frames as usize };
     intake.pktgen.resize_with(queue_count, || assembly.observers.pktgen().recorder());
     intake.with_shedding(assembly.shed_notes(), is_socket)

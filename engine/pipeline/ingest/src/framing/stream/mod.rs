@@ -83,6 +83,8 @@ pub struct Lines {
     /// Whether the last `receive` emptied the socket.
     is_socket_empty: bool,
     has_received: bool,
+    /// Number of messages since [`Self::take_message_count`], including those that a decoder has dropped.
+    message_count: u64,
     /// Number of bytes that may still be read after [`Self::stop`] has been called.
     left_bytes: Option<usize>,
     /// Count and total payload size of the messages that have been encoded as frames but not yet published as events.
@@ -107,6 +109,7 @@ impl Lines {
             needs_bytes: true,
             is_socket_empty: false,
             has_received: false,
+            message_count: 0,
             left_bytes: None,
             pending_count: 0,
             pending_bytes: 0,
@@ -116,6 +119,16 @@ impl Lines {
 
     pub fn port(&self) -> u16 {
         self.entry.input.port()
+    }
+
+    #[doc(hidden)]
+    pub fn entry(&self) -> &InputEntry {
+        &self.entry
+    }
+
+    #[doc(hidden)]
+    pub fn take_message_count(&mut self) -> u64 {
+        std::mem::take(&mut self.message_count)
     }
 
     /// Applies reloaded settings. Stops the connection if the input would no longer accept it.
@@ -254,6 +267,7 @@ impl Lines {
                         self.splitter = before;
                         break false;
                     }
+                    self.message_count += 1;
                     framing_bytes += (next - payload.len()) as u64;
                     if self.split_check.is_active()
                         && self.split_check.finds_split(&self.read.filled()[..next], payload)

@@ -33,6 +33,8 @@ const BUFFERED_BYTES_MAX: u64 = 64 << 20;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Like [`CATCH_UP_TIMEOUT`], for senders that the next run will probably continue.
 const PRECAUTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for reading the bytes that were waiting for a timer.
+const READ_WAITING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The connections that this run leaves to the next one.
 #[derive(Default)]
@@ -192,6 +194,15 @@ fn adopt(guarded: &ControlState, connections: Vec<PassedConnection>) -> u64 {
     });
     wait_until(STEP_TIMEOUT, || are_complete(guarded, &statuses));
     count as u64 - closed.load(Relaxed)
+}
+
+/// Lets the TCP inputs read what they have held back, before a reload or a drain applies to it. That includes what a
+/// sender holds until its earlier bytes are acknowledged.
+pub(in crate::engine::plane) fn read_waiting(guarded: &ControlState) {
+    if guarded.config.inputs.iter().any(|input| input.tcp_port.is_some()) {
+        let statuses = request_tcp_step(guarded, || TcpRestartStep::ReadWaiting);
+        wait_until(READ_WAITING_TIMEOUT, || are_complete(guarded, &statuses));
+    }
 }
 
 /// Requests a step from every TCP agent. Returns whether all completed it in time.
