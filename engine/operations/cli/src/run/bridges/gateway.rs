@@ -153,13 +153,14 @@ impl Gateway {
     /// Waits until the bridges have sent their last acks. `groups` are those that are reserved for them.
     pub fn stop(&mut self, control: &Control, groups: &[String]) {
         // A service starts its bridges from the notice, so they can be running before it has reported anything.
+        let is_unreported = self.service.is_some() && self.applied_ns.is_none() && !groups.is_empty();
         let has_members = || {
             let mut listed = control.names().and_then(|names| names.list().ok()).into_iter().flatten();
             listed.any(|group| group.members > 0 && groups.contains(&group.name))
         };
         if self.run(control, None, false).is_ok() {
             self.wait(control, STOP_TIMEOUT + STEP_INTERVAL, |it| {
-                it.is_idle() && (it.is_silent() || it.is_up_to_date() && (groups.is_empty() || !has_members()))
+                it.is_idle() && (it.is_silent() || it.is_up_to_date() && !(is_unreported && has_members()))
             });
         }
         self.service.iter_mut().for_each(ServiceGateway::close);
