@@ -60,13 +60,14 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
     let State { is_paused, zero_copy_queues, .. } = checkpoint(&plane.run, &guarded.pipeline.interface);
     // Restore the interface's settings now, because the successor reads them as the original ones.
     guarded.pipeline.interface.napi.restore_all();
+    // The sockets stop first. Otherwise their first datagrams would overtake those that are waiting in a ring.
+    let stopped_ns = kernel_now();
+    stop_reading(guarded);
     let xdp_stopped_ns = guarded.pipeline.interface.program().filter(|program| program.is_attached()).map(|program| {
         let now = kernel_now();
         program.park();
         now
     });
-    let stopped_ns = kernel_now();
-    stop_reading(guarded);
     plane.services.decoding.keep_held_data();
     let spools = &plane.observers.spools.control;
     spools.start_restart(u64::MAX);
