@@ -5,7 +5,7 @@
 //! the mark.
 //!
 //! - **Thread**: the TCP agent's runner.
-//! - **Overload**: a fast sender reaches the mark before the timer, and so is never slowed down.
+//! - **Overload**: a fast sender reaches the mark before the timer, and at the highest rates no connection waits.
 //! - **Invariant**: a connection whose mark is raised is served again within its input's allowance. The mark belongs to
 //!   the socket, so it is lowered before the connection passes to another process.
 
@@ -24,6 +24,8 @@ const STEADY_NS: Nanos = 1_000_000_000;
 const SILENCE_NS: Nanos = 500_000_000;
 /// A connection waits only if at least one timed read in this many finds a message, which limits the empty reads.
 const READS_PER_FIND: u64 = 4;
+/// Time between messages below which every read is large anyway, so that a wait could only slow the senders down.
+const GAP_MIN_NS: Nanos = 2_000;
 /// The highest mark, which one read can empty.
 pub(super) const MARK_BYTES_MAX: u32 = 64 << 10;
 
@@ -158,7 +160,7 @@ impl TcpBackend {
         wait.reads.add(message_count.min(1), now);
 
         let is_steady = wait.reads.gap_ns.is_some_and(|gap_ns| gap_ns <= READS_PER_FIND * wait_ns);
-        let pays = timer.messages.gap_ns.is_some_and(|gap_ns| WaitRule::pays(wait_ns, gap_ns));
+        let pays = timer.messages.gap_ns.is_some_and(|gap_ns| gap_ns >= GAP_MIN_NS && WaitRule::pays(wait_ns, gap_ns));
         let is_open = connection.phase == Phase::Open && !connection.hangup;
         let is_serving = self.state.takes_in() && self.restart.wanted.is_none() && self.drain_deadline.is_none();
         if !(is_steady && pays && is_open && is_serving) || is_realtime {
