@@ -375,7 +375,7 @@ impl Backend for UdpBackend {
             let arrival = Arrival { consumed_ns: cycle.now, waited_ns };
             intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
             events += if let Some(to) = self.input() {
-                // All slots start in the same cache sets, so the kernel's copies have evicted each other.
+                // All slots start in the same cache sets, so the kernel's copies can evict each other.
                 if let Some(next) = self.pending.front() {
                     intake.pool.prefetch_range(&next.slot, 0, HEADROOM + next.bytes.min(PREFETCHED_BYTES));
                 }

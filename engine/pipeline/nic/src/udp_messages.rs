@@ -82,8 +82,8 @@ impl Messages {
         Self { headroom, ..self }
     }
 
-    /// Requests control data only for the message at an index, and at an interval from there. Copying it costs a twentieth
-    /// of a read. `None` requests it for all.
+    /// Requests control data only for the message at an index, and at an interval from there, to save copying it.
+    /// `None` requests it for all.
     #[inline]
     pub fn limit_control(&mut self, first_and_interval: Option<(usize, usize)>) {
         self.controlled = first_and_interval.unwrap_or((0, 1));

@@ -18,7 +18,7 @@ use super::TcpBackend;
 use super::connection::{Connection, Phase};
 use super::lists::List;
 
-/// Time over which a rate is measured. A sender that writes a burst and closes therefore never waits.
+/// Time over which a rate is measured. A sender that connects, writes a burst and closes therefore never waits.
 const STEADY_NS: Nanos = 1_000_000_000;
 /// A pause after which a sender is no longer steady.
 const SILENCE_NS: Nanos = 500_000_000;

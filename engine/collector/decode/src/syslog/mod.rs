@@ -55,7 +55,7 @@ pub(crate) struct SyslogOptions {
     pub(crate) replaced: u64,
 }
 
-/// Where and when a message was received.
+/// The sender, input settings and arrival time of a message.
 struct Origin<'a> {
     source: Address,
     options: &'a SyslogOptions,

@@ -30,7 +30,7 @@ pub fn trim_heap() {
     };
 }
 
-/// What glibc's allocator does with freed memory.
+/// The policy of glibc's allocator for freed memory.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FreedMemory {
