@@ -66,7 +66,7 @@ pub enum Load {
     Raw(RawFlood),
     /// Datagrams sent over the link, at a fixed rate or as a flood.
     Datagrams { payload: Payload, per_s: Option<u64> },
-    /// Datagrams sent over the link at a fixed rate. Each contains one event, stamped with its scheduled send time.
+    /// Datagrams sent over the link at a fixed rate. Each contains one event, stamped with its actual send time.
     Timed { per_s: u64 },
     /// The traffic of simulated devices, sent over the link at a fixed number of records per second.
     Records { work: Work, per_s: u64 },
@@ -147,7 +147,7 @@ const TOPICS: &[Candidate] = &[
 ];
 
 const SPINNING: &[Candidate] = &[
-    Candidate { name: "engine, `busy_spin`", config: "layout: {idle: busy_spin}", ..XDP },
+    Candidate { name: "engine, `busy_spin`", config: "layout: {idle: busy_spin, coalesce_us: 0}", ..XDP },
     Candidate::new("socket loop", Receiver::Walk("recv-spin")),
     Candidate::new("AF_XDP loop", Receiver::Walk("xdp-spin")),
     Candidate { name: "engine, not spinning", ..XDP },

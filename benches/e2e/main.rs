@@ -59,8 +59,9 @@ struct RunLength {
 /// Ten seconds outlast the engine's tolerance of a burst.
 const FULL: RunLength = RunLength { rounds: 3, seconds: 10.0 };
 const QUICK: RunLength = RunLength { rounds: 1, seconds: 0.3 };
-/// A latency case has no backlog to outlast, so its load is shorter.
-const LATENCY_SECONDS: f64 = 4.0;
+/// A latency case has no backlog to outlast. With many short rounds, a disturbance spoils a few, and not the median.
+const LATENCY_SECONDS: f64 = 0.5;
+const LATENCY_ROUNDS_FACTOR: usize = 5;
 /// Number of times that a case is started. A pause of a virtual machine can make the generator miss its rate.
 const ATTEMPTS_MAX: usize = 2;
 
@@ -122,8 +123,12 @@ fn run() -> Result<()> {
     let (mut run, mut failures) = (Run::start(benchmark), Vec::new());
     with_environment(&programs, &stop, |environment| {
         for case in cases {
-            let seconds_max = if matches!(case.load, Load::Timed { .. }) { LATENCY_SECONDS } else { length.seconds };
-            let length = RunLength { seconds: length.seconds.min(seconds_max), ..length };
+            let length = match case.load {
+                Load::Timed { .. } if length.seconds > LATENCY_SECONDS => {
+                    RunLength { rounds: LATENCY_ROUNDS_FACTOR * length.rounds, seconds: LATENCY_SECONDS }
+                }
+                _ => length,
+            };
             for attempt in (1..=ATTEMPTS_MAX).take_while(|_| !stop.requested()) {
                 println!("{}: {} rounds, {} candidates", case.name, length.rounds, case.candidates.len());
                 match measure(environment, case, length) {

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use eventstream_support::process::memory_bytes;
 use eventstream_support::wait;
 use eventstream_tests::blast::Blast;
-use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::client::{WAIT_TIMEOUT, connect};
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::veth::Veth;
 use eventstream_tests::{binaries, skipped};
@@ -35,6 +36,11 @@ fn named_threads(dir: fs::ReadDir) -> Vec<(String, Pid)> {
     dir.flatten().filter_map(thread).collect()
 }
 
+fn page_faults(thread: Pid) -> u64 {
+    let stat = fs::read_to_string(format!("/proc/{0}/task/{0}/stat", thread.as_raw_nonzero())).unwrap();
+    stat.split(' ').nth(9).and_then(|minor_faults| minor_faults.parse().ok()).expect("see proc_pid_stat(5)")
+}
+
 fn engine(arguments: &[&str], machine: Option<&str>) -> Output {
     let mut command = Command::new(binaries::engine());
     command.args(arguments).envs(machine.map(|machine| ("HWLOC_SYNTHETIC", machine)));
@@ -42,32 +48,32 @@ fn engine(arguments: &[&str], machine: Option<&str>) -> Output {
 }
 
 #[test]
-fn threads_are_named_and_pinned_and_control_keeps_off_their_cpus() {
-    const TEST: &str = "threads_are_named_and_pinned_and_control_keeps_off_their_cpus";
+fn data_threads_are_pinned_and_all_others_keep_off_their_cpus() {
+    const TEST: &str = "data_threads_are_pinned_and_all_others_keep_off_their_cpus";
     let own = cpus(rustix::thread::gettid());
     let [first, .., last] = own[..] else { return skipped(TEST, "there is one CPU") };
-    let engine = Setup::default().config(&format!("layout: {{mode: shared, cpus: [{last}]}}\n")).start();
+    let dir = DataDir::new();
+    let engine =
+        Setup::default().config(&format!("{}layout: {{mode: shared, cpus: [{last}]}}\n", dir.storage(""))).start();
     // A thread sets its name and affinity when it first runs, which may be after the engine is ready.
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let threads = loop {
         let threads: Vec<_> = threads(engine.pid()).into_iter().map(|(name, pid)| (name, cpus(pid))).collect();
-        let is_confined = |(name, cpus): &(String, Vec<usize>)| name == "control" && !cpus.contains(&last);
-        if threads.iter().any(is_confined) || Instant::now() > deadline {
+        let is_confined = |(name, cpus): &(String, Vec<usize>)| name == "data" || !cpus.contains(&last);
+        let is_named = |wanted| threads.iter().any(|(name, _)| name == wanted);
+        if threads.iter().all(is_confined) && is_named("control") || Instant::now() > deadline {
             break threads;
         }
         std::thread::sleep(Duration::from_millis(10));
     };
     let of = |name: &str| threads.iter().find(|(named, _)| named == name).map(|(_, cpus)| cpus.clone());
     assert_eq!(of("data"), Some(vec![last]), "{threads:?}");
-    for name in ["control", "eventstream"] {
-        let cpus = of(name).unwrap_or_else(|| panic!("no {name} in {threads:?}"));
-        assert!(cpus.contains(&first) && !cpus.contains(&last), "{name} on {cpus:?}");
-    }
+    assert!(of("control").is_some_and(|cpus| cpus.contains(&first)) && of("subscribers").is_some(), "{threads:?}");
+    assert!(threads.iter().all(|(name, cpus)| name == "data" || !cpus.contains(&last)), "{threads:?}");
     let status = engine.status();
     let memory = status["memory"].as_array().expect("a list");
-    assert_eq!(memory.len(), 9, "{memory:#?}");
-    // The last pool is the backlog, which has no pages yet.
-    for pool in &memory[..8] {
+    assert_eq!(memory.len(), 11, "{memory:#?}");
+    for pool in memory {
         // This applies only if the host has NUMA nodes and the kernel reports page placement.
         let node = pool["node"].as_u64().map(|node| node.to_string());
         let pages = pool["pages"].as_object().expect("counts by node");
@@ -117,8 +123,13 @@ fn napi_threads_run_where_the_layout_puts_them_and_only_as_long() {
 #[test]
 fn memory_use_equals_the_announced_size_and_does_not_grow() {
     const TEST: &str = "memory_use_equals_the_announced_size_and_does_not_grow";
+    const SPINNING: &str = "layout: {idle: busy_spin}\nxdp: {}\n";
     let Some(link) = Veth::create(TEST) else { return };
-    let reported = engine(&["run", "--check-config", "--iface", &link.iface], None).stdout;
+    let scratch = tempfile::tempdir().unwrap();
+    let path = scratch.path().join("spinning.yaml");
+    fs::write(&path, SPINNING).unwrap();
+    let arguments = ["run", "--check-config", "--iface", &link.iface, "--config", path.to_str().unwrap()];
+    let reported = engine(&arguments, None).stdout;
     let reported = String::from_utf8_lossy(&reported);
     let announced: f64 = reported
         .lines()
@@ -126,16 +137,23 @@ fn memory_use_equals_the_announced_size_and_does_not_grow() {
         .unwrap_or_else(|| panic!("no memory in {reported}"));
     // A spinning thread makes the engine pre-fault all its memory, except for the backlog.
     let announced = announced - (eventstream::config::Config::default().control.backlog_bytes >> 20) as f64;
-    let engine = Setup::default().interface(&link.iface).config("layout: {idle: busy_spin}\nxdp: {}\n").start();
+    let engine = Setup::default().interface(&link.iface).config(SPINNING).start();
     // The binary's own pages depend on the build, and the kernel can reclaim them.
     let file_bytes = || memory_bytes(engine.pid(), "RssFile:").unwrap();
     let share = || (engine.resident_bytes() - file_bytes()) as f64 / 1024.0 / 1024.0 / announced;
-    // The announcement errs on the high side, by about a tenth. The exact share depends on the optimizer.
+    // The exact share depends on the optimizer.
     let at_start = share();
     assert!((0.85..1.1).contains(&at_start), "{at_start} of {announced} MiB");
+    let data_threads = Vec::from_iter(threads(engine.pid()).into_iter().filter(|(name, _)| name.starts_with("data")));
+    let faults = || data_threads.iter().map(|(_, thread)| page_faults(*thread)).sum::<u64>();
+    let faults_before = faults();
+    let clients = [(); 200].map(|()| connect(engine.tcp_port()));
     let sent =
         Blast::datagrams(&link, engine.udp_port(), "--datagram-rate 20k --ids --events-per-datagram 20 --seconds 1")
             .finish();
+    // The kernel may migrate a few pages. The connections alone would need 30 new ones.
+    assert!(faults_before > 0 && faults() - faults_before < 10, "{faults_before} faults have become {}", faults());
+    drop(clients);
     let loaded = share();
     assert!((0.85..1.1).contains(&loaded), "{loaded} of {announced} MiB");
     assert!(loaded - at_start < 0.02, "{at_start} has become {loaded}");

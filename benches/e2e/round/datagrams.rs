@@ -145,7 +145,10 @@ impl Environment<'_> {
         let mut list =
             load::arguments(&load, &self.target(port), &Slot { seconds, rate, producer: 1, cpu: self.cpus.generator });
         list.retain(|argument| argument != "--ids");
-        list.extend(is_timed.then(|| "--timestamps".to_owned()));
+        if is_timed {
+            // In a larger batch, a datagram would wait for those before it after it has been stamped.
+            list.extend(["--timestamps", "--batch", "1"].map(str::to_owned));
+        }
         let topics = candidate.topics.to_string();
         let own = ["--topics", &topics].into_iter().chain(content.iter().copied());
         merged(list, &own.map(str::to_owned).collect::<Vec<_>>())
@@ -168,8 +171,7 @@ fn events_per_datagram(payload: Payload) -> u32 {
     events
 }
 
-/// Fails if the generator sent too few datagrams. The latency figures include events that were sent late, but cannot
-/// reveal events that were never sent.
+/// Fails if the generator sent too few datagrams. The receiver's figures would be those of a lower rate.
 fn check_pace(sent: Sent, per_s: Option<u64>, seconds: f64) -> Result<Sent> {
     let due = per_s.unwrap_or(0) as f64 * seconds;
     if (sent.datagrams as f64) < 0.999 * due {

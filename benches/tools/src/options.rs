@@ -83,7 +83,7 @@ pub struct CommonArgs {
     /// Producer number of the first queue, connection or CPU. Each additional one uses the next number.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub producer: u64,
-    /// Add a send timestamp to each event. At a fixed rate, this is the scheduled send time.
+    /// Add the actual send time to each event. The events of a batch have the same time.
     #[arg(long)]
     pub timestamps: bool,
     /// Fraction of events that duplicate a recent event, from 0 to 1 [default: 0.01 with --ids, else 0].

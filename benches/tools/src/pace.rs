@@ -2,9 +2,12 @@
 //!
 //! Runs on the sending thread. At a fixed rate, datagram `i` is due `i` intervals after the start, regardless of
 //! earlier delays. A delayed sender catches up, and [`Schedule::behind`] reports any datagrams still unsent when the
-//! run stops. [`Batch::time_ns`] is the scheduled time, so latencies measured from it include delays in the sender.
+//! run stops. [`Batch::time_ns`] is the scheduled time, unless the schedule has [actual
+//! times](Schedule::with_actual_times).
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use eventstream_core::clock::unix_now;
 
 use crate::stop;
 
@@ -41,7 +44,7 @@ pub struct Batch {
 
 impl Batch {
     /// Returns the scheduled send time of datagram `index`, in nanoseconds since the Unix epoch. Without a rate limit,
-    /// this is the time when the batch was issued.
+    /// or with actual times, this is the time when the batch was issued.
     #[inline]
     pub fn time_ns(&self, index: usize) -> u64 {
         self.start_unix_ns + (self.first_ns + index as f64 * self.interval_ns) as u64
@@ -64,6 +67,7 @@ pub struct Schedule {
     took: Option<Duration>,
     /// Time of the next progress line, or `None` if progress output is disabled.
     next_progress: Option<Duration>,
+    has_actual_times: bool,
 }
 
 impl Schedule {
@@ -87,7 +91,13 @@ impl Schedule {
             issued: 0,
             took: None,
             next_progress: shows_progress.then_some(Duration::from_secs(1)),
+            has_actual_times: false,
         }
+    }
+
+    /// Gives each batch the time at which it is issued, so that a sender's delay does not count as a receiver's latency.
+    pub fn with_actual_times(self, has_actual_times: bool) -> Self {
+        Self { has_actual_times, ..self }
     }
 
     /// Waits until a datagram is due and returns a batch of up to `most` datagrams. Returns `None` when the run is
@@ -174,6 +184,9 @@ impl Schedule {
         let first_ns =
             if self.interval_ns == 0.0 { elapsed.as_nanos() as f64 } else { self.issued as f64 * self.interval_ns };
         self.issued += count;
+        if self.has_actual_times {
+            return Batch { count: count as usize, first_ns: 0.0, interval_ns: 0.0, start_unix_ns: unix_now() };
+        }
         Batch { count: count as usize, first_ns, interval_ns: self.interval_ns, start_unix_ns: self.start_unix_ns }
     }
 
@@ -246,6 +259,14 @@ mod tests {
         assert_eq!(schedule.next(1_000).unwrap().count, 100, "200 were due, the limit is 100");
         assert_eq!(schedule.next(1_000), None);
         assert!(schedule.is_over());
+    }
+
+    #[test]
+    fn actual_times_exclude_the_senders_delay() {
+        let mut schedule = Schedule::start(Rate::DatagramsPerS(1e6), 10.0, 100, false).with_actual_times(true);
+        std::thread::sleep(Duration::from_millis(2));
+        let before_ns = unix_now();
+        assert!(schedule.next(1).unwrap().time_ns(0) >= before_ns);
     }
 
     #[test]

@@ -170,7 +170,7 @@ fn measured(
 }
 
 fn schedule(common: &CommonArgs, rate: Rate) -> Schedule {
-    Schedule::start(rate, common.seconds, common.limit(), !common.quiet)
+    Schedule::start(rate, common.seconds, common.limit(), !common.quiet).with_actual_times(common.timestamps)
 }
 
 /// Looks up the interface on which to send raw packets. Raw packets bypass the routing table, so this also checks that

@@ -12,7 +12,8 @@
 //! ```
 //!
 //! When no data is available, a receiver blocks in `poll`, because spinning would take CPU time from a NAPI thread on
-//! the same CPU. The `-spin` modes never block. Busy time excludes the time spent polling or waiting without data.
+//! the same CPU. The `-spin` modes never block, and have the priority of a data thread. Busy time excludes the time
+//! spent polling or waiting without data.
 
 mod disk;
 mod latencies;
@@ -113,6 +114,9 @@ pub struct Latency {
 pub fn run(cli: &Cli, ready: impl FnOnce()) -> Result<Report, String> {
     stop::on_signals().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     crate::run::pin(cli.cpu)?;
+    if matches!(cli.way, Way::RecvSpin | Way::XdpSpin) {
+        eventstream_core::runtime::raise_priority();
+    }
     match (cli.way, &cli.iface) {
         (Way::Recvmmsg, _) => socket::receive(cli.port, false, ready),
         (Way::Gro, _) => socket::receive(cli.port, true, ready),

@@ -39,6 +39,8 @@ const CYCLE_SERVES: usize = 128;
 const CYCLE_BYTES: usize = 256 << 10;
 /// Maximum number of connections checked per housekeeping round, which takes a few microseconds.
 const SWEEP_CONNECTIONS: usize = 1024;
+/// The same with short cycles. A round every millisecond covers the default limit of connections in about a second.
+const SHORT_SWEEP_CONNECTIONS: usize = 16;
 /// Interval for checking whether a class is still full. Polling is needed because epoll cannot report this.
 const CLASS_RETRY_NS: Nanos = 100_000;
 /// Interval for checking whether a large slot is free. Polling is needed because epoll cannot report this.
@@ -259,7 +261,8 @@ impl TcpBackend {
     /// Checks the next batch of connections for expired deadlines.
     fn sweep(&mut self, intake: &mut Intake, now: Nanos) {
         let count = self.connections.capacity();
-        for _ in 0..count.min(SWEEP_CONNECTIONS) {
+        let is_short = self.has_short_cycles && self.drain_deadline.is_none();
+        for _ in 0..count.min(if is_short { SHORT_SWEEP_CONNECTIONS } else { SWEEP_CONNECTIONS }) {
             let index = if (self.sweep_next as usize) < count { self.sweep_next } else { 0 };
             self.sweep_next = index + 1;
             self.check_deadlines(index, intake, now);

@@ -69,6 +69,10 @@ impl TcpBackend {
     pub(super) fn send_heartbeats(&mut self, intake: &mut Intake) {
         while let Some((due, index)) = self.heartbeats.schedule.pop_front_if(|(due, _)| *due <= self.now) {
             self.send_heartbeat(index, due, intake);
+            // After a freeze, every connection must be checked before any is read.
+            if self.has_short_cycles && self.now < due + INTERVAL_NS {
+                break;
+            }
         }
     }
 

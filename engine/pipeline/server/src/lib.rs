@@ -237,6 +237,8 @@ pub struct TcpBackend {
     /// The latest of all connection deadlines. The runner must wake up regularly until this time to check for timeouts.
     watch_until: Nanos,
     sweep_next: u32,
+    /// Whether periodic work is done in small steps, because the runner spins for the lowest latency.
+    has_short_cycles: bool,
     /// Client authentication and permissions, or `None` if access control is disabled.
     access: Option<Arc<AccessControl>>,
     access_version: u32,
@@ -306,12 +308,19 @@ impl TcpBackend {
             now: 0,
             watch_until: 0,
             sweep_next: 0,
+            has_short_cycles: false,
             access: None,
             access_version: 0,
             unauthenticated: VecDeque::new(),
             retries_due: 0,
             read_timers: Default::default(),
         })
+    }
+
+    /// Spreads heartbeats and deadline checks over many duty cycles. This is only for a runner that never sleeps.
+    pub fn with_short_cycles(mut self, has_short_cycles: bool) -> Self {
+        self.has_short_cycles = has_short_cycles;
+        self
     }
 
     /// Sets the replicated topics. The cluster's acks for them arrive on the last ack ring.

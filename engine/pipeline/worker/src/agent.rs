@@ -345,6 +345,8 @@ impl<H: Handler> Agent for Worker<H> {
         if let Some(logged) = &mut self.logged {
             logged.publish(cycle.now);
         }
+        // Also without work: a batch that was held back must not wait for the next event or for housekeeping.
+        self.outlet.iter_mut().for_each(LiveProducer::publish);
         if work > 0 {
             // Flush counters before releasing ring positions, so that the ledger includes these events even if the next
             // handler call hangs. Release frames first too, because a released position implies that its frame is
@@ -352,7 +354,6 @@ impl<H: Handler> Agent for Worker<H> {
             self.counters.flush();
             self.releaser.flush();
             self.spec.dead_letters.publish();
-            self.outlet.iter_mut().for_each(LiveProducer::publish);
             self.acks.publish();
             self.held.store(self.held() as u64, Ordering::Release);
             self.spec.rings.iter_mut().for_each(spsc::Consumer::release);
@@ -401,6 +402,7 @@ impl<H: Handler> Agent for Worker<H> {
 #[cfg(test)]
 mod tests {
     use eventstream_core::memory::{Peer, Route};
+    use eventstream_subscribe::{Interest, TopicFilter, live_link};
 
     use super::*;
 
@@ -420,5 +422,27 @@ mod tests {
         let counters = [Counter::taken(Class::Batch), Counter::processed(Class::Batch)];
         assert_eq!((counters.map(|counter| block.get(counter)), depth.len()), ([3, 3], 0));
         assert_eq!(pool.reclaim(), 1);
+    }
+
+    #[test]
+    fn an_idle_cycle_publishes_the_batch_that_was_held_back() {
+        let interest = Arc::new(Interest::new(0));
+        interest.add(&TopicFilter::parse("#").unwrap(), [Class::Batch]);
+        let (outlet, mut delivery) = live_link(Class::Batch, interest, 64, None, None);
+        let (worker, _ring, _kept) = fixture::worker(Frames::new(&[&fixture::pool(0, 1)]), None, Arc::default());
+        let mut worker = worker.with_outlet(Some(outlet));
+        let mut deliver = || {
+            let count = std::iter::from_fn(|| delivery.full.take()).count();
+            delivery.release();
+            count
+        };
+        for _ in 0..6 {
+            let outlet = worker.outlet.as_mut().unwrap();
+            outlet.offer_frame(b"t", b"\0\0\x01t", || 0);
+            outlet.publish();
+        }
+        assert_eq!(deliver(), 5, "the sixth batch is held back");
+        assert_eq!(worker.duty_cycle(&Cycle { now: 1, busy: false }), 0);
+        assert_eq!(deliver(), 1);
     }
 }

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use eventstream_core::clock::{Nanos, unix_now};
 use eventstream_core::counters::{Counter, Counters};
-use eventstream_core::memory::{TrimTimer, off_data_path};
+use eventstream_core::memory::{Paging, TrimTimer, off_data_path};
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::{State, StateCell};
 
@@ -82,7 +82,8 @@ pub struct LogWriter {
     replays: Replays,
     counters: Counters,
     retainer: Retainer,
-    trims: TrimTimer,
+    /// `None` if memory is prefaulted, because unmapping a buffer would interrupt a spinning thread.
+    trims: Option<TrimTimer>,
     now: Nanos,
     /// Write status, indexed by stream.
     health: Vec<Health>,
@@ -116,7 +117,7 @@ impl LogWriter {
             drain_wait_ns,
             give_up_at: None,
             counters: Counters::default(),
-            trims: TrimTimer::default(),
+            trims: (Paging::current() == Paging::OnDemand).then(TrimTimer::default),
             now: 0,
             readers: None,
             lingered_ns: 0,
@@ -367,7 +368,7 @@ impl Agent for LogWriter {
         {
             maintenance.set_retention_problems(&self.retainer.problems);
         }
-        if self.trims.take_due(now) {
+        if self.trims.as_mut().is_some_and(|trims| trims.take_due(now)) {
             self.streams.logs_mut().iter_mut().for_each(EventLog::trim);
         }
         let counts = self.streams.retained_logs().iter().map(EventLog::counts);

@@ -27,6 +27,7 @@ mod paging;
 mod peer;
 mod pool;
 mod pool_memory;
+mod prefault;
 mod prefetch;
 mod region;
 mod slab;
@@ -43,6 +44,9 @@ pub use paging::{HUGE_PAGE_BYTES, Paging};
 pub use peer::Peer;
 pub use pool::{FramePool, KernelPacket, PacketEvent, PacketSealer, PoolGauges, PoolSpec};
 pub use pool_memory::PoolMemory;
+pub(crate) use prefault::prefault_thread;
+#[doc(hidden)]
+pub use prefault::{THREAD_HEAP_BYTES, prefault_allocations, prefault_code};
 pub use prefetch::{CACHE_LINE_BYTES, prefetch};
 pub use region::{Backing, Region, are_huge_pages_forbidden};
 pub use slab::{Slab, sparse_atomics};

@@ -50,7 +50,9 @@ impl Paging {
         allocated
     }
 
-    pub(super) fn current() -> Self {
+    /// Returns the mode of the calling thread.
+    #[doc(hidden)]
+    pub fn current() -> Self {
         CURRENT.get()
     }
 

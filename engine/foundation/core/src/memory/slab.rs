@@ -5,10 +5,11 @@
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::mem::MaybeUninit;
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU64;
 
+use rustix::mm::{Advice, madvise};
 use rustix::param::page_size;
 
 use super::paging::{Access, HUGE_PAGE_BYTES, Paging};
@@ -89,8 +90,28 @@ impl<T> Slab<T> {
         let start = unsafe { memory.add(memory.align_offset(align)) };
         // SAFETY: the memory was just allocated, and is page-aligned if it is at least one page long.
         let _ = unsafe { Paging::current().prepare(start.as_ptr().cast(), bytes, access) };
+        if align >= HUGE_PAGE_BYTES && Paging::current() == Paging::Prefault {
+            // `prefault_allocations` has also made the padding resident.
+            let padding = start.addr().get() - memory.addr().get();
+            for unused in [0..padding, padding + bytes..layout.size()] {
+                // SAFETY: the allocation is not in use outside the `bytes` from `start`.
+                unsafe { release(memory, unused) };
+            }
+        }
         Self { start: start.cast(), len: 0, allocation: Some((memory, layout)) }
     }
+}
+
+/// Returns the whole pages in a range of an allocation to the kernel.
+///
+/// # Safety
+///
+/// The range must be within the allocation, and its contents must not be needed.
+unsafe fn release(memory: NonNull<u8>, range: Range<usize>) {
+    let first = (memory.addr().get() + range.start).next_multiple_of(page_size());
+    let bytes = (memory.addr().get() + range.end).saturating_sub(first) / page_size() * page_size();
+    // SAFETY: the caller gives up these pages.
+    let _ = unsafe { madvise(memory.as_ptr().with_addr(first).cast(), bytes, Advice::LinuxDontNeed) };
 }
 
 impl<T> Slab<UnsafeCell<MaybeUninit<T>>> {

@@ -1,11 +1,29 @@
 //! CPU affinity for keeping other threads off the data threads' CPUs.
 
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
 /// Restricts the calling thread, and any threads that it later spawns, to `cpus`.
 pub fn confine(cpus: &[u32]) -> Result<(), String> {
-    let mut set = rustix::thread::CpuSet::new();
+    let mut set = CpuSet::new();
     // Skip CPU numbers that do not fit in the set.
-    let capacity = rustix::thread::CpuSet::MAX_CPU;
+    let capacity = CpuSet::MAX_CPU;
     cpus.iter().filter(|cpu| (**cpu as usize) < capacity).for_each(|cpu| set.set(*cpu as usize));
-    rustix::thread::sched_setaffinity(None, &set)
-        .map_err(|error| format!("cannot restrict the thread to CPUs {cpus:?}: {error}"))
+    sched_setaffinity(None, &set).map_err(|error| format!("cannot restrict the thread to CPUs {cpus:?}: {error}"))
+}
+
+/// Restricts the calling thread until it is dropped. The threads that were spawned meanwhile stay restricted.
+#[doc(hidden)]
+pub struct Confinement(CpuSet);
+
+impl Confinement {
+    pub fn to(cpus: &[u32]) -> Result<Self, String> {
+        let before = sched_getaffinity(None).map_err(|error| format!("cannot read the thread's CPUs: {error}"))?;
+        confine(cpus).map(|()| Self(before))
+    }
+}
+
+impl Drop for Confinement {
+    fn drop(&mut self) {
+        let _ = sched_setaffinity(None, &self.0);
+    }
 }

@@ -20,12 +20,12 @@ mod state;
 pub mod threads;
 pub mod waker;
 
-pub use affinity::confine;
+pub use affinity::{Confinement, confine};
 pub use drain::DrainStatus;
 pub use idle::IdleStrategy;
 pub use lock::lock;
 pub use readiness::Readiness;
-pub use runner::{RunnerHandle, RunnerLoad, RunnerSpec, Shutdown};
+pub use runner::{RunnerHandle, RunnerLoad, RunnerSpec, Shutdown, raise_priority};
 pub use state::{State, StateCell};
 
 pub use crate::clock;

@@ -169,6 +169,9 @@ impl RunnerSpec {
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
             let pinned = pin(runner.spec.cpu);
             raise_priority();
+            if runner.spec.idle == IdleStrategy::BusySpin {
+                crate::memory::prefault_thread();
+            }
             threads::begin(work);
             // Report only after dropping privileges, so that the engine is not ready while a thread is still
             // privileged.
@@ -194,7 +197,8 @@ const NICENESS: i32 = -10;
 
 /// Raises the thread's priority above other work on its core. An rx ring only holds a few milliseconds of packets,
 /// which is about one time slice. Does nothing if the process lacks the privilege.
-fn raise_priority() {
+#[doc(hidden)]
+pub fn raise_priority() {
     // On Linux, pid 0 refers to the calling thread, although POSIX specifies the process; see setpriority(2).
     let _ = rustix::process::setpriority_process(None, NICENESS);
 }

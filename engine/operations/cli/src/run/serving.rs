@@ -126,7 +126,7 @@ impl Process<'_> {
         let Self { options, log, screen, privileges, .. } = *self;
         let (config, changing) = (control.config(), log.clone());
         control.on_log_change(move |changed| changing.change(changed));
-        // This applies to this thread and the runtime's threads. The control thread sets its own affinity.
+        // This applies to this thread and the runtime's threads. The engine has confined its own.
         let cpus = &control.plan().control_cpus;
         if let Err(error) = topology::confine(cpus) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot exclude the control plane from the data threads' CPUs; latency may increase");

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use eventstream_config::Config;
 use eventstream_core::memory::are_huge_pages_forbidden;
+use eventstream_core::runtime::Confinement;
 use eventstream_core::runtime::clock::Clock;
 use eventstream_handover::state::{self, State};
 use eventstream_handover::takeover::Offer;
@@ -201,6 +202,13 @@ impl<F: Handlers> PreparedEngine<F> {
         let is_multi_buffer = nic.as_ref().is_some_and(|nic| nic.is_multi_buffer());
         let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
         let plan = Plan::derive(&config, &machine, &got)?.with_jumbo_pools(&config, is_multi_buffer)?;
+        // Every thread that starts from here on inherits these CPUs, unless it pins itself.
+        let _confinement = Confinement::to(&plan.control_cpus).inspect_err(|error| {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot keep the other threads off the data threads' CPUs; latency may increase"
+            );
+        });
         let inherited_udp = descriptors.inherited_udp();
         let seed = hash_seed::choose(previous.as_ref(), config.storage.directory.as_deref());
         let run = Run::new(&config, plan, clock, descriptors, is_restart, seed);
@@ -212,8 +220,7 @@ impl<F: Handlers> PreparedEngine<F> {
             previous: previous.as_mut(),
             before_logging,
         };
-        let mut built =
-            wiring::paging(&config, &run.plan).scope(|| wiring::build(&config, &run, resources, handlers))?;
+        let mut built = wiring::with_paging(&config, &run.plan, || wiring::build(&config, &run, resources, handlers))?;
         if are_huge_pages_forbidden() {
             tracing::warn!(
                 target: LOG_TARGET,

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use eventstream_config::{Config, Layout, XdpQueues};
+use eventstream_core::memory::THREAD_HEAP_BYTES;
 use eventstream_core::runtime::IdleStrategy;
 use eventstream_nic::Interface;
 use serde::Serialize;
@@ -116,7 +117,9 @@ impl Plan {
         let with_shards = |shards| {
             let runners = place::runners(config, machine, nic, nic_node, cores.clone(), shards)?;
             let links = agents::links(config, &runners, shards);
-            let other_bytes = pools::other_bytes(config, &agents::in_path_order(&runners), shards);
+            let spinning_count = runners.iter().filter(|runner| runner.idle == IdleStrategy::BusySpin).count();
+            let other_bytes = pools::other_bytes(config, &agents::in_path_order(&runners), shards)
+                + (spinning_count * THREAD_HEAP_BYTES) as u64;
             let pools = pools::pools(config, machine, nic, nic_node, &runners);
             let control_cpus = place::control_cpus(config, machine, &runners);
             let log_cpu = place::log_cpu(config, machine, nic, &runners, &control_cpus);

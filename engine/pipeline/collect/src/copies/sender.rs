@@ -43,13 +43,12 @@ impl CopyHub {
 /// The handle of the thread. Dropping it stops the thread.
 pub struct CopyThread {
     hub: Arc<CopyHub>,
-    cpus: Vec<u32>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl CopyThread {
-    pub fn new(hub: Arc<CopyHub>, cpus: &[u32]) -> Self {
-        Self { hub, cpus: cpus.to_vec(), thread: None }
+    pub fn new(hub: Arc<CopyHub>) -> Self {
+        Self { hub, thread: None }
     }
 
     /// Starts the thread unless it is running. Call this before an agent can see a route.
@@ -59,9 +58,9 @@ impl CopyThread {
         }
         let failed = |error: io::Error| format!("cannot start the thread that copies datagrams: {error}");
         let new = Waker::new().map_err(failed)?;
-        let (hub, cpus, waker) = (self.hub.clone(), self.cpus.clone(), self.hub.waker.get_or_init(|| new).clone());
+        let hub = self.hub.clone();
+        let waker = self.hub.waker.get_or_init(|| new).clone();
         let thread = std::thread::Builder::new().name("copies".into()).spawn(move || {
-            let _ = eventstream_core::runtime::confine(&cpus);
             threads::begin(ThreadWork::Data);
             run(&hub, &waker);
         });

@@ -54,12 +54,11 @@ impl Drop for SummaryThread {
 }
 
 impl SummaryThread {
-    /// Starts the thread on `cpus`. `agents` wake the ingest agents.
+    /// Starts the thread. `agents` wake the ingest agents.
     pub fn start(
         hub: Arc<DecodingHub>,
         agents: Vec<Waker>,
         clock: Clock,
-        cpus: Vec<u32>,
         templates: Option<TemplateFile>,
         alert_store: Option<AlertStore>,
     ) -> Result<Self, String> {
@@ -72,8 +71,6 @@ impl SummaryThread {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let stop_flag = is_stopped.clone();
         let run = move || {
-            // The control thread uses the same CPUs, and warns if this fails.
-            let _ = eventstream_core::runtime::confine(&cpus);
             threads::begin(work);
             merging.run(&stop_flag);
         };

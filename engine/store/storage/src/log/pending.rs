@@ -16,6 +16,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use eventstream_core::memory::Paging;
+
 use super::super::format::Prefix;
 use super::super::format::rows::record_count;
 use super::index::RecordRange;
@@ -45,6 +47,7 @@ pub(super) struct Pending {
     /// The records from `start` onward, grouped into ranges with the same timestamp. A range never spans two chunks.
     ranges: VecDeque<RecordRange>,
     written_ranges: usize,
+    paging: Paging,
 }
 
 /// The amount of data that was written but not yet durable at some point in time, such as the start of a sync.
@@ -66,6 +69,7 @@ impl Pending {
             bound,
             ranges: VecDeque::new(),
             written_ranges: 0,
+            paging: Paging::current(),
         }
     }
 
@@ -121,10 +125,11 @@ impl Pending {
         }
         self.end += at;
         let capacity = records.capacity();
+        let resident_bytes = if self.paging == Paging::Prefault { capacity } else { at };
         let mut chunk = self.take_spare(|spare| spare == capacity).unwrap_or_else(|| {
             // Take the page faults here instead of on the worker's thread.
             let mut chunk = Vec::with_capacity(capacity);
-            chunk.resize(at, 0);
+            chunk.resize(resident_bytes, 1);
             std::hint::black_box(&mut chunk).clear();
             Arc::new(chunk)
         });

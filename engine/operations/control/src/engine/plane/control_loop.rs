@@ -15,7 +15,6 @@ use eventstream_core::runtime::threads::{self, ThreadWork};
 use super::ControlPlane;
 use super::tasks::ControlTask;
 use crate::engine::EngineError;
-use crate::topology;
 
 const LOG_TARGET: &str = "eventstream::engine::control_loop";
 /// The load is light once the data threads have been busy for less than one part in this many, for `LIGHT_AFTER_NS`.
@@ -50,12 +49,6 @@ pub(in crate::engine) fn spawn(
     tasks: Receiver<ControlTask>,
 ) -> Result<JoinHandle<()>, EngineError> {
     let run = move || {
-        if let Err(error) = topology::confine(&plane.run.plan.control_cpus) {
-            tracing::warn!(
-                target: LOG_TARGET, %error,
-                "cannot keep the control thread off the data threads' CPUs; latency may increase"
-            );
-        }
         threads::begin(ThreadWork::Control);
         plane.tasks.thread.get_or_init(std::thread::current);
         let mut pacer = Pacer::new(plane.run.clock.clone());

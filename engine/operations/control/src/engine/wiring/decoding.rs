@@ -75,8 +75,7 @@ pub(super) fn start(
         hub.continues_run.store(log.stopped_at.is_some() && interruption.is_none(), Ordering::Relaxed);
     }
     let alerts = log.map(|log| AlertStore { directory: log.directory(), streams: searches.streams() });
-    SummaryThread::start(hub, agents, run.clock.clone(), run.plan.control_cpus.clone(), templates, alerts)
-        .map_err(EngineError)
+    SummaryThread::start(hub, agents, run.clock.clone(), templates, alerts).map_err(EngineError)
 }
 
 /// Decides whether decoders write sets, typed rows or JSON. Call this before any ingest agent runs.

@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 use eventstream_collect::decoding::{DecodingHub, SummaryThread};
 use eventstream_config::{Config, LayoutMode};
-use eventstream_core::memory::Paging;
+use eventstream_core::memory::{Paging, prefault_allocations, prefault_code};
 use eventstream_core::overload::ShedNote;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::kernel_now;
@@ -136,10 +136,14 @@ pub(crate) struct Built {
     pub crashed_run: Option<String>,
 }
 
-/// Returns the paging policy, which determines when memory becomes resident. Layouts that are tuned for latency
-/// prefault their memory at startup.
-pub(crate) fn paging(config: &Config, plan: &Plan) -> Paging {
-    if plan.spins() || config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }
+/// Runs `allocate` under the layout's paging policy, which determines when memory becomes resident. Layouts that are
+/// tuned for latency prefault their memory at startup.
+pub(crate) fn with_paging<R>(config: &Config, plan: &Plan, allocate: impl FnOnce() -> R) -> R {
+    if plan.spins() {
+        prefault_code();
+        return Paging::Prefault.scope(|| prefault_allocations(allocate));
+    }
+    if config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }.scope(allocate)
 }
 
 /// Builds everything and starts the threads.

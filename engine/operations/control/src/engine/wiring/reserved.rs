@@ -8,7 +8,7 @@ use eventstream_core::memory::{Event, Placement, Policy, Region};
 use eventstream_core::queue::mpsc;
 
 use super::dispatchers::producer_count;
-use super::{deduplication, paging};
+use super::{deduplication, with_paging};
 use crate::engine::EngineError;
 use crate::topology::{BACKLOG, Plan, PoolPlan, Role};
 
@@ -27,7 +27,7 @@ impl Reserved {
     pub fn allocate(config: &Config, plan: &Plan) -> Result<Self, EngineError> {
         // The interface has its own memory for the AF_XDP queues.
         let pools = plan.pools.iter().filter(|pool| !pool.is_umem());
-        paging(config, plan).scope(|| {
+        with_paging(config, plan, || {
             let regions = pools.map(|pool| Ok((pool.clone(), map(pool)?))).collect::<Result<_, EngineError>>()?;
             let counts = (0..plan.count(Role::Dispatcher)).map(|index| producer_count(config, plan, index));
             let queues = counts.map(|count| queue(config, count)).collect();

@@ -8,6 +8,7 @@ use eventstream_core::frame::{Priority, Transport};
 use eventstream_core::memory::{FramePool, Frames};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::queue::Feedback;
+use eventstream_core::runtime::IdleStrategy;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::SourceAccount;
 use eventstream_handover::Name;
@@ -111,7 +112,7 @@ pub(super) fn open<'c>(
     assembly.observers.udp_buffer_bytes = sockets.first().map_or(0, |socket| socket.receive_buffer_bytes() as u64);
     let (group_changes, handshakes) = (udp.first().map(UdpPorts::group_changes), Handshakes::default());
     let mut inputs = InputPorts {
-        copies: CopyThread::new(cell.copies.clone(), &run.plan.control_cpus),
+        copies: CopyThread::new(cell.copies.clone()),
         cell,
         senders,
         layout: config.socket_layout(),
@@ -139,6 +140,7 @@ pub(super) fn open<'c>(
             .admitted_by(inputs.admission.clone())
             .with_replicated(clients.clustering.map(|clustering| clustering.topics.clone()))
             .with_handshakes(handshakes.clone())
+            .with_short_cycles(run.plan.runners[agent.runner_index].idle == IdleStrategy::BusySpin)
             .with_cluster(clients.clustering.map(|clustering| clustering.node.clone()));
         if let Some(access) = clients.access {
             backend = backend.guarded_by(access.clone());
