@@ -153,7 +153,7 @@ impl Candidate {
             }
         }];
         parts.extend((!self.input.is_empty()).then(|| format!("input `{{{}}}`", self.input)));
-        parts.extend((!self.config.is_empty()).then(|| format!("`{}`", self.config)));
+        parts.extend((!self.config.is_empty()).then(|| format!("`{}`", self.config.replace('\n', "`, `"))));
         parts.extend((!self.recipe.is_empty()).then(|| format!("the gateway of the recipe `{}`", self.recipe)));
         parts.extend((!self.traffic.is_empty()).then(|| format!("`blast {}`", self.traffic)));
         parts.extend(match (self.receiver, self.persistence) {

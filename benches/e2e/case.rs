@@ -68,6 +68,8 @@ pub enum Load {
     Datagrams { payload: Payload, per_s: Option<u64> },
     /// Datagrams sent over the link at a fixed rate. Each contains one event, stamped with its actual send time.
     Timed { per_s: u64 },
+    /// Raw frames from a program that then reads them from a broadcast buffer.
+    Broadcast,
     /// The traffic of simulated devices, sent over the link at a fixed number of records per second.
     Records { work: Work, per_s: u64 },
     /// The same traffic, sent from a socket to a receiver that is overloaded or stalled.
@@ -153,6 +155,16 @@ const SPINNING: &[Candidate] = &[
     Candidate { name: "engine, not spinning", ..XDP },
 ];
 
+const BUFFERS: &[Candidate] = &[
+    Candidate {
+        name: "a buffer",
+        config: "layout: {idle: busy_spin, coalesce_us: 0}\n\
+                 broadcast: [{name: bench, filter: 'md/#', directory: /dev/shm}]",
+        ..XDP
+    },
+    Candidate { name: "no buffer", ..SPINNING[0] },
+];
+
 const SINGLE_EVENTS: RawFlood = RawFlood { events: 1, has_one_sender: false };
 
 const FAN: Candidate = Candidate { subscribers: 10, ..TCP };
@@ -219,6 +231,14 @@ pub const CASES: &[Case] = &[
         load: Load::Timed { per_s: 100_000 },
         candidates: SPINNING,
         metrics: &[metric::DELIVERED, metric::P50, metric::P99],
+    },
+    Case {
+        name: "broadcast",
+        about: "32-byte payloads in raw frames, for a reader in C: single events for the latency from the send call, and \
+                datagrams of 32 for the times. The writer's time is what the buffer adds to the worker's.",
+        load: Load::Broadcast,
+        candidates: BUFFERS,
+        metrics: &[],
     },
     stream(
         "tcp_1conn",

@@ -8,6 +8,7 @@
 //!            └ meter                        CPU time and memory, measured the same way for all receivers
 //!   decoding, jobs              the candidates of the cases that decode
 //!   raw                         the floods of raw frames, whose candidates take turns; `bench flood`
+//!   broadcast                   the case that reads a broadcast buffer
 //!   overload                    the cases of `bench overload`
 //!   nic                         the two sides of `bench nic`
 //! ```
@@ -15,6 +16,7 @@
 //! Outside `raw`, a round measures each candidate of a case once. Each gets a new receiver process and the same load,
 //! generated on another CPU. Results are compared within a round.
 
+mod broadcast;
 mod candidate;
 mod case;
 mod decoding;
@@ -124,7 +126,7 @@ fn run() -> Result<()> {
     with_environment(&programs, &stop, |environment| {
         for case in cases {
             let length = match case.load {
-                Load::Timed { .. } if length.seconds > LATENCY_SECONDS => {
+                Load::Timed { .. } | Load::Broadcast if length.seconds > LATENCY_SECONDS => {
                     RunLength { rounds: LATENCY_ROUNDS_FACTOR * length.rounds, seconds: LATENCY_SECONDS }
                 }
                 _ => length,
@@ -172,6 +174,9 @@ fn receive_through_napi(link: &Link) -> Result<()> {
 fn measure(environment: &Environment<'_>, case: &Case, length: RunLength) -> Result<Vec<Row>> {
     if let Load::Raw(flood) = case.load {
         return Ok(compare(case, &raw::measure(environment, flood, case.candidates, Turns::of(length))?));
+    }
+    if case.load == Load::Broadcast {
+        return broadcast::measure(environment, case, length);
     }
     let count = case.candidates.len();
     let mut rounds = vec![Vec::new(); count];

@@ -131,6 +131,15 @@ fn latency_is_measured_at_a_fixed_rate() {
 }
 
 #[test]
+fn a_reader_in_c_gets_every_event() {
+    let _turn = veth::turn();
+    on_link("broadcast", |environment| {
+        let rows = measure(environment, by_name("broadcast"), TINY).unwrap();
+        assert!(rows.len() == 4 && rows.iter().all(|row| row.ours.median > 0.0), "{rows:?}");
+    });
+}
+
+#[test]
 fn two_hosts_measure_both_paths() {
     let _turn = veth::turn();
     on_link("two_hosts_measure_both_paths", |Environment { programs, link, cpus, stop, .. }| {

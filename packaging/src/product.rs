@@ -14,7 +14,7 @@ pub struct Product {
     pub is_configured: bool,
     /// Example configurations and their schemas, as paths relative to `configs`.
     pub examples: &'static [&'static str],
-    /// Additional files, as pairs of install path and file name in `packaging`.
+    /// Additional files, as pairs of install path and path relative to `packaging`.
     pub files: &'static [(&'static str, &'static str)],
     /// Whether the package includes the recipes.
     pub has_recipes: bool,
@@ -36,7 +36,12 @@ pub const ENGINE: Product = Product {
         "schemas/eventstream.json",
         "schemas/users.json",
     ],
-    files: &[("usr/share/eventstream/xdp.conf", "xdp.conf")],
+    files: &[
+        ("usr/include/eventstream_broadcast.h", "../clients/c/eventstream_broadcast.h"),
+        ("usr/lib/tmpfiles.d/eventstream.conf", "tmpfiles.conf"),
+        ("usr/share/doc/eventstream/examples/read_broadcast.c", "../clients/c/read_broadcast.c"),
+        ("usr/share/eventstream/xdp.conf", "xdp.conf"),
+    ],
     has_recipes: true,
 };
 

@@ -4,6 +4,7 @@
 mod access;
 mod acks;
 mod allocations;
+mod broadcast;
 mod client_libraries;
 mod clients;
 mod cluster;

@@ -39,7 +39,9 @@ impl Environment<'_> {
         fs::create_dir(&self.directory).map_err(failed)?;
         let round = match (load, candidate.receiver) {
             (Load::Datagrams { payload, per_s }, _) => self.datagrams(payload, per_s, false, candidate, seconds),
-            (Load::Raw(_), _) => Err(Error::failed("raw frames are measured for all candidates at once")),
+            (Load::Raw(_) | Load::Broadcast, _) => {
+                Err(Error::failed("this load is measured for all candidates at once"))
+            }
             (Load::Timed { per_s }, _) => self.datagrams(Payload::Frames(1), Some(per_s), true, candidate, seconds),
             (Load::Records { work, per_s }, _) => self.records(work, per_s, candidate, seconds),
             (Load::Overload(overload), _) => self.overload(overload, candidate, seconds),

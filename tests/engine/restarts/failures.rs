@@ -35,7 +35,7 @@ pub(super) fn successor_until(engine: &Engine, last: &str) -> UnixStream {
 
 /// Starts a successor that blocks after the commit point, with the interface, the sockets and the log open. It
 /// continues when the returned file is closed.
-pub(super) fn blocked_successor(dir: &DataDir, setup: &Setup) -> (Engine, fs::File) {
+pub fn blocked_successor(dir: &DataDir, setup: &Setup) -> (Engine, fs::File) {
     let templates = dir.path().join("templates");
     capture(tool("mkfifo").arg(&templates)).unwrap();
     let successor = setup.launch();
@@ -48,7 +48,7 @@ pub(super) fn blocked_successor(dir: &DataDir, setup: &Setup) -> (Engine, fs::Fi
     (successor, pipe)
 }
 
-pub(super) fn wait_for_failures(engine: &Engine, count: u64) {
+pub fn wait_for_failures(engine: &Engine, count: u64) {
     // A request can time out while a hung successor holds the control socket.
     let resumed = || engine.command(&["state", "get"]).output().unwrap().status.success();
     assert!((0..5).any(|_| resumed()), "{:#?}", engine.log());

@@ -2,7 +2,7 @@
 
 mod changes;
 mod connections;
-mod failures;
+pub mod failures;
 mod handlers;
 mod service;
 mod sockets;

@@ -112,6 +112,26 @@ impl Host {
         assert_each_once(&self.root.path(DATA), &self.stop(), sent);
     }
 
+    /// Checks that only a member of the readers' group can read a broadcast buffer, also across a restart.
+    fn read_a_broadcast_buffer(&self, packaged: &str) {
+        self.start_empty(&format!("{packaged}broadcast: [{{name: prices, filter: 'md/#'}}]\n"));
+        let tail = |groups: &str| {
+            format!(
+                "setpriv --reuid nobody --regid nogroup {groups} eventstream tail --broadcast prices -n 1 --timeout 20"
+            )
+        };
+        let refused = self.systemd.try_run(&["sh", "-c", &tail("--clear-groups")]).unwrap_err().to_string();
+        assert!(refused.contains("/run/eventstream-broadcast/prices.broadcast: Permission denied"), "{refused}");
+        let script = format!(
+            "{} & until grep -qs prices.broadcast /proc/$!/maps; do kill -0 $! || exit 1; done
+             systemctl restart eventstream && eventstream send md/eur 1.08 >/dev/null && wait $!",
+            tail("--groups eventstream-readers")
+        );
+        assert_eq!(self.systemd.run(&["sh", "-c", &script]).trim(), "md/eur 1.08");
+        self.stop();
+        assert!(self.root.path("usr/include/eventstream_broadcast.h").is_file());
+    }
+
     /// Kills the engine, and returns the numbers of the datagrams that it may have had in memory.
     fn crash(&self, sender: &Sender) -> Range<u64> {
         let before = sender.sent();
@@ -168,6 +188,8 @@ fn restarts_upgrades_and_crashes_under_systemd_keep_the_sockets() {
         host.restart_and_upgrade(host.start(&packaged, ""), false);
     }
     host.restart_with_a_mistake(&packaged);
+    // The upgrade above has created the directory, which a host also does when it boots.
+    host.read_a_broadcast_buffer(&packaged);
 
     let sender = host.start(&packaged, &xdp);
     sender.send_more();

@@ -2,6 +2,7 @@
 //!
 //! A step or test that cannot run on this machine counts as skipped. In CI, a skip fails unless [`skips`] allows it.
 
+mod c;
 mod javascript;
 mod lints;
 mod python;

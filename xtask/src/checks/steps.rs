@@ -7,7 +7,7 @@ use eventstream_support::process::{capture, cargo, shown, visible, workspace_roo
 use eventstream_support::{Error, Result};
 
 use super::runner::{Selection, count};
-use super::{Context, javascript, lints, python};
+use super::{Context, c, javascript, lints, python};
 use crate::build::cargo_for_tests;
 use crate::outcome::Outcome;
 use crate::setup::{Purpose, nightly};
@@ -84,6 +84,7 @@ pub const TEST: &[Step] = &[
     TIDY,
     FMT,
     PYTHON,
+    step("c", "lints of the C header", &[], |_| c::check()),
     step("javascript", "lints and types of the web page", &[], |context| javascript::check(context.installer)),
     step("clippy", "builds the tests, with lints", &[Purpose::Style], |context| {
         lints::build(&["--bins", "--examples", "--tests"], context.features)
@@ -267,6 +268,7 @@ fn same_objects(rebuilt: &Path, committed: &Path) -> bool {
 
 fn models(_: &Context) -> Result<Outcome> {
     let mut outcome = count(&mut verification::models())?;
+    outcome += count(&mut verification::broadcast_models())?;
     outcome += count(&mut verification::schedules())?;
     Ok(outcome)
 }
@@ -280,6 +282,7 @@ fn sanitizers(_: &Context) -> Result<Outcome> {
         outcome += count(&mut sanitizer.tests(host)?)?;
         outcome += sanitizer.finds_seeded_fault(host)?;
     }
+    outcome += count(&mut Sanitizer::Address.broadcast_readers(host)?)?;
     Ok(outcome)
 }
 

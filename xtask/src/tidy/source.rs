@@ -3,6 +3,7 @@
 /// Paths in which unsafe code is allowed: the kernel interface, memory management, the lock-free structures, the clock,
 /// prefetching and vector instructions. Tests, benchmarks and the XDP program are not part of the engine, and are exempt.
 const UNSAFE_ALLOWED: &[&str] = &[
+    "clients/broadcast/src/file.rs",
     "engine/pipeline/nic/",
     "engine/foundation/core/src/clock.rs",
     "engine/foundation/core/src/dedup/table/",

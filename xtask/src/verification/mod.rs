@@ -1,4 +1,4 @@
-//! Commands that build and test the lock-free code in `eventstream-core` under model checkers and sanitizers.
+//! Commands that build and test the lock-free code under model checkers and sanitizers.
 
 pub mod orderings;
 
@@ -11,26 +11,32 @@ use crate::outcome::Outcome;
 use crate::setup::nightly;
 
 const PACKAGE: &str = "eventstream-core";
+const BROADCAST: &str = "eventstream-broadcast";
 /// The workspace's cargo profile for these tests, which is optimized but keeps debug assertions.
 const PROFILE: &str = "models";
 /// Test filter that selects the loom model modules.
 const MODELS: &str = "models::";
 
-/// Returns a `cargo test` command for the package, with extra `arguments`.
-fn tests(arguments: &[&str]) -> Command {
+/// Returns a `cargo test` command for `package`, with extra `arguments`.
+fn tests(package: &str, arguments: &[&str]) -> Command {
     let mut command = cargo();
-    command.args(["test", "--package", PACKAGE, "--profile", PROFILE]).args(arguments);
+    command.args(["test", "--package", package, "--profile", PROFILE]).args(arguments);
     command
 }
 
 /// Returns the command that runs the loom models.
 pub fn models() -> Command {
-    tests(&["--features", "loom", "--lib", MODELS, "--", "--show-output"])
+    tests(PACKAGE, &["--features", "loom", "--lib", MODELS, "--", "--show-output"])
+}
+
+/// Returns the command that runs the loom models of a broadcast buffer's ring.
+pub fn broadcast_models() -> Command {
+    tests(BROADCAST, &["--features", "loom", "--test", "models", "--", "--show-output"])
 }
 
 /// Returns the command that runs larger scenarios under shuttle's random scheduler.
 pub fn schedules() -> Command {
-    tests(&["--features", "shuttle", "--test", "schedules", "--", "--show-output"])
+    tests(PACKAGE, &["--features", "shuttle", "--test", "schedules", "--", "--show-output"])
 }
 
 /// A sanitizer of the nightly compiler. The standard library is not instrumented, because that would require its
@@ -57,10 +63,10 @@ impl Sanitizer {
         }
     }
 
-    fn cargo(self, host: &str, verb: &str) -> Result<Command> {
+    fn cargo(self, host: &str, verb: &str, package: &str) -> Result<Command> {
         let mut command = nightly("cargo");
         // An explicit `--target` keeps the sanitizer flags away from build scripts and procedural macros.
-        command.args([verb, "--package", PACKAGE, "--profile", PROFILE, "--target", host]);
+        command.args([verb, "--package", package, "--profile", PROFILE, "--target", host]);
         let flags = format!("-Zsanitizer={} -Cunsafe-allow-abi-mismatch=sanitizer", self.name());
         command.env("RUSTFLAGS", flags).env("CARGO_TARGET_DIR", target_directory()?.join("sanitizer"));
         let suppressions = workspace_root().join("engine/foundation/core/tests/tsan.supp");
@@ -70,7 +76,7 @@ impl Sanitizer {
 
     /// Returns the command that runs the tests under this sanitizer for the `host` target.
     pub fn tests(self, host: &str) -> Result<Command> {
-        let mut command = self.cargo(host, "test")?;
+        let mut command = self.cargo(host, "test", PACKAGE)?;
         match self {
             // Run only the stress tests. The other tests use synchronization that ThreadSanitizer cannot see.
             Self::Thread => command.args(["--test", "stress", "--", "--show-output"]),
@@ -91,10 +97,17 @@ impl Sanitizer {
         Ok(command)
     }
 
+    /// Returns the command that gives both readers of broadcast buffers random files.
+    pub fn broadcast_readers(self, host: &str) -> Result<Command> {
+        let mut command = self.cargo(host, "test", BROADCAST)?;
+        command.args(["--test", "buffers", "--", "random_contents", "--show-output"]);
+        Ok(command)
+    }
+
     /// Checks that the sanitizer reports a deliberate bug. Without this check, a clean test run would prove nothing.
     pub fn finds_seeded_fault(self, host: &str) -> Result<Outcome> {
         let (fault, report) = self.seeded();
-        let mut command = self.cargo(host, "run")?;
+        let mut command = self.cargo(host, "run", PACKAGE)?;
         command.args(["--quiet", "--example", "seeded_fault", "--", fault]);
         println!("    {} (expecting a sanitizer report)", shown(&command));
         let output = command.stdin(Stdio::null()).output().map_err(|error| Error::of_io(&shown(&command), &error))?;

@@ -123,8 +123,10 @@ fn weaker(ordering: &str, operation: &str) -> &'static [&'static str] {
 
 /// Builds the model test binary and returns its path from cargo's JSON output.
 fn build() -> Result<PathBuf> {
-    let mut command =
-        tests(&["--features", "mutation", "--lib", "--no-run", "--message-format", "json-render-diagnostics"]);
+    let mut command = tests(
+        super::PACKAGE,
+        &["--features", "mutation", "--lib", "--no-run", "--message-format", "json-render-diagnostics"],
+    );
     println!("Building the models with atomics that can be weakened.");
     let output = capture(command.stderr(Stdio::inherit()))?;
     let mut programs = output.lines().filter_map(|line| {

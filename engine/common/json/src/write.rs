@@ -44,6 +44,10 @@ impl<'a> EventLine<'a> {
         let payload_base64 = payload.is_none().then(|| BASE64_STANDARD.encode(bytes));
         Self { topic, payload, payload_base64, received_time_ns, epoch, offset, ..Self::default() }
     }
+
+    pub fn with_id(self, id: Option<[u8; 16]>) -> Self {
+        Self { id: id.map(Id), ..self }
+    }
 }
 
 impl<'a> From<&'a Event> for EventLine<'a> {

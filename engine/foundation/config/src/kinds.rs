@@ -27,6 +27,25 @@ pub(super) fn file(path: &str) -> Result<PathBuf, String> {
     }
 }
 
+pub(super) fn directory(path: &str) -> Result<PathBuf, String> {
+    if path.starts_with('/') && !path.contains('\0') && path.len() > 1 {
+        Ok(PathBuf::from(path))
+    } else {
+        Err(format!("value `{}` is not an absolute directory path", shown(path)))
+    }
+}
+
+/// Validates a name that is also used in a file system.
+pub(super) fn plain_name(name: &str) -> Result<Box<str>, String> {
+    const BYTES_MAX: usize = 64;
+    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
+    if (1..=BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
+        Ok(name.into())
+    } else {
+        Err(format!("name `{}` must be 1 to {BYTES_MAX} characters from a-z, 0-9, - and _", shown(name)))
+    }
+}
+
 pub(super) fn ip_address(text: &str) -> Result<IpAddr, String> {
     text.parse().map_err(|_| format!("value `{}` is not an IPv4 or IPv6 address", shown(text)))
 }

@@ -9,6 +9,7 @@
 mod access;
 mod alerts;
 mod batch;
+mod broadcast;
 mod cluster;
 mod copies;
 mod decoder_memory;
@@ -64,6 +65,7 @@ use std::path::Path;
 pub use access::Access;
 pub use alerts::Alert;
 pub use batch::{Batch, Window, WindowMemory};
+pub use broadcast::Broadcast;
 pub use cluster::{Cluster, ClusterNode, ClusterTls};
 pub use copies::{COPY_RECEIVERS_MAX, CopyReceiver};
 pub use decoding::{Decoding, Element, ExporterRate, Keep, NetworkZone, Percentile, Summary};
@@ -182,6 +184,9 @@ settings! {
         pub cluster: Cluster => section();
         /// Limits for subscribers on the TCP port.
         pub subscriptions: Subscriptions => section();
+        /// Buffers in shared memory, from which other processes on this host read events without a system call, such as
+        /// `{name: prices, filter: 'md/#'}`. See docs/subscriptions.md.
+        pub broadcast: Vec<Broadcast> => broadcast::buffers();
         /// Limits for searches of the event log; see docs/search.md.
         pub search: Search => section();
         /// Lists the senders of each input, and reports those that go silent; see docs/senders.md.

@@ -40,6 +40,7 @@ pub(super) fn check(config: &Config, findings: &Findings) {
     check_layout(config, findings);
     check_storage(config, findings);
     super::cluster::check(config, findings);
+    super::broadcast::check(config, findings);
     if config.retry.backoff_initial > config.retry.backoff_max {
         findings.conflict(
             &["retry.backoff_initial_ms", "retry.backoff_max_ms"],

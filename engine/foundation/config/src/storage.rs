@@ -6,8 +6,7 @@ use std::time::Duration;
 use eventstream_protocol::{DEFAULT_STREAM, TopicFilter};
 use eventstream_settings::{Kind, Settings, Text, list, nullable, range, section, settings, text, zero_is_none};
 
-use super::document::shown;
-use super::kinds::{path, topic_filters};
+use super::kinds::{directory, path, plain_name, topic_filters};
 use super::words::{Compression, FsyncPolicy};
 
 settings! {
@@ -84,7 +83,6 @@ settings! {
 
 const STREAMS_MAX: usize = 64;
 const NO_TOPICS: &str = "is missing; each stream needs topics";
-const NAME_BYTES_MAX: usize = 64;
 
 impl Storage {
     /// Returns the name and policy of every stream, with `default` last.
@@ -127,20 +125,8 @@ pub(super) const STREAM_NAME: Text<Box<str>> = text("the name of a stream", stre
 
 /// Validates a stream name, which is also used as a directory name.
 fn stream_name(name: &str) -> Result<Box<str>, String> {
-    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
     if name == DEFAULT_STREAM {
-        Err(format!("{DEFAULT_STREAM} is reserved for topics that are not assigned to another stream"))
-    } else if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
-        Ok(name.into())
-    } else {
-        Err(format!("name `{}` must be 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, - and _", shown(name)))
+        return Err(format!("{DEFAULT_STREAM} is reserved for topics that are not assigned to another stream"));
     }
-}
-
-fn directory(path: &str) -> Result<PathBuf, String> {
-    if path.starts_with('/') && !path.contains('\0') && path.len() > 1 {
-        Ok(PathBuf::from(path))
-    } else {
-        Err(format!("value `{}` is not an absolute directory path", shown(path)))
-    }
+    plain_name(name)
 }

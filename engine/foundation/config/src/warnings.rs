@@ -32,7 +32,7 @@ impl Config {
         warnings.extend(self.places.warnings.iter().cloned().chain(self.stars()));
         warnings.extend(self.unreachable_inputs().into_iter().chain(self.unreachable_statsd_pages()));
         warnings.extend(self.unauthenticated_ports().into_iter().chain(self.refused_pages()));
-        warnings.extend(self.readable_tokens());
+        warnings.extend(self.readable_tokens().into_iter().chain(self.broadcast_access_warnings()));
         warnings.extend(self.socket_buffer_warning());
         warnings.extend(self.unrestricted_udp_port().into_iter().chain(self.anonymous_admin_port()));
         if self.access.is_on() && self.dedup.scope.is_none() {
@@ -118,6 +118,9 @@ impl Config {
         }
         for (index, filter) in self.cluster.topics.iter().enumerate() {
             check(filter.as_str(), format_args!("cluster.topics[{index}]"), "");
+        }
+        for (index, buffer) in self.broadcast.iter().enumerate() {
+            check(buffer.filter.as_str(), format_args!("broadcast[{index}].filter"), "");
         }
         for (index, input) in self.inputs.iter().enumerate() {
             check(

@@ -3,7 +3,10 @@
 //! Each subscription has a thread that forwards all available deliveries as a batch. The printing thread flushes when
 //! its buffer is full or no more deliveries are available, and acknowledges events only after flushing them.
 
+mod broadcast;
+
 use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{LazyLock, mpsc};
 use std::thread;
@@ -16,7 +19,7 @@ use eventstream_json::{EventLine, delivery_json};
 use eventstream_record::{FilterError, PayloadFilter};
 use eventstream_text::escape::escaped;
 use eventstream_text::topic::star_warning;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::client::endpoint::TokenOptions;
 use crate::client::tls::TlsOptions;
@@ -30,8 +33,15 @@ use crate::client::{ADDRESS, failed, is_broken_pipe};
 #[derive(Args)]
 pub struct TailOptions {
     /// Topic filters to subscribe to. + matches one level, and a trailing # matches all remaining levels.
-    #[arg(required = true)]
+    #[arg(required_unless_present = "broadcast")]
     filters: Vec<String>,
+    /// Read this broadcast buffer in shared memory instead of subscribing. Topic filters are then optional.
+    #[arg(long, value_name = "NAME")]
+    #[arg(conflicts_with_all = ["payload_filter", "address", "start", "classes", "durable", "group", "stream"])]
+    broadcast: Option<String>,
+    /// The engine's configuration file, which gives the buffer's directory. Without it, the default directory is used.
+    #[arg(long, value_name = "FILE", requires = "broadcast")]
+    config: Option<PathBuf>,
     /// Print only events whose JSON payload matches this filter, such as 'severity <= err'. The engine evaluates it.
     #[arg(long = "where", value_name = "FILTER", value_parser = parse_where)]
     payload_filter: Option<String>,
@@ -143,6 +153,9 @@ impl TailOptions {
         for warning in self.filters.iter().filter_map(|filter| star_warning(filter)) {
             eprintln!("eventstream: warning: {warning}");
         }
+        if let Some(name) = &self.broadcast {
+            return self.print_broadcast(name).or_else(StopReason::into_result);
+        }
         let (send, received) = mpsc::sync_channel::<Received>(0);
         let mut handles = Vec::new();
         let deadline = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -163,11 +176,7 @@ impl TailOptions {
         }
         drop(send);
         waiting.release_deadline();
-        let ended = match self.print(&received, &handles, (deadline, &waiting)) {
-            Err(StopReason::BrokenPipe) => Ok(ExitCode::SUCCESS),
-            Err(StopReason::Error(error)) => Err(error),
-            Ok(code) => Ok(code),
-        };
+        let ended = self.print(&received, &handles, (deadline, &waiting)).or_else(StopReason::into_result);
         handles.iter().for_each(Handle::close);
         ended
     }
@@ -244,7 +253,7 @@ impl TailOptions {
                         break;
                     }
                 }
-                Ok(notice) => self.notify(out, &notice)?,
+                Ok(notice) => self.report(out, &delivery_json(&notice), &describe_notice(&notice))?,
                 Err(error) => ended = Err(failed(error)),
             }
         }
@@ -257,28 +266,33 @@ impl TailOptions {
     }
 
     fn write(&self, out: &mut impl Write, event: &Event) -> io::Result<()> {
-        static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
         if self.json {
             return writeln!(out, "{}", json_for_stdout(json!(EventLine::from(event)).to_string()));
         }
+        self.write_text(out, event.topic.as_bytes(), &event.payload)
+    }
+
+    fn write_text(&self, out: &mut impl Write, topic: &[u8], payload: &[u8]) -> io::Result<()> {
+        static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
         let mut write = |text: &[u8]| {
             if *IS_TERMINAL { out.write_all(escaped(text).as_bytes()) } else { out.write_all(text) }
         };
         if !self.payload {
-            write(event.topic.as_bytes())?;
+            write(topic)?;
             write(b" ")?;
         }
-        write(&event.payload)?;
+        write(payload)?;
         out.write_all(b"\n")
     }
 
-    fn notify(&self, out: &mut impl Write, notice: &Delivery) -> io::Result<()> {
+    /// Prints a notice, as JSON among the events or as text to standard error.
+    fn report(&self, out: &mut impl Write, json: &Value, text: &str) -> io::Result<()> {
         if self.json {
-            return writeln!(out, "{}", delivery_json(notice));
+            return writeln!(out, "{}", json_for_stdout(json.to_string()));
         }
         // Flush first, so that a terminal shows the notice after the preceding events.
         out.flush()?;
-        eprintln!("eventstream: {}", describe_notice(notice));
+        eprintln!("eventstream: {text}");
         Ok(())
     }
 }
@@ -288,6 +302,15 @@ enum StopReason {
     /// The reader of standard output, such as `head`, has exited. This is not an error.
     BrokenPipe,
     Error(String),
+}
+
+impl StopReason {
+    fn into_result(self) -> Result<ExitCode, String> {
+        match self {
+            Self::BrokenPipe => Ok(ExitCode::SUCCESS),
+            Self::Error(error) => Err(error),
+        }
+    }
 }
 
 impl From<io::Error> for StopReason {

@@ -2,12 +2,13 @@
 //!
 //! - **Thread**: its runner's.
 //! - **Input**: one ring from each dispatcher.
-//! - **Output**: outcomes, acknowledgements, emitted events and dead letters.
+//! - **Output**: outcomes, acknowledgements, emitted events, broadcasts and dead letters.
 //! - **Overload**: the worker's rings fill up, which the dispatcher detects. Retries are copied to a bounded queue, and
 //!   windows use bounded memory.
 //! - **Invariant**: every dequeued event is processed, discarded, dropped as a duplicate, dead-lettered or lost, or is
 //!   waiting for a retry or in a window. Its frame is released before its ring position.
 
+mod broadcasting;
 mod calling;
 mod claiming;
 mod completion;
@@ -44,6 +45,7 @@ use eventstream_storage::format::rows::FramePrinter;
 use eventstream_storage::{DeadLetterSender, LogProducer};
 use eventstream_subscribe::LiveProducer;
 
+use self::broadcasting::Broadcaster;
 use self::logged::{FROM_INPUT, Logged};
 use self::replicated::Replicated;
 pub use self::setup::{Application, QueueGauge};
@@ -101,6 +103,8 @@ pub struct Worker<H> {
     logged: Option<Logged>,
     /// Sends successfully handled events to live subscribers, if the events are not written to the event log.
     outlet: Option<LiveProducer>,
+    /// Present if the engine has broadcast buffers.
+    broadcaster: Option<Box<Broadcaster>>,
     /// Records traced events.
     probe: Option<Box<Probe>>,
     /// Present if this worker writes to the cluster's replicated log.
@@ -171,6 +175,9 @@ impl<H: Handler> Worker<H> {
             self.acknowledge_burst(ring, count, true);
         }
         self.emit_since(0, FROM_INPUT, started, |_, _| true);
+        if self.broadcaster.is_some() {
+            self.broadcast_burst(ring, count);
+        }
         if self.outlet.as_ref().is_some_and(LiveProducer::is_wanted) {
             self.offer_all(ring, count);
         }
@@ -379,6 +386,7 @@ impl<H: Handler> Agent for Worker<H> {
             claimer.housekeep(now);
         }
         self.outlet.iter_mut().for_each(|outlet| outlet.housekeep(&self.spec.clock));
+        self.broadcaster.iter_mut().for_each(|broadcaster| broadcaster.housekeep(&self.spec.clock, now));
         self.waits.compare_clocks(&self.spec.clock);
         self.counters.flush();
     }

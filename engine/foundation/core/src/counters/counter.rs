@@ -166,6 +166,10 @@ named! {
         EventsEmittedUnstored = "events_emitted_unstored",
         /// Events that a handler completed and discarded, so that they were neither stored nor delivered.
         EventsDiscarded = "events_discarded",
+        /// Events written to broadcast buffers. An event counts once for each buffer.
+        BroadcastEvents = "broadcast_events",
+        /// Events written to a broadcast buffer without their payload, because they exceed a quarter of `ring_bytes`.
+        BroadcastEventsTooLarge = "broadcast_events_too_large",
         /// Payload bytes that the default handler has read.
         HandledBytes = "handled_bytes",
         /// Records appended to the event log.
@@ -336,6 +340,8 @@ scalars! {
     EVENTS_EMITTED = EventsEmitted;
     EVENTS_EMITTED_UNSTORED = EventsEmittedUnstored;
     EVENTS_DISCARDED = EventsDiscarded;
+    BROADCAST_EVENTS = BroadcastEvents;
+    BROADCAST_EVENTS_TOO_LARGE = BroadcastEventsTooLarge;
     HANDLED_BYTES = HandledBytes;
     LOG_RECORDS_APPENDED = LogRecordsAppended;
     LOG_BYTES_WRITTEN = LogBytesWritten;

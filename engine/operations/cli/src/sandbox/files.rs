@@ -57,6 +57,8 @@ pub fn of_run(config: &Config, config_file: Option<&Path>, report: Option<&Path>
     // The socket is created in this directory, and removed at shutdown.
     let dir = config.control.socket.as_deref().and_then(Path::parent);
     named.extend(dir.map(|dir| to_write("control.socket", dir)));
+    // A run that resumes after a failed takeover creates the files again.
+    named.extend(config.broadcast.iter().filter_map(|buffer| Some(to_write("broadcast", buffer.path().parent()?))));
     if let Some(directory) = &config.storage.directory {
         let top = to_write("storage.directory", directory);
         let has_contents = top.path == *directory;

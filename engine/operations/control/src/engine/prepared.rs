@@ -149,6 +149,7 @@ impl<F: Handlers> PreparedEngine<F> {
         eventstream_server::InputCertificates::load(config).map_err(EngineError)?;
         check_multicast(config).into_iter().next().map_or(Ok(()), |error| Err(EngineError(error)))?;
         check_ports(config, &parse_names(&offer.names))?;
+        wiring::broadcast::check_names(config, &offer.run_id)?;
         if let Some(path) =
             config.storage.directory.as_ref().filter(|path| Some(*path) != offer.data_directory.as_ref())
         {
@@ -219,6 +220,7 @@ impl<F: Handlers> PreparedEngine<F> {
             credentials,
             previous: previous.as_mut(),
             before_logging,
+            is_resuming: earlier.is_some(),
         };
         let mut built = wiring::with_paging(&config, &run.plan, || wiring::build(&config, &run, resources, handlers))?;
         if are_huge_pages_forbidden() {

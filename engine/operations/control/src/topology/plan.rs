@@ -175,6 +175,10 @@ impl Plan {
         self.links.iter().any(|link| link.from == from && link.to == to)
     }
 
+    pub(crate) fn worker_count(&self) -> usize {
+        self.agents().filter(|agent| matches!(agent.role, Role::Worker(_))).count()
+    }
+
     /// Returns the NUMA node of the pool that belongs to `owner`.
     pub fn pool_node(&self, owner: &str) -> Option<u32> {
         self.pools.iter().find(|pool| pool.owner == owner)?.node

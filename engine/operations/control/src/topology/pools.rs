@@ -235,7 +235,9 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan], shards: usize)
     let log = if config.storage.directory.is_some() { log_bytes(config, shards) } else { 0 };
     let outlets = if config.tcp.enabled { live_links_bytes(config, shards) } else { 0 };
     let cluster = if config.cluster.is_on() { cluster_bytes(config) } else { 0 };
-    mpsc + spsc + topics + dedup + acks + windows + log + outlets + carries + dead_letters + cluster + PROGRAM_BYTES
+    let broadcast = shards * workers * config.broadcast.iter().map(|buffer| buffer.ring_bytes).sum::<u64>();
+    let queues = mpsc + spsc + acks + outlets + broadcast;
+    queues + topics + dedup + windows + log + carries + dead_letters + cluster + PROGRAM_BYTES
 }
 
 /// Returns the memory that a cluster node needs for the ids of committed events and for events that are waiting for the

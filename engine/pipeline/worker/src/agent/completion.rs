@@ -78,6 +78,9 @@ impl<H: Handler> Worker<H> {
     /// Completes a successfully handled event or, for a logged class, passes it to the log writer.
     pub(super) fn succeed(&mut self, event: Event, token: Option<ClaimToken>) {
         let request = self.acks.request(&event, &self.spec.frames);
+        if let Some(broadcaster) = &mut self.broadcaster {
+            broadcaster.write(self.spec.frames.bytes(&event), self.spec.frames.arrival_ns(&event), &mut self.counters);
+        }
         match &mut self.logged {
             Some(logged) => logged.append_input(self.spec.frames.bytes(&event), token, request),
             None => {

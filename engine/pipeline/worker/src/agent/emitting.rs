@@ -1,4 +1,4 @@
-//! Passes the events that a handler emits to the log or the live subscribers.
+//! Passes the events that a handler emits to the broadcast buffers, and to the log or the live subscribers.
 //!
 //! - **Overload**: events that do not fit in the log's feed wait in [`Logged`]. No burst, retry, window or tick starts
 //!   until they have left, so every call has its full space.
@@ -61,6 +61,9 @@ impl<H: Handler> Worker<H> {
     #[inline]
     fn emit(&mut self, frame: &[u8], origin: u32, now: Nanos) {
         self.counters.add(Counter::EVENTS_EMITTED, 1);
+        if let Some(broadcaster) = &mut self.broadcaster {
+            broadcaster.write(frame, now, &mut self.counters);
+        }
         if let Some(logged) = &mut self.logged {
             return logged.append_emitted(frame, origin);
         }

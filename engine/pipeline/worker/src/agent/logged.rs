@@ -350,6 +350,12 @@ impl<H: Handler> Worker<H> {
         if self.burst.may_request_ack && self.burst.duplicates > 0 {
             self.acknowledge_burst(ring, count, false);
         }
+        if let Some(broadcaster) = &mut self.broadcaster {
+            for (_, frame) in self.outbox.get_mut().frames.since(0) {
+                broadcaster.write(frame, started, &mut self.counters);
+            }
+            self.broadcast_burst(ring, count);
+        }
         let Self { spec, burst, acks, logged, waits, outbox, counters, .. } = self;
         let emitted = &mut outbox.get_mut().frames;
         let has_emitted = !emitted.is_empty();

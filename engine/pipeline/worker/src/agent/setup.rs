@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use eventstream_broadcast::writer::Writer;
 use eventstream_core::acks::AckSender;
 use eventstream_core::frame::{Class, Limits};
 use eventstream_core::memory::Releaser;
@@ -14,6 +15,7 @@ use eventstream_metrics::{Counter, CounterBlock, Counters, Spans};
 use eventstream_storage::{StreamAnswers, TopicFilter};
 use eventstream_subscribe::LiveProducer;
 
+use super::broadcasting::Broadcaster;
 use super::replicated::{self, Replicated};
 use super::unstored::{LoggedTopics, UnstoredEmits};
 use super::{Acks, Burst, Logged, Pace, RetryQueue, RetryTimes, Waits, Worker, WorkerSpec};
@@ -63,6 +65,7 @@ impl<H> Worker<H> {
             acks: Acks::new(acks, spec.claimer.is_some(), spec.done),
             logged: spec.log.take().map(Logged::new),
             outlet: None,
+            broadcaster: None,
             probe: None,
             replicated: None,
             outbox: Outbox::closed().into(),
@@ -96,6 +99,12 @@ impl<H> Worker<H> {
     /// Sets the outlet that offers successful events to live subscribers.
     pub fn with_outlet(self, outlet: Option<LiveProducer>) -> Self {
         Self { outlet, ..self }
+    }
+
+    /// Sets this worker's ring in each broadcast buffer, with the buffer's filter.
+    pub fn with_broadcast(self, rings: Vec<(TopicFilter, Writer)>) -> Self {
+        let broadcaster = (!rings.is_empty()).then(|| Box::new(Broadcaster::new(rings, &self.spec.clock)));
+        Self { broadcaster, ..self }
     }
 
     pub fn counters(&self) -> &Counters {
@@ -220,6 +229,7 @@ impl Worker<()> {
             acks: self.acks,
             logged: self.logged,
             outlet: self.outlet,
+            broadcaster: self.broadcaster,
             probe: self.probe,
             replicated: self.replicated,
             outbox: self.outbox,

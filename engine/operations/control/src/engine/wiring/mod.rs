@@ -6,6 +6,7 @@
 
 mod acks;
 mod assembly;
+pub(super) mod broadcast;
 pub(super) mod cluster;
 pub(super) mod cluster_address;
 mod context;
@@ -33,6 +34,7 @@ mod workers;
 
 use std::sync::Arc;
 
+use eventstream_broadcast::writer::Lock;
 use eventstream_collect::decoding::{DecodingHub, SummaryThread};
 use eventstream_config::{Config, LayoutMode};
 use eventstream_core::memory::{Paging, prefault_allocations, prefault_code};
@@ -56,6 +58,7 @@ use eventstream_worker::Handlers;
 
 use self::acks::AckRings;
 use self::assembly::Assembly;
+use self::broadcast::Buffers;
 use self::cluster::{ClusterNode, ClusterParts, Clustering};
 use self::context::{Context, PlacedAgent};
 use self::dead_letters::DeadLetterLinks;
@@ -94,6 +97,8 @@ pub(crate) struct Resources<'a> {
     pub credentials: Credentials,
     pub previous: Option<&'a mut State>,
     pub before_logging: Option<BeforeLogging>,
+    /// Whether this process has run before, and its successor has failed.
+    pub is_resuming: bool,
 }
 
 /// The handles that any thread can use while the engine runs. An optional one is absent if its feature is disabled.
@@ -112,13 +117,15 @@ pub(crate) struct Services {
     pub cluster: Option<NodeLink>,
 }
 
-/// The threads that are not runners. A shutdown takes each of them at its own step.
+/// The threads that are not runners, and the locks. A shutdown takes each of them at its own step.
 pub(crate) struct Background {
     pub summaries: Option<SummaryThread>,
     pub senders: Option<SenderFile>,
     pub tls: Option<TlsThreads>,
     pub cluster: Option<ClusterNode>,
     pub exporter: Option<Exporter>,
+    /// The names of the broadcast buffers, which the next run may take once the workers have stopped.
+    pub broadcast_locks: Vec<Lock>,
 }
 
 /// The running threads and the handles that [`build`] returns to the engine.
@@ -153,7 +160,8 @@ pub(crate) fn build(
     resources: Resources<'_>,
     handlers: &mut dyn Handlers,
 ) -> Result<Built, EngineError> {
-    let Resources { xsk, is_multi_buffer, mut reserved, credentials, mut previous, before_logging } = resources;
+    let Resources { xsk, is_multi_buffer, mut reserved, credentials, mut previous, before_logging, is_resuming } =
+        resources;
     let Credentials { certificates, admin_tls, access } = credentials;
     let context = &Context::new(config, run)?;
     let (directory, log_id) = Logging::lock(context)?.unzip();
@@ -177,6 +185,7 @@ pub(crate) fn build(
     let (sources, mut inputs, relayed) = sources::open(context, assembly, xsk, acks.tcp, cell, &clients)?;
     let ports = sources.ports;
 
+    let mut buffers = Buffers::open(context, &mut reserved, is_resuming)?;
     let handlers = &mut WiredHandlers::new(context, handlers, ports.tcp, &inputs.admission);
     if let Some(directory) = directory.as_ref().filter(|_| handlers.are_custom()) {
         eventstream_storage::torn_writes::cut_at_first_hole(directory)?;
@@ -204,6 +213,7 @@ pub(crate) fn build(
         letters: &mut letters,
         log: log.as_mut(),
         subscribing: subscribing.as_mut(),
+        buffers: &mut buffers,
     };
     let links = workers::build(context, assembly, parts, handlers);
     decoding::choose_payloads(config, &inputs, &handlers.gauges);
@@ -218,7 +228,7 @@ pub(crate) fn build(
         clustering: clustering.as_mut(),
     };
     let Dispatchers { ingest: queues, replay, backlogs } = dispatchers::build(context, assembly, parts)?;
-    let is_only_logged = log.is_some() && cluster.is_none() && !handlers.are_custom();
+    let is_only_logged = log.is_some() && cluster.is_none() && !handlers.are_custom() && config.broadcast.is_empty();
     let parts = IngestParts { queues, backlogs, frames, letters: &mut letters, inputs: &inputs, is_only_logged };
     sources.build(context, assembly, parts);
 
@@ -252,7 +262,14 @@ pub(crate) fn build(
     observers.blocks.extend(tls.as_ref().map(TlsThreads::counters));
     observers.blocks.extend(admin_tls.as_ref().map(TlsTasks::counters));
     observers.blocks.extend(access.as_ref().map(|access| access.counters()));
-    let background = Background { summaries: Some(summaries), senders, tls, cluster: node, exporter };
+    let background = Background {
+        summaries: Some(summaries),
+        senders,
+        tls,
+        cluster: node,
+        exporter,
+        broadcast_locks: buffers.locks,
+    };
     let services = Services {
         ports,
         admission: inputs.admission.clone(),

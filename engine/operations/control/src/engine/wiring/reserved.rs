@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use eventstream_broadcast::writer::NewFile;
 use eventstream_config::Config;
 use eventstream_core::dedup::Claimer;
 use eventstream_core::memory::{Event, Placement, Policy, Region};
 use eventstream_core::queue::mpsc;
 
 use super::dispatchers::producer_count;
-use super::{deduplication, with_paging};
+use super::{broadcast, deduplication, with_paging};
 use crate::engine::EngineError;
 use crate::topology::{BACKLOG, Plan, PoolPlan, Role};
 
@@ -21,6 +22,7 @@ pub(crate) struct Reserved {
     queues: Vec<IngestQueue>,
     /// The claimers of the deduplication table.
     pub claimers: Option<Vec<Claimer>>,
+    pub broadcast_files: Vec<NewFile>,
 }
 
 impl Reserved {
@@ -31,7 +33,9 @@ impl Reserved {
             let regions = pools.map(|pool| Ok((pool.clone(), map(pool)?))).collect::<Result<_, EngineError>>()?;
             let counts = (0..plan.count(Role::Dispatcher)).map(|index| producer_count(config, plan, index));
             let queues = counts.map(|count| queue(config, count)).collect();
-            Ok(Self { regions, queues, claimers: Some(deduplication::allocate(config, plan)?) })
+            let files = (0..config.broadcast.len()).map(|index| broadcast::allocate(config, index, plan));
+            let broadcast_files = files.collect::<Result<_, _>>()?;
+            Ok(Self { regions, queues, claimers: Some(deduplication::allocate(config, plan)?), broadcast_files })
         })
     }
 

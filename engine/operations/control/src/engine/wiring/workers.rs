@@ -17,6 +17,7 @@ use eventstream_dispatch::{Link, LinkSpec, SpillPool};
 use eventstream_storage::{LogProducer, StreamAnswers, is_logged};
 use eventstream_worker::{Handlers, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
 
+use super::broadcast::Buffers;
 use super::dead_letters::DeadLetterLinks;
 use super::logging::Logging;
 use super::observe::Edge;
@@ -33,6 +34,7 @@ pub(super) struct WorkerParts<'a, 'c> {
     pub letters: &'a mut DeadLetterLinks<'c>,
     pub log: Option<&'a mut Logging>,
     pub subscribing: Option<&'a mut Subscribing>,
+    pub buffers: &'a mut Buffers,
 }
 
 /// Builds the workers. Returns each dispatcher's links to them.
@@ -42,7 +44,7 @@ pub(super) fn build(
     parts: WorkerParts<'_, '_>,
     handlers: &mut dyn Handlers,
 ) -> Vec<Vec<Link>> {
-    let WorkerParts { agents, claimers, frames, letters, mut log, mut subscribing } = parts;
+    let WorkerParts { agents, claimers, frames, letters, mut log, mut subscribing, buffers } = parts;
     let (config, clock) = (context.config, &context.run.clock);
     let (mut claimers, claiming) = (claimers.into_iter(), claiming(config));
     let dispatchers = context.agents(|role| role == Role::Dispatcher);
@@ -83,6 +85,7 @@ pub(super) fn build(
             state: context.run.state.clone(),
         })
         .with_outlet(live.map(|subscribing| subscribing.outlet(context, agent, class)))
+        .with_broadcast(buffers.next_rings())
         .with_answers(log.map(|_| StreamAnswers::new(&config.storage)))
         .with_probe(probe)
         .with_spools(is_logged(class).then(|| assembly.observers.spools.control.clone()));

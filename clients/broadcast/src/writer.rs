@@ -1,0 +1,161 @@
+//! The engine's side of a buffer. It is not part of this crate's API.
+//!
+//! ```text
+//!   NewFile::allocate ─► the previous run exits ─► Lock::take ─► NewFile::publish ─► one Writer per worker
+//! ```
+//!
+//! - **Invariant**: a file has all of its memory before it gets its name, and is never truncated. A lack of memory can
+//!   therefore fail a start, but not a write.
+
+use std::fs::{self, File, TryLockError};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use rustix::fs::{AtFlags, CWD, FallocateFlags, Mode, OFlags};
+use rustix::mm::ProtFlags;
+
+use crate::file::{self, CLOSED, HEARTBEAT, Header, Mapping};
+pub use crate::file::{RING_BYTES_MAX, RING_BYTES_MIN};
+pub use crate::ring::Record;
+use crate::ring::WriteCursor;
+
+/// See statfs(2).
+const TMPFS_MAGIC: u64 = 0x0102_1994;
+
+/// The exclusive right to a buffer's name. It is a file of its own, which a reader cannot open and so cannot lock.
+pub struct Lock {
+    path: PathBuf,
+    _file: File,
+}
+
+impl Lock {
+    /// Locks the name of the buffer at `path` for the run `owner`. The inner error is the run that holds the lock.
+    pub fn take(path: &Path, owner: &str) -> io::Result<Result<Self, String>> {
+        let path = path.with_added_extension("lock");
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        loop {
+            let file = File::from(rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?);
+            match file.try_lock() {
+                Err(TryLockError::WouldBlock) => return io::read_to_string(file).map(Err),
+                locked => locked?,
+            }
+            // The previous holder may have removed the file since it was opened.
+            if fs::metadata(&path).ok().as_ref().map(file::identity) == Some(file::identity(&file.metadata()?)) {
+                file.set_len(0)?;
+                // A full file system is reported when the buffer is allocated.
+                let _ = file.write_all_at(owner.as_bytes(), 0);
+                return Ok(Ok(Self { path, _file: file }));
+            }
+        }
+    }
+}
+
+impl Drop for Lock {
+    /// Removes the file, which an engine of another user could not open.
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// A file that has no name yet, and so disappears if the process is killed.
+pub struct NewFile {
+    path: PathBuf,
+    file: File,
+    mapping: Mapping,
+}
+
+impl NewFile {
+    pub fn allocate(path: &Path, ring_count: usize, ring_bytes: u64) -> io::Result<Self> {
+        let directory = path.parent().unwrap_or(path);
+        // Writing back to a disk would stall the writers.
+        if rustix::fs::statfs(directory)?.f_type as u64 != TMPFS_MAGIC {
+            return Err(io::Error::other("the directory is not in memory (tmpfs)"));
+        }
+        let mode = Mode::RUSR | Mode::WUSR | Mode::RGRP;
+        let file = File::from(rustix::fs::open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, mode)?);
+        // The umask may have removed the group's permission.
+        rustix::fs::fchmod(&file, mode)?;
+        let header = Header { ring_count, ring_bytes, series: RandomState::new().hash_one(path), earlier_count: 0 };
+        rustix::io::retry_on_intr(|| rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, header.file_bytes()))?;
+        let mapping = Mapping::new(&file, header, ProtFlags::READ | ProtFlags::WRITE)?;
+        Ok(Self { path: path.to_owned(), file, mapping })
+    }
+
+    pub fn ring_count(&self) -> usize {
+        self.mapping.header.ring_count
+    }
+
+    /// Replaces the previous run's file, and sends its readers to this one. Returns the writer of each ring.
+    pub fn publish(self, _: &Lock, now_ns: u64) -> io::Result<Vec<Writer>> {
+        let Self { path, file, mut mapping } = self;
+        let previous = file::open(&path, OFlags::RDWR | OFlags::NOFOLLOW).ok();
+        let previous = previous.and_then(|file| Some((Header::read(&file).ok()?, file)));
+        let mut closed = [0; 8];
+        if let Some((header, file)) = &previous
+            && file.read_exact_at(&mut closed, 8 * CLOSED as u64).is_ok()
+            && let Some(earlier_count) = u64::from_le_bytes(closed).checked_sub(1)
+        {
+            mapping.header = Header { series: header.series, earlier_count, ..mapping.header };
+        }
+        mapping.header.write(&file)?;
+        mapping.words()[HEARTBEAT].store(now_ns, Ordering::Relaxed);
+        // A link cannot replace a file, so the file first gets a temporary name.
+        let temporary = path.with_added_extension("new");
+        let _ = fs::remove_file(&temporary);
+        let unnamed = format!("/proc/self/fd/{}", file.as_raw_fd());
+        rustix::fs::linkat(CWD, unnamed, CWD, &temporary, AtFlags::SYMLINK_FOLLOW)?;
+        fs::rename(&temporary, &path).inspect_err(|_| _ = fs::remove_file(&temporary))?;
+        // After a crash, this saves the readers the wait for the heartbeat to expire.
+        previous.iter().for_each(|(_, file)| _ = file.write_all_at(&[0; 8], 8 * HEARTBEAT as u64));
+        let file = Arc::new(WrittenFile(mapping));
+        let writer = |index| Writer { file: file.clone(), index, cursor: WriteCursor::default() };
+        Ok((0..file.0.header.ring_count).map(writer).collect())
+    }
+}
+
+/// A file that is closed when its last writer is dropped.
+struct WrittenFile(Mapping);
+
+impl Drop for WrittenFile {
+    fn drop(&mut self) {
+        let count = self.0.rings().fold(self.0.header.earlier_count, |sum, ring| sum.wrapping_add(ring.count()));
+        // Relaxed: the next run reads this after it has taken the lock.
+        self.0.words()[CLOSED].store(count.wrapping_add(1), Ordering::Relaxed);
+        self.0.words()[HEARTBEAT].store(0, Ordering::Relaxed);
+    }
+}
+
+/// The only writer of one ring.
+pub struct Writer {
+    file: Arc<WrittenFile>,
+    index: usize,
+    cursor: WriteCursor,
+}
+
+impl Writer {
+    /// Appends and publishes records. Returns their number, and the number of those that were too large.
+    #[inline(always)]
+    pub fn write<'a>(&mut self, records: impl Iterator<Item = Record<'a>>) -> (u64, u64) {
+        let ring = self.file.0.ring(self.index);
+        let mut count = 0;
+        let mut too_large_count = 0;
+        for record in records {
+            too_large_count += u64::from(!self.cursor.write(ring, record));
+            count += 1;
+        }
+        if count > 0 {
+            self.cursor.publish(ring);
+        }
+        (count, too_large_count)
+    }
+
+    /// Shows the readers that the engine is alive. `now_ns` counts from 1970.
+    pub fn beat(&self, now_ns: u64) {
+        self.file.0.words()[HEARTBEAT].store(now_ns, Ordering::Relaxed);
+    }
+}

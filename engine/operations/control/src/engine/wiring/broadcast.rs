@@ -1,0 +1,116 @@
+//! Creates the files of the broadcast buffers, and gives each worker its rings.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use eventstream_broadcast::writer::{Lock, NewFile, Writer};
+use eventstream_config::Config;
+use eventstream_core::runtime::clock::unix_now;
+use eventstream_storage::TopicFilter;
+
+use super::reserved::Reserved;
+use super::{Context, LOG_TARGET};
+use crate::engine::{EngineError, wait_until};
+use crate::topology::Plan;
+
+/// Time to wait for a previous run's lock. A process that was killed releases it only as it exits.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct Buffers {
+    pub locks: Vec<Lock>,
+    writers: Vec<(TopicFilter, std::vec::IntoIter<Writer>)>,
+}
+
+impl Buffers {
+    /// Replaces the files of the previous run. A run that resumes after a failed takeover does without a buffer that it
+    /// cannot create, because the alternative is to have no engine.
+    pub fn open(context: &Context<'_>, reserved: &mut Reserved, is_resuming: bool) -> Result<Self, EngineError> {
+        let Context { config, run, .. } = *context;
+        let mut buffers = Self::default();
+        let mut files = std::mem::take(&mut reserved.broadcast_files).into_iter();
+        for (index, buffer) in config.broadcast.iter().enumerate() {
+            // A takeover's file was planned before the interface was opened, which can change the number of shards.
+            let file = files.next().filter(|file| file.ring_count() >= run.plan.worker_count());
+            let opened = lock(config, index, &run.id, run.is_restart).and_then(|lock| {
+                let file = file.map_or_else(|| allocate(config, index, &run.plan), Ok);
+                let publish = |file: NewFile| {
+                    file.publish(&lock, unix_now()).map_err(|error| failed(config, index, "replace", error))
+                };
+                // Without the file, readers learn of the gap when a later run has created one.
+                let writers = file
+                    .and_then(publish)
+                    .inspect_err(|_| _ = is_resuming.then(|| std::fs::remove_file(buffer.path())))?;
+                Ok((lock, writers))
+            });
+            match opened {
+                Ok((lock, writers)) => {
+                    buffers.locks.push(lock);
+                    buffers.writers.push((buffer.filter.clone(), writers.into_iter()));
+                }
+                Err(error) if is_resuming => {
+                    tracing::error!(target: LOG_TARGET, "{error}; this buffer gets no events until the next restart");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(buffers)
+    }
+
+    /// Returns the next worker's ring in each buffer.
+    pub fn next_rings(&mut self) -> Vec<(TopicFilter, Writer)> {
+        self.writers.iter_mut().filter_map(|(filter, writers)| Some((filter.clone(), writers.next()?))).collect()
+    }
+}
+
+/// Allocates a buffer's next file, which no reader sees yet.
+pub(super) fn allocate(config: &Config, index: usize, plan: &Plan) -> Result<NewFile, EngineError> {
+    let buffer = &config.broadcast[index];
+    let ring_count = plan.worker_count();
+    NewFile::allocate(&buffer.path(), ring_count, buffer.ring_bytes).map_err(|error| match error.kind() {
+        std::io::ErrorKind::StorageFull | std::io::ErrorKind::OutOfMemory => {
+            let cause = format!(
+                "{error}. It needs {ring_count} rings of {} bytes, beside the previous run's file; enlarge the file \
+                 system, or reduce `ring_bytes`",
+                buffer.ring_bytes
+            );
+            failed(config, index, "allocate", cause)
+        }
+        _ => failed(config, index, "create", format!("{error}; {DIRECTORY_ADVICE}")),
+    })
+}
+
+const DIRECTORY_ADVICE: &str = "set `directory` to an existing directory in a tmpfs that the engine may write";
+
+/// Checks that no engine but the run `predecessor` has the name of a buffer.
+pub(crate) fn check_names(config: &Config, predecessor: &str) -> Result<(), EngineError> {
+    (0..config.broadcast.len()).try_for_each(|index| match try_lock(config, index, "")? {
+        Err(owner) if owner != predecessor => Err(in_use(config, index)),
+        _ => Ok(()),
+    })
+}
+
+fn lock(config: &Config, index: usize, run_id: &str, is_restart: bool) -> Result<Lock, EngineError> {
+    let mut locked = Err(in_use(config, index));
+    wait_until(if is_restart { LOCK_TIMEOUT } else { Duration::ZERO }, || {
+        try_lock(config, index, run_id).map(Result::ok).transpose().map(|result| locked = result).is_some()
+    });
+    locked
+}
+
+fn try_lock(config: &Config, index: usize, run_id: &str) -> Result<Result<Lock, String>, EngineError> {
+    Lock::take(&config.broadcast[index].path(), run_id)
+        .map_err(|error| failed(config, index, "create the .lock file of", format!("{error}; {DIRECTORY_ADVICE}")))
+}
+
+fn in_use(config: &Config, index: usize) -> EngineError {
+    failed(config, index, "lock", "another engine is writing it; change its `name` or `directory`")
+}
+
+fn failed(config: &Config, index: usize, verb: &str, cause: impl Display) -> EngineError {
+    let place = config.places.of(&format!("broadcast[{index}]"));
+    EngineError(format!(
+        "{place}: cannot {verb} the broadcast buffer {}: {cause}",
+        config.broadcast[index].path().display()
+    ))
+}
