@@ -281,7 +281,7 @@ access:
 # Ports that turn raw datagrams or lines into events, for syslog, flow records, metrics and feeds. See docs/inputs.md
 # for examples.
 # Can be reloaded.
-# Keys: name, udp_port, tcp_port, address, format, topic, priority, id, multicast_groups, multicast_sources,
+# Keys: name, udp_port, tcp_port, address, format, topic, key, priority, id, multicast_groups, multicast_sources,
 # multicast_interface, allow, copy_to, report_silence, framing, tls, proxies, decode, extract, lookup, where, keep,
 # summaries, time_zone, time_zones, raw, invalid, elements, default_sampling_rate, default_sampling_rates,
 # override_sampling_rate, correct_clocks, mark_copies, mark_doubts, external, max_exporters, max_templates,
@@ -301,6 +301,11 @@ inputs: []
 # Can be reloaded.
 # a mapping
 # gateway:
+
+# The settings of an application that is built on the engine; see docs/embedding.md. The `eventstream` binary ignores
+# them.
+# the application's settings
+# application:
 
 # Size limits. A frame that exceeds them is counted as malformed.
 limits:
@@ -618,6 +623,12 @@ subscriptions:
   # engine rewrites in full after changes.
   # 1..=65536 (names)
   names: 1024
+
+# Buffers in shared memory, from which other processes on this host read events without a system call, such as
+# `{name: prices, filter: 'md/#'}`. See docs/subscriptions.md.
+# Keys: name, filter, ring_bytes, directory.
+# a list of up to 16 buffers
+broadcast: []
 
 # Limits for searches of the event log; see docs/search.md.
 search:

@@ -638,6 +638,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="broadcast_file_missing", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="broadcast_file_missing", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamBroadcastFileMissing", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="consumer_stalled", instance="bad"}', values: '1x5'}
       - {series: 'eventstream_condition{condition="consumer_stalled", instance="good"}', values: '0 1x5'}
     promql_expr_test:

@@ -536,6 +536,14 @@ groups:
           summary: "Malformed data is arriving."
           description: "Check the senders' output. The ledger shows which validation failed. `eventstream status` shows the details."
 
+      - alert: EventStreamBroadcastFileMissing
+        expr: eventstream_condition{condition="broadcast_file_missing"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A broadcast buffer has no file."
+          description: "Make sure that its file system has space, and that nothing deletes its files. Then restart the engine. `eventstream status` shows the details."
+
       - alert: EventStreamConsumerStalled
         expr: eventstream_condition{condition="consumer_stalled"} == 1
         for: 5m

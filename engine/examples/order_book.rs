@@ -3,11 +3,11 @@
 //! ```sh
 //! cargo run --release --example order_book -- run --config engine/examples/order_book.yaml
 //! cargo run --release --example order_book -- tail book/best
-//! cargo run --release --example order_book -- generate 30001 30002 10000
+//! cargo run --release --example order_book -- generate 30001 30002 30003 10000
 //! ```
 //!
 //! The engine drops each packet's second copy. The handler restores the order, and requests what both feeds have lost
-//! from the server at `$REQUEST_SERVER`. After a restart, it requests the whole session, and emits its prices again.
+//! from `application.request_server`. After a restart, it requests the whole session, and emits its prices again.
 //! On an idle feed, that starts only after `dedup.window_ms`, because repeated heartbeats are dropped as copies.
 //! A message is the text `ORDER bid PRICE`, `ORDER ask PRICE` or `ORDER cancel`. Replace `apply` for your exchange.
 
@@ -18,7 +18,7 @@ use std::net::UdpSocket;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use eventstream::worker::{EmitError, EventView, Handler, HandlerContext, Outcome};
+use eventstream::worker::{Counter, EmitError, EventView, Gauge, Handler, HandlerContext, Outcome, WorkerSetup};
 
 /// Keeps the prices that one call emits within its 64 KiB.
 const MESSAGES_PER_CALL: usize = 1000;
@@ -96,9 +96,31 @@ impl Book {
     }
 }
 
+/// The section `application` of the configuration file.
+#[derive(serde::Deserialize)]
+struct Settings {
+    request_server: String,
+}
+
 struct FeedHandler {
     book: Book,
     server: UdpSocket,
+    requests: Counter,
+    orders: Gauge,
+}
+
+impl FeedHandler {
+    fn new(Settings { request_server }: &Settings, worker: &mut WorkerSetup) -> Result<Self, Box<dyn Error>> {
+        let server = UdpSocket::bind("0.0.0.0:0")?;
+        server.connect(request_server).map_err(|error| format!("cannot use application.request_server: {error}"))?;
+        server.set_nonblocking(true)?;
+        Ok(Self {
+            book: Book::default(),
+            server,
+            requests: worker.counter("requests", "Requests for messages that both feeds have lost."),
+            orders: worker.gauge("orders", "Orders in the book."),
+        })
+    }
 }
 
 impl Handler for FeedHandler {
@@ -119,9 +141,11 @@ impl Handler for FeedHandler {
             book.receive(&packet[..length]);
         }
         book.advance(context).expect("the topic is valid, and a tick has space");
+        self.orders.set(book.orders.len() as f64);
         if let missing @ 1.. = book.known.saturating_sub(book.applied).min(MESSAGES_PER_REQUEST) {
             // The next tick repeats a request that fails.
             let _ = self.server.send(&header(book.session, book.applied + 1, missing as u16));
+            self.requests.add(1);
         }
     }
 }
@@ -138,7 +162,7 @@ fn parse_header(packet: &[u8]) -> Option<(Session, u64, u16, &[u8])> {
 }
 
 /// Prints random messages, and sends them on two local feeds that each lose 10 %. Serves requests until interrupted.
-fn generate(server: &str, ports: [u16; 2], count: u64) -> Result<ExitCode, Box<dyn Error>> {
+fn generate(server: u16, ports: [u16; 2], count: u64) -> Result<ExitCode, Box<dyn Error>> {
     let mut numbers = (0_u64..).map(|index| BuildHasherDefault::<DefaultHasher>::new().hash_one(index));
     let mut random = |bound| numbers.next().unwrap_or_default() % bound;
     let message = |_| match (random(20), random(3)) {
@@ -153,7 +177,7 @@ fn generate(server: &str, ports: [u16; 2], count: u64) -> Result<ExitCode, Box<d
         part.for_each(|text| packet.extend((text.len() as u16).to_be_bytes().iter().chain(text.as_bytes())));
         packet
     };
-    let (socket, mut request, mut next) = (UdpSocket::bind(server)?, [0; 20], 1);
+    let (socket, mut request, mut next) = (UdpSocket::bind(("127.0.0.1", server))?, [0; 20], 1);
     socket.set_read_timeout(Some(Duration::from_millis(1)))?;
     loop {
         // A packet without messages is a heartbeat.
@@ -171,15 +195,10 @@ fn generate(server: &str, ports: [u16; 2], count: u64) -> Result<ExitCode, Box<d
 }
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
-    let address = std::env::var("REQUEST_SERVER").unwrap_or_else(|_| "127.0.0.1:30003".into());
-    if let [_, command, a, b, count] = &std::env::args().collect::<Vec<_>>()[..]
+    if let [_, command, a, b, server, count] = &std::env::args().collect::<Vec<_>>()[..]
         && command == "generate"
     {
-        return generate(&address, [a.parse()?, b.parse()?], count.parse()?);
+        return generate(server.parse()?, [a.parse()?, b.parse()?], count.parse()?);
     }
-    Ok(eventstream::run_cli(move |_class, _worker| {
-        let server = UdpSocket::bind("0.0.0.0:0").expect("cannot open a socket");
-        server.connect(&address).and(server.set_nonblocking(true)).expect("cannot use REQUEST_SERVER");
-        FeedHandler { book: Book::default(), server }
-    }))
+    Ok(eventstream::run_application(FeedHandler::new))
 }

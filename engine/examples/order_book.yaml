@@ -5,3 +5,4 @@ dedup: {window_ms: 1000}
 inputs:
   - {udp_port: 30001, format: datagram, topic: feed, id: {bytes: 20, sequence: off}}
   - {udp_port: 30002, format: datagram, topic: feed, id: {bytes: 20, sequence: off}}
+application: {request_server: '127.0.0.1:30003'}

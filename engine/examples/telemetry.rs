@@ -7,9 +7,10 @@
 //! cargo run --release --example telemetry -- run --take-over
 //! ```
 //!
-//! A number on `device/NAME` emits `COUNT NUMBER` on `count/NAME`. Each handler saves its devices in
-//! `$STATE_DIRECTORY`, or else the current directory, and the next run loads them. That survives restarts with the same
-//! number of workers. After a crash, only the log has the latest counts.
+//! A number on `device/NAME` emits `COUNT NUMBER` on `count/NAME`. The name can precede the number, so that an input
+//! with `topic: 'device/{key}'` takes it from each datagram. Each handler saves its devices in `$STATE_DIRECTORY`, or
+//! else the current directory, and the next run loads them. That survives restarts with the same number of workers.
+//! After a crash, only the log has the latest counts.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -41,7 +42,8 @@ struct Telemetry {
 impl Handler for Telemetry {
     fn handle_with(&mut self, event: &EventView<'_>, context: &mut HandlerContext<'_>) -> Outcome {
         let Some(name) = event.topic().strip_prefix("device/") else { return Outcome::Done };
-        let Some(reading) = str::from_utf8(event.payload()).ok().filter(|text| text.parse::<f64>().is_ok()) else {
+        let last_word = str::from_utf8(event.payload()).ok().and_then(|text| text.rsplit(' ').next());
+        let Some(reading) = last_word.filter(|text| text.parse::<f64>().is_ok()) else {
             return Outcome::Reject("a reading must be a number");
         };
         let device = self.devices.entry(name.to_owned()).or_default();

@@ -87,8 +87,9 @@ pub mod worker {
     pub use eventstream_worker::*;
     #[doc(inline)]
     pub use eventstream_worker::{
-        CountingHandler, DefaultHandlers, EmitError, EventView, FieldKey, FieldValue, Handler, HandlerContext,
-        HandlerFactory, Handlers, Outcome, TestWorker, WindowEvent, WindowView, handler_fn,
+        Counter, CountingHandler, DefaultHandlers, EmitError, EventView, FieldKey, FieldValue, Gauge, Handler,
+        HandlerContext, HandlerFactory, Handlers, Outcome, TestWorker, WindowEvent, WindowView, WorkerSetup,
+        handler_fn,
     };
 }
 
@@ -110,8 +111,52 @@ pub mod worker {
 /// ```
 #[cfg(feature = "cli")]
 pub fn run_cli(handlers: impl worker::Handlers + 'static) -> std::process::ExitCode {
-    let is_quick = env!("EVENTSTREAM_QUICK") == "true";
-    eventstream_cli::main(env!("EVENTSTREAM_VERSION"), is_quick, eventstream_worker::SharedHandlers::new(handlers))
+    run_program(eventstream_cli::Program::new(eventstream_worker::SharedHandlers::new(handlers)))
+}
+
+/// Like [`run_cli`], for an application that has its own settings or metrics, or whose factory can fail.
+///
+/// `S` is the type of the configuration file's section `application`, or `()` if there is none. `check`, `run` and a
+/// reload report a mistake in it. An error of the factory fails the start; in a takeover, the old engine resumes.
+///
+/// ```no_run
+/// use eventstream::worker::{Outcome, handler_fn};
+///
+/// #[derive(serde::Deserialize)]
+/// struct Settings {
+///     banned_file: String,
+/// }
+///
+/// fn main() -> std::process::ExitCode {
+///     eventstream::run_application(|Settings { banned_file }, worker| {
+///         let banned = std::fs::read_to_string(banned_file).map_err(|error| format!("{banned_file}: {error}"))?;
+///         let mut hits = worker.counter("banned_events", "Events of a banned topic.");
+///         Ok(handler_fn(move |event, _context| {
+///             hits.add(banned.lines().any(|topic| topic == event.topic()).into());
+///             Outcome::Done
+///         }))
+///     })
+/// }
+/// ```
+#[cfg(feature = "cli")]
+pub fn run_application<S, H>(
+    mut factory: impl FnMut(&S, &mut worker::WorkerSetup) -> Result<H, Box<dyn std::error::Error>> + Send + 'static,
+) -> std::process::ExitCode
+where
+    S: serde::de::DeserializeOwned + Send + 'static,
+    H: worker::Handler + 'static,
+{
+    use eventstream_worker::{FallibleHandlers, SharedHandlers};
+    let handlers = |config: &config::Config| {
+        let settings = config.application()?;
+        Ok(SharedHandlers::new(FallibleHandlers::new(move |worker| factory(&settings, worker))))
+    };
+    run_program(eventstream_cli::Program::with_settings(|config| config.application::<S>().map(drop), handlers))
+}
+
+#[cfg(feature = "cli")]
+fn run_program(program: eventstream_cli::Program) -> std::process::ExitCode {
+    eventstream_cli::main(env!("EVENTSTREAM_VERSION"), env!("EVENTSTREAM_QUICK") == "true", program)
 }
 
 // Compiles the README's handler as a doctest.

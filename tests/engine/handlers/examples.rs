@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use eventstream::publish::{Message, Publisher, Status};
 use eventstream_support::process::{Process, child_command};
-use eventstream_tests::binaries;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::ports::{free_ports, reserved};
+use eventstream_tests::{binaries, http};
 
 use super::{eventually, sleep_ms, stored, telemetry};
 use crate::power_cut::power_cut;
+use crate::restarts::failures::wait_for_failures;
 
 /// Returns each change of the best prices, by searching all orders after every message.
 fn best_prices(messages: &str) -> Vec<String> {
@@ -31,18 +32,34 @@ fn best_prices(messages: &str) -> Vec<String> {
 #[test]
 fn the_order_book_equals_a_model_although_both_feeds_lose_packets() {
     let (dir, [a, b, server]) = (DataDir::new(), free_ports().map(|port| port.to_string()));
-    let (binary, server) = (binaries::example("order_book"), format!("127.0.0.1:{server}"));
+    let binary = binaries::example("order_book");
     let (_, inputs) = include_str!("../../../engine/examples/order_book.yaml").split_once("inputs:").unwrap();
-    let yaml = dir.storage("") + "inputs:" + &inputs.replace("30001", &a).replace("30002", &b);
-    let engine = Setup::default().binary(&binary).config(&yaml).environment("REQUEST_SERVER", &server).start();
+    let yaml =
+        dir.storage("") + "inputs:" + &inputs.replace("30001", &a).replace("30002", &b).replace("30003", &server);
+    let socket = dir.path().with_extension("sock");
+    let setup = |yaml: &str| Setup::default().binary(&binary).taking_over(&socket).with_http().config(yaml);
+    let engine = setup(&yaml).start();
+    for (mistake, expected) in [
+        (yaml.replace("request_server", "server"), "config.yaml:8:15: application.server: unknown key"),
+        (yaml.replace("127.0.0.1:", ""), "cannot create the handler of worker realtime-0: cannot use application."),
+    ] {
+        let (status, message) = setup(&mistake).launch().refused();
+        assert!(status.code() == Some(2) && message.contains(expected), "{status}: {message}");
+    }
+    wait_for_failures(&engine, 1);
     let (mut generate, sent) = (child_command(&binary), dir.path().with_extension("sent"));
-    generate.args(["generate", &a, &b, "1500"]).env("REQUEST_SERVER", server).stdout(File::create(&sent).unwrap());
+    generate.args(["generate", &a, &b, &server, "1500"]).stdout(File::create(&sent).unwrap());
     let generator = Process::spawn(&mut generate).unwrap();
     eventually(|| fs::read_to_string(&sent).unwrap().matches('\n').count() == 1500);
     let model = best_prices(&fs::read_to_string(&sent).unwrap());
     engine.wait_until("all prices", |status| count(status, "/events/emitted") >= model.len() as u64);
     drop(generator);
-    engine.drain().assert_balanced();
+    let metrics = http::get(engine.http_port(), "/metrics").unwrap().body;
+    assert!(metrics.contains("\neventstream_application_orders{worker=\"transactional-0\"} "), "{metrics}");
+    let exited = engine.drain();
+    exited.assert_balanced();
+    let requests = &exited.report["application"]["counters"]["requests"]["workers"];
+    assert!(requests["transactional-0"].as_u64() > Some(0) && requests["batch-0"] == 0, "{requests}");
     assert_eq!(Vec::from_iter(stored(&dir, "book/best").into_iter().map(|(_, prices)| prices)), model);
     let on_feeds: usize = stored(&dir, "feed")
         .iter()

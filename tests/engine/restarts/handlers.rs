@@ -2,13 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use eventstream_support::process::capture;
+use eventstream_support::wait;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::numbered::total;
+use eventstream_tests::ports::free_ports;
 use eventstream_tests::{binaries, http};
 use rustix::fs::{CWD, Mode, mkfifoat};
 
@@ -57,6 +62,51 @@ fn counts_stay_exact_through_a_reload_takeovers_and_a_restart() {
     }
     assert_eq!(Vec::from_iter(counts.into_values()), [5 * runs; 40]);
     assert_eq!(total(&reports, "/events/emitted"), 200 * runs + stored(&dir, "alarm/").len() as u64);
+}
+
+#[test]
+fn each_key_stays_in_order_on_one_of_four_workers_through_a_takeover() {
+    const SYMBOLS: [&str; 12] = ["A", "AA", "AAPL", "BRK.B", "C", "F", "GE", "GOOG", "IBM", "MSFT", "T", "XOM"];
+    let dir = DataDir::new();
+    let [port] = free_ports();
+    let input = format!("{{udp_port: {port}, format: datagram, topic: 'device/{{key}}', key: {{bytes: 6}}}}");
+    let setup = telemetry(setup(&dir), &dir).config(&format!("workers: {{transactional: 4}}\ninputs: [{input}]\n"));
+    let mut engine = setup.start();
+    let sent = AtomicUsize::new(0);
+    let is_over = AtomicBool::new(false);
+    let send_more = || {
+        let until = sent.load(Relaxed) + 500;
+        assert!(wait::until(WAIT_TIMEOUT, 5, || sent.load(Relaxed) >= until));
+    };
+    let first = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+            let deadline = Instant::now() + 2 * WAIT_TIMEOUT;
+            while !is_over.load(Relaxed) && Instant::now() < deadline {
+                for symbol in SYMBOLS {
+                    let message = format!("{symbol:6} {}", sent.fetch_add(1, Relaxed));
+                    socket.send_to(message.as_bytes(), ("127.0.0.1", port)).unwrap();
+                }
+                std::thread::sleep(Duration::from_millis(4));
+            }
+        });
+        send_more();
+        let first = take_over(&mut engine, &setup);
+        send_more();
+        is_over.store(true, Relaxed);
+        first
+    });
+    let reports = [first, balanced(engine.drain())];
+    let mut counts = stored(&dir, "count/");
+    counts.sort_by(|(one, _), (other, _)| one.cmp(other));
+    // A count that continues shows that the symbol has kept its worker, whose handler has loaded it.
+    let rounds = sent.into_inner() / SYMBOLS.len();
+    let model = SYMBOLS.iter().enumerate().flat_map(|(index, symbol)| {
+        (0..rounds).map(move |round| (symbol.to_string(), format!("{} {}", round + 1, round * SYMBOLS.len() + index)))
+    });
+    assert_eq!(counts, Vec::from_iter(model));
+    let busy = reports[1]["workers"].as_array().unwrap().iter().filter(|worker| worker["busy_ns"] != 0);
+    assert!(busy.count() > 1, "{:#}", reports[1]["workers"]);
 }
 
 /// Makes the example block when it opens this file.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use eventstream_support::process::{capture, cargo, shown, visible, workspace_root};
+use eventstream_support::process::{capture, cargo, shown, target_directory, visible, workspace_root};
 use eventstream_support::{Error, Result};
 
 use super::runner::{Selection, count};
@@ -125,7 +125,7 @@ pub const VERIFY: &[Step] = &[
 /// Steps that run only with `verify --full` or when named explicitly. `ebpf` must first build its linker, and `tidy`
 /// already detects objects that are older than their sources. `fuzz` must compile the decoders again, and every test
 /// run already feeds them mutated input. `overload` and `shards` take minutes, `restarts` needs a fast machine, and `embedding` must
-/// check every dependency again.
+/// build every dependency again.
 pub const FULL: &[Step] = &[
     step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
     step("fuzz", "the frame parser, decoders, filters and columns", &[Purpose::Nightly, Purpose::Fuzz], fuzz),
@@ -133,7 +133,7 @@ pub const FULL: &[Step] = &[
     step("overload", "fair shedding, memory limits and shutdowns on a slow disk", &[], overload),
     step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
     step("shards", "overload, order, deduplication, reloads and takeovers with four shards", &[], shards),
-    step("embedding", "the library and the gateway without their optional features", &[], embedding),
+    step("embedding", "builds without optional features, and an application outside the workspace", &[], embedding),
 ];
 
 fn checked(command: &mut Command) -> Result<Outcome> {
@@ -222,14 +222,36 @@ fn load_tests(context: &Context, filters: &[&str], environment: &[(&str, &str)])
 }
 
 fn embedding(_: &Context) -> Result<Outcome> {
-    checked(cargo().args([
+    let mut outcome = checked(cargo().args([
         "check",
         "--package",
         "eventstream",
         "--package",
         "eventstream-gateway",
         "--no-default-features",
-    ]))
+    ]))?;
+    outcome += outside_crate()?;
+    Ok(outcome)
+}
+
+/// Builds the order book as a user would: as a crate outside the workspace, with the manual's `Cargo.toml`.
+fn outside_crate() -> Result<Outcome> {
+    let root = workspace_root();
+    let directory = target_directory()?.join("order-book");
+    let write = || {
+        let page = std::fs::read_to_string(root.join("docs/embedding.md"))?;
+        let pasted = page.split("```").find_map(|block| block.strip_prefix("toml")).unwrap_or_default();
+        let pasted = pasted.replace("path/to/this/repository", &root.to_string_lossy());
+        let package = "[workspace]\n[package]\nname = \"order-book\"\nedition = \"2024\"\n";
+        std::fs::create_dir_all(directory.join("src"))?;
+        std::fs::write(directory.join("Cargo.toml"), package.to_owned() + &pasted)?;
+        std::fs::copy(root.join("Cargo.lock"), directory.join("Cargo.lock"))?;
+        std::fs::copy(root.join("engine/examples/order_book.rs"), directory.join("src/main.rs"))
+    };
+    write().map_err(|error| Error::of_io(&directory.to_string_lossy(), &error))?;
+    let mut command = cargo();
+    command.args(["run", "--release", "--", "check"]).arg(root.join("engine/examples/order_book.yaml"));
+    checked(command.current_dir(directory).env("CARGO_TARGET_DIR", target_directory()?))
 }
 
 /// Runs the cluster simulator. On failure, the test prints the seed and how to replay it.

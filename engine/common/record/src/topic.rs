@@ -121,29 +121,34 @@ impl Topic {
 
     #[inline(never)]
     fn level(&self, value: Value<'_>, case: Option<Case>, out: &mut Writer<'_>, cache: &mut HourCache) {
-        let text = match value {
-            Value::Absent | Value::Text(b"" | b"." | b"..") => return out.raw(b"_"),
-            Value::Text(text) => text,
-            _ => return out.bare(value, cache),
-        };
-        let mut rest = &text[..floor_char_boundary(text, self.value_bytes_max)];
-        while let Some(first) = rest.first() {
-            let safe: &[u8] = match first {
-                0..=b' ' | 0x7f | b'/' | b'+' | b'#' | b'$' => b"_",
-                0..0x80 => {
-                    out.raw(&[match case {
-                        None => *first,
-                        Some(Case::Lower) => first.to_ascii_lowercase(),
-                        Some(Case::Upper) => first.to_ascii_uppercase(),
-                    }]);
-                    rest = &rest[1..];
-                    continue;
-                }
-                // The first pattern is the C1 control characters.
-                _ => utf8_sequence(rest).filter(|sequence| !matches!(sequence, [0xc2, ..0xa0])).unwrap_or(b"_"),
-            };
-            out.raw(safe);
-            rest = &rest[safe.len()..];
+        match value {
+            Value::Absent => out.raw(b"_"),
+            Value::Text(text) => write_level(&text[..floor_char_boundary(text, self.value_bytes_max)], case, out),
+            _ => out.bare(value, cache),
         }
+    }
+}
+
+/// Writes `text` as one level of a topic, with `_` for each byte that a level cannot have. An empty text becomes `_`.
+#[inline]
+pub fn write_level(text: &[u8], case: Option<Case>, out: &mut Writer<'_>) {
+    let mut rest = if let b"" | b"." | b".." = text { b"_" } else { text };
+    while let Some(first) = rest.first() {
+        let safe: &[u8] = match first {
+            0..=b' ' | 0x7f | b'/' | b'+' | b'#' | b'$' => b"_",
+            0..0x80 => {
+                out.raw(&[match case {
+                    None => *first,
+                    Some(Case::Lower) => first.to_ascii_lowercase(),
+                    Some(Case::Upper) => first.to_ascii_uppercase(),
+                }]);
+                rest = &rest[1..];
+                continue;
+            }
+            // The first pattern is the C1 control characters.
+            _ => utf8_sequence(rest).filter(|sequence| !matches!(sequence, [0xc2, ..0xa0])).unwrap_or(b"_"),
+        };
+        out.raw(safe);
+        rest = &rest[safe.len()..];
     }
 }

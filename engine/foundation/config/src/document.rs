@@ -6,7 +6,7 @@ pub(super) use eventstream_text::yaml::{Entry, Node, Value, shown};
 
 use super::error::ConfigError;
 
-fn located(yaml::Error { at, key, message }: yaml::Error) -> ConfigError {
+pub(super) fn located(yaml::Error { at, key, message }: yaml::Error) -> ConfigError {
     ConfigError { at: Some(at), key, message }
 }
 

@@ -76,19 +76,19 @@ impl std::fmt::Debug for GatewaySection {
     }
 }
 
-/// The kind of such a section, with the description of its value.
-pub(super) struct ForGateway(pub &'static str);
+/// The kind of a section that the engine does not read, with the description of its value.
+pub(super) struct Opaque(pub &'static str);
 
-impl Kind<GatewaySection> for ForGateway {
-    fn read(&self, _: &Item<'_>, _: Option<&GatewaySection>) -> Option<GatewaySection> {
-        Some(GatewaySection::default())
+impl<T: Clone + Default> Kind<T> for Opaque {
+    fn read(&self, _: &Item<'_>, _: Option<&T>) -> Option<T> {
+        Some(T::default())
     }
 
-    fn write(&self, _: &GatewaySection) -> Written {
+    fn write(&self, _: &T) -> Written {
         Written::Absent
     }
 
-    fn shape(&self, _: Option<&GatewaySection>) -> Shape {
+    fn shape(&self, _: Option<&T>) -> Shape {
         Shape::any(self.0)
     }
 }

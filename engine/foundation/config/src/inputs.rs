@@ -12,6 +12,7 @@ use super::decoding::{self, Decoding};
 use super::document::shown;
 use super::ids::{IdKind, IdOptions, InputId};
 use super::ingest::interface_name;
+use super::key::{self, InputKey, KEY_PLACEHOLDER};
 use super::kinds::ip_address;
 use super::senders::Senders;
 use super::stream::StreamOptions;
@@ -49,9 +50,11 @@ settings! {
         pub format: InputFormat = InputFormat::Datagram
             => InputFormat::WORDS, defaults_to("with a decoder, `lines` for JSON, text and TCP, and otherwise `datagram`");
         /// Topic of the input's events, at most 255 bytes after expansion. It can contain `{source}` (the sender's
-        /// address), `{port}`, `{input}` and the fields of decoded records. Required, except with `keep: none`.
+        /// address), `{port}`, `{input}`, `{key}` and the fields of decoded records. Required, except with `keep: none`.
         pub topic: TopicPattern = TopicPattern("{input}".into())
             => text("a topic", |text| Ok(TopicPattern(text.into()))), defaults_to("none");
+        /// Part of the payload that replaces `{key}` in the topic, for an input without a decoder. See docs/feeds.md.
+        pub key: Option<InputKey> => nullable(section()), sparse;
         /// Priority assigned to the input's events.
         pub priority: Priority = Priority::Medium => PRIORITY;
         /// Part of the payload that identifies a message, to drop duplicates within `dedup.window_ms`. Inputs with the
@@ -100,7 +103,17 @@ impl Input {
 
     /// Returns a matcher for the topics that this input can produce.
     pub fn topics(&self) -> InputTopics {
-        InputTopics(self.topic.around_source(self.port(), &self.name))
+        let parts = self.topic.around_source(self.port(), &self.name);
+        let around_key = |_| parts.iter().flat_map(|part| part.split(KEY_PLACEHOLDER)).map(str::to_owned).collect();
+        InputTopics(self.key.map_or_else(|| parts.clone(), around_key))
+    }
+
+    /// Returns the maximum length of the expanded topic, in bytes, if the input has no decoder.
+    fn topic_bytes_max(&self) -> usize {
+        let key = "k".repeat(self.key.map_or(0, InputKey::text_bytes_max));
+        let parts = self.topic.around_source(self.port(), &self.name);
+        parts.iter().map(|part| part.replace(KEY_PLACEHOLDER, &key).len()).sum::<usize>()
+            + (parts.len() - 1) * SOURCE_BYTES_MAX
     }
 
     /// Checks the combination of keys, and sets the fields that depend on several of them.
@@ -133,12 +146,13 @@ impl Input {
         }
         let parse = if decodes { TopicPattern::with_fields } else { TopicPattern::parse };
         self.topic = item.key("topic").accept(parse(self.topic.as_str())).unwrap_or_else(|| Self::initial().topic);
+        key::check(self, item);
         multicast::check(self, item);
         copies::check_transport(self, item);
     }
 }
 
-/// A topic name that can contain the placeholders `{source}`, `{port}` and `{input}`.
+/// A topic name that can contain the placeholders `{source}`, `{port}`, `{input}` and `{key}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct TopicPattern(Box<str>);
@@ -149,9 +163,13 @@ impl TopicPattern {
     /// Parses and validates a pattern. The error message is intended for the operator.
     pub fn parse(text: &str) -> Result<Self, String> {
         let shown = shown(text);
-        let rest = [SOURCE, "{port}", "{input}"].iter().fold(text.to_owned(), |rest, known| rest.replace(known, "0"));
+        let rest = [SOURCE, "{port}", "{input}", KEY_PLACEHOLDER]
+            .iter()
+            .fold(text.to_owned(), |rest, known| rest.replace(known, "0"));
         if rest.contains(['{', '}']) {
-            return Err(format!("topic `{shown}` has an unknown placeholder; use {{source}}, {{port}} or {{input}}"));
+            return Err(format!(
+                "topic `{shown}` has an unknown placeholder; use {{key}}, {{source}}, {{port}} or {{input}}"
+            ));
         }
         topics::check_name(text, u16::MAX).map(|()| Self(text.into()))
     }
@@ -176,12 +194,6 @@ impl TopicPattern {
         let text = self.0.replace("{port}", &port.to_string());
         text.split(SOURCE).map(|part| part.replace("{input}", input)).collect()
     }
-
-    /// Returns the maximum length of the expanded topic, in bytes.
-    fn bytes_max(&self, port: u16, input: &str) -> usize {
-        let parts = self.around_source(port, input);
-        parts.iter().map(String::len).sum::<usize>() + (parts.len() - 1) * SOURCE_BYTES_MAX
-    }
 }
 
 /// Matches the topics that an input can produce.
@@ -191,7 +203,7 @@ pub struct InputTopics(Vec<String>);
 impl InputTopics {
     /// Returns whether the input could produce `topic`.
     ///
-    /// If the pattern contains `{source}`, only its prefix and suffix are compared, so false positives are possible.
+    /// If the pattern contains `{source}` or `{key}`, only its prefix and suffix are compared, so false positives are possible.
     pub fn may_have(&self, topic: &[u8]) -> bool {
         match &self.0[..] {
             [whole] => whole.as_bytes() == topic,
@@ -226,8 +238,8 @@ pub(super) fn kind(topic_bytes: u16) -> impl Kind<Vec<Input>> {
         if input.name.is_empty() {
             input.name = multicast::default_name(input, earlier);
         }
-        let (longest, limit) =
-            (input.topic.bytes_max(input.port(), &input.name), INPUT_TOPIC_BYTES_MAX.min(topic_bytes.into()));
+        let longest = input.topic_bytes_max();
+        let limit = INPUT_TOPIC_BYTES_MAX.min(topic_bytes.into());
         if let Some(decoding) = &input.decoding {
             decoding.check(input, item, topic_bytes);
         } else if longest > limit && !item.has("decode") {

@@ -8,6 +8,7 @@
 
 mod access;
 mod alerts;
+mod application;
 mod batch;
 mod broadcast;
 mod cluster;
@@ -21,6 +22,7 @@ mod gateway;
 mod ids;
 mod ingest;
 mod inputs;
+mod key;
 mod kinds;
 mod layout;
 mod log;
@@ -64,6 +66,7 @@ use std::path::Path;
 
 pub use access::Access;
 pub use alerts::Alert;
+pub use application::ApplicationSection;
 pub use batch::{Batch, Window, WindowMemory};
 pub use broadcast::Broadcast;
 pub use cluster::{Cluster, ClusterNode, ClusterTls};
@@ -77,6 +80,7 @@ pub use gateway::GatewaySection;
 pub use ids::{IdOptions, InputId};
 pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
 pub use inputs::{INPUT_TOPIC_BYTES_MAX, INPUTS_MAX, Input, InputTopics, TopicPattern};
+pub use key::{InputKey, KEY_BYTES_MAX, KEY_PLACEHOLDER};
 pub use layout::{AgentPattern, Layout, Runner};
 pub use log::{Log, ModuleLevel};
 pub use lookup::{Lookup, LookupFrom, LookupType};
@@ -108,8 +112,8 @@ pub use users::{TokenHash, User, load_users, parse_users};
 pub use words::PRIORITY;
 pub use words::{
     AdminAction, ChecksumPolicy, Class, Compression, Decoder, DedupScope, ElementType, Framing, FsyncPolicy, Gro,
-    IdScope, Idle, InputFormat, InvalidJson, LayoutMode, LogFormat, LogLevel, Priority, SequenceFormat, StatsdDialect,
-    StatsdStatistics, StatsdType, TlsVersion, TopicOrder, UdpSpread, XdpMode, XdpRequire,
+    IdScope, Idle, InputFormat, InvalidJson, KeyFormat, LayoutMode, LogFormat, LogLevel, Priority, SequenceFormat,
+    StatsdDialect, StatsdStatistics, StatsdType, TlsVersion, TopicOrder, UdpSpread, XdpMode, XdpRequire,
 };
 
 settings! {
@@ -140,10 +144,13 @@ settings! {
         pub inputs using(limits): Vec<Input> => inputs::kind(limits.topic_bytes), live;
         /// Outputs, each of which writes the stored events of some topics to files or to another system. They need the
         /// binary eventstream-gateway. See docs/bridges.md, and docs/reference/gateway-bridge.md for their keys.
-        pub bridges: GatewaySection => gateway::ForGateway("a list of bridges"), live;
+        pub bridges: GatewaySection => gateway::Opaque("a list of bridges"), live;
         /// The keys `engine`, `status`, `log` and `snmp` of the process that runs the bridges. Its address for the
         /// engine defaults to that under `listen`.
-        pub gateway: GatewaySection => gateway::ForGateway("a mapping"), live;
+        pub gateway: GatewaySection => gateway::Opaque("a mapping"), live;
+        /// The settings of an application that is built on the engine; see docs/embedding.md. The `eventstream` binary
+        /// ignores them.
+        pub application: ApplicationSection => gateway::Opaque("the application's settings");
         /// Size limits. A frame that exceeds them is counted as malformed.
         pub limits: Limits => section(), early;
         /// Capacity of the rings between stages. Deeper rings absorb longer bursts, but can be slower on CPUs with
@@ -237,10 +244,12 @@ impl Config {
         let (mut document, tag_warning) = document::parse(text).map_err(refuse)?;
         let valueless_lists = reload::valueless_lists(&document);
         let sections = ["bridges", "gateway"].map(|key| GatewaySection::take(&mut document, key, text, lookup));
+        let application = ApplicationSection::take(&mut document, text, lookup);
         let warnings = eventstream_text::yaml::expand(&mut document, lookup).into_iter().chain(tag_warning);
         let findings = Findings::default();
         let mut config: Self = eventstream_settings::read(&document, text, &findings);
         [config.bridges, config.gateway] = sections;
+        config.application = application;
         config.set_snmp_file();
         // Only run cross-key rules if all values are valid. Otherwise they could blame a default that replaced an
         // invalid value.

@@ -8,7 +8,7 @@ use super::error::Position;
 /// The source of every key: a position in a file, a command-line option, or the default.
 #[derive(Clone, Debug, Default)]
 pub struct Places {
-    file: Option<String>,
+    pub(super) file: Option<String>,
     positions: HashMap<String, Position>,
     overrides: HashMap<&'static str, &'static str>,
     /// Warnings about the file's text that cannot be derived from the parsed values.

@@ -77,6 +77,7 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     live.extend(before.changes(&after));
     let mut restart = after.changes(&Written::of(&new));
     restart.extend(new_id_scopes(old, &new));
+    restart.extend((old.application != new.application).then(|| super::application::KEY.to_owned()));
     ReloadDiff { live, restart }
 }
 

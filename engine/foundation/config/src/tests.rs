@@ -203,8 +203,8 @@ fn all_mistakes_of_a_file_are_reported_at_once_in_order() {
         "dir/c.yaml:2:10: udp.batch: value 0 is outside 1..=1024 (datagrams)\n\
          dir/c.yaml:3:8: udp.gro: value `maybe` is not one of auto | on | off\n\
          dir/c.yaml:5:16: limits.frame_bytes: expected a whole number, 64..=16777216 (bytes), found `big`\n\
-         dir/c.yaml:6:1: useless: unknown key; valid keys: limits, batch, listen, xdp, udp, tcp, tls, access, inputs, bridges, gateway, queues, dispatchers, \
-         topics, workers, retry, spill, dedup, gap_tracking, dlq, storage, cluster, subscriptions, search, senders, layout, control, admin, drain, log, process, tracing"
+         dir/c.yaml:6:1: useless: unknown key; valid keys: limits, batch, listen, xdp, udp, tcp, tls, access, inputs, bridges, gateway, application, queues, dispatchers, \
+         topics, workers, retry, spill, dedup, gap_tracking, dlq, storage, cluster, subscriptions, broadcast, search, senders, layout, control, admin, drain, log, process, tracing"
     );
 }
 

@@ -132,6 +132,19 @@ words! {
 }
 
 words! {
+    /// Encoding of an input's key.
+    #[non_exhaustive]
+    KeyFormat {
+        /// Text. Spaces and zero bytes around it are removed, and other bytes that a topic's level cannot have become `_`.
+        Text = "text",
+        /// An unsigned integer with the most significant byte first. The topic has it in decimal.
+        BigEndian = "big_endian",
+        /// An unsigned integer with the least significant byte first.
+        LittleEndian = "little_endian",
+    }
+}
+
+words! {
     /// The scope within which client-supplied event ids must be unique.
     DedupScope {
         /// Ids must be unique across all topics.

@@ -5,6 +5,7 @@
 #![deny(missing_docs)]
 
 mod alerts;
+mod application;
 mod backlog;
 mod bridges;
 mod copies;
@@ -22,6 +23,7 @@ mod restart;
 mod senders;
 
 pub use alerts::{AlertCounts, AlertReport};
+pub use application::{ApplicationMetric, ApplicationReport};
 pub use backlog::BacklogReport;
 pub use bridges::BridgeReport;
 #[doc(hidden)]

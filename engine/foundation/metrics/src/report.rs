@@ -418,6 +418,9 @@ pub struct Report {
     /// The reason why the last attempt to save the senders in the data directory failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub senders_save_error: Option<String>,
+    /// The counters and gauges of an application's handlers.
+    #[serde(skip_serializing_if = "super::ApplicationReport::is_empty")]
+    pub application: super::ApplicationReport,
     /// How this run followed the previous one. Absent unless it inherited sockets or follows a crash.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restart: Option<RestartReport>,

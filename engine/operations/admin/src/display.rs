@@ -147,6 +147,17 @@ pub fn status_page(report: &Report) -> String {
             format!("bridge {name} {state}: {delivered} delivered, {skipped} skipped, {rejected} rejected{error}");
         let _ = writeln!(out, "{}", escaped(line.as_bytes()));
     }
+    for (name, counter) in &report.application.counters {
+        let _ = writeln!(
+            out,
+            "application {name}: {}",
+            counter.workers.values().map(|count| u128::from(*count)).sum::<u128>()
+        );
+    }
+    for (name, gauge) in &report.application.gauges {
+        let values = gauge.workers.iter().map(|(worker, value)| format!("{} in {worker}", value.unwrap_or(f64::NAN)));
+        let _ = writeln!(out, "application {name}: {}", Vec::from_iter(values).join(", "));
+    }
     out += &queue_lines(queues);
     let _ = write!(out, "\n{}", ledger_table(report));
     if !report.ledger.balanced {

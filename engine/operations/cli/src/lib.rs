@@ -14,6 +14,7 @@ mod log;
 mod logging;
 mod options;
 mod output;
+mod program;
 mod recipe;
 mod run;
 mod sandbox;
@@ -40,9 +41,9 @@ use doctor::DoctorOptions;
 use eventstream_admin::{ReplyCode, Request};
 use eventstream_config::LogFormat;
 use eventstream_data_cli::{DecodeOptions, DlqCommand, FAILED, SearchOptions, SendOptions, TailOptions, Verdict};
-use eventstream_worker::{Handlers as _, SharedHandlers};
 use log::LogAction;
 use options::LayoutOptions;
+pub use program::Program;
 use run::RunOptions;
 use senders::SendersOptions;
 use state::StateAction;
@@ -187,7 +188,7 @@ enum Command {
 
 /// Runs the command in the process's arguments. `version` is the text for `--version`. `is_quick` is set if the
 /// binary was built with the profile `quick`.
-pub fn main(version: &'static str, is_quick: bool, handlers: SharedHandlers) -> ExitCode {
+pub fn main(version: &'static str, is_quick: bool, program: Program) -> ExitCode {
     let definition = || Cli::command().version(version);
     let cli = match definition().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -198,7 +199,7 @@ pub fn main(version: &'static str, is_quick: bool, handlers: SharedHandlers) -> 
         }
         Err(help) => help.exit(),
     };
-    options::HAS_CUSTOM_HANDLERS.store(handlers.are_custom(), std::sync::atomic::Ordering::Relaxed);
+    let handlers = program.install();
     run::quick_build::WARNING.set_due(is_quick);
     let result = match cli.command {
         Command::Run(options) => run::run(&options, handlers),

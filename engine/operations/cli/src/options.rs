@@ -2,13 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Once;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use eventstream_config::{Config, LayoutMode};
 use eventstream_control::topology::{Machine, Plan};
-
-/// Whether this binary has an application's handlers, so that every command plans the layout that `run` builds.
-pub static HAS_CUSTOM_HANDLERS: AtomicBool = AtomicBool::new(false);
 
 /// Options that determine the thread layout.
 #[derive(Clone, clap::Args)]
@@ -49,6 +45,13 @@ pub fn load_for_control(path: Option<&Path>) -> Result<Config, String> {
 
 /// Loads the configuration and applies the command-line overrides.
 pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
+    let config = engine_configured(options)?;
+    crate::program::check_settings(&config).map_err(|errors| errors.to_string())?;
+    Ok(config)
+}
+
+/// Like [`configured`], for a command that describes the host, and so needs none of an application's settings.
+pub fn engine_configured(options: &LayoutOptions) -> Result<Config, String> {
     let mut config = load(options.config.as_deref())?;
     if let Some(interface) = &options.iface {
         config.xdp.interface = Some(interface.clone());
@@ -71,7 +74,7 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
         config.places.override_by("layout.cpus", "--cpus");
     }
     crate::socket_buffers::fit(&mut config, eventstream_handover::store::capacity().is_some());
-    config.places.has_custom_handlers = HAS_CUSTOM_HANDLERS.load(Ordering::Relaxed);
+    crate::program::adapt(&mut config);
     crate::cgroup::fit_memory_limit(&mut config);
     Ok(config)
 }

@@ -4,12 +4,12 @@ use std::process::ExitCode;
 
 use eventstream_control::topology::Described;
 
-use crate::options::{LayoutOptions, configured, machine_of, planned};
+use crate::options::{LayoutOptions, engine_configured, machine_of, planned};
 use crate::print;
 
 /// Prints the machine and the layout. The exit code is 2 if the configuration cannot work on the machine.
 pub fn run(layout: &LayoutOptions, json: bool) -> Result<ExitCode, String> {
-    let config = configured(layout)?;
+    let config = engine_configured(layout)?;
     let machine = machine_of(&config);
     let plan = planned(&config, &machine);
     let described = Described::new(machine, plan);

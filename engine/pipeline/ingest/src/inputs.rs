@@ -377,8 +377,8 @@ impl InputReader {
 
     /// Counts a datagram of `length` bytes, and converts it to a frame by writing a header at the end of `headroom`.
     ///
-    /// This only works for inputs that produce one event per datagram and assign no ids. Returns `None` for any other
-    /// input. Otherwise, returns the frame and the input's index.
+    /// This only works for inputs that produce one event per datagram and have neither ids nor a key. Returns `None`
+    /// for any other input. Otherwise, returns the frame and the input's index.
     #[inline(always)]
     pub(super) fn single_event(
         &mut self,

@@ -95,7 +95,11 @@ impl<'a> EventView<'a> {
         self.frame.sent_time_ns()
     }
 
-    /// Returns the time when the engine received the event, in CLOCK_MONOTONIC nanoseconds.
+    /// Returns the time at which the engine read the event's batch, in CLOCK_MONOTONIC nanoseconds.
+    ///
+    /// This can be long after the packet reached the host. A thread that sleeps reads a busy source on a timer, by
+    /// default every millisecond, and a pause, a stall or a takeover leaves packets in the kernel for longer. The
+    /// events of a batch have the same time. `configs/low-latency.yaml` removes the timer.
     #[inline]
     pub fn arrival_ns(&self) -> Nanos {
         self.frames.arrival_ns(self.event)

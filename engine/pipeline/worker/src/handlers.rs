@@ -8,10 +8,16 @@ use std::sync::{Arc, Mutex};
 use eventstream_core::runtime::agent::Agent;
 use eventstream_core::runtime::lock;
 
-use crate::{CountingHandler, HandlerFactory, Worker};
+use crate::{CountingHandler, HandlerFactory, Worker, WorkerSetup};
 
 /// The handlers of an engine: any [`HandlerFactory`], such as a closure, or [`DefaultHandlers`].
 pub trait Handlers: Send {
+    /// Runs a factory that can fail, for all workers of a run, before any is attached.
+    #[doc(hidden)]
+    fn make_all(&mut self, _workers: &mut [WorkerSetup]) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Completes the worker that has the given index within its class.
     #[doc(hidden)]
     fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent>;
@@ -67,6 +73,10 @@ impl SharedHandlers {
 }
 
 impl Handlers for SharedHandlers {
+    fn make_all(&mut self, workers: &mut [WorkerSetup]) -> Result<(), String> {
+        lock(&self.0).make_all(workers)
+    }
+
     fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
         lock(&self.0).attach(worker, index)
     }

@@ -8,6 +8,8 @@
 
 mod acks;
 mod agent;
+#[deny(missing_docs)]
+mod application;
 mod backlog;
 mod burst;
 #[deny(missing_docs)]
@@ -32,6 +34,7 @@ mod windows;
 
 #[doc(hidden)]
 pub use agent::{Application, LoggedTopics, QueueGauge, Worker, WorkerSpec};
+pub use application::{Counter, FallibleHandlers, Gauge, WorkerSetup};
 pub use context::{EmitError, HandlerContext};
 pub use eventstream_storage::format::rows::{FieldKey, FieldValue};
 pub use handler::{CountingHandler, EventView, Handler, HandlerFactory, Outcome, handler_fn};

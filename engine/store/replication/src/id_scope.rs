@@ -10,7 +10,7 @@ use std::sync::Arc;
 use eventstream_cluster::driver::{Driver, DriverOptions, StartError};
 use eventstream_cluster::transport::ForwardedEvents;
 use eventstream_cluster::{EventId, Records};
-use eventstream_config::{Config, TopicPattern};
+use eventstream_config::{Config, InputTopics, TopicPattern};
 use eventstream_core::dedup::Scope;
 use eventstream_storage::EventRecords;
 
@@ -18,21 +18,47 @@ use eventstream_storage::EventRecords;
 #[derive(Clone)]
 pub struct IdScope {
     scope: Scope,
-    /// The topic patterns of the inputs that assign IDs, as configured at startup. Each pattern is paired with its
-    /// literal parts, split at the placeholder for the sender's address.
-    inputs: Arc<[(TopicPattern, Vec<String>)]>,
+    /// The topic patterns of the inputs that assign IDs, as configured at startup.
+    inputs: Arc<[(TopicPattern, Expansion)]>,
+}
+
+/// The topics that a pattern expands to.
+enum Expansion {
+    /// The pattern's literal parts, split at the placeholder for the sender's address.
+    BySource(Vec<String>),
+    /// A key can be any text within one level, so only the pattern's ends and its number of slashes are known.
+    ByKey(InputTopics, usize),
+}
+
+impl Expansion {
+    fn has(&self, topic: &[u8]) -> bool {
+        match self {
+            Self::BySource(parts) => expands_to(parts, topic),
+            Self::ByKey(topics, count) => topics.may_have(topic) && slash_count(topic) == *count,
+        }
+    }
+}
+
+fn slash_count(topic: &[u8]) -> usize {
+    topic.iter().filter(|byte| **byte == b'/').count()
 }
 
 impl IdScope {
     pub fn new(config: &Config) -> Self {
         let inputs = config.inputs.iter().filter(|input| input.id.is_some());
-        let inputs = inputs.map(|input| (input.topic.clone(), input.topic.around_source(input.port(), &input.name)));
+        let inputs = inputs.map(|input| {
+            let expansion = match input.key {
+                Some(_) => Expansion::ByKey(input.topics(), slash_count(input.topic.as_str().as_bytes())),
+                None => Expansion::BySource(input.topic.around_source(input.port(), &input.name)),
+            };
+            (input.topic.clone(), expansion)
+        });
         Self { scope: config.dedup.id_scope(), inputs: inputs.collect() }
     }
 
     pub fn key(&self, id: [u8; 16], topic: &[u8]) -> EventId {
         let shared_topic = || {
-            let input = self.inputs.iter().find(|(_, parts)| expands_to(parts, topic));
+            let input = self.inputs.iter().find(|(_, expansion)| expansion.has(topic));
             input.map_or(topic, |(pattern, _)| pattern.as_str().as_bytes())
         };
         self.scope.key(id, shared_topic).0
@@ -86,7 +112,8 @@ mod tests {
     #[test]
     fn only_the_topics_of_an_input_share_a_scope() {
         let scope = |name: &str| {
-            let inputs = "[{udp_port: 7, format: datagram, topic: 'feed/{source}', id: payload}]";
+            let inputs = "[{udp_port: 7, format: datagram, topic: 'feed/{source}', id: payload}, \
+                          {udp_port: 8, format: datagram, topic: 'md/{key}', key: {}, id: payload}]";
             IdScope::new(&Config::parse(&format!("dedup: {{scope: {name}}}\ninputs: {inputs}"), "").unwrap())
         };
         let (global, by_topic) = (scope("global"), scope("topic"));
@@ -95,6 +122,8 @@ mod tests {
             ("a", "b", false),
             ("feed/10.0.0.1", "feed/fd00::1", true),
             ("feed/10.0.0.1", "feed/mine", false),
+            ("md/AAPL", "md/F", true),
+            ("md/AAPL", "md/AAPL/best", false),
             ("feed/", "feed/10.0.0.1", false),
         ] {
             let is_same = |scope: &IdScope| scope.key([1; 16], one.as_bytes()) == scope.key([1; 16], other.as_bytes());

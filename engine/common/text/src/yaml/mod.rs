@@ -8,9 +8,11 @@
 mod hint;
 mod parse;
 mod tree;
+mod typed;
 mod variables;
 
 pub use hint::value_hint;
 pub use parse::parse;
 pub use tree::{Entry, Error, Node, Position, Text, Value, shown};
+pub use typed::typed;
 pub use variables::{Lookup, environment, expand, unset_message};

@@ -13,11 +13,13 @@
 //!   senders    the part of the table for the senders of inputs
 //!   storage    the part of the table for the event log
 //!   summaries  a separate page with the rows of summaries
+//!   application  the metrics that an application's handlers have registered
 //!   readings   the data from which metric values are read
 //!   manual     generates docs/reference/metrics.md
 //! ```
 
 mod alerts;
+mod application;
 mod backlog;
 mod bridges;
 mod copies;
@@ -58,6 +60,7 @@ pub(super) fn text(readings: &Readings<'_>) -> String {
             Source::Read(read) => read(readings, &mut samples),
         }
     }
+    application::write(&mut out, &readings.report.application);
     out
 }
 

@@ -32,7 +32,7 @@ use eventstream_control::topology::{Plan, confine};
 pub use process::permission_problems;
 use service::Service;
 
-use crate::options::{LayoutOptions, configured, machine_of, planned};
+use crate::options::{LayoutOptions, engine_configured, machine_of, planned};
 use crate::print;
 
 /// Exit code when at least one check reports a problem.
@@ -54,7 +54,7 @@ struct Findings {
 }
 
 pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
-    let config = configured(&options.layout)?;
+    let config = engine_configured(&options.layout)?;
     let config_file = options.layout.config.as_deref();
     let (service, chosen) = process::choose(config_file);
     let service = service.as_ref();

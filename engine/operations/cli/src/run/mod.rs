@@ -7,6 +7,7 @@ mod process;
 pub mod quick_build;
 mod reloads;
 mod report_file;
+mod retried_factory;
 mod serving;
 mod supervisor;
 
@@ -27,6 +28,7 @@ use crate::logging::{Messages, print_error};
 use crate::options::{LayoutOptions, configured, machine_of, planned};
 use crate::output::Output;
 use crate::print;
+use crate::program::MakeHandlers;
 use crate::sandbox::Privileges;
 
 const LOG_TARGET: &str = "eventstream::run";
@@ -105,7 +107,7 @@ fn check_config(config: &mut Config, path: Option<&Path>, json: bool) -> Result<
 }
 
 /// Runs the engine. Once it starts, only the output threads write to the terminal, so no other thread can block on it.
-pub fn run(options: &RunOptions, handlers: SharedHandlers) -> Result<ExitCode, String> {
+pub(crate) fn run(options: &RunOptions, handlers: MakeHandlers) -> Result<ExitCode, String> {
     if options.check_config {
         return check_config(&mut configured(&options.layout)?, options.layout.config.as_deref(), options.json);
     }
@@ -115,7 +117,9 @@ pub fn run(options: &RunOptions, handlers: SharedHandlers) -> Result<ExitCode, S
     };
     Ok(match configured(&options.layout) {
         Ok(config) => {
-            run_configured(options, &config, handlers).unwrap_or_else(|message| failed(message, config.log.format))
+            let handlers = handlers(&config).map_err(|errors| errors.to_string());
+            let result = handlers.and_then(|handlers| run_configured(options, &config, handlers));
+            result.unwrap_or_else(|message| failed(message, config.log.format))
         }
         Err(message) => failed(message, LogFormat::Text),
     })
@@ -133,7 +137,8 @@ fn run_configured(options: &RunOptions, config: &Config, handlers: SharedHandler
     }
     crate::check::retention::warnings(config).iter().for_each(|it| tracing::warn!(target: LOG_TARGET, "{it}"));
     quick_build::WARNING.log_once(config);
-    let result = run_engine(options, config.clone(), privileges.confine(handlers), &log, &privileges, bridges);
+    let handlers = retried_factory::retried(privileges.confine(handlers));
+    let result = run_engine(options, config.clone(), handlers, &log, &privileges, bridges);
     log.print_rest();
     if let Err(message) = &result {
         log.error(&format!("eventstream: {message}"));

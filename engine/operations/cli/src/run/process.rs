@@ -219,13 +219,13 @@ impl<'a> Process<'a> {
     }
 }
 
-fn new_runtime() -> Result<Runtime, String> {
+pub(super) fn new_runtime() -> Result<Runtime, String> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().on_thread_start(|| threads::begin(ThreadWork::Files)).build();
     runtime.map_err(|error| format!("cannot start the control plane's runtime: {error}"))
 }
 
-fn install_signals(runtime: &Runtime) -> Result<Signals, String> {
+pub(super) fn install_signals(runtime: &Runtime) -> Result<Signals, String> {
     let _context = runtime.enter();
     Signals::install().map_err(|error| format!("cannot install signal handlers: {error}"))
 }

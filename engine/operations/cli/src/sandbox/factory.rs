@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::{fs, panic, thread};
 
 use eventstream_core::runtime::agent::Agent;
-use eventstream_worker::{Handlers, SharedHandlers, Worker};
+use eventstream_worker::{Handlers, SharedHandlers, Worker, WorkerSetup};
 use rustix::thread::{CapabilitySet, Pid, capabilities, gettid};
 
 use super::Privileges;
@@ -15,15 +15,25 @@ const STACK_BYTES: usize = 8 << 20;
 
 struct Unprivileged(SharedHandlers, Arc<Privileges>);
 
-impl Handlers for Unprivileged {
-    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
-        let attach = || {
+impl Unprivileged {
+    fn call<R: Send>(&mut self, factory: impl FnOnce(&mut SharedHandlers) -> R + Send) -> R {
+        let call = || {
             self.1.keep_only(CapabilitySet::empty());
-            self.0.attach(worker, index)
+            factory(&mut self.0)
         };
         let builder = thread::Builder::new().name("factory".into()).stack_size(STACK_BYTES);
-        thread::scope(|scope| builder.spawn_scoped(scope, attach).expect("cannot start the factory's thread").join())
+        thread::scope(|scope| builder.spawn_scoped(scope, call).expect("cannot start the factory's thread").join())
             .unwrap_or_else(|payload| panic::resume_unwind(payload))
+    }
+}
+
+impl Handlers for Unprivileged {
+    fn make_all(&mut self, workers: &mut [WorkerSetup]) -> Result<(), String> {
+        self.call(|handlers| handlers.make_all(workers))
+    }
+
+    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
+        self.call(|handlers| handlers.attach(worker, index))
     }
 }
 

@@ -95,7 +95,12 @@ impl<'a> OfflineInput<'a> {
                 ([], _) => {}
                 (payload, Some(decoder)) => decoder.decode(&Datagram { payload, ..*datagram }, out)?,
                 (payload, None) => {
-                    let topic = input.topic.around_source(input.port(), &input.name).join(&source.to_string());
+                    let mut topic = input.topic.around_source(input.port(), &input.name).join(&source.to_string());
+                    if let Some(key) = input.key {
+                        let mut buffer = [0; eventstream_config::KEY_BYTES_MAX];
+                        let text = String::from_utf8_lossy(key.text(payload, &mut buffer));
+                        topic = topic.replace(eventstream_config::KEY_PLACEHOLDER, &text);
+                    }
                     out.print(topic.as_bytes(), payload, (input.priority, time_ns))?;
                 }
             }

@@ -6,7 +6,7 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eventstream_config::{INPUT_TOPIC_BYTES_MAX, IdOptions, Input, InputId};
+use eventstream_config::{INPUT_TOPIC_BYTES_MAX, IdOptions, Input, InputId, InputKey, KEY_BYTES_MAX, KEY_PLACEHOLDER};
 use eventstream_core::frame::{FLAG_ID, HEADER_BYTES, LENGTH_BYTES};
 use eventstream_core::memory::Peer;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
@@ -18,12 +18,21 @@ const ID_BYTES: usize = 16;
 /// Maximum size of a frame header: the length, flags, topic length, id and topic.
 pub const HEAD_BYTES_MAX: usize = LENGTH_BYTES + HEADER_BYTES + ID_BYTES + INPUT_TOPIC_BYTES_MAX;
 
+/// A part of an input's topic.
+#[derive(Debug)]
+enum Part {
+    Text(Box<[u8]>),
+    Source,
+    Key,
+}
+
 /// The frame header template of one input.
 #[derive(Debug)]
 pub(crate) struct Head {
     priority: u8,
-    /// The parts of the topic. The sender's address is inserted between them.
-    topic: Box<[Box<[u8]>]>,
+    topic: Box<[Part]>,
+    has_source: bool,
+    key: Option<InputKey>,
     id: Option<InputId>,
     id_options: IdOptions,
     /// Hash seed for ids. It depends only on the topic, so that a feed received on two ports gets the same ids.
@@ -36,10 +45,20 @@ pub(crate) struct Head {
 
 impl Head {
     pub fn new(input: &Input, feed: Option<Arc<Feed>>) -> Self {
-        let topic = input.topic.around_source(input.port(), &input.name);
+        let around_source = input.topic.around_source(input.port(), &input.name);
+        let mut topic = Vec::new();
+        for (index, part) in around_source.iter().enumerate() {
+            topic.extend((index > 0).then_some(Part::Source));
+            for (index, text) in part.split(KEY_PLACEHOLDER).enumerate() {
+                topic.extend((index > 0).then_some(Part::Key));
+                topic.extend((!text.is_empty()).then(|| Part::Text(text.as_bytes().into())));
+            }
+        }
         Self {
             priority: input.priority as u8,
-            topic: topic.into_iter().map(|part| part.into_bytes().into()).collect(),
+            topic: topic.into(),
+            has_source: around_source.len() > 1,
+            key: input.key,
             id: input.id,
             id_options: input.id_options,
             seed: xxh3_64(input.topic.as_str().as_bytes()),
@@ -57,7 +76,12 @@ impl Head {
     /// Returns whether the topic contains the sender's address.
     #[inline]
     pub fn has_source(&self) -> bool {
-        self.topic.len() > 1
+        self.has_source
+    }
+
+    /// Returns whether the header depends on more of the payload than its length.
+    pub fn reads_payload(&self) -> bool {
+        self.has_ids() || self.key.is_some()
     }
 
     /// Returns a payload's id field, or `None` if the payload is too short to contain it.
@@ -88,15 +112,20 @@ impl Head {
     }
 
     /// Returns the maximum header size for this sender. The header is shorter if the payload is too short to have an
-    /// id.
+    /// id, or has a shorter key.
     pub fn bytes_max(&self, sources: &mut Sources, peer: &Peer) -> usize {
         let source = self.source(sources, peer).len();
         let id = if self.id.is_some() { ID_BYTES } else { 0 };
-        LENGTH_BYTES + HEADER_BYTES + id + self.topic_bytes(source)
+        LENGTH_BYTES + HEADER_BYTES + id + self.topic_bytes(source, self.key.map_or(0, InputKey::text_bytes_max))
     }
 
-    fn topic_bytes(&self, source_bytes: usize) -> usize {
-        self.topic.iter().map(|part| part.len()).sum::<usize>() + (self.topic.len() - 1) * source_bytes
+    fn topic_bytes(&self, source_bytes: usize, key_bytes: usize) -> usize {
+        let bytes = |part: &Part| match part {
+            Part::Text(text) => text.len(),
+            Part::Source => source_bytes,
+            Part::Key => key_bytes,
+        };
+        self.topic.iter().map(bytes).sum()
     }
 
     /// Writes the header in front of the payload at `at..at + length` in `bytes`. Returns the header's position, or
@@ -115,7 +144,9 @@ impl Head {
         let source = self.source(sources, peer);
         let payload = bytes.get(at..at + length)?;
         let field = self.id_field(payload);
-        let topic_bytes = self.topic_bytes(source.len());
+        let mut key_buffer = None;
+        let key = self.key.map_or(&[][..], |key| key.text(payload, key_buffer.insert([0; KEY_BYTES_MAX])));
+        let topic_bytes = self.topic_bytes(source.len(), key.len());
         let body_bytes = HEADER_BYTES + field.map_or(0, |_| ID_BYTES) + topic_bytes + length;
         let start = (at + length).checked_sub(LENGTH_BYTES + body_bytes)?;
         let id = field.map(|field| self.id(peer, field, payload));
@@ -130,11 +161,12 @@ impl Head {
         put(&[flags]);
         put(&(topic_bytes as u16).to_be_bytes());
         id.iter().for_each(|id| put(id));
-        for (index, part) in self.topic.iter().enumerate() {
-            if index > 0 {
-                put(source);
-            }
-            put(part);
+        for part in &self.topic {
+            put(match part {
+                Part::Text(text) => text,
+                Part::Source => source,
+                Part::Key => key,
+            });
         }
         Some(start)
     }
@@ -239,6 +271,13 @@ mod tests {
         assert_eq!(frame(&all, "fd00::7", b"").0, "a/fd00::7/514/udp-514/fd00::7");
         let longest = "fd00:1111:2222:3333:4444:5555:6666:7777";
         assert_eq!(frame(&head("topic: '{source}'"), longest, b"x").0, longest);
+    }
+
+    #[test]
+    fn a_key_changes_the_topic_and_not_the_id() {
+        let keyed = head("topic: '{key}/{source}/{key}', key: {at: 1, bytes: 4}, id: {bytes: 1}");
+        let [(long, id, _), (short, same_id, _)] = [&b"1AAPL"[..], b"1F"].map(|payload| frame(&keyed, "::1", payload));
+        assert_eq!((&*long, &*short, id), ("AAPL/::1/AAPL", "_/::1/_", same_id));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! A cache of prebuilt frame headers for recent senders to input ports.
 //!
-//! Unless the input assigns ids, the headers for one sender's datagrams differ only in the length field. Copying a
+//! Unless the input has ids or a key, the headers for one sender's datagrams differ only in the length field. Copying a
 //! cached header avoids formatting, validating and hashing the topic.
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ struct Entry {
     tail: [u8; TAIL_BYTES],
 }
 
-/// An input that turns each unicast datagram into one event, and assigns no ids.
+/// An input that turns each unicast datagram into one event, and has neither ids nor a key.
 struct PlainInput {
     port: u16,
     /// The input's index in the table.
@@ -73,7 +73,7 @@ impl HeadCache {
         self.headers.entries.fill(Entry::default());
         let inputs = table.entries.iter().enumerate().filter_map(|(index, entry)| {
             let (port, head) = (entry.input.udp_port.filter(|port| *port != 0)?, entry.head.clone());
-            let is_plain = entry.decoder.is_none() && entry.copies.is_none() && !head.has_ids();
+            let is_plain = entry.decoder.is_none() && entry.copies.is_none() && !head.reads_payload();
             (table.index_of(port) == Some((index, InputFormat::Datagram)) && is_plain).then(|| PlainInput {
                 port,
                 index,

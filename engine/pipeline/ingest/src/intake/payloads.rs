@@ -256,8 +256,7 @@ impl Intake {
         let source = slot.as_ref().map_or(&*self.scratch, |slot| self.pool.bytes(slot));
         let buffer = self.pool.bytes_mut(&mut target);
         let (mut used, mut is_done) = (0, false);
-        // Counts the frames written. Headers have the same size unless a payload is too short for an id, which leaves a
-        // gap to close.
+        // Counts the frames written. A missing id or a short key makes a header shorter, which leaves a gap to close.
         let mut frame_count = 0;
         loop {
             let before = payloads.clone();

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use eventstream_metrics::{Counter, ExporterReport, Latencies, Ledger, LookupTableReport, Rates, Report};
 use eventstream_replication::NodeLink;
+use eventstream_worker::WorkerSetup;
 
 use super::{ControlPlane, ControlState};
 
@@ -25,7 +26,9 @@ pub(super) fn report(plane: &ControlPlane, guarded: &mut ControlState) -> Report
     let latency_ns = plane.observers.latencies();
     let latency_histogram = latency_ns.histogram(&plane.observers.spans);
     let socket_latency_histogram = Latencies::buckets(&plane.observers.socket_spans);
-    Report { latency_ns, latency_histogram, socket_latency_histogram, exporters, ..report }
+    let mut application = WorkerSetup::report(&plane.observers.handlers.workers);
+    guarded.restarts.earlier.iter().for_each(|earlier| application.add_earlier(&earlier.application));
+    Report { latency_ns, latency_histogram, socket_latency_histogram, exporters, application, ..report }
 }
 
 /// Returns every exporter with losses, because the one that is losing now may not be among those that have lost most.
@@ -34,7 +37,7 @@ fn exporter_losses(plane: &ControlPlane) -> Vec<ExporterReport> {
     inputs.iter().flat_map(|(input, list)| list.iter().map(move |one| ExporterReport::new(input, one))).collect()
 }
 
-/// Detects and logs the health conditions. Returns the report without its costly parts: latencies and exporters.
+/// Detects and logs the health conditions. Returns the report without its costly parts, such as latencies.
 pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> Report {
     let ledger = ledger(plane, guarded);
     let (mut seconds, mut counters) =

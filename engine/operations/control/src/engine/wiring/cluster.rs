@@ -45,7 +45,7 @@ use crate::topology::{ADMISSION, CLUSTER_RETRY, FORWARDING, Role, cluster_spill}
 const LOG_TARGET: &str = "eventstream::engine::cluster";
 
 /// The name under which the worker for replicated topics appears in reports.
-const WORKER: &str = "replicated";
+pub(super) const WORKER: &str = "replicated";
 /// Capacity of the ring between admission and the worker, in events. Exceeds the size of the largest batch.
 const RING_DEPTH: usize = 1 << 15;
 /// Maximum number of events in flight in the worker and in raft.
@@ -57,6 +57,11 @@ const HEARTBEAT_TICKS: usize = 10;
 const TAIL_BYTES: usize = 32 << 20;
 const UNCOMMITTED_BYTES: usize = 64 << 20;
 const MESSAGES_IN_FLIGHT: usize = 64;
+
+/// Returns the index of the worker for replicated topics, which follows the other transactional ones.
+pub(super) fn worker_index(context: &Context<'_>) -> usize {
+    context.run.plan.count(Role::Worker(Class::Transactional))
+}
 
 /// The parts of the replication pipeline, held until the agents that own them are built.
 pub(super) struct Clustering {
@@ -219,7 +224,7 @@ impl Clustering {
         observers.from_nodes = Some(admission.waiting_gauge());
         observers.workers.push((WORKER.into(), worker.busy_gauge()));
         observers.spans.extend(worker.spans());
-        let worker = handlers.attach(worker, context.run.plan.count(Role::Worker(Class::Transactional)));
+        let worker = handlers.attach(worker, worker_index(context));
         let runner = context
             .cluster_runner
             .spawn(context, vec![Box::new(admission), worker, Box::new(proposer), Box::new(forwarding)])?;

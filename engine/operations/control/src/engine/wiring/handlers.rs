@@ -6,13 +6,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use eventstream_core::frame::{Priority, Transport};
+use eventstream_core::frame::{Class, Priority, Transport};
 use eventstream_core::runtime::agent::Agent;
 use eventstream_server::Admission;
-use eventstream_worker::{Application, HandlerStatus, Handlers, LoggedTopics, QueueGauge, RetryTimes, Worker};
+use eventstream_worker::{
+    Application, HandlerStatus, Handlers, LoggedTopics, QueueGauge, RetryTimes, Worker, WorkerSetup,
+};
 
-use super::Context;
 use super::context::frame_limits;
+use super::{Context, cluster};
+use crate::engine::EngineError;
+use crate::topology::Role;
 
 /// The work that waits for an application's handlers.
 #[derive(Default)]
@@ -21,6 +25,8 @@ pub(crate) struct HandlerGauges {
     pub retries: Vec<Arc<RetryTimes>>,
     /// The state of each handler, by the name of its worker.
     pub statuses: BTreeMap<String, Arc<HandlerStatus>>,
+    /// Each worker, with the metrics that the application has registered for it.
+    pub workers: Vec<WorkerSetup>,
 }
 
 impl HandlerGauges {
@@ -40,12 +46,13 @@ pub(super) struct WiredHandlers<'a> {
 }
 
 impl<'a> WiredHandlers<'a> {
+    /// Runs a factory that can fail.
     pub fn new(
         context @ Context { config, .. }: &Context<'_>,
         handlers: &'a mut dyn Handlers,
         tcp_port: Option<u16>,
         admission: &Admission,
-    ) -> Self {
+    ) -> Result<Self, EngineError> {
         let application = Application {
             limits: frame_limits(config),
             streams: config.storage.streams.iter().map(|stream| stream.topics.clone()).collect(),
@@ -58,8 +65,19 @@ impl<'a> WiredHandlers<'a> {
             address: tcp_port.map(|port| SocketAddr::new(config.listen.tcp_address, port)),
             is_serving: admission.flag(),
         };
-        Self { handlers, application, gauges: HandlerGauges::default() }
+        let mut workers = workers(context);
+        handlers.make_all(&mut workers).map_err(EngineError)?;
+        Ok(Self { handlers, application, gauges: HandlerGauges { workers, ..HandlerGauges::default() } })
     }
+}
+
+fn workers(context: &Context<'_>) -> Vec<WorkerSetup> {
+    let planned = context.agents(|_| true).into_iter().filter_map(|agent| match agent.role {
+        Role::Worker(class) => Some(WorkerSetup::new(&agent.name, class, agent.index)),
+        _ => None,
+    });
+    let replicated = || WorkerSetup::new(cluster::WORKER, Class::Transactional, cluster::worker_index(context));
+    planned.chain(context.config.cluster.is_on().then(replicated)).collect()
 }
 
 impl Handlers for WiredHandlers<'_> {

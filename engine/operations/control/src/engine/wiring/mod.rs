@@ -169,7 +169,7 @@ pub(crate) fn build(
     let assembly = &mut finished;
     let spools = spools::open(run, &mut assembly.observers.spools)?;
 
-    // A port that is in use must fail the start before the log records that a run has begun.
+    // A port that is in use, or a factory, must fail the start before the log records that a run has begun.
     let mut clustering = Clustering::open(context)?;
     let cluster = clustering.as_ref().map(|clustering| clustering.node.clone());
     let acks = AckRings::new(context, cluster.is_some());
@@ -185,8 +185,8 @@ pub(crate) fn build(
     let (sources, mut inputs, relayed) = sources::open(context, assembly, xsk, acks.tcp, cell, &clients)?;
     let ports = sources.ports;
 
+    let handlers = &mut WiredHandlers::new(context, handlers, ports.tcp, &inputs.admission)?;
     let mut buffers = Buffers::open(context, &mut reserved, is_resuming)?;
-    let handlers = &mut WiredHandlers::new(context, handlers, ports.tcp, &inputs.admission);
     if let Some(directory) = directory.as_ref().filter(|_| handlers.are_custom()) {
         eventstream_storage::torn_writes::cut_at_first_hole(directory)?;
         hash_seed::save(run.hash_seed, directory);

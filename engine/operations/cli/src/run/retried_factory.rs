@@ -1,0 +1,77 @@
+//! Keeps an engine alive that resumes after a failed takeover, although its handler factory fails too.
+//!
+//! Both factories often fail for the same reason, such as a missing file. The process therefore keeps its sockets, in
+//! which the datagrams wait, until its factory succeeds or it is told to stop.
+
+use std::time::Duration;
+
+use eventstream_admin::Signal;
+use eventstream_core::runtime::agent::Agent;
+use eventstream_worker::{Handlers, SharedHandlers, Worker, WorkerSetup};
+
+use super::LOG_TARGET;
+use super::process::{install_signals, new_runtime};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+struct RetriedFactory {
+    handlers: SharedHandlers,
+    is_resuming: bool,
+}
+
+/// Returns handlers whose factory is retried in every run but the first.
+pub(super) fn retried(handlers: SharedHandlers) -> SharedHandlers {
+    if handlers.are_custom() { SharedHandlers::new(RetriedFactory { handlers, is_resuming: false }) } else { handlers }
+}
+
+impl Handlers for RetriedFactory {
+    fn make_all(&mut self, workers: &mut [WorkerSetup]) -> Result<(), String> {
+        let mut result = self.handlers.make_all(workers);
+        if !std::mem::replace(&mut self.is_resuming, true) || result.is_ok() {
+            return result;
+        }
+        // The process's own listener is not polled meanwhile, and still gets every signal afterwards.
+        let runtime = new_runtime()?;
+        let mut signals = install_signals(&runtime)?;
+        while let Err(error) = &result {
+            tracing::error!(target: LOG_TARGET, "{error}; no input is read until this succeeds; retrying");
+            let stopped = async { while signals.next().await == Signal::Reload {} };
+            if runtime.block_on(async { tokio::time::timeout(RETRY_INTERVAL, stopped).await }).is_ok() {
+                break;
+            }
+            result = self.handlers.make_all(workers);
+        }
+        result
+    }
+
+    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
+        self.handlers.attach(worker, index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_core::frame::Class;
+    use eventstream_worker::{CountingHandler, FallibleHandlers};
+
+    use super::*;
+
+    #[test]
+    fn only_a_resuming_run_retries_and_registers_its_metrics_again() {
+        let failing = |failed_call: u32| {
+            let mut calls = 0;
+            retried(SharedHandlers::new(FallibleHandlers::new(move |worker: &mut WorkerSetup| {
+                calls += 1;
+                worker.counter("calls", "").add(calls.into());
+                if calls == failed_call { Err("no file".into()) } else { Ok(CountingHandler::default()) }
+            })))
+        };
+        let run = |handlers: &mut SharedHandlers| {
+            let mut workers = [WorkerSetup::new("batch-0", Class::Batch, 0)];
+            handlers.make_all(&mut workers).map(|()| WorkerSetup::report(&workers).counters["calls"].workers["batch-0"])
+        };
+        assert!(run(&mut failing(1)).is_err_and(|error| error.ends_with("no file")));
+        let mut handlers = failing(2);
+        assert_eq!([run(&mut handlers), run(&mut handlers)], [Ok(1), Ok(3)]);
+    }
+}
