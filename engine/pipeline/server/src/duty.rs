@@ -427,7 +427,7 @@ impl Backend for TcpBackend {
         let lines = self.line_listeners.iter().flatten().filter_map(|known| known.listener.due());
         let due = self.listener.as_ref().and_then(Listener::due).into_iter().chain(lines).min();
         let until = |delay| Blocking::Until(self.now + delay);
-        if !self.lists.is_empty(List::AcksToSend) {
+        if !self.lists.is_empty(List::AcksToSend) || self.has_short_cycles && self.heartbeats.are_due(self.now) {
             return Blocking::Forbidden;
         }
         if self.state == State::Paused {

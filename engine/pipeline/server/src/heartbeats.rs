@@ -48,6 +48,10 @@ impl Heartbeats {
         Self { schedule: VecDeque::new(), cluster: None, frame: frame(b"{}"), unavailable_frame }
     }
 
+    pub(super) fn are_due(&self, now: Nanos) -> bool {
+        self.schedule.front().is_some_and(|(due, _)| *due <= now)
+    }
+
     /// Schedules a connection's first heartbeat for the next duty cycle.
     #[cold]
     pub(super) fn start(&mut self, index: u32, connection: &mut Connection, now: Nanos) {

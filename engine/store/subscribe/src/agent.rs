@@ -45,6 +45,8 @@ use super::reading::{Cursor, Streams};
 
 /// Time allowed for subscribers to read the last events at shutdown.
 const CLOSE_TIMEOUT_NS: Nanos = 250_000_000;
+/// Time after the last live event for which a spinning agent keeps its CPU.
+const SPIN_NS: Nanos = 1_000_000_000;
 const POLL_EVENTS_MAX: usize = 128;
 /// Delay before retrying a write while the TCP agent holds the write lock.
 const WRITE_LOCK_RETRY_NS: Nanos = 100_000;
@@ -94,6 +96,8 @@ pub struct DeliveryAgent {
     cursors: HashMap<(ConnectionKey, u32), Cursor>,
     durable: DurableConsumers,
     compiler: Compiler,
+    /// The time until which the thread polls for live events. `None` if it always sleeps.
+    spin_deadline: Option<Nanos>,
     filter_budget: FilterBudget,
     /// Whether a log reader is waiting because its filter has used up its time budget.
     has_paused_reader: bool,
@@ -148,6 +152,7 @@ impl DeliveryAgent {
             trims: TrimTimer::default(),
             now: 0,
             has_more: false,
+            spin_deadline: None,
             scratch: Rendered::default(),
             memory: MemoryUse::default(),
             close_timeout: Arc::default(),
@@ -158,6 +163,12 @@ impl DeliveryAgent {
     pub fn with_close_timeout_of(mut self, link: Option<&super::SubscriptionLink>) -> Self {
         self.close_timeout = link.map(|link| link.close_timeout.clone()).unwrap_or_default();
         self
+    }
+
+    /// Makes the thread poll while it delivers live events, which saves each of them a wakeup.
+    #[doc(hidden)]
+    pub fn spinning(self, is_spinning: bool) -> Self {
+        Self { spin_deadline: is_spinning.then_some(0), ..self }
     }
 
     pub fn counters(&self) -> &Counters {
@@ -233,7 +244,11 @@ impl Agent for DeliveryAgent {
                 // Discard the live events that were queued for subscribers that have since disconnected.
                 return work + self.take_live();
             }
-            work += self.take_live();
+            let live = self.take_live();
+            if let Some(deadline) = self.spin_deadline.as_mut().filter(|_| live > 0) {
+                *deadline = cycle.now + SPIN_NS;
+            }
+            work += live;
             let mut read = self.read_tails();
             self.send_fan_outs();
             read += self.step_cursors();
@@ -270,6 +285,10 @@ impl Agent for DeliveryAgent {
             Some(due) => Blocking::Until(due),
             None => Blocking::Allowed,
         }
+    }
+
+    fn spin_deadline(&self) -> Option<Nanos> {
+        self.spin_deadline
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {

@@ -1,4 +1,4 @@
-//! CPU affinity for keeping other threads off the data threads' CPUs.
+//! CPU affinity and priority, which keep other work from delaying the data threads.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -26,4 +26,15 @@ impl Drop for Confinement {
     fn drop(&mut self) {
         let _ = sched_setaffinity(None, &self.0);
     }
+}
+
+/// The nice value of data threads.
+const NICENESS: i32 = -10;
+
+/// Raises the thread's priority above other work on its core. An rx ring only holds a few milliseconds of packets,
+/// which is about one time slice. Does nothing if the process lacks the privilege.
+#[doc(hidden)]
+pub fn raise_priority() {
+    // On Linux, pid 0 refers to the calling thread, although POSIX specifies the process; see setpriority(2).
+    let _ = rustix::process::setpriority_process(None, NICENESS);
 }

@@ -15,7 +15,7 @@ pub struct Cycle {
     ///
     /// While this is set, an agent that polls with a system call should do so only at its own interval. Otherwise, it
     /// should poll immediately. A busy-spinning runner with a [memory-polled source](Agent::asks_memory) also sets this
-    /// in most idle rounds.
+    /// in most idle rounds, and steps its other sources only once per millisecond while they are quiet.
     pub busy: bool,
 }
 
@@ -60,6 +60,13 @@ pub trait Agent: Send {
 
     fn blocking(&self) -> Blocking {
         Blocking::Allowed
+    }
+
+    /// Returns the time until which an idle `Backoff` runner yields its CPU instead of blocking. An agent that returns
+    /// `None` at startup is not called again.
+    #[doc(hidden)]
+    fn spin_deadline(&self) -> Option<Nanos> {
+        None
     }
 
     /// Returns the file descriptors that become readable when the agent has work. Called at startup, and whenever the

@@ -17,6 +17,7 @@ const EVENTS_MAX: usize = 8;
 const PRECISE_BELOW: Duration = Duration::from_millis(2);
 
 /// An epoll set with a runner's waker and its agents' descriptors.
+#[derive(Clone)]
 pub(super) struct EpollSet(Arc<OwnedFd>);
 
 /// The descriptors that were ready when a wait returned. Each is identified by an agent index and a descriptor index.

@@ -15,17 +15,18 @@ mod readiness;
 #[doc(hidden)]
 pub mod rest;
 mod runner;
+mod socket_watch;
 mod spin;
 mod state;
 pub mod threads;
 pub mod waker;
 
-pub use affinity::{Confinement, confine};
+pub use affinity::{Confinement, confine, raise_priority};
 pub use drain::DrainStatus;
 pub use idle::IdleStrategy;
 pub use lock::lock;
 pub use readiness::Readiness;
-pub use runner::{RunnerHandle, RunnerLoad, RunnerSpec, Shutdown, raise_priority};
+pub use runner::{RunnerHandle, RunnerLoad, RunnerSpec, Shutdown};
 pub use state::{State, StateCell};
 
 pub use crate::clock;

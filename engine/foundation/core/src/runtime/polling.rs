@@ -1,24 +1,35 @@
 //! Decides how often a busy-spinning runner with AF_XDP rings polls its other inputs.
 //!
-//! Packets wait in the ring while the runner polls other inputs, and polling sockets is especially slow. Inputs that
-//! have been quiet are therefore polled less often.
+//! Packets wait in the ring while the runner polls a socket, and the system call evicts their path from the caches. The
+//! runner therefore leaves quiet sockets to a [`SocketWatch`].
 
+use super::socket_watch::SocketWatch;
 use crate::clock::Nanos;
 
-/// Interval between socket polls while the runner is idle.
+/// Interval between socket polls while the runner is idle, and the sockets are not quiet. If packets keep the runner
+/// busy, the agent's own interval applies instead.
 const POLL_NS: Nanos = 3_000;
-/// Interval between socket polls while the sockets are quiet. This bounds the latency of the first bytes to arrive. If
-/// packets keep the runner busy, the agent's own interval applies instead.
-const POLL_QUIET_NS: Nanos = 20_000;
 /// Time without work after which an input counts as quiet.
 const QUIET_NS: Nanos = 1_000_000_000;
+
 /// Number of times to check the NIC rings between idle rounds while all other inputs are quiet. The checks take about a
 /// microsecond in total. Using five times as many does not improve performance.
 pub(super) const RING_CHECKS: u32 = 40;
 
+/// What a round does with the sources that are not rings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sockets {
+    Skip,
+    /// Each agent makes a system call only at its own interval.
+    Step,
+    Poll,
+}
+
 /// The polling state of one runner.
-#[derive(Debug, Default)]
 pub(super) struct Polling {
+    pub watch: SocketWatch,
+    /// Whether the sockets have been left to the watch.
+    is_quiet: bool,
     /// Start time of the last round that found work or polled the sockets.
     last_ns: Nanos,
     sockets_quiet_ns: Nanos,
@@ -28,25 +39,46 @@ pub(super) struct Polling {
 }
 
 impl Polling {
-    /// Returns whether this round should poll the sockets. `busy` is whether the previous round found work.
+    pub fn new(watch: SocketWatch) -> Self {
+        Self { watch, is_quiet: false, last_ns: 0, sockets_quiet_ns: 0, stages_quiet_ns: 0 }
+    }
+
+    /// Plans a round. `busy` is whether the previous round found work, and `has_chores` whether the sockets' agents must
+    /// run even without traffic.
     #[inline]
-    pub fn polls_sockets(&mut self, now: Nanos, busy: bool) -> bool {
-        let interval = if now < self.sockets_quiet_ns { POLL_NS } else { POLL_QUIET_NS };
-        let is_due = now >= self.last_ns + interval;
+    pub fn sockets(&mut self, now: Nanos, busy: bool, has_chores: bool) -> Sockets {
+        if self.is_quiet && !self.watch.is_watching() {
+            self.socket_had_work(now);
+        }
+        if now >= self.sockets_quiet_ns {
+            if !std::mem::replace(&mut self.is_quiet, true) {
+                self.watch.start();
+            }
+            return if has_chores { Sockets::Step } else { Sockets::Skip };
+        }
+        let is_due = now >= self.last_ns + POLL_NS;
         if busy || is_due {
             self.last_ns = now;
         }
-        is_due && !busy
+        if is_due && !busy { Sockets::Poll } else { Sockets::Step }
+    }
+
+    #[inline]
+    pub fn are_sockets_quiet(&self) -> bool {
+        self.is_quiet
     }
 
     /// Returns whether all recent work has come from the rings.
     #[inline]
     pub fn are_others_quiet(&self, now: Nanos) -> bool {
-        now >= self.sockets_quiet_ns.max(self.stages_quiet_ns)
+        self.is_quiet && now >= self.stages_quiet_ns
     }
 
     pub fn socket_had_work(&mut self, now: Nanos) {
         self.sockets_quiet_ns = now + QUIET_NS;
+        if std::mem::take(&mut self.is_quiet) {
+            self.watch.stop();
+        }
     }
 
     /// Records work that did not come from one of this runner's sources.
@@ -57,29 +89,29 @@ impl Polling {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::super::epoll_set::EpollSet;
+    use super::super::waker::Waker;
     use super::*;
 
-    /// Returns the number of socket polls during 60 µs of idle rounds.
-    fn polls(polling: &mut Polling, from: Nanos) -> usize {
-        assert!(!polling.polls_sockets(from, true));
-        (1..=600).filter(|round| polling.polls_sockets(from + round * 100, false)).count()
-    }
-
     #[test]
-    fn sockets_are_polled_more_often_for_a_second_after_they_had_work() {
-        let mut polling = Polling::default();
-        assert_eq!(polls(&mut polling, QUIET_NS), 3);
-        polling.socket_had_work(2 * QUIET_NS);
-        assert_eq!([2, 3].map(|seconds| polls(&mut polling, seconds * QUIET_NS)), [20, 3]);
-    }
-
-    #[test]
-    fn socket_or_stage_work_resets_the_quiet_timer() {
-        for had_work in [Polling::socket_had_work, Polling::stage_had_work] {
-            let mut polling = Polling::default();
-            assert!(polling.are_others_quiet(5));
-            had_work(&mut polling, 5);
-            assert_eq!([4, 5].map(|more| polling.are_others_quiet(QUIET_NS + more)), [false, true]);
+    fn a_ready_descriptor_ends_the_quiet_for_a_second() {
+        let waker = Waker::new().unwrap();
+        let mut polling = Polling::new(SocketWatch::spawn(EpollSet::new(&waker, &mut []).unwrap()).unwrap());
+        for now in [QUIET_NS, 2 * QUIET_NS] {
+            assert_eq!([false, true].map(|chores| polling.sockets(now, false, chores)), [Sockets::Skip, Sockets::Step]);
+            assert!(polling.are_others_quiet(now));
+            waker.park();
+            waker.wake();
+            let deadline = Instant::now() + Duration::from_secs(30);
+            while polling.sockets(now, false, false) != Sockets::Poll {
+                assert!(Instant::now() < deadline, "the watch has missed the descriptor");
+                std::thread::yield_now();
+            }
+            let polls = (1..=600).filter(|round| polling.sockets(now + round * 100, false, false) == Sockets::Poll);
+            assert_eq!(polls.count(), 20, "one poll every 3 µs");
+            assert!(!polling.are_others_quiet(now + QUIET_NS - 1));
         }
     }
 }

@@ -11,11 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use super::affinity::raise_priority;
 use super::agent::{Agent, Blocking, Cycle};
 use super::epoll_set::EpollSet;
 use super::idle::IdleStrategy;
-use super::polling::{Polling, RING_CHECKS};
+use super::polling::{Polling, RING_CHECKS, Sockets};
 use super::rest::Rest;
+use super::socket_watch::SocketWatch;
 use super::spin::Spin;
 use super::threads::{self, ThreadWork};
 use super::waker::Waker;
@@ -138,7 +140,10 @@ impl RunnerSpec {
         let (report, pinned) = std::sync::mpsc::channel();
         let rounds = Arc::new(AtomicU64::new(0));
         let (name, waker) = (self.name.clone(), self.waker.clone());
-        let poll = EpollSet::new(&self.waker, &mut self.agents)?;
+        let first_watched = if prefers_rings { rings } else { 0 };
+        let poll = EpollSet::new(&self.waker, &mut self.agents[first_watched..])?;
+        let polling = prefers_rings.then(|| SocketWatch::spawn(poll.clone()).map(Polling::new)).transpose()?;
+        let has_spin_deadlines = self.agents.iter().any(|agent| agent.spin_deadline().is_some());
         let started_ns = self.clock.now();
         let load = Arc::new(RunnerLoad {
             started_ns,
@@ -162,8 +167,9 @@ impl RunnerSpec {
             spin: Spin::default(),
             sources,
             rings,
-            prefers_rings,
-            polling: Polling::default(),
+            polling,
+            has_socket_chores: false,
+            has_spin_deadlines,
         };
         // The kernel truncates thread names to 15 bytes.
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
@@ -192,17 +198,6 @@ fn pin(cpu: Option<u32>) -> Result<Option<u32>, String> {
         .map_err(|error| format!("cannot pin the thread to CPU {cpu}: {error}"))
 }
 
-/// The nice value of data threads.
-const NICENESS: i32 = -10;
-
-/// Raises the thread's priority above other work on its core. An rx ring only holds a few milliseconds of packets,
-/// which is about one time slice. Does nothing if the process lacks the privilege.
-#[doc(hidden)]
-pub fn raise_priority() {
-    // On Linux, pid 0 refers to the calling thread, although POSIX specifies the process; see setpriority(2).
-    let _ = rustix::process::setpriority_process(None, NICENESS);
-}
-
 struct Runner {
     spec: RunnerSpec,
     poll: EpollSet,
@@ -226,9 +221,11 @@ struct Runner {
     sources: usize,
     /// Number of [memory-polled sources](Agent::asks_memory) at the front of the agent list.
     rings: usize,
-    /// Whether `polling` controls which inputs are polled while idle.
-    prefers_rings: bool,
-    polling: Polling,
+    /// Present if the runner spins on rings. `poll` then has only the other descriptors.
+    polling: Option<Polling>,
+    /// Whether a quiet socket's agent has work left that no descriptor signals.
+    has_socket_chores: bool,
+    has_spin_deadlines: bool,
 }
 
 impl Runner {
@@ -241,8 +238,7 @@ impl Runner {
                 self.busy_ns += now.saturating_sub(before);
             }
             before = now;
-            let polls_sockets = if self.prefers_rings { self.polling.polls_sockets(now, busy) } else { !busy };
-            busy = self.step(now, !polls_sockets) > 0;
+            busy = self.round(now, busy) > 0;
             self.has_worked |= busy;
             if now >= self.next_housekeeping_ns {
                 self.housekeeping(now);
@@ -264,12 +260,30 @@ impl Runner {
         results.fold(Ok(()), Result::and).unwrap_or_else(|panic| resume_unwind(panic));
     }
 
+    /// Runs a round with the sources that are due. `busy` is whether the previous round found work.
+    #[inline]
+    fn round(&mut self, now: Nanos, busy: bool) -> usize {
+        let has_chores = self.has_socket_chores || now >= self.next_housekeeping_ns;
+        let sockets = match &mut self.polling {
+            Some(polling) => polling.sockets(now, busy, has_chores),
+            None if busy => Sockets::Step,
+            None => Sockets::Poll,
+        };
+        let work = self.step(now, sockets);
+        if sockets == Sockets::Step && self.polling.as_ref().is_some_and(Polling::are_sockets_quiet) {
+            let agents = &self.spec.agents[self.rings..self.sources];
+            self.has_socket_chores = agents.iter().any(|agent| agent.blocking() == Blocking::Forbidden);
+        }
+        work
+    }
+
     /// Runs one round, depth first. Downstream agents run after each source that produced events, so each burst is
     /// processed before the next arrives and queues stay short. Downstream agents run at least once per round.
     #[inline]
-    fn step(&mut self, now: Nanos, busy: bool) -> usize {
-        let mut cycle = Cycle { now, busy };
+    fn step(&mut self, now: Nanos, sockets: Sockets) -> usize {
+        let mut cycle = Cycle { now, busy: sockets != Sockets::Poll };
         let (sources, stages) = self.spec.agents.split_at_mut(self.sources);
+        let sources = if sockets == Sockets::Skip { &mut sources[..self.rings] } else { sources };
         crate::memory::on_data_path(|| {
             let mut work = 0;
             for (index, source) in sources.iter_mut().enumerate() {
@@ -279,15 +293,15 @@ impl Runner {
                     stages.iter_mut().for_each(|stage| work += stage.duty_cycle(&cycle));
                     if index < self.rings {
                         cycle.busy = true;
-                    } else {
-                        self.polling.socket_had_work(now);
+                    } else if let Some(polling) = &mut self.polling {
+                        polling.socket_had_work(now);
                     }
                 }
             }
             if work == 0 {
                 stages.iter_mut().for_each(|stage| work += stage.duty_cycle(&cycle));
-                if work > 0 {
-                    self.polling.stage_had_work(now);
+                if let Some(polling) = self.polling.as_mut().filter(|_| work > 0) {
+                    polling.stage_had_work(now);
                 }
             }
             work
@@ -302,8 +316,12 @@ impl Runner {
         }
         if has_new_descriptors {
             // Even with the old set, the runner finds the work when its timeout expires.
-            match EpollSet::new(&self.spec.waker, &mut self.spec.agents) {
-                Ok(set) => self.poll = set,
+            let first_watched = if self.polling.is_some() { self.rings } else { 0 };
+            match EpollSet::new(&self.spec.waker, &mut self.spec.agents[first_watched..]) {
+                Ok(set) => {
+                    self.polling.iter().for_each(|polling| polling.watch.replace(set.clone()));
+                    self.poll = set;
+                }
                 Err(error) => {
                     tracing::warn!(
                         target: LOG_TARGET, runner = %self.spec.name, %error,
@@ -321,7 +339,9 @@ impl Runner {
 
     fn idle(&mut self, now: Nanos) {
         match self.spec.idle {
-            IdleStrategy::BusySpin if self.prefers_rings && self.polling.are_others_quiet(now) => self.watch_rings(),
+            IdleStrategy::BusySpin if self.polling.as_ref().is_some_and(|polling| polling.are_others_quiet(now)) => {
+                self.watch_rings()
+            }
             IdleStrategy::BusySpin => std::hint::spin_loop(),
             IdleStrategy::Yield => std::thread::yield_now(),
             IdleStrategy::Backoff => self.back_off(now),
@@ -332,6 +352,9 @@ impl Runner {
         if std::mem::take(&mut self.has_worked) {
             self.worked_ns = now;
             self.spin.start(now, self.busy_ns - std::mem::replace(&mut self.idle_at_busy_ns, self.busy_ns));
+        }
+        if self.has_spin_deadlines && self.spec.agents.iter().any(|agent| agent.spin_deadline() > Some(now)) {
+            return std::thread::yield_now();
         }
         if self.spin.continues(now) { std::hint::spin_loop() } else { self.block() }
     }
@@ -356,7 +379,7 @@ impl Runner {
             self.spec.waker.park();
             // Pick up any work that was published before producers could see the parked flag. The descriptors need
             // not be polled, because the wait reports them.
-            let has_work = self.step(now, true) > 0;
+            let has_work = self.step(now, Sockets::Step) > 0;
             let finished = self.spec.clock.now();
             if has_work || is_light {
                 self.busy_ns += finished.saturating_sub(now);
@@ -369,7 +392,7 @@ impl Runner {
             let woken = self.wait(finished, until);
             self.spec.waker.resume();
             let Some(woken) = woken else { return };
-            is_light = self.step(woken, true) > 0;
+            is_light = self.step(woken, Sockets::Step) > 0;
             if !is_light {
                 return;
             }

@@ -99,6 +99,12 @@ impl Plan {
         self.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin)
     }
 
+    /// Returns whether the delivery thread may spin, which it must not do on the CPU of a spinning data thread.
+    pub(crate) fn has_spinning_delivery(&self) -> bool {
+        let mut spinning = self.runners.iter().filter(|runner| runner.idle == IdleStrategy::BusySpin);
+        self.spins() && spinning.all(|runner| runner.cpu.is_some_and(|cpu| !self.control_cpus.contains(&cpu)))
+    }
+
     /// Returns the number of threads that encode the blocks of a stream. With one CPU, the log's own thread does that.
     pub(crate) fn storage_threads(&self, config: &Config) -> usize {
         let is_only_cpu = |only: u32| self.runners.iter().all(|runner| runner.cpu == Some(only));

@@ -28,7 +28,7 @@ impl Agent for Counting {
 /// Counts of a runner's activity during its first millisecond.
 #[derive(Default)]
 struct Tally {
-    rounds: AtomicU64,
+    socket_steps: AtomicU64,
     /// Number of rounds in which the socket agent would have made a system call.
     polls: AtomicU64,
     /// Number of ring checks between rounds.
@@ -42,7 +42,7 @@ enum Part {
     Stage,
 }
 
-/// An agent that finds work in at most one round. The socket agent's duty cycle takes one microsecond.
+/// An agent that finds work in at most one round. The stage's duty cycle takes one microsecond.
 struct Scripted {
     part: Part,
     works_at: Option<Nanos>,
@@ -58,8 +58,9 @@ impl Agent for Scripted {
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         if self.part == Part::Socket {
-            self.tally.rounds.fetch_add(1, Ordering::Relaxed);
+            self.tally.socket_steps.fetch_add(1, Ordering::Relaxed);
             self.tally.polls.fetch_add(u64::from(!cycle.busy), Ordering::Relaxed);
+        } else if self.part == Part::Stage {
             self.time.fetch_add(1_000, Ordering::Relaxed);
         }
         usize::from(self.works_at == Some(cycle.now))
@@ -85,19 +86,21 @@ impl Agent for Scripted {
     }
 }
 
-/// Runs 1001 rounds, in which the agent selected by `works` finds work only in the second. Returns the number of socket
-/// polls, and the number of rounds after which the runner checked the rings.
-fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) -> (u64, u64) {
+/// Runs 1001 rounds, in which the agent selected by `works` finds work once: a socket in the first, and another in the
+/// second. Returns the numbers of socket steps and polls, and of rounds after which the runner checked the rings.
+fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) -> (u64, u64, u64) {
     let (tally, time, shutdown) = (Arc::<Tally>::default(), Arc::<AtomicU64>::default(), Shutdown::default());
     let agents = parts.iter().map(|&part| -> Box<dyn Agent> {
-        let works_at = (works == Some(part)).then_some(1_000);
+        let works_at = (works == Some(part)).then_some(if part == Part::Socket { 0 } else { 1_000 });
         Box::new(Scripted { part, works_at, tally: tally.clone(), time: time.clone(), shutdown: shutdown.clone() })
     });
     let (agents, waker, clock) = (agents.collect(), Waker::new().unwrap(), Clock::manual(time.clone()));
     let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
     assert!(spec.spawn().unwrap().join());
-    assert_eq!(tally.rounds.load(Ordering::Relaxed), 1_001);
-    (tally.polls.load(Ordering::Relaxed), tally.ring_checks.load(Ordering::Relaxed) / u64::from(RING_CHECKS))
+    assert_eq!(time.load(Ordering::Relaxed), 1_001 * 1_000);
+    let [steps, polls, checks] =
+        [&tally.socket_steps, &tally.polls, &tally.ring_checks].map(|it| it.load(Ordering::Relaxed));
+    (steps, polls, checks / u64::from(RING_CHECKS))
 }
 
 const ALL: [Part; 3] = [Part::Stage, Part::Socket, Part::Ring];
@@ -105,22 +108,23 @@ const ALL: [Part; 3] = [Part::Stage, Part::Socket, Part::Ring];
 #[test]
 fn a_spinning_runner_watches_its_ring_while_nothing_else_has_work() {
     let spin = |works| polls_and_watches(IdleStrategy::BusySpin, &ALL, works);
-    assert_eq!(spin(None), (50, 1_000));
-    assert_eq!(spin(Some(Part::Ring)), (49, 999));
-    assert_eq!(spin(Some(Part::Stage)), (49, 1));
-    assert_eq!(spin(Some(Part::Socket)), (332, 1));
+    // Quiet sockets are stepped only before each housekeeping.
+    assert_eq!(spin(None), (2, 0, 1_000));
+    assert_eq!(spin(Some(Part::Ring)), (2, 0, 999));
+    assert_eq!(spin(Some(Part::Stage)), (2, 0, 1));
+    assert_eq!(spin(Some(Part::Socket)), (1_001, 333, 0));
 }
 
 #[test]
 fn other_runners_poll_their_sockets_in_each_idle_round() {
-    assert_eq!(polls_and_watches(IdleStrategy::BusySpin, &ALL[..2], None), (1_001, 0));
-    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, None), (1_001, 0));
+    assert_eq!(polls_and_watches(IdleStrategy::BusySpin, &ALL[..2], None), (1_001, 1_001, 0));
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, None), (1_001, 1_001, 0));
 }
 
 #[test]
 fn ring_work_also_skips_the_socket_poll_in_the_same_round() {
-    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Socket)), (1_000, 0));
-    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Ring)), (999, 0));
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Socket)), (1_001, 1_000, 0));
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Ring)), (1_001, 999, 0));
 }
 
 /// An agent with slow idle cycles, which requests shutdown when its runner is about to block.

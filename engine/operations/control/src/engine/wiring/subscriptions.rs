@@ -108,6 +108,7 @@ impl Subscribing {
         })
         .map_err(EngineError)?
         .with_close_timeout_of(link)
+        .spinning(context.run.plan.has_spinning_delivery())
         .with_searches(searches, context.delivery_runner.waker.clone());
         assembly.observers.blocks.push(sender.counters().block());
         assembly.observers.waiting.push(sender.waiting_gauge());
