@@ -16,7 +16,7 @@ use eventstream_support::wait;
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, event};
 use eventstream_tests::data_directory::DataDir;
-use eventstream_tests::engine_process::{Engine, Setup, sum};
+use eventstream_tests::engine_process::{Engine, Setup, finding, sum};
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::skipped;
@@ -209,5 +209,13 @@ fn a_start_without_memory_or_the_name_fails_and_leaves_the_running_engine() {
     connect(engine.tcp_port()).write_all(&event(Priority::High, "md/a", b"1")).unwrap();
     engine.wait_until("the event", |status| sum(status, "/events/processed") == 1);
     readers.iter_mut().for_each(|reader| assert_eq!(Tally::default().add(reader), 1));
+    assert!(engine.log().concat().contains("no space for a second file"), "{:#?}", engine.log());
+    engine.drain().assert_balanced();
+
+    drop(readers);
+    let engine = start(&dir).ready();
+    assert_eq!(finding(&engine.status(), "broadcast_file_missing"), None);
+    std::fs::remove_file(memory.join("b.broadcast")).unwrap();
+    engine.wait_until("the finding", |status| finding(status, "broadcast_file_missing").is_some());
     engine.drain().assert_balanced();
 }

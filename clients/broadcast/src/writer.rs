@@ -29,14 +29,19 @@ const TMPFS_MAGIC: u64 = 0x0102_1994;
 
 /// The exclusive right to a buffer's name. It is a file of its own, which a reader cannot open and so cannot lock.
 pub struct Lock {
-    path: PathBuf,
-    _file: File,
+    buffer: PathBuf,
+    file: File,
+    owner: String,
+    /// The series and the number of events with which the previous run has closed its file.
+    previous: Option<(u64, u64)>,
+    /// The identity of this run's file, once it has the name.
+    published: Option<(u64, u64)>,
 }
 
 impl Lock {
-    /// Locks the name of the buffer at `path` for the run `owner`. The inner error is the run that holds the lock.
-    pub fn take(path: &Path, owner: &str) -> io::Result<Result<Self, String>> {
-        let path = path.with_added_extension("lock");
+    /// Locks the name of the buffer at `buffer` for the run `owner`. The inner error is the run that holds the lock.
+    pub fn take(buffer: &Path, owner: &str) -> io::Result<Result<Self, String>> {
+        let path = buffer.with_added_extension("lock");
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         loop {
             let file = File::from(rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?);
@@ -47,24 +52,49 @@ impl Lock {
             // The previous holder may have removed the file since it was opened.
             if fs::metadata(&path).ok().as_ref().map(file::identity) == Some(file::identity(&file.metadata()?)) {
                 file.set_len(0)?;
-                // A full file system is reported when the buffer is allocated.
-                let _ = file.write_all_at(owner.as_bytes(), 0);
-                return Ok(Ok(Self { path, _file: file }));
+                let previous = retire(buffer);
+                let lock = Self { buffer: buffer.to_owned(), file, owner: owner.to_owned(), previous, published: None };
+                // If the file system is full, `publish` tries again.
+                let _ = lock.sign();
+                return Ok(Ok(lock));
             }
         }
     }
+
+    fn sign(&self) -> io::Result<()> {
+        self.file.write_all_at(self.owner.as_bytes(), 0)
+    }
+
+    /// Returns whether this run's file has the name `path`, so that a new reader would find it.
+    pub fn is_readable_at(&self, path: &Path) -> bool {
+        fs::metadata(path).is_ok_and(|metadata| Some(file::identity(&metadata)) == self.published)
+    }
+}
+
+/// Makes the readers of a file look for the next one. Returns its series and count, unless its engine has crashed
+/// after writing to it. A successor that is killed during a takeover therefore leaves no gap.
+fn retire(path: &Path) -> Option<(u64, u64)> {
+    let file = file::open(path, OFlags::RDWR | OFlags::NOFOLLOW).ok()?;
+    let header = Header::read(&file).ok()?;
+    // After a crash, this saves the readers the wait for the heartbeat to expire.
+    file.write_all_at(&[0; 8], 8 * HEARTBEAT as u64).ok()?;
+    let mut closed = [0; 8];
+    file.read_exact_at(&mut closed, 8 * CLOSED as u64).ok()?;
+    let is_unused =
+        || Mapping::new(&file, header, ProtFlags::READ).is_ok_and(|it| it.rings().all(|it| it.count() == 0));
+    let count = u64::from_le_bytes(closed).checked_sub(1).or_else(|| is_unused().then_some(header.earlier_count))?;
+    Some((header.series, count))
 }
 
 impl Drop for Lock {
     /// Removes the file, which an engine of another user could not open.
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        let _ = fs::remove_file(self.buffer.with_added_extension("lock"));
     }
 }
 
 /// A file that has no name yet, and so disappears if the process is killed.
 pub struct NewFile {
-    path: PathBuf,
     file: File,
     mapping: Mapping,
 }
@@ -83,24 +113,29 @@ impl NewFile {
         let header = Header { ring_count, ring_bytes, series: RandomState::new().hash_one(path), earlier_count: 0 };
         rustix::io::retry_on_intr(|| rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, header.file_bytes()))?;
         let mapping = Mapping::new(&file, header, ProtFlags::READ | ProtFlags::WRITE)?;
-        Ok(Self { path: path.to_owned(), file, mapping })
+        Ok(Self { file, mapping })
     }
 
     pub fn ring_count(&self) -> usize {
         self.mapping.header.ring_count
     }
 
-    /// Replaces the previous run's file, and sends its readers to this one. Returns the writer of each ring.
-    pub fn publish(self, _: &Lock, now_ns: u64) -> io::Result<Vec<Writer>> {
-        let Self { path, file, mut mapping } = self;
-        let previous = file::open(&path, OFlags::RDWR | OFlags::NOFOLLOW).ok();
-        let previous = previous.and_then(|file| Some((Header::read(&file).ok()?, file)));
-        let mut closed = [0; 8];
-        if let Some((header, file)) = &previous
-            && file.read_exact_at(&mut closed, 8 * CLOSED as u64).is_ok()
-            && let Some(earlier_count) = u64::from_le_bytes(closed).checked_sub(1)
-        {
-            mapping.header = Header { series: header.series, earlier_count, ..mapping.header };
+    /// Returns whether the file system is large enough for a takeover, which needs a second file for this buffer and
+    /// for the `other_bytes` of its neighbors.
+    pub fn fits_twice(&self, other_bytes: u64) -> bool {
+        rustix::fs::fstatvfs(&self.file).is_ok_and(|system| {
+            system.f_blocks == 0
+                || system.f_blocks * system.f_frsize >= 2 * (self.mapping.header.file_bytes() + other_bytes)
+        })
+    }
+
+    /// Replaces the previous run's file. Returns the writer of each ring.
+    pub fn publish(self, lock: &mut Lock, now_ns: u64) -> io::Result<Vec<Writer>> {
+        let Self { file, mut mapping } = self;
+        lock.sign()?;
+        let path = &lock.buffer;
+        if let Some((series, earlier_count)) = lock.previous {
+            mapping.header = Header { series, earlier_count, ..mapping.header };
         }
         mapping.header.write(&file)?;
         mapping.words()[HEARTBEAT].store(now_ns, Ordering::Relaxed);
@@ -109,9 +144,8 @@ impl NewFile {
         let _ = fs::remove_file(&temporary);
         let unnamed = format!("/proc/self/fd/{}", file.as_raw_fd());
         rustix::fs::linkat(CWD, unnamed, CWD, &temporary, AtFlags::SYMLINK_FOLLOW)?;
-        fs::rename(&temporary, &path).inspect_err(|_| _ = fs::remove_file(&temporary))?;
-        // After a crash, this saves the readers the wait for the heartbeat to expire.
-        previous.iter().for_each(|(_, file)| _ = file.write_all_at(&[0; 8], 8 * HEARTBEAT as u64));
+        fs::rename(&temporary, path).inspect_err(|_| _ = fs::remove_file(&temporary))?;
+        lock.published = Some(file::identity(&file.metadata()?));
         let file = Arc::new(WrittenFile(mapping));
         let writer = |index| Writer { file: file.clone(), index, cursor: WriteCursor::default() };
         Ok((0..file.0.header.ring_count).map(writer).collect())

@@ -30,8 +30,8 @@ fn scratch() -> (TempDir, PathBuf) {
 
 fn start(path: &Path, ring_count: usize) -> Vec<Writer> {
     let now_ns = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
-    let lock = Lock::take(path, "").unwrap().unwrap();
-    NewFile::allocate(path, ring_count, RING_BYTES_MIN).unwrap().publish(&lock, now_ns).unwrap()
+    let mut lock = Lock::take(path, "").unwrap().unwrap();
+    NewFile::allocate(path, ring_count, RING_BYTES_MIN).unwrap().publish(&mut lock, now_ns).unwrap()
 }
 
 /// Writes a random event with `number` as its time. Returns its digest, and whether it is too large.

@@ -91,7 +91,7 @@ mod tests {
         "storage: {directory: /data}\ncluster: {topics: ['md/+/orders'], node: 1, nodes: [{id: 1, address: 'a:1'}]}";
 
     fn parse(buffers: &str, rest: &str) -> Result<Config, String> {
-        Config::parse(&format!("broadcast: [{buffers}]\n{rest}"), "c.yaml").map_err(|errors| errors.to_string())
+        Config::parse(&format!("{rest}\nbroadcast: [{buffers}]"), "c.yaml").map_err(|errors| errors.to_string())
     }
 
     #[test]
@@ -104,7 +104,7 @@ mod tests {
             ("{name: a, filter: 'md/eu/#'}", "replicated topics `md/eu/orders`"),
         ] {
             let error = parse(buffers, CLUSTER).unwrap_err();
-            assert!(error.starts_with("c.yaml:1:") && error.contains(words), "{buffers}: {error}");
+            assert!(error.starts_with("c.yaml:3:") && error.contains(words), "{buffers}: {error}");
         }
         parse("{name: a, filter: 'md/+/prices'}", CLUSTER).unwrap().validate().unwrap();
     }

@@ -418,6 +418,9 @@ pub struct Report {
     /// The reason why the last attempt to save the senders in the data directory failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub senders_save_error: Option<String>,
+    /// The paths of the broadcast buffers whose files have been deleted or could not be created.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_broadcast_files: Vec<String>,
     /// The counters and gauges of an application's handlers.
     #[serde(skip_serializing_if = "super::ApplicationReport::is_empty")]
     pub application: super::ApplicationReport,

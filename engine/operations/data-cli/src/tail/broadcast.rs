@@ -26,7 +26,7 @@ impl TailOptions {
         let mut out = BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
         let mut left = self.count.unwrap_or(u64::MAX);
         let mut is_idle = false;
-        let mut was_running = true;
+        let mut stopped_count = 0_u64;
         while left > 0 {
             let time_left = deadline.map_or(POLL_INTERVAL, |deadline| deadline.duration_since(Instant::now()));
             if time_left.is_zero() {
@@ -35,6 +35,7 @@ impl TailOptions {
             let wait = if is_idle { time_left.min(POLL_INTERVAL) } else { Duration::ZERO };
             let delivery = reader.wait(wait).map_err(failed)?;
             let has_waited = std::mem::replace(&mut is_idle, delivery.is_none());
+            stopped_count = if is_idle { stopped_count } else { 0 };
             match delivery {
                 Some(Delivery::Event(event)) if !is_wanted(event.topic) => {}
                 Some(Delivery::Event(event)) => {
@@ -51,7 +52,9 @@ impl TailOptions {
                 }
                 None if !has_waited => out.flush()?,
                 None => {
-                    if std::mem::replace(&mut was_running, reader.is_engine_running()) && !was_running {
+                    // One check could fall between the two engines of a takeover.
+                    stopped_count = if reader.is_engine_running() { 0 } else { stopped_count + 1 };
+                    if stopped_count == 2 {
                         eprintln!("eventstream: the engine that writes {name} has stopped; waiting for it");
                     }
                 }

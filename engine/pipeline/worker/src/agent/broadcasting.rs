@@ -77,7 +77,8 @@ impl<H> Worker<H> {
             events.filter_map(|(event, verdict)| matches!(verdict, Verdict::Done).then_some(event))
         };
         let frames = &spec.frames;
-        if done().any(|event| event.shape().has(FLAG_ROW)) {
+        // Only the frame has this flag, and not the event's shape.
+        if done().any(|event| frames.bytes(event).first().is_some_and(|head| head & FLAG_ROW != 0)) {
             return done().for_each(|event| broadcaster.write(frames.bytes(event), frames.arrival_ns(event), counters));
         }
         let to_unix = broadcaster.to_unix;

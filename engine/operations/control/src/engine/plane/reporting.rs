@@ -37,6 +37,13 @@ fn exporter_losses(plane: &ControlPlane) -> Vec<ExporterReport> {
     inputs.iter().flat_map(|(input, list)| list.iter().map(move |one| ExporterReport::new(input, one))).collect()
 }
 
+fn missing_broadcast_files(ControlState { config, pipeline, .. }: &ControlState) -> Vec<String> {
+    let paths = config.broadcast.iter().filter(|_| !pipeline.runners.are_stopped()).map(|buffer| buffer.path());
+    let missing =
+        paths.filter(|path| !pipeline.background.broadcast_locks.iter().any(|lock| lock.is_readable_at(path)));
+    missing.map(|path| path.display().to_string()).collect()
+}
+
 /// Detects and logs the health conditions. Returns the report without its costly parts, such as latencies.
 pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> Report {
     let ledger = ledger(plane, guarded);
@@ -94,6 +101,7 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         reverse_dns_error: guarded.config.resolver().and_then(|resolver| resolver.failure()),
         senders: guarded.pipeline.inputs.table().configured().iter().map(|entry| entry.sender_counts()).collect(),
         senders_save_error: guarded.pipeline.background.senders.as_ref().and_then(|file| file.error.clone()),
+        missing_broadcast_files: missing_broadcast_files(guarded),
         pktgen,
         traffic: guarded.watches.traffic.shown().clone(),
         restart: guarded.restarts.report.clone(),

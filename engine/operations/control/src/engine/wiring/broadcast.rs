@@ -32,18 +32,7 @@ impl Buffers {
         for (index, buffer) in config.broadcast.iter().enumerate() {
             // A takeover's file was planned before the interface was opened, which can change the number of shards.
             let file = files.next().filter(|file| file.ring_count() >= run.plan.worker_count());
-            let opened = lock(config, index, &run.id, run.is_restart).and_then(|lock| {
-                let file = file.map_or_else(|| allocate(config, index, &run.plan), Ok);
-                let publish = |file: NewFile| {
-                    file.publish(&lock, unix_now()).map_err(|error| failed(config, index, "replace", error))
-                };
-                // Without the file, readers learn of the gap when a later run has created one.
-                let writers = file
-                    .and_then(publish)
-                    .inspect_err(|_| _ = is_resuming.then(|| std::fs::remove_file(buffer.path())))?;
-                Ok((lock, writers))
-            });
-            match opened {
+            match open(context, index, file) {
                 Ok((lock, writers)) => {
                     buffers.locks.push(lock);
                     buffers.writers.push((buffer.filter.clone(), writers.into_iter()));
@@ -63,6 +52,31 @@ impl Buffers {
     }
 }
 
+/// Locks a buffer's name, and gives it to `file` or else to a new one.
+fn open(context: &Context<'_>, index: usize, file: Option<NewFile>) -> Result<(Lock, Vec<Writer>), EngineError> {
+    let Context { config, run, .. } = *context;
+    let mut lock = lock(config, index, &run.id, run.is_restart)?;
+    let path = config.broadcast[index].path();
+    let file = file.map_or_else(|| allocate(config, index, &run.plan), Ok).or_else(|_| {
+        // This frees the previous file unless a reader maps it. If that is not enough, a later run reports a gap.
+        let _ = std::fs::remove_file(&path);
+        allocate(config, index, &run.plan)
+    })?;
+    let paths = config.broadcast.iter().map(|buffer| (buffer.path(), buffer.ring_bytes));
+    let neighbors = paths.filter(|(other, _)| *other != path && other.parent() == path.parent());
+    if !file.fits_twice(neighbors.map(|(_, ring_bytes)| ring_bytes * file.ring_count() as u64).sum()) {
+        tracing::warn!(
+            target: LOG_TARGET, path = %path.display(),
+            "the file system has no space for a second file of this broadcast buffer, so a takeover or a restart with \
+             readers will fail; enlarge it, or reduce `ring_bytes`"
+        );
+    }
+    let writers = file.publish(&mut lock, unix_now()).map_err(|error| {
+        failed(config, index, "replace", format!("{error}; if an engine of another user has left it, delete it"))
+    })?;
+    Ok((lock, writers))
+}
+
 /// Allocates a buffer's next file, which no reader sees yet.
 pub(super) fn allocate(config: &Config, index: usize, plan: &Plan) -> Result<NewFile, EngineError> {
     let buffer = &config.broadcast[index];
@@ -70,8 +84,8 @@ pub(super) fn allocate(config: &Config, index: usize, plan: &Plan) -> Result<New
     NewFile::allocate(&buffer.path(), ring_count, buffer.ring_bytes).map_err(|error| match error.kind() {
         std::io::ErrorKind::StorageFull | std::io::ErrorKind::OutOfMemory => {
             let cause = format!(
-                "{error}. It needs {ring_count} rings of {} bytes, beside the previous run's file; enlarge the file \
-                 system, or reduce `ring_bytes`",
+                "{error}. It needs {ring_count} rings of {} bytes, beside each earlier file that an engine or a \
+                 reader still maps. Enlarge the file system, reduce `ring_bytes`, or kill any stopped reader",
                 buffer.ring_bytes
             );
             failed(config, index, "allocate", cause)

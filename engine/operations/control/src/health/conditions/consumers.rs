@@ -28,6 +28,17 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..PROBLEM
     },
     Condition {
+        name: "broadcast_file_missing",
+        title: "A broadcast buffer has no file",
+        remedy: "Make sure that its file system has space, and that nothing deletes its files. Then restart the engine.",
+        detect: |all, out| {
+            for path in &all.report.missing_broadcast_files {
+                out.add(path, format!("{path} was deleted or could not be created, so no reader can open it."));
+            }
+        },
+        ..PROBLEM
+    },
+    Condition {
         name: "consumer_absent",
         title: "No consumer is connected: {}",
         remedy: "Start the consumer, or remove the subscription with `eventstream subscriptions delete`.",
