@@ -3,6 +3,7 @@
 //! Both factories often fail for the same reason, such as a missing file. The process therefore keeps its sockets, in
 //! which the datagrams wait, until its factory succeeds or it is told to stop.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use eventstream_admin::Signal;
@@ -26,22 +27,26 @@ pub(super) fn retried(handlers: SharedHandlers) -> SharedHandlers {
 
 impl Handlers for RetriedFactory {
     fn make_all(&mut self, workers: &mut [WorkerSetup]) -> Result<(), String> {
-        let mut result = self.handlers.make_all(workers);
-        if !std::mem::replace(&mut self.is_resuming, true) || result.is_ok() {
-            return result;
+        if !std::mem::replace(&mut self.is_resuming, true) {
+            return self.handlers.make_all(workers);
         }
+        let mut attempt = || {
+            let result = catch_unwind(AssertUnwindSafe(|| self.handlers.make_all(workers)));
+            result.unwrap_or_else(|_| Err("the handler factory has panicked".to_owned()))
+        };
+        let Err(mut error) = attempt() else { return Ok(()) };
         // The process's own listener is not polled meanwhile, and still gets every signal afterwards.
         let runtime = new_runtime()?;
         let mut signals = install_signals(&runtime)?;
-        while let Err(error) = &result {
-            tracing::error!(target: LOG_TARGET, "{error}; no input is read until this succeeds; retrying");
+        loop {
+            tracing::error!(target: LOG_TARGET, "{error}; retrying; inputs and commands wait, and a stop discards them");
             let stopped = async { while signals.next().await == Signal::Reload {} };
             if runtime.block_on(async { tokio::time::timeout(RETRY_INTERVAL, stopped).await }).is_ok() {
-                break;
+                return Err(format!("{error}; the data that waited in the sockets is lost, and not in the ledger"));
             }
-            result = self.handlers.make_all(workers);
+            let Err(next) = attempt() else { return Ok(()) };
+            error = next;
         }
-        result
     }
 
     fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
@@ -63,6 +68,7 @@ mod tests {
             retried(SharedHandlers::new(FallibleHandlers::new(move |worker: &mut WorkerSetup| {
                 calls += 1;
                 worker.counter("calls", "").add(calls.into());
+                assert_ne!(calls, 3, "a factory can also panic");
                 if calls == failed_call { Err("no file".into()) } else { Ok(CountingHandler::default()) }
             })))
         };
@@ -72,6 +78,6 @@ mod tests {
         };
         assert!(run(&mut failing(1)).is_err_and(|error| error.ends_with("no file")));
         let mut handlers = failing(2);
-        assert_eq!([run(&mut handlers), run(&mut handlers)], [Ok(1), Ok(3)]);
+        assert_eq!([run(&mut handlers), run(&mut handlers)], [Ok(1), Ok(4)]);
     }
 }
