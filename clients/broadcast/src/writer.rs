@@ -54,7 +54,7 @@ impl Lock {
                 file.set_len(0)?;
                 let previous = retire(buffer);
                 let lock = Self { buffer: buffer.to_owned(), file, owner: owner.to_owned(), previous, published: None };
-                // If the file system is full, `publish` tries again.
+                // If the file system is full, `make_room` tries again.
                 let _ = lock.sign();
                 return Ok(Ok(lock));
             }
@@ -63,6 +63,12 @@ impl Lock {
 
     fn sign(&self) -> io::Result<()> {
         self.file.write_all_at(self.owner.as_bytes(), 0)
+    }
+
+    /// Deletes the previous run's file, which frees its memory unless a reader maps it.
+    pub fn make_room(&self) {
+        let _ = fs::remove_file(&self.buffer);
+        let _ = self.sign();
     }
 
     /// Returns whether this run's file has the name `path`, so that a new reader would find it.
@@ -132,7 +138,6 @@ impl NewFile {
     /// Replaces the previous run's file. Returns the writer of each ring.
     pub fn publish(self, lock: &mut Lock, now_ns: u64) -> io::Result<Vec<Writer>> {
         let Self { file, mut mapping } = self;
-        lock.sign()?;
         let path = &lock.buffer;
         if let Some((series, earlier_count)) = lock.previous {
             mapping.header = Header { series, earlier_count, ..mapping.header };

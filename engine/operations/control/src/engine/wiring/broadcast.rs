@@ -58,8 +58,8 @@ fn open(context: &Context<'_>, index: usize, file: Option<NewFile>) -> Result<(L
     let mut lock = lock(config, index, &run.id, run.is_restart)?;
     let path = config.broadcast[index].path();
     let file = file.map_or_else(|| allocate(config, index, &run.plan), Ok).or_else(|_| {
-        // This frees the previous file unless a reader maps it. If that is not enough, a later run reports a gap.
-        let _ = std::fs::remove_file(&path);
+        // If this is not enough, the readers report a gap once a later run succeeds.
+        lock.make_room();
         allocate(config, index, &run.plan)
     })?;
     let paths = config.broadcast.iter().map(|buffer| (buffer.path(), buffer.ring_bytes));
