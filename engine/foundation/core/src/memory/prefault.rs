@@ -30,13 +30,13 @@ fn fill_allocations(is_on: bool) {
     };
 }
 
-/// Makes the start of the calling thread's stack and heap resident.
+/// Makes the start of the calling thread's stack and heap resident, for as long as the result exists.
 #[inline(never)]
-pub(crate) fn prefault_thread() {
+pub(crate) fn prefault_thread() -> Option<Vec<u8>> {
     black_box(&mut [1_u8; STACK_BYTES]);
     let mut blocks = black_box(Vec::from_iter((0..THREAD_HEAP_BYTES / BLOCK_BYTES).map(|_| vec![1_u8; BLOCK_BYTES])));
     // The allocator returns free memory to the kernel only from the end of its heap, which this block occupies.
-    std::mem::forget(blocks.pop());
+    blocks.pop()
 }
 
 /// Maps the code and the constants of the program and its libraries. Before Linux 5.14, this has no effect.

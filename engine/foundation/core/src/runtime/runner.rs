@@ -175,9 +175,7 @@ impl RunnerSpec {
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
             let pinned = pin(runner.spec.cpu);
             raise_priority();
-            if runner.spec.idle == IdleStrategy::BusySpin {
-                crate::memory::prefault_thread();
-            }
+            let _resident_heap = (runner.spec.idle == IdleStrategy::BusySpin).then(crate::memory::prefault_thread);
             threads::begin(work);
             // Report only after dropping privileges, so that the engine is not ready while a thread is still
             // privileged.
