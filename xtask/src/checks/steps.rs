@@ -250,7 +250,7 @@ fn outside_crate() -> Result<Outcome> {
     };
     write().map_err(|error| Error::of_io(&directory.to_string_lossy(), &error))?;
     let mut command = cargo();
-    command.args(["run", "--release", "--", "check"]).arg(root.join("engine/examples/order_book.yaml"));
+    command.args(["run", "--release", "--", "check", "--config"]).arg(root.join("engine/examples/order_book.yaml"));
     checked(command.current_dir(directory).env("CARGO_TARGET_DIR", target_directory()?))
 }
 
