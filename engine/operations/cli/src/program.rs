@@ -1,4 +1,4 @@
-//! What a binary adds to the command line: its handlers, and perhaps its own settings.
+//! The additions of a binary to the command line: its handlers, and perhaps its own settings.
 
 use std::sync::OnceLock;
 

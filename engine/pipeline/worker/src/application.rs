@@ -1,4 +1,4 @@
-//! What an application's factory gets for each worker: the worker's identity, and the registration of metrics.
+//! The argument of an application's factory for each worker: the worker's identity, and the registration of metrics.
 //!
 //! - **Threads**: the factory runs at startup. A handler then writes its metrics, and the control plane reads them.
 

@@ -16,7 +16,7 @@ const QUIET_NS: Nanos = 1_000_000_000;
 /// microsecond in total. Using five times as many does not improve performance.
 pub(super) const RING_CHECKS: u32 = 40;
 
-/// What a round does with the sources that are not rings.
+/// The treatment of the sources that are not rings, in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sockets {
     Skip,

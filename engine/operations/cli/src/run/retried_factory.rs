@@ -1,7 +1,7 @@
 //! Keeps an engine alive that resumes after a failed takeover, although its handler factory fails too.
 //!
 //! Both factories often fail for the same reason, such as a missing file. The process therefore keeps its sockets, in
-//! which the datagrams wait, until its factory succeeds or it is told to stop.
+//! which the datagrams wait, until its factory succeeds or SIGTERM or SIGINT arrives.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
