@@ -113,7 +113,11 @@ fn serve(topics: u64) -> ! {
         let fail = |error, count| cluster.request_errors(RDKafkaApiKey::Produce, &vec![error; count]);
         match serde_json::from_str(&line.unwrap()).unwrap() {
             Command::Up => (1..=BROKERS).for_each(|broker| cluster.broker_up(broker).unwrap()),
-            Command::Down => (1..=BROKERS).for_each(|broker| cluster.broker_down(broker).unwrap()),
+            Command::Down => {
+                // A disconnect that no request has met would break a connection after the outage.
+                cluster.clear_request_errors(RDKafkaApiKey::Produce);
+                (1..=BROKERS).for_each(|broker| cluster.broker_down(broker).unwrap());
+            }
             Command::Delay(ms) => (1..=BROKERS).for_each(|broker| {
                 cluster.broker_round_trip_time(broker, std::time::Duration::from_millis(ms)).unwrap()
             }),
