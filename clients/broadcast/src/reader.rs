@@ -8,14 +8,12 @@ use rustix::mm::ProtFlags;
 
 use crate::error::{Cause, Error};
 use crate::file::{self, HEARTBEAT, Header, Mapping};
-use crate::ring::{Event, ReadCursor, load_acquire};
+use crate::ring::{Chunk, Event, ReadCursor, load_acquire};
 
 /// Age of the heartbeat from which the engine counts as stopped. An idle engine renews it twice per second.
 const SILENCE_NS: u64 = 2_000_000_000;
 /// Interval at which a reader looks for a new file while the engine is stopped.
 const LOOK_INTERVAL: Duration = Duration::from_millis(1);
-/// Maximum number of consecutive events from one ring, so that a busy ring cannot starve the others.
-const TURN_EVENTS: u32 = 64;
 /// The longest sleep of [`Reader::wait`]. A default ring holds this much of 60 million small events per second.
 const SLEEP_MAX: Duration = Duration::from_millis(1);
 
@@ -43,10 +41,9 @@ struct OpenFile {
     mapping: Mapping,
     identity: (u64, u64),
     cursors: Vec<ReadCursor>,
-    /// The ring that is being read, and the number of its events in this turn.
+    /// The ring from which `chunk` was copied.
     ring: usize,
-    turn_count: u32,
-    copy: Vec<[u8; 8]>,
+    chunk: Chunk,
 }
 
 impl OpenFile {
@@ -57,27 +54,32 @@ impl OpenFile {
             identity: file::identity(&file.metadata()?),
             cursors: vec![ReadCursor::default(); mapping.header.ring_count],
             ring: 0,
-            turn_count: 0,
-            copy: vec![[0; 8]; mapping.ring(0).record_bytes_max() / 8],
+            chunk: Chunk::new(mapping.ring(0)),
             mapping,
         })
     }
 
-    /// Copies the next record of any ring. Returns the number of records that were missed before it.
+    /// Moves to the next record of any ring. Returns the number of records that were missed before it.
     #[inline]
     fn read(&mut self) -> Result<Option<u64>, Cause> {
-        for _ in 0..=self.cursors.len() {
-            if self.turn_count < TURN_EVENTS {
-                let read = self.cursors[self.ring].read(self.mapping.ring(self.ring), &mut self.copy);
-                if let Some(missed) = read.map_err(|_| Cause::Corrupt)? {
-                    self.turn_count += 1;
-                    return Ok(Some(missed));
-                }
+        loop {
+            let missed = self.cursors[self.ring].advance(&mut self.chunk);
+            if missed.is_some() || !self.copy_chunk()? {
+                return Ok(missed);
             }
-            self.ring = if self.ring + 1 < self.cursors.len() { self.ring + 1 } else { 0 };
-            self.turn_count = 0;
         }
-        Ok(None)
+    }
+
+    /// Copies from the next ring that has records. The rings take turns, so that a busy one cannot starve the others.
+    fn copy_chunk(&mut self) -> Result<bool, Cause> {
+        for _ in 0..self.cursors.len() {
+            self.ring = if self.ring + 1 < self.cursors.len() { self.ring + 1 } else { 0 };
+            let has_records = self.cursors[self.ring].copy(self.mapping.ring(self.ring), &mut self.chunk);
+            if has_records.map_err(|_| Cause::Corrupt)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -132,7 +134,7 @@ impl Reader {
     #[inline]
     fn delivery(&self, step: Step) -> Delivery<'_> {
         match step {
-            Step::Event => Delivery::Event(Event::of(&self.file.copy, self.file.ring)),
+            Step::Event => Delivery::Event(self.file.chunk.event(self.file.ring)),
             Step::Missed(count) => Delivery::Missed(count),
             Step::Gap => Delivery::Gap,
         }

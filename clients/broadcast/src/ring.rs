@@ -6,7 +6,10 @@
 //! - **Invariant**: the writer claims bytes before it changes them, and a reader checks the claim after it has copied
 //!   them. A reader therefore never returns a torn record, even if the writer is killed.
 
+use std::ops::Range;
+
 use super::atomic::{AtomicU64, Ordering, fence};
+use super::prefetch::{prefetch, prefetch_for_write};
 
 /// Number of words before a ring's records. `CLAIMED` rarely changes, so it has its own cache lines.
 pub const CONTROL_WORDS: usize = 32;
@@ -23,6 +26,13 @@ const NEWEST: usize = 18;
 const PADDING: u64 = 1 << 48;
 const HAS_ID: u64 = 1 << 49;
 const TOO_LARGE: u64 = 1 << 50;
+
+/// Distance at which the writer prefetches. A ring is larger than a core's cache, and its readers share its lines.
+const PREFETCH_BYTES: usize = 2048;
+/// Number of words that the writer copies without a loop.
+const UNROLLED_WORDS: usize = 8;
+/// Number of words that a reader copies at once, unless a single record has more.
+const CHUNK_WORDS: usize = 512;
 
 /// An event in a broadcast buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +61,7 @@ pub struct Record<'a> {
     /// The topic, followed by the payload.
     pub body: &'a [u8],
     pub topic_bytes: u16,
-    pub id: Option<[u8; 16]>,
+    pub id: Option<&'a [u8; 16]>,
     pub arrival_ns: u64,
 }
 
@@ -76,7 +86,7 @@ impl<'a> Ring<'a> {
 
     /// Returns the size of the largest record. With this limit, the newest published record is never claimed.
     #[inline]
-    pub fn record_bytes_max(self) -> usize {
+    fn record_bytes_max(self) -> usize {
         8 * self.data.len() / 4
     }
 
@@ -112,45 +122,53 @@ pub struct WriteCursor {
     /// Never beyond the end of the ring's current lap.
     claimed: u64,
     count: u64,
-    newest: u64,
 }
 
 impl WriteCursor {
-    /// Appends a record, which readers see after [`publish`](Self::publish). Returns `false` if it had to be emptied.
-    #[inline(always)]
-    pub fn write(&mut self, ring: Ring<'_>, record: Record<'_>) -> bool {
-        let Record { mut body, mut topic_bytes, id, arrival_ns } = record;
-        let head_bytes = head_bytes(id.is_some());
+    /// Appends and publishes a record. Returns whether it was too large.
+    pub fn write(&mut self, ring: Ring<'_>, mut record: Record<'_>) -> bool {
+        let head_bytes = head_bytes(record.id.is_some());
         let body_bytes_max = ring.record_bytes_max() - head_bytes;
-        let fits = body.len() <= body_bytes_max;
-        if !fits {
-            std::hint::cold_path();
-            topic_bytes = if usize::from(topic_bytes) <= body_bytes_max { topic_bytes } else { 0 };
-            body = &body[..topic_bytes.into()];
+        let is_too_large = record.body.len() > body_bytes_max;
+        if is_too_large {
+            record.topic_bytes = if usize::from(record.topic_bytes) <= body_bytes_max { record.topic_bytes } else { 0 };
+            record.body = &record.body[..record.topic_bytes.into()];
         }
-        let bytes = head_bytes + body.len().next_multiple_of(8);
-        if self.end + bytes as u64 > self.claimed {
-            self.claim(ring, bytes as u64);
+        let bytes = (head_bytes + record.body.len().next_multiple_of(8)) as u64;
+        if self.end + bytes > self.claimed {
+            self.claim(ring, bytes);
         }
-        let (head, rest) = ring.rest(self.end)[..bytes / 8].split_at(head_bytes / 8);
-        let flags = if id.is_some() { HAS_ID } else { 0 } | if fits { 0 } else { TOO_LARGE };
-        let payload_bytes = body.len() - usize::from(topic_bytes);
-        head[0].store(flags | u64::from(topic_bytes) << 32 | payload_bytes as u64, Ordering::Relaxed);
-        head[1].store(self.count, Ordering::Relaxed);
-        head[2].store(arrival_ns, Ordering::Relaxed);
-        id.iter().for_each(|id| store_bytes(&head[3..], id));
-        store_bytes(rest, body);
-        self.newest = self.end;
-        self.end += bytes as u64;
-        self.count += 1;
-        fits
+        let mut batch = self.batch(ring);
+        batch.push_with(record, if is_too_large { TOO_LARGE } else { 0 });
+        self.publish(ring, batch);
+        is_too_large
+    }
+
+    /// Starts a batch in the bytes that are already claimed.
+    #[inline(always)]
+    pub fn batch<'a>(&self, ring: Ring<'a>) -> Batch<'a> {
+        let free = &ring.rest(self.end)[..(self.claimed - self.end) as usize / 8];
+        Batch { free, newest_words: 0, count: self.count }
+    }
+
+    /// Publishes the last batch, and returns its number of records.
+    #[inline(always)]
+    pub fn publish(&mut self, ring: Ring<'_>, batch: Batch<'_>) -> u64 {
+        let count = batch.count - self.count;
+        if count > 0 {
+            self.end = self.claimed - 8 * batch.free.len() as u64;
+            self.count = batch.count;
+            // Release: paired with `load_acquire`. A reader that sees one of these also sees those before it.
+            ring.control[END].store(self.end, Ordering::Release);
+            ring.control[COUNT].store(self.count, Ordering::Release);
+            ring.control[NEWEST].store(self.end - 8 * batch.newest_words as u64, Ordering::Release);
+        }
+        count
     }
 
     /// Claims `bytes` in one piece, and some more, so that the claim stays in the readers' caches.
     #[cold]
     fn claim(&mut self, ring: Ring<'_>, bytes: u64) {
-        // A burst can be larger than the ring, and must not overwrite the record at which readers resume.
-        self.publish(ring);
         let rest = ring.rest(self.end);
         let rest_bytes = 8 * rest.len() as u64;
         let needs_padding = bytes > rest_bytes;
@@ -164,40 +182,119 @@ impl WriteCursor {
             rest[0].store(PADDING, Ordering::Relaxed);
         }
     }
+}
 
-    #[inline]
-    pub fn publish(&self, ring: Ring<'_>) {
-        // Release: paired with `load_acquire`. A reader that sees one of these also sees those before it.
-        ring.control[END].store(self.end, Ordering::Release);
-        ring.control[COUNT].store(self.count, Ordering::Release);
-        ring.control[NEWEST].store(self.newest, Ordering::Release);
+/// Records that are being written. It is separate from the cursor, so that it can stay in registers.
+#[doc(hidden)]
+pub struct Batch<'a> {
+    /// The rest of the claim. It never has space for a record that is too large.
+    free: &'a [AtomicU64],
+    newest_words: usize,
+    count: u64,
+}
+
+impl Batch<'_> {
+    /// Appends a record. Returns `false`, and does nothing, if it needs a new claim.
+    #[inline(always)]
+    pub fn push(&mut self, record: Record<'_>) -> bool {
+        self.push_with(record, 0)
+    }
+
+    #[inline(always)]
+    fn push_with(&mut self, Record { body, topic_bytes, id, arrival_ns }: Record<'_>, flags: u64) -> bool {
+        let payload_bytes = body.len() - usize::from(topic_bytes);
+        let first = flags | u64::from(topic_bytes) << 32 | payload_bytes as u64;
+        match id {
+            None => self.push_words([first, self.count, arrival_ns], body),
+            Some(id) => {
+                let id = u128::from_le_bytes(*id);
+                self.push_words([first | HAS_ID, self.count, arrival_ns, id as u64, (id >> 64) as u64], body)
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn push_words<const HEAD_WORDS: usize>(&mut self, head: [u64; HEAD_WORDS], body: &[u8]) -> bool {
+        let Some((words, rest)) = self.free.split_at_checked((8 * HEAD_WORDS + body.len() + 7) >> 3) else {
+            return false;
+        };
+        prefetch_for_write(words.as_ptr().addr() + PREFETCH_BYTES);
+        self.free = rest;
+        self.newest_words = words.len();
+        self.count += 1;
+        words.iter().zip(head).for_each(|(word, value)| word.store(value, Ordering::Relaxed));
+        store_bytes(&words[HEAD_WORDS..], body);
+        true
     }
 }
 
 /// Stores `bytes`, and fills the last word with zeros.
 #[inline(always)]
 fn store_bytes(words: &[AtomicU64], bytes: &[u8]) {
-    let (whole, tail) = bytes.as_chunks();
-    words.iter().zip(whole).for_each(|(word, chunk)| word.store(u64::from_le_bytes(*chunk), Ordering::Relaxed));
-    if let Some(word) = words.get(whole.len()) {
-        let last = match bytes.last_chunk() {
-            Some(chunk) => u64::from_le_bytes(*chunk) >> (64 - 8 * tail.len()),
-            None => tail.iter().rev().fold(0, |last, byte| last << 8 | u64::from(*byte)),
-        };
-        word.store(last, Ordering::Relaxed);
+    let Some(tail) = bytes.last_chunk() else {
+        std::hint::cold_path();
+        let short = bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
+        return words.iter().for_each(|word| word.store(short, Ordering::Relaxed));
+    };
+    let chunks = bytes.as_chunks().0;
+    let whole = &words[..chunks.len()];
+    let last = u64::from_le_bytes(*tail) >> (8 * (bytes.len().wrapping_neg() % 8));
+    words.last().iter().for_each(|word| word.store(last, Ordering::Relaxed));
+    let store = |index: usize| whole[index].store(u64::from_le_bytes(chunks[index]), Ordering::Relaxed);
+    // For a small event, the setup of an unrolled loop would take longer than the copy.
+    (0..UNROLLED_WORDS).take_while(|index| *index < whole.len()).for_each(store);
+    if whole.len() > UNROLLED_WORDS {
+        store_words(&whole[UNROLLED_WORDS..], &chunks[UNROLLED_WORDS..]);
     }
+}
+
+#[inline(never)]
+fn store_words(words: &[AtomicU64], chunks: &[[u8; 8]]) {
+    words.iter().zip(chunks).for_each(|(word, chunk)| word.store(u64::from_le_bytes(*chunk), Ordering::Relaxed));
 }
 
 /// A ring contains a size or a position that no writer stores.
 #[derive(Debug)]
 pub struct Corrupt;
 
+/// A reader's copy of a part of a ring. Its last record may be incomplete.
+pub struct Chunk {
+    words: Box<[[u8; 8]]>,
+    unread: Range<usize>,
+    /// The start of the record that was last returned.
+    current: usize,
+    /// The address of the ring's next chunk, if that has been published.
+    upcoming: Option<usize>,
+}
+
+impl Chunk {
+    pub fn new(ring: Ring<'_>) -> Self {
+        Self { words: vec![[0; 8]; ring.record_bytes_max() / 8].into(), unread: 0..0, current: 0, upcoming: None }
+    }
+
+    /// Returns the event to which [`ReadCursor::advance`] has moved.
+    #[inline]
+    pub fn event(&self, ring: usize) -> Event<'_> {
+        let record = &self.words[self.current..];
+        let [first, sequence, arrival_ns] = [0, 1, 2].map(|index| u64::from_le_bytes(record[index]));
+        let Layout { topic, payload, end } = Layout::of(first);
+        let bytes = record.as_flattened();
+        Event {
+            topic: &bytes[topic..payload],
+            payload: &bytes[payload..end],
+            id: bytes[head_bytes(false)..topic].try_into().ok(),
+            arrival_ns,
+            ring,
+            sequence,
+            is_too_large: first & TOO_LARGE != 0,
+        }
+    }
+}
+
 /// A reader's state of a ring. The default starts at the ring's first record.
 #[derive(Clone, Default)]
 pub struct ReadCursor {
     position: u64,
-    /// The last value of `END` that was loaded.
-    end: u64,
     /// The sequence number of the next record.
     pub sequence: u64,
 }
@@ -206,29 +303,28 @@ impl ReadCursor {
     /// Returns a cursor after the records that have been published.
     pub fn after_newest(ring: Ring<'_>) -> Self {
         let position = load_acquire(&ring.control[NEWEST]);
-        Self { position, end: 0, sequence: ring.count() }
+        Self { position, sequence: ring.count() }
     }
 
-    /// Copies the next record to `copy`, which must hold the largest. Returns the number of records that were missed
-    /// before it, or `None` if there is no record.
+    /// Copies at least the next record to `chunk`. Returns `false` if there is none.
     #[inline]
-    pub fn read(&mut self, ring: Ring<'_>, copy: &mut [[u8; 8]]) -> Result<Option<u64>, Corrupt> {
+    pub fn copy(&mut self, ring: Ring<'_>, chunk: &mut Chunk) -> Result<bool, Corrupt> {
+        chunk.unread = 0..0;
         loop {
-            if self.position >= self.end {
-                self.end = load_acquire(&ring.control[END]);
-                if self.position >= self.end {
-                    return Ok(None);
-                }
+            let published_bytes = load_acquire(&ring.control[END]).saturating_sub(self.position);
+            if published_bytes == 0 {
+                return Ok(false);
             }
             let rest = ring.rest(self.position);
             let first = rest[0].load(Ordering::Relaxed);
             let is_padding = first & PADDING != 0;
-            let count = if is_padding { rest.len() } else { Layout::of(first).end.div_ceil(8) };
-            let fits = count <= rest.len() && (is_padding || count <= copy.len());
-            if fits && !is_padding {
-                copy[0] = first.to_le_bytes();
-                for (chunk, word) in copy[1..count].iter_mut().zip(&rest[1..]) {
-                    *chunk = word.load(Ordering::Relaxed).to_le_bytes();
+            let record_words = if is_padding { rest.len() } else { Layout::of(first).end.div_ceil(8) };
+            let mut count = rest.len().min((published_bytes / 8) as usize);
+            if !is_padding {
+                count = count.min(record_words.max(CHUNK_WORDS)).min(chunk.words.len());
+                chunk.words[0] = first.to_le_bytes();
+                for (copy, word) in chunk.words[..count].iter_mut().zip(rest).skip(1) {
+                    *copy = word.load(Ordering::Relaxed).to_le_bytes();
                 }
             }
             // Acquire: paired with the fence in `claim`.
@@ -236,17 +332,35 @@ impl ReadCursor {
             if load_acquire(&ring.control[CLAIMED]).wrapping_sub(self.position) > ring.bytes() {
                 let newest = load_acquire(&ring.control[NEWEST]);
                 self.position = Some(newest).filter(|newest| *newest > self.position).ok_or(Corrupt)?;
-                continue;
-            }
-            if !fits || 8 * count as u64 > self.end - self.position {
+            } else if record_words > count {
                 return Err(Corrupt);
+            } else if is_padding {
+                self.position += 8 * count as u64;
+            } else {
+                chunk.unread = 0..count;
+                chunk.upcoming = (published_bytes >= 16 * count as u64).then_some(rest[count..].as_ptr().addr());
+                return Ok(true);
             }
-            self.position += 8 * count as u64;
+        }
+    }
+
+    /// Moves to the next record in the chunk that this cursor has copied. Returns the number of records that were
+    /// missed before it, or `None` if the chunk has no complete record left.
+    #[inline]
+    pub fn advance(&mut self, chunk: &mut Chunk) -> Option<u64> {
+        loop {
+            let unread = &chunk.words[chunk.unread.clone()];
+            let first = Some(u64::from_le_bytes(*unread.first()?)).filter(|first| first & PADDING == 0)?;
+            let record = unread.get(..Layout::of(first).end.div_ceil(8))?;
+            let sequence = u64::from_le_bytes(record[1]);
+            chunk.upcoming.iter().for_each(|address| prefetch(address + 8 * chunk.unread.start));
+            chunk.current = chunk.unread.start;
+            chunk.unread.start += record.len();
+            self.position += 8 * record.len() as u64;
             // A lower number belongs to a record that was published before this reader joined.
-            let sequence = u64::from_le_bytes(copy[1]);
-            if !is_padding && let Some(missed) = sequence.checked_sub(self.sequence) {
+            if let Some(missed) = sequence.checked_sub(self.sequence) {
                 self.sequence = sequence.wrapping_add(1);
-                return Ok(Some(missed));
+                return Some(missed);
             }
         }
     }
@@ -265,24 +379,5 @@ impl Layout {
         let topic = head_bytes(first & HAS_ID != 0);
         let payload = topic + usize::from((first >> 32) as u16);
         Self { topic, payload, end: payload + first as u32 as usize }
-    }
-}
-
-impl<'a> Event<'a> {
-    /// Returns the event in a record that [`ReadCursor::read`] has copied.
-    #[inline]
-    pub(super) fn of(copy: &'a [[u8; 8]], ring: usize) -> Self {
-        let [first, sequence, arrival_ns] = [0, 1, 2].map(|index| u64::from_le_bytes(copy[index]));
-        let Layout { topic, payload, end } = Layout::of(first);
-        let bytes = copy.as_flattened();
-        Self {
-            topic: &bytes[topic..payload],
-            payload: &bytes[payload..end],
-            id: bytes[head_bytes(false)..topic].try_into().ok(),
-            arrival_ns,
-            ring,
-            sequence,
-            is_too_large: first & TOO_LARGE != 0,
-        }
     }
 }

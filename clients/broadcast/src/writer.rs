@@ -21,8 +21,8 @@ use rustix::mm::ProtFlags;
 
 use crate::file::{self, CLOSED, HEARTBEAT, Header, Mapping};
 pub use crate::file::{RING_BYTES_MAX, RING_BYTES_MIN};
-pub use crate::ring::Record;
 use crate::ring::WriteCursor;
+pub use crate::ring::{Batch, Record};
 
 /// See statfs(2).
 const TMPFS_MAGIC: u64 = 0x0102_1994;
@@ -177,20 +177,18 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Appends and publishes records. Returns their number, and the number of those that were too large.
+    /// Appends and publishes a record. Returns whether it was too large.
+    pub fn write(&mut self, record: Record<'_>) -> bool {
+        self.cursor.write(self.file.0.ring(self.index), record)
+    }
+
+    /// Publishes the records that `fill` pushes, and returns their number.
     #[inline(always)]
-    pub fn write<'a>(&mut self, records: impl Iterator<Item = Record<'a>>) -> (u64, u64) {
+    pub fn write_batch(&mut self, fill: impl FnOnce(&mut Batch<'_>)) -> u64 {
         let ring = self.file.0.ring(self.index);
-        let mut count = 0;
-        let mut too_large_count = 0;
-        for record in records {
-            too_large_count += u64::from(!self.cursor.write(ring, record));
-            count += 1;
-        }
-        if count > 0 {
-            self.cursor.publish(ring);
-        }
-        (count, too_large_count)
+        let mut batch = self.cursor.batch(ring);
+        fill(&mut batch);
+        self.cursor.publish(ring, batch)
     }
 
     /// Shows the readers that the engine is alive. `now_ns` counts from 1970.

@@ -1,27 +1,33 @@
 //! Checks the ring under loom, which tries every interleaving and every value that a weak ordering lets a load see.
 
+#[path = "../src/prefetch.rs"]
+mod prefetch;
 #[allow(dead_code)]
 #[path = "../src/ring.rs"]
 mod ring;
 
 use loom::sync::{Arc, atomic};
 
-use self::ring::{CONTROL_WORDS, Event, ReadCursor, Record, Ring, WriteCursor};
+use self::ring::{CONTROL_WORDS, Chunk, Event, ReadCursor, Record, Ring, WriteCursor};
 
 /// A ring of 32 words holds six records of five words, and then needs padding.
 const DATA_WORDS: usize = 32;
 
 fn write(cursor: &mut WriteCursor, words: &[atomic::AtomicU64], number: u8) {
     let record = Record { body: &[number; 16], topic_bytes: 1, id: None, arrival_ns: number.into() };
-    assert!(cursor.write(Ring::new(words), record));
-    cursor.publish(Ring::new(words));
+    assert!(!cursor.write(Ring::new(words), record));
 }
 
 /// Reads and checks one record. Returns its number, and the number of records that were missed before it.
 fn read(cursor: &mut ReadCursor, words: &[atomic::AtomicU64]) -> Option<(u64, u64)> {
-    let mut copy = [[0; 8]; DATA_WORDS / 4];
-    let missed = cursor.read(Ring::new(words), &mut copy).expect("the ring is not corrupt")?;
-    let Event { topic, payload, arrival_ns, sequence, .. } = Event::of(&copy, 0);
+    let mut chunk = Chunk::new(Ring::new(words));
+    let missed = loop {
+        cursor.copy(Ring::new(words), &mut chunk).expect("the ring is not corrupt").then_some(())?;
+        if let Some(missed) = cursor.advance(&mut chunk) {
+            break missed;
+        }
+    };
+    let Event { topic, payload, arrival_ns, sequence, .. } = chunk.event(0);
     assert_eq!((arrival_ns, [topic, payload].concat()), (sequence, vec![sequence as u8; 16]), "the record is torn");
     Some((sequence, missed))
 }

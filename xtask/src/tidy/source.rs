@@ -4,6 +4,7 @@
 /// prefetching and vector instructions. Tests, benchmarks and the XDP program are not part of the engine, and are exempt.
 const UNSAFE_ALLOWED: &[&str] = &[
     "clients/broadcast/src/file.rs",
+    "clients/broadcast/src/prefetch.rs",
     "engine/pipeline/nic/",
     "engine/foundation/core/src/clock.rs",
     "engine/foundation/core/src/dedup/table/",

@@ -46,9 +46,10 @@ fn write(writer: &mut Writer, number: usize, random: &mut Rng) -> (u64, bool) {
     };
     let mut body = vec![0; topic_bytes + payload_bytes];
     random.fill(&mut body);
-    let record = Record { body: &body, topic_bytes: topic_bytes as u16, id, arrival_ns: number as u64 };
+    let record = Record { body: &body, topic_bytes: topic_bytes as u16, id: id.as_ref(), arrival_ns: number as u64 };
     let is_too_large = payload_bytes > fitting_bytes;
-    assert_eq!(writer.write([record].into_iter()), (1, is_too_large.into()));
+    let is_pushed = random.bool() && writer.write_batch(|batch| _ = batch.push(record)) == 1;
+    assert_eq!(!is_pushed && writer.write(record), is_too_large);
     let (topic, payload) = body.split_at(topic_bytes);
     (digest(topic, if is_too_large { &[] } else { payload }, id), is_too_large)
 }

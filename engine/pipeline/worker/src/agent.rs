@@ -175,8 +175,8 @@ impl<H: Handler> Worker<H> {
             self.acknowledge_burst(ring, count, true);
         }
         self.emit_since(0, FROM_INPUT, started, |_, _| true);
-        if self.broadcaster.is_some() {
-            self.broadcast_burst(ring, count);
+        if let Some(broadcaster) = &mut self.broadcaster {
+            broadcaster.write_burst(&self.spec.rings[ring], &self.burst, &self.spec.frames, &mut self.counters);
         }
         if self.outlet.as_ref().is_some_and(LiveProducer::is_wanted) {
             self.offer_all(ring, count);

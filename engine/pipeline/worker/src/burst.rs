@@ -1,5 +1,7 @@
 //! Per-burst state that a worker builds up over several passes, such as each event's deduplication claim and verdict.
 
+use std::ops::Range;
+
 use eventstream_core::dedup::ClaimToken;
 use eventstream_metrics::DeadLetterReason;
 
@@ -94,6 +96,19 @@ impl Burst {
     pub(super) fn last_to_handle(&self) -> usize {
         let last = self.verdicts.iter().rposition(|verdict| matches!(verdict, Verdict::Done));
         last.unwrap_or(self.verdicts.len())
+    }
+
+    /// Returns the indices of the events that are done, for a burst without failures.
+    pub(super) fn done_ranges(&self) -> impl Iterator<Item = Range<usize>> {
+        let mut start = 0;
+        std::iter::from_fn(move || {
+            let rest = self.verdicts.get(start..)?;
+            let is_duplicate = |verdict: &Verdict| !matches!(verdict, Verdict::Done);
+            let count = if self.duplicates == 0 { None } else { rest.iter().position(is_duplicate) };
+            let range = start..start + count.unwrap_or(rest.len());
+            start = range.end + 1;
+            Some(range)
+        })
     }
 
     pub(super) fn fail(&mut self, index: usize, verdict: Verdict) {

@@ -3,41 +3,77 @@
 //! - **Overload**: none. A ring overwrites its oldest events, and the worker never waits for a reader.
 //! - **Invariant**: an event is published at once, before it is logged or acknowledged.
 
-use eventstream_broadcast::writer::{Record, Writer};
-use eventstream_core::frame::{FLAG_ROW, FrameView};
+mod prefix;
+
+use std::ops::Range;
+
+use eventstream_broadcast::writer::{Batch, Record, Writer};
+use eventstream_core::frame::{FLAG_ID, FLAG_ROW, HEADER_BYTES, Shape};
+use eventstream_core::memory::{Event, Frames};
+use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::TopicFilter;
 use eventstream_storage::format::rows::{FramePrinter, event_count};
 
-use super::Worker;
-use crate::burst::Verdict;
-use crate::context::view_of;
+use self::prefix::Prefix;
+use crate::burst::Burst;
 
 /// Each heartbeat costs the spinning readers a cache miss.
 const HEARTBEAT_INTERVAL_NS: Nanos = 100_000_000;
 
 pub(super) struct Broadcaster {
-    rings: Vec<(TopicFilter, Writer)>,
+    outlets: Vec<Outlet>,
     printer: FramePrinter,
     /// The offset from the engine's clock to Unix time.
     to_unix: i64,
     next_heartbeat_ns: Nanos,
 }
 
+/// The worker's ring in one buffer.
+struct Outlet {
+    filter: TopicFilter,
+    prefix: Option<Prefix>,
+    writer: Writer,
+}
+
 impl Broadcaster {
     pub fn new(rings: Vec<(TopicFilter, Writer)>, clock: &Clock) -> Self {
-        Self { rings, printer: FramePrinter::default(), to_unix: clock.to_unix_at_first(), next_heartbeat_ns: 0 }
+        let outlets = rings.into_iter().map(|(filter, writer)| Outlet { prefix: Prefix::of(&filter), filter, writer });
+        Self {
+            outlets: outlets.collect(),
+            printer: FramePrinter::default(),
+            to_unix: clock.to_unix_at_first(),
+            next_heartbeat_ns: 0,
+        }
     }
 
-    /// Writes a frame without its length. A typed row or set becomes JSON.
+    /// Writes a frame without its length.
     #[inline(never)]
     pub fn write(&mut self, frame: &[u8], arrival_ns: Nanos, counters: &mut Counters) {
-        let arrival_ns = arrival_ns.saturating_add_signed(self.to_unix);
-        for (_, ring) in self.rings.iter_mut().filter(|(filter, _)| filter.matches(view_of(frame).topic_bytes())) {
-            for index in 0..event_count(frame) {
-                let frame = self.printer.event(frame, index);
-                count(counters, ring.write(std::iter::once(record(frame, view_of(frame), arrival_ns))));
+        for outlet in &mut self.outlets {
+            outlet.write(frame, arrival_ns.wrapping_add_signed(self.to_unix), &mut self.printer, counters);
+        }
+    }
+
+    /// Writes the events of a burst that are done.
+    #[inline(never)]
+    pub fn write_burst(
+        &mut self,
+        ring: &spsc::Consumer<Event>,
+        burst: &Burst,
+        frames: &Frames,
+        counters: &mut Counters,
+    ) {
+        for outlet in &mut self.outlets {
+            for mut left in burst.done_ranges() {
+                loop {
+                    left.start = outlet.write_batch((ring, left.clone()), frames, self.to_unix, counters);
+                    let Some(event) = ring.peek(left.clone()).next() else { break };
+                    let arrival_ns = frames.arrival_ns(event).wrapping_add_signed(self.to_unix);
+                    outlet.write(frames.bytes(event), arrival_ns, &mut self.printer, counters);
+                    left.start += 1;
+                }
             }
         }
     }
@@ -46,50 +82,93 @@ impl Broadcaster {
         if now >= self.next_heartbeat_ns {
             self.next_heartbeat_ns = now + HEARTBEAT_INTERVAL_NS;
             self.to_unix = clock.to_unix().unwrap_or(self.to_unix);
-            self.rings.iter().for_each(|(_, ring)| ring.beat(now.saturating_add_signed(self.to_unix)));
+            self.outlets.iter().for_each(|outlet| outlet.writer.beat(now.saturating_add_signed(self.to_unix)));
         }
     }
+}
+
+impl Outlet {
+    /// Writes events until one is typed, or needs a new claim. Returns its index, or else the end of `indices`.
+    #[inline(always)]
+    fn write_batch(
+        &mut self,
+        (ring, mut indices): (&spsc::Consumer<Event>, Range<usize>),
+        frames: &Frames,
+        to_unix: i64,
+        counters: &mut Counters,
+    ) -> usize {
+        let count = self.writer.write_batch(|batch| {
+            while let Some(first) = ring.peek(indices.clone()).next() {
+                let events = ring.peek(indices.clone()).contiguous();
+                let alike = (first, frames.arrival_ns(first).wrapping_add_signed(to_unix), frames);
+                let count = match &self.prefix {
+                    Some(prefix) if !first.shape().has(FLAG_ID) => push_alike::<false>(
+                        batch,
+                        events,
+                        alike,
+                        #[inline(always)]
+                        |record| prefix.matches(record),
+                    ),
+                    _ => push_alike::<true>(batch, events, alike, |record| self.filter.matches(topic_of(record))),
+                };
+                if count == 0 {
+                    break;
+                }
+                indices.start += count;
+            }
+        });
+        counters.add(Counter::BROADCAST_EVENTS, count);
+        indices.start
+    }
+
+    /// Writes a frame without its length. A typed row or set becomes JSON.
+    #[inline(never)]
+    fn write(&mut self, frame: &[u8], arrival_ns: u64, printer: &mut FramePrinter, counters: &mut Counters) {
+        let Some(shape) = frame.first_chunk().copied().map(Shape::from_header) else { return };
+        if self.filter.matches(topic_of(&record(frame, shape, arrival_ns))) {
+            for index in 0..event_count(frame) {
+                let is_too_large = self.writer.write(record(printer.event(frame, index), shape, arrival_ns));
+                counters.add(Counter::BROADCAST_EVENTS, 1);
+                counters.add(Counter::BROADCAST_EVENTS_TOO_LARGE, is_too_large.into());
+            }
+        }
+    }
+}
+
+/// Pushes the selected events that arrived together with `first`, as far as it can. Returns the index of the next event.
+#[inline(never)]
+fn push_alike<'a, const MAY_HAVE_ID: bool>(
+    batch: &mut Batch<'_>,
+    mut events: impl ExactSizeIterator<Item = &'a Event>,
+    (first, arrival_ns, frames): (&Event, u64, &'a Frames),
+    selects: impl Fn(&Record<'_>) -> bool,
+) -> usize {
+    let bytes_of = frames.bytes_of_alike(first);
+    let head = first.shape().head() & if MAY_HAVE_ID { u8::MAX } else { !FLAG_ID };
+    let count = events.len();
+    while let Some(event) = events.next() {
+        let index = count - events.len() - 1;
+        let Some(frame) = bytes_of(event) else { return index };
+        let record = record(frame, Shape::new(head, event.shape().topic_length()), arrival_ns);
+        // Only the frame has this flag, and not the event's shape.
+        if selects(&record) && (frame[0] & FLAG_ROW != 0 || !batch.push(record)) {
+            return index;
+        }
+    }
+    count
 }
 
 #[inline(always)]
-fn record<'a>(frame: &'a [u8], view: FrameView<'a>, arrival_ns: u64) -> Record<'a> {
-    Record {
-        body: &frame[view.topic_offset()..],
-        topic_bytes: view.topic_bytes().len() as u16,
-        id: view.id(),
-        arrival_ns,
-    }
+fn topic_of<'a>(record: &Record<'a>) -> &'a [u8] {
+    &record.body[..record.topic_bytes.into()]
 }
 
-#[inline]
-fn count(counters: &mut Counters, (count, too_large_count): (u64, u64)) {
-    counters.add(Counter::BROADCAST_EVENTS, count);
-    counters.add(Counter::BROADCAST_EVENTS_TOO_LARGE, too_large_count);
-}
-
-impl<H> Worker<H> {
-    /// Writes a burst in which every event succeeded or was a duplicate.
-    #[inline(never)]
-    pub(super) fn broadcast_burst(&mut self, ring: usize, burst_count: usize) {
-        let Self { spec, burst, broadcaster: Some(broadcaster), counters, .. } = self else { return };
-        let done = || {
-            let events = spec.rings[ring].peek(0..burst_count).zip(&burst.verdicts);
-            events.filter_map(|(event, verdict)| matches!(verdict, Verdict::Done).then_some(event))
-        };
-        let frames = &spec.frames;
-        // Only the frame has this flag, and not the event's shape.
-        if done().any(|event| frames.bytes(event).first().is_some_and(|head| head & FLAG_ROW != 0)) {
-            return done().for_each(|event| broadcaster.write(frames.bytes(event), frames.arrival_ns(event), counters));
-        }
-        let to_unix = broadcaster.to_unix;
-        for (filter, writer) in &mut broadcaster.rings {
-            let records = done().filter_map(|event| {
-                let frame = frames.bytes(event);
-                let view = FrameView::new(frame, event.shape());
-                let arrival_ns = || frames.arrival_ns(event).wrapping_add_signed(to_unix);
-                filter.matches(view.topic_bytes()).then(|| record(frame, view, arrival_ns()))
-            });
-            count(counters, writer.write(records));
-        }
+#[inline(always)]
+fn record(frame: &[u8], shape: Shape, arrival_ns: u64) -> Record<'_> {
+    let body = &frame[shape.topic_start()..];
+    let mut record = Record { body, topic_bytes: shape.topic_length(), id: None, arrival_ns };
+    if shape.has(FLAG_ID) {
+        record.id = Some(frame[HEADER_BYTES..].first_chunk().expect("the parser has checked the frame's length"));
     }
+    record
 }

@@ -354,7 +354,7 @@ impl<H: Handler> Worker<H> {
             for (_, frame) in self.outbox.get_mut().frames.since(0) {
                 broadcaster.write(frame, started, &mut self.counters);
             }
-            self.broadcast_burst(ring, count);
+            broadcaster.write_burst(&self.spec.rings[ring], &self.burst, &self.spec.frames, &mut self.counters);
         }
         let Self { spec, burst, acks, logged, waits, outbox, counters, .. } = self;
         let emitted = &mut outbox.get_mut().frames;

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{ArrivalBatch, BANK_SHIFT, BYTES_BEFORE_COPY, Event};
+use super::{ArrivalBatch, BANK_SHIFT, BYTES_BEFORE_COPY, Event, SHAPE_SHIFT};
 use crate::clock::Nanos;
-use crate::frame::{FrameView, LENGTH_BYTES};
+use crate::frame::{FrameView, LENGTH_BYTES, Shape};
 use crate::memory::addresses::{BANK_COUNT, BaseAddress, pool_index};
 use crate::memory::peer::Peer;
 use crate::memory::pool::{FramePool, PoolShared};
@@ -89,6 +89,27 @@ impl Frames {
     pub fn arrival_ns(&self, event: &Event) -> Nanos {
         let pool = self.pool(event.bank());
         pool.states[pool.slot_at(event.position()) as usize].arrival_ns() + u64::from(event.arrival_delta_ns)
+    }
+
+    /// Returns a function that is a faster [`bytes`](Self::bytes) for the events that have the slot, the arrival time and
+    /// the flags of `first`. It returns `None` for the others.
+    #[doc(hidden)]
+    #[inline(always)]
+    pub fn bytes_of_alike<'a>(&'a self, first: &Event) -> impl Fn(&'a Event) -> Option<&'a [u8]> + use<'a> {
+        let mask = self.slot(first).mask | u64::from(Shape::new(u8::MAX, 0).bits()) << SHAPE_SHIFT;
+        let place = first.place & mask;
+        let delta_ns = first.arrival_delta_ns;
+        let bank = usize::from(first.bank());
+        let Pools { starts, sizes, bases, .. } = &*self.0;
+        let (start, size, base) = (starts[bank], sizes[bank], bases[bank]);
+        #[inline(always)]
+        move |event| {
+            (event.place & mask == place && event.arrival_delta_ns == delta_ns).then_some(())?;
+            let position = base.in_region(event.position()) as usize;
+            assert!(position + event.length as usize <= size, "event outside its region");
+            // SAFETY: as in `bytes`. The event has the bank of `first`, and `self` is borrowed.
+            Some(unsafe { start.slice(position, event.length as usize) })
+        }
     }
 
     /// Returns an [`ArrivalBatch`] that contains only this event.
