@@ -57,6 +57,12 @@ pub trait Backend: Send {
         true
     }
 
+    /// Returns whether the backend polls first in this cycle, and reuses the intake's memory only if it finds nothing.
+    #[doc(hidden)]
+    fn defers_upkeep(&self, _now: Nanos) -> bool {
+        false
+    }
+
     /// Returns whether the backend has nothing left to receive during a drain.
     fn drained(&self) -> bool;
 
@@ -145,7 +151,9 @@ impl<B: Backend> Agent for IngestAgent<B> {
             self.backend.state_changed(&mut self.intake, state);
             self.drain.set(false);
         }
-        self.intake.reuse_memory();
+        if !self.backend.defers_upkeep(cycle.now) {
+            self.intake.reuse_memory();
+        }
         let pushed = self.intake.push_pending();
         if self.intake.is_blocked() {
             return pushed;

@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle, UPKEEP_NS};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::{Counter, MalformedReason, Span, Spans};
@@ -63,6 +63,8 @@ pub struct XdpBackend<R: Rings = XskRings> {
     waits: RxWaits,
     drain: Drain,
     last_wake: Nanos,
+    /// The time until which a poll need not wait for the fill ring to be refilled.
+    upkeep_due_ns: Nanos,
     now: Nanos,
     starving: bool,
     drop_checks: DropChecks,
@@ -89,6 +91,7 @@ impl<R: Rings> XdpBackend<R> {
             waits: RxWaits::new(clock),
             drain: Drain::Open,
             last_wake: 0,
+            upkeep_due_ns: 0,
             now: 0,
             starving: false,
             is_renewed: false,
@@ -112,16 +115,29 @@ impl<R: Rings> XdpBackend<R> {
         Self { coalescer: Coalescer::for_ring(self.queue.rx_ring()), may_coalesce: true, ..self }
     }
 
-    /// Refills the fill ring, then polls the rx ring and returns the indices of its descriptors. Refilling first gives
-    /// the kernel free frames as early as possible.
     #[inline]
-    fn refill_and_poll(&mut self, intake: &mut Intake, now: Nanos) -> Range<usize> {
+    fn refill(&mut self, intake: &mut Intake) {
         if self.queue.fill(&mut intake.pool) > 0 && self.queue.wake_if_asked() {
             intake.counters.add(Counter::NEED_WAKEUP_FILL, 1);
         }
         self.starving = self.queue.is_starving(&intake.pool);
+    }
+
+    /// Refills the fill ring, then polls the rx ring and returns the indices of its descriptors. Refilling first gives
+    /// the kernel free frames as early as possible, unless an idle cycle has just done so.
+    #[inline]
+    fn refill_and_poll(&mut self, intake: &mut Intake, now: Nanos) -> Range<usize> {
+        let defers_upkeep = now < std::mem::take(&mut self.upkeep_due_ns);
+        if !defers_upkeep {
+            self.refill(intake);
+        }
         let polled = self.queue.poll(&mut intake.pool, self.prefetched_by_poll());
         if polled.is_empty() {
+            if defers_upkeep {
+                intake.reuse_memory();
+                self.refill(intake);
+            }
+            self.upkeep_due_ns = now + UPKEEP_NS;
             self.found_empty(intake, now);
         } else {
             self.drain = Drain::Open;
@@ -322,6 +338,10 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn has_input(&self, intake: &Intake) -> bool {
         !self.batch.is_empty() || self.queue.has_packets(&intake.pool)
+    }
+
+    fn defers_upkeep(&self, now: Nanos) -> bool {
+        now < self.upkeep_due_ns
     }
 
     fn state_changed(&mut self, intake: &mut Intake, state: State) {

@@ -5,6 +5,11 @@ use std::os::fd::BorrowedFd;
 use super::Readiness;
 use crate::clock::Nanos;
 
+/// Time after an idle cycle for which its upkeep, such as reclaiming memory, counts as done. Input that a spinning agent
+/// finds in that time is passed on first. Another cycle always follows one that had work, and does the upkeep.
+#[doc(hidden)]
+pub const UPKEEP_NS: Nanos = 20_000;
+
 /// The context that a runner passes to each duty cycle.
 #[derive(Clone, Copy, Debug)]
 pub struct Cycle {
@@ -85,7 +90,7 @@ pub trait Agent: Send {
         false
     }
 
-    /// Called on a source when its runner wakes up. `ready` has a bit set for each readable
+    /// Called on a source when its runner wakes up, or knows that its sockets are quiet. `ready` has a bit set for each readable
     /// [descriptor](Self::descriptors). The source does not need to poll its other descriptors.
     fn woken(&mut self, _now: Nanos, _ready: u32) {}
 

@@ -9,6 +9,8 @@ use crate::clock::Nanos;
 /// Interval between socket polls while the runner is idle, and the sockets are not quiet. If packets keep the runner
 /// busy, the agent's own interval applies instead.
 const POLL_NS: Nanos = 3_000;
+/// Interval at which quiet sockets are polled, in case the watch is late.
+const QUIET_POLL_NS: Nanos = 10_000_000;
 /// Time without work after which an input counts as quiet.
 const QUIET_NS: Nanos = 1_000_000_000;
 
@@ -20,6 +22,8 @@ pub(super) const RING_CHECKS: u32 = 40;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sockets {
     Skip,
+    /// The agents run their timers, and assume that their sockets are empty.
+    Tick,
     /// Each agent makes a system call only at its own interval.
     Step,
     Poll,
@@ -43,10 +47,10 @@ impl Polling {
         Self { watch, is_quiet: false, last_ns: 0, sockets_quiet_ns: 0, stages_quiet_ns: 0 }
     }
 
-    /// Plans a round. `busy` is whether the previous round found work, and `has_chores` whether the sockets' agents must
-    /// run even without traffic.
+    /// Plans a round. `busy` is whether the previous round found work, and `chores` is what the sockets' agents need even
+    /// without traffic.
     #[inline]
-    pub fn sockets(&mut self, now: Nanos, busy: bool, has_chores: bool) -> Sockets {
+    pub fn sockets(&mut self, now: Nanos, busy: bool, chores: Sockets) -> Sockets {
         if self.is_quiet && !self.watch.is_watching() {
             self.socket_had_work(now);
         }
@@ -54,7 +58,11 @@ impl Polling {
             if !std::mem::replace(&mut self.is_quiet, true) {
                 self.watch.start();
             }
-            return if has_chores { Sockets::Step } else { Sockets::Skip };
+            if chores != Sockets::Tick || now < self.last_ns + QUIET_POLL_NS {
+                return chores;
+            }
+            self.last_ns = now;
+            return Sockets::Poll;
         }
         let is_due = now >= self.last_ns + POLL_NS;
         if busy || is_due {
@@ -93,23 +101,25 @@ mod tests {
 
     use super::super::epoll_set::EpollSet;
     use super::super::waker::Waker;
+    use super::Sockets::{Poll, Skip, Step, Tick};
     use super::*;
 
     #[test]
     fn a_ready_descriptor_ends_the_quiet_for_a_second() {
         let waker = Waker::new().unwrap();
         let mut polling = Polling::new(SocketWatch::spawn(EpollSet::new(&waker, &mut []).unwrap()).unwrap());
-        for now in [QUIET_NS, 2 * QUIET_NS] {
-            assert_eq!([false, true].map(|chores| polling.sockets(now, false, chores)), [Sockets::Skip, Sockets::Step]);
+        for now in [QUIET_NS, 2 * QUIET_NS + POLL_NS] {
+            let plans = [Skip, Tick, Tick, Step].map(|chores| polling.sockets(now, false, chores));
+            assert_eq!(plans, [Skip, Poll, Tick, Step], "only the first tick polls");
             assert!(polling.are_others_quiet(now));
             waker.park();
             waker.wake();
             let deadline = Instant::now() + Duration::from_secs(30);
-            while polling.sockets(now, false, false) != Sockets::Poll {
+            while polling.sockets(now + POLL_NS, false, Skip) != Poll {
                 assert!(Instant::now() < deadline, "the watch has missed the descriptor");
                 std::thread::yield_now();
             }
-            let polls = (1..=600).filter(|round| polling.sockets(now + round * 100, false, false) == Sockets::Poll);
+            let polls = (1..=600).filter(|round| polling.sockets(now + POLL_NS + round * 100, false, Skip) == Poll);
             assert_eq!(polls.count(), 20, "one poll every 3 µs");
             assert!(!polling.are_others_quiet(now + QUIET_NS - 1));
         }

@@ -261,14 +261,17 @@ impl Runner {
     /// Runs a round with the sources that are due. `busy` is whether the previous round found work.
     #[inline]
     fn round(&mut self, now: Nanos, busy: bool) -> usize {
-        let has_chores = self.has_socket_chores || now >= self.next_housekeeping_ns;
+        let tick = if now >= self.next_housekeeping_ns { Sockets::Tick } else { Sockets::Skip };
         let sockets = match &mut self.polling {
-            Some(polling) => polling.sockets(now, busy, has_chores),
+            Some(polling) => polling.sockets(now, busy, if self.has_socket_chores { Sockets::Step } else { tick }),
             None if busy => Sockets::Step,
             None => Sockets::Poll,
         };
+        if sockets == Sockets::Tick {
+            self.spec.agents[self.rings..self.sources].iter_mut().for_each(|agent| agent.woken(now, 0));
+        }
         let work = self.step(now, sockets);
-        if sockets == Sockets::Step && self.polling.as_ref().is_some_and(Polling::are_sockets_quiet) {
+        if sockets != Sockets::Skip && self.polling.as_ref().is_some_and(Polling::are_sockets_quiet) {
             let agents = &self.spec.agents[self.rings..self.sources];
             self.has_socket_chores = agents.iter().any(|agent| agent.blocking() == Blocking::Forbidden);
         }
@@ -308,7 +311,12 @@ impl Runner {
 
     fn housekeeping(&mut self, now: Nanos) {
         let mut has_new_descriptors = false;
-        for agent in &mut self.spec.agents {
+        for index in 0..self.spec.agents.len() {
+            // A packet waits for one agent's housekeeping at most. After a shutdown, the agents may be closed.
+            if self.polling.is_some() && self.has_ring_input() && !self.spec.shutdown.is_requested() {
+                self.has_worked |= self.step(now, Sockets::Skip) > 0;
+            }
+            let agent = &mut self.spec.agents[index];
             agent.housekeeping(now);
             has_new_descriptors |= agent.has_new_descriptors();
         }
@@ -360,11 +368,16 @@ impl Runner {
     /// Spins until a ring has input, for at most [`RING_CHECKS`] iterations.
     fn watch_rings(&self) {
         for _ in 0..RING_CHECKS {
-            if self.spec.agents[..self.rings].iter().any(|ring| ring.has_input()) {
+            if self.has_ring_input() {
                 return;
             }
             std::hint::spin_loop();
         }
+    }
+
+    #[inline]
+    fn has_ring_input(&self) -> bool {
+        self.spec.agents[..self.rings].iter().any(|ring| ring.has_input())
     }
 
     /// Blocks until there is sustained work. After a wakeup that needs only one round of work, the runner blocks again

@@ -1,7 +1,7 @@
 //! Waits for the quiet sockets of a spinning runner, which then needs no system call to learn that they have traffic.
 //!
 //! - **Thread**: its own, on the CPUs of the thread that starts the runner. It never reads a socket.
-//! - **Invariant**: the runner also steps its sockets once per millisecond, so a late watch delays traffic only that long.
+//! - **Invariant**: the runner also polls its sockets every 10 ms, so a late watch delays traffic only that long.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
