@@ -155,7 +155,7 @@ fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) 
                 if blocks.pool.thread_count() == 0 {
                     // One block at a time stays in the CPU's cache, and reuses the memory of the previous one.
                     blocks.pool.local.add_sources(&mut job);
-                    if !job.blocks.is_empty() {
+                    if !job.blocks.finished.is_empty() {
                         blocks.write(&mut job)?;
                     }
                 }
@@ -164,7 +164,7 @@ fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) 
             _ => return Err(corrupt()),
         };
         if job.is_full() || next_offset >= limit_offset {
-            blocks.submit(std::mem::take(&mut job))?;
+            job = blocks.submit(job)?;
         }
         (position, offset) = (position + bytes as u64, next_offset);
     }
@@ -182,18 +182,16 @@ struct BlockWriter<'a, 'd> {
 }
 
 impl BlockWriter<'_, '_> {
-    fn submit(&mut self, job: MergeJob) -> io::Result<()> {
+    /// Returns the next job.
+    fn submit(&mut self, job: MergeJob) -> io::Result<MergeJob> {
         self.pool.submit(job);
-        if self.pool.is_full() {
-            self.write_next()?;
-        }
-        Ok(())
+        let written = if self.pool.is_full() { self.write_next()? } else { None };
+        Ok(written.map(MergeJob::recycled).unwrap_or_default())
     }
 
-    /// Writes the blocks of the oldest job. Returns whether there was one.
-    fn write_next(&mut self) -> io::Result<bool> {
-        let Some(mut job) = self.pool.take() else { return Ok(false) };
-        self.write(&mut job).map(|()| true)
+    /// Writes the blocks of the oldest job, if there is one, and returns it.
+    fn write_next(&mut self) -> io::Result<Option<MergeJob>> {
+        self.pool.take().map(|mut job| self.write(&mut job).map(|()| job)).transpose()
     }
 
     fn write(&mut self, job: &mut MergeJob) -> io::Result<()> {
@@ -201,10 +199,11 @@ impl BlockWriter<'_, '_> {
         if self.out.stop.load(Ordering::Relaxed) || !self.out.view.has(self.segment) {
             return Err(ErrorKind::Interrupted.into());
         }
-        for (header, mut bytes) in job.blocks.drain(..) {
+        for (header, mut bytes) in std::mem::take(&mut job.blocks.finished) {
             let encoded = header.encode(BLOCK_MAGIC, self.segment.header.name.salt);
             bytes[..encoded.len()].copy_from_slice(&encoded);
             self.out.write(&bytes)?;
+            job.blocks.recycle(bytes);
             self.table.extend(encoded);
             self.summary = Some(self.summary.map_or(header, |summary| summary.followed_by(&header)));
         }
@@ -212,7 +211,7 @@ impl BlockWriter<'_, '_> {
     }
 
     fn finish(mut self) -> io::Result<Index> {
-        while self.write_next()? {}
+        while self.write_next()?.is_some() {}
         let trailer = self.summary.ok_or_else(|| invalid("it has no records".to_owned()))?.with_body(&self.table);
         self.table.extend(trailer.encode(TRAILER_MAGIC, self.segment.header.name.salt));
         self.out.write(&self.table)?;

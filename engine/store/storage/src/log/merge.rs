@@ -15,6 +15,8 @@ use crate::format::{
 /// The size of a job. It makes several blocks, because the last one is seldom full.
 const JOB_RECORDS: u64 = 4 * BLOCK_RECORDS_FULL;
 const JOB_BYTES: usize = 4 << 20;
+/// One for a source, and one for the block that it completes.
+const SPARE_BUFFERS_MAX: usize = 2;
 /// A filter takes at most this fraction of its body's size. If it would need more, it has more false positives.
 const FILTER_DIVISOR: usize = 4;
 
@@ -32,11 +34,36 @@ pub(super) struct MergeJob {
     sources: Vec<Source>,
     record_count: u64,
     bytes: usize,
-    pub blocks: Vec<EncodedBlock>,
+    pub blocks: Blocks,
     pub error: Option<io::Error>,
 }
 
+/// Finished blocks, and buffers for further ones. The kernel would have to map and zero each new buffer.
+#[derive(Default)]
+pub(super) struct Blocks {
+    pub finished: Vec<EncodedBlock>,
+    spare: Vec<Vec<u8>>,
+}
+
+impl Blocks {
+    fn buffer(&mut self) -> Vec<u8> {
+        self.spare.pop().unwrap_or_default()
+    }
+
+    pub fn recycle(&mut self, mut buffer: Vec<u8>) {
+        if self.spare.len() < SPARE_BUFFERS_MAX {
+            buffer.clear();
+            self.spare.push(buffer);
+        }
+    }
+}
+
 impl MergeJob {
+    /// Returns an empty job that has the buffers of this one, whose blocks have been written.
+    pub fn recycled(self) -> Self {
+        Self { blocks: self.blocks, ..Self::default() }
+    }
+
     pub fn add_record(&mut self, record: &[u8]) {
         let mut records = match self.sources.pop_if(|last| matches!(last, Source::Records(_))) {
             Some(Source::Records(records)) => records,
@@ -49,7 +76,9 @@ impl MergeJob {
 
     /// Adds a block whose checksum has been verified.
     pub fn add_block(&mut self, header: BlockHeader, body: &[u8]) {
-        self.sources.push(Source::Block(header, body.to_vec()));
+        let mut copy = self.blocks.buffer();
+        copy.extend_from_slice(body);
+        self.sources.push(Source::Block(header, copy));
         (self.record_count, self.bytes) = (self.record_count + header.record_count(), self.bytes + body.len());
     }
 
@@ -115,18 +144,18 @@ impl Buffers {
         }))
     }
 
-    fn add(&mut self, source: Source, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
+    fn add(&mut self, source: Source, out: &mut Blocks) -> io::Result<()> {
         match source {
             Source::Records(records) => self.add_records(&records, out),
             Source::Block(header, body) => {
-                self.source.body = body;
+                out.recycle(std::mem::replace(&mut self.source.body, body));
                 self.source.open_verified(&header, None).ok_or_else(|| malformed(&header))?;
                 self.add_source(header, out)
             }
         }
     }
 
-    fn add_records(&mut self, records: &Records, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
+    fn add_records(&mut self, records: &Records, out: &mut Blocks) -> io::Result<()> {
         let mut start = 0;
         for (record, range) in records.iter().zip(&records.ranges) {
             let offset = || RecordView::parse(record).map_or(0, |record| record.offset);
@@ -150,21 +179,21 @@ impl Buffers {
     }
 
     /// Adds the block that is open in `source`.
-    fn add_source(&mut self, header: BlockHeader, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
+    fn add_source(&mut self, header: BlockHeader, out: &mut Blocks) -> io::Result<()> {
         self.source.load_all().ok_or_else(|| malformed(&header))?;
         let is_compressed = self.source.body.first() != Some(&BODY_VERSION) || head_bytes(&self.source.body).is_some();
         let is_kept = is_compressed && !self.source.columns.has_columns();
         if is_kept || self.merged.append(&self.source).is_none() {
             self.finish(out)?;
             if is_kept || self.merged.append(&self.source).is_none() {
-                return with_filter(header, &mut self.source, &mut self.filter).map(|block| out.push(block));
+                return with_filter(header, &mut self.source, &mut self.filter, out);
             }
         }
         self.source.add_to_digest(&mut self.digest);
         Ok(())
     }
 
-    fn finish(&mut self, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
+    fn finish(&mut self, out: &mut Blocks) -> io::Result<()> {
         self.result.body.clear();
         let Some(header) = self.merged.finish(Packing::Compressed, &mut self.result.body)? else { return Ok(()) };
         let mut digest = Digest::default();
@@ -176,14 +205,20 @@ impl Buffers {
         if digest != std::mem::take(&mut self.digest) {
             return Err(unequal(&header));
         }
-        with_filter(header, &mut self.result, &mut self.filter).map(|block| out.push(block))
+        with_filter(header, &mut self.result, &mut self.filter, out)
     }
 }
 
-/// Returns a loaded block with its filter. A block of binary payloads gets none, because its words are noise.
-fn with_filter(header: BlockHeader, block: &mut BlockDecoder, filter: &mut FilterBuilder) -> io::Result<EncodedBlock> {
+/// Adds a loaded block with its filter to `out`. A block of binary payloads gets none, because its words are noise.
+fn with_filter(
+    header: BlockHeader,
+    block: &mut BlockDecoder,
+    filter: &mut FilterBuilder,
+    out: &mut Blocks,
+) -> io::Result<()> {
     let body_bytes = block.body.len();
-    let mut bytes = Vec::with_capacity(BLOCK_HEADER_BYTES + body_bytes + body_bytes / FILTER_DIVISOR);
+    let mut bytes = out.buffer();
+    bytes.reserve(BLOCK_HEADER_BYTES + body_bytes + body_bytes / FILTER_DIVISOR);
     bytes.resize(BLOCK_HEADER_BYTES, 0);
     bytes.extend_from_slice(&block.body);
     let sample = block.whole_payloads().ok_or_else(|| malformed(&header))?.iter().take(4096);
@@ -191,7 +226,9 @@ fn with_filter(header: BlockHeader, block: &mut BlockDecoder, filter: &mut Filte
         block.add_to_filter(filter).ok_or_else(|| malformed(&header))?;
         filter.finish(header.body_checksum, body_bytes / FILTER_DIVISOR, &mut bytes);
     }
-    Ok((BlockHeader { filter_bytes: (bytes.len() - BLOCK_HEADER_BYTES - body_bytes) as u32, ..header }, bytes))
+    let filter_bytes = (bytes.len() - BLOCK_HEADER_BYTES - body_bytes) as u32;
+    out.finished.push((BlockHeader { filter_bytes, ..header }, bytes));
+    Ok(())
 }
 
 fn malformed(block: &BlockHeader) -> io::Error {
