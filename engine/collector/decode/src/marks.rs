@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use eventstream_record::error::SpecError;
 use eventstream_record::filter::{Filter, compile_filter};
 use eventstream_record::schema::{Phase, Schema, Warnings};
-use eventstream_record::set::{RecordSet, first_rows, rows_in, rows_where};
+use eventstream_record::set::{Memo, RecordSet, RowMask, first_rows, rows_in, rows_where};
 use eventstream_record::summary::Reversal;
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::{Address, Extensible, FieldId, Flag, Record, SOURCE, Value};
@@ -35,8 +35,25 @@ enum Edge {
     Unknown(AtomicU64),
     /// At the routers of another input.
     Elsewhere,
-    /// At the interfaces that match. Holds the Unix seconds of the last flow without a match, and with one.
-    Known(Filter, Reversal, [AtomicI64; 2]),
+    /// At the interfaces that match.
+    Known(KnownEdge),
+}
+
+#[derive(Debug)]
+struct KnownEdge {
+    filter: Filter,
+    reversal: Reversal,
+    /// The fields that the filter reads for the input interface, and for the output interface.
+    fields: [Vec<FieldId>; 2],
+    /// The Unix seconds of the last flow without a match, and with one.
+    last_seconds: [AtomicI64; 2],
+}
+
+impl KnownEdge {
+    #[inline(never)]
+    fn matches(&self, side: usize, flow: &impl Record) -> bool {
+        if side == 0 { self.filter.matches(flow) } else { self.filter.matches(&self.reversal.apply(flow)) }
+    }
 }
 
 #[derive(Debug)]
@@ -68,12 +85,14 @@ pub(crate) struct Marks {
 pub(crate) struct Evidence {
     paths: PathCache,
     credits: Option<AddressCredits>,
+    /// The results of `external` for each side.
+    external: [Memo; 2],
 }
 
 impl Evidence {
     pub(crate) fn new(marks: Option<&Marks>, exporters: &Exporters) -> Self {
         let credits = marks.and_then(|marks| marks.address_outputs).map(|_| AddressCredits::new());
-        Self { paths: PathCache::new(exporters), credits }
+        Self { paths: PathCache::new(exporters), credits, external: Default::default() }
     }
 }
 
@@ -84,12 +103,16 @@ impl Edge {
         }
         let Some(filter) = compile_filter(text, schema)? else { return Ok(Self::Unknown(AtomicU64::new(0))) };
         filter.check_types(true, schema);
-        let used = filter.fields();
+        let mut used = filter.fields();
+        used.sort_unstable();
+        used.dedup();
         if let Some(name) = used.iter().find_map(|&field| schema.fields[field].0.strip_prefix("out_")) {
             let message = format!("write only `in_{name}`; the same filter is then applied to `out_{name}`");
             return Err(SpecError::new("external", message));
         }
-        Ok(Self::Known(filter, Reversal::new(schema, &used)?, Default::default()))
+        let reversal = Reversal::new(schema, &used)?;
+        let opposites = used.iter().filter_map(|&field| reversal.source_of(field)).collect();
+        Ok(Self::Known(KnownEdge { filter, reversal, fields: [used, opposites], last_seconds: Default::default() }))
     }
 }
 
@@ -162,7 +185,7 @@ impl Marks {
 
     /// Returns whether flows arrive, but `external` matches none of them.
     pub(crate) fn is_external_unmatched(&self) -> bool {
-        let Edge::Known(_, _, [missed, matched]) = &self.edge else { return false };
+        let Edge::Known(KnownEdge { last_seconds: [missed, matched], .. }) = &self.edge else { return false };
         missed.load(Relaxed) - matched.load(Relaxed) > UNMATCHED_SECONDS
     }
 
@@ -176,12 +199,18 @@ impl Marks {
     /// Does nothing and returns `None`, unless the flows have one router, whole numbers, and paths that are known.
     #[inline(never)]
     fn run_on_columns(&self, set: &mut RecordSet, evidence: &mut Evidence, now_ns: i64) -> Option<()> {
-        let Evidence { paths, credits } = evidence;
+        let Evidence { paths, credits, external } = evidence;
         let all = first_rows(set.row_count());
         let router = [SOURCE, self.exporter].map(|field| address(set.row(0).get(field)));
         (set.run_length(self.exporter, 0) == set.row_count()).then_some(())?;
-        // Without `external` or address marks, only an overlap causes a mark, and the first flow stands for the router.
-        let mut unmarked = if credits.is_some() || !matches!(self.edge, Edge::Unknown(_)) { all } else { 1 };
+        let external = self.external_rows((all, router[1]), now_ns, |edge, side| {
+            let results =
+                external[side].resolve(set, &edge.fields[side], |row| edge.matches(side, &set.row(row)).into());
+            let known = rows_where(all, |row| is_known_interface(set.get(self.interfaces[side], row)));
+            (known, rows_where(all, |row| results[row] == 1))
+        });
+        let external_of = |row: usize| external.map(|rows| rows >> row & 1 == 1);
+        let mut unmarked = all;
         if set.rows_with(self.direction) != 0 {
             let directions = *set.numbers(self.direction)?;
             let inputs = *set.numbers(self.interfaces[0])?;
@@ -197,13 +226,26 @@ impl Marks {
                 let bytes = volume(direction, discarded >> row & 1 == 1, amounts[row]);
                 let overlap =
                     path.observe(direction, bytes, || number(set.row(row).get(self.sampling_rate)) as f64, now_ns);
-                if unmarked >> row & 1 == 1 || !overlap.is_empty() {
-                    self.mark(&mut set.row_mut(row), (place_of(row), bytes, overlap), credits, now_ns);
+                if credits.is_some() || !overlap.is_empty() {
+                    self.mark(
+                        &mut set.row_mut(row),
+                        (place_of(row), bytes, overlap),
+                        external_of(row),
+                        credits,
+                        now_ns,
+                    );
+                    unmarked &= !(1 << row);
                 }
             }
-            unmarked &= !placed;
         }
-        rows_in(unmarked).for_each(|row| self.mark(&mut set.row_mut(row), Default::default(), credits, now_ns));
+        if credits.is_some() {
+            for row in rows_in(unmarked) {
+                self.mark(&mut set.row_mut(row), Default::default(), external_of(row), credits, now_ns);
+            }
+        } else {
+            let marks = self.outputs.into_iter().zip(self.marked_rows([0; 2], external));
+            marks.for_each(|(field, rows)| set.set_true(field, rows & unmarked));
+        }
         Some(())
     }
 
@@ -218,7 +260,18 @@ impl Marks {
             let rate = || number(flow.get(self.sampling_rate)) as f64;
             overlap = evidence.paths.observe(key, direction, bytes, rate, now_ns, counts);
         }
-        self.mark(flow, (place, bytes, overlap), &mut evidence.credits, now_ns);
+        let external = self.external_rows((1, address(flow.get(self.exporter))), now_ns, |edge, side| {
+            (is_known_interface(flow.get(self.interfaces[side])).into(), edge.matches(side, flow).into())
+        });
+        self.mark(flow, (place, bytes, overlap), external.map(|rows| rows == 1), &mut evidence.credits, now_ns);
+    }
+
+    /// Returns the rows that have each of the [`FLOW_MARKS`]. The arguments have the rows for each side.
+    #[inline(always)]
+    fn marked_rows(&self, copies: [RowMask; 2], external: [RowMask; 2]) -> [RowMask; FLOW_MARKS.len()] {
+        let entering = if matches!(self.edge, Edge::Unknown(_)) { RowMask::MAX } else { external[0] };
+        let counted = entering & !copies[0] | !entering & external[1] & !copies[1];
+        [copies[0], copies[1], external[0], external[1], !counted]
     }
 
     /// Sets the marks of a flow, whose `bytes` have been counted on its path.
@@ -227,18 +280,16 @@ impl Marks {
         &self,
         flow: &mut impl Extensible,
         (place, bytes, overlap): (Option<Place>, f64, Overlap),
+        is_external: [bool; 2],
         credits: &mut Option<AddressCredits>,
         now_ns: i64,
     ) {
         let exporter = address(flow.get(self.exporter));
         let copy_direction = place.filter(|_| !matches!(overlap.originals, Originals::Missing)).map(|place| place.0);
         let is_copy = [1, 0].map(|direction| copy_direction == Some(direction));
-        let is_external = self.external_sides(flow, exporter, now_ns);
-        let is_uncounted = match (is_external, &self.edge) {
-            ([true, _], _) | (_, Edge::Unknown(_)) => is_copy[0],
-            ([_, true], _) => is_copy[1],
-            _ => true,
-        };
+        let marks =
+            self.marked_rows(is_copy.map(RowMask::from), is_external.map(RowMask::from)).map(|rows| rows & 1 == 1);
+        let [.., is_uncounted] = marks;
         if let Some((outputs, credits)) = self.address_outputs.zip(credits.as_mut()) {
             let is_internal = is_external == [false; 2] && !matches!(self.edge, Edge::Unknown(_));
             let report = place.filter(|_| flow.get(self.discarded).is_absent()).map(|(direction, [input, _])| Report {
@@ -261,7 +312,6 @@ impl Marks {
                 }
             }
         }
-        let marks = [is_copy[0], is_copy[1], is_external[0], is_external[1], is_uncounted];
         for (&field, _) in self.outputs.iter().zip(marks).filter(|(_, is_set)| *is_set) {
             flow.set(field, Value::Bool(true));
         }
@@ -294,7 +344,7 @@ impl Marks {
             .map(|fields| fields.is_empty() || fields.iter().any(|&field| !flow.get(field).is_absent()));
         let mut counts = [!is_internal; 2];
         // Behind source NAT, the only record with a customer's address may not show that it crosses the edge.
-        if let Edge::Known(filter, ..) = &self.edge
+        if let Edge::Known(KnownEdge { filter, .. }) = &self.edge
             && (!is_listed[1] || self.looked_up[1].is_empty())
             && !self.looked_up[0].is_empty()
             && !matches!(report.originals, Originals::OfPair(_))
@@ -343,20 +393,25 @@ impl Marks {
         place(direction, input.map(number), number(flow.get(self.interfaces[1])))
     }
 
-    /// Returns whether the input and the output interface are external, and notices if the edge is in doubt.
-    #[inline]
-    fn external_sides(&self, flow: &impl Record, exporter: Address, now_ns: i64) -> [bool; 2] {
+    /// Returns those of one router's rows whose input and whose output interface is external, and notices if the edge is
+    /// in doubt. `examine` returns the rows whose interface on a side is known, and those that match the filter there.
+    #[inline(always)]
+    fn external_rows(
+        &self,
+        (all, exporter): (RowMask, Address),
+        now_ns: i64,
+        mut examine: impl FnMut(&KnownEdge, usize) -> (RowMask, RowMask),
+    ) -> [RowMask; 2] {
         match &self.edge {
-            Edge::Known(filter, reversal, last_seconds) => {
+            Edge::Known(edge) => {
+                let [(with_in, in_matches), (with_out, out_matches)] = [0, 1].map(|side| examine(edge, side));
                 // `in_if != 2` must not select an unknown interface. A probe that knows neither matches by its address.
-                let [has_in, has_out] = self.interfaces.map(|field| matches!(flow.get(field), Value::Unsigned(1..)));
-                let sides = [
-                    (has_in || !has_out) && filter.matches(flow),
-                    (has_out || !has_in) && filter.matches(&reversal.apply(flow)),
-                ];
-                let last_second = &last_seconds[usize::from(sides.contains(&true))];
-                if last_second.load(Relaxed) != now_ns / SECOND_NS {
-                    last_second.store(now_ns / SECOND_NS, Relaxed);
+                let sides = [(with_in | !with_out) & in_matches, (with_out | !with_in) & out_matches];
+                let matched = sides[0] | sides[1];
+                for (last_second, rows) in edge.last_seconds.iter().zip([all & !matched, matched]) {
+                    if rows != 0 && last_second.load(Relaxed) != now_ns / SECOND_NS {
+                        last_second.store(now_ns / SECOND_NS, Relaxed);
+                    }
                 }
                 return sides;
             }
@@ -370,8 +425,13 @@ impl Marks {
             }
             Edge::Elsewhere => {}
         }
-        [false; 2]
+        [0; 2]
     }
+}
+
+#[inline(always)]
+fn is_known_interface(index: Value<'_>) -> bool {
+    matches!(index, Value::Unsigned(1..))
 }
 
 /// The direction and the interfaces of a record that the other direction may report too.

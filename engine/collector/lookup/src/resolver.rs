@@ -178,7 +178,7 @@ impl Cache {
     }
 
     fn table(&self) -> Option<Table> {
-        let mut table = TableBuilder::new(Some(0));
+        let mut table = TableBuilder::new(Some(0)).without_interning();
         for (&address, Entry { name, is_old, .. }) in &self.entries {
             let name = name.as_deref().map_or(TableValue::Absent, TableValue::Text);
             let Ok(row) = table.row(&[name, TableValue::Bool(*is_old)]) else { continue };

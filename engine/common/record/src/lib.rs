@@ -20,6 +20,7 @@ pub mod canonical;
 pub mod columns;
 pub mod error;
 pub mod filter;
+pub mod interned;
 pub mod json;
 pub mod prefetch;
 mod query;

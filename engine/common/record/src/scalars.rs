@@ -141,13 +141,21 @@ pub(crate) fn ipv6(out: &mut [u8; IPV6_WINDOW_BYTES], address: &[u8; 16]) -> usi
     after.iter().fold(gap + 2, |at, group| put_group(out, at, group)) - usize::from(!after.is_empty())
 }
 
+const MAC_BYTES: usize = 17;
+
 #[inline(always)]
 pub(crate) fn mac(out: &mut Window, mac: u64) -> usize {
     for index in 0..6 {
         let byte = (mac >> (40 - 8 * index)) as u8;
         out[3 * index..][..4].copy_from_slice(&HEX_BYTES[usize::from(byte)].to_le_bytes());
     }
-    17
+    MAC_BYTES
+}
+
+pub(crate) fn mac_text(number: u64) -> [u8; MAC_BYTES] {
+    let mut window = Window::default();
+    mac(&mut window, number);
+    std::array::from_fn(|index| window[index])
 }
 
 #[inline(always)]

@@ -2,8 +2,12 @@
 //!
 //! - **Threads**: an ingest agent owns its sets. They allocate only when they are created.
 
+mod memo;
+
 use std::sync::Arc;
 
+pub use self::memo::Memo;
+use crate::interned::{Found, Interned};
 use crate::schema::Warnings;
 use crate::value::{Address, Extensible, FieldId, Flag, Record, Value};
 
@@ -47,6 +51,7 @@ pub(crate) enum Type {
     Time,
     Mac,
     Ipv4,
+    Interned,
     Ipv6,
     Text,
 }
@@ -58,7 +63,7 @@ pub(crate) struct Outline {
     pub(crate) rows: RowMask,
     /// One bit for each type that may occur.
     types: u16,
-    /// Whether all rows are known to have the same value.
+    /// Whether all rows that have a value are known to have the same one.
     pub(crate) is_constant: bool,
     /// Whether any word may be [`WIDE`] or [`HUGE`].
     pub(crate) sizes: u8,
@@ -79,10 +84,21 @@ impl Outline {
         self.types == 1 << only as u16
     }
 
+    #[inline(always)]
+    pub(crate) fn may_have(self, wanted: Type) -> bool {
+        self.types >> wanted as u16 & 1 == 1
+    }
+
+    /// Returns whether each value is completely described by its type and its word.
+    #[inline(always)]
+    pub(crate) fn has_word_values(self) -> bool {
+        self.types < 1 << Type::Ipv6 as u16
+    }
+
     /// Returns whether the values have one type, and are equal exactly if their words are.
     #[inline(always)]
     pub(crate) fn has_plain_words(self) -> bool {
-        self.types < 1 << Type::Ipv6 as u16 && self.types & self.types.wrapping_sub(1) == 0
+        self.has_word_values() && self.types & self.types.wrapping_sub(1) == 0
     }
 }
 
@@ -154,9 +170,11 @@ impl RecordSet {
         self.row_count = row_count;
     }
 
-    /// Adds a row without values, and returns its index.
+    /// Adds a row without values, and returns its index. After the check of `column_count`, the compiler need not check
+    /// the columns below it again.
     #[inline(always)]
-    pub(crate) fn push_row(&mut self) -> usize {
+    pub fn push_row(&mut self, column_count: usize) -> usize {
+        assert!(column_count <= self.outlines.len() && column_count <= self.cells.len());
         self.row_count += 1;
         self.row_count - 1
     }
@@ -211,6 +229,27 @@ impl RecordSet {
         &self.cells[column].words
     }
 
+    /// Like [`words`](Self::words), with the type of each.
+    #[inline(always)]
+    pub(crate) fn cells(&self, column: usize) -> (&[Type; ROWS_MAX], &[u64; ROWS_MAX]) {
+        (&self.cells[column].types, &self.cells[column].words)
+    }
+
+    /// Returns the type and the word of a cell, unless it has no value.
+    #[inline(always)]
+    pub(crate) fn cell(&self, column: usize, row: usize) -> Option<(Type, u64)> {
+        let row = row % ROWS_MAX;
+        (self.outlines[column].rows >> row & 1 == 1)
+            .then(|| (self.cells[column].types[row], self.cells[column].words[row]))
+    }
+
+    /// Returns the rows that have a value of this type in a column.
+    #[inline(always)]
+    pub(crate) fn rows_of(&self, column: usize, wanted: Type) -> RowMask {
+        let types = self.cells[column].types.iter().enumerate();
+        self.outlines[column].rows & types.fold(0, |rows, (row, own)| rows | RowMask::from(*own == wanted) << row)
+    }
+
     /// Returns the values of a column, if every row has a whole number. Those after the last row are arbitrary.
     #[inline(always)]
     pub fn numbers(&self, column: usize) -> Option<&[u64; ROWS_MAX]> {
@@ -228,7 +267,7 @@ impl RecordSet {
     #[inline]
     pub fn run_length(&self, column: usize, start: usize) -> usize {
         let rows = start..self.row_count;
-        match self.outlines[column].is_constant {
+        match self.outlines[column].is_constant && self.rows_with(column) == first_rows(self.row_count) {
             true => rows.len(),
             false => rows.take_while(|&row| self.get(column, row) == self.get(column, start)).count(),
         }
@@ -237,12 +276,26 @@ impl RecordSet {
     /// Gives each row of an empty column its value.
     #[inline(always)]
     pub fn fill<'a>(&mut self, column: usize, mut value: impl FnMut(usize) -> Value<'a>) {
+        self.fill_found(
+            column,
+            #[inline(always)]
+            |row| Found::Value(value(row)),
+        );
+    }
+
+    /// Like [`fill`](Self::fill), for the values of a lookup.
+    #[inline(always)]
+    pub fn fill_found<'a>(&mut self, column: usize, mut found: impl FnMut(usize) -> Found<'a>) {
         let row_count = self.row_count();
         let mut outline = Outline { rows: first_rows(row_count), ..Outline::default() };
         let mut bits = 0;
         let cells = &mut self.cells[column];
         for row in 0..row_count {
-            match encode(value(row), &mut self.long_bytes) {
+            let cell = match found(row) {
+                Found::Value(value) => encode(value, &mut self.long_bytes),
+                Found::Interned(text) => Some((Type::Interned, text.0.into())),
+            };
+            match cell {
                 Some((own, word)) => {
                     outline.types |= 1 << own as u16;
                     bits |= word;
@@ -305,12 +358,37 @@ impl RecordSet {
         };
     }
 
+    /// Sets some rows to `true` in a column that has no other value.
+    #[inline]
+    pub fn set_true(&mut self, column: usize, rows: RowMask) {
+        if rows != 0 {
+            let rows = rows | self.rows_with(column);
+            self.repeat(column, Value::Bool(true));
+            self.outlines[column].rows = rows;
+        }
+    }
+
+    /// Gives a value to the rows that have none in a column.
     #[inline(always)]
-    pub(crate) fn set(&mut self, column: usize, row: usize, value: Value<'_>) {
+    pub fn fill_gaps(&mut self, column: usize, value: Value<'_>) {
+        match self.rows_with(column) {
+            0 => self.fill_constant(column, value),
+            rows => rows_in(first_rows(self.row_count) & !rows).for_each(|row| self.set(column, row, value)),
+        }
+    }
+
+    #[inline(always)]
+    pub fn set(&mut self, column: usize, row: usize, value: Value<'_>) {
+        let cell = encode(value, &mut self.long_bytes);
+        self.set_cell(column, row, cell);
+    }
+
+    #[inline(always)]
+    fn set_cell(&mut self, column: usize, row: usize, cell: Option<(Type, u64)>) {
         let row = row % ROWS_MAX;
         let outline = &mut self.outlines[column];
         outline.is_constant = false;
-        let Some((own, word)) = encode(value, &mut self.long_bytes) else {
+        let Some((own, word)) = cell else {
             outline.rows &= !(1 << row);
             return;
         };
@@ -322,14 +400,10 @@ impl RecordSet {
     }
 
     #[inline(always)]
-    pub(crate) fn get(&self, column: usize, row: usize) -> Value<'_> {
-        let row = row % ROWS_MAX;
-        if self.outlines[column].rows >> row & 1 == 0 {
-            return Value::Absent;
-        }
-        let word = self.cells[column].words[row];
+    pub fn get(&self, column: usize, row: usize) -> Value<'_> {
+        let Some((own, word)) = self.cell(column, row) else { return Value::Absent };
         let bytes = || self.long_bytes.get((word >> 32) as usize..word as u32 as usize).unwrap_or_default();
-        match self.cells[column].types[row] {
+        match own {
             Type::Unsigned => Value::Unsigned(word),
             Type::Negative => Value::Negative(word as i64),
             Type::Float => Value::Float(f64::from_bits(word)),
@@ -337,6 +411,7 @@ impl RecordSet {
             Type::Time => Value::Time(word as i64),
             Type::Mac => Value::Mac(word),
             Type::Ipv4 => Value::Address(Address::of_v4(word as u32)),
+            Type::Interned => Value::Text(Interned(word as u32).text()),
             Type::Ipv6 => Value::Address(Address(bytes().first_chunk().copied().map_or(0, u128::from_be_bytes))),
             Type::Text => Value::Text(bytes()),
         }
@@ -361,6 +436,11 @@ impl<S: std::ops::Deref<Target = RecordSet>> Record for Row<S> {
     #[inline(always)]
     fn get(&self, field: FieldId) -> Value<'_> {
         self.0.get(field, self.1)
+    }
+
+    #[inline(always)]
+    fn interned(&self, field: FieldId) -> Option<Interned> {
+        self.0.cell(field, self.1).filter(|(own, _)| *own == Type::Interned).map(|(_, word)| Interned(word as u32))
     }
 
     #[inline(always)]
@@ -389,18 +469,13 @@ impl Extensible for Row<&mut RecordSet> {
         self.0.set(field, self.1, value);
     }
 
+    #[inline(always)]
+    fn set_interned(&mut self, field: FieldId, text: Interned) {
+        self.0.set_cell(field, self.1, Some((Type::Interned, text.0.into())));
+    }
+
     #[inline]
     fn copy(&mut self, from: FieldId, to: FieldId) {
-        let Self(set, row) = self;
-        set.cells[to].words[*row] = set.cells[from].words[*row];
-        set.cells[to].types[*row] = set.cells[from].types[*row];
-        let [source, target] = [from, to].map(|column| set.outlines[column]);
-        let rows = target.rows & !(1 << *row) | source.rows & 1 << *row;
-        set.outlines[to] = Outline {
-            rows,
-            types: target.types | source.types,
-            is_constant: false,
-            sizes: target.sizes | source.sizes,
-        };
+        self.0.set_cell(to, self.1, self.0.cell(from, self.1));
     }
 }

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
+use crate::interned::Interned;
 use crate::vector::{mask, vectorized};
 
 /// Index of a field in its schema.
@@ -254,6 +255,12 @@ pub(crate) trait Fields {
 pub trait Record {
     fn get(&self, field: FieldId) -> Value<'_>;
 
+    /// Returns the number of a field's text, if a lookup has supplied one.
+    #[inline(always)]
+    fn interned(&self, _field: FieldId) -> Option<Interned> {
+        None
+    }
+
     /// Returns whether a decoder has chosen the types of the fields, as opposed to the author of a JSON payload.
     #[inline(always)]
     fn is_decoded(&self) -> bool {
@@ -286,6 +293,8 @@ pub trait Record {
 /// A record whose [declared](crate::schema::Schema::declare) fields can be set.
 pub trait Extensible: Record {
     fn set(&mut self, field: FieldId, value: Value<'_>);
+
+    fn set_interned(&mut self, field: FieldId, text: Interned);
 
     /// Sets a field to the value of one of the decoder's.
     fn copy(&mut self, from: FieldId, to: FieldId);

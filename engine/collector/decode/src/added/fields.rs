@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use eventstream_record::columns::RowBuilder;
+use eventstream_record::interned::Interned;
 use eventstream_record::json::{members, unescape};
 use eventstream_record::schema::{Schema, Warnings};
 use eventstream_record::value::{Extensible, FieldId, Flag, Record, Value};
@@ -161,6 +162,13 @@ impl<R: Record> Extensible for Extended<'_, R, &mut AddedFields> {
     }
 
     #[inline(always)]
+    fn set_interned(&mut self, field: FieldId, text: Interned) {
+        if let Origin::Declared(index) = self.added.origins[field] {
+            self.added.declared[index].1 = Stored::Interned(text);
+        }
+    }
+
+    #[inline(always)]
     fn copy(&mut self, from: FieldId, to: FieldId) {
         self.added.set(to, self.base.get(from));
     }
@@ -184,6 +192,12 @@ impl<R: Record, A: Deref<Target = AddedFields>> Record for Extended<'_, R, A> {
             Origin::Declared(index) => self.added.declared[*index].1.value(&self.added.declared_text),
             Origin::Extracted(name) => self.extracted(field, name),
         }
+    }
+
+    #[inline(always)]
+    fn interned(&self, field: FieldId) -> Option<Interned> {
+        let Origin::Declared(index) = self.added.origins[field] else { return None };
+        if let Stored::Interned(text) = self.added.declared[index].1 { Some(text) } else { None }
     }
 
     fn is_decoded(&self) -> bool {

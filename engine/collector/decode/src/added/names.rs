@@ -6,6 +6,7 @@
 use std::hash::BuildHasher;
 use std::ops::Range;
 
+use eventstream_record::interned::Interned;
 use eventstream_record::value::Value;
 use foldhash::fast::RandomState;
 
@@ -22,6 +23,7 @@ const FREE: u16 = u16::MAX;
 pub(super) enum Stored {
     Scalar(Value<'static>),
     Text(Range<usize>),
+    Interned(Interned),
     /// The source text of a JSON value.
     Json(Range<usize>),
     /// Text that is not stored.
@@ -50,6 +52,7 @@ impl Stored {
     pub(super) fn value<'a>(&self, bytes: &'a [u8]) -> Value<'a> {
         match self {
             Self::Scalar(value) => *value,
+            Self::Interned(text) => Value::Text(text.text()),
             Self::Text(range) | Self::Json(range) | Self::Temporary(range) => Value::Text(&bytes[range.clone()]),
         }
     }

@@ -2,8 +2,8 @@
 
 use eventstream_record::columns::{Key, RowBuilder};
 use eventstream_record::schema::{Declaration, Kind, SOURCE_FIELD, names_and_kinds};
-use eventstream_record::set::RecordSet;
-use eventstream_record::value::{Address, FieldId, SOURCE, Value};
+use eventstream_record::set::{RecordSet, Row};
+use eventstream_record::value::{Address, Extensible, FieldId, SOURCE, Value};
 
 use super::columns::Derived::{EarlierReport, Icmp, OwnRate};
 use super::columns::{Flows, Variable};
@@ -13,13 +13,42 @@ use super::record::{Flow, unsigned};
 /// Number of leading fields that the flows of a datagram normally share.
 pub(crate) const ORIGIN_FIELDS: usize = Id::domain as usize + 1;
 
+/// Receives the fields of one flow.
+pub(super) trait Members {
+    fn put(&mut self, field: FieldId, key: Key, value: Value<'static>);
+}
+
+impl Members for RowBuilder {
+    #[inline(always)]
+    fn put(&mut self, _: FieldId, key: Key, value: Value<'static>) {
+        self.push(key, value);
+    }
+}
+
+impl Members for Row<&mut RecordSet> {
+    #[inline(always)]
+    fn put(&mut self, field: FieldId, _: Key, value: Value<'static>) {
+        if !value.is_absent() {
+            self.set(field, value);
+        }
+    }
+}
+
+/// Gives the values to all rows that have none.
+impl Members for RecordSet {
+    #[inline(always)]
+    fn put(&mut self, field: FieldId, _: Key, value: Value<'static>) {
+        self.fill_gaps(field, value);
+    }
+}
+
 /// The content of a field.
 pub(super) trait Member: Sized {
     fn value(self) -> Value<'static>;
 
     #[inline(always)]
-    fn write(self, key: Key, row: &mut RowBuilder) {
-        row.push(key, self.value());
+    fn write(self, field: FieldId, key: Key, members: &mut impl Members) {
+        members.put(field, key, self.value());
     }
 }
 
@@ -42,10 +71,10 @@ impl Member for AddressBytes<'_> {
 
     /// Separates IPv4 by its length, so that the compiler need not widen it to 128 bits and test for it again.
     #[inline(always)]
-    fn write(self, key: Key, row: &mut RowBuilder) {
+    fn write(self, field: FieldId, key: Key, members: &mut impl Members) {
         match <[u8; 4]>::try_from(self.0) {
-            Ok(v4) => row.push_ipv4(key, u32::from_be_bytes(v4)),
-            Err(_) => self.value().write(key, row),
+            Ok(v4) => members.put(field, key, Value::Address(Address::of_v4(u32::from_be_bytes(v4)))),
+            Err(_) => members.put(field, key, self.value()),
         }
     }
 }
@@ -95,10 +124,11 @@ macro_rules! fields {
     };
     (@push $function:ident $flow:ident; $(#$doc:tt $name:ident: $kind:ident $variables:tt $(= $value:expr)?,)*) => {
         #[inline(always)]
-        pub(super) fn $function(&self, row: &mut RowBuilder, replaced: u64) {
+        pub(super) fn $function(&self, members: &mut impl Members, replaced: u64) {
             let $flow = self;
             $(if replaced >> Id::$name as u32 & 1 == 0 {
-                fields!(@value $flow $variables $($value)?).write(const { Key::of(stringify!($name)) }, row);
+                fields!(@value $flow $variables $($value)?)
+                    .write(Id::$name as usize, const { Key::of(stringify!($name)) }, members);
             })*
         }
     };

@@ -119,11 +119,11 @@ const ELEMENTS: &[(Slot, &[u16])] = {
 };
 
 /// The offset and length of each slot in a record. An absent slot has length 0.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Spans {
-    spans: [(u16, u16); SLOT_COUNT],
-    /// The size of a record, if it is fixed.
-    pub(super) record_bytes: u16,
+    spans: [[u16; 2]; SLOT_COUNT],
+    /// The size of the part of a record that has all slots. It is 0 unless records can be read as columns.
+    pub(super) record_bytes: u8,
     /// The elements in the `Start` and `End` slots, which determine their units.
     pub(super) time_elements: [u16; 2],
     /// Whether the IPv6 addresses come before the IPv4 addresses, as in the outer header of a tunnel.
@@ -139,7 +139,7 @@ pub(super) struct Spans {
 
 impl Spans {
     pub(super) const EMPTY: Self = Self {
-        spans: [(0, 0); SLOT_COUNT],
+        spans: [[0; 2]; SLOT_COUNT],
         record_bytes: 0,
         time_elements: [0; 2],
         is_ipv6_first: false,
@@ -151,7 +151,7 @@ impl Spans {
 
     #[inline(always)]
     pub(super) fn has(&self, slot: Slot) -> bool {
-        self.spans[slot as usize].1 > 0
+        self.spans[slot as usize][1] > 0
     }
 
     /// Returns the element in the `Start` or the `End` slot.
@@ -162,7 +162,7 @@ impl Spans {
 
     #[inline(always)]
     pub(super) fn range(&self, index: usize) -> std::ops::Range<usize> {
-        let (offset, length) = self.spans[index];
+        let [offset, length] = self.spans[index];
         usize::from(offset)..usize::from(offset) + usize::from(length)
     }
 
@@ -170,7 +170,7 @@ impl Spans {
     #[inline(always)]
     pub(super) fn fill(&mut self, slot: Slot, offset: usize, length: usize) {
         if !self.has(slot) {
-            self.spans[slot as usize] = (offset as u16, length as u16);
+            self.spans[slot as usize] = [offset as u16, length as u16];
         }
     }
 }
@@ -196,7 +196,7 @@ impl<'a> View<'a> {
 
     #[inline(always)]
     pub(super) fn number_at(self, index: usize) -> Option<u64> {
-        let (offset, length) = self.spans.spans[index];
+        let [offset, length] = self.spans.spans[index];
         let (start, length) = (usize::from(offset), usize::from(length));
         if length == 0 || length > 8 {
             return None;
@@ -241,7 +241,7 @@ pub(super) struct Layout {
     /// The spans that are the same in all records.
     pub(super) spans: Spans,
     /// Length of the fields before the first variable-length one.
-    pub(super) fixed_bytes: usize,
+    fixed_bytes: usize,
     /// The fields from the first variable-length one on: their lengths, and one bit for each slot that they fill.
     tail: Vec<(u16, u128)>,
     pub(super) record_bytes_min: usize,
@@ -257,8 +257,8 @@ pub(super) struct Layout {
     slots: u128,
     /// Whether TCP and UDP each have their own port elements.
     has_ports_by_protocol: bool,
-    /// Whether `spans` describes a record completely.
-    pub(super) is_fixed: bool,
+    /// Whether `spans` describes a record completely, although its length may vary.
+    has_fixed_spans: bool,
 }
 
 impl Layout {
@@ -321,10 +321,11 @@ impl Layout {
         let mut fixed: Vec<_> = fields.iter().map(|field| field.2).zip(slots).collect();
         let tail = fixed.split_off(fixed.iter().position(|field| field.0 == VARIABLE).unwrap_or(fixed.len()));
         let fixed_bytes = walk(&fixed, &[], 0, &mut spans).unwrap_or(0);
-        spans.record_bytes = fixed_bytes as u16;
+        let has_fixed_spans = tail.iter().all(|(_, slots)| *slots == 0) && !spans.is_packet && !has_ports_by_protocol;
+        spans.record_bytes = fixed_bytes.try_into().ok().filter(|_| has_fixed_spans).unwrap_or(0);
         Self {
             fixed_bytes,
-            is_fixed: tail.is_empty() && !spans.is_packet && !has_ports_by_protocol,
+            has_fixed_spans,
             duration: DurationTest::new(&spans, has(&[Slot::DurationMs, Slot::DurationUs])),
             has_out_counters: counters[0] == 1 && has(&[Slot::OutBytes]) && !configured.iter().any(settles_counters),
             spans,
@@ -345,15 +346,28 @@ impl Layout {
         self.slots >> slot as usize & 1 == 1
     }
 
+    /// Returns whether the records follow each other at a distance of [`Spans::record_bytes`].
+    pub(super) fn has_stride(&self) -> bool {
+        // Padding can look like a record of under four bytes.
+        self.tail.is_empty() && self.spans.record_bytes >= 4
+    }
+
     /// Removes the first record from `bytes`, and returns it. `spans` is scratch space.
     #[inline(always)]
     pub(super) fn next<'a, 'b: 'a>(&'a self, bytes: &mut &'b [u8], spans: &'a mut Spans) -> Result<View<'a>, Stop> {
         if bytes.len() < self.record_bytes_min || (bytes.len() < 4 && bytes.iter().all(|&byte| byte == 0)) {
             return Err(Stop::End);
         }
-        let length = if self.is_fixed { Some(self.fixed_bytes) } else { self.locate(bytes, spans) };
+        let length = if self.has_fixed_spans {
+            walk(&self.tail, bytes, self.fixed_bytes, spans)
+        } else {
+            self.locate(bytes, spans)
+        };
         let rest = length.and_then(|length| bytes.get(length..)).ok_or(Stop::Truncated)?;
-        Ok(View { bytes: std::mem::replace(bytes, rest), spans: if self.is_fixed { &self.spans } else { spans } })
+        Ok(View {
+            bytes: std::mem::replace(bytes, rest),
+            spans: if self.has_fixed_spans { &self.spans } else { spans },
+        })
     }
 
     /// Finds the spans of the record at the start of `bytes`. Returns its length, or `None` if it is truncated.
@@ -378,11 +392,12 @@ impl Layout {
 }
 
 /// Records the spans of consecutive fields that start at `at`, and returns the position after them.
+#[inline(always)]
 fn walk(fields: &[(u16, u128)], bytes: &[u8], mut at: usize, spans: &mut Spans) -> Option<usize> {
     for &(mut length, mut slots) in fields {
         (length, at) = content(length, bytes, at)?;
         while slots != 0 {
-            spans.spans[slots.trailing_zeros() as usize] = (at as u16, length);
+            spans.spans[slots.trailing_zeros() as usize] = [at as u16, length];
             slots &= slots - 1;
         }
         at += usize::from(length);

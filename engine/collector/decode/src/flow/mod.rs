@@ -1,7 +1,7 @@
 //! The flow decoder: NetFlow v5 and v9, IPFIX and sFlow v5.
 //!
 //! Every format is reduced to the same thing: the bytes of a record, and the position of each known element in them
-//! ([`layout::Spans`]). Fields are read from there on demand, or into [`columns`].
+//! ([`layout::Spans`]). Fields are read from there on demand, or [`gathered`] in one set for the whole datagram.
 //!
 //! - **Threads**: each ingest agent has a [`FlowDecoder`] with a private cache of the shared [`Exporters`]. It takes
 //!   a lock only for a new exporter or port, a changed template, a sampling option, held data, and a datagram that is
@@ -16,6 +16,7 @@ mod drops;
 mod expiry;
 mod exporters;
 mod fields;
+mod gathered;
 mod held;
 mod interfaces;
 mod layout;
@@ -46,11 +47,11 @@ use eventstream_record::value::{Address, FieldId, Flag};
 use serde::{Deserialize, Serialize};
 
 use self::cache::Cache;
-pub(crate) use self::columns::Gathered;
 pub use self::exporters::{ColdPath, Exporters, FlowLimits};
 #[cfg(test)]
 pub(crate) use self::fields::DECLARED;
 pub(crate) use self::fields::{FIELDS, ORIGIN_FIELDS};
+pub(crate) use self::gathered::Gathered;
 use self::held::HeldSet;
 pub(crate) use self::interfaces::InterfaceCache;
 pub(crate) use self::layout::ELEMENTS_MAX;
@@ -66,9 +67,6 @@ pub use self::template::{Template, TemplateField};
 pub use self::totals::SavedFlow;
 pub(crate) use self::volumes::{Originals, Overlap, PERIOD_NS};
 use crate::counts::{Counts, Undecodable};
-
-/// The fewest records that cost less as columns than one by one.
-const SET_RECORDS_MIN: usize = 2;
 
 /// The protocol of a flow exporter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -146,18 +144,19 @@ pub(crate) trait Sink {
     /// Returns `false` to pause the decoder after this flow.
     fn flow(&mut self, flow: &Flow<'_>) -> bool;
 
-    /// Returns whether the sink can [gather](Self::gather) flows.
-    fn gathers(&self) -> bool;
+    /// Starts a run of flows that share a header and a template. Returns whether to [gather](Self::gather) them. A flow
+    /// that `is_last` in its message, and has none before it, costs less as a row.
+    fn begin_run(&mut self, is_last: bool) -> bool;
 
-    /// Like [`flow`](Self::flow), for flows that have the layout and the header of `common`, and are among its bytes.
-    /// Unless the sink pauses, the last one must be followed by [`end_set`](Self::end_set).
-    fn gather(&mut self, flow: &Flow<'_>, common: &Flow<'_>) -> bool;
+    /// Like [`flow`](Self::flow). Unless the sink pauses, the last flow of a message must be followed by
+    /// [`end_set`](Self::end_set).
+    fn gather(&mut self, flow: &Flow<'_>) -> bool;
 
     /// Returns the gathered flows, for adding several at once, unless a filter must see each.
     fn unfiltered(&mut self) -> Option<&mut Gathered>;
 
-    /// Returns `false` to pause the decoder.
-    fn end_set(&mut self, common: &Flow<'_>) -> bool;
+    /// Passes on the gathered flows, if there are any. Returns `false` to pause the decoder.
+    fn end_set(&mut self) -> bool;
 
     fn counts(&mut self) -> &mut Counts;
 

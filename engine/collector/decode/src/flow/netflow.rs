@@ -3,7 +3,7 @@
 use super::layout::{Slot, Spans, View};
 use super::session::Clock;
 use super::template::FIRST_ID;
-use super::{Flow, FlowDecoder, FlowFormat, SET_RECORDS_MIN, Sink, be16, be32};
+use super::{Flow, FlowDecoder, FlowFormat, Sink, be16, be32};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
 
 const V5_HEADER_BYTES: usize = 24;
@@ -13,7 +13,7 @@ const V5_RECORD_BYTES: usize = 48;
 pub(super) fn v5_spans() -> Spans {
     use Slot::*;
     let mut spans = Spans::EMPTY;
-    spans.record_bytes = V5_RECORD_BYTES as u16;
+    spans.record_bytes = V5_RECORD_BYTES as u8;
     spans.time_elements = [22, 21];
     for (slot, offset, length) in [
         (Src4, 0, 4), (Dst4, 4, 4), (NextHop4, 8, 4), (InIf, 12, 2), (OutIf, 14, 2), (Packets, 16, 4), (Bytes, 20, 4),
@@ -42,7 +42,7 @@ impl FlowDecoder {
             self.cache.observe(&self.cursor, Some(self.cursor.remaining), 0);
         }
         let rate = self.sampling_rate(self.cursor.sampling_rate);
-        let gathers = self.cursor.remaining as usize >= SET_RECORDS_MIN && sink.gathers();
+        let gathers = sink.begin_run(self.cursor.remaining <= 1);
         let common = Flow {
             view: View { bytes: datagram.get(self.cursor.position..)?, spans: &self.v5 },
             header: &self.cursor.header,
@@ -69,12 +69,12 @@ impl FlowDecoder {
                 delta = self.cursor.exporter.and_then(|exporter| self.cache.continue_flow(exporter, &flow));
                 flow.delta = delta.as_ref();
             }
-            let has_space = if gathers { sink.gather(&flow, &common) } else { sink.flow(&flow) };
+            let has_space = if gathers { sink.gather(&flow) } else { sink.flow(&flow) };
             if !has_space {
                 return Some(false);
             }
         }
-        if gathers && !sink.end_set(&common) {
+        if !sink.end_set() {
             return Some(false);
         }
         (self.cursor.remaining == 0).then_some(true)
@@ -85,6 +85,9 @@ impl FlowDecoder {
     pub(super) fn run_sets(&mut self, datagram: &[u8], sink: &mut impl Sink) -> bool {
         loop {
             if !self.run_records(datagram, sink) {
+                return false;
+            }
+            if self.cursor.position >= self.cursor.message_end && !sink.end_set() {
                 return false;
             }
             if !self.advance(datagram, sink.counts()) {

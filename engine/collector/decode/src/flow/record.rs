@@ -1,8 +1,9 @@
-//! Reads the values of one flow, and builds its row.
+//! Reads the values of one flow, and builds its row, or appends it to a set.
 
 use eventstream_record::amount::{COUNTERS, Rate, amount};
 use eventstream_record::columns::{Key, RowBuilder, RowPrefix};
-use eventstream_record::value::{Address, FieldId, Record, Value, split_before};
+use eventstream_record::set::RecordSet;
+use eventstream_record::value::{Address, Extensible, FieldId, Record, Value, split_before};
 
 use super::fields::{AddressBytes, FIELDS, Id, Member, PLAIN_SLOTS};
 use super::layout::{Element, ElementType, Slot, View};
@@ -86,17 +87,6 @@ impl Record for Flow<'_> {
 }
 
 impl<'a> Flow<'a> {
-    /// Like [`measure`](Record::measure), for one of the [`COUNTERS`], whose value is never text.
-    #[inline(always)]
-    pub(super) fn amount(&self, field: FieldId) -> Value<'static> {
-        match self.measure(field) {
-            Value::Unsigned(number) => Value::Unsigned(number),
-            Value::Negative(number) => Value::Negative(number),
-            Value::Float(number) => Value::Float(number),
-            _ => Value::Absent,
-        }
-    }
-
     /// Returns the flow with a sampling rate that accounts for keeping only one of `one_in` flows.
     #[inline(always)]
     pub(crate) fn sampled(&self, one_in: u64) -> Self {
@@ -126,16 +116,37 @@ impl<'a> Flow<'a> {
             std::hint::cold_path();
             self.push_common(row, replaced);
         }
-        if self.view.spans.has_rare_fields
-            || self.delta.is_some()
-            || self.rate.ratio().is_some()
-            || self.is_discarded_by_router()
-        {
+        if self.may_have_rare_fields() {
             self.push_rare(row, replaced);
         }
         for (index, key) in keys.iter().enumerate() {
             row.push_named(key, self.configured(index));
         }
+    }
+
+    /// Appends the flow to a set, without the fields that it takes from its message's header.
+    #[inline(never)]
+    pub(super) fn append_to(&self, set: &mut RecordSet) {
+        let index = set.push_row(FIELDS.len());
+        let row = &mut set.row_mut(index);
+        if self.view.spans.has(Slot::Exporter) {
+            row.set(Id::exporter as usize, Value::Address(self.exporter()));
+        }
+        self.push_common(row, 0);
+        if self.may_have_rare_fields() {
+            self.push_rare(row, 0);
+        }
+        for index in 0..self.elements.len() {
+            row.set(FIELDS.len() + index, self.configured(index));
+        }
+    }
+
+    #[inline(always)]
+    fn may_have_rare_fields(&self) -> bool {
+        self.view.spans.has_rare_fields
+            || self.delta.is_some()
+            || self.rate.ratio().is_some()
+            || self.is_discarded_by_router()
     }
 
     /// Returns the new part of one of the [`COUNTERS`], if that is not all of it.

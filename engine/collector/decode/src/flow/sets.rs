@@ -13,7 +13,7 @@ use super::interfaces::Interface;
 use super::layout::{Slot, Stop, View};
 use super::options::{Announcement, Scope, Setting};
 use super::rates::combine;
-use super::{Flow, FlowDecoder, Header, SET_RECORDS_MIN, Sink, be16};
+use super::{Flow, FlowDecoder, Header, Sink, be16};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
 
 /// Time after a new template for which flows wait for the rate of the sampler that they name.
@@ -163,6 +163,8 @@ impl FlowDecoder {
     pub(super) fn run_records(&mut self, datagram: &[u8], sink: &mut impl Sink) -> bool {
         let Some(mut set) = self.cursor.set else { return true };
         let (stop, count) = match self.cache.exporters[set.exporter].templates[set.template].1.layout.is_options {
+            // Options may rename the interfaces of the flows before them.
+            true if !sink.end_set() => return false,
             true => self.run_options(set, datagram, sink.counts()),
             false => self.run_flows(&mut set, datagram, sink),
         };
@@ -191,7 +193,8 @@ impl FlowDecoder {
         let rate = self.override_rate.known().or(rates.general.known()).unwrap_or(exporter.default_rate);
         let has_own_rates = self.override_rate.known().is_none() && (layout.has_sampling_rate || !rates.is_uniform());
         let is_plain = !has_own_rates && flows.is_none() && !layout.has_out_counters;
-        let gathers = layout.is_fixed && bytes.len() >= SET_RECORDS_MIN * layout.fixed_bytes && sink.gathers();
+        let is_last = bytes.len() < 2 * layout.record_bytes_min && self.cursor.position >= self.cursor.message_end;
+        let gathers = sink.begin_run(is_last);
         let common = Flow {
             view: View { bytes, spans: &layout.spans },
             header: &set.header,
@@ -200,15 +203,13 @@ impl FlowDecoder {
             delta: None,
             has_out_counters: false,
         };
-        // Padding can look like a record of under four bytes.
-        if gathers && is_plain && !set.is_waiting && layout.fixed_bytes >= 4 {
+        if gathers && is_plain && !set.is_waiting && layout.has_stride() {
             count = self.cache.gather_run((Some(set.exporter), layout.duration), &common, usize::MAX, sink) as u32;
-            bytes = &bytes[count as usize * layout.fixed_bytes..];
+            bytes = &bytes[count as usize * layout.record_bytes_min..];
         }
         let stop = loop {
             let view = match layout.next(&mut bytes, &mut self.spans) {
                 Ok(view) => view,
-                Err(_) if gathers && !sink.end_set(&common) => break Stop::Paused,
                 Err(stop) => break stop,
             };
             count += 1;
@@ -239,7 +240,7 @@ impl FlowDecoder {
                 flow.delta = continued.as_ref();
             }
             sink.counts().count(if std::mem::take(&mut set.is_waiting) { Counter::Released } else { Counter::Decoded });
-            let has_space = if gathers { sink.gather(&flow, &common) } else { sink.flow(&flow) };
+            let has_space = if gathers { sink.gather(&flow) } else { sink.flow(&flow) };
             if !has_space {
                 break Stop::Paused;
             }

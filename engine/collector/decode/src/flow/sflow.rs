@@ -30,9 +30,11 @@ impl FlowDecoder {
         if !std::mem::replace(&mut self.cursor.is_started, true) {
             self.read_sflow_header(datagram, sink.counts())?;
         }
-        while self.cursor.remaining > 0 {
+        let gathers = sink.begin_run(self.cursor.remaining <= 1);
+        while self.cursor.remaining > 0
+            && let Some((tag, start, end)) = item(datagram, self.cursor.position)
+        {
             self.cursor.remaining -= 1;
-            let (tag, start, end) = item(datagram, self.cursor.position)?;
             self.cursor.position = end.next_multiple_of(4);
             if tag != FLOW_SAMPLE && tag != EXPANDED_FLOW_SAMPLE {
                 sink.counts().count(Counter::Metadata);
@@ -54,11 +56,16 @@ impl FlowDecoder {
                     sink.counts(),
                 );
             }
-            if !sink.flow(&self.flow(View { bytes, spans: &self.spans }, self.sampling_rate(rate.into()))) {
+            let flow = self.flow(View { bytes, spans: &self.spans }, self.sampling_rate(rate.into()));
+            let has_space = if gathers { sink.gather(&flow) } else { sink.flow(&flow) };
+            if !has_space {
                 return Some(false);
             }
         }
-        Some(true)
+        if !sink.end_set() {
+            return Some(false);
+        }
+        (self.cursor.remaining == 0).then_some(true)
     }
 
     fn read_sflow_header(&mut self, datagram: &[u8], counts: &mut Counts) -> Option<()> {

@@ -14,6 +14,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU16, AtomicU64};
 
+use eventstream_record::prefetch::{prefetch, prefetch_start};
 use eventstream_record::time::SECOND_NS;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -70,6 +71,17 @@ struct Bucket {
 }
 
 impl Bucket {
+    /// Fetches all but the values at once, instead of one cache line after the other.
+    #[inline(always)]
+    fn prefetch(&self) {
+        for list in [&self.keys, &self.stamps] {
+            prefetch_start(list, usize::MAX);
+            prefetch(&list[BUCKET_ENTRIES - 1]);
+        }
+        prefetch(&self.senders);
+        prefetch(&self.forgotten);
+    }
+
     /// Returns the stamp and index of the entry that a new flow with this `stamp` replaces.
     fn victim(&self, stamp: u64) -> (u64, usize) {
         let stamps = self.stamps.iter().map(|stamp| stamp.load(Relaxed)).zip(0..);
@@ -196,6 +208,7 @@ impl FlowTable {
         let identity = identity(flow, has_start && start_us.is_none(), seed, xxh3_64_with_seed);
         let key = start_us.map_or(identity, |start_us| timed_key(identity, start_us, start_us));
         let bucket = self.bucket(key);
+        bucket.prefetch();
         let exact = bucket.keys.iter().position(|known| known.load(Relaxed) == key).map(|index| (bucket, index));
         let similar = || self.find_similar(identity, start_us?, view.number(Slot::FlowId) > Some(0), stamp, values);
         let Some((bucket, index)) = exact.or_else(similar) else {

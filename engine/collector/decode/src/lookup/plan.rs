@@ -1,6 +1,7 @@
 //! Checks and compiles the lookups of an input, off the data path.
 
 use eventstream_record::error::{SpecError, check_range};
+use eventstream_record::interned::Interned;
 use eventstream_record::schema::{Extractable, Kind, Phase, Schema, shown};
 use eventstream_record::value::{FieldId, Value};
 
@@ -39,7 +40,11 @@ pub(super) struct Output {
     /// With `fill`, the field whose value takes precedence: the decoder's, or `field` itself after an earlier lookup.
     pub(super) original: Option<FieldId>,
     pub(super) default_text: Option<Box<[u8]>>,
+    pub(super) default_interned: Option<Interned>,
     pub(super) default_number: Value<'static>,
+    /// Whether the field's text can be interned. A summary would otherwise get two keys for it, if another source of
+    /// the field supplies the same text as it is.
+    pub(super) is_only_table: bool,
     pub(super) is_description: bool,
 }
 
@@ -135,8 +140,18 @@ impl Lookups {
             let fix = format!("use a number, or set `types: {{{short_name}: text}}`");
             return Err(("defaults", format!("`{name}` is a number, but `{}` is not; {fix}", shown(text))));
         }
-        let default_text = default_text.map(|text| text.as_bytes().into());
-        Ok(Output { field, kind, original, default_text, default_number, is_description: column == "description" })
+        let earlier = self.all.iter_mut().flat_map(|lookup| &mut lookup.outputs);
+        earlier.filter(|output| output.field == field).for_each(|output| output.is_only_table = false);
+        Ok(Output {
+            field,
+            kind,
+            original,
+            default_text: default_text.map(|text| text.as_bytes().into()),
+            default_interned: default_text.and_then(Interned::new),
+            default_number,
+            is_only_table: original.is_none() && matches!(spec.source, LookupSource::Table(_)),
+            is_description: column == "description",
+        })
     }
 
     /// Runs each lookup just before the first phase that needs it. Call this when all fields have been resolved.

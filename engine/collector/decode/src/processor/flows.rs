@@ -29,21 +29,23 @@ impl Sink for Output<'_> {
     }
 
     #[inline(always)]
-    fn gathers(&self) -> bool {
+    fn begin_run(&mut self, is_last: bool) -> bool {
         let reads_many_fields = match self.stages.shed {
             Shed::Nothing => true,
             Shed::Events => self.stages.tables.batch.is_some(),
             Shed::Records => false,
         };
-        self.stages.sets.is_some() && reads_many_fields && !self.target.buffer.is_empty()
+        let Some(sets) = &mut self.stages.sets else { return false };
+        sets.gathered.is_in_run = false;
+        reads_many_fields && !self.target.buffer.is_empty() && !(is_last && sets.gathered.is_empty())
     }
 
     #[inline(always)]
-    fn gather(&mut self, flow: &Flow<'_>, common: &Flow<'_>) -> bool {
+    fn gather(&mut self, flow: &Flow<'_>) -> bool {
         let Stages { plan, counts, sets, .. } = self.stages;
         !passes_filter(plan, counts, flow)
             || sets.as_mut().is_some_and(|sets| sets.gathered.push(flow))
-            || self.process_set(common)
+            || self.process_set()
     }
 
     #[inline(always)]
@@ -52,8 +54,8 @@ impl Sink for Output<'_> {
     }
 
     #[inline(always)]
-    fn end_set(&mut self, common: &Flow<'_>) -> bool {
-        self.process_set(common)
+    fn end_set(&mut self) -> bool {
+        self.stages.sets.as_ref().is_none_or(|sets| sets.gathered.is_empty()) || self.process_set()
     }
 
     #[inline(always)]

@@ -3,17 +3,14 @@
 //! - **Overload**: rows that do not fit into the caller's buffer wait in their columns, and decoding pauses.
 //! - **Invariant**: a set is written before the next flow is decoded, so sets and single flows stay in order.
 
-use eventstream_record::amount::COUNTERS;
 use eventstream_record::columns::SetBuilder;
 use eventstream_record::prefetch::prefetch_start;
 use eventstream_record::schema::Phase;
-use eventstream_record::set::RecordSet;
-use eventstream_record::value::FieldId;
 
 use super::{DATAGRAM_BYTES, Output, Stages, count_rendered, is_kept};
 use crate::aggregation::Aggregation;
 use crate::counts::Counter;
-use crate::flow::{Flow, Gathered, ORIGIN_FIELDS, OriginCache};
+use crate::flow::{Gathered, ORIGIN_FIELDS, OriginCache};
 use crate::plan::Plan;
 use crate::spec::{Decoder, Keep};
 
@@ -22,11 +19,8 @@ const EVENT_BYTES_MIN: usize = 4096;
 
 pub(super) struct FlowSets {
     pub(super) gathered: Gathered,
-    columns: RecordSet,
-    /// The counters whose amounts the summaries or marks need.
-    measured: Vec<FieldId>,
     builder: SetBuilder,
-    /// Number of rows at the end of `columns` that are still to be written.
+    /// Number of rows at the end of the set that are still to be written.
     unwritten_count: usize,
 }
 
@@ -45,28 +39,25 @@ impl FlowSets {
             return None;
         }
         // A field that another has replaced has lost its name.
-        let named = || schema.names().enumerate().filter(|(_, name)| !name.is_empty());
+        let named = schema.names().enumerate().filter(|(_, name)| !name.is_empty());
         let needs_amounts = plan.marks.is_some() || !spec.summaries.is_empty();
-        let measured = Vec::from_iter(named().filter(|it| needs_amounts && COUNTERS.contains(&it.1)).map(|it| it.0));
         Some(Box::new(Self {
-            gathered: Gathered::default(),
-            columns: RecordSet::new(schema.fields.len(), &measured, schema.warnings.clone()),
-            measured,
-            builder: SetBuilder::new(named()),
+            gathered: Gathered::new(schema, &spec.elements, needs_amounts),
+            builder: SetBuilder::new(named),
             unwritten_count: 0,
         }))
     }
 }
 
 impl Output<'_> {
-    /// Marks, summarizes and writes the gathered flows. Returns whether there may be space for more.
+    /// Marks, summarizes and writes the gathered flows, of which there is at least one. Returns whether there may be space for more.
     #[inline(never)]
-    pub(super) fn process_set(&mut self, common: &Flow<'_>) -> bool {
+    pub(super) fn process_set(&mut self) -> bool {
         let Stages { plan, counts, tables, sampler, shed, adder, sets, .. } = self.stages;
-        let Some(sets) = sets.as_deref_mut().filter(|sets| !sets.gathered.is_empty()) else { return true };
-        let columns = &mut sets.columns;
+        let Some(sets) = sets.as_deref_mut() else { return true };
         prefetch_start(&self.target.buffer[self.target.used..], DATAGRAM_BYTES);
-        sets.gathered.drain(common, &sets.measured, columns);
+        sets.gathered.finish();
+        let columns = &mut sets.gathered.set;
         for phase in [Phase::Filter, Phase::Summaries] {
             adder.iter_mut().for_each(|adder| adder.run_on_set(plan, phase, columns, counts));
         }
@@ -83,7 +74,7 @@ impl Output<'_> {
     #[inline]
     pub(super) fn write_set(&mut self) -> bool {
         let Stages { plan, counts, frames, origin, sets: Some(sets), .. } = self.stages else { return true };
-        let FlowSets { columns, builder, unwritten_count, .. } = &mut **sets;
+        let FlowSets { gathered: Gathered { set: columns, .. }, builder, unwritten_count } = &mut **sets;
         while *unwritten_count > 0 && !frames.has_pending() {
             let start = columns.row_count() - *unwritten_count;
             let same_topic = plan.topic.fields().map(|field| columns.run_length(field, start));

@@ -10,6 +10,8 @@ use std::io::Write as _;
 use std::net::{IpAddr, Ipv6Addr};
 
 use eventstream_record::canonical::with_utf8;
+use eventstream_record::interned::{Found, Interned};
+use eventstream_record::prefetch::prefetch_start;
 use eventstream_record::value::{Address, Value, decimal, parse_mac};
 use foldhash::HashMap;
 
@@ -35,6 +37,7 @@ const BOOL: u8 = 3;
 const TEXT: u8 = 4;
 const ADDRESS: u8 = 5;
 const MAC: u8 = 6;
+const INTERNED: u8 = 7;
 
 /// A value in a table's row or key.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -126,6 +129,10 @@ impl Table {
         self.entry_count
     }
 
+    pub(crate) fn has_networks(&self) -> bool {
+        self.network_part.is_some()
+    }
+
     /// Makes an IPv6 network, with a prefix of 1 to 96 bits, share the rows of the IPv4 addresses that follow its prefix.
     pub fn add_alias(&mut self, first: Ipv6Addr, bits: u32) {
         self.aliases.push((first.to_bits(), bits.clamp(1, 96)));
@@ -138,14 +145,9 @@ impl Table {
         Some(Address::of_v4((address.0 >> (96 - bits)) as u32))
     }
 
-    /// Returns the row for a key of `count` parts. `key` must have a capacity of [`KEY_BYTES_MAX`].
+    /// Returns the position of the row for a key of `count` parts. `key` must have a capacity of [`KEY_BYTES_MAX`].
     #[inline(always)]
-    pub(crate) fn find<'a>(
-        &self,
-        count: usize,
-        part: impl Fn(usize) -> Value<'a>,
-        key: &mut Vec<u8>,
-    ) -> Option<TableRow<'_>> {
+    pub(crate) fn find<'a>(&self, count: usize, part: impl Fn(usize) -> Value<'a>, key: &mut Vec<u8>) -> Option<u32> {
         let mut found = 0;
         if count > 1 || self.network_part.is_none() {
             if self.exact.is_empty() {
@@ -160,17 +162,37 @@ impl Table {
             let (prefixes, address) = (self.prefixes.get(found as usize)?, address_of(part(index))?);
             found = prefixes.find(address).or_else(|| prefixes.find(self.aliased(address)?))?;
         }
-        self.rows.get(found as usize..).map(TableRow)
+        Some(found)
+    }
+
+    /// Returns the row at a position. Beyond the table, its values are absent.
+    #[inline(always)]
+    pub(crate) fn row(&self, position: u32) -> TableRow<'_> {
+        TableRow(self.rows.get(position as usize..).unwrap_or_default())
     }
 }
 
-/// The bytes from the next value of a row onwards.
+/// The bytes from the next value of a row onwards. The default has only absent values.
+#[derive(Clone, Copy, Default)]
 pub(crate) struct TableRow<'a>(&'a [u8]);
 
 impl<'a> TableRow<'a> {
+    #[inline(always)]
+    pub(crate) fn prefetch(self) {
+        prefetch_start(self.0, 1);
+    }
+
     /// Returns the next value. The caller knows the number of columns.
     #[inline(always)]
-    pub(crate) fn take(&mut self) -> Value<'a> {
+    pub(crate) fn take(&mut self) -> Found<'a> {
+        let [INTERNED, a, b, c, d, rest @ ..] = self.0 else { return Found::Value(self.take_value()) };
+        self.0 = rest;
+        Found::Interned(Interned(u32::from_le_bytes([*a, *b, *c, *d])))
+    }
+
+    /// Like [`take`](Self::take), for a table [without interned texts](TableBuilder::without_interning).
+    #[inline(always)]
+    pub(crate) fn take_value(&mut self) -> Value<'a> {
         let (value, rest) = match self.0 {
             [TEXT, low, high, rest @ ..] => {
                 let length = usize::from(u16::from_le_bytes([*low, *high]));
@@ -203,6 +225,7 @@ pub struct TableBuilder {
     prefixes: Vec<PrefixList>,
     rows: Vec<u8>,
     known_rows: HashMap<Box<[u8]>, u32>,
+    keeps_texts: bool,
     entry_count: usize,
 }
 
@@ -212,10 +235,21 @@ impl TableBuilder {
         Self { network_part, ..Self::default() }
     }
 
+    /// Keeps the texts in the table. Use it if each version has new ones, because interned texts are never freed.
+    pub fn without_interning(self) -> Self {
+        Self { keeps_texts: true, ..self }
+    }
+
     /// Adds a row, which any number of keys can share.
     pub fn row(&mut self, values: &[TableValue<'_>]) -> Result<RowId, String> {
         let mut row = Vec::new();
         for &value in values {
+            if let (TableValue::Text(text), false) = (value, self.keeps_texts)
+                && let Some(Interned(number)) = Interned::new(text)
+            {
+                row.extend([INTERNED].into_iter().chain(number.to_le_bytes()));
+                continue;
+            }
             match value.into() {
                 Value::Unsigned(number) => row.extend([UNSIGNED].into_iter().chain(number.to_le_bytes())),
                 Value::Float(number) => row.extend([FLOAT].into_iter().chain(number.to_le_bytes())),
@@ -266,7 +300,7 @@ impl TableBuilder {
 
     /// Builds the table. An error has the line of a key that is repeated with another row.
     pub fn finish(self) -> Result<Table, (u32, String)> {
-        let Self { network_part, exact, prefixes, mut rows, entry_count, known_rows } = self;
+        let Self { network_part, exact, prefixes, mut rows, entry_count, known_rows, .. } = self;
         drop(known_rows);
         rows.shrink_to_fit();
         let prefixes = prefixes.into_iter().map(PrefixList::finish).collect::<Result<_, _>>();

@@ -107,7 +107,7 @@ impl SharedTable {
 /// One agent's reference to a [`SharedTable`].
 pub(crate) struct TableReader {
     pub(crate) shared: Arc<SharedTable>,
-    version: u64,
+    pub(crate) version: u64,
     pub(crate) table: Arc<Table>,
 }
 

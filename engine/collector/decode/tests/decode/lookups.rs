@@ -238,3 +238,27 @@ fn a_summary_groups_by_networks_and_by_24_fields() {
     let by = [summary.by.clone(), vec!["one_more".into()]].concat();
     assert_eq!(Plan::new(spec(SummarySpec { by, ..summary })).unwrap_err().key, "by");
 }
+
+#[test]
+fn a_text_takes_one_key_of_a_summary_wherever_it_comes_from() {
+    let table = |mut table: TableBuilder, indices: std::ops::Range<u64>| {
+        for index in indices {
+            let row = table.row(&[TableValue::Text("customer"), TableValue::Unsigned(index)]).unwrap();
+            table.insert(&[TableValue::Unsigned(index)], None, row, 1).unwrap();
+        }
+        let shared = Arc::new(SharedTable::default());
+        shared.publish(table.finish().unwrap());
+        lookup("in_if", LookupSource::Table(shared), "", &[("owner", ColumnType::Text)])
+    };
+    let mut with_default = table(TableBuilder::new(None), 0..2);
+    with_default.fields.iter_mut().flatten().for_each(|field| field.default = Some("customer".into()));
+    let two_sources =
+        vec![table(TableBuilder::new(None), 0..2), table(TableBuilder::new(None).without_interning(), 2..4)];
+    for lookups in [vec![with_default], two_sources] {
+        let summary =
+            SummarySpec { by: vec!["owner".into()], max_keys: 1, ..SummarySpec::new("s", Duration::from_secs(10)) };
+        let mut input = Input::new(Spec { lookups, summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") });
+        input.send(ipfix(0, 0, &[set(2, &shorts(&[256, 1, 10, 4])), set(256, &words(&[0, 1, 2, 3]))]));
+        assert_fields(&input.flush(), &[json!({"owner": "customer", "count": 4})]);
+    }
+}

@@ -165,6 +165,13 @@ impl Output<'_> {
         self.quote()
     }
 
+    /// Prints a string that needs no escapes.
+    pub(super) fn quoted(&mut self, text: &[u8]) -> Option<()> {
+        self.quote()?;
+        self.raw(text)?;
+        self.quote()
+    }
+
     #[inline(always)]
     pub(super) fn raw(&mut self, bytes: &[u8]) -> Option<()> {
         self.buffer.get_mut(self.end..self.end + bytes.len())?.copy_from_slice(bytes);

@@ -7,13 +7,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::projection::{Keys, Projection};
+use super::projection::{FilledSums, Keys, Projection};
 use super::spread::{Periods, Spread};
 use super::{HeldTables, Summary};
 use crate::filter::Filter;
 use crate::schema::Schema;
 use crate::set::{ROWS_MAX, RecordSet, RowMask, first_rows, rows_in};
-use crate::value::{FieldId, Record};
+use crate::value::{Extensible, FieldId, Record};
 
 /// 2^64 divided by the golden ratio. Its multiples cover a range evenly, however many there are.
 const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -41,6 +41,7 @@ struct SetAdder {
     selections: Vec<RowMask>,
     periods: Periods,
     keys: Keys,
+    filled_sums: FilledSums,
     stall: Stall,
 }
 
@@ -77,6 +78,7 @@ impl FlowBatch {
                 selections: vec![0; summaries.len()],
                 periods: Periods::default(),
                 keys: Keys::new(summaries.iter().map(|summary| summary.key_words).max().unwrap_or(0)),
+                filled_sums: FilledSums::default(),
                 stall: Stall::default(),
             },
         }
@@ -125,8 +127,12 @@ impl Collected {
     /// Appends one direction of a flow, and returns its row.
     #[inline(never)]
     fn push(&mut self, flow: &impl Record) -> RowMask {
-        let row = self.set.push_row();
+        let row = self.set.push_row(0);
         for &field in &self.fields {
+            if let Some(text) = flow.interned(field) {
+                self.set.row_mut(row).set_interned(field, text);
+                continue;
+            }
             let value = flow.get(field);
             if !value.is_absent() {
                 self.set.set(field, row, value);
@@ -145,7 +151,7 @@ impl Collected {
 impl SetAdder {
     #[inline(never)]
     fn add<'a>(&mut self, set: &RecordSet, reversed: RowMask, all: impl Iterator<Item = &'a mut HeldTables>) {
-        let Self { summaries, selections, periods, keys, stall } = self;
+        let Self { summaries, selections, periods, keys, filled_sums, stall } = self;
         let every_row = first_rows(set.row_count());
         let mut placed_within = None;
         for (index, ((summary, first_alike), tables)) in summaries.iter().zip(all).enumerate() {
@@ -168,7 +174,7 @@ impl SetAdder {
                 times => spread.place(times, now_ns, closed_ns),
             });
             keys.encode(summary, set, rows);
-            tables.add(rows, keys, &Projection::new(summary, set, rows), periods);
+            tables.add(rows, keys, &Projection::new(summary, set, rows, filled_sums), periods);
         }
     }
 }

@@ -1,13 +1,18 @@
 //! Encodes the values of a key as words: one or two with four bits of type per value, followed by the values.
 
 use crate::canonical::{with_sorted_tags, with_utf8};
+use crate::interned::Interned;
 use crate::scan::floor_char_boundary;
 use crate::schema::Kind;
-use crate::value::{Address, Value};
+use crate::set::Type;
+use crate::value::{Address, FieldId, Record, Value};
 use crate::words::mix;
 
 /// Longer text is cut, so values with the same beginning share a row.
 pub(super) const TEXT_BYTES_MAX: usize = 255;
+
+/// The type of an interned text. Only the agents' tables have it, because [`canonical`] replaces it with the text.
+const INTERNED: u64 = 10;
 
 /// Returns the number of words that hold the types of `count` values.
 #[inline(always)]
@@ -20,6 +25,31 @@ pub(super) fn words_max(kind: Kind) -> usize {
         Kind::Text | Kind::Any => (1 + TEXT_BYTES_MAX).div_ceil(8),
         Kind::Address => 2,
         Kind::Number | Kind::Mac | Kind::Time => 1,
+    }
+}
+
+/// Like [`encode`], for a field that may have an interned text.
+#[inline(always)]
+pub(super) fn encode_field(record: &impl Record, field: FieldId, words: &mut [u64]) -> (u64, usize) {
+    let Some(Interned(number)) = record.interned(field) else { return encode(record.get(field), words) };
+    words[0] = number.into();
+    (INTERNED, 1)
+}
+
+/// Returns the type that [`encode_field`] gives a cell whose word is its whole value. That word is also the key's.
+#[inline(always)]
+pub(super) fn type_of_cell(own: Type) -> u64 {
+    match own {
+        Type::Unsigned => 1,
+        Type::Float => 2,
+        Type::Mac => 3,
+        Type::Time => 4,
+        Type::Bool => 5,
+        Type::Ipv4 => 6,
+        Type::Ipv6 => 7,
+        Type::Text => 8,
+        Type::Negative => 9,
+        Type::Interned => INTERNED,
     }
 }
 
@@ -82,6 +112,7 @@ pub(super) fn decode<'a>(key: &[u64], bytes: &'a [u8], count: usize) -> Vec<Valu
             6 => (Value::Address(Address(word.into())), 1),
             7 => (Value::Address(Address(u128::from(word) << 64 | u128::from(key[at + 1]))), 2),
             9 => (Value::Negative(word as i64), 1),
+            INTERNED => (Value::Text(Interned(word as u32).text()), 1),
             _ => (Value::Text(&bytes[8 * at + 1..][..usize::from(word as u8)]), 1 + usize::from(word as u8) / 8),
         };
         at += words;
@@ -100,11 +131,15 @@ pub(super) fn has_text(types: &[u64]) -> bool {
 /// position of statsd tags among the `count` values.
 pub(super) fn canonical(key: &[u64], count: usize, tag_list: Option<usize>) -> Vec<u64> {
     let (types, values) = key.split_at(type_words(count).min(key.len()));
-    if !has_text(types) || tag_list.is_none() && values.iter().all(|word| word.to_le_bytes().is_ascii()) {
+    // Clearing the second bit turns an interned text's type into that of a text.
+    let text_types = types.iter().map(|types| types & !(types >> 2 & 0x2222_2222_2222_2222));
+    let is_ascii =
+        || text_types.clone().eq(types.iter().copied()) && values.iter().all(|word| word.to_le_bytes().is_ascii());
+    if !has_text(types) || tag_list.is_none() && is_ascii() {
         return key.to_vec();
     }
     let bytes: Vec<u8> = key.iter().flat_map(|word| word.to_le_bytes()).collect();
-    let (mut canonical, mut words) = (types.to_vec(), vec![0; words_max(Kind::Text)]);
+    let (mut canonical, mut words) = (Vec::from_iter(text_types), vec![0; words_max(Kind::Text)]);
     for (index, value) in decode(key, &bytes, count).into_iter().enumerate() {
         let write = |text: &[u8]| encode_text(text, &mut words);
         let length = match value {

@@ -10,6 +10,9 @@ use crate::set::{ROWS_MAX, RecordSet, RowMask, Type, rows_in};
 
 type Words = [u64; ROWS_MAX];
 
+/// Space for the first two sums of flows of which some lack them. Those get a zero.
+pub(super) type FilledSums = [Words; 2];
+
 /// The longest key that has loops of its own: its types, and three numbers or IPv4 addresses.
 const ALIKE_WORDS_MAX: usize = 4;
 
@@ -82,14 +85,33 @@ impl Keys {
 
     #[inline(never)]
     fn encode_each(&mut self, summary: &Summary, set: &RecordSet, rows: RowMask) {
-        self.stride = summary.key_words;
         self.are_alike = false;
-        for row in rows_in(rows) {
-            let key = &mut self.words[row * self.stride..];
-            let length = summary.encode_key(&set.row(row), key);
-            self.lengths[row] = length as u16;
-            self.hashes[row] = key::hash(&key[..length], summary.seed);
+        if summary.has_plain_key && summary.by.iter().all(|&field| set.outline(field).has_word_values()) {
+            self.stride = 1 + summary.by.len();
+            self.copy_words(summary, set, rows);
+        } else {
+            self.stride = summary.key_words;
+            for row in rows_in(rows) {
+                self.lengths[row] = summary.encode_key(&set.row(row), &mut self.words[row * self.stride..]) as u16;
+            }
         }
+        rows_in(rows).for_each(|row| self.hashes[row] = key::hash(self.get(row).1, summary.seed));
+    }
+
+    /// Encodes keys whose cells need no conversion, one field at a time.
+    #[inline(always)]
+    fn copy_words(&mut self, summary: &Summary, set: &RecordSet, rows: RowMask) {
+        let mut types = [0; ROWS_MAX];
+        self.lengths.fill(1);
+        for (index, &field) in summary.by.iter().enumerate() {
+            let (own_types, words) = set.cells(field);
+            for row in rows_in(rows & set.rows_with(field)) {
+                types[row] |= key::type_of_cell(own_types[row]) << (4 * index);
+                self.words[row * self.stride + usize::from(self.lengths[row])] = words[row];
+                self.lengths[row] += 1;
+            }
+        }
+        rows_in(rows).for_each(|row| self.words[row * self.stride] = types[row]);
     }
 }
 
@@ -97,7 +119,7 @@ impl Keys {
 pub(super) struct Projection<'a> {
     summary: &'a Summary,
     set: &'a RecordSet,
-    /// The leading sums, as far as every flow has a whole number for them.
+    /// The leading sums, as far as they are whole numbers in all flows. The first two may also be absent.
     whole_sums: [&'a Words; LIST_MAX],
     whole_count: usize,
     /// The flows that have any other measure.
@@ -106,15 +128,24 @@ pub(super) struct Projection<'a> {
 
 impl<'a> Projection<'a> {
     #[inline]
-    pub(super) fn new(summary: &'a Summary, set: &'a RecordSet, rows: RowMask) -> Self {
+    pub(super) fn new(summary: &'a Summary, set: &'a RecordSet, rows: RowMask, filled: &'a mut FilledSums) -> Self {
         // Without sums, the first of these is the weight of each flow.
         let mut whole_sums = [&[1; ROWS_MAX]; LIST_MAX];
         let mut whole_count = 0;
+        let mut filled = filled.iter_mut();
         for (words, column) in whole_sums.iter_mut().zip(summary.sums.iter().map(|&field| set.measure_column(field))) {
-            if set.rows_with(column) & rows != rows || !set.outline(column).has_only(Type::Unsigned) {
-                break;
-            }
-            *words = set.words(column);
+            let present = set.rows_with(column) & rows;
+            *words = match filled.next() {
+                _ if present != 0 && !set.outline(column).has_only(Type::Unsigned) => break,
+                _ if present == rows => set.words(column),
+                Some(_) if present == 0 => &[0; ROWS_MAX],
+                Some(filled) => {
+                    *filled = *set.words(column);
+                    rows_in(rows & !present).for_each(|row| filled[row] = 0);
+                    filled
+                }
+                None => break,
+            };
             whole_count += 1;
         }
         let others = summary.sums[whole_count..].iter().chain(summary.extremes.iter().map(|(field, _)| field));

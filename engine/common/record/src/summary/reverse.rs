@@ -2,6 +2,7 @@
 
 use crate::amount::COUNTERS;
 use crate::error::SpecError;
+use crate::interned::Interned;
 use crate::schema::Schema;
 use crate::set::{RecordSet, RowMask};
 use crate::value::{FieldId, Record, Value};
@@ -99,6 +100,11 @@ impl Reversal {
         has_traffic(record, self.counters.into_iter().flatten()).then_some(self.apply(record))
     }
 
+    /// Returns the field that supplies a field's value for the reverse direction.
+    pub fn source_of(&self, field: FieldId) -> Option<FieldId> {
+        self.fields[field]
+    }
+
     /// Returns a record with its two ends swapped.
     pub fn apply<'a, R: Record>(&'a self, record: &'a R) -> impl Record {
         Reversed(self, record)
@@ -111,6 +117,10 @@ impl<R: Record> Record for Reversed<'_, R> {
     fn get(&self, field: FieldId) -> Value<'_> {
         let value = self.0.fields[field].map_or(Value::Absent, |field| self.1.get(field));
         if Some(field) == self.0.direction { opposite_direction(value) } else { value }
+    }
+
+    fn interned(&self, field: FieldId) -> Option<Interned> {
+        self.1.interned(self.0.fields[field]?)
     }
 
     fn measure(&self, field: FieldId) -> Value<'_> {

@@ -131,7 +131,7 @@ impl Summary {
         }
         let (mut tags, mut length) = (0, 1);
         for (index, &field) in self.by.iter().enumerate() {
-            let (tag, words) = key::encode(record.get(field), &mut key[length..]);
+            let (tag, words) = key::encode_field(record, field, &mut key[length..]);
             tags |= tag << (4 * index);
             length += words;
         }

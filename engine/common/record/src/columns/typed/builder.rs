@@ -85,11 +85,6 @@ impl RowBuilder {
         }
     }
 
-    #[inline(always)]
-    pub fn push_ipv4(&mut self, key: Key, address: u32) {
-        self.put(key, Kind::Ipv4 as u16, address.into(), 1);
-    }
-
     /// Adds a member under a name that needs no escapes. Text that spells an address or a time gets that type.
     #[inline]
     pub fn push_named(&mut self, name: &[u8], value: Value<'_>) {

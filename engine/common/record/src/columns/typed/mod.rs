@@ -22,7 +22,7 @@ pub use self::field::{FieldKey, FieldValue};
 pub use self::key::Key;
 use self::key::{FRAGMENTS, NAMES};
 pub use self::set::TypedSet;
-pub(super) use self::set::{SET_COLUMNS_MAX, SetColumn, count_rows};
+pub(super) use self::set::{Form, SET_COLUMNS_MAX, SetColumn, count_rows};
 pub use self::set_builder::SetBuilder;
 use super::Kind;
 use super::print::Output;
@@ -61,7 +61,7 @@ impl<'a> Member<'a> {
 
     /// Returns the size of the key that is stored beside a code.
     #[inline(always)]
-    fn name_bytes(code: u16) -> usize {
+    pub(super) fn name_bytes(code: u16) -> usize {
         usize::from(code / 8).saturating_sub(NAMES.len())
     }
 

@@ -4,17 +4,18 @@ use std::ops::Range;
 
 use super::builder::{MEMBER_BYTES_MAX, stored_as};
 use super::key::{Key, NAMES};
-use super::set::{COLUMN_HEADER_BYTES, CONSTANT, MARKER, SET_COLUMNS_MAX, count_rows};
+use super::set::{COLUMN_HEADER_BYTES, Form, MARKER, SET_COLUMNS_MAX, SIZE_BITS, count_rows};
 use super::{RowBuilder, RowPrefix, WIDE};
 use crate::columns::{Kind, TimeParser, typed_text};
+use crate::interned::INTERNED_BYTES_MAX;
 use crate::scalars::HourCache;
 use crate::set::{self, ROWS_MAX, RecordSet, RowMask, Type, first_rows, rows_in};
 use crate::value::{FieldId, Record, Value};
 use crate::vector::vectorized;
 use crate::writer::Writer;
 
-/// Maximum size of a payload. It keeps the size of each column below the flag for constants.
-const SET_BYTES_MAX: usize = 16 << 10;
+/// Maximum size of a payload, and so of a column.
+const SET_BYTES_MAX: usize = 1 << SIZE_BITS;
 
 /// A field that rows store.
 struct Stored {
@@ -35,6 +36,8 @@ pub struct SetBuilder {
 struct Payload<'a> {
     free: &'a mut [u8],
     column_count: usize,
+    /// A bound on the size of the texts that one row's numbers stand for.
+    text_bytes: usize,
 }
 
 impl Payload<'_> {
@@ -44,7 +47,7 @@ impl Payload<'_> {
         &mut self,
         (stored, rows): (&Stored, RowMask),
         type_code: u16,
-        is_constant: bool,
+        form: Form,
         write: impl FnOnce(&mut [u8]) -> Option<usize>,
     ) -> Option<()> {
         let header = self.free.split_off_mut(..COLUMN_HEADER_BYTES)?;
@@ -53,11 +56,25 @@ impl Payload<'_> {
         }
         let bytes = write(self.free)?;
         self.free.split_off_mut(..bytes)?;
-        let size = bytes as u64 + u64::from(is_constant) * u64::from(CONSTANT);
+        let size = bytes as u64 | (form as u64) << SIZE_BITS;
         let word = u64::from(rows) << 32 | size << 16 | u64::from(stored.key.0 << 3 | type_code);
         header.copy_from_slice(&word.to_le_bytes());
         self.column_count += 1;
         Some(())
+    }
+
+    /// Adds a column of MAC addresses, or else of interned texts.
+    #[inline(always)]
+    fn numbered_texts(&mut self, member: (&Stored, RowMask), are_macs: bool, numbers: &[u64]) -> Option<()> {
+        let count = count_rows(member.1);
+        self.text_bytes += INTERNED_BYTES_MAX;
+        self.column(
+            member,
+            Kind::Text as u16,
+            if are_macs { Form::Macs } else { Form::Interned },
+            #[inline(always)]
+            |free| write_numbers(free, numbers, count, are_macs),
+        )
     }
 
     /// Adds a column with the first `count` of `numbers`. A single one stands for all rows.
@@ -73,13 +90,18 @@ impl Payload<'_> {
         self.column(
             member,
             if is_large { WIDE } else { kind as u16 },
-            count == 1,
+            if count == 1 { Form::Constant } else { Form::Each },
             #[inline(always)]
-            |free| match is_large || kind == Kind::Time {
-                true => write_each(free, numbers, count, u64::to_le_bytes),
-                false => write_each(free, numbers, count, |number| (number as u32).to_le_bytes()),
-            },
+            |free| write_numbers(free, numbers, count, is_large || kind == Kind::Time),
         )
+    }
+}
+
+#[inline(always)]
+fn write_numbers(free: &mut [u8], numbers: &[u64], count: usize, are_wide: bool) -> Option<usize> {
+    match are_wide {
+        true => write_each(free, numbers, count, u64::to_le_bytes),
+        false => write_each(free, numbers, count, |number| (number as u32).to_le_bytes()),
     }
 }
 
@@ -145,13 +167,14 @@ impl SetBuilder {
         let capacity = buffer.len().min(SET_BYTES_MAX);
         let (header, free) = buffer[..capacity].split_first_chunk_mut()?;
         *header = [MARKER, rows.len() as u8];
-        let mut out = Payload { free, column_count: 0 };
+        let mut out = Payload { free, column_count: 0, text_bytes: 0 };
         vectorized(
             #[inline(always)]
             || self.write_columns(set, rows, &mut out),
         )?;
         let bytes = capacity - out.free.len();
-        (out.column_count <= SET_COLUMNS_MAX && bytes + out.column_count * MEMBER_BYTES_MAX <= json_bytes_max)
+        (out.column_count <= SET_COLUMNS_MAX
+            && bytes + out.text_bytes + out.column_count * MEMBER_BYTES_MAX <= json_bytes_max)
             .then_some(bytes)
     }
 
@@ -165,24 +188,42 @@ impl SetBuilder {
             if rows == 0 {
                 continue;
             }
-            let kind = match rows == all {
-                true if outline.has_only(Type::Unsigned) => Kind::Unsigned,
-                true if outline.has_only(Type::Ipv4) => Kind::Ipv4,
-                true if outline.has_only(Type::Time) && outline.sizes & set::HUGE == 0 => Kind::Time,
-                _ => {
+            let kind = match () {
+                () if outline.has_only(Type::Unsigned) => Kind::Unsigned,
+                () if outline.has_only(Type::Ipv4) => Kind::Ipv4,
+                () if outline.has_only(Type::Time) && outline.sizes & set::HUGE == 0 => Kind::Time,
+                () if outline.has_only(Type::Interned) || outline.has_only(Type::Mac) => Kind::Text,
+                () => {
                     write_any(set, range.start, (stored, rows), (&self.times, &mut self.hours), out)?;
                     continue;
                 }
             };
-            let words = set.words(stored.field).get(range.start..)?;
-            let count = if outline.is_constant { 1 } else { range.len() };
-            out.numbers((stored, rows), (kind, outline.sizes & set::WIDE != 0), words, count)?;
+            let mut words = set.words(stored.field).get(range.start..)?;
+            let gapless;
+            if rows != all {
+                gapless = selected(words, rows);
+                words = &gapless;
+            }
+            if kind == Kind::Text {
+                out.numbered_texts((stored, rows), outline.has_only(Type::Mac), words)?;
+            } else {
+                let count = if outline.is_constant { 1 } else { count_rows(rows) };
+                out.numbers((stored, rows), (kind, outline.sizes & set::WIDE != 0), words, count)?;
+            }
         }
         Some(())
     }
 }
 
-/// Writes a field that has gaps, text or several types, as one column for each type. `rows` count from `start`.
+/// Returns the words of some rows, followed by zeros.
+#[inline(always)]
+fn selected(words: &[u64], rows: RowMask) -> [u64; ROWS_MAX] {
+    let mut selected = [0; ROWS_MAX];
+    selected.iter_mut().zip(rows_in(rows)).for_each(|(word, row)| *word = words[row]);
+    selected
+}
+
+/// Writes a field that has text or several types, as one column for each type. `rows` count from `start`.
 #[inline(never)]
 fn write_any(
     set: &RecordSet,
@@ -196,13 +237,18 @@ fn write_any(
         Value::Text(text) => stored_as(typed_text(text, times)),
         value => stored_as(value),
     };
-    let distinct = if outline.is_constant { 1 } else { rows };
+    let distinct = if outline.is_constant { 1 << rows.trailing_zeros() } else { rows };
     let mut rows_by_kind = [0; Kind::ALL.len()];
-    if outline.has_only(Type::Ipv6) || outline.has_only(Type::Mac) {
-        rows_by_kind[Kind::Text as usize] = distinct;
-    } else {
-        rows_in(distinct).for_each(|row| rows_by_kind[typed(row).0 as usize] |= 1 << row);
+    let mut undecided = distinct;
+    for (own, kind) in [(Type::Ipv4, Kind::Ipv4), (Type::Ipv6, Kind::Text), (Type::Bool, Kind::Literal)] {
+        if outline.may_have(own) {
+            let found =
+                if outline.has_only(own) { distinct } else { set.rows_of(stored.field, own) >> start & distinct };
+            rows_by_kind[kind as usize] |= found;
+            undecided &= !found;
+        }
     }
+    rows_in(undecided).for_each(|row| rows_by_kind[typed(row).0 as usize] |= 1 << row);
     for (kind, own) in Kind::ALL.into_iter().zip(rows_by_kind).filter(|(_, own)| *own != 0) {
         let member = (stored, if outline.is_constant { rows } else { own });
         if kind.is_numeric() {
@@ -211,7 +257,7 @@ fn write_any(
             out.numbers(member, (kind, outline.sizes & set::WIDE != 0), &numbers, count_rows(own))?;
             continue;
         }
-        out.column(member, kind as u16, outline.is_constant, |free| {
+        out.column(member, kind as u16, if outline.is_constant { Form::Constant } else { Form::Each }, |free| {
             let mut end = 2 * count_rows(own);
             for (index, row) in rows_in(own).enumerate() {
                 let mut text = Writer::new(free.get_mut(end..)?);

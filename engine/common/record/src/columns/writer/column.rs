@@ -10,11 +10,12 @@ use crate::columns::encoding::put_number;
 use crate::columns::packer::{Packer, Packing};
 use crate::prefetch::{prefetch_address, prefetch_start};
 use crate::set::ROWS_MAX;
+use crate::words::mix;
 
 /// Number of entries that a dictionary can look up. An entry that loses its slot to another is added again.
 const SLOT_COUNT: usize = 8192;
 
-/// The latest entry for each hash. A slot can be stale, so the text is always compared.
+/// The latest entry for each hash. A slot can be stale, so the text or its number is always compared.
 pub(super) type Slots = [u16; SLOT_COUNT];
 
 #[derive(Default)]
@@ -25,6 +26,10 @@ pub(super) struct Column {
     text: Vec<u8>,
     /// The position after each entry's newline.
     ends: Vec<u32>,
+    /// The number that each entry was added for, or `u64::MAX`. Trailing entries without one may be missing.
+    numbers: Vec<u64>,
+    /// The entries by their numbers, once there are any.
+    slots: Option<Box<Slots>>,
 }
 
 impl Column {
@@ -82,11 +87,41 @@ impl Column {
         // Most texts of equal length differ in their last byte, which saves a call.
         let is_same = |previous: &[u8]| previous.last() == text.last() && previous == text;
         if count == 0 || !is_same(&self.text[self.entry(count - 1)]) {
-            self.text.extend_from_slice(text);
-            self.text.push(b'\n');
-            self.ends.push(self.text.len() as u32);
+            self.push_entry(text);
         }
         self.repeat_text(1);
+    }
+
+    /// Adds the texts that some numbers stand for, each with one entry per block. Returns their size, with newlines.
+    #[inline(never)]
+    pub(super) fn extend_numbered<T: AsRef<[u8]>>(
+        &mut self,
+        numbers: impl Iterator<Item = u64>,
+        text: impl Fn(u64) -> T,
+    ) -> usize {
+        let mut slots = self.slots.take().unwrap_or_else(|| Box::new([0; _]));
+        let mut bytes = 0;
+        for number in numbers {
+            // Consecutive numbers get consecutive slots, which keeps those of a table in few cache lines.
+            let slot = &mut slots[(number ^ mix(0, number >> 12)) as usize % SLOT_COUNT];
+            if self.numbers.get(usize::from(*slot)) != Some(&number) {
+                *slot = self.ends.len() as u16;
+                self.numbers.resize(self.ends.len(), u64::MAX);
+                self.numbers.push(number);
+                self.push_entry(text(number).as_ref());
+            }
+            self.values.narrow.push((*slot).into());
+            bytes += self.entry(usize::from(*slot)).len() + 1;
+        }
+        self.slots = Some(slots);
+        bytes
+    }
+
+    #[inline(always)]
+    fn push_entry(&mut self, text: &[u8]) {
+        self.text.extend_from_slice(text);
+        self.text.push(b'\n');
+        self.ends.push(self.text.len() as u32);
     }
 
     /// Adds the last entry again.
@@ -145,6 +180,7 @@ impl Column {
         self.values.clear();
         self.text.clear();
         self.ends.clear();
+        self.numbers.clear();
         Ok(())
     }
 
@@ -167,6 +203,6 @@ impl Column {
     }
 
     pub(super) fn buffer_bytes(&self) -> usize {
-        self.values.buffer_bytes() + self.text.capacity() + 4 * self.ends.capacity()
+        self.values.buffer_bytes() + self.text.capacity() + 4 * self.ends.capacity() + 8 * self.numbers.capacity()
     }
 }
