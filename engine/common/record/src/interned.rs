@@ -9,9 +9,6 @@ use std::sync::{LazyLock, Mutex, OnceLock, PoisonError};
 
 use foldhash::HashMap;
 
-use crate::columns::{TimeParser, typed_text};
-use crate::value::Value;
-
 /// Maximum length of a text. A summary's key would cut a longer one.
 pub(crate) const INTERNED_BYTES_MAX: usize = 255;
 const TOTAL_BYTES_MAX: usize = 4 << 20;
@@ -28,18 +25,15 @@ struct Known {
     bytes: usize,
 }
 
-/// A text that is stored and printed exactly as it is.
+/// A text that is stored and printed exactly as it is. [`intern`](crate::columns::intern) creates one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interned(pub u32);
 
 impl Interned {
-    /// Returns `None` beyond the limits, and for a text that needs escapes, or that spells an address or a time.
-    pub fn new(text: &str) -> Option<Self> {
-        let text = text.as_bytes();
-        let is_plain = text.len() <= INTERNED_BYTES_MAX
-            && !text.iter().any(|byte| matches!(byte, ..0x20 | b'"' | b'\\'))
-            && matches!(typed_text(text, &TimeParser::default()), Value::Text(_));
-        let mut known = is_plain.then(|| KNOWN.lock().unwrap_or_else(PoisonError::into_inner))?;
+    /// Returns `None` beyond the limits. A text that has been refused once is always refused.
+    pub(crate) fn new(text: &[u8]) -> Option<Self> {
+        (text.len() <= INTERNED_BYTES_MAX).then_some(())?;
+        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(interned) = known.numbers.get(text) {
             return Some(*interned);
         }
@@ -57,21 +51,5 @@ impl Interned {
         let number = self.0 as usize;
         let text = PAGES[number / PAGE_TEXTS].get().and_then(|page| page[number % PAGE_TEXTS].get());
         text.expect("the number is from `new`")
-    }
-}
-
-/// A value that a lookup has found.
-#[derive(Clone, Copy)]
-pub enum Found<'a> {
-    Value(Value<'a>),
-    Interned(Interned),
-}
-
-impl Found<'_> {
-    pub const ABSENT: Self = Self::Value(Value::Absent);
-
-    #[inline(always)]
-    pub fn is_absent(self) -> bool {
-        matches!(self, Self::Value(Value::Absent))
     }
 }

@@ -7,9 +7,9 @@ mod memo;
 use std::sync::Arc;
 
 pub use self::memo::Memo;
-use crate::interned::{Found, Interned};
+use crate::interned::Interned;
 use crate::schema::Warnings;
-use crate::value::{Address, Extensible, FieldId, Flag, Record, Value};
+use crate::value::{Address, Extensible, FieldId, Flag, Found, Record, Value};
 
 /// More than the flows in a datagram of 1,500 bytes, and few enough for the first-level cache.
 pub const ROWS_MAX: usize = RowMask::BITS as usize;

@@ -251,6 +251,22 @@ pub(crate) trait Fields {
     fn get(&self, field: FieldId) -> Value<'_>;
 }
 
+/// A value that a lookup has found.
+#[derive(Clone, Copy)]
+pub enum Found<'a> {
+    Value(Value<'a>),
+    Interned(Interned),
+}
+
+impl Found<'_> {
+    pub const ABSENT: Self = Self::Value(Value::Absent);
+
+    #[inline(always)]
+    pub fn is_absent(self) -> bool {
+        matches!(self, Self::Value(Value::Absent))
+    }
+}
+
 /// A record whose fields are decoded on demand.
 pub trait Record {
     fn get(&self, field: FieldId) -> Value<'_>;

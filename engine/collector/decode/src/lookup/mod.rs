@@ -5,10 +5,9 @@
 
 mod plan;
 
-use eventstream_record::interned::Found;
 use eventstream_record::schema::{Kind, Phase};
 use eventstream_record::set::{Memo, ROWS_MAX, RecordSet};
-use eventstream_record::value::{Extensible, SOURCE, Value};
+use eventstream_record::value::{Extensible, Found, SOURCE, Value};
 
 pub(crate) use self::plan::Lookups;
 use self::plan::{Lookup, Output};

@@ -1,5 +1,6 @@
 //! Checks and compiles the lookups of an input, off the data path.
 
+use eventstream_record::columns::intern;
 use eventstream_record::error::{SpecError, check_range};
 use eventstream_record::interned::Interned;
 use eventstream_record::schema::{Extractable, Kind, Phase, Schema, shown};
@@ -147,7 +148,7 @@ impl Lookups {
             kind,
             original,
             default_text: default_text.map(|text| text.as_bytes().into()),
-            default_interned: default_text.and_then(Interned::new),
+            default_interned: default_text.and_then(intern),
             default_number,
             is_only_table: original.is_none() && matches!(spec.source, LookupSource::Table(_)),
             is_description: column == "description",

@@ -50,7 +50,7 @@ impl FlowSets {
 }
 
 impl Output<'_> {
-    /// Marks, summarizes and writes the gathered flows, of which there is at least one. Returns whether there may be space for more.
+    /// Marks, summarizes and writes one or more gathered flows. Returns whether there may be space for more.
     #[inline(never)]
     pub(super) fn process_set(&mut self) -> bool {
         let Stages { plan, counts, tables, sampler, shed, adder, sets, .. } = self.stages;

@@ -10,9 +10,10 @@ use std::io::Write as _;
 use std::net::{IpAddr, Ipv6Addr};
 
 use eventstream_record::canonical::with_utf8;
-use eventstream_record::interned::{Found, Interned};
+use eventstream_record::columns::intern;
+use eventstream_record::interned::Interned;
 use eventstream_record::prefetch::prefetch_start;
-use eventstream_record::value::{Address, Value, decimal, parse_mac};
+use eventstream_record::value::{Address, Found, Value, decimal, parse_mac};
 use foldhash::HashMap;
 
 use self::prefixes::{PrefixList, Prefixes};
@@ -245,7 +246,7 @@ impl TableBuilder {
         let mut row = Vec::new();
         for &value in values {
             if let (TableValue::Text(text), false) = (value, self.keeps_texts)
-                && let Some(Interned(number)) = Interned::new(text)
+                && let Some(Interned(number)) = intern(text)
             {
                 row.extend([INTERNED].into_iter().chain(number.to_le_bytes()));
                 continue;

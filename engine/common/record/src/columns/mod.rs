@@ -71,7 +71,7 @@ pub use self::encoding::{Cursor, PartSource, head_bytes, put_number};
 pub use self::packer::Packing;
 pub(crate) use self::parse::{TimeParser, typed_text};
 pub use self::reader::ColumnReader;
-pub use self::typed::{FieldKey, FieldValue, Key, RowBuilder, RowPrefix, SetBuilder, TypedRow, TypedSet};
+pub use self::typed::{FieldKey, FieldValue, Key, RowBuilder, RowPrefix, SetBuilder, TypedRow, TypedSet, intern};
 pub use self::writer::ColumnWriter;
 
 /// Maximum number of rows, whether they are split or not.

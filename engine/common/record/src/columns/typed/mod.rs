@@ -23,7 +23,7 @@ pub use self::key::Key;
 use self::key::{FRAGMENTS, NAMES};
 pub use self::set::TypedSet;
 pub(super) use self::set::{Form, SET_COLUMNS_MAX, SetColumn, count_rows};
-pub use self::set_builder::SetBuilder;
+pub use self::set_builder::{SetBuilder, intern};
 use super::Kind;
 use super::print::Output;
 use crate::scalars::HourCache;

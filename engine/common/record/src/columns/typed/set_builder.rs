@@ -7,7 +7,7 @@ use super::key::{Key, NAMES};
 use super::set::{COLUMN_HEADER_BYTES, Form, MARKER, SET_COLUMNS_MAX, SIZE_BITS, count_rows};
 use super::{RowBuilder, RowPrefix, WIDE};
 use crate::columns::{Kind, TimeParser, typed_text};
-use crate::interned::INTERNED_BYTES_MAX;
+use crate::interned::{INTERNED_BYTES_MAX, Interned};
 use crate::scalars::HourCache;
 use crate::set::{self, ROWS_MAX, RecordSet, RowMask, Type, first_rows, rows_in};
 use crate::value::{FieldId, Record, Value};
@@ -16,6 +16,14 @@ use crate::writer::Writer;
 
 /// Maximum size of a payload, and so of a column.
 const SET_BYTES_MAX: usize = 1 << SIZE_BITS;
+
+/// Returns the number of a text, unless it is beyond the limits, needs escapes, or spells an address or a time.
+pub fn intern(text: &str) -> Option<Interned> {
+    let text = text.as_bytes();
+    let is_plain = !text.iter().any(|byte| matches!(byte, ..0x20 | b'"' | b'\\'))
+        && matches!(typed_text(text, &TimeParser::default()), Value::Text(_));
+    Interned::new(is_plain.then_some(text)?)
+}
 
 /// A field that rows store.
 struct Stored {
