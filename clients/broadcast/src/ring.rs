@@ -119,7 +119,7 @@ const fn head_bytes(has_id: bool) -> usize {
 #[derive(Default)]
 pub struct WriteCursor {
     end: u64,
-    /// Never beyond the end of the ring's current lap.
+    /// A multiple of 8, and never beyond the end of the ring's current lap.
     claimed: u64,
     count: u64,
 }
@@ -173,7 +173,8 @@ impl WriteCursor {
         let rest_bytes = 8 * rest.len() as u64;
         let needs_padding = bytes > rest_bytes;
         self.end += if needs_padding { rest_bytes } else { 0 };
-        self.claimed = (self.end + bytes + ring.bytes() / 64).min((self.end + 1).next_multiple_of(ring.bytes()));
+        let extra_words = ring.data.len() as u64 / 64;
+        self.claimed = (self.end + bytes + 8 * extra_words).min((self.end + 1).next_multiple_of(ring.bytes()));
         // Release: a reader that sees this claim also sees `NEWEST`. The fence pairs with that in `read`: a reader that
         // has copied a later store also sees this claim.
         ring.control[CLAIMED].store(self.claimed, Ordering::Release);
