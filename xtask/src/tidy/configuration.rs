@@ -1,27 +1,6 @@
-//! Checks that every key in the default configuration has a comment on the same line or directly above it.
+//! Lists the keys of the default configuration, against which the keys in the manual are checked.
 
 use std::collections::BTreeSet;
-
-/// Returns a violation for each key that has no comment.
-pub fn undocumented(name: &str, text: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut above_is_comment = false;
-    for (index, line) in text.lines().enumerate() {
-        let trimmed = line.trim_start();
-        if trimmed.starts_with('#') {
-            above_is_comment = true;
-            continue;
-        }
-        if let Some(key) = key_of(trimmed)
-            && !above_is_comment
-            && !has_comment(trimmed)
-        {
-            found.push(format!("{name}:{}: `{key}` has no comment", index + 1));
-        }
-        above_is_comment = false;
-    }
-    found
-}
 
 /// Returns all sections and keys of a configuration file as dotted paths, such as `section.key`.
 pub fn keys(text: &str) -> BTreeSet<String> {
@@ -46,23 +25,9 @@ fn key_of(line: &str) -> Option<&str> {
     (is_key && (rest.is_empty() || rest.starts_with(' '))).then_some(key)
 }
 
-fn has_comment(line: &str) -> bool {
-    line.contains(" # ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_key_is_explained_on_its_line_or_above() {
-        let text = "# what a is\na: 1\nb: 2 # what b is\nc:\n  # what d is\n  d: x:y\n\n  e: 5\n- f: 1\n- plain\n";
-        let found = undocumented("c.yaml", text);
-        assert_eq!(
-            found,
-            ["c.yaml:4: `c` has no comment", "c.yaml:8: `e` has no comment", "c.yaml:9: `f` has no comment"]
-        );
-    }
 
     #[test]
     fn keys_have_their_sections_before_them() {

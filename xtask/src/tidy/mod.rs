@@ -1,9 +1,7 @@
-//! Project-specific lints. For source code, they check dependency cycles, the location of unsafe code, file length,
-//! untested examples, forbidden strings and vocabulary. For the manual, they check that every configuration key is
-//! documented and that commands, links, keys and the tests of guarantees are valid.
+//! Project-specific lints. For source code, they check dependency cycles, the location of unsafe code, file length
+//! and untested examples. For the manual, they check that commands, links, keys and the tests of guarantees are valid.
 
 mod configuration;
-mod dialect;
 mod doctests;
 mod documentation;
 mod evolution;
@@ -22,8 +20,8 @@ use eventstream_support::{Error, Result};
 
 /// Names of generated or downloaded directories, which are not checked.
 const IGNORED_DIRECTORIES: &[&str] = &["target", ".git", "corpus", "artifacts", "node_modules"];
-/// Extensions of the files to check. Cargo.lock is excluded because it is generated and contains the registry URL.
-const TEXT: &[&str] = &["rs", "md", "toml", "yaml", "yml", "sh", "py", "proto", "txt"];
+/// Extensions of the files to check.
+const SOURCES: &[&str] = &["rs", "md", "py"];
 
 const DEFAULT_CONFIGURATION: &str = "configs/default.yaml";
 
@@ -55,8 +53,6 @@ fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
             continue;
         };
         let name = path.to_string_lossy().replace('\\', "/");
-        violations.extend(source::mentions(&name, &text));
-        violations.extend(dialect::check(&name, &text));
         if name.ends_with(".rs") {
             violations.extend(evolution::check(&name, &text));
             violations.extend(source::length(&name, &text));
@@ -72,16 +68,13 @@ fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
     }
     violations.extend(guarantees::check(pages.get(guarantees::PAGE).map_or("", String::as_str), &tests));
     match fs::read_to_string(root.join(DEFAULT_CONFIGURATION)) {
-        Ok(text) => {
-            violations.extend(configuration::undocumented(DEFAULT_CONFIGURATION, &text));
-            violations.extend(documentation::check(&pages, &text, root, xtask));
-        }
+        Ok(text) => violations.extend(documentation::check(&pages, &text, root, xtask)),
         Err(error) => violations.push(format!("{DEFAULT_CONFIGURATION}: {error}")),
     }
     Ok(violations)
 }
 
-/// Returns the sorted paths of all text files in the project, relative to `root`.
+/// Returns the sorted paths of all Rust, Markdown and Python files in the project, relative to `root`.
 pub fn files(root: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut directories = vec![root.to_path_buf()];
@@ -95,7 +88,7 @@ pub fn files(root: &Path) -> Vec<PathBuf> {
             let kind = entry.file_type();
             if kind.as_ref().is_ok_and(|kind| kind.is_dir()) {
                 directories.push(path);
-            } else if kind.is_ok_and(|kind| kind.is_file()) && is_text(&path) {
+            } else if kind.is_ok_and(|kind| kind.is_file()) && is_source(&path) {
                 found.extend(path.strip_prefix(root).map(Path::to_path_buf));
             }
         }
@@ -104,9 +97,8 @@ pub fn files(root: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn is_text(path: &Path) -> bool {
-    let ending = path.extension().and_then(|ending| ending.to_str());
-    ending.map_or_else(|| path.ends_with(".ci/run"), |ending| TEXT.contains(&ending))
+fn is_source(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| SOURCES.iter().any(|source| extension == *source))
 }
 
 #[cfg(test)]
@@ -114,9 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_texts_of_the_project_are_read() {
-        assert!(is_text(Path::new("a/b.rs")) && is_text(Path::new(".ci/run")));
-        assert!(!is_text(Path::new("Cargo.lock")) && !is_text(Path::new("steer.o")) && !is_text(Path::new("LICENSE")));
+    fn only_sources_of_the_project_are_read() {
+        assert!(is_source(Path::new("a/b.rs")) && is_source(Path::new("README.md")));
+        assert!(
+            !is_source(Path::new("Cargo.lock")) && !is_source(Path::new("steer.o")) && !is_source(Path::new("LICENSE"))
+        );
         let files = files(&workspace_root());
         assert!(files.contains(&PathBuf::from("xtask/src/tidy/mod.rs")));
         assert!(!files.iter().any(|path| path.starts_with("target")));

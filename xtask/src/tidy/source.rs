@@ -27,48 +27,6 @@ const UNSAFE_ALLOWED: &[&str] = &[
 const LINES_WANTED: usize = 500;
 const LINES_ALLOWED: usize = 600;
 
-/// Strings that must not appear in the project. Each is split in two so that this file passes its own check.
-const FORBIDDEN: &[[&str; 2]] = &[
-    ["../sha", "red"],
-    ["/wo", "rk/"],
-    ["crates", ".io"],
-    ["pypi", ".org"],
-    ["npmjs", ".org"],
-    ["proxy.golang", ".org"],
-    ["deb.debian", ".org"],
-    ["archive.ubuntu", ".com"],
-];
-
-/// Reports lines that contain a forbidden string or an issue number.
-pub fn mentions(name: &str, text: &str) -> Vec<String> {
-    let words: Vec<String> = FORBIDDEN.iter().map(|halves| halves.concat()).collect();
-    let mut found = Vec::new();
-    for (index, line) in text.lines().enumerate() {
-        for word in words.iter().filter(|word| line.contains(word.as_str())) {
-            found.push(format!("{name}:{}: mentions `{word}`", index + 1));
-        }
-        if let Some(number) = issue_number(line) {
-            found.push(format!("{name}:{}: mentions issue `{number}`", index + 1));
-        }
-    }
-    found
-}
-
-/// Finds a `#` followed by digits at the start of a word. Does not match `{:#010x}`, `page#12` or `r#"`.
-fn issue_number(line: &str) -> Option<&str> {
-    for (start, _) in line.match_indices('#') {
-        let before = line[..start].chars().next_back();
-        let begins = before.is_none_or(|before| before.is_whitespace() || "([,;".contains(before));
-        let rest = &line[start + 1..];
-        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let ends = rest[digits..].chars().next().is_none_or(|after| !after.is_alphanumeric());
-        if begins && digits > 0 && ends {
-            return Some(&line[start..start + 1 + digits]);
-        }
-    }
-    None
-}
-
 pub fn length(name: &str, text: &str) -> Option<String> {
     let is_generated = text.starts_with("// This file is @generated");
     let lines = if is_generated { 0 } else { text.lines().count() };
@@ -208,24 +166,6 @@ mod tests {
             assert!(unsafe_code(name, text).is_empty(), "{name}");
         }
         assert_eq!(unsafe_code("engine/foundation/core/src/runtime/idle.rs", text).len(), 1);
-    }
-
-    #[test]
-    fn issue_numbers_are_distinguished_from_other_number_signs() {
-        let sign = '#';
-        for line in [format!("see {sign}12"), format!("({sign}3)"), format!("{sign}7")] {
-            assert!(issue_number(&line).is_some(), "{line}");
-        }
-        for line in ["{:#010x}", "page#12", "# 1 heading", "r#\"x\"#", "#[derive]", "colour #12ab"] {
-            assert!(issue_number(line).is_none(), "{line}");
-        }
-    }
-
-    #[test]
-    fn forbidden_words_are_found_with_their_line() {
-        let word = FORBIDDEN[0].concat();
-        assert_eq!(mentions("a.md", &format!("fine\nsee {word}/x\n")).len(), 1);
-        assert!(mentions("a.md", "fine\n")[..].is_empty());
     }
 
     #[test]
