@@ -11,13 +11,13 @@ use eventstream::frame::{Class, FrameHeader, Priority};
 use eventstream::worker::Outcome;
 use eventstream_tests::blast::Blast;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
-use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine as EngineProcess, Setup};
 use eventstream_tests::handler::FnHandler;
 use eventstream_tests::http;
 use eventstream_tests::local::config;
 use eventstream_tests::pipeline::datagram;
+use eventstream_tests::subscriber::Subscriber;
 use eventstream_tests::veth::Veth;
 use serde_json::json;
 
@@ -109,9 +109,9 @@ fn a_consumer_that_hangs_is_named() {
     let dir = DataDir::new();
     let engine = Setup::default().with_http().config(&dir.storage("fsync: always")).start();
     let wanted = json!({"sub": 1, "filter": "#", "group": "billing", "start": "earliest", "ack_wait_ms": 300_000});
-    let mut consumer = Consumer::subscribed(engine.tcp_port(), wanted);
+    let mut consumer = Subscriber::subscribed(engine.tcp_port(), wanted);
     publish(engine.tcp_port(), Priority::Medium, 20);
-    let offsets: Vec<u64> = (0..20).map(|_| consumer.event().unwrap().offset).collect();
+    let offsets: Vec<u64> = (0..20).map(|_| consumer.next_event().unwrap().offset).collect();
     // The engine detects the stall without a viewer, and every interface then agrees.
     let is_logged = |active: bool| {
         let fields = format!("condition=consumer_stalled subject=\"group billing\" active={active}");
@@ -128,7 +128,7 @@ fn a_consumer_that_hangs_is_named() {
         &engine,
         "1 of 1 clients are not acknowledging events; 20 events are waiting, and 20 are in flight.",
     );
-    consumer.done(1, &offsets).unwrap();
+    consumer.ack(1, &offsets).unwrap();
     wait_for_overview(&engine, "\"findings\":[]");
     assert!(is_logged(false), "{:#?}", engine.log());
     assert!(get("/metrics").contains("\neventstream_condition{condition=\"consumer_stalled\"} 0\n"));

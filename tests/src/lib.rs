@@ -10,7 +10,6 @@ pub mod bridge;
 pub mod certificates;
 pub mod child;
 pub mod client;
-pub mod consumer;
 pub mod data_directory;
 pub mod dns;
 pub mod engine_process;

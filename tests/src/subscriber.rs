@@ -1,15 +1,17 @@
-//! A low-level subscriber that sends requests and parses deliveries.
+//! A low-level subscriber that sends requests, and parses and acknowledges deliveries.
 
-use std::collections::BTreeMap;
-use std::io::{BufReader, ErrorKind, Read, Write as _};
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
+use std::io::{self, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use eventstream::frame::{FLAG_ID, FLAG_TIME, FrameHeader, Priority, encode};
-use serde_json::Value;
+use eventstream::frame::{FLAG_ID, FLAG_TIME, Priority};
+use serde_json::{Value, json};
 
-use crate::client::connect;
+use crate::client::{WAIT_TIMEOUT, event, try_connect};
 
+const SUBSCRIBE: &str = "$esc/subscribe";
 const FLAG_DELIVERY: u8 = 0x10;
 const DELIVERY_BYTES: usize = 28;
 /// Maximum number of offsets in one `$esc/done` frame.
@@ -22,6 +24,7 @@ pub const NO_OFFSET: u64 = u64::MAX;
 pub struct Delivered {
     pub sub: u32,
     pub class: u8,
+    /// Number of deliveries of this event, including this one.
     pub delivery: u8,
     pub epoch: u32,
     pub offset: u64,
@@ -55,71 +58,104 @@ impl Incoming {
     }
 }
 
+/// A connection with subscriptions. The `try_` methods tolerate an engine that is down.
 pub struct Subscriber {
-    stream: TcpStream,
-    answers: BufReader<TcpStream>,
+    reader: BufReader<TcpStream>,
+    /// Frames that arrived while waiting for a response.
+    early: VecDeque<Incoming>,
 }
 
 impl Subscriber {
     pub fn connect(port: u16) -> Self {
-        let stream = connect(port);
-        let answers = BufReader::with_capacity(1 << 18, stream.try_clone().expect("a socket can be shared"));
-        Self { stream, answers }
+        Self::try_connect(port).expect("the engine listens")
+    }
+
+    pub fn try_connect(port: u16) -> io::Result<Self> {
+        Ok(Self { reader: BufReader::with_capacity(1 << 18, try_connect(port)?), early: VecDeque::new() })
+    }
+
+    /// Connects and opens one subscription.
+    pub fn subscribed(port: u16, subscription: impl Display) -> Self {
+        let mut this = Self::connect(port);
+        this.request(SUBSCRIBE, &subscription).unwrap_or_else(|error| panic!("{subscription}: {error}"));
+        this
+    }
+
+    /// Subscribes. The confirmation must be the next frame.
+    pub fn subscribe(&mut self, payload: &str) {
+        let response = self.request(SUBSCRIBE, payload);
+        assert!(response.is_ok() && self.early.is_empty(), "{payload}: {response:?} after {:?}", self.early);
+    }
+
+    /// Sends a subscription request that must fail, and returns the error code. The error must be the next frame.
+    pub fn refused(&mut self, payload: &str) -> String {
+        let code = self.refusal(SUBSCRIBE, payload);
+        assert!(self.early.is_empty(), "{payload}: {code} after {:?}", self.early);
+        code
+    }
+
+    pub fn unsubscribe(&mut self, sub: u32) {
+        self.request("$esc/unsubscribe", json!({ "sub": sub })).expect("a subscription");
+    }
+
+    /// Sends a request that must fail, and returns the error code.
+    pub fn refusal(&mut self, topic: &str, payload: impl Display) -> String {
+        let Err(error) = self.request(topic, &payload) else { panic!("{topic} {payload} was accepted") };
+        error["code"].as_str().expect("a code").to_owned()
+    }
+
+    /// Sends a request and waits for the response. Frames that arrive first are kept for later reads.
+    pub fn request(&mut self, topic: &str, payload: impl Display) -> Result<Value, Value> {
+        self.try_request(topic, payload).expect("the engine responds")
+    }
+
+    pub fn try_request(&mut self, topic: &str, payload: impl Display) -> io::Result<Result<Value, Value>> {
+        self.try_ask(topic, payload)?;
+        loop {
+            match self.read()? {
+                Incoming::Control(topic, response) if topic == "$esc/ok" => return Ok(Ok(response)),
+                Incoming::Control(topic, error) if topic == "$esc/error" => return Ok(Err(error)),
+                other => self.early.push_back(other),
+            }
+        }
     }
 
     /// Sends a request without waiting for the response.
     pub fn ask(&mut self, topic: &str, payload: &str) {
-        assert!(self.try_ask(topic, payload), "the engine reads");
+        self.try_ask(topic, payload).expect("the engine reads");
     }
 
-    /// Sends a request. Returns false if the engine has closed the connection.
-    pub fn try_ask(&mut self, topic: &str, payload: &str) -> bool {
-        let mut frame = Vec::new();
-        encode(&mut frame, &FrameHeader::new(Priority::Medium), topic.as_bytes(), payload.as_bytes());
-        self.stream.write_all(&frame).is_ok()
+    pub fn try_ask(&mut self, topic: &str, payload: impl Display) -> io::Result<()> {
+        self.reader.get_mut().write_all(&event(Priority::Critical, topic, payload.to_string().as_bytes()))
     }
 
-    /// Subscribes and waits for the confirmation.
-    pub fn subscribe(&mut self, payload: &str) {
-        self.ask("$esc/subscribe", payload);
-        match self.receive() {
-            Some(Incoming::Control(topic, _)) if topic == "$esc/ok" => {}
-            other => panic!("{payload}: {other:?}"),
-        }
+    /// Acknowledges the given offsets of one subscription, in a single frame.
+    pub fn ack(&mut self, sub: u32, offsets: &[u64]) -> io::Result<()> {
+        self.reader.get_mut().write_all(&done_frame(sub, offsets))
     }
 
     /// Acknowledges the given offsets for each subscription, in a single write.
     pub fn done(&mut self, offsets: &BTreeMap<u32, Vec<u64>>) {
-        let mut frames = Vec::new();
-        for (sub, offsets) in offsets {
-            for some in offsets.chunks(DONE_OFFSETS) {
-                let mut payload = sub.to_be_bytes().to_vec();
-                payload.extend(some.iter().flat_map(|offset| offset.to_be_bytes()));
-                encode(&mut frames, &FrameHeader::new(Priority::Medium), b"$esc/done", &payload);
-            }
-        }
-        self.send(&frames);
+        let frames = offsets.iter().flat_map(|(sub, all)| all.chunks(DONE_OFFSETS).map(|some| done_frame(*sub, some)));
+        self.send(&Vec::from_iter(frames).concat());
     }
 
     /// Sends raw frames.
     pub fn send(&mut self, frames: &[u8]) {
-        self.stream.write_all(frames).expect("the write succeeds");
-    }
-
-    /// Sends a subscription request that must fail, and returns the error code.
-    pub fn refused(&mut self, payload: &str) -> String {
-        self.ask("$esc/subscribe", payload);
-        match self.receive() {
-            Some(Incoming::Control(topic, error)) if topic == "$esc/error" => {
-                error["code"].as_str().expect("a code").to_owned()
-            }
-            other => panic!("{payload}: {other:?}"),
-        }
+        self.reader.get_mut().write_all(frames).expect("the write succeeds");
     }
 
     /// Waits for the next frame. Returns `None` if the engine has closed the connection.
     pub fn receive(&mut self) -> Option<Incoming> {
-        self.try_next().expect("a frame arrives before the timeout")
+        match self.try_receive() {
+            // The engine disconnects a client immediately, so this can also happen mid-frame.
+            Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => None,
+            frame => Some(frame.expect("a frame arrives before the timeout")),
+        }
+    }
+
+    pub fn try_receive(&mut self) -> io::Result<Incoming> {
+        self.early.pop_front().map_or_else(|| self.read(), Ok)
     }
 
     /// Returns the next event. Panics on any other frame.
@@ -132,34 +168,57 @@ impl Subscriber {
         (0..count).map(|_| self.event()).collect()
     }
 
-    /// Reads frames until none arrives within the timeout.
-    pub fn read_until_idle(&mut self, timeout: Duration) -> Vec<Incoming> {
-        self.stream.set_read_timeout(Some(timeout)).expect("a timeout above zero");
-        let mut heard = Vec::new();
-        while let Ok(Some(next)) = self.try_next() {
-            heard.push(next);
+    /// Returns the next event, skipping control frames.
+    pub fn next_event(&mut self) -> io::Result<Delivered> {
+        loop {
+            if let Incoming::Event(event) = self.try_receive()? {
+                return Ok(event);
+            }
         }
-        self.stream.set_read_timeout(Some(crate::client::WAIT_TIMEOUT)).expect("a timeout above zero");
-        heard
     }
 
-    fn try_next(&mut self) -> std::io::Result<Option<Incoming>> {
+    /// Reads `count` events, skipping control frames, and acknowledges each one immediately.
+    pub fn take(&mut self, sub: u32, count: usize) -> Vec<Delivered> {
+        let take = |_| self.next_event().and_then(|event| self.ack(sub, &[event.offset]).map(|()| event));
+        (0..count).map(take).collect::<io::Result<_>>().expect("an event arrives and is acknowledged")
+    }
+
+    /// Returns the next frame, if it arrives within `time`.
+    pub fn received_within(&mut self, time: Duration) -> Option<Incoming> {
+        if self.is_silent(time) { None } else { self.try_receive().ok() }
+    }
+
+    /// Reads frames until none arrives within the timeout.
+    pub fn read_until_idle(&mut self, timeout: Duration) -> Vec<Incoming> {
+        std::iter::from_fn(|| self.received_within(timeout)).collect()
+    }
+
+    /// Returns whether nothing arrives within `time`.
+    pub fn is_silent(&mut self, time: Duration) -> bool {
+        let stream = self.reader.get_ref();
+        stream.set_read_timeout(Some(time)).expect("a timeout above zero");
+        let is_silent = self.early.is_empty() && self.reader.buffer().is_empty() && stream.peek(&mut [0]).is_err();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout above zero");
+        is_silent
+    }
+
+    fn read(&mut self) -> io::Result<Incoming> {
         let mut length = [0; 4];
-        let mut body = Vec::new();
-        let read = self.answers.read_exact(&mut length).and_then(|()| {
-            body.resize(u32::from_be_bytes(length) as usize, 0);
-            self.answers.read_exact(&mut body)
-        });
-        match read {
-            // The engine disconnects a client immediately, so this can also happen mid-frame.
-            Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => Ok(None),
-            read => read.map(|()| Some(parse(&body))),
-        }
+        self.reader.read_exact(&mut length)?;
+        let mut body = vec![0; u32::from_be_bytes(length) as usize];
+        self.reader.read_exact(&mut body)?;
+        Ok(parse(&body))
     }
 }
 
+fn done_frame(sub: u32, offsets: &[u64]) -> Vec<u8> {
+    let mut payload = sub.to_be_bytes().to_vec();
+    payload.extend(offsets.iter().flat_map(|offset| offset.to_be_bytes()));
+    event(Priority::Critical, "$esc/done", &payload)
+}
+
 /// Parses a frame from the engine. `body` is the data after the length field.
-pub fn parse(body: &[u8]) -> Incoming {
+fn parse(body: &[u8]) -> Incoming {
     let (flags, topic_bytes) = (body[0], usize::from(u16::from_be_bytes([body[1], body[2]])));
     let mut rest = &body[3..];
     let mut take = |count: usize| {

@@ -13,9 +13,9 @@ use eventstream_support::debian::Suite;
 use eventstream_support::process::{Process, capture, child_command, feed, workspace_root};
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
-use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::subscriber::Subscriber;
 use eventstream_tests::{http, ports, skipped};
 use serde_json::{Value, json};
 
@@ -56,7 +56,7 @@ fn start(dir: &DataDir) -> Engine {
          multicast_interface: lo}}, {{tcp_port: {tcp}, decode: syslog, topic: b}}, {{udp_port: {flows}, decode: flow, topic: c}}]\n"
     );
     let engine = Setup::default().with_http().config(&(dir.storage("fsync: every") + &inputs)).start();
-    drop(Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "group": "billing"})));
+    drop(Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "group": "billing"})));
     let empty_sflow = [&[0, 0, 0, 5][..], &[0; 20]].concat();
     std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&empty_sflow, ("127.0.0.1", flows)).unwrap();
     engine.wait_until("an exporter", |report| report["exporters"].is_array());

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use eventstream_tests::consumer::{Consumer, Delivered};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::count;
+use eventstream_tests::subscriber::{Delivered, Subscriber};
 use serde_json::{Value, json};
 
 use super::{publish, publish_as, start};
@@ -35,16 +35,16 @@ fn events_that_a_member_does_not_finish_go_to_others() {
     let dir = DataDir::new();
     let engine = start(&dir, "");
     let port = engine.tcp_port();
-    let member = || Consumer::subscribed(port, group(&json!({"max_in_flight": 10})));
+    let member = || Subscriber::subscribed(port, group(&json!({"max_in_flight": 10})));
     let (mut one, mut other) = (member(), member());
     publish(&engine, "work/a", &slices(&numbers(0..20)));
     // The members receive events alternately, until both reach their in-flight limit.
-    let ones: Vec<Delivered> = (0..10).map(|_| one.event().unwrap()).collect();
+    let ones: Vec<Delivered> = (0..10).map(|_| one.next_event().unwrap()).collect();
     let others = other.take(1, 10);
     let all: BTreeSet<u32> = ones.iter().chain(&others).map(number).collect();
     assert_eq!(all, (0..20).collect());
     assert!(ones.iter().chain(&others).all(|event| event.delivery == 1));
-    one.done(1, &[ones[0].offset]).unwrap();
+    one.ack(1, &[ones[0].offset]).unwrap();
     // When a member unsubscribes, its unacknowledged events go to the other member immediately.
     one.unsubscribe(1);
     let again = other.take(1, 9);
@@ -65,10 +65,10 @@ fn unacknowledged_events_are_redelivered_and_dead_lettered() {
     let port = engine.tcp_port();
     // The valid event must be acked within three ack timeouts, even on a machine that stalls.
     let wait = json!({"ack_wait_ms": 500, "max_deliveries": 3});
-    let (mut one, mut other) = (Consumer::subscribed(port, group(&wait)), Consumer::subscribed(port, group(&wait)));
+    let (mut one, mut other) = (Subscriber::subscribed(port, group(&wait)), Subscriber::subscribed(port, group(&wait)));
     publish(&engine, "work/poison", &[b"drop"]);
     // Redeliveries alternate between the two members.
-    let events = [one.event().unwrap(), other.event().unwrap(), one.event().unwrap()];
+    let events = [one.next_event().unwrap(), other.next_event().unwrap(), one.next_event().unwrap()];
     assert_eq!(events.map(|event| event.delivery), [1, 2, 3]);
     // Two different threads publish these counters.
     engine.wait_until("a dead letter", |status| {
@@ -95,7 +95,7 @@ fn unacknowledged_events_are_redelivered_and_dead_lettered() {
     assert_eq!(ended.count("/dlq/received"), 1);
     // After a restart, the dead letter is still stored and the event is not redelivered.
     let engine = start(&dir, "");
-    let mut late = Consumer::subscribed(engine.tcp_port(), group(&wait));
+    let mut late = Subscriber::subscribed(engine.tcp_port(), group(&wait));
     publish(&engine, "work/new", &[b"new"]);
     assert_eq!(late.take(1, 1)[0].payload, b"new");
     drop(late);
@@ -110,12 +110,12 @@ fn unacknowledged_events_are_redelivered_and_dead_lettered() {
 fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
     let dir = DataDir::new();
     let engine = start(&dir, "");
-    let member = || Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
+    let member = || Subscriber::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
     let mut idle = member();
     publish_as(&engine, Some(7), "work/a", &[b"known"]);
     publish_as(&engine, None, "work/b", &[b"unknown"]);
     assert_eq!(
-        [idle.event().unwrap().payload, idle.event().unwrap().payload],
+        [idle.next_event().unwrap().payload, idle.next_event().unwrap().payload],
         [b"known".to_vec(), b"unknown".to_vec()]
     );
     engine.wait_until("two dead letters", |status| count(status, "/dlq/held") == 2);
@@ -123,7 +123,8 @@ fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
     // to this member.
     idle.unsubscribe(1);
     drop(idle);
-    let mut others = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "work/#", "group": "others"}));
+    let mut others =
+        Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "work/#", "group": "others"}));
     let replayed = engine.ask(&["dlq", "replay", "--reason", "consumer:workers"]);
     let reported = "2 letters replayed: 0 processed, 0 duplicates, 0 failed again; 0 kept; 2 returned to their groups";
     assert_eq!(replayed.trim(), reported);
@@ -131,9 +132,9 @@ fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
     let (port, ended) = (engine.tcp_port(), engine.drain());
     ended.assert_balanced();
     assert_eq!((ended.count("/dlq/received"), ended.count("/dlq/replayed"), ended.count("/dlq/held")), (2, 2, 0));
-    assert!(port > 0 && others.received().is_err());
+    assert!(port > 0 && others.try_receive().is_err());
     let engine = start(&dir, "");
-    let mut new_member = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 10_000})));
+    let mut new_member = Subscriber::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 10_000})));
     let again: Vec<Vec<u8>> = new_member.take(1, 2).into_iter().map(|event| event.payload).collect();
     assert_eq!(again, [b"known".to_vec(), b"unknown".to_vec()]);
     drop(new_member);
@@ -145,7 +146,7 @@ fn a_deleted_groups_dead_letter_is_kept_if_it_would_be_a_duplicate() {
     let dir = DataDir::new();
     let engine = start(&dir, "");
     let asked = group(&json!({"ack_wait_ms": 100, "max_deliveries": 1}));
-    let idle = Consumer::subscribed(engine.tcp_port(), &asked);
+    let idle = Subscriber::subscribed(engine.tcp_port(), &asked);
     publish_as(&engine, Some(7), "work/a", &[b"known"]);
     engine.wait_until("a dead letter", |status| count(status, "/dlq/held") == 1);
     drop(idle);
@@ -166,7 +167,7 @@ fn events_of_a_topic_are_done_in_order_by_one_member() {
     let engine = start(&dir, "");
     let port = engine.tcp_port();
     let by_topic = json!({"key": "topic", "start": "earliest"});
-    let members: Vec<Consumer> = (0..3).map(|_| Consumer::subscribed(port, group(&by_topic))).collect();
+    let members: Vec<Subscriber> = (0..3).map(|_| Subscriber::subscribed(port, group(&by_topic))).collect();
     for event in 0..EACH {
         for topic in 0..TOPICS {
             publish(&engine, &format!("work/{topic}"), &[&event.to_be_bytes()]);
@@ -174,7 +175,7 @@ fn events_of_a_topic_are_done_in_order_by_one_member() {
     }
     let done = std::sync::atomic::AtomicU32::new(0);
     let got: Vec<Vec<Delivered>> = std::thread::scope(|scope| {
-        let work = |mut member: Consumer| {
+        let work = |mut member: Subscriber| {
             let done = &done;
             scope.spawn(move || {
                 let mut mine = Vec::new();

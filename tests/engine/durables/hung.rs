@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, event};
-use eventstream_tests::consumer::{Consumer, Received};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, count};
+use eventstream_tests::subscriber::{Incoming, Subscriber};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
@@ -32,8 +32,8 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
         // Use a long ack timeout, so that the healthy member does not time out if the machine stalls.
         let mut asked = group(&json!({"ack_wait_ms": 2000, "max_deliveries": 1}));
         key.as_object().unwrap().iter().for_each(|(key, value)| asked[key] = value.clone());
-        let hung = [(); 2].map(|()| Consumer::subscribed(engine.tcp_port(), &asked));
-        let mut works = Consumer::subscribed(engine.tcp_port(), &asked);
+        let hung = [(); 2].map(|()| Subscriber::subscribed(engine.tcp_port(), &asked));
+        let mut works = Subscriber::subscribed(engine.tcp_port(), &asked);
         let job = |number: u32| event(Priority::Medium, &format!("jobs/{}", number % 50), &number.to_be_bytes());
         let jobs: Vec<u8> = (0..EVENTS).flat_map(job).collect();
         connect(engine.tcp_port()).write_all(&jobs).unwrap();
@@ -41,8 +41,8 @@ fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
         let began = Instant::now();
         loop {
             while let Some(received) = works.received_within(Duration::from_millis(100)) {
-                let Received::Event(event) = received else { continue };
-                works.done(1, &[event.offset]).unwrap();
+                let Incoming::Event(event) = received else { continue };
+                works.ack(1, &[event.offset]).unwrap();
                 done.insert(event.payload);
             }
             let listed: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
@@ -70,15 +70,15 @@ fn a_member_that_reports_its_work_gets_more_time() {
         let ack_wait = Duration::from_millis(ack_wait_ms);
         let asked = json!({"group": format!("in-{ack_wait_ms}-ms"), "start": "earliest", "ack_wait_ms": ack_wait_ms});
         let mut extended = Instant::now();
-        let mut member = Consumer::subscribed(engine.tcp_port(), group(&asked));
-        let offset = member.event().unwrap().offset;
+        let mut member = Subscriber::subscribed(engine.tcp_port(), group(&asked));
+        let offset = member.next_event().unwrap().offset;
         let received = Instant::now();
         while received.elapsed() < 2 * ack_wait {
             std::thread::sleep(ack_wait / 10);
             let previous = std::mem::replace(&mut extended, Instant::now());
-            member.tell("$esc/working", &json!({"sub": 1, "offset": offset})).unwrap();
+            member.ask("$esc/working", &json!({"sub": 1, "offset": offset}).to_string());
             // The response shows that the engine has handled the previous request too.
-            assert_eq!(member.refusal("$esc/working", &json!({"sub": 2, "offset": 1})), "no_such_sub");
+            assert_eq!(member.refusal("$esc/working", json!({"sub": 2, "offset": 1})), "no_such_sub");
             if previous.elapsed() >= ack_wait * 3 / 4 {
                 return None;
             }
@@ -93,17 +93,17 @@ fn a_member_that_reports_its_work_gets_more_time() {
 fn a_member_rejects_one_event_and_completes_another() {
     let dir = DataDir::new();
     let engine = start(&dir, "");
-    let mut member = Consumer::subscribed(engine.tcp_port(), group(&json!({})));
+    let mut member = Subscriber::subscribed(engine.tcp_port(), group(&json!({})));
     publish(&engine, "jobs/a", &[b"bad", b"good"]);
-    let [bad, good] = [(); 2].map(|()| member.event().unwrap());
-    member.tell("$esc/reject", &json!({"sub": 1, "offset": bad.offset, "reason": "no such card"})).unwrap();
-    member.done(1, &[good.offset]).unwrap();
+    let [bad, good] = [(); 2].map(|()| member.next_event().unwrap());
+    member.ask("$esc/reject", &json!({"sub": 1, "offset": bad.offset, "reason": "no such card"}).to_string());
+    member.ack(1, &[good.offset]).unwrap();
     let listed = engine.wait_until("a dead letter", |status| count(status, "/dlq/held") == 1);
     assert_eq!(count(&listed, "/subscriptions/dead_lettered"), 1);
     let letter = engine.ask(&["dlq", "list", "--json"]);
     let letter: Value = serde_json::from_str(&letter).unwrap();
     assert_eq!((&letter["reason"], &letter["rejection"]), (&json!("consumer:workers"), &json!("no such card")));
-    assert_eq!(member.refusal("$esc/reject", &json!({"sub": 1})), "bad_request");
+    assert_eq!(member.refusal("$esc/reject", json!({"sub": 1})), "bad_request");
     drop(member);
     engine.drain().assert_balanced();
 }
@@ -137,17 +137,17 @@ impl Seen {
     }
 
     /// Runs a member that acks each event immediately, except while `stopped` is set.
-    fn member(&self, mut consumer: Consumer, stopped: &AtomicBool) {
+    fn member(&self, mut consumer: Subscriber, stopped: &AtomicBool) {
         while !self.is_over.load(Ordering::Relaxed) {
             if stopped.load(Ordering::Relaxed) {
                 std::thread::sleep(Duration::from_millis(5));
                 continue;
             }
-            let Some(Received::Event(event)) = consumer.received_within(Duration::from_millis(20)) else { continue };
+            let Some(Incoming::Event(event)) = consumer.received_within(Duration::from_millis(20)) else { continue };
             let sent = Duration::from_nanos(u64::from_be_bytes(event.payload[8..16].try_into().unwrap()));
             let number = u64::from_be_bytes(event.payload[..8].try_into().unwrap());
             self.late().entry(number).or_insert_with(|| self.began.elapsed().saturating_sub(sent));
-            consumer.done(1, &[event.offset]).expect("the write succeeds");
+            consumer.ack(1, &[event.offset]).expect("the write succeeds");
         }
     }
 }
@@ -161,7 +161,7 @@ fn run(engine: &Engine, length: Duration, stop: Option<(Duration, Duration)>) ->
     let total = length.as_secs() * EVENTS_PER_S;
     std::thread::scope(|scope| {
         for stopped in &stopped {
-            let consumer = Consumer::subscribed(engine.tcp_port(), &asked);
+            let consumer = Subscriber::subscribed(engine.tcp_port(), &asked);
             let seen = &seen;
             scope.spawn(move || seen.member(consumer, stopped));
         }
@@ -226,7 +226,7 @@ fn members_that_stop_in_turn_delay_few_events_and_lose_none() {
 fn the_only_member_stays_late_while_its_events_become_dead_letters() {
     let dir = DataDir::new();
     let engine = start(&dir, "");
-    let _hung = Consumer::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
+    let _hung = Subscriber::subscribed(engine.tcp_port(), group(&json!({"ack_wait_ms": 100, "max_deliveries": 1})));
     connect(engine.tcp_port()).write_all(&event(Priority::Medium, "jobs/1", b"")).unwrap();
     engine.wait_until("a late member without lag", |_| {
         let listed: Value = serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();

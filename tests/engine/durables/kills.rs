@@ -10,10 +10,10 @@ use std::time::{Duration, Instant, SystemTime};
 use eventstream::frame::Priority;
 use eventstream_tests::acks::frame_with_ack;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
-use eventstream_tests::consumer::{Consumer, Delivered};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::{Publisher, payload_of};
+use eventstream_tests::subscriber::{Delivered, Subscriber};
 use fastrand::Rng;
 use serde_json::{Value, json};
 
@@ -55,16 +55,17 @@ struct Memory {
 
 impl Memory {
     fn take(&mut self, event: &Delivered) {
-        assert_eq!(event.payload, payload_of(event.id), "event {}", event.id);
-        match self.seen.insert((event.epoch, event.offset), event.id) {
-            None => assert!(self.ids.insert(event.id), "event {} has two positions", event.id),
-            Some(id) => {
-                assert_eq!(id, event.id, "offset {} was used for two events", event.offset);
+        let id = u128::from_be_bytes(event.id.expect("every event has an id")) as u64;
+        assert_eq!(event.payload, payload_of(id), "event {id}");
+        match self.seen.insert((event.epoch, event.offset), id) {
+            None => assert!(self.ids.insert(id), "event {id} has two positions"),
+            Some(earlier) => {
+                assert_eq!(earlier, id, "offset {} was used for two events", event.offset);
                 self.again.push(event.offset);
             }
         }
         self.times.push(Instant::now());
-        self.is_over |= event.id == LAST;
+        self.is_over |= id == LAST;
     }
 }
 
@@ -75,8 +76,8 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBoo
         "sub": 1, "filter": "kept/#", "durable": "books", "start": "earliest", "max_in_flight": MAX_IN_FLIGHT,
     });
     while !memory.is_over && !gone.load(Ordering::Relaxed) {
-        let Ok(mut consumer) = Consumer::try_connect(port) else { return };
-        match consumer.try_ask("$esc/subscribe", &subscription) {
+        let Ok(mut consumer) = Subscriber::try_connect(port) else { return };
+        match consumer.try_request("$esc/subscribe", &subscription) {
             // The engine has not yet noticed that the previous connection closed.
             Ok(Err(refused)) if refused["code"] == "durable_in_use" => {
                 std::thread::sleep(Duration::from_millis(2));
@@ -87,14 +88,14 @@ fn subscriber(port: u16, memory: &mut Memory, random: &mut Rng, gone: &AtomicBoo
         }
         let (mut undone, mut left) = (Vec::new(), 20 + random.usize(..2_000));
         while left > 0 && !memory.is_over {
-            let Ok(event) = consumer.event() else { return };
+            let Ok(event) = consumer.next_event() else { return };
             memory.take(&event);
             undone.push(event.offset);
             left -= 1;
             if undone.len() == MAX_IN_FLIGHT || random.usize(..9) == 0 {
                 // Sometimes leave an event unacknowledged, so that acks arrive out of order.
                 let kept = if random.bool() { undone.pop() } else { None };
-                if consumer.done(1, &undone).is_err() {
+                if consumer.ack(1, &undone).is_err() {
                     return;
                 }
                 undone = kept.into_iter().collect();

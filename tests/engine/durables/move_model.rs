@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::UNIX_EPOCH;
 
-use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Engine;
+use eventstream_tests::subscriber::Subscriber;
 use fastrand::Rng;
 use serde_json::{Value, json};
 
@@ -28,17 +28,17 @@ struct Reader {
 
 impl Reader {
     fn read(&mut self, engine: &Engine, count_max: usize) {
-        let mut consumer = Consumer::subscribed(engine.tcp_port(), &self.request);
+        let mut consumer = Subscriber::subscribed(engine.tcp_port(), &self.request);
         let is_named = !self.request["max_in_flight"].is_null();
         let mut count = count_max.min(self.due.values().map(VecDeque::len).sum());
         while count > 0 {
-            let event = consumer.event().unwrap_or_else(|_| panic!("{} lacks {:?}", self.request, self.due));
+            let event = consumer.next_event().unwrap_or_else(|_| panic!("{} lacks {:?}", self.request, self.due));
             if let Some(due) = self.due.get_mut(&*event.topic) {
                 assert_eq!(Some(event.payload[0]), due.pop_front(), "{} in {}", event.topic, self.request);
                 count -= 1;
             }
             if is_named {
-                consumer.done(1, &[event.offset]).unwrap();
+                consumer.ack(1, &[event.offset]).unwrap();
             }
         }
         consumer.unsubscribe(1);
@@ -73,8 +73,8 @@ fn run(mut random: Rng, round_count: usize) {
             (request["group"], request["max_deliveries"]) = (round.to_string().into(), 0.into());
             request["key"] = random.bool().then_some("topic").into();
         }
-        let mut consumer = Consumer::connect(engine.tcp_port());
-        let left_out = consumer.ask("$esc/subscribe", &request).unwrap()["left_out"].take();
+        let mut consumer = Subscriber::connect(engine.tcp_port());
+        let left_out = consumer.request("$esc/subscribe", &request).unwrap()["left_out"].take();
         consumer.unsubscribe(1);
         drop(consumer);
         for stream in left_out.as_array().into_iter().flatten() {

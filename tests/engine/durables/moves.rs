@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use eventstream_tests::consumer::{Consumer, Delivered};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::subscriber::{Delivered, Subscriber};
 use serde_json::{Value, json};
 
 use super::{LIMITS, publish};
@@ -22,9 +22,9 @@ fn restart(engine: Engine, dir: &DataDir, streams: &str) -> Engine {
     start(dir, streams)
 }
 
-fn join(engine: &Engine, stream: Option<&str>) -> Consumer {
+fn join(engine: &Engine, stream: Option<&str>) -> Subscriber {
     let request = json!({"sub": 1, "filter": "orders/#", "group": "g", "max_in_flight": 2, "stream": stream});
-    Consumer::subscribed(engine.tcp_port(), request)
+    Subscriber::subscribed(engine.tcp_port(), request)
 }
 
 fn listed(engine: &Engine) -> Value {
@@ -69,20 +69,20 @@ fn a_split_group_shares_its_limit_and_keeps_its_topics_and_positions() {
     publish(&engine, "orders/asia", &[b"left out"]);
     publish(&engine, "orders/eu", &[b"a", b"b"]);
     let mut member = join(&engine, None);
-    let held = [member.event().unwrap(), member.event().unwrap()];
+    let held = [member.next_event().unwrap(), member.next_event().unwrap()];
     publish(&engine, "orders/us", &[b"c"]);
     assert!(text(&held) == "ab" && member.is_silent(Duration::from_millis(50)));
     // Gateways read ahead like this.
     let after = json!({"epoch": held[0].epoch, "offset": held[0].offset + 1});
-    let mut ahead = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "orders/#", "start": after}));
-    assert_eq!(ahead.event().unwrap().offset, held[1].offset);
-    member.done(1, &[held[0].offset]).unwrap();
+    let mut ahead = Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "orders/#", "start": after}));
+    assert_eq!(ahead.next_event().unwrap().offset, held[1].offset);
+    member.ack(1, &[held[0].offset]).unwrap();
     assert_eq!(text(&member.take(1, 1)), "c");
     member.unsubscribe(1);
     drop((member, ahead));
 
     let engine = restart(engine, &dir, both);
-    let again = join(&engine, None).event().unwrap();
+    let again = join(&engine, None).next_event().unwrap();
     assert_eq!((again.epoch, again.offset, again.delivery), (held[1].epoch, held[1].offset, 2));
 
     // With only one stream, no topic is left out.
@@ -116,9 +116,9 @@ fn subscriptions_to_one_stream_are_reported_and_others_resume_in_the_new_one() {
     publish(&engine, "orders/eu", &[b"a", b"b"]);
     join(&engine, Some("default")).unsubscribe(1);
     assert_eq!(json!([listed(&engine)["unread_streams"], listed(&engine)["lag"]]), json!([["eu"], 2]));
-    Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "stream": "default"}));
+    Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "stream": "default"}));
     let resumed = json!({"sub": 1, "filter": "#", "start": "latest", "resume": {"default": [1, 0]}});
-    assert_eq!(Consumer::subscribed(engine.tcp_port(), resumed).event().unwrap().payload, b"a");
+    assert_eq!(Subscriber::subscribed(engine.tcp_port(), resumed).next_event().unwrap().payload, b"a");
     assert_eq!(text(&join(&engine, None).take(1, 2)), "ab");
     let exited = engine.drain();
     exited.assert_balanced();
@@ -158,8 +158,8 @@ fn a_new_name_has_the_earlier_events_as_lag_unless_it_chooses_a_stream() {
     ] {
         let request =
             json!({"sub": 1, "filter": filter, "group": name, "start": "earliest", "stream": stream, "hold_ms": 9});
-        let mut member = Consumer::connect(engine.tcp_port());
-        let response = member.ask("$esc/subscribe", &request).unwrap();
+        let mut member = Subscriber::connect(engine.tcp_port());
+        let response = member.request("$esc/subscribe", &request).unwrap();
         assert_eq!((&response["stream"], &response["left_out"]), (&json!("orders"), &left_out), "{name}");
         assert_eq!(text(&member.take(1, expected.len())), expected);
         assert!(name != "a" || listed(&engine)["hold_ms"] == 9);

@@ -1,9 +1,9 @@
 //! Stream selection for durable subscriptions.
 
 use eventstream_support::process::capture;
-use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::subscriber::Subscriber;
 use serde_json::{Value, json};
 
 use super::{LIMITS, publish};
@@ -29,9 +29,9 @@ fn a_new_subscription_reads_the_stream_that_stores_its_topics() {
         ("other/#", "default", json!(null), b"other"),
         ("+/new", "default", json!(["orders", "pay"]), b"other"),
     ] {
-        let mut consumer = Consumer::connect(engine.tcp_port());
+        let mut consumer = Subscriber::connect(engine.tcp_port());
         let name = filter.replace(['/', '+', '#'], "-");
-        let answer = consumer.ask("$esc/subscribe", &asked(filter, &name)).unwrap();
+        let answer = consumer.request("$esc/subscribe", asked(filter, &name)).unwrap();
         assert_eq!((&answer["stream"], &answer["left_out"]), (&json!(stream), &left_out), "{filter}");
         assert_eq!(consumer.take(1, 1)[0].payload, first, "{filter}");
         // Unsubscribe explicitly. The engine is slow to notice a closed connection, and the subscription is in use
@@ -39,7 +39,7 @@ fn a_new_subscription_reads_the_stream_that_stores_its_topics() {
         consumer.unsubscribe(1);
         drop(consumer);
         // An existing subscription is found by its name, regardless of the current streams.
-        Consumer::subscribed(engine.tcp_port(), asked(filter, &name));
+        Subscriber::subscribed(engine.tcp_port(), asked(filter, &name));
     }
     engine.drain().assert_balanced();
 }

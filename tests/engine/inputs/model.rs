@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
 
-use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::ports::free_ports;
+use eventstream_tests::subscriber::Subscriber;
 use eventstream_tests::veth::Veth;
 use fastrand::Rng;
 use serde_json::{Value, json};
@@ -102,7 +102,7 @@ fn compare_with_the_model(setup: Setup, senders: &[UdpSocket], address: Ipv4Addr
     };
     let engine = setup.config(&config(0)).start();
     let Filter(text, is_subscribed) = filter(random, 2);
-    let mut consumer = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "kept/#", "where": text}));
+    let mut consumer = Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "kept/#", "where": text}));
     for index in 0..CONFIGS {
         engine.rewrite_config(&config(index));
         std::thread::scope(|scope| {
@@ -121,7 +121,7 @@ fn compare_with_the_model(setup: Setup, senders: &[UdpSocket], address: Ipv4Addr
         records(report, 0)["kept"] == count(report, "/subscriptions/matched") + count(report, "/subscriptions/filtered")
     });
     let index_of = |record: &Value| record["src_port"].as_u64().unwrap() as usize;
-    let events = (0..count(&report, "/subscriptions/matched")).map(|_| consumer.event().unwrap());
+    let events = (0..count(&report, "/subscriptions/matched")).map(|_| consumer.next_event().unwrap());
     let delivered: Vec<usize> =
         events.map(|event| index_of(&serde_json::from_slice(&event.payload).unwrap())).collect();
     let exited = engine.drain();

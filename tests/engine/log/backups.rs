@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_tests::binaries;
-use eventstream_tests::consumer::Consumer;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::publisher::{DUPLICATE, DURABLE};
+use eventstream_tests::subscriber::Subscriber;
 use serde_json::{Value, json};
 
 use super::replays::{LETTERS, fill};
@@ -86,11 +86,11 @@ fn a_restored_engine_has_the_events_ids_positions_and_dead_letters() {
     let subscription = json!({"sub": 1, "filter": "log/#", "durable": "billing", "start": "earliest"});
     let engine = setup.start();
     assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], 10_000..10_100), [DURABLE]);
-    let mut consumer = Consumer::subscribed(engine.tcp_port(), &subscription);
+    let mut consumer = Subscriber::subscribed(engine.tcp_port(), &subscription);
     consumer.take(1, 100);
     consumer.unsubscribe(1);
     let filtered = json!({"sub": 1, "filter": "log/#", "durable": "errors", "where": "severity <= err"});
-    Consumer::subscribed(engine.tcp_port(), &filtered).unsubscribe(1);
+    Subscriber::subscribed(engine.tcp_port(), &filtered).unsubscribe(1);
     engine.drain().assert_balanced();
     let engine = setup.start();
     let first = back_up(&engine, &backup);
@@ -109,10 +109,10 @@ fn a_restored_engine_has_the_events_ids_positions_and_dead_letters() {
     assert_eq!(count(&engine.status(), "/dlq/held"), LETTERS);
     assert_eq!(engine.status()["restart"]["is_after_crash"], false);
     assert!(!format!("{:?}", engine.log()).contains("crash"), "{:#?}", engine.log());
-    let delivered = Consumer::subscribed(engine.tcp_port(), &subscription).take(1, 100);
+    let delivered = Subscriber::subscribed(engine.tcp_port(), &subscription).take(1, 100);
     assert!(delivered.iter().map(|event| event.offset).eq(100..200));
     // The engine refuses this request unless the subscription still has the same filter.
-    Consumer::subscribed(engine.tcp_port(), &filtered).unsubscribe(1);
+    Subscriber::subscribed(engine.tcp_port(), &filtered).unsubscribe(1);
     assert_ne!(fs::read(dir.path().join("identity")).unwrap(), identity);
     engine.drain().assert_balanced();
 

@@ -7,9 +7,9 @@ use eventstream::frame::Priority;
 use eventstream_tests::binaries;
 use eventstream_tests::bridge::{engine, group, wait_until};
 use eventstream_tests::client::{connect, event};
-use eventstream_tests::consumer::{Consumer, Received};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
+use eventstream_tests::subscriber::{Incoming, Subscriber};
 use serde_json::{Value, json};
 
 const SUBSCRIBE: &str = "$esc/subscribe";
@@ -30,8 +30,8 @@ fn number(payload: &[u8]) -> u64 {
     serde_json::from_slice::<Value>(payload).unwrap()["n"].as_u64().unwrap()
 }
 
-fn numbers<const N: usize>(consumer: &mut Consumer) -> [u64; N] {
-    [(); N].map(|()| number(&consumer.event().unwrap().payload))
+fn numbers<const N: usize>(consumer: &mut Subscriber) -> [u64; N] {
+    [(); N].map(|()| number(&consumer.next_event().unwrap().payload))
 }
 
 #[test]
@@ -39,13 +39,13 @@ fn every_kind_of_subscription_receives_only_matching_events() {
     const FILTER: &str = "n in {3, 13, 23} or text matches 'x+'";
     let dir = DataDir::new();
     let engine = engine(&dir);
-    let subscribe = |keys| Consumer::subscribed(engine.tcp_port(), request(FILTER, keys));
+    let subscribe = |keys| Subscriber::subscribed(engine.tcp_port(), request(FILTER, keys));
     publish(&engine, Priority::Low, 0..10);
     let mut replay = subscribe(json!({"start": "earliest"}));
     assert_eq!(numbers(&mut replay), [3]);
     engine.wait_until("the first events", |report| count(report, "/subscriptions/filtered") == 10);
     let mut live = [subscribe(json!({})), subscribe(json!({}))];
-    let mut unfiltered = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "a"}));
+    let mut unfiltered = Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "a"}));
     // Without a filter, this many consumers would share a reader.
     let named = [("durable", "a"), ("durable", "b"), ("group", "c"), ("group", "d")];
     let mut named = named.map(|(kind, name)| subscribe(json!({kind: name, "start": "earliest"})));
@@ -54,7 +54,7 @@ fn every_kind_of_subscription_receives_only_matching_events() {
     assert_eq!(named.each_mut().map(numbers), [[3, 13]; 4]);
     publish(&engine, Priority::Critical, 20..30);
     assert_eq!(live.each_mut().map(numbers), [[23]; 2]);
-    (0..22).for_each(|_| _ = unfiltered.event().unwrap());
+    (0..22).for_each(|_| _ = unfiltered.next_event().unwrap());
     engine.wait_until("all filtered events", |report| count(report, "/subscriptions/filtered") == 7 * 20);
     let exited = engine.drain();
     exited.assert_balanced();
@@ -66,12 +66,13 @@ fn a_group_keeps_its_filter_and_its_position_advances_without_matches() {
     let dir = DataDir::new();
     let member = |filter| request(filter, json!({"group": "g", "max_in_flight": 1}));
     let first = engine(&dir);
-    let mut consumer = Consumer::subscribed(first.tcp_port(), member("n == 0"));
-    let mut resuming = Consumer::subscribed(first.tcp_port(), request("x", json!({"start": "earliest", "resume": {}})));
+    let mut consumer = Subscriber::subscribed(first.tcp_port(), member("n == 0"));
+    let mut resuming =
+        Subscriber::subscribed(first.tcp_port(), request("x", json!({"start": "earliest", "resume": {}})));
     publish(&first, Priority::Low, 0..10_000);
     assert_eq!(number(&consumer.take(1, 1)[0].payload), 0);
     wait_until("the group's position", || group(&first)["position"]["offset"] == 10_001);
-    while !matches!(resuming.received().unwrap(), Received::Control(topic, at) if topic == "$esc/position" && at["offset"] == 10_001)
+    while !matches!(resuming.try_receive().unwrap(), Incoming::Control(topic, at) if topic == "$esc/position" && at["offset"] == 10_001)
     {
     }
     first.drain().assert_balanced();
@@ -79,12 +80,12 @@ fn a_group_keeps_its_filter_and_its_position_advances_without_matches() {
     let second = engine(&dir);
     assert_eq!([&group(&second)["where"], &group(&second)["lag"]], [&json!("n == 0"), &json!(0)]);
     assert!(second.ask(&["subscriptions", "list"]).contains("a where n == 0"));
-    let mut consumer = Consumer::connect(second.tcp_port());
+    let mut consumer = Subscriber::connect(second.tcp_port());
     for other in [member("n == 1"), json!({"sub": 1, "filter": "a", "group": "g"})] {
-        let refusal = consumer.ask(SUBSCRIBE, &other).unwrap_err();
+        let refusal = consumer.request(SUBSCRIBE, &other).unwrap_err();
         assert!(refusal["code"] == "group_mismatch" && refusal.to_string().contains("n == 0"), "{refusal}");
     }
-    consumer.ask(SUBSCRIBE, &member("n == 0")).unwrap();
+    consumer.request(SUBSCRIBE, member("n == 0")).unwrap();
     publish(&second, Priority::Low, 5..9);
     publish(&second, Priority::Low, 0..1);
     assert_eq!(numbers(&mut consumer), [0]);
@@ -94,26 +95,26 @@ fn a_group_keeps_its_filter_and_its_position_advances_without_matches() {
 #[test]
 fn invalid_and_excess_filters_are_refused_in_request_order() {
     let engine = Setup::default().start();
-    let mut consumer = Consumer::connect(engine.tcp_port());
+    let mut consumer = Subscriber::connect(engine.tcp_port());
     for (filter, advice) in [
         ("n = 1", "where: column 3: unknown operator `=`; did you mean `==`?"),
         ("severity < warnin", "column 12: expected a number"),
         ("n matches '(a|b)*a(a|b){200}'", "column 11: the regular expression needs more than"),
         (&"n".repeat(4097), "the limit is 4096"),
     ] {
-        let refusal = consumer.ask(SUBSCRIBE, &request(filter, json!({}))).unwrap_err();
+        let refusal = consumer.request(SUBSCRIBE, request(filter, json!({}))).unwrap_err();
         assert!(refusal["code"] == "bad_where" && refusal["message"].as_str().unwrap().contains(advice), "{refusal}");
     }
     for sub in 0..33 {
         let filter = if sub % 2 == 0 { "n matches 'a'" } else { "n" };
-        consumer.tell(SUBSCRIBE, &json!({"sub": sub, "filter": "a", "where": filter})).unwrap();
+        consumer.ask(SUBSCRIBE, &json!({"sub": sub, "filter": "a", "where": filter}).to_string());
     }
-    consumer.tell("$esc/unsubscribe", &json!({"sub": 0})).unwrap();
+    consumer.ask("$esc/unsubscribe", &json!({"sub": 0}).to_string());
     for sub in (0..33).chain([0]) {
-        let Received::Control(_, response) = consumer.received().unwrap() else { panic!("expected a response") };
+        let Incoming::Control(_, response) = consumer.try_receive().unwrap() else { panic!("expected a response") };
         assert_eq!((&response["sub"], response["code"] == "too_many_subscriptions"), (&json!(sub), sub == 32));
     }
-    consumer.ask(SUBSCRIBE, &json!({"sub": 32, "filter": "a", "where": "é".repeat(2048)})).unwrap();
+    consumer.request(SUBSCRIBE, json!({"sub": 32, "filter": "a", "where": "é".repeat(2048)})).unwrap();
     engine.drain().assert_balanced();
 }
 
@@ -131,11 +132,11 @@ fn costly_filters_miss_no_logged_events() {
     let dir = DataDir::new();
     let engine = engine(&dir);
     let mut consumers = [json!({}), json!({"durable": "d"})]
-        .map(|keys| Consumer::subscribed(engine.tcp_port(), request(&costly_filter(), keys)));
+        .map(|keys| Subscriber::subscribed(engine.tcp_port(), request(&costly_filter(), keys)));
     let frames = [large_event(Priority::Low, "n").repeat(19), large_event(Priority::Low, "b0")].concat();
     connect(engine.tcp_port()).write_all(&frames.repeat(3)).unwrap();
     for consumer in &mut consumers {
-        assert_eq!([(); 3].map(|()| consumer.event().unwrap().offset), [19, 39, 59]);
+        assert_eq!([(); 3].map(|()| consumer.next_event().unwrap().offset), [19, 39, 59]);
     }
     let exited = engine.drain();
     exited.assert_balanced();
@@ -145,23 +146,25 @@ fn costly_filters_miss_no_logged_events() {
 #[test]
 fn costly_filters_lose_live_events_and_other_subscribers_do_not() {
     let engine = Setup::default().start();
-    let mut costly = Consumer::connect(engine.tcp_port());
+    let mut costly = Subscriber::connect(engine.tcp_port());
     for sub in 0..32 {
-        costly.ask(SUBSCRIBE, &json!({"sub": sub, "filter": "a", "where": costly_filter()})).unwrap();
+        costly.request(SUBSCRIBE, json!({"sub": sub, "filter": "a", "where": costly_filter()})).unwrap();
     }
-    let mut cheap = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "b", "where": "n"}));
-    let mut unfiltered = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "a"}));
+    let mut cheap = Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "b", "where": "n"}));
+    let mut unfiltered = Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "a"}));
     let large = large_event(Priority::Critical, "n");
     let frames = [large, event(Priority::Critical, "b", br#"{"n":1}"#)].concat();
     let mut publisher = connect(engine.tcp_port());
     let notice = (0..10_000).find_map(|_| {
         publisher.write_all(&frames).unwrap();
         assert!(
-            [&mut cheap, &mut unfiltered].into_iter().all(|other| matches!(other.received(), Ok(Received::Event(_))))
+            [&mut cheap, &mut unfiltered]
+                .into_iter()
+                .all(|other| matches!(other.try_receive(), Ok(Incoming::Event(_))))
         );
         costly.received_within(std::time::Duration::from_micros(1))
     });
-    assert!(matches!(&notice, Some(Received::Control(_, dropped)) if dropped["at_most"] == true), "{notice:?}");
+    assert!(matches!(&notice, Some(Incoming::Control(_, dropped)) if dropped["at_most"] == true), "{notice:?}");
     let exited = engine.drain();
     exited.assert_balanced();
     let withheld = exited.count("/subscriptions/filtered") + exited.count("/subscriptions/dropped/filter_time");

@@ -45,7 +45,7 @@ fn a_client_that_reads_no_answers_is_disconnected() {
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r#"{"sub":1,"filter":"a"}"#);
     // Request far more responses than the socket buffers can hold.
-    let asked = (0..1_000_000).take_while(|_| subscriber.try_ask("$esc/count", r#"{"sub":1}"#)).count();
+    let asked = (0..1_000_000).take_while(|_| subscriber.try_ask("$esc/count", r#"{"sub":1}"#).is_ok()).count();
     assert!(asked < 1_000_000);
     drop(subscriber);
     let ended = engine.drain();
