@@ -42,7 +42,8 @@ pub struct Header {
 
 /// Metadata that the engine adds to an event when delivering it to a subscriber.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DeliveryInfo {
+#[doc(hidden)]
+pub struct DeliveryInfo {
     sub: u32,
     class: Class,
     delivery_count: u8,
@@ -54,7 +55,8 @@ pub(crate) struct DeliveryInfo {
 
 /// A decoded frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Frame<Topic = String, Payload = Vec<u8>> {
+#[doc(hidden)]
+pub struct Frame<Topic = String, Payload = Vec<u8>> {
     pub topic: Topic,
     pub payload: Payload,
     pub priority: Priority,
@@ -208,9 +210,11 @@ pub(crate) fn code_and_message(error: &Map<String, Value>) -> (String, String) {
     (text("code"), text("message"))
 }
 
-/// An incremental frame decoder that accepts input in chunks of any size.
+/// An incremental frame decoder that accepts input in chunks of any size. The engine also uses it, for subscriptions
+/// in its own process.
 #[derive(Debug, Default)]
-pub(crate) struct Decoder {
+#[doc(hidden)]
+pub struct Decoder {
     carry: Vec<u8>,
     /// Position of the next frame in `carry`.
     position: usize,
