@@ -96,7 +96,7 @@ fn device(
             .filter(|_| !interface.is_virtual())
             .or_else(|| shallow_queues(interface, xdp, affordable_queues))
             .filter(|_| is_free(Remedy::QueueCount)),
-        flow_hash(name, &settings, config),
+        flow_hash(name, &interface.driver, &settings, config),
         ring(name, &settings, xdp),
         vlan_tags(name, &settings),
         interrupts(&in_use, interface.numa_node, machine, data_cpus),
@@ -226,20 +226,35 @@ fn shallow_queues(interface: &Interface, xdp: &Xdp, affordable: u32) -> Option<C
     })
 }
 
-fn flow_hash(name: &str, settings: &Settings, config: &Config) -> Option<Check> {
+/// Reports a hash that includes the UDP ports if inputs need each host's order, and one that ignores them otherwise.
+fn flow_hash(name: &str, driver: &str, settings: &Settings, config: &Config) -> Option<Check> {
     settings.queues.filter(|queues| queues.in_use > 1)?;
-    let hashes_ports = settings.hashes_udp_ports?;
+    // These hash the ports, but need not report it: see mlx4's `udp_rss` parameter, and "RSS" in Amazon's ENA README.
+    let is_known_to_hash_ports = matches!(driver, "mlx4_en" | "ena");
+    // mlx4_en_set_rxnfc and efx_ethtool_set_rxnfc reject ETHTOOL_SRXFH, and ENA devices do not implement it. The older
+    // Solarflare drivers are called sfc_siena and sfc_falcon.
+    let is_fixed = is_known_to_hash_ports || driver.starts_with("sfc");
+    let hashes_ports = settings.hashes_udp_ports.or(is_known_to_hash_ports.then_some(true))?;
     let has_inputs = config.inputs.iter().any(|input| input.udp_port.is_some() && input.multicast_groups.is_empty());
     if has_inputs && config.socket_layout().is_by_address {
         let found = format!("{name} assigns UDP datagrams to queues by port as well as by address");
         let effect = "a host that changes its source port is reordered; for a single relay, set `udp.spread: port`";
-        let fix = ["udp4", "udp6"].map(|kind| format!("ethtool -N {name} rx-flow-hash {kind} sd")).join("; ");
+        let fix = if is_fixed {
+            format!("give each sender a fixed source port, or receive on one queue: ethtool -X {name} equal 1")
+        } else {
+            ["udp4", "udp6"].map(|kind| format!("ethtool -N {name} rx-flow-hash {kind} sd")).join("; ")
+        };
         return hashes_ports.then(|| Check::advice("nic rss", found, effect).with_fix(fix));
     }
     (!hashes_ports).then(|| {
         let found = format!("{name} assigns UDP datagrams to queues by IP address only, ignoring ports");
+        let fix = if is_fixed {
+            format!("send from or to several IP addresses, because {driver} cannot change the hashed fields")
+        } else {
+            format!("ethtool -N {name} rx-flow-hash udp4 sdfn")
+        };
         Check::advice("nic rss", found, "all datagrams from one sender go to a single queue while the others are idle")
-            .with_fix(format!("ethtool -N {name} rx-flow-hash udp4 sdfn"))
+            .with_fix(fix)
     })
 }
 
@@ -322,6 +337,9 @@ mod tests {
 
     use super::*;
 
+    const TWO_QUEUES: Queues =
+        Queues { in_use: 2, max: 2, transmit_in_use: 2, transmit_max: 2, receive_only: 0, are_combined: true };
+
     fn interrupt(queue: u32, cpu: u32) -> Interrupt {
         let (name, effective) = (format!("eth0-rx-{queue}"), cpu.to_string());
         Interrupt { number: 30 + queue, name, queue: Some(queue), allowed: "0-3".into(), effective, count: 1 }
@@ -364,6 +382,30 @@ mod tests {
     }
 
     #[test]
+    fn a_driver_with_fixed_hash_fields_gets_another_remedy() {
+        const ORDERED: &str = "inputs: [{udp_port: 514, decode: syslog, topic: t}]";
+        const NO_INPUTS: &str = "";
+        let fix = |driver, hashes_udp_ports, text| {
+            let settings = Settings { hashes_udp_ports, queues: Some(TWO_QUEUES), ..Settings::default() };
+            flow_hash("eth0", driver, &settings, &Config::parse(text, "").unwrap()).map(|check| check.fix.unwrap())
+        };
+        for (driver, hashes_ports, text, remedy) in [
+            ("mlx4_en", None, ORDERED, "fixed source port"),
+            ("ena", None, ORDERED, "fixed source port"),
+            ("ena", Some(true), ORDERED, "fixed source port"),
+            ("sfc", Some(true), ORDERED, "fixed source port"),
+            ("sfc", Some(false), NO_INPUTS, "several IP addresses"),
+            ("sfc_siena", Some(false), NO_INPUTS, "several IP addresses"),
+        ] {
+            let fix = fix(driver, hashes_ports, text).unwrap_or_default();
+            assert!(fix.contains(remedy) && !fix.contains("rx-flow-hash"), "{driver}, {hashes_ports:?}: {fix}");
+        }
+        assert_eq!(fix("mlx4_en", None, NO_INPUTS), None, "no input needs the order");
+        assert_eq!(fix("sfc", Some(false), ORDERED), None, "each host stays on one queue");
+        assert_eq!(fix("veth", None, ORDERED), None, "the hash is unknown");
+    }
+
+    #[test]
     fn settings_that_lose_packets_are_reported_with_a_fix() {
         let fix = |check: Option<Check>| check.and_then(|check| check.fix).unwrap_or_default();
         let allowed = |wanted: u32| Some((wanted, wanted.to_string()));
@@ -372,14 +414,7 @@ mod tests {
         assert_eq!([counted(3, 4), counted(4, 4), counted(1, 2), counted(4, 64), counted(16, 64)], [""; 5]);
         assert!(queues("eth0", 2, 64, |_| allowed(2)).is_none(), "the driver allows no more");
         let settings = Settings {
-            queues: Some(Queues {
-                in_use: 2,
-                max: 2,
-                transmit_in_use: 2,
-                transmit_max: 2,
-                receive_only: 0,
-                are_combined: true,
-            }),
+            queues: Some(TWO_QUEUES),
             ring: Some((512, 4096)),
             hashes_udp_ports: Some(false),
             ..Settings::default()
@@ -393,7 +428,11 @@ mod tests {
             let config = Config::parse(text, "").unwrap();
             for (hashes_udp_ports, fields) in [Some(false), Some(true)].into_iter().zip(expected) {
                 let settings = Settings { hashes_udp_ports, queues: settings.queues, ..Settings::default() };
-                assert_eq!(fix(flow_hash("eth0", &settings, &config)).rsplit(' ').next(), Some(fields), "{text}");
+                assert_eq!(
+                    fix(flow_hash("eth0", "ice", &settings, &config)).rsplit(' ').next(),
+                    Some(fields),
+                    "{text}"
+                );
             }
         }
         assert!(
