@@ -61,8 +61,6 @@ pub enum Persistence {
     Log,
     /// The same, but without the engine's compression.
     Uncompressed,
-    /// Syncs every 200 ms, as the recipes do.
-    Recipe,
     /// Syncs after every batch.
     Synced,
 }
@@ -77,8 +75,6 @@ pub struct Candidate {
     pub input: &'static str,
     /// Additional YAML for the engine.
     pub config: &'static str,
-    /// The recipe whose gateway runs beside the engine, if any.
-    pub recipe: &'static str,
     /// Further `blast` arguments for the traffic of simulated devices.
     pub traffic: &'static str,
     /// Number of topics when frames are sent over UDP. A TCP load always uses one topic.
@@ -105,7 +101,6 @@ impl Candidate {
             persistence: Persistence::Nothing,
             input: "",
             config: "",
-            recipe: "",
             traffic: "",
             topics: 1_000,
             lists_topics: false,
@@ -154,13 +149,9 @@ impl Candidate {
         }];
         parts.extend((!self.input.is_empty()).then(|| format!("input `{{{}}}`", self.input)));
         parts.extend((!self.config.is_empty()).then(|| format!("`{}`", self.config.replace('\n', "`, `"))));
-        parts.extend((!self.recipe.is_empty()).then(|| format!("the gateway of the recipe `{}`", self.recipe)));
         parts.extend((!self.traffic.is_empty()).then(|| format!("`blast {}`", self.traffic)));
         parts.extend(match (self.receiver, self.persistence) {
             (Receiver::Engine(_), Persistence::Log) => Some("event log, synced every 5 ms and compressed".to_owned()),
-            (Receiver::Engine(_), Persistence::Recipe) => {
-                Some("event log, synced every 200 ms as in the recipe, and compressed".to_owned())
-            }
             (Receiver::Engine(_), Persistence::Uncompressed) => Some("event log with `compression: none`".to_owned()),
             (Receiver::Engine(_), Persistence::Synced) => Some("event log with `fsync: always`".to_owned()),
             _ => None,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::candidate::{Backend, Candidate, Persistence, Receiver, Server, Writes};
 use super::collector::{RSYSLOG, RSYSLOG_TUNED};
-use super::decoding::{EXPORTERS, FILTERS, KEYS, STORES, SUMS, TEMPLATES, Work};
-use super::jobs::{EXTRACTS, FILES, LOOKUPS};
+use super::decoding::{EXPORTERS, FILTERS, KEYS, STORE_SYSLOG, STORES, SUMS, TEMPLATES, Work, with_xdp};
+use super::jobs::{EXTRACTS, LOOKUPS};
 use super::metric::{self, Metric};
 
 /// The content of each datagram.
@@ -17,11 +17,13 @@ pub enum Payload {
     Raw { arguments: &'static [&'static str], events: u32 },
 }
 
-/// A flood of datagrams in the engine's native protocol, which arrive as raw Ethernet frames.
+/// A flood of datagrams that arrive as raw Ethernet frames.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RawFlood {
-    /// Number of 64-byte events per datagram.
+    /// Number of events per datagram.
     pub events: u32,
+    /// The protocol, as `blast --devices` names it. Otherwise, the events are 64-byte frames of the native protocol.
+    pub devices: Option<&'static str>,
     /// Whether all datagrams have the same source address. Otherwise, 64 senders alternate.
     pub has_one_sender: bool,
 }
@@ -165,7 +167,7 @@ const BUFFERS: &[Candidate] = &[
     Candidate { name: "no buffer", ..SPINNING[0] },
 ];
 
-const SINGLE_EVENTS: RawFlood = RawFlood { events: 1, has_one_sender: false };
+const SINGLE_EVENTS: RawFlood = RawFlood { events: 1, devices: None, has_one_sender: false };
 
 const FAN: Candidate = Candidate { subscribers: 10, ..TCP };
 /// Messages of 64 bytes, including the 18 bytes of frame header and topic.
@@ -200,7 +202,6 @@ pub const CASES: &[Case] = &[
         TEMPLATES,
     ),
     decoding("decode_10x_keys", "200,000 flows/s, summed by source network.", Work::SumFlows, KEYS),
-    decoding("job_files", "50,000 messages/s, written to a file per program of 200 hosts.", Work::WriteFiles, FILES),
     decoding("job_extract", "50,000 messages/s with 20 pairs each, written to disk.", Work::ExtractPairs, EXTRACTS),
     decoding("job_lookup", "200,000 flows/s, summed by a table of 109,056 networks.", Work::SumNetworks, LOOKUPS),
     raw("xdp_1ev", "Raw frames from 64 senders, with one 64-byte event per datagram.", SINGLE_EVENTS, LOOPS),
@@ -217,6 +218,13 @@ pub const CASES: &[Case] = &[
         LOOPS,
     ),
     raw("input_1ev", "Raw frames from 64 senders, with 64-byte datagrams for an input.", SINGLE_EVENTS, FORMATS),
+    Case {
+        name: "xdp_syslog",
+        about: "Raw frames from 64 senders, with syslog messages that are decoded, stored and compressed.",
+        load: Load::Raw(RawFlood { devices: Some("syslog"), ..SINGLE_EVENTS }),
+        candidates: &[with_xdp(STORE_SYSLOG), STORE_SYSLOG, DROP],
+        metrics: &[metric::JOB_COST, metric::THROUGHPUT, metric::DELIVERED],
+    },
     Case {
         name: "topics_23ev",
         about: "A flood with 23 events per datagram, spread evenly over configured topics.",
@@ -327,7 +335,7 @@ const fn decoding(name: &'static str, about: &'static str, work: Work, candidate
     let per_s = match work {
         Work::SumFlows | Work::StoreFlows | Work::SumNetworks => 200_000,
         Work::FilterSyslog => 100_000,
-        Work::WriteFiles | Work::ExtractPairs => 50_000,
+        Work::ExtractPairs => 50_000,
     };
     let metrics = &[metric::PROCESS_TIME, metric::CPU, metric::DELIVERED, metric::MEMORY];
     Case { name, about, load: Load::Records { work, per_s }, candidates, metrics }

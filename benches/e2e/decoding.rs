@@ -19,8 +19,6 @@ pub enum Work {
     StoreFlows,
     /// Write the syslog messages to disk that are not debug messages.
     FilterSyslog,
-    /// Write the syslog messages that are not debug messages to one text file per host and program.
-    WriteFiles,
     /// Write every syslog message to disk, with its `key=value` pairs as fields.
     ExtractPairs,
     /// Look up both addresses of each flow, and sum the bytes by customer and by pair of AS numbers.
@@ -33,7 +31,6 @@ impl Work {
         match self {
             Self::SumFlows | Self::StoreFlows | Self::SumNetworks => "--devices netflow9 --varied",
             Self::FilterSyslog => "--devices syslog --debug-percent 90",
-            Self::WriteFiles => "--devices syslog --debug-percent 10",
             Self::ExtractPairs => "--devices syslog --firewall",
         }
     }
@@ -47,6 +44,7 @@ const SUM: Candidate = Candidate {
     ..SOCKET
 };
 pub const STORE: Candidate = Candidate { input: "decode: flow, topic: flows", ..SOCKET };
+pub const STORE_SYSLOG: Candidate = Candidate { input: "decode: syslog, topic: syslog", ..SOCKET };
 const FILTER: Candidate = Candidate { input: "decode: syslog, topic: syslog, where: 'severity <= info'", ..SOCKET };
 
 pub const fn with_xdp(engine: Candidate) -> Candidate {

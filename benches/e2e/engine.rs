@@ -184,7 +184,6 @@ impl Engine<'_> {
             let keys = match persistence {
                 Persistence::Nothing | Persistence::Log => "",
                 Persistence::Uncompressed => ", compression: none",
-                Persistence::Recipe => ", fsync_every_ms: 200",
                 Persistence::Synced => ", fsync: always",
             };
             text += &format!("storage: {{directory: {directory}/data{keys}}}\n");

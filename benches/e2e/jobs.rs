@@ -1,22 +1,14 @@
-//! The candidates of the cases that extract fields, look up names and write text files.
+//! The candidates of the cases that extract fields and look up names.
 
 use std::fs;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use eventstream_harness::specialists::RSYSLOG_FILES;
-
-use super::candidate::{Candidate, Persistence};
+use super::candidate::Candidate;
 use super::collector::{Collector, RSYSLOG_TUNED, RSYSLOG_TUNING, Stored, rsyslog};
 use super::decoding::{NFACCTD, SOCKET, nfacctd, peer, with_xdp};
 
-const FILE: Candidate = Candidate {
-    input: "format: datagram, topic: 'syslog/{source}'",
-    recipe: FILES_RECIPE,
-    persistence: Persistence::Recipe,
-    ..SOCKET
-};
 const EXTRACT: Candidate = Candidate { input: "decode: syslog, topic: syslog, extract: [{as: key_value}]", ..SOCKET };
 const LOOK_UP: Candidate = Candidate {
     input: "decode: flow, keep: none, lookup: [{key: src_addr, table: networks.csv, prefix: src_}, \
@@ -26,9 +18,6 @@ const LOOK_UP: Candidate = Candidate {
     ..SOCKET
 };
 
-const FILES_RECIPE: &str = "syslog-to-files";
-
-pub const FILES: &[Candidate] = &[FILE, with_xdp(FILE), peer("rsyslog, tuned", &RSYSLOG_FILES)];
 pub const EXTRACTS: &[Candidate] = &[EXTRACT, with_xdp(EXTRACT), peer("rsyslog, tuned", &RSYSLOG_PAIRS)];
 pub const LOOKUPS: &[Candidate] = &[LOOK_UP, with_xdp(LOOK_UP), peer("nfacctd", &NFACCTD_NETWORKS)];
 

@@ -71,7 +71,6 @@ const ATTEMPTS_MAX: usize = 2;
 #[derive(Clone, Debug)]
 pub struct Programs {
     pub eventstream: PathBuf,
-    pub gateway: PathBuf,
     pub blast: PathBuf,
     pub walk: PathBuf,
     pub publish: PathBuf,
@@ -105,9 +104,9 @@ fn main() -> ExitCode {
 fn run() -> Result<()> {
     let directory = std::env::var_os(PROGRAMS_VARIABLE).map(PathBuf::from);
     let directory = directory.ok_or_else(|| Error::failed("start this benchmark with `cargo xtask bench e2e`"))?;
-    let [eventstream, gateway, blast, walk, publish] =
-        ["eventstream", "eventstream-gateway", "blast", "walk", "publish"].map(|name| directory.join(name));
-    let programs = Programs { eventstream, gateway, blast, walk, publish };
+    let [eventstream, blast, walk, publish] =
+        ["eventstream", "blast", "walk", "publish"].map(|name| directory.join(name));
+    let programs = Programs { eventstream, blast, walk, publish };
     let stop = Stop::on_signals()?;
     if let Ok(options) = std::env::var(variables::NIC) {
         return nic::run(&options, &programs, &stop);

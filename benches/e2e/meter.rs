@@ -106,6 +106,28 @@ fn children(parents: &[Pid]) -> Vec<Pid> {
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(child).collect()
 }
 
+fn cpu_seconds(processes: &[Pid]) -> Result<f64> {
+    processes.iter().map(|pid| Ok(process::cpu_time(*pid)?.as_secs_f64())).sum()
+}
+
+/// Waits until `processes` are idle, then returns their CPU time in seconds.
+pub fn wait_until_idle(processes: &[Pid], stop: &Stop) -> Result<f64> {
+    let deadline = Instant::now() + IDLE_TIMEOUT;
+    loop {
+        let before = cpu_seconds(processes)?;
+        if !process::sleep(IDLE_INTERVAL, stop) {
+            return Err(Error::failed("interrupted"));
+        }
+        let now = cpu_seconds(processes)?;
+        if now - before < IDLE_INTERVAL.as_secs_f64() / 10.0 {
+            return Ok(now);
+        }
+        if Instant::now() > deadline {
+            return Err(Error::failed(format!("the receiver is still busy after {IDLE_TIMEOUT:?} without load")));
+        }
+    }
+}
+
 /// A measurement in progress.
 pub struct Meter {
     processes: Vec<Pid>,
@@ -151,22 +173,7 @@ impl Meter {
 
     /// Waits until the processes are idle, then returns the CPU time of the processes and the NAPI threads, in seconds.
     fn wait_until_idle(&self, stop: &Stop) -> Result<[f64; 2]> {
-        let total =
-            |pids: &[Pid]| pids.iter().map(|pid| Ok(process::cpu_time(*pid)?.as_secs_f64())).sum::<Result<f64>>();
-        let deadline = Instant::now() + IDLE_TIMEOUT;
-        loop {
-            let before = total(&self.processes)?;
-            if !process::sleep(IDLE_INTERVAL, stop) {
-                return Err(Error::failed("interrupted"));
-            }
-            let now = total(&self.processes)?;
-            if now - before < IDLE_INTERVAL.as_secs_f64() / 10.0 {
-                return Ok([now, total(&self.napi_threads)?]);
-            }
-            if Instant::now() > deadline {
-                return Err(Error::failed(format!("the receiver is still busy after {IDLE_TIMEOUT:?} without load")));
-            }
-        }
+        Ok([wait_until_idle(&self.processes, stop)?, cpu_seconds(&self.napi_threads)?])
     }
 
     /// Sums a field of `/proc/PID/status` over the processes, in bytes.

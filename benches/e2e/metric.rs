@@ -149,6 +149,8 @@ pub const FLOOD_STORED: Metric = Metric {
 pub const CPU: Metric = cost("CPU", "ns/event", |round| Some(round.ns_per_event(round.usage?.seconds())));
 pub const RECEIVE_COST: Metric =
     cost("receive cost", "ns/datagram", |round| Some(round.ns_per_datagram() - round.floor_ns?));
+/// The same measure, for a receiver that also decodes and stores.
+pub const JOB_COST: Metric = Metric { name: "job cost", ..RECEIVE_COST };
 pub const KERNEL: Metric =
     cost("kernel receive", "ns/event", |round| Some(round.ns_per_event(round.usage?.kernel_seconds?)));
 pub const PROCESS_CPU: Metric =

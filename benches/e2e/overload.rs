@@ -7,7 +7,7 @@ use eventstream_harness::specialists::NFCAPD;
 use super::candidate::Candidate;
 use super::case::{Case, Disturbance, Load, Overload};
 use super::collector::{Collector, RSYSLOG, rsyslog};
-use super::decoding::{STORE, STORES, peer, with_xdp};
+use super::decoding::{STORE_SYSLOG, STORES, peer, with_xdp};
 use super::metric::{FLOOD_RATE, FLOOD_STORED, LOST, MEMORY, Metric, OFFERED_RATE, STORED, STORED_RATE};
 
 pub const FLOWS: &str = "netflow9 --varied";
@@ -24,8 +24,7 @@ const RSYSLOG_QUEUED: Collector = Collector {
     ..RSYSLOG
 };
 
-const SYSLOG: Candidate = Candidate { input: "decode: syslog, topic: syslog", ..STORE };
-const SYSLOG_STORES: &[Candidate] = &[SYSLOG, with_xdp(SYSLOG), peer("rsyslog", &RSYSLOG_QUEUED)];
+const SYSLOG_STORES: &[Candidate] = &[STORE_SYSLOG, with_xdp(STORE_SYSLOG), peer("rsyslog", &RSYSLOG_QUEUED)];
 
 pub const CASES: &[Case] = &[
     flows("flows_500k", "500,000 flows/s, written to disk.", 500_000),

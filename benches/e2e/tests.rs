@@ -22,7 +22,6 @@ fn on_link(test: &str, work: impl FnOnce(&Environment<'_>)) {
     }
     let programs = Programs {
         eventstream: binaries::engine().to_path_buf(),
-        gateway: binaries::gateway().to_path_buf(),
         blast: binaries::blast().to_path_buf(),
         walk: binaries::walk().to_path_buf(),
         publish: binaries::publish().to_path_buf(),
@@ -61,6 +60,19 @@ fn raw_frames_reach_every_kind_of_receiver() {
         let rounds = raw::measure(environment, flood, &candidates, turns).unwrap();
         let outcomes = rounds.iter().flatten().map(|turn| (turn.received.events, turn.floor_ns.is_some()));
         assert_eq!(Vec::from_iter(outcomes), [(256 * 23, true), (256 * 23, true), (256 * 23, false)]);
+    });
+}
+
+#[test]
+fn syslog_in_raw_frames_is_decoded_and_stored() {
+    let _turn = veth::turn();
+    let case = by_name("xdp_syslog");
+    let Load::Raw(flood) = case.load else { panic!("{case:?}") };
+    // Such a turn is one burst of 256 datagrams.
+    let turns = Turns { count: 1, seconds: 1e-9 };
+    on_link(case.name, |environment| {
+        let rounds = raw::measure(environment, flood, case.candidates, turns).unwrap();
+        assert_eq!(Vec::from_iter(rounds.iter().flatten().map(|turn| turn.received.events)), [256; 3]);
     });
 }
 

@@ -1,14 +1,14 @@
 //! `cargo xtask bench`: builds and runs one of the benchmarks, along with any binaries that it needs.
 
-use std::collections::BTreeSet;
+use std::fs;
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::value_parser;
-use eventstream_harness::{gateway, pages, variables};
+use eventstream_harness::{exactly, gateway, pages, variables};
 use eventstream_support::process::{cargo, visible, workspace_root};
-use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
+use eventstream_support::{Error, PROGRAMS_VARIABLE, Result, recipe};
 use serde_json::{Value, json};
 
 use crate::build::{self, Build, Profile};
@@ -17,16 +17,14 @@ use crate::setup::{Installer, Purpose};
 /// The cases for ClickHouse and Parquet download their servers and baselines only in a full run.
 const FULL_RUN: &str = "EVENTSTREAM_TEST_FULL";
 const E2E: &[&str] = &["run", "--release", "--bin", "e2e"];
-/// The cases of `bench overload` that the README shows only as points of its chart.
-const CHART_CASES: [&str; 3] = ["flows_500k", "flows_1m", "flows_2m"];
 /// The cases of `bench storage` in which the benchmark itself is the timed client, and so must be optimized.
 const TIMED_CLIENT_CASES: [&str; 2] = ["ingest", "replay"];
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Bench {
-    /// Measure the performance targets and the README's figures, and store them in the manual. Takes about 15 minutes.
+    /// Measure and store every figure of the targets, the README and the manual. Takes about 25 minutes.
     Targets(Targets),
-    /// Compare whole jobs with nfcapd, rsyslog and statsd, at a light and a heavy load. Takes about four minutes.
+    /// Compare whole jobs with nfcapd, rsyslog, collectd and statsd, at light and heavy loads. Takes about four minutes.
     Jobs(Arguments),
     /// Compare the lock-free data structures with equivalent crates. Takes about four minutes.
     Micro(Arguments),
@@ -42,7 +40,7 @@ pub enum Bench {
     /// ClickHouse and DuckDB, and takes over four minutes.
     Gateway(Arguments),
     /// Measure each recipe's CPU time per event, and find the thread that limits it. Downloads ClickHouse, and takes
-    /// about four minutes.
+    /// about seven minutes.
     Recipes(Arguments),
     /// Compare the client libraries and commands with the NATS JetStream clients. Takes about four minutes per round.
     Clients(Rounds),
@@ -81,7 +79,7 @@ pub struct Arguments {
 impl Arguments {
     fn may_select(&self, cases: &[&str]) -> bool {
         let mut texts = self.only.as_deref().unwrap_or_default().split(',');
-        texts.any(|text| cases.iter().any(|case| case.contains(text)))
+        texts.any(|text| cases.iter().any(|case| case.contains(text.trim_start_matches('='))))
     }
 }
 
@@ -98,24 +96,40 @@ pub struct Targets {
 impl Targets {
     /// Returns the benchmark runs that measure the selected cases.
     fn runs(&self) -> Result<Vec<Bench>> {
-        let quoted = |benchmark| BTreeSet::from_iter(pages::quoted(benchmark).into_iter().map(|(case, ..)| case));
-        let parts: [(_, _, fn(_) -> _); 5] = [
-            ("jobs", quoted("jobs"), Bench::Jobs),
-            ("e2e", quoted("e2e"), |arguments| Bench::E2e(Rounds { arguments, rounds: None })),
-            ("storage", quoted("storage"), Bench::Storage),
-            ("overload", quoted("overload"), |arguments| Bench::Overload(Rounds { arguments, rounds: None })),
-            ("overload", CHART_CASES.into(), |arguments| Bench::Overload(Rounds { arguments, rounds: Some(1) })),
-        ];
-        let paths = parts.iter().flat_map(|(name, cases, _)| cases.iter().map(move |case| format!("{name}/{case}")));
+        let published = pages::published(&workspace_root())?;
+        let paths = published.iter().flat_map(|(name, cases)| cases.iter().map(move |case| format!("{name}/{case}")));
         let paths = Vec::from_iter(paths);
         let selected = eventstream_harness::select(&self.only, &paths, String::as_str)?;
-        let runs = parts.into_iter().filter_map(|(name, cases, bench)| {
-            let cases = Vec::from_iter(cases.into_iter().filter(|case| selected.contains(&&format!("{name}/{case}"))));
-            let arguments =
-                Arguments { json: None, quick: self.quick, only: Some(cases.join(",")), readme: !self.quick };
-            (!cases.is_empty()).then(|| bench(arguments))
-        });
-        Ok(runs.collect())
+        let recipes = recipe::names();
+        let mut commands: Vec<(&str, Vec<&str>)> = Vec::new();
+        for (benchmark, case) in selected.iter().filter_map(|path| path.split_once('/')) {
+            // `bench jobs` has only the cases with a specialist. The others are named after their recipes.
+            let command = if recipes.iter().any(|recipe| recipe == case) { "recipes" } else { benchmark };
+            match commands.iter_mut().find(|(known, _)| *known == command) {
+                Some((_, cases)) => cases.push(case),
+                None => commands.push((command, vec![case])),
+            }
+        }
+        commands.iter().map(|(command, cases)| self.bench(command, cases)).collect()
+    }
+
+    /// Returns the run of `bench COMMAND` that measures `cases`.
+    fn bench(&self, command: &str, cases: &[&str]) -> Result<Bench> {
+        let arguments = Arguments { json: None, quick: self.quick, only: Some(exactly(cases)), readme: !self.quick };
+        Ok(match command {
+            "jobs" => Bench::Jobs(arguments),
+            "recipes" => Bench::Recipes(arguments),
+            "overload" => Bench::Overload(Rounds { arguments, rounds: None }),
+            "e2e" => Bench::E2e(Rounds { arguments, rounds: None }),
+            "clients" => Bench::Clients(Rounds { arguments, rounds: None }),
+            "gateway" => Bench::Gateway(arguments),
+            "core" => Bench::Core(arguments),
+            "growth" => Bench::Growth(arguments),
+            "storage" => Bench::Storage(arguments),
+            "restart" => Bench::Restart(arguments),
+            "micro" => Bench::Micro(arguments),
+            _ => return Err(Error::failed(format!("docs/results has results of {command}, which is no benchmark"))),
+        })
     }
 
     /// Runs every benchmark, even if an earlier one fails.
@@ -145,11 +159,21 @@ impl Rounds {
         command.envs(self.rounds.map(|rounds| (variables::ROUNDS, rounds.to_string())));
         (command, &self.arguments)
     }
+
+    /// Returns the runs for `bench e2e` if `--only` names `job_files`, an alias of `files_heavy` in `bench jobs`.
+    fn split_at_job_files(&self) -> Option<Vec<Bench>> {
+        let is_alias = |text: &&str| text.contains("file") && "job_files".contains(text);
+        let (aliases, others): (Vec<_>, Vec<_>) = self.arguments.only.as_ref()?.split(',').partition(is_alias);
+        let with = |only| Arguments { only: Some(only), ..self.arguments.clone() };
+        let mut runs = vec![Bench::Jobs(with(exactly(&["files_heavy"])))];
+        runs.extend((!others.is_empty()).then(|| Bench::E2e(Rounds { arguments: with(others.join(",")), ..*self })));
+        (!aliases.is_empty()).then_some(runs)
+    }
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Flood {
-    /// The case: xdp_1ev, xdp_1sender, xdp_23ev or input_1ev.
+    /// The case: xdp_1ev, xdp_1sender, xdp_23ev, xdp_syslog or input_1ev.
     #[arg(long, value_name = "NAME", default_value = "xdp_1ev")]
     case: String,
     /// The candidate, such as "engine, socket" [default: the engine with AF_XDP]
@@ -238,8 +262,11 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
             (benchmark(&["bench", "--bench", "storage"], Some(engine))?, arguments)
         }
         Bench::Storage(arguments) => (driver(installer, engine, &["--bench", "storage"])?, arguments),
-        Bench::Restart(arguments) => (benchmark(&["bench", "--bench", "restart"], Some(engine))?, arguments),
-        Bench::E2e(rounds) => rounds.apply(benchmark(E2E, Some(Build { has_gateway: true, ..all_tools }))?),
+        Bench::Restart(arguments) => (driver(installer, engine, &["--bench", "restart"])?, arguments),
+        Bench::E2e(rounds) => match rounds.split_at_job_files() {
+            Some(runs) => return run_as_one(&runs, rounds.arguments.json.as_deref(), installer),
+            None => rounds.apply(benchmark(E2E, Some(all_tools))?),
+        },
         Bench::Overload(rounds) => {
             let mut command = benchmark(E2E, Some(engine))?;
             command.env(variables::OVERLOAD, "1");
@@ -266,6 +293,20 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
     command.env(variables::EFFORT, if arguments.quick { "quick" } else { "full" });
     command.envs(arguments.readme.then_some((variables::README, "1")));
     visible(&mut command)
+}
+
+/// Runs benchmarks that all write to the file `json`, and leaves the rows of all of them in it.
+fn run_as_one(runs: &[Bench], json: Option<&Path>, installer: Installer) -> Result<()> {
+    let mut rows: Vec<Value> = Vec::new();
+    for bench in runs {
+        run(bench, installer)?;
+        let Some(path) = json else { continue };
+        let failed = |error| Error::of_io("--json", &error);
+        let text = fs::read(path).map_err(failed)?;
+        rows.extend(serde_json::from_slice::<Vec<Value>>(&text).map_err(|error| failed(error.into()))?);
+        fs::write(path, format!("{:#}\n", json!(rows))).map_err(failed)?;
+    }
+    Ok(())
 }
 
 fn release(has_gateway: bool) -> Build<'static> {
@@ -327,10 +368,27 @@ mod tests {
     #[test]
     fn targets_run_only_the_benchmarks_of_the_selected_cases() {
         let runs = |only: &str| Targets { quick: false, only: only.into() }.runs();
-        let selected = runs("jobs/history,flows_1m").unwrap();
-        let [Bench::Jobs(jobs), Bench::Overload(chart)] = &selected[..] else { panic!("{selected:?}") };
-        assert_eq!((jobs.only.as_deref(), jobs.readme), (Some("history_heavy,history_light"), true));
-        assert_eq!((chart.arguments.only.as_deref(), chart.rounds), (Some("flows_1m"), Some(1)));
+        let selected = runs("jobs/history,traffic-alerts,storage/flows").unwrap();
+        let [Bench::Jobs(jobs), Bench::Recipes(recipes), Bench::Storage(storage)] = &selected[..] else {
+            panic!("{selected:?}")
+        };
+        assert_eq!((jobs.only.as_deref(), jobs.readme), (Some("=history_heavy,=history_light"), true));
+        assert_eq!(recipes.only.as_deref(), Some("=traffic-alerts"));
+        assert_eq!(storage.only.as_deref(), Some("=flows"));
         assert!(runs("nothing").unwrap_err().to_string().contains("e2e/xdp_1ev"));
+    }
+
+    #[test]
+    fn job_files_is_an_alias_of_a_job() {
+        let split = |only: &str| {
+            let arguments = Arguments { json: None, quick: false, only: Some(only.into()), readme: false };
+            Rounds { arguments, rounds: None }.split_at_job_files()
+        };
+        let runs = split("xdp_,job_files").unwrap();
+        let [Bench::Jobs(jobs), Bench::E2e(e2e)] = &runs[..] else { panic!("{runs:?}") };
+        assert_eq!(jobs.only.as_deref(), Some("=files_heavy"));
+        assert_eq!(e2e.arguments.only.as_deref(), Some("xdp_"));
+        assert_eq!(split("job_files").unwrap().len(), 1);
+        assert!(split("job_lookup").is_none());
     }
 }

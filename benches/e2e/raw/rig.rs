@@ -9,15 +9,18 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use eventstream_harness::compression_time;
 use eventstream_support::process::{Process, capture, tool};
+use eventstream_support::signals::Stop;
 use eventstream_support::testbed::{Link, Options, Testbed};
 use eventstream_support::{Error, Result, wait};
 
-use crate::candidate::{Candidate, Receiver};
+use crate::candidate::{Candidate, Persistence, Receiver};
 use crate::case::{DROP, RawFlood};
 use crate::engine::{Engine, free_udp_port};
+use crate::meter::{self, Meter};
 use crate::metric::{Received, Round};
-use crate::round::{Environment, Report, of_walk, with_log};
+use crate::round::{Environment, Report, of_walk, same_count, with_log};
 use crate::{TempDirectory, child, receive_through_napi};
 
 const FEED: &str = "feed0";
@@ -34,6 +37,7 @@ pub struct Rig<'a> {
     engine: Option<Engine<'a>>,
     events_per_datagram: u64,
     turns: Vec<Round>,
+    stop: &'a Stop,
     _directory: TempDirectory,
     _testbed: Testbed,
 }
@@ -73,6 +77,7 @@ impl<'a> Rig<'a> {
             engine,
             events_per_datagram: flood.events.into(),
             turns: Vec::new(),
+            stop: environment.stop,
             _directory: directory,
             _testbed: testbed,
         };
@@ -82,11 +87,21 @@ impl<'a> Rig<'a> {
     }
 
     pub fn take_turn(&mut self) -> Result<()> {
+        let compressed_before = self.compression_seconds()?;
         self.generator.write("\n")?;
         let report = Report::of(&[self.generator.expect_line("turn_seconds", TIMEOUT)?]);
+        let mut seconds = report.number("turn_seconds")?;
+        if self.stores() {
+            // The queued datagrams and the last sync belong to this turn, and must not disturb the next one.
+            let before = self.receiver.cpu_time();
+            meter::wait_until_idle(&[self.receiver.pid()], self.stop)?;
+            seconds += (self.receiver.cpu_time() - before).as_secs_f64();
+            // Few turns close a segment, so a median would miss compression. `finish` spreads it over all of them.
+            seconds -= self.compression_seconds()? - compressed_before;
+        }
         let sent_datagrams = report.count("turn_datagrams")?;
         self.turns.push(Round {
-            seconds: report.number("turn_seconds")?,
+            seconds,
             sent_datagrams,
             sent_events: sent_datagrams * self.events_per_datagram,
             ..Round::default()
@@ -94,12 +109,28 @@ impl<'a> Rig<'a> {
         Ok(())
     }
 
-    /// Stops both processes, compares their counts, and returns the turns. Any loss is spread evenly over the turns.
+    fn stores(&self) -> bool {
+        self.candidate.persistence != Persistence::Nothing
+    }
+
+    /// Returns the CPU time that the receiver has spent on compression.
+    fn compression_seconds(&self) -> Result<f64> {
+        if self.stores() { Ok(compression_time(self.receiver.pid().as_raw_pid())?.as_secs_f64()) } else { Ok(0.0) }
+    }
+
+    /// Stops both processes, compares their counts, and returns the turns. Any loss and the time for compression are
+    /// spread evenly over the turns.
     pub fn finish(mut self) -> Result<Vec<Round>> {
+        let stores = self.stores();
+        let mut compression_seconds = self.compression_seconds()?;
         drop(self.generator.take_stdin());
         let sent = Report::of(&self.generator.finish(TIMEOUT)?);
         let sent_events = sent.count("sent_events")?;
-        let events = if let Some(engine) = &self.engine {
+        let events = if let Some(engine) = self.engine.as_ref().filter(|_| stores) {
+            let meter = Meter::start([&self.receiver], None, self.stop)?;
+            compression_seconds += engine.finish(self.receiver, &meter, self.stop)?.process_seconds;
+            same_count(engine.received()?.events, engine.read_back("#")?)?
+        } else if let Some(engine) = &self.engine {
             let received = self.receiver.shut_down().and_then(|_| engine.received());
             received.map_err(|error| with_log(&engine.directory, error))?.events
         } else if self.candidate.name == DROP.name {
@@ -112,6 +143,7 @@ impl<'a> Rig<'a> {
         };
         let share = delivered_share(events, sent_events)?;
         for turn in &mut self.turns {
+            turn.seconds += compression_seconds * turn.sent_events as f64 / sent_events as f64;
             turn.received = Received { events: (turn.sent_events as f64 * share) as u64, ..Received::default() };
         }
         Ok(self.turns)
@@ -158,6 +190,7 @@ fn generator(environment: &Environment<'_>, link: &Link, flood: RawFlood, candid
     command.args(["--events-per-datagram", &flood.events.to_string(), "--topics", &candidate.topics.to_string()]);
     // The priority that an input gives its events, so that frames and inputs reach the same worker.
     command.args(["--priorities", "2"]).args(flood.has_one_sender.then_some("--one-sender"));
+    command.args(flood.devices.iter().flat_map(|protocol| ["--devices", protocol]));
     command.stdin(Stdio::piped()).stderr(Stdio::piped());
     Ok(command)
 }

@@ -1,7 +1,6 @@
 //! A single measurement: starts a receiver, sends load to it, and collects its counts and resource usage.
 
 mod datagrams;
-mod gateway;
 mod overload;
 mod records;
 mod stream;
@@ -94,7 +93,7 @@ pub fn with_log(directory: &Path, error: Error) -> Error {
 }
 
 /// Returns the number of events that were read back. Fails if the engine's ledger has another number.
-fn same_count(processed: u64, read_back: u64) -> Result<u64> {
+pub fn same_count(processed: u64, read_back: u64) -> Result<u64> {
     if processed == read_back {
         return Ok(read_back);
     }

@@ -67,10 +67,7 @@ impl Environment<'_> {
                 if work == Work::SumNetworks {
                     write_table(&self.directory).map_err(|error| Error::of_io("the table of networks", &error))?;
                 }
-                let (sent, usage) = match candidate.recipe {
-                    "" => self.metered_engine(&engine, send)?,
-                    _ => self.metered_recipe(&engine, send)?,
-                };
+                let (sent, usage) = self.metered_engine(&engine, send)?;
                 let (datagrams, report) = (engine.received()?.datagrams, engine.report()?);
                 let stored = self.stored_by_engine(work, &engine)?;
                 let dropped = Totals::of(&report).lost_datagrams().iter().map(|(_, count)| count).sum();
@@ -101,7 +98,6 @@ impl Environment<'_> {
     fn stored_by_engine(&self, work: Work, engine: &Engine<'_>) -> Result<Stored> {
         let records = match work {
             Work::StoreFlows | Work::FilterSyslog | Work::ExtractPairs => engine.read_back("#")?,
-            Work::WriteFiles => self.bridged_lines(engine)?,
             Work::SumFlows | Work::SumNetworks => return self.logged_sums(),
         };
         Ok(Stored { records: Some(records), flow_bytes: None })

@@ -3,7 +3,7 @@
 //! To compare the engine with another collector, define a [`Collector`] in `specialists`, and add a case that uses it.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use eventstream_support::process::{self, Process};
 use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result};
+use rustix::net::sockopt;
+use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 use super::child::{self, pinned};
 use super::program_version;
@@ -52,12 +54,14 @@ pub struct Setup<'a> {
     pub stores: bool,
     /// The size of the socket buffer that the collector requests.
     pub buffer_bytes: usize,
+    /// The loopback port to which a statsd server writes its results, in Graphite's plain text protocol.
+    pub graphite_port: u16,
 }
 
 impl<'a> Setup<'a> {
     /// Returns the parameters of a collector that stores events, with the engine's default socket buffer.
     pub fn new(address: impl Into<SocketAddr>, directory: &'a Path) -> Self {
-        Self { address: address.into(), directory, stores: true, buffer_bytes: 8 << 20 }
+        Self { address: address.into(), directory, stores: true, buffer_bytes: 8 << 20, graphite_port: 0 }
     }
 }
 
@@ -126,6 +130,29 @@ impl Collector {
         let is_bound = || Socket::of(setup.address.port()).is_ok_and(|socket| socket.is_some());
         child::start_when(command, is_bound, stop)
     }
+}
+
+/// Raises the buffers of a running collector's sockets on `port` to `bytes`, as larger values of
+/// `net.core.rmem_default` and `rmem_max` would, but without changing the host. statsd and collectd have no such
+/// setting. Without root, the kernel caps the size, as it does for the engine.
+pub fn raise_buffer(collector: &Process, port: u16, bytes: usize) -> Result<()> {
+    let raise = || -> std::io::Result<()> {
+        let process = pidfd_open(collector.pid(), PidfdFlags::empty())?;
+        for entry in fs::read_dir(format!("/proc/{}/fd", collector.id()))? {
+            let Ok(number) = entry?.file_name().to_string_lossy().parse() else { continue };
+            let socket = match pidfd_getfd(&process, number, PidfdGetfdFlags::empty()) {
+                // The collector has closed the file since it was listed.
+                Err(rustix::io::Errno::BADF) => continue,
+                file => UdpSocket::from(file?),
+            };
+            if socket.local_addr().is_ok_and(|address| address.port() == port) {
+                sockopt::set_socket_recv_buffer_size_force(&socket, bytes)
+                    .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, bytes))?;
+            }
+        }
+        Ok(())
+    };
+    raise().map_err(|error| Error::of_io("cannot raise the collector's socket buffer", &error))
 }
 
 /// Kernel statistics, summed over the IPv4 UDP sockets bound to a port.

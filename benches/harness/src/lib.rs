@@ -2,12 +2,11 @@
 //!
 //! ```text
 //!   row ─► results    the stored measurements, in docs/results/BENCHMARK.json
-//!            └► pages    renders them: table and chart (result pages), summaries (other pages), targets, recipes
+//!            └► pages    renders them: table (result pages), summaries (README), targets, recipes (sizing)
 //!   specialists ─► collector ─► child    configure and start the third-party collectors
 //! ```
 #![forbid(unsafe_code)]
 
-mod chart;
 pub mod child;
 pub mod collector;
 pub mod gateway;
@@ -87,9 +86,15 @@ pub fn rounds(default: usize) -> usize {
     env::var(variables::ROUNDS).ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(default)
 }
 
-/// Returns whether `name` contains any of the comma-separated parts of `filter`.
+/// Returns whether `name` contains any of the comma-separated parts of `filter`, or is listed in an [`exactly`] filter.
 fn matches(filter: &str, name: &str) -> bool {
-    filter.is_empty() || filter.split(',').any(|part| !part.is_empty() && name.contains(part))
+    let is_match = |part: &str| part.strip_prefix('=').map_or(name.contains(part), |whole| whole == name);
+    filter.is_empty() || filter.split(',').any(|part| !part.is_empty() && is_match(part))
+}
+
+/// Returns a filter that selects `cases`, but not the cases with longer names that contain them.
+pub fn exactly(cases: &[&str]) -> String {
+    Vec::from_iter(cases.iter().map(|case| format!("={case}"))).join(",")
 }
 
 /// Returns the cases that match `filter`. Fails if there are none.
@@ -112,7 +117,7 @@ pub struct Run {
 impl Run {
     /// Records the state of the machine before the benchmark loads it.
     pub fn start(benchmark: &'static str) -> Self {
-        Self { benchmark, setting: Setting::of_machine(), measurements: Vec::new() }
+        Self { benchmark, setting: Setting::of_machine().abridged(), measurements: Vec::new() }
     }
 
     /// Adds the results of one case. A case without rows was skipped, and is ignored.
@@ -221,5 +226,7 @@ mod tests {
     fn a_filter_is_a_list_of_substrings() {
         assert!(matches("", "log_1k") && matches("xdp,log", "log_1k"));
         assert!(!matches("xdp,tcp", "log_1k") && !matches("xdp,", "log_1k"));
+        let filter = exactly(&["flows", "search"]);
+        assert!(matches(&filter, "flows") && !matches(&filter, "size_decoded_flows"));
     }
 }

@@ -1,75 +1,87 @@
-//! The results of `cargo xtask bench recipes`, and their table in the sizing guide.
+//! The cases of `jobs` that measure the shipped recipes, and their table in the sizing guide.
 
 use std::fmt::Write;
 
-use crate::results::Results;
-use crate::row::{Better, Row};
+use crate::results::{Measurement, Results};
+use crate::row::Row;
 use crate::runs::Runs;
 use crate::table::rounded;
 
 /// The share of the total below which a thread counts as nearly idle.
 const BUSY_SHARE: f64 = 0.02;
+/// The start of the metric in a row about one thread.
+const THREAD: &str = "thread ";
 
-/// Compares each thread's CPU time per event with the total, busiest first. It leaves out the threads that are nearly
-/// idle, except for the busiest serial one.
-pub fn rows(recipe: &str, total_us: f64, mut threads: Vec<(&str, f64)>) -> Vec<Row> {
+/// Returns the case of `jobs` that measures `recipe`.
+pub fn case_of(recipe: &str) -> &str {
+    match recipe {
+        "flow-history" => "history_heavy",
+        "flows-to-kafka" => "kafka",
+        "statsd-to-graphite" => "statsd",
+        "syslog-to-files" => "files_heavy",
+        _ => recipe,
+    }
+}
+
+/// Returns a row for each thread's CPU time per record, busiest first. It leaves out the threads that are nearly idle,
+/// and all but the busiest of those that share a name.
+pub fn thread_rows(case: &str, total_ns: f64, mut threads: Vec<(&str, f64)>) -> Vec<Row> {
     threads.sort_by(|(_, a), (_, b)| b.total_cmp(a));
     let mut rows: Vec<Row> = Vec::new();
-    for (thread, time_us) in threads {
-        let is_needed = time_us >= total_us * BUSY_SHARE || !rows.iter().any(is_serial);
-        if is_needed && rows.iter().all(|row| row.metric != thread) {
-            let what = (recipe, thread, "µs/event");
-            rows.push(Row::of_rounds(what, &[time_us], "all threads", &[total_us], Better::Less));
+    for (thread, time_ns) in threads {
+        let metric = format!("{THREAD}{thread}");
+        if time_ns >= total_ns * BUSY_SHARE && rows.iter().all(|row| row.metric != metric) {
+            rows.push(Row::alone((case, &metric, "ns/record"), time_ns));
         }
     }
     rows
 }
 
 /// Returns whether a thread's work grows with the load, and cannot be divided among more cores.
-fn is_serial(row: &Row) -> bool {
-    if row.metric.starts_with("data") {
+fn is_serial(recipe: &str, thread: &str) -> bool {
+    if thread.starts_with("data") {
         // A statsd input always uses one shard.
-        return row.case.starts_with("statsd");
+        return recipe.starts_with("statsd");
     }
-    !["shaper", "eventstream", "control", "tokio"].iter().any(|name| row.metric.starts_with(name))
+    !["shaper", "eventstream", "control", "tokio"].iter().any(|name| thread.starts_with(name))
 }
 
-pub(crate) fn render(results: &Results) -> String {
-    let mut text = String::new();
+/// Formats the total CPU time, the limiting thread and its time.
+fn cells(recipe: &str, Measurement { rows, .. }: &Measurement) -> Option<String> {
+    let microseconds = |row: &Row| rounded(row.ours.median / 1e3);
+    let total = rows.iter().find(|row| row.metric == "CPU")?;
+    let threads = || rows.iter().filter_map(|row| Some((row.metric.strip_prefix(THREAD)?, row)));
+    // If every serial thread is nearly idle, only the shards limit the recipe.
+    let (thread, row) = threads().find(|(thread, _)| is_serial(recipe, thread)).or(threads().next())?;
+    Some(format!("{} | `{thread}` | {}", microseconds(total), microseconds(row)))
+}
+
+pub(crate) fn render(recipes: &[String], results: &Results) -> String {
+    let mut text = String::from("| recipe | µs per event | limiting thread | its µs |\n|---|---|---|---|\n");
     let mut runs = Runs::default();
-    for measurement in results.0.iter().filter(|(benchmark, _)| *benchmark == "recipes").flat_map(|(_, all)| all) {
-        // If every serial thread is nearly idle, only the shards limit the recipe.
-        let is_busy = |row: &Row| row.against.is_some_and(|all| row.ours.median >= all.theirs.median * BUSY_SHARE);
-        let limit = measurement.rows.iter().find(|row| is_serial(row) && is_busy(row)).or(measurement.rows.first());
-        if let Some(Row { case, metric, ours, against: Some(against), .. }) = limit {
-            let [total, own] = [against.theirs.median, ours.median].map(rounded);
-            let _ = writeln!(text, "| `{case}` | {total} | `{metric}` | {own} | {} |", runs.number(measurement));
-        }
+    for recipe in recipes {
+        let case = results.find(&format!("jobs/{}", case_of(recipe)));
+        let cells = case.and_then(|case| cells(recipe, case).inspect(|_| runs.add(case)));
+        let _ = writeln!(text, "| `{recipe}` | {} |", cells.as_deref().unwrap_or("not measured | |"));
     }
-    if text.is_empty() {
-        return "No recipe has been measured.\n".to_owned();
-    }
-    format!(
-        "| recipe | µs per event | limiting thread | its µs | run |\n|---|---|---|---|---|\n{text}{}",
-        runs.legend()
-    )
+    text + "\nKafka and the other targets are mocks, except for ClickHouse, PostgreSQL and files.\n" + &runs.legend()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::results::Measurement;
 
     #[test]
     fn the_limit_is_the_busiest_thread_that_cannot_be_multiplied() {
-        let threads = vec![("writer", 1.0), ("data-0", 40.0), ("shaper", 50.0), ("writer", 2.5), ("control", 3.0)];
-        let measured = |recipe| Measurement { rows: rows(recipe, 100.0, threads.clone()), ..Measurement::default() };
-        let table = render(&Results(vec![("recipes", vec![measured("flows"), measured("statsd")])]));
-        let expected = "| `flows` | 100 | `writer` | 2.50 | 1 |\n| `statsd` | 100 | `data-0` | 40.0 | 1 |\n";
-        assert!(table.contains(expected), "{table}");
-
-        let rows = rows("alerts", 100.0, vec![("log", 1.5), ("data", 98.0)]);
-        let table = render(&Results(vec![("recipes", vec![Measurement { rows, ..Measurement::default() }])]));
-        assert!(table.contains("| `alerts` | 100 | `data` | 98.0 |"), "a nearly idle thread is no limit: {table}");
+        let limit = |recipe, threads: &[(&str, f64)]| {
+            let mut rows = thread_rows(recipe, 100e3, threads.to_vec());
+            rows.push(Row::alone((recipe, "CPU", "ns/record"), 100e3));
+            cells(recipe, &Measurement { rows, ..Measurement::default() }).unwrap()
+        };
+        let threads = [("writer", 1e3), ("data-0", 40e3), ("shaper", 50e3), ("writer", 2.5e3), ("control", 3e3)];
+        assert_eq!(limit("flows", &threads), "100 | `writer` | 2.50");
+        assert_eq!(limit("statsd", &threads), "100 | `data-0` | 40.0");
+        let threads = [("log", 1.5e3), ("data", 98e3)];
+        assert_eq!(limit("alerts", &threads), "100 | `data` | 98.0", "a nearly idle thread is no limit");
     }
 }

@@ -11,9 +11,9 @@ use super::RESULTS_DIRECTORY;
 use super::row::Row;
 use super::setting::Setting;
 
-/// The benchmarks that store results.
-pub const BENCHMARKS: [&str; 11] =
-    ["jobs", "overload", "e2e", "gateway", "recipes", "clients", "core", "growth", "storage", "restart", "micro"];
+/// The benchmarks that can store results. `bench recipes` measures cases of `jobs`.
+pub const BENCHMARKS: [&str; 10] =
+    ["jobs", "overload", "e2e", "gateway", "clients", "core", "growth", "storage", "restart", "micro"];
 
 /// The details that a reader needs to reproduce a case.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -24,7 +24,8 @@ pub struct Row {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Against {
     pub theirs: Measured,
-    /// Improvement factor over the baseline. Values above 1 mean that ours is better.
+    /// Improvement factor over the baseline, for the JSON field `ratio`. Values above 1 mean that ours is better.
+    /// Tables show [`Row::quotient`] instead.
     pub ratio: Measured,
 }
 
@@ -75,6 +76,17 @@ impl Row {
             baseline: baseline.into(),
             against,
         }
+    }
+
+    /// Builds a row for a figure that has no baseline.
+    pub fn alone(what: (&str, &str, &str), ours: f64) -> Self {
+        Self::of_rounds(what, &[ours], "", &[], Better::Less)
+    }
+
+    /// Returns our median divided by the baseline's, which is the ratio in every table. Two zeros give 1.
+    pub(crate) fn quotient(&self) -> Option<f64> {
+        let theirs = self.against?.theirs.median;
+        Some(if self.ours.median == theirs { 1.0 } else { self.ours.median / theirs })
     }
 
     /// Serializes the row. The values of a missing baseline are null.

@@ -30,6 +30,14 @@ impl Setting {
             load: read("/proc/loadavg").split_whitespace().next().unwrap_or("unknown").to_owned(),
         }
     }
+
+    /// Removes the trademark signs from the CPU model, and the patch level and build name from the kernel version.
+    pub(crate) fn abridged(self) -> Self {
+        let Some((hardware, release)) = self.machine.split_once(", Linux ") else { return self };
+        let hardware = hardware.replace("(R)", "").replace("(TM)", "").replace(" Processor", "");
+        let series = Vec::from_iter(release.split(['.', '-']).take(2)).join(".");
+        Self { machine: format!("{hardware}, Linux {series}"), ..self }
+    }
 }
 
 impl fmt::Display for Setting {
@@ -73,6 +81,12 @@ fn version(text: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stored_machine_has_no_kernel_build_name() {
+        let machine = "Intel(R) Xeon(R) Processor, 2 CPUs, Linux 6.1.0-18-amd64".to_owned();
+        assert_eq!(Setting { machine, ..Setting::default() }.abridged().machine, "Intel Xeon, 2 CPUs, Linux 6.1");
+    }
 
     #[test]
     fn versions_are_found() {

@@ -1,4 +1,4 @@
-//! The collectors that each do one of the engine's jobs: nfcapd, rsyslog with a file per program, and statsd.
+//! The collectors that each do one of the engine's jobs: nfcapd, rsyslog with a file per program, statsd and collectd.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -78,37 +78,68 @@ pub const STATSD: Collector = Collector {
         let version = package["version"].as_str().unwrap_or("(unknown version)");
         format!("statsd {version} on {}", program_version("node", "--version"))
     },
-    settings: "the 50th, 90th and 99th percentiles, and a backend that discards the results",
+    settings: "the recipe's flush interval and percentiles, and the Graphite backend",
     configure: statsd,
-    stored: |directory| {
-        let records = number(Some(&fs::read_to_string(directory.join("count"))?))?;
-        Ok(Stored { records: Some(records), flow_bytes: None })
-    },
+    // The results are at the Graphite port.
+    stored: |_| Ok(Stored::default()),
 };
 
-/// Replaces statsd's UDP server, which has no setting for the socket buffer.
-const STATSD_SERVER: &str = "exports.start = ({ address, port, recvBufferSize }, receive) =>
-  require('dgram').createSocket({ type: 'udp4', recvBufferSize }, receive).bind(port, address);";
-
-/// A statsd backend that writes the number of valid lines to a file when statsd exits. Each datagram has 37 lines.
-const STATSD_BACKEND: &str = "exports.init = (startup, config, events) => {
-  let count = 0;
-  events.on('packet', () => { count += 37; });
-  events.on('flush', (time, metrics) => { count -= metrics.counters['statsd.bad_lines_seen']; });
-  process.on('exit', () => require('fs').writeFileSync(`${__dirname}/count`, `${count}`));
-  return true;
-};";
-
-fn statsd(command: &mut Command, Setup { address, directory, buffer_bytes, .. }: &Setup<'_>) -> io::Result<()> {
+fn statsd(command: &mut Command, Setup { address, directory, graphite_port, .. }: &Setup<'_>) -> io::Result<()> {
     let management_port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
     let config = serde_json::json!({
-        "server": directory.join("server.js"), "address": address.ip().to_string(), "port": address.port(),
-        "mgmt_address": "127.0.0.1", "mgmt_port": management_port, "recvBufferSize": buffer_bytes,
-        "percentThreshold": [50, 90, 99], "backends": [directory.join("backend.js")],
+        "address": address.ip().to_string(), "port": address.port(),
+        "mgmt_address": "127.0.0.1", "mgmt_port": management_port,
+        "graphiteHost": "127.0.0.1", "graphitePort": graphite_port,
+        "flushInterval": 5_000, "percentThreshold": [50, 90, 99.9],
     });
     command.arg(directory.join("config.js"));
-    let files = [("server.js", STATSD_SERVER), ("backend.js", STATSD_BACKEND), ("config.js", &config.to_string())];
-    files.iter().try_for_each(|(name, text)| fs::write(directory.join(name), text))
+    fs::write(directory.join("config.js"), config.to_string())
+}
+
+pub const COLLECTD: Collector = Collector {
+    program: "collectd",
+    version: || program_version("collectd", "-h"),
+    settings: "the `statsd` and `write_graphite` plugins, with one read and one write thread, and the recipe's flush \
+               interval and percentiles; writes 8 statistics per timer, which is fewer than the recipe does",
+    configure: collectd,
+    ..STATSD
+};
+
+fn collectd(command: &mut Command, Setup { address, directory, graphite_port, .. }: &Setup<'_>) -> io::Result<()> {
+    // One write thread is the cheapest, because all of them would share the lock of the one connection.
+    let config = format!(
+        r#"Hostname "collectd"
+        BaseDir "{}"
+        Interval 5
+        ReadThreads 1
+        WriteThreads 1
+        LoadPlugin statsd
+        LoadPlugin write_graphite
+        <Plugin statsd>
+            Host "{}"
+            Port "{}"
+            CounterSum true
+            TimerLower true
+            TimerUpper true
+            TimerSum true
+            TimerCount true
+            TimerPercentile 50
+            TimerPercentile 90
+            TimerPercentile 99.9
+        </Plugin>
+        <Plugin write_graphite>
+            <Node "graphite">
+                Host "127.0.0.1"
+                Port "{graphite_port}"
+            </Node>
+        </Plugin>
+"#,
+        directory.display(),
+        address.ip(),
+        address.port()
+    );
+    command.args(["-f", "-C"]).arg(directory.join("collectd.conf"));
+    fs::write(directory.join("collectd.conf"), config)
 }
 
 /// Parses a count in a collector's output.

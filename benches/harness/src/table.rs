@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::results::Measurement;
-use super::row::{Against, Measured, Row};
+use super::row::{Measured, Row};
 
 /// Formats a case for the terminal, with quartiles for every value.
 pub fn for_terminal(measurement: &Measurement) -> String {
@@ -11,11 +11,9 @@ pub fn for_terminal(measurement: &Measurement) -> String {
     notes(measurement).for_each(|note| _ = writeln!(text, "  # {note}"));
     for line in lines(measurement) {
         let _ = writeln!(text, "  {}: {} {}", label(measurement, &line[0]), figure(&line[0].ours), line[0].unit);
-        for row in line {
-            let _ = match &row.against {
-                Some(Against { theirs, ratio }) => {
-                    writeln!(text, "    {:<28} {:<24} {} ×", row.baseline, figure(theirs), figure(ratio))
-                }
+        for row in with_baseline(line) {
+            let _ = match comparison(row) {
+                Some([theirs, ratio]) => writeln!(text, "    {:<28} {theirs:<24} ours is {ratio} ×", row.baseline),
                 None => writeln!(text, "    {:<28} n/a", row.baseline),
             };
         }
@@ -30,30 +28,33 @@ pub fn for_markdown(measurement: &Measurement) -> String {
     if !notes.is_empty() {
         let _ = write!(text, "\n{notes}");
     }
-    let mut columns = Vec::new();
+    let mut columns = None;
     for line in lines(measurement) {
-        let baselines: Vec<&str> = line.iter().map(|row| row.baseline.as_str()).collect();
-        if baselines != columns {
-            let _ = writeln!(
-                text,
-                "\n| metric | ours | {} |\n|---|---|{}",
-                baselines.join(" | "),
-                "---|".repeat(line.len())
-            );
-            columns = baselines;
+        let baselines = Vec::from_iter(with_baseline(line).map(|row| format!(" {} |", row.baseline)));
+        if columns.as_ref() != Some(&baselines) {
+            let rule = "---|".repeat(baselines.len());
+            let _ = writeln!(text, "\n| metric | ours |{}\n|---|---|{rule}", baselines.concat());
+            columns = Some(baselines);
         }
         let _ = write!(text, "| {} | {} {} |", label(measurement, &line[0]), figure(&line[0].ours), line[0].unit);
-        for row in line {
-            let _ = match &row.against {
-                Some(Against { theirs, ratio }) => {
-                    write!(text, " {}: **{} ×** |", rounded(theirs.median), figure(ratio))
-                }
+        for row in with_baseline(line) {
+            let _ = match comparison(row) {
+                Some([theirs, ratio]) => write!(text, " {theirs}: **{ratio} ×** |"),
                 None => write!(text, " n/a |"),
             };
         }
         text.push('\n');
     }
     text
+}
+
+fn with_baseline(line: &[Row]) -> impl Iterator<Item = &Row> {
+    line.iter().filter(|row| !row.baseline.is_empty())
+}
+
+/// Formats the baseline's figure, and ours divided by it.
+fn comparison(row: &Row) -> Option<[String; 2]> {
+    Some([figure(&row.against?.theirs), rounded(row.quotient()?)])
 }
 
 fn notes(measurement: &Measurement) -> impl Iterator<Item = String> {
@@ -109,10 +110,16 @@ mod tests {
             for_markdown(&case),
             "## a\n\nMeasured on Monday at commit abc (Z80; load average 0 before the run).\n\n\
              - A \"flood\".\n- Versions: peer 1.0.\n\n\
-             | metric | ours | x | y |\n|---|---|---|---|\n| CPU | 123 ns | 247: **2.00 ×** | n/a |\n"
+             | metric | ours | x | y |\n|---|---|---|---|\n| CPU | 123 ns | 247: **0.50 ×** | n/a |\n"
         );
         let words = for_terminal(&case).split_whitespace().collect::<Vec<_>>().join(" ");
-        assert_eq!(words, "a # A \"flood\". # Versions: peer 1.0. CPU: 123 ns x 247 2.00 × y n/a");
+        assert_eq!(words, "a # A \"flood\". # Versions: peer 1.0. CPU: 123 ns x 247 ours is 0.50 × y n/a");
+    }
+
+    #[test]
+    fn a_figure_without_a_baseline_has_no_column_for_one() {
+        let case = Measurement { rows: vec![Row::alone(("", "CPU", "ns"), 5.0)], ..Measurement::default() };
+        assert!(for_markdown(&case).ends_with("| metric | ours |\n|---|---|\n| CPU | 5.00 ns |\n"));
     }
 
     #[test]

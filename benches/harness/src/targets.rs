@@ -54,11 +54,11 @@ pub const TARGETS: &[Target] = &[
         &[cpu(0.75, "rsyslog"), ("memory", Value(120.0, "MiB")), NO_LOSS],
     ),
     (
-        "Forward 30,000 flows/s to Kafka",
+        "Forward 30,000 flows/s to a mock of Kafka",
         "jobs/kafka",
         &[cpu(7.0, "nfcapd"), ("busiest later thread", AtMost(1.0, "nfcapd")), NO_LOSS],
     ),
-    ("Aggregate 100,000 statsd values/s", "jobs/statsd", &[cpu(0.1, "statsd"), NO_LOSS]),
+    ("Aggregate 100,000 statsd values/s for Graphite", "jobs/statsd", &[cpu(0.1, "statsd"), NO_LOSS]),
     (
         "Query stored flows",
         "storage/flows",
@@ -73,19 +73,19 @@ pub const TARGETS: &[Target] = &[
 ];
 
 pub fn render(targets: &[Target], results: &Results) -> String {
-    let mut text = String::from("| job | case | goals | results | status | run |\n|---|---|---|---|---|---|\n");
+    let mut text = String::from("| job | case | goals | results | status |\n|---|---|---|---|---|\n");
     let mut runs = Runs::default();
     for (job, case, goals) in targets {
         let outcomes: Option<Vec<_>> = goals.iter().map(|goal| evaluate(case, goal, results)).collect();
-        let cells =
-            outcomes.zip(results.find(case)).map_or("| not measured |".to_owned(), |(outcomes, measurement)| {
-                let figures = goals.iter().zip(&outcomes).map(|((_, limit), (value, is_met))| {
-                    let unit = if let Value(_, unit) = limit { unit } else { "×" };
-                    format!("{} {unit}", bold_if(!is_met, *value))
-                });
-                let status = if outcomes.iter().all(|(_, is_met)| *is_met) { "met" } else { "**missed**" };
-                format!("{} | {status} | {}", Vec::from_iter(figures).join("<br>"), runs.number(measurement))
+        let cells = outcomes.zip(results.find(case)).map_or("| not measured".to_owned(), |(outcomes, measurement)| {
+            let figures = goals.iter().zip(&outcomes).map(|((_, limit), (value, is_met))| {
+                let unit = if let Value(_, unit) = limit { unit } else { "×" };
+                format!("{} {unit}", bold_if(!is_met, *value))
             });
+            let status = if outcomes.iter().all(|(_, is_met)| *is_met) { "met" } else { "**missed**" };
+            runs.add(measurement);
+            format!("{} | {status}", Vec::from_iter(figures).join("<br>"))
+        });
         let goals = goals.iter().map(|(metric, limit)| match limit {
             AtMost(limit, baseline) => format!("{metric} ≤ {limit} × {baseline}"),
             AtLeast(limit, baseline) => format!("{metric} ≥ {limit} × {baseline}"),
@@ -99,10 +99,7 @@ pub fn render(targets: &[Target], results: &Results) -> String {
 /// Returns the measured value or ratio, and whether it meets the goal.
 fn evaluate(case: &str, (metric, limit): &Goal, results: &Results) -> Option<(f64, bool)> {
     let rows = || results.find(case).into_iter().flat_map(|case| &case.rows).filter(|row| row.metric == *metric);
-    let multiple = |baseline: &str| {
-        let row = rows().find(|row| row.baseline == baseline)?;
-        Some(row.ours.median / row.against?.theirs.median)
-    };
+    let multiple = |baseline: &str| rows().find(|row| row.baseline == baseline)?.quotient();
     match *limit {
         AtMost(limit, baseline) => multiple(baseline).map(|value| (value, value <= limit)),
         AtLeast(limit, baseline) => multiple(baseline).map(|value| (value, value >= limit)),
@@ -119,12 +116,12 @@ mod tests {
     fn missed_targets_are_marked() {
         let results = Results(vec![("e2e", vec![measurement("a", "Monday", 4.0, &[("x", &[8.0]), ("y", &[])])])]);
         let cases: [(&[Goal], &str); 6] = [
-            (&[("CPU", AtMost(0.5, "x"))], "| CPU ≤ 0.5 × x | 0.50 × | met | 1 |\n"),
+            (&[("CPU", AtMost(0.5, "x"))], "| CPU ≤ 0.5 × x | 0.50 × | met |\n"),
             (&[("CPU", AtMost(0.4, "x"))], "| **0.50** × | **missed** |"),
             (&[("CPU", AtLeast(0.4, "x"))], "| 0.50 × | met |"),
             (&[("CPU", AtLeast(2.0, "x"))], "| **0.50** × | **missed** |"),
             (&[("CPU", AtMost(0.5, "x")), ("CPU", Value(3.0, "ns"))], "≤ 3 ns | 0.50 ×<br>**4.00** ns | **missed** |"),
-            (&[("CPU", AtMost(0.5, "x")), ("CPU", AtMost(1.0, "y"))], "| | not measured | |\n"),
+            (&[("CPU", AtMost(0.5, "x")), ("CPU", AtMost(1.0, "y"))], "| | not measured |\n"),
         ];
         for (goals, expected) in cases {
             let text = render(&[("A", "e2e/a", goals)], &results);

@@ -67,14 +67,14 @@ fn afxdp(args: &AfxdpArgs) -> Result<Report, String> {
 
 fn raw(args: &TurnsArgs) -> Result<Report, String> {
     args.check()?;
-    let layout = args.common.layout(0)?;
+    let layout = args.common.layout_of(args.devices.content(), 0)?;
     let link = raw_link(&args.raw, &args.common)?;
     let headers = headers(&endpoints(&args.raw, &args.common, &link)?, &layout, &link)?;
     let feed = veth("--feed", &args.feed)?;
     let _programs = Programs::multiply(veth("--feed-peer", &args.feed_peer)?.name(), &link, !args.one_sender)?;
     pin(args.common.cpu)?;
     measured("raw", Some(&link), &layout, || {
-        send::turns(&feed, Duration::from_secs_f64(args.turn), &headers, &layout, || schedule(&args.common, Rate::Max))
+        send::turns(&feed, Duration::from_secs_f64(args.turn), headers, &layout, || schedule(&args.common, Rate::Max))
     })
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use clap::Args;
 
-use super::{CommonArgs, RawArgs, parse_seconds};
+use super::{CommonArgs, DeviceArgs, RawArgs, parse_seconds};
 use crate::send::programs::COPY_COUNT;
 
 #[derive(Debug, Args)]
@@ -13,6 +13,8 @@ pub struct TurnsArgs {
     pub common: CommonArgs,
     #[command(flatten)]
     pub raw: RawArgs,
+    #[command(flatten)]
+    pub devices: DeviceArgs,
     /// One end of a second veth pair, which carries each packet before it is copied.
     #[arg(long, value_name = "IF")]
     pub feed: String,

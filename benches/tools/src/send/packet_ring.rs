@@ -25,7 +25,7 @@ pub struct PacketRing {
 }
 
 impl PacketRing {
-    /// Opens a ring for packets of `packet_bytes`, including their Ethernet header.
+    /// Opens a ring for packets of up to `packet_bytes`, including their Ethernet header.
     pub fn open(link: &Link, packet_bytes: usize) -> io::Result<Self> {
         if PACKET_AT + packet_bytes > FRAME_BYTES {
             return Err(io::Error::other(format!(
@@ -61,22 +61,24 @@ impl PacketRing {
         Ok(Self { socket, frames: frames.cast(), next_index: 0, packet_bytes })
     }
 
-    /// Sends `count` packets, which `write` fills in, and waits until the kernel has released them. A failure consumes
-    /// the ring, because the kernel may still use its frames.
-    pub fn send(mut self, count: usize, mut write: impl FnMut(&mut [u8])) -> io::Result<Self> {
+    /// Sends `count` packets, and waits until the kernel has released them. `write` fills in each one, and returns its
+    /// length. A failure consumes the ring, because the kernel may still use its frames.
+    pub fn send(mut self, count: usize, mut write: impl FnMut(&mut [u8]) -> usize) -> io::Result<Self> {
         assert!(count <= FRAME_COUNT);
         // SAFETY: The mapping lives as long as `self`, and the previous call waited for the kernel to release it.
         let frames = unsafe { &mut *self.frames };
+        let mut queued_bytes = 0;
         for _ in 0..count {
             let (header, packet) = frames[self.next_index].split_at_mut(PACKET_AT);
-            write(&mut packet[..self.packet_bytes]);
+            let packet_bytes = write(&mut packet[..self.packet_bytes]);
+            queued_bytes += packet_bytes;
             let mut set = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);
-            set(offset_of!(tpacket_hdr, tp_len), &(self.packet_bytes as u32).to_ne_bytes());
+            set(offset_of!(tpacket_hdr, tp_len), &(packet_bytes as u32).to_ne_bytes());
             set(offset_of!(tpacket_hdr, tp_status), &libc::c_ulong::from(libc::TP_STATUS_SEND_REQUEST).to_ne_bytes());
             self.next_index = (self.next_index + 1) % FRAME_COUNT;
         }
         let sent_bytes = send(&self.socket, &[], SendFlags::empty())?;
-        if sent_bytes == count * self.packet_bytes { Ok(self) } else { Err(io::ErrorKind::WriteZero.into()) }
+        if sent_bytes == queued_bytes { Ok(self) } else { Err(io::ErrorKind::WriteZero.into()) }
     }
 }
 

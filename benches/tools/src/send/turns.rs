@@ -23,11 +23,12 @@ const BURST_PACKETS: usize = FRAME_COUNT * COPY_COUNT as usize;
 pub fn turns(
     feed: &Link,
     turn: Duration,
-    headers: &Headers,
+    mut headers: Headers,
     layout: &Layout,
     schedule: impl FnOnce() -> Schedule,
 ) -> Result<(Outcome, Schedule), String> {
     let mut packet = [headers.bytes(), &layout.template()].concat();
+    let payload_at = headers.bytes().len();
     let context = format!("--feed {}", feed.name());
     let ring = PacketRing::open(feed, packet.len()).map_err(during(&context))?;
     let mut stamper = Stamper::new(layout, 0);
@@ -43,10 +44,15 @@ pub fn turns(
             while let Some(due) = schedule.next(BURST_PACKETS) {
                 let mut pending = sent;
                 let write = |frame: &mut [u8]| {
-                    let stamped = stamper.stamp(&mut packet[headers.bytes().len()..], due.time_ns(0));
+                    let stamped = stamper.stamp(&mut packet[payload_at..], due.time_ns(0));
                     (0..COPY_COUNT).for_each(|_| pending.count(&stamped));
-                    headers.finish(&mut packet);
-                    frame.copy_from_slice(&packet);
+                    if stamped.devices.datagrams > 0 && headers.resize(stamped.bytes).is_some() {
+                        packet[..payload_at].copy_from_slice(headers.bytes());
+                    }
+                    let packet = &mut packet[..payload_at + stamped.bytes];
+                    headers.finish(packet);
+                    frame[..packet.len()].copy_from_slice(packet);
+                    packet.len()
                 };
                 ring = ring.send(due.count / usize::from(COPY_COUNT), write).map_err(during(&context))?;
                 sent = pending;

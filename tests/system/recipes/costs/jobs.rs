@@ -1,142 +1,190 @@
-//! `cargo xtask bench jobs`: the CPU time, memory and loss of whole jobs, against the specialist for each.
+//! The cases of `bench jobs` and `bench recipes`, and their one measurement.
 //!
-//! Both sides run at once and receive every datagram, so that a change in the machine's speed affects them alike.
+//! The engine and any specialists run at once and receive every datagram, so that a change in the machine's speed
+//! affects them alike.
 
 use std::any::Any;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
+use std::{fs, panic, thread};
 
 use eventstream_harness::collector::{self, Collector, Setup};
 use eventstream_harness::row::{Better, Row};
-use eventstream_harness::specialists::{FILES_DIRECTORY, NFCAPD_LZ4, RSYSLOG_FILES, STATSD, count_lines};
-use eventstream_harness::{Effort, Notes, pages};
-use eventstream_support::process::{capture, child_command, find_program, memory_bytes};
-use eventstream_support::recipe::ENGINE_FILE;
+use eventstream_harness::specialists::{COLLECTD, FILES_DIRECTORY, NFCAPD_LZ4, RSYSLOG_FILES, STATSD, count_lines};
+use eventstream_harness::{Effort, Notes, Run, only, pages, recipes, select};
+use eventstream_support::process::{Process, capture, child_command, find_program, memory_bytes};
+use eventstream_support::recipe::{ENGINE_FILE, names};
 use eventstream_support::signals::Stop;
+use eventstream_support::totals::Totals;
 use eventstream_tests::bridge::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::Exited;
 use eventstream_tests::recipe::Recipe;
-use eventstream_tests::{binaries, ports};
-use eventstream_tools::devices::{Flows, Statsd, Syslog, Traffic};
+use eventstream_tests::{binaries, http, ports};
+use eventstream_tools::devices::{Flows, Traffic};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rustix::process::Pid;
 use serde_json::Value;
+use tempfile::TempDir;
 
-use super::{SYNC_WAIT, Senders, Usage, load, measure_all, processes, settle, start_target};
+use super::{Graphite, Senders, Usage, load, processes, settle, start_target, write_tables};
 use crate::bridges::full_run::in_full_run;
 
-/// The socket buffer of the systemd service. Both sides request it.
+/// The socket buffer of the systemd service. Every receiver gets it.
 const BUFFER_BYTES: usize = 128 << 20;
+/// Time until the next sync of a recipe's log, before which its bridges do not see the last events.
+const SYNC_WAIT: Duration = Duration::from_millis(400);
 /// If the engine needs longer than this to finish after the load, it had fallen behind, and that work counts too.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 const METRICS: [(&str, &str); 4] =
     [("CPU", "ns/record"), ("busiest later thread", "ns/record"), ("memory", "MiB"), ("lost", "%")];
 
+/// The difference between a case and the shipped recipe.
 #[derive(Clone, Copy, PartialEq)]
-enum Job {
-    Store,
-    History,
-    Kafka,
-    Files,
-    FilesOnFourShards,
-    Aggregate,
+enum Change {
+    None,
+    /// Stores IPv4 flows with the default settings, and does nothing else.
+    OnlyStore,
+    FourShards,
 }
 
-/// The name, job and records per second of each case. Two slow cores can run the sender and both sides at these rates.
-const CASES: [(&str, Job, u64); 9] = [
-    ("store_light", Job::Store, 10_000),
-    ("store_heavy", Job::Store, 200_000),
-    ("history_light", Job::History, 10_000),
-    ("history_heavy", Job::History, 100_000),
-    ("kafka", Job::Kafka, 30_000),
-    ("files_light", Job::Files, 1_000),
-    ("files_shards", Job::FilesOnFourShards, 1_000),
-    ("files_heavy", Job::Files, 20_000),
-    ("statsd", Job::Aggregate, 100_000),
+#[derive(Clone, Copy)]
+struct Case<'a> {
+    name: &'a str,
+    recipe: &'a str,
+    change: Change,
+    records_per_s: u64,
+}
+
+/// The cases that measure a recipe with other settings or at another rate.
+const VARIANTS: [Case<'_>; 5] = [
+    Case { name: "store_light", recipe: "flow-history", change: Change::OnlyStore, records_per_s: 10_000 },
+    Case { name: "store_heavy", recipe: "flow-history", change: Change::OnlyStore, records_per_s: 200_000 },
+    Case { name: "history_light", recipe: "flow-history", change: Change::None, records_per_s: 10_000 },
+    Case { name: "files_light", recipe: "syslog-to-files", change: Change::None, records_per_s: 1_000 },
+    Case { name: "files_shards", recipe: "syslog-to-files", change: Change::FourShards, records_per_s: 1_000 },
 ];
 
-impl Job {
-    /// Returns the recipe that the job's configuration starts from.
-    fn recipe(self) -> &'static str {
-        match self {
-            Self::Store | Self::History => "flow-history",
-            Self::Kafka => "flows-to-kafka",
-            Self::Files | Self::FilesOnFourShards => "syslog-to-files",
-            Self::Aggregate => "statsd-to-prometheus",
-        }
+impl<'a> Case<'a> {
+    fn of_recipe(recipe: &'a str) -> Self {
+        Self { name: recipes::case_of(recipe), recipe, change: Change::None, records_per_s: load(recipe).2 }
     }
 
-    fn specialist(self) -> (&'static str, &'static Collector) {
-        match self {
-            Self::Store | Self::History | Self::Kafka => ("nfcapd", &NFCAPD_LZ4),
-            Self::Files | Self::FilesOnFourShards => ("rsyslog", &RSYSLOG_FILES),
-            Self::Aggregate => ("statsd", &STATSD),
-        }
+    /// Returns the variants and a case for each of `recipes`, in the order of the result page.
+    fn all(recipes: &'a [String]) -> Vec<Self> {
+        let mut cases = Vec::from_iter(recipes.iter().map(|recipe| Self::of_recipe(recipe)));
+        cases.extend(VARIANTS);
+        cases.sort_by_key(|case| (case.specialists().is_empty(), case.recipe));
+        cases
     }
 
-    /// Returns the traffic and its description.
-    fn traffic(self) -> (Traffic, &'static str) {
-        match self {
-            Self::Store => (Traffic::Flows(Flows::varied()), "Varied IPv4 flows"),
-            Self::History | Self::Kafka => {
-                (Traffic::Flows(Flows { ipv6_percent: 20, ..Flows::varied() }), "Varied flows, a fifth of them IPv6")
-            }
-            // Each host has twelve programs with a file of their own, and all hosts share two more files.
-            Self::Files | Self::FilesOnFourShards => {
-                (Traffic::Syslog(Syslog { hosts: 12, debug_percent: 0, is_firewall: false }), "Syslog for 146 files")
-            }
-            Self::Aggregate => (Traffic::Statsd(Statsd { lines: 37, ..Statsd::default() }), "Values of 10,000 series"),
+    fn specialists(&self) -> &'static [(&'static str, &'static Collector)] {
+        match self.recipe {
+            "flow-history" | "flows-to-kafka" => &[("nfcapd", &NFCAPD_LZ4)],
+            "syslog-to-files" => &[("rsyslog", &RSYSLOG_FILES)],
+            "statsd-to-graphite" => &[("collectd", &COLLECTD), ("statsd", &STATSD)],
+            _ => &[],
         }
     }
 
     /// Edits the installed recipe, and describes the result.
-    fn configure(self, recipe: &Recipe, port: u16) -> String {
-        let only_input = |keys: &str, sections: &str| {
-            let config = format!("udp: {{allow: none}}\ninputs: [{{udp_port: {port}, {keys}}}]\n{sections}");
-            fs::write(recipe.file(ENGINE_FILE), config).unwrap();
-            format!("input `{{{keys}}}`")
-        };
-        let shipped = format!("the recipe `{}`, which syncs every 200 ms", self.recipe());
-        let description = match self {
-            Self::Store => {
-                let storage = format!("storage: {{directory: {}}}\n", recipe.path("/var/lib/eventstream").display());
-                only_input("decode: flow, topic: flows", &storage) + "; event log, synced every 5 ms"
+    fn configure(&self, recipe: &Recipe, port: u16) -> String {
+        let mut description = format!("the recipe `{}`", self.recipe);
+        match self.change {
+            Change::None => write_tables(self.recipe, recipe),
+            Change::OnlyStore => {
+                let input = "decode: flow, topic: flows";
+                let config = format!(
+                    "udp: {{allow: none}}\ninputs: [{{udp_port: {port}, {input}}}]\nstorage: {{directory: {}}}\n",
+                    recipe.path("/var/lib/eventstream").display()
+                );
+                fs::write(recipe.file(ENGINE_FILE), config).unwrap();
+                description = format!("input `{{{input}}}`; event log, synced every 5 ms");
             }
-            Self::Aggregate => only_input("decode: statsd, topic: metrics", ""),
-            Self::FilesOnFourShards => {
+            Change::FourShards => {
                 recipe.replace("udp: {", "layout: {shards: 4}\nudp: {sockets: 4, ");
-                shipped + "; four shards and sockets"
+                description += "; four shards and sockets";
             }
-            Self::History | Self::Kafka | Self::Files => shipped,
-        };
+        }
         recipe.replace("udp: {", &format!("udp: {{receive_buffer_bytes: {BUFFER_BYTES}, "));
+        let config = fs::read_to_string(recipe.file(ENGINE_FILE)).unwrap();
         // Segments close early, so that the time and the memory for their compression are measured.
-        match self {
-            Self::Aggregate => recipe,
-            Self::History => recipe.replace("compress_after_ms: 1h", "compress_after_ms: 5s"),
-            Self::Kafka => recipe.replace("storage:\n", "storage:\n  compress_after_ms: 5s\n"),
-            _ => recipe.replace("storage: {", "storage: {compress_after_ms: 5s, "),
-        };
+        let edits = [
+            ("compress_after_ms: 1h", "compress_after_ms: 5s"),
+            ("storage:\n", "storage:\n  compress_after_ms: 5s\n"),
+            ("storage: {", "storage: {compress_after_ms: 5s, "),
+        ];
+        if let Some((from, to)) = edits.into_iter().find(|(from, _)| config.contains(from)) {
+            recipe.replace(from, to);
+        }
+        if config.contains("fsync_every_ms: 200") {
+            description += "; event log, synced every 200 ms";
+        }
+        if self.recipe.ends_with("kafka") {
+            description += "; the broker is a mock, whose time does not count";
+        }
         description
     }
 
-    /// Counts the records at the job's destination.
-    fn delivered(self, recipe: &Recipe, target: &dyn Any, engine: &Exited) -> u64 {
-        match self {
-            Self::Store | Self::History => {
+    /// Counts the records at the destination. If it cannot count them, the engine must have lost none of `sent`.
+    fn delivered(&self, recipe: &Recipe, target: &dyn Any, engine: &Exited, sent: u64) -> u64 {
+        match self.recipe {
+            "flow-history" => {
                 let mut search = child_command(binaries::engine());
                 search.args(["search", "flows/#", "--count", "--json", "--directory"]);
                 let found = capture(search.arg(recipe.path("/var/lib/eventstream"))).unwrap();
                 serde_json::from_str::<Value>(&found).unwrap()["count"].as_u64().unwrap()
             }
-            Self::Kafka => kafka_records(target.downcast_ref().unwrap()),
-            Self::Files | Self::FilesOnFourShards => count_lines(&recipe.path(FILES_DIRECTORY)).unwrap(),
-            Self::Aggregate => engine.count("/inputs/0/records/summarized_only"),
+            "flows-to-kafka" => kafka_records(target.downcast_ref().unwrap()),
+            "syslog-to-files" => count_lines(&recipe.path(FILES_DIRECTORY)).unwrap(),
+            _ => {
+                let Totals { accepted, processed, socket_dropped, .. } = Totals::of(&engine.report);
+                assert_eq!((processed, socket_dropped), (accepted, 0), "{}", engine.report["ledger"]);
+                sent
+            }
         }
+    }
+}
+
+/// A running specialist.
+struct Peer {
+    name: &'static str,
+    collector: &'static Collector,
+    process: Process,
+    port: u16,
+    /// The target of a statsd server.
+    graphite: Option<Graphite>,
+    directory: TempDir,
+}
+
+impl Peer {
+    /// Starts the specialist, if it is installed.
+    fn start(name: &'static str, collector: &'static Collector, traffic: Traffic) -> Option<Self> {
+        if find_program(collector.program).is_none() {
+            println!("{name} is left out, because it is not installed");
+            return None;
+        }
+        let [port] = ports::free_ports();
+        let graphite = matches!(traffic, Traffic::Statsd(_)).then(Graphite::listen);
+        let directory = tempfile::tempdir().unwrap();
+        let setup = Setup {
+            buffer_bytes: BUFFER_BYTES,
+            graphite_port: graphite.as_ref().map_or(0, |graphite| graphite.port),
+            ..Setup::new((Ipv4Addr::LOCALHOST, port), directory.path())
+        };
+        let process = collector.start(None, &setup, &Stop::default()).unwrap();
+        collector::raise_buffer(&process, port, BUFFER_BYTES).unwrap();
+        Some(Self { name, collector, process, port, graphite, directory })
+    }
+
+    /// Stops the specialist, and returns the share of the traffic that reached its destination.
+    fn finish(self, sent: &eventstream_tools::devices::Totals) -> f64 {
+        let share = self.graphite.map(|graphite| graphite.share_of(sent.counter_sum));
+        self.process.shut_down().unwrap();
+        let stored = self.collector.read_back(self.directory.path()).unwrap();
+        share.unwrap_or_else(|| stored.records.unwrap() as f64 / sent.records as f64)
     }
 }
 
@@ -152,87 +200,141 @@ fn peak_mebibytes(processes: &[Pid]) -> f64 {
     processes.iter().map(|pid| memory_bytes(*pid, "VmHWM:").unwrap() as f64 / f64::from(1 << 20)).sum()
 }
 
-fn measure(case: &str) -> (Notes, Vec<Row>) {
-    let (_, job, rate) = CASES.into_iter().find(|(name, ..)| *name == case).unwrap();
-    let (baseline, specialist) = job.specialist();
-    if find_program(specialist.program).is_none() {
-        println!("{case} is left out, because {} is not installed", specialist.program);
-        return Default::default();
+fn describe(traffic: Traffic) -> String {
+    match traffic {
+        Traffic::Flows(flows) => format!("Varied NetFlow v9 flows, {} % of them IPv6", flows.ipv6_percent),
+        Traffic::Syslog(syslog) if syslog.is_firewall => format!("Logs of {} firewalls", syslog.hosts),
+        Traffic::Syslog(syslog) => format!("Syslog messages of {} hosts", syslog.hosts),
+        Traffic::Statsd(statsd) => {
+            format!("Values of {} statsd series, {} per datagram", statsd.series, traffic.records_per_datagram())
+        }
     }
-    // A full measurement spans two statsd flushes or three segments, and starts between two of them.
-    let (rate, warm_up_seconds, seconds) = match Effort::requested() {
-        Effort::Test => (rate / 100, 0, 1),
-        Effort::Quick => (rate, 1, 2),
-        Effort::Full => (rate, 7, if job == Job::Aggregate { 20 } else { 15 }),
-    };
-    let recipe = Recipe::install(job.recipe());
-    let ports @ [our_port, their_port] = [recipe.port(load(job.recipe()).0), ports::free_ports::<1>()[0]];
-    let description = job.configure(&recipe, our_port);
-    let target = start_target(job.recipe(), &recipe);
-    let directory = tempfile::tempdir().unwrap();
-    let setup = Setup { buffer_bytes: BUFFER_BYTES, ..Setup::new((Ipv4Addr::LOCALHOST, their_port), directory.path()) };
-    let stop = Stop::default();
-    let peer = specialist.start(None, &setup, &stop).unwrap();
-    let engine = recipe.engine().start();
-    if matches!(job, Job::Kafka | Job::Files | Job::FilesOnFourShards) {
-        recipe.gateway(&engine);
-    }
-    let ours = processes(&engine);
+}
 
-    let (traffic, about) = job.traffic();
-    let mut senders = Senders::new(job.recipe(), traffic, 10);
+fn measure(case: &Case<'_>) -> (Notes, Vec<Row>) {
+    let (port, traffic, _) = load(case.recipe);
+    let traffic = if case.change == Change::OnlyStore { Traffic::Flows(Flows::varied()) } else { traffic };
+    // A statsd bridge works periodically, and may never be idle.
+    let lag_max = if let Traffic::Statsd(statsd) = traffic { 2 * u64::from(statsd.series) } else { 0 };
+    // A full measurement spans three segments, or whole flush intervals of statsd, and starts between two of them.
+    let (rate, warm_up_seconds, seconds) = match Effort::requested() {
+        Effort::Test => (case.records_per_s / 100, 0, 1),
+        Effort::Quick => (case.records_per_s, 1, 2),
+        Effort::Full => (case.records_per_s, 7, if lag_max > 0 { 20 } else { 15 }),
+    };
+    let recipe = Recipe::install(case.recipe);
+    let description = case.configure(&recipe, recipe.port(port));
+    let target = start_target(case.recipe, &recipe);
+    let specialists = case.specialists().iter();
+    let peers = Vec::from_iter(specialists.filter_map(|(name, collector)| Peer::start(name, collector, traffic)));
+    let config = fs::read_to_string(recipe.file(ENGINE_FILE)).unwrap();
+    let engine = recipe.engine().start();
+    let gateway = config.contains("\nbridges:").then(|| recipe.gateway(&engine));
+    let our_processes = processes(&engine);
+    let ports = Vec::from_iter([recipe.port(port)].into_iter().chain(peers.iter().map(|peer| peer.port)));
+    // Only 127.0.0.1 has a name without a DNS server. The files bridge looks up only messages without a host.
+    let address_count = if config.contains("dns") && case.recipe != "syslog-to-files" { 1 } else { 10 };
+
+    let mut senders = Senders::new(case.recipe, traffic, address_count);
     senders.send(&ports, rate, warm_up_seconds);
-    let our_start = Usage::of(&ours);
-    let their_start = peer.cpu_time();
+    let our_start = Usage::of(&our_processes);
+    let their_starts = Vec::from_iter(peers.iter().map(|peer| peer.process.cpu_time()));
     let record_count = senders.send(&ports, rate, seconds);
+    if case.recipe == "statsd-to-prometheus" {
+        assert_eq!(http::get(engine.http_port(), "/metrics/statsd").unwrap().status, 200);
+    }
     let load_end = Instant::now();
-    let our_end = Usage::of(&ours);
-    collector::drain(their_port, &stop).unwrap();
-    let their_time = peer.cpu_time() - their_start;
+    let our_end = Usage::of(&our_processes);
+    let their_costs = Vec::from_iter(peers.iter().zip(their_starts).map(|(peer, start)| {
+        collector::drain(peer.port, &Stop::default()).unwrap();
+        (peer.process.cpu_time() - start, peak_mebibytes(&[peer.process.pid()]))
+    }));
     let sent = senders.devices.totals();
     thread::sleep(SYNC_WAIT);
-    settle(&engine, sent.datagrams, 0);
-    let usage = if load_end.elapsed() > CATCH_UP_MAX { Usage::of(&ours) } else { our_end }.since(&our_start);
-    let later_threads = usage.threads.iter().filter(|((_, name), _)| !name.starts_with("data"));
-    let ((_, thread), thread_time) = later_threads.max_by_key(|(_, time)| **time).unwrap();
-    let [our_memory, their_memory] = [&ours[..], &[peer.pid()]].map(peak_mebibytes);
+    settle(&engine, sent.datagrams, lag_max);
+    let usage = if load_end.elapsed() > CATCH_UP_MAX { Usage::of(&our_processes) } else { our_end }.since(&our_start);
+    let our_memory = peak_mebibytes(&our_processes);
 
+    let graphite_share = target.downcast_ref::<Graphite>().map(|graphite| graphite.share_of(sent.counter_sum));
+    let metrics = gateway.map(|gateway| gateway.metrics()).unwrap_or_default();
+    let mut rejected = metrics.lines().filter(|line| line.starts_with("eventstream_gateway_events_rejected_total"));
+    assert!(rejected.all(|line| line.ends_with(" 0")), "{metrics}");
     let exited = engine.drain();
     exited.assert_balanced();
-    peer.shut_down().unwrap();
-    let figures = |times: [Duration; 2], memory: f64, delivered: u64| {
-        assert!((1..=sent.records).contains(&delivered), "{delivered} of {} records were delivered", sent.records);
-        let share = delivered as f64 / sent.records as f64;
-        let [total_ns, thread_ns] = times.map(|time| time.as_nanos() as f64 / (share * record_count as f64));
-        [total_ns, thread_ns, memory, 100.0 * (1.0 - share)]
+    let our_share = graphite_share
+        .unwrap_or_else(|| case.delivered(&recipe, &*target, &exited, sent.records) as f64 / sent.records as f64);
+
+    let per_record_ns = |time: Duration, share: f64| time.as_nanos() as f64 / (share * record_count as f64);
+    let figures = |total: Duration, thread: Duration, memory: f64, share: f64| {
+        assert!(share > 0.0 && share <= 1.0, "the delivered share of the records is {share}");
+        [per_record_ns(total, share), per_record_ns(thread, share), memory, 100.0 * (1.0 - share)]
     };
-    let ours = figures([usage.total, *thread_time], our_memory, job.delivered(&recipe, &*target, &exited));
-    let theirs =
-        figures([their_time; 2], their_memory, specialist.read_back(directory.path()).unwrap().records.unwrap());
-    let rows = METRICS.into_iter().enumerate().map(|(index, (metric, unit))| {
-        Row::of_rounds((case, metric, unit), &[ours[index]], baseline, &[theirs[index]], Better::Less)
-    });
-    let settings = vec![
-        format!("{about}, at {rate} per second for {seconds} s."),
-        format!("engine (ours): {description}."),
-        format!("{baseline}: {}.", specialist.settings),
-        format!("Our busiest thread after the shards is `{thread}`. Its row compares it with all of {baseline}."),
-    ];
-    (Notes { versions: vec![(specialist.version)()], settings }, rows.collect())
+    let later_threads = usage.threads.iter().filter(|((_, name), _)| !name.starts_with("data"));
+    let ours = figures(usage.total, later_threads.map(|(_, time)| *time).max().unwrap(), our_memory, our_share);
+    let mut notes = Notes::default();
+    notes.settings.push(format!("{}, at {rate} per second for {seconds} s, on loopback.", describe(traffic)));
+    notes.settings.push(format!("engine (ours): {description}."));
+    let mut theirs = Vec::new();
+    for (peer, (time, memory)) in peers.into_iter().zip(their_costs) {
+        notes.versions.push((peer.collector.version)());
+        notes.settings.push(format!("{}: {}.", peer.name, peer.collector.settings));
+        theirs.push((peer.name, figures(time, time, memory, peer.finish(&sent))));
+    }
+    let mut rows = Vec::new();
+    for (index, (metric, unit)) in METRICS.into_iter().enumerate() {
+        let what = (case.name, metric, unit);
+        rows.extend(theirs.is_empty().then(|| Row::alone(what, ours[index])));
+        for (name, figures) in &theirs {
+            rows.push(Row::of_rounds(what, &[ours[index]], name, &[figures[index]], Better::Less));
+        }
+    }
+    let threads = usage.threads.iter().map(|((_, name), time)| (&**name, per_record_ns(*time, our_share)));
+    rows.extend(recipes::thread_rows(case.name, ours[0], threads.collect()));
+    (notes, rows)
+}
+
+/// Measures and stores `cases` one by one. A case that fails does not stop the others. `label` returns the name by
+/// which `--only` selects a case.
+fn measure_all(cases: &[Case<'_>], label: for<'a> fn(&'a Case<'_>) -> &'a str) {
+    let recipes = names();
+    let all = Vec::from_iter(Case::all(&recipes).into_iter().map(|case| case.name));
+    let mut run = Run::start("jobs");
+    let mut failed = Vec::new();
+    for case in select(&only(), cases, label).unwrap() {
+        println!("measuring {}", label(case));
+        match panic::catch_unwind(|| measure(case)) {
+            Ok((notes, rows)) => run.add(case.name, notes, rows),
+            Err(_) => failed.push(label(case)),
+        }
+        run.store(&all).unwrap();
+    }
+    run.finish(&all).unwrap();
+    assert!(failed.is_empty(), "to repeat the cases that failed, pass `--only {}`", failed.join(","));
 }
 
 #[test]
 fn costs_of_jobs() {
     if in_full_run("costs_of_jobs", || Ok(())).is_some() {
-        measure_all("jobs", &CASES.map(|(name, ..)| name), measure);
+        let recipes = names();
+        let compared = Case::all(&recipes).into_iter().filter(|case| !case.specialists().is_empty());
+        measure_all(&Vec::from_iter(compared), |case| case.name);
+    }
+}
+
+#[test]
+fn costs_of_recipes() {
+    if in_full_run("costs_of_recipes", || Ok(())).is_some() {
+        measure_all(&Vec::from_iter(names().iter().map(|recipe| Case::of_recipe(recipe))), |case| case.recipe);
     }
 }
 
 #[test]
 fn targets_and_summaries_name_existing_jobs() {
-    for (case, metric, baseline) in pages::quoted("jobs") {
-        let (_, job, _) = CASES.iter().find(|(name, ..)| *name == case).expect(case);
-        assert!(METRICS.iter().any(|(name, _)| *name == metric), "{case}: {metric}");
-        assert!(job.specialist().0.starts_with(baseline), "{case}: {baseline}");
+    let recipes = names();
+    let cases = Case::all(&recipes);
+    for (name, metric, baseline) in pages::quoted("jobs") {
+        let case = cases.iter().find(|case| case.name == name).expect(name);
+        assert!(METRICS.iter().any(|(known, _)| *known == metric), "{name}: {metric}");
+        assert!(case.specialists().iter().any(|(known, _)| known.starts_with(baseline)), "{name}: {baseline}");
     }
 }

@@ -1,26 +1,28 @@
-//! `cargo xtask bench recipes`: the CPU time of each shipped recipe, and of its threads. It is written as a test, so
-//! that it can use the tests' servers.
+//! `cargo xtask bench jobs` and `bench recipes`: the CPU time, memory and loss of whole jobs. The two commands select
+//! from the same cases. They are written as tests, so that they can use the tests' servers.
+//!
+//! This file has the traffic and the target of each recipe, and [`jobs`] has the cases and the measurement.
 
 mod jobs;
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
-use std::{fs, io, panic, thread};
+use std::{fs, io, thread};
 
-use eventstream_harness::row::Row;
-use eventstream_harness::{Effort, Notes, Run, compression_time, only, recipes, select, thread_times};
+use eventstream_harness::{Effort, thread_times};
 use eventstream_support::process::cpu_time;
-use eventstream_support::recipe::{ENGINE_FILE, names};
 use eventstream_support::totals::Totals;
 use eventstream_support::wait;
-use eventstream_tests::bridge::carbon::Carbon;
 use eventstream_tests::bridge::web::{Reply, Server};
 use eventstream_tests::bridge::{WAIT_TIMEOUT, child_of};
 use eventstream_tests::engine_process::{Engine, count};
+use eventstream_tests::mmdb;
 use eventstream_tests::recipe::Recipe;
-use eventstream_tests::{http, mmdb, ports};
 use eventstream_tools::devices::{Flows, Generator, Statsd, Syslog, Traffic};
 use rdkafka::mocking::MockCluster;
 use rustix::process::Pid;
@@ -28,24 +30,21 @@ use serde_json::{Value, json};
 
 use super::clickhouse::run_file;
 use crate::bridges::clickhouse_server::ClickHouse;
-use crate::bridges::full_run::in_full_run;
 use crate::bridges::postgres_server::Postgres;
 
-/// Time until the next sync of a recipe's log, before which its bridges do not see the last events.
-const SYNC_WAIT: Duration = Duration::from_millis(400);
-
-/// Returns a recipe's port, traffic, and records per second. The rates leave one of two slow cores to the target.
+/// Returns a recipe's port, traffic, and records per second. Two slow cores can run the sender, the recipe, its target
+/// and its specialists at these rates.
 fn load(name: &str) -> (u16, Traffic, u64) {
     let flows = Traffic::Flows(Flows { ipv6_percent: 20, ..Flows::varied() });
-    let statsd = Statsd { lines: 20, has_tags: name != "statsd-to-graphite", ..Statsd::default() };
+    let syslog = |hosts, is_firewall| Traffic::Syslog(Syslog { hosts, debug_percent: 0, is_firewall });
+    let statsd = Statsd { lines: 37, has_tags: name != "statsd-to-graphite", ..Statsd::default() };
     match name.split('-').next().unwrap() {
         "flows" => (2055, flows, 30_000),
         "flow" | "copy" | "traffic" => (2055, flows, 100_000),
-        "syslog" => (514, Traffic::Syslog(Syslog { hosts: 30, debug_percent: 0, is_firewall: false }), 20_000),
-        "firewall" | "pfsense" => {
-            (514, Traffic::Syslog(Syslog { hosts: 10, debug_percent: 0, is_firewall: true }), 10_000)
-        }
-        "statsd" => (if name.ends_with("prometheus") { 9125 } else { 8125 }, Traffic::Statsd(statsd), 200_000),
+        // Each host has twelve programs with a file of their own, and all hosts share two more: 146 files.
+        "syslog" => (514, syslog(12, false), 20_000),
+        "firewall" | "pfsense" => (514, syslog(10, true), 10_000),
+        "statsd" => (if name.ends_with("prometheus") { 9125 } else { 8125 }, Traffic::Statsd(statsd), 100_000),
         _ => panic!("choose the traffic for the recipe {name}"),
     }
 }
@@ -77,6 +76,42 @@ fn write_tables(name: &str, recipe: &Recipe) {
     }
 }
 
+/// A receiver for Graphite's plain text protocol that only adds up the counters. The tests' `Carbon` keeps every point,
+/// which would take CPU time from the measured processes.
+struct Graphite {
+    port: u16,
+    counter_sum: Arc<AtomicU64>,
+}
+
+impl Graphite {
+    fn listen() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let counter_sum = Arc::<AtomicU64>::default();
+        let sum = counter_sum.clone();
+        thread::spawn(move || {
+            let streams = listener.incoming().flatten();
+            for line in streams.flat_map(|stream| BufReader::new(stream).lines().map_while(Result::ok)) {
+                let counter = line.strip_prefix("stats_counts.").or(line.strip_prefix("collectd.statsd.count-"));
+                // statsd also reports counters about itself.
+                if let Some(counter) = counter.filter(|counter| !counter.starts_with("statsd.")) {
+                    let value: f64 = counter.split(' ').nth(1).unwrap().parse().unwrap();
+                    sum.fetch_add(value as u64, Ordering::Relaxed);
+                }
+            }
+        });
+        Self { port, counter_sum }
+    }
+
+    /// Waits for the sender's next flushes, and returns the share of `sent_sum` that has arrived.
+    fn share_of(&self, sent_sum: u64) -> f64 {
+        let sum = || self.counter_sum.load(Ordering::Relaxed);
+        // The time allows for two flushes. If it runs out, the rest counts as lost.
+        _ = wait::until(Duration::from_secs(11), 100, || sum() >= sent_sum);
+        sum() as f64 / sent_sum as f64
+    }
+}
+
 /// Starts the recipe's target. Keep the result for as long as the recipe runs.
 fn start_target(name: &str, recipe: &Recipe) -> Box<dyn Any> {
     let redirect = |from: u16, to: u16| _ = recipe.replace(&format!("127.0.0.1:{from}"), &format!("127.0.0.1:{to}"));
@@ -105,9 +140,9 @@ fn start_target(name: &str, recipe: &Recipe) -> Box<dyn Any> {
             });
         }
         "statsd-to-graphite" => {
-            let port = ports::reserved();
-            redirect(2003, port);
-            return Box::new(Carbon::listen(port));
+            let graphite = Graphite::listen();
+            redirect(2003, graphite.port);
+            return Box::new(graphite);
         }
         "copy-flows" => {
             return Box::new([9995, 9996].map(|port| {
@@ -221,94 +256,5 @@ impl<'a> Senders<'a> {
         let is_late = began.elapsed() > Duration::from_secs(seconds + 1);
         assert!(!is_late || Effort::requested() != Effort::Full, "could not send {rate} records per second");
         sent
-    }
-}
-
-fn measure(name: &str) -> (Notes, Vec<Row>) {
-    let (port, traffic, rate) = load(name);
-    let (rate, seconds) = match Effort::requested() {
-        Effort::Test => (rate / 100, 1),
-        Effort::Quick => (rate / 10, 5),
-        // This is a multiple of every statsd recipe's `flush`.
-        Effort::Full if matches!(traffic, Traffic::Statsd(_)) => (rate, 10),
-        Effort::Full => (rate, 8),
-    };
-    let recipe = Recipe::install(name);
-    recipe.replace("udp: {", "udp: {receive_buffer_bytes: 128MiB, ");
-    write_tables(name, &recipe);
-    let _target = start_target(name, &recipe);
-    let config = fs::read_to_string(recipe.file(ENGINE_FILE)).unwrap();
-    let engine = recipe.engine().start();
-    let gateway = config.contains("\nbridges:").then(|| recipe.gateway(&engine));
-    // Only 127.0.0.1 has a name without a DNS server.
-    let address_count = if config.contains("dns") { 1 } else { 10 };
-    let mut senders = Senders::new(name, traffic, address_count);
-    // A statsd bridge works periodically, and may never be idle. It is measured for whole periods, after a first flush.
-    let (warm_up_seconds, lag_max) = match traffic {
-        Traffic::Statsd(statsd) if gateway.is_some() => (seconds.min(6), 2 * u64::from(statsd.series)),
-        _ => (1, 0),
-    };
-    let mut send = |seconds: u64| {
-        let sent = senders.send(&[recipe.port(port)], rate, seconds);
-        if name == "statsd-to-prometheus" {
-            assert_eq!(http::get(engine.http_port(), "/metrics/statsd").unwrap().status, 200);
-        } else if lag_max == 0 {
-            thread::sleep(SYNC_WAIT);
-        }
-        settle(&engine, senders.devices.totals().datagrams, lag_max);
-        (sent as f64, Usage::of(&processes(&engine)))
-    };
-    let (warm_up_count, before) = send(warm_up_seconds);
-    let (record_count, after) = send(seconds);
-    let Usage { total, threads } = after.since(&before);
-    let metrics = gateway.map(|gateway| gateway.metrics()).unwrap_or_default();
-    let mut rejected = metrics.lines().filter(|line| line.starts_with("eventstream_gateway_events_rejected_total"));
-    assert!(rejected.all(|line| line.ends_with(" 0")), "{metrics}");
-    let status = engine.status();
-    // A summary can produce a row at any time, so only the final report is sure to have nothing in flight.
-    let exited = engine.drain();
-    exited.assert_balanced();
-    let Totals { accepted, processed, socket_dropped, .. } = Totals::of(&exited.report);
-    assert_eq!((processed, socket_dropped), (accepted, 0), "{}", exited.report["ledger"]);
-
-    // A restart compresses the segments that were still open. They include the warm-up.
-    let mut compression = Duration::ZERO;
-    if status["storage"]["log_bytes"].as_u64() >= Some(1 << 20) {
-        let engine = recipe.engine().start();
-        settle(&engine, 0, u64::MAX);
-        let share = record_count / (warm_up_count + record_count);
-        compression = compression_time(engine.pid().as_raw_pid()).unwrap().mul_f64(share);
-        engine.drain().assert_balanced();
-    }
-    let per_record_us = |time: Duration| time.as_secs_f64() * 1e6 / record_count;
-    let threads = threads.iter().map(|((_, thread), time)| {
-        let later = if thread == "compress" { compression } else { Duration::ZERO };
-        (&**thread, per_record_us(*time + later))
-    });
-    let settings = vec![format!("{rate} events per second for {seconds} s. Sender addresses: {address_count}.")];
-    let rows = recipes::rows(name, per_record_us(total + compression), threads.collect());
-    (Notes { settings, ..Notes::default() }, rows)
-}
-
-/// Measures and stores the selected cases one by one. A case that fails does not stop the others.
-fn measure_all(benchmark: &'static str, names: &[&str], measure: fn(&str) -> (Notes, Vec<Row>)) {
-    let mut run = Run::start(benchmark);
-    let mut failed = Vec::new();
-    for name in select(&only(), names, |name| name).unwrap() {
-        println!("measuring {name}");
-        match panic::catch_unwind(|| measure(name)) {
-            Ok((notes, rows)) => run.add(name, notes, rows),
-            Err(_) => failed.push(*name),
-        }
-        run.store(names).unwrap();
-    }
-    run.finish(names).unwrap();
-    assert!(failed.is_empty(), "to repeat the cases that failed, pass `--only {}`", failed.join(","));
-}
-
-#[test]
-fn costs_of_recipes() {
-    if in_full_run("costs_of_recipes", || Ok(())).is_some() {
-        measure_all("recipes", &Vec::from_iter(names().iter().map(String::as_str)), measure);
     }
 }
