@@ -4,6 +4,7 @@ use eventstream_record::columns::intern;
 use eventstream_record::error::{SpecError, check_range};
 use eventstream_record::interned::Interned;
 use eventstream_record::schema::{Extractable, Kind, Phase, Schema, shown};
+use eventstream_record::summary::Reversal;
 use eventstream_record::value::{FieldId, Value};
 
 use crate::counts::LOOKUPS_MAX;
@@ -157,6 +158,7 @@ impl Lookups {
 
     /// Runs each lookup just before the first phase that needs it. Call this when all fields have been resolved.
     pub(crate) fn schedule(&mut self, schema: &mut Schema) {
+        self.intern_both_ends_or_none(schema);
         // The fields that later lookups write. A lookup must read its key before one of them fills it.
         let mut written = Vec::new();
         for (index, Lookup { key, outputs, .. }) in self.all.iter().enumerate().rev() {
@@ -167,6 +169,16 @@ impl Lookups {
             let inputs = key.iter().copied().chain(outputs.iter().filter_map(|output| output.original));
             inputs.for_each(|field| schema.use_in(field, phase));
             self.by_phase[phase as usize].insert(0, index);
+        }
+    }
+
+    /// The reverse direction of a flow puts the text of a field's opposite into the same key of a summary.
+    fn intern_both_ends_or_none(&mut self, schema: &Schema) {
+        let Ok(reversal) = Reversal::new(schema, &[]) else { return };
+        let outputs = self.all.iter().flat_map(|lookup| &lookup.outputs);
+        let interned = Vec::from_iter(outputs.filter(|output| output.is_only_table).map(|output| output.field));
+        for output in self.all.iter_mut().flat_map(|lookup| &mut lookup.outputs) {
+            output.is_only_table &= reversal.source_of(output.field).is_none_or(|other| interned.contains(&other));
         }
     }
 

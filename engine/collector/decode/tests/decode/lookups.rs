@@ -239,17 +239,20 @@ fn a_summary_groups_by_networks_and_by_24_fields() {
     assert_eq!(Plan::new(spec(SummarySpec { by, ..summary })).unwrap_err().key, "by");
 }
 
+/// Returns a lookup that sets the field `owner` of some interfaces to `customer`.
+fn owners(mut table: TableBuilder, key: &str, prefix: &str, indices: std::ops::Range<u64>) -> LookupSpec {
+    for index in indices {
+        let row = table.row(&[TableValue::Text("customer"), TableValue::Unsigned(index)]).unwrap();
+        table.insert(&[TableValue::Unsigned(index)], None, row, 1).unwrap();
+    }
+    let shared = Arc::new(SharedTable::default());
+    shared.publish(table.finish().unwrap());
+    lookup(key, LookupSource::Table(shared), prefix, &[("owner", ColumnType::Text)])
+}
+
 #[test]
 fn a_text_takes_one_key_of_a_summary_wherever_it_comes_from() {
-    let table = |mut table: TableBuilder, indices: std::ops::Range<u64>| {
-        for index in indices {
-            let row = table.row(&[TableValue::Text("customer"), TableValue::Unsigned(index)]).unwrap();
-            table.insert(&[TableValue::Unsigned(index)], None, row, 1).unwrap();
-        }
-        let shared = Arc::new(SharedTable::default());
-        shared.publish(table.finish().unwrap());
-        lookup("in_if", LookupSource::Table(shared), "", &[("owner", ColumnType::Text)])
-    };
+    let table = |table, indices| owners(table, "in_if", "", indices);
     let mut with_default = table(TableBuilder::new(None), 0..2);
     with_default.fields.iter_mut().flatten().for_each(|field| field.default = Some("customer".into()));
     let two_sources =
@@ -261,4 +264,22 @@ fn a_text_takes_one_key_of_a_summary_wherever_it_comes_from() {
         input.send(ipfix(0, 0, &[set(2, &shorts(&[256, 1, 10, 4])), set(256, &words(&[0, 1, 2, 3]))]));
         assert_fields(&input.flush(), &[json!({"owner": "customer", "count": 4})]);
     }
+}
+
+#[test]
+fn a_text_takes_one_key_in_both_directions_if_only_one_end_has_two_sources() {
+    let ends = [("in_if", "in_"), ("out_if", "out_"), ("out_if", "out_")];
+    let lookups = ends.map(|(key, prefix)| owners(TableBuilder::new(None), key, prefix, 1..3)).into();
+    let summary = SummarySpec {
+        by: vec!["in_owner".into()],
+        sum: vec!["bytes".into()],
+        both_directions: true,
+        max_keys: 1,
+        ..SummarySpec::new("s", Duration::from_secs(10))
+    };
+    let mut input = Input::new(Spec { lookups, summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") });
+    // The two interfaces, and the bytes of the initiator and of the responder.
+    let template = shorts(&[256, 4, 10, 4, 14, 4, 231, 4, 232, 4]);
+    input.send(ipfix(0, 0, &[set(2, &template), set(256, &words(&[1, 2, 100, 20]))]));
+    assert_fields(&input.flush(), &[json!({"in_owner": "customer", "bytes": 120})]);
 }
