@@ -5,8 +5,8 @@ use std::os::fd::BorrowedFd;
 use super::Readiness;
 use crate::clock::Nanos;
 
-/// Time after an idle cycle for which its upkeep, such as reclaiming memory, counts as done. Input that a spinning agent
-/// finds in that time is passed on first. Another cycle always follows one that had work, and does the upkeep.
+/// Time after an idle cycle for which its upkeep, such as reclaiming memory, counts as done. Input that a spinning
+/// agent finds in that time is passed on first. Another cycle always follows one that had work, and does the upkeep.
 #[doc(hidden)]
 pub const UPKEEP_NS: Nanos = 20_000;
 
@@ -90,8 +90,8 @@ pub trait Agent: Send {
         false
     }
 
-    /// Called on a source when its runner wakes up, or knows that its sockets are quiet. `ready` has a bit set for each readable
-    /// [descriptor](Self::descriptors). The source does not need to poll its other descriptors.
+    /// Called on a source when its runner wakes up, or knows that its sockets are quiet. `ready` has a bit set for
+    /// each readable [descriptor](Self::descriptors). The source does not need to poll its other descriptors.
     fn woken(&mut self, _now: Nanos, _ready: u32) {}
 
     /// Returns whether the agent opens files at run time, in which case its thread must keep the privileges to do so.
