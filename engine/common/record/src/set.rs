@@ -170,11 +170,15 @@ impl RecordSet {
         self.row_count = row_count;
     }
 
-    /// Adds a row without values, and returns its index. After the check of `column_count`, the compiler need not check
-    /// the columns below it again.
+    /// Checks that there are `count` columns, so that the compiler need not check each access to them.
     #[inline(always)]
-    pub fn push_row(&mut self, column_count: usize) -> usize {
-        assert!(column_count <= self.outlines.len() && column_count <= self.cells.len());
+    pub fn assert_columns(&self, count: usize) {
+        assert!(count <= self.outlines.len() && count <= self.cells.len());
+    }
+
+    /// Adds a row without values, and returns its index.
+    #[inline(always)]
+    pub fn push_row(&mut self) -> usize {
         self.row_count += 1;
         self.row_count - 1
     }
@@ -231,7 +235,7 @@ impl RecordSet {
 
     /// Like [`words`](Self::words), with the type of each.
     #[inline(always)]
-    pub(crate) fn cells(&self, column: usize) -> (&[Type; ROWS_MAX], &[u64; ROWS_MAX]) {
+    fn cells(&self, column: usize) -> (&[Type; ROWS_MAX], &[u64; ROWS_MAX]) {
         (&self.cells[column].types, &self.cells[column].words)
     }
 
@@ -289,6 +293,7 @@ impl RecordSet {
         let row_count = self.row_count();
         let mut outline = Outline { rows: first_rows(row_count), ..Outline::default() };
         let mut bits = 0;
+        let mut common_bits = u64::MAX;
         let cells = &mut self.cells[column];
         for row in 0..row_count {
             let cell = match found(row) {
@@ -299,13 +304,15 @@ impl RecordSet {
                 Some((own, word)) => {
                     outline.types |= 1 << own as u16;
                     bits |= word;
+                    common_bits &= word;
                     cells.types[row] = own;
                     cells.words[row] = word;
                 }
                 None => outline.rows &= !(1 << row),
             }
         }
-        self.outlines[column] = Outline { sizes: sizes_of(bits), ..outline };
+        let is_constant = bits == common_bits && outline.has_plain_words();
+        self.outlines[column] = Outline { sizes: sizes_of(bits), is_constant, ..outline };
     }
 
     /// Like [`fill`](Self::fill). All values must be present, and have one type. It takes four rows at a time, so `value`

@@ -127,7 +127,8 @@ impl<'a> Flow<'a> {
     /// Appends the flow to a set, without the fields that it takes from its message's header.
     #[inline(never)]
     pub(super) fn append_to(&self, set: &mut RecordSet) {
-        let index = set.push_row(FIELDS.len());
+        set.assert_columns(FIELDS.len());
+        let index = set.push_row();
         let row = &mut set.row_mut(index);
         if self.view.spans.has(Slot::Exporter) {
             row.set(Id::exporter as usize, Value::Address(self.exporter()));

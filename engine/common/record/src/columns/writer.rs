@@ -17,8 +17,9 @@ use super::packer::{Packer, Packing};
 use super::splitter::Splitter;
 use super::{JSON_BYTES_MAX, Kind, MARKER, PREVIOUS_TEXT, ROWS_MAX, TEXT_BYTES_MAX};
 
-/// The size at which a block is full. Larger blocks compress little better, and need more memory in each reader.
-const FULL: Size = Size { json_bytes: 9 << 19, text_bytes: 1 << 20 };
+/// The size at which a block is full. Larger blocks compress little better, and need more memory in each reader. A
+/// block of flows with the names of their interfaces reaches it at about the usual number of records.
+const FULL: Size = Size { json_bytes: 6 << 20, text_bytes: 1 << 20 };
 /// Size above which the columns' buffers are freed instead of reused.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 /// Number of unused shapes that the layout keeps in any case, because rare shapes tend to return.

@@ -1,11 +1,14 @@
 //! Remembers results that depend only on a few fields, such as the row of an interface in a lookup table.
 
-use super::{ROWS_MAX, RecordSet};
+use super::{ROWS_MAX, RecordSet, rows_in};
+use crate::prefetch::prefetch;
 use crate::value::FieldId;
 use crate::words::mix;
 
 const FIELDS_MAX: usize = 3;
 const SLOT_COUNT: usize = 4096;
+/// Distinguishes a key without values from an empty slot.
+const IS_USED: u64 = 1 << 63;
 
 /// The words of the fields. The last word has their types in its upper half, and the result in its lower half.
 type Slot = [u64; FIELDS_MAX + 1];
@@ -33,26 +36,31 @@ impl Memo {
         mut compute: impl FnMut(usize) -> u32,
     ) -> [u32; ROWS_MAX] {
         let has_keys = fields.len() <= FIELDS_MAX && fields.iter().all(|&field| set.outline(field).has_word_values());
+        let mut keys = [[0, 0, 0, IS_USED]; ROWS_MAX];
+        for (position, &field) in (0..FIELDS_MAX).rev().zip(fields.iter().rev()) {
+            let (types, words) = set.cells(field);
+            for row in rows_in(set.rows_with(field)) {
+                keys[row][position] = words[row];
+                keys[row][FIELDS_MAX] |= (types[row] as u64 + 1) << (32 + 4 * position);
+            }
+        }
+        let keys = &keys[..set.row_count()];
+        let slots = &mut self.0[..SLOT_COUNT];
+        let mut indexes = [0; ROWS_MAX];
+        for (index, &[first, second, last, _]) in indexes.iter_mut().zip(keys) {
+            // Consecutive numbers, such as a router's interfaces, get consecutive slots.
+            *index = (mix(mix(mix(0, first), second), last / 32) ^ (last % 32)) as usize % SLOT_COUNT;
+            prefetch(&slots[*index][0]);
+            prefetch(&slots[*index][FIELDS_MAX]);
+        }
         let mut results = [0; ROWS_MAX];
-        for (row, result) in results[..set.row_count()].iter_mut().enumerate() {
+        for (row, &[first, second, last, types]) in keys.iter().enumerate() {
             let mut unused = [0; _];
-            let mut words = [0; FIELDS_MAX];
-            // The first bit distinguishes a key without values from an empty slot.
-            let mut types = 1;
-            for (word, &field) in words.iter_mut().zip(fields) {
-                types <<= 4;
-                if let Some((own, value)) = set.cell(field, row) {
-                    types |= own as u64 + 1;
-                    *word = value;
-                }
+            let slot = if has_keys { &mut slots[indexes[row]] } else { &mut unused };
+            if (slot[0] ^ first) | (slot[1] ^ second) | (slot[2] ^ last) | (slot[3] ^ types) >> 32 != 0 {
+                *slot = [first, second, last, types | u64::from(compute(row))];
             }
-            let slot =
-                if has_keys { &mut self.0[words.into_iter().fold(0, mix) as usize % SLOT_COUNT] } else { &mut unused };
-            let [first, second, third] = words;
-            if (slot[0] ^ first) | (slot[1] ^ second) | (slot[2] ^ third) | (slot[3] >> 32 ^ types) != 0 {
-                *slot = [first, second, third, types << 32 | u64::from(compute(row))];
-            }
-            *result = slot[3] as u32;
+            results[row] = slot[3] as u32;
         }
         results
     }

@@ -127,7 +127,7 @@ impl Collected {
     /// Appends one direction of a flow, and returns its row.
     #[inline(never)]
     fn push(&mut self, flow: &impl Record) -> RowMask {
-        let row = self.set.push_row(0);
+        let row = self.set.push_row();
         for &field in &self.fields {
             if let Some(text) = flow.interned(field) {
                 self.set.row_mut(row).set_interned(field, text);

@@ -4,7 +4,6 @@ use crate::canonical::{with_sorted_tags, with_utf8};
 use crate::interned::Interned;
 use crate::scan::floor_char_boundary;
 use crate::schema::Kind;
-use crate::set::Type;
 use crate::value::{Address, FieldId, Record, Value};
 use crate::words::mix;
 
@@ -34,23 +33,6 @@ pub(super) fn encode_field(record: &impl Record, field: FieldId, words: &mut [u6
     let Some(Interned(number)) = record.interned(field) else { return encode(record.get(field), words) };
     words[0] = number.into();
     (INTERNED, 1)
-}
-
-/// Returns the type that [`encode_field`] gives a cell whose word is its whole value. That word is also the key's.
-#[inline(always)]
-pub(super) fn type_of_cell(own: Type) -> u64 {
-    match own {
-        Type::Unsigned => 1,
-        Type::Float => 2,
-        Type::Mac => 3,
-        Type::Time => 4,
-        Type::Bool => 5,
-        Type::Ipv4 => 6,
-        Type::Ipv6 => 7,
-        Type::Text => 8,
-        Type::Negative => 9,
-        Type::Interned => INTERNED,
-    }
 }
 
 /// Writes a value to the start of `words`. Returns its type, and the number of words.

@@ -7,14 +7,15 @@ use super::spread::Share;
 use super::table::{extreme_of, summand_of, weight};
 use super::{LIST_MAX, Summary, add_sum, distinct, extreme_value, improve, key};
 use crate::set::{ROWS_MAX, RecordSet, RowMask, Type, rows_in};
+use crate::value::FieldId;
 
 type Words = [u64; ROWS_MAX];
 
 /// Space for the first two sums of flows of which some lack them. Those get a zero.
 pub(super) type FilledSums = [Words; 2];
 
-/// The longest key that has loops of its own: its types, and three numbers or IPv4 addresses.
-const ALIKE_WORDS_MAX: usize = 4;
+/// The longest key with one word of types, and one word for each value.
+const PLAIN_WORDS_MAX: usize = 17;
 
 /// The key of each flow.
 pub(super) struct Keys {
@@ -23,7 +24,7 @@ pub(super) struct Keys {
     stride: usize,
     /// Whether all keys have the same types, and fill the stride.
     are_alike: bool,
-    lengths: [u16; ROWS_MAX],
+    pub(super) lengths: [u16; ROWS_MAX],
     pub(super) hashes: Words,
 }
 
@@ -50,68 +51,78 @@ impl Keys {
         self.words.as_chunks().0.first_chunk().filter(|_| self.are_alike && self.stride == LENGTH)
     }
 
-    /// Encodes the keys of `rows`, of which there is at least one.
+    /// Encodes the keys of `rows`.
     pub(super) fn encode(&mut self, summary: &Summary, set: &RecordSet, rows: RowMask) {
-        let mut columns = [&[0; ROWS_MAX]; ALIKE_WORDS_MAX];
-        let mut length = 1;
-        self.are_alike = summary.has_plain_key;
-        for &field in summary.by.iter().filter(|&&field| set.rows_with(field) & rows != 0) {
-            self.are_alike &= set.rows_with(field) & rows == rows && set.outline(field).has_plain_words();
-            columns[length % ALIKE_WORDS_MAX] = set.words(field);
-            length += 1;
+        self.are_alike = false;
+        let is_plain = |&field: &FieldId| set.rows_with(field) & rows == 0 || set.outline(field).has_plain_words();
+        if !summary.has_plain_key || !summary.by.iter().all(is_plain) {
+            return self.encode_each(summary, set, rows);
         }
-        summary.encode_key(&set.row(rows.trailing_zeros() as usize), &mut self.words);
-        match length {
-            2 if self.are_alike => self.encode_alike::<2>(&columns, set.row_count(), summary.seed),
-            3 if self.are_alike => self.encode_alike::<3>(&columns, set.row_count(), summary.seed),
-            4 if self.are_alike => self.encode_alike::<4>(&columns, set.row_count(), summary.seed),
-            _ => self.encode_each(summary, set, rows),
+        self.stride = 1 + summary.by.len();
+        let mut rest = rows;
+        // Each round takes the rows that have the same fields, and so the same types, as the first remaining one.
+        while let Some(first) = rows_in(rest).next() {
+            let mut alike = rest;
+            let mut columns = [&[0; ROWS_MAX]; PLAIN_WORDS_MAX];
+            let mut length = 1;
+            for &field in &summary.by {
+                let is_present = set.rows_with(field) >> first & 1 == 1;
+                alike &= if is_present { set.rows_with(field) } else { !set.rows_with(field) };
+                columns[length] = set.words(field);
+                length += usize::from(is_present);
+            }
+            let first_key = &mut self.words[first * self.stride..];
+            summary.encode_key(&set.row(first), first_key);
+            let types = first_key[0];
+            match length {
+                2 if alike == rows => self.encode_all::<2>(types, &columns, set.row_count(), summary.seed),
+                3 if alike == rows => self.encode_all::<3>(types, &columns, set.row_count(), summary.seed),
+                4 if alike == rows => self.encode_all::<4>(types, &columns, set.row_count(), summary.seed),
+                _ => self.encode_some(types, &columns[1..length], alike, summary.seed),
+            }
+            rest &= !alike;
         }
     }
 
-    /// Encodes keys that have the types of the first one, followed by a word from each further column.
+    /// Encodes short keys as `types`, followed by a word from each column after the first.
     #[inline(never)]
-    fn encode_alike<const LENGTH: usize>(&mut self, columns: &[&Words; ALIKE_WORDS_MAX], count: usize, seed: [u64; 2]) {
-        let types = self.words[0];
+    fn encode_all<const LENGTH: usize>(
+        &mut self,
+        types: u64,
+        columns: &[&Words; PLAIN_WORDS_MAX],
+        count: usize,
+        seed: [u64; 2],
+    ) {
         let Some(keys) = self.words.as_chunks_mut::<LENGTH>().0.first_chunk_mut::<ROWS_MAX>() else { return };
         for row in 0..count.min(ROWS_MAX) {
             let key = std::array::from_fn(|position| if position == 0 { types } else { columns[position][row] });
             keys[row] = key;
             self.hashes[row] = key::hash(&key, seed);
         }
+        self.are_alike = true;
         self.stride = LENGTH;
         self.lengths.fill(LENGTH as u16);
     }
 
+    /// Encodes the keys of `rows` as `types`, followed by a word from each column.
     #[inline(never)]
-    fn encode_each(&mut self, summary: &Summary, set: &RecordSet, rows: RowMask) {
-        self.are_alike = false;
-        if summary.has_plain_key && summary.by.iter().all(|&field| set.outline(field).has_word_values()) {
-            self.stride = 1 + summary.by.len();
-            self.copy_words(summary, set, rows);
-        } else {
-            self.stride = summary.key_words;
-            for row in rows_in(rows) {
-                self.lengths[row] = summary.encode_key(&set.row(row), &mut self.words[row * self.stride..]) as u16;
-            }
+    fn encode_some(&mut self, types: u64, columns: &[&Words], rows: RowMask, seed: [u64; 2]) {
+        for row in rows_in(rows) {
+            let key = &mut self.words[row * self.stride..][..=columns.len()];
+            key[0] = types;
+            key[1..].iter_mut().zip(columns).for_each(|(word, column)| *word = column[row]);
+            self.hashes[row] = key::hash(key, seed);
+            self.lengths[row] = key.len() as u16;
         }
-        rows_in(rows).for_each(|row| self.hashes[row] = key::hash(self.get(row).1, summary.seed));
     }
 
-    /// Encodes keys whose cells need no conversion, one field at a time.
-    #[inline(always)]
-    fn copy_words(&mut self, summary: &Summary, set: &RecordSet, rows: RowMask) {
-        let mut types = [0; ROWS_MAX];
-        self.lengths.fill(1);
-        for (index, &field) in summary.by.iter().enumerate() {
-            let (own_types, words) = set.cells(field);
-            for row in rows_in(rows & set.rows_with(field)) {
-                types[row] |= key::type_of_cell(own_types[row]) << (4 * index);
-                self.words[row * self.stride + usize::from(self.lengths[row])] = words[row];
-                self.lengths[row] += 1;
-            }
+    #[inline(never)]
+    fn encode_each(&mut self, summary: &Summary, set: &RecordSet, rows: RowMask) {
+        self.stride = summary.key_words;
+        for row in rows_in(rows) {
+            self.lengths[row] = summary.encode_key(&set.row(row), &mut self.words[row * self.stride..]) as u16;
+            self.hashes[row] = key::hash(self.get(row).1, summary.seed);
         }
-        rows_in(rows).for_each(|row| self.words[row * self.stride] = types[row]);
     }
 }
 

@@ -148,7 +148,7 @@ impl Share {
         let before = |time: u64| match time {
             0 => 0,
             _ if time == self.total => whole,
-            _ => (u128::from(whole) * u128::from(time) / u128::from(self.total)) as u64,
+            _ => fraction_of(whole, time, self.total),
         };
         let fraction = (self.until - self.from) as f64 / self.total as f64;
         [before(self.until) - before(self.from), (f64::from_bits(rest) * fraction).to_bits()]
@@ -156,6 +156,21 @@ impl Share {
 
     pub(super) fn is_last(self) -> bool {
         self.until == self.total
+    }
+}
+
+/// Returns `whole * part / total`, rounded down. `part` must not exceed `total`.
+#[inline(always)]
+fn fraction_of(whole: u64, part: u64, total: u64) -> u64 {
+    let product = u128::from(whole) * u128::from(part);
+    if whole >> 50 != 0 {
+        return (product / u128::from(total)) as u64;
+    }
+    // Four roundings leave this within one of the result. Correcting it takes a fraction of an integer division's time.
+    let estimate = (whole as f64 * (part as f64 / total as f64)) as u64;
+    match product.checked_sub(u128::from(estimate) * u128::from(total)) {
+        Some(remainder) => estimate + u64::from(remainder >= total.into()),
+        None => estimate - 1,
     }
 }
 
@@ -243,5 +258,26 @@ impl Spread {
             let from_ns = std::mem::replace(&mut next_ns, window.end_ns.min(period.end));
             Some((window, Share::new(&period, from_ns..next_ns)))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fraction_equals_the_integer_division() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for _ in 0..200_000 {
+            let total = (random.u64(..) >> random.u32(..64)).max(1);
+            let part = random.u64(..=total);
+            let any = random.u64(..) >> random.u32(..64);
+            // An estimate is most likely to be off where the division is exact, or nearly so.
+            let multiple = any - any % total;
+            for whole in [any, multiple, multiple.saturating_sub(1), multiple.saturating_add(1)] {
+                let exact = u128::from(whole) * u128::from(part) / u128::from(total);
+                assert_eq!(u128::from(fraction_of(whole, part, total)), exact, "{whole} * {part} / {total}");
+            }
+        }
     }
 }

@@ -26,7 +26,8 @@ pub(super) struct Column {
     text: Vec<u8>,
     /// The position after each entry's newline.
     ends: Vec<u32>,
-    /// The number that each entry was added for, or `u64::MAX`. Trailing entries without one may be missing.
+    /// The number that each entry was added for, above a byte with its length; or `u64::MAX`. Trailing entries without a
+    /// number may be missing.
     numbers: Vec<u64>,
     /// The entries by their numbers, once there are any.
     slots: Option<Box<Slots>>,
@@ -93,6 +94,7 @@ impl Column {
     }
 
     /// Adds the texts that some numbers stand for, each with one entry per block. Returns their size, with newlines.
+    /// The numbers must be below 2^55, and the texts shorter than 256 bytes.
     #[inline(never)]
     pub(super) fn extend_numbered<T: AsRef<[u8]>>(
         &mut self,
@@ -100,21 +102,32 @@ impl Column {
         text: impl Fn(u64) -> T,
     ) -> usize {
         let mut slots = self.slots.take().unwrap_or_else(|| Box::new([0; _]));
+        let mut indexes = std::mem::take(&mut self.values.narrow);
         let mut bytes = 0;
-        for number in numbers {
+        indexes.extend(numbers.map(|number| {
             // Consecutive numbers get consecutive slots, which keeps those of a table in few cache lines.
             let slot = &mut slots[(number ^ mix(0, number >> 12)) as usize % SLOT_COUNT];
-            if self.numbers.get(usize::from(*slot)) != Some(&number) {
+            let known = self.numbers.get(usize::from(*slot)).copied().filter(|known| known >> 8 == number);
+            let known = known.unwrap_or_else(|| {
                 *slot = self.ends.len() as u16;
-                self.numbers.resize(self.ends.len(), u64::MAX);
-                self.numbers.push(number);
-                self.push_entry(text(number).as_ref());
-            }
-            self.values.narrow.push((*slot).into());
-            bytes += self.entry(usize::from(*slot)).len() + 1;
-        }
+                self.push_numbered(number, text(number).as_ref())
+            });
+            bytes += usize::from(known as u8) + 1;
+            u32::from(*slot)
+        }));
+        self.values.narrow = indexes;
         self.slots = Some(slots);
         bytes
+    }
+
+    /// Adds an entry for a number, and returns its item of `numbers`.
+    #[inline(never)]
+    fn push_numbered(&mut self, number: u64, text: &[u8]) -> u64 {
+        let item = number << 8 | text.len() as u64;
+        self.numbers.resize(self.ends.len(), u64::MAX);
+        self.numbers.push(item);
+        self.push_entry(text);
+        item
     }
 
     #[inline(always)]
@@ -165,7 +178,9 @@ impl Column {
             *new_index = *slot;
             start = end;
         }
-        self.values.all_narrow().iter_mut().for_each(|index| *index = new_indexes[*index as usize].into());
+        if kept_count < self.ends.len() {
+            self.values.all_narrow().iter_mut().for_each(|index| *index = new_indexes[*index as usize].into());
+        }
         self.text.truncate(kept_bytes);
         self.ends.truncate(kept_count);
     }

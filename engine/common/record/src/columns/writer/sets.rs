@@ -1,8 +1,10 @@
 //! Appends the columns of typed sets to those of the block.
 
+use std::ops::Range;
+
 use super::ColumnWriter;
 use super::column::Column;
-use crate::columns::typed::{Form, Member, SET_COLUMNS_MAX, SetColumn, count_rows};
+use crate::columns::typed::{Form, SET_COLUMNS_MAX, SetColumn, count_rows};
 use crate::columns::{TypedRow, TypedSet};
 use crate::interned::{INTERNED_BYTES_MAX, Interned};
 use crate::prefetch::prefetch_start;
@@ -12,15 +14,52 @@ use crate::set::{ROWS_MAX, RowMask, first_rows, rows_in};
 /// Distinguishes the number of a MAC address from that of an interned text.
 const IS_MAC: u64 = 1 << 48;
 
-/// Scratch space for the shapes of a set's rows.
+/// The members of a set, and scratch space for the shapes of its rows.
 #[derive(Default)]
 pub(super) struct RowShape {
+    all: Members,
+    /// The members that some rows lack, and a last one that all lack.
+    gaps: Vec<Gap>,
+    own: Members,
     bytes: Vec<u8>,
+}
+
+/// The codes of some members, and the keys of those that are not known.
+#[derive(Default)]
+struct Members {
+    codes: Vec<[u8; 2]>,
     names: Vec<u8>,
-    /// The code and the rows of each of the set's columns.
-    members: Vec<(u16, RowMask)>,
-    /// The keys of those that are not known.
-    all_names: Vec<u8>,
+}
+
+struct Gap {
+    /// The rows that have the member.
+    rows: RowMask,
+    /// Its positions among the codes and the names.
+    index: usize,
+    name: Range<usize>,
+}
+
+impl Members {
+    fn clear(&mut self) {
+        self.codes.clear();
+        self.names.clear();
+    }
+
+    /// Describes the member that would be added next.
+    fn next_gap(&self, rows: RowMask, name: &[u8]) -> Gap {
+        Gap { rows, index: self.codes.len(), name: self.names.len()..self.names.len() + name.len() }
+    }
+}
+
+/// Returns the positions among the codes and the names of each run of members that a row has.
+#[inline(always)]
+fn runs_of(row: usize, gaps: &[Gap]) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
+    let absent = gaps.iter().filter(move |gap| gap.rows >> row & 1 == 0);
+    let runs = absent.scan((0, 0), |next, gap| {
+        let (index, name_start) = std::mem::replace(next, (gap.index + 1, gap.name.end));
+        Some((index..gap.index, name_start..gap.name.start))
+    });
+    runs.filter(|(indexes, _)| !indexes.is_empty())
 }
 
 impl ColumnWriter {
@@ -30,51 +69,46 @@ impl ColumnWriter {
         let mut targets = [0; SET_COLUMNS_MAX];
         let mut shapes = [[0; 4]; ROWS_MAX];
         let mut size = self.size;
-        let all = first_rows(set.row_count());
-        let mut rest = all;
+        let every_row = first_rows(set.row_count());
+        let mut rest = every_row;
         let mut only_shape = None;
-        let RowShape { bytes, names, members, all_names } = &mut self.row_shape;
+        let RowShape { all, gaps, own, bytes } = &mut self.row_shape;
         let mut numbered_count = 0;
-        members.clear();
-        all_names.clear();
+        all.clear();
+        gaps.clear();
         for column in set.columns() {
-            members.push((column.code, column.rows));
-            numbered_count += usize::from(matches!(column.form, Form::Interned | Form::Macs));
-            if !column.name.is_empty() {
-                all_names.extend_from_slice(column.name);
+            if column.rows != every_row {
+                gaps.push(all.next_gap(column.rows, column.name));
             }
+            all.codes.push(column.code.to_le_bytes());
+            if !column.name.is_empty() {
+                all.names.extend_from_slice(column.name);
+            }
+            numbered_count += usize::from(matches!(column.form, Form::Interned | Form::Macs));
         }
+        gaps.push(all.next_gap(0, &[]));
         // Each round takes the rows that have the same members as the first remaining one.
         while let Some(first) = rows_in(rest).next() {
-            let mut alike = rest;
-            let mut codes = [[0; 2]; SET_COLUMNS_MAX];
-            let mut count = 0;
-            let mut later_names = &all_names[..];
-            names.clear();
-            for &(code, rows) in &*members {
-                let name = later_names.split_off(..Member::name_bytes(code))?;
-                if rows >> first & 1 == 0 {
-                    alike &= !rows;
-                    continue;
-                }
-                alike &= rows;
-                codes[count] = code.to_le_bytes();
-                count += 1;
-                if !name.is_empty() {
-                    names.extend_from_slice(name);
-                }
+            let agreeing = |gap: &Gap| if gap.rows >> first & 1 == 1 { gap.rows } else { !gap.rows };
+            let alike = gaps.iter().fold(rest, |alike, gap| alike & agreeing(gap));
+            own.clear();
+            for (indexes, names) in runs_of(first, gaps) {
+                own.codes.extend_from_slice(&all.codes[indexes]);
+                own.names.extend_from_slice(&all.names[names]);
             }
-            let row = TypedRow::without_values(codes[..count].as_flattened(), names);
+            let row = TypedRow::without_values(own.codes.as_flattened(), &own.names);
             bytes.resize(row.shape_bytes(), 0);
             row.write(bytes)?;
             let route = self.routes.find(&row, bytes, &mut self.splitter.table)?;
             size = size.plus(count_rows(alike) * route.json_bytes, 0)?;
-            if alike == all {
+            let mut columns = &route.columns[..];
+            for (indexes, _) in runs_of(first, gaps) {
+                let count = indexes.len();
+                targets[indexes].copy_from_slice(columns.split_off(..count)?);
+            }
+            if alike == every_row {
                 only_shape = Some(route.shape);
-                targets[..count].copy_from_slice(&route.columns);
             } else {
-                let own = members.iter().zip(&mut targets).filter(|((_, rows), _)| rows >> first & 1 == 1);
-                own.zip(&route.columns).for_each(|((_, target), column)| *target = *column);
                 rows_in(alike).for_each(|row| shapes[row] = u32::from(route.shape).to_le_bytes());
             }
             rest &= !alike;

@@ -2,7 +2,7 @@
 
 use super::{CEILING, HEAD_WORDS, NEXT, OTHER, SummaryTable};
 use crate::prefetch::{prefetch, prefetch_address};
-use crate::set::{RowMask, rows_in};
+use crate::set::{ROWS_MAX, RowMask, rows_in};
 use crate::summary::projection::{Keys, ProjectedFlow, Projection};
 use crate::summary::spread::Share;
 
@@ -14,11 +14,11 @@ impl SummaryTable {
     pub(in crate::summary) fn prefetch(&self, rows: RowMask, keys: &Keys) {
         let Some(mask) = self.buckets.len().checked_sub(1).filter(|_| self.key_count > CACHED_KEYS_MAX) else { return };
         let buckets = &self.buckets[..=mask];
-        let own_buckets = rows_in(rows).map(|row| &buckets[keys.hashes[row] as usize & mask]);
-        own_buckets.clone().for_each(prefetch);
-        for bucket in own_buckets {
-            let row = self.words.as_ptr().wrapping_add(*bucket as usize * self.row_words);
-            [NEXT, HEAD_WORDS + 3, self.key_offset, self.key_offset + 2]
+        let bucket = |flow: usize| &buckets[keys.hashes[flow] as usize & mask];
+        rows_in(rows).map(bucket).for_each(prefetch);
+        for flow in rows_in(rows) {
+            let row = self.words.as_ptr().wrapping_add(*bucket(flow) as usize * self.row_words);
+            [NEXT, HEAD_WORDS + 3, self.key_offset, self.key_offset + usize::from(keys.lengths[flow]) - 1]
                 .into_iter()
                 .for_each(|word| prefetch_address(row.wrapping_add(word)));
         }
@@ -26,9 +26,13 @@ impl SummaryTable {
 
     /// Adds whole flows.
     pub(in crate::summary) fn add_flows(&mut self, rows: RowMask, keys: &Keys, flows: &Projection<'_>) {
-        let others = (self.add_usual::<3>(rows, keys, flows))
-            .or_else(|| self.add_usual::<4>(rows, keys, flows))
-            .or_else(|| self.add_usual::<2>(rows, keys, flows));
+        let hashes = &keys.hashes;
+        let others = match (keys.of_length::<2>(), keys.of_length::<3>(), keys.of_length::<4>()) {
+            (Some(all), ..) => self.add_usual(rows, hashes, |flow| &all[flow], flows),
+            (_, Some(all), _) => self.add_usual(rows, hashes, |flow| &all[flow], flows),
+            (.., Some(all)) => self.add_usual(rows, hashes, |flow| &all[flow], flows),
+            _ => self.add_usual(rows, hashes, |flow| keys.get(flow).1, flows),
+        };
         let others = rows_in(others.unwrap_or(rows));
         if self.threshold > 0.0 {
             others
@@ -38,28 +42,29 @@ impl SummaryTable {
         others.for_each(|row| self.add_flow(keys.get(row), flows.flow(row), None));
     }
 
-    /// Adds the flows that have two whole sums, such as bytes and packets, and a key of `LENGTH` words that has
-    /// a row. Returns the others, or `None` if the set has another form.
+    /// Adds the flows that have two whole sums, such as bytes and packets, and a key that has a row. Returns the others,
+    /// or `None` if the set has other sums.
     #[inline(never)]
-    fn add_usual<const LENGTH: usize>(
+    fn add_usual<'a>(
         &mut self,
         rows: RowMask,
-        keys: &Keys,
+        hashes: &[u64; ROWS_MAX],
+        key_of: impl Fn(usize) -> &'a [u64],
         flows: &Projection<'_>,
     ) -> Option<RowMask> {
-        let all_keys = keys.of_length::<LENGTH>()?;
         let (regular, [firsts, seconds]) = flows.only_sums()?;
         let mask = self.buckets.len().checked_sub(1)?;
         let Self { row_words, key_offset, .. } = *self;
         let buckets = &self.buckets[..=mask];
         let words = &mut self.words[..];
-        (row_words.checked_sub(key_offset)? >= LENGTH && key_offset > HEAD_WORDS + 3).then_some(())?;
+        (row_words >= key_offset && key_offset > HEAD_WORDS + 3).then_some(())?;
         let mut others = rows & !regular;
         'flows: for flow in rows_in(rows & regular) {
-            let mut index = buckets[keys.hashes[flow] as usize & mask] as usize;
+            let own = key_of(flow);
+            let mut index = buckets[hashes[flow] as usize & mask] as usize;
             while index != OTHER {
                 let (row, key) = words[index * row_words..][..row_words].split_at_mut(key_offset);
-                if (0..LENGTH).any(|position| key[position] != all_keys[flow][position]) {
+                if key[..own.len()].iter().zip(own).any(|(a, b)| a != b) {
                     index = row[NEXT] as usize;
                     continue;
                 }
