@@ -1,6 +1,7 @@
 //! Takes pictures through Chromium's DevTools pipe. Its `--screenshot` option does not wait for streamed responses.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
@@ -9,6 +10,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use eventstream_support::process::{Process, child_command};
 use serde_json::{Value, json};
+
+const WIDTH: u32 = 1280;
 
 pub struct Camera {
     _browser: Process,
@@ -36,13 +39,15 @@ impl Camera {
     pub fn open(&mut self, url: &str, height: u32) -> io::Result<()> {
         self.call(
             "Emulation.setDeviceMetricsOverride",
-            &json!({"width": 1280, "height": height, "deviceScaleFactor": 1, "mobile": false}),
+            &json!({"width": WIDTH, "height": height, "deviceScaleFactor": 1, "mobile": false}),
         )?;
         self.call("Page.navigate", &json!({"url": url})).map(drop)
     }
 
-    pub fn png(&mut self) -> io::Result<Vec<u8>> {
-        let picture = self.call("Page.captureScreenshot", &json!({}))?;
+    /// Takes a picture of some rows of pixels.
+    pub fn png(&mut self, rows: Range<u32>) -> io::Result<Vec<u8>> {
+        let clip = json!({"x": 0, "y": rows.start, "width": WIDTH, "height": rows.len(), "scale": 1});
+        let picture = self.call("Page.captureScreenshot", &json!({"clip": clip}))?;
         base64::prelude::BASE64_STANDARD.decode(picture["data"].as_str().unwrap_or_default()).map_err(io::Error::other)
     }
 

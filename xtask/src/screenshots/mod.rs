@@ -6,10 +6,11 @@ mod camera;
 
 use std::fmt::Write as _;
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use eventstream_support::process::{capture, workspace_root};
+use eventstream_support::process::{capture, tool, workspace_root};
 use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result, browser};
 
@@ -25,13 +26,16 @@ const ROWS: usize = 32;
 const WARM_UP: Duration = Duration::from_secs(150);
 /// Time for a view to load.
 const LOADING: Duration = Duration::from_secs(25);
-/// The file, the address and the height of each picture of the web page.
-const VIEWS: [(&str, &str, u32); 4] = [
-    ("web.png", "", 538),
-    ("explore.png", "explore?range=170s&top=5", 968),
-    ("links.png", "links?range=3m", 900),
-    ("logs.png", "events?kind=syslog&range=3m&where=severity+<%3D+err", 900),
+/// The file, the address and the rows of pixels of each picture of the web page.
+const VIEWS: [(&str, &str, Range<u32>); 4] = [
+    ("web.png", "", 0..538),
+    ("explore.png", "explore?range=170s&top=5", 0..968),
+    ("links.png", "links?range=3m", 0..900),
+    ("logs.png", "events?kind=syslog&range=3m&where=severity+<%3D+err", 0..900),
 ];
+/// The seconds between the demo's spike and the failure of its router, which the README's picture shows. It is taken
+/// last, when their long flows have been reported.
+const HEALTHY_SECONDS: [u32; 2] = [58, 118];
 
 pub fn run(installer: Installer) -> Result<()> {
     let binaries = Build::new(Profile::Release).run(installer)?;
@@ -40,6 +44,8 @@ pub fn run(installer: Installer) -> Result<()> {
     let mut camera = Camera::start(&browser::command(profile.path()).map_err(Error::failed)?).map_err(failed)?;
     let (stop, images) = (Stop::on_signals()?, workspace_root().join("docs/images"));
     let Some(mut demo) = Demo::start(&binaries, &stop)? else { return Ok(()) };
+    let [since, until] = HEALTHY_SECONDS.map(time_in);
+    let healthy = format!("explore?by=service_port,protocol&top=10&since={}&until={}", since?, until?);
     demo.simulate(WARM_UP, &stop)?;
     if stop.requested() {
         return Ok(());
@@ -48,15 +54,21 @@ pub fn run(installer: Installer) -> Result<()> {
     let mut top = std::process::Command::new(&binaries.eventstream);
     top.args(["top", "--once", "--size", &format!("{COLUMNS}x{ROWS}"), "--config"]).arg(demo.config_file());
     write(&images.join("top.svg"), svg(&capture(&mut top)?))?;
-    for (file, address, height) in VIEWS {
-        camera.open(&(demo.page() + address), height).map_err(failed)?;
+    for (file, address, rows) in VIEWS.into_iter().chain([("network.png", &*healthy, 368..942)]) {
+        camera.open(&(demo.page() + address), rows.end).map_err(failed)?;
         demo.simulate(LOADING, &stop)?;
-        write(&images.join(file), camera.png().map_err(failed)?)?;
+        write(&images.join(file), camera.png(rows).map_err(failed)?)?;
     }
 
     demo.stop()?;
     println!("Wrote the pictures to docs/images.");
     Ok(())
+}
+
+/// Returns a future time as the web page's addresses have it.
+fn time_in(seconds: u32) -> Result<String> {
+    let time = capture(tool("date").args(["--utc", "--date", &format!("{seconds} seconds"), "+%FT%TZ"]))?;
+    Ok(time.trim().to_owned())
 }
 
 fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
