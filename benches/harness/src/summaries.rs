@@ -22,7 +22,7 @@ pub struct Line {
 /// The README's figures. They include comparisons that we lose.
 pub const HEADLINES: &[Line] = &[
     Line {
-        label: "CPU to receive a flood of small datagrams, by XDP",
+        label: "CPU to receive small datagrams from many senders, by XDP",
         against: "a bare socket loop",
         case: "e2e/xdp_1ev",
         metric: "receive cost",

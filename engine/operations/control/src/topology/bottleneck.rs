@@ -2,7 +2,7 @@
 //!
 //! The load is a flood of small datagrams, spread evenly over the queues and topics. It goes to the input with the most
 //! expensive decoder, if there is one. Each agent has the part of the load that its links bring, and the thread with
-//! the largest sum saturates first. The costs are in nanoseconds per event, from `docs/results`. Only their ratios
+//! the largest sum saturates first. The costs are in nanoseconds per event, from `cargo xtask bench`. Only their ratios
 //! matter.
 
 use eventstream_config::{Config, Decoder, Input, Keep, Layout};
