@@ -1,6 +1,5 @@
 //! Maintains the maps that identify the host's own packets: IP addresses, multicast channels, MAC addresses and VLANs.
 //!
-//!
 //! - **Thread**: control. **In**: the desired contents of the maps. **Out**: a summary of the changes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,11 +149,7 @@ impl HostMaps {
         let failed = |error: MapError| format!("address map: {}", describe(&error));
         let change = self.addresses.replace(&wanted).map_err(failed)?;
         if let Some(cache) = self.address_cache.as_mut().filter(|_| change.added + change.removed > 0) {
-            let mut entries = [AddressWords::default(); maps::ADDRESS_CACHE_COUNT];
-            // IPv4 addresses sort first and link-local ones last. The first one wins a collision.
-            for address in self.addresses.installed.iter().rev().copied().map(maps::address_words) {
-                entries[maps::cache_index(address) as usize] = address;
-            }
+            let entries = cache_entries(&self.addresses.installed);
             (0..).zip(entries).try_for_each(|(index, entry)| cache.set(index, entry, 0)).map_err(failed)?;
         }
         Ok(change)
@@ -198,9 +193,36 @@ impl<K: Pod + Ord> Set<K> {
     }
 }
 
+/// Returns the contents of [`maps::ADDRESS_CACHE`].
+///
+/// A host's IPv4 and IPv6 addresses often end alike, and so compete for an entry. A routable IPv6 address wins, because
+/// most IPv4 packets take the [shortcut](eventstream_steer::shortcut).
+fn cache_entries(addresses: &BTreeSet<AddressKey>) -> [AddressWords; maps::ADDRESS_CACHE_COUNT] {
+    let mut entries = [AddressWords::default(); _];
+    // IPv4 addresses sort first, and link-local and multicast ones last.
+    let (routable, others): (Vec<_>, _) = addresses.iter().rev().partition(|key| (0x20..0xfe).contains(&key[0]));
+    for address in others.into_iter().chain(routable).map(maps::address_words) {
+        entries[maps::cache_index(address) as usize] = address;
+    }
+    entries
+}
+
 fn key(address: &IpAddr) -> AddressKey {
     match address {
         IpAddr::V4(v4) => maps::v4_mapped(v4.octets()),
         IpAddr::V6(v6) => v6.octets(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_routable_ipv6_address_wins_a_cache_entry_and_a_link_local_one_loses_it() {
+        let parse = |address: &str| key(&address.parse().unwrap());
+        let all = ["192.0.2.1", "2001:db8::1", "fe80::1", "192.0.2.2", "fe80::2", "fe80::3"];
+        let entries = cache_entries(&all.map(parse).into());
+        assert_eq!(entries[1..4], ["2001:db8::1", "192.0.2.2", "fe80::3"].map(parse).map(maps::address_words));
     }
 }
