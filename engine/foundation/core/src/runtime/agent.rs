@@ -20,7 +20,7 @@ pub struct Cycle {
     ///
     /// While this is set, an agent that polls with a system call should do so only at its own interval. Otherwise, it
     /// should poll immediately. A busy-spinning runner with a [memory-polled source](Agent::asks_memory) also sets this
-    /// in most idle rounds, and steps its other sources only once per millisecond while they are quiet.
+    /// in most idle rounds, and steps its other sources only before housekeeping while they are quiet.
     pub busy: bool,
 }
 
@@ -60,7 +60,8 @@ pub trait Agent: Send {
         true
     }
 
-    /// Publishes counters and gauges. Called about once per millisecond, before a long sleep, and at shutdown.
+    /// Publishes counters and gauges. Called about once per millisecond, less often under a light load, before a long
+    /// sleep, and at shutdown.
     fn housekeeping(&mut self, now: Nanos);
 
     fn blocking(&self) -> Blocking {
