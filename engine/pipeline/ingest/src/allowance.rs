@@ -117,6 +117,11 @@ impl WaitRule {
             log.deadline.note_wait(waited_ns.saturating_sub(self.coalesce_ns));
         }
     }
+
+    /// Ends a [`hold`](Self::hold) early.
+    pub(super) fn release(&self) {
+        self.hold(0, 0);
+    }
 }
 
 #[cfg(test)]

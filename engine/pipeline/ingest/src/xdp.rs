@@ -345,7 +345,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
     }
 
     fn state_changed(&mut self, intake: &mut Intake, state: State) {
-        intake.wait_rule.hold(0, 0);
+        intake.wait_rule.release();
         self.drain = Drain::Open;
         self.drop_checks.request();
         self.coalescer.stop();

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use eventstream_config::InputFormat;
 use eventstream_core::frame::FLAG_DEDUP;
-use eventstream_core::memory::{FramePool, Peer, Slot};
+use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, MalformedReason};
 
@@ -35,6 +35,8 @@ pub(super) struct Split {
     pub is_parsed: bool,
     /// Position of the message that a decoder has started and not finished.
     pub message: Option<Range<usize>>,
+    /// Position of the first record in the next slot that a decoder fills.
+    pub records_at: usize,
 }
 
 impl Split {
@@ -77,17 +79,7 @@ impl Intake {
             return self.in_place(index, slot, bytes, arrival, peer, prefetch_next);
         }
         prefetch_next(&self.pool);
-        let (end, payloads) = (bytes.end, Payloads::new(format, bytes, 0));
-        self.split_payloads(Split {
-            slot: Some(slot),
-            end,
-            payloads,
-            index,
-            arrival,
-            peer,
-            is_parsed: false,
-            message: None,
-        })
+        self.start_split((index, format), slot, bytes, 0, arrival, peer)
     }
 
     /// Ingests coalesced datagrams received on an input's port. See [`segments`](Self::segments).
@@ -106,17 +98,7 @@ impl Intake {
             Some((index, format)) => {
                 self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
                 self.copy_to_receivers(index, &slot, &bytes, segment_bytes, peer);
-                let (end, payloads) = (bytes.end, Payloads::new(format, bytes, segment_bytes));
-                self.split_payloads(Split {
-                    slot: Some(slot),
-                    end,
-                    payloads,
-                    index,
-                    arrival,
-                    peer,
-                    is_parsed: false,
-                    message: None,
-                })
+                self.start_split((index, format), slot, bytes, segment_bytes, arrival, peer)
             }
             None => self.payload(to, slot, bytes, arrival, peer, |_| {}),
         }
@@ -200,6 +182,33 @@ impl Intake {
                 0
             }
         }
+    }
+
+    /// Starts to turn the payloads in a slot into events, and returns the number of those that it could publish.
+    #[inline]
+    fn start_split(
+        &mut self,
+        (index, format): (usize, InputFormat),
+        slot: Slot,
+        bytes: Range<usize>,
+        segment_bytes: usize,
+        arrival: Arrival,
+        peer: Peer,
+    ) -> usize {
+        // The next free slot usually held the previous datagram, so it is in the cache from this position on. The
+        // records of a large datagram may need a whole slot.
+        let is_small = bytes.len() <= self.pool.slot_bytes() / 4;
+        self.split_payloads(Split {
+            slot: Some(slot),
+            end: bytes.end,
+            records_at: if is_small { bytes.start - bytes.start % CACHE_LINE_BYTES } else { 0 },
+            payloads: Payloads::new(format, bytes, segment_bytes),
+            index,
+            arrival,
+            peer,
+            is_parsed: false,
+            message: None,
+        })
     }
 
     /// Resumes splitting payloads that were waiting for free slots.
