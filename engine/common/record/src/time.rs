@@ -11,6 +11,7 @@ const ERA_DAYS: i64 = 146_097;
 const EPOCH_DAYS: i64 = 719_468;
 
 /// Returns the days since the Unix epoch. Month 13 is January of the next year.
+#[inline]
 pub(crate) fn days(year: i64, month: i64, day: i64) -> i64 {
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
@@ -41,6 +42,7 @@ pub struct Timestamp {
 
 impl Timestamp {
     /// Parses `2026-03-14T09:26:53.5+01:00`, also with a space for the `T` or without an offset. Returns the rest too.
+    #[inline(always)]
     pub fn parse(text: &[u8]) -> Option<(Self, &[u8])> {
         let &[a, b, c, d, b'-', e, f, b'-', g, h, b'T' | b't' | b' ', ref rest @ ..] = text else { return None };
         Self::on_date([a, b, c, d, e, f, g, h], rest)
@@ -55,29 +57,23 @@ impl Timestamp {
     }
 
     /// Parses `09:26:53` with an optional fraction and offset, and returns the rest.
+    #[inline(always)]
     pub fn parse_clock<'a>(&mut self, text: &'a [u8]) -> Option<&'a [u8]> {
         let [a, b, b':', c, d, b':', e, f, rest @ ..] = text else { return None };
-        let (hour, minute, second, mut rest) = (pair(*a, *b)?, pair(*c, *d)?, pair(*e, *f)?, rest);
+        let (hour, minute, second) = (pair(*a, *b)?, pair(*c, *d)?, pair(*e, *f)?);
         if hour > 23 || minute > 59 || second > 60 {
             return None;
         }
         // Unix time has no leap seconds.
         self.seconds = hour * 3600 + minute * 60 + second.min(59);
-        // ISO 8601 allows a comma, and H3C puts a colon before the milliseconds.
-        if let [b'.', ..] | [b',', b'0'..=b'9', ..] | [b':', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9', b' ', ..] = rest {
-            let digits;
-            (digits, rest) = split_before(&rest[1..], |byte| !byte.is_ascii_digit());
-            let digits = &digits[..digits.len().min(9)];
-            self.fraction_ns = decimal(digits)? as i64 * 10_i64.pow(9 - digits.len() as u32);
-        }
-        (self.offset, rest) = match rest {
-            [b'Z' | b'z', rest @ ..] => (Some(0), rest),
-            _ => offset(rest).map_or((None, rest), |(offset, rest)| (Some(offset), rest)),
-        };
-        Some(rest)
+        let after;
+        (self.fraction_ns, self.offset, after) =
+            if rest.starts_with(b" ") { (0, None, rest) } else { fraction_and_offset(rest)? };
+        Some(after)
     }
 
     /// Returns the seconds since the epoch, ignoring the offset, or `None` if the date does not exist in `year`.
+    #[inline]
     pub fn local_seconds(&self, year: i64) -> Option<i64> {
         let day = days(year, self.month, self.day);
         let exists = (1..=12).contains(&self.month) && self.day >= 1;
@@ -88,6 +84,23 @@ impl Timestamp {
     pub fn with_fraction(&self, seconds: i64) -> Option<i64> {
         seconds.checked_mul(SECOND_NS)?.checked_add(self.fraction_ns)
     }
+}
+
+/// Parses the optional parts of a time of day, and returns the rest too.
+#[inline]
+fn fraction_and_offset(mut text: &[u8]) -> Option<(i64, Option<i64>, &[u8])> {
+    let mut fraction_ns = 0;
+    // ISO 8601 allows a comma, and H3C puts a colon before the milliseconds.
+    if let [b'.', ..] | [b',', b'0'..=b'9', ..] | [b':', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9', b' ', ..] = text {
+        let digits;
+        (digits, text) = split_before(&text[1..], |byte| !byte.is_ascii_digit());
+        let digits = &digits[..digits.len().min(9)];
+        fraction_ns = decimal(digits)? as i64 * 10_i64.pow(9 - digits.len() as u32);
+    }
+    Some(match text {
+        [b'Z' | b'z', rest @ ..] => (fraction_ns, Some(0), rest),
+        _ => offset(text).map_or((fraction_ns, None, text), |(offset, rest)| (fraction_ns, Some(offset), rest)),
+    })
 }
 
 /// Parses a complete RFC 3339 time into nanoseconds since the epoch.

@@ -21,6 +21,7 @@ use eventstream_core::clock::Nanos;
 use eventstream_core::frame::Class;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::waker::Waker;
+use eventstream_record::prefetch::prefetch_start;
 
 use self::linger::Linger;
 pub use self::linger::LingerDeadline;
@@ -28,6 +29,8 @@ pub use self::progress::FeedProgress;
 use super::format::{self, Prefix, RecordView, event_bytes};
 use super::replay::REPLAYED_MAX;
 
+/// Distance at which the free part of a batch is prefetched. It has left the cache since its last use.
+const PREFETCH_BYTES: usize = 512;
 /// Number of batches per worker queue. One is being filled, one is a spare, and the rest are available to the writer.
 pub const BATCHES: usize = 4;
 /// Minimum batch capacity, in bytes.
@@ -277,6 +280,8 @@ impl LogProducer {
         debug_assert!(self.current.room() >= bytes, "appended more events than `fits` allowed");
         self.current.replayed.extend(replayed.map(|number| (self.current.bytes.len(), number)));
         format::encode_unplaced(&mut self.current.bytes, self.class, body);
+        let ahead = self.current.bytes.spare_capacity_mut().get(PREFETCH_BYTES..).unwrap_or_default();
+        prefetch_start(ahead, bytes.min(PREFETCH_BYTES));
         let count = format::rows::event_count(body);
         self.outstanding += count;
         self.progress.count_appended(count as u64);

@@ -28,7 +28,10 @@ impl<'a> DeviceTime<'a> {
     /// Parses a timestamp in any known form, and returns the rest too. `now` is the arrival time in seconds.
     #[inline(always)]
     pub(super) fn parse(text: &'a [u8], now: i64) -> Option<(Self, &'a [u8])> {
-        let (timestamp, rest) = Timestamp::parse(text).or_else(|| rfc3164(text)).or_else(|| unusual(text, now))?;
+        let (timestamp, rest) = match rfc3164(text) {
+            Some(found) => found,
+            None => Timestamp::parse(text).or_else(|| unusual(text, now))?,
+        };
         let time = Self { timestamp, zone: &[] };
         // Most host names cannot be the start of a suffix.
         if matches!(rest, [b' ', b'a'..=b'z', second, ..] if !matches!(second, b'm' | b'.' | b't')) {

@@ -15,6 +15,8 @@ pub(super) const ZSTD_LEVEL: i32 = 1;
 const COMPRESSED_BYTES_MIN: usize = 48;
 /// Size from which bytes become a part. Fewer are not worth a read of their own.
 const PART_BYTES_MIN: usize = 128;
+/// Size of the head's length and checksum, which precede it.
+const HEAD_FIELD_BYTES: usize = 8;
 
 /// The effort that goes into the size of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +29,10 @@ pub enum Packing {
 
 pub(super) struct Packer {
     pub(super) packing: Packing,
+    /// The caller's output, which ends with the head so far.
     pub(super) head: Vec<u8>,
+    /// The position of the head in it.
+    head_start: usize,
     /// A hash of the name of the column that is being packed.
     pub(super) column_id: u64,
     parts: Vec<u8>,
@@ -44,6 +49,7 @@ impl Packer {
         Ok(Self {
             packing: Packing::Quick,
             head,
+            head_start: 0,
             column_id: 0,
             parts,
             text_zstd,
@@ -151,13 +157,23 @@ impl Packer {
         Ok(())
     }
 
-    /// Moves the body to the end of `out`.
-    pub(super) fn finish(&mut self, out: &mut Vec<u8>) {
-        let checksum = if self.parts.is_empty() { 0 } else { crc32c::crc32c(&self.head) };
-        out.push(BODY_VERSION);
-        out.extend([self.head.len() as u32, checksum].into_iter().flat_map(u32::to_be_bytes));
-        out.append(&mut self.head);
+    /// Starts a body at the end of `out`, and borrows that buffer until [`finish`](Self::finish).
+    pub(super) fn start(&mut self, packing: Packing, out: &mut Vec<u8>) {
+        self.packing = packing;
+        self.head = std::mem::take(out);
+        self.head.push(BODY_VERSION);
+        self.head.extend([0; HEAD_FIELD_BYTES]);
+        self.head_start = self.head.len();
+    }
+
+    /// Completes the body, and returns the buffer.
+    pub(super) fn finish(&mut self) -> Vec<u8> {
+        let mut out = std::mem::take(&mut self.head);
+        let (fields, head) = out[self.head_start - HEAD_FIELD_BYTES..].split_at_mut(HEAD_FIELD_BYTES);
+        let checksum = if self.parts.is_empty() { 0 } else { crc32c::crc32c(head) };
+        fields.copy_from_slice([head.len() as u32, checksum].map(u32::to_be_bytes).as_flattened());
         out.append(&mut self.parts);
+        out
     }
 }
 

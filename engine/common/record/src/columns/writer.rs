@@ -123,17 +123,17 @@ impl ColumnWriter {
         self.size.json_bytes >= FULL.json_bytes || self.size.text_bytes >= FULL.text_bytes
     }
 
-    /// Appends a body with `lists` and the columns to `out`, and starts the next block. After an error, the writer must
-    /// not be used again.
+    /// Appends a body with `lists` and the columns to `out`, and starts the next block. After an error, `out` is empty,
+    /// and the writer must not be used again.
     pub fn finish(&mut self, lists: &[&[u8]], packing: Packing, out: &mut Vec<u8>) -> io::Result<()> {
         let keeps_shapes = !self.splitter.table.is_exhausted && self.uses_enough_shapes();
-        self.packer.packing = packing;
+        self.packer.start(packing, out);
         put_number(&mut self.packer.head, lists.len() as u64);
         lists.iter().try_for_each(|list| self.packer.put_text(list))?;
         if self.has_columns() {
             self.encode()?;
         }
-        self.packer.finish(out);
+        *out = self.packer.finish();
         self.shapes.values.clear();
         self.size = Size::default();
         if !keeps_shapes {

@@ -110,7 +110,8 @@ impl Parser {
             let (offset, shape) = (at + LENGTH_BYTES, Shape::new(shape.head() & !FLAG_ROW, shape.topic_length()));
             let topic = &bytes[offset + shape.topic_start()..offset + shape.payload_start()];
             if topic != last_topic {
-                (last_topic, topic_hash) = (topic, self.hash.of(topic));
+                let hashed = self.hash.of_end(&bytes[..offset + shape.payload_start()], offset + shape.topic_start());
+                (last_topic, topic_hash) = (topic, hashed.map_or(0, |(hash, _)| hash));
             }
             frames.push(ParsedFrame { offset: offset as u32, length, topic_hash, shape: self.capped(shape) });
             at = offset + length as usize;

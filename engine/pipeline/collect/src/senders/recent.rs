@@ -2,6 +2,7 @@
 //!
 //! - **Overload**: senders that map to the same entry evict each other, which passes their counts on at once.
 
+use eventstream_core::memory::prefetch;
 use eventstream_core::runtime::clock::Nanos;
 
 /// The entries take 32 KiB.
@@ -51,6 +52,12 @@ impl RecentSenders {
             std::hint::cold_path();
             self.insert(run, publish);
         }
+    }
+
+    /// Fetches the memory of a sender's entry for input 0.
+    #[inline(always)]
+    pub fn prefetch(&self, address: u128) {
+        prefetch(&self.runs[SenderRun { address, ..SenderRun::default() }.index()]);
     }
 
     /// Adds `more` to its sender's entry. Returns `false` if there is none.

@@ -385,7 +385,7 @@ fn decode_text(bytes: &[u8], bytes_max: usize) -> Option<(&str, &[u8])> {
 }
 
 /// Strips the record's padding from the frame, using the frame's own length prefix.
-#[inline]
+#[inline(always)]
 fn unpadded(bytes: &[u8]) -> Option<&[u8]> {
     let Some(length) = bytes.first_chunk() else {
         return bytes.is_empty().then_some(bytes);

@@ -113,12 +113,12 @@ impl BlockEncoder {
     pub fn push(&mut self, bytes: &[u8], may_have_row: bool) -> Option<()> {
         let record = RecordView::parse(bytes)?;
         let (body, event) = (record.frame.get(LENGTH_BYTES..)?, record.event());
-        let mut frame_header = *body.first_chunk()?;
-        (Shape::from_header(frame_header).payload_start() <= body.len()).then_some(())?;
+        let [mut head, high, low] = *body.first_chunk()?;
+        (Shape::new(head, u16::from_be_bytes([high, low])).payload_start() <= body.len()).then_some(())?;
         let mut whole = Some(event.payload());
         let mut count = 1;
         if may_have_row && has_row(bytes) {
-            frame_header[0] &= !FLAG_ROW;
+            head &= !FLAG_ROW;
             let set = TypedSet::parse(event.payload());
             count = set.map_or(1, |set| set.row_count());
             let pushed = match set {
@@ -144,9 +144,10 @@ impl BlockEncoder {
         (header.earliest_ns, header.latest_ns) = (header.earliest_ns.min(time_ns), header.latest_ns.max(time_ns));
         let (codes, topic, (template, key)) =
             (&bytes[CLASS_AT..RECORD_BYTES_MIN], event.topic_bytes(), &mut self.template);
-        if template.strip_prefix(codes).and_then(|rest| rest.strip_prefix(&frame_header)) != Some(topic) {
+        // The rest of the frame's header is the length of its topic.
+        if !matches!(template.strip_prefix(codes), Some([first, _, _, rest @ ..]) if *first == head && rest == topic) {
             template.clear();
-            [codes, &frame_header, topic].into_iter().for_each(|part| template.extend_from_slice(part));
+            [codes, &[head, high, low], topic].into_iter().for_each(|part| template.extend_from_slice(part));
             *key = self.envelopes.key(template, header);
             header.contents.add(record.frame, record.reference.is_some());
         }
