@@ -116,20 +116,9 @@ impl<'a> Writer<'a> {
     /// Writes the inside of a JSON string. Bytes that are not valid UTF-8 are read as Latin-1.
     #[inline(never)]
     pub(crate) fn escaped(&mut self, mut text: &[u8]) {
-        if let Some(last) = text.last_chunk() {
-            let whole = text;
-            self.advance(whole.len(), |target| {
-                while let Some((chunk, rest)) = text.split_first_chunk().filter(|(chunk, _)| is_plain(chunk)) {
-                    target[whole.len() - text.len()..][..chunk.len()].copy_from_slice(chunk);
-                    text = rest;
-                }
-                // An overlapping chunk covers the remainder without a branch on its length.
-                if text.len() < last.len() && is_plain(last) {
-                    target[whole.len() - last.len()..].copy_from_slice(last);
-                    text = &[];
-                }
-                whole.len() - text.len()
-            });
+        while let Some((chunk, rest)) = text.split_first_chunk().filter(|(chunk, _)| is_plain(chunk)) {
+            self.raw(chunk);
+            text = rest;
         }
         while let Some(&first) = text.first() {
             let word = first_word(text);

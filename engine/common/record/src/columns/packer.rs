@@ -5,9 +5,9 @@ use std::io;
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::compress_bound;
 
-use super::BODY_VERSION;
 use super::encoding::{Width, plane_bits, plane_count, put_number};
 use super::plane_coder::PlaneCoder;
+use super::{BODY_VERSION, PREAMBLE_BYTES};
 use crate::vector::vectorized;
 
 pub(super) const ZSTD_LEVEL: i32 = 1;
@@ -15,8 +15,6 @@ pub(super) const ZSTD_LEVEL: i32 = 1;
 const COMPRESSED_BYTES_MIN: usize = 48;
 /// Size from which bytes become a part. Fewer are not worth a read of their own.
 const PART_BYTES_MIN: usize = 128;
-/// Size of the head's length and checksum, which precede it.
-const HEAD_FIELD_BYTES: usize = 8;
 
 /// The effort that goes into the size of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,8 +29,8 @@ pub(super) struct Packer {
     pub(super) packing: Packing,
     /// The caller's output, which ends with the head so far.
     pub(super) head: Vec<u8>,
-    /// The position of the head in it.
-    head_start: usize,
+    /// The position of the body in it.
+    body_start: usize,
     /// A hash of the name of the column that is being packed.
     pub(super) column_id: u64,
     parts: Vec<u8>,
@@ -49,7 +47,7 @@ impl Packer {
         Ok(Self {
             packing: Packing::Quick,
             head,
-            head_start: 0,
+            body_start: 0,
             column_id: 0,
             parts,
             text_zstd,
@@ -161,17 +159,17 @@ impl Packer {
     pub(super) fn start(&mut self, packing: Packing, out: &mut Vec<u8>) {
         self.packing = packing;
         self.head = std::mem::take(out);
-        self.head.push(BODY_VERSION);
-        self.head.extend([0; HEAD_FIELD_BYTES]);
-        self.head_start = self.head.len();
+        self.body_start = self.head.len();
+        self.head.extend([0; PREAMBLE_BYTES]);
     }
 
     /// Completes the body, and returns the buffer.
     pub(super) fn finish(&mut self) -> Vec<u8> {
         let mut out = std::mem::take(&mut self.head);
-        let (fields, head) = out[self.head_start - HEAD_FIELD_BYTES..].split_at_mut(HEAD_FIELD_BYTES);
+        let (preamble, head) = out[self.body_start..].split_at_mut(PREAMBLE_BYTES);
         let checksum = if self.parts.is_empty() { 0 } else { crc32c::crc32c(head) };
-        fields.copy_from_slice([head.len() as u32, checksum].map(u32::to_be_bytes).as_flattened());
+        preamble[0] = BODY_VERSION;
+        preamble[1..].copy_from_slice([head.len() as u32, checksum].map(u32::to_be_bytes).as_flattened());
         out.append(&mut self.parts);
         out
     }
