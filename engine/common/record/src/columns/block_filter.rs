@@ -166,19 +166,17 @@ impl FilterBuilder {
 
     /// Adds the columns of a block. Returns `None` if they are malformed.
     pub fn add_columns(&mut self, reader: &mut ColumnReader) -> Option<()> {
-        reader.load_all()?;
+        reader.load_texts()?;
         self.words.push(&reader.text);
         self.has_exceptions |= reader.used_shapes().any(|shape| reader.first_fragment(shape) == ROW_START);
         let mut needs_printing = false;
         for (column, kind) in reader.used_columns() {
             let mut entries = reader.entries_of(column);
             match kind {
-                Kind::Ipv4 => match reader.loaded(column) {
+                Kind::Ipv4 => match reader.unpack(column)?.1 {
                     Loaded::Scaled { values, base: 0, unit: 1 } => self.keys.add_ipv4(values),
-                    _ => {
-                        let (min, max) = reader.range(column).into_inner();
-                        self.keys.add_ipv4(&[u32::try_from(min).ok().filter(|_| min == max)?]);
-                    }
+                    Loaded::Constant(address) => self.keys.add_ipv4(&[address.try_into().ok()?]),
+                    _ => return None,
                 },
                 Kind::Text => self.keys.add_addresses(entries.filter_map(|entry| Address::parse(reader.entry(entry)))),
                 Kind::Extension => {

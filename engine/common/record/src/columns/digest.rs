@@ -51,6 +51,11 @@ impl Sums {
         rest.iter().fold(sums, |sums, value| sums.followed_by((*value).into()))
     }
 
+    /// Returns the sums of the `entries` that `indexes` select.
+    fn of_entries(entries: &[u64], indexes: &[u16]) -> Self {
+        indexes.iter().fold(Self::default(), |sums, index| sums.followed_by(entries[usize::from(*index)]))
+    }
+
     /// Returns the sums of `base` plus each value times `unit`.
     fn scaled(self, base: u64, unit: u64) -> Self {
         let Self { count, plain, weighted } = self;
@@ -95,28 +100,38 @@ impl Digest {
         sums.count += next.count;
     }
 
-    /// Adds the `row_count` rows of a block whose columns are [loaded](ColumnReader::load_all).
-    pub fn add_columns(&mut self, reader: &ColumnReader, row_count: usize) {
+    /// Adds the `row_count` rows of a block. Returns `None` if its columns are malformed.
+    pub fn add_columns(&mut self, reader: &mut ColumnReader, row_count: usize) -> Option<()> {
+        self.add_shapes(reader, row_count);
+        for (column, _) in reader.used_columns() {
+            let (reader, values) = reader.unpack(column)?;
+            self.add_column(reader, column, values);
+        }
+        Some(())
+    }
+
+    pub(super) fn add_shapes(&mut self, reader: &ColumnReader, row_count: usize) {
         let mut hashes = vec![0; reader.shape_count().max(1)];
         reader.used_shapes().for_each(|shape| hashes[shape] = reader.layout.shape_hash(shape));
         match reader.only_shape() {
             Some(shape) => self.add_run("shapes", hashes[shape], row_count),
-            None => self.add("shapes", reader.shapes.iter().map(|shape| hashes[usize::from(*shape)])),
+            None => self.add_sums("shapes", Sums::of_entries(&hashes, &reader.shapes)),
         }
-        for (column, kind) in reader.used_columns() {
-            let name = (reader.layout.key(column), kind);
-            match reader.loaded(column) {
-                Loaded::Constant(number) => self.add_run(name, number, reader.columns[column].count),
-                Loaded::Scaled { values, base, unit } => self.add_sums(name, Sums::of(values).scaled(base, unit)),
-                Loaded::Wide(values) => self.add_numbers(name, values),
-                Loaded::Entries(indexes) => {
-                    hashes.clear();
-                    hashes.extend(reader.entries_of(column).map(|entry| hash_text(reader.escaped_entry(entry))));
-                    match hashes[..] {
-                        [hash] => self.add_run(name, hash, indexes.len()),
-                        _ => self.add(name, indexes.iter().map(|index| hashes[usize::from(*index)])),
-                    }
-                }
+    }
+
+    pub(super) fn add_column(&mut self, reader: &ColumnReader, column: usize, values: Loaded<'_>) {
+        let name = (reader.layout.key(column), reader.layout.columns[column].0);
+        let hash = |entry| hash_text(reader.escaped_entry(entry));
+        let entries = reader.entries_of(column);
+        match values {
+            Loaded::Constant(number) => self.add_run(name, number, reader.columns[column].count),
+            Loaded::Scaled { values, base, unit } => self.add_sums(name, Sums::of(values).scaled(base, unit)),
+            Loaded::Wide(values) => self.add_numbers(name, values),
+            Loaded::Entries(indexes) if entries.end - entries.start == 1 => {
+                self.add_run(name, hash(entries.start), indexes.len());
+            }
+            Loaded::Entries(indexes) => {
+                self.add_sums(name, Sums::of_entries(&Vec::from_iter(entries.map(hash)), indexes));
             }
         }
     }

@@ -219,10 +219,6 @@ impl Unpacker {
         self.fetch(numbers.part_position.unwrap_or(0)..numbers.parts_end, size_of::<u64>() * count)?;
         let (start, mut plane) = (out.len(), std::mem::take(&mut self.plane));
         let min = T::truncated(*numbers.range.start());
-        vectorized(
-            #[inline(always)]
-            || out.extend(std::iter::repeat_n(min, count)),
-        );
         let (mut position, mut part_position, mut weight) = (numbers.planes.start, numbers.part_position, numbers.unit);
         while position < numbers.planes.end {
             let mut cursor = Cursor::at(&self.bytes, position, part_position);
@@ -239,15 +235,23 @@ impl Unpacker {
                 false => self.bytes.get(packed.bytes),
             };
             let plane = plane.filter(|plane| plane.len() == (count * bits).div_ceil(8))?;
-            if bits == 8 {
+            if bits == 8 && out.len() == start {
+                let weight = T::truncated(weight);
+                vectorized(
+                    #[inline(always)]
+                    || out.extend(plane.iter().map(move |byte| min.plus(*byte, weight))),
+                );
+            } else if bits == 8 {
                 add_plane(&mut out[start..], plane, |byte| byte, weight);
             } else {
+                fill(out, start + count, min);
                 for (index, stripe) in out[start..].chunks_mut(plane.len().max(1)).enumerate() {
                     add_plane(stripe, plane, move |byte| byte >> (index * bits) & u8::MAX >> (8 - bits), weight);
                 }
             }
             weight <<= 8;
         }
+        fill(out, start + count, min);
         self.plane = plane;
         Some(())
     }
@@ -282,6 +286,14 @@ macro_rules! widths {
     )*};
 }
 widths!(u16, u32, u64);
+
+/// Extends `values` to `length` with one value.
+fn fill<T: Width>(values: &mut Vec<T>, length: usize, value: T) {
+    vectorized(
+        #[inline(always)]
+        || values.extend(std::iter::repeat_n(value, length - values.len())),
+    );
+}
 
 fn add_plane<T: Width>(values: &mut [T], plane: &[u8], select: impl Fn(u8) -> u8, weight: u64) {
     let weight = T::truncated(weight);

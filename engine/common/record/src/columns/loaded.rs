@@ -1,8 +1,11 @@
-//! Unpacks all columns of a block for merging and verifying it, each in the narrowest form that holds its values.
+//! Unpacks the columns of a block for merging and verifying it, each in the narrowest form that holds its values.
+//!
+//! A whole block would not fit into the second-level cache, so numeric columns take turns in one buffer.
 
-use super::ColumnReader;
+use super::{ColumnReader, Kind};
 
 /// The values of one column.
+#[derive(Clone, Copy)]
 pub(super) enum Loaded<'a> {
     Constant(u64),
     /// Each number is `base` plus a value times `unit`. Numbers of up to 32 bits have the base 0 and the unit 1.
@@ -17,43 +20,42 @@ pub(super) enum Loaded<'a> {
 }
 
 impl ColumnReader {
-    /// Decompresses all columns.
-    pub fn load_all(&mut self) -> Option<()> {
-        for index in 0..self.columns.len() {
-            let column = &mut self.columns[index];
-            if column.count == 0 || column.scaled.is_some() {
-                continue;
-            }
-            let Some(numbers) = column.numbers.as_ref().filter(|_| self.layout.columns[index].0.is_numeric()) else {
-                self.load_narrow(index)?;
-                continue;
-            };
-            if numbers.range.start() == numbers.range.end() {
-                continue;
-            }
-            let Some((numbers, base, unit)) = numbers.scaled() else {
-                self.load(index)?;
-                continue;
-            };
-            let start = self.scaled.len();
-            self.unpacker.numbers(&numbers, column.count, &mut self.scaled)?;
-            column.scaled = Some((start, base, unit));
-        }
-        Some(())
+    /// Decompresses all columns that are not numeric.
+    pub(super) fn load_texts(&mut self) -> Option<()> {
+        let mut texts = self.used_columns().into_iter().filter(|(_, kind)| !kind.is_numeric());
+        texts.try_for_each(|(column, _)| self.load_narrow(column).map(drop))
     }
 
-    /// Returns the values of a column after [`load_all`](Self::load_all).
-    #[inline(always)]
-    pub(super) fn loaded(&self, index: usize) -> Loaded<'_> {
-        let column = &self.columns[index];
-        match (column.scaled, column.narrow_start, column.start) {
-            (Some((start, base, unit)), ..) => {
-                Loaded::Scaled { values: &self.scaled[start..][..column.count], base, unit }
-            }
-            (_, Some(start), _) if !column.entries.is_empty() => Loaded::Entries(&self.narrow[start..][..column.count]),
-            (.., Some(_)) => Loaded::Wide(self.values_of(index)),
-            _ => Loaded::Constant(*self.range(index).start()),
+    /// Decompresses a column that has values. Returns them together with the reader, from which they are borrowed.
+    pub(super) fn unpack(&mut self, index: usize) -> Option<(&Self, Loaded<'_>)> {
+        let kind = self.layout.columns[index].0;
+        if !kind.is_numeric() {
+            self.load_narrow(index)?;
+            let column = &self.columns[index];
+            return Some((self, Loaded::Entries(&self.narrow[column.narrow_start?..][..column.count])));
         }
+        let column = &mut self.columns[index];
+        let count = column.count;
+        let stored = column.numbers.as_ref()?;
+        if stored.range.start() == stored.range.end() {
+            let number = *stored.range.start();
+            return Some((self, Loaded::Constant(number)));
+        }
+        let Some((numbers, base, unit)) = stored.scaled() else {
+            self.load(index)?;
+            return Some((self, Loaded::Wide(self.values_of(index))));
+        };
+        let start = column.kept_start.unwrap_or(self.kept_count);
+        if column.kept_start.is_none() {
+            self.scaled.truncate(start);
+            self.unpacker.numbers(&numbers, count, &mut self.scaled)?;
+            // The block's filter needs the addresses again.
+            if kind == Kind::Ipv4 {
+                column.kept_start = Some(start);
+                self.kept_count += count;
+            }
+        }
+        Some((self, Loaded::Scaled { values: &self.scaled[start..][..count], base, unit }))
     }
 
     /// Returns the entries of a loaded column as they are stored, each with its newline.

@@ -12,6 +12,9 @@ use super::{JSON_BYTES_MAX, Kind, LAYOUT_BYTES_MAX, MARKER, PREAMBLE_BYTES, ROWS
 use crate::json::unescape;
 use crate::vector::{positions, vectorized};
 
+/// Number of shapes up to which a vectorized pass for each costs less than one increment for each row.
+const FEW_SHAPES_MAX: u64 = 16;
+
 #[derive(Default)]
 pub(super) struct Column {
     /// Number of rows that have a value.
@@ -24,8 +27,8 @@ pub(super) struct Column {
     pub(super) start: Option<usize>,
     /// The same in `narrow`.
     pub(super) narrow_start: Option<usize>,
-    /// The same in `scaled`, with the base and the unit.
-    pub(super) scaled: Option<(usize, u64, u64)>,
+    /// The same in `scaled`, if the column is kept there.
+    pub(super) kept_start: Option<usize>,
     /// The indexes of its entries, once it is loaded.
     pub(super) entries: Range<u64>,
 }
@@ -48,8 +51,9 @@ pub struct ColumnReader {
     pub(super) values: Vec<u64>,
     /// The values of the [narrow](Self::is_narrow) columns: numbers, or indexes among the column's own entries.
     pub(super) narrow: Vec<u16>,
-    /// The values that [`load_all`](Self::load_all) has unpacked to 32 bits.
+    /// The values that were [unpacked](Self::unpack) to 32 bits: `kept_count` that stay, and those of the last column.
     pub(super) scaled: Vec<u32>,
+    pub(super) kept_count: usize,
     /// The location of each entry in `text`, as it is stored and without its escapes.
     pub(super) entries: Vec<[Range<u32>; 2]>,
     pub(super) text: Vec<u8>,
@@ -67,7 +71,7 @@ impl ColumnReader {
     pub fn open_head(&mut self, bytes: &[u8], row_count: usize, source: Option<PartSource>) -> Option<()> {
         [&mut self.shapes, &mut self.narrow].into_iter().for_each(Vec::clear);
         self.values.clear();
-        self.scaled.clear();
+        self.kept_count = 0;
         self.text.clear();
         self.shape_counts.clear();
         self.columns.clear();
@@ -86,11 +90,7 @@ impl ColumnReader {
         self.printed.reset(text_bytes);
         let shapes = cursor.numbers()?;
         self.unpacker.numbers(&shapes, row_count, &mut self.shapes)?;
-        self.shape_counts.resize(self.layout.shapes.len(), 0);
-        let run_length = if shapes.range.start() == shapes.range.end() { row_count.max(1) } else { 1 };
-        for shape in self.shapes.iter().step_by(run_length) {
-            *self.shape_counts.get_mut(usize::from(*shape))? += run_length;
-        }
+        self.count_shapes(shapes.range)?;
         self.columns.resize_with(self.layout.columns.len(), Column::default);
         let mut value_count = 0;
         for (shape, count) in self.layout.shapes.iter().zip(&self.shape_counts) {
@@ -110,6 +110,27 @@ impl ColumnReader {
             }
         }
         Some(())
+    }
+
+    /// Counts the rows of each shape. All must be within `range`.
+    fn count_shapes(&mut self, range: RangeInclusive<u64>) -> Option<()> {
+        self.shape_counts.resize(self.layout.shapes.len(), 0);
+        if range.end() - range.start() >= FEW_SHAPES_MAX {
+            let counts = &mut self.shape_counts[..];
+            return self
+                .shapes
+                .iter()
+                .try_for_each(|shape| counts.get_mut(usize::from(*shape)).map(|count| *count += 1));
+        }
+        let shapes = &self.shapes[..];
+        for wanted in range.map(|shape| shape as u16) {
+            let count = vectorized(
+                #[inline(always)]
+                move || shapes.iter().fold(0, |count, shape| count + u16::from(*shape == wanted)),
+            );
+            *self.shape_counts.get_mut(usize::from(wanted))? = count.into();
+        }
+        (self.shape_counts.iter().sum::<usize>() == shapes.len()).then_some(())
     }
 
     /// Locates the caller's lists, and returns a cursor at the columns.

@@ -3,6 +3,7 @@ use proptest::prelude::*;
 use super::parse::{ipv4, unsigned};
 use super::*;
 use crate::scalars::HourCache;
+use crate::set::{RecordSet, rows_in};
 use crate::value::{Address, Value};
 use crate::vector::in_all_variants;
 use crate::writer::Writer;
@@ -211,8 +212,8 @@ fn merged_rows(seed: u64) -> (Vec<u8>, Vec<Vec<u8>>) {
             payloads.push(json);
         }
         small.finish(&[], Packing::Quick, &mut body).unwrap();
-        reader.open(&std::mem::take(&mut body), count).and_then(|()| reader.load_all()).unwrap();
-        large.append(&reader, count).unwrap();
+        reader.open(&std::mem::take(&mut body), count).unwrap();
+        assert_eq!(large.append(&mut reader, count, &mut Digest::default()), Some(true));
     }
     large.finish(&[], Packing::Compressed, &mut body).unwrap();
     (body, payloads)
@@ -239,6 +240,46 @@ fn typed_rows_print_the_same_in_every_form_and_corrupt_parts_are_refused() {
     }
 }
 
+#[test]
+fn sets_keep_their_values_while_their_shapes_come_and_go() {
+    let names = Vec::from_iter((0..12).map(|field| format!("f{field}")));
+    let mut builder = SetBuilder::new(names.iter().map(String::as_str).enumerate());
+    let mut set = RecordSet::new(names.len(), &[], Default::default());
+    let mut writer = ColumnWriter::new().unwrap();
+    let mut reader = ColumnReader::default();
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut refused_count = 0;
+    // The long block exceeds the limit on shapes. After a short one, the writer forgets those that it did not use.
+    for set_count in [20, 1, 3, 400, 2, 20, 1, 5] {
+        let mut payloads = Vec::new();
+        for _ in 0..set_count {
+            set.reset(8);
+            for field in 0..names.len() {
+                let rows = if field == 0 { u8::MAX } else { random.choice([0, u8::MAX, 0x0f, 0x55, 0x33]).unwrap() };
+                rows_in(rows.into()).for_each(|row| set.set(field, row, Value::Unsigned(random.u64(..1000))));
+            }
+            let mut bytes = [0; 2048];
+            let length = builder.write(&set, 0..8, &mut bytes, usize::MAX).unwrap();
+            let typed = TypedSet::parse(&bytes[..length]).unwrap();
+            if writer.push_set(typed).is_none() {
+                refused_count += 1;
+                continue;
+            }
+            payloads.extend((0..8).map(|row| {
+                let mut json = [0; 512];
+                let length = typed.print(row, &mut json, &mut HourCache::default()).unwrap();
+                json[..length].to_vec()
+            }));
+        }
+        let mut body = Vec::new();
+        writer.finish(&[], Packing::Quick, &mut body).unwrap();
+        let rows = Vec::from_iter(0..payloads.len() as u32);
+        reader.open(&body, rows.len()).and_then(|()| reader.print(&rows)).unwrap();
+        assert!(rows.iter().map(|row| reader.payload(*row)).eq(&payloads), "{set_count} sets");
+    }
+    assert!((1..400).contains(&refused_count), "{refused_count}");
+}
+
 /// Merges blocks of `block_rows` payloads, checks the result, and returns its digest.
 fn digest_of_merged(writers: &mut [ColumnWriter; 2], payloads: &[String], block_rows: usize) -> Digest {
     let [small, large] = writers;
@@ -249,14 +290,13 @@ fn digest_of_merged(writers: &mut [ColumnWriter; 2], payloads: &[String], block_
         block.iter().for_each(|payload| assert!(small.push(payload.as_bytes())));
         let packing = if block_rows.is_multiple_of(2) { Packing::Quick } else { Packing::Compressed };
         small.finish(&[], packing, &mut body).unwrap();
-        reader.open(&std::mem::take(&mut body), block.len()).and_then(|()| reader.load_all()).unwrap();
-        of_sources.add_columns(&reader, block.len());
-        large.append(&reader, block.len()).unwrap();
+        reader.open(&std::mem::take(&mut body), block.len()).unwrap();
+        assert_eq!(large.append(&mut reader, block.len(), &mut of_sources), Some(true));
     }
     large.finish(&[], Packing::Compressed, &mut body).unwrap();
-    reader.open(&body, payloads.len()).and_then(|()| reader.load_all()).unwrap();
+    reader.open(&body, payloads.len()).unwrap();
     let mut digest = Digest::default();
-    digest.add_columns(&reader, payloads.len());
+    digest.add_columns(&mut reader, payloads.len()).unwrap();
     assert_eq!(digest, of_sources);
     reader.print(&Vec::from_iter(0..payloads.len() as u32)).unwrap();
     (0..).zip(payloads).for_each(|(row, payload)| assert_eq!(reader.payload(row), payload.as_bytes()));

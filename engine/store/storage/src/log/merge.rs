@@ -180,17 +180,21 @@ impl Buffers {
 
     /// Adds the block that is open in `source`.
     fn add_source(&mut self, header: BlockHeader, out: &mut Blocks) -> io::Result<()> {
-        self.source.load_all().ok_or_else(|| malformed(&header))?;
+        self.source.load_lists().ok_or_else(|| malformed(&header))?;
         let is_compressed = self.source.body.first() != Some(&BODY_VERSION) || head_bytes(&self.source.body).is_some();
         let is_kept = is_compressed && !self.source.columns.has_columns();
-        if is_kept || self.merged.append(&self.source).is_none() {
+        if is_kept || !self.append_source(&header)? {
             self.finish(out)?;
-            if is_kept || self.merged.append(&self.source).is_none() {
+            if is_kept || !self.append_source(&header)? {
                 return with_filter(header, &mut self.source, &mut self.filter, out);
             }
         }
-        self.source.add_to_digest(&mut self.digest);
         Ok(())
+    }
+
+    /// Returns whether the source fits into the merged block.
+    fn append_source(&mut self, header: &BlockHeader) -> io::Result<bool> {
+        self.merged.append(&mut self.source, &mut self.digest).ok_or_else(|| malformed(header))
     }
 
     fn finish(&mut self, out: &mut Blocks) -> io::Result<()> {
@@ -199,9 +203,9 @@ impl Buffers {
         let mut digest = Digest::default();
         self.result
             .open_verified(&header, None)
-            .and_then(|()| self.result.load_all())
+            .and_then(|()| self.result.load_lists())
+            .and_then(|()| self.result.add_to_digest(&mut digest))
             .ok_or_else(|| unequal(&header))?;
-        self.result.add_to_digest(&mut digest);
         if digest != std::mem::take(&mut self.digest) {
             return Err(unequal(&header));
         }

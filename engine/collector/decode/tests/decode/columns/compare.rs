@@ -31,8 +31,8 @@ fn stored(payloads: &[&[u8]]) -> (Vec<u8>, Vec<u8>) {
     let (split, whole): (Vec<_>, Vec<_>) =
         (0..payloads.len() as u32).partition(|row| writer.push(payloads[*row as usize]));
     writer.finish(&[], Packing::Quick, &mut quick).unwrap();
-    reader.open(&quick, payloads.len()).and_then(|()| reader.load_all()).unwrap();
-    writer.append(&reader, payloads.len()).unwrap();
+    reader.open(&quick, payloads.len()).unwrap();
+    assert_eq!(writer.append(&mut reader, payloads.len(), &mut Default::default()), Some(true));
     writer.finish(&[], Packing::Compressed, &mut body).unwrap();
     reader.open(&body, payloads.len()).and_then(|()| reader.print(&split)).unwrap();
     split.iter().for_each(|row| assert_eq!(reader.payload(*row), payloads[*row as usize]));

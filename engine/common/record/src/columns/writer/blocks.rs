@@ -2,9 +2,9 @@
 
 use super::ColumnWriter;
 use super::column::Column;
-use crate::columns::ColumnReader;
 use crate::columns::loaded::Loaded;
 use crate::columns::shapes::ShapeTable;
+use crate::columns::{ColumnReader, Digest};
 
 /// The writer's numbers for the columns and shapes of a source's layout, which the next source is likely to repeat.
 #[derive(Default)]
@@ -51,34 +51,21 @@ impl Mapping {
 }
 
 impl ColumnWriter {
-    /// Adds the `row_count` rows of a block whose columns are [loaded](ColumnReader::load_all). Returns `None`, and
-    /// adds nothing, if they do not fit.
-    pub fn append(&mut self, source: &ColumnReader, row_count: usize) -> Option<()> {
-        let used = source.used_columns();
-        let texts = used.iter().filter(|(_, kind)| !kind.is_numeric());
-        let text_bytes = texts.map(|(column, _)| source.dictionary(*column).len()).sum();
-        let size = self.size.plus(source.printed.total_bytes, text_bytes)?;
-        // A merged block is kept for long, so it inherits no shapes that it may not use.
-        if self.shapes.len() == 0 && self.mapping.known_count(source) < self.splitter.table.shape_count() {
-            self.forget_shapes();
+    /// Adds the `row_count` rows of a block, and continues `digest` with them while they are in the cache. Returns
+    /// `false`, and adds nothing, if they do not fit.
+    ///
+    /// Returns `None` if the block is malformed. The writer must then not be used again.
+    pub fn append(&mut self, source: &mut ColumnReader, row_count: usize, digest: &mut Digest) -> Option<bool> {
+        source.load_texts()?;
+        if self.make_space(source).is_none() {
+            return Some(false);
         }
-        self.mapping.extend(source, &mut self.splitter.table)?;
-        self.columns.resize_with(self.splitter.table.kinds.len().max(self.columns.len()), Column::default);
-        for (column, _) in used {
-            let target = &mut self.columns[usize::from(self.mapping.columns[column])];
-            match source.loaded(column) {
-                Loaded::Constant(number) => target.repeat_number(number, source.columns[column].count),
-                Loaded::Scaled { values, base, unit } => target.values.extend_scaled(values, base, unit),
-                Loaded::Wide(values) => target.values.wide().extend_from_slice(values),
-                Loaded::Entries(indexes) => {
-                    let entries = source.entries_of(column);
-                    let entries = &source.entries[entries.start as usize..entries.end as usize];
-                    let start = entries[0][0].start;
-                    let ends = entries.iter().map(move |[stored, _]| stored.end + 1 - start);
-                    target.extend_texts(source.dictionary(column), ends, indexes);
-                }
-            }
+        for (column, _) in source.used_columns() {
+            let (source, values) = source.unpack(column)?;
+            digest.add_column(source, column, values);
+            self.append_column(source, column, values);
         }
+        digest.add_shapes(source, row_count);
         let numbers = &self.mapping.shapes[..];
         match source.only_shape() {
             Some(shape) => self.shapes.repeat_number(numbers.get(shape).map_or(0, |it| (*it).into()), row_count),
@@ -86,7 +73,37 @@ impl ColumnWriter {
                 self.shapes.values.narrow.extend(source.shapes.iter().map(|it| u32::from(numbers[usize::from(*it)])))
             }
         }
+        Some(true)
+    }
+
+    /// Accounts for the size, the columns and the shapes of a source. Returns `None` if they do not fit.
+    fn make_space(&mut self, source: &ColumnReader) -> Option<()> {
+        let texts = source.used_columns().into_iter().filter(|(_, kind)| !kind.is_numeric());
+        let text_bytes = texts.map(|(column, _)| source.dictionary(column).len()).sum();
+        let size = self.size.plus(source.printed.total_bytes, text_bytes)?;
+        // A merged block is kept for long, so it inherits no shapes that it may not use.
+        if self.shapes.len() == 0 && self.mapping.known_count(source) < self.splitter.table.shape_count() {
+            self.forget_shapes();
+        }
+        self.mapping.extend(source, &mut self.splitter.table)?;
+        self.columns.resize_with(self.splitter.table.kinds.len().max(self.columns.len()), Column::default);
         self.size = size;
         Some(())
+    }
+
+    fn append_column(&mut self, source: &ColumnReader, column: usize, values: Loaded<'_>) {
+        let target = &mut self.columns[usize::from(self.mapping.columns[column])];
+        match values {
+            Loaded::Constant(number) => target.repeat_number(number, source.columns[column].count),
+            Loaded::Scaled { values, base, unit } => target.values.extend_scaled(values, base, unit),
+            Loaded::Wide(values) => target.values.wide().extend_from_slice(values),
+            Loaded::Entries(indexes) => {
+                let entries = source.entries_of(column);
+                let entries = &source.entries[entries.start as usize..entries.end as usize];
+                let start = entries[0][0].start;
+                let ends = entries.iter().map(move |[stored, _]| stored.end + 1 - start);
+                target.extend_texts(source.dictionary(column), ends, indexes);
+            }
+        }
     }
 }

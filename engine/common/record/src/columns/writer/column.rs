@@ -158,6 +158,8 @@ impl Column {
 
     /// Removes the entries that repeat earlier ones. Doing this one column at a time keeps the slots in the L1 cache.
     fn deduplicate(&mut self, slots: &mut Slots) {
+        // A stale slot would cost a mispredicted branch, and often a comparison.
+        slots.fill(u16::MAX);
         let mut new_indexes = vec![0; self.ends.len()];
         let mut start = 0;
         let mut kept_count = 0;

@@ -53,16 +53,9 @@ impl Values {
             return self.narrow.extend_from_slice(values);
         }
         let wide = self.wide();
-        let start = wide.len();
-        wide.resize(start + values.len(), 0);
-        let numbers = &mut wide[start..];
         vectorized(
             #[inline(always)]
-            move || {
-                for (number, value) in numbers.iter_mut().zip(values) {
-                    *number = base.wrapping_add(unit.wrapping_mul((*value).into()));
-                }
-            },
+            move || wide.extend(values.iter().map(move |value| base.wrapping_add(unit.wrapping_mul((*value).into())))),
         );
     }
 

@@ -186,10 +186,9 @@ impl BlockDecoder {
         })
     }
 
-    /// Decompresses everything, but prints nothing.
-    pub fn load_all(&mut self) -> Option<()> {
+    /// Decompresses everything but the columns.
+    pub fn load_lists(&mut self) -> Option<()> {
         self.load_rows().and_then(|()| self.decompress(Lists::EXTRAS))?;
-        self.columns.load_all()?;
         if self.has_only_columns() {
             return Some(());
         }
@@ -208,7 +207,13 @@ impl BlockDecoder {
     }
 
     /// Adds the records of a loaded block to a digest.
-    pub fn add_to_digest(&self, digest: &mut Digest) {
+    pub fn add_to_digest(&mut self, digest: &mut Digest) -> Option<()> {
+        self.add_lists_to_digest(digest);
+        let row_count = self.row_count();
+        digest.add_columns(&mut self.columns, row_count)
+    }
+
+    pub(super) fn add_lists_to_digest(&self, digest: &mut Digest) {
         let templates = Vec::from_iter(self.templates().map(Digest::hash));
         let extras = self.extras().take_while(|_| !self.lists.extras.is_empty()).filter(|it| *it != Extras::default());
         match templates[..] {
@@ -218,7 +223,6 @@ impl BlockDecoder {
         digest.add_numbers(Lists::TIMES, &self.times_ns);
         digest.add(Lists::EXTRAS, extras.map(Digest::hash));
         digest.add(Lists::PAYLOADS, self.each_whole().map(Digest::hash));
-        digest.add_columns(&self.columns, self.row_count());
     }
 
     /// Adds the payloads of a loaded block to a filter.

@@ -3,7 +3,7 @@
 use std::io;
 
 use eventstream_core::frame::{FLAG_ROW, HEADER_BYTES, LENGTH_BYTES, Shape};
-use eventstream_record::columns::{ColumnWriter, Packing, TypedSet, put_number};
+use eventstream_record::columns::{ColumnWriter, Digest, Packing, TypedSet, put_number};
 use eventstream_record::scan::runs;
 use foldhash::HashMap;
 
@@ -172,30 +172,33 @@ impl BlockEncoder {
         })
     }
 
-    /// Adds the records of a [loaded](BlockDecoder::load_all) block, without printing them. Returns `None`, and adds
-    /// nothing, if they do not fit.
-    pub fn append(&mut self, source: &BlockDecoder) -> Option<()> {
+    /// Adds the records of a [loaded](BlockDecoder::load_lists) block to this one and to `digest`, without printing them.
+    /// Returns `false`, and adds nothing, if they do not fit. Returns `None` if the block is malformed.
+    pub fn append(&mut self, source: &mut BlockDecoder, digest: &mut Digest) -> Option<bool> {
         let header = self.header.map_or(source.header, |header| header.followed_by(&source.header));
-        (self.header.is_none() || !self.is_full() && header.record_count() <= BLOCK_RECORDS_FULL * 3 / 2)
-            .then_some(())?;
-        self.columns.append(&source.columns, source.row_count())?;
+        let row_count = source.row_count();
+        let has_space = self.header.is_none() || !self.is_full() && header.record_count() <= BLOCK_RECORDS_FULL * 3 / 2;
+        if !has_space || !self.columns.append(&mut source.columns, row_count, digest)? {
+            return Some(false);
+        }
+        source.add_lists_to_digest(digest);
         let header = self.header.insert(header);
         let keys =
             Vec::from_iter(source.templates().map(|template| (self.envelopes.key(template, header), template.len())));
         if source.has_only_columns() {
             match keys[..] {
-                [key] => self.envelopes.push_keys(key, source.row_count()),
+                [key] => self.envelopes.push_keys(key, row_count),
                 _ => runs(&source.keys).for_each(|(key, count)| self.envelopes.push_keys(keys[key as usize], count)),
             }
             runs(&source.times_ns).for_each(|(time_ns, count)| self.envelopes.push_times(time_ns, count));
-            return Some(());
+            return Some(true);
         }
         for (row, extras) in (0..).zip(source.extras()) {
             let ((key, time_ns), whole) =
                 (source.row(row), (!source.columns.is_split(row)).then(|| source.payload(row)));
             self.envelopes.push(keys[key], time_ns, extras, whole);
         }
-        Some(())
+        Some(true)
     }
 
     pub fn is_full(&self) -> bool {
