@@ -11,7 +11,7 @@ use std::io;
 use self::blocks::Mapping;
 use self::column::{Column, Slots};
 use self::rows::Routes;
-use self::sets::RowShape;
+use self::sets::SetRoutes;
 use super::encoding::put_number;
 use super::packer::{Packer, Packing};
 use super::splitter::Splitter;
@@ -46,7 +46,7 @@ pub struct ColumnWriter {
     /// Keeps its shapes from one block to the next, so that their layout is usually compressed and parsed only once.
     splitter: Splitter,
     routes: Routes,
-    row_shape: RowShape,
+    set_routes: SetRoutes,
     mapping: Mapping,
     packer: Packer,
     /// The packed layout, and the number of shapes in it.
@@ -65,7 +65,7 @@ impl ColumnWriter {
         Ok(Self {
             splitter: Splitter::default(),
             routes: Routes::default(),
-            row_shape: RowShape::default(),
+            set_routes: SetRoutes::default(),
             mapping: Mapping::default(),
             packer: Packer::new()?,
             layout: (Vec::new(), 0),
@@ -157,6 +157,7 @@ impl ColumnWriter {
 
     fn forget_shapes(&mut self) {
         (self.splitter, self.routes, self.layout) = Default::default();
+        self.set_routes = SetRoutes::default();
         self.mapping = Mapping::default();
     }
 

@@ -1,11 +1,15 @@
 //! Appends the columns of typed sets to those of the block.
 
-use std::ops::Range;
+use std::hint::select_unpredictable;
+
+use foldhash::HashMap;
 
 use super::ColumnWriter;
 use super::column::Column;
+use super::rows::Routes;
+use crate::columns::shapes::ShapeTable;
 use crate::columns::typed::{Form, SET_COLUMNS_MAX, SetColumn, count_rows};
-use crate::columns::{TypedRow, TypedSet};
+use crate::columns::{SHAPES_MAX, TypedRow, TypedSet};
 use crate::interned::{INTERNED_BYTES_MAX, Interned};
 use crate::prefetch::prefetch_start;
 use crate::scalars::mac_text;
@@ -14,102 +18,101 @@ use crate::set::{ROWS_MAX, RowMask, first_rows, rows_in};
 /// Distinguishes the number of a MAC address from that of an interned text.
 const IS_MAC: u64 = 1 << 48;
 
-/// The members of a set, and scratch space for the shapes of its rows.
+/// Number of remembered shapes from which all are forgotten.
+const KNOWN_SHAPES_MAX: usize = 2 * SHAPES_MAX;
+
+/// One bit for each member of a set.
+type MemberMask = u128;
+const _: () = assert!(SET_COLUMNS_MAX <= MemberMask::BITS as usize);
+
+/// The destinations of the values of sets, by the codes and keys of their members.
 #[derive(Default)]
-pub(super) struct RowShape {
-    all: Members,
-    /// The members that some rows lack, and a last one that all lack.
-    gaps: Vec<Gap>,
-    own: Members,
-    bytes: Vec<u8>,
+pub(super) struct SetRoutes {
+    known: HashMap<Vec<u8>, SetRoute>,
+    shape_count: usize,
+    /// The codes and keys of the current set.
+    members: Vec<u8>,
+    /// The members that some of its rows lack, each with the rows that have it.
+    gaps: Vec<(MemberMask, RowMask)>,
 }
 
-/// The codes of some members, and the keys of those that are not known.
-#[derive(Default)]
-struct Members {
-    codes: Vec<[u8; 2]>,
-    names: Vec<u8>,
+struct SetRoute {
+    /// The column of each member that any of `shapes` has.
+    columns: [u16; SET_COLUMNS_MAX],
+    /// By the members that a row lacks: its shape, and a bound on its printed size without its text.
+    shapes: HashMap<MemberMask, (u16, usize)>,
 }
 
-struct Gap {
-    /// The rows that have the member.
-    rows: RowMask,
-    /// Its positions among the codes and the names.
-    index: usize,
-    name: Range<usize>,
-}
-
-impl Members {
-    fn clear(&mut self) {
-        self.codes.clear();
-        self.names.clear();
+impl SetRoute {
+    /// Adds the shape of the rows that lack the `absent` members. Returns `None` if they must be printed instead.
+    #[cold]
+    fn add(
+        &mut self,
+        set: TypedSet<'_>,
+        absent: MemberMask,
+        routes: &mut Routes,
+        table: &mut ShapeTable,
+    ) -> Option<(u16, usize)> {
+        let present = || set.columns().enumerate().filter(|(index, _)| absent >> index & 1 == 0);
+        let codes = Vec::from_iter(present().flat_map(|(_, column)| column.code.to_le_bytes()));
+        let names = Vec::from_iter(present().flat_map(|(_, column)| column.name).copied());
+        let row = TypedRow::without_values(&codes, &names);
+        let mut bytes = vec![0; row.shape_bytes()];
+        row.write(&mut bytes)?;
+        let route = routes.find(&row, &bytes, table)?;
+        present().zip(&route.columns).for_each(|((index, _), column)| self.columns[index] = *column);
+        Some(*self.shapes.entry(absent).or_insert((route.shape, route.json_bytes)))
     }
-
-    /// Describes the member that would be added next.
-    fn next_gap(&self, rows: RowMask, name: &[u8]) -> Gap {
-        Gap { rows, index: self.codes.len(), name: self.names.len()..self.names.len() + name.len() }
-    }
-}
-
-/// Returns the positions among the codes and the names of each run of members that a row has.
-#[inline(always)]
-fn runs_of(row: usize, gaps: &[Gap]) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
-    let absent = gaps.iter().filter(move |gap| gap.rows >> row & 1 == 0);
-    let runs = absent.scan((0, 0), |next, gap| {
-        let (index, name_start) = std::mem::replace(next, (gap.index + 1, gap.name.end));
-        Some((index..gap.index, name_start..gap.name.start))
-    });
-    runs.filter(|(indexes, _)| !indexes.is_empty())
 }
 
 impl ColumnWriter {
     /// Adds the rows of a set. Returns `None`, and adds nothing, if they must be printed instead.
     pub fn push_set(&mut self, set: TypedSet<'_>) -> Option<()> {
         prefetch_start(set.bytes(), usize::MAX);
-        let mut targets = [0; SET_COLUMNS_MAX];
-        let mut shapes = [[0; 4]; ROWS_MAX];
-        let mut size = self.size;
+        if self.set_routes.shape_count >= KNOWN_SHAPES_MAX {
+            self.set_routes = SetRoutes::default();
+        }
+        let SetRoutes { known, shape_count, members, gaps } = &mut self.set_routes;
         let every_row = first_rows(set.row_count());
-        let mut rest = every_row;
-        let mut only_shape = None;
-        let RowShape { all, gaps, own, bytes } = &mut self.row_shape;
         let mut numbered_count = 0;
-        all.clear();
+        members.clear();
         gaps.clear();
-        for column in set.columns() {
+        for (index, column) in set.columns().enumerate() {
             if column.rows != every_row {
-                gaps.push(all.next_gap(column.rows, column.name));
+                gaps.push((1 << index, column.rows));
             }
-            all.codes.push(column.code.to_le_bytes());
+            members.extend_from_slice(&column.code.to_le_bytes());
             if !column.name.is_empty() {
-                all.names.extend_from_slice(column.name);
+                members.extend_from_slice(column.name);
             }
             numbered_count += usize::from(matches!(column.form, Form::Interned | Form::Macs));
         }
-        gaps.push(all.next_gap(0, &[]));
+        let route = match known.get_mut(members) {
+            Some(route) => route,
+            None => known.entry(members.clone()).or_insert(SetRoute { columns: [0; _], shapes: HashMap::default() }),
+        };
+        let mut shapes = [[0; 4]; ROWS_MAX];
+        let mut size = self.size;
+        let mut rest = every_row;
+        let mut only_shape = None;
         // Each round takes the rows that have the same members as the first remaining one.
         while let Some(first) = rows_in(rest).next() {
-            let agreeing = |gap: &Gap| if gap.rows >> first & 1 == 1 { gap.rows } else { !gap.rows };
-            let alike = gaps.iter().fold(rest, |alike, gap| alike & agreeing(gap));
-            own.clear();
-            for (indexes, names) in runs_of(first, gaps) {
-                own.codes.extend_from_slice(&all.codes[indexes]);
-                own.names.extend_from_slice(&all.names[names]);
+            let mut alike = rest;
+            let mut absent = 0;
+            for &(member, rows) in gaps.iter() {
+                let is_present = rows >> first & 1 == 1;
+                alike &= select_unpredictable(is_present, rows, !rows);
+                absent |= select_unpredictable(is_present, 0, member);
             }
-            let row = TypedRow::without_values(own.codes.as_flattened(), &own.names);
-            bytes.resize(row.shape_bytes(), 0);
-            row.write(bytes)?;
-            let route = self.routes.find(&row, bytes, &mut self.splitter.table)?;
-            size = size.plus(count_rows(alike) * route.json_bytes, 0)?;
-            let mut columns = &route.columns[..];
-            for (indexes, _) in runs_of(first, gaps) {
-                let count = indexes.len();
-                targets[indexes].copy_from_slice(columns.split_off(..count)?);
-            }
+            let (shape, json_bytes) = route.shapes.get(&absent).copied().or_else(|| {
+                *shape_count += 1;
+                route.add(set, absent, &mut self.routes, &mut self.splitter.table)
+            })?;
+            size = size.plus(count_rows(alike) * json_bytes, 0)?;
             if alike == every_row {
-                only_shape = Some(route.shape);
+                only_shape = Some(shape);
             } else {
-                rows_in(alike).for_each(|row| shapes[row] = u32::from(route.shape).to_le_bytes());
+                rows_in(alike).for_each(|row| shapes[row] = u32::from(shape).to_le_bytes());
             }
             rest &= !alike;
         }
@@ -119,7 +122,7 @@ impl ColumnWriter {
         if self.columns.len() < self.splitter.table.kinds.len() {
             self.columns.resize_with(self.splitter.table.kinds.len(), Default::default);
         }
-        for (source, &target) in set.columns().zip(&targets) {
+        for (source, &target) in set.columns().zip(&route.columns) {
             let text_bytes = append(source, &mut self.columns[usize::from(target)]).expect("decoders write whole sets");
             size.json_bytes += text_bytes;
             size.text_bytes += text_bytes;
