@@ -148,8 +148,9 @@ fn interface_names(random: &mut Rng, interns: bool) -> Table {
     let long = "long".repeat(250);
     let names = ["transit", "zürich", "", "customer", "eth\"0", "192.0.2.1", &long];
     let names = &names[..pick(random, &[4, names.len()])];
+    let extras = [TableValue::Unsigned(1 << 40), TableValue::Text("lag"), TableValue::Float(0.5), TableValue::Absent];
     for index in 0..random.u64(..5) {
-        let row = table.row(&[TableValue::Text(pick(random, names))]).unwrap();
+        let row = table.row(&[pick(random, &extras), TableValue::Text(pick(random, names))]).unwrap();
         table.insert(&[TableValue::Unsigned(index)], None, row, 1).unwrap();
     }
     table.finish().unwrap()
@@ -177,7 +178,13 @@ fn random_spec(random: &mut Rng, table: LookupSource) -> Spec {
         max_keys: 1000,
         ..SummarySpec::new("sums", Duration::from_secs(pick(random, &[20, 300])))
     }));
-    let name_of = |key, prefix| lookup(key, table.clone(), prefix, &[("name", ColumnType::Text)]);
+    let extra_type = pick(random, &[ColumnType::Any, ColumnType::Number, ColumnType::Text]);
+    let default = pick(random, &[None, Some("7")]);
+    let name_of = |key, prefix| {
+        let mut spec = lookup(key, table.clone(), prefix, &[("extra", extra_type), ("name", ColumnType::Text)]);
+        spec.fields.as_mut().unwrap()[0].default = default.map(Into::into);
+        spec
+    };
     let mut lookups = vec![name_of("in_if", "in_if_"), name_of("out_if", "out_if_")];
     if summaries.iter().all(|summary| !summary.both_directions) {
         lookups.push(as_lookup("0.0.0.0", 31, 64_500).0);

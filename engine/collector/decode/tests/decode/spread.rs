@@ -72,6 +72,61 @@ fn a_flow_keeps_its_rate_even_if_the_exporters_clock_is_wrong() {
 }
 
 #[test]
+fn each_window_gets_its_exact_share_of_two_sums() {
+    // Ten keys overflow the smaller table, whose rows then add up with `other`.
+    for (seed, max_keys) in (0..10).zip([4, 10].into_iter().cycle()) {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let every = Duration::from_secs(4);
+        let summary = SummarySpec {
+            by: vec!["in_if".into()],
+            sum: vec!["bytes".into(), "packets".into()],
+            spread: Some(5 * every),
+            max_keys,
+            ..SummarySpec::new("t", every)
+        };
+        let spec = Spec { summaries: vec![summary], keep: Keep::None, ..Spec::new(Decoder::Flow, "t") };
+        let plan = Plan::new(spec).unwrap();
+        let mut agent = Processor::new(&plan, &Exporters::default());
+        let template = set(2, &shorts(&[256, 5, 150, 4, 151, 4, 10, 4, 1, 4, 2, 4]));
+        let key_in_result = |key: u64| if max_keys == 10 { key } else { 0 };
+        let mut expected = BTreeMap::<_, [u64; 3]>::new();
+        let first_second = (NOW_NS / SECOND_NS) as u64;
+        for (sequence, now) in (0..).step_by(20).zip(first_second..first_second + 10) {
+            let mut records = Vec::new();
+            // Short flows span at most two windows.
+            let longest = random.choice([3, 7]).unwrap();
+            for _ in 0..20 {
+                let end = now - random.u64(..3);
+                let start = end - random.u64(1..=longest);
+                let [key, bytes, packets] = [10, 1 << 32, 100].map(|limit| random.u64(..limit));
+                records.extend(words(&[start, end, key, bytes, packets].map(|word| word as u32)));
+                for second in start..end {
+                    let until = |sum: u64, second: u64| sum * (second - start) / (end - start);
+                    let [bytes, packets] = [bytes, packets].map(|sum| until(sum, second + 1) - until(sum, second));
+                    let sums = expected.entry((second / 4, key_in_result(key))).or_default();
+                    *sums = [sums[0] + u64::from(second + 1 == end), sums[1] + bytes, sums[2] + packets];
+                }
+            }
+            agent.start(sender(1), now as i64 * SECOND_NS);
+            agent.fill(&ipfix(1, sequence, &[template.clone(), set(256, &records)]), &mut [0; 2048]);
+        }
+        let mut merger = plan.aggregations()[0].merger();
+        assert!(merger.absorb(&mut agent.into_partials()[0]));
+        let mut found = BTreeMap::<_, [u64; 3]>::new();
+        for Report { window, rows, .. } in merger.finish(Window::at(NOW_NS, every), true) {
+            for row in rows {
+                let row: serde_json::Value = serde_json::from_slice(&row.payload).unwrap();
+                let [key, count, bytes, packets] =
+                    ["in_if", "count", "bytes", "packets"].map(|name| row[name].as_u64().unwrap_or(0));
+                let sums = found.entry(((window.start_ns / SECOND_NS) as u64 / 4, key_in_result(key))).or_default();
+                *sums = [sums[0] + count, sums[1] + bytes, sums[2] + packets];
+            }
+        }
+        assert_eq!(found, expected, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_backlog_that_fills_its_table_keeps_its_totals() {
     // 35,000 shares exceed the 32,768 rows for two keys.
     let flows = Vec::from_iter((0..7000).map(|index| [0, -10 - index % 50, -5 - index % 50, 1 + index]));
