@@ -45,7 +45,7 @@ pub(super) struct Coalescer {
     batch_max: u64,
     /// Minimum time that a sudden burst needs to fill the kernel's queue.
     fill_ns: Nanos,
-    /// The limit for a wait that a long sync interval allows.
+    /// The limit for a wait that a long sync interval allows. A socket keeps half of its buffer for a late read.
     long_wait_max_ns: Nanos,
     /// See [`RING_HOLD_NS`]. A socket can outlive a crash, so its datagrams wait there or not at all.
     hold_max_ns: Nanos,
@@ -77,7 +77,7 @@ impl Coalescer {
         Self {
             batch_max: SOCKET_BATCH_MAX.min(capacity / 4),
             fill_ns,
-            long_wait_max_ns: fill_ns / 4,
+            long_wait_max_ns: fill_ns / 2,
             ..Self::default()
         }
     }
@@ -294,8 +294,8 @@ mod tests {
     #[test]
     fn the_buffer_limits_the_long_wait() {
         let allowance = recipe_rule(false).allowance(Traffic::Input);
-        let sockets = [8, 128, 1024].map(|mib| Coalescer::for_socket(2 * (mib << 20)));
-        assert_eq!(sockets.map(|socket| Coalescer { allowance, ..socket }.budget_ns() / 1_000_000), [6, 58, 100]);
+        let sockets = [4, 8, 64, 128].map(|mib| Coalescer::for_socket(2 * (mib << 20)));
+        assert_eq!(sockets.map(|socket| Coalescer { allowance, ..socket }.budget_ns() / 1_000_000), [6, 7, 58, 100]);
         assert_eq!(Coalescer { allowance, ..Coalescer::for_ring(32_768) }.budget_ns(), 8_192_000);
     }
 
@@ -304,7 +304,7 @@ mod tests {
         let rule = recipe_rule(false);
         let LogWait { linger_ns, deadline, .. } = rule.log.as_ref().unwrap();
         let mut sampler = RealtimeSampler::default();
-        let mut coalescer = Coalescer { allowance: rule.allowance(Traffic::Input), ..Coalescer::for_socket(16 << 20) };
+        let mut coalescer = Coalescer { allowance: rule.allowance(Traffic::Input), ..Coalescer::for_socket(12 << 20) };
         coalescer.schedule(&mut sampler, &rule, WINDOW_NS, 40, true);
         coalescer.after_burst(&rule, WINDOW_NS);
         let now = coalescer.deadline().unwrap();
