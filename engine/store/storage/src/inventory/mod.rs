@@ -53,7 +53,11 @@ pub(crate) fn is_outdated(path: &Path) -> bool {
 }
 
 fn entry_of(path: &Path) -> Option<PathBuf> {
-    locate(path).map(|(root, name)| root.join(INVENTORY).join(name.replace('/', ".")))
+    locate(path).map(|(root, name)| entry_in(root, &name))
+}
+
+fn entry_in(root: &Path, name: &str) -> PathBuf {
+    root.join(INVENTORY).join(name.replace('/', "."))
 }
 
 /// Opens an entry for writing, and creates it if necessary.

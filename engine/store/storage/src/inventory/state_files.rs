@@ -9,7 +9,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use super::accepted::{ACCEPTED, AcceptedLosses};
-use super::{VERSION, entry_of, is_outdated, open_entry};
+use super::{VERSION, entry_in, entry_of, is_outdated, open_entry};
 use crate::checked_line;
 use crate::disk::{Disk as _, RealDisk};
 
@@ -148,9 +148,12 @@ pub fn faulty_files(root: &Path) -> BTreeMap<String, &'static str> {
     faults_among(root, IRREPLACEABLE.into_iter().chain([RETENTION, ACCEPTED]))
 }
 
-/// Like [`faulty_files`], but reads only the files that are missing or empty, so it is cheap enough to poll.
+/// Like [`faulty_files`], but reads only the files that are empty or have vanished, so it is cheap to poll.
 pub(crate) fn lost_files(root: &Path) -> BTreeMap<String, &'static str> {
-    let is_suspect = |name: &&str| !root.join(name).metadata().is_ok_and(|found| found.len() > 0);
+    let is_suspect = |name: &&str| match root.join(name).metadata() {
+        Ok(found) => found.len() == 0,
+        Err(_) => entry_in(root, name).exists(),
+    };
     let mut faults = faults_among(root, IRREPLACEABLE.into_iter().filter(is_suspect));
     // The process may only be out of descriptors.
     faults.retain(|_, fault| *fault != UNREADABLE);

@@ -54,6 +54,9 @@ impl Watcher {
         let mut losses: BTreeMap<_, _> =
             files.map(|(name, fault)| (root.join(&name), format!("the file {name}, which {fault}"))).collect();
         for (view, WatchedStream { findings, .. }) in status.all_views().zip(&self.streams) {
+            if !findings.is_damage() && status.problems().corrupt.is_empty() {
+                continue;
+            }
             let accepted = AcceptedOffsets::of(&view.directory);
             let findings = accepted.filter(findings.clone());
             if findings.is_damage() {
