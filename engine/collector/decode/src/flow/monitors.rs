@@ -87,8 +87,9 @@ impl PathCache {
         let paths = self.paths_of(router)?;
         let mut found = [None; ROWS_MAX];
         for row in rows_in(rows) {
-            found[row].insert(paths.get(&interfaces(row))?.as_deref()?).prefetch();
+            found[row] = Some(paths.get(&interfaces(row))?.as_deref()?);
         }
+        found.iter().flatten().for_each(|path| path.prefetch());
         Some(found)
     }
 

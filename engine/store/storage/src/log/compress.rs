@@ -31,6 +31,13 @@ const THREAD_BYTES: u64 = 32 << 20;
 /// Number of bytes written between two syncs. Small steps keep the log's own syncs and a shutdown from waiting long.
 const SYNC_BYTES: u64 = 4 << 20;
 
+/// The memory that one segment's compression leaves to the next, so that the kernel need not map and zero it again.
+#[derive(Default)]
+pub(crate) struct CompressionBuffers {
+    merger: Merger,
+    job: MergeJob,
+}
+
 impl View {
     /// Returns the segments that are waiting for compression, oldest first. A small last segment is left as it is, so
     /// that an older engine can still open a directory that has hardly been used.
@@ -55,17 +62,23 @@ impl View {
 
     /// Compresses all closed segments, and waits for that. The log must be open for writing.
     pub fn compress_closed(&self) -> Result<(), StorageError> {
-        self.compressible().iter().try_for_each(|segment| self.compress(segment, &AtomicBool::new(false)).map(drop))
+        let (mut buffers, stop) = Default::default();
+        self.compressible().iter().try_for_each(|segment| self.compress(segment, &mut buffers, &stop).map(drop))
     }
 
     /// Compresses a segment, and returns its new size. Returns `None` if retention has deleted it.
     ///
     /// Fails with `InvalidData` if the segment is corrupt, and with `Interrupted` once `stop` is set.
-    pub(crate) fn compress(&self, segment: &Segment, stop: &AtomicBool) -> Result<Option<u64>, StorageError> {
+    pub(crate) fn compress(
+        &self,
+        segment: &Segment,
+        buffers: &mut CompressionBuffers,
+        stop: &AtomicBool,
+    ) -> Result<Option<u64>, StorageError> {
         let path = self.directory.join(segment.file());
         let compressed = self.disk.open_to_read(&path).and_then(|source| {
             let mut output = Output::create(self, stop)?;
-            let index = write_compressed(&*source, segment, &mut output)?;
+            let index = write_compressed(&*source, segment, buffers, &mut output)?;
             // Declared last, so that it is released before the source is closed. Freeing the source's space is slow.
             let _names = self.lock_names(stop)?;
             // Retention removes a segment from the list first, and then deletes its file while holding the lock.
@@ -133,14 +146,21 @@ impl View {
 }
 
 /// Writes the compressed form of a segment, and returns its index.
-fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) -> io::Result<Index> {
+fn write_compressed(
+    source: &dyn DiskFile,
+    segment: &Segment,
+    buffers: &mut CompressionBuffers,
+    out: &mut Output,
+) -> io::Result<Index> {
     let (header, salt, limit_offset) = (&segment.header, segment.header.name.salt, segment.next_offset());
     let (epoch, end) = (Some(header.epoch), segment.end());
     let mut scan = Scan { file: source, salt, epoch, end, limit_offset, has_blocks: true };
     out.write(&header.encode_as(Form::Compressed))?;
-    let mut blocks = BlockWriter { segment, out, pool: Pool::new(Merger::default()), table: Vec::new(), summary: None };
+    // After a failure, they may hold part of a block, so only a success returns them.
+    let CompressionBuffers { merger, mut job } = std::mem::take(buffers);
+    let mut blocks = BlockWriter { segment, out, pool: Pool::new(merger), table: Vec::new(), summary: None };
     blocks.pool.start_threads("compress", blocks.out.view.compression_threads());
-    let (mut window, mut job) = (Window::default(), MergeJob::default());
+    let mut window = Window::default();
     let (mut position, mut offset) = (HEADER_BYTES as u64, segment.base_offset());
     while offset < limit_offset {
         let corrupt = || invalid(format!("the record at offset {offset} is corrupt"));
@@ -169,7 +189,9 @@ fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) 
         (position, offset) = (position + bytes as u64, next_offset);
     }
 
-    blocks.finish()
+    let index = blocks.finish()?;
+    *buffers = CompressionBuffers { merger: blocks.pool.local, job };
+    Ok(index)
 }
 
 /// Appends the blocks of finished jobs to a compressed segment.
@@ -203,14 +225,14 @@ impl BlockWriter<'_, '_> {
             let encoded = header.encode(BLOCK_MAGIC, self.segment.header.name.salt);
             bytes[..encoded.len()].copy_from_slice(&encoded);
             self.out.write(&bytes)?;
-            job.blocks.recycle(bytes);
+            job.blocks.spare = bytes;
             self.table.extend(encoded);
             self.summary = Some(self.summary.map_or(header, |summary| summary.followed_by(&header)));
         }
         Ok(())
     }
 
-    fn finish(mut self) -> io::Result<Index> {
+    fn finish(&mut self) -> io::Result<Index> {
         while self.write_next()?.is_some() {}
         let trailer = self.summary.ok_or_else(|| invalid("it has no records".to_owned()))?.with_body(&self.table);
         self.table.extend(trailer.encode(TRAILER_MAGIC, self.segment.header.name.salt));

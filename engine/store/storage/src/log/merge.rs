@@ -15,8 +15,6 @@ use crate::format::{
 /// The size of a job. It makes several blocks, because the last one is seldom full.
 const JOB_RECORDS: u64 = 4 * BLOCK_RECORDS_FULL;
 const JOB_BYTES: usize = 4 << 20;
-/// One for a source, and one for the block that it completes.
-const SPARE_BUFFERS_MAX: usize = 2;
 /// A filter takes at most this fraction of its body's size. If it would need more, it has more false positives.
 const FILTER_DIVISOR: usize = 4;
 
@@ -42,20 +40,15 @@ pub(super) struct MergeJob {
 #[derive(Default)]
 pub(super) struct Blocks {
     pub finished: Vec<EncodedBlock>,
-    spare: Vec<Vec<u8>>,
+    /// The buffer of a block that has been written.
+    pub spare: Vec<u8>,
+    /// That of a source that has been merged, which is much smaller under a light load.
+    spare_source: Vec<u8>,
 }
 
-impl Blocks {
-    fn buffer(&mut self) -> Vec<u8> {
-        self.spare.pop().unwrap_or_default()
-    }
-
-    pub fn recycle(&mut self, mut buffer: Vec<u8>) {
-        if self.spare.len() < SPARE_BUFFERS_MAX {
-            buffer.clear();
-            self.spare.push(buffer);
-        }
-    }
+fn take_cleared(buffer: &mut Vec<u8>) -> Vec<u8> {
+    buffer.clear();
+    std::mem::take(buffer)
 }
 
 impl MergeJob {
@@ -76,7 +69,7 @@ impl MergeJob {
 
     /// Adds a block whose checksum has been verified.
     pub fn add_block(&mut self, header: BlockHeader, body: &[u8]) {
-        let mut copy = self.blocks.buffer();
+        let mut copy = take_cleared(&mut self.blocks.spare_source);
         copy.extend_from_slice(body);
         self.sources.push(Source::Block(header, copy));
         (self.record_count, self.bytes) = (self.record_count + header.record_count(), self.bytes + body.len());
@@ -148,7 +141,7 @@ impl Buffers {
         match source {
             Source::Records(records) => self.add_records(&records, out),
             Source::Block(header, body) => {
-                out.recycle(std::mem::replace(&mut self.source.body, body));
+                out.spare_source = std::mem::replace(&mut self.source.body, body);
                 self.source.open_verified(&header, None).ok_or_else(|| malformed(&header))?;
                 self.add_source(header, out)
             }
@@ -221,7 +214,7 @@ fn with_filter(
     out: &mut Blocks,
 ) -> io::Result<()> {
     let body_bytes = block.body.len();
-    let mut bytes = out.buffer();
+    let mut bytes = take_cleared(&mut out.spare);
     bytes.reserve(BLOCK_HEADER_BYTES + body_bytes + body_bytes / FILTER_DIVISOR);
     bytes.resize(BLOCK_HEADER_BYTES, 0);
     bytes.extend_from_slice(&block.body);

@@ -51,6 +51,7 @@ mod view;
 pub use append::{Appended, Refused};
 #[doc(hidden)]
 pub use catalog::survey_ahead;
+pub(crate) use compress::CompressionBuffers;
 pub use event_log::{EventLog, LogCounts, Recovery};
 pub use eventstream_core::log_options::{Fsync, LogOptions};
 pub(crate) use expected::expected_start;

@@ -2,16 +2,18 @@
 //! not scan them, and runs the [`Watcher`].
 
 use std::io::ErrorKind;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::super::error::StorageError;
-use super::super::log::{Findings, View, verify_segment};
+use super::super::log::{CompressionBuffers, Findings, View, verify_segment};
 use super::watcher::Watcher;
 use super::{MaintenanceStatus, is_queue};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest pause after consecutive failures. A failed attempt may have compressed most of a segment before it failed.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Time without work after which the buffers are freed.
+const IDLE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) fn run(status: &MaintenanceStatus, mut watcher: Watcher, is_allowed: impl Fn() -> bool) {
     while !is_allowed() && status.sleep(POLL_INTERVAL) {}
@@ -21,11 +23,13 @@ pub(super) fn run(status: &MaintenanceStatus, mut watcher: Watcher, is_allowed: 
     let mut cataloged = vec![0; views.len()];
     let mut pause = Duration::ZERO;
     let mut failure_count = 0;
+    let mut buffers = CompressionBuffers::default();
+    let mut worked_at = Instant::now();
     while status.sleep(pause) {
         watcher.check_if_due(status);
         let (mut has_worked, mut failure) = (false, None);
         for (view, unsealed) in views.iter().zip(&mut unsealed).filter(|(view, _)| !view.is_recovering()) {
-            match compress_next(status, view, failure_count) {
+            match compress_next(status, view, &mut buffers, failure_count) {
                 Ok(has_compressed) => has_worked |= has_compressed,
                 Err(error) => failure = Some(error),
             }
@@ -42,6 +46,11 @@ pub(super) fn run(status: &MaintenanceStatus, mut watcher: Watcher, is_allowed: 
         if status.is_stopping() {
             return;
         }
+        if has_worked {
+            worked_at = Instant::now();
+        } else if worked_at.elapsed() >= IDLE_MAX {
+            buffers = CompressionBuffers::default();
+        }
         pause = match failure {
             _ if has_worked => Duration::ZERO,
             Some(_) => (2 * pause).clamp(POLL_INTERVAL, BACKOFF_MAX),
@@ -57,10 +66,15 @@ pub(super) fn run(status: &MaintenanceStatus, mut watcher: Watcher, is_allowed: 
 
 /// Compresses the newest segment in a stream's backlog. Returns whether there was one. Each earlier failure moves
 /// the choice to the next older segment, so that one segment cannot block the others.
-fn compress_next(status: &MaintenanceStatus, view: &View, failure_count: usize) -> Result<bool, StorageError> {
+fn compress_next(
+    status: &MaintenanceStatus,
+    view: &View,
+    buffers: &mut CompressionBuffers,
+    failure_count: usize,
+) -> Result<bool, StorageError> {
     let backlog = status.backlog(view);
     let Some(segment) = backlog.iter().rev().nth(failure_count % backlog.len().max(1)) else { return Ok(false) };
-    match view.compress(segment, &status.stop) {
+    match view.compress(segment, buffers, &status.stop) {
         Ok(_) => {}
         Err(error)
             if error.error.kind() == ErrorKind::InvalidData || error.path.try_exists().is_ok_and(|exists| !exists) =>

@@ -73,7 +73,7 @@ fn write_cluster(path: &Path) {
 fn with_every_file() -> Fixture {
     let fixture = Fixture::new();
     let (source, view) = (&fixture.source, fixture.log.borrow().view());
-    view.compress(&view.segments()[0], &false.into()).unwrap();
+    view.compress(&view.segments()[0], &mut Default::default(), &false.into()).unwrap();
     fixture.log.borrow_mut().close(0).unwrap();
     let path = source.letters(LetterQueue::Failed);
     let options = LogOptions { segment_bytes: 4096, ..LogOptions::new("failed") };

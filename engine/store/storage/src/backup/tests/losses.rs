@@ -61,7 +61,7 @@ fn a_lost_segment_is_reported_until_it_is_accepted_and_its_offsets_are_not_reuse
             fixture.log.borrow_mut().close(0).unwrap();
         }
         if state == "compressed" {
-            view.compress(&view.segments()[index], &false.into()).unwrap();
+            view.compress(&view.segments()[index], &mut Default::default(), &false.into()).unwrap();
         }
         fixture.back_up(&|_| {});
         fault(&fixture.segment(index));

@@ -114,7 +114,8 @@ fn a_power_cut_at_any_step_leaves_the_earlier_backup_usable() {
         let fixture = Fixture::new();
         fixture.back_up(&|_| {});
         fixture.append(60);
-        fixture.log.borrow().view().compress(&fixture.log.borrow().view().segments()[0], &false.into()).unwrap();
+        let view = fixture.log.borrow().view();
+        view.compress(&view.segments()[0], &mut Default::default(), &false.into()).unwrap();
         let journal = fixture.scratch.path().join("journal");
         let disk = FaultyDisk::new(&journal).unwrap();
         disk.faults().halt_after(steps);

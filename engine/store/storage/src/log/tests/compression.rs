@@ -123,15 +123,15 @@ fn retention_counts_compressed_bytes_and_a_deleted_segment_stays_deleted() {
     let fixture = Fixture::new();
     let mut log = large(&fixture);
     let (view, waiting) = (log.view(), log.view().compressible());
-    view.compress(&waiting[1], &AtomicBool::new(false)).unwrap().unwrap();
+    view.compress(&waiting[1], &mut Default::default(), &AtomicBool::new(false)).unwrap().unwrap();
     log.set_retention(300_000, None);
     // Delay the deletion of the file, as if the compression thread were about to rename it.
     let names = view.names.lock().unwrap();
     log.retain(0, 0, |_| {}).unwrap();
     drop(names);
-    assert_eq!(view.compress(&waiting[0], &AtomicBool::new(false)).unwrap(), None);
+    assert_eq!(view.compress(&waiting[0], &mut Default::default(), &AtomicBool::new(false)).unwrap(), None);
     log.retain(0, 0, |_| {}).unwrap();
-    assert_eq!(view.compress(&waiting[0], &AtomicBool::new(false)).unwrap(), None);
+    assert_eq!(view.compress(&waiting[0], &mut Default::default(), &AtomicBool::new(false)).unwrap(), None);
     assert_eq!(all(&surveyed_view(&fixture)), large_records(waiting[1].base_offset()..COUNT));
     assert!(fixture.files("replacement").is_empty());
 }
@@ -144,9 +144,16 @@ fn a_corrupt_segment_is_not_compressed() {
     let mut bytes = std::fs::read(path).unwrap();
     bytes[400_000] ^= 1;
     std::fs::write(path, &bytes).unwrap();
-    let error = log.view().compress_closed().unwrap_err().to_string();
+    let (mut buffers, stop) = Default::default();
+    let mut compress = |index: usize| log.view().compress(&log.view().segments()[index], &mut buffers, &stop);
+    let error = compress(0).unwrap_err().to_string();
     assert!(error.contains("the record at offset 39 is corrupt"), "{error}");
     assert!(std::fs::read(path).unwrap() == bytes && fixture.files("replacement").is_empty());
+
+    // The failure must leave no records in the buffers.
+    compress(1).unwrap();
+    let first = log.view().segments()[1].base_offset();
+    assert!(all(&surveyed_view(&fixture)).ends_with(&large_records(first..COUNT)));
 }
 
 #[test]
@@ -208,7 +215,7 @@ fn disk_faults_leave_the_plain_segment_and_a_retry_succeeds() {
         fault(false);
         assert_eq!((compressed_count(&fixture), fixture.files("replacement").len()), (0, 0));
     }
-    let stopped = log.view().compress(&log.view().compressible()[0], &AtomicBool::new(true));
+    let stopped = log.view().compress(&log.view().compressible()[0], &mut Default::default(), &AtomicBool::new(true));
     assert_eq!(stopped.unwrap_err().error.kind(), std::io::ErrorKind::Interrupted);
     assert!(fixture.files("replacement").is_empty());
     log.view().compress_closed().unwrap();

@@ -210,7 +210,7 @@ fn startup_reads_neither_closed_segments_nor_records_without_ids() {
     (0..500).for_each(|number| assert_eq!(append(&mut log, number, "t", &[1; 10_000]), Ok(number)));
     log.write(0).unwrap();
     let (view, segments) = (log.view(), log.view().segments());
-    view.compress(&segments[0], &false.into()).unwrap();
+    view.compress(&segments[0], &mut Default::default(), &false.into()).unwrap();
     segments.iter().for_each(|segment| view.seal(segment, &false.into()).unwrap());
     drop(log);
     let (log, _) = EventLog::open(Arc::new(CountingDisk(read.clone())), &fixture.directory(), options).unwrap();
