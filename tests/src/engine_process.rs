@@ -329,7 +329,8 @@ impl Engine {
             let status = self.status();
             if done(&status) { Ok(status) } else { Err(status) }
         });
-        found.unwrap_or_else(|status| panic!("timed out waiting for: {what}; {:#}", status["ledger"]))
+        found
+            .unwrap_or_else(|status| panic!("timed out waiting for: {what}; {:#}\n{:#?}", status["ledger"], self.log()))
     }
 
     /// Returns the mode of each NIC queue and the reason for it.

@@ -243,7 +243,7 @@ impl NicSetup {
         let Some(found) = found else { return false };
         device.interface = found.clone();
         device.note_new_queues(options);
-        device.release_stuck_queues(program, now);
+        device.release_stuck_queues(program);
         if !*has_members {
             *vanished += device.find_vanished(program, options);
         }

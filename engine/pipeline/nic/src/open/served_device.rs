@@ -246,9 +246,9 @@ impl ServedDevice {
 
     /// Returns the zero-copy queues of stuck agents to the kernel, because some drivers need the agent to wake them.
     /// Also withdraws the sockets that such agents have not taken.
-    pub fn release_stuck_queues(&mut self, program: &mut SteerProgram, now: Instant) {
+    pub fn release_stuck_queues(&mut self, program: &mut SteerProgram) {
         let needs_agent = |queue: &ServedQueue| queue.is_zero_copy() || (queue.socket.is_some() && !queue.is_served);
-        let stuck: Vec<_> = self.queues.iter_mut().filter(|queue| needs_agent(queue) && queue.is_stuck(now)).collect();
+        let stuck: Vec<_> = self.queues.iter_mut().filter(|queue| needs_agent(queue) && queue.is_stuck()).collect();
         let numbers: Vec<u32> = stuck.iter().map(|queue| queue.number).collect();
         if numbers.is_empty() {
             return;
@@ -306,7 +306,7 @@ impl ServedDevice {
     ) -> bool {
         let Some(hook) = self.hook.filter(|_| now >= self.next_attempt) else { return false };
         self.serve_taken_sockets(program);
-        self.offer_sockets(options, hook, now);
+        self.offer_sockets(options, hook);
         let is_waiting = self.queues.iter().any(|queue| queue.socket.is_some() && !queue.is_served);
         if program.is_attached_to(self.position) || is_waiting || !self.is_serving() {
             return false;
@@ -331,11 +331,11 @@ impl ServedDevice {
     }
 
     /// Creates sockets for queues that have none and whose agent is running.
-    fn offer_sockets(&mut self, options: &XdpOptions, hook: Hook, now: Instant) {
+    fn offer_sockets(&mut self, options: &XdpOptions, hook: Hook) {
         let (mut binder, started, mut visited) = (None, Instant::now(), 0);
         for queue in self.queues.iter_mut().take_while(|_| started.elapsed() < BIND_TIME) {
             visited += 1;
-            if queue.socket.is_some() || queue.is_stuck(now) {
+            if queue.socket.is_some() || queue.is_stuck() {
                 continue;
             }
             let mut reasons = self.reasons.clone();

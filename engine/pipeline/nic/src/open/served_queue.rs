@@ -15,6 +15,8 @@ const LOG_TARGET: &str = "eventstream::nic::keeper";
 /// Time without a heartbeat after which an agent is considered stuck in a handler. An idle agent sends ten heartbeats
 /// per second.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// The most that one check adds to that time. After a longer gap, the whole process may have been starting or stopped.
+const SILENCE_PER_CHECK_MAX: Duration = Duration::from_secs(1);
 /// Number of packets that must be steered to a socket, with none arriving, before the socket is considered broken. The
 /// condition must hold on two consecutive checks.
 const VANISHED_PACKETS: u64 = 32;
@@ -35,11 +37,26 @@ pub(super) struct ServedQueue {
     pub steered_before: u64,
     checks_without_packet: u32,
     counted_fill_ring_empty: u64,
-    /// The agent's heartbeat count. `last_heartbeat` is the time when it was last seen to increase.
-    rounds: u64,
-    last_heartbeat: Instant,
+    heartbeat: Heartbeat,
     /// The rx ring's index, and the program's runs on each CPU, when the receiving CPU was last determined.
     cpu_sample: (u32, Vec<u64>),
+}
+
+/// Measures for how long the control thread has watched an agent without a heartbeat.
+#[derive(Default)]
+struct Heartbeat {
+    /// The agent's count at the last check, and the time of that check.
+    last: Option<(u64, Instant)>,
+    silence: Duration,
+}
+
+impl Heartbeat {
+    fn record(&mut self, rounds: u64, now: Instant) {
+        self.silence = match self.last.replace((rounds, now)) {
+            Some((before, at)) if before == rounds => self.silence + (now - at).min(SILENCE_PER_CHECK_MAX),
+            _ => Duration::ZERO,
+        };
+    }
 }
 
 impl ServedQueue {
@@ -53,8 +70,7 @@ impl ServedQueue {
             steered_before: 0,
             checks_without_packet: 0,
             counted_fill_ring_empty: 0,
-            rounds: 0,
-            last_heartbeat: Instant::now(),
+            heartbeat: Heartbeat::default(),
             cpu_sample: (0, Vec::new()),
         };
         queue.serve(0);
@@ -77,10 +93,7 @@ impl ServedQueue {
     }
 
     pub fn record_heartbeat(&mut self, now: Instant) {
-        let rounds = self.renewal.rounds();
-        if rounds != self.rounds {
-            (self.rounds, self.last_heartbeat) = (rounds, now);
-        }
+        self.heartbeat.record(self.renewal.rounds(), now);
     }
 
     /// Notifies the agent of the CPU that has copied most of the recent packets. Interrupts and NAPI threads can move.
@@ -95,8 +108,8 @@ impl ServedQueue {
         }
     }
 
-    pub fn is_stuck(&self, now: Instant) -> bool {
-        now.duration_since(self.last_heartbeat) >= STUCK_AFTER
+    pub fn is_stuck(&self) -> bool {
+        self.heartbeat.silence >= STUCK_AFTER
     }
 
     /// Returns how often the driver has found a zero-copy fill ring empty since the last call.
@@ -154,6 +167,22 @@ pub(super) fn close_all<'a>(queues: impl IntoIterator<Item = &'a mut ServedQueue
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_agent_is_stuck_only_after_it_has_been_watched() {
+        let start = Instant::now();
+        let mut heartbeat = Heartbeat::default();
+        for (when, second, rounds, is_stuck) in [
+            ("at the first check of a slow start", 30, 0, false),
+            ("with a heartbeat", 31, 5, false),
+            ("after the process was stopped", 90, 5, false),
+            ("a second later", 91, 5, true),
+            ("with another heartbeat", 92, 6, false),
+        ] {
+            heartbeat.record(rounds, start + Duration::from_secs(second));
+            assert_eq!(heartbeat.silence >= STUCK_AFTER, is_stuck, "{when}");
+        }
+    }
 
     #[test]
     fn the_copying_cpu_follows_the_recent_packets() {
