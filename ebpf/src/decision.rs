@@ -22,6 +22,10 @@ const VLAN_TAGS_MAX: usize = 2;
 const IPV6_HEADER_BYTES: usize = 40;
 /// Size of a UDP header, which is also the smallest valid UDP length.
 pub const UDP_HEADER_BYTES: u16 = 8;
+const IPV4_HEADER_BYTES_MAX: usize = 60;
+/// Maximum size of the headers before a steered datagram's payload.
+pub const HEADER_BYTES_MAX: usize =
+    ETHERNET_BYTES + VLAN_TAGS_MAX * VLAN_TAG_BYTES + IPV4_HEADER_BYTES_MAX + UDP_HEADER_BYTES as usize;
 
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_IPV6: u16 = 0x86dd;

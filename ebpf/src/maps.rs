@@ -75,6 +75,10 @@ pub const STAMPS: &str = "STAMPS";
 /// Name of the read-only `u32` that is nonzero if the program is attached to the members of a bond.
 pub const IS_BOND: &str = "IS_BOND";
 
+/// Name of the read-only `u32` that is nonzero if the kernel copies only a packet's first buffer to a socket, as it does
+/// before Linux 6.6. A packet whose headers are in another buffer then passes as truncated.
+pub const HAS_SINGLE_BUFFER_SOCKETS: &str = "HAS_SINGLE_BUFFER_SOCKETS";
+
 /// Name of the read-only `u64` that holds the interval of the [`SourceRate`](crate::senders::SourceRate). Zero disables
 /// the per-source lookup.
 pub const SOURCE_INTERVAL_NS: &str = "SOURCE_INTERVAL_NS";
@@ -118,8 +122,10 @@ pub const SOURCE_COUNT: u32 = 131_072;
 /// Mode in which the program redirects the engine's packets to its sockets.
 pub const MODE_STEER: u32 = 0;
 /// Mode in which the program drops the engine's packets and counts them as refused, because the engine is paused or
-/// draining. Any value other than [`MODE_STEER`] has this effect.
+/// draining.
 pub const MODE_REFUSE: u32 = 1;
+/// Mode in which the program passes every packet and counts none, because its engine has handed over to another.
+pub const MODE_PARKED: u32 = 2;
 
 /// UDP checksums are not verified.
 pub const CHECKSUM_UNVERIFIED: u32 = 0;
@@ -138,7 +144,7 @@ pub const STEER_PARTIAL_CHECKSUMS: u32 = 8;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SteerConfig {
-    /// The steering mode: [`MODE_STEER`] or [`MODE_REFUSE`].
+    /// The steering mode: [`MODE_STEER`], [`MODE_REFUSE`] or [`MODE_PARKED`].
     pub mode: u32,
     /// The checksum policy: [`CHECKSUM_UNVERIFIED`], [`CHECKSUM_DROP`] or [`CHECKSUM_PASS`], optionally with
     /// [`PASS_PARTIAL_CHECKSUMS`] or [`STEER_PARTIAL_CHECKSUMS`].

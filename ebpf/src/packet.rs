@@ -5,7 +5,7 @@
 
 /// A packet, starting at the Ethernet header.
 pub trait Packet {
-    /// Whether the packet may continue in further buffers, which only [`copy_to`](Self::copy_to) can read.
+    /// Whether the packet may continue in further buffers, whose payload only [`copy_to`](Self::copy_to) can read.
     const IS_MULTI_BUFFER: bool = false;
 
     /// Returns the frame length in bytes, including any padding after the IP packet.
@@ -21,7 +21,7 @@ pub trait Packet {
         None
     }
 
-    /// Returns the number of bytes that [`bytes`](Self::bytes) can read.
+    /// Returns the number of bytes that can be read in place.
     #[inline(always)]
     fn first_buffer_bytes(&self) -> usize {
         self.byte_count()

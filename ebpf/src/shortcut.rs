@@ -10,7 +10,8 @@
 use crate::checksum::{self, VERIFIED_BYTES_MAX};
 use crate::decision::{PROTOCOL_UDP, Policy, UDP_HEADER_BYTES, is_martian_v4};
 use crate::maps::{
-    self, CHECKSUM_DROP, CHECKSUM_PASS, MODE_STEER, PASS_PARTIAL_CHECKSUMS, STEER_PARTIAL_CHECKSUMS, SteerConfig,
+    self, CHECKSUM_DROP, CHECKSUM_PASS, MODE_PARKED, MODE_STEER, PASS_PARTIAL_CHECKSUMS, STEER_PARTIAL_CHECKSUMS,
+    SteerConfig,
 };
 use crate::packet::Packet;
 use crate::verdict::Verdict;
@@ -100,6 +101,11 @@ impl Shortcut {
             position += field.len();
         }
         bytes
+    }
+
+    #[inline(always)]
+    pub fn is_parked(&self) -> bool {
+        self.config.mode == MODE_PARKED
     }
 
     /// Returns whether every sender may use a port, which is in network byte order.

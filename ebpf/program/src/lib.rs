@@ -7,6 +7,7 @@ use core::arch::asm;
 use aya_ebpf::helpers::generated::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes};
 use aya_ebpf::programs::XdpContext;
 use eventstream_steer::Packet;
+use eventstream_steer::decision::HEADER_BYTES_MAX;
 
 /// Mask applied to a position before it is added to a packet pointer. The verifier only tracks packet offsets of up to
 /// 16 bits, and every position in a single-page packet fits in the mask.
@@ -91,7 +92,8 @@ impl Packet for XdpPacket {
     }
 }
 
-/// A packet that may continue after its first buffer. The helpers that read the rest need Linux 5.18.
+/// A packet that may continue after its first buffer, which has all its headers. The helpers that read the rest need
+/// Linux 5.18.
 pub struct MultiBufferPacket<'a> {
     context: &'a XdpContext,
     first: XdpPacket,
@@ -104,6 +106,13 @@ impl<'a> MultiBufferPacket<'a> {
         // SAFETY: the context comes from the kernel.
         let byte_count = unsafe { bpf_xdp_get_buff_len(context.ctx) } as usize;
         Self { context, first: XdpPacket::new(context), byte_count }
+    }
+
+    /// Returns whether the headers may continue after the first buffer.
+    #[inline(always)]
+    pub fn has_split_headers(context: &'a XdpContext) -> bool {
+        let first_bytes = opaque(XdpPacket::new(context).byte_count());
+        first_bytes < HEADER_BYTES_MAX && first_bytes < Self::new(context).byte_count
     }
 }
 
@@ -135,6 +144,35 @@ impl Packet for MultiBufferPacket<'_> {
         let (to, length) = (target.as_mut_ptr().cast(), target.len() as u32);
         // SAFETY: the helper writes at most `length` bytes to `target`, and checks the range against the packet.
         unsafe { bpf_xdp_load_bytes(self.context.ctx, position as u32, to, length) == 0 }
+    }
+}
+
+/// A packet whose headers may be in any buffer, so that every read is a copy. At a jumbo MTU, mlx5 leaves the first
+/// buffer empty (`mlx5e_skb_from_cqe_mpwrq_nonlinear`).
+pub struct SplitPacket<'a>(pub MultiBufferPacket<'a>);
+
+impl Packet for SplitPacket<'_> {
+    const IS_MULTI_BUFFER: bool = true;
+
+    #[inline(always)]
+    fn byte_count(&self) -> usize {
+        self.0.byte_count
+    }
+
+    #[inline(always)]
+    fn bytes<const N: usize>(&self, position: usize) -> Option<[u8; N]> {
+        let mut bytes = [0; N];
+        self.0.copy_to(position, &mut bytes).then_some(bytes)
+    }
+
+    #[inline(always)]
+    fn first_buffer_bytes(&self) -> usize {
+        0
+    }
+
+    #[inline(always)]
+    fn copy_to(&self, position: usize, target: &mut [u8]) -> bool {
+        self.0.copy_to(position, target)
     }
 }
 

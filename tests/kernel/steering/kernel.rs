@@ -165,6 +165,23 @@ impl Steer {
         Self(load(STEER_OBJECT, "steer.bpf.o"))
     }
 
+    /// Loads only the multi-buffer program.
+    pub fn load_multi_buffer() -> Self {
+        let mut object = open(&bytes(STEER_OBJECT, "steer.bpf.o"));
+        for mut program in object.progs_mut() {
+            program.set_autoload(program.name() == maps::STEER_FRAGS_PROGRAM);
+        }
+        Self(object.load().expect("the multi-buffer program"))
+    }
+
+    /// Runs that program on a packet with `first_bytes` in its first buffer. Returns `None` if the kernel cannot build
+    /// such a packet, as before Linux 6.18.
+    pub fn run_split(&self, packet: &[u8], first_bytes: usize) -> Option<u32> {
+        let mut context: Vec<u8> = [0, first_bytes as u32, 0, 0, 0, 0].map(u32::to_ne_bytes).concat();
+        let input = ProgramInput { context_in: Some(&mut context), data_in: Some(packet), ..ProgramInput::default() };
+        program(&self.0, maps::STEER_FRAGS_PROGRAM).test_run(input).ok().map(|output| output.return_value)
+    }
+
     pub fn load_with_stamps() -> Self {
         let bytes = bytes(STEER_OBJECT, "steer.bpf.o");
         let mut object = open(&bytes);

@@ -11,7 +11,7 @@ mod stamping;
 
 use eventstream::runtime::clock::kernel_now;
 use eventstream_steer::maps::{
-    AddressKey, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, LinkKey, MODE_REFUSE, MODE_STEER,
+    AddressKey, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, LinkKey, MODE_PARKED, MODE_REFUSE, MODE_STEER,
     PASS_PARTIAL_CHECKSUMS, QUEUE_COUNT, ROW_COUNT, SteerConfig, mac, row,
 };
 use eventstream_steer::shortcut::Settings;
@@ -131,6 +131,45 @@ fn every_case_gets_its_verdict_and_its_counter() {
     for other in 1..ROW_COUNT as u32 {
         assert_eq!(steer.counts(other).runs, 0, "row {other}");
     }
+}
+
+#[test]
+fn a_verdict_does_not_depend_on_the_first_buffer() {
+    const TEST: &str = "a_verdict_does_not_depend_on_the_first_buffer";
+    if is_skipped(TEST) {
+        return;
+    }
+    let mut steer = configure(Steer::load_multi_buffer());
+    if steer.run_split(&UdpPacket::new(OWN_V4, 64).build(), 0).is_none() {
+        return skipped(TEST, "BPF_PROG_TEST_RUN cannot leave the first buffer empty");
+    }
+    let socket = XskSocket::new().expect("AF_XDP socket");
+    steer.add_socket(0, &socket);
+    for Case { name, packet, verify_checksum, refuse, verdict } in cases() {
+        steer.configure(config(refuse, verify_checksum));
+        steer.set_shortcut(&settings(config(refuse, verify_checksum)));
+        // The buffer ends before, within and after each header. The longest headers have 90 bytes.
+        for first_bytes in [0, 14, 30, 41, 42, 61, 89, 90].into_iter().filter(|bytes| *bytes < packet.len()) {
+            let before = steer.counts(0);
+            assert_eq!(steer.run_split(&packet, first_bytes), Some(action(verdict)), "{name}, {first_bytes} bytes");
+            assert_eq!(steer.counts(0), before.plus(verdict), "{name}, {first_bytes} bytes");
+        }
+    }
+}
+
+#[test]
+fn a_parked_program_passes_every_packet_and_counts_none() {
+    if is_skipped("a_parked_program_passes_every_packet_and_counts_none") {
+        return;
+    }
+    let mut steer = configured();
+    let parked = SteerConfig { mode: MODE_PARKED, ..config(false, CHECKSUM_DROP) };
+    steer.configure(parked);
+    steer.set_shortcut(&settings(parked));
+    for Case { name, packet, .. } in cases() {
+        assert_eq!(steer.run(&packet, Receiver::default()), XDP_PASS, "{name}");
+    }
+    assert_eq!(steer.counts(0), Counts { runs: 0, verdicts: [0; Verdict::COUNT] });
 }
 
 #[test]

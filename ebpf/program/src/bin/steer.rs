@@ -2,9 +2,9 @@
 //! kernel.
 //!
 //! Runs in the NIC's softirq, once per packet. The decision logic is in [`eventstream_steer::decide`] and its
-//! [`Shortcut`]. This file adds the maps, the counters and the receive timestamps. Invariant: every run increments its
-//! queue's `RUNS` counter on entry and one `VERDICTS` counter on exit. The two are updated independently, so that
-//! userspace can cross-check them.
+//! [`Shortcut`]. This file adds the maps, the counters and the receive timestamps. Invariant: unless the program is
+//! parked, every run increments its queue's `RUNS` counter on entry and one `VERDICTS` counter on exit. The two are
+//! updated independently, so that userspace can cross-check them.
 #![no_std]
 #![no_main]
 
@@ -20,7 +20,7 @@ use eventstream_steer::senders::{KEY_BITS, NetworkKey, SourceRate, SourceState, 
 use eventstream_steer::shortcut::Shortcut;
 use eventstream_steer::stamp::{STAMP_BYTES, is_due, stamp};
 use eventstream_steer::{Packet, Policy, Verdict, decide};
-use eventstream_xdp::{MultiBufferPacket, XdpPacket, add_atomically, metadata};
+use eventstream_xdp::{MultiBufferPacket, SplitPacket, XdpPacket, add_atomically, metadata};
 
 #[btf_map]
 static CONFIG: Array<SteerConfig, 1> = Array::new();
@@ -89,6 +89,10 @@ static SOURCE_BURST_NS: Global<u64> = Global::new(0);
 /// Whether the program runs on the members of a bond, set before loading like [`STAMPS`].
 #[unsafe(no_mangle)]
 static IS_BOND: Global<u32> = Global::new(0);
+
+/// Whether a socket would receive only a packet's first buffer, set before loading like [`STAMPS`].
+#[unsafe(no_mangle)]
+static HAS_SINGLE_BUFFER_SOCKETS: Global<u32> = Global::new(0);
 
 /// The kernel requires a license string. This program uses no GPL-only helpers.
 #[unsafe(link_section = "license")]
@@ -262,19 +266,22 @@ pub fn steer(context: XdpContext) -> u32 {
 /// The variant for jumbo frames. Drivers pass multi-buffer packets only to a program that is marked for them.
 #[xdp(frags)]
 pub fn steer_frags(context: XdpContext) -> u32 {
+    if MultiBufferPacket::has_split_headers(&context) && HAS_SINGLE_BUFFER_SOCKETS.load() == 0 {
+        return run(&context, || SplitPacket(MultiBufferPacket::new(&context)));
+    }
     run(&context, || MultiBufferPacket::new(&context))
 }
 
 #[inline(always)]
 fn run<P: Packet>(context: &XdpContext, packet: impl Fn() -> P) -> u32 {
+    let Some(shortcut) = SHORTCUT.get(0).filter(|shortcut| !shortcut.is_parked()) else { return xdp_action::XDP_PASS };
     let queue = context.rx_queue_index();
     let row = maps::row(queue);
     count(RUNS.get_ptr_mut(row));
     let verdict = match device_position(context).map(|position| maps::socket_index(position, queue)) {
         None => Verdict::StandbyMember,
         Some(socket) => {
-            let quick = SHORTCUT.get(0).and_then(|shortcut| shortcut.decide(&packet(), &Maps));
-            match quick.unwrap_or_else(|| decide(&packet(), &Maps)) {
+            match shortcut.decide(&packet(), &Maps).unwrap_or_else(|| decide(&packet(), &Maps)) {
                 // The result of the redirect shows whether the queue has a socket, which saves a second lookup.
                 Verdict::Steered if SOCKETS.redirect(socket, xdp_action::XDP_PASS.into()).is_ok() => {
                     return steered(context, row);
