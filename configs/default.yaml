@@ -74,7 +74,7 @@ xdp:
 
   # Size of one UMEM frame. The kernel reserves 256 bytes, so 2048 holds packets of up to 1792 bytes, which is enough
   # for an MTU of 1500. For larger packets, see multi_buffer. With `frames: auto`, the engine uses 4096 if the driver
-  # needs that for zero-copy mode.
+  # needs that for zero-copy mode. With a number of frames, it uses copy mode instead.
   # a power of two in 2048..=4096 (bytes)
   frame_bytes: 2048
 

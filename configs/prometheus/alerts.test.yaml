@@ -557,6 +557,24 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="xdp_not_running", instance="bad"}', values: '1x1'}
+      - {series: 'eventstream_condition{condition="xdp_not_running", instance="good"}', values: '0 1x1'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="EventStreamXdpNotRunning", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="xdp_packets_cut", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="xdp_packets_cut", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamXdpPacketsCut", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="sender_silent", instance="bad"}', values: '1x1'}
       - {series: 'eventstream_condition{condition="sender_silent", instance="good"}', values: '0 1x1'}
     promql_expr_test:

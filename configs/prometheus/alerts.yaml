@@ -464,6 +464,22 @@ groups:
           summary: "A receive queue no longer meets xdp.require."
           description: "Run `eventstream doctor` to see what is missing. `eventstream status` shows the details."
 
+      - alert: EventStreamXdpNotRunning
+        expr: eventstream_condition{condition="xdp_not_running"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The driver of NAME does not run the XDP program."
+          description: "The engine attaches the program again, and uses a slower mode after three attempts. If this recurs, set xdp.mode to generic. `eventstream status` shows the details."
+
+      - alert: EventStreamXdpPacketsCut
+        expr: eventstream_condition{condition="xdp_packets_cut"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Packets arrive incomplete on NAME."
+          description: "Set xdp.frame_bytes to 4096, or xdp.zero_copy to false, or lower the MTU. If `xdp.mode: generic` does not help either, a sender makes such packets. `eventstream status` shows the details."
+
       - alert: EventStreamSenderSilent
         expr: eventstream_condition{condition="sender_silent"} == 1
         for: 1m
@@ -694,7 +710,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The last restart may have lost packets."
-          description: "To avoid this, set xdp.zero_copy to false. `eventstream status` shows the details."
+          description: "To avoid this, set xdp.zero_copy to false. If the driver resets the whole NIC at each restart, as bnxt_en does, set xdp.mode to generic. `eventstream status` shows the details."
 
       - alert: EventStreamCopiesFailing
         expr: eventstream_condition{condition="copies_failing"} == 1

@@ -5,12 +5,15 @@ use std::net::UdpSocket;
 use std::process::Command;
 
 use eventstream::frame::Priority;
+use eventstream::nic::{Interface, PreparedNic, XdpOptions};
 use eventstream_support::process::capture;
 use eventstream_support::wait;
+use eventstream_tests::binaries;
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
-use eventstream_tests::engine_process::{Engine, Setup, count};
+use eventstream_tests::engine_process::{Engine, Setup, count, finding};
 
-use crate::link::{ENGINE, SENDER, ethtool, ip, with_host};
+use crate::link::{ENGINE, RawSender, SENDER, ethtool, ip, with_host};
+use crate::packets::{OWN_V4, UdpPacket};
 
 /// Runs a command with a sysfs that shows this thread's network namespace.
 pub const WITH_SYSFS: [&str; 6] = ["unshare", "--mount", "sh", "-c", "mount -t sysfs sysfs /sys && exec \"$@\"", "sh"];
@@ -68,12 +71,72 @@ fn packets_are_counted_on_queues_that_come_and_go() {
             }
         });
         engine.wait_until("all datagrams", |report| count(report, "/datagrams/parsed") == FLOWS);
+        engine.wait_until("a finding", |report| finding(report, "xdp_not_in_use").is_some());
         link.at_sender(move || channels(SENDER, "tx 1"));
         channels(ENGINE, "rx 1");
+        engine.wait_until("the finding to end with its queues", |report| finding(report, "xdp_not_in_use").is_none());
         let ended = engine.drain();
         ended.assert_balanced();
         let passed = ended.count("/datagrams/passed_reasons/passed_no_socket");
         assert!(passed > 0 && ended.count("/datagrams/steered") + passed == FLOWS, "{:#}", ended.report["ledger"]);
+    });
+}
+
+#[test]
+fn packets_that_keep_arriving_cut_are_a_finding_and_change_nothing() {
+    with_host("packets_that_keep_arriving_cut_are_a_finding_and_change_nothing", 1, |link| {
+        let engine = Setup::default().interface(ENGINE).start();
+        let mut packet = UdpPacket { port: engine.udp_port(), ..UdpPacket::new(OWN_V4, 1400) }.build();
+        packet.truncate(1024);
+        let report = engine.wait_until("the finding", |report| {
+            let packet = packet.clone();
+            link.at_sender(move || RawSender::new(SENDER).unwrap().send(&packet).unwrap());
+            finding(report, "xdp_packets_cut").is_some()
+        });
+        assert_eq!(report["queues"][0]["mode"], "xdp-native-copy");
+        engine.drain().assert_balanced();
+    });
+}
+
+#[test]
+fn a_restart_changes_the_program_once_and_binds_most_queues_late() {
+    with_host("a_restart_changes_the_program_once_and_binds_most_queues_late", 2, |link| {
+        let program = || Interface::named(ENGINE).unwrap().attached[0].program_id;
+        let prepare = || PreparedNic::new(&XdpOptions { frames: 256, ..XdpOptions::new(ENGINE, 8082) }).unwrap();
+        // The kernel refuses to remove a queue that has a socket.
+        let is_second_bound = || {
+            let set = |count| capture(Command::new("ethtool").args(["-L", ENGINE, "rx", count]));
+            set("1").and_then(|_| set("2")).is_err()
+        };
+        link.at_sender(|| ethtool(&format!("-L {SENDER} tx 1")));
+        let mut old = prepare().open().unwrap();
+        let (old_program, held) = (program(), old.attached().next().unwrap().1.unwrap().try_clone_to_owned().unwrap());
+        old.park();
+        old.end();
+        assert_eq!(program(), old_program);
+        assert!(wait::until(WAIT_TIMEOUT, 10, || !is_second_bound()));
+
+        let mut new = prepare().open_held([held]).unwrap();
+        assert_eq!(Some(program()), new.program.as_mut().unwrap().id());
+        assert!(!is_second_bound());
+        new.start_steering();
+        assert!(is_second_bound());
+        assert!(new.modes.iter().all(|queue| queue.mode.name() == "xdp-native-copy"), "{:?}", new.modes);
+    });
+}
+
+#[test]
+fn doctor_marks_the_fixes_that_a_running_engine_prevents() {
+    with_host("doctor_marks_the_fixes_that_a_running_engine_prevents", 1, |_link| {
+        let engine = Setup::default().interface(ENGINE).start();
+        let mtu_fix = || {
+            let output = Command::new(binaries::engine()).args(["doctor", "--iface", ENGINE]).output().unwrap();
+            let text = String::from_utf8(output.stdout).unwrap();
+            text.lines().find(|line| line.contains("fix: ip link set")).expect(&text).to_owned()
+        };
+        assert!(mtu_fix().ends_with("stop the engine first"), "{}", mtu_fix());
+        engine.drain().assert_balanced();
+        assert!(!mtu_fix().contains("stop"), "{}", mtu_fix());
     });
 }
 

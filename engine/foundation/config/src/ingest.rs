@@ -161,7 +161,7 @@ settings! {
         pub multi_buffer: bool = true => Boolean;
         /// Size of one UMEM frame. The kernel reserves 256 bytes, so 2048 holds packets of up to 1792 bytes, which is
         /// enough for an MTU of 1500. For larger packets, see multi_buffer. With `frames: auto`, the engine uses 4096
-        /// if the driver needs that for zero-copy mode.
+        /// if the driver needs that for zero-copy mode. With a number of frames, it uses copy mode instead.
         pub frame_bytes: u32 = 2048 => power_of_two(2048, 4096, "bytes");
         /// Number of UMEM frames per queue, and the size of the queue's fill ring. With `auto`, the queues divide 256
         /// MiB, and get up to 32768 frames each. To give each 8192, they use up to 1 GiB or an eighth of the host's memory.

@@ -331,6 +331,15 @@ pub struct Report {
     pub queues_below_require: BTreeMap<String, String>,
     /// State of `xdp.interface`, and of each interface on which multicast groups are joined.
     pub interfaces: Vec<InterfaceReport>,
+    /// Whether a link is down for a few seconds, because attaching the XDP program has reset its NIC.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_link_resetting: bool,
+    /// The devices that receive packets, but do not run the XDP program that is attached to them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub xdp_not_running: Vec<String>,
+    /// Number of recent packets that reached the XDP program incomplete, by interface. Absent for a few odd ones.
+    #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub xdp_cut_packets: BTreeMap<String, u64>,
     /// Packets that were lost before the XDP program, and are therefore not in the ledger.
     pub nic_drops: Vec<super::NicDrops>,
     /// One message for each configured multicast group that is not currently joined.

@@ -34,7 +34,7 @@ pub struct RestartReport {
     pub kept_connections: u64,
     /// Connections that either run closed while a sender without acks was using them. Messages may have been lost.
     pub interrupted_connections: u64,
-    /// Zero-copy queues that the driver reset, because the previous run closed their sockets or this one bound them.
+    /// NIC queues that the driver reset, because a zero-copy socket was closed or bound, or the program changed.
     pub reset_queues: u64,
     /// Descriptions of the losses that no ledger has counted.
     pub unknown_losses: Vec<String>,

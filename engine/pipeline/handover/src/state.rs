@@ -43,6 +43,8 @@ pub struct State {
     pub is_paused: bool,
     /// The interface and number of each queue in zero-copy mode.
     pub zero_copy_queues: BTreeSet<(String, u32)>,
+    /// The interface index and name of each offload that XDP has turned off, and that the last run must restore.
+    pub suspended_offloads: Vec<(u32, String)>,
     /// The time at which the run stopped using AF_XDP, if it used it.
     pub xdp_stopped_ns: Option<Nanos>,
     /// The kernel's drop count of each UDP socket, as far as the run's ledger has counted it.

@@ -10,7 +10,7 @@
 //! module calls bpf(2) directly.
 //!
 //! Many drivers reset their rings when a program is attached or detached. A restart therefore keeps the link: the old
-//! engine [parks](Attachment::park) it on a program that passes every packet, and the new one swaps in its own.
+//! engine [leaves](Attachment::leave) its program on it, and the new one swaps in its own.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -19,14 +19,11 @@ use super::interface::{Hook, Interface};
 use super::netlink::{self, Refusal, Request};
 
 // linux/bpf.h
-const BPF_PROG_LOAD: libc::c_int = 5;
 const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
 const BPF_LINK_CREATE: libc::c_int = 28;
 const BPF_LINK_UPDATE: libc::c_int = 29;
 const BPF_LINK_DETACH: libc::c_int = 34;
 const BPF_XDP: u32 = 37;
-const BPF_PROG_TYPE_XDP: u32 = 6;
-const BPF_F_XDP_HAS_FRAGS: u32 = 1 << 5;
 
 // linux/if_link.h; the first three are nested in IFLA_XDP.
 const IFLA_XDP_FD: u16 = 1;
@@ -44,6 +41,12 @@ pub(super) struct Link {
 impl Link {
     pub fn new(descriptor: OwnedFd) -> Self {
         Self { descriptor, is_parked: false }
+    }
+
+    fn create(program: BorrowedFd<'_>, interface_index: u32, hook: Hook) -> io::Result<Self> {
+        let descriptor = bpf(BPF_LINK_CREATE, &mut [number(program), interface_index, BPF_XDP, mode_flag(hook)])?;
+        // SAFETY: the kernel just created this close-on-exec descriptor, and nothing else owns it.
+        Ok(Self::new(unsafe { OwnedFd::from_raw_fd(descriptor) }))
     }
 
     /// Returns the hook that the link occupies on `interface`, or `None` if it is detached or on another interface.
@@ -96,11 +99,8 @@ impl Attachment {
         hook: Hook,
         inherited: Option<Link>,
     ) -> Result<Self, Refusal> {
-        let link = inherited.filter(|link| link.update(program).is_ok()).or_else(|| {
-            create(BPF_LINK_CREATE, &mut [number(program), interface_index, BPF_XDP, mode_flag(hook)])
-                .map(Link::new)
-                .ok()
-        });
+        let link = inherited.filter(|link| link.update(program).is_ok());
+        let link = link.or_else(|| Link::create(program, interface_index, hook).ok());
         if link.is_none() {
             // Either the kernel has no XDP links, or the driver rejected the program. Only netlink reports the reason.
             attach_over_netlink(program, interface_index, hook)?;
@@ -112,13 +112,9 @@ impl Attachment {
         self.link.as_ref().map(|link| link.descriptor.as_fd())
     }
 
-    /// Replaces the program with one that passes every packet, and leaves the link to its other holders. Detaches the
-    /// program if that is not possible.
-    pub fn park(mut self, is_multi_buffer: bool) -> io::Result<()> {
-        let link = self.link.as_mut().ok_or(io::ErrorKind::Unsupported)?;
-        link.update(load_passing_program(is_multi_buffer)?.as_fd())?;
-        link.is_parked = true;
-        Ok(())
+    /// Leaves the link and its program to the link's other holders. Without a link, detaches the program.
+    pub fn leave(mut self) {
+        self.link.iter_mut().for_each(|link| link.is_parked = true);
     }
 }
 
@@ -129,37 +125,6 @@ impl Drop for Attachment {
             let _ = detach_over_netlink(self.interface_index, self.hook, self.program.as_fd());
         }
     }
-}
-
-/// Loads the program `return XDP_PASS`. It reads no packet, so it loads without `CAP_PERFMON`.
-fn load_passing_program(is_multi_buffer: bool) -> io::Result<OwnedFd> {
-    #[repr(C)]
-    #[derive(Default)]
-    struct LoadArguments {
-        program_type: u32,
-        instruction_count: u32,
-        instructions: u64,
-        license: u64,
-        log_and_version: [u32; 5],
-        flags: u32,
-        name: [u8; 16],
-        interface_index: u32,
-        attach_type: u32,
-    }
-    let [a, b, c, d] = 2_u32.to_ne_bytes();
-    // r0 = XDP_PASS; exit
-    let instructions: [[u8; 8]; 2] = [[0xb7, 0, 0, 0, a, b, c, d], [0x95, 0, 0, 0, 0, 0, 0, 0]];
-    let mut arguments = LoadArguments {
-        program_type: BPF_PROG_TYPE_XDP,
-        instruction_count: instructions.len() as u32,
-        instructions: instructions.as_ptr() as u64,
-        license: c"MIT".as_ptr() as u64,
-        flags: if is_multi_buffer { BPF_F_XDP_HAS_FRAGS } else { 0 },
-        name: *b"steer_parked\0\0\0\0",
-        attach_type: BPF_XDP,
-        ..LoadArguments::default()
-    };
-    create(BPF_PROG_LOAD, &mut arguments)
 }
 
 fn attach_over_netlink(program: BorrowedFd<'_>, index: u32, hook: Hook) -> Result<(), Refusal> {
@@ -192,13 +157,6 @@ const fn mode_flag(hook: Hook) -> u32 {
 
 fn number(descriptor: BorrowedFd<'_>) -> u32 {
     descriptor.as_raw_fd() as u32
-}
-
-/// Runs a command that returns a new descriptor.
-fn create<T>(command: libc::c_int, arguments: &mut T) -> io::Result<OwnedFd> {
-    let descriptor = bpf(command, arguments)?;
-    // SAFETY: the kernel just created this close-on-exec descriptor, and nothing else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }
 
 /// Calls bpf(2). `arguments` are the leading fields of the command's `bpf_attr`, and the kernel treats the rest as

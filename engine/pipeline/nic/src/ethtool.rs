@@ -1,6 +1,6 @@
 //! Queries a NIC's driver name, queues, receive settings and statistics through the ethtool ioctl.
 //!
-//! - **Thread**: control, and `eventstream doctor`. All requests are read-only and need no privileges.
+//! - **Thread**: control, and `eventstream doctor`. Only [`Driver::enable_feature`] needs privileges.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -20,6 +20,7 @@ const ETHTOOL_GSTATS: u32 = 0x1d;
 const ETHTOOL_GFLAGS: u32 = 0x25;
 const ETHTOOL_GRXFH: u32 = 0x29;
 const ETHTOOL_GFEATURES: u32 = 0x3a;
+const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 
 // Flags returned by ETHTOOL_GFLAGS.
@@ -185,14 +186,19 @@ impl<'a> Driver<'a> {
         })
     }
 
+    /// See [`Settings::ring`].
+    pub fn ring(&self) -> Option<(u32, u32)> {
+        let reply = self.query(RingParameters { command: ETHTOOL_GRINGPARAM, ..RingParameters::default() })?;
+        Some((reply.receive, reply.receive_max))
+    }
+
     pub fn settings(&self) -> Settings {
-        let ring = self.query(RingParameters { command: ETHTOOL_GRINGPARAM, ..RingParameters::default() });
         let flags = self.query(Value { command: ETHTOOL_GFLAGS, value: 0 }).map(|reply| reply.value);
         let hash = FlowHash { command: ETHTOOL_GRXFH, flow: UDP_V4_FLOW, fields: 0, rest: [0; 24] };
         let ports = RXH_L4_B_0_1 | RXH_L4_B_2_3;
         Settings {
             queues: self.queues(),
-            ring: ring.map(|reply| (reply.receive, reply.receive_max)),
+            ring: self.ring(),
             // An empty field set means that the driver has no specific hash for UDP.
             hashes_udp_ports: self
                 .query(hash)
@@ -225,6 +231,18 @@ impl<'a> Driver<'a> {
         // `active` is the third field of `struct ethtool_get_features_block`.
         let active = self.list(&[ETHTOOL_GFEATURES, bit as u32 / 32 + 1], |block: &[u8; 16]| u32_at(block, 8)).ok()?;
         active.get(bit / 32)?.map(|bits| bits & (1 << (bit % 32)) != 0)
+    }
+
+    /// Requests a feature of `ethtool -k`. The driver may leave it off.
+    pub fn enable_feature(&self, feature: &str) -> io::Result<()> {
+        let names = self.names(ETH_SS_FEATURES)?;
+        let bit = names.iter().position(|name| name == feature).ok_or(io::ErrorKind::Unsupported)?;
+        let block_count = names.len().div_ceil(32);
+        // Each `struct ethtool_set_features_block` has the bits to change, and then their values.
+        let blocks = (0..block_count).flat_map(|block| [u32::from(block == bit / 32) << (bit % 32); 2]);
+        let mut request = Vec::from_iter([ETHTOOL_SFEATURES, block_count as u32].into_iter().chain(blocks));
+        // SAFETY: the kernel reads the number of blocks that the request states, and writes nothing.
+        unsafe { self.send(request.as_mut_ptr().cast()) }
     }
 
     fn names(&self, set: u32) -> io::Result<Vec<String>> {

@@ -66,6 +66,11 @@ pub struct Interface {
     /// The device's bus address, if the driver reports one.
     bus: String,
     pub(super) is_loopback: bool,
+    pub(super) has_carrier: bool,
+    /// See [`LinkStatus::carrier_losses`].
+    pub(super) carrier_losses: u32,
+    /// Number of descriptors in each hardware ring, or 0 if the driver does not report it.
+    pub(super) ring_descriptors: u32,
 }
 
 impl Interface {
@@ -101,8 +106,7 @@ impl Interface {
     /// Returns the number of descriptors in each queue's hardware ring, all of which need a frame in zero-copy mode.
     /// Returns 0 if the driver does not report it, or has no such mode.
     pub fn hardware_ring(&self) -> u32 {
-        let settings = self.settings().ok().filter(|_| self.supports(Mode::NativeZerocopy) != Some(false));
-        settings.and_then(|settings| settings.ring).map_or(0, |(descriptors, _)| descriptors)
+        if self.supports(Mode::NativeZerocopy) == Some(false) { 0 } else { self.ring_descriptors }
     }
 
     /// Returns the members of a bond, if the program can run on them. Any other interface has none.
@@ -134,32 +138,35 @@ impl Interface {
             .link(0)
             .attribute(libc::IFLA_IFNAME, &c_name)
             .attribute(libc::IFLA_EXT_MASK, &skip_statistics);
-        netlink::query(request, |message| found = found.take().or_else(|| Self::read(name, &message)))?;
+        netlink::query(request, |message| found = found.take().or_else(|| Self::read(&message)))?;
         let mut interface = found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))?;
         interface.query_driver()?;
         Ok(interface)
     }
 
-    fn read(name: &str, message: &netlink::Message<'_>) -> Option<Self> {
+    fn read(message: &netlink::Message<'_>) -> Option<Self> {
         if message.kind != libc::RTM_NEWLINK {
             return None;
         }
+        // The caller may have used an alternative name, which sysfs and the NAPI threads do not have.
+        let LinkStatus { name, index, is_up, has_carrier, carrier_losses } = LinkStatus::read(message)?;
         let mut interface = Self {
-            name: name.to_owned(),
-            index: u32_at(message.body, 4)?,
+            name,
+            index,
             mtu: 0,
-            is_up: u32_at(message.body, 8)? & libc::IFF_UP as u32 != 0,
+            is_up,
             driver: String::new(),
             queue_count: 1,
             numa_node: None,
             attached: Vec::new(),
             bus: String::new(),
             is_loopback: u16_at(message.body, 2)? == libc::ARPHRD_LOOPBACK,
+            has_carrier,
+            carrier_losses,
+            ring_descriptors: 0,
         };
         for (kind, content) in attributes(message.body.get(LINK_HEADER_BYTES..)?) {
             match kind {
-                // The caller may have used an alternative name, which sysfs and the NAPI threads do not have.
-                libc::IFLA_IFNAME => interface.name = text(content),
                 libc::IFLA_MTU => interface.mtu = u32_at(content, 0)?,
                 // This is the number of allocated queues. The number in use comes from the driver later.
                 libc::IFLA_NUM_RX_QUEUES => interface.queue_count = u32_at(content, 0)?,
@@ -178,6 +185,7 @@ impl Interface {
         self.numa_node = Device::of(Path::new("/"), &self.name, &self.bus).and_then(|device| device.numa_node());
         let in_use = driver.queues().map_or(0, |queues| queues.in_use);
         self.queue_count = if in_use == 0 { self.queue_count } else { in_use };
+        self.ring_descriptors = driver.ring().map_or(0, |(descriptors, _)| descriptors);
         Ok(())
     }
 

@@ -42,7 +42,7 @@ impl LinkStatus {
         found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
     }
 
-    fn read(message: &Message<'_>) -> Option<Self> {
+    pub(super) fn read(message: &Message<'_>) -> Option<Self> {
         let flags = u32_at(message.body, 8)?;
         let all = message.body.get(LINK_HEADER_BYTES..)?;
         let find = |wanted| attributes(all).find(|(kind, _)| *kind == wanted).map(|(_, content)| content);

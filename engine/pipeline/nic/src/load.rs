@@ -12,6 +12,7 @@ use eventstream_steer::maps;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::error::describe;
+use super::jumbo::lacks_multi_buffer_sockets;
 use super::options::XdpOptions;
 use super::privileges::{PROGRAM, explain};
 
@@ -50,6 +51,9 @@ fn load_with(options: &XdpOptions, name: &str, is_bond: bool, stamps: bool) -> R
     let mut loader = EbpfLoader::new();
     // Object files from earlier versions lack this global.
     loader.override_global(maps::STAMPS, &stamps, false);
+    if name == maps::STEER_FRAGS_PROGRAM && lacks_multi_buffer_sockets() {
+        loader.override_global(maps::HAS_SINGLE_BUFFER_SOCKETS, &1_u32, false);
+    }
     if is_bond {
         loader.override_global(maps::IS_BOND, &1_u32, true);
     }

@@ -16,8 +16,8 @@ use aya::Ebpf;
 use aya::maps::{Array, MapData, PerCpuArray, PerCpuValues, XskMap};
 use eventstream_steer::Verdict;
 use eventstream_steer::maps::{
-    self, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, MEMBER_COUNT, MODE_REFUSE, MODE_STEER, Members,
-    PASS_PARTIAL_CHECKSUMS, SteerConfig,
+    self, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, MEMBER_COUNT, MODE_PARKED, MODE_REFUSE, MODE_STEER,
+    Members, PASS_PARTIAL_CHECKSUMS, SteerConfig,
 };
 
 use super::addresses::NetWatch;
@@ -280,16 +280,20 @@ impl SteerProgram {
     }
 
     /// Like [`detach`](Self::detach), but leaves the links on the devices for the next engine, which must hold them.
+    /// The program stays on them and passes every packet, because some drivers reset the NIC at each change of program.
     pub fn park(&mut self) {
-        for attachment in self.attachments.iter_mut().filter_map(Option::take) {
-            if let Err(error) = attachment.park(self.name == maps::STEER_FRAGS_PROGRAM) {
+        self.settings.mode = MODE_PARKED;
+        match self.write_settings() {
+            Ok(()) => self.attachments.iter_mut().filter_map(Option::take).for_each(Attachment::leave),
+            Err(error) => {
                 tracing::info!(target: LOG_TARGET, %error, "cannot keep the XDP link for the restart; detaching it");
+                self.detach();
             }
         }
         self.wait_for_runs();
     }
 
-    /// Returns a detached program to its initial mode and counters.
+    /// Returns a detached or parked program to its initial mode and counters.
     pub(super) fn reset(&mut self) -> Result<(), String> {
         for counters in [&mut self.runs, &mut self.verdicts] {
             for index in 0..counters.len() {
@@ -299,7 +303,8 @@ impl SteerProgram {
                 counters.set(index, zeros, 0).map_err(failed)?;
             }
         }
-        self.set_switch(Switch::Steer)
+        self.settings.mode = MODE_STEER;
+        self.write_settings()
     }
 
     /// Returns the BPF link that keeps the program attached to a device, if the kernel supports XDP links.
@@ -320,9 +325,11 @@ impl SteerProgram {
         self.without_stamps.as_deref()
     }
 
-    /// Sets whether the engine's packets are steered or dropped, starting with the next packet.
+    /// Sets whether the engine's packets are steered or dropped, starting with the next packet. A parked program stays
+    /// parked.
     pub fn set_switch(&mut self, switch: Switch) -> Result<(), String> {
         self.settings.mode = match switch {
+            _ if self.settings.mode == MODE_PARKED => MODE_PARKED,
             Switch::Steer => MODE_STEER,
             Switch::Refuse => MODE_REFUSE,
         };

@@ -10,7 +10,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("restart_interrupted_connections", &[], "TCP senders without acks that the restart cut off.", |all, out| {
         out.add(&[], all.report.restart.as_ref().map_or(0, |restart| restart.interrupted_connections));
     }),
-    gauge("restart_reset_queues", &[], "Zero-copy queues that the restart reset, with an unknown loss.", |all, out| {
+    gauge("restart_reset_queues", &[], "NIC queues that the restart reset, with an unknown loss.", |all, out| {
         out.add(&[], all.report.restart.as_ref().map_or(0, |restart| restart.reset_queues));
     }),
     gauge("restart_after_crash", &[], "1 if the previous run crashed, so that its losses are unknown.", |all, out| {

@@ -54,12 +54,24 @@ pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
         checks.retain(|check| check.check != QUEUE_CHECK);
     }
     checks.extend(latency);
+    if devices.iter().any(|device| !device.attached.is_empty()) {
+        checks.iter_mut().filter_map(|check| check.fix.as_mut()).for_each(add_need_for_stop);
+    }
     if checks.iter().all(|check| check.level == Level::Ok) {
         let (driver, count) = (&interface.driver, devices.iter().map(|device| device.queue_count).sum::<u32>());
         checks
             .push(Check::ok("nic", format!("{name} ({driver}) is configured correctly, with {count} receive queues")));
     }
     checks
+}
+
+/// Marks a command that does not work beside a running engine. The kernel keeps the queues that have a socket, ice and
+/// i40e also their rings, and the engine chooses its mode, queues and frame size only at startup.
+fn add_need_for_stop(fix: &mut String) {
+    const NEEDS_STOP: [&str; 6] = ["ethtool -L", "ethtool -G", " mtu ", " lro off", "rx-gro-hw", "sriov_numvfs"];
+    if NEEDS_STOP.iter().any(|part| fix.contains(part)) {
+        fix.push_str(if fix.contains('#') { "; stop the engine first" } else { " # stop the engine first" });
+    }
 }
 
 /// Checks one device that receives packets. The automatic sizes in `xdp` must have been chosen.

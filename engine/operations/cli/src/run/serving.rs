@@ -69,7 +69,7 @@ impl Process<'_> {
             return Err("the takeover was cancelled by a signal; the old engine resumes".to_owned());
         }
         let (control, has_store) = (engine.control(), self.store.is_some());
-        let mut interfaces = self.open(&control);
+        let mut interfaces = self.open(&control).await;
         let supervisor = Supervisor::from_env();
         // The first tick fires immediately.
         let tick = tokio::time::interval(supervisor.as_ref().map_or(supervisor::INTERVAL, Supervisor::interval));
@@ -121,8 +121,8 @@ impl Process<'_> {
         })
     }
 
-    /// Opens the admin interfaces, drops this thread's privileges, and lets the engine serve.
-    fn open(&mut self, control: &Control) -> Interfaces {
+    /// Opens the admin interfaces, drops this thread's privileges, lets the engine serve, and announces that it does.
+    async fn open(&mut self, control: &Control) -> Interfaces {
         let Self { options, log, screen, privileges, .. } = *self;
         let (config, changing) = (control.config(), log.clone());
         control.on_log_change(move |changed| changing.change(changed));
@@ -173,6 +173,7 @@ impl Process<'_> {
         // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
         control.start_serving(self.store.take());
         self.bridges.start(control);
+        wait_for_link(control).await;
         let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
         screen.print(
             layout(control, privileges, options.verbose)
@@ -234,6 +235,16 @@ impl Process<'_> {
         };
         negotiating.iter().for_each(|stream| Successor::refuse(stream, "the running engine is shutting down"));
         ending
+    }
+}
+
+/// Waits until a link that the start has reset is back, or overdue.
+async fn wait_for_link(control: &Control) {
+    if control.is_link_resetting() {
+        tracing::info!(target: LOG_TARGET, "attaching the XDP program has reset the NIC; waiting for its link");
+    }
+    while control.is_link_resetting() {
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 

@@ -237,10 +237,12 @@ impl<F: Handlers> PreparedEngine<F> {
                 "the sessions of `reset: true` were lost, so late copies of earlier messages are processed again"
             );
         }
+        let offloads = previous.as_ref().map(|state| state.suspended_offloads.clone()).unwrap_or_default();
         let inheritance = is_restart.then_some(Inheritance { previous, sockets: inherited_udp });
         let restarts = Restarts::new(inheritance, state_file, built.crashed_run.take(), earlier, machine);
         let (tasks, task_receiver) = Tasks::new(nic.as_ref().is_some_and(|nic| nic.program.is_some()));
-        let shared = Arc::new(ControlPlane::new(config, run, Interface::new(nic, napi), built, restarts, tasks));
+        let interface = Interface::new(nic, napi, offloads);
+        let shared = Arc::new(ControlPlane::new(config, run, interface, built, restarts, tasks));
         let control = control_loop::spawn(shared.clone(), task_receiver)?;
         let engine = Engine { shared, control: Some(control), next_handlers: handlers.for_next_run() };
         if !holds_clients {

@@ -29,6 +29,8 @@ pub struct InterfaceDrops {
     /// The counters that `missed` comes from, and those of a cloud's limits, by their names in the link statistics or
     /// in `ethtool -S`. Those of individual queues are summed.
     pub counters: Vec<(String, u64)>,
+    /// The link's `rx_packets`. Some drivers leave out the packets that XDP has redirected or dropped.
+    pub(crate) received: u64,
 }
 
 /// The location of one counter.
@@ -69,6 +71,12 @@ fn sources(driver: &str, version: &str) -> &'static [Source] {
 }
 
 impl Interface {
+    /// Returns whether the link's `rx_packets` comes from the port, and so includes packets for other hosts. See
+    /// `efx_ef10_update_stats_common`.
+    pub(crate) fn counts_filtered_packets(&self) -> bool {
+        self.driver.starts_with("sfc")
+    }
+
     /// Reads the device's drop counters. Needs no privileges.
     pub fn drops(&self) -> io::Result<InterfaceDrops> {
         let link = LinkMessage::at(self.index)?;
@@ -86,6 +94,7 @@ fn count(sources: &[Source], fields: &[u64], statistics: &[(String, u64)]) -> In
     let link: Vec<(String, u64)> =
         LINK_FIELDS.iter().filter_map(|(name, index)| Some(((*name).to_owned(), *fields.get(*index)?))).collect();
     let allowances = ALLOWANCES.iter().filter_map(|name| total(statistics, name));
+    let received = fields.first().copied().unwrap_or(0);
     let Some(first) = sources.first() else {
         // Some drivers report one hardware counter in several of these fields.
         let missed = link.iter().map(|(_, value)| *value).max().unwrap_or(0);
@@ -93,6 +102,7 @@ fn count(sources: &[Source], fields: &[u64], statistics: &[(String, u64)]) -> In
             missed,
             counts_missed: missed > 0,
             counters: link.into_iter().chain(allowances).collect(),
+            received,
         };
     };
     let read = |source: &Source| match source {
@@ -105,6 +115,7 @@ fn count(sources: &[Source], fields: &[u64], statistics: &[(String, u64)]) -> In
         missed,
         counts_missed: read(first).is_some(),
         counters: counters.into_iter().chain(allowances).collect(),
+        received,
     }
 }
 

@@ -41,6 +41,8 @@ pub(super) struct Facts {
     pub bond: Option<String>,
     pub driver: String,
     pub version: String,
+    pub pci_device_id: Option<u16>,
+    pub is_virtual: bool,
     pub kernel_release: String,
     pub mtu: u32,
     /// The largest MTU that the device allows.
@@ -76,6 +78,8 @@ impl Facts {
             bond: bond.and_then(|index| LinkMessage::at(index).ok()?.name()),
             driver: interface.driver.clone(),
             version,
+            pci_device_id: attribute("device").and_then(|id| u16::from_str_radix(id.strip_prefix("0x")?, 16).ok()),
+            is_virtual: interface.is_virtual(),
             kernel_release: rustix::system::uname().release().to_string_lossy().into_owned(),
             mtu: interface.mtu,
             device_mtu: link.number(libc::IFLA_MAX_MTU).unwrap_or(0),
@@ -95,6 +99,12 @@ impl Facts {
             peer: link.number(libc::IFLA_LINK).filter(|_| has_peer).and_then(peer),
             is_single_buffer: false,
         }
+    }
+
+    /// Returns whether the kernel's release is known to be older than `major.minor`.
+    pub fn is_kernel_before(&self, major: u32, minor: u32) -> bool {
+        let mut numbers = self.kernel_release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+        numbers.next().zip(numbers.next()).is_some_and(|release| release < (major, minor))
     }
 }
 

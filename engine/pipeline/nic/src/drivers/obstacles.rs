@@ -1,4 +1,5 @@
-//! Explains why a driver refuses native XDP or zero-copy mode, which most drivers report with a bare error number.
+//! Explains why native XDP or zero-copy mode does not work on a device. Most drivers report only an error number, and
+//! some report nothing.
 //!
 //! - **Thread**: control. **In**: [`Facts`]. **Out**: [`Obstacle`]s. Each rule names the kernel code that it predicts.
 
@@ -22,6 +23,8 @@ const ETHERNET_HEADER_BYTES: u32 = 14;
 const FRAMING_BYTES: u32 = 26;
 /// Bytes that recent kernels leave free in each frame of a multi-buffer packet: `struct skb_shared_info`, aligned.
 const TAILROOM_BYTES: u32 = 384;
+/// The features of a driver that is not known, on a kernel that does not advertise them.
+const ASSUMED_SUPPORT: Support = Support { is_native: true, is_multi_buffer: false, zero_copy_frames: 1 };
 
 // linux/virtio_net.h and linux/virtio_config.h
 const VIRTIO_NET_F_CTRL_GUEST_OFFLOADS: u64 = 1 << 2;
@@ -39,7 +42,7 @@ pub struct Obstacle {
     /// The command or setting that removes the obstacle.
     pub fix: Option<String>,
     pub remedy: Remedy,
-    /// Whether the driver refuses the mode. Otherwise, it accepts the mode and then drops packets.
+    /// Whether the mode is never used. Otherwise, the settings can ask for it, and the NIC may then drop packets.
     pub is_refusal: bool,
 }
 
@@ -108,6 +111,12 @@ impl Interface {
         found
     }
 
+    /// Returns the obstacle if the MTU allows packets that zero-copy sockets cannot receive. Many drivers bind such a
+    /// socket anyway, and then cut or drop those packets, including the host's.
+    pub(crate) fn oversized_packets(&self, frame_bytes: u32, multi_buffer: bool) -> Option<Obstacle> {
+        Facts { is_single_buffer: !multi_buffer, ..Facts::of(self) }.oversized_packets(frame_bytes)
+    }
+
     /// Returns the obstacle if the rx ring of a multi-buffer zero-copy socket must never become full.
     pub(crate) fn torn_packets(&self) -> Option<Obstacle> {
         Facts::of(self).torn_packets()
@@ -173,7 +182,7 @@ impl Facts {
                 "mlx5_core" => (true, true),
                 "bnxt_en" | "veth" => (true, false),
                 "ice" | "i40e" | "ixgbe" | "igc" | "gve" => (false, true),
-                "mlx4_en" | "igb" | "virtio_net" | "hv_netvsc" => (false, false),
+                "mlx4_en" | "igb" | "virtio_net" | "hv_netvsc" | "vmxnet3" => (false, false),
                 "ena" => (amazon_release(&self.version) >= 14, amazon_release(&self.version) >= 13),
                 _ => return None,
             };
@@ -205,6 +214,19 @@ impl Facts {
         self.mtu.saturating_add(ETHERNET_HEADER_BYTES + PACKET_HEADROOM_BYTES) > frame_bytes
     }
 
+    /// Returns the unit to which the driver rounds a zero-copy buffer down. igb and igc give the NIC its size in KiB
+    /// (`igb_setup_srrctl`, `igc_configure_rx_ring`), and so may any driver that is not listed.
+    fn buffer_step_bytes(&self) -> u32 {
+        let is_exact = match self.driver.as_str() {
+            "mlx5_core" | "ice" | "i40e" | "idpf" | "virtio_net" | "gve" | "ena" => true,
+            // ixgbe_configure_srrctl rounds only for the 82599. These are the ids of the X540 and later devices.
+            "ixgbe" => matches!(self.pci_device_id, Some(0x1528 | 0x1560..)),
+            _ => false,
+        };
+        // xsk_pool_get_rx_frame_size
+        if is_exact || super::is_trusted() { 128 } else { 1024 }
+    }
+
     /// Returns the largest MTU for zero-copy mode with this frame size, or 0 if the driver rejects the size.
     fn zero_copy_mtu(&self, frame_bytes: u32, support: Support) -> u32 {
         let capacity = frame_bytes.saturating_sub(PACKET_HEADROOM_BYTES);
@@ -213,14 +235,15 @@ impl Facts {
             "ena" if frame_bytes != self.page_bytes => 0,
             // gve_xsk_pool_enable checks the device's largest MTU instead of the current one.
             "gve" if self.device_mtu + ETHERNET_HEADER_BYTES > capacity => 0,
-            _ if !self.exceeds_frame(frame_bytes) => 1,
+            _ if self.is_single_buffer || !self.exceeds_frame(frame_bytes) => 1,
             // ice_setup_rx_ctx and i40e_configure_rx_ring make the NIC drop packets that need more than five buffers.
             "ice" | "i40e" => support.zero_copy_frames.min(5),
             _ => support.zero_copy_frames,
         };
         // xp_assign_dev, mlx5e_validate_xsk_param
         let tailroom = if frames > 1 { TAILROOM_BYTES } else { 0 };
-        (frames * capacity.saturating_sub(tailroom)).saturating_sub(FRAMING_BYTES)
+        let step_bytes = self.buffer_step_bytes();
+        (frames * (capacity.saturating_sub(tailroom) / step_bytes * step_bytes)).saturating_sub(FRAMING_BYTES)
     }
 }
 
@@ -233,7 +256,10 @@ impl Facts {
         if self.advertised.is_some_and(|support| !support.is_native) && !hides_features {
             return vec![Obstacle::native(format!("the driver of {} does not support native XDP", self.name), None)];
         }
-        let Some(support) = self.support() else { return found };
+        let Some(support) = self.support() else {
+            found.extend(self.oversized_packets(frame_bytes));
+            return found;
+        };
         found.extend(self.host().into_iter().chain(self.native_mtu(frame_bytes, support)));
         match self.missing_zero_copy(support) {
             Some(missing) => found.push(missing),
@@ -245,6 +271,13 @@ impl Facts {
     pub(super) fn zero_copy_frame_bytes(&self) -> Option<u32> {
         let works = |frame_bytes| self.obstacles(frame_bytes, u32::MAX).is_empty();
         (!works(SMALL_FRAME_BYTES) && works(LARGE_FRAME_BYTES)).then_some(LARGE_FRAME_BYTES)
+    }
+
+    pub(super) fn oversized_packets(&self, frame_bytes: u32) -> Option<Obstacle> {
+        let support = self.support().or((!self.is_virtual).then_some(ASSUMED_SUPPORT))?;
+        // A driver reports it if it has no such mode, or rejects the size altogether.
+        let may_accept = self.missing_zero_copy(support).is_none() && self.zero_copy_mtu(frame_bytes, support) > 0;
+        self.frame_size(frame_bytes, support).filter(|_| may_accept)
     }
 
     /// `mlx5e_xdp_allowed`, `gve_verify_xdp_configuration`, `ixgbe_xdp_setup` and `netvsc_xdp_set`. The bnxt, vmxnet3
@@ -348,6 +381,12 @@ impl Facts {
             let fix = (driver == "ena").then(|| "install Amazon's ena driver, version 2.13 or later".to_owned());
             return Some(Obstacle::zero_copy(format!("the {driver} driver of {name} has no zero-copy mode"), fix));
         }
+        // mlx5e_xsk_setup_pool took only the numbers of a second set of queues. A kernel that advertises features has a
+        // newer driver than its release suggests.
+        if driver == "mlx5_core" && self.advertised.is_none() && self.is_kernel_before(6, 1) {
+            let cause = format!("before Linux 6.1, {driver} has no zero-copy mode on the ordinary queues of {name}");
+            return Some(Obstacle::zero_copy(cause, "upgrade to Linux 6.1 or later".to_owned()));
+        }
         // virtnet_xsk_pool_enable needs a DMA device.
         (self.virtio_features? & VIRTIO_F_ACCESS_PLATFORM == 0).then(|| {
             let cause = format!("{name} lacks the virtio feature ACCESS_PLATFORM, which zero-copy mode needs");
@@ -364,7 +403,7 @@ impl Facts {
         let mode = format!("zero-copy mode with frames of {frame_bytes} bytes");
         let cause = match limit {
             0 => format!("{driver} does not support {mode} on {name}"),
-            _ => format!("{name} has an MTU of {mtu}, but {driver} allows {limit} for {mode}"),
+            _ => format!("{name} has an MTU of {mtu}, but with {driver}, only {limit} is safe for {mode}"),
         };
         let large_limit = self.zero_copy_mtu(LARGE_FRAME_BYTES, support);
         let (remedy, fix) = if *mtu <= large_limit && self.native_mtu(LARGE_FRAME_BYTES, support).is_none() {
@@ -374,15 +413,13 @@ impl Facts {
             let frames = if mtu > limit { " # with xdp.frame_bytes: 4096" } else { "" };
             (Remedy::Mtu, format!("ip link set dev {name} mtu {mtu}{frames}"))
         };
-        let is_refusal = support.zero_copy_frames == 1;
-        Some(Obstacle { is_refusal, ..Obstacle::zero_copy(cause, (large_limit > 0).then_some(fix)).changing(remedy) })
+        Some(Obstacle::zero_copy(cause, (large_limit > 0).then_some(fix)).changing(remedy))
     }
 
     /// Until commit f7387d6579d6, `xsk_rcv_zc` leaves a packet's first frames in the rx ring if the others do not fit,
     /// and also reuses them. The next packet would appear to be its continuation. Backports cannot be detected.
     pub(super) fn torn_packets(&self) -> Option<Obstacle> {
-        let major: u32 = self.kernel_release.split('.').next()?.parse().ok()?;
-        (major < 7 && self.support()?.zero_copy_frames > 1).then(|| {
+        (self.is_kernel_before(7, 0) && self.support()?.zero_copy_frames > 1).then(|| {
             let cause = "before Linux 7.0, zero-copy mode cannot drop jumbo frames safely, so an overload would block \
                          all of a queue's traffic";
             let fix = "upgrade the kernel # or accept that with xdp.require: zerocopy";

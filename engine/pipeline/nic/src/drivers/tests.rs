@@ -99,6 +99,17 @@ fn larger_frames_are_chosen_only_if_they_make_zero_copy_work() {
         (amazon("2.17.0g", 1500), &[FRAMES]),
         (amazon("2.17.0g", 9001), &[MTU]),
         (nic("ena", 1500), &["install Amazon's ena driver, version 2.13 or later"]),
+        (nic("igb", 1500).advertising(false, 1), &[FRAMES]),
+        (nic("igb", 998).advertising(false, 1), &[]),
+        (nic("igb", 1500), &[NO_FIX]),
+        (nic("igc", 1500), &[FRAMES]),
+        (Facts { pci_device_id: Some(0x10fb), ..nic("ixgbe", 1500) }, &[FRAMES]),
+        (Facts { pci_device_id: Some(0x1563), ..nic("ixgbe", 1500) }, &[]),
+        (nic("unknown", 1500).advertising(false, 1), &[FRAMES]),
+        (nic("unknown", 1500), &[FRAMES]),
+        (Facts { is_virtual: true, ..nic("unknown", 1500) }, &[]),
+        (Facts { kernel_release: "5.15.0-91".into(), ..nic("mlx5_core", 1500) }, &["upgrade to Linux 6.1 or later"]),
+        (Facts { kernel_release: "5.14.0-503".into(), ..nic("mlx5_core", 1500).advertising(true, 1) }, &[]),
         (nic("ice", 3400).advertising(true, 8), &[]),
         (nic("ice", 9000).advertising(true, 8), &[FRAMES]),
         (Facts { device_mtu: 1460, ..nic("gve", 1460) }, &[]),
@@ -112,6 +123,22 @@ fn larger_frames_are_chosen_only_if_they_make_zero_copy_work() {
         assert_eq!(facts.fixes(Mode::NativeZerocopy, 2048), *fixes, "{facts:?}");
         assert_eq!(facts.zero_copy_frame_bytes(), (*fixes == [FRAMES]).then_some(4096), "{facts:?}");
     }
+}
+
+#[test]
+fn zero_copy_is_avoided_from_the_first_byte_that_does_not_fit() {
+    let single = |facts| Facts { is_single_buffer: true, ..facts };
+    // The buffer less 26 bytes of framing: 1 and 3 KiB if it is rounded, and otherwise the frame after its headroom.
+    for (facts, frame_bytes, largest_mtu) in [
+        (nic("igb", 0).advertising(false, 1), 2048, 998),
+        (nic("igb", 0).advertising(false, 1), 4096, 3046),
+        (nic("unknown", 0), 4096, 3046),
+        (single(nic("ice", 0).advertising(true, 8)), 2048, 1766),
+    ] {
+        let is_avoided = |mtu| Facts { mtu, ..facts.clone() }.oversized_packets(frame_bytes).is_some();
+        assert_eq!([largest_mtu, largest_mtu + 1, 9000].map(is_avoided), [false, true, true], "{facts:?}");
+    }
+    assert_eq!(veth(9000, 9000, 1).oversized_packets(2048), None, "the driver has no zero-copy mode");
 }
 
 #[test]

@@ -17,11 +17,45 @@ const LOG_TARGET: &str = "eventstream::nic::keeper";
 /// `ICE_XDP_EXIT`). That would block the host's traffic too. Without the flag, they drop only the engine's packet.
 const STOP_AT_FULL_RING: [&str; 5] = ["i40e", "ice", "idpf", "igb", "ixgbe"];
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// Time to wait for the kernel to release the sockets of an engine that has just stopped, in total and per queue. i40e
+/// takes 50 ms for each (`i40e_queue_pair_disable`).
+const RELEASE_TIME: Duration = Duration::from_millis(500);
+const RELEASE_TIME_PER_QUEUE: Duration = Duration::from_millis(60);
 
-/// The control thread's view of a bound socket.
+/// The control thread's view of a socket.
 pub(super) struct Socket {
     pub hold: XskHandle,
     pub mode: Mode,
+    /// The parameters for binding the socket, if that has been [deferred](Binder::deferring).
+    deferred: Option<XskSpec>,
+}
+
+impl Socket {
+    /// Binds the socket, if that has been deferred.
+    pub fn complete(&mut self, wait: &mut ReleaseWait) -> Result<(), SocketError> {
+        self.deferred.take().map_or(Ok(()), |spec| wait.retry(|| self.hold.bind(&spec)))
+    }
+}
+
+/// The remaining time to wait for closed sockets, whose queues and memory the kernel releases asynchronously.
+#[derive(Default)]
+pub(super) struct ReleaseWait(Duration);
+
+impl ReleaseWait {
+    pub fn at_start(device: &Interface) -> Self {
+        Self(RELEASE_TIME + RELEASE_TIME_PER_QUEUE * device.queue_count)
+    }
+
+    fn retry<T>(&mut self, mut attempt: impl FnMut() -> Result<T, SocketError>) -> Result<T, SocketError> {
+        loop {
+            let started = Instant::now();
+            match attempt() {
+                Err(error) if error.is_transient() && !self.0.is_zero() => std::thread::sleep(RETRY_PAUSE),
+                other => return other,
+            }
+            self.0 = self.0.saturating_sub(started.elapsed());
+        }
+    }
 }
 
 pub(super) struct Binder<'a> {
@@ -34,16 +68,33 @@ pub(super) struct Binder<'a> {
     /// The reason why zero-copy mode is not tried. One refusal applies to all later queues, because each attempt may
     /// reset the NIC.
     without_zero_copy: Option<String>,
-    /// Remaining time to wait for closed sockets, whose queues and memory the kernel releases asynchronously.
-    wait: Duration,
+    wait: ReleaseWait,
+    defers: bool,
+    /// The binding that the driver has accepted for a queue.
+    accepted: Option<Binding>,
     has_warned: bool,
 }
 
 impl<'a> Binder<'a> {
-    pub fn new(options: &'a XdpOptions, device: &Interface, hook: Hook, wait: Duration) -> Self {
-        let (without_zero_copy, hardware_ring) = (without_zero_copy(options, device), device.hardware_ring());
-        let (tears_packets, device) = (options.multi_buffer && device.torn_packets().is_some(), device.clone());
-        Self { options, device, hook, hardware_ring, tears_packets, without_zero_copy, wait, has_warned: false }
+    pub fn new(options: &'a XdpOptions, device: &Interface, hook: Hook, wait: ReleaseWait) -> Self {
+        Self {
+            options,
+            device: device.clone(),
+            hook,
+            hardware_ring: device.hardware_ring(),
+            tears_packets: options.multi_buffer && device.torn_packets().is_some(),
+            without_zero_copy: without_zero_copy(options, device),
+            wait,
+            defers: false,
+            accepted: None,
+            has_warned: false,
+        }
+    }
+
+    /// Binds only until a queue has shown which mode works, and leaves the rest to [`Socket::complete`]. A driver may
+    /// take tens of milliseconds for each queue, during which a restart reads no socket.
+    pub fn deferring(self, defers: bool) -> Self {
+        Self { defers, ..self }
     }
 
     /// Binds a socket on `umem`, using the `prepared` one if possible. Appends the reason for each fallback to
@@ -58,9 +109,9 @@ impl<'a> Binder<'a> {
         let is_native = self.hook == Hook::Native;
         if is_native && self.without_zero_copy.is_none() {
             match self.try_bind(queue, umem, prepared.take(), Binding::Zerocopy) {
-                Ok((rings, hold)) => {
+                Ok(bound) => {
                     self.warn_of_losses();
-                    return Some((rings, Socket { hold, mode: Mode::NativeZerocopy }));
+                    return Some(bound);
                 }
                 Err(error) if error.is_transient() => {
                     reasons.push(error.to_string());
@@ -74,8 +125,7 @@ impl<'a> Binder<'a> {
         }
         reasons.extend(self.without_zero_copy.clone().filter(|_| is_native));
         let bound = self.try_bind(queue, umem, prepared, Binding::Copy);
-        let (rings, hold) = bound.inspect_err(|error| reasons.push(format!("copy: {error}"))).ok()?;
-        Some((rings, Socket { hold, mode: if is_native { Mode::NativeCopy } else { Mode::GenericCopy } }))
+        bound.inspect_err(|error| reasons.push(format!("copy: {error}"))).ok()
     }
 
     fn try_bind(
@@ -84,23 +134,21 @@ impl<'a> Binder<'a> {
         umem: &Umem,
         mut prepared: Option<UnboundSocket>,
         binding: Binding,
-    ) -> Result<(XskRings, XskHandle), SocketError> {
+    ) -> Result<(XskRings, Socket), SocketError> {
         let spec = self.spec(queue, binding);
-        let socket = self.retry(|| prepared.take().map_or_else(|| umem.open_socket(), Ok))?;
-        let (rings, hold) = XskRings::new(socket, &spec)?;
-        self.retry(|| hold.bind(&spec))?;
-        Ok((rings, hold))
-    }
-
-    fn retry<T>(&mut self, mut attempt: impl FnMut() -> Result<T, SocketError>) -> Result<T, SocketError> {
-        loop {
-            let started = Instant::now();
-            match attempt() {
-                Err(error) if error.is_transient() && !self.wait.is_zero() => std::thread::sleep(RETRY_PAUSE),
-                other => return other,
-            }
-            self.wait = self.wait.saturating_sub(started.elapsed());
+        let unbound = self.wait.retry(|| prepared.take().map_or_else(|| umem.open_socket(), Ok))?;
+        let (rings, hold) = XskRings::new(unbound, &spec)?;
+        let mode = match (binding, self.hook) {
+            (Binding::Zerocopy, _) => Mode::NativeZerocopy,
+            (Binding::Copy, Hook::Native) => Mode::NativeCopy,
+            (Binding::Copy, _) => Mode::GenericCopy,
+        };
+        let mut socket = Socket { hold, mode, deferred: Some(spec) };
+        if !(self.defers && self.accepted == Some(binding)) {
+            socket.complete(&mut self.wait)?;
+            self.accepted = Some(binding);
         }
+        Ok((rings, socket))
     }
 
     fn spec(&self, queue: u32, binding: Binding) -> XskSpec {
@@ -147,7 +195,9 @@ pub(super) fn without_zero_copy(options: &XdpOptions, device: &Interface) -> Opt
     }
     let small = Obstacle::of_small_umem(&device.name, device.hardware_ring(), options.frames);
     let torn = || device.torn_packets().filter(|_| options.multi_buffer && options.require != Require::Zerocopy);
-    small.filter(|_| !options.accepts_small_umem).or_else(torn).map(|obstacle| format!("zero-copy: {obstacle}"))
+    let oversized = device.oversized_packets(options.frame_bytes, options.multi_buffer);
+    let obstacle = oversized.or(small.filter(|_| !options.accepts_small_umem)).or_else(torn);
+    obstacle.map(|obstacle| format!("zero-copy: {obstacle}"))
 }
 
 /// Adds the known causes and their fixes to a driver's `refusal` of a mode.

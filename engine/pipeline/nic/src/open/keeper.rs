@@ -11,6 +11,9 @@ use std::collections::BTreeMap;
 use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
 
+use eventstream_steer::Verdict;
+
+use super::evidence::CutWatch;
 use super::losses::DeviceLosses;
 use super::served_device::ServedDevice;
 use super::served_queue::close_all;
@@ -19,6 +22,7 @@ use crate::addresses::NetWatch;
 use crate::busy_poll::BusyPolling;
 use crate::interface::Interface;
 use crate::link_status::LinkStatus;
+use crate::offloads::{Offload, SuspendedOffloads};
 use crate::options::XdpOptions;
 use crate::program::SteerProgram;
 
@@ -26,8 +30,13 @@ const LOG_TARGET: &str = "eventstream::nic::keeper";
 
 /// Interval between checks of the interface. A check takes about ten system calls per device, and one per queue.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between readings of the drop counters, for which some drivers query their firmware.
+/// Interval between readings of the devices' counters, for which some drivers query their firmware.
 const LOSS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time in which the kernel answers a query about a link, unless it is busy with a driver.
+const PROMPT_REPLY: Duration = Duration::from_millis(10);
+/// Maximum time to wait for the drivers to release their zero-copy queues.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const GONE: &str = "the interface has disappeared";
 const LEFT_BOND: &str = "the interface has left its bond";
@@ -44,6 +53,9 @@ pub(super) struct Keeper {
     next_loss_check: Instant,
     /// Steered packets that the kernel could not redirect.
     vanished: u64,
+    cut_watch: CutWatch,
+    /// Whether the sockets are bound and in the program's map. Until then, there is nothing to check.
+    has_started: bool,
     has_ended: bool,
 }
 
@@ -65,6 +77,8 @@ impl Keeper {
             next_check: now,
             next_loss_check: now,
             vanished: 0,
+            cut_watch: CutWatch::default(),
+            has_started: false,
             has_ended: false,
         }
     }
@@ -119,15 +133,57 @@ impl NicSetup {
         })
     }
 
+    /// Returns the devices that receive packets without running the program.
+    pub fn devices_without_runs(&self) -> impl Iterator<Item = &str> {
+        let devices =
+            self.keeper.devices.iter().filter(|device| device.run_watch.is_suspected && !device.has_left_bond);
+        devices.map(|device| device.interface.name.as_str())
+    }
+
+    /// Returns the number of recent packets that were shorter than their headers state, if they keep arriving.
+    pub fn cut_packets(&self) -> Option<u64> {
+        self.keeper.cut_watch.packets()
+    }
+
+    /// Returns whether a link is down because attaching or detaching the program has just reset its NIC.
+    pub fn is_link_resetting(&self) -> bool {
+        self.keeper.devices.iter().any(|device| device.link.is_resetting())
+    }
+
+    /// Returns the devices that were reset when the program was attached at startup.
+    pub fn reset_devices(&self) -> impl Iterator<Item = &Interface> {
+        self.keeper.devices.iter().filter(|device| device.was_reset).map(|device| &device.interface)
+    }
+
+    /// Returns the offloads that the program has turned off.
+    pub fn suspended_offloads(&self) -> impl Iterator<Item = &Offload> {
+        self.keeper.devices.iter().flat_map(|device| device.offloads.list())
+    }
+
+    /// Binds the remaining sockets of an interface that was [opened for a restart](super::PreparedNic::open_held). This
+    /// can take seconds, so the kernel sockets should be read meanwhile.
+    pub fn complete_binding(&mut self) {
+        self.keeper.devices.iter_mut().for_each(ServedDevice::complete_binding);
+        self.collect_modes();
+    }
+
     /// Starts steering packets into the sockets of an interface that was [opened for a
     /// restart](super::PreparedNic::open_held).
     pub fn start_steering(&mut self) {
+        self.complete_binding();
+        self.keeper.has_started = true;
         let Some(program) = &mut self.program else { return };
         self.keeper.devices.iter_mut().for_each(|device| device.start_steering(program));
         self.collect_modes();
     }
 
-    /// Detaches the program unless it is parked, and closes the sockets permanently.
+    /// [Parks](SteerProgram::park) the program, and leaves the offloads for the next run to restore.
+    pub fn park(&mut self) {
+        self.program.iter_mut().for_each(SteerProgram::park);
+        self.keeper.devices.iter_mut().for_each(|device| device.offloads.forget());
+    }
+
+    /// Detaches the program unless it is parked, closes the sockets permanently, and restores the devices' settings.
     pub fn end(&mut self) {
         if !std::mem::replace(&mut self.keeper.has_ended, true) {
             // virtio refills its rings when the program changes, and counts a full one as an empty fill ring.
@@ -135,7 +191,27 @@ impl NicSetup {
             self.program.iter_mut().for_each(SteerProgram::detach);
             self.keeper.devices.iter_mut().for_each(|device| device.busy_polling = BusyPolling::Off);
             close_all(self.keeper.devices.iter_mut().flat_map(|device| &mut device.queues));
-            self.keeper.devices.iter_mut().for_each(|device| device.queues.clear());
+            for device in &mut self.keeper.devices {
+                device.queues.clear();
+                device.offloads = SuspendedOffloads::default();
+            }
+        }
+    }
+
+    /// Waits until the drivers have released the queues of the closed zero-copy sockets.
+    ///
+    /// The kernel starts on them after an RCU grace period, and holds the lock that any query about a link needs
+    /// (`xp_release_deferred`). It reports nothing else, so a prompt reply is the sign that it has finished.
+    pub fn wait_for_release(&self) {
+        let started = Instant::now();
+        while let Some(program) = self.program.as_ref().filter(|_| started.elapsed() < RELEASE_TIMEOUT) {
+            program.wait_for_runs();
+            std::thread::sleep(PROMPT_REPLY);
+            let asked_at = Instant::now();
+            let _ = LinkStatus::at(self.interface.index);
+            if asked_at.elapsed() < PROMPT_REPLY {
+                break;
+            }
         }
     }
 
@@ -155,12 +231,8 @@ impl NicSetup {
             queue.record_heartbeat(now);
             self.program.iter().for_each(|program| queue.find_copying_cpu(program));
         }
-        if now < keeper.next_check || keeper.has_ended {
+        if now < keeper.next_check || keeper.has_ended || !keeper.has_started && self.program.is_some() {
             return Kept::default();
-        }
-        if now >= keeper.next_loss_check {
-            keeper.next_loss_check = now + LOSS_INTERVAL;
-            keeper.devices.iter_mut().for_each(ServedDevice::update_losses);
         }
         let found = self.find_devices();
         let mut kept = Kept::default();
@@ -170,9 +242,22 @@ impl NicSetup {
             let found = found.iter().find(|found| !self.keeper.has_members || found.name == *name);
             kept.is_back |= self.keep_device(index, found, &mut restore, now);
         }
+        // The counters come last, so that a change of a link is known before they are compared.
+        if now >= self.keeper.next_loss_check {
+            self.keeper.next_loss_check = now + LOSS_INTERVAL;
+            self.read_counters(now);
+        }
         self.collect_modes();
         self.keeper.next_check = Instant::now() + CHECK_INTERVAL;
         kept
+    }
+
+    fn read_counters(&mut self, now: Instant) {
+        self.keeper.devices.iter_mut().for_each(ServedDevice::update_losses);
+        let Some(program) = &self.program else { return };
+        let Ok(total) = program.total_verdicts() else { return };
+        self.keeper.devices.iter_mut().for_each(|device| device.observe_runs(program, total.runs, now));
+        self.keeper.cut_watch.observe(total.count(Verdict::Truncated) + total.count(Verdict::LengthMismatch), now);
     }
 
     /// Returns the modes, except for queues that no longer exist or belong to a bond's former member.
@@ -211,9 +296,12 @@ impl NicSetup {
         restore: &mut impl FnMut(&str) -> bool,
         now: Instant,
     ) -> bool {
-        let Keeper { options, devices, has_members, vanished, .. } = &mut self.keeper;
+        let Keeper { options, devices, has_members, vanished, next_loss_check, .. } = &mut self.keeper;
         let device = &mut devices[index];
         device.has_left_bond = *has_members && found.is_none();
+        if found.is_some_and(|found| found.has_carrier) && self.interface.has_carrier {
+            device.link.end_reset();
+        }
         let Some(program) = &mut self.program else {
             found.into_iter().for_each(|found| device.interface = found.clone());
             return false;
@@ -224,8 +312,14 @@ impl NicSetup {
             None => Some(GONE.to_owned()),
             Some(_) => device.coalescing_fault(options, &self.watch),
         };
+        let has_changed = found.is_some_and(|found| device.link.follow(found));
+        if has_changed {
+            device.run_watch.note_change();
+            *next_loss_check = now;
+        }
         let is_in_use = device.is_serving() || program.is_attached_to(device.position);
         let fault = found.filter(|_| is_in_use).and_then(|found| device.fault(program, found));
+        let fault = fault.or_else(|| device.take_repair(options, now));
         // An earlier check may have run while the device was being removed, and recorded a different reason.
         let is_new = |obstacle: &&str| device.hook.is_some() && device.modes().all(|mode| mode.reason != *obstacle);
         if let Some(reason) = obstacle.as_deref().filter(is_new).or(fault) {
@@ -243,6 +337,9 @@ impl NicSetup {
         let Some(found) = found else { return false };
         device.interface = found.clone();
         device.note_new_queues(options);
+        if has_changed {
+            device.review_zero_copy(program, options);
+        }
         device.release_stuck_queues(program);
         if !*has_members {
             *vanished += device.find_vanished(program, options);

@@ -50,6 +50,11 @@ impl LossWatch {
         }
     }
 
+    /// Returns the device's count of received packets at the last update.
+    pub fn received(&self) -> u64 {
+        self.last.as_ref().map_or(0, |(_, drops)| drops.received)
+    }
+
     /// Adds the growth of the counters, and returns that of the missed packets.
     fn add(&mut self, index: u32, now: InterfaceDrops) -> u64 {
         let growth = |before: u64, now: u64| now.checked_sub(before).unwrap_or(now);
@@ -77,7 +82,8 @@ mod tests {
     #[test]
     fn only_growth_counts_across_resets_and_new_devices() {
         let mut watch = LossWatch::default();
-        let drops = |missed| InterfaceDrops { missed, counts_missed: true, counters: vec![("a".into(), missed)] };
+        let drops =
+            |missed| InterfaceDrops { missed, counts_missed: true, counters: vec![("a".into(), missed)], received: 0 };
         let readings = [(2, 500), (2, 520), (2, 3), (7, 900), (7, 901)];
         assert_eq!(readings.map(|(index, missed)| watch.add(index, drops(missed))), [0, 20, 3, 0, 1]);
         assert_eq!((watch.losses.missed, watch.losses.counters["a"]), (Some(24), 24));

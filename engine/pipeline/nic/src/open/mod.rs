@@ -10,18 +10,20 @@
 //! zero-copy socket. Until a queue has a socket, the program leaves its packets to the kernel.
 
 mod binder;
+mod evidence;
+mod faults;
 mod keeper;
+mod link_changes;
 mod losses;
 mod prepared;
 mod served_device;
 mod served_queue;
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use eventstream_core::memory::{FramePool, Placement};
 
-use self::binder::Binder;
+use self::binder::{Binder, ReleaseWait};
 use self::keeper::Keeper;
 pub use self::keeper::Kept;
 pub use self::losses::DeviceLosses;
@@ -40,10 +42,6 @@ use super::program::SteerProgram;
 use super::queue::XskQueue;
 use super::umem::Umem;
 use super::xsk::XskRings;
-
-/// Time to wait for the kernel to release the sockets of an engine that has just stopped, in total and per queue.
-const RELEASE_TIME: Duration = Duration::from_millis(500);
-const RELEASE_TIME_PER_QUEUE: Duration = Duration::from_millis(20);
 
 /// The receive mode of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,8 +131,9 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
     PreparedNic::new(options)?.open()
 }
 
-/// Attaches the program and binds the queues, but leaves the sockets out of the program's map.
-fn open_prepared(prepared: PreparedNic, mut links: Vec<Link>) -> Result<NicSetup, NicError> {
+/// Attaches the program and binds the queues, but leaves the sockets out of the program's map. A restart
+/// [defers](Binder::deferring) most of the binding.
+fn open_prepared(prepared: PreparedNic, mut links: Vec<Link>, is_restart: bool) -> Result<NicSetup, NicError> {
     // Any other inherited link is detached here, so that the best hook is free.
     let is_best = |link: &Link, device| link.hook_on(device).as_ref() == hooks(&prepared.options, device).0.first();
     let before = prepared.assignment()?;
@@ -155,7 +154,7 @@ fn open_prepared(prepared: PreparedNic, mut links: Vec<Link>) -> Result<NicSetup
         }
         devices.push(device);
     }
-    let queues = bind_queues(&options, &assignment, &mut devices, memory);
+    let queues = bind_queues(&options, &assignment, &mut devices, memory, is_restart);
     for queue in &assignment.excess {
         devices[queue.device].set_mode(queue.number, Mode::Socket, assignment.explain_excess(*queue).to_string());
     }
@@ -178,10 +177,11 @@ fn bind_queues(
     assignment: &Assignment,
     devices: &mut [ServedDevice],
     prepared: Vec<Result<AgentMemory, String>>,
+    defers: bool,
 ) -> Vec<XskReady> {
     let binder = |device: &ServedDevice| {
-        let wait = RELEASE_TIME + RELEASE_TIME_PER_QUEUE * device.interface.queue_count;
-        Some(Binder::new(options, &device.interface, device.hook?, wait))
+        let wait = ReleaseWait::at_start(&device.interface);
+        Some(Binder::new(options, &device.interface, device.hook?, wait).deferring(defers))
     };
     let mut binders: Vec<_> = devices.iter().map(binder).collect();
     let (mut agents, mut prepared) = (Vec::new(), prepared.into_iter());

@@ -118,7 +118,7 @@ impl PreparedNic {
 
     /// Attaches the program and binds the queues, each in the fastest available mode.
     pub fn open(self) -> Result<NicSetup, NicError> {
-        let mut setup = self.open_held(None)?;
+        let mut setup = open_prepared(self, Vec::new(), false)?;
         setup.start_steering();
         setup.check_requirement().map(|()| setup)
     }
@@ -126,7 +126,7 @@ impl PreparedNic {
     /// Like [`open`](Self::open), but reuses the predecessor's XDP `links` if possible, and leaves all packets to the
     /// kernel socket until [`NicSetup::start_steering`] is called. The rings would overflow before the agents start.
     pub fn open_held(self, links: impl IntoIterator<Item = OwnedFd>) -> Result<NicSetup, NicError> {
-        open_prepared(self, links.into_iter().map(Link::new).collect())
+        open_prepared(self, links.into_iter().map(Link::new).collect(), true)
     }
 }
 

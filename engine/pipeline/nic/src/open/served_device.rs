@@ -8,16 +8,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use eventstream_steer::maps::SHARED_ROW;
-
 use super::QueueMode;
-use super::binder::{Binder, explain};
+use super::binder::{Binder, ReleaseWait, explain, without_zero_copy};
+use super::evidence::RunWatch;
+use super::link_changes::LinkChanges;
 use super::losses::LossWatch;
 use super::served_queue::{ServedQueue, close_all};
 use crate::addresses::NetWatch;
 use crate::attach::Link;
 use crate::busy_poll::BusyPolling;
 use crate::interface::{Hook, Interface};
+use crate::offloads::SuspendedOffloads;
 use crate::options::{Attach, ChecksumPolicy, Mode, Require, XdpOptions};
 use crate::program::SteerProgram;
 use crate::stale::detach_stale_programs;
@@ -28,6 +29,8 @@ const LOG_TARGET: &str = "eventstream::nic::keeper";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time that one check may spend on binding sockets. The control thread has other work too.
 const BIND_TIME: Duration = Duration::from_millis(100);
+
+const JOINED_BOND: &str = "the interface has just joined its bond";
 
 pub(super) struct ServedDevice {
     pub interface: Interface,
@@ -44,6 +47,13 @@ pub(super) struct ServedDevice {
     next_attempt: Instant,
     pub busy_polling: BusyPolling,
     pub loss_watch: LossWatch,
+    pub run_watch: RunWatch,
+    pub link: LinkChanges,
+    pub offloads: SuspendedOffloads,
+    /// Whether attaching the program at startup has reset the NIC.
+    pub was_reset: bool,
+    /// Whether zero-copy mode was ruled out when the sockets were bound.
+    pub avoids_zero_copy: bool,
 }
 
 /// Returns the hooks to try, in order, and the reason if native XDP is skipped.
@@ -64,6 +74,7 @@ impl ServedDevice {
         let mut loss_watch = LossWatch::default();
         loss_watch.update(&interface, 0);
         Self {
+            link: LinkChanges::new(&interface),
             interface,
             position,
             hook: None,
@@ -74,6 +85,10 @@ impl ServedDevice {
             next_attempt: Instant::now(),
             busy_polling: BusyPolling::Off,
             loss_watch,
+            run_watch: RunWatch::default(),
+            offloads: SuspendedOffloads::default(),
+            was_reset: false,
+            avoids_zero_copy: false,
         }
     }
 
@@ -86,7 +101,7 @@ impl ServedDevice {
             queues: std::mem::take(&mut self.queues),
             ..Self::new(self.position, member.clone())
         };
-        self.modes.extend(self.queues.iter().map(|queue| (queue.number, (Mode::Socket, String::new()))));
+        self.modes.extend(self.queues.iter().map(|queue| (queue.number, (Mode::Socket, JOINED_BOND.to_owned()))));
     }
 
     pub fn modes(&self) -> impl Iterator<Item = QueueMode> {
@@ -114,6 +129,7 @@ impl ServedDevice {
         let Ok(removed) = stale.map_err(|reason| self.reasons.push(reason)) else { return Vec::new() };
         let (hooks, skip_reason) = hooks(options, &self.interface);
         self.reasons.extend(skip_reason.map(str::to_owned));
+        let has_link = link.is_some();
         for hook in hooks {
             match self.attach_to(*hook, program, options, watch, link.take()) {
                 Ok(()) => {
@@ -123,11 +139,14 @@ impl ServedDevice {
                 Err(reason) => self.reasons.push(reason),
             }
         }
+        let is_native = self.hook == Some(Hook::Native);
+        self.was_reset = self.link.follow_own_change(self.interface.index, is_native && !has_link)
+            || is_native && self.interface.resets_at_program_change();
         removed
     }
 
     fn attach_to(
-        &self,
+        &mut self,
         hook: Hook,
         program: &mut SteerProgram,
         options: &XdpOptions,
@@ -150,7 +169,10 @@ impl ServedDevice {
                 program.pass_coalesced_packets(policy)?;
             }
         }
-        program.attach(self.position, hook, link).map_err(|refusal| match hook {
+        self.avoids_zero_copy = without_zero_copy(options, &self.interface).is_some();
+        let affected = [self.interface.index].into_iter().chain(watch.below(self.interface.index));
+        let attached = self.offloads.record(affected, || program.attach(self.position, hook, link));
+        attached.map_err(|refusal| match hook {
             Hook::Native => explain(refusal, Mode::NativeCopy, &self.interface, options),
             _ => refusal,
         })
@@ -160,11 +182,24 @@ impl ServedDevice {
     pub fn complete_start(&mut self, program: &mut SteerProgram, options: &XdpOptions, watch: &NetWatch) {
         if self.queues.is_empty() {
             self.hook = None;
-            program.detach_from(self.position);
+            self.release(program, "");
         } else if let Some(fault) = self.coalescing_fault(options, watch) {
             self.release(program, &fault);
         }
         self.keep_busy_polling(program, options);
+    }
+
+    /// Binds the sockets that the start has left unbound.
+    pub fn complete_binding(&mut self) {
+        let mut wait = ReleaseWait::at_start(&self.interface);
+        for queue in &mut self.queues {
+            if let Some(Err(error)) = queue.socket.as_mut().map(|socket| socket.complete(&mut wait)) {
+                queue.close();
+                self.modes.insert(queue.number, (Mode::Socket, error.to_string()));
+            }
+            // The driver may find the ring empty while the socket is being bound.
+            queue.take_fill_ring_empty();
+        }
     }
 
     /// Adds the sockets that were bound at startup to the program's map.
@@ -182,34 +217,30 @@ impl ServedDevice {
         self.queues.iter().any(|queue| queue.socket.is_some())
     }
 
-    /// Returns the reason why the sockets and the program do not work on the device as it is `now`, if there is one.
-    pub fn fault(&self, program: &mut SteerProgram, now: &Interface) -> Option<&'static str> {
-        let mut sockets = self.queues.iter().filter_map(|queue| queue.socket.as_ref());
-        let id = program.id();
-        let has_ours = || now.attached.iter().any(|attached| Some(attached.program_id) == id);
-        if now.index != self.interface.index || sockets.any(|socket| !socket.hold.is_bound()) {
-            Some("the interface disappeared briefly")
-        } else if program.is_attached_to(self.position) && !has_ours() {
-            Some("another process detached the steering program")
-        } else {
-            None
-        }
-    }
-
-    /// Returns the reason why generic XDP must leave all packets to the kernel socket, if there is one. That would lose
-    /// them if the socket has a loopback address.
-    pub fn coalescing_fault(&self, options: &XdpOptions, watch: &NetWatch) -> Option<String> {
-        let applies = self.hook == Some(Hook::Generic) && !options.udp_address.is_loopback();
-        let lower = applies.then(|| watch.below(self.interface.index))?;
-        lower.into_iter().find_map(Interface::chaining_obstacle).map(|obstacle| obstacle.to_string())
-    }
-
     /// Detaches the program and closes all sockets.
     pub fn release(&mut self, program: &mut SteerProgram, reason: &str) {
         self.busy_polling = BusyPolling::Off;
         program.detach_from(self.position);
+        self.link.follow_own_change(self.interface.index, false);
         close_all(&mut self.queues);
         self.modes.extend(self.queues.iter().map(|queue| (queue.number, (Mode::Socket, reason.to_owned()))));
+    }
+
+    /// Closes the sockets of the queues that `is_selected`, and leaves the program attached.
+    pub fn release_queues(
+        &mut self,
+        program: &mut SteerProgram,
+        reason: &str,
+        is_selected: impl Fn(&ServedQueue) -> bool,
+    ) -> Vec<u32> {
+        let selected = Vec::from_iter(self.queues.iter_mut().filter(|queue| is_selected(queue)));
+        let numbers = Vec::from_iter(selected.iter().map(|queue| queue.number));
+        if !numbers.is_empty() {
+            program.clear_sockets(self.position, &numbers);
+            close_all(selected);
+        }
+        numbers.iter().for_each(|queue| self.set_mode(*queue, Mode::Socket, reason));
+        numbers
     }
 
     pub fn update_losses(&mut self) {
@@ -244,51 +275,8 @@ impl ServedDevice {
         }
     }
 
-    /// Returns the zero-copy queues of stuck agents to the kernel, because some drivers need the agent to wake them.
-    /// Also withdraws the sockets that such agents have not taken.
-    pub fn release_stuck_queues(&mut self, program: &mut SteerProgram) {
-        let needs_agent = |queue: &ServedQueue| queue.is_zero_copy() || (queue.socket.is_some() && !queue.is_served);
-        let stuck: Vec<_> = self.queues.iter_mut().filter(|queue| needs_agent(queue) && queue.is_stuck()).collect();
-        let numbers: Vec<u32> = stuck.iter().map(|queue| queue.number).collect();
-        if numbers.is_empty() {
-            return;
-        }
-        program.clear_sockets(self.position, &numbers);
-        close_all(stuck);
-        tracing::error!(
-            target: LOG_TARGET, interface = %self.interface.name, queues = ?numbers,
-            "a data thread has stalled: the kernel receives on its queues until the thread resumes"
-        );
-        numbers.into_iter().for_each(|queue| self.set_mode(queue, Mode::Socket, "the queue's data thread has stalled"));
-    }
-
-    /// Falls back to a slower mode if steered packets never arrive, and returns their number. The kernel silently drops
-    /// redirected packets that came from another device's queue. This must be the program's only device.
-    pub fn find_vanished(&mut self, program: &mut SteerProgram, options: &XdpOptions) -> u64 {
-        let mut lost = Vec::new();
-        for queue in self.queues.iter_mut().filter(|queue| queue.number < SHARED_ROW) {
-            if queue.is_losing_all_packets(|number| program.steered(number)) {
-                lost.push((queue.number, queue.steered_before));
-            }
-        }
-        if lost.is_empty() {
-            return 0;
-        }
-        let reason = "steered packets did not reach the sockets";
-        if !self.step_down(options, reason) {
-            self.hook = None;
-        }
-        tracing::error!(
-            target: LOG_TARGET, interface = %self.interface.name,
-            "steered packets do not reach their sockets: falling back to {}",
-            if self.hook.is_some() { "generic XDP" } else { "the kernel socket" }
-        );
-        self.release(program, reason);
-        lost.into_iter().map(|(number, before)| program.steered(number).saturating_sub(before)).sum()
-    }
-
     /// Changes from native to generic XDP, if the options allow that.
-    fn step_down(&mut self, options: &XdpOptions, reason: &str) -> bool {
+    pub fn step_down(&mut self, options: &XdpOptions, reason: &str) -> bool {
         let may = self.hook == Some(Hook::Native) && hooks(options, &self.interface).0.contains(&Hook::Generic);
         if may {
             (self.hook, self.reasons) = (Some(Hook::Generic), vec![reason.to_owned()]);
@@ -313,6 +301,7 @@ impl ServedDevice {
         }
         let attached =
             detach_stale_programs(&self.interface).and_then(|_| self.attach_to(hook, program, options, watch, None));
+        self.link.follow_own_change(self.interface.index, false);
         let Err(reason) = attached else {
             // Attaching can increment this counter.
             self.queues.iter_mut().for_each(|queue| _ = queue.take_fill_ring_empty());
@@ -339,12 +328,15 @@ impl ServedDevice {
                 continue;
             }
             let mut reasons = self.reasons.clone();
-            let binder = binder.get_or_insert_with(|| Binder::new(options, &self.interface, hook, Duration::ZERO));
+            let binder =
+                binder.get_or_insert_with(|| Binder::new(options, &self.interface, hook, ReleaseWait::default()));
             if queue.number >= self.interface.queue_count {
                 reasons = vec![format!("the interface now has only {} receive queues", self.interface.queue_count)];
             } else if let Some((rings, socket)) = binder.bind(queue.number, &queue.umem, None, &mut reasons) {
                 queue.renewal.offer(rings);
                 queue.socket = Some(socket);
+                queue.mode_reason = reasons.join("; ");
+                continue;
             }
             self.modes.insert(queue.number, (Mode::Socket, reasons.join("; ")));
         }
@@ -360,7 +352,7 @@ impl ServedDevice {
                 queue.close();
                 self.modes.insert(queue.number, (Mode::Socket, reason));
             } else {
-                self.modes.entry(queue.number).and_modify(|(mode, _)| *mode = socket.mode);
+                self.modes.insert(queue.number, (socket.mode, std::mem::take(&mut queue.mode_reason)));
                 queue.serve(program.steered(queue.number));
             }
         }

@@ -31,6 +31,8 @@ pub(super) struct ServedQueue {
     pub renewal: Arc<Renewal<XskRings>>,
     /// `None` while the kernel UDP socket receives the queue's packets.
     pub socket: Option<Socket>,
+    /// The reason for the mode of a socket that is not served yet.
+    pub mode_reason: String,
     /// Whether the agent has populated the socket's fill ring, so that packets may be steered to it.
     pub is_served: bool,
     /// The program's count of steered packets when the socket was first served.
@@ -66,6 +68,7 @@ impl ServedQueue {
             umem,
             renewal,
             socket: Some(socket),
+            mode_reason: String::new(),
             is_served: false,
             steered_before: 0,
             checks_without_packet: 0,

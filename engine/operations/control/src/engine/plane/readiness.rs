@@ -32,6 +32,12 @@ impl Control {
             .unwrap_or_else(|| health::findings(&reporting::check_health(&self.0, &mut guarded)))
     }
 
+    /// Returns whether a link is expected back within seconds, after the engine has reset its NIC.
+    #[doc(hidden)]
+    pub fn is_link_resetting(&self) -> bool {
+        self.0.lock().pipeline.interface.links.is_resetting
+    }
+
     /// Locks the control plane state. Returns `None` instead of blocking during a drain, which holds the lock until the
     /// engine has stopped.
     pub(super) fn lock_unless_draining(&self) -> Option<MutexGuard<'_, ControlState>> {

@@ -47,7 +47,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "restart_reset_queues",
         title: "The last restart may have lost packets",
-        remedy: "To avoid this, set xdp.zero_copy to false.",
+        remedy: "To avoid this, set xdp.zero_copy to false. If the driver resets the whole NIC at each restart, as \
+                 bnxt_en does, set xdp.mode to generic.",
         alert: Alert::AfterMinutes(1),
         detect: |all, out| {
             let restart = recent_restart(all.report).filter(|restart| restart.reset_queues > 0);

@@ -47,7 +47,11 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "Interface {} has no carrier",
         remedy: "Check the cable and the switch port.",
         alert: Alert::Rules(&["InterfaceDown"]),
-        detect: |all, out| interfaces(all, out, "no_carrier", "has no carrier"),
+        detect: |all, out| {
+            if !all.report.is_link_resetting {
+                interfaces(all, out, "no_carrier", "has no carrier");
+            }
+        },
         ..PROBLEM
     },
     Condition {
@@ -105,6 +109,35 @@ pub(super) const CONDITIONS: &[Condition] = &[
         alert: Alert::Rules(&["QueueWithoutXdp"]),
         detect: socket_fallbacks,
         ..WARNING
+    },
+    Condition {
+        name: "xdp_not_running",
+        title: "The driver of {} does not run the XDP program",
+        remedy: "The engine attaches the program again, and uses a slower mode after three attempts. If this recurs, \
+                 set xdp.mode to generic.",
+        alert: Alert::AfterMinutes(1),
+        detect: |all, out| {
+            let detail = "The device receives packets, but the program sees none. Only datagrams for the kernel \
+                          socket's address arrive.";
+            all.report.xdp_not_running.iter().for_each(|device| _ = out.add(device, detail));
+        },
+        ..PROBLEM
+    },
+    Condition {
+        name: "xdp_packets_cut",
+        title: "Packets arrive incomplete on {}",
+        remedy: "Set xdp.frame_bytes to 4096, or xdp.zero_copy to false, or lower the MTU. If `xdp.mode: generic` does \
+                 not help either, a sender makes such packets.",
+        detect: |all, out| {
+            for (interface, count) in &all.report.xdp_cut_packets {
+                let detail = format!(
+                    "{count} recent packets did not have the length that their headers state. The driver may be \
+                     cutting or splitting large packets, including the host's own."
+                );
+                out.add(interface, detail);
+            }
+        },
+        ..PROBLEM
     },
 ];
 

@@ -1,12 +1,13 @@
 //! Monitors the network interface at run time: reads the XDP program's counters, and reacts to changes of addresses,
 //! link state and queues.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use eventstream_config::Config;
+use eventstream_core::runtime::clock::{Nanos, kernel_now};
 use eventstream_handover::{Descriptors, Name, Role};
 use eventstream_metrics::{Ledger, NicDrops, QueueReport, Report, filled};
-use eventstream_nic::{DeviceLosses, Mode, NicSetup, QueueVerdicts, SteerProgram, Switch};
+use eventstream_nic::{DeviceLosses, Mode, NicSetup, Offload, QueueVerdicts, SteerProgram, SuspendedOffloads, Switch};
 use eventstream_steer::Verdict;
 
 use super::links::Links;
@@ -19,14 +20,17 @@ pub(in crate::engine) struct Interface {
     /// Declared before `nic` so that it is dropped first, which restores the interface's original polling mode.
     pub napi: PinnedNapi,
     pub nic: Option<NicSetup>,
+    /// The offloads that earlier runs have left off. Declared after `nic`, whose program must be detached first.
+    inherited_offloads: SuspendedOffloads,
     pub(crate) links: Links,
     /// The XDP program's counters as they were last read. They remain available after it is detached.
     verdicts: Option<QueueVerdicts>,
 }
 
 impl Interface {
-    pub fn new(nic: Option<NicSetup>, napi: PinnedNapi) -> Self {
-        Self { napi, nic, links: Links::default(), verdicts: None }
+    pub fn new(nic: Option<NicSetup>, napi: PinnedNapi, inherited_offloads: Vec<Offload>) -> Self {
+        let links = Links::new(nic.as_ref().is_some_and(NicSetup::is_link_resetting));
+        Self { napi, nic, inherited_offloads: SuspendedOffloads::inherit(inherited_offloads), links, verdicts: None }
     }
 
     pub fn program(&mut self) -> Option<&mut SteerProgram> {
@@ -48,6 +52,16 @@ impl Interface {
         if let Some(nic) = &mut self.nic {
             nic.end();
         }
+        self.inherited_offloads = SuspendedOffloads::default();
+    }
+
+    /// Leaves new datagrams to the kernel sockets, and the interface's settings to the next run. Returns the time, if
+    /// the program was attached.
+    pub fn park(&mut self) -> Option<Nanos> {
+        let stopped_ns = self.program().is_some_and(|program| program.is_attached()).then(kernel_now);
+        self.inherited_offloads.forget();
+        self.nic.iter_mut().for_each(NicSetup::park);
+        stopped_ns
     }
 
     pub fn switch(&mut self, switch: Switch) {
@@ -62,7 +76,7 @@ impl Interface {
     pub fn follow(&mut self, config: &Config, groups: &Groups, descriptors: &Descriptors) {
         let mut interfaces = groups.interfaces();
         interfaces.extend(config.xdp.interface.as_deref());
-        self.links.check(&interfaces);
+        self.links.check(&interfaces, self.nic.as_ref().is_some_and(NicSetup::is_link_resetting));
         let Some(nic) = &mut self.nic else { return };
         self.links.check_mtu(&nic.interface, config.xdp.frame_bytes);
         // The netlink events are not needed, because `follow` and `keep` below compare the current state.
@@ -119,13 +133,12 @@ impl Interface {
         match &self.nic {
             None => vec![socket("no interface is configured")],
             Some(nic) => nic
-                .modes
-                .iter()
+                .present_modes()
                 .map(|mode| QueueReport {
-                    iface: mode.interface.clone(),
+                    iface: mode.interface,
                     queue: mode.queue,
                     mode: mode.mode.name().into(),
-                    reason: mode.reason.clone(),
+                    reason: mode.reason,
                 })
                 .collect(),
         }
@@ -142,6 +155,25 @@ impl Interface {
             drops
         };
         self.nic.iter().flat_map(NicSetup::losses).map(report).collect()
+    }
+
+    pub fn devices_without_runs(&self) -> Vec<String> {
+        self.nic.iter().flat_map(NicSetup::devices_without_runs).map(str::to_owned).collect()
+    }
+
+    pub fn cut_packets(&self) -> BTreeMap<String, u64> {
+        self.nic.iter().filter_map(|nic| Some((nic.interface.name.clone(), nic.cut_packets()?))).collect()
+    }
+
+    pub fn suspended_offloads(&self) -> Vec<Offload> {
+        let own = self.nic.iter().flat_map(NicSetup::suspended_offloads);
+        self.inherited_offloads.list().iter().chain(own).cloned().collect()
+    }
+
+    /// Returns the queues of the devices that were reset when the program was attached.
+    pub fn reset_queues(&self) -> BTreeSet<(String, u32)> {
+        let devices = self.nic.iter().flat_map(NicSetup::reset_devices);
+        devices.flat_map(|device| (0..device.queue_count).map(|queue| (device.name.clone(), queue))).collect()
     }
 
     pub fn zero_copy_queues(&self) -> BTreeSet<(String, u32)> {

@@ -18,18 +18,25 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub(crate) struct Links {
     known: BTreeMap<String, Option<LinkStatus>>,
+    /// Whether the engine's own reset of a NIC explained a missing carrier at the last check.
+    pub is_resetting: bool,
     next_check: Option<Instant>,
     /// The largest MTU of the XDP interface that its queues were set up for, or that has been reported.
     xdp_mtu: Option<u32>,
 }
 
 impl Links {
-    pub fn check(&mut self, names: &BTreeSet<&str>) {
+    pub fn new(is_resetting: bool) -> Self {
+        Self { is_resetting, ..Self::default() }
+    }
+
+    pub fn check(&mut self, names: &BTreeSet<&str>, is_resetting: bool) {
         let now = Instant::now();
         if self.next_check.is_some_and(|next| now < next) {
             return;
         }
         self.next_check = Some(now + CHECK_INTERVAL);
+        self.is_resetting = is_resetting;
         self.known.retain(|name, _| names.contains(name.as_str()));
         for name in names {
             let status = match LinkStatus::named(name) {

@@ -31,6 +31,7 @@ const LOST_IN_RESTORE: &str = "events that arrived after the backup";
 const LOST_WHILE_CLOSED: &str = "datagrams that were queued in the sockets, or arrived while the ports were closed";
 const LOST_IN_HANDLERS: &str = "state that the previous run's handlers did not save within drain.timeout_ms";
 const LOST_IN_RESET: &str = "packets that were in the NIC's zero-copy queues when the driver reset them";
+const LOST_IN_NIC_RESET: &str = "packets that arrived while the driver reset the NIC for the new XDP program";
 const LOST_WITHOUT_STATE: &str =
     "datagrams that the kernel dropped before this run, because the saved state is missing";
 
@@ -128,7 +129,8 @@ fn read_inherited_sockets(
 ) {
     let seconds_since = |time_ns: Nanos| kernel_now().saturating_sub(time_ns) as f64 / 1e9;
     let mut report = guarded.restarts.report.take().unwrap_or_default();
-    report_resets(&mut report, previous.as_ref(), guarded.pipeline.interface.zero_copy_queues());
+    let interface = &guarded.pipeline.interface;
+    report_resets(&mut report, previous.as_ref(), interface.zero_copy_queues(), interface.reset_queues());
     let Leftovers { udp, others } = plane.run.descriptors.take_leftovers();
     let (replaced, unwanted): (Vec<_>, Vec<_>) = udp.into_iter().partition(|(name, _)| {
         let port = name.address.port();
@@ -169,6 +171,7 @@ fn read_inherited_sockets(
         report.closed_connections += retire_listener(guarded, listener, name.address.port());
     }
     if let Some(nic) = guarded.pipeline.interface.nic.as_mut().filter(|nic| nic.program.is_some()) {
+        nic.complete_binding();
         wait_until(BACKLOG_TIMEOUT, || {
             sockets.retain(|(socket, _)| socket.has_queued());
             sockets.is_empty()
@@ -182,17 +185,21 @@ fn read_inherited_sockets(
     guarded.restarts.report = Some(report);
 }
 
-/// Reports the queues that are in zero-copy mode in either run. Drivers do not count the packets that a reset discards.
-fn report_resets(report: &mut RestartReport, previous: Option<&State>, mut queues: BTreeSet<(String, u32)>) {
-    queues.extend(previous.iter().flat_map(|previous| previous.zero_copy_queues.iter().cloned()));
-    report.reset_queues = queues.len() as u64;
-    if !queues.is_empty() {
-        report.unknown_losses.push(LOST_IN_RESET.to_owned());
-        tracing::warn!(
-            target: LOG_TARGET, queues = queues.len(),
-            "the restart has reset zero-copy queues, and the number of packets lost in them is unknown; set \
-             xdp.zero_copy to false to avoid this"
-        );
+/// Reports the queues that are in zero-copy mode in either run, and those of the NICs that were reset as a whole. Drivers
+/// do not count the packets that a reset discards.
+fn report_resets(
+    report: &mut RestartReport,
+    previous: Option<&State>,
+    mut zero_copy: BTreeSet<(String, u32)>,
+    of_reset_nics: BTreeSet<(String, u32)>,
+) {
+    zero_copy.extend(previous.iter().flat_map(|previous| previous.zero_copy_queues.iter().cloned()));
+    report.reset_queues = zero_copy.union(&of_reset_nics).count() as u64;
+    for (queues, loss) in [(zero_copy, LOST_IN_RESET), (of_reset_nics, LOST_IN_NIC_RESET)] {
+        if !queues.is_empty() {
+            report.unknown_losses.push(loss.to_owned());
+            tracing::warn!(target: LOG_TARGET, queues = queues.len(), "the restart has lost an unknown number of {loss}");
+        }
     }
 }
 
@@ -247,12 +254,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_zero_copy_queue_of_either_run_is_an_unknown_loss() {
+    fn a_zero_copy_queue_of_either_run_and_a_reset_nic_are_unknown_losses() {
         let queues = |count| (0..count).map(|queue| ("eth0".to_owned(), queue)).collect();
-        for (before, after, expected) in [(0, 0, (0, 0)), (4, 0, (4, 1)), (0, 2, (2, 1)), (4, 4, (4, 1))] {
+        for (before, after, of_reset_nics, expected) in [
+            (0, 0, 0, (0, 0)),
+            (4, 0, 0, (4, 1)),
+            (0, 2, 0, (2, 1)),
+            (4, 4, 0, (4, 1)),
+            (0, 0, 8, (8, 1)),
+            (0, 2, 8, (8, 2)),
+        ] {
             let previous = State { zero_copy_queues: queues(before), ..State::default() };
             let mut report = RestartReport::default();
-            report_resets(&mut report, Some(&previous), queues(after));
+            report_resets(&mut report, Some(&previous), queues(after), queues(of_reset_nics));
             assert_eq!((report.reset_queues, report.unknown_losses.len()), expected);
         }
     }

@@ -1,7 +1,7 @@
 //! Stops a run so that the next one can continue with its sockets.
 
 use eventstream_config::Config;
-use eventstream_core::runtime::clock::kernel_now;
+use eventstream_core::runtime::clock::{Nanos, kernel_now};
 use eventstream_handover::state::{SavedIds, State};
 use eventstream_handover::{Bundle, Name, Role};
 use eventstream_ingest::udp::UdpRestartStep;
@@ -36,16 +36,33 @@ pub(in crate::engine) fn commit_to_restart(plane: &ControlPlane) -> Bundle {
     bundle
 }
 
+/// Makes the UDP agents stop or resume reading, and waits until they have.
+fn hold_sockets(ControlState { config, pipeline, .. }: &ControlState, is_held: bool, consequence: &str) {
+    pipeline.inputs.agents.udp_restart.iter().for_each(|agent| agent.push(UdpRestartStep::Hold(is_held)));
+    pipeline.runners.wait_for_ingest(config.drain.timeout, consequence);
+}
+
+/// Moves the traffic to the kernel sockets, and reads them while the driver releases its zero-copy queues. That can take
+/// seconds, during which the next run could not even query the interface. Returns the time of the move.
+fn leave_zero_copy(guarded: &mut ControlState) -> Option<Nanos> {
+    const CONSEQUENCE: &str = "datagrams may be reordered";
+    hold_sockets(guarded, true, CONSEQUENCE);
+    let stopped_ns = guarded.pipeline.interface.park();
+    guarded.pipeline.runners.wait_for_ingest(guarded.config.drain.timeout, CONSEQUENCE);
+    hold_sockets(guarded, false, "the sockets may overflow");
+    guarded.pipeline.interface.detach();
+    guarded.pipeline.interface.nic.iter().for_each(NicSetup::wait_for_release);
+    stopped_ns
+}
+
 /// Makes the UDP agents stop reading the sockets that the next run gets, and waits until they have.
 ///
 /// A port that is spread by address is left with one socket. Its program cannot stay, because the next run may be a
 /// release that does not remove it, and without the program, several sockets would reorder a host's datagrams.
-fn stop_reading(ControlState { config, pipeline, .. }: &ControlState) {
+fn stop_reading(guarded: &ControlState) {
+    hold_sockets(guarded, true, "they may still read datagrams beside the next run, out of order");
+    let ControlState { config, pipeline, .. } = guarded;
     let inputs = &pipeline.inputs;
-    inputs.agents.udp_restart.iter().for_each(|agent| agent.push(UdpRestartStep::Hold(true)));
-    pipeline
-        .runners
-        .wait_for_ingest(config.drain.timeout, "they may still read datagrams beside the next run, out of order");
     if inputs.layout.is_by_address && inputs.agents.udp.len() > 1 {
         config.inputs.iter().filter_map(|input| input.udp_port).for_each(|port| inputs.keep_first_socket(port));
         pipeline
@@ -57,17 +74,15 @@ fn stop_reading(ControlState { config, pipeline, .. }: &ControlState) {
 /// Leaves new datagrams to the kernel sockets, drains, and saves the final state.
 pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
     let guarded = &mut *plane.lock();
-    let State { is_paused, zero_copy_queues, .. } = checkpoint(&plane.run, &guarded.pipeline.interface);
+    let State { is_paused, zero_copy_queues, suspended_offloads, .. } =
+        checkpoint(&plane.run, &guarded.pipeline.interface);
     // Restore the interface's settings now, because the successor reads them as the original ones.
     guarded.pipeline.interface.napi.restore_all();
+    let xdp_stopped_ns = if zero_copy_queues.is_empty() { None } else { leave_zero_copy(guarded) };
     // The sockets stop first. Otherwise their first datagrams would overtake those that are waiting in a ring.
     let stopped_ns = kernel_now();
     stop_reading(guarded);
-    let xdp_stopped_ns = guarded.pipeline.interface.program().filter(|program| program.is_attached()).map(|program| {
-        let now = kernel_now();
-        program.park();
-        now
-    });
+    let xdp_stopped_ns = xdp_stopped_ns.or_else(|| guarded.pipeline.interface.park());
     plane.services.decoding.keep_held_data();
     let spools = &plane.observers.spools.control;
     spools.start_restart(u64::MAX);
@@ -86,6 +101,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
         has_unsaved_handlers: !drained.report.unfinished_threads.is_empty(),
         is_paused,
         zero_copy_queues,
+        suspended_offloads,
         stopped_ns,
         xdp_stopped_ns,
         connections: guarded.restarts.connections.counts,

@@ -189,6 +189,7 @@ fn checkpoint(run: &Run, interface: &Interface) -> State {
         counted_drops: run.descriptors.counted_drops(),
         is_paused: run.state.get() == eventstream_core::runtime::State::Paused,
         zero_copy_queues: interface.zero_copy_queues(),
+        suspended_offloads: interface.suspended_offloads(),
         ..State::default()
     }
 }
