@@ -6,8 +6,8 @@ use eventstream_support::process::capture;
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::held::Held;
 
-use super::modes;
 use super::wire::{ENGINE_IP, Wire};
+use super::{finish, modes};
 
 /// 7,000 datagrams per second.
 const DELAY_NS: u32 = 143_000;
@@ -55,8 +55,7 @@ fn a_slow_disk_loses_no_ping_and_every_datagram_is_counted() {
     engine.wait_until(&format!("{sent} outcomes"), |report| {
         outcomes.iter().map(|path| count(report, path)).sum::<u64>() == sent
     });
-    let ended = engine.drain();
-    ended.assert_balanced();
+    let ended = finish(engine);
     let (counts, drops) = (outcomes.map(|path| ended.count(&path)), &ended.report["nic_drops"][0]);
     println!("{sent} sent; consumed, refused and dropped at a full ring: {counts:?}; {drops}");
     assert!(!counts.contains(&0) && drops["is_loss_unknown"] == false, "{}", ended.report["ledger"]["datagrams"]);

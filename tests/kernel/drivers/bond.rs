@@ -4,8 +4,8 @@ use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 
 use super::devices::Device;
-use super::modes;
 use super::wire::{ENGINE_MAC, Wire, ip};
+use super::{finish, modes};
 
 fn empty_bond() -> Device {
     Device::add("bond9", &format!("name bond9 address {ENGINE_MAC} type bond mode active-backup miimon 100"))
@@ -72,8 +72,7 @@ fn a_bond_is_served_from_its_active_member_across_failovers() {
     assert!(engine.wait_for_log("AF_XDP is active on the interface again", WAIT_TIMEOUT).is_some());
     send("on a member that has come back");
 
-    let ended = engine.drain();
-    ended.assert_balanced();
+    let ended = finish(engine);
     assert_eq!([ended.count("/events/accepted"), ended.count("/datagrams/socket_received")], [4 * ROUND, 0]);
     let copies = ended.count("/datagrams/passed_reasons/passed_standby_member");
     assert!(copies >= 2 * ROUND, "{}", ended.report["ledger"]["datagrams"]);
@@ -93,8 +92,7 @@ fn a_bond_whose_packets_reach_no_socket_is_left_to_the_kernel() {
     assert!(modes(&engine).iter().all(|mode| mode == "socket"));
     wire.send(&engine, 500);
     engine.wait_until("the second half", |report| count(report, "/datagrams/socket_received") >= 500);
-    let ended = engine.drain();
-    ended.assert_balanced();
+    let ended = finish(engine);
     let lost = ended.count("/datagrams/kernel/redirect_failed");
     assert!(lost > 0 && lost + ended.count("/datagrams/socket_received") == 1_000, "{:#}", ended.report["ledger"]);
 }

@@ -11,7 +11,7 @@ use eventstream_tests::held::Held;
 use serde_json::Value;
 
 use super::wire::{ENGINE_MAC, Wire, ip};
-use super::{assert_all_steered, modes};
+use super::{assert_all_steered, finish, modes};
 
 /// Delay between the datagrams of a flood, in nanoseconds. The guest can sustain this rate.
 const PACE: u32 = 200_000;
@@ -54,8 +54,7 @@ fn a_link_that_goes_down_under_load_recovers() {
     assert!(wire.responds_to_ping());
     assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4]);
     let sent = flood.stop();
-    let ended = engine.drain();
-    ended.assert_balanced();
+    let ended = finish(engine);
     assert!(ended.count("/datagrams/consumed") <= sent);
     // So few frames cannot fill the hardware ring, and virtio has no drop counter.
     assert_eq!(ended.report["nic_drops"][0]["is_loss_unknown"], true);
@@ -95,8 +94,7 @@ fn queues_that_come_and_go_under_load_are_served_or_left_to_the_kernel() {
     let before = consumed(&engine.status());
     engine.wait_until("datagrams on the first queues", |report| consumed(report) > before + 1_000);
     let sent = flood.stop();
-    let ended = engine.drain();
-    ended.assert_balanced();
+    let ended = finish(engine);
     assert!(ended.count("/datagrams/consumed") + ended.count("/datagrams/socket_received") <= sent);
 }
 
@@ -113,7 +111,7 @@ fn after_a_kill_under_load_the_same_command_has_zero_copy_again() {
     assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4], "{:?}", engine.modes());
     wait_for_every_frame(&engine, "after the kill");
     drop(flood);
-    engine.drain().assert_balanced();
+    finish(engine);
 }
 
 /// Binding a zero-copy socket resets its queue, which drops packets before any counter sees them. Prints that loss.
@@ -138,8 +136,7 @@ fn a_takeover_keeps_zero_copy_and_loses_only_what_the_driver_resets() {
     let sent = flood.stop();
     // The reply shows that the NIC has delivered the earlier packets.
     assert!(wire.responds_to_ping());
-    let last = engine.drain();
-    last.assert_balanced();
+    let last = finish(engine);
     reports.push(last.report);
     let paths = ["consumed", "socket_received", "socket_dropped", "kernel/rx_dropped", "kernel/rx_ring_full"];
     let counts = paths.map(|path| eventstream_tests::numbered::total(&reports, &format!("/datagrams/{path}")));
@@ -178,8 +175,7 @@ fn packets_in_the_rings_outlast_a_pause_and_a_drain() {
     // Give the engine time to stop steering, which it does before it waits for the packets in the rings.
     std::thread::sleep(Duration::from_millis(200));
     drop(held);
-    let ended = engine.drain();
-    ended.assert_balanced();
+    let ended = finish(engine);
     let ledger = &ended.report["ledger"];
     assert_eq!(in_the_rings(&ended.report), 0, "{waiting} packets were in the rings: {ledger:#}");
     drop(flood);
@@ -204,8 +200,7 @@ fn a_data_thread_that_stalls_does_not_block_host_traffic() {
     drop(held);
     wait_for_mode("xdp-native-zerocopy");
     drop(flood);
-    let ended = engine.drain();
-    ended.assert_balanced();
+    let ended = finish(engine);
     assert!(ended.count("/datagrams/consumed") > 1_000);
 }
 

@@ -5,7 +5,7 @@ use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::Value;
 
 use super::wire::Wire;
-use super::{assert_all_steered, modes};
+use super::{assert_all_steered, finish, modes};
 
 /// Returns the pools of the four queues from a status report.
 fn umems(status: &Value) -> Vec<&Value> {
@@ -30,7 +30,7 @@ fn memory_and_threads_are_on_the_nics_node() {
     };
     let runners = status["runners"].as_array().unwrap();
     assert_eq!(runners.iter().find(far), None, "a thread on the wrong NUMA node");
-    engine.drain().assert_balanced();
+    finish(engine);
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn a_thread_on_another_node_is_reported() {
         shown.contains("note: rx on CPU 0 (NUMA node 0) reads a UMEM on node 1; remote memory access is slower"),
         "{shown}"
     );
-    engine.drain().assert_balanced();
+    finish(engine);
 }
 
 /// Starts an engine in a separate cgroup with the given limit, as in a container.
@@ -86,7 +86,7 @@ fn huge_pages_that_a_control_group_forbids_are_replaced_by_small_ones() {
     let wire = Wire::to("nic1");
     let engine = Setup::default().interface("nic1").start();
     assert!(umems(&engine.status()).iter().all(|umem| umem["huge_pages"] == true), "{:#}", engine.status()["memory"]);
-    engine.drain().assert_balanced();
+    finish(engine);
     let engine = limited("hugetlb.2MB.max", "0");
     assert!(umems(&engine.status()).iter().all(|umem| umem["huge_pages"] == false));
     assert!(engine.wait_for_log("hugetlb limit prevents the use of huge pages", WAIT_TIMEOUT).is_some());

@@ -11,17 +11,29 @@ mod devices;
 mod features;
 mod host;
 mod measurement;
+mod models;
 mod pktgen;
 mod wire;
 
 use std::collections::BTreeSet;
 
-use eventstream_tests::engine_process::{Engine, Setup, count};
+use eventstream_tests::engine_process::{Engine, Exited, Setup, count};
 
 use wire::Wire;
 
 fn modes(engine: &Engine) -> Vec<String> {
     engine.modes().into_iter().map(|(mode, _)| mode).collect()
+}
+
+/// The log lines of the findings `xdp_not_running` and `xdp_packets_cut`.
+const XDP_FAULTS: [&str; 2] = ["does not run the XDP program", "packets arrive incomplete"];
+
+/// Drains the engine, and checks that its ledger balances and that it has never suspected the driver.
+fn finish(engine: Engine) -> Exited {
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert!(!XDP_FAULTS.iter().any(|fault| ended.log.concat().contains(fault)), "{:#?}", ended.log);
+    ended
 }
 
 /// Drains the engine, and checks that it received exactly `datagrams` datagrams, through AF_XDP.
@@ -30,8 +42,7 @@ fn assert_all_steered(engine: Engine, datagrams: u64) {
         count(report, "/datagrams/consumed") + count(report, "/datagrams/socket_received") >= datagrams
     };
     engine.wait_until("all datagrams", ended_at);
-    let ended = engine.drain();
-    ended.assert_balanced();
+    let ended = finish(engine);
     let ledger = &ended.report["ledger"]["datagrams"];
     let unserved = ended.count("/datagrams/passed_reasons/passed_no_socket");
     assert_eq!(unserved, 0, "datagrams arrived on a queue without a socket: {ledger:#}");

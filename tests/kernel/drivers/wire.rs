@@ -1,6 +1,7 @@
 //! Sets up the connection between the VM's two NICs, and generates traffic on it.
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::fd::AsFd as _;
 use std::process::Command;
 use std::time::Instant;
 
@@ -10,6 +11,7 @@ use eventstream_support::wait;
 use eventstream_tests::blast::Blast;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::Engine;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 pub const ENGINE_IP: &str = "198.18.50.1";
 pub const ENGINE_MAC: &str = "52:54:00:00:00:02";
@@ -67,6 +69,13 @@ impl Wire {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.0.namespace, "sh", "-c", line]);
         command
+    }
+
+    /// Runs `work` on a thread in the senders' namespace. The sockets that it creates stay there.
+    pub fn at_senders<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let namespace = File::open(format!("/run/netns/{}", self.0.namespace)).unwrap();
+        let enter = || move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network));
+        std::thread::scope(|scope| scope.spawn(|| enter().map(|()| work())).join().unwrap().unwrap())
     }
 
     /// Tries three times, because a queue reset or a flood can drop a single packet.

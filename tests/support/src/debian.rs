@@ -23,6 +23,16 @@ pub struct Suite {
 impl Suite {
     /// Downloads the suite's package lists, unless an earlier run did.
     pub fn open(name: &str) -> Result<Self> {
+        Self::open_all(&[name])
+    }
+
+    /// Like [`open`](Self::open), but prefers the newer packages of the suite's backports.
+    pub fn with_backports(name: &str) -> Result<Self> {
+        Self::open_all(&[name, &format!("{name}-backports")])
+    }
+
+    /// Opens several suites as one, in which the last has precedence.
+    fn open_all(names: &[&str]) -> Result<Self> {
         for needed in ["apt-get", "dpkg-deb"] {
             find_program(needed)
                 .ok_or_else(|| Error::Prerequisites(format!("{needed} is needed to download Debian packages")))?;
@@ -30,16 +40,19 @@ impl Suite {
         if !Path::new(KEYRING).exists() {
             return Err(Error::Prerequisites(format!("{KEYRING} is missing; install debian-archive-keyring")));
         }
-        let directory = target_directory()?.join("debian").join(name);
+        let directory = target_directory()?.join("debian").join(names.join("+"));
         for inner in ["lists/partial", "archives/partial", "none"] {
             create_directory(&directory.join(inner))?;
         }
         let lock = File::create(directory.join("suite.lock")).and_then(|file| file.lock().map(|()| file));
         let lock = lock.map_err(|error| Error::of_io(&format!("locking {}", directory.display()), &error))?;
         let suite = Self { directory, _lock: lock };
-        write(&suite.directory.join("apt.conf"), &suite.settings())?;
+        let preferred = names[1..].last().map(|name| format!("APT::Default-Release \"{name}\";\n"));
+        write(&suite.directory.join("apt.conf"), &(suite.settings() + &preferred.unwrap_or_default()))?;
         if !suite.directory.join(COMPLETE).exists() {
-            write(&suite.sources(), &format!("deb [signed-by={KEYRING}] {} {name} main\n", mirror()?))?;
+            let mirror = mirror()?;
+            let sources = names.iter().map(|name| format!("deb [signed-by={KEYRING}] {mirror} {name} main\n"));
+            write(&suite.sources(), &String::from_iter(sources))?;
             write(&suite.status(), "")?;
             capture(&mut suite.apt("apt-get", &["--quiet", "update"]))?;
             write(&suite.directory.join(COMPLETE), "")?;

@@ -8,6 +8,8 @@ use eventstream_support::debian::Suite;
 use eventstream_support::process::{capture, tool};
 use eventstream_support::{Error, Result};
 
+use super::nic::{Nic, VIRTIO};
+
 /// A Linux version and the Debian suite that provides it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release {
@@ -25,7 +27,7 @@ pub const RELEASES: [Release; 4] = [
     Release { name: "5.10", suite: "bullseye" },
 ];
 
-/// Kernel modules for the NICs, the virtual network devices on top of them, and communication with the host.
+/// Kernel modules for the virtio NICs, the virtual network devices on top of them, and communication with the host.
 const MODULES: [&str; 11] = [
     "virtio_pci",
     "virtio_net",
@@ -55,8 +57,10 @@ impl Release {
         })
     }
 
-    pub fn fetch(self) -> Result<Kernel> {
-        let directory = Suite::open(self.suite)?.kernel("linux-image-cloud-amd64")?;
+    pub fn fetch(self, nic: Nic) -> Result<Kernel> {
+        // The cloud flavor is a third of the size, but has few drivers.
+        let package = if nic == VIRTIO { "linux-image-cloud-amd64" } else { "linux-image-amd64" };
+        let directory = Suite::open(self.suite)?.kernel(package)?;
         let modules = ["usr/lib/modules", "lib/modules"].iter().find_map(|place| only_entry(&directory.join(place)));
         let modules = modules.ok_or_else(|| Error::failed(format!("{} has no modules", directory.display())))?;
         let image = [modules.join("vmlinuz")].into_iter().chain(entries(&directory.join("boot")));
@@ -64,7 +68,8 @@ impl Release {
         let image = image.ok_or_else(|| Error::failed(format!("{} has no kernel", directory.display())))?;
         let mut loader = Loader { files: Vec::new(), seen: BTreeSet::new(), loaded: Vec::new() };
         loader.find(&modules.join("kernel"));
-        MODULES.iter().try_for_each(|module| loader.load(module))?;
+        let drivers = ["igb", nic.0].into_iter().filter(|_| nic != VIRTIO);
+        MODULES.into_iter().chain(drivers).try_for_each(|module| loader.load(module))?;
         Ok(Kernel { image, modules: loader.loaded })
     }
 }

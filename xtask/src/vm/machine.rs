@@ -1,5 +1,5 @@
-//! The emulated machine. It has four CPUs on two NUMA nodes, and each node has a four-queue virtio NIC. A bridge
-//! connects the two NICs.
+//! The emulated machine. It has four CPUs on two NUMA nodes, and each node has a [`Nic`]. The two NICs are
+//! connected to each other.
 //!
 //! Software emulation runs on any host, but is only suitable for functional tests, not for performance measurements.
 
@@ -12,13 +12,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use eventstream_support::debian::Suite;
-use eventstream_support::process::{Process, child_command, find_program};
+use eventstream_support::process::{Process, capture, child_command, find_program};
 use eventstream_support::{Error, Result};
+
+use super::nic::{Nic, VIRTIO};
 
 /// Boot timeout. A boot takes 15 to 40 s on an idle host.
 const BOOT_LIMIT: Duration = Duration::from_secs(150);
 /// Maximum number of boot attempts. A few percent of boots fail because of emulator bugs, before any project code runs.
 const BOOTS_MAX: u32 = 3;
+/// The Debian suite that provides QEMU and BusyBox.
+pub const SUITE: &str = "bookworm";
 const MEMORY_MIB: u32 = 1_536;
 const READY: &str = "GUEST-READY";
 
@@ -31,8 +35,9 @@ pub enum Console {
     Joined,
 }
 
-/// A QEMU installation.
+/// A QEMU installation, and the NIC that it emulates.
 pub struct Emulator {
+    nic: Nic,
     program: PathBuf,
     /// The directory with QEMU's libraries and data, if it was unpacked from a package.
     unpacked: Option<PathBuf>,
@@ -55,14 +60,19 @@ impl Drop for Initrd {
 }
 
 impl Emulator {
-    /// Finds QEMU on the host, or unpacks its package into the cache.
-    pub fn find(suite: &Suite) -> Result<Self> {
+    /// Finds a QEMU with the NIC on the host, or unpacks its package into the cache.
+    pub fn find(nic: Nic) -> Result<Self> {
         const NAME: &str = "qemu-system-x86_64";
-        if let Some(program) = find_program(NAME) {
-            return Ok(Self { program, unpacked: None });
+        // The other models are connected to an igb, which came with QEMU 8.
+        let has_igb = |program: &PathBuf| {
+            capture(Command::new(program).args(["-device", "help"])).is_ok_and(|list| list.contains("\"igb\""))
+        };
+        if let Some(program) = find_program(NAME).filter(|program| nic == VIRTIO || has_igb(program)) {
+            return Ok(Self { nic, program, unpacked: None });
         }
+        let suite = if nic == VIRTIO { Suite::open(SUITE) } else { Suite::with_backports(SUITE) }?;
         let unpacked = suite.programs("qemu", &["qemu-system-x86"])?;
-        Ok(Self { program: unpacked.join("usr/bin").join(NAME), unpacked: Some(unpacked) })
+        Ok(Self { nic, program: unpacked.join("usr/bin").join(NAME), unpacked: Some(unpacked) })
     }
 
     /// Boots a guest and waits until it reports that it is ready. Retries failed boots.
@@ -139,19 +149,7 @@ impl Emulator {
                 "-device",
                 &format!("pcie-root-port,id=port{node},bus=bus{node},chassis={0},slot={0}", node + 1),
             ]);
-            command.args([
-                "-netdev",
-                &format!("tap,id=net{node},ifname=t{node},script=no,downscript=no,vhost=off,queues=4"),
-                "-device",
-                // Disable offloads so that packets have complete checksums, as on a physical link. The other options
-                // are required for zero-copy mode.
-                &format!(
-                    "virtio-net-pci,netdev=net{node},mac=52:54:00:00:00:0{},bus=port{node},romfile=,mq=on,vectors=18,\
-                     iommu_platform=on,disable-legacy=on,guest_tso4=off,guest_tso6=off,guest_ecn=off,guest_ufo=off,\
-                     guest_csum=off,rx_queue_size=1024",
-                    node + 1
-                ),
-            ]);
+            command.args(self.nic.arguments(node));
         }
         command
     }

@@ -4,6 +4,7 @@
 //! kernel     the available kernel releases and their modules
 //! image      the guest's file system: test binaries, the engine and the tools they run
 //! machine    the emulated machine: boot, console and shutdown
+//! nic        its NIC models
 //! scenario   named groups of workspace tests to run in the guest
 //! ```
 //!
@@ -14,6 +15,7 @@ mod crash;
 mod image;
 mod kernel;
 mod machine;
+mod nic;
 mod scenario;
 
 use std::io::Cursor;
@@ -30,7 +32,8 @@ use crate::setup::{Installer, Purpose};
 use crash::Crash;
 use image::Image;
 use kernel::{Kernel, OLDEST_MAINTAINED, RELEASES, Release};
-use machine::{Console, Emulator};
+use machine::{Console, Emulator, Guest};
+use nic::{Nic, OTHER_NICS, VIRTIO};
 use scenario::{Programs, SCENARIOS, SLOW_SCENARIOS, Scenario};
 
 /// Host tools that the tests and the engine run.
@@ -41,7 +44,6 @@ const FROM_BUSYBOX: [&str; 4] = ["sh", "cat", "sleep", "ping"];
 const WELCOME: &[u8] =
     b"The NICs nic0 and nic1 are connected to each other and have no addresses. eventstream, blast and the test \
      binaries are in /programs.\nRun `exit` to shut down the machine.\n";
-const EMULATOR_SUITE: &str = "bookworm";
 /// Timeout for all scenarios in one guest. They take about eight minutes on a fast host.
 const LIMIT: Duration = Duration::from_secs(1800);
 
@@ -51,6 +53,9 @@ pub struct Arguments {
     /// Linux release: latest, 6.12, 6.1 or 5.10
     #[arg(long, default_value = "latest")]
     kernel: String,
+    /// Run only on this NIC: virtio, igb, vmxnet3 or e1000e
+    #[arg(long, value_name = "MODEL")]
+    nic: Option<String>,
     /// Run only this scenario
     #[arg(long, value_name = "NAME")]
     scenario: Option<String>,
@@ -71,42 +76,58 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
         return Ok(());
     }
     let release = Release::named(&arguments.kernel)?;
-    installer.ensure(Purpose::TESTS)?;
-    if arguments.shell {
-        return Host::prepare()?.shell(release);
-    }
-    let scenarios = match (&arguments.scenario, &arguments.test) {
-        (Some(name), _) => vec![Scenario::named(name)?],
-        (None, Some(filter)) => vec![Scenario::of_tests(filter)],
-        (None, None) => SCENARIOS.iter().filter(|scenario| scenario.runs_on(release)).collect(),
+    let nic = arguments.nic.as_deref().map(Nic::named).transpose()?;
+    let chosen = match (&arguments.scenario, &arguments.test) {
+        (Some(name), _) => Some(Scenario::named(name)?),
+        (None, filter) => filter.as_deref().map(Scenario::of_tests),
     };
-    let outcome = Host::prepare()?.run(release, &scenarios)?;
+    installer.ensure(Purpose::TESTS)?;
+    let host = Host::prepare()?;
+    if arguments.shell {
+        return host.shell(&Hardware::fetch(release, nic.unwrap_or(VIRTIO))?);
+    }
+    let nics = match (nic, chosen) {
+        (Some(nic), _) => vec![nic],
+        (None, Some(scenario)) if scenario.is_for_other_nics() => OTHER_NICS.to_vec(),
+        (None, None) if release == RELEASES[0] => [&[VIRTIO][..], &OTHER_NICS].concat(),
+        (None, _) => vec![VIRTIO],
+    };
+    let mut outcome = Outcome::default();
+    for nic in nics {
+        let all = || SCENARIOS.iter().filter(|scenario| scenario.runs_on(release, nic)).collect();
+        outcome += host.run(&Hardware::fetch(release, nic)?, &chosen.map_or_else(all, |scenario| vec![scenario]))?;
+    }
     print!("{outcome}");
     if outcome.failed == 0 { Ok(()) } else { Err(Error::Reported) }
 }
 
 /// Runs the `vm` step of `cargo xtask verify`: the scenarios on the latest kernel, and a startup test on the oldest
-/// kernel that Debian maintains. With `is_full`, it adds the slow scenarios, and starts every older kernel.
+/// kernel that Debian maintains. With `is_full`, it adds the slow scenarios and the other NICs, and starts every
+/// older kernel.
 pub fn check(is_full: bool) -> Result<Outcome> {
     let host = match Host::prepare() {
         Ok(host) => host,
         Err(error) => return Ok(Outcome::skip(format!("emulator: {error}"))),
     };
-    let run = |release: Release| {
-        let is_selected =
-            |scenario: &&Scenario| scenario.runs_on(release) && (is_full || !SLOW_SCENARIOS.contains(&scenario.name));
+    let run = |release: Release, nic: Nic| {
+        let is_selected = |scenario: &&Scenario| {
+            scenario.runs_on(release, nic) && (is_full || !SLOW_SCENARIOS.contains(&scenario.name))
+        };
         let scenarios: Vec<_> = SCENARIOS.iter().filter(is_selected).collect();
-        match release.fetch() {
-            Ok(kernel) => host.run_on(release, &kernel, &scenarios),
+        match Hardware::fetch(release, nic) {
+            Ok(hardware) => host.run(&hardware, &scenarios),
             Err(error) => Ok(Outcome::skip(format!("Linux {}: {error}", release.name))),
         }
     };
     let [latest, older @ ..] = RELEASES;
-    let mut outcome = run(latest)?;
+    let mut outcome = run(latest, VIRTIO)?;
+    for nic in OTHER_NICS.into_iter().filter(|_| is_full) {
+        outcome += run(latest, nic)?;
+    }
     // Run these guests in parallel. Each mostly uses one CPU to boot, and runs a single scenario.
     std::thread::scope(|scope| {
         let releases = if is_full { &older[..] } else { &[OLDEST_MAINTAINED] };
-        let guests: Vec<_> = releases.iter().map(|release| scope.spawn(move || run(*release))).collect();
+        let guests: Vec<_> = releases.iter().map(|release| scope.spawn(move || run(*release, VIRTIO))).collect();
         for guest in guests {
             outcome += guest.join().map_err(|_| Error::failed("the thread of an emulated machine panicked"))??;
         }
@@ -114,10 +135,24 @@ pub fn check(is_full: bool) -> Result<Outcome> {
     })
 }
 
+/// The kernel and the emulator of one kind of guest.
+struct Hardware {
+    /// The kernel's release and the NIC, such as `latest-igb`.
+    name: String,
+    kernel: Kernel,
+    emulator: Emulator,
+}
+
+impl Hardware {
+    fn fetch(release: Release, nic: Nic) -> Result<Self> {
+        let name = format!("{}-{}", release.name, nic.0);
+        Ok(Self { name, kernel: release.fetch(nic)?, emulator: Emulator::find(nic)? })
+    }
+}
+
 /// Host resources shared by all guests.
 struct Host {
     cache: PathBuf,
-    emulator: Emulator,
     busybox: PathBuf,
     programs: Programs,
 }
@@ -126,27 +161,18 @@ impl Host {
     fn prepare() -> Result<Self> {
         let cache = target_directory()?.join("vm");
         std::fs::create_dir_all(&cache).map_err(|error| Error::of_io(&cache.to_string_lossy(), &error))?;
-        let suite = Suite::open(EMULATOR_SUITE)?;
-        let emulator = Emulator::find(&suite)?;
-        let busybox = suite.package("busybox-static")?.join("bin/busybox");
-        Ok(Self { emulator, busybox, programs: Programs::build(&cache)?, cache })
+        let busybox = Suite::open(machine::SUITE)?.package("busybox-static")?.join("bin/busybox");
+        Ok(Self { busybox, programs: Programs::build(&cache)?, cache })
     }
 
-    fn run(&self, release: Release, scenarios: &[&Scenario]) -> Result<Outcome> {
-        self.run_on(release, &release.fetch()?, scenarios)
-    }
-
-    fn run_on(&self, release: Release, kernel: &Kernel, scenarios: &[&Scenario]) -> Result<Outcome> {
-        println!(
-            "    Linux {}: {}",
-            release.name,
-            scenarios.iter().map(|found| found.name).collect::<Vec<_>>().join(", ")
-        );
+    fn run(&self, hardware: &Hardware, scenarios: &[&Scenario]) -> Result<Outcome> {
+        let names: Vec<_> = scenarios.iter().map(|scenario| scenario.name).collect();
+        println!("    Linux {}: {}", hardware.name, names.join(", "));
         let started = Instant::now();
         let (mut outcome, mut left) = (Outcome::default(), scenarios);
         for repeat_count in 0.. {
-            let console = self.cache.join(format!("console-{}-{}.txt", release.name, repeat_count + 1));
-            let (output, ended) = self.run_guest(kernel, left)?;
+            let console = self.cache.join(format!("console-{}-{}.txt", hardware.name, repeat_count + 1));
+            let (output, ended) = self.run_guest(hardware, left)?;
             std::fs::write(&console, &output).map_err(|error| Error::of_io(&console.display().to_string(), &error))?;
             let console = console.display();
             let crash = Crash::new(&output);
@@ -164,14 +190,14 @@ impl Host {
             }
             println!("    QEMU ran a stale breakpoint in scenario {name}, which is repeated; see {console}");
         }
-        outcome.failures.iter_mut().for_each(|failure| *failure = format!("Linux {}: {failure}", release.name));
+        outcome.failures.iter_mut().for_each(|failure| *failure = format!("Linux {}: {failure}", hardware.name));
         println!("    {:.0} s", started.elapsed().as_secs_f64());
         Ok(outcome)
     }
 
     /// Runs scenarios in a new guest. Returns its console output and the number of scenarios completed.
-    fn run_guest(&self, kernel: &Kernel, scenarios: &[&Scenario]) -> Result<(String, usize)> {
-        let guest = self.emulator.boot(&self.cache, &kernel.image, &self.image(kernel, scenarios)?, Console::Read)?;
+    fn run_guest(&self, hardware: &Hardware, scenarios: &[&Scenario]) -> Result<(String, usize)> {
+        let guest = self.boot(hardware, scenarios, Console::Read)?;
         let (mut output, mut ended, mut scenario_started) = (String::new(), 0, Instant::now());
         for line in guest.lines(LIMIT) {
             if let Some((_, scenario)) = line.split_once("GUEST-ENDED ") {
@@ -186,10 +212,14 @@ impl Host {
     }
 
     /// Runs an interactive shell in a guest until the user exits.
-    fn shell(&self, release: Release) -> Result<()> {
-        let kernel = release.fetch()?;
-        let guest = self.emulator.boot(&self.cache, &kernel.image, &self.image(&kernel, &[])?, Console::Joined)?;
+    fn shell(&self, hardware: &Hardware) -> Result<()> {
+        let guest = self.boot(hardware, &[], Console::Joined)?;
         guest.relay().map_err(|error| Error::of_io("the guest's console", &error))
+    }
+
+    fn boot(&self, hardware: &Hardware, scenarios: &[&Scenario], console: Console) -> Result<Guest> {
+        let Hardware { kernel, emulator, .. } = hardware;
+        emulator.boot(&self.cache, &kernel.image, &self.image(kernel, scenarios)?, console)
     }
 
     fn image(&self, kernel: &Kernel, scenarios: &[&Scenario]) -> Result<Vec<u8>> {

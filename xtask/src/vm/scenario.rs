@@ -6,6 +6,7 @@ use eventstream_support::process::capture;
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
 use super::kernel::Release;
+use super::nic::{Nic, VIRTIO};
 use super::stripped;
 use crate::build::{TEST_FEATURES, cargo_for_tests};
 
@@ -15,18 +16,26 @@ pub struct Scenario {
     pub what: &'static str,
     /// Filters for the tests in the `kernel` test binary.
     tests: &'static [&'static str],
-    kernels: Kernels,
+    guests: Guests,
 }
 
+/// The guests in which a scenario runs, unless it is chosen by name.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kernels {
+enum Guests {
+    /// Virtio NICs and the latest kernel.
     Latest,
-    /// Runs only on older kernels. On the latest kernel, the other scenarios already cover it.
+    /// Virtio NICs and older kernels. On the latest kernel, the other scenarios already cover it.
     Older,
+    /// Each of the other NICs.
+    OtherNics,
 }
 
 const fn latest(name: &'static str, what: &'static str, tests: &'static [&'static str]) -> Scenario {
-    Scenario { name, what, tests, kernels: Kernels::Latest }
+    Scenario { name, what, tests, guests: Guests::Latest }
+}
+
+const fn other_nics(name: &'static str, what: &'static str, tests: &'static [&'static str]) -> Scenario {
+    Scenario { name, what, tests, guests: Guests::OtherNics }
 }
 
 /// The scenarios that `verify` runs only with `--full`, because together they take minutes.
@@ -38,7 +47,7 @@ pub const SCENARIOS: &[Scenario] = &[
         name: "start",
         what: "the engine starts on older kernels, and falls back when a feature is missing",
         tests: &["every_kernel"],
-        kernels: Kernels::Older,
+        guests: Guests::Older,
     },
     latest("pktgen", "pktgen floods four zero-copy queues", &["the_kernels_generator"]),
     latest("pktgen-samples", "pktgen's loss with the options of its sample scripts", &["pktgens_sample_options"]),
@@ -71,12 +80,22 @@ pub const SCENARIOS: &[Scenario] = &[
     latest("stamps", "the XDP program timestamps received packets", &["stamps_say"]),
     latest(
         "live",
-        "XDP program tests that need live frames or metadata, which many kernels reject",
-        &["live_frames_arrive", "steered_packets_that_are_due"],
+        "XDP program tests that need live frames, metadata or an empty first buffer, which many kernels reject",
+        &["live_frames_arrive", "steered_packets_that_are_due", "depend_on_the_first_buffer"],
     ),
-    latest("takeover", "takeovers on zero-copy queues, with the loss measured against the sender", &["a_takeover_"]),
-    // Keep this scenario last. It often crashes QEMU, and any later scenario would need another boot.
+    latest(
+        "takeover",
+        "takeovers on zero-copy queues, with the loss measured against the sender",
+        &["changes::a_takeover_"],
+    ),
+    // Keep this scenario last in its guest. It often crashes QEMU, and any later scenario would need another boot.
     latest("kill", "the engine restarts after kill -9 under load", &["after_a_kill"]),
+    other_nics("nic-sizes", "every frame size, with the host's ping and TCP", &["models::every_frame_size"]),
+    other_nics("nic-pktgen", "`cargo xtask run --iface` and pktgen's extreme sizes", &["models::pktgens_"]),
+    other_nics("nic-changes", "a link flap, and changes of the MTU and the rings", &["models::a_flap_"]),
+    other_nics("nic-faults", "the engine notices a driver's fault that it does not know", &["models::an_unknown_"]),
+    other_nics("nic-takeover", "a takeover, and the NIC's settings after the stop", &["models::a_successor_"]),
+    other_nics("nic-kill", "the host and the next engine after kill -9", &["models::a_killed_"]),
 ];
 
 impl Scenario {
@@ -100,8 +119,15 @@ impl Scenario {
         format!("{} /programs/kernel --include-ignored --test-threads 1 --show-output {tests}\n", self.name)
     }
 
-    pub fn runs_on(&self, release: Release) -> bool {
-        (release.name == "latest") == (self.kernels == Kernels::Latest)
+    pub fn is_for_other_nics(&self) -> bool {
+        self.guests == Guests::OtherNics
+    }
+
+    pub fn runs_on(&self, release: Release, nic: Nic) -> bool {
+        match self.guests {
+            Guests::OtherNics => nic != VIRTIO,
+            guests => nic == VIRTIO && (release.name == "latest") == (guests == Guests::Latest),
+        }
     }
 }
 
