@@ -116,6 +116,9 @@ fn a_restart_changes_the_program_once_and_binds_most_queues_late() {
         assert_eq!(program(), old_program);
         assert!(wait::until(WAIT_TIMEOUT, 10, || !is_second_bound()));
 
+        drop(prepare().open_held([held.try_clone().unwrap()]).unwrap());
+        assert_eq!(Interface::named(ENGINE).unwrap().attached.len(), 1, "a failed start has detached the link");
+
         let mut new = prepare().open_held([held]).unwrap();
         assert_eq!(Some(program()), new.program.as_mut().unwrap().id());
         assert!(!is_second_bound());

@@ -34,8 +34,12 @@ fn add_second_member() {
     enslave("member2");
 }
 
-fn wait_for_member(engine: &Engine, mode: &str) {
-    engine.wait_until(mode, |report| report["queues"][4]["iface"] == "member2" && report["queues"][4]["mode"] == mode);
+/// Waits until the second member's queue has this mode, or is no longer listed.
+fn wait_for_member(engine: &Engine, mode: Option<&str>) {
+    engine.wait_until(&format!("{mode:?}"), |report| {
+        let queue = report["queues"].as_array().unwrap().iter().find(|queue| queue["iface"] == "member2");
+        queue.and_then(|queue| queue["mode"].as_str()) == mode
+    });
 }
 
 #[test]
@@ -64,11 +68,11 @@ fn a_bond_is_served_from_its_active_member_across_failovers() {
     send("after a link failure");
 
     ip("link set member2 nomaster");
-    wait_for_member(&engine, "socket");
+    wait_for_member(&engine, None);
     ip("-netns senders link set port2 up");
     enslave("member2");
     ip("link set nic1 nomaster");
-    wait_for_member(&engine, "xdp-native-copy");
+    wait_for_member(&engine, Some("xdp-native-copy"));
     assert!(engine.wait_for_log("AF_XDP is active on the interface again", WAIT_TIMEOUT).is_some());
     send("on a member that has come back");
 

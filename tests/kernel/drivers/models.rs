@@ -266,9 +266,11 @@ fn a_successor_keeps_the_link_and_leaves_the_nic_as_it_was_found() {
     // A killed engine of an earlier test may have left LRO off. Only vmxnet3 has it.
     let _ = Command::new("ethtool").args(["-K", "nic1", "lro", "on"]).output();
     let found = settings();
-    let setup = setup("frames: 4096, frame_bytes: 4096").taking_over(&directory.path().join("control.sock"));
-    // The gap lasts for seconds in the emulator.
-    let setup = setup.config("udp: {receive_buffer_bytes: 67108864}\n");
+    let [setup, generic] = ["frames: 4096, frame_bytes: 4096", "mode: generic"].map(|keys| {
+        let setup = setup(keys).taking_over(&directory.path().join("control.sock"));
+        // The gap lasts for seconds in the emulator.
+        setup.config("udp: {receive_buffer_bytes: 67108864}\n")
+    });
     let first = start(&setup);
     assert_eq!(settings() != found, bench.driver == "vmxnet3", "only vmxnet3 has an offload to turn off");
     bench.wait_for_mode(&first, bench.best_mode(), "at first");
@@ -293,7 +295,12 @@ fn a_successor_keeps_the_link_and_leaves_the_nic_as_it_was_found() {
         (sent - allowed..=sent).contains(&(accepted(&first.report) + accepted(report)))
     });
     bench.assert_receives(&engine, bench.best_mode(), 61, "after the takeover");
-    finish(engine);
+
+    let last = start(&generic);
+    engine.exited().assert_balanced();
+    let is_reported = last.status()["restart"]["unknown_losses"].to_string().contains("reset the NIC");
+    assert_eq!(is_reported, link_drops() != drops_before, "leaving native XDP");
+    finish(last);
     assert_eq!(settings(), found);
 }
 

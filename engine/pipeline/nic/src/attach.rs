@@ -51,6 +51,25 @@ impl Link {
 
     /// Returns the hook that the link occupies on `interface`, or `None` if it is detached or on another interface.
     pub fn hook_on(&self, interface: &Interface) -> Option<Hook> {
+        let (program_id, interface_index) = self.identify()?;
+        let attached = interface.attached.iter().find(|attached| attached.program_id == program_id)?;
+        (interface_index == interface.index).then_some(attached.hook)
+    }
+
+    /// Returns the device that the link is on, unless it is detached.
+    pub fn device(&self) -> Option<Interface> {
+        Interface::at(self.identify().map(|(_, index)| index).filter(|index| *index != 0)?).ok()
+    }
+
+    /// Gives up the link without detaching it. Detaches it only if the process is out of descriptors.
+    pub fn into_descriptor(mut self) -> Option<OwnedFd> {
+        let descriptor = self.descriptor.try_clone().ok();
+        self.is_parked = descriptor.is_some();
+        descriptor
+    }
+
+    /// Returns the id of the link's program, and the index of its interface.
+    fn identify(&self) -> Option<(u32, u32)> {
         // The start of `struct bpf_link_info`: type, id, program id, padding, and the interface of an XDP link.
         let mut info = [0_u32; 6];
         #[repr(C)]
@@ -62,8 +81,7 @@ impl Link {
         let (descriptor, bytes) = (number(self.descriptor.as_fd()), size_of_val(&info) as u32);
         bpf(BPF_OBJ_GET_INFO_BY_FD, &mut InfoArguments { descriptor, bytes, info: info.as_mut_ptr() as u64 }).ok()?;
         let [_, _, program_id, _, interface_index, _] = info;
-        let attached = interface.attached.iter().find(|attached| attached.program_id == program_id)?;
-        (interface_index == interface.index).then_some(attached.hook)
+        Some((program_id, interface_index))
     }
 
     /// Replaces the link's program atomically.

@@ -80,7 +80,7 @@ pub use memberships::Memberships;
 pub use multicast::{HostGroups, JoinOn, Membership, SocketHandle};
 pub use napi::{NapiThread, NapiThreads};
 pub use offloads::{Offload, SuspendedOffloads};
-pub use open::{DeviceLosses, Kept, NicSetup, PreparedNic, QueueMode, XskReady, open};
+pub use open::{DeviceLosses, Kept, NicSetup, PreparedNic, QueueMode, ReleasedDevices, XskReady, open};
 pub use options::{Attach, Channel, ChecksumPolicy, Mode, PortSenders, Require, SteeredChannel, XdpOptions};
 pub use port_holder::{PortKind, holder_name, holder_of, port_holder, udp_rival};
 pub use privileges::{host_memory_bytes, lockable_bytes, missing_rights};

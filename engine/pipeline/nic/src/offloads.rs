@@ -54,6 +54,9 @@ impl Drop for SuspendedOffloads {
         for offload @ (index, feature) in &self.0 {
             // The query fails if the interface is gone.
             let Ok(LinkStatus { name, .. }) = LinkStatus::at(*index) else { continue };
+            if feature == MERGING[0] && forwards(&name) {
+                continue;
+            }
             let result = Driver::of(&name).and_then(|driver| driver.enable_feature(feature));
             if is_on(offload) == Some(false) {
                 let error = result.err().unwrap_or_else(|| io::Error::other("the driver left it off"));
@@ -64,6 +67,14 @@ impl Drop for SuspendedOffloads {
             }
         }
     }
+}
+
+/// Returns whether an interface routes or bridges packets. The kernel turns LRO off when that begins, because it cannot
+/// forward merged packets.
+fn forwards(name: &str) -> bool {
+    let routes = |family| std::fs::read(format!("/proc/sys/net/{family}/conf/{name}/forwarding"));
+    ["ipv4", "ipv6"].into_iter().flat_map(routes).any(|value| value.starts_with(b"1"))
+        || std::fs::exists(format!("/sys/class/net/{name}/brport")).unwrap_or(false)
 }
 
 fn is_on((index, feature): &Offload) -> Option<bool> {

@@ -50,6 +50,8 @@ pub enum Switch {
 pub struct SteerProgram {
     // Drop order matters: first the attachments, then the program, then the maps.
     attachments: [Option<Attachment>; MEMBER_COUNT],
+    /// Whether the links are a predecessor's, which needs them back if this run does not start.
+    pub(super) has_borrowed_links: bool,
     /// The interface index of each device.
     devices: Members,
     /// The map of a bond's active members. `None` for any other interface.
@@ -77,6 +79,14 @@ pub struct SteerProgram {
     runs: PerCpuArray<MapData, u64>,
     ports: Bitmap,
     shortcut: ShortcutMap,
+}
+
+impl Drop for SteerProgram {
+    fn drop(&mut self) {
+        if self.has_borrowed_links {
+            self.park();
+        }
+    }
 }
 
 impl SteerProgram {
@@ -127,6 +137,7 @@ impl SteerProgram {
         }
         let mut program = Self {
             attachments: Default::default(),
+            has_borrowed_links: false,
             devices: Members::default(),
             members,
             leaves_multicast: bond.is_some_and(Interface::has_independent_members),

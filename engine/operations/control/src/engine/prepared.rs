@@ -17,7 +17,7 @@ use eventstream_handover::state::{self, State};
 use eventstream_handover::takeover::Offer;
 use eventstream_handover::{Bundle, Descriptors, Name, NewSocketHook, Role};
 use eventstream_metrics::Report;
-use eventstream_nic::{PortKind, PreparedNic, holder_name};
+use eventstream_nic::{PortKind, PreparedNic, ReleasedDevices, holder_name};
 use eventstream_server::access::Directory;
 use eventstream_server::tls::{Prepared, TlsTasks};
 use eventstream_storage::StorageError;
@@ -197,7 +197,8 @@ impl<F: Handlers> PreparedEngine<F> {
             // Any remaining error is reported when the directory is opened.
             wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.is_locked()));
         }
-        let mut nic = nic.map(|nic| open_nic(nic, is_restart.then_some(&descriptors))).transpose()?;
+        let (released, links) = ReleasedDevices::detach_unused(descriptors.take_all(Role::XdpLink), nic.as_ref());
+        let mut nic = nic.map(|nic| open_nic(nic, is_restart.then_some(links))).transpose()?;
         let napi = PinnedNapi::pin(&config, nic.as_ref())?;
         let ready = nic.as_mut().map(|nic| std::mem::take(&mut nic.queues)).unwrap_or_default();
         let is_multi_buffer = nic.as_ref().is_some_and(|nic| nic.is_multi_buffer());
@@ -241,7 +242,7 @@ impl<F: Handlers> PreparedEngine<F> {
         let inheritance = is_restart.then_some(Inheritance { previous, sockets: inherited_udp });
         let restarts = Restarts::new(inheritance, state_file, built.crashed_run.take(), earlier, machine);
         let (tasks, task_receiver) = Tasks::new(nic.as_ref().is_some_and(|nic| nic.program.is_some()));
-        let interface = Interface::new(nic, napi, offloads);
+        let interface = Interface::new(nic, napi, offloads, released);
         let shared = Arc::new(ControlPlane::new(config, run, interface, built, restarts, tasks));
         let control = control_loop::spawn(shared.clone(), task_receiver)?;
         let engine = Engine { shared, control: Some(control), next_handlers: handlers.for_next_run() };

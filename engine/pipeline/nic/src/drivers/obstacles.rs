@@ -19,6 +19,9 @@ const SMALL_FRAME_BYTES: u32 = 2048;
 const LARGE_FRAME_BYTES: u32 = 4096;
 const ETHERNET_MTU: u32 = 1500;
 const ETHERNET_HEADER_BYTES: u32 = 14;
+/// The largest MTU at which vmxnet3 receives into one buffer. It accepts a program up to 3494, but then takes the first
+/// page of a longer frame for a socket buffer. See `vmxnet3_adjust_rx_ring_size` and `vmxnet3_rq_rx_complete`.
+const VMXNET3_MTU_MAX: u32 = 3050;
 /// Size of an Ethernet header, two VLAN tags and the checksum.
 const FRAMING_BYTES: u32 = 26;
 /// Bytes that recent kernels leave free in each frame of a multi-buffer packet: `struct skb_shared_info`, aligned.
@@ -111,6 +114,11 @@ impl Interface {
         found
     }
 
+    /// Returns whether the driver would accept a native program, although it mishandles frames of this MTU with one.
+    pub(crate) fn accepts_unsafe_mtu(&self) -> bool {
+        self.driver == "vmxnet3" && self.mtu > VMXNET3_MTU_MAX
+    }
+
     /// Returns the obstacle if the MTU allows packets that zero-copy sockets cannot receive. Many drivers bind such a
     /// socket anyway, and then cut or drop those packets, including the host's.
     pub(crate) fn oversized_packets(&self, frame_bytes: u32, multi_buffer: bool) -> Option<Obstacle> {
@@ -161,8 +169,7 @@ impl Facts {
             "gve" => 2032,
             // ice_max_xdp_frame_size, i40e_max_xdp_frame_size, ixgbe_xdp_setup, igb_xdp_setup
             "ice" | "i40e" | "ixgbe" | "igb" => 3046,
-            // vmxnet3_xdp_set
-            "vmxnet3" => 3494,
+            "vmxnet3" => VMXNET3_MTU_MAX,
             // mlx5e_params_validate_xdp, MLX4_EN_MAX_XDP_MTU, ena_xdp_allowed
             "mlx5_core" | "mlx4_en" | "ena" => 3498,
             // bnxt_xdp_set

@@ -173,8 +173,14 @@ impl NicSetup {
         self.complete_binding();
         self.keeper.has_started = true;
         let Some(program) = &mut self.program else { return };
+        program.has_borrowed_links = false;
         self.keeper.devices.iter_mut().for_each(|device| device.start_steering(program));
         self.collect_modes();
+    }
+
+    /// Returns whether the program is on a predecessor's links, and has not started steering.
+    pub fn has_borrowed_links(&self) -> bool {
+        self.program.as_ref().is_some_and(|program| program.has_borrowed_links)
     }
 
     /// [Parks](SteerProgram::park) the program, and leaves the offloads for the next run to restore.

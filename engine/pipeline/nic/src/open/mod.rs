@@ -16,6 +16,7 @@ mod keeper;
 mod link_changes;
 mod losses;
 mod prepared;
+mod released;
 mod served_device;
 mod served_queue;
 
@@ -29,6 +30,7 @@ pub use self::keeper::Kept;
 pub use self::losses::DeviceLosses;
 use self::prepared::AgentMemory;
 pub use self::prepared::PreparedNic;
+pub use self::released::ReleasedDevices;
 use self::served_device::{ServedDevice, hooks};
 use self::served_queue::ServedQueue;
 use super::addresses::NetWatch;
@@ -135,14 +137,13 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
 /// [defers](Binder::deferring) most of the binding.
 fn open_prepared(prepared: PreparedNic, mut links: Vec<Link>, is_restart: bool) -> Result<NicSetup, NicError> {
     // Any other inherited link is detached here, so that the best hook is free.
-    let is_best = |link: &Link, device| link.hook_on(device).as_ref() == hooks(&prepared.options, device).0.first();
-    let before = prepared.assignment()?;
-    links.retain(|link| before.devices.iter().any(|device| is_best(link, device)));
+    links.retain(|link| prepared.can_use(link));
     let assignment = prepared.assignment()?;
     let PreparedNic { mut options, mut program, jumbo_fallback, memory } = prepared;
     if assignment.agents.iter().any(|queues| queues.len() > 1) {
         options.fill_ring = options.frames;
     }
+    program.iter_mut().for_each(|program| program.has_borrowed_links = !links.is_empty());
     let watch = NetWatch::new(assignment.interface.index).map_err(NicError::Watch)?;
     let (mut devices, mut stale_removed) = (Vec::new(), Vec::new());
     for (position, interface) in assignment.devices.iter().enumerate() {

@@ -10,6 +10,7 @@ use eventstream_steer::maps::{
 };
 
 use super::binder::{explain, without_zero_copy};
+use super::served_device::hooks;
 use super::{NicSetup, open_prepared};
 use crate::assignment::Assignment;
 use crate::attach::Link;
@@ -114,6 +115,12 @@ impl PreparedNic {
         let XdpOptions { interface, queues, attach, .. } = &self.options;
         let is_for_one_device = self.program.as_ref().is_ok_and(|program| !program.is_for_members());
         Assignment::of(interface, queues.as_deref(), if is_for_one_device { Attach::Generic } else { *attach })
+    }
+
+    /// Returns whether a predecessor's link is on the best hook of one of the devices.
+    pub(super) fn can_use(&self, link: &Link) -> bool {
+        let is_best = |device: &Interface| link.hook_on(device).as_ref() == hooks(&self.options, device).0.first();
+        self.program.is_ok() && self.assignment().is_ok_and(|assignment| assignment.devices.iter().any(is_best))
     }
 
     /// Attaches the program and binds the queues, each in the fastest available mode.

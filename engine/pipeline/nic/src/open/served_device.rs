@@ -153,6 +153,10 @@ impl ServedDevice {
         watch: &NetWatch,
         link: Option<Link>,
     ) -> Result<(), String> {
+        if hook == Hook::Native && self.interface.accepts_unsafe_mtu() {
+            let refusal = "native XDP is not safe at this MTU".to_owned();
+            return Err(explain(refusal, Mode::NativeCopy, &self.interface, options));
+        }
         program.set_device(self.position, self.interface.index)?;
         program.follow(watch)?;
         if self.interface.may_receive_coalesced(hook) {

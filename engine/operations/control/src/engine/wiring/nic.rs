@@ -1,7 +1,8 @@
 //! Translates the configuration into the options for `xdp.interface`, opens it, and logs any fallback.
 
+use std::os::fd::OwnedFd;
+
 use eventstream_config::{Config, Xdp};
-use eventstream_handover::Descriptors;
 use eventstream_nic::{ChecksumPolicy, NicSetup, PortSenders, PreparedNic, Require, SteerProgram, XdpOptions};
 
 use super::multicast;
@@ -64,10 +65,10 @@ pub(crate) fn prepare_nic(config: &Config, memory_node: Option<u32>) -> Result<O
     PreparedNic::new(&options).map(Some).map_err(|error| EngineError(error.to_string()))
 }
 
-/// Opens the interface. `inherited` is present in a restart.
-pub(crate) fn open_nic(nic: PreparedNic, inherited: Option<&Descriptors>) -> Result<NicSetup, EngineError> {
-    let setup = match inherited {
-        Some(inherited) => nic.open_held(inherited.take_all(eventstream_handover::Role::XdpLink)),
+/// Opens the interface. `links` is present in a restart.
+pub(crate) fn open_nic(nic: PreparedNic, links: Option<Vec<OwnedFd>>) -> Result<NicSetup, EngineError> {
+    let setup = match links {
+        Some(links) => nic.open_held(links),
         None => nic.open(),
     };
     let setup = setup.map_err(|error| EngineError(error.to_string()))?;

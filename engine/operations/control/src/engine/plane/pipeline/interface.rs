@@ -7,7 +7,9 @@ use eventstream_config::Config;
 use eventstream_core::runtime::clock::{Nanos, kernel_now};
 use eventstream_handover::{Descriptors, Name, Role};
 use eventstream_metrics::{Ledger, NicDrops, QueueReport, Report, filled};
-use eventstream_nic::{DeviceLosses, Mode, NicSetup, Offload, QueueVerdicts, SteerProgram, SuspendedOffloads, Switch};
+use eventstream_nic::{
+    DeviceLosses, Mode, NicSetup, Offload, QueueVerdicts, ReleasedDevices, SteerProgram, SuspendedOffloads, Switch,
+};
 use eventstream_steer::Verdict;
 
 use super::links::Links;
@@ -22,15 +24,22 @@ pub(in crate::engine) struct Interface {
     pub nic: Option<NicSetup>,
     /// The offloads that earlier runs have left off. Declared after `nic`, whose program must be detached first.
     inherited_offloads: SuspendedOffloads,
+    released: ReleasedDevices,
     pub(crate) links: Links,
     /// The XDP program's counters as they were last read. They remain available after it is detached.
     verdicts: Option<QueueVerdicts>,
 }
 
 impl Interface {
-    pub fn new(nic: Option<NicSetup>, napi: PinnedNapi, inherited_offloads: Vec<Offload>) -> Self {
-        let links = Links::new(nic.as_ref().is_some_and(NicSetup::is_link_resetting));
-        Self { napi, nic, inherited_offloads: SuspendedOffloads::inherit(inherited_offloads), links, verdicts: None }
+    pub fn new(nic: Option<NicSetup>, napi: PinnedNapi, offloads: Vec<Offload>, released: ReleasedDevices) -> Self {
+        let inherited_offloads = SuspendedOffloads::inherit(offloads);
+        let mut interface = Self { napi, nic, inherited_offloads, released, links: Links::default(), verdicts: None };
+        interface.links.is_resetting = interface.is_link_resetting();
+        interface
+    }
+
+    fn is_link_resetting(&self) -> bool {
+        self.nic.as_ref().is_some_and(NicSetup::is_link_resetting) || self.released.is_link_resetting()
     }
 
     pub fn program(&mut self) -> Option<&mut SteerProgram> {
@@ -49,6 +58,10 @@ impl Interface {
     /// would ignore the setting.
     pub fn detach(&mut self) {
         self.napi.restore_all();
+        // The predecessor of a run that has not started resumes, and a detach would reset the NIC twice.
+        if self.nic.as_ref().is_some_and(NicSetup::has_borrowed_links) {
+            self.park();
+        }
         if let Some(nic) = &mut self.nic {
             nic.end();
         }
@@ -76,7 +89,7 @@ impl Interface {
     pub fn follow(&mut self, config: &Config, groups: &Groups, descriptors: &Descriptors) {
         let mut interfaces = groups.interfaces();
         interfaces.extend(config.xdp.interface.as_deref());
-        self.links.check(&interfaces, self.nic.as_ref().is_some_and(NicSetup::is_link_resetting));
+        self.links.check(&interfaces, self.is_link_resetting());
         let Some(nic) = &mut self.nic else { return };
         self.links.check_mtu(&nic.interface, config.xdp.frame_bytes);
         // The netlink events are not needed, because `follow` and `keep` below compare the current state.
@@ -170,9 +183,9 @@ impl Interface {
         self.inherited_offloads.list().iter().chain(own).cloned().collect()
     }
 
-    /// Returns the queues of the devices that were reset when the program was attached.
+    /// Returns the queues of the devices that were reset by a change of program at startup.
     pub fn reset_queues(&self) -> BTreeSet<(String, u32)> {
-        let devices = self.nic.iter().flat_map(NicSetup::reset_devices);
+        let devices = self.nic.iter().flat_map(NicSetup::reset_devices).chain(self.released.devices());
         devices.flat_map(|device| (0..device.queue_count).map(|queue| (device.name.clone(), queue))).collect()
     }
 

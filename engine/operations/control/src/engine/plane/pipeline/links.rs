@@ -26,10 +26,6 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub fn new(is_resetting: bool) -> Self {
-        Self { is_resetting, ..Self::default() }
-    }
-
     pub fn check(&mut self, names: &BTreeSet<&str>, is_resetting: bool) {
         let now = Instant::now();
         if self.next_check.is_some_and(|next| now < next) {

@@ -31,7 +31,7 @@ const LOST_IN_RESTORE: &str = "events that arrived after the backup";
 const LOST_WHILE_CLOSED: &str = "datagrams that were queued in the sockets, or arrived while the ports were closed";
 const LOST_IN_HANDLERS: &str = "state that the previous run's handlers did not save within drain.timeout_ms";
 const LOST_IN_RESET: &str = "packets that were in the NIC's zero-copy queues when the driver reset them";
-const LOST_IN_NIC_RESET: &str = "packets that arrived while the driver reset the NIC for the new XDP program";
+const LOST_IN_NIC_RESET: &str = "packets that arrived while the driver reset the NIC for the change of XDP program";
 const LOST_WITHOUT_STATE: &str =
     "datagrams that the kernel dropped before this run, because the saved state is missing";
 
