@@ -11,6 +11,7 @@
 //!
 //! ```text
 //! heap      the allocator
+//! liveness  detects connections whose packets vanish
 //! positions sets of log positions
 //! stop      tells a bridge's threads when to stop
 //! inputs    the topics that no decoder of the engine feeds
@@ -47,6 +48,7 @@ mod heap;
 mod inputs;
 mod item;
 mod lane;
+mod liveness;
 mod policy;
 mod positions;
 mod replicated;

@@ -31,6 +31,7 @@ pub mod serve;
 pub mod subscriber;
 pub mod supervisor;
 pub mod users;
+pub mod vanish;
 pub mod veth;
 
 pub use eventstream_support::{browser, http, skipped};

@@ -49,7 +49,7 @@ settings! {
         settle_ms: Option<u32> => nullable(range(0, 60_000, "ms")).or(SETTLE_MS as usize);
         /// TLS for the connection.
         pub tls: Option<TlsFiles> => nullable(section());
-        /// Timeout for connecting, and for a receiver that does not read.
+        /// Timeout for connecting, for replacing a dead connection, and for reporting a receiver that does not read.
         timeout_ms: u64 = 5000 => TIMEOUT;
     }
 }

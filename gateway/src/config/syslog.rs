@@ -47,7 +47,7 @@ settings! {
         /// Hashes of the certificates that the receiver may use, such as `sha-256:5A:C1:...`. With `relp`, they enable
         /// TLS.
         pub fingerprints: Vec<Fingerprint> => list(64, "fingerprints", parsed("a certificate fingerprint"));
-        /// Timeout for connecting, and for a receiver that does not read.
+        /// Timeout for connecting, for replacing a dead connection, and for reporting a receiver that does not read.
         pub timeout_ms: u64 = 5000 => TIMEOUT;
         /// Whether the bridge's `shape` sets `source`, or has a text that is a JSON object.
         pub is_shaped: bool => Computed;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::http::Request;
+use eventstream_net::tls::Terms;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -21,8 +22,9 @@ use tower::Service as _;
 
 use super::caller::Peer;
 use super::connection::{Connection, Socket};
-use super::engine::connector::{self, Stream};
+use super::engine::connector::Stream;
 use super::tls::Tls;
+use super::watched::Watched;
 
 /// Timeout for the TLS handshake and for each request's headers. A connection that sends no request is also closed
 /// after this time.
@@ -37,6 +39,10 @@ const OTHER_FILES: u64 = 256;
 /// the reserved file descriptors.
 const LINGERING_MAX: usize = 64;
 const LINGER: Duration = Duration::from_secs(1);
+/// Timeout for the reply to an HTTP/2 ping, which hyper requires. A client that does not read is only slow, so the pings
+/// merely keep the state in proxies.
+const PING_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+const TERMS: Terms<'_> = Terms::server("the gateway", "the client", "listen.tls", "listen.tls.cert_file");
 
 pub struct Server {
     pub listener: TcpListener,
@@ -97,7 +103,7 @@ impl Server {
             tokio::spawn(async move {
                 let connection = Connection::new(slot);
                 let served = async {
-                    connector::prepare(&stream)?;
+                    let stream = Watched::new(stream)?;
                     let stream: Box<dyn Stream> = match tls {
                         Some(tls) => Box::new(tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream)).await??),
                         None => Box::new(stream),
@@ -106,6 +112,7 @@ impl Server {
                     Ok::<_, io::Error>(())
                 };
                 if let Err(error) = served.await {
+                    let error = TERMS.explain_cause(&error).unwrap_or_else(|| error.to_string());
                     tracing::debug!(%address, %error, "a client connection failed");
                 }
             });
@@ -119,7 +126,8 @@ impl Server {
 fn builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES);
-    builder.http2().timer(TokioTimer::new()).keep_alive_interval(HEADER_TIMEOUT).max_send_buf_size(BUFFER_BYTES);
+    builder.http2().timer(TokioTimer::new()).max_send_buf_size(BUFFER_BYTES);
+    builder.http2().keep_alive_interval(HEADER_TIMEOUT).keep_alive_timeout(PING_TIMEOUT);
     builder
 }
 

@@ -52,6 +52,7 @@ mod source;
 mod status;
 mod text;
 mod tls;
+mod watched;
 
 use std::path::Path;
 use std::sync::Arc;

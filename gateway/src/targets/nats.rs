@@ -17,7 +17,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{Failure, Fault, Response, Target, classify, read_secret};
+use super::{Failure, Fault, Response, Target, classify, read_secret, tls};
 use crate::config::NatsTarget;
 use crate::item::Item;
 use crate::template::{Names, Naming};
@@ -231,8 +231,8 @@ fn outcome(reply: &Message, subject: &str) -> Result<(), Failure> {
 }
 
 /// Returns the message of the error's source, or of the error itself if it has none.
-fn describe(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), ToString::to_string)
+fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    tls::SERVER.explain_cause(error).unwrap_or_else(|| error.source().unwrap_or(error).to_string())
 }
 
 #[cfg(test)]

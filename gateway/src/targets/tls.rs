@@ -1,11 +1,15 @@
 //! Selects the TLS settings for a target's `tls` section.
 
-use eventstream_net::tls::ClientFiles;
 pub use eventstream_net::tls::unverified;
+use eventstream_net::tls::{ClientFiles, Terms};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
 use crate::config::TlsFiles;
+
+/// The words in the errors of targets.
+pub const RECEIVER: Terms<'_> = Terms::client("the gateway", "the receiver", "`ca_file`", "`cert_file`");
+pub const SERVER: Terms<'_> = Terms::client("the gateway", "the server", "`ca_file`", "`cert_file`");
 
 pub fn client_files(files: &TlsFiles) -> ClientFiles<'_> {
     ClientFiles::new(files.ca_file.as_deref(), files.certificate_file.as_deref().zip(files.key_file.as_deref()))

@@ -139,7 +139,7 @@ impl Client {
             let is_cut_off = body.len() > SINGLE_WRITE_BYTES
                 && matches!(&error, ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset));
             let note = outdated.map(|reason| format!("; {UNUSABLE_FILES}: {reason}")).unwrap_or_default();
-            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(format!("{error}{note}"))
+            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(describe(&error) + &note)
         })?;
         let (mut head, mut body) = response.into_parts();
         let body = body.with_config().limit(response_bytes_max).read_to_vec().unwrap_or_else(|error| {
@@ -150,6 +150,14 @@ impl Client {
         let failed = sent.filter(|_| !head.status.is_success());
         let redacted = failed.map(|headers| without_secrets(&body, &self.uri, &headers).into());
         Ok(Response::from_parts(head, redacted.unwrap_or(body)))
+    }
+}
+
+fn describe(error: &ureq::Error) -> String {
+    match error {
+        ureq::Error::Rustls(cause) => tls::SERVER.explain(cause),
+        ureq::Error::Io(cause) => tls::SERVER.explain_cause(cause).unwrap_or_else(|| error.to_string()),
+        error => error.to_string(),
     }
 }
 

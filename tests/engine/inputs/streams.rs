@@ -173,6 +173,35 @@ fn a_reload_turns_tls_on_renews_certificates_and_closes_connections_that_are_no_
     engine.drain().assert_balanced();
 }
 
+/// With TLS 1.3, a sender writes its first lines before the engine has completed the handshake.
+#[test]
+fn a_handshake_survives_a_reload_unless_the_new_settings_refuse_it() {
+    let ca = TestCa::new();
+    let server = ca.sign("127.0.0.1");
+    let (engine, mut subscriber, port) = start(&tls_keys(&server, ""));
+    let send_across_reload = |more: &str| {
+        let mut sender = secure(send(3, port, b""), &ca, None);
+        sender.conn.write_tls(&mut sender.sock).unwrap();
+        while sender.conn.is_handshaking() {
+            assert!(sender.conn.read_tls(&mut sender.sock).unwrap() > 0);
+            sender.conn.process_new_packets().unwrap();
+        }
+        sender.conn.writer().write_all(b"early\n").unwrap();
+        engine.rewrite_config(&config(port, &tls_keys(&server, more)));
+        engine.ask(&["reload"]);
+        sender.flush().unwrap();
+        sender.sock
+    };
+    let kept = send_across_reload("");
+    assert_event(&mut subscriber, "127.0.0.3", "early");
+    drop((kept, subscriber));
+    assert_closed(send_across_reload(&format!("client_ca_file: {}", ca.file().display())));
+    assert_logged(&engine, "was reloaded during the handshake");
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!((ended.count("/events/accepted"), stream(&ended.report, "connections_refused")), (1, 1));
+}
+
 #[test]
 fn every_byte_is_counted_after_a_reset_a_timeout_and_a_shutdown() {
     let [port] = free_ports();

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use eventstream_tests::bridge::conformance::{Condition, PAYLOAD_BYTES_MAX, TOPICS, Target, run};
+use eventstream_tests::bridge::conformance::{Condition, Connections, PAYLOAD_BYTES_MAX, TOPICS, Target, run};
 use eventstream_tests::bridge::files::read_tree;
 use eventstream_tests::bridge::mocks::Mock;
 use eventstream_tests::bridge::siem::Siem;
@@ -111,6 +111,10 @@ impl Target for Files {
         format!("file: {{path: '{0}/logs/{{2}}', line: '{{payload}}', state_directory: '{0}/state'}}", self.0.display())
     }
 
+    fn connections(&self) -> Connections {
+        Connections::None
+    }
+
     fn set(&mut self, condition: Condition, is_on: bool) {
         if condition != Condition::SmallRequests {
             (0..TOPICS).for_each(|topic| self.set_writable(topic, !is_on));
@@ -147,6 +151,10 @@ impl Target for Kafka {
     fn config(&self) -> String {
         let settings = format!("message.max.bytes: {}, reconnect.backoff.max.ms: 100", 4 * PAYLOAD_BYTES_MAX);
         format!("kafka: {{brokers: '{}', settings: {{{settings}}}}}", self.brokers.addresses)
+    }
+
+    fn impatient_config(&self) -> String {
+        self.config().replace("settings: {", "settings: {socket.timeout.ms: 1000, ")
     }
 
     fn set(&mut self, condition: Condition, is_on: bool) {

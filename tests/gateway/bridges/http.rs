@@ -88,7 +88,7 @@ fn certificates_their_rotation_configured_headers_and_retry_after_are_honored() 
         )
     };
     let gateway = start("other.test");
-    wait_until("the certificate error", || gateway.readiness().contains("not valid for name"));
+    wait_until("the certificate error", || gateway.readiness().contains("for another name"));
     gateway.kill();
     let gateway = start("logs.test");
     wait_until("the refusal of the expired certificate", || gateway.readiness().contains("the target is failing"));

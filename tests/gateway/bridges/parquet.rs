@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use eventstream_tests::bridge::conformance::{Condition, Target, record, run};
+use eventstream_tests::bridge::conformance::{Condition, Connections, Target, record, run};
 use eventstream_tests::bridge::parquet::{column, file_column, files};
 use eventstream_tests::bridge::{Gateway, dead_letters, engine, group, publish, wait_until};
 use eventstream_tests::data_directory::DataDir;
@@ -13,6 +13,10 @@ struct Directory(PathBuf);
 impl Target for Directory {
     fn config(&self) -> String {
         format!("parquet: {{directory: {}, file_age_ms: 20, columns: {{text: text, n: uint8}}}}", self.0.display())
+    }
+
+    fn connections(&self) -> Connections {
+        Connections::None
     }
 
     /// Puts a file in the directory's place, because permissions do not stop root.

@@ -209,6 +209,47 @@ fn a_relp_receiver_that_pauses_is_reported_and_gets_no_duplicates() {
     engine.drain().assert_balanced();
 }
 
+/// The messages have reached the receiver's kernel, so only probes can show that the connection is dead.
+#[test]
+fn a_relp_session_that_dies_before_its_responses_is_replaced() {
+    let (dir, listener) = (DataDir::new(), listen(1 << 20));
+    let engine = engine(&dir);
+    let gateway = Gateway::start(&engine, "", &relay_to(&listener, "transport: relp, timeout_ms: 500"));
+    publish(&engine, numbered(1));
+    let session = || {
+        let (mut socket, _) = listener.accept().unwrap();
+        let mut lines = BufReader::new(socket.try_clone().unwrap()).lines().map(Result::unwrap);
+        assert!(lines.any(|line| line == "commands=syslog"));
+        socket.write_all(b"1 rsp 6 200 OK\n").unwrap();
+        assert_eq!(lines.next().unwrap(), "2 syslog 5 <13>0");
+        socket
+    };
+    let _dead = session();
+    wait_until("the timeout", || gateway.readiness().contains("does not respond"));
+    gateway.lose_connections(&engine);
+    session().write_all(b"2 rsp 6 200 OK\n").unwrap();
+    wait_until("the ack", || gateway.metric("possible_duplicates_total") == 1 && group(&engine)["lag"] == 0);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_stalled_receiver_is_waited_for_until_its_packets_vanish() {
+    let (dir, listener) = (DataDir::new(), listen(32 << 10));
+    let (engine, target) = (engine(&dir), relay_to(&listener, "transport: tcp, framing: lines, timeout_ms: 200"));
+    publish(&engine, numbered(20_000));
+    let gateway = Gateway::start(&engine, "", &target);
+    let _stalled = listener.accept().unwrap();
+    wait_until("a readiness error", || gateway.readiness().contains("the receiver is not reading"));
+    // A dead connection would be given up after two or three seconds.
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(gateway.readiness().contains("the receiver is not reading"));
+    assert_eq!(gateway.metric("possible_duplicates_total"), 0);
+    gateway.lose_connections(&engine);
+    let _new = accept_numbered(&listener, 20_000);
+    wait_until("the acks", || group(&engine)["lag"] == 0);
+    engine.drain().assert_balanced();
+}
+
 /// librelp closes the session at a frame above its limit, if its oversize mode is `abort`.
 #[test]
 fn a_message_at_which_relp_sessions_keep_closing_becomes_a_dead_letter() {

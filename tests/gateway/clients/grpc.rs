@@ -114,6 +114,15 @@ impl Client {
     ) -> Result<Streaming<PublishResponse>, Status> {
         self.call("eventstream.v1.EventStream/Publish", requests).await
     }
+
+    /// Starts a durable subscription that never acknowledges, and returns what keeps it open.
+    pub async fn subscribe(mut self, filter: &str, durable: &str) -> impl Sized + use<> {
+        let wanted = Subscription { filter: filter.into(), durable: durable.into(), ..Subscription::default() };
+        let requests = stream::iter([SubscribeRequest { subscription: Some(wanted), done: None }]);
+        let call = self.call("eventstream.v1.EventStream/Subscribe", requests.chain(stream::pending()));
+        let answers: Streaming<SubscribeResponse> = call.await.unwrap();
+        (self, answers)
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! HTTP, gRPC and WebSocket clients of the gateway with a real engine: publishing, subscribing and permissions.
 
 mod certificates;
+mod dead;
 mod engines;
 mod grpc;
 mod idle;

@@ -7,7 +7,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
-use super::relay::Relay;
+use super::relay::{Relay, SLOW_PAUSE};
 use super::{Gateway, dead_letters, group, publish_to, wait_until};
 use crate::data_directory::DataDir;
 use crate::engine_process::{Engine, Setup};
@@ -34,9 +34,28 @@ pub enum Condition {
     SmallRequests,
 }
 
+/// How long the gateway's connections to a target last.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Connections {
+    None,
+    Kept,
+    /// A connection lasts for one batch, which is long only while the target is throttled.
+    PerBatch,
+}
+
 pub trait Target {
     /// Returns the bridge's `target` section, as YAML.
     fn config(&self) -> String;
+
+    /// Returns the section with a timeout of a few seconds at most.
+    fn impatient_config(&self) -> String {
+        let config = self.config();
+        if config.contains("timeout_ms") { config } else { config.replacen('{', "{timeout_ms: 1s, ", 1) }
+    }
+
+    fn connections(&self) -> Connections {
+        Connections::Kept
+    }
 
     fn set(&mut self, condition: Condition, is_on: bool);
 
@@ -95,7 +114,7 @@ struct Suite<'a> {
     /// Events that may be reordered, because the gateway tries later events while the target is rejecting earlier ones.
     unordered: Range<usize>,
     /// Events that may be stored twice and reordered, because their connections broke.
-    interrupted: Range<usize>,
+    interrupted: HashSet<usize>,
 }
 
 /// Runs all scenarios, one after the other.
@@ -111,7 +130,7 @@ pub fn run(target: &mut dyn Target) {
         event_count: 0,
         published_count: 0,
         unordered: 0..0,
-        interrupted: 0..0,
+        interrupted: HashSet::new(),
     };
     // This comes first, because a client can cache the state of a destination.
     if suite.target.set_broken(true) {
@@ -173,6 +192,13 @@ pub fn run(target: &mut dyn Target) {
         assert_eq!(["read", "delivered", "rejected"].map(count), [81, 80, 1]);
     }
 
+    if suite.target.connections() != Connections::None {
+        assert!(suite.gateway.stop().status.success());
+        suite.gateway = Gateway::start(&suite.engine, "lanes: 2", &suite.target.impatient_config());
+        suite.publish_into_dead_connections();
+        suite.settle("connections whose packets vanish");
+    }
+
     assert!(suite.gateway.stop().status.success());
     let ended = suite.engine.drain();
     ended.assert_balanced();
@@ -215,11 +241,29 @@ impl Suite<'_> {
 
     /// Closes the connections three times, each when the target has stored a part of the new events.
     fn publish_between_disconnects(&mut self) {
-        self.interrupted = self.event_count..self.event_count + 3 * 20;
+        self.interrupted.extend(self.event_count..self.event_count + 3 * 20);
         for _ in 0..3 {
             self.publish(20, 1000, None);
             wait_until("progress between disconnects", || self.stored_numbers().len() > self.event_count - 20);
             self.target.disconnect();
+        }
+    }
+
+    /// Makes the packets of the open connections vanish, and then publishes in several batches.
+    fn publish_into_dead_connections(&mut self) {
+        self.interrupted.extend(self.event_count..self.event_count + 40 + 5 * TOPICS);
+        if self.target.connections() == Connections::PerBatch {
+            self.fail(Condition::Throttled);
+            self.gateway.lose_connections(&self.engine);
+            self.target.set(Condition::Throttled, false);
+        } else {
+            self.publish(40, 0, None);
+            self.settle("a restart with a short timeout");
+            self.gateway.lose_connections(&self.engine);
+        }
+        for _ in 0..5 {
+            self.publish(TOPICS, 0, None);
+            std::thread::sleep(SLOW_PAUSE);
         }
     }
 

@@ -7,9 +7,10 @@ use eventstream_support::process::{Process, capture, child_command};
 use rustix::process::Signal;
 use tempfile::NamedTempFile;
 
-use super::{StatusPort, WAIT_TIMEOUT};
+use super::{StatusPort, WAIT_TIMEOUT, wait_until};
 use crate::binaries;
 use crate::engine_process::Engine;
+use crate::vanish::vanish;
 
 pub struct Gateway {
     process: Process,
@@ -83,6 +84,12 @@ impl Gateway {
     /// Returns the gateway's stderr output so far.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log_file).unwrap_or_default()).into_owned()
+    }
+
+    /// Waits until the gateway has connections to its target, and makes their packets vanish.
+    pub fn lose_connections(&self, engine: &Engine) {
+        let is_to_target = |port, peer_port| port != self.status.0 && peer_port != engine.tcp_port();
+        wait_until("a connection to the target", || vanish(self.process.id(), is_to_target) > 0);
     }
 
     pub fn hang_up(&self) {

@@ -3,7 +3,8 @@
 use async_nats::jetstream::{self, stream};
 use eventstream_tests::bridge::conformance::{Condition, PAYLOAD_BYTES_MAX, TOPICS, Target, run};
 use eventstream_tests::bridge::relay::Relay;
-use eventstream_tests::bridge::wait_until;
+use eventstream_tests::bridge::{Gateway, engine, publish, wait_until};
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::skipped;
 
 use super::nats;
@@ -62,9 +63,31 @@ impl Target for Table<'_> {
 #[test]
 fn postgres_conforms() {
     match Postgres::start() {
-        Ok(database) => run(&mut Table::create(&database, database.port())),
+        Ok(database) => {
+            let mut table = Table::create(&database, database.port());
+            run(&mut table);
+            rows_of_a_dead_connection_do_not_block_their_retry(&table);
+        }
         Err(reason) => skipped("postgres_conforms", &reason),
     }
+}
+
+/// The connection dies between `COPY` and `COMMIT`, and the server does not learn of it.
+fn rows_of_a_dead_connection_do_not_block_their_retry(table: &Table<'_>) {
+    let (dir, ask) = (DataDir::new(), |command| table.database.ask(command));
+    ask("TRUNCATE events; CREATE TABLE go (); GRANT SELECT ON go TO writer; \
+         CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS \
+         'BEGIN WHILE NOT EXISTS (SELECT FROM go) LOOP PERFORM pg_sleep(0.01); END LOOP; RETURN NULL; END'; \
+         CREATE TRIGGER wait AFTER INSERT ON events EXECUTE FUNCTION wait()");
+    let engine = engine(&dir);
+    let gateway = Gateway::start(&engine, "", &table.impatient_config());
+    publish(&engine, std::iter::once("1".to_owned()));
+    wait_until("the trigger", || !ask("SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'").is_empty());
+    gateway.lose_connections(&engine);
+    ask("INSERT INTO go DEFAULT VALUES");
+    wait_until("the retry", || gateway.metric("events_delivered_total") == 1);
+    assert_eq!(ask("SELECT payload FROM events").trim(), "1");
+    engine.drain().assert_balanced();
 }
 
 #[test]
@@ -99,6 +122,11 @@ impl Stream {
 impl Target for Stream {
     fn config(&self) -> String {
         format!("nats: {{url: 'nats://127.0.0.1:{}'}}", self.relay.port)
+    }
+
+    /// The timeout is always five seconds.
+    fn impatient_config(&self) -> String {
+        self.config()
     }
 
     fn set(&mut self, condition: Condition, is_on: bool) {

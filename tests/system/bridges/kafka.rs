@@ -23,6 +23,10 @@ impl Target for Kafka {
         self.target()
     }
 
+    fn impatient_config(&self) -> String {
+        self.config().replace("settings: {", "settings: {socket.timeout.ms: 5000, ")
+    }
+
     fn set(&mut self, condition: Condition, is_on: bool) {
         match condition {
             Condition::Down => self.nodes[0].relay.set_cut(is_on),

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use eventstream_support::process::{Daemon, capture, child_command};
-use eventstream_tests::bridge::conformance::{Condition, Target, run};
+use eventstream_tests::bridge::conformance::{Condition, Connections, Target, run};
 use eventstream_tests::bridge::{Gateway, WAIT_TIMEOUT, engine, publish, wait_until};
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::data_directory::DataDir;
@@ -55,6 +55,10 @@ impl Rsyslog {
 impl Target for Rsyslog {
     fn config(&self) -> String {
         format!("syslog: {{address: '127.0.0.1:{}', transport: tcp, confirm: true, timeout_ms: 300}}", self.port)
+    }
+
+    fn connections(&self) -> Connections {
+        Connections::PerBatch
     }
 
     fn set(&mut self, condition: Condition, is_on: bool) {

@@ -154,9 +154,9 @@ fn sslmode_and_server_name_are_honored(rig: &Rig) {
     wait_for_counts(&bridge("require", ""), 3, 0);
     wait_for_counts(&bridge("verify-ca", &trusting(&authority, "")), 3, 0);
     wait_for_counts(&bridge("verify-full", &trusting(&authority, ", server_name: database.test")), 3, 0);
-    wait_for_reason(&bridge("verify-ca", &trusting(&untrusted_ca, "")), "invalid peer certificate");
-    wait_for_reason(&bridge("verify-full", &trusting(&authority, "")), "not valid for name");
-    wait_for_reason(&bridge("verify-full", &trusting(&authority, ", server_name: other.test")), "not valid for name");
+    wait_for_reason(&bridge("verify-ca", &trusting(&untrusted_ca, "")), "a CA that the gateway does not trust");
+    wait_for_reason(&bridge("verify-full", &trusting(&authority, "")), "for another name");
+    wait_for_reason(&bridge("verify-full", &trusting(&authority, ", server_name: other.test")), "for another name");
 }
 
 fn a_changed_column_type_is_noticed(rig: &Rig) {

@@ -33,5 +33,5 @@ pub mod retention;
 pub mod runtime;
 pub mod storage_report;
 mod sync;
-#[allow(unsafe_code)]
-pub mod tcp_info;
+
+pub use eventstream_tcp_info as tcp_info;

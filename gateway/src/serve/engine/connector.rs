@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use eventstream_client::wire::{self, Header};
 use eventstream_client::{Error, Priority};
+use eventstream_net::tls::Terms;
 use eventstream_protocol::{HEADER_BYTES, VERSION, control};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use rustix::net::sockopt;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -17,6 +17,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::config::EngineAddress;
 use crate::serve::caller::Token;
+use crate::serve::watched::Watched;
 
 /// Timeout for checking a token at one address, including the connection.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,8 +25,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum request size that an engine reads from an unauthenticated client. The engine's responses are smaller.
 const CONTROL_BYTES_MAX: usize = 4096;
-/// Idle time before TCP keepalive probes start. The probes detect a peer whose host has gone down.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const TERMS: Terms<'_> = Terms::client("the gateway", "the engine", "engine.tls.ca_file", "engine.tls.cert_file");
 
 pub struct Connector {
     pub nodes: Vec<Node>,
@@ -42,12 +42,9 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Enables `TCP_NODELAY` and keepalive on a socket.
-pub fn prepare(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
-    Ok(())
+/// Replaces a TLS error with its explanation.
+pub fn explained(error: io::Error) -> io::Error {
+    TERMS.explain_cause(&error).map_or(error, io::Error::other)
 }
 
 impl Connector {
@@ -90,10 +87,9 @@ impl Connector {
 
 impl Node {
     pub async fn connect(&self) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect(&self.address).await?;
-        prepare(&stream)?;
+        let stream = Watched::new(TcpStream::connect(&self.address).await?)?;
         match &self.tls {
-            Some((connector, name)) => Ok(Box::new(connector.connect(name.clone(), stream).await?)),
+            Some((connector, name)) => Ok(Box::new(connector.connect(name.clone(), stream).await.map_err(explained)?)),
             None => Ok(Box::new(stream)),
         }
     }
@@ -115,7 +111,8 @@ impl Node {
             |code: &str, message: &str| Ok(Err(Error::AccessRefused { code: code.into(), message: message.into() }));
         let mut stream = self.connect().await?;
         let hello = json!({"version": VERSION, "client": "eventstream-gateway"}).to_string();
-        let mut response = request(&mut stream, control::HELLO, &hello).await?;
+        // With TLS 1.3, the refusal of a client certificate arrives after the handshake.
+        let mut response = request(&mut stream, control::HELLO, &hello).await.map_err(explained)?;
         let has_users = response["features"].as_array().is_some_and(|features| features.contains(&json!("auth")));
         if let Some(token) = token.filter(|_| has_users) {
             let auth = json!({"token": token.as_str()}).to_string();

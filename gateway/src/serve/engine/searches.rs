@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::Engine;
-use super::connector::{Node, Stream};
+use super::connector::{Node, Stream, explained};
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
 
@@ -93,7 +93,7 @@ impl RunningSearch {
             self.stream.read(&mut self.buffer).await
         };
         let read = timeout(limit, read).await.map_err(|_| unreachable(format_args!("no response within {limit:?}")))?;
-        match read.map_err(unreachable)? {
+        match read.map_err(explained).map_err(unreachable)? {
             0 => Err(unreachable("the engine closed the connection before the end of the search")),
             count => {
                 self.session.receive(&self.buffer[..count]);

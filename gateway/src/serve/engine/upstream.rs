@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::attempts::Attempts;
-use super::connector::{Node, Stream};
+use super::connector::{Node, Stream, explained};
 use crate::serve::caller::Token;
 use crate::serve::problem::Problem;
 
@@ -39,7 +39,7 @@ pub struct Upstream {
 }
 
 fn broken(error: io::Error) -> Error {
-    Error::Socket(error.to_string())
+    Error::Socket(explained(error).to_string())
 }
 
 impl Upstream {

@@ -154,12 +154,7 @@ async fn write(
     let inspect = async || {
         Table::inspect(client, config).await.map_err(unavailable)?.map_err(|fix| Fault::UNAVAILABLE.because(fix))
     };
-    // Make the server time out before the client. Otherwise every attempt on a locked table would leave a waiting
-    // backend behind.
-    let begin = format!(
-        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {}",
-        config.timeout_ms - config.timeout_ms / 10
-    );
+    let begin = begin(config.timeout_ms);
     let mut table = match known.take() {
         Some(table) => table,
         None => inspect().await?,
@@ -219,6 +214,19 @@ async fn write(
         *known = Some(table);
         return result;
     }
+}
+
+/// Starts a transaction that the server gives up before the client does. Otherwise every attempt on a locked table
+/// would leave a waiting backend behind, and the rows of a dead connection would block their own retry for hours.
+fn begin(timeout_ms: u64) -> String {
+    let limit_ms = timeout_ms - timeout_ms / 10;
+    // The first two do not interrupt a `COPY` that waits for data.
+    let probe_interval_s = (limit_ms / 4000).max(1);
+    format!(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {limit_ms}; \
+         SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}; SET LOCAL tcp_user_timeout = {limit_ms}; \
+         SET LOCAL tcp_keepalives_idle = {probe_interval_s}; SET LOCAL tcp_keepalives_interval = {probe_interval_s}"
+    )
 }
 
 /// Handles a `COPY` that the server refused before any row was sent.
@@ -284,7 +292,7 @@ fn describe(error: &Error) -> String {
         (Some(details), _) => {
             format!("{}{}", details.message(), details.hint().map(|hint| format!(" ({hint})")).unwrap_or_default())
         }
-        (None, Some(source)) => format!("{error}: {source}"),
+        (None, Some(source)) => tls::SERVER.explain_cause(source).unwrap_or_else(|| format!("{error}: {source}")),
         (None, None) => error.to_string(),
     }
 }

@@ -15,17 +15,19 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::ClientConnection;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::SockRef;
 
 pub use self::unconfirmed::{CLOSE_TIMEOUT, Unconfirmed};
+use super::tls::RECEIVER;
 use crate::config::Link;
+use crate::liveness::Liveness;
 
 /// How long a new socket is watched for a refusal before it is trusted. A proxy without a backend, a TLS 1.3 server
 /// that rejects the client's certificate, and a closed UDP port all report their errors only after the first step
 /// succeeded.
 pub const PROBATION: Duration = Duration::from_millis(200);
-/// Idle time before a keepalive probe, which detects a dead receiver and keeps the state in firewalls.
-const KEEPALIVE: Duration = Duration::from_secs(30);
+/// How often a connection in use is checked for signs of life.
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a closing socket is checked. `poll` has no event for the end of the close.
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Lower bound on the time that the receiver's host gets to acknowledge data. It allows for a few retransmissions.
@@ -41,6 +43,10 @@ pub struct Stream {
     config: Arc<Link>,
     socket: TcpStream,
     tls: Option<Box<ClientConnection>>,
+    liveness: Liveness,
+    /// When `liveness` was last checked, and the time at which the connection was then known to have worked.
+    checked_at: Instant,
+    alive_at: Instant,
     /// The batch, as it appears on the wire.
     output: Vec<u8>,
     written_bytes: usize,
@@ -50,17 +56,30 @@ pub struct Stream {
 
 impl Stream {
     pub fn connect(config: &Arc<Link>, needs_probation: bool) -> Result<Self, String> {
-        let timeout = Duration::from_millis(config.timeout_ms);
+        let (timeout, started_at) = (Duration::from_millis(config.timeout_ms), Instant::now());
         let mut socket = Err(io::Error::other("the name has no address"));
         for address in resolve(&config.address)? {
             socket = socket.or_else(|_| TcpStream::connect_timeout(&address, timeout));
         }
         let socket = socket.map_err(|error| format!("cannot connect: {error}"))?;
         let tls = trust::session(config)?.map(Box::new);
-        let mut stream =
-            Self { config: config.clone(), socket, tls, output: Vec::new(), written_bytes: 0, input: Vec::new() };
+        // The margin lets a dead connection fail before the receiver is reported as slow.
+        let liveness = Liveness::new(&socket, ACK_TIMEOUT_MIN.max(timeout * 4 / 5));
+        let mut stream = Self {
+            config: config.clone(),
+            socket,
+            tls,
+            liveness: liveness.map_err(|error| format!("cannot connect: {error}"))?,
+            checked_at: started_at,
+            alive_at: started_at,
+            output: Vec::new(),
+            written_bytes: 0,
+            input: Vec::new(),
+        };
         stream.prepare(timeout, needs_probation).map_err(|error| match error.kind() {
-            ErrorKind::WouldBlock => "cannot connect: the TLS handshake timed out".to_owned(),
+            ErrorKind::WouldBlock => {
+                "cannot connect: the TLS handshake timed out; check that this port uses TLS".to_owned()
+            }
             _ => format!("cannot connect: {error}"),
         })?;
         Ok(stream)
@@ -70,14 +89,16 @@ impl Stream {
         self.socket.set_nodelay(true)?;
         self.socket.set_read_timeout(Some(timeout))?;
         self.socket.set_write_timeout(Some(timeout))?;
-        SockRef::from(&self.socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
         if self.config.settles {
             // The socket is now writable only if it has no unsent data, so megabytes cannot pile up behind a dead
             // receiver.
             SockRef::from(&self.socket).set_tcp_notsent_lowat(1)?;
         }
         while let Some(tls) = self.tls.as_mut().filter(|tls| tls.is_handshaking()) {
-            tls.complete_io(&mut self.socket)?;
+            tls.complete_io(&mut self.socket).map_err(|error| match error.kind() {
+                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => io::Error::other(RECEIVER.explain_close()),
+                _ => RECEIVER.explain_cause(&error).map_or(error, io::Error::other),
+            })?;
         }
         self.socket.set_nonblocking(true)?;
         let deadline = Instant::now() + PROBATION;
@@ -96,8 +117,19 @@ impl Stream {
         if self.has_closed()? { Err(io::Error::other("the receiver closed the connection")) } else { Ok(()) }
     }
 
-    /// Reads pending input, such as TLS session tickets. Returns whether the receiver has closed its side.
+    /// Returns the last time at which the connection is known to have worked.
+    pub fn alive_at(&self) -> Instant {
+        self.alive_at
+    }
+
+    /// Reads pending input, such as TLS session tickets. Returns whether the receiver has closed its side, and fails if
+    /// the connection is dead.
     fn has_closed(&mut self) -> io::Result<bool> {
+        let now = Instant::now();
+        if now >= self.checked_at + LIVENESS_INTERVAL {
+            self.checked_at = now;
+            self.alive_at = now.checked_sub(self.liveness.check(&self.socket)?).unwrap_or(self.alive_at);
+        }
         let mut buffer = [0; 4096];
         // The limit keeps a receiver that never stops sending from blocking the lane.
         for _ in 0..64 {
@@ -107,7 +139,8 @@ impl Stream {
             let read = match &mut self.tls {
                 None => self.socket.read(&mut buffer).inspect(|count| self.input.extend_from_slice(&buffer[..*count])),
                 Some(tls) => tls.read_tls(&mut self.socket).and_then(|count| {
-                    let state = tls.process_new_packets().map_err(io::Error::other)?;
+                    let state =
+                        tls.process_new_packets().map_err(|error| io::Error::other(RECEIVER.explain(&error)))?;
                     // This fails once the decrypted data is used up, but keeps that data.
                     let _ = tls.reader().read_to_end(&mut self.input);
                     Ok(if state.peer_has_closed() { 0 } else { count })
@@ -129,8 +162,6 @@ impl Stream {
     /// Closes our side. All output must have been transmitted.
     pub fn close_output(&mut self) -> io::Result<()> {
         self.notify_close();
-        // The kernel would also apply the timeout to a receiver that merely does not read.
-        SockRef::from(&self.socket).set_tcp_user_timeout(None)?;
         self.socket.shutdown(Shutdown::Write)
     }
 
@@ -153,9 +184,11 @@ impl Stream {
         }
     }
 
-    /// Waits until the socket is ready for `events` or the deadline has passed. Returns whether it is writable.
+    /// Waits until the socket is ready for `events`, the deadline has passed, or a check is due. Returns whether it is
+    /// writable.
     fn wait(&self, events: PollFlags, deadline: Instant) -> io::Result<bool> {
-        let left = Timespec::try_from(deadline.saturating_duration_since(Instant::now())).map_err(io::Error::other)?;
+        let left = deadline.saturating_duration_since(Instant::now()).min(LIVENESS_INTERVAL);
+        let left = Timespec::try_from(left).map_err(io::Error::other)?;
         let mut sockets = [PollFd::new(&self.socket, events)];
         rustix::io::retry_on_intr(|| poll(&mut sockets, Some(&left)))?;
         Ok(sockets[0].revents().contains(PollFlags::OUT))
@@ -179,8 +212,6 @@ impl Stream {
     pub fn transfer(&mut self) -> io::Result<bool> {
         let timeout = Duration::from_millis(self.config.timeout_ms);
         let mut deadline = Instant::now() + timeout;
-        // The kernel would also apply the timeout to a receiver that merely does not read.
-        SockRef::from(&self.socket).set_tcp_user_timeout(None)?;
         while Instant::now() < deadline {
             let is_written = self.written_bytes == self.output.len();
             if is_written && self.config.confirm {
@@ -194,9 +225,7 @@ impl Stream {
             let is_writable = self.wait(PollFlags::IN | PollFlags::OUT, deadline)?;
             self.expect_open()?;
             if is_writable && is_written {
-                // A host that has vanished sends no reset. The connection must then fail before the batch settles.
-                let ack_timeout = ACK_TIMEOUT_MIN.max(self.config.settle_time * 4 / 5);
-                return SockRef::from(&self.socket).set_tcp_user_timeout(Some(ack_timeout)).map(|()| true);
+                return Ok(true);
             } else if is_writable {
                 self.write()?;
                 deadline = Instant::now() + timeout;

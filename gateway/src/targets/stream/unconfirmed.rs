@@ -1,8 +1,9 @@
 //! Keeps the messages for a TCP or TLS receiver until they count as delivered, and resends them after a break.
 //!
 //! A receiver loses what it has not read or not yet stored when it stops, and a sender cannot tell how much that was. A
-//! message therefore *settles* only once its connection has outlived it by `settle_ms`. With `confirm`, it settles when
-//! the receiver has closed the connection in order.
+//! message therefore *settles* only once its connection has outlived it by `settle_ms`. While packets are unanswered,
+//! the connection's life counts up to the last answer. With `confirm`, a message settles when the receiver has closed
+//! the connection in order.
 //!
 //! Messages are sent and settle in small pieces, so a slow receiver makes progress within a batch and within a backlog.
 //! While the receiver pushes back, the pieces that may still be in its buffer do not settle. A stopping bridge
@@ -177,9 +178,9 @@ impl Unconfirmed {
             if self.awaits_close() { self.check_for_close(&mut stream) } else { self.transfer(&mut stream) };
         self.is_trusted = matches!(transferred, Ok(Some(_)));
         match transferred {
-            Ok(Some(alive_at)) => {
+            Ok(Some(now)) => {
                 self.stream = (!self.config.confirm).then_some(stream);
-                Ok(self.settle(alive_at))
+                Ok(self.settle(now))
             }
             Ok(None) => {
                 self.stream = Some(stream);
@@ -233,7 +234,7 @@ impl Unconfirmed {
         }
     }
 
-    /// Sends unsent pieces. Returns a time at which the connection still worked, or `None` if the receiver stalls.
+    /// Sends unsent pieces. Returns a time at which the connection was still open, or `None` if the receiver stalls.
     fn transfer(&mut self, stream: &mut Stream) -> io::Result<Option<Instant>> {
         while self.has_unsent() {
             if self.sending_count == 0 {
@@ -314,12 +315,13 @@ impl Unconfirmed {
         Ok(())
     }
 
-    fn settle(&mut self, alive_at: Instant) -> Option<Receipt> {
-        if alive_at < self.check_at && !self.config.confirm {
+    fn settle(&mut self, now: Instant) -> Option<Receipt> {
+        if now < self.check_at && !self.config.confirm {
             return None;
         }
-        self.check_at = alive_at + CHECK_INTERVAL;
+        self.check_at = now + CHECK_INTERVAL;
         let is_confirmed = self.config.confirm || self.is_closed_in_order;
+        let alive_at = self.stream.as_ref().filter(|_| !is_confirmed).map_or(now, Stream::alive_at);
         let settle_time = if is_confirmed { Duration::ZERO } else { self.config.settle_time };
         let unread_bytes = if is_confirmed { 0 } else { self.unread_bytes(alive_at) };
         let mut receipt = Receipt::new(self.pieces.front()?.log.clone());

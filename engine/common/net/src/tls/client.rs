@@ -5,11 +5,15 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
+use webpki::RawPublicKeyEntity;
 
+use crate::tls::errors::own_certificate_fault;
 use crate::tls::{authorities, certificates, key, provider};
 
 /// Server certificates that are trusted individually, whatever their issuer.
@@ -47,11 +51,7 @@ impl<'a> ClientFiles<'a> {
                     certificate_file.display()
                 )
             }
-            Error::InvalidCertificate(error) => format!(
-                "{}: {error}; the certificate must be X.509 version 3, for which `openssl x509 -req` needs `-extfile`",
-                certificate_file.display()
-            ),
-            error => in_file(certificate_file)(error),
+            error => in_file(certificate_file)(own_certificate_fault(&error)),
         })
     }
 
@@ -103,7 +103,19 @@ pub(crate) fn in_file<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> String
     move |why| format!("{}: {why}", path.display())
 }
 
-/// A certificate verifier that checks the chain only if `roots` is set, and the name only if `name` is set.
+/// Returns the key that must have signed the handshake. rustls reads only certificates of X.509 version 3.
+fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
+    let key = ParsedCertificate::try_from(certificate).map(|parsed| parsed.subject_public_key_info());
+    #[cfg(feature = "server")]
+    if key.is_err()
+        && let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate)
+    {
+        return Ok(parsed.public_key().raw.to_vec().into());
+    }
+    key
+}
+
+/// A certificate verifier that checks the chain only if `roots` is set, and the name only if `name` is set too.
 #[derive(Debug)]
 struct Verifier {
     roots: Option<RootCertStore>,
@@ -124,11 +136,10 @@ impl ServerCertVerifier for Verifier {
         if let Some(verdict) = self.pins.as_ref().and_then(|pins| pins.verify(certificate, host)) {
             return verdict.map(|()| ServerCertVerified::assertion());
         }
+        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let certificate = ParsedCertificate::try_from(certificate)?;
-        if let Some(roots) = &self.roots {
-            let algorithms = self.provider.signature_verification_algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&certificate, roots, intermediates, now, algorithms)?;
-        }
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(&certificate, roots, intermediates, now, algorithms)?;
         if let Some(name) = &self.name {
             verify_server_name(&certificate, name)?;
         }
@@ -141,7 +152,16 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
+        let key = public_key(certificate)?;
+        let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
+        // In TLS 1.2, a scheme does not name the curve, and so stands for several algorithms.
+        let schemes = self.provider.signature_verification_algorithms.mapping.iter();
+        let mut algorithms = schemes.filter(|(scheme, _)| *scheme == signature.scheme).flat_map(|(_, all)| *all);
+        if algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signature.signature()).is_ok()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
+        }
     }
 
     fn verify_tls13_signature(
@@ -150,7 +170,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signature, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

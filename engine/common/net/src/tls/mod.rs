@@ -4,6 +4,7 @@
 //! and the caller adds the file's path and configuration key. All functions may block on disk I/O.
 
 mod client;
+mod errors;
 #[cfg(feature = "https")]
 pub mod https;
 #[cfg(feature = "server")]
@@ -15,12 +16,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use client::{ClientFiles, Pins, unverified};
+pub use errors::Terms;
 use rustls::RootCertStore;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 #[cfg(feature = "server")]
-pub use server::{EXPIRES_SOON, FileError, Identity, check_time, client_verifier, names_in};
+pub use server::{EXPIRES_SOON, FileError, Identity, check_time, client_verifier, has_extensions, names_in};
 
 /// Maximum file size, which is far larger than any certificate chain or CA bundle.
 const FILE_BYTES_MAX: u64 = 16 << 20;

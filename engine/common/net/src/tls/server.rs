@@ -15,6 +15,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use x509_parser::extensions::GeneralName;
 
+use crate::tls::errors::own_certificate_fault;
 use crate::tls::{certificates, key, provider};
 
 /// Servers log a warning if their certificate expires within this time.
@@ -45,7 +46,7 @@ impl Identity {
                 "this key does not match the first certificate in {}",
                 certificate_file.display()
             ))),
-            Err(error) => Err(FileError::Certificate(error.to_string())),
+            Err(error) => Err(FileError::Certificate(own_certificate_fault(&error))),
         }
     }
 
@@ -76,6 +77,11 @@ impl Identity {
         client_verifier(roots.clone())?.verify_client_cert(own, intermediates, now)?;
         Ok(())
     }
+}
+
+/// Returns `false` if a certificate is readable and has no extensions, like every one before X.509 version 3.
+pub fn has_extensions(certificate: &CertificateDer<'_>) -> bool {
+    !x509_parser::parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| parsed.extensions().is_empty())
 }
 
 /// Returns a verifier that requires a client certificate from one of the CAs in `roots`.

@@ -158,7 +158,7 @@ pub(super) async fn serve_client<S: Server>(
     let refuse = |why: &Refused| {
         if to.note_refusal(why) {
             shared.count(Counter::TLS_HANDSHAKES_FAILED);
-            shared.refusals.log(address, why, &settings.section);
+            shared.refusals.log(address, why, &settings);
         }
     };
     if !descriptors::may_keep(&socket, descriptors::Use::Client) {
@@ -187,8 +187,16 @@ pub(super) async fn serve_client<S: Server>(
         return;
     }
     drop(evicted);
+    let handle = to.relay_handle();
+    // A reload checks only the handshakes that are complete, so this one is recorded before the settings are read.
+    if let Some(negotiated) = handle.as_ref().map(|handle| handle.set_negotiated(&client.tls))
+        && let current = shared.settings.load_full()
+        && !Arc::ptr_eq(&current, &settings)
+        && !current.accepts(negotiated)
+    {
+        return refuse(&Refused::Outdated);
+    }
     shared.count(Counter::TLS_HANDSHAKES);
-    let handle = to.relay_handle().inspect(|handle| handle.set_negotiated(&client.tls));
     let relay = match hand_over(&client, &to) {
         Ok(engine) => Relay::new(client, engine, handle),
         Err(why) => return refuse(&why),

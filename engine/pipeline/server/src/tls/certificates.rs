@@ -21,7 +21,7 @@ pub struct Settings {
     expires: SystemTime,
     /// The verifier for client certificates, if they are required.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
-    min_version: TlsVersion,
+    pub min_version: TlsVersion,
     /// Name of the configuration section that these settings came from.
     pub section: String,
 }

@@ -32,9 +32,8 @@ impl InputTls {
         self.shared.reload(without_tickets(settings));
         let settings = self.shared.settings.load();
         let relays: Vec<_> = self.relays().iter().filter_map(Weak::upgrade).collect();
-        // Also close handshakes in progress. They use the old settings and cannot be checked yet, and their senders
-        // have sent no messages.
-        let is_refused = |relay: &Arc<RelayState>| !relay.negotiated.get().is_some_and(|done| settings.accepts(done));
+        // A handshake in progress is checked when it ends. With TLS 1.3, its sender may already have sent messages.
+        let is_refused = |relay: &Arc<RelayState>| relay.negotiated.get().is_some_and(|done| !settings.accepts(done));
         relays.into_iter().filter(is_refused).for_each(|relay| RelayHandle(relay).stop());
     }
 
@@ -84,9 +83,9 @@ struct RelayState {
 
 impl RelayHandle {
     /// Records the handshake results, so that a reload can check them against new settings.
-    pub(super) fn set_negotiated(&self, tls: &rustls::ServerConnection) {
+    pub(super) fn set_negotiated(&self, tls: &rustls::ServerConnection) -> &Negotiated {
         let chain = tls.peer_certificates().unwrap_or_default().to_vec();
-        self.0.negotiated.get_or_init(|| Negotiated { version: tls.protocol_version(), chain });
+        self.0.negotiated.get_or_init(|| Negotiated { version: tls.protocol_version(), chain })
     }
 
     /// Records that the sender has sent `close_notify`. Without that alert, the sender's last line may have been

@@ -3,8 +3,12 @@
 
 use std::net::SocketAddr;
 
+use eventstream_config::TlsVersion;
+use eventstream_net::tls::Terms;
 use eventstream_text::throttle::Throttle;
-use rustls::{AlertDescription, CertificateError, Error};
+use rustls::Error;
+
+use super::certificates::Settings;
 
 const LOG_TARGET: &str = "eventstream::tls::troubles";
 
@@ -18,6 +22,8 @@ pub enum Refused {
     /// The client closed the connection without sending anything.
     NoData,
     Handshake(Error),
+    /// The handshake began before a reload, whose settings do not accept its result.
+    Outdated,
     /// The client closed the connection during the handshake.
     Gone,
     TooSlow,
@@ -32,11 +38,12 @@ pub struct RefusalLog([Throttle<60>; 3]);
 
 impl RefusalLog {
     /// Logs a refusal, unless one of the same kind was logged within the last minute.
-    pub fn log(&self, client: SocketAddr, refused: &Refused, section: &str) {
+    pub fn log(&self, client: SocketAddr, refused: &Refused, settings: &Settings) {
+        let section = &settings.section;
         let kind = match refused {
             Refused::Plain | Refused::Proxy => 0,
-            Refused::Handshake(_) | Refused::NoData | Refused::Gone | Refused::TooSlow | Refused::Busy => 1,
-            Refused::NoDescriptors => 2,
+            Refused::NoDescriptors => 1,
+            _ => 2,
         };
         let Some(more) = self.0[kind].allows_with_count() else { return };
         match refused {
@@ -54,7 +61,7 @@ impl RefusalLog {
                  serve more clients"
             ),
             refused => {
-                let reason = reason(refused, section);
+                let reason = reason(refused, settings);
                 tracing::warn!(
                     target: LOG_TARGET, %client, since_last_message = more,
                     "refused a TCP client: {reason}"
@@ -64,7 +71,8 @@ impl RefusalLog {
     }
 }
 
-fn reason(refused: &Refused, section: &str) -> String {
+fn reason(refused: &Refused, settings: &Settings) -> String {
+    let section = &settings.section;
     match refused {
         Refused::TooSlow => {
             format!(
@@ -79,40 +87,13 @@ fn reason(refused: &Refused, section: &str) -> String {
                 .to_owned()
         }
         Refused::NoData | Refused::Gone => "the client closed the connection during the TLS handshake".to_owned(),
-        Refused::Handshake(Error::NoCertificatesPresented) => {
-            format!("the client sent no certificate, but {section}.client_ca_file requires one")
+        Refused::Handshake(error) => {
+            let [ca_file, cert_file, min_version] =
+                ["client_ca_file", "cert_file", "min_version"].map(|key| format!("{section}.{key}"));
+            let min_version = (settings.min_version != TlsVersion::V12).then_some(&*min_version);
+            Terms::server("the engine", "the client", &ca_file, &cert_file).with_min_version(min_version).explain(error)
         }
-        Refused::Handshake(Error::InvalidCertificate(error)) => match error {
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "the client's certificate has expired".to_owned()
-            }
-            CertificateError::UnknownIssuer => {
-                format!("the client's certificate was not issued by a CA in {section}.client_ca_file")
-            }
-            CertificateError::Other(error) if error.to_string().contains("UnsupportedCertVersion") => {
-                "the client's certificate is X.509 version 1; reissue it with an extension, such as subjectAltName"
-                    .to_owned()
-            }
-            error => format!("the client's certificate was rejected: {error}"),
-        },
-        Refused::Handshake(Error::AlertReceived(alert)) => match alert {
-            AlertDescription::UnknownCA => {
-                format!(
-                    "the client does not trust the CA that issued {section}.cert_file: configure the client with \
-                     that CA's certificate"
-                )
-            }
-            alert => format!(
-                "the client rejected the certificate in {section}.cert_file, or aborted the handshake: {alert:?}"
-            ),
-        },
-        Refused::Handshake(Error::PeerIncompatible(why)) => {
-            format!(
-                "the client has no TLS version or cipher in common with the engine ({why:?}); see \
-             {section}.min_version"
-            )
-        }
-        Refused::Handshake(error) => format!("the TLS handshake failed: {error}"),
+        Refused::Outdated => format!("{section} was reloaded during the handshake, and no longer accepts this client"),
         Refused::Plain | Refused::NoDescriptors => String::new(),
     }
 }

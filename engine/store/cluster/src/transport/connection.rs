@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use eventstream_net::tls::Terms;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -26,6 +27,9 @@ const HANDSHAKES_MAX: usize = 64;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The ALPN protocol identifier for HTTP/2.
 const HTTP2: &[u8] = b"h2";
+/// The words in TLS errors, at either end of a connection.
+const CALLER: Terms<'_> = Terms::client("this node", "the peer", "cluster.tls.ca_file", "cluster.tls.cert_file");
+const CALLED: Terms<'_> = Terms::server("this node", "the peer", "cluster.tls.ca_file", "cluster.tls.cert_file");
 
 /// Mutual TLS configuration for connections between nodes.
 ///
@@ -88,7 +92,8 @@ pub async fn connect(address: String, tls: Option<PeerTls>) -> io::Result<Box<dy
     let Some(tls) = tls else { return Ok(Box::new(socket)) };
     let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-    let secured = TlsConnector::from(tls.client.load_full()).connect(name, socket).await?;
+    let secured = TlsConnector::from(tls.client.load_full()).connect(name, socket).await;
+    let secured = secured.map_err(|error| CALLER.explain_cause(&error).map_or(error, io::Error::other))?;
     Ok(Box::new(TlsStream::from(secured)))
 }
 
@@ -132,7 +137,10 @@ async fn accept(
             match secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 // The receiver is gone only if the node is shutting down.
                 Ok(connection) => drop(accepted.send(Ok(connection)).await),
-                Err(error) => refusals.note(remote.ip().to_string(), format!("TLS handshake failed: {error}")),
+                Err(error) => {
+                    let why = CALLED.explain_cause(&error).unwrap_or_else(|| error.to_string());
+                    refusals.note(remote.ip().to_string(), format!("TLS handshake failed: {why}"));
+                }
             }
         });
     }

@@ -5,11 +5,14 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Size of `struct tcp_info` up to and including `tcpi_notsent_bytes`, which Linux 4.6 added.
-const INFO_BYTES: usize = 148;
+/// Size of `struct tcp_info` up to and including `tcpi_snd_wnd`, which Linux 5.4 added.
+const INFO_BYTES: usize = 232;
+const PROBES_AT: usize = 3;
+const UNACKED_AT: usize = 24;
 const LAST_ACK_RECV_AT: usize = 56;
 const BYTES_ACKED_AT: usize = 120;
 const NOTSENT_BYTES_AT: usize = 144;
+const SND_WND_AT: usize = 228;
 
 /// The underlying TCP connection of a client whose data is relayed through another socket, such as a TLS client.
 #[derive(Clone)]
@@ -70,6 +73,38 @@ pub fn send_queue(socket: &impl AsFd) -> Option<SendQueue> {
         acked_bytes: u64::from_ne_bytes(*info[BYTES_ACKED_AT..].first_chunk()?),
         unsent_bytes: u32::from_ne_bytes(*info[NOTSENT_BYTES_AT..].first_chunk()?) as usize,
     })
+}
+
+/// What a connection has sent that the peer's host has not answered.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Unanswered {
+    /// Whether data is unacknowledged although the peer's window has room for it.
+    pub has_data: bool,
+    /// Number of keepalive or zero-window probes since the last ACK.
+    pub probe_count: u8,
+    pub since_last_ack: Duration,
+    /// Total number of bytes that the peer has acknowledged.
+    pub acked_bytes: u64,
+}
+
+/// Returns what awaits an answer, or `None` if the socket is not a TCP socket.
+pub fn unanswered(socket: &impl AsFd) -> Option<Unanswered> {
+    let info = read_info(socket)?;
+    let number = |at: usize| info[at..].first_chunk().copied().map(u32::from_ne_bytes);
+    Some(Unanswered {
+        has_data: number(UNACKED_AT)? > 0 && number(SND_WND_AT)? > 0,
+        probe_count: info[PROBES_AT],
+        since_last_ack: Duration::from_millis(number(LAST_ACK_RECV_AT)?.into()),
+        acked_bytes: u64::from_ne_bytes(*info[BYTES_ACKED_AT..].first_chunk()?),
+    })
+}
+
+/// Limits the time between retransmissions, and between zero-window probes, which otherwise doubles up to two minutes.
+/// The minimum is one second. Does nothing before Linux 6.15.
+pub fn limit_retry_interval(socket: &impl AsFd, interval: Duration) {
+    const TCP_RTO_MAX_MS: libc::c_int = 44;
+    let _ = set_option(socket.as_fd(), libc::IPPROTO_TCP, TCP_RTO_MAX_MS, interval.as_millis() as u32);
 }
 
 /// Makes a TCP socket refuse writes while it has `bytes` of unsent data. `None` restores the host's default. Unlike a

@@ -1,0 +1,56 @@
+//! Detects a TCP connection whose packets vanish without a reset, as after a firewall's failover.
+//!
+//! A peer that merely does not read still answers the kernel's probes, and is waited for. `TCP_USER_TIMEOUT` cannot make
+//! that distinction: it also ends a connection whose window stays closed.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use eventstream_tcp_info::{limit_retry_interval, unanswered};
+use socket2::{SockRef, TcpKeepalive};
+
+/// Number of probes in a row that must be unanswered, so that a lost packet or two do not end a connection.
+const PROBES_MIN: u8 = 3;
+/// Upper bound on the time between probes, which also keep the state in firewalls.
+const PROBE_INTERVAL_MAX_S: u64 = 30;
+
+pub struct Liveness {
+    limit: Duration,
+    /// The number of acknowledged bytes, and since when further data has been waiting.
+    waiting: Option<(u64, Instant)>,
+}
+
+impl Liveness {
+    /// Makes the kernel probe the peer often enough for a verdict after `limit`. If the connection is idle, the kernel
+    /// then ends it without a [`check`](Self::check).
+    pub fn new(socket: &impl AsFd, limit: Duration) -> io::Result<Self> {
+        let interval_s = (limit.as_secs() / (u64::from(PROBES_MIN) + 1)).clamp(1, PROBE_INTERVAL_MAX_S);
+        let interval = Duration::from_secs(interval_s);
+        let probe_count = (limit.as_secs() / interval_s).clamp(PROBES_MIN.into(), i8::MAX as u64) as u32;
+        let keepalive = TcpKeepalive::new().with_time(interval).with_interval(interval).with_retries(probe_count);
+        SockRef::from(socket).set_tcp_keepalive(&keepalive)?;
+        limit_retry_interval(socket, interval);
+        Ok(Self { limit, waiting: None })
+    }
+
+    /// Fails if the peer's host has not answered for the limit, counted from the first check that saw data waiting.
+    /// Otherwise, returns how long ago the connection last proved to work, which is zero if it has nothing to prove.
+    pub fn check(&mut self, socket: &impl AsFd) -> io::Result<Duration> {
+        let state = unanswered(socket).ok_or_else(io::Error::last_os_error)?;
+        let unchanged = self.waiting.filter(|(acked_bytes, _)| *acked_bytes == state.acked_bytes);
+        self.waiting = state.has_data.then(|| unchanged.unwrap_or((state.acked_bytes, Instant::now())));
+        let silence = match self.waiting {
+            _ if state.probe_count >= PROBES_MIN => state.since_last_ack,
+            Some((_, since)) => since.elapsed(),
+            None => Duration::ZERO,
+        };
+        if silence >= self.limit {
+            // A normal close would keep retransmitting, and could deliver old data after newer data.
+            SockRef::from(socket).set_linger(Some(Duration::ZERO))?;
+            let what = format!("the connection is dead: no packet was acknowledged for {} s", silence.as_secs());
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, what));
+        }
+        Ok(if state.has_data || state.probe_count > 0 { state.since_last_ack } else { Duration::ZERO })
+    }
+}
