@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use eventstream_decode::zone_database;
 use eventstream_settings::{Boolean, Item, Kind, Text, Written, custom, list, map, optional, settings, text_with};
 use eventstream_text::yaml::Value;
-use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
+use jiff::tz::{Offset, TimeZone};
 
 use super::kinds::{STRING, TEMPLATE};
 use super::{Format, LineFormat, SYSLOG_FIELDS, Target};
@@ -87,27 +88,11 @@ fn time_zone(text: &str) -> Result<TimeZone, String> {
         Offset::from_seconds((-time_ns / 1_000_000_000) as i32).ok().map(TimeZone::fixed)
     };
     match text {
-        "local" => local_time_zone(),
+        "local" => zone_database::local(),
         _ if text.starts_with(['+', '-']) => offset(),
-        _ => named_time_zone(text),
+        _ => zone_database::named(text),
     }
     .ok_or_else(|| "expected a name such as Europe/Berlin, an offset such as +05:30, or local".to_owned())
-}
-
-fn named_time_zone(name: &str) -> Option<TimeZone> {
-    TimeZoneDatabase::bundled().get(name).ok().filter(|zone| !zone.is_unknown())
-}
-
-/// Returns the zone that the C library would use.
-fn local_time_zone() -> Option<TimeZone> {
-    let setting = std::env::var("TZ").unwrap_or_else(|_| "/etc/localtime".to_owned());
-    match setting.trim_start_matches(':') {
-        "" => Some(TimeZone::UTC),
-        path if path.starts_with('/') => {
-            std::fs::read(path).map_or(Some(TimeZone::UTC), |file| TimeZone::tzif("local", &file).ok())
-        }
-        name => named_time_zone(name).or_else(|| TimeZone::posix(name).ok()),
-    }
 }
 
 impl Shape {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use eventstream_record::{Field, parse_time};
 use jiff::fmt::temporal::Pieces;
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::tz::TimeZone;
 use serde_json::value::RawValue;
 
 use super::Column;
@@ -230,8 +230,7 @@ fn sql_time(text: &[u8], zone: Option<&TimeZone>) -> Option<i64> {
 
 /// Looks up a time zone by the name or POSIX rule that a database reports.
 pub fn time_zone(name: &str) -> Option<TimeZone> {
-    let named = TimeZoneDatabase::bundled().get(name).ok().filter(|zone| !zone.is_unknown());
-    named.or_else(|| TimeZone::posix(name).ok())
+    eventstream_decode::zone_database::named(name).or_else(|| TimeZone::posix(name).ok())
 }
 
 /// Passes an element of an array or object to `convert`.

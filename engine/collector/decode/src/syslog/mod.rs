@@ -9,6 +9,7 @@ mod tag;
 mod timestamp;
 mod words;
 mod zone;
+pub mod zone_database;
 
 use std::cell::OnceCell;
 

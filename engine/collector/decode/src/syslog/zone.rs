@@ -15,8 +15,8 @@ use eventstream_record::time::{self, DAY_SECONDS, SECOND_NS};
 use eventstream_record::value::Address;
 use jiff::tz;
 
-use super::abbreviations;
 use super::timestamp::DeviceTime;
+use super::{abbreviations, zone_database};
 
 /// The time zone of timestamps without an offset. The default is UTC.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,14 +66,14 @@ impl TimeZone {
         tz::TimeZone::posix(rule).ok().map(Self::tabulate)
     }
 
-    /// Reads the contents of a time zone database file.
-    pub fn from_tzif(file: &[u8]) -> Option<Self> {
-        tz::TimeZone::tzif("", file).ok().map(Self::tabulate)
+    /// Looks up a name such as `Europe/Berlin`.
+    pub fn named(name: &str) -> Option<Self> {
+        zone_database::named(name).map(Self::tabulate)
     }
 
-    /// Looks up a name such as `Europe/Berlin` in the database that is part of the binary.
-    pub fn bundled(name: &str) -> Option<Self> {
-        tz::TimeZoneDatabase::bundled().get(name).ok().filter(|zone| !zone.is_unknown()).map(Self::tabulate)
+    /// Returns the host's zone.
+    pub fn local() -> Option<Self> {
+        zone_database::local().map(Self::tabulate)
     }
 
     /// Returns whether both zones have the same offset on each day of the year after `now_ns`.

@@ -114,7 +114,7 @@ fn local_times_follow_the_zone() {
         ("Africa/Casablanca", "Mar 14 12:00:00", "2026-03-14T12:00:00Z"),
         ("America/Sao_Paulo", "Jan 14 2018 12:00:00", "2018-01-14T14:00:00Z"),
     ] {
-        let time_zone = TimeZone::parse(zone).ok().or_else(|| TimeZone::bundled(zone)).expect(zone);
+        let time_zone = TimeZone::parse(zone).ok().or_else(|| TimeZone::named(zone)).expect(zone);
         let mut input = Input::new(Spec { time_zone, ..Spec::new(Decoder::Syslog, "t") });
         assert_fields(&input.send(format!("<1>{local} h a: m")), &[json!({"time": utc})]);
     }
