@@ -8,6 +8,8 @@ const CORES_PER_SOCKET: usize = 2;
 const DEFAULT_SOCKETS_MAX: usize = 4;
 /// The kernel's buffers get one part in this many of a memory limit, and the engine gets the others.
 const KERNEL_SHARE: u64 = 8;
+/// Buffers that take more than one part in this many of a memory limit cause a warning.
+const TOLERATED_KERNEL_SHARE: u64 = 4;
 /// Sockets may take one part in this many from a table that the memory limit has already reduced.
 const TOLERATED_SHARE: usize = 4;
 /// The default receive buffer is a multiple of this size, and at least as large.
@@ -20,6 +22,8 @@ pub struct UdpMemory {
     pub bytes: u64,
     /// Whether `bytes` is the kernel's default, because a network namespace hides the setting.
     pub is_assumed: bool,
+    /// The memory limit of the cgroup, which is charged for queued datagrams and cannot reclaim them.
+    pub cgroup_bytes: Option<u64>,
 }
 
 impl Input {
@@ -98,19 +102,29 @@ impl Config {
     pub fn fit_socket_buffers(&mut self, default_bytes: u32, memory: UdpMemory) {
         self.places.udp_memory = Some(memory);
         if !self.places.has("udp.receive_buffer_bytes") {
-            let step_count = (memory.bytes / self.socket_count() / 2 / BUFFER_STEP_BYTES).max(1);
+            let total_bytes = memory.cgroup_bytes.map_or(memory.bytes, |limit| memory.bytes.min(limit / KERNEL_SHARE));
+            let step_count = (total_bytes / self.socket_count() / 2 / BUFFER_STEP_BYTES).max(1);
             self.udp.receive_buffer_bytes = (step_count * BUFFER_STEP_BYTES).min(default_bytes.into()) as u32;
             self.places.default_buffer_bytes = Some(default_bytes);
         }
     }
 
-    /// Returns a warning if full receive buffers would exceed the host's limit.
+    /// Returns a warning if full receive buffers would exceed the host's limit, or take too much of the cgroup's.
     #[doc(hidden)]
     pub fn socket_buffer_warning(&self) -> Option<String> {
         let socket_count = self.socket_count();
         let needed_bytes = socket_count * self.kernel_buffer_bytes();
-        let memory = self.places.udp_memory.filter(|memory| memory.bytes < needed_bytes)?;
-        Some(format!(
+        let memory = self.places.udp_memory?;
+        if let Some(limit_bytes) = memory.cgroup_bytes.filter(|limit| limit / TOLERATED_KERNEL_SHARE < needed_bytes) {
+            return Some(format!(
+                "{}: {socket_count} UDP sockets can take {} MiB of the memory limit of {} MiB, so a burst can get the \
+                 engine killed. Raise that limit, or use fewer or smaller sockets",
+                self.places.of("udp.receive_buffer_bytes"),
+                needed_bytes.div_ceil(1 << 20),
+                limit_bytes >> 20,
+            ));
+        }
+        (memory.bytes < needed_bytes).then(|| format!(
             "{}: {socket_count} UDP sockets can take {} MiB, but the first value of net.ipv4.udp_mem allows {} MiB{}, so \
              a full socket can make the others drop datagrams. Raise that limit, or use fewer or smaller sockets",
             self.places.of("udp.receive_buffer_bytes"),
@@ -180,7 +194,8 @@ mod tests {
     /// Fits the service's default to a host with 32 cores.
     fn fitted(udp: &str, inputs: &str, limit_mib: u64) -> Config {
         let mut config = Config::parse(&format!("udp: {{{udp}}}\ninputs: [{inputs}]"), "c.yaml").unwrap();
-        config.fit_socket_buffers(128 << 20, UdpMemory { bytes: limit_mib << 20, is_assumed: false });
+        config
+            .fit_socket_buffers(128 << 20, UdpMemory { bytes: limit_mib << 20, is_assumed: false, cgroup_bytes: None });
         config.choose_sockets(32, &|_| Some(0));
         config
     }
@@ -204,6 +219,23 @@ mod tests {
             let warns = config.warnings().iter().any(|warning| warning.contains("net.ipv4.udp_mem"));
             let found = (config.udp.sockets, config.udp.receive_buffer_bytes >> 20, warns);
             assert_eq!(found, expected, "{udp} {inputs} in {limit_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn defaults_take_an_eighth_of_a_memory_limit_and_set_values_get_a_warning() {
+        // Two sockets, whose sizes the kernel doubles.
+        for (udp, limit_mib, expected) in [
+            ("", 256, (8, false)),
+            ("", 8192, (128, false)),
+            ("receive_buffer_bytes: 16MiB", 256, (16, false)),
+            ("receive_buffer_bytes: 17MiB", 256, (17, true)),
+        ] {
+            let mut config = Config::parse(&format!("udp: {{{udp}}}\ninputs: [{INPUT}]"), "c.yaml").unwrap();
+            let memory = UdpMemory { bytes: u64::MAX, is_assumed: false, cgroup_bytes: Some(limit_mib << 20) };
+            config.fit_socket_buffers(128 << 20, memory);
+            let warns = config.warnings().iter().any(|warning| warning.contains("of the memory limit"));
+            assert_eq!((config.udp.receive_buffer_bytes >> 20, warns), expected, "{udp} in {limit_mib} MiB");
         }
     }
 

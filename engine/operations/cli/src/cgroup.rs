@@ -70,11 +70,17 @@ fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> 
     is_wanted.then_some((fields.next()?, fields.next()?.into()))
 }
 
+/// Returns the memory limit that this process has started with.
+pub fn memory_limit_bytes() -> Option<u64> {
+    static LIMIT: OnceLock<Option<u64>> = OnceLock::new();
+    *LIMIT.get_or_init(|| Limits::of(None).memory_bytes)
+}
+
 /// Lowers the default sizes of buffers and tables until the engine fits the memory limit of its cgroup.
 pub fn fit_memory_limit(config: &mut Config) {
     // A reload must get the same sizes as the running engine, even if the limit has changed.
     static FIT: OnceLock<Option<Fit>> = OnceLock::new();
-    let Some(fit) = FIT.get_or_init(|| Fit::find(config, Limits::of(None).memory_bytes?)) else { return };
+    let Some(fit) = FIT.get_or_init(|| Fit::find(config, memory_limit_bytes()?)) else { return };
     config.shrink_default_buffers(fit.halvings, fit.limit_bytes);
     let needed_bytes = fit.buffer_bytes + config.shrink_default_tables(fit.limit_bytes, fit.datagram_agents);
     if needed_bytes > fit.limit_bytes {

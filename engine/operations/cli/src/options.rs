@@ -73,7 +73,8 @@ pub fn engine_configured(options: &LayoutOptions) -> Result<Config, String> {
         config.layout.cpus = cpus.clone();
         config.places.override_by("layout.cpus", "--cpus");
     }
-    crate::socket_buffers::fit(&mut config, eventstream_handover::store::capacity().is_some());
+    let has_store = eventstream_handover::store::capacity().is_some();
+    crate::socket_buffers::fit(&mut config, has_store, crate::cgroup::memory_limit_bytes());
     crate::program::adapt(&mut config);
     crate::cgroup::fit_memory_limit(&mut config);
     Ok(config)

@@ -1,4 +1,4 @@
-//! Fits the default size of the UDP receive buffers to the host.
+//! Fits the default size of the UDP receive buffers to the host and to the memory limit.
 
 use eventstream_config::{Config, Udp, UdpMemory};
 
@@ -6,9 +6,9 @@ use eventstream_config::{Config, Udp, UdpMemory};
 /// per second. It is not in the packaged configuration, because dpkg stops an upgrade to ask about a changed file.
 const SERVICE_BYTES: u32 = 128 << 20;
 
-pub fn fit(config: &mut Config, has_descriptor_store: bool) {
+pub fn fit(config: &mut Config, has_descriptor_store: bool, cgroup_bytes: Option<u64>) {
     let default_bytes = if has_descriptor_store { SERVICE_BYTES } else { Udp::default().receive_buffer_bytes };
-    config.fit_socket_buffers(default_bytes, host_memory());
+    config.fit_socket_buffers(default_bytes, UdpMemory { cgroup_bytes, ..host_memory() });
 }
 
 /// Returns the memory that all UDP sockets together may use.
@@ -20,9 +20,9 @@ pub fn host_memory() -> UdpMemory {
 /// Only the first of the setting's three values matters. Above it, the kernel grants a UDP socket just `udp_rmem_min`.
 fn memory_of(setting: &str, page_bytes: u64, host_bytes: u64) -> UdpMemory {
     match setting.split_whitespace().next().and_then(|pages| pages.parse::<u64>().ok()) {
-        Some(pages) => UdpMemory { bytes: pages.saturating_mul(page_bytes), is_assumed: false },
+        Some(pages) => UdpMemory { bytes: pages.saturating_mul(page_bytes), is_assumed: false, cgroup_bytes: None },
         // See `udp_init` in net/ipv4/udp.c.
-        None => UdpMemory { bytes: host_bytes / 8 / 4 * 3, is_assumed: true },
+        None => UdpMemory { bytes: host_bytes / 8 / 4 * 3, is_assumed: true, cgroup_bytes: None },
     }
 }
 

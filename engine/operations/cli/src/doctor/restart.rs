@@ -61,7 +61,8 @@ pub fn checks(config: &Config, service: Option<&Service>) -> Vec<Check> {
     let granted = running.as_ref().map(|report| report.udp_buffer_bytes).filter(|bytes| *bytes > 0);
     let has_store = service.map(|service| service.value("FileDescriptorStoreMax").is_some_and(|max| max != "0"));
     let mut fitted = config.clone();
-    socket_buffers::fit(&mut fitted, has_store == Some(true));
+    let limit_bytes = service.map_or_else(crate::cgroup::memory_limit_bytes, |service| service.limits().memory_bytes);
+    socket_buffers::fit(&mut fitted, has_store == Some(true), limit_bytes);
     let buffer_bytes = granted.unwrap_or(2 * u64::from(fitted.udp.receive_buffer_bytes));
     let last_gap = running.and_then(|report| report.restart?.gap_seconds);
     let mut checks = vec![coverage(buffer_bytes, socket_buffers::host_memory().bytes, traffic, last_gap)];
