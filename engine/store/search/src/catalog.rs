@@ -168,6 +168,10 @@ impl Catalog {
             let message = format!("the last records of stream {stream}, from offset {end}, are corrupt or missing");
             omissions.push(omission("corruption", message));
         }
+        for Stream { view, .. } in &self.streams {
+            let describe = |overlap| omission("corruption", format!("in stream {}, {overlap}", view.stream));
+            omissions.extend(view.overlaps().first().map(describe));
+        }
         omissions.extend(self.loss.clone().map(|message| omission("corruption", message)));
         omissions
     }

@@ -125,7 +125,9 @@ impl Export {
             format!("the log has no record at that position; the nearest valid offset is {offset} in epoch {epoch}")
         })?;
         let is_terminal = std::io::stdout().is_terminal();
-        let mut gaps = 0;
+        let overlaps = view.overlaps();
+        overlaps.iter().for_each(|overlap| eprintln!("eventstream: stream {stream}: {overlap}"));
+        let mut gaps = overlaps.len() as u64;
         while self.limit.is_none_or(|limit| *written < limit) {
             match reader.read().map_err(|error| error.to_string())? {
                 None => {

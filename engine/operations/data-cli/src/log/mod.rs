@@ -177,7 +177,8 @@ impl Summary {
         if !self.closed && !self.in_use {
             writeln!(out, "  not closed cleanly; the engine will recover it at the next start")?;
         }
-        let Findings { cut, quarantined, missing, headers, discarded, superseded } = &self.findings;
+        let Findings { cut, quarantined, missing, headers, discarded, superseded, overlaps } = &self.findings;
+        overlaps.iter().try_for_each(|overlap| writeln!(out, "  OVERLAP: {overlap}"))?;
         for cut in cut {
             let (bytes, segment, position) = (cut.bytes, &cut.segment, cut.position);
             writeln!(out, "  torn tail: {bytes} bytes at {position} of {segment}, starting at offset {}", cut.offset)?;

@@ -92,7 +92,10 @@ impl Findings {
     pub(crate) fn lost_offsets(&self) -> Vec<Range<u64>> {
         let missing = self.missing.iter().map(|missing| missing.from..missing.until);
         let corrupt = self.quarantined.iter().map(|corrupt| corrupt.range.from..corrupt.range.until);
-        missing.chain(corrupt).chain(self.headers.iter().filter_map(|file| header_offsets(file))).collect()
+        // The offsets of an overlap are still readable, with the later records.
+        let overlaps = self.overlaps.iter().map(|overlap| overlap.from..overlap.from);
+        let headers = self.headers.iter().filter_map(|file| header_offsets(file));
+        missing.chain(corrupt).chain(overlaps).chain(headers).collect()
     }
 }
 
@@ -102,6 +105,7 @@ impl AcceptedOffsets {
         findings.missing.retain(|missing| !self.covers(&(missing.from..missing.until)));
         findings.quarantined.retain(|corrupt| !self.covers(&(corrupt.range.from..corrupt.range.until)));
         findings.headers.retain(|file| !header_offsets(file).is_some_and(|offsets| self.covers(&offsets)));
+        findings.overlaps.retain(|overlap| !self.covers(&(overlap.from..overlap.from)));
         findings
     }
 }

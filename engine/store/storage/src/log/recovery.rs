@@ -54,7 +54,10 @@ impl EventLog {
             begun => begun?,
         }
         log.remove_superseded(&recovery.findings)?;
-        log.files.remove_leftovers(&log.view.segments());
+        // The index file of a hidden segment shows that it was not superseded.
+        if recovery.findings.overlaps.is_empty() {
+            log.files.remove_leftovers(&log.view.segments());
+        }
         log.files.mark_start(log.bounds.current.start);
         // Retention retries this if it fails.
         let _ = log.files.reserve();

@@ -1,9 +1,9 @@
 //! Scans a stream's directory without modifying it.
 //!
-//! Segments are processed from newest to oldest, because each ends at the offset where the next one starts, regardless
-//! of any further data. A segment with an index file is trusted, and the others are scanned. Invalid data at the end of
-//! the last segment is a torn tail left by a crash. Invalid data before a valid record is corruption. A compressed
-//! segment is trusted if its header and trailer are intact.
+//! Segments are processed from newest to oldest, because each ends at the offset where the next one starts, unless they
+//! [overlap](super::overlap). A segment with an index file is trusted, and the others are scanned. Invalid data at the
+//! end of the last segment is a torn tail left by a crash. Invalid data before a valid record is corruption. A
+//! compressed segment is trusted if its header and trailer are intact.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -20,6 +20,7 @@ use super::expected::expected_end;
 use super::index::{Index, Quarantined};
 use super::inspect::SegmentInspector;
 use super::listing::Listing;
+use super::overlap::{Overlap, Successor};
 use super::view::{Segment, View};
 
 /// A torn tail: data at the end of a segment that a crash left partially written.
@@ -59,6 +60,9 @@ pub struct Findings {
     pub discarded: Vec<String>,
     /// Segment files that have been superseded by later segments.
     pub superseded: Vec<String>,
+    /// Records that later segments hide, although they do not supersede them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub overlaps: Vec<Overlap>,
 }
 
 impl Findings {
@@ -68,11 +72,12 @@ impl Findings {
         self.quarantined.extend(other.quarantined);
         self.missing.extend(other.missing);
         self.headers.extend(other.headers);
+        self.overlaps.extend(other.overlaps);
     }
 
     /// Returns whether any previously written data is corrupt or missing.
     pub fn is_damage(&self) -> bool {
-        !(self.quarantined.is_empty() && self.missing.is_empty() && self.headers.is_empty())
+        !(self.quarantined.is_empty() && self.missing.is_empty() && self.headers.is_empty() && self.overlaps.is_empty())
     }
 
     /// Describes the corrupt or missing data for an operator, in one line of bounded length.
@@ -93,7 +98,7 @@ impl Findings {
             .iter()
             .map(|gap| format!("{} records from offset {} are missing", gap.until - gap.from, gap.from));
         let headers = self.headers.iter().map(|segment| format!("the header of {segment} is corrupt"));
-        ranges.chain(missing).chain(headers)
+        self.overlaps.iter().map(ToString::to_string).chain(ranges).chain(missing).chain(headers)
     }
 }
 
@@ -235,11 +240,15 @@ impl Surveyor<'_> {
         let (expected, names) = (expected_end(disk, directory, bounds, &listing), &listing.segments);
         let mut this = Survey { last_number: names.last().map(|name| name.number), ..Survey::default() };
         let mut verified = if self.trust == Trust::Nothing { self.inspect_in_parallel(names) } else { Vec::new() };
-        let mut next_base = None;
+        let mut successor: Option<Successor> = None;
         for (at, &name) in names.iter().enumerate().rev() {
+            let next_base = successor.map(|next| next.base_offset);
             let verified = verified.pop().filter(|_| next_base == names.get(at + 1).map(|next| next.base_offset));
             if next_base.is_some_and(|next| next <= name.base_offset) {
-                this.findings.superseded.push(name.segment_file());
+                match self.inspect_hidden(name, successor) {
+                    Some((_, findings)) => this.findings.overlaps.extend(findings.overlaps),
+                    None => this.findings.superseded.push(name.segment_file()),
+                }
                 continue;
             }
             let listed = std::iter::from_fn(|| known.pop_if(|newest| newest.number() >= name.number)).last();
@@ -248,8 +257,8 @@ impl Surveyor<'_> {
                 is_unchanged && Some(listed.next_offset()) == next_base && this.segments.len() >= UNLISTED_COUNT
             });
             if let Some(listed) = listed {
+                successor = listed.index().map(|index| Successor::of(index));
                 this.listed.push(listed);
-                next_base = Some(name.base_offset);
                 continue;
             }
             let is_deleted = |failed: &StorageError| self.is_live && failed.error.kind() == ErrorKind::NotFound;
@@ -260,21 +269,37 @@ impl Surveyor<'_> {
                     Err(failed) if is_deleted(&failed) => continue,
                     inspected => inspected?,
                 };
+            let has_more = |Surveyed { index, .. }: &Surveyed| {
+                let is_longer =
+                    || directory.join(name.segment_file()).metadata().is_ok_and(|file| file.len() > index.end);
+                next_base.is_some_and(|next| next < index.next_offset || is_longer())
+            };
+            // An overlapped segment keeps its own end, so that neither recovery nor compression discards its records.
+            let hidden = surveyed.as_ref().filter(|it| has_more(it)).and_then(|_| self.inspect_hidden(name, successor));
+            let (surveyed, findings) = hidden.map_or((surveyed, findings), |(whole, findings)| (Some(whole), findings));
             this.findings.add(findings);
             if let Some(surveyed) = surveyed {
+                successor = Some(Successor::of(&surveyed.index));
                 this.segments.push(surveyed);
-                next_base = Some(name.base_offset);
             } else {
                 this.findings.discarded.push(name.segment_file());
             }
         }
         this.segments.reverse();
-        let Findings { cut, quarantined, missing, headers, discarded, superseded } = &mut this.findings;
+        let Findings { cut, quarantined, missing, headers, discarded, superseded, overlaps } = &mut this.findings;
+        overlaps.reverse();
         cut.reverse();
         quarantined.sort_by_key(|corrupt| corrupt.range.from);
         missing.reverse();
         [headers, discarded, superseded].into_iter().for_each(|files| files.reverse());
-        Ok(Survey { listing, ..this }.check_ends(disk, directory, next_base, expected))
+        Ok(Survey { listing, ..this }.check_ends(disk, directory, successor.map(|first| first.base_offset), expected))
+    }
+
+    /// Inspects a segment to its own end. Returns the result only if `successor` hides some of its records.
+    fn inspect_hidden(&self, name: SegmentName, successor: Option<Successor>) -> Option<(Surveyed, Findings)> {
+        let (whole, findings) = Surveyor { progress: &drop, ..*self }.inspect(name, None).ok()?;
+        let overlaps = vec![successor?.hides(whole.as_ref()?)?];
+        Some((whole?, Findings { overlaps, cut: Vec::new(), ..findings }))
     }
 
     fn inspect(&self, name: SegmentName, next_base: Option<u64>) -> Inspected {
