@@ -147,7 +147,7 @@ udp:
 
   # Receive buffer size of each socket (SO_RCVBUF). Without CAP_NET_ADMIN, the kernel caps it at net.core.rmem_max.
   # Datagrams wait here during a restart, so the systemd service's default is 128 MiB: see docs/restarts.md. Either
-  # default shrinks until all sockets fit the first value of net.ipv4.udp_mem.
+  # default shrinks until all sockets fit the first value of net.ipv4.udp_mem, and an eighth of the memory limit.
   # 4096..=1073741824 (bytes)
   receive_buffer_bytes: 8388608
 

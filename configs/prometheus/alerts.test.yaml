@@ -878,3 +878,48 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples: [{labels: '{alertname="EventStreamAlertsUnsaved", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="input_down", instance="bad"}', values: '1x1'}
+      - {series: 'eventstream_condition{condition="input_down", instance="good"}', values: '0 1x1'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="EventStreamInputDown", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="port_down", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="port_down", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamPortDown", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="xdp_not_started", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="xdp_not_started", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamXdpNotStarted", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="data_directory_replaced", instance="bad"}', values: '1x1'}
+      - {series: 'eventstream_condition{condition="data_directory_replaced", instance="good"}', values: '0 1x1'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="EventStreamDataDirectoryReplaced", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="certificate_expires", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="certificate_expires", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamCertificateExpires", instance="bad"}', value: 1}]

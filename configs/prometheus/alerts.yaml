@@ -662,7 +662,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Lookup table NAME cannot be read, so its previous version stays in use."
-          description: "Correct the file. The engine reads it again when it changes, but would not start with a broken one. `eventstream status` shows the details."
+          description: "Correct the file. The engine reads it again when it changes, but a restart would lose the table. `eventstream status` shows the details."
 
       - alert: EventStreamLookupTableMissing
         expr: eventstream_condition{condition="lookup_table_missing"} == 1
@@ -670,7 +670,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Lookup table NAME has not been loaded, so its lookups find nothing."
-          description: "Install the file, or remove the lookup. The engine reads it when it appears. With `from: snmp`, the gateway writes it, so check the gateway's log. `eventstream status` shows the details."
+          description: "Install or correct the file, or remove the lookup. The engine reads it when it appears. With `from: snmp`, the gateway writes it, so check the gateway's log. `eventstream status` shows the details."
 
       - alert: EventStreamLookupTableStale
         expr: eventstream_condition{condition="lookup_table_stale"} == 1
@@ -751,3 +751,43 @@ groups:
         annotations:
           summary: "The state of alerts cannot be saved."
           description: "Repair the data disk, or free some space. The engine retries automatically. `eventstream status` shows the details."
+
+      - alert: EventStreamInputDown
+        expr: eventstream_condition{condition="input_down"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No events are received through NAME."
+          description: "Provide the missing address, interface, port or file. The engine retries every few seconds. `eventstream status` shows the details."
+
+      - alert: EventStreamPortDown
+        expr: eventstream_condition{condition="port_down"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The port of NAME is not open."
+          description: "Provide the missing address, port or file. The port is retried every few seconds. `eventstream status` shows the details."
+
+      - alert: EventStreamXdpNotStarted
+        expr: eventstream_condition{condition="xdp_not_started"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "XDP has not started, so the kernel socket receives all datagrams."
+          description: "Restart the engine once xdp.interface exists. `eventstream status` shows the details."
+
+      - alert: EventStreamDataDirectoryReplaced
+        expr: eventstream_condition{condition="data_directory_replaced"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "storage.directory no longer leads to the directory in use."
+          description: "Restart the engine, unless it exits by itself. See docs/durability.md#a-disk-is-mounted-late. `eventstream status` shows the details."
+
+      - alert: EventStreamCertificateExpires
+        expr: eventstream_condition{condition="certificate_expires"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate or CA expires within 14 days, or is not valid."
+          description: "Replace the file, then run `eventstream reload`. If the dates are right, correct the clock. `eventstream status` shows the details."

@@ -34,3 +34,13 @@ tests:
         eval_time: 18m
         exp_samples:
           - {labels: '{bridge="flapping"}', value: 1}
+
+  - name: certificates with 13 and 15 days left
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_gateway_certificate_expiry_timestamp_seconds{setting="bad"}', values: '1123200x5'}
+      - {series: 'eventstream_gateway_certificate_expiry_timestamp_seconds{setting="good"}', values: '1296000x5'}
+    promql_expr_test:
+      - expr: count by (alertname, setting) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="EventStreamGatewayCertificateExpires", setting="bad"}', value: 1}]

@@ -60,3 +60,10 @@ groups:
         annotations:
           summary: The interface names of router {{ $labels.exporter }} are not being refreshed.
           description: The gateway's log shows whether the router does not respond, or the table cannot be written. The last names stay in use.
+
+      - alert: EventStreamGatewayCertificateExpires
+        expr: eventstream_gateway_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: A certificate in {{ $labels.setting }} expires in less than 14 days, or has expired.
+          description: Replace the file. New connections use it without a reload.

@@ -18,8 +18,10 @@ fn metrics_page() -> String {
     let bridge = status::families().into_iter().map(|(name, kind, help, _)| row(name, kind, help)).collect::<String>();
     let serve = serve::METRICS.map(|(name, kind, help)| row(name, kind, help)).concat();
     let snmp = row(snmp::METRIC, "gauge", snmp::METRIC_HELP);
+    let both = row(crate::certificates::METRIC, "gauge", crate::certificates::METRIC_HELP);
     format!(
-        "## bridge\n\nEach metric has the label `bridge`, or for SNMP, `exporter`.\n\n{HEAD}{bridge}{snmp}\n## serve\n\n{HEAD}{serve}"
+        "## bridge\n\nEach metric has the label `bridge`, or for SNMP, `exporter`.\n\n{HEAD}{bridge}{snmp}\
+         \n## serve\n\n{HEAD}{serve}\n## bridge and serve\n\n{HEAD}{both}"
     )
 }
 

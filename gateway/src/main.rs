@@ -40,6 +40,7 @@
 
 mod attached;
 mod bridge;
+mod certificates;
 mod check;
 mod config;
 #[cfg(test)]
@@ -58,7 +59,6 @@ mod serve;
 mod shape;
 mod snmp;
 mod status;
-mod status_port;
 mod stop;
 mod targets;
 mod template;
@@ -315,7 +315,6 @@ async fn run(
 ) -> Result<(), String> {
     let signalled = signalled(config.bridges.iter().any(|bridge| bridge.target.is_file()))?;
     let address = config.status.as_ref().map(|status| status.address);
-    let is_restarted = config.bridges.iter().all(|bridge| bridge.is_in_engine_file);
     let routers = config.snmp.clone().map(snmp::start).transpose()?.unwrap_or_default();
     let (mut bridges, count) = (Bridges::default(), config.bridges.len());
     bridges.replace(config);
@@ -324,14 +323,7 @@ async fn run(
         return Err(format!("{}: {error}", path.display()));
     }
     let bound = match address {
-        Some(address) => match status::serve(address, bridges.statuses.clone(), move || routers.metrics()).await {
-            // An exit would interrupt the bridges again at each restart.
-            Err(error) if is_restarted => {
-                tracing::error!(%error, "the bridges run without `gateway.status`");
-                String::new()
-            }
-            bound => format!(", status on http://{}", bound?),
-        },
+        Some(address) => status::serve(address, bridges.statuses.clone(), move || routers.metrics()).await,
         None => String::new(),
     };
     if !is_child {

@@ -1,5 +1,7 @@
 //! The status endpoint for bridges: Prometheus metrics and readiness.
 
+pub mod port;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -281,15 +283,18 @@ impl Status {
     }
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz`. Returns the bound address.
+/// Serves `/metrics`, `/livez` and `/readyz`. Returns the end of the `READY` line.
 pub async fn serve(
     address: SocketAddr,
     statuses: Arc<Mutex<Vec<Arc<BridgeStatus>>>>,
     other_metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
-) -> Result<SocketAddr, String> {
+) -> String {
     let asked = statuses.clone();
     let metrics = move || async move {
-        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&lock(&asked)) + &other_metrics())
+        (
+            [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+            metrics(&lock(&asked)) + &other_metrics() + &crate::certificates::metrics(),
+        )
     };
     let readiness = move || async move {
         let problems: String = lock(&statuses).iter().flat_map(|status| status.problems()).collect();
@@ -297,7 +302,7 @@ pub async fn serve(
         if is_ready { (StatusCode::OK, "ready\n".to_owned()) } else { (StatusCode::SERVICE_UNAVAILABLE, problems) }
     };
     let router = Router::new().route("/metrics", get(metrics)).route("/readyz", get(readiness));
-    crate::status_port::listen(address, router).await
+    port::listen(address, router).await
 }
 
 /// The name, type, help text and reader of a metric.

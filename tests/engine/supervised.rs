@@ -74,7 +74,7 @@ fn a_failed_start_has_error_priority_and_is_retried_only_if_that_can_help() {
         assert!(log.lines().all(|line| line.starts_with('<')), "{log}");
         status.code().unwrap()
     };
-    for invalid in ["topcis: []\ninptus: []", "access: {users_file: /nonexistent}", "process: {user: no-such-user}"] {
+    for invalid in ["topcis: []\ninptus: []", "process: {user: no-such-user}"] {
         assert_eq!(start(binaries::engine(), "run", invalid, value), final_code, "{invalid}");
     }
     assert_eq!(start(binaries::gateway(), "bridge", "brigdes: []", value), final_code);

@@ -112,7 +112,13 @@ impl EngineLink {
             if current != reported || Instant::now() >= report_at {
                 reported.clone_from(&current);
                 let (bridges, finishing) = current;
-                self.send(&Message::States { applied_ns, bridges, finishing });
+                self.send(&Message::States {
+                    applied_ns,
+                    bridges,
+                    finishing,
+                    status_error: crate::status::port::error(),
+                    certificates: crate::certificates::reports(),
+                });
                 report_at = Instant::now() + REPORT_INTERVAL;
             }
         })

@@ -106,6 +106,7 @@ impl Bridges {
         if self.is_shutting_down {
             return;
         }
+        crate::certificates::watch_bridges(&config);
         let mut old = std::mem::take(&mut self.slots);
         for bridge in config.bridges {
             let unchanged = old.iter().position(|slot| slot.launcher.config.origin == bridge.origin);

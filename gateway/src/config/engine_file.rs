@@ -37,7 +37,7 @@ fn hash(value: impl Hash) -> u64 {
 }
 
 /// Returns the usual places of the system's CAs.
-fn system_ca_paths() -> impl Iterator<Item = PathBuf> {
+pub fn system_ca_paths() -> impl Iterator<Item = PathBuf> {
     let usual = ["/etc/ssl/certs", "/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
     let chosen = ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().filter_map(std::env::var_os);
     chosen.map(PathBuf::from).chain(usual.map(PathBuf::from))

@@ -39,6 +39,7 @@ use jiff::tz::TimeZone;
 
 pub use self::database::SslMode;
 use self::engine_file::Origin;
+pub use self::engine_file::system_ca_paths;
 pub use self::files::{FileVersion, NamedFile, file_version};
 pub use self::kafka::{KafkaTarget, NO_KERBEROS, RecordKey};
 use self::kinds::{ADDRESS, PATH, STRING};

@@ -115,7 +115,7 @@ impl EngineAddress {
 }
 
 impl Certificate {
-    /// Loads and validates the files, with the same checks as the engine.
+    /// Loads the files, with the same checks as the engine. The dates are left to the caller.
     pub fn load(&self) -> Result<Identity, String> {
         Identity::load(&self.certificate_file, &self.key_file).map_err(|error| match error {
             FileError::Certificate(why) => {
@@ -151,7 +151,8 @@ impl ServeConfig {
         if let Some(files @ Certificate { certificate_file, key_file }) = &self.listen.tls {
             let has_certificate = is_readable("listen.tls.cert_file", certificate_file);
             if is_readable("listen.tls.key_file", key_file) && has_certificate {
-                files.load()?;
+                let checked = files.load()?.validity.check();
+                checked.map_err(|why| format!("listen.tls.cert_file: {}: {why}", certificate_file.display()))?;
             } else if has_certificate {
                 let checked = eventstream_net::tls::certificates(certificate_file)
                     .and_then(|chain| eventstream_net::tls::check_time(&chain[0]));

@@ -74,6 +74,7 @@ use self::problem::Problem;
 pub use self::status::METRICS;
 use self::status::ResponseCounts;
 use self::tls::Tls;
+use crate::certificates;
 use crate::config::{Limits, ServeConfig};
 
 /// Interval for closing idle engine connections, evicting tokens and reloading the certificate.
@@ -114,6 +115,8 @@ impl Gateway {
 pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>) -> Result<(), String> {
     let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     let ServeConfig { engine, listen, status, origins, limits, .. } = config;
+    let own = listen.tls.iter().map(|tls| ("listen.tls.cert_file".to_owned(), tls.certificate_file.clone()));
+    certificates::watch(own.chain(certificates::files("engine", engine.tls.as_ref())));
     let engine = Arc::new(Engine::new(engine).map_err(|error| in_file(&error))?);
     let tls = listen.tls.map(Tls::new).transpose().map_err(|error| in_file(&error))?.map(Arc::new);
     listener::raise_file_limit(2 * limits.connections as u64);
@@ -141,7 +144,7 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
     });
     let scheme = if tls.is_some() { "https" } else { "http" };
     let bound = match status {
-        Some(status) => format!(", status on http://{}", status::serve(status.address, gateway.clone()).await?),
+        Some(status) => status::serve(status.address, gateway.clone()).await,
         None => String::new(),
     };
     let connection_slots = gateway.connection_slots.clone();

@@ -36,13 +36,16 @@ pub async fn count(State(gateway): State<Arc<Gateway>>, request: Request, next: 
     response
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz`. Returns the bound address.
-pub async fn serve(address: SocketAddr, gateway: Arc<Gateway>) -> Result<SocketAddr, String> {
+/// Serves `/metrics`, `/livez` and `/readyz`. Returns the end of the `READY` line.
+pub async fn serve(address: SocketAddr, gateway: Arc<Gateway>) -> String {
     let metrics = |State(gateway): State<Arc<Gateway>>| async move {
-        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&gateway))
+        (
+            [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+            metrics(&gateway) + &crate::certificates::metrics(),
+        )
     };
     let router = Router::new().route("/metrics", get(metrics)).route("/readyz", get(readiness)).with_state(gateway);
-    crate::status_port::listen(address, router).await
+    crate::status::port::listen(address, router).await
 }
 
 /// Reports ready if any engine node responds.

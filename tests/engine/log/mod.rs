@@ -11,6 +11,7 @@ mod failures;
 mod file_faults;
 mod files;
 mod full_disk;
+mod late_mount;
 mod replays;
 mod restart;
 mod streams;

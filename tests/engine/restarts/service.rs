@@ -97,6 +97,38 @@ fn events_and_dead_letters_survive_two_restarts_on_a_full_disk_and_an_invalid_co
 }
 
 #[test]
+fn an_input_that_is_down_keeps_its_datagrams_through_restarts_or_counts_them() {
+    let (dir, [port], socket) = (DataDir::new(), free_ports(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let table = dir.path().with_file_name("sites.csv");
+    let repair = || fs::write(&table, "source,site\n127.0.0.1,lab\n").unwrap();
+    repair();
+    let input = format!(
+        "inputs: [{{udp_port: {port}, decode: syslog, topic: a, lookup: [{{key: source, table: {table:?}}}]}}]"
+    );
+    let parent = dir.path().parent().unwrap().display().to_string();
+    let setup = Setup::default().wrapped_by(&["python3", "-c", include_str!("service.py"), &parent]);
+    let engine = setup.config(&(dir.storage("") + &input)).environment("EVENTSTREAM_EXIT_TEMPFAIL", "1").start();
+    let restart_without_table = |numbers| {
+        let _ = fs::remove_file(&table);
+        restart(&engine, || ());
+        send(&socket, port, numbers);
+        assert_eq!(engine.status()["down_parts"][0]["kind"], "input");
+    };
+    restart_without_table(0..10);
+    restart_without_table(10..20);
+    assert_eq!(count(&engine.status(), "/events/accepted"), 0);
+    repair();
+    engine.wait_until("the queued datagrams", |report| count(report, "/events/accepted") == 20);
+    restart_without_table(20..25);
+    let exited = engine.drain();
+    exited.assert_balanced();
+    assert_eq!(exited.count("/datagrams/socket_dropped"), 5);
+    let exported =
+        Command::new(binaries::engine()).args(["log", "export", "--text", "--directory"]).arg(dir.path()).output();
+    assert_eq!(String::from_utf8_lossy(&exported.unwrap().stdout).matches("lab").count(), 20);
+}
+
+#[test]
 fn events_that_a_publisher_sends_again_are_not_handed_over_too() {
     let mut dir = DataDir::new();
     let config = dir.storage("") + "dedup: {classes: []}\n";

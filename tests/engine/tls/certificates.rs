@@ -6,7 +6,8 @@ use eventstream_client::{Error, Message, Options, Publisher, Status, Tls};
 use eventstream_support::process::capture;
 use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::engine_process::{Engine, Setup, finding};
+use eventstream_tests::ports::reserved;
 
 use super::publisher;
 
@@ -132,12 +133,47 @@ fn wrong_files_are_named_before_anything_is_sent() {
 }
 
 #[test]
+fn expired_certificates_are_served_and_reported_on_every_port() {
+    let authority = TestCa::new();
+    let files = authority.sign_until("127.0.0.1", 2021);
+    let (tls, ca) = (files.section(""), authority.file());
+    let input = files.section(&format!("client_ca_file: {ca:?}"));
+    let cluster = files.section(&format!("ca_file: {ca:?}"));
+    let directory = authority.dir().join("data");
+    let config = format!(
+        "{tls}inputs: [{{tcp_port: {}, format: lines, topic: a, {}}}]\nstorage: {{directory: {directory:?}}}\n\
+         cluster: {{topics: [b], node: 1, nodes: [{{id: 1, address: '127.0.0.1:{}'}}], {}}}\n",
+        reserved(),
+        input.trim(),
+        reserved(),
+        cluster.trim()
+    );
+    let engine = Setup::default().with_http().admin(tls.trim()).config(&config).start();
+    let refused = publish(&publisher(&engine, authority.trusted())).unwrap_err().to_string();
+    assert!(refused.contains("expired"), "the client judges the dates: {refused}");
+    let report = engine.status();
+    let findings = report["findings"].as_array().unwrap().iter().filter(|it| it["condition"] == "certificate_expires");
+    let settings = Vec::from_iter(findings.map(|it| it["subject"].as_str().unwrap().split_once(':').unwrap().0));
+    assert_eq!(settings, ["tls.cert_file", "admin.tls.cert_file", "inputs[0].tls.cert_file"]);
+    assert!(finding(&report, "cluster_certificate_expires").is_some());
+    let metrics = eventstream::admin::prometheus(&serde_json::from_value(report).unwrap());
+    let series = metrics.lines().filter(|line| line.starts_with("eventstream_certificate_expiry_timestamp_seconds{"));
+    assert_eq!(series.count(), 6, "four certificates and two CAs");
+
+    // The expired files do not block other changes.
+    engine.ask(&["reload"]);
+    copy(&authority.sign("127.0.0.1"), &files);
+    engine.ask(&["reload"]);
+    assert!(!engine.status()["findings"].to_string().contains("certificate_expires"));
+    assert_eq!(publish(&publisher(&engine, authority.trusted())), Ok(Status::Durable));
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn an_engine_with_half_a_certificate_does_not_start() {
     let authority = TestCa::new();
     let signed = authority.sign("127.0.0.1");
-    let expired = authority.sign_until("127.0.0.1", 2021);
     for (config, why) in [
-        (expired.section(""), "the certificate expired on"),
         (format!("tls: {{cert_file: {}}}\n", signed.certificate.display()), "tls.cert_file needs tls.key_file"),
         (
             format!("tls: {{client_ca_file: {}}}\n", authority.file().display()),

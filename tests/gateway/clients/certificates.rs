@@ -30,6 +30,17 @@ fn files_are_accepted_as_windows_saves_them() {
 }
 
 #[test]
+fn an_expired_certificate_is_served_and_its_date_is_a_metric() {
+    let authority = TestCa::new();
+    let keys = format!(", {}", listen_keys(&authority.sign_until("127.0.0.1", 2021)));
+    let gateway = Gateway::start_at("127.0.0.1:1", "", &keys, "status: {address: '127.0.0.1:0'}");
+    // 2021-12-31 at midnight.
+    let series = r#"expiry_timestamp_seconds{setting="listen.tls.cert_file",subject="CN=127.0.0.1"} 1640908800"#;
+    let metrics = gateway.status("/metrics").body;
+    assert!(metrics.contains(series), "{metrics}");
+}
+
+#[test]
 fn check_config_explains_what_is_wrong_with_the_files() {
     let authority = TestCa::new();
     let good = authority.sign("127.0.0.1");

@@ -26,13 +26,14 @@ const SOAK_SECONDS_FULL: &str = "1800";
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
 /// Tests that take ten seconds or more each.
-const SLOW_TESTS: [&str; 10] = [
+const SLOW_TESTS: [&str; 11] = [
     "a_dead_clients_subscription_is_released",
     "a_field_that_never_occurs",
     "a_stalled_receiver_is_waited_for",
     "an_exporter_whose_clock_stays_wrong",
     "critical_events_get_through_and_the_state_is_stable",
     "dead_clients_lose_their_subscriptions",
+    "each_accident_costs_only_its_part",
     "every_node_names_the_gap",
     "hysteresis_halves_the_transitions",
     "members_that_stop_in_turn",

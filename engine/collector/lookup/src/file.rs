@@ -235,6 +235,8 @@ impl TableFile {
 pub struct Loader {
     /// The size up to which a CSV file may grow while it is in use, under a memory limit.
     pub growth_bytes_max: Option<u64>,
+    /// Whether an optional file that cannot be used counts as missing.
+    pub accepts_broken: bool,
     running: Vec<Arc<TableFile>>,
     /// The files so far, each with the spec that requested it.
     loaded: Vec<(FileSpec, Arc<TableFile>)>,
@@ -247,15 +249,30 @@ impl Loader {
         Self { running, ..Self::default() }
     }
 
-    /// Reads a file. If it `is_optional`, it may be missing or empty.
+    /// Reads a file. If it `is_optional`, it may be missing or empty, and may be broken if it has never been read.
     pub fn load(&mut self, spec: &FileSpec, is_optional: bool) -> Result<Arc<TableFile>, String> {
         let earlier = self.loaded.iter().find(|(earlier, _)| earlier == spec).map(|(_, file)| file.clone());
         let file = match earlier.filter(|file| is_optional || file.status().error.is_none()) {
             Some(file) => file,
-            None => self.read(spec, is_optional)?,
+            None => self.read(spec, is_optional).or_else(|error| {
+                let is_unread =
+                    |file: &Arc<TableFile>| file.spec.path == spec.path && file.status().entry_count.is_none();
+                let is_accepted = is_optional && (self.accepts_broken || self.running.iter().any(is_unread));
+                if is_accepted { Ok(self.unread(spec, error)) } else { Err(error) }
+            })?,
         };
         self.loaded.push((spec.clone(), file.clone()));
         Ok(file)
+    }
+
+    /// Returns the running file for `spec`, or else one with an empty table, which the watcher fills later.
+    fn unread(&self, spec: &FileSpec, error: String) -> Arc<TableFile> {
+        let running = self.running.iter().find(|file| file.spec == *spec);
+        running.or_else(|| self.running.iter().find(|file| file.supplies(spec))).cloned().unwrap_or_else(|| {
+            let file = TableFile::new(spec.clone(), self.growth_bytes_max.unwrap_or(u64::MAX));
+            file.lock().status.error = Some(error);
+            file
+        })
     }
 
     fn read(&mut self, spec: &FileSpec, is_optional: bool) -> Result<Arc<TableFile>, String> {
@@ -279,12 +296,7 @@ impl Loader {
         let (bytes, version) = match read {
             Ok(read) => read,
             Err(error) if is_optional && error.kind() == ErrorKind::NotFound => {
-                let running = running.or_else(|| self.running.iter().find(|file| file.supplies(spec)).cloned());
-                return Ok(running.unwrap_or_else(|| {
-                    let file = TableFile::new(spec.clone(), self.growth_bytes_max.unwrap_or(u64::MAX));
-                    file.lock().status.error = Some(unreadable(spec, &error));
-                    file
-                }));
+                return Ok(self.unread(spec, unreadable(spec, &error)));
             }
             Err(error) => return Err(unreadable(spec, &error)),
         };

@@ -87,6 +87,12 @@ pub enum Message {
         /// The groups of the removed bridges that may still ack events.
         #[serde(default)]
         finishing: Vec<String>,
+        /// The reason why its status port is not open.
+        #[serde(default)]
+        status_error: Option<String>,
+        /// The entries for its certificates in the engine's report.
+        #[serde(default)]
+        certificates: Vec<serde_json::Value>,
     },
     /// The reason why no bridge can run.
     Err(String),

@@ -73,8 +73,9 @@ pub fn directory_of(path: &Path) -> &Path {
 /// If `path` is owned by root, changes its owner to that of the parent directory, so that an engine running as that
 /// user can open it.
 pub fn keep_owner(path: &Path) {
-    let owner = |path: &Path| fs::symlink_metadata(path).map(|metadata| (metadata.uid(), metadata.gid()));
-    if let (Ok((0, _)), Ok((user, group))) = (owner(path), owner(directory_of(path)))
+    let owner = |metadata: fs::Metadata| (metadata.uid(), metadata.gid());
+    if let Ok((0, _)) = fs::symlink_metadata(path).map(owner)
+        && let Ok((user, group)) = fs::metadata(directory_of(path)).map(owner)
         && user != 0
     {
         // Best effort: some network file systems do not allow changing the owner.

@@ -84,7 +84,8 @@ settings! {
         pub gro: Gro = Gro::Auto => Gro::WORDS;
         /// Receive buffer size of each socket (SO_RCVBUF). Without CAP_NET_ADMIN, the kernel caps it at
         /// net.core.rmem_max. Datagrams wait here during a restart, so the systemd service's default is 128 MiB: see
-        /// docs/restarts.md. Either default shrinks until all sockets fit the first value of net.ipv4.udp_mem.
+        /// docs/restarts.md. Either default shrinks until all sockets fit the first value of net.ipv4.udp_mem, and an
+        /// eighth of the memory limit.
         pub receive_buffer_bytes: u32 = 8 << 20 => range(4096, 1 << 30, "bytes");
         /// Number of slots in each socket's frame pool, at least twice `batch`. Only the parts of a slot that have been
         /// written to use physical memory.

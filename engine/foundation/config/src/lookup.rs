@@ -16,8 +16,8 @@ use eventstream_settings::{
     words,
 };
 
-use super::Config;
 use super::document::{Value, shown};
+use super::{Config, Input};
 
 const INCOMPLETE: &str = "is missing; write an entry such as {key: source, table: devices.csv}";
 const SNMP_KEY_COLUMNS: [&str; 2] = ["exporter", "index"];
@@ -90,7 +90,8 @@ settings! {
         /// Whether a field that already exists, such as `src_as`, is set where it is absent or 0. That works for AS
         /// numbers, masks, interfaces, `vlan`, `hostname` and `app`.
         pub fill: bool = false => Boolean, sparse;
-        /// Whether the engine starts while the file is missing, and reads it once it appears. Needs `fields`.
+        /// Whether the engine starts while the file is missing, and reads it once it appears. Under a supervisor, that
+        /// includes a broken file. Needs `fields`.
         pub optional: bool = false => Boolean, sparse;
         /// Code page of the `table`, such as `windows-1250` or `gbk`.
         pub encoding: Option<String>
@@ -107,6 +108,8 @@ settings! {
 enum Loaded {
     File(Arc<TableFile>),
     Resolver(Arc<Resolver>),
+    /// The reason why a table of the input cannot be used, which keeps the input from starting.
+    Failed(String),
 }
 
 fn file() -> impl Kind<PathBuf> {
@@ -271,7 +274,7 @@ impl Lookup {
             (Some(Loaded::Resolver(resolver)), _) => (LookupSource::Resolver(resolver.table()), None),
             (None, Some(LookupFrom::Dns)) => (LookupSource::Resolver(Arc::default()), None),
             (None, Some(LookupFrom::Exporter)) => (LookupSource::Exporter, None),
-            (None, None | Some(LookupFrom::Snmp)) => (LookupSource::Table(Arc::default()), None),
+            (None | Some(Loaded::Failed(_)), _) => (LookupSource::Table(Arc::default()), None),
         };
         let are_named = self.from.is_some() || !self.fields.is_empty();
         let columns = columns.or_else(|| are_named.then(|| self.named_columns()));
@@ -289,6 +292,15 @@ impl Lookup {
             fields: columns.map(|columns| columns.into_iter().map(field).collect()),
             fills: self.fill,
         }
+    }
+}
+
+impl Input {
+    /// Returns the reason why a lookup table keeps the input from starting.
+    #[doc(hidden)]
+    pub fn table_error(&self) -> Option<&str> {
+        let mut lookups = self.decoding.iter().flat_map(|decoding| &decoding.lookup);
+        lookups.find_map(|it| if let Some(Loaded::Failed(error)) = &it.loaded { Some(error.as_str()) } else { None })
     }
 }
 
@@ -336,37 +348,75 @@ impl Config {
     /// Reads the files of all lookups, and checks the inputs against their columns.
     #[doc(hidden)]
     pub fn load_tables(&mut self) -> Result<(), String> {
-        self.reload_tables(Vec::new(), None).map(drop)
+        let is_unattended = self.places.is_unattended;
+        self.reload_tables(Vec::new(), None, &|_| is_unattended).map(drop)
+    }
+
+    /// Reads the files of the inputs that have a [`table_error`](Input::table_error) again.
+    #[doc(hidden)]
+    pub fn retry_tables(&mut self) {
+        let (mut loader, mut resolver) = (self.table_loader(Vec::new()), self.resolver());
+        for index in 0..self.inputs.len() {
+            if self.inputs[index].table_error().is_some() {
+                // The input keeps the error.
+                let _ = self.attach_tables(index, &mut loader, &mut resolver);
+            }
+        }
     }
 
     /// Like [`load_tables`](Self::load_tables), but continues the running files and DNS cache. Their contents change
-    /// when the result is committed.
+    /// when the result is committed. An input that `may_stay_down` gets a [`table_error`](Input::table_error) instead.
     #[doc(hidden)]
     pub fn reload_tables(
         &mut self,
         running: Vec<Arc<TableFile>>,
         mut resolver: Option<Arc<Resolver>>,
+        may_stay_down: &dyn Fn(&Input) -> bool,
     ) -> Result<Loader, String> {
-        let mut loader = Loader::new(running);
-        loader.growth_bytes_max = self.places.memory_limit_bytes.map(|limit| limit / super::decoder_memory::CSV_FACTOR);
-        for (index, input) in self.inputs.iter_mut().enumerate() {
-            let spec = input.decoder_spec(&self.limits).filter(|spec| !spec.lookups.is_empty());
-            let (Some(spec), Some(decoding)) = (spec, &mut input.decoding) else { continue };
-            for (position, lookup) in decoding.lookup.iter_mut().enumerate() {
-                let place = || self.places.of(&format!("inputs[{index}].lookup[{position}]"));
-                let file = lookup
-                    .file_spec(&spec)
-                    .map(|file| loader.load(&file, lookup.optional || lookup.is_snmp()))
-                    .transpose();
-                let file = file.map_err(|error| format!("{}: {error}", place()))?;
-                let is_dns = lookup.from == Some(LookupFrom::Dns);
-                let resolver = is_dns.then(|| Loaded::Resolver(resolver.get_or_insert_default().clone()));
-                lookup.loaded = file.map(Loaded::File).or(resolver);
+        let mut loader = self.table_loader(running);
+        for index in 0..self.inputs.len() {
+            match self.attach_tables(index, &mut loader, &mut resolver) {
+                Err(error) if !may_stay_down(&self.inputs[index]) => return Err(error),
+                _ => {}
             }
-            let plan = input.decoder_spec(&self.limits).map(Plan::new).transpose();
-            plan.map_err(|error| format!("{}: {error}", self.places.of(&format!("inputs[{index}]"))))?;
         }
         Ok(loader)
+    }
+
+    fn table_loader(&self, running: Vec<Arc<TableFile>>) -> Loader {
+        let mut loader = Loader::new(running);
+        loader.growth_bytes_max = self.places.memory_limit_bytes.map(|limit| limit / super::decoder_memory::CSV_FACTOR);
+        loader.accepts_broken = self.places.is_unattended;
+        loader
+    }
+
+    /// Gives an input all its tables, or else none of its files, and the error.
+    fn attach_tables(
+        &mut self,
+        index: usize,
+        loader: &mut Loader,
+        resolver: &mut Option<Arc<Resolver>>,
+    ) -> Result<(), String> {
+        let input = &mut self.inputs[index];
+        let spec = input.decoder_spec(&self.limits).filter(|spec| !spec.lookups.is_empty());
+        let (Some(spec), Some(decoding)) = (spec, &mut input.decoding) else { return Ok(()) };
+        let attached = decoding.lookup.iter_mut().enumerate().try_for_each(|(position, lookup)| {
+            let place = || self.places.of(&format!("inputs[{index}].lookup[{position}]"));
+            let file = lookup.file_spec(&spec).map(|file| loader.load(&file, lookup.optional || lookup.is_snmp()));
+            let file = file.transpose().map_err(|error| format!("{}: {error}", place()))?;
+            let is_dns = lookup.from == Some(LookupFrom::Dns);
+            let resolver = is_dns.then(|| Loaded::Resolver(resolver.get_or_insert_default().clone()));
+            lookup.loaded = file.map(Loaded::File).or(resolver);
+            Ok(())
+        });
+        let checked = attached.and_then(|()| {
+            let plan = input.decoder_spec(&self.limits).map(Plan::new).transpose();
+            plan.map(drop).map_err(|error| format!("{}: {error}", self.places.of(&format!("inputs[{index}]"))))
+        });
+        checked.inspect_err(|error| {
+            let lookups = input.decoding.iter_mut().flat_map(|decoding| &mut decoding.lookup);
+            lookups.filter(|it| it.path().is_some()).for_each(|it| it.loaded = Some(Loaded::Failed(error.clone())));
+        })
     }
 
     /// Returns warnings about the loaded files, including the optional ones that are missing.

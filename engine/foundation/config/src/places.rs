@@ -21,6 +21,9 @@ pub struct Places {
     /// Whether the engine runs an application's handlers, which changes the meaning of `layout.shards: auto`.
     #[doc(hidden)]
     pub has_custom_handlers: bool,
+    /// Whether a supervisor starts the engine, so that a missing address, interface or file costs only its own part.
+    #[doc(hidden)]
+    pub is_unattended: bool,
     /// Whether `tcp.agents` has been raised for the host.
     pub(super) has_chosen_tcp_agents: bool,
     /// Whether `udp.sockets` has been chosen for the host.

@@ -16,6 +16,9 @@ pub struct DiskTrouble {
 pub struct StorageReport {
     /// The data directory.
     pub directory: String,
+    /// Whether that path no longer leads to the directory in use, for example because a disk was mounted over it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_directory_replaced: bool,
     /// Size of all segments, as retention counts it.
     pub log_bytes: u64,
     /// Number of closed segments that are waiting for compression.

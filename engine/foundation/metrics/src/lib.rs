@@ -16,6 +16,7 @@ mod latency;
 mod ledger;
 mod lookups;
 mod nic;
+mod parts;
 mod pktgen;
 mod records;
 mod report;
@@ -42,6 +43,7 @@ pub use ledger::{
 };
 pub use lookups::{LookupCounts, LookupTableReport};
 pub use nic::NicDrops;
+pub use parts::{CertificateReport, DownPart};
 pub use pktgen::PktgenReport;
 #[doc(hidden)]
 pub use records::LIMITS as FLOW_LIMITS;

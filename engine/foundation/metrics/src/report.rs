@@ -324,6 +324,12 @@ pub struct Report {
     /// The reason why the latest reload failed, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reload_error: Option<String>,
+    /// The parts that could not start.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub down_parts: Vec<super::DownPart>,
+    /// The certificates and CAs in use.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub certificates: Vec<super::CertificateReport>,
     /// Mode of each receive queue.
     pub queues: Vec<QueueReport>,
     /// The queues that no longer meet `xdp.require`, such as `eth0:2`, each with the reason.

@@ -193,7 +193,7 @@ fn sign_certificate(files @ [certificate, key]: [&Path; 2], group: u32) -> Resul
     files.into_iter().try_for_each(create_parent)?;
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let mut command = Command::new("openssl");
-    command.args("req -x509 -newkey rsa:2048 -nodes -days 365 -addext basicConstraints=critical,CA:FALSE".split(' '));
+    command.args("req -x509 -newkey rsa:2048 -nodes -days 3653 -addext basicConstraints=critical,CA:FALSE".split(' '));
     command.args(["-subj", &format!("/CN={host}"), "-addext", &format!("subjectAltName=DNS:{host}")]);
     execute(command.arg("-out").arg(certificate).arg("-keyout").arg(key)).map_err(|error| {
         format!(
@@ -207,7 +207,7 @@ fn sign_certificate(files @ [certificate, key]: [&Path; 2], group: u32) -> Resul
             .and_then(|()| fs::set_permissions(file, Permissions::from_mode(0o640)))
             .map_err(at(file))?;
     }
-    print(format!("created {}, which is self-signed for {host} and expires in a year", certificate.display()))
+    print(format!("created {}, which is self-signed for {host} and expires in ten years", certificate.display()))
 }
 
 fn execute(command: &mut Command) -> Result<(), String> {

@@ -33,6 +33,7 @@ struct Table {
     store: Option<Store>,
     is_inheriting: bool,
     is_handed_over: bool,
+    accepts_absent_addresses: bool,
 }
 
 /// Inherited descriptors that have not been claimed.
@@ -63,6 +64,10 @@ impl Table {
     fn share_new_socket(&self, name: Name, socket: BorrowedFd<'_>) {
         self.on_new_socket.iter().for_each(|hook| hook(&name.to_string(), socket));
     }
+
+    fn binds_ahead(&self, role: Role, address: IpAddr) -> bool {
+        self.accepts_absent_addresses && matches!(role, Role::Udp | Role::Tcp | Role::Cluster) && is_absent(address)
+    }
 }
 
 impl Descriptors {
@@ -91,6 +96,17 @@ impl Descriptors {
 
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets the ports that cannot open later bind an address that the host lacks. They receive once it appears.
+    pub fn accept_absent_addresses(&self) {
+        self.lock().accepts_absent_addresses = true;
+    }
+
+    /// Returns whether an inherited socket can be used where `role` is configured on `address`.
+    pub fn has_inherited(&self, role: Role, address: SocketAddr) -> bool {
+        let Leftovers { udp, others } = &self.lock().inherited;
+        udp.keys().chain(others.keys()).any(|name| name.matches(role, address))
     }
 
     /// Claims the inherited descriptor of a role without a port.
@@ -138,10 +154,16 @@ impl Descriptors {
         rule: Spread,
     ) -> Result<Vec<UdpSocket>, String> {
         let table = &mut *self.lock();
+        let is_ahead = table.binds_ahead(role, options.address);
         let (inherited, address) = (&mut table.inherited.udp, SocketAddr::new(options.address, options.port));
         let names: Vec<Name> =
             inherited.keys().filter(|name| name.matches(role, address)).take(count).copied().collect();
-        let sockets = names.iter().filter_map(|name| inherited.remove(name)).collect();
+        let mut sockets: Vec<_> = names.iter().filter_map(|name| inherited.remove(name)).collect();
+        if is_ahead && sockets.is_empty() {
+            sockets.push(bind_udp_ahead(address).map_err(|error| format!("cannot bind UDP {address}: {error}"))?);
+        }
+        // A further socket could not join the port.
+        let count = if is_ahead { sockets.len() } else { count };
         // Inherited sockets with another address stay open until they are empty.
         let others = inherited.iter().filter(|(name, _)| name.is_on_port(role, options.port));
         let is_port_shared = others.map(|(_, socket)| socket.allow_sharing(true)).count() > 0;
@@ -185,6 +207,7 @@ impl Descriptors {
     /// Returns listener number `index` of the `count` that share a TCP port, and the port's number.
     pub fn listen(&self, role: Role, address: SocketAddr, index: u32, count: u32) -> Result<(OwnedFd, u16), Errno> {
         let table = &mut *self.lock();
+        let is_ahead = table.binds_ahead(role, address.ip());
         let inherited = &mut table.inherited.others;
         let name = inherited.keys().find(|name| name.matches(role, address) && name.index == index).copied();
         let socket = match name.and_then(|name| inherited.remove(&name)) {
@@ -197,7 +220,7 @@ impl Descriptors {
                     sockopt::set_socket_reuseport(other, true)?;
                     is_port_shared = true;
                 }
-                bind_tcp(address, is_port_shared)?
+                bind_tcp(address, is_port_shared, is_ahead)?
             }
         };
         rustix::net::listen(&socket, BACKLOG)?;
@@ -316,18 +339,40 @@ impl Descriptors {
     }
 }
 
-fn bind_tcp(address: SocketAddr, is_port_shared: bool) -> Result<OwnedFd, Errno> {
+/// Returns whether this host lacks `address`, or is still checking that no other host has it.
+pub fn is_absent(address: IpAddr) -> bool {
+    !address.is_unspecified()
+        && std::net::UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+}
+
+fn bind_udp_ahead(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = new_socket(address, SocketType::DGRAM, true)?;
+    rustix::net::bind(&socket, &address)?;
+    let socket = UdpSocket::inherit(socket, true, None)?;
+    socket.ignore_other_groups().map(|()| socket)
+}
+
+fn new_socket(address: SocketAddr, kind: SocketType, is_ahead: bool) -> Result<OwnedFd, Errno> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+    let socket = rustix::net::socket_with(family, kind, flags, None)?;
+    if address.is_ipv6() {
+        // Accept both IPv4 and IPv6, regardless of net.ipv6.bindv6only.
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    if is_ahead {
+        // The option applies to IPv6 too.
+        sockopt::set_ip_freebind(&socket, true)?;
+    }
+    Ok(socket)
+}
+
+fn bind_tcp(address: SocketAddr, is_port_shared: bool, is_ahead: bool) -> Result<OwnedFd, Errno> {
+    let socket = new_socket(address, SocketType::STREAM, is_ahead)?;
     // Without this, connections in TIME_WAIT would hold the port for a minute after a restart.
     sockopt::set_socket_reuseaddr(&socket, true)?;
     if is_port_shared {
         sockopt::set_socket_reuseport(&socket, true)?;
-    }
-    if address.is_ipv6() {
-        // Accept both IPv4 and IPv6, regardless of net.ipv6.bindv6only.
-        sockopt::set_ipv6_v6only(&socket, false)?;
     }
     rustix::net::bind(&socket, &address)?;
     Ok(socket)

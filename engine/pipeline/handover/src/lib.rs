@@ -50,7 +50,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 pub use connections::WantedConnections;
-pub use descriptors::{BACKLOG, Descriptors, Leftovers};
+pub use descriptors::{BACKLOG, Descriptors, Leftovers, is_absent};
 pub use name::{Name, Role};
 
 /// Descriptors with their names, as they pass between runs.

@@ -1,16 +1,17 @@
 //! Loads the TLS settings for connections between cluster nodes.
 
 use std::path::Path;
-use std::time::SystemTime;
 
 use eventstream_cluster::transport::PeerTls;
 use eventstream_config::{ClusterTls, Places};
-use eventstream_net::tls::{FileError, Identity, authorities, client_verifier};
+use eventstream_metrics::{CertificateReport, filled};
+use eventstream_net::tls::{FileError, Identity, Validity, authorities, client_verifier};
 
 /// The contents of the cluster's certificate files.
 pub struct PeerCertificates {
     pub tls: PeerTls,
-    pub expires: SystemTime,
+    pub validity: Validity,
+    pub reports: Vec<CertificateReport>,
     /// The reason why other nodes would reject this node's certificate, if any. Assumes that they trust the same CAs.
     pub rejection: Option<String>,
 }
@@ -41,5 +42,20 @@ pub fn load_peers(tls: &ClusterTls, address: &str, places: &Places) -> Result<Op
     let unusable = |error| file_error("key_file", key_file, format!("{error}"));
     let server = identity.server_config(Some(verifier), false).map_err(unusable)?;
     let tls = PeerTls::new(server, identity.peer_config(roots).map_err(unusable)?);
-    Ok(Some(PeerCertificates { tls, expires: identity.expires, rejection }))
+    let reports = [describe("cluster.tls.cert_file", cert_file), describe("cluster.tls.ca_file", ca_file)].concat();
+    Ok(Some(PeerCertificates { tls, validity: identity.validity, reports, rejection }))
+}
+
+/// Describes the certificates in the file of a `setting`.
+pub fn describe(setting: &str, file: &Path) -> Vec<CertificateReport> {
+    let report = |(subject, validity): (String, Validity)| {
+        filled!(CertificateReport {
+            setting: setting.to_owned(),
+            file: file.display().to_string(),
+            subject,
+            valid_from_s: validity.from_s,
+            expires_s: validity.until_s
+        })
+    };
+    Validity::in_file(file).into_iter().map(report).collect()
 }

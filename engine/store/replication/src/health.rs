@@ -6,12 +6,15 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use eventstream_cluster::driver::Status;
 use eventstream_cluster::transport::PeerTls;
-use eventstream_metrics::{ClusterReport, ClusterTrouble};
+use eventstream_core::runtime::lock;
+use eventstream_metrics::{CertificateReport, ClusterReport, ClusterTrouble};
+use eventstream_net::tls::Validity;
 
+use super::certificates::PeerCertificates;
 use super::link::NodeLink;
 
 /// Time without progress after which a node counts as stalled. Raft ticks at least every 1.2 s.
@@ -23,8 +26,8 @@ pub(super) struct Health {
     /// The reason why the node has not started: `Ok` if it is waiting, `Err` if it failed.
     startup: Mutex<Option<Result<String, String>>>,
     tls: OnceLock<PeerTls>,
-    /// Expiry time of the node's certificate, in seconds since the Unix epoch, or 0 without TLS.
-    certificate_expires_s: AtomicU64,
+    /// The validity of the node's certificate, and the certificates of all its files.
+    certificates: Mutex<(Option<Validity>, Vec<CertificateReport>)>,
     first_check: OnceLock<Instant>,
     applied_entry: AtomicU64,
     /// The last time at which the node applied an entry or was fully caught up, in milliseconds since `first_check`.
@@ -53,7 +56,7 @@ impl Health {
 
     /// Adds the certificate's expiry time and the node's current problem, if any, to `report`.
     pub fn complete(&self, mut report: ClusterReport) -> ClusterReport {
-        report.certificate_expires_s = Some(self.certificate_expires_s.load(Ordering::Relaxed)).filter(|at| *at > 0);
+        report.certificate_expires_s = lock(&self.certificates).0.map(|validity| validity.until_s);
         let startup = self.startup().clone().filter(|_| report.role == "waiting");
         let waits_for = startup.transpose().unwrap_or_else(|failure| {
             report.failure = Some(failure);
@@ -79,12 +82,16 @@ impl NodeLink {
 
     /// Uses these certificates for new connections between nodes. Returns the shared TLS settings, which later calls
     /// update in place.
-    pub fn use_tls(&self, (tls, expires): (PeerTls, SystemTime)) -> PeerTls {
-        let seconds = expires.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        self.health().certificate_expires_s.store(seconds, Ordering::Relaxed);
+    pub fn use_tls(&self, PeerCertificates { tls, validity, reports, .. }: PeerCertificates) -> PeerTls {
+        *lock(&self.health().certificates) = (Some(validity), reports);
         let shared = self.health().tls.get_or_init(|| tls.clone());
         shared.replace(&tls);
         shared.clone()
+    }
+
+    /// Returns the certificates and CAs in use.
+    pub fn certificates(&self) -> Vec<CertificateReport> {
+        lock(&self.health().certificates).1.clone()
     }
 
     /// Whether the connections between nodes use TLS.

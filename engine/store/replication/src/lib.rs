@@ -35,7 +35,7 @@ mod verify;
 
 pub use admission::{Admission, AdmissionSpec, FailedIds};
 pub use batch::BATCH_BYTES;
-pub use certificates::load_peers;
+pub use certificates::{PeerCertificates, describe as describe_certificates, load_peers};
 pub use forwarding::{Forwarding, ForwardingSpec};
 pub use id_scope::{IdScope, ScopedRecords};
 pub use link::{NodeLink, PipelineState, Topics};

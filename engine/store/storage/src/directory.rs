@@ -33,6 +33,7 @@ use super::error::StorageError;
 use super::format::LetterQueue;
 use super::inventory;
 use super::log::{View, remove_start_markers};
+use super::pinned::PinnedDirectory;
 use super::run_file::Run;
 use super::runs::{Runs, random_id};
 
@@ -113,7 +114,8 @@ pub struct DataDirectory {
     /// A second lock, on `log/`, which still holds if the file `lock` is deleted.
     log_lock: OnceLock<File>,
     /// Closing this file releases the lock.
-    _lock: File,
+    lock: File,
+    pin: Option<Arc<PinnedDirectory>>,
     pub(crate) has_failed_sync: Arc<AtomicBool>,
 }
 
@@ -143,7 +145,15 @@ impl DataDirectory {
 
     fn new(path: &Path, owner: Owner, lock: File) -> Self {
         let (runs, log_lock, has_failed_sync) = Default::default();
-        Self { path: path.to_owned(), owner, runs, log_lock, _lock: lock, has_failed_sync }
+        Self { path: path.to_owned(), owner, runs, log_lock, lock, pin: None, has_failed_sync }
+    }
+
+    /// Makes [`path`](Self::path) lead to this directory, whatever happens to its name. Call this before using it.
+    #[doc(hidden)]
+    pub fn pin(&mut self) -> std::io::Result<Arc<PinnedDirectory>> {
+        let pin = PinnedDirectory::open(&self.path, &self.lock)?;
+        pin.path().clone_into(&mut self.path);
+        Ok(self.pin.insert(pin.into()).clone())
     }
 
     /// Returns whether a process holds the lock.

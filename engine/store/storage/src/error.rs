@@ -44,7 +44,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 
 impl fmt::Display for StorageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: cannot {}: {}", self.path.display(), self.doing, self.error)
+        write!(f, "{}: cannot {}: {}", crate::pinned::shown(&self.path).display(), self.doing, self.error)
     }
 }
 

@@ -44,6 +44,8 @@ mod log_writer;
 #[doc(hidden)]
 pub mod losses;
 mod maintenance;
+#[doc(hidden)]
+pub mod pinned;
 mod replay;
 mod retainer;
 mod retention_file;

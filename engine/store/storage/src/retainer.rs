@@ -290,7 +290,7 @@ impl Retainer {
             format!(
                 "the stream in {} is no longer configured and {why}, so its events never expire; add it to \
                  storage.streams again, or delete the directory",
-                path.display()
+                crate::pinned::shown(path).display()
             )
         });
         let errors = save_error.iter().chain(self.streams.iter().flat_map(|state| &state.failure));

@@ -22,7 +22,9 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 #[cfg(feature = "server")]
-pub use server::{EXPIRES_SOON, FileError, Identity, check_time, client_verifier, has_extensions, names_in};
+pub use server::{
+    EXPIRES_SOON, FileError, Identity, Validity, check_time, client_verifier, has_extensions, names_in, refusing_config,
+};
 
 /// Maximum file size, which is far larger than any certificate chain or CA bundle.
 const FILE_BYTES_MAX: u64 = 16 << 20;

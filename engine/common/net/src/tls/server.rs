@@ -1,6 +1,7 @@
-//! Builds the settings of servers and cluster nodes. Their own certificates are validated first, so that a reload never
-//! replaces a good certificate with one that clients would reject.
+//! Builds the settings of servers and cluster nodes. A certificate is loaded whatever its dates, which are for the
+//! peers to judge.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,12 +9,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
 
 use crate::tls::errors::own_certificate_fault;
 use crate::tls::{certificates, key, provider};
@@ -21,11 +24,54 @@ use crate::tls::{certificates, key, provider};
 /// Servers log a warning if their certificate expires within this time.
 pub const EXPIRES_SOON: Duration = Duration::from_secs(14 * 86_400);
 
-/// A currently valid certificate, with its chain and private key.
+/// A certificate, with its chain and private key.
 pub struct Identity {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    pub expires: SystemTime,
+    pub validity: Validity,
+}
+
+/// The period in which a certificate is valid, in seconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Validity {
+    pub from_s: u64,
+    pub until_s: u64,
+}
+
+impl Validity {
+    fn of(certificate: &X509Certificate<'_>) -> Self {
+        let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or_default();
+        Self { from_s: seconds(certificate.validity().not_before), until_s: seconds(certificate.validity().not_after) }
+    }
+
+    /// Returns the validity of each subject in a file. An old certificate that is kept beside its renewal is left out.
+    pub fn in_file(path: &Path) -> BTreeMap<String, Self> {
+        let all = certificates(path).unwrap_or_default();
+        let parsed = all.iter().filter_map(|certificate| parse(certificate).ok());
+        let mut dated = Vec::from_iter(parsed.map(|parsed| (parsed.subject().to_string(), Self::of(&parsed))));
+        dated.sort_by_key(|(_, validity)| validity.until_s);
+        dated.into_iter().collect()
+    }
+
+    pub fn expires(self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(self.until_s)
+    }
+
+    /// Fails if the certificate is not valid now.
+    pub fn check(self) -> Result<(), String> {
+        let date = |seconds: u64| ASN1Time::from_timestamp(seconds as i64).map(|it| it.to_string()).unwrap_or_default();
+        match UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() {
+            now if now > self.until_s => Err(format!("the certificate expired on {}", date(self.until_s))),
+            now if now < self.from_s => Err(format!("the certificate is not valid until {}", date(self.from_s))),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
+    let parsed = x509_parser::parse_x509_certificate(certificate);
+    parsed.map(|(_, parsed)| parsed).map_err(|error| format!("the first certificate cannot be read: {error}"))
 }
 
 /// An error in either the certificate file or the key file.
@@ -38,10 +84,10 @@ pub enum FileError {
 impl Identity {
     pub fn load(certificate_file: &Path, key_file: &Path) -> Result<Self, FileError> {
         let chain = certificates(certificate_file).map_err(FileError::Certificate)?;
-        let expires = check_time(&chain[0]).map_err(FileError::Certificate)?;
+        let validity = Validity::of(&parse(&chain[0]).map_err(FileError::Certificate)?);
         let key = key(key_file).map_err(FileError::Key)?;
         match CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider()) {
-            Ok(_) => Ok(Self { chain, key, expires }),
+            Ok(_) => Ok(Self { chain, key, validity }),
             Err(rustls::Error::InconsistentKeys(_)) => Err(FileError::Key(format!(
                 "this key does not match the first certificate in {}",
                 certificate_file.display()
@@ -81,7 +127,13 @@ impl Identity {
 
 /// Returns `false` if a certificate is readable and has no extensions, like every one before X.509 version 3.
 pub fn has_extensions(certificate: &CertificateDer<'_>) -> bool {
-    !x509_parser::parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| parsed.extensions().is_empty())
+    !parse(certificate).is_ok_and(|parsed| parsed.extensions().is_empty())
+}
+
+/// Returns the settings of a server that has no certificate, and so refuses every handshake.
+pub fn refusing_config() -> Result<ServerConfig, rustls::Error> {
+    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    Ok(builder.with_no_client_auth().with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())))
 }
 
 /// Returns a verifier that requires a client certificate from one of the CAs in `roots`.
@@ -105,21 +157,7 @@ pub fn names_in(certificate: &CertificateDer<'_>) -> Vec<String> {
     parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok()).map(str::to_owned).collect()
 }
 
-/// Returns a certificate's expiry time. Fails if the certificate is not currently valid, so that a reload keeps the old
-/// one.
-pub fn check_time(certificate: &CertificateDer<'_>) -> Result<SystemTime, String> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
-        .map_err(|error| format!("the first certificate cannot be read: {error}"))?;
-    let validity = parsed.validity();
-    let at = |time: x509_parser::time::ASN1Time| {
-        UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default())
-    };
-    let now = SystemTime::now();
-    if now > at(validity.not_after) {
-        return Err(format!("the certificate expired on {}", validity.not_after));
-    }
-    if now < at(validity.not_before) {
-        return Err(format!("the certificate is not valid until {}", validity.not_before));
-    }
-    Ok(at(validity.not_after))
+/// Fails if a certificate is not currently valid.
+pub fn check_time(certificate: &CertificateDer<'_>) -> Result<(), String> {
+    Validity::of(&parse(certificate)?).check()
 }

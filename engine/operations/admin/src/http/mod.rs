@@ -53,21 +53,17 @@ static DISK: Semaphore = Semaphore::const_new(1);
 /// Binds `address` and serves requests until the runtime shuts down. Returns the bound address.
 pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, String> {
     // The engine's own table would keep the port open after the runtime has shut down.
-    start_in(&Descriptors::default(), address, control).map(|(bound, _)| bound)
+    let listener = Descriptors::default().listen_alone(Role::Admin, address);
+    start_on(listener.map_err(|error| format!("cannot bind {address}: {error}"))?, control).map(|(bound, _)| bound)
 }
 
 /// Like [`serve`], but keeps the port open across a restart, and also returns the task that accepts connections.
 pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinHandle<()>), String> {
-    start_in(&control.descriptors().clone(), address, control)
+    start_on(control.listen_for_admin(address)?, control)
 }
 
-fn start_in(
-    table: &Descriptors,
-    address: SocketAddr,
-    control: Control,
-) -> Result<(SocketAddr, JoinHandle<()>), String> {
-    let listener = table.listen_alone(Role::Admin, address).and_then(TcpListener::from_std);
-    let listener = listener.map_err(|error| format!("cannot bind {address}: {error}"))?;
+fn start_on(listener: std::net::TcpListener, control: Control) -> Result<(SocketAddr, JoinHandle<()>), String> {
+    let listener = TcpListener::from_std(listener).map_err(|error| format!("admin: {error}"))?;
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
     let is_loopback = bound.ip().to_canonical().is_loopback();
     let mut router = Router::new()

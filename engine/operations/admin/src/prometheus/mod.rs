@@ -22,6 +22,7 @@ mod alerts;
 mod application;
 mod backlog;
 mod bridges;
+mod certificates;
 mod copies;
 mod decoding;
 #[cfg(test)]

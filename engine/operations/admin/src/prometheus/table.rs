@@ -76,6 +76,7 @@ pub fn all() -> impl Iterator<Item = Metric> {
         METRICS,
         super::backlog::METRICS,
         super::bridges::METRICS,
+        super::certificates::METRICS,
         super::copies::METRICS,
         super::decoding::METRICS,
         super::senders::METRICS,

@@ -1,5 +1,6 @@
 //! `eventstream run`: runs the engine as a standalone process.
 
+mod admin_port;
 mod announcement;
 mod bridges;
 pub mod failed_start;
@@ -116,7 +117,8 @@ pub(crate) fn run(options: &RunOptions, handlers: MakeHandlers) -> Result<ExitCo
         ExitCode::from(failed_start::exit_code(&message, None, format))
     };
     Ok(match configured(&options.layout) {
-        Ok(config) => {
+        Ok(mut config) => {
+            config.places.is_unattended = failed_start::is_supervised() && options.take_over.is_none();
             let handlers = handlers(&config).map_err(|errors| errors.to_string());
             let result = handlers.and_then(|handlers| run_configured(options, &config, handlers));
             result.unwrap_or_else(|message| failed(message, config.log.format))
@@ -156,6 +158,7 @@ fn run_engine(
     privileges: &Privileges,
     bridges: Bridges,
 ) -> Result<u8, String> {
+    privileges.denied.clone().map_or(Ok(()), Err)?;
     let screen =
         Output::to("stdout", std::io::stdout()).map_err(|error| format!("cannot start the output thread: {error}"))?;
     let mut process = Process::new(options, log, &screen, privileges, bridges);
@@ -170,6 +173,15 @@ fn run_engine(
         && options.report.is_none()
     {
         tracing::warn!(target: LOG_TARGET, %reason, "cannot print the ledger; use --report to write it to a file");
+    }
+    if let Some(directory) = config.storage.directory.as_ref().filter(|_| process.has_lost_directory) {
+        tracing::error!(
+            target: LOG_TARGET, directory = %directory.display(),
+            "storage.directory no longer leads to the directory that this run has written to, as after a late mount; \
+             exiting so that the next run uses the right one. To recover this run's events, see \
+             docs/durability.md#a-disk-is-mounted-late"
+        );
+        return Ok(failed_start::TEMPORARY_FAILURE);
     }
     process.linger(&config)?;
     process.failure.map_or(Ok(()), Err)?;

@@ -49,6 +49,8 @@ pub struct Process<'a> {
     pub is_reload_pending: bool,
     /// The error that makes the process exit after its last run has drained.
     pub failure: Option<String>,
+    /// Whether the run has stopped because `storage.directory` has come to name another directory.
+    pub has_lost_directory: bool,
     has_successor: bool,
     successor_process: Option<SuccessorProcess>,
 }
@@ -74,6 +76,7 @@ impl<'a> Process<'a> {
             ready_at,
             is_reload_pending: false,
             failure: None,
+            has_lost_directory: false,
             has_successor: false,
             successor_process: None,
         }
@@ -153,7 +156,7 @@ impl<'a> Process<'a> {
     }
 
     /// Starts the first run, with the descriptors of systemd's store or of a predecessor if there are any.
-    fn start(&mut self, runtime: &Runtime, config: Config, handlers: SharedHandlers) -> Result<Engine, String> {
+    fn start(&mut self, runtime: &Runtime, mut config: Config, handlers: SharedHandlers) -> Result<Engine, String> {
         let mut descriptors;
         (self.store, descriptors) = Store::from_env();
         self.predecessor = match &self.options.take_over {
@@ -161,6 +164,7 @@ impl<'a> Process<'a> {
             Some(None) => Predecessor::connect(socket_paths(&config, eventstream_admin::existing_private_folder))?,
             None => None,
         };
+        config.places.is_unattended = super::failed_start::is_supervised() && self.predecessor.is_none();
         if let Some(predecessor) = &self.predecessor {
             let _context = runtime.enter();
             ControlSocket::check(

@@ -1,8 +1,12 @@
-//! Reloads the configuration file at runtime and returns the result to the requesting client.
+//! Reloads the configuration file at runtime and returns the result to the requesting client. Between reloads, retries
+//! the parts that could not start.
+
+use std::time::Duration;
 
 use eventstream_admin::ReloadRequest;
 use eventstream_control::engine::Control;
 use tokio::sync::mpsc::Receiver;
+use tokio::time::{Instant, timeout};
 
 use super::bridges::Bridges;
 use super::quick_build;
@@ -11,9 +15,26 @@ use crate::options::{LayoutOptions, configured};
 
 const LOG_TARGET: &str = "eventstream::run::reloads";
 
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(250);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Retries take at most one part in this many of the time, because a large table that is broken takes long to read.
+const RETRY_SHARE: u32 = 10;
+
 /// Handles requests one at a time. The file is loaded on a blocking thread, because a large file can take seconds.
 pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layout: LayoutOptions, bridges: Bridges) {
-    while let Some(request) = requests.recv().await {
+    let mut pause = control.config().places.is_unattended.then_some(RETRY_PAUSE_MIN);
+    loop {
+        let request = match timeout(pause.unwrap_or(Duration::MAX), requests.recv()).await {
+            Ok(Some(request)) => request,
+            Ok(None) => return,
+            Err(_) => {
+                let (control, started) = (control.clone(), Instant::now());
+                let is_needed = tokio::task::spawn_blocking(move || control.retry_parts()).await.unwrap_or(true);
+                let longer = |pause: Duration| RETRY_PAUSE_MAX.min(2 * pause).max(RETRY_SHARE * started.elapsed());
+                pause = pause.filter(|_| is_needed).map(longer);
+                continue;
+            }
+        };
         let (control, layout, bridges) = (control.clone(), layout.clone(), bridges.clone());
         let reloaded = tokio::task::spawn_blocking(move || {
             let mut warnings = Vec::new();

@@ -19,7 +19,7 @@ use tokio::time::{Instant, Interval};
 use super::announcement::{announcement, layout};
 use super::process::Process;
 use super::supervisor::{self, Supervisor};
-use super::{LOG_FLUSH_TIMEOUT, reloads};
+use super::{LOG_FLUSH_TIMEOUT, admin_port, reloads};
 use crate::control_socket::socket_paths;
 use crate::output::Output;
 
@@ -154,12 +154,8 @@ impl Process<'_> {
         let control_path = socket.as_ref().ok().map(|socket| socket.path().to_owned());
         let control_socket =
             socket.ok().map(|socket| tokio::spawn(socket.serve_waiting(control.clone(), reload.clone())));
-        let http = config.admin.enabled.then(|| {
-            eventstream_admin::start_http((config.admin.address, config.admin.port).into(), control.clone()).inspect_err(|error| {
-                tracing::warn!(target: LOG_TARGET, %error, "cannot serve the admin interface; metrics and health checks are unavailable");
-            })
-        });
-        let (admin_address, http) = http.and_then(Result::ok).unzip();
+        let admin = (config.admin.address, config.admin.port).into();
+        let (admin_address, http) = config.admin.enabled.then(|| admin_port::open(admin, control)).unzip();
         threads::begin(ThreadWork::Files);
         if let Some(refused) = privileges.refused() {
             tracing::warn!(
@@ -177,7 +173,7 @@ impl Process<'_> {
         let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
         screen.print(
             layout(control, privileges, options.verbose)
-                + &announcement(control, &config, control_path.as_deref(), admin_address),
+                + &announcement(control, &config, control_path.as_deref(), admin_address.flatten()),
         );
         Interfaces { reload, reloads, takeovers, control_socket, http }
     }
@@ -225,6 +221,10 @@ impl Process<'_> {
                 },
                 _ = tick.tick() => {
                     self.log.print_held_back();
+                    if control.is_data_directory_replaced() {
+                        self.has_lost_directory = true;
+                        break if has_store { Ending::Restart } else { Ending::Shutdown };
+                    }
                     if !self.options.quiet {
                         status.print(control);
                     }

@@ -21,6 +21,13 @@ pub struct RequiredPath {
     access: Access,
 }
 
+impl RequiredPath {
+    /// Returns whether only one part of the engine reads the file, and reports it if it cannot.
+    pub fn is_for_a_part(&self) -> bool {
+        self.access == Access::READ_OK && self.key != "--config"
+    }
+}
+
 impl fmt::Display for RequiredPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let may = if self.access.contains(Access::WRITE_OK) { "write" } else { "read" };

@@ -52,6 +52,8 @@ const FOR_SET_UP: CapabilitySet = FOR_PORTS
 
 /// The capabilities that each kind of thread retains.
 pub struct Privileges {
+    /// The reason why an unattended start must fail, to be retried: a disk may not be mounted yet.
+    pub denied: Option<String>,
     had: CapabilitySet,
     /// Capabilities retained by threads that open files.
     files: CapabilitySet,
@@ -75,12 +77,15 @@ impl Privileges {
         let user = config.process.user.as_deref();
         user.map_or(Ok(()), |user| user::change_to(user, FOR_SET_UP))?;
         let beyond = files::needing_capabilities(files::of_run(config, config_file, report));
-        if let (Some(user), Some(first)) = (user, beyond.first()) {
-            return Err(format!(
-                "process.user: the user `{user}` cannot {first}, which the engine needs at runtime: change the \
+        let is_unattended = config.places.is_unattended;
+        let denied =
+            user.zip(beyond.iter().find(|path| !is_unattended || !path.is_for_a_part())).map(|(user, path)| {
+                format!(
+                    "process.user: the user `{user}` cannot {path}, which the engine needs at runtime: change the \
                  owner or permissions of that path"
-            ));
-        }
+                )
+            });
+        denied.clone().filter(|_| !is_unattended).map_or(Ok(()), Err)?;
         let had = capabilities(None).map_or(CapabilitySet::empty(), |own| own.permitted);
         let files = if beyond.is_empty() { CapabilitySet::empty() } else { FOR_FILES & had };
         let has_xdp = config.xdp.interface.is_some();
@@ -95,6 +100,7 @@ impl Privileges {
             for_network |= CapabilitySet::SYS_NICE;
         }
         let privileges = Arc::new(Self {
+            denied,
             had,
             files,
             control: files | for_network & had,
@@ -197,6 +203,7 @@ mod tests {
         let foreign_file = (!files.is_empty()).then(|| "write /data (storage.directory)".to_owned());
         let control = files | for_network & had;
         Privileges {
+            denied: None,
             had,
             files,
             control,

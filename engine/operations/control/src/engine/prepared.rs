@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_config::Config;
+use eventstream_config::{Config, XdpRequire};
 use eventstream_core::memory::are_huge_pages_forbidden;
 use eventstream_core::runtime::Confinement;
 use eventstream_core::runtime::clock::Clock;
@@ -19,7 +19,7 @@ use eventstream_handover::{Bundle, Descriptors, Name, NewSocketHook, Role};
 use eventstream_metrics::Report;
 use eventstream_nic::{PortKind, PreparedNic, ReleasedDevices, holder_name};
 use eventstream_server::access::Directory;
-use eventstream_server::tls::{Prepared, TlsTasks};
+use eventstream_server::tls::{Prepared, TlsTasks, Tolerance};
 use eventstream_storage::StorageError;
 use eventstream_storage::directory::{DataDirectory, Owner};
 use eventstream_worker::{DefaultHandlers, Handlers};
@@ -27,6 +27,7 @@ use rustix::event::{EventfdFlags, eventfd};
 
 use super::plane::restart::{Inheritance, Restarts};
 use super::plane::{ControlPlane, Interface, Tasks, control_loop};
+use super::wiring::down_inputs::{table_errors, without_ports};
 use super::wiring::napi::PinnedNapi;
 use super::wiring::nic::{open_nic, prepare_nic};
 use super::wiring::reserved::Reserved;
@@ -77,6 +78,7 @@ impl<F: Handlers> EngineBuilder<F> {
         }
         // A failure while joining would leave the groups that the inherited sockets have joined.
         if !inherited.is_empty()
+            && !config.places.is_unattended
             && let Some(error) = check_multicast(config).into_iter().next()
         {
             return Err(EngineError(error));
@@ -96,10 +98,13 @@ impl<F: Handlers> EngineBuilder<F> {
         // Reject an invalid layout before changing anything on the interface.
         let memory_node = match Nic::wanted(config)? {
             (wanted, None) => Plan::derive(config, &prepared.machine, &wanted)?.nic_node,
+            (_, Some(_)) if config.places.is_unattended && config.xdp.require == XdpRequire::Any => {
+                return Ok(prepared);
+            }
             // Preparing the interface below reports a more specific error.
             (_, Some(_)) => None,
         };
-        prepared.nic = prepare_nic(config, memory_node)?;
+        prepared.nic = prepare_nic(&without_ports(config, &table_errors(config)), memory_node)?;
         Ok(prepared)
     }
 
@@ -114,15 +119,18 @@ impl<F: Handlers> EngineBuilder<F> {
 
     fn load_files(self, machine: Machine) -> Result<PreparedEngine<F>, EngineError> {
         let config = &self.config;
+        let tolerance = if config.places.is_unattended { Tolerance::Files } else { Tolerance::Dates };
         let certificates = (config.tls.is_on() && config.tcp.enabled)
-            .then(|| Prepared::load(&config.tls, "tls", &config.places))
+            .then(|| Prepared::load_with(&config.tls, "tls", &config.places, tolerance))
             .transpose()
             .map_err(EngineError)?;
         let admin_tls = (config.admin.tls.is_on() && config.admin.enabled)
-            .then(|| Prepared::load(&config.admin.tls, "admin.tls", &config.places).map(TlsTasks::new))
+            .then(|| Prepared::load_with(&config.admin.tls, "admin.tls", &config.places, tolerance).map(TlsTasks::new))
             .transpose()
             .map_err(EngineError)?;
-        let users = config.access.is_on().then(|| Directory::load(config)?.guard());
+        let load_users =
+            || if config.places.is_unattended { Ok(Directory::load_or_close(config)) } else { Directory::load(config) };
+        let users = config.access.is_on().then(|| load_users()?.guard());
         Ok(PreparedEngine {
             credentials: Credentials { certificates, admin_tls, access: users.transpose().map_err(EngineError)? },
             clock: Clock::calibrated(),
@@ -146,7 +154,7 @@ impl<F: Handlers> PreparedEngine<F> {
         eventstream_storage::version::check(offer.state_version, state::VERSION).map_err(newer_state)?;
         wiring::cluster::check_shared_settings(config, &offer.cluster_settings)?;
         self.nic.iter().try_for_each(|nic| check_nic(config, nic))?;
-        eventstream_server::InputCertificates::load(config).map_err(EngineError)?;
+        eventstream_server::InputCertificates::load_with(config, &|_| Some(Tolerance::Dates)).map_err(EngineError)?;
         check_multicast(config).into_iter().next().map_or(Ok(()), |error| Err(EngineError(error)))?;
         check_ports(config, &parse_names(&offer.names))?;
         wiring::broadcast::check_names(config, &offer.run_id)?;

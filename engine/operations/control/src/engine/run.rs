@@ -1,13 +1,15 @@
 //! The identity and the fixed resources of one run, which the build and the control plane share.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use eventstream_config::Config;
 use eventstream_core::runtime::clock::Clock;
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_handover::Descriptors;
+use eventstream_storage::pinned::PinnedDirectory;
 
 use crate::topology::Plan;
 
@@ -21,7 +23,9 @@ pub(crate) struct Run {
     pub shedding: StateCell,
     /// The table through which sockets are opened.
     pub descriptors: Descriptors,
+    /// The configured path. Use [`Run::directory_in_use`] to reach the files.
     pub data_directory: Option<PathBuf>,
+    pub pinned_directory: OnceLock<Arc<PinnedDirectory>>,
     /// Whether this run inherited descriptors.
     pub is_restart: bool,
     pub hash_seed: u64,
@@ -39,7 +43,16 @@ impl Run {
         let id = format!("{:016x}", RandomState::new().hash_one(Instant::now()));
         let [state, shedding] = [State::Running; 2].map(StateCell::new);
         let data_directory = config.storage.directory.clone();
-        Self { id, plan, clock, state, shedding, descriptors, data_directory, is_restart, hash_seed }
+        let pinned_directory = OnceLock::new();
+        if config.places.is_unattended {
+            descriptors.accept_absent_addresses();
+        }
+        Self { id, plan, clock, state, shedding, descriptors, data_directory, pinned_directory, is_restart, hash_seed }
+    }
+
+    /// Returns a path to the data directory that this run has locked.
+    pub fn directory_in_use(&self) -> Option<&Path> {
+        self.pinned_directory.get().map(|pinned| pinned.path()).or(self.data_directory.as_deref())
     }
 
     /// Returns the more severe of the state that was set and the one that describes the shedding.

@@ -67,7 +67,7 @@ impl SenderFile {
             Ok(contents) => cell.carry_senders_in(contents.inputs),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
-                target: LOG_TARGET, file = %path.display(), %error,
+                target: LOG_TARGET, file = %eventstream_storage::pinned::shown(&path).display(), %error,
                 "cannot read the saved senders; those that have stopped since the last run will not be reported"
             ),
         }

@@ -30,7 +30,11 @@ impl Nic {
         let assignment = match Assignment::of(name, numbers, attach) {
             Ok(assignment) => assignment,
             Err(error) => {
-                let available = if let NicError::Queue { queue_count, .. } = error { queue_count } else { 1 };
+                let available = match (&error, numbers.and_then(|numbers| numbers.iter().max())) {
+                    (NicError::Queue { queue_count, .. }, _) => *queue_count,
+                    (_, Some(last)) if config.places.is_unattended => last + 1,
+                    _ => 1,
+                };
                 let assumed = Self { queues: Plan::xdp_queues(config, available)?, ..Self::default() };
                 return Ok((assumed, Some(format!("cannot query {error}; assuming one queue"))));
             }

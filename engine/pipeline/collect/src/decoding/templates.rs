@@ -97,7 +97,7 @@ impl TemplateFile {
         let is_newer = saved.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unsupported);
         let saved = saved.unwrap_or_else(|error| {
             tracing::warn!(
-                target: LOG_TARGET, file = %path.display(), %error,
+                target: LOG_TARGET, file = %eventstream_storage::pinned::shown(&path).display(), %error,
                 "cannot read the saved flow templates; flows wait until their exporters send the templates again"
             );
             BTreeMap::new()
@@ -154,7 +154,8 @@ impl TemplateFile {
         let write = move || {
             let path = directory.path().join(FILE);
             if is_newer && let Err(error) = read(&path) {
-                let error = format!("{}: {error}, or move the file away", path.display());
+                let error =
+                    format!("{}: {error}, or move the file away", eventstream_storage::pinned::shown(&path).display());
                 return (Err(error), Instant::now() + SAVE_INTERVAL);
             }
             let (started, inputs) = (Instant::now(), hub.by_name());

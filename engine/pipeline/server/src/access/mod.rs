@@ -73,6 +73,8 @@ pub struct Directory {
     anonymous: Option<Arc<Identity>>,
     auth_timeout: Duration,
     max_failures: u32,
+    /// The reason why the users file could not be loaded.
+    failure: Option<String>,
 }
 
 impl Directory {
@@ -105,7 +107,13 @@ impl Directory {
             by_certificate.extend(certificate.map(|name| (name, identity)));
         }
         let (auth_timeout, max_failures) = (access.auth_timeout, access.max_auth_failures);
-        Self { by_token, by_certificate, anonymous, auth_timeout, max_failures }
+        Self { by_token, by_certificate, anonymous, auth_timeout, max_failures, failure: None }
+    }
+
+    /// Like [`load`](Self::load), but a file that cannot be used gives a directory that admits no client.
+    pub fn load_or_close(config: &Config) -> Self {
+        let closed = |error| Self { anonymous: None, failure: Some(error), ..Self::new(Vec::new(), &config.access) };
+        Self::load(config).unwrap_or_else(closed)
     }
 
     /// Creates an [`AccessControl`] that authenticates clients against these users.
@@ -114,6 +122,9 @@ impl Directory {
     }
 
     fn announce(&self) {
+        if self.failure.is_some() {
+            return;
+        }
         let (tokens, certificates) = (self.by_token.len(), self.by_certificate.len());
         tracing::info!(
             target: LOG_TARGET, tokens, certificates, allow_anonymous = self.anonymous.is_some(),
@@ -165,6 +176,11 @@ impl AccessControl {
         // Release: paired with the Acquire in `version`. An agent that sees the new version also sees the new
         // directory.
         self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns the reason why no client is admitted, if the users file has never been loaded.
+    pub fn failure(&self) -> Option<String> {
+        self.directory.load().failure.clone()
     }
 
     /// Returns the version of the user directory. The result of a credential lookup stays valid until the version

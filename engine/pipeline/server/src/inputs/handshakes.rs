@@ -6,7 +6,7 @@
 //! - **Overload**: TLS handshakes have the same limits as on the client port. There is no timeout for a PROXY header,
 //!   because only trusted proxies send one, and some of them wait for the sender's first bytes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering::Relaxed;
@@ -29,7 +29,7 @@ use super::InputConnection;
 use super::inbox::Ticket;
 use super::proxy_header::{self, Header};
 use crate::Accepted;
-use crate::tls::{self, InputTls, Prepared, Refused, RelayHandle, Server};
+use crate::tls::{self, InputTls, Prepared, Refused, RelayHandle, Server, TlsStatus, Tolerance};
 
 /// The TCP agents' handle to the handshake thread.
 #[derive(Clone, Default)]
@@ -50,17 +50,29 @@ pub struct HandshakeThread {
     threads: Vec<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
-/// The certificates of all TLS inputs, by port.
-pub struct InputCertificates(Vec<(u16, Prepared)>);
+/// The certificates of all TLS inputs, by port. `None` keeps those that the port has.
+pub struct InputCertificates(Vec<(u16, Option<Prepared>)>);
 
 impl InputCertificates {
     /// Loads the certificate files. The error names the configuration key and the file.
     pub fn load(config: &Config) -> Result<Self, String> {
+        Self::load_with(config, &|_| Some(Tolerance::Nothing))
+    }
+
+    /// Like [`load`](Self::load), with a tolerance for each input. An input that gets none keeps its certificates.
+    pub fn load_with(config: &Config, tolerance: &dyn Fn(&Input) -> Option<Tolerance>) -> Result<Self, String> {
         let load = |(index, input): (usize, &Input)| {
-            let loaded = Prepared::load(input.stream.tls.as_ref()?, &format!("inputs[{index}].tls"), &config.places);
-            Some(loaded.map(|settings| (input.port(), settings)))
+            let (tls, section) = (input.stream.tls.as_ref()?, format!("inputs[{index}].tls"));
+            let loaded =
+                tolerance(input).map(|tolerance| Prepared::load_with(tls, &section, &config.places, tolerance));
+            Some(loaded.transpose().map(|settings| (input.port(), settings)))
         };
         config.inputs.iter().enumerate().filter_map(load).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Returns the reason why an input has no certificate.
+    pub fn failure(&self, input: &Input) -> Option<&str> {
+        self.0.iter().find(|(port, _)| input.tcp_port == Some(*port))?.1.as_ref()?.failure()
     }
 }
 
@@ -73,9 +85,13 @@ impl HandshakeThread {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner).block()
     }
 
-    /// Reads the inputs' certificates, and starts the thread if an input needs it. Connections are not affected yet.
-    pub fn prepare(&mut self, config: &Config) -> Result<InputCertificates, String> {
-        let certificates = InputCertificates::load(config)?;
+    /// Returns the state of each port's certificates.
+    pub fn statuses(&self) -> BTreeMap<u16, TlsStatus> {
+        self.handshakes.0.tls_by_port.load().iter().map(|(port, tls)| (*port, tls.status())).collect()
+    }
+
+    /// Starts the threads if an input needs them.
+    pub fn start(&mut self, config: &Config) -> Result<(), String> {
         let is_needed = |input: &Input| input.stream.tls.is_some() || input.stream.proxies.is_some();
         if self.threads.is_empty() && config.inputs.iter().any(is_needed) {
             let spawn = |_| {
@@ -87,20 +103,20 @@ impl HandshakeThread {
             self.handshakes.0.runtimes.get_or_init(|| runtimes);
             self.threads = threads;
         }
-        Ok(certificates)
+        Ok(())
     }
 
     /// Uses these certificates for new connections.
     pub fn apply(&self, certificates: InputCertificates) {
         let current = self.handshakes.0.tls_by_port.load_full();
-        let tls = |(port, settings)| match current.get(&port) {
+        let tls = |(port, settings): (u16, Option<Prepared>)| match current.get(&port) {
             Some(tls) => {
-                tls.reload(settings);
-                (port, tls.clone())
+                settings.into_iter().for_each(|settings| tls.reload(settings));
+                Some((port, tls.clone()))
             }
-            None => (port, Arc::new(InputTls::new(settings, self.counters.clone()))),
+            None => Some((port, Arc::new(InputTls::new(settings?, self.counters.clone())))),
         };
-        self.handshakes.0.tls_by_port.store(Arc::new(certificates.0.into_iter().map(tls).collect()));
+        self.handshakes.0.tls_by_port.store(Arc::new(certificates.0.into_iter().filter_map(tls).collect()));
     }
 
     /// Closes the remaining connections and joins the thread.

@@ -5,20 +5,57 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use eventstream_config::{Places, Tls, TlsVersion};
-use eventstream_net::tls::{EXPIRES_SOON, FileError, Identity, authorities, client_verifier};
+use eventstream_metrics::CertificateReport;
+use eventstream_net::tls::{
+    EXPIRES_SOON, FileError, Identity, Validity, authorities, client_verifier, refusing_config,
+};
+use eventstream_replication::describe_certificates;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{ProtocolVersion, ServerConfig};
 
 const LOG_TARGET: &str = "eventstream::tls::certificates";
 
+/// The faults in certificate files that do not fail the loading. Each level includes those before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Tolerance {
+    /// No fault is accepted.
+    #[default]
+    Nothing,
+    /// A certificate that has expired, or is not valid yet, is served.
+    Dates,
+    /// Files that cannot be used give settings that refuse every handshake.
+    Files,
+}
+
+/// The state of the certificates of one port.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct TlsStatus {
+    pub certificates: Vec<CertificateReport>,
+    /// The reason why the port has no certificate.
+    pub failure: Option<String>,
+    validity: Validity,
+}
+
+impl TlsStatus {
+    /// Returns the faults that a reload accepts: those that the port already has.
+    pub fn tolerance(&self) -> Tolerance {
+        match self.validity.check() {
+            _ if self.failure.is_some() => Tolerance::Files,
+            Err(_) => Tolerance::Dates,
+            Ok(()) => Tolerance::Nothing,
+        }
+    }
+}
+
 /// The settings for TLS handshakes on one port.
 pub struct Settings {
     pub server: Arc<ServerConfig>,
     pub handshake_timeout: Duration,
     pub max_handshakes: usize,
-    /// The expiry time of the server certificate.
-    expires: SystemTime,
+    pub status: TlsStatus,
     /// The verifier for client certificates, if they are required.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     pub min_version: TlsVersion,
@@ -47,7 +84,10 @@ impl Settings {
     }
 
     pub fn announce(&self) {
-        let left = self.expires.duration_since(SystemTime::now()).unwrap_or_default();
+        if self.status.failure.is_some() {
+            return;
+        }
+        let left = self.status.validity.expires().duration_since(SystemTime::now()).unwrap_or_default();
         let days = left.as_secs() / 86_400;
         let client_certificates = if self.verifier.is_some() { "required" } else { "not required" };
         let section = self.section.as_str();
@@ -57,7 +97,13 @@ impl Settings {
             _ => format!("senders to {}", section.trim_end_matches(".tls")),
         };
         tracing::info!(target: LOG_TARGET, expires_in_days = days, client_certificates, "TLS is required for {clients}");
-        if left < EXPIRES_SOON {
+        if let Err(why) = self.status.validity.check() {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "{section}.cert_file: {why}, so clients that verify it will reject it; replace the file, then run \
+                 `eventstream reload`"
+            );
+        } else if left < EXPIRES_SOON {
             tracing::warn!(
                 target: LOG_TARGET,
                 days,
@@ -70,7 +116,28 @@ impl Settings {
 
 /// Loads the certificate files of a TLS section. The error names the configuration key and its location, the file, and
 /// the problem.
-pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, String> {
+pub fn load(tls: &Tls, section: &str, places: &Places, tolerance: Tolerance) -> Result<Settings, String> {
+    let (server, verifier, status) = match read(tls, section, places, tolerance) {
+        Err(error) if tolerance == Tolerance::Files => {
+            let status = TlsStatus { failure: Some(error), ..TlsStatus::default() };
+            (refusing_config().map_err(|error| error.to_string())?, None, status)
+        }
+        read => read?,
+    };
+    Ok(Settings {
+        server: Arc::new(server),
+        handshake_timeout: tls.handshake_timeout,
+        max_handshakes: tls.max_handshakes as usize,
+        status,
+        verifier,
+        min_version: tls.min_version,
+        section: section.to_owned(),
+    })
+}
+
+type Contents = (ServerConfig, Option<Arc<dyn ClientCertVerifier>>, TlsStatus);
+
+fn read(tls: &Tls, section: &str, places: &Places, tolerance: Tolerance) -> Result<Contents, String> {
     let Tls { cert_file: Some(cert_file), key_file: Some(key_file), .. } = tls else {
         return Err(format!("{section}.cert_file and {section}.key_file are not set"));
     };
@@ -81,19 +148,17 @@ pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, Strin
         FileError::Certificate(why) => file_error("cert_file", cert_file, &why),
         FileError::Key(why) => file_error("key_file", key_file, &why),
     })?;
+    if tolerance == Tolerance::Nothing {
+        identity.validity.check().map_err(|why| file_error("cert_file", cert_file, &why))?;
+    }
     let verifier = |path: &PathBuf| {
         authorities(path).and_then(client_verifier).map_err(|why| file_error("client_ca_file", path, &why))
     };
     let verifier = tls.client_ca_file.as_ref().map(verifier).transpose()?;
     let server = identity.server_config(verifier.clone(), tls.min_version == TlsVersion::V12);
     let server = server.map_err(|error| file_error("cert_file", cert_file, &error.to_string()))?;
-    Ok(Settings {
-        server: Arc::new(server),
-        handshake_timeout: tls.handshake_timeout,
-        max_handshakes: tls.max_handshakes as usize,
-        expires: identity.expires,
-        verifier,
-        min_version: tls.min_version,
-        section: section.to_owned(),
-    })
+    let mut certificates = describe_certificates(&format!("{section}.cert_file"), cert_file);
+    let ca_file = tls.client_ca_file.iter();
+    certificates.extend(ca_file.flat_map(|path| describe_certificates(&format!("{section}.client_ca_file"), path)));
+    Ok((server, verifier, TlsStatus { certificates, failure: None, validity: identity.validity }))
 }

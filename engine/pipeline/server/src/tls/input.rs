@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::accept::{Server, UnfinishedHandshakes, serve_client};
 use super::certificates::Negotiated;
-use super::{Prepared, Stage, TlsContext};
+use super::{Prepared, Stage, TlsContext, TlsStatus};
 
 /// The TLS settings and connections of one input.
 pub(crate) struct InputTls {
@@ -35,6 +35,11 @@ impl InputTls {
         // A handshake in progress is checked when it ends. With TLS 1.3, its sender may already have sent messages.
         let is_refused = |relay: &Arc<RelayState>| relay.negotiated.get().is_some_and(|done| !settings.accepts(done));
         relays.into_iter().filter(is_refused).for_each(|relay| RelayHandle(relay).stop());
+    }
+
+    /// Returns the state of the certificates.
+    pub fn status(&self) -> TlsStatus {
+        self.shared.settings.load().status.clone()
     }
 
     fn relays(&self) -> MutexGuard<'_, Vec<Weak<RelayState>>> {

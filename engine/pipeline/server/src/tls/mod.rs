@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 pub use accept::{Port, Server};
 use arc_swap::ArcSwap;
 use certificates::Settings;
+pub use certificates::{TlsStatus, Tolerance};
 use eventstream_config::{Places, Tls};
 use eventstream_core::runtime::confine;
 use eventstream_core::runtime::threads::{self, ThreadWork};
@@ -76,7 +77,17 @@ pub struct Prepared(Settings);
 impl Prepared {
     /// Loads the certificates of a configuration section. The error names the file and the configuration key.
     pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Self, String> {
-        certificates::load(tls, section, places).map(Self)
+        Self::load_with(tls, section, places, Tolerance::Nothing)
+    }
+
+    /// Like [`load`](Self::load), but accepts some faults.
+    pub fn load_with(tls: &Tls, section: &str, places: &Places, tolerance: Tolerance) -> Result<Self, String> {
+        certificates::load(tls, section, places, tolerance).map(Self)
+    }
+
+    /// Returns the reason why these settings refuse every handshake, if they do.
+    pub fn failure(&self) -> Option<&str> {
+        self.0.status.failure.as_deref()
     }
 }
 
@@ -116,6 +127,11 @@ impl TlsTasks {
         self.block.clone()
     }
 
+    /// Returns the state of the certificates.
+    pub fn status(&self) -> TlsStatus {
+        self.shared.settings.load().status.clone()
+    }
+
     /// Spawns a task on the caller's runtime that serves `port` until the runtime shuts down.
     pub fn serve<S: Server + Clone>(&self, port: Port<S>) -> tokio::task::JoinHandle<()> {
         tokio::spawn(accept::serve(port, self.shared.clone(), self.stage.subscribe()))
@@ -145,6 +161,11 @@ impl TlsThreads {
     /// Returns the TLS counters.
     pub fn counters(&self) -> Arc<CounterBlock> {
         self.block.clone()
+    }
+
+    /// Returns the state of the certificates.
+    pub fn status(&self) -> TlsStatus {
+        self.shared.settings.load().status.clone()
     }
 
     /// Returns the handle through which in-process clients reach a TCP agent without TLS.

@@ -58,7 +58,7 @@ impl FaultyDisk {
         let length = file.length()?;
         let mut known = self.shared.allocated.lock().expect("mutex poisoned");
         let allocated = known.entry(path.to_owned()).or_insert_with(|| Arc::new(AtomicU64::new(length))).clone();
-        Ok(Box::new(FaultyFile { path: path.to_owned(), file, shared: self.shared.clone(), allocated }))
+        Ok(Box::new(FaultyFile { path: crate::pinned::shown(path), file, shared: self.shared.clone(), allocated }))
     }
 }
 
@@ -75,7 +75,7 @@ impl Disk for FaultyDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        self.shared.faults.before_growing(path)?;
+        self.shared.faults.before_growing(&crate::pinned::shown(path))?;
         self.shared.journal.add(path, &Change::Created);
         self.wrap(path, RealDisk.create(path)?)
     }

@@ -68,7 +68,8 @@ impl Journal {
             bytes.extend_from_slice(field);
         };
         let numbers = |numbers: &[u64]| numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<u8>>();
-        let text = |path: &Path| path.to_str().expect("the path is not UTF-8").as_bytes().to_vec();
+        let text =
+            |path: &Path| crate::pinned::shown(path).to_str().expect("the path is not UTF-8").as_bytes().to_vec();
         field(&text(path));
         match change {
             Change::Created => field(b"C"),

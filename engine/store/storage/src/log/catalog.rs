@@ -109,7 +109,7 @@ pub(super) fn load(disk: &dyn Disk, directory: &Path, stream: &str) -> Vec<Arc<S
         let entries = checked.strip_prefix(&MAGIC)?.as_chunks::<8>().0.as_chunks().0;
         Some(entries.iter().map(|words| segment(words.map(u64::from_be_bytes), stream)).collect())
     };
-    let surveyed = lock(&SURVEYED).remove(directory);
+    let surveyed = lock(&SURVEYED).remove(&crate::pinned::shown(directory));
     surveyed.or_else(read).unwrap_or_default()
 }
 

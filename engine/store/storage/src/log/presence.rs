@@ -1,8 +1,11 @@
 //! Checks that the active segment is still in its directory. Writes and syncs succeed even after it has been deleted.
 
+use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::io::Errno;
@@ -10,24 +13,29 @@ use rustix::io::Errno;
 use super::event_log::{Active, EventLog};
 use crate::error::StorageError;
 use crate::inventory::restore_directory;
+use crate::pinned;
 
 /// A segment's file as it was created. Its inode number cannot be reused while it is open.
 pub(super) struct CreatedFile {
     path: PathBuf,
+    /// The pinned data directory, and the path within it.
+    relative: Option<(Arc<File>, PathBuf)>,
     inode: u64,
     bytes: u64,
 }
 
 impl CreatedFile {
     pub fn at(path: PathBuf) -> Result<Self, StorageError> {
-        let (inode, bytes) = inode_and_length(&path).map_err(StorageError::at(&path, "open"))?;
-        Ok(Self { path, inode, bytes })
+        let relative = pinned::split(&path);
+        let (inode, bytes) = inode_and_length(&path, relative.as_ref()).map_err(StorageError::at(&path, "open"))?;
+        Ok(Self { path, relative, inode, bytes })
     }
 }
 
-fn inode_and_length(path: &Path) -> io::Result<(u64, u64)> {
+fn inode_and_length(path: &Path, relative: Option<&(Arc<File>, PathBuf)>) -> io::Result<(u64, u64)> {
+    let (directory, name) = relative.map_or((CWD, path), |(directory, name)| (directory.as_fd(), name));
     // Request no timestamps: since Linux 6.13, reading one makes the next write update the inode.
-    match statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE) {
+    match statx(directory, name, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE) {
         Ok(found) => Ok((found.stx_ino, found.stx_size)),
         Err(Errno::NOSYS) => path.metadata().map(|found| (found.ino(), found.len())),
         Err(error) => Err(error.into()),
@@ -53,8 +61,8 @@ impl EventLog {
 impl Active {
     /// Fails if another process has deleted, replaced or truncated the file.
     fn check_presence(&self) -> Result<(), StorageError> {
-        let CreatedFile { path, inode, bytes } = &self.created;
-        let why = match inode_and_length(path) {
+        let CreatedFile { path, relative, inode, bytes } = &self.created;
+        let why = match inode_and_length(path, relative.as_ref()) {
             Ok((found, _)) if found != *inode => "the file has been replaced",
             Ok((_, length)) if length < self.index.end.max(*bytes) => "the file has been truncated",
             Ok(_) => return Ok(()),

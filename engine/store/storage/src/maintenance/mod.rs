@@ -55,6 +55,7 @@ pub struct MaintenanceStatus {
     /// The streams and dead letter queues that are checked, but not compressed.
     other_views: Vec<Arc<View>>,
     stop: AtomicBool,
+    is_directory_replaced: AtomicBool,
     scrubbed_bytes: AtomicU64,
     scrub_passes: AtomicU64,
     problems: Mutex<Problems>,
@@ -108,7 +109,8 @@ impl MaintenanceStatus {
             problems.losses.keys().filter(|path| corrupt.clone().all(|((directory, _), _)| directory != *path));
         let descriptions = problems.losses.values().chain(corrupt.clone().map(|(_, found)| &found.description));
         StorageReport {
-            directory: self.spec.directory.display().to_string(),
+            directory: crate::pinned::shown(&self.spec.directory).display().to_string(),
+            is_directory_replaced: self.is_directory_replaced(),
             log_bytes: views.iter().map(|view| view.outline().bytes(Segment::current_bytes)).sum(),
             compression_backlog_segments: backlog.len() as u64,
             compression_backlog_bytes: bytes(&backlog),
@@ -120,6 +122,12 @@ impl MaintenanceStatus {
             corruption: descriptions.take(DESCRIBED_MAX).cloned().collect(),
             retention_problems: self.retention_problems.load().to_vec(),
         }
+    }
+
+    /// Returns whether the configured path no longer leads to the data directory.
+    pub fn is_directory_replaced(&self) -> bool {
+        // Relaxed: the flag guards no data.
+        self.is_directory_replaced.load(Ordering::Relaxed)
     }
 
     fn all_views(&self) -> impl Iterator<Item = &View> {
@@ -206,6 +214,7 @@ impl Maintenance {
             spec,
             other_views,
             stop: AtomicBool::new(false),
+            is_directory_replaced: AtomicBool::new(false),
             scrubbed_bytes: AtomicU64::new(0),
             scrub_passes: AtomicU64::new(0),
             problems: Mutex::default(),

@@ -1,14 +1,20 @@
-//! Notices files that are deleted or truncated while the engine runs, and losses that the operator accepts.
+//! Notices files that are deleted or truncated while the engine runs, a data directory that is replaced, and losses
+//! that the operator accepts.
 //!
 //! The `compress` thread compares the length of each segment with the view. It surveys a stream only if that finds a
 //! change. No other thread replaces a segment with a shorter file.
 
 use std::collections::BTreeMap;
+use std::fs::Metadata;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::{LOG_TARGET, MaintenanceStatus, label};
 use crate::inventory::{AcceptedOffsets, state_files};
 use crate::log::{Findings, Survey, Trust, View};
+use crate::pinned::{is_same_file, shown};
 
 const INTERVAL: Duration = Duration::from_millis(900);
 /// Added to the interval for each segment, so that the cost does not grow with the log.
@@ -18,6 +24,8 @@ pub(super) struct Watcher {
     /// In the order of [`MaintenanceStatus::all_views`].
     streams: Vec<WatchedStream>,
     due: Instant,
+    /// The data directory at startup.
+    directory: Option<Metadata>,
 }
 
 /// The state of a stream at its last survey.
@@ -31,12 +39,14 @@ impl Watcher {
     /// Publishes the losses that were found at startup.
     pub fn new(status: &MaintenanceStatus) -> Self {
         let watch = |view: &View| WatchedStream { findings: view.initial_findings.clone(), suspects: BTreeMap::new() };
-        let this = Self { streams: status.all_views().map(watch).collect(), due: Instant::now() };
+        let directory = status.spec.directory.metadata().ok();
+        let this = Self { streams: status.all_views().map(watch).collect(), due: Instant::now(), directory };
         this.publish(status);
         this
     }
 
     pub fn check_if_due(&mut self, status: &MaintenanceStatus) {
+        status.is_directory_replaced.store(self.is_directory_replaced(status), Ordering::Relaxed);
         if Instant::now() < self.due {
             return;
         }
@@ -46,6 +56,15 @@ impl Watcher {
         }
         let segment_count: usize = status.all_views().map(|view| view.segments().len()).sum();
         self.due = Instant::now() + INTERVAL + INTERVAL_PER_SEGMENT * segment_count as u32;
+    }
+
+    fn is_directory_replaced(&self, status: &MaintenanceStatus) -> bool {
+        let in_use = &status.spec.directory;
+        match shown(in_use).metadata() {
+            Ok(named) => self.directory.as_ref().is_some_and(|own| !is_same_file(own, &named)),
+            // The writers report a directory that has been deleted, and a disk that fails.
+            Err(error) => error.kind() == ErrorKind::NotFound && in_use.metadata().is_ok_and(|own| own.nlink() > 0),
+        }
     }
 
     fn publish(&self, status: &MaintenanceStatus) {

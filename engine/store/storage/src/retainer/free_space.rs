@@ -135,7 +135,8 @@ const UNRELEASED: &str = "deleting old segments has freed nothing yet, so it is 
                           process that holds the deleted files";
 
 fn describe(members: &Members<'_>, missing_bytes: u64, why: &str) -> String {
-    let directory = members[0].0.directory().display();
+    let directory = crate::pinned::shown(members[0].0.directory());
+    let directory = directory.display();
     format!("the free space for {directory} is {missing_bytes} bytes below storage.min_free_bytes, but {why}")
 }
 

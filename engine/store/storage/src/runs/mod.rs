@@ -87,7 +87,7 @@ impl Runs {
         let last = last_run(path);
         let read = RunsFile::read(path).inspect_err(|fault| {
             tracing::error!(
-                target: LOG_TARGET, file = %path.join(FILE).display(),
+                target: LOG_TARGET, file = %crate::pinned::shown(&path.join(FILE)).display(),
                 "the list of runs {fault}; stored events get new keys, so a bridge may store its unacknowledged \
                  events twice. Check the disk"
             );

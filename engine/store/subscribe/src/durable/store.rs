@@ -27,6 +27,7 @@ pub use eventstream_storage::checked_line::decode;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::disk::{Disk, make_directory};
 use eventstream_storage::inventory::{expect_file, forget_file, restore_directory};
+use eventstream_storage::pinned::shown;
 use eventstream_storage::runs::Runs;
 use eventstream_storage::{StorageError, checked_line};
 use serde::{Deserialize, Serialize};
@@ -120,7 +121,7 @@ impl Store {
             if damaged > 0 {
                 tracing::error!(
                     target: LOG_TARGET,
-                    damaged, file = %directory.join(ADDED).display(),
+                    damaged, file = %shown(&directory.join(ADDED)).display(),
                     "the saved entries of some new subscriptions are corrupt; these subscriptions will start over"
                 );
             }
@@ -130,7 +131,7 @@ impl Store {
             let aside = directory.join(format!("damaged-{number}"));
             tracing::error!(
                 target: LOG_TARGET,
-                kept = saved.len(), file = %aside.display(),
+                kept = saved.len(), file = %shown(&aside).display(),
                 "the subscription positions file is corrupt; the readable positions are used, and the other \
                  subscriptions start over. A copy of the file is kept"
             );
@@ -146,7 +147,7 @@ impl Store {
                 Some((key, text)) => _ = this.filters.insert(key, Some(text)),
                 None => tracing::error!(
                     target: LOG_TARGET,
-                    file = %directory.join(FILTERS).display(),
+                    file = %shown(&directory.join(FILTERS)).display(),
                     "a subscription's saved filter is corrupt; the subscription keeps its position, but has no filter"
                 ),
             }

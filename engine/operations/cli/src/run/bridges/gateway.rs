@@ -42,6 +42,9 @@ pub struct Gateway {
     wanted_ns: Option<u64>,
     applied_ns: Option<u64>,
     pub states: Vec<BridgeState>,
+    /// The reason why its status port is not open.
+    pub status_error: Option<String>,
+    pub certificates: Vec<eventstream_metrics::CertificateReport>,
     /// The groups of the merged bridges that it still runs.
     finishing: Vec<String>,
     verdict: Option<(u64, Result<Review, String>)>,
@@ -85,9 +88,11 @@ impl Gateway {
         let mut reason = None;
         while let Some(message) = self.link().and_then(|link| link.receive(false).transpose()) {
             match message {
-                Ok(Message::States { applied_ns, bridges, finishing }) => {
+                Ok(Message::States { applied_ns, bridges, finishing, status_error, certificates }) => {
                     (self.applied_ns, self.states) = (Some(applied_ns), bridges);
                     self.finishing = finishing;
+                    self.status_error = status_error;
+                    self.certificates = serde_json::from_value(certificates.into()).unwrap_or_default();
                 }
                 Ok(Message::Verdict { time_ns, review }) => self.verdict = Some((time_ns, review)),
                 Ok(Message::Err(error)) => reason = Some(error),

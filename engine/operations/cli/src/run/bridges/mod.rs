@@ -172,7 +172,7 @@ impl Bridges {
             }
             let verdict = supervisor.gateway.check(control, request);
             // An error that already keeps all bridges down must not block the engine's own changes.
-            let may_refuse = is_changed || !supervisor.gateway.states.is_empty();
+            let may_refuse = is_changed || supervisor.gateway.states.iter().any(|it| it.report["state"] != "down");
             reviewed = verdict.filter(|verdict| may_refuse || verdict.is_ok()).transpose()?;
             has_checked = reviewed.is_some();
             if !has_checked && let Ok(verdict) = review(request, |command| control.spawn(command)) {
@@ -327,7 +327,7 @@ impl BridgeSupervisor {
         let (config, roster) = (control.config(), self.roster.get_or_insert_default());
         self.is_roster_unsaved |= roster.finishing != self.finishing;
         roster.finishing.clone_from(&self.finishing);
-        let directory = config.storage.directory.as_ref().filter(|_| self.is_roster_unsaved);
+        let directory = control.data_directory().filter(|_| self.is_roster_unsaved);
         let mut errors = Vec::from_iter(directory.and_then(|directory| roster.save(directory).err()));
         self.is_roster_unsaved = !errors.is_empty();
         let wanted = self.accepted.clone().map(|mut request| {
@@ -351,6 +351,8 @@ impl BridgeSupervisor {
     fn report(&mut self, control: &Control) {
         let Gateway { states, error, .. } = &self.gateway;
         let is_unlinked = states.is_empty() || self.accepted.is_none();
+        control.set_port_error("gateway.status.address", self.gateway.status_error.clone().filter(|_| !is_unlinked));
+        control.set_gateway_certificates(if is_unlinked { &[] } else { &self.gateway.certificates });
         let unknown = |RosterEntry { plan, group, .. }: &RosterEntry| {
             let state = if error.is_some() { "down" } else { "starting" }.to_owned();
             (group.clone(), filled!(BridgeReport { name: plan.name.clone(), state }))

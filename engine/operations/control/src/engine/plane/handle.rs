@@ -5,7 +5,7 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 
 use eventstream_collect::decoding::DecodingHub;
-use eventstream_config::{Config, refused_file};
+use eventstream_config::{Config, Input, refused_file};
 use eventstream_core::runtime::State;
 use eventstream_metrics::{Ledger, MemoryReport, NapiReport, QueueReport, Report};
 use eventstream_replication::NodeLink;
@@ -18,6 +18,7 @@ use eventstream_subscribe::{Events, NameControl, SubscribeError, Subscription};
 
 use super::{ControlPlane, LOG_TARGET, reload, reporting};
 use crate::engine::Ports;
+use crate::engine::wiring::down_inputs::port_of;
 use crate::health::OwnBridge;
 use crate::topology::Plan;
 
@@ -78,8 +79,11 @@ impl Control {
         // Large tables take seconds to read, which must not hold up the control thread.
         let running = self.0.lock();
         let (files, resolver) = (running.config.table_files(), running.config.resolver());
+        let down = running.pipeline.inputs.down.errors.clone();
         drop(running);
-        let tables = config.reload_tables(files, resolver).map_err(ReloadError)?;
+        let is_down = |input: &Input| down.contains_key(&port_of(input));
+        config.places.is_unattended = false;
+        let tables = config.reload_tables(files, resolver, &is_down).map_err(ReloadError)?;
         for warning in config.table_warnings() {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         }

@@ -5,7 +5,7 @@
 //! | [`pipeline`] | the running threads and the interface |
 //! | [`states`] | the overload state |
 //! | [`watches`] | observations for the log and the report |
-//! | [`reporting`], [`reload`], [`restart`], [`socket_moves`] | procedures that involve several parts |
+//! | [`reporting`], [`reload`], [`parts`], [`restart`], [`socket_moves`] | procedures that involve several parts |
 //!
 //! - **Threads**: the control thread, the admin interface and applications that embed the engine. Data threads never
 //!   run this code, so its lock cannot delay an event.
@@ -15,6 +15,7 @@ pub(super) mod control_loop;
 mod handle;
 mod liveness;
 mod log_settings;
+mod parts;
 mod pipeline;
 mod readiness;
 mod reload;
@@ -34,6 +35,7 @@ use eventstream_metrics::{NapiReport, Report};
 pub use self::barrier::LogBarrier;
 pub use self::handle::{Control, ReloadError};
 use self::liveness::Liveness;
+use self::parts::Parts;
 use self::pipeline::Pipeline;
 pub(super) use self::pipeline::interface::Interface;
 use self::pipeline::runners::Runners;
@@ -71,6 +73,7 @@ struct ControlState {
     states: States,
     watches: Watches,
     restarts: Restarts,
+    parts: Parts,
 }
 
 /// The result of a drain.
@@ -81,9 +84,17 @@ pub(super) struct Drained {
 }
 
 impl ControlPlane {
-    pub fn new(config: Config, run: Run, interface: Interface, built: Built, restarts: Restarts, tasks: Tasks) -> Self {
+    pub fn new(
+        config: Config,
+        run: Run,
+        mut interface: Interface,
+        built: Built,
+        restarts: Restarts,
+        tasks: Tasks,
+    ) -> Self {
         let Built { runners, shutdown, background, services, inputs, topics, mut observers, .. } = built;
         observers.blocks.push(restarts.counters());
+        let parts = Parts::new(&config, &run, &inputs, &mut interface);
         Self {
             liveness: Liveness::new(&run, &runners),
             disk_wait: DiskWait::default(),
@@ -101,6 +112,7 @@ impl ControlPlane {
                 config,
                 topics,
                 restarts,
+                parts,
             }),
             run,
             services,
@@ -131,7 +143,7 @@ impl ControlPlane {
     /// Runs one control interval.
     fn evaluate(&self, now: Nanos) {
         let guarded = &mut *self.lock();
-        let ControlState { config, pipeline, topics, states, watches, restarts } = guarded;
+        let ControlState { config, pipeline, topics, states, watches, restarts, .. } = guarded;
         if pipeline.runners.are_stopped() {
             return;
         }
@@ -164,6 +176,7 @@ impl ControlPlane {
     }
 
     fn drain_stages(&self, guarded: &mut ControlState) -> Drained {
+        guarded.pipeline.inputs.down.discard_unkept(&self.run.descriptors);
         let is_complete = guarded.pipeline.drain(self, guarded.config.drain.timeout);
         guarded.watches.senders.close(self, &guarded.config, &mut guarded.pipeline);
         guarded.watches.feeds.review(&guarded.pipeline.inputs.table(), self.run.clock.now(), true);

@@ -16,7 +16,13 @@ impl Control {
     /// Returns the directory that holds the event log and dead letters, if they are stored on disk.
     #[doc(hidden)]
     pub fn data_directory(&self) -> Option<&Path> {
-        self.0.run.data_directory.as_deref()
+        self.0.run.directory_in_use()
+    }
+
+    /// Returns whether `storage.directory` no longer leads to the directory in use.
+    #[doc(hidden)]
+    pub fn is_data_directory_replaced(&self) -> bool {
+        self.0.observers.maintenance.as_ref().is_some_and(|status| status.is_directory_replaced())
     }
 
     /// Returns the current findings. Does not block during a drain, which is then the only finding.

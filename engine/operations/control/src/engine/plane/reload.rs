@@ -2,18 +2,20 @@
 //!
 //! - **Invariant**: all validation happens before any change is applied.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use eventstream_cluster::transport::PeerTls;
 use eventstream_config::{Config, diff_reload, refused_move};
+use eventstream_core::clock::unix_now;
+use eventstream_replication::PeerCertificates;
 use eventstream_server::access::Directory;
-use eventstream_server::tls::{Prepared, load_peers};
+use eventstream_server::tls::{Prepared, TlsStatus, load_peers};
 
 use super::restart::connections::read_waiting;
 use super::socket_moves::SocketMoves;
 use super::{ControlPlane, ControlState, ReloadError};
 use crate::engine::wiring::dead_letters::omit_payloads;
 use crate::engine::wiring::disk_space::warn_if_disk_is_too_small;
+use crate::engine::wiring::inputs::Occasion;
 use crate::engine::wiring::topics::topic_entries;
 
 const LOG_TARGET: &str = "eventstream::engine::shared::reload";
@@ -27,7 +29,7 @@ const INPUTS_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Reloaded {
     /// The changed settings that need a restart.
     pub restart_keys: Vec<String>,
-    /// Set if a thread may still have the previous inputs.
+    /// Set if a thread may still have the previous inputs, or if a part is still down.
     pub warning: Option<String>,
 }
 
@@ -36,7 +38,7 @@ pub struct Reloaded {
 struct Files {
     certificates: Option<Prepared>,
     admin_certificates: Option<Prepared>,
-    cluster_certificates: Option<(PeerTls, SystemTime)>,
+    cluster_certificates: Option<PeerCertificates>,
     users: Option<Directory>,
 }
 
@@ -73,7 +75,8 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     read_waiting(guarded);
     // A new input can cause dead letters as soon as it opens.
     omit_payloads(&plane.observers.omitted_payloads, &[&guarded.config, &config]);
-    if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
+    let has_down_inputs = !guarded.pipeline.inputs.down.errors.is_empty();
+    if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow || has_down_inputs {
         // Keep the other settings that affect inputs as they are, because changing them needs a restart.
         let udp = eventstream_config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
         let inputs =
@@ -81,7 +84,8 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         let (mut warnings, logged) = (config.warnings(), config.table_warnings());
         warnings.retain(|warning| !logged.contains(warning));
         let ControlState { pipeline, config, .. } = &mut *guarded;
-        pipeline.inputs.change(&config.inputs, &inputs, pipeline.interface.nic.as_mut()).map_err(ReloadError)?;
+        let nic = pipeline.interface.nic.as_mut();
+        pipeline.inputs.change(&config.inputs, &inputs, nic, Occasion::Reload).map_err(ReloadError)?;
         for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
             tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
         }
@@ -94,7 +98,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         SocketMoves::start(plane, guarded, None).finish(plane, &guarded.pipeline);
     } else {
         // The inputs' certificate files may have been renewed.
-        let certificates = guarded.pipeline.inputs.handshakes.prepare(&config).map_err(ReloadError)?;
+        let certificates = guarded.pipeline.inputs.read_certificates(&config, Occasion::Reload).map_err(ReloadError)?;
         guarded.pipeline.inputs.handshakes.apply(certificates);
     }
     // The inputs must apply to the first message after the reply, also if an earlier reload has changed them.
@@ -121,6 +125,9 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         target: LOG_TARGET, topics = count, live = ?diff.live, restart = ?diff.restart,
         "configuration reloaded"
     );
+    let down = super::parts::down(plane, guarded).into_iter().filter(|part| part.kind == "input");
+    let down = down.map(|part| format!("{} is still down: {}", part.name, part.error));
+    let warning = warning.into_iter().chain(down).reduce(|all, next| format!("{all}; {next}"));
     Ok(Reloaded { restart_keys: diff.restart.iter().map(ToString::to_string).collect(), warning })
 }
 
@@ -133,25 +140,37 @@ pub(super) fn reload_users(plane: &ControlPlane) -> bool {
 }
 
 fn read_files(plane: &ControlPlane, config: &Config, running: &ControlState) -> Result<Files, String> {
-    let (places, has_tls) = (&config.places, running.pipeline.background.tls.is_some());
+    let places = &config.places;
     // A new address takes effect only after a restart.
     let address = running.config.cluster.own_address().unwrap_or_default();
-    let read = |is_used: bool, tls: &eventstream_config::Tls, section| {
-        (is_used && tls.is_on()).then(|| Prepared::load(tls, section, places)).transpose()
+    let read = |current: Option<TlsStatus>, tls: &eventstream_config::Tls, section| {
+        let load = |current: TlsStatus| Prepared::load_with(tls, section, places, current.tolerance());
+        current.filter(|_| tls.is_on()).map(load).transpose()
     };
-    Ok(Files {
-        certificates: read(has_tls, &config.tls, "tls")?,
-        admin_certificates: read(plane.services.admin_tls.is_some(), &config.admin.tls, "admin.tls")?,
-        cluster_certificates: match &plane.services.cluster {
-            Some(node) if node.has_tls() => load_peers(&config.cluster.tls, address, places)?
-                .map(|loaded| loaded.rejection.map_or(Ok((loaded.tls, loaded.expires)), Err))
-                .transpose()?,
-            _ => None,
-        },
-        users: (plane.services.access.is_some() && config.access.is_on())
-            .then(|| Directory::load(config))
-            .transpose()?,
-    })
+    let mut files = Files {
+        certificates: read(running.pipeline.background.tls.as_ref().map(|tls| tls.status()), &config.tls, "tls")?,
+        admin_certificates: read(
+            plane.services.admin_tls.as_ref().map(|tls| tls.status()),
+            &config.admin.tls,
+            "admin.tls",
+        )?,
+        ..Files::default()
+    };
+    if let Some(node) = plane.services.cluster.as_ref().filter(|node| node.has_tls()) {
+        files.cluster_certificates = load_peers(&config.cluster.tls, address, places)?;
+        let mut chain = node.certificates().into_iter().filter(|it| it.setting.ends_with("cert_file"));
+        let is_valid = chain.all(|it| (it.valid_from_s..=it.expires_s).contains(&(unix_now() / 1_000_000_000)));
+        match files.cluster_certificates.as_ref().and_then(|new| new.rejection.clone()) {
+            Some(rejection) if is_valid => return Err(rejection),
+            Some(rejection) => tracing::warn!(target: LOG_TARGET, "{rejection}"),
+            None => {}
+        }
+    }
+    if let Some(access) = plane.services.access.as_ref().filter(|_| config.access.is_on()) {
+        files.users =
+            Some(if access.failure().is_some() { Directory::load_or_close(config) } else { Directory::load(config)? });
+    }
+    Ok(files)
 }
 
 fn apply_files(plane: &ControlPlane, files: Files, guarded: &ControlState) {

@@ -6,7 +6,7 @@ use eventstream_metrics::{Counter, ExporterReport, Latencies, Ledger, LookupTabl
 use eventstream_replication::NodeLink;
 use eventstream_worker::WorkerSetup;
 
-use super::{ControlPlane, ControlState};
+use super::{ControlPlane, ControlState, parts};
 
 pub(super) fn ledger(plane: &ControlPlane, guarded: &mut ControlState) -> Ledger {
     // Read the event counters before the datagram counters, so that concurrent traffic cannot make outputs exceed
@@ -72,6 +72,8 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         xdp_not_running: guarded.pipeline.interface.devices_without_runs(),
         xdp_cut_packets: guarded.pipeline.interface.cut_packets(),
         nic_drops: guarded.pipeline.interface.nic_drops(guarded.restarts.earlier.as_ref()),
+        down_parts: parts::down(plane, guarded),
+        certificates: parts::certificates(plane, guarded),
         multicast_failures: guarded.pipeline.inputs.groups.failures(),
         shared_ports: guarded.watches.shared_ports.rivals.clone(),
         busy_ns_per_event: runners.iter().map(|runner| runner.busy_ns_per_event).sum(),

@@ -68,7 +68,8 @@ impl SocketMoves {
         let layout = pipeline.inputs.layout;
         let mut moves = Self(Vec::new());
         let mut inputs: Vec<&Input> = Vec::new();
-        for input in config.inputs.iter().filter(|input| input.takes_unicast(&config.inputs)) {
+        let running = config.inputs.iter().filter(|input| !pipeline.inputs.down.contains(input));
+        for input in running.filter(|input| input.takes_unicast(&config.inputs)) {
             let number = input.port();
             let count = layout.count_for(input);
             let sockets = plane.run.descriptors.input_sockets(number);

@@ -85,7 +85,7 @@ impl Clustering {
     /// Binds the cluster's listener and loads its TLS settings. Returns `None` if no topic is replicated.
     pub fn open(context: &Context<'_>) -> Result<Option<Self>, EngineError> {
         let config = context.config;
-        let (Some(directory), true) = (&config.storage.directory, config.cluster.is_on()) else { return Ok(None) };
+        let (Some(directory), true) = (context.run.directory_in_use(), config.cluster.is_on()) else { return Ok(None) };
         let address =
             listen_address(config, context.run.descriptors.inherited_address(eventstream_handover::Role::Cluster))?;
         let listener =
@@ -103,7 +103,7 @@ impl Clustering {
         Ok(Some(Self {
             topics: Topics::new(&config.cluster.topics),
             listener,
-            tls: certificates.map(|certificates| node.use_tls((certificates.tls, certificates.expires))),
+            tls: certificates.map(|certificates| node.use_tls(certificates)),
             node,
             view: ReplicatedView::new(disk, directory.join(NAME), &config.cluster.stream, FIRST_EPOCH),
             rings: Vec::new(),
@@ -231,7 +231,7 @@ impl Clustering {
         node.set_retention(config);
         let mut view = view.with_readers(readers).with_repairs(node.maintenance());
         let options = DriverOptions {
-            directory: config.storage.directory.clone().unwrap_or_default().join(NAME),
+            directory: context.run.directory_in_use().map(|path| path.join(NAME)).unwrap_or_default(),
             node: node_options(config, entry_bytes_max),
             tick: config.cluster.election_timeout / ELECTION_TICKS,
             listener,

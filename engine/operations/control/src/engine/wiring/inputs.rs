@@ -2,7 +2,8 @@
 //!
 //! - **Thread**: the thread that builds the engine, then the control thread.
 //! - **Output**: sockets for the ingest agents, and the input table that they read.
-//! - **Invariant**: a change is applied completely or not at all, and never affects the ports of other inputs.
+//! - **Invariant**: a change is applied completely or not at all, and never affects the ports of other inputs. Only an
+//!   unattended start leaves an input [down](super::down_inputs), and it may then stay down through later changes.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,8 +19,10 @@ use eventstream_ingest::senders::SenderRules;
 use eventstream_ingest::udp::{UdpChange, UdpRestartStep};
 use eventstream_metrics::InputFlow;
 use eventstream_nic::{NicSetup, SourceRefusal, Spread, UdpSocket, UdpSocketOptions};
-use eventstream_server::{Admission, HandshakeThread, LineListener, TcpChange, TcpRestartStep};
+use eventstream_server::tls::{TlsStatus, Tolerance};
+use eventstream_server::{Admission, HandshakeThread, InputCertificates, LineListener, TcpChange, TcpRestartStep};
 
+use super::down_inputs::{Bound, DownInputs, port_of, table_errors, without_ports};
 use super::multicast::{self, Groups};
 use super::nic::port_senders;
 use super::udp_sockets;
@@ -47,63 +50,113 @@ pub(crate) struct InputPorts {
     pub copies: CopyThread,
     /// The multicast groups of the inputs and of the native frame port.
     pub groups: Groups,
+    pub down: DownInputs,
+}
+
+/// The reason for a change of the inputs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    Start,
+    Reload,
+    /// Another attempt to start the inputs that are down. The others keep their certificates.
+    Retry,
 }
 
 impl InputPorts {
     /// Opens the initial inputs, whose ports are already steered. Returns a message for the operator on failure.
     pub fn open(&mut self, config: &Config) -> Result<(), String> {
-        self.serve(&[], config, || Ok(()))
+        self.change(&[], config, None, Occasion::Start).map(drop)
     }
 
-    /// Switches to the inputs and sender rules in `new`. Changes nothing on failure.
-    pub fn change(&mut self, old: &[Input], new: &Config, nic: Option<&mut NicSetup>) -> Result<(), String> {
-        CopyRoute::check_added(old, &new.inputs)?;
-        let senders = port_senders(new);
-        self.serve(old, new, || {
-            let Some(nic) = nic else { return Ok(()) };
-            nic.steer_from(&senders, &new.steered_ports(), &[])?;
-            nic.program.as_mut().map_or(Ok(()), |program| program.set_channels(&multicast::steered(new)))
+    /// Reads the inputs' certificates. A fault is accepted only if it does not make a running input worse.
+    pub fn read_certificates(&self, config: &Config, occasion: Occasion) -> Result<InputCertificates, String> {
+        let running = self.handshakes.statuses();
+        InputCertificates::load_with(config, &|input| match occasion {
+            _ if self.may_stay_down(input, config, occasion) => Some(Tolerance::Files),
+            Occasion::Start => Some(Tolerance::Dates),
+            Occasion::Reload => Some(running.get(&input.port()).map(TlsStatus::tolerance).unwrap_or_default()),
+            Occasion::Retry => None,
         })
     }
 
-    fn serve(&mut self, old: &[Input], new: &Config, steer: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    fn may_stay_down(&self, input: &Input, config: &Config, occasion: Occasion) -> bool {
+        self.down.contains(input) || occasion == Occasion::Start && config.places.is_unattended
+    }
+
+    /// Makes the XDP program steer the ports and channels of `config`.
+    pub fn steer(config: &Config, nic: &mut NicSetup) -> Result<(), String> {
+        nic.steer_from(&port_senders(config), &config.steered_ports(), &[])?;
+        nic.program.as_mut().map_or(Ok(()), |program| program.set_channels(&multicast::steered(config)))
+    }
+
+    /// Switches to the inputs and sender rules in `new`. Changes nothing on failure. Returns `false` if a retry has
+    /// started no input.
+    pub fn change(
+        &mut self,
+        old: &[Input],
+        new: &Config,
+        nic: Option<&mut NicSetup>,
+        occasion: Occasion,
+    ) -> Result<bool, String> {
+        if occasion == Occasion::Reload {
+            CopyRoute::check_added(old, &new.inputs)?;
+        }
         // If several inputs share a UDP port, the input that receives the unicast traffic determines the bind address.
         let binds = |input: &Input, all: &[Input]| input.udp_port.is_none() || input.takes_unicast(all);
-        let before = |input: &Input| {
-            old.iter()
-                .filter(|input| binds(input, old))
-                .find(|old| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port))
-        };
+        let before =
+            |input: &Input| old.iter().filter(|input| binds(input, old)).find(|old| port_of(old) == port_of(input));
         new.inputs.iter().try_for_each(|input| self.cell.decoding.check(input))?;
-        let certificates = self.handshakes.prepare(new)?;
+        let certificates = self.read_certificates(new, occasion)?;
+        self.handshakes.start(new)?;
         if new.inputs.iter().any(|input| !input.copy_to.is_empty()) {
             self.copies.start()?;
         }
+        let mut errors = table_errors(new);
         let mut bound = Vec::new();
         for input in new.inputs.iter().filter(|input| binds(input, &new.inputs)) {
-            let failed = |error| format!("input {}: {error}", input.name);
-            match before(input) {
-                None => bound.push(self.bind(input, new).map_err(failed)?),
-                Some(old) if old.address != input.address => {
+            let (port, failed) = (port_of(input), |error| format!("input {}: {error}", input.name));
+            errors.extend(certificates.failure(input).map(|error| (port, error.to_owned())));
+            let is_moved = before(input).is_some_and(|old| old.address != input.address);
+            if self.down.inherited.contains_key(&port) || before(input).is_some() && !self.down.contains(input) {
+                if is_moved {
                     return Err(failed(
                         "cannot change the address of a running input; reload without the input first, then add \
                          it again"
                             .to_owned(),
                     ));
                 }
-                Some(_) => {}
+            } else if !errors.contains_key(&port) || self.has_inherited(input, new) {
+                match self.bind(input, new) {
+                    Ok(sockets) => bound.push((port, sockets)),
+                    Err(error) if is_moved => return Err(failed(error)),
+                    Err(error) => drop(errors.insert(port, error)),
+                }
+            }
+            if let Some(error) = errors.get(&port).filter(|_| !self.may_stay_down(input, new, occasion)) {
+                return Err(failed(error.clone()));
             }
         }
-        for sockets in &bound {
-            if let Bound::Udp(_, sockets) = sockets {
+        if occasion == Occasion::Retry && errors.len() == self.down.errors.len() {
+            self.down.errors = errors;
+            return Ok(false);
+        }
+        for (port, sockets) in bound.iter().map(|(port, sockets)| (port, sockets)).chain(&self.down.inherited) {
+            if let Bound::Udp(_, sockets) = sockets
+                && !errors.contains_key(port)
+            {
                 self.groups.add_port(sockets);
             }
         }
-        let groups = self.groups.prepare(new)?;
+        let running = without_ports(new, &errors);
+        let may_wait = |port| match occasion {
+            Occasion::Start => new.places.is_unattended,
+            _ => self.down.errors.contains_key(&(Some(port), None)),
+        };
+        let groups = self.groups.prepare(&running, &may_wait)?;
         // Publish the input table first, because an agent that sees an unknown port reloads the table.
         self.cell.publish(&new.inputs);
         let senders_before = self.senders.publish(new);
-        if let Err(error) = steer() {
+        if let Some(Err(error)) = nic.map(|nic| Self::steer(&running, nic)) {
             self.cell.publish(old);
             self.senders.restore(senders_before);
             return Err(error);
@@ -112,16 +165,16 @@ impl InputPorts {
         self.groups.commit(groups);
         self.handshakes.apply(certificates);
         let table = self.cell.load();
-        for sockets in bound {
+        let is_gone = |old: &&Input| !new.inputs.iter().any(|input| port_of(old) == port_of(input));
+        old.iter().filter(is_gone).for_each(|gone| self.down.close(port_of(gone)));
+        bound.iter().for_each(|(_, sockets)| sockets.register(&self.descriptors));
+        for (port, sockets) in bound.into_iter().chain(std::mem::take(&mut self.down.inherited)) {
             match sockets {
-                Bound::Udp(address, sockets) => {
-                    self.descriptors.add_udp_port(Role::UdpInput, address, &sockets);
-                    give(&self.agents.udp, sockets.into_iter().map(UdpChange::Add));
-                }
-                Bound::Tcp(address, mut listeners) => {
+                _ if errors.contains_key(&port) => drop(self.down.inherited.insert(port, sockets)),
+                Bound::Udp(_, sockets) => give(&self.agents.udp, sockets.into_iter().map(UdpChange::Add)),
+                Bound::Tcp(_, mut listeners) => {
                     // An agent may accept a connection before it sees the `Replace` below, and must count it on the published entry.
-                    for (agent, listener) in (0..).zip(&mut listeners) {
-                        listener.register(&self.descriptors, address, agent);
+                    for listener in &mut listeners {
                         let published = table.configured().iter().find(|entry| entry.input == listener.entry.input);
                         published.into_iter().for_each(|entry| listener.entry = entry.clone());
                     }
@@ -132,9 +185,6 @@ impl InputPorts {
         for entry in table.configured().iter().filter(|entry| entry.input.tcp_port.is_some()) {
             give(&self.agents.tcp, self.agents.tcp.iter().map(|_| TcpChange::Replace(entry.clone())));
         }
-        let is_gone = |old: &&Input| {
-            !new.inputs.iter().any(|input| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port))
-        };
         for gone in old.iter().filter(is_gone) {
             let role = if gone.udp_port.is_some() { Role::UdpInput } else { Role::TcpInput };
             self.descriptors.remove(|name| name.role == role && name.address.port() == gone.port());
@@ -145,7 +195,17 @@ impl InputPorts {
                 .iter()
                 .for_each(|port| give(&self.agents.tcp, self.agents.tcp.iter().map(|_| TcpChange::Remove(*port))));
         }
-        Ok(())
+        self.down.errors = errors;
+        Ok(true)
+    }
+
+    fn has_inherited(&self, input: &Input, Config { listen, .. }: &Config) -> bool {
+        let (role, default) = if input.udp_port.is_some() {
+            (Role::UdpInput, listen.udp_address)
+        } else {
+            (Role::TcpInput, listen.tcp_address)
+        };
+        self.descriptors.has_inherited(role, (input.address.unwrap_or(default), input.port()).into())
     }
 
     fn bind(&self, input: &Input, config: &Config) -> Result<Bound, String> {
@@ -219,12 +279,6 @@ impl InputPorts {
     pub fn decoding(&self) -> Arc<DecodingHub> {
         self.cell.decoding.clone()
     }
-}
-
-/// The configured address and the sockets of a newly bound port, in the order of their agents.
-enum Bound {
-    Udp(IpAddr, Vec<UdpSocket>),
-    Tcp(IpAddr, Vec<LineListener>),
 }
 
 fn give<T>(agents: &[Changes<T>], changes: impl Iterator<Item = T>) {

@@ -81,7 +81,15 @@ impl Logging {
     /// Locks the configured data directory and reads the log ID, which is sent to clients.
     pub fn lock(context: &Context<'_>) -> Result<Option<(DataDirectory, Option<String>)>, EngineError> {
         let Some(path) = &context.config.storage.directory else { return Ok(None) };
-        let directory = DataDirectory::lock_or_make(path, Owner::this("the engine", &*context.run.id))?;
+        let mut directory = DataDirectory::lock_or_make(path, Owner::this("the engine", &*context.run.id))?;
+        match directory.pin() {
+            Ok(pinned) => drop(context.run.pinned_directory.set(pinned)),
+            Err(error) => tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot reach storage.directory through /proc/self/fd, so a disk that is mounted over it can get this \
+                 log's segments; mount /proc"
+            ),
+        }
         eventstream_storage::losses::record_lost_files(&directory)?;
         disk_space::retain_if_low(context.config, &directory)?;
         let log_id = eventstream_storage::run_loader::for_engine(&directory).map_or_else(
@@ -296,7 +304,7 @@ fn warn_about_removed_stream(view: &View) {
     let (stream, records) = (&view.stream, view.end_offset() - view.earliest().offset);
     tracing::warn!(
         target: LOG_TARGET,
-        %stream, records, folder = %view.directory.display(),
+        %stream, records, folder = %eventstream_storage::pinned::shown(&view.directory).display(),
         "this stream is no longer listed in storage.streams; its records remain readable, and its last retention \
          limits apply if they are known"
     );

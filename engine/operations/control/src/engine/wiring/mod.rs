@@ -15,6 +15,7 @@ mod decoding;
 pub(super) mod deduplication;
 pub(super) mod disk_space;
 mod dispatchers;
+pub(super) mod down_inputs;
 mod handlers;
 pub(super) mod inputs;
 mod linger;

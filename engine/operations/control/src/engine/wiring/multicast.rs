@@ -96,7 +96,7 @@ struct Member {
     owner: String,
     /// The membership, or the reason why the group is not currently joined.
     membership: Result<Membership, String>,
-    /// Name of the interface on which the group was last joined.
+    /// Name of the interface on which the group was last joined. Empty until then.
     interface: String,
 }
 
@@ -104,7 +104,7 @@ struct Member {
 /// value is dropped, the engine leaves those groups.
 pub(super) struct PreparedChannels {
     owners: BTreeMap<Key, String>,
-    added: Vec<(Key, UdpSocket, Member)>,
+    added: Vec<(Key, Option<UdpSocket>, Member)>,
 }
 
 /// The engine's multicast memberships.
@@ -135,14 +135,19 @@ impl Groups {
         }
     }
 
-    /// Joins the channels that `config` adds. Returns a message for the operator on failure.
-    pub(super) fn prepare(&self, config: &Config) -> Result<PreparedChannels, String> {
+    /// Joins the channels that `config` adds. Returns a message for the operator on failure, except on a port that
+    /// `may_wait` for [`keep`](Self::keep).
+    pub(super) fn prepare(&self, config: &Config, may_wait: &dyn Fn(u16) -> bool) -> Result<PreparedChannels, String> {
         let mut prepared = PreparedChannels { owners: BTreeMap::new(), added: Vec::new() };
         for ConfiguredChannel { key, owner, .. } in wanted(config, self.frame_port) {
             if !self.members.contains_key(&key) {
                 let joined = key.1.resolve().and_then(|link| Ok((self.join(key.0, &link, config)?, link.name)));
-                let ((socket, membership), interface) = joined.map_err(|error| failure(&owner, &key, &error))?;
-                let member = Member { owner: owner.clone(), membership: Ok(membership), interface };
+                let (socket, membership, interface) = match joined {
+                    Ok(((socket, membership), interface)) => (Some(socket), Ok(membership), interface),
+                    Err(error) if may_wait(key.0.port) => (None, Err(error), String::new()),
+                    Err(error) => return Err(failure(&owner, &key, &error)),
+                };
+                let member = Member { owner: owner.clone(), membership, interface };
                 prepared.added.push((key.clone(), socket, member));
             }
             prepared.owners.insert(key, owner);
@@ -162,7 +167,7 @@ impl Groups {
             true
         });
         for (key, socket, member) in added {
-            if let Ok(membership) = &member.membership {
+            if let (Some(socket), Ok(membership)) = (socket, &member.membership) {
                 self.add(&key, socket, membership);
             }
             self.members.insert(key, member);
@@ -246,7 +251,13 @@ impl Groups {
 
     /// Returns the names of the interfaces on which groups are joined.
     pub fn interfaces(&self) -> BTreeSet<&str> {
-        self.members.values().map(|member| member.interface.as_str()).collect()
+        self.members.values().map(|member| member.interface.as_str()).filter(|name| !name.is_empty()).collect()
+    }
+
+    /// Returns the owner of each channel that has never been joined, with the reason.
+    pub fn unstarted(&self) -> BTreeMap<&str, &str> {
+        let members = self.members.values().filter(|member| member.interface.is_empty());
+        members.filter_map(|member| Some((member.owner.as_str(), member.membership.as_ref().err()?.as_str()))).collect()
     }
 
     /// Returns a message for each channel that is not currently joined.

@@ -28,6 +28,7 @@ use eventstream_subscribe::SubscriptionLink;
 use super::cluster::Clustering;
 use super::dead_letters::DeadLetterLinks;
 use super::dispatchers::QueueEnd;
+use super::down_inputs::DownInputs;
 use super::inputs::{AgentQueues, InputPorts};
 use super::multicast::Groups;
 use super::{Assembly, Context, PlacedAgent, linger, udp_sockets};
@@ -119,10 +120,11 @@ pub(super) fn open<'c>(
         agents: AgentQueues::default(),
         descriptors: run.descriptors.clone(),
         admission: Admission::default(),
+        down: DownInputs::default(),
         handshakes: HandshakeThread::new(handshakes.clone(), &run.plan.control_cpus),
         groups: Groups::new(group_changes.unwrap_or_default(), &sockets, run.descriptors.clone()),
     };
-    assembly.observers.blocks.push(inputs.handshakes.counters());
+    assembly.observers.blocks.extend([inputs.handshakes.counters(), inputs.down.counters()]);
     for (agent, backend) in udp_agents.into_iter().zip(udp) {
         inputs.agents.udp.push(backend.changes());
         inputs.agents.udp_restart.push(backend.restart_steps());

@@ -5,7 +5,7 @@ use eventstream_core::runtime::clock::unix_now;
 use super::{Alert, Condition, Evidence, Level, PROBLEM, Severity, WARNING};
 
 /// How long before a certificate expires to start warning, in seconds.
-const EXPIRES_SOON_S: u64 = 14 * 86_400;
+pub(super) const EXPIRES_SOON_S: u64 = 14 * 86_400;
 
 /// The defaults for a node that cannot serve the replicated stream.
 const UNAVAILABLE: Condition = Condition {

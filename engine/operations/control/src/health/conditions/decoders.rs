@@ -96,15 +96,15 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "lookup_table_outdated",
         title: "Lookup table {} cannot be read, so its previous version stays in use",
-        remedy: "Correct the file. The engine reads it again when it changes, but would not start with a broken one.",
+        remedy: "Correct the file. The engine reads it again when it changes, but a restart would lose the table.",
         detect: |all, out| unread_tables(all, out, true),
         ..WARNING
     },
     Condition {
         name: "lookup_table_missing",
         title: "Lookup table {} has not been loaded, so its lookups find nothing",
-        remedy: "Install the file, or remove the lookup. The engine reads it when it appears. With `from: snmp`, \
-                 the gateway writes it, so check the gateway's log.",
+        remedy: "Install or correct the file, or remove the lookup. The engine reads it when it appears. With \
+                 `from: snmp`, the gateway writes it, so check the gateway's log.",
         detect: |all, out| unread_tables(all, out, false),
         ..WARNING
     },

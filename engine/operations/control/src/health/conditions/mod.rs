@@ -7,6 +7,7 @@ mod copies;
 mod decoders;
 mod lifecycle;
 mod network;
+mod parts;
 mod pipeline;
 mod senders;
 mod storage;
@@ -68,7 +69,7 @@ const WARNING: Condition = Condition { severity: Severity::Warning, ..PROBLEM };
 pub(super) fn all() -> impl Iterator<Item = &'static Condition> {
     let engine = [pipeline::CONDITIONS, storage::CONDITIONS, cluster::CONDITIONS, network::CONDITIONS];
     let rest = [senders::CONDITIONS, consumers::CONDITIONS, decoders::CONDITIONS, lifecycle::CONDITIONS];
-    engine.into_iter().chain(rest).chain([copies::CONDITIONS, alerts::CONDITIONS]).flatten()
+    engine.into_iter().chain(rest).chain([copies::CONDITIONS, alerts::CONDITIONS, parts::CONDITIONS]).flatten()
 }
 
 /// Returns the findings of all conditions, most severe first.

@@ -144,7 +144,7 @@ fn read(directory: &DataDirectory) -> Option<StateFile> {
     });
     if let Some(error) = saved.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
         tracing::warn!(
-            target: LOG_TARGET, file = %path.display(), %error,
+            target: LOG_TARGET, file = %eventstream_storage::pinned::shown(&path).display(), %error,
             "cannot read the state of alerts; those that were active get no end event, and may start again"
         );
     }

@@ -178,6 +178,9 @@ fn adopt(guarded: &ControlState, connections: Vec<PassedConnection>) -> u64 {
             None => None,
             port => Some(table.configured().iter().find(|entry| entry.input.tcp_port == port)?.clone()),
         };
+        if entry.as_ref().is_some_and(|entry| guarded.pipeline.inputs.down.contains(&entry.input)) {
+            return None;
+        }
         let address = entry.as_ref().and_then(|entry| entry.input.address).unwrap_or(config.listen.tcp_address);
         let is_on_address = is_connected_to(&passed.socket, address);
         (entry.is_some() || is_on_address && !config.tls.is_on()).then_some(Adoption { passed, entry, is_on_address })

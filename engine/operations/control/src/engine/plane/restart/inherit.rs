@@ -10,8 +10,8 @@ use eventstream_handover::state::State;
 use eventstream_handover::store::Store;
 use eventstream_handover::{BACKLOG, Leftovers, Role};
 use eventstream_ingest::udp::UdpRestartStep;
-use eventstream_metrics::{Counter, RestartReport};
-use eventstream_nic::{SocketHandle, UdpSocket};
+use eventstream_metrics::RestartReport;
+use eventstream_nic::SocketHandle;
 use eventstream_server::TcpRestartStep;
 use rustix::net::{Shutdown, SocketFlags};
 
@@ -19,6 +19,7 @@ use super::super::socket_moves::SocketMoves;
 use super::super::{Control, ControlPlane, ControlState};
 use super::{checkpoint, connections};
 use crate::engine::wait_until;
+use crate::engine::wiring::down_inputs::discard;
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
 
@@ -134,8 +135,8 @@ fn read_inherited_sockets(
     let Leftovers { udp, others } = plane.run.descriptors.take_leftovers();
     let (replaced, unwanted): (Vec<_>, Vec<_>) = udp.into_iter().partition(|(name, _)| {
         let port = name.address.port();
-        let is_wanted =
-            port == plane.services.ports.udp || guarded.config.inputs.iter().any(|input| input.udp_port == Some(port));
+        let mut inputs = guarded.config.inputs.iter().filter(|input| !guarded.pipeline.inputs.down.contains(input));
+        let is_wanted = port == plane.services.ports.udp || inputs.any(|input| input.udp_port == Some(port));
         name.role.is_unicast_udp() && is_wanted || guarded.pipeline.inputs.groups.replacement_of(name).is_some()
     });
     // The replaced sockets are still open here.
@@ -164,7 +165,7 @@ fn read_inherited_sockets(
     let consequence = "they may not be reading the inherited sockets yet";
     guarded.pipeline.runners.wait_for_ingest(guarded.config.drain.timeout, consequence);
     for (name, socket) in unwanted {
-        report.discarded_datagrams += discard(guarded, &socket);
+        report.discarded_datagrams += discard(&mut guarded.restarts.counters, &socket);
         tracing::info!(target: LOG_TARGET, address = %name.address, "closed a UDP socket that is no longer configured");
     }
     for (name, listener) in others.into_iter().filter(|(name, _)| name.role.is_tcp()) {
@@ -203,23 +204,12 @@ fn report_resets(
     }
 }
 
-/// Empties a socket that no input can interpret, and counts its datagrams as dropped. Returns how many were queued.
-fn discard(guarded: &mut ControlState, socket: &UdpSocket) -> u64 {
-    let counted = socket.counted_drops().load(std::sync::atomic::Ordering::Relaxed);
-    let queued_count = socket.discard_queue().unwrap_or(0);
-    let dropped_count = socket.drops().map_or(0, |drops| drops.wrapping_sub(counted));
-    let counters = &mut guarded.restarts.counters;
-    counters.add(Counter::DATAGRAMS_SOCKET_DROPPED, queued_count + u64::from(dropped_count));
-    counters.add(Counter::DATAGRAMS_SOCKET_REFUSED, queued_count);
-    counters.flush();
-    queued_count
-}
-
 /// Closes a listener that this run does not use. If an input still has its port, the waiting senders are served.
 /// Otherwise, returns the number of connections that were closed.
 fn retire_listener(guarded: &ControlState, listener: OwnedFd, port: u16) -> u64 {
     let table = guarded.pipeline.inputs.table();
     let input = table.configured().iter().find(|entry| entry.input.tcp_port == Some(port));
+    let input = input.filter(|entry| !guarded.pipeline.inputs.down.contains(&entry.input));
     if let Some((input, agent)) = input.zip(guarded.pipeline.inputs.agents.tcp_restart.first()) {
         agent.push((TcpRestartStep::Retire(listener, input.clone()), DrainStatus::default()));
         return 0;
