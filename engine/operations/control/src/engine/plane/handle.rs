@@ -235,6 +235,7 @@ impl Control {
 
     /// Returns the mode of each receive queue. Without `xdp.interface`, returns a single entry with mode `socket`.
     pub fn queue_modes(&self) -> Vec<QueueReport> {
-        self.0.lock().pipeline.interface.queue_reports()
+        let guarded = self.0.lock();
+        guarded.pipeline.interface.queue_reports(&guarded.config)
     }
 }

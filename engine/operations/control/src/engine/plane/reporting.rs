@@ -65,7 +65,7 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         seconds,
         state: plane.run.reported_state().name().into(),
         state_transitions: guarded.states.transitions,
-        queues: guarded.pipeline.interface.queue_reports(),
+        queues: guarded.pipeline.interface.queue_reports(&guarded.config),
         queues_below_require: super::readiness::queues_below_require(guarded),
         interfaces: guarded.pipeline.interface.links.reports(),
         is_link_resetting: guarded.pipeline.interface.links.is_resetting,

@@ -65,7 +65,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "interface_missing",
         title: "Interface {} does not exist",
-        remedy: "The interface was renamed, moved or removed. The engine resumes using it when it reappears.",
+        remedy: "The interface was renamed, moved or removed. The engine resumes using it when it reappears, unless \
+                 XDP has not started.",
         alert: Alert::Rules(&["InterfaceDown"]),
         detect: |all, out| interfaces(all, out, "missing", "no longer exists under this name"),
         ..PROBLEM

@@ -140,10 +140,11 @@ impl Interface {
         datagrams.passed = datagrams.passed_reasons.values().sum();
     }
 
-    pub fn queue_reports(&self) -> Vec<QueueReport> {
+    pub fn queue_reports(&self, config: &Config) -> Vec<QueueReport> {
         let socket =
             |reason: &str| QueueReport { iface: "any".into(), queue: 0, mode: "socket".into(), reason: reason.into() };
         match &self.nic {
+            None if config.xdp.interface.is_some() => vec![socket("xdp.interface did not exist at startup")],
             None => vec![socket("no interface is configured")],
             Some(nic) => nic
                 .present_modes()
