@@ -16,7 +16,7 @@ use super::socket::Socket;
 fn dead_clients_lose_their_subscriptions_and_slow_ones_keep_them() {
     let dir = DataDir::new();
     let engine = engine(&dir);
-    let gateway = Gateway::start(&engine, "");
+    let gateway = Gateway::start(&engine, "status: {address: '127.0.0.1:0'}");
     // This runtime makes progress only in `block_on`, so its clients do not even answer pings.
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let subscribe = |name: &str, filter: &str| {
