@@ -14,11 +14,13 @@ use socket2::{SockRef, TcpKeepalive};
 const PROBES_MIN: u8 = 3;
 /// Upper bound on the time between probes, which also keep the state in firewalls.
 const PROBE_INTERVAL_MAX_S: u64 = 30;
+/// The kernel's own upper bound on the time between retransmissions.
+const DEFAULT_RETRY_INTERVAL: Duration = Duration::from_secs(120);
 
 pub struct Liveness {
     limit: Duration,
-    /// The number of acknowledged bytes, and since when further data has been waiting.
-    waiting: Option<(u64, Instant)>,
+    /// While data is unacknowledged: the acknowledged bytes and whether the window is open, and since when they are so.
+    waiting: Option<((u64, bool), Instant)>,
 }
 
 impl Liveness {
@@ -38,12 +40,17 @@ impl Liveness {
     /// Otherwise, returns how long ago the connection last proved to work, which is zero if it has nothing to prove.
     pub fn check(&mut self, socket: &impl AsFd) -> io::Result<Duration> {
         let state = unanswered(socket).ok_or_else(io::Error::last_os_error)?;
-        let unchanged = self.waiting.filter(|(acked_bytes, _)| *acked_bytes == state.acked_bytes);
-        self.waiting = state.has_data.then(|| unchanged.unwrap_or((state.acked_bytes, Instant::now())));
-        let silence = match self.waiting {
-            _ if state.probe_count >= PROBES_MIN => state.since_last_ack,
-            Some((_, since)) => since.elapsed(),
-            None => Duration::ZERO,
+        let progress = (state.acked_bytes, state.is_window_open);
+        let unchanged = self.waiting.filter(|(known, _)| *known == progress);
+        self.waiting = state.has_data.then(|| unchanged.unwrap_or((progress, Instant::now())));
+        let waited = self.waiting.map_or(Duration::ZERO, |(_, since)| since.elapsed());
+        let silence = if state.probe_count >= PROBES_MIN {
+            state.since_last_ack
+        } else if state.is_window_open {
+            waited
+        } else {
+            // The peer has withdrawn its window. The kernel ends the connection if its retransmissions get no answer.
+            Duration::ZERO
         };
         if silence >= self.limit {
             // A normal close would keep retransmitting, and could deliver old data after newer data.
@@ -51,6 +58,12 @@ impl Liveness {
             let what = format!("the connection is dead: no packet was acknowledged for {} s", silence.as_secs());
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, what));
         }
-        Ok(if state.has_data || state.probe_count > 0 { state.since_last_ack } else { Duration::ZERO })
+        Ok(if state.has_data || state.probe_count > 0 { waited.max(state.since_last_ack) } else { Duration::ZERO })
+    }
+
+    /// Call this before closing the socket. The kernel discards the unsent data of a closed socket once the time between
+    /// its probes has reached the upper bound.
+    pub fn end(socket: &impl AsFd) {
+        limit_retry_interval(socket, DEFAULT_RETRY_INTERVAL);
     }
 }

@@ -2,20 +2,29 @@
 
 use std::io;
 use std::net::Shutdown;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use socket2::SockRef;
+use eventstream_tcp_info::send_queue;
+use socket2::{SockRef, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::liveness::Liveness;
 
 /// Time for which a packet may be unanswered. With the probes before it and one check, the end comes within 40 s.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+/// Time for which a slow client can still read the rest of a closed connection.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Limits the closed connections that are kept for slow clients. They use the reserved file descriptors.
+static DRAINING: Semaphore = Semaphore::const_new(128);
 
 pub struct Watched {
     stream: TcpStream,
@@ -41,6 +50,36 @@ impl Watched {
         }
         Ok(Pin::new(&mut self.stream))
     }
+}
+
+impl Drop for Watched {
+    /// Keeps the socket until its data has left. The kernel would soon give up on a client that has paused.
+    fn drop(&mut self) {
+        Liveness::end(&self.stream);
+        // A dead connection has been set to close with a reset.
+        if has_unsent_data(&self.stream)
+            && SockRef::from(&self.stream).linger().is_ok_and(|linger| linger.is_none())
+            && let (Ok(runtime), Ok(slot)) = (Handle::try_current(), DRAINING.try_acquire())
+            && let Ok(socket) = SockRef::from(&self.stream).try_clone()
+        {
+            runtime.spawn(async move {
+                let _ = timeout(DRAIN_TIMEOUT, drain(socket)).await;
+                drop(slot);
+            });
+        }
+    }
+}
+
+async fn drain(socket: Socket) {
+    let _ = socket.shutdown(Shutdown::Write);
+    // The address is gone once the connection has failed.
+    while has_unsent_data(&socket) && socket.peer_addr().is_ok() {
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn has_unsent_data(socket: &impl AsFd) -> bool {
+    send_queue(socket).is_some_and(|queue| queue.unsent_bytes > 0)
 }
 
 impl AsyncRead for Watched {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use eventstream_net::tls::https;
 use eventstream_text::http::retry_after;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http::header::{HOST, RETRY_AFTER};
@@ -66,7 +67,7 @@ fn agent(address: &Uri, files: &TlsFiles, timeout_ms: u64, proxy: Option<Proxy>)
         .max_redirects(0)
         .timeout_global(Some(Duration::from_millis(timeout_ms)));
     if address.scheme_str() == Some("https") {
-        settings = settings.tls_config(eventstream_net::tls::https::config(tls::client_files(files))?);
+        settings = settings.tls_config(https::config(tls::client_files(files))?);
     }
     Ok(if files.server_name.is_some() {
         Agent::with_parts(settings.proxy(None).build(), DefaultConnector::new(), FixedAddress(address.clone()))
@@ -139,7 +140,8 @@ impl Client {
             let is_cut_off = body.len() > SINGLE_WRITE_BYTES
                 && matches!(&error, ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset));
             let note = outdated.map(|reason| format!("; {UNUSABLE_FILES}: {reason}")).unwrap_or_default();
-            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(describe(&error) + &note)
+            let reason = https::explain(&error, &tls::SERVER, self.uri.scheme_str() == Some("https"));
+            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(reason + &note)
         })?;
         let (mut head, mut body) = response.into_parts();
         let body = body.with_config().limit(response_bytes_max).read_to_vec().unwrap_or_else(|error| {
@@ -150,14 +152,6 @@ impl Client {
         let failed = sent.filter(|_| !head.status.is_success());
         let redacted = failed.map(|headers| without_secrets(&body, &self.uri, &headers).into());
         Ok(Response::from_parts(head, redacted.unwrap_or(body)))
-    }
-}
-
-fn describe(error: &ureq::Error) -> String {
-    match error {
-        ureq::Error::Rustls(cause) => tls::SERVER.explain(cause),
-        ureq::Error::Io(cause) => tls::SERVER.explain_cause(cause).unwrap_or_else(|| error.to_string()),
-        error => error.to_string(),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Clients whose packets vanish, and clients that only stop reading.
 
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use eventstream_tests::bridge::{engine, publish};
@@ -30,6 +32,11 @@ fn dead_clients_lose_their_subscriptions_and_slow_ones_keep_them() {
     let vanished_at = Instant::now();
     let _slow = subscribe("slow", "orders/1");
     publish(&engine, (0..2000).map(|_| "x".repeat(20_000)));
+    // The gateway closes this connection while most of the response is still in its socket.
+    let mut paused = TcpStream::connect(("127.0.0.1", gateway.port())).unwrap();
+    paused
+        .write_all(b"GET /v1/search?filter=orders/2 HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\n\r\n")
+        .unwrap();
 
     // A ping is due after 30 seconds, and hyper's default timeout is 20.
     while vanished_at.elapsed() < Duration::from_secs(55) {
@@ -47,6 +54,7 @@ fn dead_clients_lose_their_subscriptions_and_slow_ones_keep_them() {
         publish(&engine, std::iter::once("more".to_owned()));
         std::thread::sleep(Duration::from_secs(1));
     }
+    assert_eq!(std::io::read_to_string(paused).unwrap().matches("orders/2").count(), 32);
     drop(gateway);
     engine.drain().assert_balanced();
 }

@@ -79,8 +79,9 @@ pub fn send_queue(socket: &impl AsFd) -> Option<SendQueue> {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Unanswered {
-    /// Whether data is unacknowledged although the peer's window has room for it.
+    /// Whether transmitted data is unacknowledged.
     pub has_data: bool,
+    pub is_window_open: bool,
     /// Number of keepalive or zero-window probes since the last ACK.
     pub probe_count: u8,
     pub since_last_ack: Duration,
@@ -93,7 +94,8 @@ pub fn unanswered(socket: &impl AsFd) -> Option<Unanswered> {
     let info = read_info(socket)?;
     let number = |at: usize| info[at..].first_chunk().copied().map(u32::from_ne_bytes);
     Some(Unanswered {
-        has_data: number(UNACKED_AT)? > 0 && number(SND_WND_AT)? > 0,
+        has_data: number(UNACKED_AT)? > 0,
+        is_window_open: number(SND_WND_AT)? > 0,
         probe_count: info[PROBES_AT],
         since_last_ack: Duration::from_millis(number(LAST_ACK_RECV_AT)?.into()),
         acked_bytes: u64::from_ne_bytes(*info[BYTES_ACKED_AT..].first_chunk()?),

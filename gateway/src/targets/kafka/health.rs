@@ -154,6 +154,13 @@ impl Health {
         let hints = [
             (text.contains(UNTRUSTED_BROKER), "check `tls.ca_file` and the names in that certificate"),
             (is_certificate_alert(text), "check `tls.cert_file`"),
+            (
+                ["alert handshake failure", "alert protocol version", "unsupported protocol"]
+                    .iter()
+                    .any(|cause| text.contains(cause)),
+                "the broker may require `tls.cert_file`, or lack TLS 1.2 and modern ciphers",
+            ),
+            (self.has_tls && is_closed_in("in state SSL_HANDSHAKE"), "check that this port of the broker uses TLS"),
             (text.contains("Unsupported SASL mechanism"), "set `sasl.mechanism` in `settings`"),
             (!self.has_tls && is_closed_in("in state APIVERSION_QUERY"), "the broker may require `tls`"),
             (!self.has_sasl && is_closed_in("in state UP"), "the broker may require `username` and `password_file`"),

@@ -8,6 +8,7 @@ mod fields;
 mod table;
 
 use std::error::Error as _;
+use std::hash::{BuildHasher as _, RandomState};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +38,10 @@ pub struct Postgres {
     config: Arc<PostgresTarget>,
     runtime: Runtime,
     session: Option<Session>,
+    /// The comment that identifies this lane's `COPY` commands on the server.
+    mark: String,
+    /// Whether a connection has been given up, and its `COPY` may still hold locks.
+    has_abandoned: bool,
     /// The method that each batch tries first.
     first_method: Method,
     losses: Losses,
@@ -61,17 +66,25 @@ impl Postgres {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot create the client's runtime: {error}"))?;
         let losses = Losses { warnings: Warnings::about(&config.table), incomplete_count: 0 };
-        Ok(Self { config: config.clone(), runtime, session: None, first_method: Method::Copy, losses })
+        let mark = format!("/* eventstream-gateway {:016x} */", RandomState::new().hash_one(0));
+        let config = config.clone();
+        Ok(Self { config, runtime, session: None, mark, has_abandoned: false, first_method: Method::Copy, losses })
     }
 
     fn attempt(&mut self, items: &[Item<'_>]) -> Response {
-        let Self { config, runtime, session, first_method, losses } = self;
+        let Self { config, runtime, session, mark, has_abandoned, first_method, losses } = self;
         let result = runtime.block_on(async {
             let mut current = match session.take() {
                 Some(session) => session,
                 None => connect(config).await?,
             };
-            let written = timeout(Duration::from_millis(config.timeout_ms), write(&current.client, &mut current.table, first_method, losses, config, items));
+            let must_clean_up = std::mem::replace(has_abandoned, true);
+            let written = timeout(Duration::from_millis(config.timeout_ms), async {
+                if must_clean_up {
+                    end_abandoned_copy(&current.client, mark).await;
+                }
+                write(&current.client, &mut current.table, first_method, losses, (config, mark), items).await
+            });
             let result = tokio::select! {
                 biased;
                 written = written => written.map_err(|_| format!("no response within {} ms", config.timeout_ms))?,
@@ -79,6 +92,7 @@ impl Postgres {
                     return Err(closed.err().map_or_else(|| "the server closed the connection".to_owned(), |error| describe(&error)));
                 }
             };
+            *has_abandoned = false;
             // After a failover, a new connection reaches the new primary.
             if !result.as_ref().is_err_and(|failure| failure.fault == Fault::UNAVAILABLE) {
                 *session = Some(current);
@@ -147,7 +161,7 @@ async fn write(
     known: &mut Option<Table>,
     first_method: &mut Method,
     losses: &mut Losses,
-    config: &PostgresTarget,
+    (config, mark): (&PostgresTarget, &str),
     items: &[Item<'_>],
 ) -> Result<Vec<(usize, Failure)>, Failure> {
     let unavailable = |error: Error| Fault::UNAVAILABLE.because(describe(&error));
@@ -165,7 +179,7 @@ async fn write(
             if config.json { table.layout(&losses.warnings).blocks(items) } else { Default::default() };
         client.batch_execute(&begin).await.map_err(unavailable)?;
         let mut start_copy = async |columns: String, format: &str| {
-            let sink = client.copy_in(&format!("COPY {} ({columns}) FROM STDIN {format}", table.name)).await;
+            let sink = client.copy_in(&format!("{mark} COPY {} ({columns}) FROM STDIN {format}", table.name)).await;
             sink.map_err(|error| refused_copy(&error, first_method))
         };
         let mut result = match method {
@@ -227,6 +241,15 @@ fn begin(timeout_ms: u64) -> String {
          SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}; SET LOCAL tcp_user_timeout = {limit_ms}; \
          SET LOCAL tcp_keepalives_idle = {probe_interval_s}; SET LOCAL tcp_keepalives_interval = {probe_interval_s}"
     )
+}
+
+/// Ends a `COPY` that still waits for the data of a dead connection. Behind PgBouncer, the server cannot notice that.
+async fn end_abandoned_copy(client: &Client, mark: &str) {
+    let ending = format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE state = 'active' AND starts_with(query, '{mark}')"
+    );
+    // If the role may not do this, the batch waits for the locks, and reports its own timeout.
+    let _ = client.batch_execute(&ending).await;
 }
 
 /// Handles a `COPY` that the server refused before any row was sent.

@@ -257,5 +257,6 @@ impl Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         self.notify_close();
+        Liveness::end(&self.socket);
     }
 }

@@ -73,7 +73,7 @@ pub struct Unconfirmed {
     check_at: Instant,
     /// Number of connections that have broken since a message last settled.
     break_count: u32,
-    last_break: String,
+    last_break: Option<io::Error>,
     reconnect_at: Instant,
     /// Whether the last transfer succeeded.
     is_trusted: bool,
@@ -105,7 +105,7 @@ impl Unconfirmed {
             backpressure: Backpressure::default(),
             check_at: now,
             break_count: 0,
-            last_break: String::new(),
+            last_break: None,
             reconnect_at: now,
             is_trusted: false,
             has_discarded: false,
@@ -159,12 +159,17 @@ impl Unconfirmed {
 
     /// Returns the reason if connections keep breaking. A new connection proves nothing until a message settles.
     pub fn outage(&self) -> Option<String> {
-        (self.break_count >= BREAKS_FOR_OUTAGE && !self.config.confirm).then(|| {
-            format!(
-                "connections keep closing ({}): check that the receiver expects {}, and set `confirm: true` if it \
+        let error =
+            self.last_break.as_ref().filter(|_| self.break_count >= BREAKS_FOR_OUTAGE && !self.config.confirm)?;
+        Some(match error.kind() {
+            io::ErrorKind::ConnectionAborted | io::ErrorKind::TimedOut => {
+                format!("connections keep dying ({error}): check the firewalls and the MTU on the way to the receiver")
+            }
+            _ => format!(
+                "connections keep closing ({error}): check that the receiver expects {}, and set `confirm: true` if it \
                  closes connections on purpose",
-                self.last_break, self.config.expectations
-            )
+                self.config.expectations
+            ),
         })
     }
 
@@ -201,10 +206,11 @@ impl Unconfirmed {
                 }
                 self.has_discarded |= error.kind() == io::ErrorKind::ConnectionReset;
                 self.break_count = self.break_count.saturating_add(1);
-                self.last_break = error.to_string();
+                let explanation = self.explain(&error);
+                self.last_break = Some(error);
                 let delay = CHECK_INTERVAL * 2_u32.saturating_pow(self.break_count - 1);
                 self.reconnect_at = Instant::now() + delay.min(RECONNECT_DELAY_MAX);
-                Err(self.outage().unwrap_or_else(|| self.explain(&error)))
+                Err(self.outage().unwrap_or(explanation))
             }
         }
     }

@@ -8,7 +8,7 @@
 //! If the receiver keeps closing the session at the same message, as rsyslog does with `oversizeMode="abort"`, that
 //! message is rejected, provided that it is larger than 480 bytes and than any that the receiver has accepted.
 
-use std::io::ErrorKind::{InvalidData, TimedOut};
+use std::io::ErrorKind::{ConnectionAborted, InvalidData, TimedOut};
 use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -137,7 +137,8 @@ impl Relp {
 
         // A receiver closes the session at a message above its size limit. Its last responses can be lost with the
         // connection, so the policy must find that message by bisection.
-        let is_closed = error.as_ref().is_some_and(|error| ![TimedOut, InvalidData].contains(&error.kind()));
+        let is_closed =
+            error.as_ref().is_some_and(|error| ![TimedOut, InvalidData, ConnectionAborted].contains(&error.kind()));
         let stopped_at = replies.iter().position(Option::is_none).map(|index| items[index].position());
         let sizes = || messages.iter().map(|message| message.len()).zip(&replies);
         let accepted = sizes().filter(|(_, reply)| matches!(reply, Some(Ok(())))).map(|(size, _)| size);

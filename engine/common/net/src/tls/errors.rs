@@ -43,6 +43,10 @@ impl<'a> Terms<'a> {
         }
         // The `source` of an I/O error skips the error that it wraps.
         match error.downcast_ref().and_then(std::io::Error::get_ref) {
+            // tokio-rustls has only this text for it.
+            Some(wrapped) if !self.is_server && wrapped.to_string() == "tls handshake eof" => {
+                Some(self.explain_close())
+            }
             Some(wrapped) => self.explain_cause(wrapped),
             None => self.explain_cause(error.source()?),
         }

@@ -1,10 +1,25 @@
 //! Builds the TLS settings of the HTTP client ureq, which does not accept those of rustls.
 
+use std::io::ErrorKind;
+
 use rustls::pki_types::CertificateDer;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use crate::tls::client::{ClientFiles, in_file};
-use crate::tls::{certificates, provider, read};
+use crate::tls::{Terms, certificates, provider, read};
+
+/// Describes the failure of a request, and explains it if TLS is the cause.
+pub fn explain(error: &ureq::Error, terms: &Terms<'_>, is_https: bool) -> String {
+    match error {
+        ureq::Error::Rustls(cause) => terms.explain(cause),
+        // Only the handshake has this error without a text.
+        ureq::Error::Io(cause) if is_https && cause.kind() == ErrorKind::UnexpectedEof && cause.get_ref().is_none() => {
+            terms.explain_close()
+        }
+        ureq::Error::Io(cause) => terms.explain_cause(cause).unwrap_or_else(|| error.to_string()),
+        error => error.to_string(),
+    }
+}
 
 /// Returns settings that trust the system's CAs. If it has none, every connection fails.
 pub fn system() -> TlsConfig {

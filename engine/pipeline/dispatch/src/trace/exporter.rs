@@ -17,6 +17,7 @@ use eventstream_core::runtime::clock::Clock;
 use eventstream_core::runtime::confine;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_metrics::{Counter, CounterBlock, Counters};
+use eventstream_net::tls::{Terms, https};
 use eventstream_text::http::{retry_after, without_credentials};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use prost::Message as _;
@@ -90,7 +91,7 @@ fn agent(needs_tls: bool) -> ureq::Agent {
     // Bypass any proxy, because the collector is usually on the same host or network.
     let mut config = config.proxy(None);
     if needs_tls {
-        config = config.tls_config(eventstream_net::tls::https::system());
+        config = config.tls_config(https::system());
     }
     config.build().into()
 }
@@ -159,7 +160,9 @@ impl ExportLoop {
             return Err("the engine is shutting down before the collector's Retry-After delay has elapsed".to_owned());
         }
         let request = self.agent.post(&self.url).content_type("application/x-protobuf");
-        let mut response = request.send(body).map_err(|error| error.to_string())?;
+        let terms = Terms::client("the engine", "the collector", "the system's CAs", "the certificate of a proxy");
+        let explain = |error| https::explain(&error, &terms, self.url.starts_with("https"));
+        let mut response = request.send(body).map_err(explain)?;
         // Read to the end, so that the connection can be reused.
         let body = response.body_mut().read_to_vec();
         if !response.status().is_success() {
