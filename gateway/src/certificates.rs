@@ -50,7 +50,7 @@ fn current() -> MutexGuard<'static, Vec<WatchedFile>> {
     let mut files = FILES.lock().unwrap_or_else(PoisonError::into_inner);
     for file in files.iter_mut().filter(|file| file.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL)) {
         file.read_at = Some(Instant::now());
-        let dates = Validity::in_file(&file.path);
+        let dates = Validity::in_file(&file.path, file.setting.ends_with("cert_file"));
         if !dates.is_empty() {
             file.dates = dates;
         }

@@ -109,7 +109,9 @@ impl Bridges {
         crate::certificates::watch_bridges(&config);
         let mut old = std::mem::take(&mut self.slots);
         for bridge in config.bridges {
-            let unchanged = old.iter().position(|slot| slot.launcher.config.origin == bridge.origin);
+            // The rules of a time zone change with the system's database.
+            let is_same = |old: &Bridge| old.origin == bridge.origin && old.time_zone() == bridge.time_zone();
+            let unchanged = old.iter().position(|slot| is_same(&slot.launcher.config));
             self.slots.push(unchanged.map(|index| old.remove(index)).unwrap_or_else(|| {
                 let replaced = old.iter().map(|slot| &*slot.launcher).find(|it| it.config.group() == bridge.group());
                 Slot::new(bridge, config.engine.clone(), replaced)

@@ -129,6 +129,35 @@ fn an_input_that_is_down_keeps_its_datagrams_through_restarts_or_counts_them() {
 }
 
 #[test]
+fn datagrams_that_waited_for_an_input_are_in_a_window_that_covers_the_wait() {
+    let (dir, [port], socket) = (DataDir::new(), free_ports(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let table = dir.path().with_file_name("sites.csv");
+    let repair = || fs::write(&table, "source,site\n127.0.0.1,lab\n").unwrap();
+    repair();
+    let input = format!(
+        "inputs: [{{udp_port: {port}, decode: syslog, keep: none, lookup: [{{key: source, table: {table:?}}}], \
+         summaries: [{{topic: sum, every: 1s}}]}}]"
+    );
+    let parent = dir.path().parent().unwrap().display().to_string();
+    let setup = Setup::default().wrapped_by(&["python3", "-c", include_str!("service.py"), &parent]);
+    let engine = setup.config(&(dir.storage("") + &input)).environment("EVENTSTREAM_EXIT_TEMPFAIL", "1").start();
+    fs::remove_file(&table).unwrap();
+    restart(&engine, || ());
+    send(&socket, port, 0..10);
+    std::thread::sleep(Duration::from_millis(1200));
+    repair();
+    engine.wait_until("the row", |report| count(report, "/events/accepted") == 1);
+    engine.drain().assert_balanced();
+    let export =
+        Command::new(binaries::engine()).args(["log", "export", "--text", "--directory"]).arg(dir.path()).output();
+    let event: Value = serde_json::from_slice(&export.unwrap().stdout).unwrap();
+    let row: Value = serde_json::from_str(event["payload"].as_str().unwrap()).unwrap();
+    let second = |key: &str| row[key].as_str().unwrap()[17..].trim_end_matches('Z').parse::<f64>().unwrap();
+    assert!((second("end") - second("start")).rem_euclid(60.0) >= 1.2, "{row}");
+    assert!(row["count"] == 10 && row["partial"] == true && row["lossless"].is_null(), "{row}");
+}
+
+#[test]
 fn events_that_a_publisher_sends_again_are_not_handed_over_too() {
     let mut dir = DataDir::new();
     let config = dir.storage("") + "dedup: {classes: []}\n";

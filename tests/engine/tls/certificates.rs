@@ -136,6 +136,9 @@ fn wrong_files_are_named_before_anything_is_sent() {
 fn expired_certificates_are_served_and_reported_on_every_port() {
     let authority = TestCa::new();
     let files = authority.sign_until("127.0.0.1", 2021);
+    // A renewal at the end of the file is not the certificate that is served.
+    let chain = [&files, &authority.sign("127.0.0.1")].map(|signed| fs::read(&signed.certificate).unwrap());
+    fs::write(&files.certificate, chain.concat()).unwrap();
     let (tls, ca) = (files.section(""), authority.file());
     let input = files.section(&format!("client_ca_file: {ca:?}"));
     let cluster = files.section(&format!("ca_file: {ca:?}"));

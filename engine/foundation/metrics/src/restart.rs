@@ -21,6 +21,8 @@ pub struct RestartReport {
     pub previous_run_lost_events: u64,
     /// Whether the previous run handed over before all its handlers had saved their state.
     pub has_unsaved_handlers: bool,
+    /// Whether the previous run stored its events in a directory that `storage.directory` no longer leads to.
+    pub has_other_directory: bool,
     /// Time for which no engine read the sockets. After a crash, it starts at the previous run's last checkpoint.
     /// Absent if the sockets were closed in between.
     pub gap_seconds: Option<f64>,

@@ -37,6 +37,8 @@ pub struct State {
     pub spooled_events: u64,
     /// Whether a handler may not have saved its state.
     pub has_unsaved_handlers: bool,
+    /// Whether `storage.directory` no longer led to the directory in use.
+    pub is_directory_replaced: bool,
     /// The seed of the topic hash that selects a worker.
     pub hash_seed: Option<u64>,
     /// Whether an operator had paused the run.

@@ -5,7 +5,7 @@ use std::path::Path;
 use eventstream_cluster::transport::PeerTls;
 use eventstream_config::{ClusterTls, Places};
 use eventstream_metrics::{CertificateReport, filled};
-use eventstream_net::tls::{FileError, Identity, Validity, authorities, client_verifier};
+use eventstream_net::tls::{FileError, Identity, Terms, Validity, authorities, client_verifier};
 
 /// The contents of the cluster's certificate files.
 pub struct PeerCertificates {
@@ -33,6 +33,8 @@ pub fn load_peers(tls: &ClusterTls, address: &str, places: &Places) -> Result<Op
     let verifier = client_verifier(roots.clone()).map_err(|why| file_error("ca_file", ca_file, why))?;
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let rejection = identity.verify_as_peer(host, &roots).err().map(|error| {
+        let terms = Terms::client("a peer", "this node", "cluster.tls.ca_file", "cluster.tls.cert_file");
+        let error = terms.explain_cause(&*error).unwrap_or_else(|| error.to_string());
         let why = format!(
             "other nodes would reject this certificate ({error}). It must be signed by a CA in cluster.tls.ca_file, \
              be valid for {host}, and allow both serverAuth and clientAuth"
@@ -57,5 +59,5 @@ pub fn describe(setting: &str, file: &Path) -> Vec<CertificateReport> {
             expires_s: validity.until_s
         })
     };
-    Validity::in_file(file).into_iter().map(report).collect()
+    Validity::in_file(file, setting.ends_with("cert_file")).into_iter().map(report).collect()
 }

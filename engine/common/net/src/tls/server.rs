@@ -45,12 +45,17 @@ impl Validity {
         Self { from_s: seconds(certificate.validity().not_before), until_s: seconds(certificate.validity().not_after) }
     }
 
-    /// Returns the validity of each subject in a file. An old certificate that is kept beside its renewal is left out.
-    pub fn in_file(path: &Path) -> BTreeMap<String, Self> {
+    /// Returns the validity of each subject in a file. If a subject has several certificates, peers use the first of a
+    /// chain, and the latest of a list of CAs.
+    pub fn in_file(path: &Path, is_chain: bool) -> BTreeMap<String, Self> {
         let all = certificates(path).unwrap_or_default();
         let parsed = all.iter().filter_map(|certificate| parse(certificate).ok());
         let mut dated = Vec::from_iter(parsed.map(|parsed| (parsed.subject().to_string(), Self::of(&parsed))));
-        dated.sort_by_key(|(_, validity)| validity.until_s);
+        if is_chain {
+            dated.reverse();
+        } else {
+            dated.sort_by_key(|(_, validity)| validity.until_s);
+        }
         dated.into_iter().collect()
     }
 

@@ -80,8 +80,8 @@ impl Process<'_> {
         drop(takeovers);
         // The engine still receives meanwhile. A successor starts its gateway only after the handover.
         let (bridges, serving) = (self.bridges.clone(), control.clone());
-        let is_shutdown = matches!(ending, Ending::Shutdown);
-        notifier.during(move || bridges.stop(&serving, is_shutdown)).await?;
+        let is_end_of_log = matches!(ending, Ending::Shutdown) || self.has_lost_directory;
+        notifier.during(move || bridges.stop(&serving, is_end_of_log)).await?;
         let timeout = control.config().drain.timeout;
         let successor = match ending {
             Ending::Shutdown => {

@@ -118,6 +118,10 @@ pub struct DecodingState {
     pub dead_lettered: AtomicU64,
     /// Unix time at which an overload last kept records out of the summaries.
     missed_ns: AtomicI64,
+    /// Unix time at which the input started late. It is `i64::MAX` while the input is down, and 0 if it never was.
+    late_start_ns: AtomicI64,
+    /// Whether sockets from the previous run have queued its messages until then.
+    has_backlog: AtomicBool,
     rows: Mutex<InputRows>,
     /// The sender that held the most when each statsd limit was last reached.
     largest_senders: Mutex<BTreeMap<&'static str, Option<Address>>>,
@@ -242,7 +246,26 @@ impl DecodingHub {
         /// An input whose first message comes this long after the agents started had none queued.
         const FIRST_READ_MAX_NS: i64 = 1_000_000_000;
         let is_first = |&started_ns: &i64| input.created_ns <= started_ns && now_ns - started_ns < FIRST_READ_MAX_NS;
-        self.queued_since_ns.get().copied().filter(|_| self.started_ns.get().is_none_or(is_first))
+        let is_first_after_outage = input.state.has_backlog.load(Ordering::Relaxed)
+            && now_ns - input.state.late_start_ns.load(Ordering::Relaxed) < FIRST_READ_MAX_NS;
+        let is_queued = is_first_after_outage || self.started_ns.get().is_none_or(is_first);
+        self.queued_since_ns.get().copied().filter(|_| is_queued)
+    }
+
+    /// Records the names of the inputs that are down, each with whether inherited sockets queue its messages. Call this
+    /// before the agents get the sockets of the others.
+    #[doc(hidden)]
+    pub fn note_down(&self, down: &BTreeMap<&str, bool>) {
+        for state in lock(&self.inputs).iter() {
+            let Some(decoder) = lock(&state.decoder).upgrade() else { continue };
+            if let Some(has_backlog) = down.get(&*decoder.plan.spec().name) {
+                state.late_start_ns.store(i64::MAX, Ordering::Relaxed);
+                state.has_backlog.store(*has_backlog, Ordering::Relaxed);
+            } else if state.late_start_ns.load(Ordering::Relaxed) == i64::MAX {
+                state.late_start_ns.store(unix_now_ns(), Ordering::Relaxed);
+                decoder.note_missed(unix_now_ns());
+            }
+        }
     }
 
     pub fn note_started(&self) {
@@ -295,6 +318,8 @@ impl DecodingState {
             undecodable_count: AtomicU64::new(0),
             dead_lettered: AtomicU64::new(0),
             missed_ns: AtomicI64::new(0),
+            late_start_ns: AtomicI64::new(0),
+            has_backlog: AtomicBool::new(false),
             rows: Mutex::default(),
             largest_senders: Mutex::default(),
         }

@@ -225,12 +225,13 @@ impl Bridges {
         lock(&self.0).warnings.clone()
     }
 
-    /// Waits until the gateway has exited. The engine must still be serving, to receive the last acks.
-    pub fn stop(&self, control: &Control, is_shutdown: bool) {
+    /// Waits until the gateway has exited. The engine must still be serving, to receive the last acks. With
+    /// `must_catch_up`, the bridges first deliver what has arrived.
+    pub fn stop(&self, control: &Control, must_catch_up: bool) {
         let supervisor = &mut *lock(&self.0);
         supervisor.serving = None;
         supervisor.retry_at = None;
-        if is_shutdown {
+        if must_catch_up {
             catch_up::wait(&mut supervisor.gateway, control);
         }
         supervisor.gateway.stop(control, &supervisor.reserved);

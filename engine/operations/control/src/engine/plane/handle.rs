@@ -18,7 +18,7 @@ use eventstream_subscribe::{Events, NameControl, SubscribeError, Subscription};
 
 use super::{ControlPlane, LOG_TARGET, reload, reporting};
 use crate::engine::Ports;
-use crate::engine::wiring::down_inputs::port_of;
+use crate::engine::wiring::down_inputs::{port_of, table_errors};
 use crate::health::OwnBridge;
 use crate::topology::Plan;
 
@@ -79,7 +79,8 @@ impl Control {
         // Large tables take seconds to read, which must not hold up the control thread.
         let running = self.0.lock();
         let (files, resolver) = (running.config.table_files(), running.config.resolver());
-        let down = running.pipeline.inputs.down.errors.clone();
+        // For any other input, an error is a mistake in the new text or in a table.
+        let down = table_errors(&running.config);
         drop(running);
         let is_down = |input: &Input| down.contains_key(&port_of(input));
         config.places.is_unattended = false;

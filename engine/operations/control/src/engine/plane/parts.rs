@@ -75,7 +75,13 @@ pub(super) fn down(plane: &ControlPlane, guarded: &ControlState) -> Vec<DownPart
             add("input", &format!("input {}", input.name), error);
         }
     }
-    pipeline.inputs.groups.unstarted().into_iter().for_each(|(owner, error)| add("input", owner, error));
+    for (owner, error) in pipeline.inputs.groups.unstarted() {
+        // An input without groups of its own still receives its unicast traffic.
+        let mut inputs = config.inputs.iter().filter(|input| input.multicast_groups.is_empty());
+        if !inputs.any(|input| owner.strip_prefix("input ") == Some(&input.name)) {
+            add("input", owner, error);
+        }
+    }
     for (role, address) in &parts.absent {
         let (kind, key) = match role {
             Role::Udp => ("input", "listen.udp_address"),

@@ -168,6 +168,9 @@ impl InputPorts {
         let is_gone = |old: &&Input| !new.inputs.iter().any(|input| port_of(old) == port_of(input));
         old.iter().filter(is_gone).for_each(|gone| self.down.close(port_of(gone)));
         bound.iter().for_each(|(_, sockets)| sockets.register(&self.descriptors));
+        let has_sockets = |port| self.down.inherited.contains_key(&port) || bound.iter().any(|(it, _)| *it == port);
+        let down = new.inputs.iter().filter(|input| errors.contains_key(&port_of(input)));
+        self.cell.decoding.note_down(&down.map(|input| (&*input.name, has_sockets(port_of(input)))).collect());
         for (port, sockets) in bound.into_iter().chain(std::mem::take(&mut self.down.inherited)) {
             match sockets {
                 _ if errors.contains_key(&port) => drop(self.down.inherited.insert(port, sockets)),

@@ -74,7 +74,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "cluster_failed",
         title: "This node has stopped replicating",
-        remedy: "Fix the cause. If the node does not recover, restart or replace it.",
+        remedy: "Fix the cause, and check that its disk is mounted. If the node does not recover, restart or replace it.",
         detect: |all, out| out.add_some(unavailable(all, "failed")),
         ..UNAVAILABLE
     },

@@ -70,7 +70,8 @@ fn restart_loss(report: &Report) -> Option<String> {
     let restart = recent_restart(report)?;
     match (restart.previous_run_lost_events, report.ledger.datagrams.socket_restart_dropped) {
         _ if restart.is_after_crash => Some(format!("The previous run crashed. {}", uncounted(restart))),
-        (0, 0) => (restart.interrupted_connections > 0 || restart.has_unsaved_handlers).then(|| uncounted(restart)),
+        (0, 0) => (restart.interrupted_connections > 0 || restart.has_unsaved_handlers || restart.has_other_directory)
+            .then(|| uncounted(restart)),
         (0, dropped) => Some(format!("{dropped} datagrams were dropped between the previous run and this one.")),
         (lost, _) => Some(format!("The previous run lost {lost} events while it handed over.")),
     }

@@ -133,7 +133,8 @@ impl Alerting {
                     tracker.declare(&spec.name);
                     // With `spread`, the records of a window are expected that much later.
                     let spread_ns = summary.spread.unwrap_or_default().as_nanos() as i64;
-                    let first_ns = reading_ns.max(input.created_ns).saturating_add(spread_ns);
+                    let up_ns = input.created_ns.max(input.state.late_start_ns.load(Ordering::Relaxed));
+                    let first_ns = reading_ns.max(up_ns).saturating_add(spread_ns);
                     let start_ns =
                         self.silent_until_ns.get(&spec.name).map_or(first_ns, |until_ns| first_ns.max(*until_ns));
                     if !has_windows(input) && now_ns.saturating_sub(start_ns) >= summary.every.as_nanos() as i64 {

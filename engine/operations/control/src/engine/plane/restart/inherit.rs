@@ -31,6 +31,8 @@ const LOST_IN_CRASH: &str = "events that were in the crashed run's memory, AF_XD
 const LOST_IN_RESTORE: &str = "events that arrived after the backup";
 const LOST_WHILE_CLOSED: &str = "datagrams that were queued in the sockets, or arrived while the ports were closed";
 const LOST_IN_HANDLERS: &str = "state that the previous run's handlers did not save within drain.timeout_ms";
+const LOST_UNDER_MOUNT: &str =
+    "events in the previous run's data directory, until you recover them (docs/durability.md#a-disk-is-mounted-late)";
 const LOST_IN_RESET: &str = "packets that were in the NIC's zero-copy queues when the driver reset them";
 const LOST_IN_NIC_RESET: &str = "packets that arrived while the driver reset the NIC for the change of XDP program";
 const LOST_WITHOUT_STATE: &str =
@@ -74,9 +76,12 @@ pub(super) fn initial_report(inheritance: Option<&Inheritance>, crashed_run: Opt
     }
     let has_unsaved_handlers = previous.is_some_and(|previous| previous.has_unsaved_handlers);
     unknown_losses.extend(has_unsaved_handlers.then(|| LOST_IN_HANDLERS.to_owned()));
+    let has_other_directory = previous.is_some_and(|previous| previous.is_directory_replaced);
+    unknown_losses.extend(has_other_directory.then(|| LOST_UNDER_MOUNT.to_owned()));
     Some(RestartReport {
         previous_run_id,
         has_unsaved_handlers,
+        has_other_directory,
         is_after_crash,
         previous_run_lost_events,
         unknown_losses,

@@ -98,6 +98,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
         is_final: true,
         lost_events: lost_events + spooled_events,
         spooled_events,
+        is_directory_replaced: plane.observers.maintenance.as_ref().is_some_and(|it| it.is_directory_replaced()),
         has_unsaved_handlers: !drained.report.unfinished_threads.is_empty(),
         is_paused,
         zero_copy_queues,
