@@ -8,7 +8,6 @@ mod fields;
 mod table;
 
 use std::error::Error as _;
-use std::hash::{BuildHasher as _, RandomState};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,15 +32,16 @@ use crate::item::Item;
 
 /// Timeout for connecting to one host, including TLS and authentication.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Ends each `COPY` of a gateway that has outlived the time limit in its leading comment. It waits for the data of a
+/// dead connection, which the server cannot notice behind PgBouncer, and holds the locks of its rows.
+const END_OVERDUE_COPIES: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+    WHERE state = 'active' AND usename = current_user AND now() - query_start >
+    substring(query FROM '^/[*] eventstream-gateway, ([0-9]+) ms [*]/ COPY')::bigint * interval '1 ms'";
 
 pub struct Postgres {
     config: Arc<PostgresTarget>,
     runtime: Runtime,
     session: Option<Session>,
-    /// The comment that identifies this lane's `COPY` commands on the server.
-    mark: String,
-    /// Whether a connection has been given up, and its `COPY` may still hold locks.
-    has_abandoned: bool,
     /// The method that each batch tries first.
     first_method: Method,
     losses: Losses,
@@ -66,24 +66,23 @@ impl Postgres {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot create the client's runtime: {error}"))?;
         let losses = Losses { warnings: Warnings::about(&config.table), incomplete_count: 0 };
-        let mark = format!("/* eventstream-gateway {:016x} */", RandomState::new().hash_one(0));
-        let config = config.clone();
-        Ok(Self { config, runtime, session: None, mark, has_abandoned: false, first_method: Method::Copy, losses })
+        Ok(Self { config: config.clone(), runtime, session: None, first_method: Method::Copy, losses })
     }
 
     fn attempt(&mut self, items: &[Item<'_>]) -> Response {
-        let Self { config, runtime, session, mark, has_abandoned, first_method, losses } = self;
+        let Self { config, runtime, session, first_method, losses } = self;
         let result = runtime.block_on(async {
+            let is_new = session.is_none();
             let mut current = match session.take() {
                 Some(session) => session,
                 None => connect(config).await?,
             };
-            let must_clean_up = std::mem::replace(has_abandoned, true);
             let written = timeout(Duration::from_millis(config.timeout_ms), async {
-                if must_clean_up {
-                    end_abandoned_copy(&current.client, mark).await;
+                if is_new {
+                    // If the role may not do this, the batch waits for the locks, and reports its own timeout.
+                    let _ = current.client.batch_execute(END_OVERDUE_COPIES).await;
                 }
-                write(&current.client, &mut current.table, first_method, losses, (config, mark), items).await
+                write(&current.client, &mut current.table, first_method, losses, config, items).await
             });
             let result = tokio::select! {
                 biased;
@@ -92,7 +91,6 @@ impl Postgres {
                     return Err(closed.err().map_or_else(|| "the server closed the connection".to_owned(), |error| describe(&error)));
                 }
             };
-            *has_abandoned = false;
             // After a failover, a new connection reaches the new primary.
             if !result.as_ref().is_err_and(|failure| failure.fault == Fault::UNAVAILABLE) {
                 *session = Some(current);
@@ -161,14 +159,15 @@ async fn write(
     known: &mut Option<Table>,
     first_method: &mut Method,
     losses: &mut Losses,
-    (config, mark): (&PostgresTarget, &str),
+    config: &PostgresTarget,
     items: &[Item<'_>],
 ) -> Result<Vec<(usize, Failure)>, Failure> {
     let unavailable = |error: Error| Fault::UNAVAILABLE.because(describe(&error));
     let inspect = async || {
         Table::inspect(client, config).await.map_err(unavailable)?.map_err(|fix| Fault::UNAVAILABLE.because(fix))
     };
-    let begin = begin(config.timeout_ms);
+    let limit_ms = config.timeout_ms - config.timeout_ms / 10;
+    let (begin, mark) = (begin(limit_ms), format!("/* eventstream-gateway, {limit_ms} ms */"));
     let mut table = match known.take() {
         Some(table) => table,
         None => inspect().await?,
@@ -232,24 +231,14 @@ async fn write(
 
 /// Starts a transaction that the server gives up before the client does. Otherwise every attempt on a locked table
 /// would leave a waiting backend behind, and the rows of a dead connection would block their own retry for hours.
-fn begin(timeout_ms: u64) -> String {
-    let limit_ms = timeout_ms - timeout_ms / 10;
+fn begin(limit_ms: u64) -> String {
     // The first two do not interrupt a `COPY` that waits for data.
     let probe_interval_s = (limit_ms / 4000).max(1);
     format!(
         "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {limit_ms}; \
-         SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}; SET LOCAL tcp_user_timeout = {limit_ms}; \
+         SET LOCAL idle_in_transaction_session_timeout = {limit_ms}; SET LOCAL tcp_user_timeout = {limit_ms}; \
          SET LOCAL tcp_keepalives_idle = {probe_interval_s}; SET LOCAL tcp_keepalives_interval = {probe_interval_s}"
     )
-}
-
-/// Ends a `COPY` that still waits for the data of a dead connection. Behind PgBouncer, the server cannot notice that.
-async fn end_abandoned_copy(client: &Client, mark: &str) {
-    let ending = format!(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE state = 'active' AND starts_with(query, '{mark}')"
-    );
-    // If the role may not do this, the batch waits for the locks, and reports its own timeout.
-    let _ = client.batch_execute(&ending).await;
 }
 
 /// Handles a `COPY` that the server refused before any row was sent.
