@@ -710,7 +710,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The last restart may have lost packets."
-          description: "To avoid this, set xdp.zero_copy to false. If the driver resets the whole NIC at each restart, as bnxt_en does, set xdp.mode to generic. `eventstream status` shows the details."
+          description: "To avoid this, set xdp.zero_copy to false. If the driver resets the whole NIC at each restart, as bnxt_en does, set xdp.mode to generic. A change to or from native XDP resets most NICs once. `eventstream status` shows the details."
 
       - alert: EventStreamCopiesFailing
         expr: eventstream_condition{condition="copies_failing"} == 1

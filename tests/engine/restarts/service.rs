@@ -145,6 +145,7 @@ fn datagrams_that_waited_for_an_input_are_in_a_window_that_covers_the_wait() {
     restart(&engine, || ());
     send(&socket, port, 0..10);
     std::thread::sleep(Duration::from_millis(1200));
+    restart(&engine, || ());
     repair();
     engine.wait_until("the row", |report| count(report, "/events/accepted") == 1);
     engine.drain().assert_balanced();

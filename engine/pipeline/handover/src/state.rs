@@ -39,6 +39,10 @@ pub struct State {
     pub has_unsaved_handlers: bool,
     /// Whether `storage.directory` no longer led to the directory in use.
     pub is_directory_replaced: bool,
+    /// The number of times that each device with XDP had lost its carrier.
+    pub carrier_losses: BTreeMap<String, u32>,
+    /// For each input that is down, the Unix time since which its sockets have not been read.
+    pub backlogs: BTreeMap<String, i64>,
     /// The seed of the topic hash that selects a worker.
     pub hash_seed: Option<u64>,
     /// Whether an operator had paused the run.

@@ -230,8 +230,8 @@ fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Bo
         return if memberships.any(|membership| membership.directories.contains_key(&node)) {
             BootstrapStep::Refused(format!(
                 "node {node} is already a member of the cluster, but its original data directory has been lost or \
-                 replaced. Give this host an id that has never been used, start it, and run `eventstream cluster \
-                 replace {node} NEW_ID {address}` on another node"
+                 replaced. Check that its disk is mounted. If it is gone, give this host an id that has never been \
+                 used, start it, and run `eventstream cluster replace {node} NEW_ID {address}` on another node"
             ))
         } else {
             BootstrapStep::Wait(format!(

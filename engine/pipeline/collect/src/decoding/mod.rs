@@ -84,6 +84,8 @@ pub struct DecodingHub {
     rows_end_ns: AtomicI64,
     /// Unix time at which the previous run stopped reading the sockets that this one has inherited.
     queued_since_ns: OnceLock<i64>,
+    /// The same for the inputs that were down in that run, by name. Their messages have been queued for longer.
+    backlogs: OnceLock<BTreeMap<String, i64>>,
     /// Unix time at which the ingest agents started.
     started_ns: OnceLock<i64>,
     /// Set at shutdown, which retires all decoders.
@@ -172,6 +174,7 @@ impl DecodingHub {
             carried_rows_end_ns: OnceLock::new(),
             rows_end_ns: AtomicI64::new(0),
             queued_since_ns: OnceLock::new(),
+            backlogs: OnceLock::new(),
             started_ns: OnceLock::new(),
             keeps_rows: AtomicBool::new(false),
             keeps_sets: AtomicBool::new(false),
@@ -249,7 +252,30 @@ impl DecodingHub {
         let is_first_after_outage = input.state.has_backlog.load(Ordering::Relaxed)
             && now_ns - input.state.late_start_ns.load(Ordering::Relaxed) < FIRST_READ_MAX_NS;
         let is_queued = is_first_after_outage || self.started_ns.get().is_none_or(is_first);
-        self.queued_since_ns.get().copied().filter(|_| is_queued)
+        self.backlog_since_ns(input).filter(|_| is_queued)
+    }
+
+    fn backlog_since_ns(&self, input: &InputDecoder) -> Option<i64> {
+        let carried = self.backlogs.get().and_then(|backlogs| backlogs.get(&*input.plan.spec().name));
+        carried.or(self.queued_since_ns.get()).copied()
+    }
+
+    /// Returns since when the sockets of each input that is down have queued its messages, for the next run.
+    #[doc(hidden)]
+    pub fn backlogs(&self) -> BTreeMap<String, i64> {
+        let inputs = lock(&self.inputs);
+        let down = inputs.iter().filter(|state| state.late_start_ns.load(Ordering::Relaxed) == i64::MAX);
+        let queued = down.filter(|state| state.has_backlog.load(Ordering::Relaxed));
+        let decoders = queued.filter_map(|state| lock(&state.decoder).upgrade());
+        decoders
+            .filter_map(|input| Some((input.plan.spec().name.to_string(), self.backlog_since_ns(&input)?)))
+            .collect()
+    }
+
+    /// Continues the [`backlogs`](Self::backlogs) of the previous run.
+    #[doc(hidden)]
+    pub fn inherit_backlogs(&self, backlogs: &BTreeMap<String, i64>) {
+        self.backlogs.get_or_init(|| backlogs.clone());
     }
 
     /// Records the names of the inputs that are down, each with whether inherited sockets queue its messages. Call this

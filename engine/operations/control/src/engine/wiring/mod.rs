@@ -299,6 +299,7 @@ fn input_cell(config: &Config, mut previous: Option<&mut State>) -> Arc<InputCel
     previous.iter_mut().for_each(|state| cell.carry_senders_in(std::mem::take(&mut state.senders)));
     if let Some(state) = previous.filter(|state| state.is_final) {
         cell.decoding.note_restart(kernel_now().saturating_sub(state.stopped_ns));
+        cell.decoding.inherit_backlogs(&state.backlogs);
     }
     cell.decoding.configure(config);
     cell

@@ -48,7 +48,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
         name: "restart_reset_queues",
         title: "The last restart may have lost packets",
         remedy: "To avoid this, set xdp.zero_copy to false. If the driver resets the whole NIC at each restart, as \
-                 bnxt_en does, set xdp.mode to generic.",
+                 bnxt_en does, set xdp.mode to generic. A change to or from native XDP resets most NICs once.",
         alert: Alert::AfterMinutes(1),
         detect: |all, out| {
             let restart = recent_restart(all.report).filter(|restart| restart.reset_queues > 0);

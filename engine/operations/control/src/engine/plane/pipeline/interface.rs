@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use eventstream_config::Config;
 use eventstream_core::runtime::clock::{Nanos, kernel_now};
+use eventstream_handover::state::State;
 use eventstream_handover::{Descriptors, Name, Role};
 use eventstream_metrics::{Ledger, NicDrops, QueueReport, Report, filled};
 use eventstream_nic::{
-    DeviceLosses, Mode, NicSetup, Offload, QueueVerdicts, ReleasedDevices, SteerProgram, SuspendedOffloads, Switch,
+    DeviceLosses, LinkStatus, Mode, NicSetup, Offload, QueueVerdicts, ReleasedDevices, SteerProgram, SuspendedOffloads,
+    Switch,
 };
 use eventstream_steer::Verdict;
 
@@ -184,9 +186,23 @@ impl Interface {
         self.inherited_offloads.list().iter().chain(own).cloned().collect()
     }
 
-    /// Returns the queues of the devices that were reset by a change of program at startup.
-    pub fn reset_queues(&self) -> BTreeSet<(String, u32)> {
-        let devices = self.nic.iter().flat_map(NicSetup::reset_devices).chain(self.released.devices());
+    /// Returns the number of times that each device with the program has lost its carrier.
+    pub fn carrier_losses(&self) -> BTreeMap<String, u32> {
+        let devices = self.nic.iter().flat_map(NicSetup::attached);
+        let links = devices.filter_map(|(device, _)| LinkStatus::named(&device.name).ok());
+        links.map(|link| (link.name, link.carrier_losses)).collect()
+    }
+
+    /// Returns the queues of the devices that were reset by a change of program at startup, or since the `previous` run
+    /// ended, as by a successor that failed.
+    pub fn reset_queues(&self, previous: Option<&State>) -> BTreeSet<(String, u32)> {
+        let flapped = previous.iter().flat_map(|state| &state.carrier_losses).filter_map(|(name, count)| {
+            LinkStatus::named(name).ok().filter(|link| link.carrier_losses > *count)?;
+            eventstream_nic::Interface::named(name).ok()
+        });
+        let flapped = Vec::from_iter(flapped);
+        let own = self.nic.iter().flat_map(NicSetup::reset_devices);
+        let devices = own.chain(self.released.devices()).chain(&flapped);
         devices.flat_map(|device| (0..device.queue_count).map(|queue| (device.name.clone(), queue))).collect()
     }
 

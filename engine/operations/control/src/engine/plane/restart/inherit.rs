@@ -136,7 +136,12 @@ fn read_inherited_sockets(
     let seconds_since = |time_ns: Nanos| kernel_now().saturating_sub(time_ns) as f64 / 1e9;
     let mut report = guarded.restarts.report.take().unwrap_or_default();
     let interface = &guarded.pipeline.interface;
-    report_resets(&mut report, previous.as_ref(), interface.zero_copy_queues(), interface.reset_queues());
+    report_resets(
+        &mut report,
+        previous.as_ref(),
+        interface.zero_copy_queues(),
+        interface.reset_queues(previous.as_ref()),
+    );
     let Leftovers { udp, others } = plane.run.descriptors.take_leftovers();
     let (replaced, unwanted): (Vec<_>, Vec<_>) = udp.into_iter().partition(|(name, _)| {
         let port = name.address.port();

@@ -76,6 +76,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
     let guarded = &mut *plane.lock();
     let State { is_paused, zero_copy_queues, suspended_offloads, .. } =
         checkpoint(&plane.run, &guarded.pipeline.interface);
+    let carrier_losses = guarded.pipeline.interface.carrier_losses();
     // Restore the interface's settings now, because the successor reads them as the original ones.
     guarded.pipeline.interface.napi.restore_all();
     let xdp_stopped_ns = if zero_copy_queues.is_empty() { None } else { leave_zero_copy(guarded) };
@@ -83,6 +84,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
     let stopped_ns = kernel_now();
     stop_reading(guarded);
     let xdp_stopped_ns = xdp_stopped_ns.or_else(|| guarded.pipeline.interface.park());
+    let backlogs = plane.services.decoding.backlogs();
     plane.services.decoding.keep_held_data();
     let spools = &plane.observers.spools.control;
     spools.start_restart(u64::MAX);
@@ -98,6 +100,8 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
         is_final: true,
         lost_events: lost_events + spooled_events,
         spooled_events,
+        carrier_losses,
+        backlogs,
         is_directory_replaced: plane.observers.maintenance.as_ref().is_some_and(|it| it.is_directory_replaced()),
         has_unsaved_handlers: !drained.report.unfinished_threads.is_empty(),
         is_paused,
