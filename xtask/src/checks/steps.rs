@@ -26,8 +26,10 @@ const SOAK_SECONDS_FULL: &str = "1800";
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
 /// Tests that take ten seconds or more each.
-const SLOW_TESTS: [&str; 11] = [
+const SLOW_TESTS: [&str; 14] = [
+    "a_cluster_grows_restarts_and_shrinks",
     "a_dead_clients_subscription_is_released",
+    "a_fault_in_any_file_is_repaired",
     "a_field_that_never_occurs",
     "a_stalled_receiver_is_waited_for",
     "an_exporter_whose_clock_stays_wrong",
@@ -37,6 +39,7 @@ const SLOW_TESTS: [&str; 11] = [
     "every_node_names_the_gap",
     "hysteresis_halves_the_transitions",
     "members_that_stop_in_turn",
+    "overlapping_segments_are_reported",
     "the_topic_table_has_a_size_limit",
 ];
 
