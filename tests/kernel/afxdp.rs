@@ -36,9 +36,11 @@ fn datagram(first: u64, count: u64) -> Vec<u8> {
 }
 
 /// Sends `count` datagrams of three events each, from several ports so that both queues get some.
+///
+/// The ports are fixed, because one correct checksum in 65,536 looks like a partial one, which generic XDP passes.
 fn send(to: &str, first: u64, count: u64) {
-    let any = if to.starts_with('[') { "[::]:0" } else { "0.0.0.0:0" };
-    let sockets: Vec<_> = (0..16).map(|_| UdpSocket::bind(any).unwrap()).collect();
+    let any = if to.starts_with('[') { "::" } else { "0.0.0.0" };
+    let sockets: Vec<_> = (20_000..20_016).map(|port| UdpSocket::bind((any, port)).unwrap()).collect();
     for number in 0..count {
         let socket = &sockets[number as usize % sockets.len()];
         socket.send_to(&datagram((first + number) * 3, 3), to).unwrap();
