@@ -75,7 +75,7 @@ pub fn send_queue(socket: &impl AsFd) -> Option<SendQueue> {
     })
 }
 
-/// What a connection has sent that the peer's host has not answered.
+/// The data and probes of a connection that the peer's host has not answered.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Unanswered {
