@@ -60,6 +60,18 @@ fn tail_prints_sent_events_in_lines() {
 }
 
 #[test]
+fn tail_takes_the_address_from_a_configuration_file() {
+    let dir = DataDir::new();
+    let engine = Setup::default().same_tcp_port().config(&dir.storage("fsync: always")).start();
+    assert_eq!(code(&run(&engine, &["send", "a", "b"], "")), 0);
+    let mut tail = engine.command(&["tail", "#", "--start", "earliest", "-n", "1"]);
+    assert_eq!(text(&tail.output().unwrap().stdout), "a b\n");
+    let overridden = tail.args(["--address", &format!("localhost:{}", engine.tcp_port())]).output().unwrap();
+    assert!(text(&overridden.stderr).contains("--config has no effect"), "{overridden:?}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn invalid_input_is_refused_with_its_line() {
     let engine = Setup::default().start();
     for (arguments, input, wanted) in [

@@ -33,7 +33,7 @@ use eventstream_settings::{
     Boolean, Computed, Limit, Reference, Settings, list, nullable, optional, parse_redacted, range, section, settings,
     words,
 };
-use eventstream_text::topic::star_warning;
+use eventstream_text::topic::filter_warning;
 use eventstream_text::yaml;
 use jiff::tz::TimeZone;
 
@@ -393,7 +393,7 @@ impl Config {
         let mut warnings = self.yaml_warnings.clone();
         for (index, bridge) in self.bridges.iter().enumerate() {
             let (name, group) = (&bridge.name, bridge.group());
-            warnings.extend(star_warning(&bridge.filter).map(|warning| format!("bridge {name}: filter: {warning}")));
+            warnings.extend(filter_warning(&bridge.filter).map(|warning| format!("bridge {name}: filter: {warning}")));
             warnings.extend(bridge.shape.warning(&bridge.target).map(|text| format!("bridge {name}: shape: {text}")));
             warnings.extend(bridge.warnings.iter().map(|warning| format!("bridge {name}: {warning}")));
             if let Some(first) = self.bridges[..index].iter().find(|other| other.group() == group) {

@@ -203,7 +203,7 @@ settings! {
         pub name: String => string("a field name"), if_missing(INCOMPLETE_ELEMENT);
         /// Private enterprise number. 0 for IANA's elements and for NetFlow v9.
         pub enterprise: u32 = 0 => range(0, u32::MAX as u64, "enterprise number");
-        /// Element number.
+        /// Element number. With `enterprise`, it is at most 32,767.
         pub id: u16 => range(0, 65_535, "element number"), if_missing(INCOMPLETE_ELEMENT);
         /// Interpretation of the element's bytes.
         pub element_type as "type": ElementType = ElementType::Unsigned => ElementType::WORDS;

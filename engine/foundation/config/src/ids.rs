@@ -8,6 +8,7 @@ use super::words::{IdScope, SequenceFormat};
 use super::{Config, Input};
 
 const FIELD_BYTES: u16 = 8;
+const FIELD_BYTES_MAX: u16 = 64;
 
 /// The part of a payload that identifies a message, for deduplication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +31,7 @@ settings! {
         /// Which senders share an id space. `topic` compares ids across all senders, and `sender` compares them per
         /// sender address.
         pub scope: Option<IdScope>
-            => optional(IdScope::WORDS), defaults_to("`topic`, with a warning if the topic contains `{source}`");
+            => optional(IdScope::WORDS), defaults_to("`topic`, with a warning if the topic contains `{source}` or `{key}`");
         /// Encoding of the sequence number in the id field, which is used to report gaps.
         pub sequence: SequenceFormat = SequenceFormat::Auto => SequenceFormat::WORDS, sparse;
         /// Whether to assign new ids after the sequence resets or wraps around. Otherwise, messages that reuse a
@@ -74,7 +75,7 @@ settings! {
         /// Offset of the id field from the start of the payload.
         at: Option<u16> => optional(range(0, 65_000, "offset in bytes")).or(0);
         /// Length of the id field. A payload that is too short has no id.
-        bytes: Option<u16> => optional(range(1, 64, "bytes")).or(FIELD_BYTES.into());
+        bytes: Option<u16> => optional(range(1, FIELD_BYTES_MAX as u64, "bytes")).or(FIELD_BYTES.into());
         /// Whether the whole payload is the id, instead of a field. `id: payload` is shorthand for this.
         payload: bool = false => Boolean, sparse;
         /// Scope and sequence options.
@@ -141,6 +142,19 @@ impl Kind<InputId> for IdKind {
     }
 }
 
+impl Input {
+    /// Returns an id that includes the key, unless the input's own does. Copies must agree in the bytes in between too.
+    fn id_with_key(&self) -> Option<String> {
+        let (Some(InputId::Field { at, bytes }), Some(key)) = (self.id, self.key) else { return None };
+        let start = at.min(key.at);
+        match (at + bytes).max(key.at + key.bytes) - start {
+            covering if covering == bytes => None,
+            covering @ ..=FIELD_BYTES_MAX => Some(format!("{{at: {start}, bytes: {covering}, sequence: off}}")),
+            _ => Some("payload".to_owned()),
+        }
+    }
+}
+
 impl Config {
     /// Returns warnings about id settings that are likely to drop distinct messages or let duplicates through.
     pub(super) fn id_warnings(&self) -> Vec<String> {
@@ -154,6 +168,15 @@ impl Config {
                      one id space, so their messages are dropped as duplicates of each other. Set `id: \
                      {{{example}, scope: sender}}`, or use `scope: topic` if the senders send copies of the same \
                      feed",
+                    input.name
+                ));
+            }
+            if let Some(advice) = input.id_with_key().filter(|_| options.scope.is_none()) {
+                warnings.push(format!(
+                    "{place} has no scope, although the topic contains {{key}}: all keys of input {} share one id \
+                     space, so equal ids of different keys are dropped as duplicates. If each key numbers its own \
+                     messages, include the key in the id, with `id: {advice}`. If one sequence covers all keys, set \
+                     `scope: topic` or `scope: sender`",
                     input.name
                 ));
             }

@@ -4,19 +4,29 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use eventstream_decode::Plan;
-use eventstream_text::topic::star_warning;
+use eventstream_text::topic::{filter_warning, placeholder_in, star_warning};
 use eventstream_text::yaml;
 
 use super::access::OpenPort;
 use super::{Class, Config, Input, Keep, Position, Storage, Stream};
 
-/// Maximum number of warnings about `*` in topics and filters. Without a limit, a large topic table could produce a
+/// Maximum number of warnings about patterns in topics and filters. Without a limit, a large topic table could produce a
 /// million warnings.
-const STAR_WARNINGS_MAX: usize = 10;
+const PATTERN_WARNINGS_MAX: usize = 10;
 
 /// Formats a warning from the YAML reader, with its location.
 pub(super) fn located(file: &str, yaml::Error { at: Position { line, column }, message, .. }: &yaml::Error) -> String {
     format!("{file}:{line}:{column}: {message}")
+}
+
+fn exact_topic_warning(name: &str) -> Option<String> {
+    star_warning(name).map(|it| it + ", but this key takes one exact topic").or_else(|| {
+        let placeholder = yaml::shown(placeholder_in(name)?);
+        Some(format!(
+            "`{placeholder}` is not expanded here, so this entry's class, `order`, `dedup` and `window` apply to no \
+             topic of an input. List each topic by its exact name. For only a class, set the input's `priority`"
+        ))
+    })
 }
 
 impl Config {
@@ -28,8 +38,9 @@ impl Config {
         warnings.extend(self.shard_order_warning(self.layout.shards as usize));
         warnings.extend(self.unstored_inputs());
         warnings.extend(self.filter_warnings());
+        warnings.extend(self.unmatchable_elements());
         warnings.extend(self.table_warnings());
-        warnings.extend(self.places.warnings.iter().cloned().chain(self.stars()));
+        warnings.extend(self.places.warnings.iter().cloned().chain(self.false_patterns()));
         warnings.extend(self.unreachable_inputs().into_iter().chain(self.unreachable_statsd_pages()));
         warnings.extend(self.unauthenticated_ports().into_iter().chain(self.refused_pages()));
         warnings.extend(self.readable_tokens().into_iter().chain(self.broadcast_access_warnings()));
@@ -103,34 +114,55 @@ impl Config {
         warnings
     }
 
-    /// Returns warnings about `*` in topics and filters.
-    fn stars(&self) -> Vec<String> {
+    /// Warns about flow elements that no template can have. IPFIX uses the top bit of an id to announce the enterprise
+    /// number (RFC 7011, section 3.2), and NetFlow v9 has no such numbers.
+    fn unmatchable_elements(&self) -> Vec<String> {
+        const ENTERPRISE_BIT: u16 = 0x8000;
         let mut warnings = Vec::new();
-        let mut check = |topic: &str, key: std::fmt::Arguments<'_>, more: &str| {
-            if let Some(warning) = star_warning(topic).filter(|_| warnings.len() < STAR_WARNINGS_MAX) {
-                warnings.push(format!("{}: {warning}{more}", self.places.of(&key.to_string())));
+        for (input, Input { decoding, .. }) in self.inputs.iter().enumerate() {
+            let elements = decoding.iter().flat_map(|decoding| &decoding.elements).enumerate();
+            for (index, element) in elements.filter(|(_, it)| it.enterprise != 0 && it.id >= ENTERPRISE_BIT) {
+                warnings.push(format!(
+                    "{}: no template can have the element `{}`, because NetFlow v9 has no enterprise numbers, and \
+                     IPFIX no ids above 32,767. For NetFlow v9, remove `enterprise`. For IPFIX, use `id: {}`",
+                    self.places.of(&format!("inputs[{input}].elements[{index}]")),
+                    yaml::shown(&element.name),
+                    element.id - ENTERPRISE_BIT
+                ));
+            }
+        }
+        warnings
+    }
+
+    /// Returns warnings about a `*` or a placeholder that matches only itself.
+    fn false_patterns(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let mut add = |key: std::fmt::Arguments<'_>, warning: Option<String>| {
+            if let Some(warning) = warning.filter(|_| warnings.len() < PATTERN_WARNINGS_MAX) {
+                warnings.push(format!("{}: {warning}", self.places.of(&key.to_string())));
             }
         };
         for (stream, Stream { topics, .. }) in self.storage.streams.iter().enumerate() {
             for (index, filter) in topics.iter().enumerate() {
-                check(filter.as_str(), format_args!("storage.streams[{stream}].topics[{index}]"), "");
+                add(format_args!("storage.streams[{stream}].topics[{index}]"), filter_warning(filter.as_str()));
             }
         }
-        for (index, filter) in self.cluster.topics.iter().enumerate() {
-            check(filter.as_str(), format_args!("cluster.topics[{index}]"), "");
+        for (key, filters) in [("cluster.topics", &self.cluster.topics), ("dlq.omit_payloads", &self.dlq.omit_payloads)]
+        {
+            for (index, filter) in filters.iter().enumerate() {
+                add(format_args!("{key}[{index}]"), filter_warning(filter.as_str()));
+            }
         }
         for (index, buffer) in self.broadcast.iter().enumerate() {
-            check(buffer.filter.as_str(), format_args!("broadcast[{index}].filter"), "");
+            add(format_args!("broadcast[{index}].filter"), filter_warning(buffer.filter.as_str()));
         }
         for (index, input) in self.inputs.iter().enumerate() {
-            check(
-                input.topic.as_str(),
-                format_args!("inputs[{index}].topic"),
-                ", but this key takes placeholders such as {source}",
-            );
+            let warning = star_warning(input.topic.as_str());
+            let warning = warning.map(|it| it + ", but this key takes placeholders such as {source}");
+            add(format_args!("inputs[{index}].topic"), warning);
         }
         for (index, topic) in self.topics.iter().enumerate() {
-            check(&topic.name, format_args!("topics[{index}].name"), ", but this key takes one exact topic");
+            add(format_args!("topics[{index}].name"), exact_topic_warning(&topic.name));
         }
         warnings
     }

@@ -22,7 +22,7 @@ pub use dlq::DlqCommand;
 use eventstream_storage::backup::known_differences;
 use eventstream_storage::directory::{DataDirectory, Owner};
 use eventstream_storage::topics::TopicFilter;
-use eventstream_text::topic::star_warning;
+use eventstream_text::topic::filter_warning;
 pub use log::{LogCommand, accept_loss, decompress, decompress_newer_than, search_catalog};
 pub use progress::Progress;
 pub use search::SearchOptions;
@@ -67,7 +67,7 @@ fn is_of_cluster(directory: &DataDirectory) -> bool {
 
 /// Parses a topic filter argument, and warns if it contains `*`.
 pub fn parse_filter(text: &str) -> Result<TopicFilter, String> {
-    if let Some(warning) = star_warning(text) {
+    if let Some(warning) = filter_warning(text) {
         eprintln!("eventstream: warning: {warning}");
     }
     TopicFilter::parse(text).map_err(|why| why.to_string())

@@ -6,6 +6,7 @@
 mod broadcast;
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{LazyLock, mpsc};
@@ -15,10 +16,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use eventstream_admin::{json_for_stdout, parse_time};
 use eventstream_client::{Class, Delivery, Error, Event, Handle, Position, Start, Subscriber, Subscription};
+use eventstream_config::Config;
 use eventstream_json::{EventLine, delivery_json};
 use eventstream_record::{FilterError, PayloadFilter};
 use eventstream_text::escape::escaped;
-use eventstream_text::topic::star_warning;
+use eventstream_text::topic::filter_warning;
 use serde_json::{Value, json};
 
 use crate::client::endpoint::TokenOptions;
@@ -39,15 +41,16 @@ pub struct TailOptions {
     #[arg(long, value_name = "NAME")]
     #[arg(conflicts_with_all = ["payload_filter", "address", "start", "classes", "durable", "group", "stream"])]
     broadcast: Option<String>,
-    /// The engine's configuration file, which gives the buffer's directory. Without it, the default directory is used.
-    #[arg(long, value_name = "FILE", requires = "broadcast")]
+    /// The engine's configuration file, which gives its TCP address, or the directory of the broadcast buffer.
+    #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Print only events whose JSON payload matches this filter, such as 'severity <= err'. The engine evaluates it.
     #[arg(long = "where", value_name = "FILTER", value_parser = parse_where)]
     payload_filter: Option<String>,
-    /// The engine's TCP address. For a cluster, list the addresses of all nodes, separated by commas.
-    #[arg(long, value_name = "HOST:PORT", default_value = ADDRESS)]
-    address: String,
+    /// The engine's TCP address. For a cluster, list the addresses of all nodes, separated by commas. Default: the one
+    /// in --config, or else 127.0.0.1:8081.
+    #[arg(long, value_name = "HOST:PORT")]
+    address: Option<String>,
     /// Where to start: live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET, or a time such as 1h (ago), 2026-11-24,
     /// 2026-11-24T10:30:00+01:00, or @ with seconds or nanoseconds since 1970.
     #[arg(long, default_value = "live", value_parser = parse_start)]
@@ -150,20 +153,25 @@ fn next_batch(subscriber: &mut Subscriber) -> Vec<Result<Delivery, Error>> {
 
 impl TailOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
-        for warning in self.filters.iter().filter_map(|filter| star_warning(filter)) {
+        for warning in self.filters.iter().filter_map(|filter| filter_warning(filter)) {
             eprintln!("eventstream: warning: {warning}");
+        }
+        // clap waives `requires` if the required option conflicts with a given one.
+        if self.take_over && self.durable.is_none() {
+            eprintln!("eventstream: warning: --take-over has no effect without --durable");
         }
         if let Some(name) = &self.broadcast {
             return self.print_broadcast(name).or_else(StopReason::into_result);
         }
+        let address = &self.address()?;
         let (send, received) = mpsc::sync_channel::<Received>(0);
         let mut handles = Vec::new();
         let deadline = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let engine = self.token.endpoint(&self.address, &self.tls);
-        let waiting = WaitMonitor::watched(&self.address, "accept the subscription", self.timeout, self.tls.tls());
+        let engine = self.token.endpoint(address, &self.tls);
+        let waiting = WaitMonitor::watched(address, "accept the subscription", self.timeout, self.tls.tls());
         for (index, filter) in self.filters.iter().enumerate() {
             let subscribed = waiting.during(|| Subscriber::connect(&engine, self.subscription(filter), None));
-            let mut subscriber = subscribed.map_err(|error| failed(&self.address, &error))?;
+            let mut subscriber = subscribed.map_err(|error| failed(address, &error))?;
             warn_of_streams(filter, &subscriber);
             handles.push(subscriber.handle());
             let send = send.clone();
@@ -176,9 +184,26 @@ impl TailOptions {
         }
         drop(send);
         waiting.release_deadline();
-        let ended = self.print(&received, &handles, (deadline, &waiting)).or_else(StopReason::into_result);
+        let ended = self.print(address, &received, &handles, (deadline, &waiting)).or_else(StopReason::into_result);
         handles.iter().for_each(Handle::close);
         ended
+    }
+
+    fn address(&self) -> Result<String, String> {
+        let file = match (&self.address, &self.config) {
+            (None, None) => return Ok(ADDRESS.to_owned()),
+            (None, Some(file)) => file,
+            (Some(address), file) => {
+                file.iter().for_each(|_| eprintln!("eventstream: warning: --config has no effect with --address"));
+                return Ok(address.clone());
+            }
+        };
+        let Config { listen, tcp, .. } = Config::load(file).map_err(|errors| errors.to_string())?;
+        if !tcp.enabled || listen.tcp_port == 0 {
+            return Err(format!("--config: {} has no fixed TCP port to subscribe to; use --address", file.display()));
+        }
+        let host = if listen.tcp_address.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen.tcp_address };
+        Ok(SocketAddr::new(host, listen.tcp_port).to_string())
     }
 
     fn subscription(&self, filter: &str) -> Subscription {
@@ -200,6 +225,7 @@ impl TailOptions {
 
     fn print(
         &self,
+        address: &str,
         received: &mpsc::Receiver<Received>,
         handles: &[Handle],
         (deadline, waiting): (Option<Instant>, &WaitMonitor),
@@ -228,7 +254,7 @@ impl TailOptions {
                 }
             };
             waiting.set(false);
-            left -= self.print_batch(&mut out, &handles[index], batch, left)?;
+            left -= self.print_batch(&mut out, address, &handles[index], batch, left)?;
         }
         out.flush()?;
         Ok(ExitCode::SUCCESS)
@@ -238,11 +264,12 @@ impl TailOptions {
     fn print_batch(
         &self,
         out: &mut impl Write,
+        address: &str,
         handle: &Handle,
         batch: Vec<Result<Delivery, Error>>,
         most: u64,
     ) -> Result<u64, StopReason> {
-        let failed = |error: Error| StopReason::Error(failed(&self.address, &error));
+        let failed = |error: Error| StopReason::Error(failed(address, &error));
         let (mut printed, mut ended) = (Vec::new(), Ok(()));
         for delivery in batch {
             match delivery {

@@ -13,7 +13,7 @@ fn assert_cured(text: &str, warning: &str, [wrong, right]: [&str; 2]) {
 fn unreachable_inputs_and_outputs() {
     let statsd = "udp_port: 1, decode: statsd, topic: a, prometheus: {ttl: 0}";
     let open = "admin: {address: '::'}\naccess: {allow_anonymous: true}";
-    let listed = "storage: {directory: /d}\ntopics: [{name: 'a/{source}', class: batch}]";
+    let listed = "storage: {directory: /d}\ntopics: [{name: a, class: batch}]";
     for (input, sections, warning, edit) in [
         (statsd, open, "only users can read", ["'::'", "'::1'"]),
         (statsd, "admin: {enabled: false}", "`admin.enabled: true`", ["false", "true"]),
@@ -23,6 +23,39 @@ fn unreachable_inputs_and_outputs() {
     ] {
         assert_cured(&format!("inputs: [{{{input}}}]\n{sections}"), warning, edit);
     }
+}
+
+#[test]
+fn placeholders_outside_an_inputs_topic() {
+    for (text, warning, cure) in [
+        ("topics: [{name: 'md/{key}', class: batch, order: strict}]", "topics[0].name: `{key}` is not expanded", "A"),
+        ("dlq: {omit_payloads: ['md/{key}']}", "dlq.omit_payloads[0]: `{key}` in `md/{key}`", "+"),
+        ("broadcast: [{name: a, filter: 'md/{key}'}]", "broadcast[0].filter: `{key}`", "+"),
+        ("storage: {directory: /d, streams: [{name: a, topics: ['md/{key}']}]}", "topics[0]: `{key}`", "+"),
+    ] {
+        assert_cured(text, warning, ["{key}", cure]);
+    }
+}
+
+#[test]
+fn ids_that_keys_share() {
+    let input = |key_at: u16| {
+        let keys = format!("key: {{at: {key_at}, bytes: 4}}, id: {{at: 2, bytes: 2}}");
+        format!("inputs: [{{udp_port: 1, format: datagram, topic: 'rtp/{{key}}', {keys}}}]")
+    };
+    for (key_at, advice) in
+        [(8, "{at: 2, bytes: 10, sequence: off}"), (0, "{at: 0, bytes: 4, sequence: off}"), (63, "payload")]
+    {
+        assert_cured(&input(key_at), &format!("`id: {advice}`"), ["{at: 2, bytes: 2}", advice]);
+    }
+    assert_cured(&input(8), "`scope: topic`", ["bytes: 2", "bytes: 2, scope: topic"]);
+}
+
+#[test]
+fn a_flow_element_that_no_template_can_have() {
+    let input = "inputs: [{udp_port: 1, decode: flow, topic: a, elements: [{name: b, enterprise: 9, id: 32768}]}]";
+    assert_cured(input, "elements[0]: no template can have", ["enterprise: 9, ", ""]);
+    assert_cured(input, "`id: 0`", ["32768", "0"]);
 }
 
 #[test]

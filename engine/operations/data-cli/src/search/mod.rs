@@ -10,7 +10,7 @@ use clap::Args;
 use eventstream_client::{Search, SearchEnd, SearchItem, Searcher};
 use eventstream_search::{Limits, Plan, lower_priority};
 use eventstream_text::escape::escaped;
-use eventstream_text::topic::star_warning;
+use eventstream_text::topic::filter_warning;
 
 use self::printer::{Format, Printer};
 use crate::client::endpoint::TokenOptions;
@@ -125,7 +125,7 @@ impl From<io::Error> for Failure {
 
 impl SearchOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
-        if let Some(warning) = star_warning(&self.filter) {
+        if let Some(warning) = filter_warning(&self.filter) {
             eprintln!("eventstream: warning: {warning}");
         }
         let mut printer = Printer::new(self.format(), self.fields.clone(), self.sort.clone(), self.every.is_some());
