@@ -32,6 +32,8 @@ pub use eventstream_protocol::{
 };
 pub use parse::{Incomplete, Limits, Malformed, ParsedFrame, Parser, StreamStep, Transport};
 pub use shape::Shape;
+#[doc(hidden)]
+pub use topic_hash::topic_hash_seed;
 pub use view::FrameView;
 
 /// Internal [`Shape`] flag that forces deduplication regardless of the topic's settings. It uses a reserved bit, so

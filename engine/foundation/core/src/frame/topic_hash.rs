@@ -1,7 +1,8 @@
 //! Hashes a topic and scans it for special characters in a single pass.
 //!
 //! The hash chains folded multiplications over 8-byte words. Its key and multiplier are derived from the seed, so that
-//! senders cannot choose colliding topics.
+//! senders cannot choose colliding topics. A last multiplication spreads topics that differ in only a few bits, such as
+//! numbered keys. Seeds that lack [`SEED_MARK`] skip it, because their topics must keep their workers.
 //!
 //! The scan tests the same words eight bytes at a time ("Bit Twiddling Hacks", S. Anderson). It flags every byte below
 //! `,`, which covers NUL, `#`, `+` and the `$` of control topics. Other bytes in that range are rare enough in topics
@@ -14,11 +15,25 @@ use crate::fold::fold;
 const LOWEST: u64 = u64::from_ne_bytes([b','; 8]);
 const HIGHS: u64 = 0x8080_8080_8080_8080;
 
+/// The top 24 bits of a new seed. Earlier seeds are random throughout, so one in 16 million has them too.
+const SEED_MARK: u64 = 0x5e_ed02 << SECRET_BITS;
+const SECRET_BITS: u32 = 40;
+/// 2⁶⁴ divided by the golden ratio.
+const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// Returns a new seed for the topic hash.
+#[doc(hidden)]
+pub fn topic_hash_seed(random: u64) -> u64 {
+    SEED_MARK | random >> (u64::BITS - SECRET_BITS)
+}
+
 /// Secret keys for the topic hash.
 #[derive(Clone, Debug)]
 pub(super) struct TopicHash {
     key: u64,
     multiplier: u64,
+    /// The factor of the last multiplication. With 1, it changes nothing.
+    finisher: u64,
 }
 
 impl TopicHash {
@@ -26,14 +41,20 @@ impl TopicHash {
         // splitmix64 (Steele, Lea, Flood 2014), so that similar seeds give unrelated keys.
         let mut state = seed;
         let mut next = || {
-            state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+            state = state.wrapping_add(GOLDEN);
             let mut word = state;
             word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
             word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
             word ^ (word >> 31)
         };
+        let finisher = if seed >> SECRET_BITS == SEED_MARK >> SECRET_BITS { GOLDEN } else { 1 };
         // Multiplying by an odd number preserves all input bits.
-        Self { key: next(), multiplier: next() | 1 }
+        Self { key: next(), multiplier: next() | 1, finisher }
+    }
+
+    #[inline(always)]
+    fn finish(&self, hash: u64) -> u32 {
+        fold(hash, self.finisher) as u32
     }
 
     /// Hashes a topic that is not embedded in a frame.
@@ -57,7 +78,7 @@ impl TopicHash {
         let mut hash = self.key ^ length as u64;
         if length < 8 {
             let last = without_before(word_at(bytes, bytes.len().checked_sub(8).filter(|_| length > 0)?), length);
-            return Some((fold(hash ^ last, self.multiplier) as u32, suspicious(last) & HIGHS != 0));
+            return Some((self.finish(fold(hash ^ last, self.multiplier)), suspicious(last) & HIGHS != 0));
         }
         // Read overlapping words to avoid padding.
         let mut found = 0;
@@ -74,7 +95,7 @@ impl TopicHash {
         }
         let (first, last) = (word_at(topic, 0), word_at(topic, length - 8));
         found |= suspicious(first) | suspicious(last);
-        Some((fold(hash ^ last, self.multiplier ^ first) as u32, found & HIGHS != 0))
+        Some((self.finish(fold(hash ^ last, self.multiplier ^ first)), found & HIGHS != 0))
     }
 }
 
@@ -149,6 +170,30 @@ mod tests {
         }
         // The expected count is 1024. Allow eight standard deviations on either side.
         assert!(high.iter().chain(&low).all(|count| (768..=1280).contains(count)), "{high:?} {low:?}");
+    }
+
+    #[test]
+    fn new_seeds_spread_numbered_keys_over_four_workers() {
+        for prefix in ["", "md/", "device/", "market/data/", "market/data/europe/", &"long/".repeat(8)] {
+            for (width, suffix) in [(1, ""), (4, ""), (1, "/best/price")] {
+                let topics = Vec::from_iter((0..100).map(|key| format!("{prefix}{key:0width$}{suffix}")));
+                let is_uneven = |number: &u64| {
+                    let hash = TopicHash::new(topic_hash_seed(number.wrapping_mul(GOLDEN)));
+                    let mut counts = [0; 4];
+                    topics.iter().for_each(|topic| counts[(hash.of(topic.as_bytes()) >> 30) as usize] += 1);
+                    counts.iter().any(|count| *count >= 45)
+                };
+                // A random assignment is that uneven for one seed in 23,000.
+                assert!((0..1000).filter(is_uneven).count() <= 1, "{}", topics[0]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_seed_of_an_earlier_release_keeps_its_hashes() {
+        let hash = TopicHash::new(0x0123_4567_89ab_cdef);
+        let topics = ["md/7", "sensor/temp", "syslog/2001:db8::1/sshd"];
+        assert_eq!(topics.map(|topic| hash.of(topic.as_bytes())), [0x80cd_e6d2, 0xd0fc_fd8a, 0x27e9_2848]);
     }
 
     #[test]

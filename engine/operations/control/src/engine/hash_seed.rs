@@ -4,6 +4,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 
+use eventstream_core::frame::topic_hash_seed;
 use eventstream_handover::state::State;
 use eventstream_storage::checked_line;
 use eventstream_storage::directory::DataDirectory;
@@ -13,7 +14,7 @@ const LOG_TARGET: &str = "eventstream::engine";
 
 pub(super) fn choose(previous: Option<&State>, data_directory: Option<&Path>) -> u64 {
     let known = previous.and_then(|state| state.hash_seed).or_else(|| read(data_directory?));
-    known.unwrap_or_else(|| RandomState::new().hash_one(0u8))
+    known.unwrap_or_else(|| topic_hash_seed(RandomState::new().hash_one(0u8)))
 }
 
 /// Returns `None` for a file that is missing or corrupt, which the inventory reports.
