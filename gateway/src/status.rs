@@ -174,6 +174,8 @@ pub struct Status {
     pub missed: AtomicU64,
     /// Number of events whose field values were replaced in names, because of `max_field_values`.
     pub over_value_limit: AtomicU64,
+    /// Number of events of whose payload the shape has left nothing.
+    pub emptied: AtomicU64,
     /// Number of events that the target may have received twice.
     pub possible_duplicates: AtomicU64,
     /// Number of reverse DNS lookups that failed or took too long.
@@ -308,7 +310,7 @@ pub async fn serve(
 /// The name, type, help text and reader of a metric.
 type Metric = (&'static str, &'static str, &'static str, fn(&BridgeStatus) -> u64);
 
-pub fn families() -> [Metric; 15] {
+pub fn families() -> [Metric; 16] {
     [
         ("events_read_total", "counter", "Events received from the engine.", |s| s.total(|reader| &reader.read)),
         ("events_delivered_total", "counter", "Events that the target has confirmed.", |s| {
@@ -353,6 +355,9 @@ pub fn families() -> [Metric; 15] {
         ("events_over_value_limit_total", "counter", "Events named `other` because of max_field_values.", |s| {
             s.total(|reader| &reader.over_value_limit)
         }),
+        ("events_emptied_total", "counter", "Events of whose payload the shape left nothing.", |s| {
+            s.total(|reader| &reader.emptied)
+        }),
         (
             "possible_duplicates_total",
             "counter",
@@ -389,7 +394,7 @@ mod tests {
         let text = metrics(&statuses);
         assert!(text.contains("\neventstream_gateway_events_read_total{bridge=\"a\"} 3\n"), "{text}");
         assert!(text.contains("\neventstream_gateway_target_up{bridge=\"b\\\"c\"} 0\n"), "{text}");
-        assert_eq!((text.matches("# HELP").count(), text.lines().count()), (15, 15 * 4));
+        assert_eq!((text.matches("# HELP").count(), text.lines().count()), (16, 16 * 4));
         assert_eq!(statuses[1].problems().len(), 2, "both the engine and the target should be reported");
         readers[2].note(0, None);
         assert_eq!(statuses[1].problems().len(), 1);

@@ -121,6 +121,7 @@ fn of_readers(config: &Bridge, readers: &[Arc<Status>], idle: Option<(&str, Opti
         "skipped": total(|it| &it.discarded) + total(|it| &it.filtered),
         "rejected": total(|it| &it.rejected),
         "missed": total(|it| &it.missed),
+        "emptied": total(|it| &it.emptied),
         "merges_rows": matches!(config.target, Target::Graphite(_)),
         "has_local_events": matches!(local[..], [only] if only.read.load(Ordering::Relaxed) > 0),
         "last_error": error.as_ref().map(|error| &error[..error.floor_char_boundary(ERROR_BYTES_MAX)]),

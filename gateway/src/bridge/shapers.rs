@@ -134,6 +134,8 @@ fn shape(shaper: &mut Shaper, chunk: Unshaped, status: &Status) {
     status.over_value_limit.fetch_add(other_count as u64, Ordering::Relaxed);
     let discarded_count = results.iter().filter(|shaped| shaped.is_discarded).count();
     status.discarded.fetch_add(discarded_count as u64, Ordering::Relaxed);
+    let emptied_count = results.iter().filter(|shaped| shaped.is_emptied).count();
+    status.emptied.fetch_add(emptied_count as u64, Ordering::Relaxed);
     let growth_bytes = (results.payload_bytes() as u64).wrapping_sub(chunk.payload_bytes() as u64);
     status.held_bytes.fetch_add(growth_bytes, Ordering::Relaxed);
     chunk.complete(results);

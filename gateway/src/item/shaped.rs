@@ -20,6 +20,8 @@ pub struct Shaped {
     pub(super) is_last_line_written: Flag,
     /// Whether the file target's rules discard the event.
     pub is_discarded: bool,
+    /// Whether the shape has left nothing of the payload.
+    pub is_emptied: bool,
     /// Whether values in the route or in a series were replaced because of `max_field_values`.
     pub is_over_value_limit: bool,
     /// Whether that includes the parts of the topic.

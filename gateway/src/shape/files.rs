@@ -14,7 +14,7 @@ use super::routes::{Pass, Routes, write_name};
 use super::syslog::{Header, MONTHS, Stamp, trim_end};
 use super::value::{Appended, Expansion, Piece, replace_text};
 use crate::config::{FileRule, FileTarget, LineFormat, Shape};
-use crate::item::Draft;
+use crate::item::{Draft, Shaped};
 use crate::targets::text::escape_controls;
 use crate::targets::{write_after_timestamp, write_rfc5424};
 use crate::template::{TimeFormat, truncate};
@@ -95,14 +95,14 @@ impl Rules {
             draft.start_line(index as u16, out.len());
             routes.choose(record, draft, |pass, out| write_path(path, record, pass, out));
             draft.shaped.is_over_value_limit |= was_over_limit;
-            self.write_line(index, record, out);
+            self.write_line(index, record, &mut draft.shaped, out);
             if !self.rules[index].continues {
                 return;
             }
         }
     }
 
-    fn write_line(&mut self, rule_index: usize, record: &Record<'_>, out: &mut Vec<u8>) {
+    fn write_line(&mut self, rule_index: usize, record: &Record<'_>, shaped: &mut Shaped, out: &mut Vec<u8>) {
         let Self { rules, object, columns, clock, escapes_tabs, escapes_formulas } = self;
         let (Rule { format, line, .. }, line_start) = (&mut rules[rule_index], out.len());
         let escape = |out: &mut Vec<u8>, start| escape_controls(out, start, *escapes_tabs);
@@ -114,7 +114,9 @@ impl Rules {
             (LineFormat::Raw, Some(raw)) => out.extend_from_slice(trim_end(raw)),
             (LineFormat::Raw | LineFormat::Rfc5424, _) => write_standard(record, clock, out),
             (LineFormat::Traditional | LineFormat::Rfc3339, _) => write_traditional(record, *format, clock, out),
-            (LineFormat::Json, _) => object.iter_mut().for_each(|object| object.write(record, out)),
+            (LineFormat::Json, _) => {
+                shaped.is_emptied = object.as_mut().is_some_and(|object| object.write(record, out))
+            }
             (LineFormat::Csv, _) => {
                 for column in columns {
                     let start = out.len();

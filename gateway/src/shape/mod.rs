@@ -99,7 +99,7 @@ pub struct Shaper {
     draft: Draft,
     buffer: Vec<u8>,
     results: ShapedEvents,
-    empty_text_log: Throttle<60>,
+    emptied_log: Throttle<60>,
     invalid_time_log: Throttle<60>,
 }
 
@@ -149,7 +149,7 @@ impl Shaper {
         if catalog.ignores_payload && topic_parts.is_empty() && series.is_none() {
             return None;
         }
-        let (reader, (buffer, empty_text_log, invalid_time_log)) = (catalog.into_reader(), Default::default());
+        let (reader, (buffer, emptied_log, invalid_time_log)) = (catalog.into_reader(), Default::default());
         Some(Self {
             reader,
             names,
@@ -163,7 +163,7 @@ impl Shaper {
             draft: Draft::default(),
             buffer,
             results: ShapedEvents::default(),
-            empty_text_log,
+            emptied_log,
             invalid_time_log,
         })
     }
@@ -233,8 +233,7 @@ impl Shaper {
     }
 
     fn shape(&mut self, event: EventRef<'_>) {
-        let Self { reader, names, routes, record_key, time, payload, buffer, empty_text_log, invalid_time_log, .. } =
-            self;
+        let Self { reader, names, routes, record_key, time, payload, buffer, emptied_log, invalid_time_log, .. } = self;
         let record = reader.read(event);
         let draft = &mut self.draft;
         draft.clear();
@@ -280,17 +279,19 @@ impl Shaper {
         match payload {
             Payload::Unchanged => {}
             Payload::RowOrLines(_) if record.members().is_none() => buffer.extend_from_slice(event.payload),
-            Payload::Object(object) | Payload::RowOrLines(object) => object.write(&record, buffer),
+            Payload::Object(object) | Payload::RowOrLines(object) => shaped.is_emptied = object.write(&record, buffer),
             Payload::Text(text) => {
-                if text.write_typed(&record, buffer) == Appended::Nothing && empty_text_log.allows() {
-                    tracing::warn!(
-                        topic = event.topic,
-                        "an event lacks the field in `shape.text`, so the target gets an empty text; for {{raw}}, set \
-                         `raw: true` on the input, or name an alternative, as in {{raw|payload}}"
-                    );
-                }
+                shaped.is_emptied = text.write_typed(&record, buffer) == Appended::Nothing && record.has_content();
             }
             Payload::Line(rules) => rules.apply(&record, routes, draft, buffer),
+        }
+        if draft.shaped.is_emptied && emptied_log.allows() {
+            tracing::warn!(
+                topic = event.topic,
+                offset = event.offset,
+                "an event has none of the fields that `shape` uses, so the target gets nothing of its payload; name an \
+                 alternative, as in {{message|payload}}, or for {{raw}}, set `raw: true` on the input"
+            );
         }
     }
 }

@@ -21,6 +21,15 @@ enum Content {
     Original(String, Slot),
 }
 
+impl Content {
+    fn payload_slots(&self) -> impl Iterator<Item = &Slot> {
+        let original = if let Self::Original(_, slot) = self { Some(slot) } else { None };
+        let template = if let Self::Template(template) = self { Some(template) } else { None };
+        let slots = original.into_iter().chain(template.into_iter().flat_map(Expansion::slots));
+        slots.filter(|slot| matches!(slot.source, Source::Field(_) | Source::Syslog(_) | Source::Payload))
+    }
+}
+
 /// A renamed, added or kept field.
 struct Output {
     /// Its name within its object.
@@ -163,12 +172,23 @@ impl Object {
         object
     }
 
-    pub fn write(&mut self, record: &Record<'_>, out: &mut Vec<u8>) {
+    /// Appends the object. Returns whether it has lost all of the payload's content.
+    pub fn write(&mut self, record: &Record<'_>, out: &mut Vec<u8>) -> bool {
         let start = out.len();
         if self.copy_picked(record, out).is_none() {
             out.truncate(start);
             self.build(record, out);
         }
+        (out[start..] == *b"{}" || self.finds_no_source(record)) && record.has_content()
+    }
+
+    /// Returns whether the shape takes only certain values from a payload, and this record has none of them.
+    fn finds_no_source(&self, record: &Record<'_>) -> bool {
+        let mut sources = self.outputs.iter().flat_map(|output| output.content.payload_slots()).peekable();
+        self.plain_text.is_none()
+            && sources.peek().is_some()
+            && sources.all(|slot| record.get(slot) == Field::Absent)
+            && !record.fields.is_some_and(Fields::has_dotted_keys)
     }
 
     /// Copies the source text of the picked fields. Returns `None` unless that gives the same as building them.

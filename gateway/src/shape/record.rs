@@ -221,6 +221,11 @@ impl<'a> Record<'a> {
         self.fields.map(Fields::others)
     }
 
+    /// Returns whether the payload is more than white space or an empty object.
+    pub fn has_content(&self) -> bool {
+        self.members().map_or(!trim_end(self.event.payload).is_empty(), |mut members| members.next().is_some())
+    }
+
     /// Returns the fields if the payload is a record of the syslog decoder.
     pub fn decoded(&self) -> Option<SyslogFields<'a>> {
         let (fields, (indexes, _)) = self.fields.zip(self.catalog.syslog)?;

@@ -49,6 +49,24 @@ fn the_first_values_fit_the_limit_whichever_shaper_starts_first() {
 }
 
 #[test]
+fn an_event_that_loses_all_of_its_content_is_marked() {
+    for (shape, payload, is_emptied) in [
+        ("keep: [], rename: {message: log}", r#"{"msg":"a"}"#, true),
+        ("keep: [], rename: {message: log}", "plain text", false),
+        ("keep: [message], add: {site: a, at: '{received}'}", r#"{"msg":"a"}"#, true),
+        ("keep: [], add: {log: '{message|payload}'}", r#"{"msg":"a"}"#, false),
+        ("keep: [], add: {topic: '{topic}'}", r#"{"msg":"a"}"#, false),
+        ("keep: [http]", r#"{"http.user":1}"#, false),
+        ("keep: [a]", "{ }", false),
+        ("drop: [a]", r#"{"a":1}"#, true),
+        ("text: '{message}'", r#"{"msg":"a"}"#, true),
+    ] {
+        let mut shaper = shaper(&format!("shape: {{{shape}}}"), KAFKA);
+        assert_eq!(apply(&mut shaper, payload).0.shaped.is_emptied, is_emptied, "{shape}: {payload}");
+    }
+}
+
+#[test]
 fn placeholders_convert_their_values() {
     for (template, expected) in [
         ("{app} {app:lower} {payload.app:upper} {missing}.", "Sshd sshd SSHD ."),

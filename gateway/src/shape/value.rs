@@ -147,6 +147,11 @@ impl Expansion {
         Self(template.parts().iter().map(piece).collect())
     }
 
+    pub fn slots(&self) -> impl Iterator<Item = &Slot> {
+        let values = self.0.iter().filter_map(|piece| if let Piece::Value(value) = piece { Some(value) } else { None });
+        values.flat_map(|value| &value.alternatives).map(|(slot, _)| slot)
+    }
+
     /// Appends the text. After each value, calls `escape` with the position at which it starts.
     pub fn write(&mut self, record: &Record<'_>, out: &mut Vec<u8>, escape: impl Fn(&mut Vec<u8>, usize)) {
         for piece in &mut self.0 {

@@ -4,11 +4,12 @@ use std::time::Instant;
 
 use eventstream_support::wait;
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::engine_process::Setup;
+use eventstream_tests::engine_process::{Setup, finding};
 use eventstream_tests::http::{get, get_as};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::repeat::while_sending;
 use eventstream_tests::users::Users;
+use serde_json::{Value, json};
 
 use super::decoding::{send, wait_for_messages};
 
@@ -127,5 +128,21 @@ fn the_last_window_stays_after_a_reload_unless_its_summary_is_gone() {
     engine.rewrite_config(&config("n > 0", "new"));
     engine.ask(&["reload"]);
     assert_eq!(page(), "");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn only_a_summary_without_top_has_a_finding_while_its_keys_overflow() {
+    let [port] = free_ports();
+    let summary = |topic, more| format!("{{topic: {topic}, every: 200ms, by: [name], max_keys: 16, {more}}}");
+    let summaries = [summary("all", ""), summary("largest", "top: 2")].join(", ");
+    let input =
+        format!("inputs: [{{udp_port: {port}, name: apps, decode: statsd, topic: m, summaries: [{summaries}]}}]\n");
+    let engine = Setup::default().config(&input).start();
+    let datagram = String::from_iter((0..100).map(|key| format!("k{key}:1|c\n")));
+    let has_finding = |report: &Value| finding(report, "summary_keys_overflow").is_some();
+    let report = while_sending(|| send(port, datagram.as_bytes()), || engine.wait_until("the finding", has_finding));
+    assert_eq!(report["overflowing_summaries"], json!(["apps: all"]));
+    engine.wait_until("a window without overflow", |report| !has_finding(report));
     engine.drain().assert_balanced();
 }

@@ -9,7 +9,7 @@ use eventstream::storage::log::Trust;
 use eventstream_support::process::capture;
 use eventstream_tests::bridge::{Gateway, WAIT_TIMEOUT, child_of, publish, publish_to, wait_until};
 use eventstream_tests::data_directory::{DataDir, map_records};
-use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::engine_process::{Engine, Setup, finding};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::users::Users;
 use eventstream_tests::{binaries, chosen, ports};
@@ -118,6 +118,18 @@ fn a_shutdown_delivers_the_lines_that_await_their_sync() {
     assert_eq!(text(&dir, "out"), "last\n");
     let moves = std::fs::read_to_string(dir.path().join("subscriptions/moves")).unwrap();
     assert!(moves.contains(r#""followers":[["#), "after a rollback, early 0.3.0 would keep an outdated `where`");
+}
+
+#[test]
+fn a_shape_that_empties_an_event_is_a_finding() {
+    let dir = DataDir::new();
+    let bridge = file_bridge(&dir, "out", "shape: {keep: [a]}").replace(r#""line":"{payload}""#, r#""format":"json""#);
+    let engine = setup(&(dir.storage("") + "bridges:\n" + &bridge)).start();
+    publish_to(&engine, [r#"{"a":1}"#, r#"{"b":2}"#].map(|payload| ("orders/1".to_owned(), payload.into())));
+    let report = engine.wait_until("the finding", |report| finding(report, "bridge_events_emptied").is_some());
+    assert_eq!(report["bridges"][0]["emptied"], 1);
+    engine.drain().assert_balanced();
+    assert_eq!(text(&dir, "out"), "{\"a\":1}\n{}\n");
 }
 
 #[test]

@@ -23,6 +23,10 @@ pub struct BridgeReport {
     pub missed: u64,
     /// Missed events that were found in the last hour, even if the gateway has restarted since.
     pub recently_missed: u64,
+    /// Events of whose payload the shape has left nothing, since the gateway started.
+    pub emptied: u64,
+    /// Emptied events of the last hour.
+    pub recently_emptied: u64,
     /// Undelivered events that edits of `filter` have excluded since the engine started, even if an edit was undone.
     pub excluded: u64,
     /// Events that the edits of the last hour have excluded.

@@ -379,10 +379,13 @@ pub struct Report {
     /// State of the deduplication table. Absent if deduplication is disabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup: Option<DedupLevels>,
+    /// The summaries without `top` whose last window had more keys than `max_keys`, as `INPUT: TOPIC`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overflowing_summaries: Vec<String>,
     /// Names of the data threads that have made no progress for 5 s.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hung_threads: Vec<String>,
-    /// Names of the threads that panicked or did not stop in time, so that their handlers may not have saved their state.
+    /// Names of the threads that panicked or did not stop in time, so that they may not have saved their state.
     /// Also lists the workers whose last tick failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfinished_threads: Vec<String>,

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use eventstream_metrics::{BridgeReport, Report};
 use eventstream_subscribe::Listed;
 
-/// Time for which missed events stay a finding, in seconds.
-const MISSED_S: f64 = 3600.0;
+/// Time for which missed or emptied events stay a finding, in seconds.
+const RECENT_S: f64 = 3600.0;
 
 /// A bridge in the engine's own file.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -22,18 +22,46 @@ pub(super) fn is_failing(bridge: &BridgeReport) -> bool {
     matches!(&*bridge.state, "failing" | "down" | "partial" | "waiting")
 }
 
+/// The recent growth of one bridge's counter.
 #[derive(Default)]
-struct Missed {
+struct Growth {
     total: u64,
     recent: u64,
     until_s: f64,
 }
 
+/// The growth of a counter, by the bridge's name.
+#[derive(Default)]
+struct RecentCounts(HashMap<String, Growth>);
+
+impl RecentCounts {
+    /// Sets the recent count of each state. `counts` returns its total, and that count.
+    fn update(&mut self, states: &mut [BridgeReport], now_s: f64, counts: fn(&mut BridgeReport) -> (u64, &mut u64)) {
+        let mut totals = HashMap::<String, u64>::new();
+        for state in &mut *states {
+            let total = totals.entry(state.name.clone()).or_default();
+            *total = counts(state).0.max(*total);
+        }
+        self.0.retain(|name, _| totals.contains_key(name));
+        for state in states {
+            let growth = self.0.entry(state.name.clone()).or_default();
+            let total = totals[&state.name];
+            // A lower total comes from a restarted bridge.
+            match total.checked_sub(std::mem::replace(&mut growth.total, total)).unwrap_or(total) {
+                0 if now_s >= growth.until_s => growth.recent = 0,
+                0 => {}
+                count => (growth.recent, growth.until_s) = (growth.recent.saturating_add(count), now_s + RECENT_S),
+            }
+            *counts(state).1 = growth.recent;
+        }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct BridgeWatch {
     pub own: Vec<OwnBridge>,
-    /// By the bridge's name.
-    missed: HashMap<String, Missed>,
+    missed: RecentCounts,
+    emptied: RecentCounts,
 }
 
 impl BridgeWatch {
@@ -58,26 +86,9 @@ impl BridgeWatch {
                 states.push(state);
             }
         }
-        self.track_missed(&mut states, report.seconds);
+        self.missed.update(&mut states, report.seconds, |it| (it.missed, &mut it.recently_missed));
+        self.emptied.update(&mut states, report.seconds, |it| (it.emptied, &mut it.recently_emptied));
         states
-    }
-
-    fn track_missed(&mut self, states: &mut [BridgeReport], now_s: f64) {
-        let mut totals = HashMap::<String, u64>::new();
-        for state in &*states {
-            totals.entry(state.name.clone()).and_modify(|it| *it = state.missed.max(*it)).or_insert(state.missed);
-        }
-        self.missed.retain(|name, _| totals.contains_key(name));
-        for state in states {
-            let (missed, total) = (self.missed.entry(state.name.clone()).or_default(), totals[&state.name]);
-            // A lower total comes from a restarted bridge.
-            match total.checked_sub(std::mem::replace(&mut missed.total, total)).unwrap_or(total) {
-                0 if now_s >= missed.until_s => missed.recent = 0,
-                0 => {}
-                count => (missed.recent, missed.until_s) = (missed.recent.saturating_add(count), now_s + MISSED_S),
-            }
-            state.recently_missed = missed.recent;
-        }
     }
 }
 
@@ -92,6 +103,6 @@ mod tests {
             watch.own[0].state.missed = missed;
             watch.states(&Report { seconds, ..Report::default() }, &[])[0].recently_missed
         };
-        assert_eq!([(0.0, 0), (1.0, 7), (2.0, 0), (3.0, 2), (3.0 + MISSED_S, 2)].map(recent), [0, 7, 7, 9, 0]);
+        assert_eq!([(0.0, 0), (1.0, 7), (2.0, 0), (3.0, 2), (3.0 + RECENT_S, 2)].map(recent), [0, 7, 7, 9, 0]);
     }
 }

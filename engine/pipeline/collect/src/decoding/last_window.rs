@@ -25,6 +25,8 @@ pub struct LastWindow {
     pub omitted_count: usize,
     /// This window and the previous ones.
     pub history: History,
+    /// Whether the summary has no `top`, so that its readers expect a row for each key.
+    wants_all_keys: bool,
     state: Arc<DecodingState>,
 }
 
@@ -46,6 +48,15 @@ impl DecodingHub {
         windows.clone()
     }
 
+    /// Returns the summaries without `top` whose last window had more keys than `max_keys`, as `INPUT: TOPIC`.
+    pub fn overflowing_summaries(&self) -> Vec<String> {
+        let has_overflowed = |window: &&Arc<LastWindow>| {
+            window.wants_all_keys && window.report.rows.last().is_some_and(|row| row.is_other)
+        };
+        let name = |window: &Arc<LastWindow>| format!("{}: {}", window.input, window.aggregation.topic);
+        self.last_windows().iter().filter(has_overflowed).map(name).collect()
+    }
+
     pub(super) fn set_last_window(&self, decoder: &InputDecoder, index: usize, mut report: Report) {
         let aggregation = decoder.plan.aggregations()[index].clone();
         let limit = if aggregation.is_statsd() { SERIES_MAX } else { ROWS_MAX };
@@ -53,7 +64,9 @@ impl DecodingHub {
         report.rows.shrink_to_fit();
         let input = decoder.plan.spec().name.clone();
         let (state, history) = (decoder.state.clone(), History::default());
-        let mut window = LastWindow { input, index, aggregation, report, omitted_count, history, state };
+        let wants_all_keys = decoder.plan.spec().summaries.get(index).is_some_and(|summary| summary.top.is_none());
+        let mut window =
+            LastWindow { input, index, aggregation, report, omitted_count, history, wants_all_keys, state };
         if !window.is_current() {
             return;
         }

@@ -101,6 +101,7 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         ingest: plane.observers.ingest(),
         workers: plane.observers.workers(),
         alerts: plane.services.decoding.alerts.report(),
+        overflowing_summaries: plane.services.decoding.overflowing_summaries(),
         has_unsaved_templates: plane.services.decoding.has_unsaved_templates.load(Ordering::Relaxed),
         lookup_tables: LookupTableReport::all(&guarded.config),
         reverse_dns_error: guarded.config.resolver().and_then(|resolver| resolver.failure()),

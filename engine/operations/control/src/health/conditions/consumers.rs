@@ -116,6 +116,18 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..WARNING
     },
     Condition {
+        name: "bridge_events_emptied",
+        title: "A bridge's shape leaves nothing of some events: {}",
+        remedy: "The gateway's log names one. Keep a field that it has, add `{message|payload}`, or exclude such \
+                 events with `where`. The originals stay in the event log.",
+        detect: |all, out| {
+            for (name, BridgeReport { recently_emptied, .. }) in bridges(all, |it| it.recently_emptied > 0) {
+                out.add(name, format!("{recently_emptied} recent events had none of the fields that the shape uses."));
+            }
+        },
+        ..WARNING
+    },
+    Condition {
         name: "gateway_displaced",
         title: "A separate gateway also has this bridge: {}",
         remedy: "Stop that gateway, or give its bridge another `group`.",

@@ -52,6 +52,17 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..PROBLEM
     },
     Condition {
+        name: "summary_keys_overflow",
+        title: "A summary has more keys than max_keys: {}",
+        remedy: "Raise its max_keys, or group by fewer fields. If only the largest keys matter, set `top`.",
+        detect: |all, out| {
+            for summary in &all.report.overflowing_summaries {
+                out.add(summary, "In its last window, some keys have no row of their own, and count only in `other`.");
+            }
+        },
+        ..WARNING
+    },
+    Condition {
         name: "statsd_series_omitted",
         title: "Input {} leaves series out of /metrics/statsd",
         remedy: "The log names one. Rename or drop it in a mapping file, or raise the input's prometheus.max_series.",
