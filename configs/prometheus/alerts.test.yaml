@@ -701,6 +701,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="bridge_events_emptied", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="bridge_events_emptied", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamBridgeEventsEmptied", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="gateway_displaced", instance="bad"}', values: '1x5'}
       - {series: 'eventstream_condition{condition="gateway_displaced", instance="good"}', values: '0 1x5'}
     promql_expr_test:
@@ -743,6 +752,15 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples: [{labels: '{alertname="EventStreamInputLimitReached", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="summary_keys_overflow", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="summary_keys_overflow", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamSummaryKeysOverflow", instance="bad"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -824,6 +842,15 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples: [{labels: '{alertname="EventStreamReloadFailed", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="stop_lost_data", instance="bad"}', values: '1x1'}
+      - {series: 'eventstream_condition{condition="stop_lost_data", instance="good"}', values: '0 1x1'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="EventStreamStopLostData", instance="bad"}', value: 1}]
 
   - interval: 1m
     input_series:

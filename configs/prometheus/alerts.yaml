@@ -592,6 +592,14 @@ groups:
           summary: "A bridge's new filter skipped undelivered events."
           description: "If the target lacks them, pass the logged stream, old filter and offset to `eventstream log export`. `eventstream status` shows the details."
 
+      - alert: EventStreamBridgeEventsEmptied
+        expr: eventstream_condition{condition="bridge_events_emptied"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A bridge's shape leaves nothing of some events."
+          description: "The gateway's log names one. Keep a field that it has, add `{message|payload}`, or exclude such events with `where`. The originals stay in the event log. `eventstream status` shows the details."
+
       - alert: EventStreamGatewayDisplaced
         expr: eventstream_condition{condition="gateway_displaced"} == 1
         for: 5m
@@ -631,6 +639,14 @@ groups:
         annotations:
           summary: "An input has reached a limit."
           description: "Raise the limit that the finding names; see docs/decoders.md#full-tables. `eventstream status` shows the details."
+
+      - alert: EventStreamSummaryKeysOverflow
+        expr: eventstream_condition{condition="summary_keys_overflow"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A summary has more keys than max_keys."
+          description: "Raise its max_keys, or group by fewer fields. If only the largest keys matter, set `top`. `eventstream status` shows the details."
 
       - alert: EventStreamStatsdSeriesOmitted
         expr: eventstream_condition{condition="statsd_series_omitted"} == 1
@@ -703,6 +719,14 @@ groups:
         annotations:
           summary: "The last reload failed."
           description: "Correct the file, and reload it. Until then, the earlier settings apply, and a restart may fail. `eventstream status` shows the details."
+
+      - alert: EventStreamStopLostData
+        expr: eventstream_condition{condition="stop_lost_data"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The previous run failed, and lost data when it stopped."
+          description: "The previous run's log has the cause. `eventstream status` shows the details."
 
       - alert: EventStreamRestartResetQueues
         expr: eventstream_condition{condition="restart_reset_queues"} == 1

@@ -2,6 +2,7 @@
 
 mod discards;
 mod examples;
+mod failures;
 mod fields;
 mod lifecycle;
 mod rules;

@@ -243,12 +243,14 @@ fn embedding(_: &Context) -> Result<Outcome> {
 
 /// Builds the order book as a user would: as a crate outside the workspace, with the manual's `Cargo.toml`.
 fn outside_crate() -> Result<Outcome> {
+    // A commit would lack the changes in the working tree.
+    const GIT_SOURCE: &str = r#"git = "URL_OF_THIS_REPOSITORY", rev = "COMMIT""#;
     let root = workspace_root();
     let directory = target_directory()?.join("order-book");
     let write = || {
         let page = std::fs::read_to_string(root.join("docs/embedding.md"))?;
         let pasted = page.split("```").find_map(|block| block.strip_prefix("toml")).unwrap_or_default();
-        let pasted = pasted.replace("path/to/this/repository", &root.to_string_lossy());
+        let pasted = pasted.replace(GIT_SOURCE, &format!("path = {:?}", root.join("engine")));
         let package = "[workspace]\n[package]\nname = \"order-book\"\nedition = \"2024\"\n";
         std::fs::create_dir_all(directory.join("src"))?;
         std::fs::write(directory.join("Cargo.toml"), package.to_owned() + &pasted)?;

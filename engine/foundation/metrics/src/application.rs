@@ -1,6 +1,6 @@
 //! The counters and gauges of an application's handlers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +21,44 @@ pub struct ApplicationReport {
 pub struct ApplicationMetric<T> {
     /// The description.
     pub help: String,
-    /// The value in each worker that has registered the metric.
+    /// The value in each worker that has registered the metric without labels.
     pub workers: BTreeMap<String, T>,
+    /// Every value, with or without labels.
+    #[serde(default = "Vec::new")]
+    pub series: Vec<ApplicationSeries<T>>,
+}
+
+/// The value of a metric for one worker and one set of labels.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ApplicationSeries<T> {
+    /// The worker's name.
+    pub worker: String,
+    /// The application's own labels.
+    pub labels: BTreeMap<String, String>,
+    /// The value.
+    pub value: T,
+    /// `+Inf`, `-Inf` or `NaN`, if a gauge has such a value. JSON has no numbers for these.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub non_finite: Option<String>,
+}
+
+impl<T: Clone> ApplicationMetric<T> {
+    /// Adds a series, and returns it.
+    #[doc(hidden)]
+    pub fn add(&mut self, worker: &str, labels: BTreeMap<String, String>, value: T) -> &mut ApplicationSeries<T> {
+        if labels.is_empty() {
+            self.workers.insert(worker.to_owned(), value.clone());
+        }
+        self.series.push_mut(ApplicationSeries { worker: worker.to_owned(), labels, value, non_finite: None })
+    }
+}
+
+impl ApplicationSeries<Option<f64>> {
+    /// Returns a gauge's value as Prometheus writes it.
+    pub fn text(&self) -> String {
+        self.value.map(|value| value.to_string()).or_else(|| self.non_finite.clone()).unwrap_or_default()
+    }
 }
 
 impl ApplicationReport {
@@ -35,9 +71,11 @@ impl ApplicationReport {
     #[doc(hidden)]
     pub fn add_earlier(&mut self, earlier: &Self) {
         for (name, metric) in &mut self.counters {
-            for (worker, count) in &mut metric.workers {
-                *count =
-                    count.wrapping_add(*earlier.counters.get(name).and_then(|it| it.workers.get(worker)).unwrap_or(&0));
+            let earlier = earlier.counters.get(name).into_iter().flat_map(|metric| &metric.series);
+            let earlier = HashMap::<_, _>::from_iter(earlier.map(|it| ((&it.worker, &it.labels), it.value)));
+            for ApplicationSeries { worker, labels, value, .. } in std::mem::take(&mut metric.series) {
+                let count = value.wrapping_add(*earlier.get(&(&worker, &labels)).unwrap_or(&0));
+                metric.add(&worker, labels, count);
             }
         }
     }

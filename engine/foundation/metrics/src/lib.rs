@@ -24,7 +24,7 @@ mod restart;
 mod senders;
 
 pub use alerts::{AlertCounts, AlertReport};
-pub use application::{ApplicationMetric, ApplicationReport};
+pub use application::{ApplicationMetric, ApplicationReport, ApplicationSeries};
 pub use backlog::BacklogReport;
 pub use bridges::BridgeReport;
 #[doc(hidden)]

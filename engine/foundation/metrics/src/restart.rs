@@ -21,6 +21,9 @@ pub struct RestartReport {
     pub previous_run_lost_events: u64,
     /// Whether the previous run handed over before all its handlers had saved their state.
     pub has_unsaved_handlers: bool,
+    /// A description of the previous run's losses, if a thread of it died, or it stopped while its factory was failing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_losses: Option<String>,
     /// Whether the previous run stored its events in a directory that `storage.directory` no longer leads to.
     pub has_other_directory: bool,
     /// Time for which no engine read the sockets. After a crash, it starts at the previous run's last checkpoint.

@@ -34,7 +34,7 @@ use super::senders::{self, SenderRequest};
 use super::summary_tables;
 
 /// Maximum length of a request line, in bytes. Real requests are much shorter.
-const REQUEST_BYTES_MAX: u64 = 4096;
+pub(super) const REQUEST_BYTES_MAX: u64 = 4096;
 const NOT_ALLOWED: &str = "permission denied: only the engine's user and root may use its control socket";
 
 /// A request to a running engine.

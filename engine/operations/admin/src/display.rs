@@ -6,7 +6,9 @@ use std::sync::LazyLock;
 
 use eventstream_control::health::overview::short;
 use eventstream_control::health::{self};
-use eventstream_metrics::{BridgeReport, ByReason, Finding, InputFlow, QueueReport, Report, RunnerReport, Rx};
+use eventstream_metrics::{
+    ApplicationReport, BridgeReport, ByReason, Finding, InputFlow, QueueReport, Report, RunnerReport, Rx,
+};
 use eventstream_text::escape::{escaped, escaped_json};
 
 /// Prepares JSON for standard output. On a terminal, also escapes the control characters that JSON allows in strings.
@@ -147,17 +149,7 @@ pub fn status_page(report: &Report) -> String {
             format!("bridge {name} {state}: {delivered} delivered, {skipped} skipped, {rejected} rejected{error}");
         let _ = writeln!(out, "{}", escaped(line.as_bytes()));
     }
-    for (name, counter) in &report.application.counters {
-        let _ = writeln!(
-            out,
-            "application {name}: {}",
-            counter.workers.values().map(|count| u128::from(*count)).sum::<u128>()
-        );
-    }
-    for (name, gauge) in &report.application.gauges {
-        let values = gauge.workers.iter().map(|(worker, value)| format!("{} in {worker}", value.unwrap_or(f64::NAN)));
-        let _ = writeln!(out, "application {name}: {}", Vec::from_iter(values).join(", "));
-    }
+    out += &application_lines(&report.application);
     out += &queue_lines(queues);
     let _ = write!(out, "\n{}", ledger_table(report));
     if !report.ledger.balanced {
@@ -165,6 +157,25 @@ pub fn status_page(report: &Report) -> String {
             "  The counters were read while the engine was running, so any differences are due to events in flight.\n";
     }
     let _ = write!(out, "\n{}", time_table(report));
+    out
+}
+
+/// Returns the total of each of an application's counters, and the first values of each gauge.
+fn application_lines(ApplicationReport { counters, gauges, .. }: &ApplicationReport) -> String {
+    const VALUES_MAX: usize = 16;
+    let mut out = String::new();
+    for (name, counter) in counters {
+        let total: u128 = counter.series.iter().map(|series| u128::from(series.value)).sum();
+        let _ = writeln!(out, "application {name}: {total}");
+    }
+    for (name, gauge) in gauges {
+        let values = gauge.series.iter().take(VALUES_MAX).map(|series| {
+            let labels: String = series.labels.iter().map(|(label, value)| format!(" {label}={value}")).collect();
+            format!("{} in {}{}", series.text(), series.worker, escaped(labels.as_bytes()))
+        });
+        let more = (gauge.series.len() > VALUES_MAX).then(|| "and more in /metrics".to_owned());
+        let _ = writeln!(out, "application {name}: {}", Vec::from_iter(values.chain(more)).join(", "));
+    }
     out
 }
 

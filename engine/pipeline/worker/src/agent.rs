@@ -29,6 +29,7 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use eventstream_core::acks::{AckSender, AckStatus};
 use eventstream_core::dedup::Claimer;
@@ -113,6 +114,8 @@ pub struct Worker<H> {
     outbox: RefCell<Outbox>,
     /// Time of the handler's next tick.
     tick_ns: Nanos,
+    /// The interval that the handler returned last.
+    tick_interval: Option<Duration>,
     /// Whether the drain's last tick has run. No tick would report an event that is handled after it.
     is_finished: bool,
     status: Arc<HandlerStatus>,
@@ -318,7 +321,12 @@ impl<H: Handler> Agent for Worker<H> {
     fn start(&mut self) {
         self.own_address.into_iter().for_each(eventstream_client::mark_engine_thread);
         let now = self.spec.clock.now();
-        self.tick_ns = next_tick_ns(self.spec.handler.tick_interval(), now, now);
+        self.schedule_tick(now, now);
+    }
+
+    fn close(&mut self) {
+        // The runner drops the handler next, and then exits.
+        self.status.is_called.store(true, Ordering::Relaxed);
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {

@@ -2,6 +2,7 @@
 //!
 //! - **Threads**: the factory runs at startup. A handler then writes its metrics, and the control plane reads them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,11 +10,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_utils::CachePadded;
 use eventstream_core::frame::Class;
 use eventstream_core::runtime::agent::Agent;
-use eventstream_metrics::{ApplicationMetric, ApplicationReport};
+use eventstream_metrics::ApplicationReport;
 
 use crate::{Handler, Handlers, Worker};
 
 const NAME_BYTES_MAX: usize = 64;
+const LABELS_MAX: usize = 8;
+const LABEL_VALUE_BYTES_MAX: usize = 256;
+/// Maximum number of series with labels in one worker. Every report copies them.
+const LABELED_SERIES_MAX: usize = 10_000;
 const COUNTER_SUFFIX: &str = "_total";
 
 /// Relaxed: a value publishes no other data.
@@ -59,8 +64,41 @@ impl Gauge {
 struct Registration {
     name: String,
     help: String,
+    labels: Vec<(String, String)>,
     is_counter: bool,
     cell: Cell,
+}
+
+impl Registration {
+    /// Returns the labels that identify the series. For Prometheus, a label with an empty value is absent.
+    fn label_set(&self) -> BTreeMap<String, String> {
+        self.labels.iter().filter(|(_, value)| !value.is_empty()).cloned().collect()
+    }
+
+    /// Returns the rule that the labels break.
+    fn label_error(&self) -> Option<String> {
+        let mut seen = BTreeSet::new();
+        let error = |(label, value): &(String, String)| {
+            let is_reserved = label.starts_with(|first: char| first.is_ascii_digit()) || label.starts_with("__");
+            let rule = if !is_name(label) || is_reserved {
+                "must have 1 to 64 characters from a-z, 0-9 and _, and cannot start with a digit or __"
+            } else if label == "worker" || !seen.insert(label.clone()) {
+                "is already set"
+            } else if value.len() > LABEL_VALUE_BYTES_MAX {
+                "has a value of more than 256 bytes"
+            } else {
+                return None;
+            };
+            Some(format!("has the label {label:?}, which {rule}"))
+        };
+        let too_many = (self.labels.len() > LABELS_MAX).then(|| format!("has more than {LABELS_MAX} labels"));
+        too_many.or_else(|| self.labels.iter().find_map(error))
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
 /// The worker for which an application's factory creates a handler.
@@ -98,20 +136,34 @@ impl WorkerSetup {
     /// A name has 1 to 64 characters from a-z, 0-9 and `_`. The start fails if it is invalid, if a worker registers it
     /// twice, or if it is both a counter and a gauge.
     pub fn counter(&mut self, name: &str, help: &str) -> Counter {
-        Counter(self.register(name.strip_suffix(COUNTER_SUFFIX).unwrap_or(name), help, true))
+        self.counter_with_labels(name, help, &[])
+    }
+
+    /// Registers one series of a [counter](Self::counter), with fixed labels such as `[("side", "bid")]`.
+    ///
+    /// A series has up to 8 labels, with values of up to 256 bytes, and a worker up to 10,000 such series. A label's
+    /// name follows the rules of a metric's. It cannot be `worker`, or start with a digit or `__`.
+    pub fn counter_with_labels(&mut self, name: &str, help: &str, labels: &[(&str, &str)]) -> Counter {
+        Counter(self.register(name.strip_suffix(COUNTER_SUFFIX).unwrap_or(name), help, labels, true))
     }
 
     /// Registers the gauge `eventstream_application_NAME`. The rules for its name are those of a
     /// [counter](Self::counter), and it cannot end with `_total`.
     pub fn gauge(&mut self, name: &str, help: &str) -> Gauge {
-        Gauge(self.register(name, help, false))
+        self.gauge_with_labels(name, help, &[])
     }
 
-    fn register(&mut self, name: &str, help: &str, is_counter: bool) -> Cell {
+    /// Registers one series of a [gauge](Self::gauge), with [labels](Self::counter_with_labels).
+    pub fn gauge_with_labels(&mut self, name: &str, help: &str, labels: &[(&str, &str)]) -> Gauge {
+        Gauge(self.register(name, help, labels, false))
+    }
+
+    fn register(&mut self, name: &str, help: &str, labels: &[(&str, &str)], is_counter: bool) -> Cell {
         let cell = Cell::default();
         self.metrics.push(Registration {
             name: name.to_owned(),
             help: help.to_owned(),
+            labels: labels.iter().map(|&(label, value)| (label.to_owned(), value.to_owned())).collect(),
             is_counter,
             cell: cell.clone(),
         });
@@ -121,19 +173,20 @@ impl WorkerSetup {
     /// Returns the current values of the metrics that `workers` have registered.
     #[doc(hidden)]
     pub fn report(workers: &[Self]) -> ApplicationReport {
-        fn add<T>(metric: &mut ApplicationMetric<T>, help: &str, worker: &str, value: T) {
-            help.clone_into(&mut metric.help);
-            metric.workers.insert(worker.to_owned(), value);
-        }
         let mut report = ApplicationReport::default();
         for worker in workers {
-            for Registration { name, help, is_counter, cell } in &worker.metrics {
+            for registration @ Registration { name, help, is_counter, cell, .. } in &worker.metrics {
                 let bits = cell.load(Ordering::Relaxed);
                 if *is_counter {
-                    add(report.counters.entry(name.clone()).or_default(), help, &worker.name, bits);
+                    let counter = report.counters.entry(name.clone()).or_default();
+                    help.clone_into(&mut counter.help);
+                    counter.add(&worker.name, registration.label_set(), bits);
                 } else {
-                    let value = Some(f64::from_bits(bits)).filter(|value| value.is_finite());
-                    add(report.gauges.entry(name.clone()).or_default(), help, &worker.name, value);
+                    let gauge = report.gauges.entry(name.clone()).or_default();
+                    help.clone_into(&mut gauge.help);
+                    let value = f64::from_bits(bits);
+                    let series = gauge.add(&worker.name, registration.label_set(), value.is_finite().then_some(value));
+                    series.non_finite = non_finite_text(value).map(str::to_owned);
                 }
             }
         }
@@ -141,19 +194,32 @@ impl WorkerSetup {
     }
 }
 
+fn non_finite_text(value: f64) -> Option<&'static str> {
+    match value {
+        f64::INFINITY => Some("+Inf"),
+        f64::NEG_INFINITY => Some("-Inf"),
+        _ => value.is_nan().then_some("NaN"),
+    }
+}
+
 /// Checks the metrics that `workers` have registered.
 fn check_metrics(workers: &[WorkerSetup]) -> Result<(), String> {
     let report = WorkerSetup::report(workers);
-    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     for worker in workers {
-        let mut names = std::collections::BTreeSet::new();
-        for Registration { name, is_counter, .. } in &worker.metrics {
-            let rule = if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
-                "must have 1 to 64 characters from a-z, 0-9 and _"
-            } else if !names.insert(name) {
-                "is registered twice"
+        let mut series = BTreeSet::new();
+        let mut labeled_count = 0;
+        for registration @ Registration { name, labels, is_counter, .. } in &worker.metrics {
+            labeled_count += usize::from(!labels.is_empty());
+            let rule = if !is_name(name) {
+                "must have 1 to 64 characters from a-z, 0-9 and _".to_owned()
+            } else if let Some(rule) = registration.label_error() {
+                rule
+            } else if labeled_count > LABELED_SERIES_MAX {
+                format!("exceeds the limit of {LABELED_SERIES_MAX} series with labels")
+            } else if !series.insert((name, registration.label_set())) {
+                format!("is registered twice with the labels {labels:?}")
             } else if !is_counter && (name.ends_with(COUNTER_SUFFIX) || report.counters.contains_key(name)) {
-                "is a gauge, and so cannot end with _total or be a counter in another worker"
+                "is a gauge, and so cannot end with _total or also be a counter".to_owned()
             } else {
                 continue;
             };
@@ -220,7 +286,17 @@ mod tests {
     #[test]
     fn metrics_that_would_corrupt_the_page_fail_the_start() {
         type Register = fn(&mut WorkerSetup);
-        let cases: [(Register, &str); 4] = [
+        let cases: [(Register, &str); 11] = [
+            (|worker| _ = worker.gauge_with_labels("a", "", &[("b-c", "")]), r#"label "b-c", which must have"#),
+            (|worker| _ = worker.gauge_with_labels("a", "", &[("__b", "")]), "cannot start with"),
+            (|worker| _ = worker.gauge_with_labels("a", "", &[("worker", "b")]), "is already set"),
+            (|worker| _ = worker.gauge_with_labels("a", "", &[("b", &"c".repeat(257))]), "256 bytes"),
+            (|worker| _ = worker.gauge_with_labels("a", "", &[("b", "c"); 9]), "more than 8 labels"),
+            (|worker| _ = [worker.gauge("a", ""), worker.gauge_with_labels("a", "", &[("b", "")])], "registered twice"),
+            (
+                |worker| (0..=10_000).for_each(|n| _ = worker.gauge_with_labels("a", "", &[("b", &n.to_string())])),
+                "limit of 10000 series",
+            ),
             (|worker| _ = worker.counter("a\nb", ""), r#""a\nb" of worker w must have"#),
             (|worker| _ = [worker.counter("a", ""), worker.counter("a_total", "")], "registered twice"),
             (|worker| _ = worker.gauge("a_total", ""), "is a gauge"),

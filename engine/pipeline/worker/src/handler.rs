@@ -147,7 +147,7 @@ impl From<Result<(), EmitError>> for Outcome {
 /// Processes events. Each handler belongs to one worker, which calls it on its own thread with one event at a time.
 ///
 /// If the handler panics, the event is dead-lettered with reason `handler_panic`. The worker then continues to use the
-/// handler, in whatever state the panic left it.
+/// handler, in whatever state the panic left it. A panic in any other method is caught and counted too.
 ///
 /// Implement either [`handle`](Self::handle) or [`handle_with`](Self::handle_with). To keep state across a restart, save
 /// it in [`Drop`], within `drain.timeout_ms`, and load it in the factory.
@@ -179,13 +179,13 @@ pub trait Handler: Send {
     /// The worker calls this once, at startup.
     ///
     /// It changes only the speed. It has no effect on replicated or replayed events, or if the engine has batch windows
-    /// or an uncompressed log.
+    /// or an uncompressed log. A panic means `false`.
     fn reads_fields(&self) -> bool {
         false
     }
 
     /// Returns whether a shutdown or takeover should end with a [last tick](HandlerContext::is_last_tick), after all
-    /// events. It needs no interval. The worker calls this once, at startup.
+    /// events. It needs no interval. The worker calls this once, at startup, and a panic means `true`.
     ///
     /// The worker for replicated topics has its last tick on the leader, just before that transfers leadership. If the
     /// transfer fails, more events and another last tick follow.
@@ -195,6 +195,8 @@ pub trait Handler: Send {
 
     /// Returns the time until the next tick, which is at least 1 ms, or `None` for no further ticks. The worker calls
     /// this at startup and after each tick.
+    ///
+    /// A panic counts as a failed tick. The previous interval then applies, or else one second.
     fn tick_interval(&self) -> Option<Duration> {
         None
     }

@@ -88,6 +88,8 @@ impl RunnerLoad {
 /// A handle to a running runner thread.
 pub struct RunnerHandle {
     pub name: String,
+    #[doc(hidden)]
+    pub agent_names: Vec<String>,
     thread: JoinHandle<()>,
     #[doc(hidden)]
     pub waker: Waker,
@@ -145,6 +147,7 @@ impl RunnerSpec {
         let rounds = Arc::new(AtomicU64::new(0));
         let is_awaited = Arc::<AtomicBool>::default();
         let (name, waker) = (self.name.clone(), self.waker.clone());
+        let agent_names = self.agents.iter().map(|agent| agent.name().to_owned()).collect();
         let first_watched = if prefers_rings { rings } else { 0 };
         let poll = EpollSet::new(&self.waker, &mut self.agents[first_watched..])?;
         let polling = prefers_rings.then(|| SocketWatch::spawn(poll.clone()).map(Polling::new)).transpose()?;
@@ -188,7 +191,7 @@ impl RunnerSpec {
             runner.run();
         })?;
         let pinned = pinned.recv().unwrap_or_else(|_| Err("the thread exited before it was pinned".into()));
-        Ok(RunnerHandle { name, thread, waker, rounds, is_awaited, load, pinned })
+        Ok(RunnerHandle { name, agent_names, thread, waker, rounds, is_awaited, load, pinned })
     }
 }
 

@@ -10,6 +10,7 @@ mod reloads;
 mod report_file;
 mod retried_factory;
 mod serving;
+mod stop_losses;
 mod supervisor;
 
 use std::path::{Path, PathBuf};
@@ -37,7 +38,7 @@ const LOG_TARGET: &str = "eventstream::run";
 /// Exit code of `eventstream run` when the ledger does not balance.
 const UNBALANCED: u8 = 1;
 /// Exit code of `eventstream run` when events were lost because event log writes were still failing at shutdown,
-/// or when a handler did not save its state in time.
+/// or when a thread or a handler did not finish in time.
 const LOST_AT_SHUTDOWN: u8 = 3;
 
 /// How long to wait at shutdown for the ledger to be read from standard output. This allows for a pager, without
@@ -139,7 +140,7 @@ fn run_configured(options: &RunOptions, config: &Config, handlers: SharedHandler
     }
     crate::check::retention::warnings(config).iter().for_each(|it| tracing::warn!(target: LOG_TARGET, "{it}"));
     quick_build::WARNING.log_once(config);
-    let handlers = retried_factory::retried(privileges.confine(handlers));
+    let handlers = privileges.confine(handlers);
     let result = run_engine(options, config.clone(), handlers, &log, &privileges, bridges);
     log.print_rest();
     if let Err(message) = &result {

@@ -3,23 +3,27 @@
 //! A process normally has one run. It starts another if its successor fails after the commit point. Each run has its
 //! own runtime, so that no admin connection outlives the engine that it reports on.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use eventstream_admin::{ControlSocket, Signal, Signals};
 use eventstream_config::Config;
-use eventstream_control::engine::{Engine, EngineError};
+use eventstream_control::engine::{Engine, EngineError, RetiredEngine};
 use eventstream_core::memory::{FreedMemory, set_heap_thresholds};
+use eventstream_core::runtime::lock;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_handover::store::Store;
 use eventstream_handover::takeover::{Predecessor, Release, SuccessorProcess};
+use eventstream_handover::{Bundle, Name, Role};
 use eventstream_metrics::Report;
 use eventstream_worker::SharedHandlers;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
-use super::RunOptions;
 use super::bridges::Bridges;
+use super::retried_factory::{IdleSocket, retried};
 use super::serving::Outcome;
+use super::{RunOptions, stop_losses};
 use crate::control_socket::socket_paths;
 use crate::logging::Messages;
 use crate::output::Output;
@@ -49,6 +53,8 @@ pub struct Process<'a> {
     pub is_reload_pending: bool,
     /// The error that makes the process exit after its last run has drained.
     pub failure: Option<String>,
+    /// The file in which the next start finds the losses of such a failure.
+    pub stop_losses_path: Option<PathBuf>,
     /// Whether the run has stopped because `storage.directory` has come to name another directory.
     pub has_lost_directory: bool,
     has_successor: bool,
@@ -76,6 +82,7 @@ impl<'a> Process<'a> {
             ready_at,
             is_reload_pending: false,
             failure: None,
+            stop_losses_path: None,
             has_lost_directory: false,
             has_successor: false,
             successor_process: None,
@@ -84,13 +91,22 @@ impl<'a> Process<'a> {
 
     /// Runs the engine until it shuts down or another process has replaced it. Returns the final report.
     pub fn run(&mut self, config: Config, handlers: SharedHandlers) -> Result<Report, String> {
+        let report = self.run_until_stopped(config, handlers)?;
+        if let Some((path, failure)) = self.stop_losses_path.as_ref().zip(self.failure.as_ref()) {
+            stop_losses::save(path, &report.run_id, failure);
+        }
+        Ok(report)
+    }
+
+    fn run_until_stopped(&mut self, config: Config, handlers: SharedHandlers) -> Result<Report, String> {
         let mut runtime = new_runtime()?;
+        let idle_socket = IdleSocket::default();
         // An application's heap is its own.
         let owns_heap = !config.places.has_custom_handlers;
         if owns_heap {
             set_heap_thresholds(FreedMemory::Returned);
         }
-        let mut engine = self.start(&runtime, config, handlers)?;
+        let mut engine = self.start(&runtime, config, retried(handlers, idle_socket.clone()))?;
         if owns_heap && engine.control().plan().spins() {
             set_heap_thresholds(FreedMemory::Kept);
         }
@@ -104,7 +120,7 @@ impl<'a> Process<'a> {
             };
             runtime = new_runtime()?;
             self.successor_process = successor.process();
-            let (report, mut release) = (retired.report(), successor.release());
+            let (mut report, mut release) = (retired.report(), successor.release());
             let (reason, new_sockets) = loop {
                 release = match release {
                     Release::Running => {
@@ -124,7 +140,7 @@ impl<'a> Process<'a> {
                 };
             };
             tracing::error!(target: LOG_TARGET, %reason, "the takeover failed after its commit point; resuming with the same sockets");
-            match retired.resume([descriptors, new_sockets].concat()) {
+            match resume(*retired, [descriptors, new_sockets].concat(), &idle_socket, &mut report) {
                 Ok(resumed) => {
                     // The successor may have recorded its edits. No socket is read until this run serves.
                     let control = resumed.control();
@@ -221,6 +237,26 @@ impl<'a> Process<'a> {
         }
         Ok(())
     }
+}
+
+/// Starts another run after a failed takeover. If that fails too, counts the waiting datagrams as lost in `report`.
+fn resume(
+    retired: RetiredEngine,
+    descriptors: Bundle,
+    idle_socket: &IdleSocket,
+    report: &mut Report,
+) -> Result<Engine, String> {
+    let with_role = |is_wanted: fn(Role) -> bool| {
+        descriptors.iter().filter(move |(name, _)| Name::parse(name).is_some_and(|name| is_wanted(name.role))).cloned()
+    };
+    let waiting = with_role(|role| role.is_udp() || role == Role::State).collect();
+    *lock(idle_socket) = with_role(|role| role == Role::Control).next().map(|(_, socket)| socket);
+    let resumed = retired.resume(descriptors);
+    *lock(idle_socket) = None;
+    resumed.map_err(|error| match RetiredEngine::discard_waiting(waiting, report) {
+        Ok(losses) => format!("{error}; {losses}"),
+        Err(cause) => format!("{error}; the data that waited in the sockets is lost, and not in the ledger: {cause}"),
+    })
 }
 
 pub(super) fn new_runtime() -> Result<Runtime, String> {

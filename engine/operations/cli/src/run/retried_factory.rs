@@ -1,13 +1,16 @@
 //! Keeps an engine alive that resumes after a failed takeover, although its handler factory fails too.
 //!
 //! Both factories often fail for the same reason, such as a missing file. The process therefore keeps its sockets, in
-//! which the datagrams wait, until its factory succeeds or SIGTERM or SIGINT arrives.
+//! which the datagrams wait, until its factory succeeds or SIGTERM or SIGINT arrives. Commands fail with the reason.
 
+use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use eventstream_admin::Signal;
+use eventstream_admin::{Signal, refuse_requests};
 use eventstream_core::runtime::agent::Agent;
+use eventstream_core::runtime::lock;
 use eventstream_worker::{Handlers, SharedHandlers, Worker, WorkerSetup};
 
 use super::LOG_TARGET;
@@ -15,14 +18,21 @@ use super::process::{install_signals, new_runtime};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The control socket, while a run resumes.
+pub(super) type IdleSocket = Arc<Mutex<Option<Arc<OwnedFd>>>>;
+
 struct RetriedFactory {
     handlers: SharedHandlers,
+    control_socket: IdleSocket,
     is_resuming: bool,
 }
 
 /// Returns handlers whose factory is retried in every run but the first.
-pub(super) fn retried(handlers: SharedHandlers) -> SharedHandlers {
-    if handlers.are_custom() { SharedHandlers::new(RetriedFactory { handlers, is_resuming: false }) } else { handlers }
+pub(super) fn retried(handlers: SharedHandlers, control_socket: IdleSocket) -> SharedHandlers {
+    if !handlers.are_custom() {
+        return handlers;
+    }
+    SharedHandlers::new(RetriedFactory { handlers, control_socket, is_resuming: false })
 }
 
 impl Handlers for RetriedFactory {
@@ -38,11 +48,28 @@ impl Handlers for RetriedFactory {
         // The process's own listener is not polled meanwhile, and still gets every signal afterwards.
         let runtime = new_runtime()?;
         let mut signals = install_signals(&runtime)?;
+        let control_socket = lock(&self.control_socket).clone();
         loop {
-            tracing::error!(target: LOG_TARGET, "{error}; retrying; inputs and commands wait, and a stop discards them");
+            let reason = format!(
+                "the engine cannot resume after a failed takeover: {error}. It retries every second, while datagrams \
+                 and clients wait in its sockets. Correct the error, but do not stop the engine, which discards them"
+            );
+            tracing::error!(target: LOG_TARGET, "{reason}");
+            let refusing = async {
+                if let Some(socket) = &control_socket {
+                    let _ = refuse_requests(socket, &reason).await;
+                }
+                std::future::pending::<()>().await
+            };
             let stopped = async { while signals.next().await == Signal::Reload {} };
-            if runtime.block_on(async { tokio::time::timeout(RETRY_INTERVAL, stopped).await }).is_ok() {
-                return Err(format!("{error}; the data that waited in the sockets is lost, and not in the ledger"));
+            let is_stopped = runtime.block_on(async {
+                tokio::select! {
+                    () = stopped => true,
+                    _ = tokio::time::timeout(RETRY_INTERVAL, refusing) => false,
+                }
+            });
+            if is_stopped {
+                return Err(error);
             }
             let Err(next) = attempt() else { return Ok(()) };
             error = next;
@@ -65,12 +92,13 @@ mod tests {
     fn only_a_resuming_run_retries_and_registers_its_metrics_again() {
         let failing = |failed_call: u32| {
             let mut calls = 0;
-            retried(SharedHandlers::new(FallibleHandlers::new(move |worker: &mut WorkerSetup| {
+            let handlers = SharedHandlers::new(FallibleHandlers::new(move |worker: &mut WorkerSetup| {
                 calls += 1;
                 worker.counter("calls", "").add(calls.into());
                 assert_ne!(calls, 3, "a factory can also panic");
                 if calls == failed_call { Err("no file".into()) } else { Ok(CountingHandler::default()) }
-            })))
+            }));
+            retried(handlers, IdleSocket::default())
         };
         let run = |handlers: &mut SharedHandlers| {
             let mut workers = [WorkerSetup::new("batch-0", Class::Batch, 0)];

@@ -19,7 +19,7 @@ use tokio::time::{Instant, Interval};
 use super::announcement::{announcement, layout};
 use super::process::Process;
 use super::supervisor::{self, Supervisor};
-use super::{LOG_FLUSH_TIMEOUT, admin_port, reloads};
+use super::{LOG_FLUSH_TIMEOUT, admin_port, reloads, stop_losses};
 use crate::control_socket::socket_paths;
 use crate::output::Output;
 
@@ -168,6 +168,8 @@ impl Process<'_> {
         self.bridges.reserve(control);
         // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
         control.start_serving(self.store.take());
+        self.stop_losses_path = stop_losses::path(&config, control_path.as_deref());
+        self.stop_losses_path.iter().for_each(|path| stop_losses::report(path, control));
         self.bridges.start(control);
         wait_for_link(control).await;
         let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
@@ -221,8 +223,11 @@ impl Process<'_> {
                 },
                 _ = tick.tick() => {
                     self.log.print_held_back();
-                    if control.is_data_directory_replaced() {
-                        self.has_lost_directory = true;
+                    self.has_lost_directory = control.is_data_directory_replaced();
+                    self.failure = control.dead_thread().map(|thread| {
+                        format!("the thread {thread} has died; the events that it held or did not read are lost")
+                    });
+                    if self.has_lost_directory || self.failure.is_some() {
                         break if has_store { Ending::Restart } else { Ending::Shutdown };
                     }
                     if !self.options.quiet {

@@ -246,6 +246,13 @@ impl<F: Handlers> PreparedEngine<F> {
                 "the sessions of `reset: true` were lost, so late copies of earlier messages are processed again"
             );
         }
+        if previous.as_ref().is_some_and(|state| state.has_custom_handlers) && !run.has_custom_handlers {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "the previous run was an application, but this binary has no handlers, so events are no longer \
+                 handled. Unless that is intended, take over again with the application's binary"
+            );
+        }
         let offloads = previous.as_ref().map(|state| state.suspended_offloads.clone()).unwrap_or_default();
         let inheritance = is_restart.then_some(Inheritance { previous, sockets: inherited_udp });
         let restarts = Restarts::new(inheritance, state_file, built.crashed_run.take(), earlier, machine);
@@ -273,7 +280,7 @@ fn newer_state(error: std::io::Error) -> EngineError {
 }
 
 /// Builds the table of inherited descriptors. Also returns the state file and its contents.
-fn inherit(
+pub(super) fn inherit(
     mut bundle: Bundle,
     on_new_socket: Option<NewSocketHook>,
 ) -> Result<(Descriptors, Option<File>, Option<State>), EngineError> {

@@ -1,9 +1,11 @@
 //! Stops an engine for a restart, and starts it again if its successor fails.
 
 use eventstream_handover::{Bundle, WantedConnections};
-use eventstream_metrics::Report;
+use eventstream_metrics::{Counter, Counters, Report};
 
 use super::plane::restart::{connections, disk, leave};
+use super::prepared::inherit;
+use super::wiring::down_inputs::discard;
 use super::{Engine, EngineError};
 
 /// An engine that has drained and left its sockets open. Its control thread remains, because it has the privileges that
@@ -66,5 +68,22 @@ impl RetiredEngine {
             prepared.earlier = Some(report);
             prepared.start(descriptors, None)
         })
+    }
+
+    /// Discards the datagrams that wait for a run that cannot resume, and counts them in its final `report`. Returns a
+    /// description of the losses.
+    pub fn discard_waiting(descriptors: Bundle, report: &mut Report) -> Result<String, EngineError> {
+        let (descriptors, _, state) = inherit(descriptors, None)?;
+        let mut counters = Counters::default();
+        let sockets = descriptors.take_leftovers().udp;
+        let queued_count: u64 = sockets.values().map(|socket| discard(&mut counters, socket)).sum();
+        let lost_count = counters.block().get(Counter::DATAGRAMS_SOCKET_DROPPED);
+        let datagrams = &mut report.ledger.datagrams;
+        datagrams.socket_refused += queued_count;
+        datagrams.socket_dropped += lost_count;
+        datagrams.socket_restart_dropped += lost_count;
+        report.ledger.settle();
+        let event_count = state.map_or(0, |state| state.lost_events);
+        Ok(format!("{lost_count} datagrams and {event_count} accepted events were lost, and any unread TCP data"))
     }
 }

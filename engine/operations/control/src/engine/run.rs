@@ -29,6 +29,7 @@ pub(crate) struct Run {
     /// Whether this run inherited descriptors.
     pub is_restart: bool,
     pub hash_seed: u64,
+    pub has_custom_handlers: bool,
 }
 
 impl Run {
@@ -47,7 +48,19 @@ impl Run {
         if config.places.is_unattended {
             descriptors.accept_absent_addresses();
         }
-        Self { id, plan, clock, state, shedding, descriptors, data_directory, pinned_directory, is_restart, hash_seed }
+        Self {
+            id,
+            plan,
+            clock,
+            state,
+            shedding,
+            descriptors,
+            data_directory,
+            pinned_directory,
+            is_restart,
+            hash_seed,
+            has_custom_handlers: config.places.has_custom_handlers,
+        }
     }
 
     /// Returns a path to the data directory that this run has locked.

@@ -1,7 +1,5 @@
 //! Calls the handler for the events of a burst or for a single one, and turns its outcomes into verdicts.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use eventstream_core::memory::Event;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::topic_word;
@@ -57,7 +55,7 @@ impl<H: Handler> Worker<H> {
             let outbox = self.outbox.get_mut();
             // The cursor survives a panic, and then points to the event that caused it.
             let cursor = &mut next;
-            let holds_back = catch_unwind(AssertUnwindSafe(|| {
+            let holds_back = self.status.call(|| {
                 for (event, verdict) in rings[ring].peek(*cursor..count).contiguous().zip(&mut verdicts[*cursor..]) {
                     if let Verdict::Done = verdict {
                         let body = frames.bytes(event);
@@ -82,12 +80,12 @@ impl<H: Handler> Worker<H> {
                     *cursor += 1;
                 }
                 false
-            }));
-            if holds_back.is_err() {
+            });
+            if holds_back.is_none() {
                 self.counters.add(Counter::HANDLER_PANICS, 1);
                 self.burst.fail(next, Verdict::Dead(DeadLetterReason::HandlerPanic));
                 next += 1;
-            } else if let Ok(true) = holds_back {
+            } else if let Some(true) = holds_back {
                 self.hold_back_behind(ring, next, count);
                 last = self.burst.last_to_handle();
             }
@@ -98,18 +96,18 @@ impl<H: Handler> Worker<H> {
     pub(super) fn call(&mut self, event: &Event, attempt: u32, now: Nanos) -> Verdict {
         let (spec, outbox) = (&mut self.spec, self.outbox.get_mut());
         let start = outbox.begin(now);
-        let outcome = catch_unwind(AssertUnwindSafe(|| {
+        let outcome = self.status.call(|| {
             let body = spec.frames.bytes(event);
             let printed = printed::on_demand(self.printer.as_mut(), body);
             let view = EventView::new(&spec.frames, event, spec.class, attempt).with_rows(body, &printed);
             let context = &mut HandlerContext::new(outbox, &view, 0, true);
             (spec.handler.handle_with(&view, context), context.is_discarded)
-        }));
-        self.emit_since(start, FROM_INPUT, now, |_, _| matches!(outcome, Ok((Outcome::Done, _))));
+        });
+        self.emit_since(start, FROM_INPUT, now, |_, _| matches!(outcome, Some((Outcome::Done, _))));
         match outcome {
-            Ok((Outcome::Reject(text), _)) => self.rejected(text),
-            Ok((outcome, is_discarded)) => verdict_of(outcome, is_discarded, self.spec.retries.is_some()),
-            Err(_) => {
+            Some((Outcome::Reject(text), _)) => self.rejected(text),
+            Some((outcome, is_discarded)) => verdict_of(outcome, is_discarded, self.spec.retries.is_some()),
+            None => {
                 self.counters.add(Counter::HANDLER_PANICS, 1);
                 Verdict::Dead(DeadLetterReason::HandlerPanic)
             }

@@ -70,6 +70,7 @@ impl<H> Worker<H> {
             replicated: None,
             outbox: Outbox::closed().into(),
             tick_ns: Nanos::MAX,
+            tick_interval: Some(super::ticking::FALLBACK_INTERVAL),
             is_finished: false,
             status: Arc::default(),
             printer: None,
@@ -199,11 +200,16 @@ impl<H> Worker<H> {
 }
 
 impl Worker<()> {
-    pub(crate) fn with_handler<H: Handler>(self, make: impl FnOnce(Class) -> H) -> Worker<H> {
+    pub(crate) fn with_handler<H: Handler>(mut self, make: impl FnOnce(Class) -> H) -> Worker<H> {
         let spec = self.spec;
         let handler = make(spec.class);
-        self.status.reads_fields.store(handler.reads_fields(), Ordering::Relaxed);
-        self.status.wants_last_tick.store(handler.wants_last_tick(), Ordering::Relaxed);
+        let reads_fields = self.status.call(|| handler.reads_fields());
+        let wants_last_tick = self.status.call(|| handler.wants_last_tick());
+        let panic_count = u64::from(reads_fields.is_none()) + u64::from(wants_last_tick.is_none());
+        self.counters.add(eventstream_metrics::Counter::HANDLER_PANICS, panic_count);
+        // After a panic, these choices lose nothing.
+        self.status.reads_fields.store(reads_fields.unwrap_or(false), Ordering::Relaxed);
+        self.status.wants_last_tick.store(wants_last_tick.unwrap_or(true), Ordering::Relaxed);
         Worker {
             spec: WorkerSpec {
                 handler,
@@ -234,6 +240,7 @@ impl Worker<()> {
             replicated: self.replicated,
             outbox: self.outbox,
             tick_ns: self.tick_ns,
+            tick_interval: self.tick_interval,
             is_finished: self.is_finished,
             status: self.status,
             printer: self.printer,

@@ -2,7 +2,6 @@
 //!
 //! - **Overload**: a tick waits until the events that were emitted earlier are in the log's feed.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -15,6 +14,8 @@ use crate::context::HandlerContext;
 use crate::handler::Handler;
 
 const TICK_NS_MIN: Nanos = 1_000_000;
+/// The interval of a handler that has panicked whenever it was called for one.
+pub(super) const FALLBACK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the time of the tick after the one that was due at `due`. Ticks that have been missed by `now` are skipped.
 pub(crate) fn next_tick_ns(interval: Option<Duration>, due: Nanos, now: Nanos) -> Nanos {
@@ -28,6 +29,21 @@ impl<H: Handler> Worker<H> {
         if self.status.is_last_tick_due.load(Ordering::Relaxed) {
             self.tick_ns = self.tick_ns.min(now);
         }
+    }
+
+    /// Schedules the tick after the one that was due at `due`. After a panic, the previous interval applies.
+    pub(super) fn schedule_tick(&mut self, due: Nanos, now: Nanos) {
+        match self.status.call(|| self.spec.handler.tick_interval()) {
+            Some(interval) => self.tick_interval = interval,
+            None => self.record_tick(true),
+        }
+        self.tick_ns = next_tick_ns(self.tick_interval, due, now);
+    }
+
+    fn record_tick(&mut self, has_failed: bool) {
+        self.counters.add(Counter::HANDLER_PANICS, has_failed.into());
+        self.counters.add(Counter::HANDLER_TICK_PANICS, has_failed.into());
+        self.status.is_tick_failing.store(has_failed, Ordering::Relaxed);
     }
 
     /// Runs the tick that is due, and returns the number of handler calls.
@@ -45,17 +61,14 @@ impl<H: Handler> Worker<H> {
         if is_wanted {
             let start = self.outbox.get_mut().begin(now);
             let context = &mut HandlerContext::of_tick(self.outbox.get_mut(), is_last);
-            let has_failed = catch_unwind(AssertUnwindSafe(|| self.spec.handler.handle_tick(context))).is_err();
-            self.counters.add(Counter::HANDLER_PANICS, has_failed.into());
-            self.counters.add(Counter::HANDLER_TICK_PANICS, has_failed.into());
-            self.status.is_tick_failing.store(has_failed, Ordering::Relaxed);
+            let has_failed = self.status.call(|| self.spec.handler.handle_tick(context)).is_none();
+            self.record_tick(has_failed);
             self.emit_since(start, FROM_TICK, now, |_, _| !has_failed);
         } else if self.is_follower() {
             self.status.is_tick_failing.store(false, Ordering::Relaxed);
         }
         let finished = self.spec.clock.now();
         self.add_busy(finished.saturating_sub(now));
-        self.tick_ns = next_tick_ns(self.spec.handler.tick_interval(), self.tick_ns, finished);
         if is_last {
             let transfer_ns = self.status.transfer_ns.load(Ordering::Relaxed);
             self.is_finished = transfer_ns == 0;
@@ -67,6 +80,8 @@ impl<H: Handler> Worker<H> {
             self.held.store(self.held() as u64, Ordering::Relaxed);
             // Release: pairs with the Acquire load by the control thread, which then waits for the held events.
             self.status.is_last_tick_due.store(false, Ordering::Release);
+        } else {
+            self.schedule_tick(self.tick_ns, finished);
         }
         is_wanted.into()
     }

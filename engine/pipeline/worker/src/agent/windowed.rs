@@ -1,7 +1,6 @@
 //! Window processing in a worker. Events are collected into windows, which are handled when they close and retried as a
 //! unit.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 
 use eventstream_core::dedup::ClaimToken;
@@ -80,7 +79,7 @@ impl<H: Handler> Worker<H> {
         let start = self.outbox.get_mut().begin(now);
         let (progress, handler) = (Progress::new(&self.outbox), &mut self.spec.handler);
         let view = windows.single_view(event, &self.spec.frames, self.spec.class, &progress);
-        let answer = catch_unwind(AssertUnwindSafe(|| handler.handle_window(&view)));
+        let answer = self.status.call(|| handler.handle_window(&view));
         let answer = answer.map_or(WindowEventOutcome::Panicked, WindowEventOutcome::from);
         let Some((event, its_own)) = windows.take_single(answer) else { return };
         let outcome = if answer == WindowEventOutcome::Panicked { answer } else { its_own };
@@ -191,9 +190,9 @@ impl<H: Handler> Worker<H> {
         while let Some(windows) = self.spec.windows.as_mut().filter(|windows| !windows.is_ending(window)) {
             let (progress, handler) = (Progress::new(&self.outbox), &mut self.spec.handler);
             let view = windows.view(window, &self.spec.frames, self.spec.class, &progress);
-            let answer = match catch_unwind(AssertUnwindSafe(|| handler.handle_window(&view))) {
-                Ok(answer) => Some(WindowEventOutcome::from(answer)),
-                Err(_) => {
+            let answer = match self.status.call(|| handler.handle_window(&view)) {
+                Some(answer) => Some(WindowEventOutcome::from(answer)),
+                None => {
                     self.counters.add(Counter::HANDLER_PANICS, 1);
                     (!windows.mark_panicked(window, &progress)).then_some(WindowEventOutcome::Done)
                 }

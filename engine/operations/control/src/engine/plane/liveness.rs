@@ -1,10 +1,10 @@
-//! Detects data threads that hang, usually in a handler. The thread of the replicated topics' worker is one of them.
+//! Detects data threads that die, or hang in a handler. The thread of the replicated topics' worker is one of them.
 //!
 //! - **Thread**: the control thread, and any thread that serves a probe. The state has its own lock, because the holder
 //!   of the control plane's lock may be waiting for the hung thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use eventstream_core::runtime::clock::Clock;
 use eventstream_core::runtime::waker::Waker;
@@ -12,6 +12,8 @@ use eventstream_core::runtime::{RunnerHandle, RunnerLoad, State, StateCell};
 
 use super::{Control, Nanos};
 use crate::engine::Run;
+
+const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
 /// Time without progress after which a thread counts as hung. An idle thread completes several rounds per second.
 const HUNG_NS: Nanos = 5_000_000_000;
@@ -58,6 +60,7 @@ pub(super) struct Liveness {
     wakers: Vec<Waker>,
     clock: Clock,
     state: StateCell,
+    dead_thread: OnceLock<String>,
 }
 
 impl Liveness {
@@ -70,6 +73,17 @@ impl Liveness {
             wakers: watched.map(|runner| runner.waker.clone()).collect(),
             clock: run.clock.clone(),
             state: run.state.clone(),
+            dead_thread: OnceLock::new(),
+        }
+    }
+
+    pub fn record_death(&self, thread: &str) {
+        if self.dead_thread.set(thread.to_owned()).is_ok() {
+            tracing::error!(
+                target: LOG_TARGET, runner = thread,
+                "a data thread exited unexpectedly; its events will not be processed until the engine restarts. \
+                 This is a bug, please report it"
+            );
         }
     }
 
@@ -100,6 +114,12 @@ impl Control {
         // The caller may check again before a resting thread's timer expires.
         wakers.iter().for_each(Waker::wake);
         rounds
+    }
+
+    /// Returns the name of the first thread that has died of a panic.
+    #[doc(hidden)]
+    pub fn dead_thread(&self) -> Option<&str> {
+        self.0.liveness.dead_thread.get().map(String::as_str)
     }
 
     /// Returns whether no data thread hangs. Does not wait for the control thread.

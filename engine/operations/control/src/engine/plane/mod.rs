@@ -160,7 +160,7 @@ impl ControlPlane {
         watches.lookups.follow(config);
         watches.senders.look(self, config, pipeline, watches.log.is_stalled());
         states.evaluate(self, pipeline, now);
-        pipeline.runners.log_exited();
+        pipeline.runners.dead_thread().into_iter().for_each(|name| self.liveness.record_death(name));
         if watches.health.is_due() {
             reporting::check_health(self, guarded);
         }

@@ -16,7 +16,7 @@ pub(super) mod deduplication;
 pub(super) mod disk_space;
 mod dispatchers;
 pub(super) mod down_inputs;
-mod handlers;
+pub(super) mod handlers;
 pub(super) mod inputs;
 mod linger;
 mod logging;

@@ -45,6 +45,14 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..WARNING
     },
     Condition {
+        name: "stop_lost_data",
+        title: "The previous run failed, and lost data when it stopped",
+        remedy: "The previous run's log has the cause.",
+        alert: Alert::AfterMinutes(1),
+        detect: |all, out| out.add_some(recent_restart(all.report).and_then(|restart| restart.stop_losses.as_deref())),
+        ..WARNING
+    },
+    Condition {
         name: "restart_reset_queues",
         title: "The last restart may have lost packets",
         remedy: "To avoid this, set xdp.zero_copy to false. If the driver resets the whole NIC at each restart, as \

@@ -119,7 +119,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
             let failing = all.report.workers.iter().filter(|worker| worker.is_tick_failing);
             let names = Vec::from_iter(failing.map(|worker| worker.agent.as_str())).join(", ");
             if !names.is_empty() {
-                out.add("", format!("The latest tick of {names} panicked, so its output is lost."));
+                out.add("", format!("The latest tick of {names} panicked, and lost its output or its interval."));
             } else if all.step.rate(|report| report.counters.get("handler_tick_panics").copied().unwrap_or(0)) > 0.0 {
                 out.add("", "Some ticks panic, so their output is lost.");
             }

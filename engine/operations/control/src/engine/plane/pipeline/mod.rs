@@ -131,7 +131,7 @@ impl Pipeline {
     fn stop_runners(&mut self, observers: &Observers, timeout: Duration) {
         // If the drain timed out, the events that the threads still hold are not leaks.
         observers.defer_leak_check();
-        self.runners.stop(observers.handlers.are_custom().then_some(timeout));
+        self.runners.stop(&observers.handlers, timeout);
         self.background.broadcast_locks.clear();
         self.inputs.copies.stop();
         // Stop the cluster node last, because it had to complete the events that were in flight.

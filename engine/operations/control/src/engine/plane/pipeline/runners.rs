@@ -1,6 +1,7 @@
 //! Wakes, measures and stops the threads that run agents.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use eventstream_core::runtime::clock::Nanos;
@@ -8,20 +9,23 @@ use eventstream_core::runtime::{RunnerHandle, RunnerLoad, Shutdown};
 use eventstream_metrics::RunnerReport;
 
 use crate::engine::wait_until;
-use crate::topology::{LOG, Plan, RunnerPlan, SUBSCRIBERS};
+use crate::engine::wiring::handlers::HandlerGauges;
+use crate::topology::{LOG, Plan, RunnerPlan};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
 /// Time allowed for writing and syncing the last records at shutdown.
 pub(crate) const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Minimum time allowed for any other thread to stop.
-const STOP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Minimum time allowed for any other thread to stop. A busy host can starve a thread for seconds.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Minimum time allowed for a handler to return and to save its state.
+const HANDLER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Runners {
     pub started: Instant,
-    /// The threads with an application's handlers that panicked or did not stop, and the workers whose
-    /// last tick failed.
+    /// The threads that panicked or did not stop, and the workers whose last tick failed.
     pub unfinished: Vec<String>,
     /// The number of events that the log had refused before any last tick.
     pub(super) refused_count: Option<u64>,
@@ -74,7 +78,7 @@ impl Runners {
         let mut waiting = Vec::from_iter(runners.map(|runner| (runner, runner.housekeeping_rounds() + 2)));
         wait_until(timeout, || {
             self.wake();
-            waiting.retain(|(runner, awaited)| runner.housekeeping_rounds() < *awaited);
+            waiting.retain(|(runner, awaited)| runner.housekeeping_rounds() < *awaited && !runner.is_finished());
             waiting.is_empty()
         });
         waiting.into_iter().map(|(runner, _)| runner.name.as_str()).collect()
@@ -98,44 +102,42 @@ impl Runners {
         self.loads.iter().map(with_load).collect()
     }
 
-    pub fn log_exited(&self) {
-        for runner in self.handles.iter().filter(|runner| runner.is_finished()) {
-            tracing::error!(
-                target: LOG_TARGET, runner = %runner.name,
-                "a data thread exited unexpectedly; its events will not be processed until the engine restarts. \
-                 This is a bug, please report it"
-            );
-        }
+    /// Returns the name of a thread that has exited without being stopped.
+    pub fn dead_thread(&self) -> Option<&str> {
+        self.handles.iter().find(|runner| runner.is_finished()).map(|runner| runner.name.as_str())
     }
 
-    /// Stops the threads. An application's handlers have `save_timeout` to be dropped. A thread that is stuck is logged
-    /// and left running.
-    pub fn stop(&mut self, save_timeout: Option<Duration>) {
+    /// Stops the threads. `handlers` have `save_timeout` to return and be dropped. A thread that is stuck is logged and
+    /// left running.
+    pub fn stop(&mut self, handlers: &HandlerGauges, save_timeout: Duration) {
         let started = Instant::now();
         self.shutdown.request();
         self.wake();
         for runner in self.handles.drain(..) {
             let name = runner.name.clone();
-            let save_timeout = save_timeout.filter(|_| name != LOG && name != SUBSCRIBERS);
-            let left = save_timeout.unwrap_or_default().saturating_sub(started.elapsed());
+            let handler_deadline = (started + save_timeout).max(Instant::now() + HANDLER_TIMEOUT);
+            let is_handler_late = || {
+                let mut statuses = runner.agent_names.iter().filter_map(|agent| handlers.statuses.get(agent));
+                Instant::now() >= handler_deadline && statuses.any(|status| status.is_called.load(Ordering::Relaxed))
+            };
             // The log writer needs longer, because it writes and syncs the last records and the index.
-            let timeout = if name == LOG { LOG_CLOSE_TIMEOUT } else { left.max(STOP_TIMEOUT) };
-            if !wait_until(timeout, || runner.is_finished()) {
-                tracing::error!(
-                    target: LOG_TARGET, runner = %runner.name,
-                    "a handler has not returned or saved its state within drain.timeout_ms; shutting down without \
-                     waiting for its thread"
-                );
-            } else if runner.join() {
-                continue;
+            let timeout = if name == LOG { LOG_CLOSE_TIMEOUT } else { STOP_TIMEOUT.max(save_timeout) };
+            wait_until(timeout, || runner.is_finished() || is_handler_late());
+            let failure = if runner.is_finished() {
+                if runner.join() {
+                    continue;
+                }
+                "a data thread panicked; its events and its handlers' state may be lost. Unless a handler caused this, \
+                 please report it"
+            } else if is_handler_late() {
+                "a handler has not returned or saved its state within drain.timeout_ms; shutting down without waiting \
+                 for its thread"
             } else {
-                tracing::error!(
-                    target: LOG_TARGET, runner = %name,
-                    "a data thread panicked; its events and its handlers' state may be lost. Unless a handler \
-                     caused this, please report it"
-                );
-            }
-            self.unfinished.extend(save_timeout.map(|_| name));
+                "a thread did not stop in time, probably because the CPUs are overloaded or the disk is stalled; \
+                 shutting down without waiting for it"
+            };
+            tracing::error!(target: LOG_TARGET, runner = %name, "{failure}");
+            self.unfinished.push(name);
         }
     }
 

@@ -103,7 +103,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
         carrier_losses,
         backlogs,
         is_directory_replaced: plane.observers.maintenance.as_ref().is_some_and(|it| it.is_directory_replaced()),
-        has_unsaved_handlers: !drained.report.unfinished_threads.is_empty(),
+        has_unsaved_handlers: plane.run.has_custom_handlers && !drained.report.unfinished_threads.is_empty(),
         is_paused,
         zero_copy_queues,
         suspended_offloads,

@@ -174,6 +174,16 @@ impl Control {
             .or_else(|| connections::stalled_senders(&self.0))
     }
 
+    /// Reports the losses of the previous run, which stopped because it had failed.
+    #[doc(hidden)]
+    pub fn report_stop_losses(&self, run_id: &str, losses: &str) {
+        tracing::warn!(target: LOG_TARGET, run = run_id, "the previous run lost data when it stopped: {losses}");
+        let mut guarded = self.0.lock();
+        let report = guarded.restarts.report.get_or_insert_default();
+        run_id.clone_into(&mut report.previous_run_id);
+        report.stop_losses = Some(losses.to_owned());
+    }
+
     /// Counts a takeover that failed before its commit point.
     #[doc(hidden)]
     pub fn count_failed_takeover(&self) {
@@ -185,6 +195,7 @@ fn checkpoint(run: &Run, interface: &Interface) -> State {
     State {
         run_id: run.id.clone(),
         hash_seed: Some(run.hash_seed),
+        has_custom_handlers: run.has_custom_handlers,
         stopped_ns: kernel_now(),
         counted_drops: run.descriptors.counted_drops(),
         is_paused: run.state.get() == eventstream_core::runtime::State::Paused,
