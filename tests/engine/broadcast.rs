@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::io::Write as _;
 use std::net::UdpSocket;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, finding, sum};
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::ports::free_ports;
-use eventstream_tests::skipped;
+use eventstream_tests::{binaries, skipped};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -67,6 +68,7 @@ impl Tally {
                 Seen::Event { digest, .. } => assert!(self.digests.insert(digest), "an event was read twice"),
                 Seen::Missed(count) => self.missed += count,
                 Seen::Gap => self.gaps += 1,
+                Seen::Delayed => {}
                 Seen::Error(error) => panic!("{error}"),
             }
         }
@@ -202,10 +204,14 @@ fn a_start_without_memory_or_the_name_fails_and_leaves_the_running_engine() {
     let engine = start(&dir).ready();
     let mut readers = open_readers(&memory);
     let other = DataDir::new();
-    for (dir, cause) in [(&dir, "No space left"), (&other, "another engine is writing it")] {
+    let rival = format!("(process {}) is writing it", engine.pid().as_raw_nonzero());
+    let reader = format!("(process {})", std::process::id());
+    for (dir, cause) in [(&dir, "No space left"), (&dir, &reader), (&other, &rival)] {
         let (_, message) = start(dir).refused();
         assert!(message.contains("memory/b.broadcast") && message.contains(cause), "{message}");
     }
+    let warnings = String::from_utf8(engine.command(&["check"]).output().unwrap().stderr).unwrap();
+    assert!(warnings.contains("are free") && !warnings.contains("is writing it"), "{warnings}");
     connect(engine.tcp_port()).write_all(&event(Priority::High, "md/a", b"1")).unwrap();
     engine.wait_until("the event", |status| sum(status, "/events/processed") == 1);
     readers.iter_mut().for_each(|reader| assert_eq!(Tally::default().add(reader), 1));
@@ -217,5 +223,35 @@ fn a_start_without_memory_or_the_name_fails_and_leaves_the_running_engine() {
     assert_eq!(finding(&engine.status(), "broadcast_file_missing"), None);
     std::fs::remove_file(memory.join("b.broadcast")).unwrap();
     engine.wait_until("the finding", |status| finding(status, "broadcast_file_missing").is_some());
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn check_and_doctor_report_a_buffer_that_run_refuses() {
+    let dir = DataDir::new();
+    let memory = memory();
+    let engine = setup(&dir, memory.path(), 65_536).start();
+    let output = |command: &str, file: &Path| {
+        let output = Command::new(binaries::engine()).args([command, "--config"]).arg(file).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    assert!(!output("check", &engine.config_file()).contains("broadcast[0]"), "the engine's own buffer is fine");
+    std::fs::create_dir(memory.path().join("c.broadcast")).unwrap();
+    std::fs::create_dir(memory.path().join("d.broadcast.lock")).unwrap();
+    let file = dir.path().with_extension("yaml");
+    for (name, directory, cause) in [
+        ("b", memory.path(), "is writing it"),
+        ("c", memory.path(), "delete it"),
+        ("d", memory.path(), "d.broadcast.lock"),
+        ("b", &memory.path().join("missing"), "No such file"),
+        ("b", Path::new("/proc"), "not in memory"),
+    ] {
+        let buffer = format!("broadcast: [{{name: {name}, filter: a, directory: {}}}]\n", directory.display());
+        std::fs::write(&file, &buffer).unwrap();
+        let refusal = Setup::default().config(&buffer).launch().refused().1;
+        for text in [output("check", &file), output("doctor", &file), refusal] {
+            assert!(text.lines().any(|line| line.contains("broadcast[0]") && line.contains(cause)), "{cause}: {text}");
+        }
+    }
     engine.drain().assert_balanced();
 }

@@ -27,6 +27,8 @@ pub enum Cause {
     Newer(u32),
     /// The file contains a size or a position that no engine writes.
     Corrupt,
+    /// The path leads through a mount of a deleted file or directory, so the engine's next file cannot appear there.
+    StaleMount,
 }
 
 impl From<io::Error> for Cause {
@@ -48,6 +50,10 @@ impl fmt::Display for Error {
             Cause::Foreign => f.write_str("the file is not a broadcast buffer"),
             Cause::Newer(version) => write!(f, "the file has the newer format version {version}; upgrade this reader"),
             Cause::Corrupt => f.write_str("the file is corrupt"),
+            Cause::StaleMount => f.write_str(
+                "the file or its directory was replaced, but the old one is still mounted here; mount a directory that \
+                 stays, and not the file, and restart this reader",
+            ),
         }
     }
 }

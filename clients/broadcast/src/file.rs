@@ -25,6 +25,10 @@ const HEADER_WORDS: usize = 32;
 pub const CLOSED: usize = 5;
 /// The word that has the engine's last sign of life, in nanoseconds since 1970. It is zero once the engine has left.
 pub const HEARTBEAT: usize = 16;
+/// The word that has the arrival time of the oldest event that the engine is holding back, or else zero.
+pub const DELAYED_SINCE: usize = 17;
+/// Age of a heartbeat from which its writer counts as stopped. An idle engine renews it twice per second.
+pub const SILENCE_NS: u64 = 2_000_000_000;
 
 /// The smallest size of a ring.
 pub const RING_BYTES_MIN: u64 = 64 << 10;

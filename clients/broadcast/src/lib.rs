@@ -13,6 +13,7 @@
 
 mod error;
 mod file;
+mod merge;
 mod prefetch;
 mod reader;
 mod ring;

@@ -1,17 +1,15 @@
-//! Reads all rings of a buffer, and follows it to the file of the engine's next run.
+//! Follows a buffer from the file of one run of the engine to the next.
 
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use rustix::fs::OFlags;
-use rustix::mm::ProtFlags;
-
 use crate::error::{Cause, Error};
-use crate::file::{self, HEARTBEAT, Header, Mapping};
-use crate::ring::{Chunk, Event, ReadCursor, load_acquire};
+use crate::file::{self, DELAYED_SINCE, HEARTBEAT, SILENCE_NS};
+use crate::merge::OpenFile;
+use crate::ring::{Event, load_acquire};
 
-/// Age of the heartbeat from which the engine counts as stopped. An idle engine renews it twice per second.
-const SILENCE_NS: u64 = 2_000_000_000;
 /// Interval at which a reader looks for a new file while the engine is stopped.
 const LOOK_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest sleep of [`Reader::wait`]. A default ring holds this much of 60 million small events per second.
@@ -36,59 +34,15 @@ enum Step {
     Gap,
 }
 
-/// The file of one run of the engine.
-struct OpenFile {
-    mapping: Mapping,
-    identity: (u64, u64),
-    cursors: Vec<ReadCursor>,
-    /// The ring from which `chunk` was copied.
-    ring: usize,
-    chunk: Chunk,
-}
-
-impl OpenFile {
-    fn open(path: &Path) -> Result<Self, Cause> {
-        let file = file::open(path, OFlags::RDONLY)?;
-        let mapping = Mapping::new(&file, Header::read(&file)?, ProtFlags::READ)?;
-        Ok(Self {
-            identity: file::identity(&file.metadata()?),
-            cursors: vec![ReadCursor::default(); mapping.header.ring_count],
-            ring: 0,
-            chunk: Chunk::new(mapping.ring(0)),
-            mapping,
-        })
-    }
-
-    /// Moves to the next record of any ring. Returns the number of records that were missed before it.
-    #[inline]
-    fn read(&mut self) -> Result<Option<u64>, Cause> {
-        loop {
-            let missed = self.cursors[self.ring].advance(&mut self.chunk);
-            if missed.is_some() || !self.copy_chunk()? {
-                return Ok(missed);
-            }
-        }
-    }
-
-    /// Copies from the next ring that has records. The rings take turns, so that a busy one cannot starve the others.
-    fn copy_chunk(&mut self) -> Result<bool, Cause> {
-        for _ in 0..self.cursors.len() {
-            self.ring = if self.ring + 1 < self.cursors.len() { self.ring + 1 } else { 0 };
-            let has_records = self.cursors[self.ring].copy(self.mapping.ring(self.ring), &mut self.chunk);
-            if has_records.map_err(|_| Cause::Corrupt)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-}
-
 /// A reader of one broadcast buffer. It continues across restarts and takeovers of the engine.
 pub struct Reader {
     path: PathBuf,
-    file: OpenFile,
+    /// `None` until the engine has created its first file.
+    file: Option<OpenFile>,
     /// Whether a newer file has the name, so that this one gets no more records.
     is_replaced: bool,
+    /// Whether the last look found a deleted file or directory at the path.
+    has_seen_deleted: bool,
     /// Whether the copied event has not been returned, because the events missed before it were reported first.
     has_event: bool,
     next_look: Instant,
@@ -97,10 +51,31 @@ pub struct Reader {
 impl Reader {
     /// Opens the buffer at `path`, such as `/dev/shm/prices.broadcast`. The reader gets the events from now on.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
-        let path = std::path::absolute(&path).unwrap_or_else(|_| path.as_ref().to_owned());
-        let mut file = OpenFile::open(&path).map_err(|cause| Error { path: path.clone(), cause })?;
-        file.cursors = file.mapping.rings().map(ReadCursor::after_newest).collect();
-        Ok(Self { path, file, is_replaced: false, has_event: false, next_look: Instant::now() })
+        let mut reader = Self::without_file(path.as_ref());
+        let mut file = OpenFile::open(&reader.path).map_err(|cause| reader.error(cause))?;
+        file.skip_published();
+        reader.file = Some(file);
+        Ok(reader)
+    }
+
+    /// Like [`open`](Self::open), but a missing file counts as a stopped engine, as after a boot. The reader then gets
+    /// the file's events from the first one on.
+    pub fn watch(path: impl AsRef<Path>) -> Result<Self, Error> {
+        Self::open(path).or_else(|error| match &error.cause {
+            Cause::Io(cause) if cause.kind() == ErrorKind::NotFound => Ok(Self::without_file(&error.path)),
+            _ => Err(error),
+        })
+    }
+
+    fn without_file(path: &Path) -> Self {
+        Self {
+            path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
+            file: None,
+            is_replaced: false,
+            has_seen_deleted: false,
+            has_event: false,
+            next_look: Instant::now(),
+        }
     }
 
     /// Returns the next delivery, or `None` if there is none yet. While the engine runs, this makes no system call.
@@ -127,14 +102,26 @@ impl Reader {
 
     /// Returns `false` if the engine has stopped, or has shown no sign of life for two seconds.
     pub fn is_engine_running(&self) -> bool {
-        let now_ns = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_nanos() as u64);
-        load_acquire(&self.file.mapping.words()[HEARTBEAT]).abs_diff(now_ns) < SILENCE_NS
+        self.header_word(HEARTBEAT).abs_diff(now_ns()) < SILENCE_NS
+    }
+
+    /// Returns the age of the oldest event that the running engine is holding back, if that is over 100 ms. A stalled
+    /// disk or a slow handler causes this, so the newest event in the buffer may be out of date.
+    #[inline]
+    pub fn delay(&self) -> Option<Duration> {
+        let since_ns = self.header_word(DELAYED_SINCE);
+        (since_ns != 0 && self.is_engine_running()).then(|| Duration::from_nanos(now_ns().saturating_sub(since_ns)))
+    }
+
+    #[inline]
+    fn header_word(&self, index: usize) -> u64 {
+        self.file.as_ref().map_or(0, |file| load_acquire(&file.mapping.words()[index]))
     }
 
     #[inline]
     fn delivery(&self, step: Step) -> Delivery<'_> {
         match step {
-            Step::Event => Delivery::Event(self.file.chunk.event(self.file.ring)),
+            Step::Event => Delivery::Event(self.file.as_ref().expect("the event is from a file").event()),
             Step::Missed(count) => Delivery::Missed(count),
             Step::Gap => Delivery::Gap,
         }
@@ -146,7 +133,7 @@ impl Reader {
             return Ok(Some(Step::Event));
         }
         loop {
-            match self.file.read().map_err(|cause| self.error(cause))? {
+            match self.file.as_mut().map_or(Ok(None), OpenFile::read).map_err(|cause| self.error(cause))? {
                 Some(0) => return Ok(Some(Step::Event)),
                 Some(missed) => {
                     self.has_event = true;
@@ -171,26 +158,39 @@ impl Reader {
             return Ok(false);
         }
         self.next_look = now + LOOK_INTERVAL;
-        match std::fs::metadata(&self.path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-            metadata => Ok(file::identity(&metadata?) != self.file.identity),
-        }
+        let is_deleted = match std::fs::metadata(&self.path) {
+            Ok(found) if self.file.as_ref().is_some_and(|file| file.identity == file::identity(&found)) => {
+                found.nlink() == 0
+            }
+            Ok(_) => return Ok(true),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.path.parent().is_some_and(|parent| parent.metadata().is_ok_and(|it| it.nlink() == 0))
+            }
+            Err(error) => return Err(error.into()),
+        };
+        // A single look can overlap the rename that deletes the file.
+        let was_deleted = std::mem::replace(&mut self.has_seen_deleted, is_deleted);
+        if is_deleted && was_deleted { Err(Cause::StaleMount) } else { Ok(false) }
     }
 
     /// Changes to the next file. Returns the loss between the two, which includes all files that were skipped.
     #[cold]
     fn follow(&mut self) -> Result<Step, Cause> {
         self.is_replaced = false;
-        let old = std::mem::replace(&mut self.file, OpenFile::open(&self.path)?);
-        let Header { series, earlier_count, .. } = old.mapping.header;
-        let seen_count = old.cursors.iter().fold(earlier_count, |sum, cursor| sum.wrapping_add(cursor.sequence));
-        let new = self.file.mapping.header;
-        let missed = new.earlier_count.checked_sub(seen_count).filter(|_| new.series == series);
-        Ok(missed.map_or(Step::Gap, Step::Missed))
+        self.has_seen_deleted = false;
+        let next = OpenFile::open(&self.path)?;
+        let new = next.mapping.header;
+        let Some(old) = self.file.replace(next) else { return Ok(Step::Missed(new.earlier_count)) };
+        let missed = new.earlier_count.checked_sub(old.seen_count());
+        Ok(missed.filter(|_| new.series == old.mapping.header.series).map_or(Step::Gap, Step::Missed))
     }
 
     #[cold]
     fn error(&self, cause: Cause) -> Error {
         Error { path: self.path.clone(), cause }
     }
+}
+
+fn now_ns() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_nanos() as u64)
 }

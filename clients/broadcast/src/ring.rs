@@ -46,7 +46,7 @@ pub struct Event<'a> {
     pub id: Option<[u8; 16]>,
     /// The time at which the engine read the event, in nanoseconds since 1970.
     pub arrival_ns: u64,
-    /// The index of the ring. Events are in order only within a ring.
+    /// The index of the ring. The order of events is guaranteed only within a ring.
     pub ring: usize,
     /// The event's number in its ring, which starts at 0 in each run of the engine.
     pub sequence: u64,
@@ -259,8 +259,10 @@ fn store_words(words: &[AtomicU64], chunks: &[[u8; 8]]) {
 pub struct Corrupt;
 
 /// A reader's copy of a part of a ring. Its last record may be incomplete.
+#[derive(Default)]
 pub struct Chunk {
-    words: Box<[[u8; 8]]>,
+    /// It grows to the size of the largest record.
+    words: Vec<[u8; 8]>,
     unread: Range<usize>,
     /// The start of the record that was last returned.
     current: usize,
@@ -269,8 +271,18 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    pub fn new(ring: Ring<'_>) -> Self {
-        Self { words: vec![[0; 8]; ring.record_bytes_max() / 8].into(), unread: 0..0, current: 0, upcoming: None }
+    /// Returns the next record, if the chunk has all of it.
+    #[inline]
+    fn next_record(&self) -> Option<&[[u8; 8]]> {
+        let unread = &self.words[self.unread.clone()];
+        let first = Some(u64::from_le_bytes(*unread.first()?)).filter(|first| first & PADDING == 0)?;
+        unread.get(..Layout::of(first).end.div_ceil(8))
+    }
+
+    /// Returns the arrival time of the next record, if the chunk has all of it.
+    #[inline]
+    pub fn next_arrival_ns(&self) -> Option<u64> {
+        self.next_record().map(|record| u64::from_le_bytes(record[2]))
     }
 
     /// Returns the event to which [`ReadCursor::advance`] has moved.
@@ -322,7 +334,10 @@ impl ReadCursor {
             let record_words = if is_padding { rest.len() } else { Layout::of(first).end.div_ceil(8) };
             let mut count = rest.len().min((published_bytes / 8) as usize);
             if !is_padding {
-                count = count.min(record_words.max(CHUNK_WORDS)).min(chunk.words.len());
+                count = count.min(record_words.max(CHUNK_WORDS)).min(ring.record_bytes_max() / 8);
+                if chunk.words.len() < count.max(CHUNK_WORDS) {
+                    chunk.words.resize(count.max(CHUNK_WORDS), [0; 8]);
+                }
                 chunk.words[0] = first.to_le_bytes();
                 for (copy, word) in chunk.words[..count].iter_mut().zip(rest).skip(1) {
                     *copy = word.load(Ordering::Relaxed).to_le_bytes();
@@ -346,18 +361,17 @@ impl ReadCursor {
     }
 
     /// Moves to the next record in the chunk that this cursor has copied. Returns the number of records that were
-    /// missed before it, or `None` if the chunk has no complete record left.
+    /// missed before it, or `None` if the chunk has no complete record left, or the next arrived after `until_ns`.
     #[inline]
-    pub fn advance(&mut self, chunk: &mut Chunk) -> Option<u64> {
+    pub fn advance(&mut self, chunk: &mut Chunk, until_ns: u64) -> Option<u64> {
         loop {
-            let unread = &chunk.words[chunk.unread.clone()];
-            let first = Some(u64::from_le_bytes(*unread.first()?)).filter(|first| first & PADDING == 0)?;
-            let record = unread.get(..Layout::of(first).end.div_ceil(8))?;
+            let record = chunk.next_record().filter(|record| u64::from_le_bytes(record[2]) <= until_ns)?;
             let sequence = u64::from_le_bytes(record[1]);
+            let record_words = record.len();
             chunk.upcoming.iter().for_each(|address| prefetch(address + 8 * chunk.unread.start));
             chunk.current = chunk.unread.start;
-            chunk.unread.start += record.len();
-            self.position += 8 * record.len() as u64;
+            chunk.unread.start += record_words;
+            self.position += 8 * record_words as u64;
             // A lower number belongs to a record that was published before this reader joined.
             if let Some(missed) = sequence.checked_sub(self.sequence) {
                 self.sequence = sequence.wrapping_add(1);

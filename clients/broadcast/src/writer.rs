@@ -14,12 +14,12 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{AtFlags, CWD, FallocateFlags, Mode, OFlags};
 use rustix::mm::ProtFlags;
 
-use crate::file::{self, CLOSED, HEARTBEAT, Header, Mapping};
+use crate::file::{self, CLOSED, DELAYED_SINCE, HEARTBEAT, Header, Mapping, SILENCE_NS};
 pub use crate::file::{RING_BYTES_MAX, RING_BYTES_MIN};
 use crate::ring::WriteCursor;
 pub use crate::ring::{Batch, Record};
@@ -41,10 +41,9 @@ pub struct Lock {
 impl Lock {
     /// Locks the name of the buffer at `buffer` for the run `owner`. The inner error is the run that holds the lock.
     pub fn take(buffer: &Path, owner: &str) -> io::Result<Result<Self, String>> {
-        let path = buffer.with_added_extension("lock");
-        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let path = Self::path(buffer);
         loop {
-            let file = File::from(rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?);
+            let file = Self::open(&path)?;
             match file.try_lock() {
                 Err(TryLockError::WouldBlock) => return io::read_to_string(file).map(Err),
                 locked => locked?,
@@ -59,6 +58,17 @@ impl Lock {
                 return Ok(Ok(lock));
             }
         }
+    }
+
+    /// Returns the path of a buffer's lock file.
+    pub fn path(buffer: &Path) -> PathBuf {
+        buffer.with_added_extension("lock")
+    }
+
+    /// Opens or creates a lock file, without locking it.
+    pub fn open(path: &Path) -> io::Result<File> {
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?.into())
     }
 
     fn sign(&self) -> io::Result<()> {
@@ -95,7 +105,7 @@ fn retire(path: &Path) -> Option<(u64, u64)> {
 impl Drop for Lock {
     /// Removes the file, which an engine of another user could not open.
     fn drop(&mut self) {
-        let _ = fs::remove_file(self.buffer.with_added_extension("lock"));
+        let _ = fs::remove_file(Self::path(&self.buffer));
     }
 }
 
@@ -106,12 +116,25 @@ pub struct NewFile {
 }
 
 impl NewFile {
+    /// Checks that a directory can hold a buffer. Writing back to a disk would stall the writers.
+    pub fn check_directory(directory: &Path) -> io::Result<()> {
+        if !directory.metadata()?.is_dir() {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
+        if rustix::fs::statfs(directory)?.f_type as u64 != TMPFS_MAGIC {
+            return Err(io::Error::other("it is not in memory (tmpfs)"));
+        }
+        Ok(())
+    }
+
+    /// Returns the size of a file with these rings.
+    pub fn size_bytes(ring_count: usize, ring_bytes: u64) -> u64 {
+        Header { ring_count, ring_bytes, series: 0, earlier_count: 0 }.file_bytes()
+    }
+
     pub fn allocate(path: &Path, ring_count: usize, ring_bytes: u64) -> io::Result<Self> {
         let directory = path.parent().unwrap_or(path);
-        // Writing back to a disk would stall the writers.
-        if rustix::fs::statfs(directory)?.f_type as u64 != TMPFS_MAGIC {
-            return Err(io::Error::other("the directory is not in memory (tmpfs)"));
-        }
+        Self::check_directory(directory)?;
         let mode = Mode::RUSR | Mode::WUSR | Mode::RGRP;
         let file = File::from(rustix::fs::open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, mode)?);
         // The umask may have removed the group's permission.
@@ -151,21 +174,44 @@ impl NewFile {
         rustix::fs::linkat(CWD, unnamed, CWD, &temporary, AtFlags::SYMLINK_FOLLOW)?;
         fs::rename(&temporary, path).inspect_err(|_| _ = fs::remove_file(&temporary))?;
         lock.published = Some(file::identity(&file.metadata()?));
-        let file = Arc::new(WrittenFile(mapping));
+        let progress = mapping.rings().map(|_| WriterProgress::default()).collect();
+        let file = Arc::new(WrittenFile { mapping, progress });
         let writer = |index| Writer { file: file.clone(), index, cursor: WriteCursor::default() };
-        Ok((0..file.0.header.ring_count).map(writer).collect())
+        Ok((0..file.progress.len()).map(writer).collect())
     }
 }
 
 /// A file that is closed when its last writer is dropped.
-struct WrittenFile(Mapping);
+struct WrittenFile {
+    mapping: Mapping,
+    progress: Vec<WriterProgress>,
+}
 
 impl Drop for WrittenFile {
     fn drop(&mut self) {
-        let count = self.0.rings().fold(self.0.header.earlier_count, |sum, ring| sum.wrapping_add(ring.count()));
+        let Self { mapping, .. } = self;
+        let count = mapping.rings().fold(mapping.header.earlier_count, |sum, ring| sum.wrapping_add(ring.count()));
         // Relaxed: the next run reads this after it has taken the lock.
-        self.0.words()[CLOSED].store(count.wrapping_add(1), Ordering::Relaxed);
-        self.0.words()[HEARTBEAT].store(0, Ordering::Relaxed);
+        mapping.words()[CLOSED].store(count.wrapping_add(1), Ordering::Relaxed);
+        mapping.words()[HEARTBEAT].store(0, Ordering::Relaxed);
+    }
+}
+
+/// The last report of a ring's writer, from which any writer computes the file's delay. Relaxed, because the times
+/// publish no other data, and the next heartbeat corrects a stale result.
+#[derive(Default)]
+struct WriterProgress {
+    /// The time of its heartbeat, or zero if it has written no event.
+    beat_ns: AtomicU64,
+    delayed_since_ns: AtomicU64,
+}
+
+impl WriterProgress {
+    fn delayed_since_ns(&self, now_ns: u64) -> Option<u64> {
+        let reported = Some(self.delayed_since_ns.load(Ordering::Relaxed)).filter(|since_ns| *since_ns != 0);
+        // A writer whose thread hangs reports nothing.
+        let beat_ns = self.beat_ns.load(Ordering::Relaxed);
+        reported.or((beat_ns != 0 && now_ns.saturating_sub(beat_ns) >= SILENCE_NS).then_some(beat_ns))
     }
 }
 
@@ -179,20 +225,31 @@ pub struct Writer {
 impl Writer {
     /// Appends and publishes a record. Returns whether it was too large.
     pub fn write(&mut self, record: Record<'_>) -> bool {
-        self.cursor.write(self.file.0.ring(self.index), record)
+        self.cursor.write(self.file.mapping.ring(self.index), record)
     }
 
     /// Publishes the records that `fill` pushes, and returns their number.
     #[inline(always)]
     pub fn write_batch(&mut self, fill: impl FnOnce(&mut Batch<'_>)) -> u64 {
-        let ring = self.file.0.ring(self.index);
+        let ring = self.file.mapping.ring(self.index);
         let mut batch = self.cursor.batch(ring);
         fill(&mut batch);
         self.cursor.publish(ring, batch)
     }
 
-    /// Shows the readers that the engine is alive. `now_ns` counts from 1970.
-    pub fn beat(&self, now_ns: u64) {
-        self.file.0.words()[HEARTBEAT].store(now_ns, Ordering::Relaxed);
+    /// Returns whether this ring has had an event.
+    pub fn is_used(&self) -> bool {
+        self.file.mapping.ring(self.index).count() > 0
+    }
+
+    /// Shows the readers that the engine is alive, and the arrival time of this ring's oldest delayed event. Times
+    /// count from 1970.
+    pub fn beat(&self, now_ns: u64, delayed_since_ns: Option<u64>) {
+        let WrittenFile { mapping, progress } = &*self.file;
+        progress[self.index].beat_ns.store(if self.is_used() { now_ns } else { 0 }, Ordering::Relaxed);
+        progress[self.index].delayed_since_ns.store(delayed_since_ns.unwrap_or(0), Ordering::Relaxed);
+        let oldest_ns = progress.iter().filter_map(|writer| writer.delayed_since_ns(now_ns)).min();
+        mapping.words()[DELAYED_SINCE].store(oldest_ns.unwrap_or(0), Ordering::Relaxed);
+        mapping.words()[HEARTBEAT].store(now_ns, Ordering::Relaxed);
     }
 }

@@ -20,10 +20,10 @@ fn write(cursor: &mut WriteCursor, words: &[atomic::AtomicU64], number: u8) {
 
 /// Reads and checks one record. Returns its number, and the number of records that were missed before it.
 fn read(cursor: &mut ReadCursor, words: &[atomic::AtomicU64]) -> Option<(u64, u64)> {
-    let mut chunk = Chunk::new(Ring::new(words));
+    let mut chunk = Chunk::default();
     let missed = loop {
         cursor.copy(Ring::new(words), &mut chunk).expect("the ring is not corrupt").then_some(())?;
-        if let Some(missed) = cursor.advance(&mut chunk) {
+        if let Some(missed) = cursor.advance(&mut chunk, u64::MAX) {
             break missed;
         }
     };

@@ -1,5 +1,5 @@
-/* Lets a test use the C reader. Each line of input is a path to open, or is empty to read all that is available. The
- * lines of output are parsed in readers.rs, and an empty line ends them. */
+/* Lets a test use the C reader. Each line of input is a path to open, `+` and a path to watch, or is empty to read all
+ * that is available. The lines of output are parsed in readers.rs, and an empty line ends them. */
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -36,6 +36,7 @@ static void drain(esb_reader *reader) {
         hash = digest(hash, event.id, event.id ? 16 : 0);
         printf("event %zu %lu %lu %d %lu\n", event.ring, event.sequence, hash, event.is_too_large, event.arrival_ns);
     }
+    if (esb_delay_ns(reader) > 0) puts("delayed");
 }
 
 int main(void) {
@@ -47,7 +48,7 @@ int main(void) {
             continue;
         }
         esb_close(&reader);
-        if (!esb_open(&reader, line)) printf("error %s\n", reader.error);
+        if (!(line[0] == '+' ? esb_watch(&reader, line + 1) : esb_open(&reader, line))) printf("error %s\n", reader.error);
     }
     esb_close(&reader);
     return 0;

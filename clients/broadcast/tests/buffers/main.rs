@@ -3,6 +3,7 @@
 mod readers;
 
 use std::fs;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -28,10 +29,13 @@ fn scratch() -> (TempDir, PathBuf) {
     (directory, path)
 }
 
+fn now_ns() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64
+}
+
 fn start(path: &Path, ring_count: usize) -> Vec<Writer> {
-    let now_ns = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
     let mut lock = Lock::take(path, "").unwrap().unwrap();
-    NewFile::allocate(path, ring_count, RING_BYTES_MIN).unwrap().publish(&mut lock, now_ns).unwrap()
+    NewFile::allocate(path, ring_count, RING_BYTES_MIN).unwrap().publish(&mut lock, now_ns()).unwrap()
 }
 
 /// Writes a random event with `number` as its time. Returns its digest, and whether it is too large.
@@ -62,7 +66,7 @@ fn received_plus_missed_is_the_number_written_across_overruns_and_restarts() {
         let (_directory, path) = scratch();
         let random = &mut Rng::with_seed(seed);
         let mut writers = start(&path, 2);
-        (0..random.usize(..200)).for_each(|_| _ = write(&mut writers[0], usize::MAX, random));
+        (0..random.usize(..200)).for_each(|_| _ = write(&mut writers[0], 0, random));
         readers.iter_mut().for_each(|reader| assert_eq!(reader.open(&path), []));
         for _ in 0..20 {
             let mut written = Vec::new();
@@ -79,6 +83,7 @@ fn received_plus_missed_is_the_number_written_across_overruns_and_restarts() {
                 }
             }
             let seen = drain_both(&mut readers);
+            assert!(arrivals(&seen).is_sorted(), "seed {seed}: the oldest event comes first");
             let mut missed = 0;
             for seen in seen {
                 match seen {
@@ -94,6 +99,12 @@ fn received_plus_missed_is_the_number_written_across_overruns_and_restarts() {
         }
     }
     assert!(missed_total > 0);
+}
+
+fn arrivals(seen: &[Seen]) -> Vec<u64> {
+    seen.iter()
+        .filter_map(|seen| if let Seen::Event { arrival_ns, .. } = seen { Some(*arrival_ns) } else { None })
+        .collect()
 }
 
 /// Returns what both readers have seen, which must be the same.
@@ -125,6 +136,63 @@ fn a_crash_or_a_deleted_file_is_a_gap_between_the_two_files() {
         let seen = drain_both(&mut readers);
         assert!(matches!(seen[..], [Seen::Event { arrival_ns: 1, .. }, Seen::Gap, Seen::Event { arrival_ns: 2, .. }]));
     }
+}
+
+#[test]
+fn a_reader_that_starts_before_the_engine_gets_the_first_event() {
+    let (directory, _) = scratch();
+    let path = directory.path().join("later/b.broadcast");
+    let mut readers = readers(&[]);
+    readers.iter_mut().for_each(|reader| assert_eq!(reader.start(&path, true), []));
+    assert_eq!(drain_both(&mut readers), []);
+    fs::create_dir(path.parent().unwrap()).unwrap();
+    let mut writers = start(&path, 2);
+    write(&mut writers[1], 7, &mut Rng::with_seed(1));
+    assert!(matches!(drain_both(&mut readers)[..], [Seen::Event { arrival_ns: 7, .. }]));
+}
+
+/// A descriptor's path in /proc keeps leading to a deleted file or directory, as a bind mount does.
+#[test]
+fn a_path_that_can_never_have_the_next_file_is_an_error() {
+    let mut readers = readers(&[]);
+    for is_directory in [false, true] {
+        let (directory, path) = scratch();
+        drop(start(&path, 1));
+        let held = fs::File::open(if is_directory { directory.path() } else { &path }).unwrap();
+        let name = if is_directory { "/b.broadcast" } else { "" };
+        let mounted = PathBuf::from(format!("/proc/{}/fd/{}{name}", std::process::id(), held.as_raw_fd()));
+        readers.iter_mut().for_each(|reader| assert_eq!(reader.open(&mounted), []));
+        assert_eq!([(); 2].map(|()| drain_both(&mut readers)), [[], []], "the engine is only stopped");
+        if is_directory {
+            drop(directory)
+        } else {
+            drop(start(&path, 1))
+        }
+        let seen = [(); 2].map(|()| drain_both(&mut readers)).concat();
+        assert!(matches!(&seen[..], [Seen::Error(error)] if error.contains("still mounted")), "{seen:?}");
+    }
+}
+
+#[test]
+fn a_delay_lasts_while_any_writer_reports_one_or_a_used_one_is_silent() {
+    let (_directory, path) = scratch();
+    let mut writers = start(&path, 3);
+    write(&mut writers[1], 1, &mut Rng::with_seed(1));
+    let mut readers = readers(&[]);
+    readers.iter_mut().for_each(|reader| assert_eq!(reader.open(&path), []));
+    let long_ago_ns = now_ns() - 3_000_000_000;
+    for (case, ring, beat_ns, delayed_since_ns, is_delayed) in [
+        ("a report", 2, None, Some(long_ago_ns), true),
+        ("its end", 2, None, None, false),
+        ("an unused writer is silent", 2, Some(long_ago_ns), None, false),
+        ("a used writer is silent", 1, Some(long_ago_ns), None, true),
+    ] {
+        writers[ring].beat(beat_ns.unwrap_or_else(now_ns), delayed_since_ns);
+        writers[0].beat(now_ns(), None);
+        assert_eq!(drain_both(&mut readers) == [Seen::Delayed], is_delayed, "{case}");
+    }
+    drop(writers);
+    assert_eq!(drain_both(&mut readers), [], "a stopped engine delays nothing");
 }
 
 #[test]

@@ -8,9 +8,17 @@ use eventstream_broadcast::{Delivery, Reader};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
-    Event { ring: usize, sequence: u64, digest: u64, is_too_large: bool, arrival_ns: u64 },
+    Event {
+        ring: usize,
+        sequence: u64,
+        digest: u64,
+        is_too_large: bool,
+        arrival_ns: u64,
+    },
     Missed(u64),
     Gap,
+    /// The state after all available events.
+    Delayed,
     Error(String),
 }
 
@@ -40,10 +48,16 @@ impl AnyReader {
 
     /// Returns the error, if there is one.
     pub fn open(&mut self, path: &Path) -> Vec<Seen> {
+        self.start(path, false)
+    }
+
+    /// Like `open`, or like `Reader::watch` if it `waits`.
+    pub fn start(&mut self, path: &Path, waits: bool) -> Vec<Seen> {
         match self {
-            Self::C(child) => request(child, path.to_str().unwrap()),
+            Self::C(child) => request(child, &format!("{}{}", if waits { "+" } else { "" }, path.display())),
             Self::Rust(reader) => {
-                let opened = Reader::open(path).map(|opened| *reader = Some(opened));
+                let opened = if waits { Reader::watch(path) } else { Reader::open(path) };
+                let opened = opened.map(|opened| *reader = Some(opened));
                 Vec::from_iter(opened.err().map(|error| Seen::Error(error.to_string())))
             }
         }
@@ -58,7 +72,10 @@ impl AnyReader {
         let mut seen = Vec::new();
         while !matches!(seen.last(), Some(Seen::Error(_))) {
             seen.push(match reader.poll() {
-                Ok(None) => break,
+                Ok(None) => {
+                    seen.extend(reader.delay().map(|_| Seen::Delayed));
+                    break;
+                }
                 Ok(Some(Delivery::Event(event))) => Seen::Event {
                     ring: event.ring,
                     sequence: event.sequence,
@@ -94,6 +111,7 @@ fn request(child: &mut Child, line: &str) -> Vec<Seen> {
             }
             ("missed", &[count]) => Seen::Missed(count),
             ("gap", _) => Seen::Gap,
+            ("delayed", _) => Seen::Delayed,
             _ => Seen::Error(rest.to_owned()),
         }
     };

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use eventstream_admin::{ControlError, RawReply, Reply, Request};
 use eventstream_config::Config;
+use rustix::net::sockopt::socket_peercred;
 
 use crate::options::load_for_control;
 
@@ -86,4 +87,12 @@ fn find_and_call(
 
 fn is_served(path: &PathBuf) -> bool {
     UnixStream::connect(path).is_ok()
+}
+
+/// Returns whether a process may be the engine that serves the configuration's control socket.
+pub fn may_be_own_engine(config: &Config, pid: u32) -> bool {
+    socket_paths(config, eventstream_admin::existing_private_folder).any(|path| match UnixStream::connect(path) {
+        Ok(stream) => socket_peercred(stream).is_ok_and(|peer| peer.pid.as_raw_pid().cast_unsigned() == pid),
+        Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
+    })
 }

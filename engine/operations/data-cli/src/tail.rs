@@ -37,7 +37,8 @@ pub struct TailOptions {
     /// Topic filters to subscribe to. + matches one level, and a trailing # matches all remaining levels.
     #[arg(required_unless_present = "broadcast")]
     filters: Vec<String>,
-    /// Read this broadcast buffer in shared memory instead of subscribing. Topic filters are then optional.
+    /// Read this broadcast buffer in shared memory instead of subscribing, and wait for it if it is missing. Topic
+    /// filters are then optional.
     #[arg(long, value_name = "NAME")]
     #[arg(conflicts_with_all = ["payload_filter", "address", "start", "classes", "durable", "group", "stream"])]
     broadcast: Option<String>,

@@ -394,7 +394,9 @@ impl<H: Handler> Agent for Worker<H> {
             claimer.housekeep(now);
         }
         self.outlet.iter_mut().for_each(|outlet| outlet.housekeep(&self.spec.clock));
-        self.broadcaster.iter_mut().for_each(|broadcaster| broadcaster.housekeep(&self.spec.clock, now));
+        if let Some(broadcaster) = &mut self.broadcaster {
+            broadcaster.housekeep(&mut self.spec.rings, &self.spec.frames, &self.spec.clock, now);
+        }
         self.waits.compare_clocks(&self.spec.clock);
         self.counters.flush();
     }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use eventstream_config::{AdminAction, Config, User, load_users};
+use eventstream_control::topology::Plan;
 use rustix::fs::{Access, FsWord, PROC_SUPER_MAGIC, access, statfs};
 use rustix::io::Errno;
 
@@ -12,8 +13,9 @@ use super::feeds::Feed;
 const SYSFS_MAGIC: FsWord = 0x6265_6572;
 
 /// Returns the warnings. Call this last, because it switches to the engine's user for good.
-pub fn warnings(config: &Config, config_file: Option<&Path>) -> Vec<String> {
+pub fn warnings(config: &Config, plan: &Plan, config_file: Option<&Path>) -> Vec<String> {
     let (users, mut paths) = (user_warnings(config), unwritable_paths(config));
+    paths.extend(crate::doctor::broadcast_problems(config, plan));
     if paths.is_empty() {
         paths = crate::doctor::permission_problems(config, config_file);
     }

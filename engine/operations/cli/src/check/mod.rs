@@ -15,6 +15,7 @@ use std::process::ExitCode;
 
 use eventstream_bridging::{BridgeOutline, Request};
 use eventstream_config::Config;
+use eventstream_control::topology::Plan;
 use eventstream_text::escape::escaped;
 
 use crate::options::{LayoutOptions, configured, machine_of, planned};
@@ -41,10 +42,10 @@ impl CheckOptions {
         let layout = LayoutOptions { config: Some(self.config.clone()), iface: None, cpus: None, node: self.node };
         let mut config = configured(&layout)?;
         config.load_tables()?;
-        planned(&config, &machine_of(&config))?;
+        let plan = planned(&config, &machine_of(&config))?;
         let (bridges, warnings) = examine(&config, Some(&self.config), self.gateway.as_deref())?;
         summary::lines(&config, &bridges).iter().try_for_each(|line| print(escaped(line.as_bytes())))?;
-        let has_warnings = conclude(&config, Some(&self.config), &warnings)?;
+        let has_warnings = conclude(&config, &plan, Some(&self.config), &warnings)?;
         print(format!("{}: valid{}", self.config.display(), if has_warnings { ", with warnings" } else { "" }))?;
         Ok(u8::from(self.strict && has_warnings).into())
     }
@@ -72,14 +73,14 @@ pub fn examine(
 }
 
 /// Prints the `warnings`, and checks this host's files, finally as the engine's user. Returns whether it has warned.
-pub fn conclude(config: &Config, path: Option<&Path>, warnings: &[String]) -> Result<bool, String> {
+pub fn conclude(config: &Config, plan: &Plan, path: Option<&Path>, warnings: &[String]) -> Result<bool, String> {
     let warn = |warnings: &[String]| {
         distinct(warnings).iter().for_each(|warning| eprintln!("eventstream: warning: {warning}"));
         !warnings.is_empty()
     };
     let has_warned = warn(warnings);
     eventstream_control::engine::check_files(config)?;
-    Ok(warn(&host::warnings(config, path)) || has_warned)
+    Ok(warn(&host::warnings(config, plan, path)) || has_warned)
 }
 
 /// Returns the first occurrence of each item.

@@ -7,6 +7,7 @@
 //!                ├► latency interrupt moderation, irqbalance, C-states
 //!                ├► disk    sync latency, space
 //!                ├► process the user and files of the systemd service, or of this shell
+//!                ├► broadcast the directories, space and locks of the buffers
 //!                ├► cluster the status of the running node
 //!                ├► restart the gap that the receive buffers cover
 //!                └► layout  errors and notes from planning the thread layout
@@ -14,6 +15,7 @@
 //!
 //! The checks use the same information as the engine does at startup. Each produces a [`Check`].
 
+mod broadcast;
 mod check;
 mod cluster;
 mod disk;
@@ -73,6 +75,7 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     checks.extend(disk::checks(&config));
     checks.extend(cluster::check(&config));
     checks.extend(restart::checks(&config, service));
+    checks.extend(plan.iter().flat_map(|plan| broadcast::checks(&config, plan)));
     checks.extend(layout(&config, &plan));
     // Switch user last, because the checks above can see more as root.
     checks.extend(process::assume(&config, config_file, service));
@@ -87,6 +90,11 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
         print(format_args!("problems: {problems}, advice: {advice}"))?;
     }
     Ok(if problems == 0 { ExitCode::SUCCESS } else { ExitCode::from(PROBLEMS) })
+}
+
+/// Returns the broadcast buffers that no user could create, for `eventstream check`.
+pub fn broadcast_problems(config: &Config, plan: &Plan) -> Vec<String> {
+    broadcast::checks(config, plan).into_iter().map(|check| check.found).collect()
 }
 
 /// Reports the errors and warnings that the engine would print at startup.

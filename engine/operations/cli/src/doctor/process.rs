@@ -72,6 +72,7 @@ pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Serv
                 .with_fix("create the configured path if it is missing, and change its owner or permissions")
         }));
     }
+    checks.extend(super::broadcast::user_checks(&config, service));
     // Without the service, the gateway is a child of the engine, and has no capabilities.
     let table = config.gateway.snmp_file.as_deref().and_then(Path::parent).filter(|_| service.is_none());
     for denied in files::needing_capabilities(Vec::from_iter(table.map(|it| files::to_write("gateway.snmp.file", it))))
@@ -89,7 +90,7 @@ pub fn permission_problems(config: &Config, config_file: Option<&Path>) -> Vec<S
     if chosen.level != Level::Ok || !own.is_root() && config.process.user.as_deref().is_some_and(is_other) {
         return Vec::new();
     }
-    let text = |check: Check| format!("{}; fix: {}", check.found, check.fix.unwrap_or_default());
+    let text = |check: Check| check.found + &check.fix.map(|fix| format!("; fix: {fix}")).unwrap_or_default();
     assume(config, config_file, service.as_ref()).into_iter().map(text).collect()
 }
 
@@ -106,14 +107,16 @@ fn read_only_paths(config: &Config, service: &Service) -> Vec<Check> {
                 .with_fix(format!("systemctl edit eventstream # add ReadWritePaths={path} under [Service]")),
         )
     };
-    paths.into_iter().filter_map(check).collect()
+    let buffers = Vec::from_iter(config.broadcast.iter().map(|buffer| buffer.path()));
+    let buffers = buffers.iter().map(|path| ("broadcast", path.parent(), NO_START));
+    paths.into_iter().chain(buffers).filter_map(check).collect()
 }
 
 /// Sets this process's user, groups and capabilities to those that systemd gives the service.
 fn become_service(service: &Service) -> Result<(), Box<dyn std::error::Error>> {
     let name = service.user();
     // A dynamic user only exists while the service is running. Use `nobody`, which also owns no files.
-    let is_dynamic = service.value("DynamicUser").is_some_and(|value| ["yes", "true", "on", "1"].contains(&value));
+    let is_dynamic = service.is_on("DynamicUser");
     let user = if is_dynamic { user::named("nobody") } else { user::named(name) };
     let User { name, uid, gid, .. } = user.map_err(|_| format!("this host has no user `{name}`"))?;
     let gid = service.value("Group").filter(|_| !is_dynamic).map_or(Ok(gid), group)?;

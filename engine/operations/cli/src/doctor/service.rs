@@ -60,6 +60,10 @@ impl Service {
         self.values(key).pop().filter(|value| !value.is_empty())
     }
 
+    pub fn is_on(&self, key: &str) -> bool {
+        self.value(key).is_some_and(|value| ["yes", "true", "on", "1"].contains(&value))
+    }
+
     /// Returns the whitespace-separated words assigned to `key` since it was last reset.
     pub fn words(&self, key: &str) -> Vec<&str> {
         let values = self.values(key);
@@ -155,6 +159,7 @@ impl Service {
     pub fn is_read_only(&self, path: &Path) -> bool {
         let mut writable = self.words("ReadWritePaths").into_iter().map(|word| word.trim_start_matches(['-', '+']));
         self.value("ProtectSystem") == Some("strict")
+            && !path.starts_with("/dev")
             && self.managed_directory(path).is_none()
             && !writable.any(|directory| path.starts_with(directory))
     }

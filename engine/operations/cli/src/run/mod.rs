@@ -88,7 +88,7 @@ fn check_config(config: &mut Config, path: Option<&Path>, json: bool) -> Result<
     config.load_tables()?;
     let machine = machine_of(config);
     let plan = planned(config, &machine)?;
-    crate::check::conclude(config, path, &crate::check::examine(config, path, None)?.1)?;
+    crate::check::conclude(config, &plan, path, &crate::check::examine(config, path, None)?.1)?;
     if json {
         Plan::choose_defaults(config, &machine);
         // Beside a number of sockets, `auto` would mean `port`.

@@ -39,6 +39,8 @@ use plane::ControlPlane;
 pub use plane::{Control, LogBarrier, ReloadError, Reloaded};
 use run::Run;
 #[doc(hidden)]
+pub use wiring::broadcast::obstacles as broadcast_obstacles;
+#[doc(hidden)]
 pub use wiring::multicast::check_multicast;
 pub use wiring::sources::Ports;
 #[doc(hidden)]

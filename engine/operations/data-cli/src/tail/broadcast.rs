@@ -21,13 +21,19 @@ impl TailOptions {
         let filters: Vec<_> = self.filters.iter().map(parse).collect::<Result<_, _>>().map_err(StopReason::Error)?;
         let is_wanted = |topic: &[u8]| filters.is_empty() || filters.iter().any(|filter| filter.matches(topic));
         let failed = |error: eventstream_broadcast::Error| StopReason::Error(error.to_string());
-        let mut reader = Reader::open(self.broadcast_path(name).map_err(StopReason::Error)?).map_err(failed)?;
+        let path = self.broadcast_path(name).map_err(StopReason::Error)?;
+        let mut reader = Reader::watch(&path).map_err(failed)?;
         let deadline = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut out = BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
         let mut left = self.count.unwrap_or(u64::MAX);
         let mut is_idle = false;
+        let mut was_delayed = false;
         let mut stopped_count = 0_u64;
         while left > 0 {
+            let delay = reader.delay();
+            if std::mem::replace(&mut was_delayed, delay.is_some()) != delay.is_some() && reader.is_engine_running() {
+                self.report_delay(&mut out, delay)?;
+            }
             let time_left = deadline.map_or(POLL_INTERVAL, |deadline| deadline.duration_since(Instant::now()));
             if time_left.is_zero() {
                 break;
@@ -55,13 +61,26 @@ impl TailOptions {
                     // One check could fall between the two engines of a takeover.
                     stopped_count = if reader.is_engine_running() { 0 } else { stopped_count + 1 };
                     if stopped_count == 2 {
-                        eprintln!("eventstream: the engine that writes {name} has stopped; waiting for it");
+                        eprintln!("eventstream: no engine is writing {}; waiting for one", path.display());
                     }
                 }
             }
         }
         out.flush()?;
+        if left > 0 && !path.exists() {
+            return Err(StopReason::Error(format!("no engine has created {} within --timeout", path.display())));
+        }
         Ok(ExitCode::from(u8::from(left > 0)))
+    }
+
+    fn report_delay(&self, out: &mut impl Write, delay: Option<Duration>) -> io::Result<()> {
+        let delay_ms = delay.map_or(0, |delay| delay.as_millis().max(1));
+        let text = match delay {
+            Some(_) => format!("events are delayed, by {delay_ms} ms so far; check the engine's disk and its handlers"),
+            None => "events are on time again".to_owned(),
+        };
+        self.report(out, &json!({"delay_ms": delay_ms}), &text)?;
+        out.flush()
     }
 
     fn broadcast_path(&self, name: &str) -> Result<PathBuf, String> {

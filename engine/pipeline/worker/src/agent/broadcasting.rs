@@ -21,6 +21,8 @@ use crate::burst::Burst;
 
 /// Each heartbeat costs the spinning readers a cache miss.
 const HEARTBEAT_INTERVAL_NS: Nanos = 100_000_000;
+/// Time in the worker's queue from which the readers learn that an event is delayed.
+const DELAYED_NS: Nanos = 100_000_000;
 
 pub(super) struct Broadcaster {
     outlets: Vec<Outlet>,
@@ -78,16 +80,32 @@ impl Broadcaster {
         }
     }
 
-    pub fn housekeep(&mut self, clock: &Clock, now: Nanos) {
-        if now >= self.next_heartbeat_ns {
-            self.next_heartbeat_ns = now + HEARTBEAT_INTERVAL_NS;
-            self.to_unix = clock.to_unix().unwrap_or(self.to_unix);
-            self.outlets.iter().for_each(|outlet| outlet.writer.beat(now.saturating_add_signed(self.to_unix)));
+    /// Renews the heartbeats. `inputs` are the worker's queues.
+    pub fn housekeep(&mut self, inputs: &mut [spsc::Consumer<Event>], frames: &Frames, clock: &Clock, now: Nanos) {
+        if now < self.next_heartbeat_ns {
+            return;
+        }
+        self.next_heartbeat_ns = now + HEARTBEAT_INTERVAL_NS;
+        self.to_unix = clock.to_unix().unwrap_or(self.to_unix);
+        let unix = |time_ns: Nanos| time_ns.saturating_add_signed(self.to_unix);
+        for outlet in &self.outlets {
+            let delayed = inputs.iter_mut().filter_map(|input| outlet.delayed_since_ns(input, frames, now));
+            outlet.writer.beat(unix(now), delayed.min().map(unix));
         }
     }
 }
 
 impl Outlet {
+    /// Returns the arrival time of the first event in `input`, if it is late and may hold back events for this buffer.
+    /// Those can also be in the backlog, or be emitted, so every worker that has written to the buffer counts.
+    fn delayed_since_ns(&self, input: &mut spsc::Consumer<Event>, frames: &Frames, now: Nanos) -> Option<Nanos> {
+        let count = input.available(usize::MAX);
+        let arrival_ns = frames.arrival_ns(input.peek(0..count).next()?);
+        let is_selected = |event| self.filter.matches(frames.view(event).topic_bytes());
+        let is_late = now.saturating_sub(arrival_ns) > DELAYED_NS;
+        (is_late && (self.writer.is_used() || input.peek(0..count).any(is_selected))).then_some(arrival_ns)
+    }
+
     /// Writes events until one is typed, or needs a new claim. Returns its index, or else the end of `indices`.
     #[inline(always)]
     fn write_batch(

@@ -1,6 +1,8 @@
 //! Creates the files of the broadcast buffers, and gives each worker its rings.
 
-use std::fmt::Display;
+mod errors;
+pub mod obstacles;
+
 use std::time::Duration;
 
 use eventstream_broadcast::writer::{Lock, NewFile, Writer};
@@ -8,6 +10,7 @@ use eventstream_config::Config;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_storage::TopicFilter;
 
+use self::errors::BufferErrors;
 use super::reserved::Reserved;
 use super::{Context, LOG_TARGET};
 use crate::engine::{EngineError, wait_until};
@@ -71,60 +74,40 @@ fn open(context: &Context<'_>, index: usize, file: Option<NewFile>) -> Result<(L
              readers will fail; enlarge it, or reduce `ring_bytes`"
         );
     }
-    let writers = file.publish(&mut lock, unix_now()).map_err(|error| {
-        failed(config, index, "replace", format!("{error}; if an engine of another user has left it, delete it"))
-    })?;
+    let writers = file.publish(&mut lock, unix_now()).map_err(|error| BufferErrors(config, index).replace(error))?;
     Ok((lock, writers))
 }
 
 /// Allocates a buffer's next file, which no reader sees yet.
 pub(super) fn allocate(config: &Config, index: usize, plan: &Plan) -> Result<NewFile, EngineError> {
     let buffer = &config.broadcast[index];
-    let ring_count = plan.worker_count();
-    NewFile::allocate(&buffer.path(), ring_count, buffer.ring_bytes).map_err(|error| match error.kind() {
-        std::io::ErrorKind::StorageFull | std::io::ErrorKind::OutOfMemory => {
-            let cause = format!(
-                "{error}. It needs {ring_count} rings of {} bytes, beside each earlier file that an engine or a \
-                 reader still maps. Enlarge the file system, reduce `ring_bytes`, or kill any stopped reader",
-                buffer.ring_bytes
-            );
-            failed(config, index, "allocate", cause)
-        }
-        _ => failed(config, index, "create", format!("{error}; {DIRECTORY_ADVICE}")),
+    let errors = BufferErrors(config, index);
+    NewFile::allocate(&buffer.path(), plan.worker_count(), buffer.ring_bytes).map_err(|error| match error.kind() {
+        std::io::ErrorKind::StorageFull | std::io::ErrorKind::OutOfMemory => errors.no_space(error, plan),
+        _ => errors.directory(error),
     })
 }
-
-const DIRECTORY_ADVICE: &str = "set `directory` to an existing directory in a tmpfs that the engine may write";
 
 /// Checks that no engine but the run `predecessor` has the name of a buffer.
 pub(crate) fn check_names(config: &Config, predecessor: &str) -> Result<(), EngineError> {
     (0..config.broadcast.len()).try_for_each(|index| match try_lock(config, index, "")? {
-        Err(owner) if owner != predecessor => Err(in_use(config, index)),
+        Err(owner) if owner != predecessor => Err(BufferErrors(config, index).in_use()),
         _ => Ok(()),
     })
 }
 
 fn lock(config: &Config, index: usize, run_id: &str, is_restart: bool) -> Result<Lock, EngineError> {
-    let mut locked = Err(in_use(config, index));
+    let mut locked = None;
     wait_until(if is_restart { LOCK_TIMEOUT } else { Duration::ZERO }, || {
-        try_lock(config, index, run_id).map(Result::ok).transpose().map(|result| locked = result).is_some()
+        locked = try_lock(config, index, run_id).map(Result::ok).transpose();
+        locked.is_some()
     });
-    locked
+    locked.unwrap_or_else(|| Err(BufferErrors(config, index).in_use()))
 }
 
 fn try_lock(config: &Config, index: usize, run_id: &str) -> Result<Result<Lock, String>, EngineError> {
-    Lock::take(&config.broadcast[index].path(), run_id)
-        .map_err(|error| failed(config, index, "create the .lock file of", format!("{error}; {DIRECTORY_ADVICE}")))
-}
-
-fn in_use(config: &Config, index: usize) -> EngineError {
-    failed(config, index, "lock", "another engine is writing it; change its `name` or `directory`")
-}
-
-fn failed(config: &Config, index: usize, verb: &str, cause: impl Display) -> EngineError {
-    let place = config.places.of(&format!("broadcast[{index}]"));
-    EngineError(format!(
-        "{place}: cannot {verb} the broadcast buffer {}: {cause}",
-        config.broadcast[index].path().display()
-    ))
+    let path = config.broadcast[index].path();
+    let errors = BufferErrors(config, index);
+    NewFile::check_directory(errors::directory_of(&path)).map_err(|error| errors.directory(error))?;
+    Lock::take(&path, run_id).map_err(|error| errors.lock_file(error))
 }
