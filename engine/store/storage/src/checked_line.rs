@@ -5,9 +5,24 @@ use serde::de::DeserializeOwned;
 
 /// Returns the line, including its line break.
 pub fn encode(value: &impl Serialize) -> String {
-    let mut line = serde_json::to_string(value).unwrap_or_default();
-    line.insert_str(0, &format!("{:08x} ", crc32c::crc32c(line.as_bytes())));
-    line + "\n"
+    let mut line = Vec::new();
+    append(&mut line, value);
+    String::from_utf8(line).unwrap_or_default()
+}
+
+/// Appends the line, including its line break.
+pub fn append(out: &mut Vec<u8>, value: &impl Serialize) {
+    append_json(out, |out| drop(serde_json::to_writer(out, value)));
+}
+
+/// Appends the line of the JSON that `write` appends.
+pub fn append_json(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    out.extend_from_slice(b"00000000 ");
+    let start = out.len();
+    write(out);
+    let checksum = format!("{:08x} ", crc32c::crc32c(&out[start..]));
+    out[start - checksum.len()..start].copy_from_slice(checksum.as_bytes());
+    out.push(b'\n');
 }
 
 /// Returns `None` if the line is corrupt.

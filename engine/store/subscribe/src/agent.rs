@@ -25,7 +25,7 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use eventstream_core::memory::{TrimTimer, off_data_path};
+use eventstream_core::memory::off_data_path;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_metrics::{Counter, Counters};
@@ -115,7 +115,6 @@ pub struct DeliveryAgent {
     serial: u64,
     counters: Counters,
     waiting: Arc<AtomicU64>,
-    trims: TrimTimer,
     now: Nanos,
     /// Whether any cursor has more records to read and buffer space for them.
     has_more: bool,
@@ -149,7 +148,6 @@ impl DeliveryAgent {
             serial: 0,
             counters: Counters::default(),
             waiting: Arc::default(),
-            trims: TrimTimer::default(),
             now: 0,
             has_more: false,
             spin_deadline: None,
@@ -261,10 +259,7 @@ impl Agent for DeliveryAgent {
         })
     }
 
-    fn housekeeping(&mut self, now: Nanos) {
-        if self.trims.take_due(now) {
-            self.durable.trim();
-        }
+    fn housekeeping(&mut self, _: Nanos) {
         let overflowed = self.spec.outlets.iter().map(LiveConsumer::overflowed).sum();
         self.counters.add(Counter::SUBSCRIPTION_OVERFLOWED, overflowed - self.overflowed);
         self.overflowed = overflowed;

@@ -10,7 +10,7 @@ use eventstream_storage::log::{Gap, Item, Position, Reader, Start, Truncated, Vi
 use super::joining::Joining;
 use super::pending::PendingDeliveries;
 use super::selecting::Selections;
-use super::store::{NameKind, Saved};
+use super::store::{NameKind, Saved, encode_with};
 use super::{Listed, truncated, unreadable};
 use crate::filter::MeteredFilter;
 use crate::frames::Refusal;
@@ -198,6 +198,19 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
 }
 
 pub(super) fn saved(consumer: &Consumer) -> Saved {
+    saved_with(consumer, consumer.pending.undone().collect())
+}
+
+/// Updates a consumer's line in the positions file.
+pub(super) fn encode_line(consumer: &mut Consumer) {
+    let saved = saved_with(consumer, Vec::new());
+    let Consumer { line, pending, .. } = consumer;
+    line.clear();
+    encode_with(line, &saved, pending.undone());
+    line.shrink_to(4 * line.len());
+}
+
+fn saved_with(consumer: &Consumer, undone: Vec<(u64, u8)>) -> Saved {
     Saved {
         kind: consumer.kind,
         name: consumer.name.to_string(),
@@ -208,7 +221,7 @@ pub(super) fn saved(consumer: &Consumer) -> Saved {
         by_topic: consumer.by_topic,
         epoch: consumer.epoch,
         next: consumer.pending.next(),
-        undone: consumer.pending.undone().collect(),
+        undone,
     }
 }
 

@@ -67,10 +67,6 @@ impl DurableConsumers {
         self.members.len()
     }
 
-    pub(crate) fn trim(&mut self) {
-        self.consumers.values_mut().for_each(|consumer| consumer.pending.trim());
-    }
-
     /// Moves all readers to a new budget.
     pub(crate) fn renew_leases(&mut self, budget: &mut ReaderBudget) {
         for shared_reader in &mut self.shared_readers.all {

@@ -372,11 +372,7 @@ impl DurableConsumers {
         if !self.is_stale && !own.iter().any(|consumer| consumer.is_dirty) {
             return Ok(());
         }
-        for consumer in own.iter_mut().filter(|consumer| consumer.is_dirty) {
-            let saved = saved(consumer);
-            consumer.line.clear();
-            store::encode(&mut consumer.line, &saved);
-        }
+        own.iter_mut().filter(|consumer| consumer.is_dirty).for_each(|consumer| consumer::encode_line(consumer));
         store.write(own.len(), own.iter().map(|consumer| &consumer.line[..]))?;
         own.into_iter().for_each(|consumer| consumer.is_dirty = false);
         self.is_stale = false;

@@ -1,5 +1,9 @@
 //! Tracks a consumer's unacknowledged (*open*) records, and assigns records to its members.
 //!
+//! A record's first delivery is one bit in its member's [ranges]. If anything but that member's ack follows, such as a
+//! timeout or a rejection, the record is *itemized*: it gets an entry of its own. So does every record that is ordered
+//! by topic.
+//!
 //! - **Thread**: the delivery agent's runner. This module uses no clock or disk; the caller supplies times and offsets.
 //! - **Input**: the offsets of records as they are read, members joining and leaving, and their acks.
 //! - **Output**: the member that receives each record.
@@ -7,16 +11,16 @@
 //! - **Invariant**: every record before `next` is either acknowledged or open. At most one member holds an open record,
 //!   from its delivery until it is acknowledged, it times out, or the member leaves.
 
-mod in_order;
 mod member;
+mod ranges;
 mod timeouts;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, Hasher};
 
 use eventstream_core::runtime::clock::Nanos;
-use in_order::InOrder;
 pub use member::{Key, Member};
+use ranges::Delivery;
 
 /// Maximum number of records that may be read ahead and held back. A record is held back while an earlier record with
 /// the same topic is still being processed.
@@ -53,6 +57,8 @@ struct OpenRecord {
     topic: Option<u64>,
 }
 
+const NEW_RECORD: OpenRecord = OpenRecord { state: State::Ready, deliveries: 0, attempts: 0, last: None, topic: None };
+
 /// An assignment of a record to the member at index `member`. `delivery` counts the record's deliveries, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Given {
@@ -64,10 +70,11 @@ pub struct PendingDeliveries {
     by_topic: bool,
     /// The offset of the next record to read.
     next: u64,
-    open: InOrder<u64, OpenRecord>,
+    /// The itemized records.
+    open: BTreeMap<u64, OpenRecord>,
     ready: BTreeSet<u64>,
     to_dead_letter: BTreeSet<u64>,
-    timers: InOrder<(Nanos, u64), ()>,
+    timers: BTreeSet<(Nanos, u64)>,
     /// The unacknowledged records of each topic, in order. Only the first record of a topic may be delivered.
     chains: HashMap<u64, BTreeSet<u64>>,
     /// Number of unacknowledged records whose topic is not known yet.
@@ -77,8 +84,6 @@ pub struct PendingDeliveries {
     acknowledging: usize,
     /// Index of the next member in round-robin order.
     next_member: usize,
-    /// The sequence number of the latest delivery.
-    turn: u64,
     hasher: std::hash::RandomState,
 }
 
@@ -86,26 +91,22 @@ impl PendingDeliveries {
     /// Creates the state for a consumer that reads next at offset `next`. `undone` lists the earlier unacknowledged
     /// records, each with its number of failed attempts.
     pub fn new(by_topic: bool, next: u64, undone: impl IntoIterator<Item = (u64, u8)>) -> Self {
-        let mut open = InOrder::new();
+        let mut open = BTreeMap::new();
         for (offset, attempts) in undone {
-            open.insert(
-                offset,
-                OpenRecord { state: State::Ready, deliveries: attempts, attempts, last: None, topic: None },
-            );
+            open.insert(offset, OpenRecord { deliveries: attempts, attempts, ..NEW_RECORD });
         }
         Self {
             by_topic,
             next,
-            ready: open.range(0).map(|(offset, _)| offset).collect(),
+            ready: open.keys().copied().collect(),
             to_dead_letter: BTreeSet::new(),
-            timers: InOrder::new(),
+            timers: BTreeSet::new(),
             chains: HashMap::new(),
             unread: open.len(),
             open,
             members: Vec::new(),
             acknowledging: 0,
             next_member: 0,
-            turn: 0,
             hasher: std::hash::RandomState::new(),
         }
     }
@@ -119,15 +120,10 @@ impl PendingDeliveries {
         self.next = self.next.max(next);
     }
 
-    /// Frees the space that a larger number of unacknowledged records has needed.
-    pub fn trim(&mut self) {
-        self.open.trim();
-        self.timers.trim();
-    }
-
     /// Returns the offset of the first unacknowledged record.
     pub fn position(&self) -> u64 {
-        self.open.first().map_or(self.next, |(offset, _)| offset)
+        let in_ranges = self.members.iter().filter_map(|member| Some(member.ranges.oldest()?.offset));
+        in_ranges.chain(self.open.keys().next().copied()).min().unwrap_or(self.next)
     }
 
     /// Returns the offset of the first record that waits for delivery or has not been read.
@@ -135,14 +131,15 @@ impl PendingDeliveries {
         self.ready.first().copied().unwrap_or(self.next)
     }
 
-    /// Returns the unacknowledged records before `next`, each with its attempt count. The count is 0 only if the record
-    /// was never sent.
+    /// Returns the unacknowledged records before `next` in any order, each with its attempt count. The count is 0 only if
+    /// the record was never sent.
     pub fn undone(&self) -> impl Iterator<Item = (u64, u8)> {
-        self.open.range(0).map(|(offset, open)| (offset, open.attempts.max(open.deliveries.min(1))))
+        let itemized = self.open.iter().map(|(offset, open)| (*offset, open.attempts.max(open.deliveries.min(1))));
+        itemized.chain(self.members.iter().flat_map(|member| member.ranges.deliveries()).map(|it| (it.offset, 1)))
     }
 
     pub fn in_flight(&self) -> u64 {
-        self.members.iter().map(|member| member.held.len() as u64).sum()
+        self.members.iter().map(|member| member.held_count() as u64).sum()
     }
 
     pub fn members(&self) -> &[Member] {
@@ -166,31 +163,48 @@ impl PendingDeliveries {
         self.members.push(member);
     }
 
+    /// Gives a record an entry of its own, if it is in a range.
+    fn itemize(&mut self, offset: u64) {
+        let found =
+            self.members.iter_mut().enumerate().find_map(|(index, it)| Some((index, it.ranges.remove(offset)?)));
+        if let Some((index, delivery)) = found {
+            self.hold(index, delivery, OpenRecord { topic: Some(0), ..NEW_RECORD });
+        }
+    }
+
+    /// Itemizes the oldest records of the member at `index`, for as long as they are `is_wanted`.
+    fn itemize_while(&mut self, index: usize, is_wanted: impl Fn(&Delivery) -> bool) {
+        while let Some(delivery) = self.members[index].ranges.oldest().filter(&is_wanted) {
+            self.members[index].ranges.remove(delivery.offset);
+            self.hold(index, delivery, OpenRecord { topic: Some(0), ..NEW_RECORD });
+        }
+    }
+
     /// Removes a member and makes its unacknowledged records available to the others. Records that the member had not
     /// started processing do not count as failed attempts. The same rule applies to [timeouts](timeouts).
     pub fn leave(&mut self, key: Key) {
         let Some(index) = self.index_of(key) else { return };
+        self.itemize_while(index, |_| true);
         let member = &self.members[index];
         let has_healthy_member = member.acknowledges || self.others_acknowledge(index);
         let working_on = member.working_on().filter(|_| has_healthy_member).unwrap_or(u64::MAX);
-        let held: Vec<(u64, u64)> = member.held.range(0).map(|(turn, offset)| (turn, *offset)).collect();
-        held.into_iter().for_each(|(turn, offset)| self.take_back(offset, turn <= working_on));
+        member.held.clone().into_iter().for_each(|(turn, offset)| self.take_back(offset, turn <= working_on));
         self.acknowledging -= usize::from(self.members.remove(index).acknowledges);
     }
 
     /// Takes a record back from its member for redelivery. `is_attempt` is whether the delivery counts as a failed
     /// attempt.
     fn take_back(&mut self, offset: u64, is_attempt: bool) {
-        let Some(open) = self.open.get_mut(offset) else { return };
+        let Some(open) = self.open.get_mut(&offset) else { return };
         let State::Given { to, turn, due } = open.state else { return };
         (open.state, open.last) = (State::Ready, Some(to));
         if !is_attempt {
             open.attempts = open.attempts.saturating_sub(1);
         }
         let attempts = open.attempts;
-        due.map(|due| self.timers.remove((due, offset)));
+        due.map(|due| self.timers.remove(&(due, offset)));
         let Some(member) = self.members.iter_mut().find(|member| member.key == to) else { return };
-        member.held.remove(turn);
+        member.held.remove(&turn);
         if is_attempt && member.max_deliveries.is_some_and(|most| attempts >= most) {
             open.state = State::ToDeadLetter;
             self.to_dead_letter.insert(offset);
@@ -202,8 +216,15 @@ impl PendingDeliveries {
     /// Acknowledges a delivered record. The ack may come from any member. Returns `false` if the record has already
     /// completed or was never delivered.
     pub fn done(&mut self, key: Key, offset: u64) -> bool {
-        let Some(open) = self.open.get(offset).copied().filter(|open| open.deliveries > 0) else { return false };
-        self.open.remove(offset);
+        if let Some(member) = self.members.iter_mut().find(|member| member.key == key)
+            && let Some(Delivery { turn, .. }) = member.ranges.remove(offset)
+        {
+            member.seen = member.seen.max(turn + 1);
+            return true;
+        }
+        self.itemize(offset);
+        let Some(open) = self.open.get(&offset).copied().filter(|open| open.deliveries > 0) else { return false };
+        self.open.remove(&offset);
         self.note_seen(key, open.state);
         self.ended(offset, &open);
         true
@@ -222,7 +243,8 @@ impl PendingDeliveries {
     /// Marks a record for dead-lettering, regardless of its attempts. Returns `false` if another member holds it or it
     /// has already completed.
     pub fn reject(&mut self, key: Key, offset: u64) -> bool {
-        let Some(OpenRecord { state, last, .. }) = self.open.get(offset).copied() else { return false };
+        self.itemize(offset);
+        let Some(OpenRecord { state, last, .. }) = self.open.get(&offset).copied() else { return false };
         match state {
             State::Given { to, .. } if to == key => {
                 self.note_seen(key, state);
@@ -233,21 +255,20 @@ impl PendingDeliveries {
         }
         self.ready.remove(&offset);
         self.to_dead_letter.insert(offset);
-        if let Some(open) = self.open.get_mut(offset) {
+        if let Some(open) = self.open.get_mut(&offset) {
             open.state = State::ToDeadLetter;
         }
         true
     }
 
     pub fn is_open(&self, offset: u64) -> bool {
-        self.open.get(offset).is_some()
+        self.open.contains_key(&offset) || self.members.iter().any(|member| member.ranges.contains(offset))
     }
 
     /// Marks a dead-lettered record as unacknowledged, so that it is delivered again.
     pub fn reopen(&mut self, offset: u64) {
-        if offset < self.next && self.open.get(offset).is_none() {
-            let open = OpenRecord { state: State::Ready, deliveries: 1, attempts: 0, last: None, topic: None };
-            self.open.insert(offset, open);
+        if offset < self.next && !self.is_open(offset) {
+            self.open.insert(offset, OpenRecord { deliveries: 1, ..NEW_RECORD });
             self.unread += 1;
             self.ready.insert(offset);
         }
@@ -255,7 +276,8 @@ impl PendingDeliveries {
 
     /// Stops tracking a record without acknowledging it. Returns whether the record was being tracked.
     pub fn end(&mut self, offset: u64) -> bool {
-        let ended = self.open.remove(offset);
+        self.itemize(offset);
+        let ended = self.open.remove(&offset);
         ended.inspect(|open| self.ended(offset, open)).is_some()
     }
 
@@ -266,9 +288,9 @@ impl PendingDeliveries {
             State::Ready => _ = self.ready.remove(&offset),
             State::ToDeadLetter => _ = self.to_dead_letter.remove(&offset),
             State::Given { to, turn, due } => {
-                due.map(|due| self.timers.remove((due, offset)));
+                due.map(|due| self.timers.remove(&(due, offset)));
                 if let Some(member) = self.members.iter_mut().find(|member| member.key == to) {
-                    member.held.remove(turn);
+                    member.held.remove(&turn);
                 }
             }
             State::Held | State::DeadLettering => {}
@@ -287,7 +309,7 @@ impl PendingDeliveries {
             self.chains.remove(&topic);
             return;
         };
-        if let Some(open) = self.open.get_mut(first).filter(|open| open.state == State::Held) {
+        if let Some(open) = self.open.get_mut(&first).filter(|open| open.state == State::Held) {
             open.state = State::Ready;
             self.ready.insert(first);
         }
@@ -295,8 +317,11 @@ impl PendingDeliveries {
 
     /// Removes all unacknowledged records in the offset range `from..until`.
     pub fn lose(&mut self, from: u64, until: u64) {
-        let lost: Vec<u64> =
-            self.open.range(from).map(|(offset, _)| offset).take_while(|offset| *offset < until).collect();
+        // A gap usually lies beyond the delivered records.
+        if from < self.next {
+            (0..self.members.len()).for_each(|index| self.itemize_while(index, |delivery| delivery.offset < until));
+        }
+        let lost = Vec::from_iter(self.open.range(from..).map(|(offset, _)| *offset).take_while(|it| *it < until));
         lost.into_iter().for_each(|offset| _ = self.end(offset));
     }
 
@@ -336,7 +361,7 @@ impl PendingDeliveries {
         if !self.has_room() {
             return None;
         }
-        let fits = |offset: &&u64| match self.open.get(**offset).and_then(|open| open.topic) {
+        let fits = |offset: &&u64| match self.open.get(*offset).and_then(|open| open.topic) {
             Some(topic) if self.by_topic => self.takes_one(self.member_of(topic)),
             _ => true,
         };
@@ -379,14 +404,15 @@ impl PendingDeliveries {
     /// wait.
     pub fn add_record(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
         self.set_next(offset + 1);
-        let open = OpenRecord { state: State::Ready, deliveries: 0, attempts: 0, last: None, topic: None };
-        // Fast path: assign the record immediately, without adding it to the ready set.
         if !self.by_topic
             && let Some(index) = self.member_in_turn(None)
         {
-            return Some(self.assign(offset, OpenRecord { topic: Some(topic), ..open }, index, now));
+            self.next_member = index + 1;
+            let Member { ranges, ack_wait, next_turn, .. } = &mut self.members[index];
+            ranges.push(offset, ack_wait.map(|wait| now + wait), next_turn);
+            return Some(Given { member: index, delivery: 1 });
         }
-        self.open.insert(offset, open);
+        self.open.insert(offset, NEW_RECORD);
         self.unread += 1;
         self.ready.insert(offset);
         self.give(offset, topic, now)
@@ -394,7 +420,7 @@ impl PendingDeliveries {
 
     /// Assigns a ready record to a member, if one has capacity for it.
     pub fn give(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
-        let open = self.open.get_mut(offset).filter(|open| open.state == State::Ready)?;
+        let open = self.open.get_mut(&offset).filter(|open| open.state == State::Ready)?;
         let last = open.last;
         if open.topic.is_none() {
             open.topic = Some(topic);
@@ -414,23 +440,24 @@ impl PendingDeliveries {
         } else {
             self.member_in_turn(last)
         }?;
-        let open = *self.open.get(offset)?;
+        let open = *self.open.get(&offset)?;
         self.ready.remove(&offset);
-        Some(self.assign(offset, open, index, now))
+        self.next_member = index + 1;
+        let member = &mut self.members[index];
+        let delivery = Delivery { offset, turn: member.next_turn, due: member.ack_wait.map(|wait| now + wait) };
+        member.next_turn += 1;
+        Some(Given { member: index, delivery: self.hold(index, delivery, open) })
     }
 
-    /// Assigns a record to the member at `index`, which must have capacity.
-    fn assign(&mut self, offset: u64, open: OpenRecord, index: usize, now: Nanos) -> Given {
-        self.next_member = index + 1;
-        self.turn += 1;
-        let (turn, member) = (self.turn, &mut self.members[index]);
+    /// Enters a delivery to the member at `index` in a record's entry. Returns the record's number of deliveries.
+    fn hold(&mut self, index: usize, Delivery { offset, turn, due }: Delivery, open: OpenRecord) -> u8 {
+        let member = &mut self.members[index];
         member.held.insert(turn, offset);
-        let (to, due) = (member.key, member.ack_wait.map(|wait| now + wait));
-        let state = State::Given { to, turn, due };
+        let state = State::Given { to: member.key, turn, due };
         let (deliveries, attempts) = (open.deliveries.saturating_add(1), open.attempts.saturating_add(1));
         self.open.insert(offset, OpenRecord { state, deliveries, attempts, ..open });
-        due.into_iter().for_each(|due| self.timers.insert((due, offset), ()));
-        Given { member: index, delivery: deliveries }
+        self.timers.extend(due.map(|due| (due, offset)));
+        deliveries
     }
 
     /// Returns the next record to dead-letter.
@@ -440,7 +467,7 @@ impl PendingDeliveries {
 
     /// Marks a record as sent to the dead letter queue. Call [`end`](Self::end) once it is durable there.
     pub fn mark_dead_lettering(&mut self, offset: u64) {
-        if let Some(open) = self.open.get_mut(offset).filter(|_| self.to_dead_letter.remove(&offset)) {
+        if let Some(open) = self.open.get_mut(&offset).filter(|_| self.to_dead_letter.remove(&offset)) {
             open.state = State::DeadLettering;
         }
     }

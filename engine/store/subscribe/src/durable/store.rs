@@ -18,12 +18,13 @@
 //!   unacknowledged may have been acknowledged since, and is redelivered. It never lists a record as acknowledged that
 //!   was not.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use eventstream_storage::checked_line::decode;
+pub use eventstream_storage::checked_line::{append as encode, decode};
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::disk::{Disk, make_directory};
 use eventstream_storage::inventory::{expect_file, forget_file, restore_directory};
@@ -94,13 +95,38 @@ pub struct Store {
     directory: PathBuf,
     /// The `where` filters that may be on disk. `None` marks one whose removal has failed.
     filters: BTreeMap<(NameKind, String), Option<String>>,
+    /// The last content of the positions file. Faulting in a large buffer at each save would double its cost.
+    buffer: RefCell<Vec<u8>>,
     /// Keeps the data directory locked for as long as the store can be written.
     data_directory: Option<Arc<DataDirectory>>,
 }
 
-/// Appends `value` as a line of checksummed JSON.
-pub fn encode(out: &mut Vec<u8>, value: &impl Serialize) {
-    out.extend_from_slice(checked_line::encode(value).as_bytes());
+/// Like [`encode`], for a `saved` whose records are in `undone` instead. A relay has tens of thousands, which serde writes three times slower.
+pub(super) fn encode_with(out: &mut Vec<u8>, saved: &Saved, undone: impl Iterator<Item = (u64, u8)>) {
+    checked_line::append_json(out, |out| {
+        let _ = serde_json::to_writer(&mut *out, saved);
+        out.truncate(out.len() - "]}".len());
+        // Entries with the same tens and attempts differ only in one digit.
+        let mut entry = [0; 32];
+        let (mut shared, mut digit_index, mut length) = (None, 0, 0);
+        undone.for_each(|(offset, attempts)| {
+            if shared.replace((offset / 10, attempts)) != shared {
+                length = 0;
+                let [mut first, mut second] = [itoa::Buffer::new(); 2];
+                for part in ["[", first.format(offset), ",", second.format(attempts), "],"] {
+                    digit_index = if part == "," { length - 1 } else { digit_index };
+                    entry[length..][..part.len()].copy_from_slice(part.as_bytes());
+                    length += part.len();
+                }
+            }
+            let start = out.len();
+            out.extend_from_slice(&entry);
+            out[start + digit_index] = b'0' + (offset % 10) as u8;
+            out.truncate(start + length);
+        });
+        out.pop_if(|last| *last == b',');
+        out.extend_from_slice(b"]}");
+    });
 }
 
 impl Store {
@@ -113,7 +139,13 @@ impl Store {
     ) -> Result<(Self, Vec<Saved>), StorageError> {
         make_directory(&*disk, directory)?;
         let names = disk.list(directory).map_err(StorageError::at(directory, "list"))?;
-        let mut this = Self { disk, directory: directory.to_owned(), filters: BTreeMap::new(), data_directory };
+        let mut this = Self {
+            disk,
+            directory: directory.to_owned(),
+            filters: BTreeMap::new(),
+            buffer: RefCell::default(),
+            data_directory,
+        };
         let read = |file| names.iter().any(|name| name == file).then(|| this.read(file)).transpose();
         let (mut saved, is_intact) = read(FILE)?.map_or((Vec::new(), true), |bytes| parse(&bytes));
         if let Some(added) = read(ADDED)? {
@@ -211,11 +243,13 @@ impl Store {
     /// Durably replaces all saved consumers with `lines`, which describe `names` consumers.
     pub fn write<'l>(&self, names: usize, lines: impl IntoIterator<Item = &'l [u8]>) -> Result<(), StorageError> {
         let path = self.directory.join(FILE);
-        let mut bytes = Vec::new();
-        encode(&mut bytes, &Head { format: FORMAT, names });
+        let bytes = &mut *self.buffer.borrow_mut();
+        bytes.clear();
+        encode(bytes, &Head { format: FORMAT, names });
         lines.into_iter().for_each(|line| bytes.extend_from_slice(line));
+        bytes.shrink_to(4 * bytes.len());
         let written = || {
-            self.replace(&path, &bytes)?;
+            self.replace(&path, bytes)?;
             // Remove `added` only after the rename is durable, because new consumers are stored nowhere else until
             // then. If it stayed, it would bring back deleted consumers.
             forget_file(&self.directory.join(ADDED));
@@ -452,5 +486,16 @@ mod tests {
         assert_eq!(Store::open(Arc::new(RealDisk), directory, None).unwrap().1, old);
         store.write(1, [&lines(&new)[..]]).unwrap();
         assert_eq!(Store::open(Arc::new(RealDisk), directory, None).unwrap().1, new);
+    }
+
+    #[test]
+    fn both_encoders_write_the_same_line() {
+        let all = [(0, 1), (9, 1), (10, 1), (12, 1), (13, 255), (14, 0), (3, 1), (u64::MAX, 255)];
+        for undone in (0..=all.len()).map(|count| all[..count].to_vec()) {
+            let [mut expected, mut found] = [Vec::new(), Vec::new()];
+            encode_with(&mut found, &Saved { undone: Vec::new(), ..saved("a", 7) }, undone.iter().copied());
+            encode(&mut expected, &Saved { undone, ..saved("a", 7) });
+            assert_eq!(String::from_utf8(found), String::from_utf8(expected));
+        }
     }
 }

@@ -1,8 +1,10 @@
 //! One member of a consumer, with the state that shows whether it is making progress.
 
+use std::collections::BTreeMap;
+
 use eventstream_core::runtime::clock::Nanos;
 
-use super::in_order::InOrder;
+use super::ranges::Ranges;
 use crate::fan_out::Rendered;
 use crate::link::ConnectionKey;
 use crate::routing::StreamTag;
@@ -29,8 +31,12 @@ pub struct Member {
     pub is_open: bool,
     /// The encoded frames to send to the member.
     pub out: Rendered,
-    /// The offsets of the records that the member holds, keyed by delivery sequence number.
-    pub(super) held: InOrder<u64, u64>,
+    /// The records that the member holds, unless they have entries of their own.
+    pub(super) ranges: Ranges,
+    /// The offsets of those that do, keyed by delivery sequence number.
+    pub(super) held: BTreeMap<u64, u64>,
+    /// The first delivery sequence number that is not in use.
+    pub(super) next_turn: u64,
     /// The member's acks show that it has seen every delivery with a sequence number below this value.
     pub(super) seen: u64,
     /// Whether the member has acknowledged anything since it joined or last timed out.
@@ -52,7 +58,9 @@ impl Member {
             max_deliveries,
             is_open: true,
             out: Rendered::default(),
-            held: InOrder::new(),
+            ranges: Ranges::default(),
+            held: BTreeMap::new(),
+            next_turn: 0,
             seen: 0,
             acknowledges: false,
             is_late: false,
@@ -60,16 +68,16 @@ impl Member {
     }
 
     pub fn held_count(&self) -> usize {
-        self.held.len()
+        self.held.len() + self.ranges.record_count()
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.is_open && self.held.len() + self.held_elsewhere < self.max_in_flight as usize
+        self.is_open && self.held_count() + self.held_elsewhere < self.max_in_flight as usize
     }
 
     /// Returns the sequence number of the record that the member is presumably processing. This is the oldest record
-    /// delivered after the most recently acknowledged one.
+    /// delivered after the most recently acknowledged one. Its ranges must have been itemized.
     pub(super) fn working_on(&self) -> Option<u64> {
-        self.held.range(self.seen).next().map(|(turn, _)| turn)
+        self.held.range(self.seen..).next().map(|(turn, _)| *turn)
     }
 }

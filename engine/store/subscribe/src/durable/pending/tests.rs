@@ -40,6 +40,10 @@ struct MemberModel {
 struct Rules {
     is_group: bool,
     by_topic: bool,
+    /// Whether the consumer's filter matches every other record, instead of random ones.
+    matches_alternately: bool,
+    /// The upper bound of a member's `max_in_flight`.
+    in_flight_max: u32,
 }
 
 struct Fixture {
@@ -64,6 +68,12 @@ fn topic(offset: u64) -> u64 {
     offset * 31 % TOPICS
 }
 
+fn sorted_undone(pending: &PendingDeliveries) -> Vec<(u64, u8)> {
+    let mut undone = Vec::from_iter(pending.undone());
+    undone.sort_unstable();
+    undone
+}
+
 impl Fixture {
     fn new(rules: Rules, seed: u64) -> Self {
         Self {
@@ -86,7 +96,7 @@ impl Fixture {
             return;
         }
         self.joined += 1;
-        let (key, most) = ((self.joined, 1), 1 + self.random.u32(..6));
+        let (key, most) = ((self.joined, 1), 1 + self.random.u32(..self.rules.in_flight_max));
         let wait = self.rules.is_group.then(|| 5 + self.random.u64(..20));
         let attempts_max = self.rules.is_group.then(|| 2 + self.random.u8(..3));
         self.pending.join(Member::new(key, most, wait, attempts_max));
@@ -219,11 +229,11 @@ impl Fixture {
             let given = self.pending.give(offset, topic(offset), self.now);
             self.is_given(offset, given);
         }
-        let mut budget = 1 + self.random.u64(..10);
+        let mut budget = 1 + self.random.u32(..2 * self.rules.in_flight_max);
         while budget > 0 && self.pending.may_read() && self.pending.next() < RECORDS {
             budget -= 1;
             let offset = self.pending.next();
-            if self.random.u64(..4) == 0 {
+            if if self.rules.matches_alternately { offset % 2 == 1 } else { self.random.u64(..4) == 0 } {
                 // This record does not match the consumer's filter.
                 self.pending.set_next(offset + 1);
                 continue;
@@ -303,7 +313,10 @@ impl Fixture {
         let undone = self.records.iter().filter(|(_, record)| record.is != RecordState::Ended);
         let undone: Vec<(u64, u8)> =
             undone.map(|(offset, record)| (*offset, record.attempts.max(record.deliveries.min(1)))).collect();
-        assert_eq!(self.pending.undone().collect::<Vec<_>>(), undone);
+        assert_eq!(sorted_undone(&self.pending), undone);
+        assert!(self.records.iter().all(|(offset, it)| self.pending.is_open(*offset) == (it.is != RecordState::Ended)));
+        let due = |record: &Record| if let RecordState::With { due, .. } = record.is { due } else { None };
+        assert_eq!(self.pending.next_due(), self.records.values().filter_map(due).min());
         assert_eq!(self.pending.position(), undone.first().map_or(self.pending.next(), |(offset, _)| *offset));
         let given = self.records.values().filter(|record| matches!(record.is, RecordState::With { .. })).count();
         assert_eq!(self.pending.in_flight(), given as u64);
@@ -343,7 +356,7 @@ impl Fixture {
             "some records were never completed"
         );
         assert!(self.records.values().all(|record| record.is == RecordState::Ended));
-        assert!(self.pending.chains.is_empty() && self.pending.timers.first().is_none() && self.pending.unread == 0);
+        assert!(self.pending.chains.is_empty() && self.pending.timers.is_empty() && self.pending.unread == 0);
     }
 }
 
@@ -352,7 +365,10 @@ fn every_record_completes_and_has_at_most_one_holder() {
     let (mut dead, mut reassigned) = (0, 0);
     for seed in 1..=40u64 {
         for (is_group, by_topic) in [(false, false), (true, false), (true, true)] {
-            let mut fixture = Fixture::new(Rules { is_group, by_topic }, seed);
+            // The larger limit lets one cycle's deliveries exceed a range.
+            let in_flight_max = if seed % 4 < 3 || by_topic { 6 } else { 100 };
+            let matches_alternately = seed % 3 == 0;
+            let mut fixture = Fixture::new(Rules { is_group, by_topic, matches_alternately, in_flight_max }, seed);
             fixture.run();
             assert!(is_group || fixture.dead.is_empty());
             dead += fixture.dead.len();

@@ -20,21 +20,25 @@ use super::{Key, OpenRecord, PendingDeliveries, State};
 impl PendingDeliveries {
     /// Takes back the records whose ack timeout has expired. Returns whether there were any.
     pub fn expire(&mut self, now: Nanos) -> bool {
+        for index in 0..self.members.len() {
+            self.itemize_while(index, |delivery| delivery.due.is_some_and(|due| due <= now));
+        }
         let mut any = false;
-        while let Some((due, offset)) = self.timers.first().map(|(timer, ())| timer).filter(|(due, _)| *due <= now) {
+        while let Some((due, offset)) = self.timers.first().copied().filter(|(due, _)| *due <= now) {
             any = true;
-            self.timers.remove((due, offset));
+            self.timers.remove(&(due, offset));
             self.time_out(offset, now);
         }
         any
     }
 
     pub fn next_due(&self) -> Option<Nanos> {
-        self.timers.first().map(|((due, _), ())| due)
+        let in_ranges = self.members.iter().filter_map(|member| member.ranges.oldest()?.due);
+        in_ranges.chain(self.timers.first().map(|(due, _)| *due)).min()
     }
 
     fn time_out(&mut self, offset: u64, now: Nanos) {
-        let Some(OpenRecord { state: State::Given { to, turn, .. }, .. }) = self.open.get(offset).copied() else {
+        let Some(OpenRecord { state: State::Given { to, turn, .. }, .. }) = self.open.get(&offset).copied() else {
             return;
         };
         let Some(index) = self.index_of(to) else { return };
@@ -48,6 +52,8 @@ impl PendingDeliveries {
             member.is_late = true;
             return self.take_back(offset, true);
         }
+        self.itemize_while(index, |_| true);
+        let member = &mut self.members[index];
         let working_on = member.working_on();
         if working_on == Some(turn) {
             member.is_late = true;
@@ -65,21 +71,22 @@ impl PendingDeliveries {
     /// member is healthy, the member keeps them and their timeouts restart.
     fn reassign(&mut self, index: usize, from: u64, now: Nanos) {
         let others_work = self.others_acknowledge(index);
-        let waiting: Vec<u64> = self.members[index].held.range(from).map(|(_, offset)| *offset).collect();
+        self.itemize_while(index, |_| true);
+        let waiting: Vec<u64> = self.members[index].held.range(from..).map(|(_, offset)| *offset).collect();
         for offset in waiting {
             if others_work { self.take_back(offset, false) } else { self.restart_wait(offset, now) }
         }
     }
 
     fn restart_wait(&mut self, offset: u64, now: Nanos) {
-        let Some(State::Given { to, due: Some(due), .. }) = self.open.get(offset).map(|open| open.state) else {
+        let Some(State::Given { to, due: Some(due), .. }) = self.open.get(&offset).map(|open| open.state) else {
             return;
         };
         let wait = self.index_of(to).and_then(|index| self.members[index].ack_wait);
         let Some(next) = wait.map(|wait| now + wait) else { return };
-        self.timers.remove((due, offset));
-        self.timers.insert((next, offset), ());
-        if let Some(OpenRecord { state: State::Given { due, .. }, .. }) = self.open.get_mut(offset) {
+        self.timers.remove(&(due, offset));
+        self.timers.insert((next, offset));
+        if let Some(OpenRecord { state: State::Given { due, .. }, .. }) = self.open.get_mut(&offset) {
             *due = Some(next);
         }
     }
@@ -105,7 +112,8 @@ impl PendingDeliveries {
     /// Restarts the ack timeout of a record that the member holds. Returns `false` if it does not hold the record, or
     /// the record has no timeout.
     pub fn working(&mut self, key: Key, offset: u64, now: Nanos) -> bool {
-        let Some(State::Given { to, turn, due: Some(_) }) = self.open.get(offset).map(|open| open.state) else {
+        self.itemize(offset);
+        let Some(State::Given { to, turn, due: Some(_) }) = self.open.get(&offset).map(|open| open.state) else {
             return false;
         };
         let Some(index) = self.index_of(key).filter(|_| to == key) else { return false };

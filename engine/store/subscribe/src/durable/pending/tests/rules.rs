@@ -1,6 +1,7 @@
 //! Tests each delivery rule separately.
 
 use super::super::*;
+use super::sorted_undone as attempts;
 use crate::link::ConnectionKey;
 
 fn key(number: ConnectionKey) -> Key {
@@ -36,10 +37,6 @@ fn give(pending: &mut PendingDeliveries, now: Nanos) -> Vec<(u64, usize, u8)> {
         given.extend(pending.give(offset, offset, now).map(|to| (offset, to.member, to.delivery)));
     }
     given
-}
-
-fn attempts(pending: &PendingDeliveries) -> Vec<(u64, u8)> {
-    pending.undone().collect()
 }
 
 #[test]
@@ -220,4 +217,15 @@ fn records_in_a_gap_are_closed() {
     (0..6).for_each(|offset| _ = pending.add_record(offset, offset % 2, 0));
     pending.lose(0, 4);
     assert_eq!((pending.position(), pending.in_flight(), pending.next_ready(0)), (4, 0, Some(4)));
+}
+
+#[test]
+fn only_an_exception_gets_an_entry_of_its_own() {
+    let mut pending = group(2, 10_000);
+    (0..10_000).for_each(|half| assert!(pending.add_record(2 * half, 0, 0).is_some()));
+    assert!(pending.reject(key(0), 400) && pending.working(key(1), 402, 50));
+    done(&mut pending, 0, &[0, 8, 19_996], 60);
+    assert_eq!((Vec::from_iter(pending.open.keys().copied()), pending.in_flight()), (vec![400, 402], 9_996));
+    pending.lose(0, 1000);
+    assert_eq!((pending.position(), pending.open.len()), (1000, 0));
 }
