@@ -2,18 +2,26 @@
 
 use std::borrow::Cow;
 
+use eventstream_record::Field;
+
+use super::record::{Record, Slot};
+
 /// A path that a copy leaves out.
-#[derive(Default)]
 pub struct Omission {
     pub path: String,
+    /// The payload's field there.
+    pub slot: Slot,
     /// Whether a new field takes the path. Otherwise, the field is dropped or renamed.
     pub is_replaced: bool,
     /// Whether the target requires that field. It then replaces no dotted keys.
     pub is_required: bool,
     /// Whether it applies to the current record.
     pub applies: bool,
-    /// Whether the current record has something other than an object there. Dotted keys are then not its members.
-    pub is_leaf: bool,
+}
+
+/// Returns whether a field is something other than an object. Dotted keys are then not its members.
+pub fn is_leaf(field: Field<'_>) -> bool {
+    !matches!(field, Field::Absent | Field::Nested([b'{', ..]))
 }
 
 /// Returns the rest of a path that is inside the object `outer`.
@@ -76,7 +84,9 @@ pub fn close(out: &mut Vec<u8>, start: usize) {
 }
 
 /// Copies one field of a record, or all of them.
-pub struct Copier<'a> {
+#[derive(Clone, Copy)]
+pub struct Copier<'a, 'r> {
+    pub record: &'a Record<'r>,
     pub omissions: &'a [Omission],
     /// The length of the field's path. Only the removals inside it apply.
     pub root_bytes: usize,
@@ -86,7 +96,7 @@ pub struct Copier<'a> {
     pub is_nested: bool,
 }
 
-impl Copier<'_> {
+impl Copier<'_, '_> {
     /// Appends a member with a comma, unless nothing remains of it. `key` is its text before the value.
     pub fn value(&self, path: &[u8], key: &[u8], value: &[u8], out: &mut Vec<u8>) {
         let mut is_whole = true;
@@ -96,7 +106,8 @@ impl Copier<'_> {
                 continue;
             }
             let is_around = inside(omitted, path).is_some();
-            let is_within = path == omitted || !omission.is_leaf && inside(path, omitted).is_some();
+            let has_members = || !omission.is_required && !is_leaf(self.record.get(&omission.slot));
+            let is_within = path == omitted || inside(path, omitted).is_some() && has_members();
             if is_within || is_around && omission.is_replaced && self.is_nested {
                 return;
             }

@@ -1,13 +1,13 @@
 //! Builds a JSON object from kept, renamed and added fields.
 //!
-//! The new fields form a tree. The payload's other members are copied, except for those that are removed, or replaced by
-//! a new field that has a value in this record.
+//! A shape is compiled into a list of steps: constant text, and members with copied or expanded values. The payload's
+//! other members follow, except for those that are removed, or replaced by a new field that has a value in this record.
 //!
 //! **Invariant**: the result is a valid object on one line, and a new field's name appears in it only once.
 
 use eventstream_record::{Field, Fields};
 
-use super::members::{Copier, Omission, close, find_dotted, inside, members_of};
+use super::members::{Copier, Omission, close, find_dotted, inside, is_leaf, members_of};
 use super::record::{Catalog, MESSAGE, RAW, Record, Slot};
 use super::value::{Appended, Expansion, replace_text, write_field};
 use crate::config::{Added, Format, Shape};
@@ -15,7 +15,6 @@ use crate::targets::text::text;
 use crate::template::{Source, Template};
 
 enum Content {
-    Constant(String),
     Template(Expansion),
     /// The payload's field with this path.
     Original(String, Slot),
@@ -31,38 +30,34 @@ impl Content {
 }
 
 /// A renamed, added or kept field.
-struct Output {
+struct Member {
     /// Its name within its object.
     name: String,
     key: Vec<u8>,
     content: Content,
-    /// The rest of the paths of the other outputs inside it.
+    /// The index of the omission that applies if a new field has a value.
+    omission: Option<usize>,
+    /// The index of the payload's field, if no omission can affect its source text.
+    source: Option<usize>,
+    /// The rest of the paths of the other fields inside it.
     taken: Vec<Vec<u8>>,
-    /// Its members in the current record, each followed by a comma.
-    members: Vec<u8>,
 }
 
-enum Node {
-    Output(usize),
-    /// An object around outputs. It also gets the other members of the `original`.
-    Object {
-        path: String,
-        key: Vec<u8>,
-        children: Vec<Node>,
-        original: Option<Slot>,
-    },
+/// Each step leaves the output after a comma or an opening brace.
+enum Step {
+    Text(Vec<u8>),
+    Member(Member),
+    /// Closes an object, or removes it with its key of this length if it is empty. It also gets the other members of the
+    /// payload's object with this path.
+    Close(usize, Option<(String, Slot)>),
 }
 
 pub struct Object {
-    /// The new fields, followed by the kept ones.
-    outputs: Vec<Output>,
+    steps: Vec<Step>,
     /// The paths of the new fields, followed by the removed ones.
     omissions: Vec<Omission>,
-    /// The payload's field for each omission.
-    omitted: Vec<Slot>,
-    tree: Vec<Node>,
-    /// The key and the field of each member, if the shape only picks and renames top-level fields.
-    picked: Option<Vec<(Vec<u8>, usize)>>,
+    /// Whether a new field can replace a part of a kept one, which precedes it.
+    replaces_kept: bool,
     /// The text of a payload that is not a JSON object. It is `None` if the shape keeps only some fields.
     plain_text: Option<Slot>,
     is_nested: bool,
@@ -75,65 +70,74 @@ impl Object {
             shape.drop.iter().chain(shape.rename.iter().map(|(from, _)| from)).map(|name| &**name).collect();
         let kept: Vec<&str> =
             shape.keep.iter().flatten().map(|name| &**name).filter(|name| !removed.contains(name)).collect();
-        let original = |path: &str, catalog: &mut Catalog| {
-            let slot = if path == RAW { catalog.raw_slot() } else { catalog.slot(Source::of_field(path)) };
-            Content::Original(path.to_owned(), slot)
-        };
-        let mut fields = Vec::from_iter(shape.rename.iter().map(|(from, to)| (&**to, original(from, catalog))));
-        fields.extend(shape.add.iter().map(|(name, value)| match value {
-            Added::Constant(json) => (&**name, Content::Constant(json.clone())),
-            Added::Template(template) => (&**name, Content::Template(Expansion::new(template, catalog))),
-        }));
-        let new_count = fields.len();
+        let mut paths = Vec::from_iter(shape.new_names());
+        let new_count = paths.len();
         for (index, path) in kept.iter().enumerate() {
-            let is_in_kept =
-                shape.nested && kept.iter().any(|outer| inside(path.as_bytes(), outer.as_bytes()).is_some());
-            fields.extend((!is_in_kept && !kept[..index].contains(path)).then(|| (*path, original(path, catalog))));
+            let is_in_kept = shape.nested && kept.iter().any(|outer| is_inside(path, outer));
+            paths.extend((!is_in_kept && !kept[..index].contains(path)).then_some(path));
         }
-        let (paths, mut tree) = (Vec::from_iter(fields.iter().map(|field| field.0)), Vec::new());
         let name_of = |path: &str| path.rsplit('.').next().filter(|_| shape.nested).unwrap_or(path).to_owned();
-        let mut slot = |path: &str| catalog.slot(Source::Field(path.to_owned()));
-        for index in (new_count..paths.len()).chain(0..new_count) {
-            let (mut level, mut inherits) = (&mut tree, shape.keep.is_none());
-            for (end, _) in paths[index].match_indices('.').filter(|_| shape.nested) {
-                let outer = &paths[index][..end];
-                inherits = (inherits || kept.contains(&outer)) && !removed.contains(&outer);
-                let known = level.iter().position(|node| matches!(node, Node::Object { path, .. } if path == outer));
-                let position = known.unwrap_or_else(|| {
-                    let (key, original) = (key(&name_of(outer)), inherits.then(|| slot(outer)));
-                    level.push(Node::Object { path: outer.to_owned(), key, children: Vec::new(), original });
-                    level.len() - 1
-                });
-                let Node::Object { children, .. } = &mut level[position] else { unreachable!("the node is an object") };
-                level = children;
-            }
-            level.push(Node::Output(index));
-        }
-        let output = |(path, content): (&str, _)| {
-            let inner =
-                paths.iter().filter(|_| !shape.nested).filter_map(|other| inside(other.as_bytes(), path.as_bytes()));
+        let is_replaced =
+            |kept: &str| shape.new_names().any(|new| new == kept || is_inside(new, kept) || is_inside(kept, new));
+        let step = |index: usize, catalog: &mut Catalog| {
+            let path = paths[index];
             let name = name_of(path);
-            Output { key: key(&name), name, content, taken: inner.map(Vec::from).collect(), members: Vec::new() }
+            let from = shape.rename.get(index).map_or(path, |(from, _)| from);
+            let content = match index.checked_sub(shape.rename.len()).and_then(|index| shape.add.get(index)) {
+                Some((_, Added::Constant(json))) => return Step::Text([&key(&name), json.as_bytes(), b","].concat()),
+                Some((_, Added::Template(template))) => Content::Template(Expansion::new(template, catalog)),
+                None if from == RAW => Content::Original(from.to_owned(), catalog.raw_slot()),
+                None => Content::Original(from.to_owned(), catalog.slot(Source::of_field(from))),
+            };
+            let source = if let Content::Original(_, slot) = &content { slot.field_index() } else { None };
+            let inner = paths.iter().filter_map(|other| inside(other.as_bytes(), path.as_bytes()));
+            Step::Member(Member {
+                key: key(&name),
+                name,
+                content,
+                omission: (index < new_count).then_some(index),
+                source: source.filter(|_| index < new_count || !is_replaced(path)),
+                taken: inner.filter(|_| !shape.nested).map(Vec::from).collect(),
+            })
         };
-        let omitted = || shape.new_names().chain(removed.iter().copied());
+        // Each object's members follow each other, in the order in which they were first named.
+        let order = Vec::from_iter((new_count..paths.len()).chain(0..new_count));
+        let parents = |index: usize| {
+            let path = paths[index];
+            Vec::from_iter(path.match_indices('.').filter(|_| shape.nested).map(|(end, _)| &path[..end]))
+        };
+        let mut sorted = order.clone();
+        sorted.sort_by_cached_key(|index| {
+            let first_in = |outer| order.iter().position(|other| is_inside(paths[*other], outer));
+            Vec::from_iter(parents(*index).into_iter().map(first_in).chain([order.iter().position(|it| it == index)]))
+        });
+        let mut steps = vec![Step::Text(b"{".into())];
+        let mut open: Vec<(&str, bool)> = Vec::new();
+        for index in sorted.into_iter().map(Some).chain([None]) {
+            let parents = index.map(parents).unwrap_or_default();
+            while let Some((outer, inherits)) = open.pop_if(|(outer, _)| !parents.contains(outer)) {
+                let original = inherits.then(|| (outer.to_owned(), catalog.slot(Source::Field(outer.to_owned()))));
+                push(&mut steps, Step::Close(key(&name_of(outer)).len(), original));
+            }
+            for outer in &parents[open.len()..] {
+                let inherits = open.last().map_or(shape.keep.is_none(), |(_, inherits)| *inherits);
+                open.push((outer, (inherits || kept.contains(outer)) && !removed.contains(outer)));
+                push(&mut steps, Step::Text([key(&name_of(outer)), b"{".into()].concat()));
+            }
+            index.into_iter().for_each(|index| push(&mut steps, step(index, catalog)));
+        }
+        let mut slot = |path: &str| catalog.slot(Source::Field(path.to_owned()));
         let omission = |(index, path): (usize, &str)| Omission {
             path: path.to_owned(),
+            slot: slot(path),
             is_replaced: index < new_count,
-            ..Omission::default()
+            is_required: false,
+            applies: true,
         };
-        let outputs = Vec::from_iter(fields.into_iter().map(output));
-        let pick = |node: &Node| {
-            let Node::Output(index) = node else { return None };
-            let Output { key, content: Content::Original(path, slot), .. } = &outputs[*index] else { return None };
-            Some((key.clone(), slot.field_index().filter(|_| !path.contains('.'))?))
-        };
-        let only_picks = shape.keep.is_some() && shape.new_names().all(|name| !kept.contains(&name));
         Self {
-            picked: tree.iter().map(pick).collect::<Option<_>>().filter(|_| only_picks),
-            outputs,
-            omissions: omitted().enumerate().map(omission).collect(),
-            omitted: omitted().map(&mut slot).collect(),
-            tree,
+            steps,
+            omissions: shape.new_names().chain(removed.iter().copied()).enumerate().map(omission).collect(),
+            replaces_kept: paths[new_count..].iter().any(|path| is_replaced(path)),
             plain_text: shape.keep.is_none().then(|| slot(MESSAGE)),
             is_nested: shape.nested,
             value: Vec::new(),
@@ -175,58 +179,17 @@ impl Object {
     /// Appends the object. Returns whether it has lost all of the payload's content.
     pub fn write(&mut self, record: &Record<'_>, out: &mut Vec<u8>) -> bool {
         let start = out.len();
-        if self.copy_picked(record, out).is_none() {
+        if self.replaces_kept {
+            // The first pass finds out which new fields have values.
+            self.write_steps(record, out);
             out.truncate(start);
-            self.build(record, out);
         }
-        (out[start..] == *b"{}" || self.finds_no_source(record)) && record.has_content()
-    }
-
-    /// Returns whether the shape takes only certain values from a payload, and this record has none of them.
-    fn finds_no_source(&self, record: &Record<'_>) -> bool {
-        let mut sources = self.outputs.iter().flat_map(|output| output.content.payload_slots()).peekable();
-        self.plain_text.is_none()
-            && sources.peek().is_some()
-            && sources.all(|slot| record.get(slot) == Field::Absent)
-            && !record.fields.is_some_and(Fields::has_dotted_keys)
-    }
-
-    /// Copies the source text of the picked fields. Returns `None` unless that gives the same as building them.
-    fn copy_picked(&self, record: &Record<'_>, out: &mut Vec<u8>) -> Option<()> {
-        let fields = record.fields.filter(|fields| !fields.has_dotted_keys())?;
-        out.push(b'{');
-        for (key, field) in self.picked.as_ref()? {
-            if let value @ [_, ..] = fields.plain_source(*field)? {
-                out.extend_from_slice(key);
-                out.extend_from_slice(value);
-                out.push(b',');
-            }
-        }
-        out.pop_if(|last| *last == b',');
-        out.push(b'}');
-        Some(())
-    }
-
-    fn build(&mut self, record: &Record<'_>, out: &mut Vec<u8>) {
-        let (outputs, omissions, value, is_nested) =
-            (&mut self.outputs, &mut self.omissions, &mut self.value, self.is_nested);
-        for (omission, slot) in omissions.iter_mut().zip(&self.omitted) {
-            omission.applies = !omission.is_replaced;
-            omission.is_leaf = omission.is_required || is_leaf(record.get(slot));
-        }
-        for (index, output) in outputs.iter_mut().enumerate() {
-            let is_new = omissions.get(index).is_some_and(|omission| omission.is_replaced);
-            output.evaluate(record, Copier { omissions, root_bytes: 0, is_moved: is_new, is_nested }, value);
-            if is_new {
-                omissions[index].applies = !output.members.is_empty();
-            }
-        }
-        let (start, copier) = (out.len(), Copier { omissions, root_bytes: 0, is_moved: false, is_nested });
-        out.push(b'{');
-        write_nodes(&self.tree, outputs, &copier, record, out);
+        let has_copied = self.write_steps(record, out);
+        let Self { omissions, value, is_nested, .. } = self;
+        let copier = Copier { record, omissions, root_bytes: 0, is_moved: false, is_nested: *is_nested };
         match (&self.plain_text, record.members()) {
             (Some(_), Some(members)) => copier.members(None, members, out),
-            (Some(slot), None) if set_json(value, |value| write_field(record.get(slot), value)) => {
+            (Some(slot), None) if set_json(value, record.get(slot)) => {
                 copier.value(MESSAGE.as_bytes(), br#""message":"#, value, out);
             }
             _ => {}
@@ -235,7 +198,70 @@ impl Object {
         out.push(b'}');
         // In valid JSON, control characters can only be white space between tokens.
         out[start..].iter_mut().for_each(|byte| *byte = (*byte).max(b' '));
+        !has_copied && (out[start..] == *b"{}" || self.finds_no_source(record)) && record.has_content()
     }
+
+    /// Returns whether the shape takes only certain values from a payload, and this record has none of them.
+    fn finds_no_source(&self, record: &Record<'_>) -> bool {
+        let members = self.steps.iter().filter_map(|step| if let Step::Member(it) = step { Some(it) } else { None });
+        let mut sources = members.flat_map(|member| member.content.payload_slots()).peekable();
+        self.plain_text.is_none()
+            && sources.peek().is_some()
+            && sources.all(|slot| record.get(slot) == Field::Absent)
+            && !record.fields.is_some_and(Fields::has_dotted_keys)
+    }
+
+    /// Returns whether a step has copied source text.
+    fn write_steps(&mut self, record: &Record<'_>, out: &mut Vec<u8>) -> bool {
+        let Self { steps, omissions, value, is_nested, .. } = self;
+        let mut has_copied = false;
+        for step in steps {
+            let start = out.len();
+            let copier = Copier { record, omissions, root_bytes: 0, is_moved: false, is_nested: *is_nested };
+            match step {
+                Step::Text(text) => out.extend_from_slice(text),
+                Step::Member(member) => {
+                    match member.source.zip(record.fields).and_then(|(index, fields)| fields.plain_source(index)) {
+                        Some(source @ [_, ..]) => {
+                            out.extend_from_slice(&member.key);
+                            out.extend_from_slice(source);
+                            out.push(b',');
+                            has_copied = true;
+                        }
+                        _ => member.write(copier, value, out),
+                    }
+                    member.omission.iter().for_each(|index| omissions[*index].applies = out.len() > start);
+                }
+                Step::Close(key_bytes, original) => {
+                    // Without a new member, the original is copied like any other field.
+                    if let (Some(b','), Some((path, slot))) = (out.last(), original)
+                        && let Field::Nested(json) = record.get(slot)
+                    {
+                        Copier { root_bytes: path.len(), ..copier }.members(
+                            Some(path.as_bytes()),
+                            members_of(json),
+                            out,
+                        );
+                    }
+                    close(out, start - *key_bytes - 1);
+                }
+            }
+        }
+        has_copied
+    }
+}
+
+/// Appends a step, and joins it with constant text before it.
+fn push(steps: &mut Vec<Step>, step: Step) {
+    match (steps.last_mut(), step) {
+        (Some(Step::Text(text)), Step::Text(more)) => text.extend(more),
+        (Some(Step::Text(text)), Step::Close(_, None)) => close(text, 0),
+        (_, step) => steps.push(step),
+    }
+}
+
+fn is_inside(path: &str, outer: &str) -> bool {
+    inside(path.as_bytes(), outer.as_bytes()).is_some()
 }
 
 /// Returns whether a document would have the record's `time`, if VictoriaLogs did not need that name for another time.
@@ -254,28 +280,26 @@ fn message_template(shape: &Shape) -> String {
     format!("{{{}}}", names.join("|"))
 }
 
-impl Output {
-    /// Computes its members.
-    fn evaluate(&mut self, record: &Record<'_>, copier: Copier<'_>, value: &mut Vec<u8>) {
-        let out = &mut self.members;
-        out.clear();
-        let is_present = set_json(value, |value| match &mut self.content {
-            Content::Constant(json) => write_field(Field::Number(json.as_bytes()), value),
-            Content::Template(template) => template.write_typed(record, value),
-            Content::Original(_, slot) => write_field(record.get(slot), value),
-        });
-        let Content::Original(path, slot) = &self.content else {
-            return [&self.key[..], value, b","]
-                .iter()
-                .filter(|_| is_present)
-                .for_each(|part| out.extend_from_slice(part));
+impl Member {
+    /// Appends the field with a comma if it has a value, followed by the dotted keys that belong to it.
+    fn write(&mut self, copier: Copier<'_, '_>, value: &mut Vec<u8>, out: &mut Vec<u8>) {
+        let record = copier.record;
+        let (path, field) = match &mut self.content {
+            Content::Original(path, slot) => (path.as_bytes(), record.get(slot)),
+            Content::Template(template) => {
+                let start = out.len();
+                out.extend_from_slice(&self.key);
+                if !append_json(out, |out| template.write_typed(record, out)) {
+                    return out.truncate(start);
+                }
+                return out.push(b',');
+            }
         };
-        let (path, members) = (path.as_bytes(), || record.members().into_iter().flatten());
-        let copier = Copier { root_bytes: path.len(), ..copier };
-        if is_present {
+        let copier = Copier { root_bytes: path.len(), is_moved: self.omission.is_some(), ..copier };
+        if set_json(value, field) {
             copier.value(path, &self.key, value, out);
         }
-        if !is_leaf(record.get(slot)) && (path.contains(&b'.') || record.fields.is_some_and(Fields::has_dotted_keys)) {
+        if !is_leaf(field) && (path.contains(&b'.') || record.fields.is_some_and(Fields::has_dotted_keys)) {
             let mut copy = |rest: &[u8], value: &[u8]| {
                 if self.taken.iter().all(|taken| taken != rest) {
                     copier.value(
@@ -286,13 +310,9 @@ impl Output {
                     );
                 }
             };
-            members().for_each(|member| find_dotted(member, path, &mut copy));
+            record.members().into_iter().flatten().for_each(|member| find_dotted(member, path, &mut copy));
         }
     }
-}
-
-fn is_leaf(field: Field<'_>) -> bool {
-    !matches!(field, Field::Absent | Field::Nested([b'{', ..]))
 }
 
 /// Returns `"name":`.
@@ -300,70 +320,26 @@ fn key(name: &str) -> Vec<u8> {
     format!("{}:", serde_json::Value::from(name)).into_bytes()
 }
 
-/// Appends the nodes that have a value, each followed by a comma.
-fn write_nodes(nodes: &[Node], outputs: &[Output], copier: &Copier<'_>, record: &Record<'_>, out: &mut Vec<u8>) {
-    for node in nodes {
-        match node {
-            Node::Output(index) => out.extend_from_slice(&outputs[*index].members),
-            Node::Object { path, key, children, original } => {
-                let start = out.len();
-                out.extend(key.iter().chain(b"{"));
-                write_nodes(children, outputs, copier, record, out);
-                // Without a new member, the original is copied like any other field.
-                if let (Some(b','), Some(Field::Nested(json))) =
-                    (out.last(), original.as_ref().map(|slot| record.get(slot)))
-                {
-                    Copier { root_bytes: path.len(), ..*copier }.members(Some(path.as_bytes()), members_of(json), out);
-                }
-                close(out, start);
-            }
-        }
-    }
-}
-
-/// Sets `value` to the JSON of what `write` appends. Returns whether there is any.
-fn set_json(value: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Appended) -> bool {
+/// Sets `value` to a field's JSON. Returns whether there is any.
+fn set_json(value: &mut Vec<u8>, field: Field<'_>) -> bool {
     value.clear();
-    let appended = write(value);
-    if appended == Appended::Text {
-        quote(value, 0);
-    }
-    appended != Appended::Nothing
+    field != Field::Absent && append_json(value, |value| write_field(field, value))
 }
 
-/// Turns the bytes from `start` on into a JSON string.
-fn quote(out: &mut Vec<u8>, start: usize) {
+/// Appends the JSON of what `write` appends. Returns whether there is any.
+fn append_json(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Appended) -> bool {
+    out.push(b'"');
+    let start = out.len();
+    let appended = write(out);
     // There is no early exit, so that the compiler can vectorize the loop.
     let is_plain = |all, byte: &u8| all & (b' '..0x80).contains(byte) & (*byte != b'"') & (*byte != b'\\');
-    if out[start..].iter().fold(true, is_plain) {
-        out.insert(start, b'"');
-        return out.push(b'"');
+    if appended == Appended::Text && out[start..].iter().fold(true, is_plain) {
+        out.push(b'"');
+        return true;
+    } else if appended == Appended::Text {
+        let original = str::from_utf8(&out[start..]).ok().map(serde_json::Value::from);
+        replace_text(out, start, |text| original.unwrap_or_else(|| text.into()).to_string());
     }
-    let original = str::from_utf8(&out[start..]).ok().map(serde_json::Value::from);
-    replace_text(out, start, |text| original.unwrap_or_else(|| text.into()).to_string());
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::item::tests::item;
-
-    #[test]
-    fn copying_picked_fields_gives_the_same_as_building_them() {
-        let rename = vec![("b".to_owned(), "x".to_owned()), ("c".to_owned(), "b".to_owned())];
-        let shape = Shape { keep: Some(vec!["a".to_owned()]), rename, ..Shape::default() };
-        let mut catalog = Catalog::new(jiff::tz::TimeZone::UTC);
-        let mut object = Object::new(&shape, &mut catalog);
-        let mut reader = catalog.into_reader();
-        assert!(object.picked.is_some());
-        let values = ["-1.50", " true", "null", r#""""#, r#""ü/""#, r#""\/\u00fc""#, "[1,\n2]", r#"{"k":1}"#];
-        let members = ["a", "b", "c", "x", "a.k"].map(|key| values.map(|value| format!(r#""{key}":{value}"#))).concat();
-        for payload in members.iter().flat_map(|a| members.iter().map(move |b| format!("{{{a},{b}}}"))) {
-            let record = reader.read(item(0, "a", payload.as_bytes()).event);
-            let [mut copied, mut built] = [Vec::new(), Vec::new()];
-            object.write(&record, &mut copied);
-            object.build(&record, &mut built);
-            assert_eq!(copied, built, "{payload}");
-        }
-    }
+    out.remove(start - 1);
+    appended != Appended::Nothing
 }

@@ -112,13 +112,16 @@ impl Catalog {
     pub fn into_reader(self) -> RecordReader {
         let mut fields = FieldReader::new(&self.names.iter().map(String::as_str).collect::<Vec<_>>());
         (0..self.names.len()).for_each(|index| fields.include_in_others(index));
-        RecordReader { catalog: self, fields, resolver: SharedResolver::new(), turn: Turn::default() }
+        let (received, turn) = Default::default();
+        RecordReader { catalog: self, fields, received, resolver: SharedResolver::new(), turn }
     }
 }
 
 pub struct RecordReader {
     catalog: Catalog,
     fields: FieldReader,
+    /// The last arrival time, which all events that were logged together share, and its text.
+    received: (Option<u64>, Vec<u8>),
     pub resolver: SharedResolver,
     pub turn: Turn,
 }
@@ -126,9 +129,13 @@ pub struct RecordReader {
 impl RecordReader {
     #[inline]
     pub fn read<'a>(&'a mut self, event: EventRef<'a>) -> Record<'a> {
-        let Self { catalog, fields, resolver, turn } = self;
+        let Self { catalog, fields, received: (time_ns, received), resolver, turn } = self;
+        if time_ns.replace(event.received_time_ns) != *time_ns {
+            received.clear();
+            write_time(event.received_time_ns as i64, received);
+        }
         let fields = if catalog.ignores_payload { None } else { fields.read(without_trailing_nuls(event.payload)) };
-        let (is_decoded, header, program, sender_name, tag, received) = Default::default();
+        let (is_decoded, header, program, sender_name, tag) = Default::default();
         Record { event, fields, catalog, resolver, turn, is_decoded, header, program, sender_name, tag, received }
     }
 }
@@ -145,7 +152,7 @@ pub struct Record<'a> {
     program: OnceCell<&'a [u8]>,
     sender_name: OnceCell<Vec<u8>>,
     tag: OnceCell<Vec<u8>>,
-    received: OnceCell<Vec<u8>>,
+    received: &'a [u8],
 }
 
 fn bytes(field: Field<'_>) -> &[u8] {
@@ -193,11 +200,7 @@ impl<'a> Record<'a> {
             (Source::Field(_), Some(fields)) => fields.get(slot.index),
             (Source::Field(name), None) if name == MESSAGE || name == RAW => text(trim_end(self.event.payload)),
             (Source::Field(_), _) => Field::Absent,
-            (Source::Received, _) => Field::Text(self.received.get_or_init(|| {
-                let mut time = Vec::new();
-                write_time(self.event.received_time_ns as i64, &mut time);
-                time
-            })),
+            (Source::Received, _) => Field::Text(self.received),
             (Source::Topic, _) => text(self.event.topic.as_bytes()),
             (Source::Level(level), _) => text(self.event.topic.split('/').nth(level - 1).unwrap_or("").as_bytes()),
             (Source::Payload, _) => text(trim_end(self.event.payload)),

@@ -4,7 +4,7 @@ use eventstream_record::Field;
 
 use super::clock::{Clock, read_time};
 use super::record::{Catalog, RAW, Record, Slot};
-use crate::targets::text::{text, write_time};
+use crate::targets::text::text;
 use crate::template::{Case, Conversion, Part, Placeholder, Source, Template};
 
 /// The type of the bytes that were appended.
@@ -104,10 +104,6 @@ impl Value {
     fn write_first(&self, record: &Record<'_>, out: &mut Vec<u8>) -> Appended {
         let mut appended = Appended::Nothing;
         for (slot, conversion) in &self.alternatives {
-            if matches!(slot.source, Source::Received) {
-                write_time(record.event.received_time_ns as i64, out);
-                return Appended::Text;
-            }
             match (record.get(slot), conversion) {
                 (Field::Absent, _) => {}
                 (Field::Text([]), _) => appended = Appended::Text,
