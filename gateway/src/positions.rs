@@ -1,12 +1,9 @@
 //! Sets of log positions.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 use eventstream_client::EventRef;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-/// Size of one block of a [`PositionSet`], in 64-bit words.
-const BLOCK_WORDS: usize = 64;
 
 /// An epoch and an offset.
 pub type LogPosition = (u32, u64);
@@ -15,14 +12,25 @@ pub fn position(event: EventRef<'_>) -> LogPosition {
     (event.epoch, event.offset.unwrap_or_default())
 }
 
-/// A sparse bitmap of log positions.
+/// A set of log positions, as ranges of 64 offsets with a bit for each. Operations on two sets take time in proportion
+/// to the second.
 #[derive(Clone, Default)]
-pub struct PositionSet(BTreeMap<LogPosition, [u64; BLOCK_WORDS]>);
+pub struct PositionSet {
+    /// The bits of each range that has any, by its epoch and its number.
+    words: BTreeMap<LogPosition, u64>,
+    len: u64,
+}
 
 impl FromIterator<LogPosition> for PositionSet {
     fn from_iter<I: IntoIterator<Item = LogPosition>>(positions: I) -> Self {
         let mut set = Self::default();
-        positions.into_iter().for_each(|position| _ = set.insert(position));
+        let last = positions.into_iter().map(locate).reduce(|(key, bits), (next_key, bit)| {
+            if key != next_key {
+                set.add(key, bits);
+            }
+            (next_key, if key == next_key { bits | bit } else { bit })
+        });
+        last.map(|(key, bits)| set.add(key, bits));
         set
     }
 }
@@ -30,104 +38,146 @@ impl FromIterator<LogPosition> for PositionSet {
 /// The stored form lists each word that has a bit set, after its epoch and its number.
 impl Serialize for PositionSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(self.0.iter().flat_map(|((epoch, block), words)| {
-            let numbered = (block * BLOCK_WORDS as u64..).zip(words).filter(|(_, word)| **word != 0);
-            numbered.map(move |(number, word)| (epoch, number, word))
-        }))
+        serializer.collect_seq(self.words.iter().map(|((epoch, number), word)| (epoch, number, word)))
     }
 }
 
 impl<'de> Deserialize<'de> for PositionSet {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut set = Self::default();
-        for (epoch, number, word) in Vec::<(u32, u64, u64)>::deserialize(deserializer)? {
-            let words = set.0.entry((epoch, number / BLOCK_WORDS as u64)).or_insert([0; BLOCK_WORDS]);
-            words[(number % BLOCK_WORDS as u64) as usize] = word;
-        }
+        let words = Vec::<(u32, u64, u64)>::deserialize(deserializer)?;
+        words.into_iter().for_each(|(epoch, number, word)| _ = set.add((epoch, number), word));
         Ok(set)
     }
 }
 
+/// Returns the key of a position's word, and its bit.
+fn locate((epoch, offset): LogPosition) -> (LogPosition, u64) {
+    ((epoch, offset / 64), 1 << (offset % 64))
+}
+
 impl PositionSet {
-    /// Returns the location of a log position in the bitmap, as `(block, word index, bit mask)`.
-    fn locate((epoch, offset): LogPosition) -> (LogPosition, usize, u64) {
-        let word = offset / 64;
-        ((epoch, word / BLOCK_WORDS as u64), (word % BLOCK_WORDS as u64) as usize, 1 << (offset % 64))
+    pub fn of(events: &[EventRef<'_>]) -> Self {
+        events.iter().copied().map(position).collect()
     }
 
     pub fn len(&self) -> u64 {
-        self.0.values().flatten().map(|word| u64::from(word.count_ones())).sum()
+        self.len
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.len == 0
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = LogPosition> {
+        self.words.iter().flat_map(|(&(epoch, number), word)| {
+            let rests = std::iter::successors(Some(*word), |rest| Some(rest & (rest - 1)).filter(|rest| *rest != 0));
+            rests.map(move |rest| (epoch, number * 64 + u64::from(rest.trailing_zeros())))
+        })
     }
 
     pub fn first(&self) -> Option<LogPosition> {
-        let ((epoch, block), words) = self.0.first_key_value()?;
-        let (index, word) = (block * BLOCK_WORDS as u64..).zip(words).find(|(_, word)| **word != 0)?;
-        Some((*epoch, index * 64 + u64::from(word.trailing_zeros())))
+        self.iter().next()
+    }
+
+    pub fn last(&self) -> Option<LogPosition> {
+        self.words.last_key_value().map(|((epoch, number), word)| (*epoch, number * 64 + u64::from(word.ilog2())))
     }
 
     pub fn contains(&self, position: LogPosition) -> bool {
-        let (block, word, bit) = Self::locate(position);
-        self.0.get(&block).is_some_and(|words| words[word] & bit != 0)
+        let (key, bit) = locate(position);
+        self.words.get(&key).is_some_and(|word| word & bit != 0)
     }
 
     /// Adds a position, and returns whether it is new.
     pub fn insert(&mut self, position: LogPosition) -> bool {
-        let (block, word, bit) = Self::locate(position);
-        let word = &mut self.0.entry(block).or_insert_with(|| [0; BLOCK_WORDS])[word];
-        let is_new = *word & bit == 0;
-        *word |= bit;
-        is_new
+        let (key, bit) = locate(position);
+        self.add(key, bit)
+    }
+
+    fn add(&mut self, key: LogPosition, bits: u64) -> bool {
+        if bits == 0 {
+            return false;
+        }
+        let word = self.words.entry(key).or_default();
+        let new = bits & !*word;
+        *word |= new;
+        self.len += u64::from(new.count_ones());
+        new != 0
     }
 
     pub fn insert_all(&mut self, other: &Self) {
-        for (block, added) in &other.0 {
-            let words = self.0.entry(*block).or_insert([0; BLOCK_WORDS]);
-            words.iter_mut().zip(added).for_each(|(word, added)| *word |= added);
-        }
-    }
-
-    /// Removes the positions in `other`, and returns how many were present.
-    pub fn remove_all(&mut self, other: &Self) -> u64 {
-        let before = self.len();
-        self.0.retain(|block, words| {
-            words
-                .iter_mut()
-                .zip(other.0.get(block).into_iter().flatten())
-                .for_each(|(word, removed)| *word &= !removed);
-            words.iter().any(|word| *word != 0)
-        });
-        before - self.len()
+        other.words.iter().for_each(|(key, bits)| _ = self.add(*key, *bits));
     }
 
     /// Removes a position, and returns whether it was present.
-    #[inline]
     pub fn remove(&mut self, position: LogPosition) -> bool {
-        let (block, word, bit) = Self::locate(position);
-        let Some(words) = self.0.get_mut(&block).filter(|words| words[word] & bit != 0) else { return false };
-        words[word] &= !bit;
-        if words[word] == 0 && words.iter().all(|word| *word == 0) {
-            self.0.remove(&block);
+        let (key, bit) = locate(position);
+        !self.is_empty() && self.subtract(key, bit) != 0
+    }
+
+    /// Returns the `bits` that were present.
+    fn subtract(&mut self, key: LogPosition, bits: u64) -> u64 {
+        let Entry::Occupied(mut word) = self.words.entry(key) else { return 0 };
+        let present = word.get() & bits;
+        *word.get_mut() &= !bits;
+        if *word.get() == 0 {
+            word.remove();
         }
-        true
+        self.len -= u64::from(present.count_ones());
+        present
     }
 
-    /// Keeps only the positions whose offsets satisfy `keep`.
-    pub fn retain(&mut self, keep: impl Fn(u64) -> bool) {
-        self.0.retain(|(_, block), words| {
-            for (index, word) in (block * BLOCK_WORDS as u64..).zip(words.iter_mut()).filter(|(_, word)| **word != 0) {
-                let removed = (0..64).filter(|bit| *word & (1 << bit) != 0 && !keep(index * 64 + bit));
-                *word = removed.fold(*word, |rest, bit| rest & !(1 << bit));
+    /// Removes the positions in `other`, and returns those that were present.
+    pub fn remove_all(&mut self, other: &Self) -> Self {
+        let mut present = Self::default();
+        other.words.iter().for_each(|(key, bits)| _ = present.add(*key, self.subtract(*key, *bits)));
+        present
+    }
+
+    pub fn intersection(&self, other: &Self) -> Self {
+        let mut shared = Self::default();
+        other.words.iter().for_each(|(key, bits)| _ = shared.add(*key, self.words.get(key).unwrap_or(&0) & bits));
+        shared
+    }
+
+    /// Removes the first ranges, as far as `count` positions remain.
+    pub fn keep_last(&mut self, count: u64) {
+        while let Some(first) = self.words.first_entry()
+            && self.len >= count + u64::from(first.get().count_ones())
+        {
+            self.len -= u64::from(first.remove().count_ones());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_set_behaves_like_a_tree_of_positions() {
+        let random = &mut fastrand::Rng::with_seed(1);
+        let (mut set, mut model) = (PositionSet::default(), BTreeSet::new());
+        for step in 0..3000 {
+            let some = BTreeSet::from_iter((0..random.usize(1..30)).map(|_| (random.u32(..2), random.u64(..300))));
+            let (other, one) = (PositionSet::from_iter(some.iter().copied()), *some.first().unwrap());
+            assert_eq!(set.contains(one), model.contains(&one), "step {step}");
+            assert!(set.intersection(&other).iter().eq(model.intersection(&some).copied()), "step {step}");
+            match random.u8(..8) {
+                0 => assert_eq!(set.insert(one), model.insert(one)),
+                1 => assert_eq!(set.remove(one), model.remove(&one)),
+                2 => set = serde_json::from_str(&serde_json::to_string(&set).unwrap()).unwrap(),
+                3 | 4 => {
+                    set.insert_all(&other);
+                    model.extend(some);
+                }
+                _ => assert!(set.remove_all(&other).iter().eq(some.into_iter().filter(|it| model.remove(it)))),
             }
-            words.iter().any(|word| *word != 0)
-        });
-    }
-
-    pub fn intersects(&self, other: &Self) -> bool {
-        let shared = self.0.iter().filter_map(|(block, words)| Some(words.iter().zip(other.0.get(block)?)));
-        shared.flatten().any(|(ours, theirs)| ours & theirs != 0)
+            assert!(set.iter().eq(model.iter().copied()), "step {step}");
+            assert_eq!((set.len(), set.last()), (model.len() as u64, model.last().copied()), "step {step}");
+        }
     }
 }

@@ -60,6 +60,13 @@ impl LogIds {
             && shared.all(|first| self.at(first) == earlier.at(first))
     }
 
+    /// Returns whether `offset` refers to the same event under both.
+    #[doc(hidden)]
+    #[inline]
+    pub fn has_same_event(&self, other: &Self, offset: u64) -> bool {
+        std::ptr::eq(self, other) || (self.stream == other.stream && self.at(offset) == other.at(offset))
+    }
+
     /// Returns whether two subscriptions read from the same engine process or the same replicated stream. Only then do
     /// the ids of one apply to the events of the other.
     pub fn has_same_source(&self, other: &Self) -> bool {

@@ -29,16 +29,18 @@ use foldhash::HashSet;
 use super::cursor::Cursor;
 use super::nodes::subscription;
 use super::progress::Progress;
-use super::shapers::Shapers;
+use super::router::Router;
 use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE};
 use crate::config::{self, IN_FLIGHT_MAX};
 use crate::item::{Events, READ_AHEAD_SUB};
 use crate::lane::Refused;
-use crate::positions::position;
+use crate::positions::{PositionSet, position};
 use crate::status::{Status, lock};
 
 /// How long the engine may be unreachable before a second subscription is closed.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
+/// How long an idle second subscription is left unread. Each look costs a wakeup.
+const SCAN_PAUSE: Duration = Duration::from_millis(40);
 /// Delay before a failed subscription is opened again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a second member stays for the events that are being written. The engine then gives them to any gateway.
@@ -124,8 +126,12 @@ pub struct ReadAhead<'a> {
     sharing_log: Throttle<600>,
 }
 
+fn stream_index(event: EventRef<'_>) -> usize {
+    (position(event).1 >> FOLLOWED_STREAM_SHIFT) as usize
+}
+
 fn cursor_of<'c>(cursors: &'c mut Vec<Cursor>, event: EventRef<'_>) -> &'c mut Cursor {
-    let index = (position(event).1 >> FOLLOWED_STREAM_SHIFT) as usize;
+    let index = stream_index(event);
     if cursors.len() <= index {
         cursors.resize_with(index + 1, Cursor::default);
     }
@@ -167,7 +173,7 @@ impl<'a> ReadAhead<'a> {
         }
         let newest = self.cursors.iter().filter_map(Cursor::newest).max();
         let continues = ids.continues(&self.ids, newest.map(|(_, offset)| offset));
-        self.progress.switch_to(ids.clone(), engine, continues);
+        self.progress.switch_to(ids.clone(), engine);
         self.close();
         self.cursors.retain(|_| continues);
         self.cursors.iter_mut().for_each(Cursor::note_reconnected);
@@ -175,13 +181,13 @@ impl<'a> ReadAhead<'a> {
     }
 
     /// Records events from the bridge's own subscription.
-    pub fn note_delivered(&mut self, events: &Events) {
+    pub fn note_delivered(&mut self, events: &[EventRef<'_>]) {
         if self.pass.is_none() && self.has_caught_up() && events.is_empty() {
             self.progress.forget_undelivered();
         }
-        events
-            .iter()
-            .for_each(|event| cursor_of(&mut self.cursors, event).note_delivered(event, false, self.recent_max));
+        for run in events.chunk_by(|first, next| stream_index(*first) == stream_index(*next)) {
+            cursor_of(&mut self.cursors, run[0]).note_delivered(run, false, self.recent_max);
+        }
         let passed_count = self.cursors.iter_mut().map(Cursor::take_passed_count).sum();
         if !self.config.is_exclusive() {
             self.status.possible_duplicates.fetch_add(passed_count, Ordering::Relaxed);
@@ -202,15 +208,10 @@ impl<'a> ReadAhead<'a> {
         }
     }
 
-    /// Appends the events of one step, if reading ahead is needed. Returns how soon the next step is due, if at all.
+    /// Passes on the events of one step, if reading ahead is needed. Returns how soon the next step is due, if at all.
     ///
     /// A bridge that `is_removed` must not pass its boundary, at which the engine stops only the group.
-    pub fn read(
-        &mut self,
-        is_removed: bool,
-        shapers: Option<&mut Shapers<'_>>,
-        events: &mut Events,
-    ) -> Option<Duration> {
+    pub fn read(&mut self, is_removed: bool, router: &mut Router<'_>) -> Option<Duration> {
         let refused = Refused::of(&self.status.lanes);
         let is_enabled = self.config.read_ahead || self.config.is_exclusive();
         let is_allowed = is_enabled && !is_removed && self.status.is_subscribed();
@@ -238,7 +239,7 @@ impl<'a> ReadAhead<'a> {
         }
         let mut pass = self.pass.take().unwrap_or_default();
         let opened = self.open(&mut pass, &refused);
-        let read = self.read_sources(&mut pass, &refused, shapers, capacity, events);
+        let read = self.read_sources(&mut pass, &refused, router, capacity);
         self.pass = Some(pass);
         if read.is_err() {
             self.close();
@@ -248,7 +249,7 @@ impl<'a> ReadAhead<'a> {
             tracing::warn!(bridge = self.config.name, error, "cannot read beyond max_in_flight, so events are delayed");
             false
         });
-        Some(if is_busy { Duration::ZERO } else { IDLE_PAUSE })
+        Some(if is_busy { Duration::ZERO } else { SCAN_PAUSE })
     }
 
     fn held_bytes(&self) -> usize {
@@ -333,14 +334,13 @@ impl<'a> ReadAhead<'a> {
         Ok(())
     }
 
-    /// Reads once from each socket, and appends up to `capacity` events. Returns whether any data arrived.
+    /// Reads once from each socket, and passes on up to `capacity` events. Returns whether any data arrived.
     fn read_sources(
         &mut self,
         pass: &mut Pass,
         refused: &Refused,
-        mut shapers: Option<&mut Shapers<'_>>,
-        capacity: usize,
-        events: &mut Events,
+        router: &mut Router<'_>,
+        mut capacity: usize,
     ) -> Result<bool, String> {
         let mut is_busy = false;
         for Source { subscriber, stream, idle_until, unread } in &mut pass.sources {
@@ -356,7 +356,7 @@ impl<'a> ReadAhead<'a> {
                 subscriber.read_within(BUSY_POLL_TIMEOUT, &mut keep).map_err(|error| error.to_string())?;
             }
             if unread.is_empty() {
-                *idle_until = Instant::now() + IDLE_PAUSE;
+                *idle_until = Instant::now() + SCAN_PAUSE;
                 continue;
             }
             if !subscriber.log_ids().has_same_source(&self.ids) {
@@ -366,7 +366,7 @@ impl<'a> ReadAhead<'a> {
             let mut new = Vec::new();
             let mut read_count = 0;
             for event in unread.iter() {
-                if events.len() + new.len() >= capacity {
+                if new.len() >= capacity {
                     break;
                 }
                 read_count += 1;
@@ -376,11 +376,11 @@ impl<'a> ReadAhead<'a> {
                 }
                 let cursor = cursor_of(&mut self.cursors, event);
                 if stream.is_none() {
-                    cursor.note_delivered(event, true, self.recent_max);
+                    cursor.note_delivered(&[event], true, self.recent_max);
                 } else if !cursor.check(position(event)) || cursor.is_shared() {
                     continue;
                 }
-                let refused_route = match &mut shapers {
+                let refused_route = match &mut router.shapers {
                     _ if self.config.target.is_buffering() => None,
                     Some(shapers) => shapers.find_route(event, |route| refused.has_topic(route)),
                     None => refused.has_topic(event.topic).then(|| event.topic.to_owned()),
@@ -396,9 +396,12 @@ impl<'a> ReadAhead<'a> {
                 self.progress.accept(&mut new, true);
             } else {
                 self.progress.accept_scanned(&mut new);
-                new.iter().for_each(|&event| cursor_of(&mut self.cursors, event).note_scanned(position(event)));
+                for run in new.chunk_by(|first, next| stream_index(*first) == stream_index(*next)) {
+                    cursor_of(&mut self.cursors, run[0]).note_scanned(&PositionSet::of(run));
+                }
             }
-            new.into_iter().for_each(|event| events.push(event));
+            capacity -= new.len();
+            router.push(new, &self.ids, &self.stream)?;
             unread.remove_first(read_count);
         }
         Ok(is_busy)

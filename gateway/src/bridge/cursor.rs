@@ -5,8 +5,6 @@
 //!
 //! - **Thread**: the reader thread.
 
-use std::collections::VecDeque;
-
 use eventstream_client::EventRef;
 
 use crate::positions::{LogPosition, PositionSet, position};
@@ -23,43 +21,42 @@ pub struct Cursor {
     reserved: Option<LogPosition>,
     /// The events from scans that the subscription has not delivered yet.
     scanned: PositionSet,
-    /// The latest first deliveries to this gateway, in order. Redeliveries have gaps where events were acked.
-    recent: VecDeque<LogPosition>,
+    /// The latest first deliveries to this gateway. Redeliveries have gaps where events were acked.
+    recent: PositionSet,
     /// The latest position that is known to have gone to another member.
     foreign: Option<LogPosition>,
 }
 
 impl Cursor {
-    /// Records a delivery to the bridge's subscription or, if it `is_reserved`, to the second member.
-    pub fn note_delivered(&mut self, event: EventRef<'_>, is_reserved: bool, recent_max: usize) {
-        let position = position(event);
-        self.scanned.remove(position);
-        if is_reserved {
-            self.reserved = self.reserved.max(Some(position));
+    /// Records deliveries to the bridge's subscription or, if they `are_reserved`, to the second member.
+    pub fn note_delivered(&mut self, events: &[EventRef<'_>], are_reserved: bool, recent_max: usize) {
+        let positions = PositionSet::of(events);
+        self.scanned.remove_all(&positions);
+        if are_reserved {
+            self.reserved = self.reserved.max(positions.last());
             self.read_ahead = self.read_ahead.max(self.reserved);
         } else {
-            self.reached = self.reached.max(Some(position));
+            self.reached = self.reached.max(positions.last());
             self.delivered = self.delivered.max(self.reached);
         }
-        if event.delivery_count <= 1 && self.recent.back() < Some(&position) {
-            self.recent.push_back(position);
-            if self.recent.len() > recent_max {
-                self.recent.pop_front();
-            }
-        }
+        let (first, last) = (events.iter().filter(|event| event.delivery_count <= 1), self.recent.last());
+        self.recent.insert_all(&first.copied().map(position).filter(|it| Some(*it) > last).collect());
+        self.recent.keep_last(recent_max as u64);
     }
 
-    pub fn note_scanned(&mut self, position: LogPosition) {
-        self.scanned.insert(position);
-        self.read_ahead = self.read_ahead.max(Some(position));
+    pub fn note_scanned(&mut self, positions: &PositionSet) {
+        self.scanned.insert_all(positions);
+        self.read_ahead = self.read_ahead.max(positions.last());
     }
 
     /// Checks an event from a scan. Returns whether it lies beyond the events that the group has delivered.
     pub fn check(&mut self, position: LogPosition) -> bool {
-        if self.recent.back() > Some(&position) && self.recent.binary_search(&position).is_err_and(|index| index > 0) {
+        let is_beyond = Some(position) > self.delivered.max(self.reserved);
+        let is_recent = || (self.recent.first()..self.recent.last()).contains(&Some(position));
+        if !is_beyond && is_recent() && !self.recent.contains(position) {
             self.foreign = Some(position);
         }
-        Some(position) > self.delivered.max(self.reserved)
+        is_beyond
     }
 
     /// Returns the number of scanned events that the subscription has passed since the last call.
@@ -73,13 +70,13 @@ impl Cursor {
     }
 
     pub fn is_shared(&self) -> bool {
-        self.recent.front().is_some_and(|oldest| Some(*oldest) < self.foreign)
+        self.foreign.is_some() && self.recent.first().is_some_and(|oldest| Some(oldest) < self.foreign)
     }
 
     /// Returns where a scan starts. It first rereads the recent deliveries, to [`check`](Self::check) them.
     pub fn scan_start(&self) -> Option<LogPosition> {
         let (epoch, offset) = self.delivered.max(self.reserved)?;
-        self.recent.front().copied().into_iter().chain([(epoch, offset + 1)]).min()
+        self.recent.first().into_iter().chain([(epoch, offset + 1)]).min()
     }
 
     pub fn newest(&self) -> Option<LogPosition> {
@@ -96,7 +93,7 @@ impl Cursor {
 
     /// Forgets the recent deliveries, because events in transit on a lost connection leave a gap in them.
     pub fn note_reconnected(&mut self) {
-        self.recent.clear();
+        self.recent = PositionSet::default();
         self.reached = None;
     }
 }
@@ -107,13 +104,8 @@ mod tests {
     use crate::item::tests::item_with;
 
     fn deliver(cursor: &mut Cursor, offsets: &[u64], delivery_count: u8) {
-        for offset in offsets {
-            cursor.note_delivered(
-                item_with(*offset, "a", b"", |it| it.event.delivery_count = delivery_count).event,
-                false,
-                3,
-            );
-        }
+        let event = |offset: &u64| item_with(*offset, "a", b"", |it| it.event.delivery_count = delivery_count).event;
+        cursor.note_delivered(&Vec::from_iter(offsets.iter().map(event)), false, 3);
     }
 
     #[test]
@@ -125,14 +117,14 @@ mod tests {
         assert_eq!([1, 4, 5, 7, 8].map(|offset| cursor.check((3, offset))), [false, false, false, false, true]);
         assert!(!cursor.is_shared());
         assert!(!cursor.check((3, 6)) && cursor.is_shared());
-        deliver(&mut cursor, &[8, 9], 1);
+        deliver(&mut cursor, &[64, 65, 66], 1);
         assert!(!cursor.is_shared(), "the other member may have left");
     }
 
     #[test]
     fn scanned_events_that_go_to_another_member_are_counted() {
         let mut cursor = Cursor::default();
-        (1..6).for_each(|offset| cursor.note_scanned((3, offset)));
+        cursor.note_scanned(&(1..6).map(|offset| (3, offset)).collect());
         deliver(&mut cursor, &[0, 1], 1);
         assert_eq!((cursor.take_passed_count(), cursor.is_shared()), (0, false));
         deliver(&mut cursor, &[4], 1);

@@ -28,7 +28,7 @@ mod selection;
 mod shapers;
 mod supervisor;
 
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 pub use self::ahead::suspend_scans;
@@ -42,6 +42,6 @@ const IDLE_PAUSE: Duration = Duration::from_millis(10);
 const UNACKNOWLEDGED: &str =
     "some events are still unacknowledged; the engine will redeliver them after the next start";
 
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<thread::JoinHandle<()>, String> {
+fn spawn<T: Send + 'static>(name: &str, run: impl FnOnce() -> T + Send + 'static) -> Result<JoinHandle<T>, String> {
     thread::Builder::new().name(name.into()).spawn(run).map_err(|error| format!("cannot start a thread: {error}"))
 }

@@ -91,6 +91,7 @@ impl Launcher {
             let result = match catch_unwind(AssertUnwindSafe(|| reader.run(targets))) {
                 Ok(Ok(Exit::Stopped)) => Ok(()),
                 Ok(Ok(Exit::Unreplicated)) => launcher.read_each_node(),
+                Ok(Ok(Exit::Reread(_open))) => launcher.start_reader(status.node.as_deref(), status.replicated),
                 Ok(Err(error)) => Err(error),
                 Err(_) => Err("a reader thread failed".to_owned()),
             };

@@ -1,18 +1,19 @@
 //! Reports the outcomes of events to the engine, and keeps those that cannot be reported yet.
 //!
 //! An outcome and its event's delivery can come in either order. A buffering target confirms an event long after it has
-//! taken it, and an event that was read ahead is written before the subscription delivers it.
+//! taken it, and an event that was read ahead is written before the subscription delivers it. The engine also delivers
+//! events again after a restart or a timeout, but the lanes get each only once.
 //!
 //! - **Threads**: the reader passes in deliveries, and the writers pass in outcomes.
-//! - **Overload**: an event that awaits its delivery takes a few bits, plus the reason if it was rejected.
+//! - **Overload**: an event takes a few bits. Only a rejected one has an entry of its own.
 //! - **Invariant**: an event is acked only after the target has confirmed that position in that log, or if the
 //!   bridge's `where` leaves it out. All state here may be dropped, at the price of writing events twice.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use eventstream_client::{Event, EventMetadata, EventRef, Handle, LogIds};
+use eventstream_client::{Event, EventRef, Handle, LogIds};
 use foldhash::HashMap;
 
 use super::selection::Selections;
@@ -29,6 +30,9 @@ const EXTEND_BATCH_MAX: usize = 512;
 pub struct Progress {
     status: Arc<Status>,
     is_buffering: bool,
+    /// Whether the target confirms events only on receipts.
+    has_receipts: bool,
+    in_flight_max: u64,
     /// Only the reader uses it.
     pub selections: Mutex<Selections>,
     state: Mutex<State>,
@@ -38,53 +42,55 @@ pub struct Progress {
 struct State {
     ids: Arc<LogIds>,
     engine: Option<Handle>,
-    /// Events without an outcome that the subscription has not delivered. For a buffering target, all events without
-    /// an outcome.
+    /// The events that the lanes have got, until their outcome.
     taken: PositionSet,
+    /// The events that the subscription has delivered, until their outcome is reported.
+    unacked: PositionSet,
     /// The group's second member, and the events in `taken` that it holds.
     member: Option<Handle>,
     reserved: PositionSet,
-    /// Delivered events that have left their lanes but are not acked, by offset.
-    unacked: HashMap<u64, Unacked>,
     /// Outcomes that are not reported yet.
     stored: PositionSet,
-    rejections: HashMap<LogPosition, String>,
-    /// Events that a buffering target has stored since the last socket read began. The client library filters out the
-    /// redeliveries of those that were acked earlier.
-    just_flushed: PositionSet,
+    rejections: HashMap<LogPosition, (Event, String)>,
+    /// The latest acks, which the engine may have missed. At `max_in_flight`, the first set replaces the second.
+    acked: [PositionSet; 2],
+    /// The latest arrival time of a delivered event, and the same for the earlier connections.
+    newest_time_ns: u64,
+    earlier_time_ns: u64,
     /// Whether outcomes are kept back, so that the subscription stays at its limit.
     is_withholding: bool,
     /// Whether `stored` can have events that the group has not delivered.
     has_scanned: bool,
 }
 
-struct Unacked {
-    topic: Box<str>,
-    metadata: EventMetadata,
-    was_seen_by_keeper: bool,
-}
-
-impl Unacked {
-    fn event(&self) -> EventRef<'_> {
-        EventRef { topic: &self.topic, payload: &[], metadata: &self.metadata }
-    }
-}
-
 impl State {
-    fn has(&self, item: &Item<'_>) -> bool {
-        self.ids.at(item.offset()).is_some_and(|log| item.is_from(log))
+    /// Removes and returns the `positions` whose rejections are not reported yet.
+    fn take_rejected(&self, positions: &mut PositionSet) -> PositionSet {
+        let candidates = positions.iter().take_while(|_| !self.rejections.is_empty());
+        let rejected = candidates.filter(|position| self.rejections.contains_key(position)).collect();
+        positions.remove_all(&rejected)
     }
 
-    fn keep_unacked(&mut self, event: EventRef<'_>) {
-        let unacked = Unacked { topic: event.topic.into(), metadata: *event.metadata, was_seen_by_keeper: false };
-        self.unacked.insert(position(event).1, unacked);
+    /// Keeps one copy of each of the `open` events that the lanes do not have yet.
+    fn take(&mut self, mut open: PositionSet, events: &mut Vec<EventRef<'_>>) {
+        open.remove_all(&self.taken.intersection(&open));
+        self.taken.insert_all(&open);
+        if open.len() < events.len() as u64 {
+            events.retain(|event| open.remove(position(*event)));
+        }
     }
 }
 
 impl Progress {
     pub fn new(status: Arc<Status>, bridge: &Bridge) -> Self {
-        let selections = Mutex::new(Selections::new(bridge));
-        Self { status, is_buffering: bridge.target.is_buffering(), selections, state: Mutex::default() }
+        Self {
+            status,
+            is_buffering: bridge.target.is_buffering(),
+            has_receipts: bridge.target.is_buffering() || bridge.target.is_file(),
+            in_flight_max: bridge.in_flight() as u64,
+            selections: Mutex::new(Selections::new(bridge)),
+            state: Mutex::default(),
+        }
     }
 
     /// Removes and returns the events that the bridge does not select.
@@ -96,246 +102,205 @@ impl Progress {
 
     /// Returns the fields in `where` that no event has had.
     pub fn unseen_fields(&self, now: Instant) -> Vec<String> {
-        lock(&self.selections)
-            .current
-            .selector
-            .iter()
-            .flat_map(|selector| selector.condition.watch.overdue(now))
-            .collect()
+        let selections = lock(&self.selections);
+        selections.current.selector.iter().flat_map(|selector| selector.condition.watch.overdue(now)).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn ack(&self, engine: Option<&Handle>, events: &[EventRef<'_>]) {
-        if let Some(engine) = engine.filter(|_| !events.is_empty()) {
-            self.status.log_report_error(engine.ack(events));
+    fn send_acks(&self, engine: Option<&Handle>, ids: &LogIds, positions: &PositionSet) {
+        if let Some(engine) = engine.filter(|_| !positions.is_empty()) {
+            self.status.log_report_error(engine.done_at(ids, positions.iter().map(|(_, offset)| offset)));
         }
     }
 
-    fn reject(&self, state: &State, event: EventRef<'_>, reason: &str) {
-        if let Some(engine) = &state.engine {
-            self.status.log_report_error(engine.reject(&event.to_event(), reason));
+    /// Acks events that the subscription has delivered.
+    fn ack(&self, state: &mut State, positions: &PositionSet) {
+        state.unacked.remove_all(positions);
+        state.stored.remove_all(positions);
+        if state.acked[0].len() >= self.in_flight_max {
+            state.acked[1] = std::mem::take(&mut state.acked[0]);
+        }
+        state.acked[0].insert_all(positions);
+        self.send_acks(state.engine.as_ref(), &state.ids, positions);
+    }
+
+    fn report_rejection(&self, state: &mut State, position: LogPosition) {
+        state.unacked.remove(position);
+        if let Some(((event, reason), engine)) = state.rejections.remove(&position).zip(state.engine.as_ref()) {
+            self.status.log_report_error(engine.reject(&event, &reason));
         }
     }
 
-    /// Starts to track a new connection. Unless it `continues` the log, positions may now refer to other events.
-    pub fn switch_to(&self, ids: Arc<LogIds>, engine: Handle, continues: bool) {
-        let state = &mut *self.lock();
-        if !continues {
-            *state = State::default();
+    /// Starts to track a new connection, and forgets the positions that now refer to other events.
+    pub fn switch_to(&self, ids: Arc<LogIds>, engine: Handle) {
+        let state = &mut *lock(&self.state);
+        let earlier = std::mem::replace(&mut state.ids, ids.clone());
+        let is_same = |(_, offset): &LogPosition| ids.has_same_event(&earlier, *offset);
+        for set in [&mut state.taken, &mut state.unacked, &mut state.stored].into_iter().chain(&mut state.acked) {
+            *set = set.iter().filter(is_same).collect();
         }
-        (state.ids, state.engine) = (ids, Some(engine));
-        state.unacked.clear();
+        state.rejections.retain(|position, _| is_same(position));
+        (state.engine, state.earlier_time_ns) = (Some(engine), state.newest_time_ns);
+        if self.is_buffering {
+            state.unacked = PositionSet::default();
+        }
+    }
+
+    /// Forgets the earlier acks, because the group of a new subscription may have been reset.
+    pub fn forget_acks(&self) {
+        lock(&self.state).acked = Default::default();
     }
 
     pub fn set_member(&self, member: Option<Handle>) {
-        let state = &mut *self.lock();
+        let state = &mut *lock(&self.state);
         (state.member, state.reserved) = (member, PositionSet::default());
     }
 
     /// Returns whether the second member holds events that are still being written.
     pub fn has_reserved(&self) -> bool {
-        !self.lock().reserved.is_empty()
-    }
-
-    /// Forgets the recently stored events. Must be called before each read from the engine's socket.
-    pub fn forget_stored(&self) {
-        self.lock().just_flushed = PositionSet::default();
-        self.status.lanes.iter().for_each(|lane| lane.forget_stored());
+        !lock(&self.state).reserved.is_empty()
     }
 
     /// Handles events that the engine has delivered to the group or durable subscription, and keeps those that must be
     /// written. They `are_reserved` if they came through the second subscription.
     pub fn accept(&self, events: &mut Vec<EventRef<'_>>, are_reserved: bool) {
-        let unselected = self.take_unselected(events);
-        self.status.filtered.fetch_add(unselected.len() as u64, Ordering::Relaxed);
-        let (state, mut stored) = (&mut *self.lock(), Vec::new());
-        events.retain(|&event| {
-            let position = position(event);
-            if state.stored.remove(position) || (event.delivery_count > 1 && state.just_flushed.contains(position)) {
-                state.unacked.remove(&position.1);
-                stored.push(event);
-                false
-            } else if are_reserved {
-                // Only the connection that holds an event can reject it, so a rejection waits for its redelivery.
-                if state.rejections.contains_key(&position) {
-                    return false;
-                }
-                state.reserved.insert(position);
-                state.taken.insert(position)
-            } else if let Some(reason) = state.rejections.remove(&position) {
-                state.unacked.remove(&position.1);
-                self.reject(state, event, &reason);
-                false
-            } else if self.is_buffering {
-                state.keep_unacked(event);
-                state.taken.insert(position)
-            } else {
-                state.reserved.remove(position);
-                !state.taken.remove(position)
-            }
-        });
-        self.ack(
-            if are_reserved { &state.member } else { &state.engine }.as_ref(),
-            &[&stored[..], &unselected].concat(),
-        );
+        let mut finished = PositionSet::of(&self.take_unselected(events));
+        let state = &mut *lock(&self.state);
+        let is_unacked = |position: &LogPosition| state.acked.iter().all(|acked| !acked.contains(*position));
+        self.status.filtered.fetch_add(finished.iter().filter(is_unacked).count() as u64, Ordering::Relaxed);
+        // A cluster that was restored from a snapshot gives the same positions to new events.
+        let old = events.iter().filter(|it| it.delivery_count > 1 || it.received_time_ns <= state.earlier_time_ns);
+        let old = old.copied().map(position).collect();
+        state.acked.iter().for_each(|acked| finished.insert_all(&acked.intersection(&old)));
+        state.newest_time_ns = events.iter().map(|it| it.received_time_ns).fold(state.newest_time_ns, u64::max);
+        let mut open = PositionSet::of(events);
+        finished.insert_all(&state.stored.intersection(&open));
+        open.remove_all(&finished);
+        let rejected = state.take_rejected(&mut open);
         if are_reserved {
-            // A scan must still skip them.
-            stored.into_iter().for_each(|event| _ = state.stored.insert(position(event)));
+            // Only the first member can reject events, and a scan must still skip those in `stored`.
+            state.reserved.insert_all(&open);
+            state.unacked.remove_all(&finished);
+            self.send_acks(state.member.as_ref(), &state.ids, &finished);
+        } else {
+            state.reserved.remove_all(&open);
+            state.unacked.insert_all(&open);
+            rejected.iter().for_each(|position| self.report_rejection(state, position));
+            self.ack(state, &finished);
         }
-        if self.is_buffering {
-            // `taken` has already filtered the redeliveries, and each event in it needs an outcome from the lane.
-            self.status.lanes.iter().for_each(|lane| lane.forget_stored());
-        }
+        state.take(open, events);
     }
 
     /// Keeps those events from a scan of the log that no earlier scan has taken.
     pub fn accept_scanned(&self, events: &mut Vec<EventRef<'_>>) {
         self.take_unselected(events);
-        let state = &mut *self.lock();
-        events.retain(|&event| {
-            let position = position(event);
-            !state.stored.contains(position)
-                && !state.rejections.contains_key(&position)
-                && state.taken.insert(position)
-        });
+        let (state, mut open) = (&mut *lock(&self.state), PositionSet::of(events));
+        open.remove_all(&state.stored.intersection(&open));
+        state.take_rejected(&mut open);
+        state.take(open, events);
         state.has_scanned |= !events.is_empty();
     }
 
     /// Returns an upper bound of the stored events that a scan has read, and that could not be acked.
     pub fn scanned_unacked_count(&self) -> u64 {
-        let state = self.lock();
+        let state = lock(&self.state);
         if state.has_scanned { state.stored.len() } else { 0 }
     }
 
     /// Drops the outcomes of events that the subscription has passed without delivering them, because another gateway
     /// got them or they were already acked. The subscription must have caught up with all events that were read ahead.
     pub fn forget_undelivered(&self) {
-        let state = &mut *self.lock();
-        if state.taken.is_empty() && state.unacked.is_empty() {
+        let state = &mut *lock(&self.state);
+        if state.taken.len() == state.unacked.len() {
             (state.stored, state.rejections, state.has_scanned) = Default::default();
         }
     }
 
     pub fn has_unreported(&self) -> bool {
-        let state = self.lock();
+        let state = lock(&self.state);
         self.is_buffering && !(state.stored.is_empty() && state.rejections.is_empty())
     }
 
     pub fn rejection_count(&self) -> usize {
-        self.lock().rejections.len()
+        lock(&self.state).rejections.len()
     }
 
     /// Returns the number of events that count towards the subscription's `max_in_flight`.
     pub fn in_flight(&self) -> usize {
-        let state = self.lock();
-        let in_lanes = if self.is_buffering { 0 } else { self.status.unsettled().saturating_sub(state.taken.len()) };
-        in_lanes as usize + state.unacked.len()
+        lock(&self.state).unacked.len() as usize
     }
 
     /// Starts or stops keeping outcomes back. Stopping reports them.
     pub fn withhold(&self, is_withholding: bool) {
-        let state = &mut *self.lock();
+        let state = &mut *lock(&self.state);
         if std::mem::replace(&mut state.is_withholding, is_withholding) && !is_withholding {
-            self.report_unacked(state);
+            state.take_rejected(&mut state.unacked.clone()).iter().for_each(|it| self.report_rejection(state, it));
+            let withheld = state.stored.intersection(&state.unacked);
+            self.ack(state, &withheld);
         }
     }
 
-    fn report_unacked(&self, state: &mut State) {
-        let State { unacked, stored, rejections, .. } = state;
-        let settled = Vec::from_iter(unacked.extract_if(|_, unacked| {
-            stored.remove(position(unacked.event())) || rejections.contains_key(&position(unacked.event()))
-        }));
-        let mut events = Vec::from_iter(settled.iter().map(|(_, unacked)| unacked.event()));
-        events.retain(|&event| {
-            let reason = state.rejections.remove(&position(event));
-            reason.inspect(|reason| self.reject(state, event, reason)).is_none()
-        });
-        self.ack(state.engine.as_ref(), &events);
-    }
-
-    /// Extends the ack deadlines of the events that were already held at the previous call.
-    pub fn extend_deadlines(&self) {
-        let mut state = self.lock();
-        let Some(engine) = state.engine.clone() else { return };
-        let long_unacked = state.unacked.values_mut().filter_map(|unacked| {
-            std::mem::replace(&mut unacked.was_seen_by_keeper, true).then(|| unacked.event().to_event())
-        });
-        let mut held: Vec<Event> = long_unacked.collect();
-        let ids = state.ids.clone();
+    /// Extends the ack deadlines of the events that are still held, of those that the previous call has returned.
+    pub fn extend_deadlines(&self, previous: &PositionSet) -> PositionSet {
+        let state = lock(&self.state);
+        let (held, ids) = (state.unacked.clone(), state.ids.clone());
+        let Some(engine) = state.engine.clone() else { return held };
         drop(state);
-        // For a buffering target, `unacked` includes the events in the lanes.
-        for lane in self.status.lanes.iter().filter(|_| !self.is_buffering) {
-            lane.held_long(|log, event| {
-                held.extend((ids.at(position(event).1) == Some(log)).then(|| event.to_event()))
-            });
-        }
-        let events = Vec::from_iter(&held);
-        if let Err(error) = events.chunks(EXTEND_BATCH_MAX).try_for_each(|some| engine.working(some)) {
+        let offsets = Vec::from_iter(held.intersection(previous).iter().map(|(_, offset)| offset));
+        let extend = |some: &[u64]| engine.working_at(&ids, some.iter().copied());
+        if let Err(error) = offsets.chunks(EXTEND_BATCH_MAX).try_for_each(extend) {
             tracing::warn!(bridge = self.status.name, %error, "cannot extend the ack deadline of held events");
         }
+        held
+    }
+
+    /// Lets events leave their lane.
+    fn release(&self, items: &[Item<'_>]) {
+        let bytes = items.iter().inspect(|item| item.mark_settled()).map(|item| item.event.payload.len() as u64).sum();
+        self.status.held_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Acks stored events as far as possible. Returns how many of them were not known to be stored.
+    fn settle(&self, Receipt { log, positions }: Receipt) -> u64 {
+        let state = &mut *lock(&self.state);
+        // Events that the engine's log no longer has are not acked, because other events have their positions.
+        let current = positions.iter().filter(|(_, offset)| state.ids.at(*offset) == Some(&log)).collect();
+        let new = state.taken.remove_all(&current);
+        state.stored.insert_all(&new);
+        let reserved = state.reserved.remove_all(&new);
+        self.send_acks(state.member.as_ref(), &state.ids, &reserved);
+        if !state.is_withholding {
+            let delivered = state.unacked.intersection(&new);
+            self.ack(state, &delivered);
+        }
+        positions.len() - current.len() + new.len()
     }
 }
 
 impl Outcomes for Arc<Progress> {
     fn stored(&self, items: &[Item<'_>]) {
-        items.iter().for_each(|item| item.mark_stored());
-        self.status
-            .held_bytes
-            .fetch_sub(items.iter().map(|item| item.event.payload.len() as u64).sum(), Ordering::Relaxed);
-        if self.is_buffering {
-            return;
+        self.release(items);
+        for run in items.chunk_by(|first, next| next.is_from(first.log)).filter(|_| !self.has_receipts) {
+            self.status.delivered.fetch_add(run.len() as u64, Ordering::Relaxed);
+            self.settle(Receipt { log: run[0].log.clone(), positions: run.iter().map(Item::position).collect() });
         }
-        let (state, mut events, mut reserved) = (&mut *self.lock(), Vec::with_capacity(items.len()), Vec::new());
-        self.status.delivered.fetch_add(items.len() as u64, Ordering::Relaxed);
-        for item in items {
-            // Events that the engine's log no longer has are not acked, because other events have their positions.
-            if !state.has(item) {
-                continue;
-            }
-            if state.taken.remove(item.position()) {
-                state.stored.insert(item.position());
-                reserved.extend(state.reserved.remove(item.position()).then_some(item.event));
-            } else if state.is_withholding {
-                state.stored.insert(item.position());
-                state.keep_unacked(item.event);
-            } else {
-                events.push(item.event);
-            }
-        }
-        self.ack(state.engine.as_ref(), &events);
-        self.ack(state.member.as_ref(), &reserved);
     }
 
-    fn flushed(&self, mut receipt: Receipt) {
-        let state = &mut *self.lock();
-        let count = receipt.positions.len();
-        receipt.positions.retain(|offset| state.ids.at(offset) == Some(&receipt.log));
+    fn flushed(&self, receipt: Receipt) {
         // After a retry, an event can be on two receipts.
-        let new_count = count - receipt.positions.len() + state.taken.remove_all(&receipt.positions);
-        self.status.delivered.fetch_add(new_count, Ordering::Relaxed);
-        state.stored.insert_all(&receipt.positions);
-        state.just_flushed.insert_all(&receipt.positions);
-        self.report_unacked(state);
+        self.status.delivered.fetch_add(self.settle(receipt), Ordering::Relaxed);
     }
 
     fn rejected(&self, item: &Item<'_>, reason: &str) {
-        item.mark_rejected();
-        self.status.held_bytes.fetch_sub(item.event.payload.len() as u64, Ordering::Relaxed);
-        let state = &mut *self.lock();
+        self.release(&[*item]);
+        let state = &mut *lock(&self.state);
         self.status.note_rejected(item, reason);
-        if !state.has(item) {
-            return;
-        }
-        state.reserved.remove(item.position());
-        if !state.taken.remove(item.position()) && !self.is_buffering {
-            state.keep_unacked(item.event);
-        }
-        match if state.is_withholding { None } else { state.unacked.remove(&item.offset()) } {
-            Some(unacked) => self.reject(state, unacked.event(), reason),
-            None => _ = state.rejections.insert(item.position(), reason.to_owned()),
+        let position = item.position();
+        if state.ids.at(item.offset()).is_some_and(|log| item.is_from(log)) && state.taken.remove(position) {
+            state.reserved.remove(position);
+            state.rejections.insert(position, (EventRef { payload: &[], ..item.event }.to_event(), reason.to_owned()));
+            if !state.is_withholding && state.unacked.contains(position) {
+                self.report_rejection(state, position);
+            }
         }
     }
 
@@ -354,15 +319,30 @@ mod tests {
     use crate::config::Config;
     use crate::item::tests::item_with;
 
-    #[test]
-    fn a_redelivery_that_was_read_before_its_ack_is_not_new() {
-        let bridge = "{name: a, filter: a, target: {syslog: {address: 'a:1', transport: tcp}}}";
+    fn progress(target: &str) -> Arc<Progress> {
+        let bridge = format!("{{name: a, filter: a, target: {{syslog: {{address: 'a:1', transport: {target}}}}}}}");
         let config = Config::parse(&format!("engine: {{address: 'a:1'}}\nbridges: [{bridge}]")).unwrap();
-        let progress = Progress::new(Arc::default(), &config.bridges[0]);
-        let items = [0, 1].map(|offset| item_with(offset, "a", b"", |parts| parts.event.delivery_count = 2));
-        progress.lock().just_flushed.insert(items[0].position());
-        let mut events = Vec::from_iter(items.map(|item| item.event));
+        Arc::new(Progress::new(Arc::default(), &config.bridges[0]))
+    }
+
+    /// Delivers events that arrived at `time_ns`, and returns the offsets of those that go to the lanes.
+    fn deliver(progress: &Progress, offsets: &[u64], time_ns: u64) -> Vec<u64> {
+        let event = |offset: &u64| item_with(*offset, "a", b"", |parts| parts.event.received_time_ns = time_ns).event;
+        lock(&progress.state).earlier_time_ns = 1;
+        let mut events = offsets.iter().map(event).collect();
         progress.accept(&mut events, false);
-        assert_eq!(Vec::from_iter(events.into_iter().map(position)), [items[1].position()]);
+        events.iter().flat_map(|event| event.offset).collect()
+    }
+
+    #[test]
+    fn a_redelivery_is_new_only_if_its_position_has_another_event() {
+        for transport in ["tcp", "relp"] {
+            let progress = progress(transport);
+            assert_eq!(deliver(&progress, &[0, 2, 4, 4], 1), [0, 2, 4], "{transport}");
+            let stored = lock(&progress.state).taken.remove_all(&PositionSet::from_iter([(3, 0), (3, 2)]));
+            progress.ack(&mut lock(&progress.state), &stored);
+            assert_eq!((deliver(&progress, &[0, 2, 4, 6], 1), progress.in_flight()), (vec![6], 2), "{transport}");
+            assert_eq!(deliver(&progress, &[2], 2), [2], "{transport}: a later event has the position");
+        }
     }
 }

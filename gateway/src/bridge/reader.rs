@@ -22,9 +22,10 @@ use super::router::Router;
 use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, UNACKNOWLEDGED, spawn};
 use crate::item::{ChunkSlice, Events, UniqueTimes};
 use crate::policy::{Evidence, Policy};
+use crate::positions::PositionSet;
 use crate::status::{BridgeStatus, Status, lock};
 use crate::stop::Stop;
-use crate::targets::Target;
+use crate::targets::{Counts, Target};
 use crate::{config, heap};
 
 /// How often an idle reader checks for shutdown. This exceeds the recipes' sync interval, so that under a light load,
@@ -47,6 +48,8 @@ pub enum Exit {
     Stopped,
     /// The reader has several addresses, but each node has its own stream.
     Unreplicated,
+    /// The target has lost events that it had buffered. It must stay open until the next reader has opened its own.
+    Reread(Box<dyn Target>),
 }
 
 pub struct Reader<'a> {
@@ -59,7 +62,7 @@ pub struct Reader<'a> {
     /// Whether this is the reader of an address other than the first.
     is_secondary: bool,
     progress: Arc<Progress>,
-    writers: Vec<JoinHandle<()>>,
+    writers: Vec<JoinHandle<Box<dyn Target>>>,
     refusal_log: Throttle<10>,
 }
 
@@ -100,8 +103,9 @@ impl<'a> Reader<'a> {
         if !self.config.is_exclusive() {
             let (progress, stop, every) = (self.progress.clone(), keeper_stop.clone(), self.config.ack_wait() / 4);
             spawn("keeper", move || {
+                let mut held = PositionSet::default();
                 while !stop.wait(every) {
-                    progress.extend_deadlines();
+                    held = progress.extend_deadlines(&held);
                 }
             })?;
         }
@@ -115,9 +119,13 @@ impl<'a> Reader<'a> {
         if !abandoned.is_empty() {
             tracing::warn!(bridge = self.config.name, "{UNACKNOWLEDGED}");
         }
-        let has_failed = finished.into_iter().any(|writer| writer.join().is_err());
         keeper_stop.request(Duration::ZERO);
-        if has_failed { Err("a writer thread failed".to_owned()) } else { exit.map_err(|error| error.to_string()) }
+        self.status.lanes.iter().filter(|_| abandoned.is_empty()).for_each(|lane| lane.clear());
+        let targets: Result<Vec<_>, _> = finished.into_iter().map(JoinHandle::join).collect();
+        match targets.map_err(|_| "a writer thread failed")?.into_iter().find(|target| target.has_lost_events()) {
+            Some(target) if !self.stop.is_requested() => Ok(Exit::Reread(target)),
+            _ => exit.map_err(|error| error.to_string()),
+        }
     }
 
     fn is_stopping(&self) -> bool {
@@ -247,6 +255,7 @@ impl<'a> Reader<'a> {
         router: &mut Router<'_>,
         ahead: &mut ReadAhead<'_>,
     ) -> Result<Option<Exit>, Error> {
+        self.progress.forget_acks();
         let limits = Limits::of(self.config);
         let mut events = Events::default();
         let (mut ids, mut stream) = (Arc::<LogIds>::default(), String::new());
@@ -291,16 +300,14 @@ impl<'a> Reader<'a> {
                 tracing::warn!(bridge = self.config.name, "{}", self.status.pinning_problem().unwrap_or_default());
                 return Ok(None);
             }
-            ahead.note_delivered(&events);
-            let mut accepted = events.iter().collect();
+            let mut accepted = Vec::from_iter(events.iter());
+            ahead.note_delivered(&accepted);
             self.progress.accept(&mut accepted, false);
             router.push(accepted, &ids, &stream).map_err(Error::Protocol)?;
             events.clear();
 
             let is_removed = self.bridge.is_removed.load(Ordering::Relaxed);
-            let pause = ahead.read(is_removed, router.shapers.as_mut(), &mut events);
-            router.push(events.iter().collect(), &ids, &stream).map_err(Error::Protocol)?;
-            events.clear();
+            let pause = ahead.read(is_removed, router);
             if self.status.held_bytes.load(Ordering::Relaxed) as usize > limits.bytes {
                 self.flush_lanes();
                 self.stop.wait(BUSY_POLL_TIMEOUT);
@@ -314,7 +321,6 @@ impl<'a> Reader<'a> {
                 None if pause.is_some() || is_at_limit() => BUSY_POLL_TIMEOUT,
                 None => IDLE_POLL_TIMEOUT,
             };
-            self.progress.forget_stored();
             self.read(&mut subscriber, timeout, &mut events)?;
             idle_since = events.is_empty().then(Instant::now);
             if idle_since.is_none() {
@@ -397,16 +403,19 @@ impl<'a> Reader<'a> {
 
 /// Writes one lane's events to the target until the lane stops. The engine redelivers any unwritten events when the
 /// bridge restarts.
-fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop: &Arc<Stop>) {
+fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop: &Arc<Stop>) -> Box<dyn Target> {
     let lane = &status.lanes[number];
     let report = |policy: &mut Policy<_>| {
-        status.note(number, policy.hold_reason().or_else(|| policy.target().outage()).as_deref());
-        status.possible_duplicates.fetch_add(policy.target().take_resent_count(), Ordering::Relaxed);
-        status.begun.fetch_add(policy.target().take_begun_count(), Ordering::Relaxed);
-        status.incomplete.fetch_add(policy.take_incomplete_count(), Ordering::Relaxed);
+        status.note(number, policy.hold_reason().or_else(|| policy.target.outage()).as_deref());
+        let Counts { incomplete, begun, resent } = policy.target.take_counts();
+        status.possible_duplicates.fetch_add(resent, Ordering::Relaxed);
+        status.begun.fetch_add(begun, Ordering::Relaxed);
+        status.incomplete.fetch_add(incomplete, Ordering::Relaxed);
     };
     let mut times = UniqueTimes::default();
-    while let Some(slices) = lane.next_batch(policy.retry_at()) {
+    while !policy.target.has_lost_events()
+        && let Some(slices) = lane.next_batch(policy.retry_at(), policy.target.wanted_count())
+    {
         let mut items = Vec::with_capacity(slices.iter().map(ChunkSlice::len).sum());
         slices.iter().for_each(|slice| items.extend(slice.items().inspect(|item| times.assign(item))));
         policy.deliver(&items, Instant::now());
@@ -423,4 +432,5 @@ fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop
         report(&mut policy);
     }
     report(&mut policy);
+    policy.target
 }

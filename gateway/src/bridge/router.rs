@@ -44,18 +44,12 @@ impl<'a> Router<'a> {
     pub fn push(&mut self, events: Vec<EventRef<'_>>, ids: &LogIds, stream: &str) -> Result<(), String> {
         let id_of = |event: &EventRef<'_>| ids.at(event.offset.unwrap_or_default());
         let mut chunks = Vec::new();
-        for (lane, mut rest) in self.status.lanes.iter().zip(self.by_lane(events)) {
-            while let Some(log) = rest.first().map(id_of) {
-                let log = log.ok_or("the engine does not report the identity of its event log: upgrade the engine")?;
-                let count = rest.iter().take_while(|event| id_of(event).is_some_and(|id| Arc::ptr_eq(id, log))).count();
-                let mut events = rest;
-                rest = events.split_off(count);
-                lane.remove_known(log, &mut events);
-                if events.is_empty() {
-                    continue;
-                }
+        for (lane, events) in self.status.lanes.iter().zip(self.by_lane(events)) {
+            for events in events.chunk_by(|first, next| id_of(first) == id_of(next)) {
+                let log = id_of(&events[0])
+                    .ok_or("the engine does not report the identity of its event log: upgrade the engine")?;
                 let sequence = self.status.read.fetch_add(events.len() as u64, Ordering::Relaxed);
-                let chunk = Unshaped::new(Origin { log: log.clone(), stream: stream.into(), sequence }, &events);
+                let chunk = Unshaped::new(Origin { log: log.clone(), stream: stream.into(), sequence }, events);
                 self.status.held_bytes.fetch_add(chunk.payload_bytes() as u64, Ordering::Relaxed);
                 lane.push(chunk.slice());
                 if self.shapers.is_some() { chunks.push(chunk) } else { chunk.complete_unchanged() }

@@ -35,33 +35,12 @@ pub(super) struct Chunk {
 
 /// The state of one event. All accesses are Relaxed: the lane's lock orders everything that depends on them.
 #[derive(Default)]
-pub struct Marks {
+pub(super) struct Marks {
     pub(super) unique_time_ns: AtomicU64,
-    pub(super) is_stored: AtomicBool,
-    pub(super) is_rejected: AtomicBool,
-    was_seen_by_keeper: AtomicBool,
+    /// Whether the lane is done with the event.
+    pub(super) is_settled: AtomicBool,
     /// The copy that has taken the event's place.
     copy: OnceLock<HeldItem>,
-}
-
-impl Marks {
-    pub fn is_stored(&self) -> bool {
-        self.is_stored.load(Ordering::Relaxed)
-    }
-
-    pub fn is_rejected(&self) -> bool {
-        self.is_rejected.load(Ordering::Relaxed)
-    }
-
-    pub fn is_settled(&self) -> bool {
-        self.is_stored() || self.is_rejected()
-    }
-
-    /// Records that the thread that extends ack deadlines has seen this event. Returns whether it had seen the event
-    /// before.
-    pub fn mark_seen_by_keeper(&self) -> bool {
-        self.was_seen_by_keeper.swap(true, Ordering::Relaxed)
-    }
 }
 
 impl Chunk {
@@ -137,17 +116,8 @@ pub struct ChunkSlice {
 }
 
 impl ChunkSlice {
-    pub fn log(&self) -> &Arc<str> {
-        &self.chunk.origin.log
-    }
-
     pub fn len(&self) -> usize {
         self.range.len()
-    }
-
-    /// Returns the size of the whole chunk's payloads, once they are shaped.
-    pub fn payload_bytes_max(&self) -> usize {
-        self.chunk.results().payload_bytes()
     }
 
     /// Keeps the first `count` events, and returns the others, if there are any.
@@ -157,23 +127,17 @@ impl ChunkSlice {
         Some(Self { chunk: self.chunk.clone(), range })
     }
 
-    /// Returns the events without their payloads. Unlike [`items`](Self::items), it does not wait for the shaper.
-    pub fn headers(&self) -> impl Iterator<Item = (EventRef<'_>, &Marks)> {
-        let Chunk { headers, topics, marks, .. } = &*self.chunk;
-        headers[self.range.clone()].iter().zip(&marks[self.range.clone()]).map(|(header, marks)| {
-            let event = EventRef { topic: &topics[header.topic.range()], payload: &[], metadata: &header.metadata };
-            (event, marks.copy.get().map_or(marks, |copy| &copy.0.marks[0]))
-        })
-    }
-
     pub fn items(&self) -> impl Iterator<Item = Item<'_>> {
         self.range.clone().map(|index| self.chunk.item(index))
     }
 
     /// Returns each event that has no outcome, in a chunk of its own.
     pub fn unsettled(&self) -> impl Iterator<Item = Self> {
-        let unsettled = self.range.clone().zip(self.headers()).filter(|(_, (_, marks))| !marks.is_settled());
-        unsettled.map(|(index, _)| Self { chunk: self.chunk.item(index).hold().0, range: 0..1 })
+        let unsettled = self.range.clone().filter(|index| {
+            let own = &self.chunk.marks[*index];
+            !own.copy.get().map_or(own, |copy| &copy.0.marks[0]).is_settled.load(Ordering::Relaxed)
+        });
+        unsettled.map(|index| Self { chunk: self.chunk.item(index).hold().0, range: 0..1 })
     }
 }
 
@@ -208,9 +172,7 @@ impl Item<'_> {
             let earlier_lines = self.earlier_lines().to_vec();
             let mut draft = Draft { shaped: self.shaped.clone(), names: self.names.to_owned(), earlier_lines };
             let held = HeldItem::new(origin, self.event, &mut draft);
-            let marks = &held.0.marks[0];
-            marks.unique_time_ns.store(self.unique_time_ns(), Ordering::Relaxed);
-            marks.was_seen_by_keeper.store(self.marks().was_seen_by_keeper.load(Ordering::Relaxed), Ordering::Relaxed);
+            held.0.marks[0].unique_time_ns.store(self.unique_time_ns(), Ordering::Relaxed);
             held
         };
         self.marks().copy.get_or_init(copy).clone()

@@ -201,12 +201,8 @@ impl<'a> Item<'a> {
         buffer
     }
 
-    pub fn mark_stored(&self) {
-        self.marks().is_stored.store(true, Ordering::Relaxed);
-    }
-
-    pub fn mark_rejected(&self) {
-        self.marks().is_rejected.store(true, Ordering::Relaxed);
+    pub fn mark_settled(&self) {
+        self.marks().is_settled.store(true, Ordering::Relaxed);
     }
 }
 
@@ -276,8 +272,8 @@ pub mod tests {
         assert_eq!(Vec::from_iter(lines), [("h", &b"x\n"[..], true), ("i", b"y\n", false)]);
         assert_eq!((copy.sequence(), copy.key(), copy.unique_time_ns()), (1, item.key(), item.unique_time_ns()));
         assert_eq!(Arc::strong_count(item.chunk), 1);
-        copy.mark_rejected();
-        assert!(slice.headers().map(|(_, marks)| marks.is_rejected()).eq([false, true]));
+        copy.mark_settled();
+        assert!(slice.unsettled().map(|rest| rest.items().next().unwrap().offset()).eq([0]));
     }
 
     #[test]

@@ -69,7 +69,7 @@ struct SizeLimit {
 const UNLIMITED: SizeLimit = SizeLimit { bytes: usize::MAX, expires: None };
 
 pub struct Policy<O> {
-    target: Box<dyn Target>,
+    pub target: Box<dyn Target>,
     outcomes: O,
     lane: usize,
     batch: Batch,
@@ -130,10 +130,6 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    pub fn target(&mut self) -> &mut dyn Target {
-        &mut *self.target
-    }
-
     /// Returns when [`deliver`](Self::deliver) must be called again, even without new events.
     pub fn retry_at(&self) -> Option<Instant> {
         let flush_at = self.target.flush_at().filter(|_| !self.is_unavailable());
@@ -143,11 +139,6 @@ impl<O: Outcomes> Policy<O> {
     /// Returns whether a buffering target has more to send or store, which should precede the next batch.
     pub fn is_flush_due(&self) -> bool {
         !self.is_unavailable() && self.target.flush_at().is_some_and(|due| due <= Instant::now())
-    }
-
-    /// See [`Target::take_incomplete_count`].
-    pub fn take_incomplete_count(&mut self) -> u64 {
-        self.target.take_incomplete_count()
     }
 
     fn is_unavailable(&self) -> bool {

@@ -111,10 +111,15 @@ pub struct Receipt {
     pub positions: PositionSet,
 }
 
-impl Receipt {
-    fn new(log: Arc<str>) -> Self {
-        Self { log, positions: PositionSet::default() }
-    }
+/// Numbers of events since a target was last asked.
+#[derive(Default)]
+pub struct Counts {
+    /// Stored, but without their content or not in every view.
+    pub incomplete: u64,
+    /// Sent for the first time, if they settle much later.
+    pub begun: u64,
+    /// Sent again, if the receiver cannot discard duplicates.
+    pub resent: u64,
 }
 
 pub trait Target: Send {
@@ -139,14 +144,19 @@ pub trait Target: Send {
         false
     }
 
-    /// Returns how many events since the last call were stored, but without their content or not in every view.
-    fn take_incomplete_count(&mut self) -> u64 {
-        0
+    /// Returns the number of events that are worth a request, although the batch is not full.
+    fn wanted_count(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Returns whether buffered events have been lost, so that they must be read from the log again.
+    fn has_lost_events(&self) -> bool {
+        false
     }
 
     /// Returns when [`flush`](Self::flush) is due, or `None` if nothing is buffered or kept open.
     ///
-    /// A [buffering](config::Target::is_buffering) target responds with `Stored` as soon as it has buffered a batch.
+    /// A [buffering](config::Target::is_buffering) or file target responds with `Stored` once it has buffered a batch.
     fn flush_at(&self) -> Option<Instant> {
         None
     }
@@ -167,14 +177,8 @@ pub trait Target: Send {
         None
     }
 
-    /// Returns the number of events that it has begun to send since the last call, if they settle much later.
-    fn take_begun_count(&mut self) -> u64 {
-        0
-    }
-
-    /// Returns the number of events sent again since the last call, if the receiver cannot discard duplicates.
-    fn take_resent_count(&mut self) -> u64 {
-        0
+    fn take_counts(&mut self) -> Counts {
+        Counts::default()
     }
 }
 

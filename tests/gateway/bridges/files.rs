@@ -1,10 +1,11 @@
-//! The file target with kills, rotation, a full disk and an unwritable path.
+//! The file target with kills, rotation, a full or failing disk, and an unwritable path.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
 
+use eventstream_support::process::{capture, child_command};
 use eventstream_tests::bridge::files::read_tree;
 use eventstream_tests::bridge::{Gateway, engine, group, publish, wait_until};
 use eventstream_tests::data_directory::DataDir;
@@ -119,5 +120,50 @@ fn a_full_disk_holds_the_lines_until_there_is_space() {
     assert_eq!(gateway.metric("possible_duplicates_total"), 0);
     assert!(gateway.stop().status.success());
     assert_files(root.path(), 0..3000, 1);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn lines_whose_sync_fails_are_removed_and_written_again() {
+    // Enough for a write before the batch is full. Four of these exceed a batch, which forces a sync.
+    const STEP: u64 = 9000;
+    let (dir, root) = (DataDir::new(), TempDir::new_in("/dev/shm").unwrap());
+    let scratch = TempDir::new().unwrap();
+    let [library, switch] = ["failing_sync.so", "fail"].map(|name| scratch.path().join(name));
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/gateway/bridges/failing_sync.c");
+    capture(child_command("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library)).unwrap();
+    let engine = engine(&dir);
+    let bridge = "name: archive, filter: 'orders/#', ack_wait_ms: 600000, batch: {wait_ms: 60000}";
+    let config = format!(
+        "{{engine: {{address: '127.0.0.1:{}'}}, status: {{address: '127.0.0.1:0'}}, bridges: [{{{bridge}, target: {{{}}}}}]}}",
+        engine.tcp_port(),
+        target(root.path())
+    );
+    let gateway = Gateway::with_environment(&config, &[("LD_PRELOAD", &library), ("FAILING_SYNC", &switch)]);
+    let [current, rotated] = ["logs/0/log", "logs/0/log.1"].map(|name| root.path().join(name));
+    let text = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+    let line_count = |path: &Path| text(path).lines().count() as u64;
+    publish(&engine, payloads(0..STEP, 1));
+    wait_until("the first sync", || gateway.metric("events_delivered_total") > 0);
+    let synced_count = gateway.metric("events_delivered_total");
+    publish(&engine, payloads(STEP..2 * STEP, 1));
+    wait_until("a write", || line_count(&current) > synced_count);
+    assert_eq!(gateway.metric("events_delivered_total"), synced_count, "these lines are not synced");
+
+    fs::rename(&current, &rotated).unwrap();
+    fs::write(&switch, "").unwrap();
+    publish(&engine, payloads(2 * STEP..6 * STEP, 1));
+    wait_until("the error of a retry", || gateway.readiness().contains("logs/0/log: Input/output error"));
+    wait_until("the truncation", || line_count(&rotated) == synced_count);
+    fs::remove_file(&switch).unwrap();
+    wait_until("the recovery", || {
+        let group = group(&engine);
+        gateway.readiness() == "ready\n"
+            && group["in_flight"] == group["lag"]
+            && group["lag"] == gateway.metric("held_events")
+    });
+    assert!(gateway.stop().status.success());
+    assert!((text(&rotated) + &text(&current)).lines().eq((0..6 * STEP).map(|number| number.to_string())));
+    assert_eq!(group(&engine)["lag"], 0);
     engine.drain().assert_balanced();
 }

@@ -1,6 +1,7 @@
 //! The gateway as a child process that runs bridges.
 
 use std::ops::Deref;
+use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
 use eventstream_support::process::{Process, capture, child_command};
@@ -70,9 +71,14 @@ impl Gateway {
 
     /// Starts a gateway with a complete configuration, which must have a `status` address.
     pub fn with_config(config: &str) -> Self {
+        Self::with_environment(config, &[])
+    }
+
+    pub fn with_environment(config: &str, variables: &[(&str, &Path)]) -> Self {
         let file = new_file(config.as_bytes());
         let mut command = child_command(binaries::gateway());
         command.args(["bridge", "--config"]).arg(file.path()).env_remove("http_proxy").env_remove("HTTP_PROXY");
+        command.envs(variables.iter().copied());
         let log_file = NamedTempFile::new().unwrap();
         let process = Process::spawn(command.stdout(Stdio::piped()).stderr(log_file.reopen().unwrap())).unwrap();
         let mut gateway = Self { process, status: StatusPort(0), _config_file: file, log_file };

@@ -8,9 +8,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::{Handle, READ_BYTES, SubscriberState};
-use crate::borrowed::Delivered;
 use crate::connection::Connection;
 use crate::error::Error;
+use crate::logs::LogIds;
 use crate::types::Event;
 
 /// Maximum time that an ack is delayed so that it can be batched with others.
@@ -32,20 +32,39 @@ impl Handle {
 
     /// Acks events on a durable or group subscription, so that the engine does not redeliver them.
     pub fn done(&self, events: &[&Event]) -> Result<(), Error> {
-        self.ack(events)
-    }
-
-    /// Like [`done`](Self::done), also for borrowed events.
-    #[doc(hidden)]
-    pub fn ack(&self, events: &[impl Delivered]) -> Result<(), Error> {
         let Some((mut shared, events)) = self.lock_in_log(events) else { return Ok(()) };
         shared.state.done(&events)?;
+        self.send_acks(shared);
+        Ok(())
+    }
+
+    /// Acks the events that have these offsets under `ids`. Unlike after [`done`](Self::done), they are delivered again
+    /// if the ack is lost.
+    #[doc(hidden)]
+    pub fn done_at(&self, ids: &LogIds, offsets: impl Iterator<Item = u64>) -> Result<(), Error> {
+        let mut shared = self.lock();
+        let offsets = shared.current(ids, offsets);
+        shared.state.done_at(&offsets)?;
+        self.send_acks(shared);
+        Ok(())
+    }
+
+    /// Like [`working`](Self::working), for the events that have these offsets under `ids`.
+    #[doc(hidden)]
+    pub fn working_at(&self, ids: &LogIds, offsets: impl Iterator<Item = u64>) -> Result<(), Error> {
+        let mut shared = self.lock();
+        let offsets = shared.current(ids, offsets);
+        shared.state.working_at(&offsets)?;
+        shared.send();
+        Ok(())
+    }
+
+    fn send_acks(&self, mut shared: MutexGuard<'_, SubscriberState>) {
         if shared.state.should_flush_acks() || !self.has_sender(&mut shared) {
             shared.send();
         } else {
             self.inner.has_changed.wake(shared);
         }
-        Ok(())
     }
 
     /// Rejects an event that cannot be processed. It becomes a dead letter, which can be replayed.
@@ -75,7 +94,8 @@ impl Handle {
 
     /// Returns whether the subscription is active on a connection. Returns false while the subscriber is reconnecting.
     pub fn is_subscribed(&self) -> bool {
-        self.lock().state.is_granted()
+        let shared = self.lock();
+        !shared.is_closed && shared.state.is_granted()
     }
 
     /// Closes the subscription, even while another thread is iterating over it. A durable subscription keeps its
@@ -123,19 +143,27 @@ impl Handle {
 
     /// Locks the state. If this handle is bound to a log, keeps only the events whose offsets still belong to that log,
     /// and returns `None` if there are none.
-    fn lock_in_log<'e, E: Delivered>(
+    fn lock_in_log<'l, 'e>(
         &self,
-        events: &'e [E],
-    ) -> Option<(MutexGuard<'_, SubscriberState>, Cow<'e, [E]>)> {
+        events: &'l [&'e Event],
+    ) -> Option<(MutexGuard<'_, SubscriberState>, Cow<'l, [&'e Event]>)> {
         let shared = self.lock();
         let Some(log) = &self.log else { return Some((shared, events.into())) };
         let mut events = events.to_vec();
-        events.retain(|event| shared.state.log_ids().at(event.metadata().offset.unwrap_or_default()) == Some(log));
+        events.retain(|event| shared.state.log_ids().at(event.offset.unwrap_or_default()) == Some(log));
         (!events.is_empty()).then(|| (shared, events.into()))
     }
 
     pub(super) fn sleep(&self, duration: Duration) {
         drop(self.inner.has_changed.wait_while_for(self.lock(), duration, |shared| !shared.is_closed));
+    }
+}
+
+impl SubscriberState {
+    /// Returns those `offsets` that refer to the same events on the current connection as under `ids`.
+    fn current(&self, ids: &LogIds, offsets: impl Iterator<Item = u64>) -> Vec<u64> {
+        let current = self.state.log_ids();
+        offsets.filter(|offset| self.state.is_granted() && current.has_same_event(ids, *offset)).collect()
     }
 }
 

@@ -12,7 +12,7 @@ const MAX_IN_FLIGHT: u32 = 1024;
 
 impl Subscribing {
     /// Acks events.
-    pub fn done(&mut self, events: &[impl Delivered]) -> Result<(), Error> {
+    pub fn done(&mut self, events: &[&Event]) -> Result<(), Error> {
         let (offsets, in_flight_max) = (self.offsets(events)?, self.in_flight_max());
         for (event, offset) in events.iter().filter(|event| self.granted_log.has(&event.metadata())).zip(&offsets) {
             self.done.add(&self.granted_log, *event, *offset, in_flight_max);
@@ -35,7 +35,7 @@ impl Subscribing {
     }
 
     /// Returns the offsets of the events, except for those from another log.
-    fn offsets(&self, events: &[impl Delivered]) -> Result<Vec<u64>, Error> {
+    fn offsets(&self, events: &[&Event]) -> Result<Vec<u64>, Error> {
         self.check_acks()?;
         let current = events.iter().map(Delivered::metadata).filter(|event| self.granted_log.has(event));
         let offsets: Option<Vec<u64>> = current.map(|event| event.offset).collect();

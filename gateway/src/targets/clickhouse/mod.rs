@@ -23,6 +23,7 @@ mod table;
 mod views;
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -34,7 +35,7 @@ use self::errors::{Cause, Error};
 use self::server::Server;
 use self::table::Table;
 use super::columns::Warnings;
-use super::{Failure, Fault, Response, Target};
+use super::{Counts, Failure, Fault, Response, Target};
 use crate::config::ClickHouseTarget;
 use crate::item::Item;
 use crate::positions::LogPosition;
@@ -319,12 +320,8 @@ impl Target for ClickHouse {
         true
     }
 
-    fn take_incomplete_count(&mut self) -> u64 {
-        std::mem::take(&mut self.incomplete_count)
-    }
-
-    fn take_resent_count(&mut self) -> u64 {
-        std::mem::take(&mut self.resent_count)
+    fn take_counts(&mut self) -> Counts {
+        Counts { incomplete: take(&mut self.incomplete_count), resent: take(&mut self.resent_count), begun: 0 }
     }
 }
 

@@ -34,7 +34,7 @@ impl FailingFiles {
 
     /// Records the lines that a batch has left unwritten.
     pub fn note(&mut self, items: &[Item<'_>], errors: &Errors<'_>) {
-        for (item, line) in due_lines(items) {
+        for (item, line) in due_lines(items).take_while(|_| !errors.is_empty()) {
             let Some(error) = errors.get(line.path) else { continue };
             match self.0.get_mut(line.path) {
                 Some((oldest, _)) => *oldest = item.position().min(*oldest),

@@ -1,6 +1,8 @@
 //! The file target, which appends lines to text files. A shaper has already turned each event into a path and a line.
 //!
-//! A batch collects the lines of each file in one buffer, and appends that with one write.
+//! A batch collects the lines of each file in one buffer, and appends that with one write. Under load, the next
+//! batch comes before a sync is due, and only the positions of the events wait for that. If it fails, the files are
+//! truncated, and the bridge reads those events from the log again.
 //!
 //! - **Thread**: the bridge's only writer thread. The writers of several nodes take turns.
 //! - **Overload**: a file that cannot be written holds only its own lines.
@@ -14,8 +16,9 @@ mod pipe;
 mod tests;
 mod tree;
 mod unacked;
+mod unsynced;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::Range;
@@ -33,8 +36,9 @@ use self::kept::KeptFiles;
 pub use self::pipe::{ENGINE_OUTPUT, is_pipe};
 pub use self::tree::Permissions;
 use self::tree::Tree;
+use self::unsynced::{SyncResult, Unsynced, undo};
 use super::text::escape_controls;
-use super::{Failure, Fault, Receipt, Response, Target};
+use super::{Counts, Failure, Fault, Receipt, Response, Target};
 use crate::config::{self, FileRule, FileTarget, LineFormat};
 use crate::item::{FileLine, Item, count_in_first_log, prefetched};
 use crate::status::lock;
@@ -46,6 +50,11 @@ static WRITERS: Mutex<BTreeMap<String, Weak<Mutex<Writer>>>> = Mutex::new(BTreeM
 const LINE_ENDS_MAX: usize = 200_000;
 /// Number of files that share a write to the journal, which costs as much as the write to a file.
 const OPEN_FILES_MAX: usize = 16;
+/// The memory for which lines are written before their batch is full, and the part that an event needs beside its line.
+const WRITE_BYTES: usize = 3 << 20;
+const EVENT_BYTES: usize = 400;
+/// Minimum number of lines per file in such a write, because each file costs several system calls.
+const WRITE_LINES_PER_FILE: usize = 64;
 
 /// The reason for each path that could not be written.
 type Errors<'a> = HashMap<&'a str, String>;
@@ -53,6 +62,8 @@ type Errors<'a> = HashMap<&'a str, String>;
 pub struct Files {
     writer: Arc<Mutex<Writer>>,
     failing: FailingFiles,
+    /// The written events, with the sync that they need and its latest time.
+    receipts: VecDeque<(Receipt, SyncResult, Instant)>,
 }
 
 /// The properties of a rule's files.
@@ -80,6 +91,12 @@ struct Writer {
     line_ends: HashMap<(u64, u64), u64>,
     kept: KeptFiles,
     batch_wait: Duration,
+    /// Number of events that make up [`WRITE_BYTES`].
+    wanted_count: usize,
+    unsynced: Unsynced,
+    unsynced_max: usize,
+    /// The time of the last sync, unless it has failed.
+    synced_at: Option<Instant>,
     possible_duplicate_count: u64,
 }
 
@@ -93,8 +110,9 @@ struct Append<'a> {
     prefix: Option<Line>,
     lines: Vec<Line>,
     possible_duplicate_count: u64,
-    /// The part of the file that has been written.
-    written: Option<Range<u64>>,
+    /// The file, while it stays open, and the part of it that has been written.
+    file: Weak<File>,
+    written: Range<u64>,
     error: Option<String>,
 }
 
@@ -111,7 +129,7 @@ impl Files {
         // The list stays unlocked, because the disk can hang. One thread opens all targets of a bridge.
         let key = format!("{} {}", bridge.name, bridge.origin.fingerprint);
         if let Some(writer) = lock(&WRITERS).get(&key).and_then(Weak::upgrade) {
-            return Ok(Self { writer, failing: FailingFiles::default() });
+            return Ok(Self { writer, failing: FailingFiles::default(), receipts: VecDeque::new() });
         }
         let mut writer = Writer {
             outputs: config.all_rules().iter().map(|rule| Output::new(rule, config)).collect(),
@@ -123,6 +141,10 @@ impl Files {
             line_ends: HashMap::default(),
             kept: KeptFiles::default(),
             batch_wait: bridge.batch().wait,
+            wanted_count: WRITE_BYTES / EVENT_BYTES,
+            unsynced: Unsynced::default(),
+            unsynced_max: bridge.batch().events.min(bridge.in_flight() / 2),
+            synced_at: None,
             possible_duplicate_count: 0,
         };
         // This repairs the files even if the engine is down. The first batch reports any error.
@@ -133,35 +155,44 @@ impl Files {
         let mut writers = lock(&WRITERS);
         writers.retain(|_, writer| writer.strong_count() > 0);
         writers.insert(key, Arc::downgrade(&writer));
-        Ok(Self { writer, failing: FailingFiles::default() })
+        Ok(Self { writer, failing: FailingFiles::default(), receipts: VecDeque::new() })
     }
 }
 
 impl Target for Files {
     fn send(&mut self, items: &[Item<'_>]) -> Response {
         let writer = &mut *lock(&self.writer);
+        if self.has_lost_events() {
+            return Response::unavailable("earlier lines could not be synced");
+        }
         let mut errors = self.failing.begin(items);
         let start = Instant::now();
         writer.write_pipes(items, &mut errors);
-        if let Err(reason) = writer.write_files(items, &mut errors, !self.failing.is_empty()) {
-            writer.kept = KeptFiles::default();
-            return Response::unavailable(reason);
-        }
+        let sync = match writer.write_files(items, &mut errors, !self.failing.is_empty()) {
+            Ok(sync) => sync.unwrap_or_else(|| Arc::new(Ok(()).into())),
+            Err(reason) => {
+                writer.kept = KeptFiles::default();
+                return Response::unavailable(reason);
+            }
+        };
         errors.keys().for_each(|path| writer.kept.close(path));
         writer.kept.close_idle(start, writer.batch_wait);
-        if errors.is_empty() {
-            return Response::Stored;
-        }
         self.failing.note(items, &errors);
-        let result = |item: &Item<'_>| {
-            let Some(error) = item.file_lines().find_map(|line| errors.get(line.path).filter(|_| line.is_due())) else {
-                return Ok(());
+        let mut failures = Vec::new();
+        let stored = items.iter().enumerate().filter(|(index, item)| {
+            let mut lines = item.file_lines().take_while(|_| !errors.is_empty());
+            let Some(error) = lines.find_map(|line| errors.get(line.path).filter(|_| line.is_due())) else {
+                return true;
             };
             let written = item.file_lines().filter(|line| !errors.contains_key(line.path));
             written.for_each(|line| line.is_written.store(true, Ordering::Relaxed));
-            Err(Fault::Destination.because(error))
-        };
-        Response::Each(items.iter().map(result).collect())
+            failures.push((*index, Fault::Destination.because(error)));
+            false
+        });
+        let receipt =
+            Receipt { log: items[0].log.clone(), positions: stored.map(|(_, item)| item.position()).collect() };
+        self.receipts.push_back((receipt, sync, start + writer.batch_wait));
+        Response::stored_except(items.len(), failures)
     }
 
     /// An entry in the journal names only one log.
@@ -173,18 +204,33 @@ impl Target for Files {
         true
     }
 
+    fn wanted_count(&self) -> usize {
+        lock(&self.writer).wanted_count
+    }
+
+    fn has_lost_events(&self) -> bool {
+        self.receipts.iter().any(|(_, sync, _)| matches!(sync.get(), Some(Err(_))))
+    }
+
     fn flush_at(&self) -> Option<Instant> {
-        lock(&self.writer).kept.idle_at
+        let Some((_, sync, due)) = self.receipts.front() else { return lock(&self.writer).kept.idle_at };
+        if sync.get().is_some() { due.checked_sub(lock(&self.writer).batch_wait) } else { Some(*due) }
     }
 
-    /// Closes the files. Their lines are already stored.
+    /// Returns the oldest receipt, after its sync. If there is none, closes the files.
     fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
-        lock(&self.writer).kept = KeptFiles::default();
-        Ok(None)
+        let writer = &mut *lock(&self.writer);
+        let Some((_, sync, _)) = self.receipts.front() else {
+            writer.kept = KeptFiles::default();
+            return Ok(None);
+        };
+        let failure = |error| Fault::UNAVAILABLE.because(format!("cannot sync the files: {error}"));
+        sync.get().cloned().unwrap_or_else(|| writer.finish_sync()).map_err(failure)?;
+        Ok(self.receipts.pop_front().map(|(receipt, ..)| receipt))
     }
 
-    fn take_resent_count(&mut self) -> u64 {
-        std::mem::take(&mut lock(&self.writer).possible_duplicate_count)
+    fn take_counts(&mut self) -> Counts {
+        Counts { resent: std::mem::take(&mut lock(&self.writer).possible_duplicate_count), ..Counts::default() }
     }
 }
 
@@ -211,7 +257,7 @@ impl Output {
 impl Writer {
     fn take_journal(&mut self) -> Result<Journal, String> {
         let open = || {
-            Tree::new(self.permissions).create_directory(&self.state_directory)?;
+            Tree::new(self.permissions, Unsynced::default()).create_directory(&self.state_directory)?;
             Journal::open(&self.state_directory, &self.group, self.lines_per_event)
         };
         self.journal.take().filter(Journal::exists).map_or_else(open, Ok).map_err(|error: io::Error| {
@@ -244,36 +290,71 @@ impl Writer {
         &self.outputs[usize::from(line.rule_index)]
     }
 
-    /// Fails if the journal cannot be opened. `has_held` is whether lines of earlier batches wait for a retry.
+    /// Returns the sync that the lines still await, if any. Fails if the journal cannot be opened. `has_held` is whether
+    /// lines of earlier batches wait for a retry.
     fn write_files<'a>(
         &mut self,
         items: &'a [Item<'_>],
         errors: &mut Errors<'a>,
         has_held: bool,
-    ) -> Result<(), String> {
+    ) -> Result<Option<SyncResult>, String> {
         if due_lines(items).all(|(_, line)| self.output(&line).is_pipe) {
-            return Ok(());
+            return Ok(None);
         }
         let (log, mut journal) = (&**items[0].log, self.take_journal()?);
         journal.unacked.mark_written(items, &self.outputs);
         let lines = due_lines(items).filter(|(_, line)| !self.output(line).is_pipe && !errors.contains_key(line.path));
-        let (mut appends, mut tree) = (group_by_file(lines, journal.history(log)), Tree::new(self.permissions));
+        let mut appends = group_by_file(lines, journal.history(log));
+        let mut tree = Tree::new(self.permissions, std::mem::take(&mut self.unsynced));
         appends.chunks_mut(OPEN_FILES_MAX).for_each(|group| self.append(group, log, &mut tree, &mut journal));
-        if let Err(error) = tree.sync() {
-            for append in appends.iter_mut().filter(|append| append.error.is_none()) {
-                append.error = Some(format!("cannot sync {}: {error}", append.path));
-                let file = tree.open(append.path, self.outputs[append.rule_index].root_depth);
-                if !file.is_ok_and(|(file, _)| append.undo(&file)) {
-                    self.possible_duplicate_count += append.lines.len() as u64;
+        self.unsynced = std::mem::take(&mut tree.unsynced);
+        let awaits_sync = errors.is_empty() && !has_held && journal.unacked.is_empty() && self.defer(items, &appends);
+        let bytes = appends.iter().map(|append| append.text.len()).sum::<usize>() / items.len() + EVENT_BYTES;
+        self.wanted_count = (WRITE_BYTES / bytes).max(WRITE_LINES_PER_FILE * appends.len());
+        if !awaits_sync {
+            if let Err(error) = self.unsynced.sync() {
+                for append in appends.iter_mut().rev().filter(|append| append.error.is_none()) {
+                    append.error = Some(format!("cannot sync {}: {error}", append.path));
+                    let open =
+                        || Some(tree.open(append.path, self.outputs[append.rule_index].root_depth).ok()?.0.into());
+                    if !append.file.upgrade().or_else(open).is_some_and(|file| undo(&file, &append.written)) {
+                        self.possible_duplicate_count += append.lines.len() as u64;
+                    }
                 }
             }
+            let _ = self.finish_sync();
         }
         let stored = appends.iter().filter(|append| append.error.is_none());
         self.possible_duplicate_count += stored.map(|append| append.possible_duplicate_count).sum::<u64>();
         errors.extend(appends.into_iter().filter_map(|append| Some((append.path, append.error?))));
         journal.unacked.record(items, &self.outputs, errors, has_held);
         self.journal = Some(journal);
-        Ok(())
+        Ok(awaits_sync.then(|| self.unsynced.result.clone()))
+    }
+
+    /// Leaves the sync of a batch to a later one, if that is near and nothing is failing. Returns whether it has.
+    fn defer(&mut self, items: &[Item<'_>], appends: &[Append<'_>]) -> bool {
+        let is_early = self.synced_at.is_some_and(|at| at.elapsed() < self.batch_wait)
+            && (self.wanted_count..self.unsynced_max.saturating_sub(self.unsynced.event_count)).contains(&items.len());
+        if !is_early || self.outputs.iter().any(|output| output.is_pipe) || items.iter().any(Item::is_read_ahead) {
+            return false;
+        }
+        let write = |append: &Append<'_>| Some((append.file.upgrade()?, append.written.clone()));
+        let Some(writes) = appends.iter().map(write).collect::<Option<Vec<_>>>() else { return false };
+        self.unsynced.writes.extend(writes);
+        self.unsynced.event_count += items.len();
+        true
+    }
+
+    /// Syncs the changes, unless that has been tried. After a failure, removes the lines of the deferred events.
+    fn finish_sync(&mut self) -> Result<(), String> {
+        let unsynced = std::mem::take(&mut self.unsynced);
+        let result = unsynced.sync();
+        self.synced_at = result.is_ok().then(Instant::now);
+        if result.is_err() && unsynced.writes.iter().rev().filter(|(file, written)| !undo(file, written)).count() > 0 {
+            self.possible_duplicate_count += unsynced.event_count as u64;
+        }
+        result
     }
 
     /// Appends to some files, after one write to the journal for all of them.
@@ -302,7 +383,8 @@ impl Writer {
         for (append, OpenFile { file, id, range }) in opened.zip(files) {
             match append.write(&file, range.start) {
                 Ok(()) => {
-                    tree.sync_later(file, id.0);
+                    append.file = Arc::downgrade(&file);
+                    tree.unsynced.add(file, id.0);
                     self.line_ends.extend((!range.is_empty()).then_some((id, range.end)));
                 }
                 Err(error) => append.fail(&error),
@@ -379,23 +461,16 @@ impl Append<'_> {
                 Ok(count) => rest = &rest[count..],
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
-                    self.undo(file);
+                    undo(file, &self.written);
                     return Err(error);
                 }
             }
-            self.written = Some(start..start + (self.text.len() - rest.len()) as u64);
+            self.written = start..start + (self.text.len() - rest.len()) as u64;
         }
         if file.metadata()?.nlink() > 0 {
             Ok(())
         } else {
             Err(io::Error::other("the file was deleted during the write"))
         }
-    }
-
-    /// Removes the bytes that were appended, unless another program has changed the file. Returns whether it did.
-    fn undo(&self, file: &File) -> bool {
-        self.written.as_ref().is_none_or(|written| {
-            file.metadata().is_ok_and(|now| now.len() == written.end) && file.set_len(written.start).is_ok()
-        })
     }
 }

@@ -92,7 +92,7 @@ fn lines_that_were_rotated_away_are_written_again_and_counted() {
     fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
     let mut files = fixture.start("");
     fs::write(fixture.path("f"), "no line break").unwrap();
-    assert_eq!((files.send(&items), files.take_resent_count()), (Response::Stored, 1));
+    assert_eq!((files.send(&items), files.take_counts().resent), (Response::Stored, 1));
     assert_eq!([fixture.read("f"), fixture.read("g")], ["no line break\na\nc\n", "b\n"]);
 }
 
@@ -150,6 +150,7 @@ fn a_busy_file_stays_open_until_it_is_rotated_or_idle() {
             fs::copy(fixture.path("f.1"), fixture.path("f")).unwrap();
         }
         assert_eq!(files.send(&fixture.items(&[(offset, "f", "a")])), Response::Stored);
+        assert_eq!(files.flush().unwrap().unwrap().positions.first(), Some((3, offset)));
         assert!(is_open("f") && files.flush_at() > Some(next_batch_at));
     }
     assert_eq!(["f.1", "f"].map(|name| fixture.read(name).lines().count()), [3, 4]);

@@ -1,4 +1,4 @@
-//! Opens, creates and syncs the files and directories of one batch.
+//! Opens and creates the files and directories of one batch.
 //!
 //! **Invariant**: below the fixed part of a path, no symbolic link is followed.
 
@@ -9,20 +9,17 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use foldhash::HashMap;
 use nix::unistd::{Group, User};
-use rustix::fs::{CWD, Mode, OFlags, mkdirat, openat, syncfs};
+use rustix::fs::{CWD, Mode, OFlags, mkdirat, openat};
 use rustix::io::Errno;
 
+use super::unsynced::Unsynced;
 use crate::config::FileTarget;
 
 /// The modes with which files and directories are created. The sticky bit marks them as lacking their configured owner
 /// and mode, so that they get these even if the gateway is killed first.
 const NEW_FILE: u32 = 0o1600;
 const NEW_DIRECTORY: u32 = 0o1700;
-/// Maximum number of files and directories that are synced one by one, each with a disk flush. Beyond it, one `syncfs`
-/// for each file system is cheaper, although it also waits for the data of other programs.
-const SINGLE_SYNCS_MAX: usize = 32;
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// The properties of new files and directories.
@@ -57,15 +54,12 @@ pub struct Tree {
     directory: Option<(String, Rc<File>)>,
     /// The same for the fixed part of that path.
     root: Option<(String, File)>,
-    /// The first of the files and directories that have changed.
-    changed: Vec<Arc<File>>,
-    /// One changed file on each device.
-    file_systems: HashMap<u64, Arc<File>>,
+    pub unsynced: Unsynced,
 }
 
 impl Tree {
-    pub fn new(permissions: Permissions) -> Self {
-        Self { permissions, directory: None, root: None, changed: Vec::new(), file_systems: HashMap::default() }
+    pub fn new(permissions: Permissions, unsynced: Unsynced) -> Self {
+        Self { permissions, directory: None, root: None, unsynced }
     }
 
     /// Opens a regular file for appending, after creating it and its directories if necessary. Links are followed up to
@@ -154,23 +148,8 @@ impl Tree {
             })?;
         }
         new.set_permissions(std::fs::Permissions::from_mode(mode))?;
-        self.sync_later(Arc::new(parent.try_clone()?), device);
+        self.unsynced.add(Arc::new(parent.try_clone()?), device);
         Ok(())
-    }
-
-    pub fn sync_later(&mut self, file: Arc<File>, device: u64) {
-        self.file_systems.entry(device).or_insert_with(|| file.clone());
-        if self.changed.len() <= SINGLE_SYNCS_MAX {
-            self.changed.push(file);
-        }
-    }
-
-    pub fn sync(&self) -> io::Result<()> {
-        if self.changed.len() <= SINGLE_SYNCS_MAX {
-            self.changed.iter().try_for_each(|file| file.sync_all())
-        } else {
-            Ok(self.file_systems.values().try_for_each(syncfs)?)
-        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Remembers the synced lines whose events cannot be acked while another file is unwritable. Either the event also has a
 //! line for that file, or it was read ahead. Unlike the journal, this record outlasts a rotation and a long outage.
 //!
-//! - **Overload**: a line takes about one bit, until the consumer group has passed all of them.
+//! - **Overload**: a line takes a few bits, until the consumer group has passed all of them.
 //! - **Invariant**: it lists only synced lines. If it is lost or outdated, only the journal prevents duplicates.
 
 use std::collections::BTreeMap;
@@ -92,6 +92,10 @@ impl Unacked {
             intact.and_then(|(_, json)| serde_json::from_slice(json).ok()).unwrap_or_default();
         streams.iter_mut().for_each(|it| it.delivered_before = it.delivered);
         Self { path, streams, is_dirty: false, save_at: Instant::now() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.streams.is_empty()
     }
 
     /// Marks the lines that an earlier run has written.

@@ -25,7 +25,7 @@ use rdkafka::producer::{BaseRecord, Producer as _};
 use self::health::Health;
 use self::producer::{Client, Inbox, Producer, Report, code_of, describe, is_purged};
 use super::watch::{FileWatch, warn_of_unusable_files};
-use super::{Failure, Fault, Response, Target, classify, read_secret};
+use super::{Counts, Failure, Fault, Response, Target, classify, read_secret};
 use crate::config::{KafkaTarget, RecordKey, TlsFiles};
 use crate::item::{Item, prefetched};
 use crate::positions::{LogPosition, PositionSet};
@@ -107,9 +107,9 @@ impl Target for Kafka {
         self.late.values().filter(is_begun).map(|late| late.position).collect()
     }
 
-    fn take_resent_count(&mut self) -> u64 {
+    fn take_counts(&mut self) -> Counts {
         let uncertain_count = self.producer.as_ref().map_or(0, |producer| producer.inbox.take_uncertain_count());
-        uncertain_count + std::mem::take(&mut self.resent_count)
+        Counts { resent: uncertain_count + std::mem::take(&mut self.resent_count), ..Counts::default() }
     }
 }
 

@@ -147,7 +147,7 @@ fn a_producer_that_cannot_connect_names_the_cause_and_stops_trying() {
             assert!(!reason.contains("replicas") && !reason.contains("secret"), "{reason}");
             wait_until_closed(&kafka);
         }
-        assert_eq!(kafka.take_resent_count(), 0, "{expected}");
+        assert_eq!(kafka.take_counts().resent, 0, "{expected}");
     }
 }
 
@@ -176,7 +176,7 @@ fn a_fatal_error_keeps_its_text_and_heals() {
     send_until(&mut kafka, event(0, 1), "Cluster authorization failed");
     cluster.clear_request_errors(Request::InitProducerId);
     send_until(&mut kafka, event(0, 1), "stored");
-    assert_eq!(kafka.take_resent_count(), 0, "a producer without an id has sent nothing");
+    assert_eq!(kafka.take_counts().resent, 0, "a producer without an id has sent nothing");
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn only_records_that_kafka_may_have_stored_count_as_duplicates() {
         cluster.request_errors(Request::Produce, &[error]);
         send_until(&mut kafka, item, text);
         send_until(&mut kafka, item, "stored");
-        assert_eq!(kafka.take_resent_count(), expected, "case {sequence}");
+        assert_eq!(kafka.take_counts().resent, expected, "case {sequence}");
     }
 }
 
@@ -225,7 +225,7 @@ fn a_new_certificate_replaces_a_producer_that_is_idle_or_cannot_connect() {
     assert!(kafka.stop(&Arc::default()).contains(position), "a stopping bridge waits for the record");
     kafka.abandon_at = Some(Instant::now());
     assert!(kafka.stop(&Arc::default()).is_empty(), "until its deadline");
-    assert_eq!(kafka.take_resent_count(), 0);
+    assert_eq!(kafka.take_counts().resent, 0);
 
     cluster.broker_down(1).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -233,5 +233,5 @@ fn a_new_certificate_replaces_a_producer_that_is_idle_or_cannot_connect() {
         assert!(Instant::now() < deadline, "the producer that cannot connect was kept");
         kafka.send(&[event(2, 1)]);
     }
-    assert_eq!(kafka.take_resent_count(), 1);
+    assert_eq!(kafka.take_counts().resent, 1);
 }

@@ -1,5 +1,6 @@
 //! The Graphite target. Its plain text protocol has no acknowledgements, so points are kept until they have settled.
 
+use std::mem::take;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -10,7 +11,7 @@ use crate::item::{Item, count_in_first_log};
 use crate::positions::PositionSet;
 use crate::stop::Stop;
 use crate::targets::stream::Unconfirmed;
-use crate::targets::{Failure, Fault, Receipt, Response, Target};
+use crate::targets::{Counts, Failure, Fault, Receipt, Response, Target};
 
 pub struct Graphite {
     address: String,
@@ -38,7 +39,7 @@ impl Target for Graphite {
             }
         }
         if let Some(first) = items.first() {
-            self.unconfirmed.push(first.log, lines.as_bytes(), ends.into_iter());
+            self.unconfirmed.push(first.log, lines.as_bytes(), &ends);
         }
         Response::stored_except(items.len(), failures)
     }
@@ -48,12 +49,12 @@ impl Target for Graphite {
         count_in_first_log(items)
     }
 
-    fn take_incomplete_count(&mut self) -> u64 {
-        std::mem::take(&mut self.paths.incomplete_count)
-    }
-
-    fn take_begun_count(&mut self) -> u64 {
-        std::mem::take(&mut self.unconfirmed.begun_count)
+    fn take_counts(&mut self) -> Counts {
+        Counts {
+            incomplete: take(&mut self.paths.incomplete_count),
+            begun: take(&mut self.unconfirmed.begun_count),
+            resent: 0,
+        }
     }
 
     fn flush_at(&self) -> Option<Instant> {

@@ -17,7 +17,7 @@ use super::points;
 use crate::config::InfluxTarget;
 use crate::item::Item;
 use crate::targets::web::{Client, basic, delay, encoded};
-use crate::targets::{Failure, Fault, Response, Target, classify, read_secret};
+use crate::targets::{Counts, Failure, Fault, Response, Target, classify, read_secret};
 
 const LOG_TARGET: &str = "eventstream_gateway::target::metrics::influx";
 
@@ -175,7 +175,7 @@ impl Target for Influx {
         Response::stored_except(items.len(), failures)
     }
 
-    fn take_incomplete_count(&mut self) -> u64 {
-        std::mem::take(&mut self.replacing_count)
+    fn take_counts(&mut self) -> Counts {
+        Counts { incomplete: std::mem::take(&mut self.replacing_count), ..Counts::default() }
     }
 }

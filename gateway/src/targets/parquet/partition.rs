@@ -130,7 +130,8 @@ impl Partition {
             is_stored |= file.positions(store)?.contains(position);
         }
         if is_stored {
-            self.repeated.get_or_insert_with(|| Receipt::new(self.log.clone())).positions.insert(position);
+            let empty = || Receipt { log: self.log.clone(), positions: PositionSet::default() };
+            self.repeated.get_or_insert_with(empty).positions.insert(position);
         }
         Ok(is_stored)
     }
@@ -202,7 +203,7 @@ impl Partition {
                 known.insert_all(other.positions(store)?);
             }
             let rewritten;
-            let file = if known.intersects(&file.positions) {
+            let file = if !known.intersection(&file.positions).is_empty() {
                 rewritten = encoded(file.without(&known, format, layout));
                 let Some(rest) = &rewritten else { return Ok(()) };
                 rest

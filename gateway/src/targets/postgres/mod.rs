@@ -26,7 +26,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use self::table::{Source, Table, Value};
 use super::classify::{self, SqlError};
 use super::columns::{NO_PAYLOAD_COLUMN, Warnings};
-use super::{Failure, Fault, Response, Target, read_secret, tls};
+use super::{Counts, Failure, Fault, Response, Target, read_secret, tls};
 use crate::config::{PostgresTarget, SslMode};
 use crate::item::Item;
 
@@ -112,8 +112,8 @@ impl Target for Postgres {
         if self.first_method == method { response } else { self.attempt(items) }
     }
 
-    fn take_incomplete_count(&mut self) -> u64 {
-        std::mem::take(&mut self.losses.incomplete_count)
+    fn take_counts(&mut self) -> Counts {
+        Counts { incomplete: std::mem::take(&mut self.losses.incomplete_count), ..Counts::default() }
     }
 }
 

@@ -51,7 +51,7 @@ const ACKS_MARGIN: Duration = Duration::from_secs(2);
 /// Consecutive messages that settle together. With `confirm`, a piece is a whole batch.
 struct Piece {
     log: Arc<str>,
-    positions: Vec<LogPosition>,
+    positions: PositionSet,
     frames: Vec<u8>,
     /// When the piece was last sent, or `None` if it never was.
     sent_at: Option<Instant>,
@@ -118,19 +118,15 @@ impl Unconfirmed {
     }
 
     /// Adds the `frames` of some messages. `ends` has each message's log position, and its end in `frames`.
-    pub fn push(&mut self, log: &Arc<str>, frames: &[u8], ends: impl Iterator<Item = (LogPosition, usize)>) {
-        let mut positions = Vec::new();
+    pub fn push(&mut self, log: &Arc<str>, frames: &[u8], mut ends: &[(LogPosition, usize)]) {
         let mut start = 0;
-        let mut ends = ends.peekable();
-        while let Some((position, end)) = ends.next() {
-            positions.push(position);
-            if ends.peek().is_none() || (end - start >= PIECE_BYTES && !self.config.confirm) {
-                let positions = std::mem::take(&mut positions);
-                let frames = frames[start..end].to_vec();
-                self.bytes += frames.len();
-                self.pieces.push_back(Piece { log: log.clone(), positions, frames, sent_at: None });
-                start = end;
-            }
+        while let Some(first) = ends.first() {
+            let is_short = |(_, end): &&(LogPosition, usize)| end - start < PIECE_BYTES || self.config.confirm;
+            let (piece, rest) = ends.split_at(ends.len().min(ends.iter().take_while(is_short).count() + 1));
+            let frames = frames[start..piece.last().unwrap_or(first).1].to_vec();
+            let positions = piece.iter().map(|(position, _)| *position).collect();
+            (ends, start, self.bytes) = (rest, start + frames.len(), self.bytes + frames.len());
+            self.pieces.push_back(Piece { log: log.clone(), positions, frames, sent_at: None });
         }
     }
 
@@ -138,7 +134,7 @@ impl Unconfirmed {
     pub fn stop(&mut self, stop: &Arc<Stop>) -> PositionSet {
         self.stop = Some(stop.clone());
         self.drop_unbegun();
-        self.pieces.iter().flat_map(|piece| piece.positions.iter().copied()).collect()
+        self.pieces.iter().flat_map(|piece| piece.positions.iter()).collect()
     }
 
     fn drop_unbegun(&mut self) {
@@ -314,7 +310,7 @@ impl Unconfirmed {
         self.queued_at = Instant::now();
         for piece in self.pieces.range_mut(self.sent_count..).take(WRITE_PIECES_MAX.min(1 + extra_count)) {
             let is_resent = piece.sent_at.replace(self.queued_at).is_some();
-            *(if is_resent { &mut self.resent_count } else { &mut self.begun_count }) += piece.positions.len() as u64;
+            *(if is_resent { &mut self.resent_count } else { &mut self.begun_count }) += piece.positions.len();
             self.sending_count += 1;
             stream.queue(&piece.frames)?;
         }
@@ -330,14 +326,14 @@ impl Unconfirmed {
         let alive_at = self.stream.as_ref().filter(|_| !is_confirmed).map_or(now, Stream::alive_at);
         let settle_time = if is_confirmed { Duration::ZERO } else { self.config.settle_time };
         let unread_bytes = if is_confirmed { 0 } else { self.unread_bytes(alive_at) };
-        let mut receipt = Receipt::new(self.pieces.front()?.log.clone());
+        let mut receipt = Receipt { log: self.pieces.front()?.log.clone(), positions: PositionSet::default() };
         while let Some(piece) = self.pieces.pop_front_if(|piece| {
             self.sent_count > 0
                 && self.sent_bytes >= piece.frames.len() + unread_bytes
                 && piece.log == receipt.log
                 && piece.sent_at.is_some_and(|sent_at| sent_at + settle_time <= alive_at)
         }) {
-            piece.positions.into_iter().for_each(|position| _ = receipt.positions.insert(position));
+            receipt.positions.insert_all(&piece.positions);
             self.bytes -= piece.frames.len();
             self.sent_bytes -= piece.frames.len();
             self.sent_count -= 1;

@@ -6,6 +6,7 @@ mod datagrams;
 mod message;
 mod relp;
 
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,7 +14,7 @@ use self::datagrams::Datagrams;
 pub use self::message::{Formatter, is_syslog_record, write_after_timestamp, write_rfc5424};
 use self::relp::Relp;
 use super::stream::{Unconfirmed, trust};
-use super::{Failure, Fault, Receipt, Response, Target};
+use super::{Counts, Failure, Fault, Receipt, Response, Target};
 use crate::config::{SyslogTarget, Transport};
 use crate::item::{Item, count_in_first_log};
 use crate::positions::PositionSet;
@@ -61,7 +62,8 @@ impl Syslog {
 
 impl Target for Syslog {
     fn send(&mut self, items: &[Item<'_>]) -> Response {
-        let (mut frames, mut spans, mut valid, mut failures) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut frames = Vec::with_capacity(items.iter().map(|item| item.event.payload.len() + 16).sum());
+        let (mut spans, mut valid, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (index, item) in items.iter().enumerate() {
             let start = frames.len();
             match self.formatter.append(item, &mut frames) {
@@ -85,7 +87,7 @@ impl Target for Syslog {
             },
             Sender::Stream(unconfirmed) => {
                 let ends = valid.iter().zip(&spans).map(|(index, span)| (items[*index].position(), span.end));
-                unconfirmed.push(items[0].log, &frames, ends);
+                unconfirmed.push(items[0].log, &frames, &Vec::from_iter(ends));
                 self.redelivered_count += redelivered_count;
             }
             Sender::Relp(relp) => {
@@ -129,18 +131,12 @@ impl Target for Syslog {
         unconfirmed.outage().map(|reason| format!("{}: {reason}", self.config.address))
     }
 
-    fn take_begun_count(&mut self) -> u64 {
-        let Sender::Stream(unconfirmed) = &mut self.sender else { return 0 };
-        std::mem::take(&mut unconfirmed.begun_count)
-    }
-
-    fn take_resent_count(&mut self) -> u64 {
-        let resent_count = match &mut self.sender {
-            Sender::Udp(_) => 0,
-            Sender::Stream(Unconfirmed { resent_count, .. }) | Sender::Relp(Relp { resent_count, .. }) => {
-                std::mem::take(resent_count)
-            }
+    fn take_counts(&mut self) -> Counts {
+        let (begun, resent) = match &mut self.sender {
+            Sender::Udp(_) => (0, 0),
+            Sender::Stream(stream) => (take(&mut stream.begun_count), take(&mut stream.resent_count)),
+            Sender::Relp(relp) => (0, take(&mut relp.resent_count)),
         };
-        resent_count + std::mem::take(&mut self.redelivered_count)
+        Counts { begun, resent: resent + take(&mut self.redelivered_count), incomplete: 0 }
     }
 }
