@@ -5,12 +5,12 @@ int main(int count, char **arguments) {
     esb_reader reader;
     esb_event event;
     bool is_open = esb_watch(&reader, count > 1 ? arguments[1] : "/dev/shm/prices.broadcast");
-    bool was_delayed = false;
+    const char *states[] = {"stopped", "running", "running, but its events are delayed"};
+    int last_state = 1;
     while (is_open) {
-        if ((esb_delay_ns(&reader) > 0) != was_delayed) {
-            was_delayed = !was_delayed;
-            fprintf(stderr, "events are %s\n", was_delayed ? "delayed" : "on time again");
-        }
+        int state = esb_delay_ns(&reader) > 0 ? 2 : esb_is_engine_running(&reader);
+        if (state != last_state) fprintf(stderr, "the engine is %s\n", states[state]);
+        last_state = state;
         switch (esb_poll(&reader, &event)) {
         case ESB_EVENT: printf("%.*s: %zu bytes\n", (int)event.topic_bytes, event.topic, event.payload_bytes); break;
         case ESB_MISSED: fprintf(stderr, "missed %llu events\n", (unsigned long long)event.missed); break;

@@ -25,6 +25,7 @@ impl Handler for Faulty {
         match payload.rsplit(' ').next() {
             Some("poison") => self.is_poisoned = true,
             Some("kill") => std::panic::panic_any(SecondPanic),
+            Some("slow") => std::thread::sleep(Duration::from_millis(150)),
             Some("retry") if event.attempt() == 1 => return Outcome::Retry,
             _ => {}
         }

@@ -242,6 +242,11 @@ impl Writer {
         self.file.mapping.ring(self.index).count() > 0
     }
 
+    /// Returns whether no ring has had an event.
+    pub fn is_file_unused(&self) -> bool {
+        self.file.mapping.rings().all(|ring| ring.count() == 0)
+    }
+
     /// Shows the readers that the engine is alive, and the arrival time of this ring's oldest delayed event. Times
     /// count from 1970.
     pub fn beat(&self, now_ns: u64, delayed_since_ns: Option<u64>) {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::UdpSocket;
 
+use eventstream_support::wait;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count, finding};
@@ -155,5 +156,23 @@ fn strict_order_holds_for_an_exact_topic_and_a_placeholder_warns() {
     let handled = || Vec::from_iter(engine.log().into_iter().filter(|line| line.starts_with("handled")));
     eventually(|| handled().len() == 2);
     assert_eq!(handled(), ["handled a retry", "handled a next"]);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_broadcast_reader_learns_of_a_slow_handler_even_before_its_first_event() {
+    let memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let buffer = format!("broadcast: [{{name: b, filter: md/b, directory: {}}}]\n", memory.path().display());
+    let application = Application::new(|_| buffer);
+    let engine = application.setup.start();
+    let reader = eventstream_broadcast::Reader::open(memory.path().join("b.broadcast")).unwrap();
+    assert_eq!(reader.delay(), None);
+    let is_delayed = || {
+        application.send("a slow");
+        reader.delay().is_some()
+    };
+    assert!(wait::until(WAIT_TIMEOUT, 100, is_delayed), "no delay was reported");
+    engine.wait_until("an empty queue", |report| count(report, "/ledger/events/in_flight") == 0);
+    assert!(wait::until(WAIT_TIMEOUT, 10, || reader.delay().is_none()), "the delay has not ended");
     engine.drain().assert_balanced();
 }

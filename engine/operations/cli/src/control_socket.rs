@@ -91,8 +91,12 @@ fn is_served(path: &PathBuf) -> bool {
 
 /// Returns whether a process may be the engine that serves the configuration's control socket.
 pub fn may_be_own_engine(config: &Config, pid: u32) -> bool {
-    socket_paths(config, eventstream_admin::existing_private_folder).any(|path| match UnixStream::connect(path) {
-        Ok(stream) => socket_peercred(stream).is_ok_and(|peer| peer.pid.as_raw_pid().cast_unsigned() == pid),
-        Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
-    })
+    let may_be_a_users = config.control.socket.is_none() && rustix::process::geteuid().is_root();
+    let others = may_be_a_users.then(eventstream_admin::sockets_of_users).into_iter().flatten();
+    socket_paths(config, eventstream_admin::existing_private_folder).chain(others).any(
+        |path| match UnixStream::connect(path) {
+            Ok(stream) => socket_peercred(stream).is_ok_and(|peer| peer.pid.as_raw_pid().cast_unsigned() == pid),
+            Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
+        },
+    )
 }

@@ -13,7 +13,12 @@ use eventstream_storage::TopicFilter;
 use eventstream_text::escape::escaped;
 use serde_json::json;
 
-use super::{OUTPUT_BYTES, POLL_INTERVAL, StopReason, TailOptions};
+use super::{OUTPUT_BYTES, StopReason, TailOptions};
+
+/// Time between two looks at the engine's state while no event comes.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of looks in a row that must find no engine, because there is none for a moment in a takeover.
+const STOPPED_POLLS: u64 = 50;
 
 impl TailOptions {
     pub(super) fn print_broadcast(&self, name: &str) -> Result<ExitCode, StopReason> {
@@ -31,7 +36,8 @@ impl TailOptions {
         let mut stopped_count = 0_u64;
         while left > 0 {
             let delay = reader.delay();
-            if std::mem::replace(&mut was_delayed, delay.is_some()) != delay.is_some() && reader.is_engine_running() {
+            if delay.is_some() != was_delayed && reader.is_engine_running() {
+                was_delayed = !was_delayed;
                 self.report_delay(&mut out, delay)?;
             }
             let time_left = deadline.map_or(POLL_INTERVAL, |deadline| deadline.duration_since(Instant::now()));
@@ -58,9 +64,8 @@ impl TailOptions {
                 }
                 None if !has_waited => out.flush()?,
                 None => {
-                    // One check could fall between the two engines of a takeover.
                     stopped_count = if reader.is_engine_running() { 0 } else { stopped_count + 1 };
-                    if stopped_count == 2 {
+                    if stopped_count == STOPPED_POLLS {
                         eprintln!("eventstream: no engine is writing {}; waiting for one", path.display());
                     }
                 }

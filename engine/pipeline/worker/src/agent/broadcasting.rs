@@ -97,13 +97,15 @@ impl Broadcaster {
 
 impl Outlet {
     /// Returns the arrival time of the first event in `input`, if it is late and may hold back events for this buffer.
-    /// Those can also be in the backlog, or be emitted, so every worker that has written to the buffer counts.
+    /// Those can also be in the backlog, or be emitted, so every worker that has written to the buffer counts,
+    /// and until one has, all do.
     fn delayed_since_ns(&self, input: &mut spsc::Consumer<Event>, frames: &Frames, now: Nanos) -> Option<Nanos> {
         let count = input.available(usize::MAX);
         let arrival_ns = frames.arrival_ns(input.peek(0..count).next()?);
         let is_selected = |event| self.filter.matches(frames.view(event).topic_bytes());
         let is_late = now.saturating_sub(arrival_ns) > DELAYED_NS;
-        (is_late && (self.writer.is_used() || input.peek(0..count).any(is_selected))).then_some(arrival_ns)
+        (is_late && (self.writer.is_used() || self.writer.is_file_unused() || input.peek(0..count).any(is_selected)))
+            .then_some(arrival_ns)
     }
 
     /// Writes events until one is typed, or needs a new claim. Returns its index, or else the end of `indices`.

@@ -52,7 +52,14 @@ impl BufferErrors<'_> {
     }
 
     pub fn replace(self, error: impl Display) -> EngineError {
-        self.failed("replace", format!("{error}; if another user has left it, or it is a directory, delete it"))
+        let temporary = self.path().with_added_extension("new");
+        let advice = match temporary.symlink_metadata() {
+            Ok(_) => format!("delete the stale file {}", temporary.display()),
+            Err(_) => "if another user has left it, or it is a directory, delete it; if it is a mount, mount its \
+                       directory instead"
+                .to_owned(),
+        };
+        self.failed("replace", format!("{error}; {advice}"))
     }
 
     pub fn no_space(self, error: impl Display, plan: &Plan) -> EngineError {
@@ -87,10 +94,13 @@ pub(super) fn lock_holder(buffer: &Path) -> Option<u32> {
 
 /// Returns the visible processes that map a buffer's current file or an earlier one.
 pub(super) fn readers_of(buffer: &Path) -> impl Iterator<Item = u32> {
-    let name = format!(" {}", buffer.canonicalize().as_deref().unwrap_or(buffer).display());
+    // A container can have the directory at another path, or its own file at this one.
+    let device = directory_of(buffer).metadata().map_or(0, |directory| directory.dev());
+    let device = format!(" {:02x}:{:02x} ", rustix::fs::major(device), rustix::fs::minor(device));
+    let name = format!("/{}", buffer.file_name().unwrap_or_default().display());
     let is_reader = move |pid: &u32| {
         let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-        maps.lines().any(|line| line.trim_end_matches(" (deleted)").ends_with(&name))
+        maps.lines().any(|line| line.contains(&device) && line.trim_end_matches(" (deleted)").ends_with(&name))
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(is_reader)

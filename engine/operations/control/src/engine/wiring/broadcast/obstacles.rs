@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt as _;
 
+use eventstream_broadcast::Reader;
 use eventstream_broadcast::writer::{Lock, NewFile};
 use eventstream_config::Config;
-use rustix::fs::Mode;
+use rustix::fs::{Mode, StatVfsMountFlags};
 
 use super::errors::{BufferErrors, directory_of, lock_holder, readers_of};
 use crate::engine::EngineError;
@@ -21,7 +22,9 @@ pub fn for_any_user(config: &Config, plan: &Plan, is_own_engine: impl Fn(u32) ->
         let directory = directory_of(&path);
         NewFile::check_directory(directory).map_err(|error| errors.directory(error))?;
         let holder = lock_holder(&path);
-        if holder.is_some_and(|pid| !is_own_engine(pid)) {
+        // Only its heartbeat shows an engine in another container.
+        let is_written = || Reader::open(&path).is_ok_and(|reader| reader.is_engine_running());
+        if holder.map_or_else(is_written, |pid| !is_own_engine(pid)) {
             return Err(errors.in_use());
         }
         let old = path.symlink_metadata().ok();
@@ -29,11 +32,14 @@ pub fn for_any_user(config: &Config, plan: &Plan, is_own_engine: impl Fn(u32) ->
             return Err(errors.replace("it is not a file"));
         }
         let Ok(system) = rustix::fs::statvfs(directory) else { return Ok(()) };
+        if system.f_flag.contains(StatVfsMountFlags::RDONLY) {
+            return Err(errors.directory("it is mounted read-only"));
+        }
         let device = directory.metadata().map_or(0, |directory| directory.dev());
         let free_bytes = free_bytes.entry(device).or_insert(system.f_bavail * system.f_frsize);
         let needed_bytes = NewFile::size_bytes(plan.worker_count(), config.broadcast[index].ring_bytes);
         // A start deletes the old file if it must, but a takeover cannot.
-        if needed_bytes > *free_bytes && holder.is_none() && readers_of(&path).next().is_none() {
+        if holder.is_none() && readers_of(&path).next().is_none() {
             *free_bytes += old.map_or(0, |old| old.len());
         }
         match free_bytes.checked_sub(needed_bytes) {
