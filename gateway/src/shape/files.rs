@@ -108,6 +108,7 @@ impl Rules {
         let escape = |out: &mut Vec<u8>, start| escape_controls(out, start, *escapes_tabs);
         if let Some(line) = line {
             line.write(record, out, escape);
+            shaped.is_emptied |= record.is_missed_by(line.slots());
             return out.push(b'\n');
         }
         match (*format, record.raw()) {
@@ -115,9 +116,10 @@ impl Rules {
             (LineFormat::Raw | LineFormat::Rfc5424, _) => write_standard(record, clock, out),
             (LineFormat::Traditional | LineFormat::Rfc3339, _) => write_traditional(record, *format, clock, out),
             (LineFormat::Json, _) => {
-                shaped.is_emptied = object.as_mut().is_some_and(|object| object.write(record, out))
+                shaped.is_emptied |= object.as_mut().is_some_and(|object| object.write(record, out))
             }
             (LineFormat::Csv, _) => {
+                shaped.is_emptied |= record.is_missed_by(columns.iter().flat_map(Expansion::slots));
                 for column in columns {
                     let start = out.len();
                     let is_negative =

@@ -51,7 +51,7 @@ use self::object::Object;
 use self::record::{Catalog, RecordReader, Slot};
 use self::routes::{Pass, Routes, write_name};
 use self::series::SeriesLimit;
-use self::value::{Appended, Expansion, Value};
+use self::value::{Expansion, Value};
 use crate::config::{self, Format, RecordKey, Target};
 use crate::item::{Draft, ShapedEvents};
 use crate::targets::ROW_FIELDS;
@@ -281,7 +281,8 @@ impl Shaper {
             Payload::RowOrLines(_) if record.members().is_none() => buffer.extend_from_slice(event.payload),
             Payload::Object(object) | Payload::RowOrLines(object) => shaped.is_emptied = object.write(&record, buffer),
             Payload::Text(text) => {
-                shaped.is_emptied = text.write_typed(&record, buffer) == Appended::Nothing && record.has_content();
+                text.write_typed(&record, buffer);
+                shaped.is_emptied = record.is_missed_by(text.slots());
             }
             Payload::Line(rules) => rules.apply(&record, routes, draft, buffer),
         }

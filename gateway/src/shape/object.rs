@@ -21,11 +21,10 @@ enum Content {
 }
 
 impl Content {
-    fn payload_slots(&self) -> impl Iterator<Item = &Slot> {
+    fn slots(&self) -> impl Iterator<Item = &Slot> {
         let original = if let Self::Original(_, slot) = self { Some(slot) } else { None };
         let template = if let Self::Template(template) = self { Some(template) } else { None };
-        let slots = original.into_iter().chain(template.into_iter().flat_map(Expansion::slots));
-        slots.filter(|slot| matches!(slot.source, Source::Field(_) | Source::Syslog(_) | Source::Payload))
+        original.into_iter().chain(template.into_iter().flat_map(Expansion::slots))
     }
 }
 
@@ -198,20 +197,17 @@ impl Object {
         out.push(b'}');
         // In valid JSON, control characters can only be white space between tokens.
         out[start..].iter_mut().for_each(|byte| *byte = (*byte).max(b' '));
-        !has_copied && (out[start..] == *b"{}" || self.finds_no_source(record)) && record.has_content()
-    }
-
-    /// Returns whether the shape takes only certain values from a payload, and this record has none of them.
-    fn finds_no_source(&self, record: &Record<'_>) -> bool {
         let members = self.steps.iter().filter_map(|step| if let Step::Member(it) = step { Some(it) } else { None });
-        let mut sources = members.flat_map(|member| member.content.payload_slots()).peekable();
-        self.plain_text.is_none()
-            && sources.peek().is_some()
-            && sources.all(|slot| record.get(slot) == Field::Absent)
-            && !record.fields.is_some_and(Fields::has_dotted_keys)
+        let sources = members.flat_map(|member| member.content.slots());
+        !has_copied
+            && if out[start..] == *b"{}" {
+                record.has_content()
+            } else {
+                self.plain_text.is_none() && record.is_missed_by(sources)
+            }
     }
 
-    /// Returns whether a step has copied source text.
+    /// Returns whether a step has copied a field.
     fn write_steps(&mut self, record: &Record<'_>, out: &mut Vec<u8>) -> bool {
         let Self { steps, omissions, value, is_nested, .. } = self;
         let mut has_copied = false;
@@ -226,10 +222,10 @@ impl Object {
                             out.extend_from_slice(&member.key);
                             out.extend_from_slice(source);
                             out.push(b',');
-                            has_copied = true;
                         }
                         _ => member.write(copier, value, out),
                     }
+                    has_copied |= out.len() > start && matches!(member.content, Content::Original(..));
                     member.omission.iter().for_each(|index| omissions[*index].applies = out.len() > start);
                 }
                 Step::Close(key_bytes, original) => {

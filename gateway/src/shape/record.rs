@@ -229,6 +229,14 @@ impl<'a> Record<'a> {
         self.members().map_or(!trim_end(self.event.payload).is_empty(), |mut members| members.next().is_some())
     }
 
+    /// Returns whether some of `slots` read the payload, but find none of its content.
+    pub fn is_missed_by<'s>(&self, slots: impl Iterator<Item = &'s Slot>) -> bool {
+        let reads_payload =
+            |slot: &&Slot| matches!(slot.source, Source::Field(_) | Source::Syslog(_) | Source::Payload);
+        let mut sources = slots.filter(reads_payload).peekable();
+        sources.peek().is_some() && sources.all(|slot| self.get(slot) == Field::Absent) && self.has_content()
+    }
+
     /// Returns the fields if the payload is a record of the syslog decoder.
     pub fn decoded(&self) -> Option<SyslogFields<'a>> {
         let (fields, (indexes, _)) = self.fields.zip(self.catalog.syslog)?;

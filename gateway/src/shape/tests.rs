@@ -62,9 +62,18 @@ fn an_event_that_loses_all_of_its_content_is_marked() {
         ("keep: [a]", "{ }", false),
         ("drop: [a]", r#"{"a":1}"#, true),
         ("text: '{message}'", r#"{"msg":"a"}"#, true),
+        ("text: 'app: {message}'", r#"{"msg":"a"}"#, true),
+        ("keep: [message], add: {site: a}", r#"{"log.level":"a"}"#, true),
+        ("keep: [http], add: {site: a}", r#"{"http.user":1}"#, false),
+        ("keep: [message], add: {at: '{time:rfc3339}'}", r#"{"time":1773530813,"msg":"a"}"#, true),
     ] {
         let mut shaper = shaper(&format!("shape: {{{shape}}}"), KAFKA);
         assert_eq!(apply(&mut shaper, payload).0.shaped.is_emptied, is_emptied, "{shape}: {payload}");
+    }
+    for keys in ["line: '{message}'", "format: csv, columns: [message, app]"] {
+        let mut shaper = shaper("lanes: 1", &format!("file: {{path: /a, {keys}}}"));
+        let payloads = [r#"{"msg":"a"}"#, r#"{"message":""}"#, "text"];
+        assert_eq!(payloads.map(|it| apply(&mut shaper, it).0.shaped.is_emptied), [true, false, false], "{keys}");
     }
 }
 

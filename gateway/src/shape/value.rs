@@ -143,9 +143,10 @@ impl Expansion {
         Self(template.parts().iter().map(piece).collect())
     }
 
+    /// Returns the sources of its values, other than dates.
     pub fn slots(&self) -> impl Iterator<Item = &Slot> {
         let values = self.0.iter().filter_map(|piece| if let Piece::Value(value) = piece { Some(value) } else { None });
-        values.flat_map(|value| &value.alternatives).map(|(slot, _)| slot)
+        values.filter(|value| !value.is_date()).flat_map(|value| &value.alternatives).map(|(slot, _)| slot)
     }
 
     /// Appends the text. After each value, calls `escape` with the position at which it starts.

@@ -16,7 +16,9 @@ pub fn star_warning(topic: &str) -> Option<String> {
 /// Returns the first placeholder in `topic`, such as `{key}`.
 pub fn placeholder_in(topic: &str) -> Option<&str> {
     let from_brace = &topic[topic.find('{')?..];
-    Some(&from_brace[..=from_brace.find('}')?])
+    let end = from_brace.find('}')?;
+    // A topic can also have a GUID in braces.
+    Some(&from_brace[..=end]).filter(|_| !from_brace[..end].contains('-'))
 }
 
 /// Returns a warning if a filter contains a `*`, or a placeholder that was copied from an input's topic.

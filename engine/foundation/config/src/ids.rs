@@ -171,12 +171,15 @@ impl Config {
                     input.name
                 ));
             }
-            if let Some(advice) = input.id_with_key().filter(|_| options.scope.is_none()) {
+            // `scope: sender` may only be the answer to the previous warning.
+            let spans_keys =
+                options.scope.is_some() && (!options.is_per_sender() || options.sequence != SequenceFormat::Auto);
+            if let Some(advice) = input.id_with_key().filter(|_| !spans_keys) {
                 warnings.push(format!(
-                    "{place} has no scope, although the topic contains {{key}}: all keys of input {} share one id \
-                     space, so equal ids of different keys are dropped as duplicates. If each key numbers its own \
-                     messages, include the key in the id, with `id: {advice}`. If one sequence covers all keys, set \
-                     `scope: topic` or `scope: sender`",
+                    "{place} does not include the key, although the topic contains {{key}}: all keys of input {} share \
+                     one id space, so equal ids of different keys are dropped as duplicates. If each key numbers its \
+                     own messages, include the key in the id, with `id: {advice}`. If one sequence covers all keys, \
+                     set `scope: topic`, or `scope: sender` together with the format in `sequence`",
                     input.name
                 ));
             }

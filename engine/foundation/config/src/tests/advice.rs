@@ -49,6 +49,8 @@ fn ids_that_keys_share() {
         assert_cured(&input(key_at), &format!("`id: {advice}`"), ["{at: 2, bytes: 2}", advice]);
     }
     assert_cured(&input(8), "`scope: topic`", ["bytes: 2", "bytes: 2, scope: topic"]);
+    let per_sender = input(8).replace("bytes: 2", "bytes: 2, scope: sender");
+    assert_cured(&per_sender, "the format in `sequence`", ["sender", "sender, sequence: big_endian"]);
 }
 
 #[test]
