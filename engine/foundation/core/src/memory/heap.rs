@@ -47,7 +47,7 @@ pub enum FreedMemory {
 pub fn set_heap_thresholds(freed: FreedMemory) {
     let is_set = |name| std::env::var_os(name).is_some();
     let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
-    if is_set("MALLOC_MMAP_THRESHOLD_") || is_set("MALLOC_TRIM_THRESHOLD_") || tunables.contains("_threshold=") {
+    if is_set("MALLOC_MMAP_THRESHOLD_") || is_set("MALLOC_TRIM_THRESHOLD_") || sets_threshold(&tunables) {
         return;
     }
     let (mapped_bytes, trimmed_bytes) = match freed {
@@ -58,5 +58,24 @@ pub fn set_heap_thresholds(freed: FreedMemory) {
     for (parameter, bytes) in [(libc::M_MMAP_THRESHOLD, mapped_bytes), (libc::M_TRIM_THRESHOLD, trimmed_bytes)] {
         // SAFETY: `mallopt` takes the allocator's lock, and any threshold is valid at any time.
         unsafe { libc::mallopt(parameter, bytes) };
+    }
+}
+
+/// Returns whether a value of `GLIBC_TUNABLES` sets one of the two thresholds.
+fn sets_threshold(tunables: &str) -> bool {
+    let mut names = tunables.split(':').filter_map(|tunable| Some(tunable.split_once('=')?.0));
+    names.any(|name| matches!(name, "glibc.malloc.mmap_threshold" | "glibc.malloc.trim_threshold"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_allocators_own_tunables_set_its_thresholds() {
+        let copying = "glibc.cpu.x86_non_temporal_threshold=65536:glibc.cpu.x86_rep_movsb_threshold=4096";
+        assert!(!sets_threshold(copying) && !sets_threshold(""));
+        assert!(sets_threshold("glibc.malloc.mmap_threshold=1"));
+        assert!(sets_threshold(&format!("{copying}:glibc.malloc.trim_threshold=1")));
     }
 }
