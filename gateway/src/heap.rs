@@ -16,13 +16,18 @@ unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
-/// Releases the unused pages of the calling thread and those that no thread owns, unless it has done so recently.
-/// mimalloc does that by itself only for a thread that keeps allocating.
+/// Releases the unused pages of the calling thread and those that no thread owns. mimalloc does that by itself only for
+/// a thread that keeps allocating.
+pub fn trim() {
+    mi_collect(true);
+}
+
+/// Calls [`trim`], unless this thread has done so recently.
 pub fn trim_if_due() {
     thread_local!(static TRIMMED_AT: Cell<Instant> = Cell::new(Instant::now()));
     if TRIMMED_AT.get().elapsed() >= TRIM_INTERVAL {
         TRIMMED_AT.set(Instant::now());
-        mi_collect(true);
+        trim();
     }
 }
 
@@ -37,7 +42,7 @@ pub fn wait_for_work<'a, T>(
         |guard, timeout| condition.wait_timeout_while(guard, timeout, &is_idle).unwrap_or_else(PoisonError::into_inner);
     match wait(guard, timeout.min(TRIM_INTERVAL)) {
         (guard, waited) if waited.timed_out() && timeout > TRIM_INTERVAL => {
-            mi_collect(true);
+            trim();
             wait(guard, timeout - TRIM_INTERVAL).0
         }
         (guard, _) => guard,

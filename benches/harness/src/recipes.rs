@@ -12,6 +12,9 @@ const BUSY_SHARE: f64 = 0.02;
 /// The start of the metric in a row about one thread.
 const THREAD: &str = "thread ";
 
+/// The peak of anonymous memory, and that of mapped files.
+pub const MEMORY_METRICS: [&str; 2] = ["memory for data", "mapped code"];
+
 /// Returns the case of `jobs` that measures `recipe`.
 pub fn case_of(recipe: &str) -> &str {
     match recipe {
@@ -46,23 +49,26 @@ fn is_serial(recipe: &str, thread: &str) -> bool {
     !["shaper", "eventstream", "control", "tokio"].iter().any(|name| thread.starts_with(name))
 }
 
-/// Formats the total CPU time, the limiting thread and its time.
+/// Formats the total CPU time, the limiting thread and its time, and the memory.
 fn cells(recipe: &str, Measurement { rows, .. }: &Measurement) -> Option<String> {
     let microseconds = |row: &Row| rounded(row.ours.median / 1e3);
     let total = rows.iter().find(|row| row.metric == "CPU")?;
     let threads = || rows.iter().filter_map(|row| Some((row.metric.strip_prefix(THREAD)?, row)));
     // If every serial thread is nearly idle, only the shards limit the recipe.
     let (thread, row) = threads().find(|(thread, _)| is_serial(recipe, thread)).or(threads().next())?;
-    Some(format!("{} | `{thread}` | {}", microseconds(total), microseconds(row)))
+    let mebibytes = |metric| rows.iter().find(|row| row.metric == metric).map(|row| format!("{:.0}", row.ours.median));
+    let [data, code] = MEMORY_METRICS.map(|metric| mebibytes(metric).unwrap_or_else(|| "not measured".to_owned()));
+    Some(format!("{} | `{thread}` | {} | {data} | {code}", microseconds(total), microseconds(row)))
 }
 
 pub(crate) fn render(recipes: &[String], results: &Results) -> String {
-    let mut text = String::from("| recipe | µs per event | limiting thread | its µs |\n|---|---|---|---|\n");
+    let mut text = String::from("| recipe | µs per event | limiting thread | its µs | MiB of data | MiB of code |\n");
+    text += "|---|---|---|---|---|---|\n";
     let mut runs = Runs::default();
     for recipe in recipes {
         let case = results.find(&format!("jobs/{}", case_of(recipe)));
         let cells = case.and_then(|case| cells(recipe, case).inspect(|_| runs.add(case)));
-        let _ = writeln!(text, "| `{recipe}` | {} |", cells.as_deref().unwrap_or("not measured | |"));
+        let _ = writeln!(text, "| `{recipe}` | {} |", cells.as_deref().unwrap_or("not measured | | | |"));
     }
     text + "\nKafka and the other targets are mocks, except for ClickHouse, PostgreSQL and files.\n" + &runs.legend()
 }
@@ -76,7 +82,8 @@ mod tests {
         let limit = |recipe, threads: &[(&str, f64)]| {
             let mut rows = thread_rows(recipe, 100e3, threads.to_vec());
             rows.push(Row::alone((recipe, "CPU", "ns/record"), 100e3));
-            cells(recipe, &Measurement { rows, ..Measurement::default() }).unwrap()
+            rows.extend(MEMORY_METRICS.map(|metric| Row::alone((recipe, metric, "MiB"), 7.4)));
+            cells(recipe, &Measurement { rows, ..Measurement::default() }).unwrap().replace(" | 7 | 7", "")
         };
         let threads = [("writer", 1e3), ("data-0", 40e3), ("shaper", 50e3), ("writer", 2.5e3), ("control", 3e3)];
         assert_eq!(limit("flows", &threads), "100 | `writer` | 2.50");

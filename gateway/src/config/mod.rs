@@ -27,6 +27,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use eventstream_cgroup::{GATEWAY_SHARE, memory_limit_bytes};
 use eventstream_client::{Endpoint, Start, Subscription};
 use eventstream_record::PayloadFilter;
 use eventstream_settings::{
@@ -66,6 +67,9 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const LANES_MAX: usize = 64;
 /// The engine's upper limit on `max_in_flight` for a group member.
 pub const IN_FLIGHT_MAX: usize = 65_536;
+/// The least memory that a bridge plans with, and the part of it that it allows for each event in flight.
+const MEMORY_BYTES_MIN: usize = 8 << 20;
+const EVENT_MEMORY_BYTES: usize = 2048;
 const EVENTS: Limit = range(1, IN_FLIGHT_MAX as u64, "events");
 
 settings! {
@@ -132,7 +136,7 @@ settings! {
             => nullable(range(1, LANES_MAX as u64, "lanes")), defaults_to("4, but 2 for ClickHouse and 1 for Graphite and syslog");
         /// How long the engine waits for an ack before it redelivers the event to another gateway.
         ack_wait_ms: u32 = 30_000 => range(100, 86_400_000, "ms");
-        /// Maximum number of events that the bridge holds.
+        /// Maximum number of events that the bridge holds. A memory limit can lower the default.
         max_in_flight: Option<usize>
             => nullable(EVENTS), defaults_to("four batches for each lane, or 65536 for Graphite and syslog with `settle_ms`");
         /// Maximum percentage of events that may be dead-lettered. If the target rejects more than this, the bridge
@@ -157,6 +161,8 @@ settings! {
         pub shape: Shape => section();
         /// The destination of the events.
         pub target: Target = Target::Http(HttpTarget::initial().into()) => OneTarget, required;
+        /// Its share of the memory limit, which the defaults of its buffers fit.
+        pub memory_bytes: usize = usize::MAX => Computed;
         /// Whether the bridge is in the engine's file.
         pub is_in_engine_file: bool => Computed;
         /// Further facts, if it is.
@@ -176,7 +182,7 @@ words! {
 }
 
 settings! {
-    /// The defaults depend on the target.
+    /// The defaults depend on the target. A memory limit can lower them.
     #[derive(Clone, Copy, Debug)]
     struct BatchLimits: Default {
         /// Maximum number of events.
@@ -279,12 +285,14 @@ impl Bridge {
     /// The default is four batches per lane. A lane needs one batch in flight and one being filled, and that is doubled
     /// because topics are spread unevenly across lanes.
     pub fn in_flight(&self) -> usize {
-        self.max_in_flight.unwrap_or_else(|| match &self.target {
+        let wanted = match &self.target {
             // Each message stays unacknowledged for seconds.
             Target::Syslog(syslog) if syslog.settles() => IN_FLIGHT_MAX,
             Target::Graphite(graphite) if !graphite.confirm => IN_FLIGHT_MAX,
             _ => (4 * self.lanes() * self.batch().events).min(IN_FLIGHT_MAX),
-        })
+        };
+        let fitting = (self.memory_bytes / EVENT_MEMORY_BYTES).max(self.lanes() * self.batch().events);
+        self.max_in_flight.unwrap_or(wanted.min(fitting))
     }
 
     pub fn lanes(&self) -> usize {
@@ -323,6 +331,9 @@ impl Bridge {
             Target::Influxdb(_) => (10_000, 4 << 20, 20),
             _ => (1000, 4 << 20, 20),
         };
+        // Each lane fills one batch while it sends another.
+        let share_bytes = self.memory_bytes / (2 * self.lanes());
+        let (events, bytes) = ((share_bytes / EVENT_MEMORY_BYTES).min(events), (share_bytes / 2).min(bytes));
         let wait = Duration::from_millis(self.batch.wait_ms.unwrap_or(wait_ms));
         Batch { events: self.batch.events.unwrap_or(events), bytes: self.batch.bytes.unwrap_or(bytes), wait }
     }
@@ -415,7 +426,12 @@ impl Config {
 
     fn complete((config, yaml_warnings): (Self, Vec<String>)) -> Result<Self, String> {
         let mut config = Self { yaml_warnings, ..config };
-        config.bridges.iter_mut().for_each(|bridge| bridge.shape.configure(&mut bridge.target));
+        let parts = GATEWAY_SHARE * config.bridges.len() as u64;
+        for bridge in &mut config.bridges {
+            bridge.shape.configure(&mut bridge.target);
+            bridge.memory_bytes =
+                memory_limit_bytes().map_or(usize::MAX, |it| MEMORY_BYTES_MIN.max((it / parts) as usize));
+        }
         config.engine.tls.as_ref().map_or(Ok(()), TlsFiles::check).map_err(|error| format!("engine.{error}"))?;
         config.log.directives()?;
         if config.bridges.is_empty() && config.snmp.is_none() {

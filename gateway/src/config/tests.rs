@@ -178,3 +178,17 @@ fn a_copied_group_with_another_filter_makes_rivals() {
         assert_eq!(Vec::from_iter(config.bridges.iter().map(|it| it.origin.rival.as_deref())), rivals, "{filter}");
     }
 }
+
+#[test]
+fn unset_buffers_fit_a_share_of_the_memory_limit() {
+    let sizes = |keys: &str, memory_bytes| {
+        let bridge = format!("{{name: a, filter: a, target: {{file: {{path: /a}}}}, {keys}}}");
+        let mut config = Config::parse(&format!("engine: {{address: 'a:1'}}\nbridges: [{bridge}]")).unwrap();
+        let bridge = Bridge { memory_bytes, ..config.bridges.remove(0) };
+        (bridge.in_flight(), bridge.batch().events, bridge.batch().bytes >> 20)
+    };
+    assert_eq!(sizes("", 128 << 20), (65_536, 32_768, 32));
+    assert_eq!(sizes("", 32 << 20), (16_384, 8192, 8));
+    assert_eq!(sizes("batch: {events: 20000}", 32 << 20), (20_000, 20_000, 8));
+    assert_eq!(sizes("max_in_flight: 50000", 32 << 20).0, 50_000);
+}

@@ -187,7 +187,7 @@ pub fn open(bridge: &config::Bridge, merger: &Arc<Mutex<Merger>>) -> Result<Box<
     Ok(match &bridge.target {
         config::Target::Clickhouse(clickhouse) => Box::new(clickhouse::ClickHouse::new(clickhouse)?),
         config::Target::File(file) => Box::new(file::Files::new(file, bridge)?),
-        config::Target::Graphite(graphite) => Box::new(metrics::Graphite::new(graphite, &bridge.shape, merger)),
+        config::Target::Graphite(graphite) => Box::new(metrics::Graphite::new(graphite, bridge, merger)),
         config::Target::Influxdb(influx) => Box::new(metrics::Influx::new(influx)?),
         config::Target::Http(http) => Box::new(http::Http::new(http)?),
         #[cfg(feature = "kafka")]
@@ -198,7 +198,7 @@ pub fn open(bridge: &config::Bridge, merger: &Arc<Mutex<Merger>>) -> Result<Box<
         config::Target::Parquet(parquet) => Box::new(parquet::Parquet::new(parquet, bridge.group())?),
         #[cfg(feature = "postgres")]
         config::Target::Postgres(postgres) => Box::new(postgres::Postgres::new(postgres)?),
-        config::Target::Syslog(syslog) => Box::new(syslog::Syslog::new(syslog)),
+        config::Target::Syslog(syslog) => Box::new(syslog::Syslog::new(syslog, bridge)),
         #[cfg(not(all(feature = "kafka", feature = "nats", feature = "parquet", feature = "postgres")))]
         _ => unreachable!("the configuration check refuses targets that were left out"),
     })

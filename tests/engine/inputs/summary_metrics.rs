@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use eventstream_support::wait;
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::engine_process::{Setup, finding};
+use eventstream_tests::engine_process::{Setup, count, finding};
 use eventstream_tests::http::{get, get_as};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::repeat::while_sending;
@@ -144,5 +144,19 @@ fn only_a_summary_without_top_has_a_finding_while_its_keys_overflow() {
     let report = while_sending(|| send(port, datagram.as_bytes()), || engine.wait_until("the finding", has_finding));
     assert_eq!(report["overflowing_summaries"], json!(["apps: all"]));
     engine.wait_until("a window without overflow", |report| !has_finding(report));
+
+    // A reload closes the long window, and the next cannot end during the test.
+    let reload = |max_keys: &str| {
+        engine.rewrite_config(&input.replace("200ms", "24h").replace("max_keys: 16", max_keys));
+        engine.ask(&["reload"]);
+    };
+    reload("max_keys: 17");
+    let message_count = count(&engine.status(), "/inputs/0/records/messages");
+    send(port, datagram.as_bytes());
+    wait_for_messages(&engine, 0, message_count + 1);
+    reload("max_keys: 16");
+    engine.wait_until("the finding of the closed window", has_finding);
+    reload("max_keys: 1000");
+    engine.wait_until("the effect of the remedy", |report| !has_finding(report));
     engine.drain().assert_balanced();
 }

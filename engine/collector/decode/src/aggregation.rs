@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use eventstream_record::error::SpecError;
-use eventstream_record::rows::{Column, Report, Window};
+use eventstream_record::rows::{Column, Report, Row, Window};
 use eventstream_record::schema::Schema;
 use eventstream_record::spec::SummarySpec;
 use eventstream_record::summary::{HeldMerger, HeldTables, Summary, SummaryMerger, SummaryTable};
@@ -176,12 +176,26 @@ impl Merger {
         is_last: bool,
         observe: &mut dyn FnMut(SeriesUpdate<'_>),
     ) -> Box<dyn Iterator<Item = Report> + '_> {
-        let rows = match &mut self.0 {
+        let mut rows = Vec::new();
+        match &mut self.0 {
             Merged::Summary(merger) => return Box::new(std::iter::once(merger.finish(window))),
             Merged::Held(merger) => return Box::new(merger.close(window, is_last)),
-            Merged::Series(merger) => merger.finish(window, is_last, observe),
-        };
+            Merged::Series(merger) => merger.finish(window, is_last, observe, &mut |row| rows.push(row)),
+        }
         Box::new(std::iter::once(Report { window, rows, alerts: Vec::new(), is_late: false }))
+    }
+
+    /// Like [`finish_with`](Self::finish_with) for statsd series, but passes each row to `publish` as soon as it exists.
+    pub fn flush(
+        &mut self,
+        window: Window,
+        is_last: bool,
+        observe: &mut dyn FnMut(SeriesUpdate<'_>),
+        publish: &mut dyn FnMut(Row),
+    ) {
+        if let Merged::Series(merger) = &mut self.0 {
+            merger.finish(window, is_last, observe, publish);
+        }
     }
 
     /// Returns the number of statsd gauges that were evicted since the last call, if any, and the largest sender.

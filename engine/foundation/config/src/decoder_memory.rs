@@ -46,9 +46,9 @@ fn tables(index: usize, decoding: &mut Decoding, spec: Spec, agents: usize) -> V
     let aggregations = plan.as_ref().map_or(&[][..], |plan| plan.aggregations());
     let mut tables = match (decoding.decode, aggregations.last().filter(|last| last.is_statsd())) {
         (_, Some(series)) => {
-            // Idle series have rows in addition to the active ones.
+            // Idle series have rows in addition to the active ones. A row waits as JSON until it is published.
             let row_count = agents + usize::from(!spec.repeat_idle.is_empty());
-            let series_bytes = row_count * (768 + 64 * series.columns.len());
+            let series_bytes = row_count * (768 + 24 * series.columns.len());
             vec![
                 table("max_series", &mut decoding.max_series, spec.max_series, series_bytes),
                 table("max_values", &mut decoding.max_values, spec.max_values, 160 * agents),

@@ -77,21 +77,24 @@ pub(super) fn tables(windows: &[Arc<LastWindow>], may_read: impl Fn(&str) -> boo
 }
 
 fn table(window: &LastWindow, may_read: &impl Fn(&str) -> bool) -> Option<SummaryTable> {
-    let LastWindow { aggregation, report, history, .. } = window;
-    let readable: Vec<&Row> = report.rows.iter().filter(|row| may_read(&row.topic)).collect();
+    let LastWindow { aggregation, rows, history, .. } = window;
+    let mut readable_count = 0;
+    let is_shown = |row: &Row| {
+        readable_count += 1;
+        readable_count <= ROWS_MAX || row.is_other
+    };
+    let shown = Vec::from_iter(rows.iter().filter(|row| may_read(&row.topic)).filter(is_shown));
     let lines = lines(history, may_read);
-    if readable.is_empty() && lines.is_empty() && !may_read(&aggregation.topic) {
+    if shown.is_empty() && lines.is_empty() && !may_read(&aggregation.topic) {
         return None;
     }
-    let is_shown = |(position, row): &(usize, &&Row)| *position < ROWS_MAX || row.is_other;
-    let shown: Vec<&Row> = readable.iter().enumerate().filter(is_shown).map(|(_, row)| *row).collect();
     // Each type of statsd series uses only some of the columns.
     let is_used = |column: &usize| {
         !aggregation.is_statsd() || shown.is_empty() || shown.iter().any(|row| row.cells[*column] != Cell::Absent)
     };
     let columns: Vec<usize> = (0..aggregation.columns.len()).filter(is_used).collect();
     let is_key = |column: usize| aggregation.columns[column].role == Role::Key;
-    let row = |row: &&Row| {
+    let row = |row: &Row| {
         let cell = |&column: &usize| match &row.cells[column] {
             Cell::Unsigned(number) if !is_key(column) => json!(number),
             Cell::Float(number) if !is_key(column) => json!(number),
@@ -101,18 +104,18 @@ fn table(window: &LastWindow, may_read: &impl Fn(&str) -> bool) -> Option<Summar
         SummaryRow { id, cells: columns.iter().map(cell).collect(), is_other: row.is_other }
     };
     // The topics of omitted rows are unknown, so report their number only if the user may read all other rows.
-    let unkept_count = if readable.len() == report.rows.len() { window.omitted_count } else { 0 };
+    let unkept_count = if readable_count == rows.count() { rows.omitted_count } else { 0 };
     Some(SummaryTable {
         input: window.input.clone(),
         index: window.index,
         topic: aggregation.topic.clone(),
-        start_ms: report.window.start_ns / 1_000_000,
-        end_ms: report.window.end_ns / 1_000_000,
+        start_ms: window.window.start_ns / 1_000_000,
+        end_ms: window.window.end_ns / 1_000_000,
         columns: columns.iter().map(|column| aggregation.columns[*column].name.clone()).collect(),
         key_count: columns.iter().filter(|column| is_key(**column)).count(),
         rank_column: rank_column(aggregation),
         rows: shown.iter().map(row).collect(),
-        omitted_count: readable.len() - shown.len() + unkept_count,
+        omitted_count: readable_count - shown.len() + unkept_count,
         times_ms: history.0.iter().map(|point| point.end_ns / 1_000_000).collect(),
         lines,
     })

@@ -1,80 +1,13 @@
-//! Reads a cgroup's memory and CPU limits (v1 or v2), and adjusts the default settings to fit them.
+//! Adjusts the default settings to the memory limit of the engine's cgroup.
 
-use std::fs;
-use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use eventstream_cgroup::GATEWAY_SHARE;
+pub use eventstream_cgroup::{Limits, memory_limit_bytes};
 use eventstream_config::Config;
 use eventstream_control::topology::{Machine, Plan, Role};
 
-/// The lowest limits that apply to a cgroup, including those of its ancestors.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Limits {
-    pub memory_bytes: Option<u64>,
-    /// CPU quota, as a percentage of one CPU.
-    pub cpu_percent: Option<u64>,
-}
-
-impl Limits {
-    /// Reads the limits of the cgroup at `path`, or of this process's cgroup if `path` is `None`.
-    pub fn of(path: Option<&str>) -> Self {
-        let read = |file| fs::read_to_string(file).unwrap_or_default();
-        Self::read(&read("/proc/self/mountinfo"), &read("/proc/self/cgroup"), path)
-    }
-
-    fn read(mountinfo: &str, memberships: &str, path: Option<&str>) -> Self {
-        let mut limits = Self::default();
-        for membership in memberships.lines() {
-            let [_, controllers, own] = membership.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
-            let Some((root, mount)) = mountinfo.lines().find_map(|line| mount_of(line, controllers)) else { continue };
-            // A container may have only its own group mounted.
-            let group = Path::new(path.unwrap_or(own)).strip_prefix(root).unwrap_or(Path::new(""));
-            limits = group.ancestors().map(|group| Self::in_directory(&mount.join(group))).fold(limits, Self::tightest);
-        }
-        limits
-    }
-
-    fn in_directory(directory: &Path) -> Self {
-        let read = |file| fs::read_to_string(directory.join(file)).unwrap_or_default();
-        // "No limit" is `max` in v2. In v1 it is -1 for the CPU, and a number near i64::MAX for memory.
-        let number = |text: &str| text.trim().parse::<u64>().ok().filter(|number| *number < 1 << 62);
-        let percent = |quota: &str, period: &str| (number(quota)? * 100).checked_div(number(period)?);
-        let v2_percent = read("cpu.max").split_once(' ').and_then(|(quota, period)| percent(quota, period));
-        Self {
-            memory_bytes: number(&read("memory.max")).or_else(|| number(&read("memory.limit_in_bytes"))),
-            cpu_percent: v2_percent.or_else(|| percent(&read("cpu.cfs_quota_us"), &read("cpu.cfs_period_us"))),
-        }
-    }
-
-    pub fn tightest(self, other: Self) -> Self {
-        let lower = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).min();
-        Self {
-            memory_bytes: lower(self.memory_bytes, other.memory_bytes),
-            cpu_percent: lower(self.cpu_percent, other.cpu_percent),
-        }
-    }
-}
-
-/// Parses a mountinfo line (see proc(5)). Returns the root and mount point if the line describes the cgroup hierarchy
-/// for `controllers`, which is empty for cgroup v2.
-fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> {
-    let (mount, file_system) = line.split_once(" - ")?;
-    let is_wanted = match file_system.split(' ').collect::<Vec<_>>()[..] {
-        ["cgroup2", ..] => controllers.is_empty(),
-        ["cgroup", _, options] => {
-            controllers.split(',').all(|wanted| options.split(',').any(|option| option == wanted))
-        }
-        _ => false,
-    };
-    let mut fields = mount.split(' ').skip(3);
-    is_wanted.then_some((fields.next()?, fields.next()?.into()))
-}
-
-/// Returns the memory limit that this process has started with.
-pub fn memory_limit_bytes() -> Option<u64> {
-    static LIMIT: OnceLock<Option<u64>> = OnceLock::new();
-    *LIMIT.get_or_init(|| Limits::of(None).memory_bytes)
-}
+use crate::run::bridges::NOTICE_VARIABLE;
 
 /// Lowers the default sizes of buffers and tables until the engine fits the memory limit of its cgroup.
 pub fn fit_memory_limit(config: &mut Config) {
@@ -92,7 +25,7 @@ pub fn fit_memory_limit(config: &mut Config) {
 struct Fit {
     limit_bytes: u64,
     halvings: u32,
-    /// The engine's memory use after the reduction, with all buffers full.
+    /// The memory use after the reduction, with all buffers full. It includes a gateway that runs as a child.
     buffer_bytes: u64,
     /// Number of ingest agents that can read a UDP input.
     datagram_agents: usize,
@@ -104,56 +37,18 @@ impl Fit {
         const HALVINGS_MAX: u32 = 3;
         // The rest is for socket buffers and the page cache, which count against the limit too.
         let budget_bytes = limit_bytes / 8 * 7;
+        let has_child = config.gateway_text().is_some() && std::env::var_os(NOTICE_VARIABLE).is_none();
+        let gateway_bytes = if has_child { limit_bytes / GATEWAY_SHARE } else { 0 };
         let machine = Machine::discover();
         let mut fits = (0..=HALVINGS_MAX).map_while(|halvings| {
             let mut smaller = config.clone();
             smaller.shrink_default_buffers(halvings, limit_bytes);
             let plan = Plan::for_host(&smaller, &machine).ok()?;
             let datagram_agents = plan.agents().filter(|it| it.role.is_ingest() && it.role != Role::Tcp).count();
-            let fit = Self { limit_bytes, halvings, buffer_bytes: plan.memory_bytes(), datagram_agents };
+            let fit =
+                Self { limit_bytes, halvings, buffer_bytes: plan.memory_bytes() + gateway_bytes, datagram_agents };
             Some((fit.buffer_bytes + smaller.shrink_default_tables(limit_bytes, datagram_agents), fit))
         });
         fits.find(|(bytes, fit)| *bytes <= budget_bytes || fit.halvings == HALVINGS_MAX).map(|(_, fit)| fit)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The file names and contents follow the kernel's admin-guide/cgroup-v2.rst, cgroup-v1/memory.rst and
-    /// scheduler/sched-bwc.rst.
-    #[test]
-    fn the_tightest_limit_of_all_ancestors_counts() {
-        let scratch = tempfile::tempdir().unwrap();
-        for (file, text) in [
-            ("v2/pods/memory.max", "1000\n"),
-            ("v2/pods/cpu.max", "max 100000\n"),
-            ("v2/pods/a/memory.max", "max\n"),
-            ("v2/pods/a/cpu.max", "150000 100000\n"),
-            ("memory/memory.limit_in_bytes", "2000\n"),
-            ("memory/b/memory.limit_in_bytes", "9223372036854771712\n"),
-            ("cpu/cpu.cfs_quota_us", "-1\n"),
-            ("cpu/cpu.cfs_period_us", "100000\n"),
-            ("cpu/b/cpu.cfs_quota_us", "25000\n"),
-            ("cpu/b/cpu.cfs_period_us", "50000\n"),
-        ] {
-            let path = scratch.path().join(file);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        }
-        let top = scratch.path().display();
-        let mounts = format!(
-            "30 24 0:26 /docker {top}/memory rw shared:4 - cgroup cgroup rw,memory\n\
-             31 24 0:27 / {top}/cpu rw - cgroup cgroup rw,cpu,cpuacct\n\
-             32 24 0:28 / {top}/v2 rw - cgroup2 cgroup2 rw\n"
-        );
-        let read = |memberships, path| {
-            let limits = Limits::read(&mounts, memberships, path);
-            (limits.memory_bytes, limits.cpu_percent)
-        };
-        assert_eq!(read("0::/pods/a\n", None), (Some(1000), Some(150)));
-        assert_eq!(read("0::/pods/a\n", Some("/system.slice")), (None, None));
-        assert_eq!(read("4:memory:/docker/b\n1:cpu,cpuacct:/b\n0::/\n", None), (Some(2000), Some(50)));
     }
 }

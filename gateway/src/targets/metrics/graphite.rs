@@ -6,9 +6,10 @@ use std::time::Instant;
 
 use super::merge::Merger;
 use super::paths::Paths;
-use crate::config::{GraphiteTarget, Shape};
+use crate::config::{Bridge, GraphiteTarget};
 use crate::item::{Item, count_in_first_log};
 use crate::positions::PositionSet;
+use crate::status::lock;
 use crate::stop::Stop;
 use crate::targets::stream::Unconfirmed;
 use crate::targets::{Counts, Failure, Fault, Receipt, Response, Target};
@@ -20,11 +21,12 @@ pub struct Graphite {
 }
 
 impl Graphite {
-    pub fn new(config: &Arc<GraphiteTarget>, shape: &Shape, merger: &Arc<Mutex<Merger>>) -> Self {
+    pub fn new(config: &Arc<GraphiteTarget>, bridge: &Bridge, merger: &Arc<Mutex<Merger>>) -> Self {
+        lock(merger).memory_bytes = Some(bridge.memory_bytes);
         Self {
             address: config.address.clone(),
-            paths: Paths::new(config, shape, merger),
-            unconfirmed: Unconfirmed::new(config.link()),
+            paths: Paths::new(config, &bridge.shape, merger),
+            unconfirmed: Unconfirmed::new(config.link(), bridge),
         }
     }
 }
@@ -62,7 +64,10 @@ impl Target for Graphite {
     }
 
     fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
-        self.unconfirmed.advance().map_err(|reason| Fault::UNAVAILABLE.because(format!("{}: {reason}", self.address)))
+        let failure = |reason| Fault::UNAVAILABLE.because(format!("{}: {reason}", self.address));
+        let receipt = self.unconfirmed.advance().map_err(failure)?;
+        receipt.iter().for_each(|receipt| lock(&self.paths.merger).forget_settled(receipt.positions.last()));
+        Ok(receipt)
     }
 
     fn stop(&mut self, stop: &Arc<Stop>) -> PositionSet {

@@ -1,7 +1,8 @@
 //! Merges all values for one path and second, because Graphite would keep only the last one.
 //!
 //! - **Threads**: the writers of a bridge share one [`Merger`].
-//! - **Overload**: the seconds that were used longest ago are forgotten.
+//! - **Overload**: the seconds that were used longest ago are forgotten. A complete statsd flush is forgotten as soon as
+//!   it has settled.
 //! - **Invariant**: an event counts once, however often it is delivered. If a point may be wrong, it has a [`Doubt`].
 
 use std::collections::hash_map::Entry;
@@ -11,12 +12,15 @@ use std::sync::Arc;
 use foldhash::{HashMap, HashSet};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::heap;
 use crate::item::Item;
-use crate::positions::PositionSet;
+use crate::positions::{LogPosition, PositionSet};
 
-/// Number of points, of about 80 bytes each, that are remembered besides those of the current second.
+/// Number of points that are remembered besides those of the current second, and in that second. Under a memory limit,
+/// they take at most a quarter and a half of the bridge's share.
 const POINTS_MAX: usize = 400_000;
 const POINTS_PER_SECOND_MAX: usize = 3_500_000;
+const POINT_BYTES: usize = 80;
 /// The memory of an empty second, in points.
 const SECOND_WEIGHT: usize = 100;
 const FORGOTTEN_MAX: usize = 100_000;
@@ -109,6 +113,8 @@ struct Second {
     cut_series: HashSet<u64>,
     /// The arrival time up to which further rows are likely.
     needed_ns: u64,
+    /// Whether it has events other than statsd rows, which can come at any time.
+    has_records: bool,
 }
 
 #[derive(Default)]
@@ -118,6 +124,9 @@ pub struct Merger {
     /// The times and topics of the rows that are no longer in `seconds`.
     forgotten: BTreeSet<(i64, u64)>,
     connection_count: u32,
+    /// The arrival time of the last event.
+    newest_ns: u64,
+    pub memory_bytes: Option<usize>,
 }
 
 /// Adds the values of one event.
@@ -125,6 +134,7 @@ pub struct Merge<'a> {
     row: Row,
     points: &'a mut HashMap<u64, Point>,
     point_count: &'a mut usize,
+    points_max: usize,
     is_repeated: bool,
     /// Whether the earlier rows that the event includes are already in the points.
     has_earlier_rows: bool,
@@ -147,10 +157,19 @@ impl Merger {
 
     pub fn start(&mut self, item: &Item<'_>, row: Row) -> Merge<'_> {
         self.forget_beyond_limit(row.time_s);
+        self.newest_ns = item.event.received_time_ns;
+        let points_max = self.fitting(POINTS_PER_SECOND_MAX, 2);
+        // A flush is about as large as the one before, and a growing table leaves as much again to the allocator.
+        let last = self.seconds.last_key_value().filter(|(time_s, last)| **time_s < row.time_s && !last.has_records);
+        let expected_count = last.filter(|_| row.series != 0).map_or(0, |(_, last)| last.points.len());
         let (second, topic) = (self.seconds.entry(row.time_s).or_default(), xxh3_64(item.event.topic.as_bytes()));
+        second.points.reserve(expected_count);
         let lifetime_ns = if row.is_cut { CUT_LIFETIME_NS } else { 0 };
         second.needed_ns = second.needed_ns.max(item.event.received_time_ns.saturating_add(lifetime_ns));
-        let lacks_rows = || row.needs_first_part || self.forgotten.contains(&(row.time_s, topic));
+        second.has_records |= row.series == 0;
+        // statsd series can have the same path although their topics differ.
+        let [first, last] = if row.series == 0 { [topic; 2] } else { [0, u64::MAX] }.map(|topic| (row.time_s, topic));
+        let lacks_rows = || row.needs_first_part || self.forgotten.range(first..=last).next().is_some();
         let has_earlier_rows = row.is_cumulative && second.cut_series.contains(&row.series);
         second.cut_series.extend(row.is_cut.then_some(row.series));
         Merge {
@@ -164,19 +183,44 @@ impl Merger {
             lacks_rows: row.window_ns != [0; 2] && *second.topics.entry(topic).or_insert_with(lacks_rows),
             points: &mut second.points,
             point_count: &mut self.point_count,
+            points_max,
             doubt: None,
         }
     }
 
+    /// Returns `count`, or the number of points that fit one part in `parts` of the memory if that is less.
+    fn fitting(&self, count: usize, parts: usize) -> usize {
+        self.memory_bytes.map_or(count, |bytes| count.min(bytes / parts / POINT_BYTES))
+    }
+
     fn forget_beyond_limit(&mut self, current_s: i64) {
         let current_count = self.seconds.get(&current_s).map_or(0, |second| second.points.len());
-        while self.point_count - current_count + self.seconds.len() * SECOND_WEIGHT > POINTS_MAX {
+        while self.point_count - current_count + self.seconds.len() * SECOND_WEIGHT > self.fitting(POINTS_MAX, 4) {
             let others = self.seconds.iter().filter(|(time_s, _)| **time_s != current_s);
-            let Some((&time_s, second)) = others.min_by_key(|(_, second)| second.needed_ns) else { break };
-            self.point_count -= second.points.len();
-            self.forgotten.extend(second.topics.keys().map(|topic| (time_s, *topic)));
-            self.seconds.remove(&time_s);
+            let Some((&time_s, _)) = others.min_by_key(|(_, second)| second.needed_ns) else { break };
+            self.forget(time_s);
         }
+    }
+
+    /// Forgets the statsd flushes that are over, and whose rows have settled up to `last`. With several connections,
+    /// another one may still bring rows.
+    pub fn forget_settled(&mut self, last: Option<LogPosition>) {
+        let is_over = |(_, second): &(&i64, &Second)| {
+            let has_settled = second.events.values().all(|events| events.last() <= last);
+            self.connection_count == 1 && !second.has_records && second.needed_ns < self.newest_ns && has_settled
+        };
+        let newest_s = self.seconds.keys().next_back().copied().unwrap_or_default();
+        let over = Vec::from_iter(self.seconds.range(..newest_s).filter(is_over).map(|(time_s, _)| *time_s));
+        over.iter().for_each(|time_s| self.forget(*time_s));
+        if !over.is_empty() {
+            heap::trim();
+        }
+    }
+
+    fn forget(&mut self, time_s: i64) {
+        let Second { points, topics, .. } = self.seconds.remove(&time_s).unwrap_or_default();
+        self.point_count -= points.len();
+        self.forgotten.extend(topics.into_keys().map(|topic| (time_s, topic)));
         while self.forgotten.len() > FORGOTTEN_MAX {
             self.forgotten.pop_first();
         }
@@ -196,7 +240,7 @@ impl Merge<'_> {
     pub fn add(&mut self, path: &str, rule: Rule, amount: Amount) -> Option<f64> {
         let Row { series, window_ns, connection, is_partial, weight, .. } = self.row;
         let new = Point { value: amount.value, weight: weight.value, series, window_ns, connection, rule, is_partial };
-        let is_full = self.points.len() >= POINTS_PER_SECOND_MAX;
+        let is_full = self.points.len() >= self.points_max;
         let (point, doubt) = match self.points.entry(hash_of(path)) {
             Entry::Vacant(_) if self.row.is_late && self.lacks_rows => {
                 self.note_doubt(path, Some(SKIPPED));

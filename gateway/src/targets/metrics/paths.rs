@@ -22,7 +22,7 @@ pub struct Paths {
     keys: Vec<String>,
     /// The rules of the keys, and of the fields that the bridge's shape creates.
     rules: HashMap<String, Rule>,
-    merger: Arc<Mutex<Merger>>,
+    pub merger: Arc<Mutex<Merger>>,
     connection: u32,
     /// The rows from before this time may have gone to an earlier process.
     created_ns: i64,

@@ -173,6 +173,31 @@ fn a_row_for_a_forgotten_second_is_reported() {
 }
 
 #[test]
+fn a_settled_flush_is_forgotten_unless_further_rows_are_likely() {
+    let flush = Row { series: 1, window_ns: [0, 1], ..Row::default() };
+    for (case, first, connection_count, settled_offset, is_forgotten) in [
+        ("whole", flush, 1, 10, true),
+        ("unsettled", flush, 1, 9, false),
+        ("cut", Row { is_cut: true, ..flush }, 1, 10, false),
+        ("summary", Row { series: 0, ..flush }, 1, 10, false),
+        ("two connections", flush, 2, 10, false),
+    ] {
+        let mut merger = Merger::default();
+        (0..connection_count).for_each(|_| _ = merger.add_connection());
+        let add = |merger: &mut Merger, offset: u64, topic, row| {
+            let item = item_with(offset, topic, b"", |it| it.event.received_time_ns = offset);
+            let mut merge = merger.start(&item, row);
+            (merge.add("a", Rule::Sum, Amount { value: 1.0, own: None }), merge.doubt.is_some())
+        };
+        add(&mut merger, 10, "t", first);
+        add(&mut merger, 11, "t", Row { time_s: 5, ..flush });
+        merger.forget_settled(Some((3, settled_offset)));
+        let expected = if is_forgotten { (Some(1.0), true) } else { (Some(2.0), false) };
+        assert_eq!(add(&mut merger, 12, "other", flush), expected, "{case}");
+    }
+}
+
+#[test]
 fn points_that_become_other_have_distinct_times_in_influxdb() {
     let cut = row(r#""name":"c","type":"counter","value":1"#).replace("40Z", "37.123456Z");
     for (keys, payload) in [("", &*cut), ("measurement: m", &cut), ("", "m v=1 5\nm v=2 5")] {

@@ -10,7 +10,8 @@
 //! has nothing to displace them with, so it closes its side, and waits for the receiver to read on to that close.
 //!
 //! - **Thread**: the lane's writer thread.
-//! - **Overload**: sending does not wait for earlier messages to settle, unless they exceed [`BYTES_MAX`].
+//! - **Overload**: sending does not wait for earlier messages to settle, unless they exceed [`BYTES_MAX`], or
+//!   the bridge's share of a memory limit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use super::Stream;
 use super::backpressure::{Backpressure, WAIT_MIN};
-use crate::config::Link;
+use crate::config::{Bridge, Link};
 use crate::positions::{LogPosition, PositionSet};
 use crate::stop::Stop;
 use crate::targets::Receipt;
@@ -62,6 +63,7 @@ pub struct Unconfirmed {
     stream: Option<Stream>,
     pieces: VecDeque<Piece>,
     bytes: usize,
+    bytes_max: usize,
     /// Number and size of the pieces that `stream` has transmitted.
     sent_count: usize,
     sent_bytes: usize,
@@ -91,13 +93,14 @@ pub struct Unconfirmed {
 }
 
 impl Unconfirmed {
-    pub fn new(config: Arc<Link>) -> Self {
+    pub fn new(config: Arc<Link>, bridge: &Bridge) -> Self {
         let now = Instant::now();
         Self {
             config,
             stream: None,
             pieces: VecDeque::new(),
             bytes: 0,
+            bytes_max: BYTES_MAX.min(bridge.memory_bytes / bridge.lanes()),
             sent_count: 0,
             sent_bytes: 0,
             sending_count: 0,
@@ -148,7 +151,7 @@ impl Unconfirmed {
 
     /// Returns when [`advance`](Self::advance) must be called.
     pub fn due_at(&self) -> Option<Instant> {
-        let is_urgent = self.has_unsent() || self.bytes > BYTES_MAX;
+        let is_urgent = self.has_unsent() || self.bytes > self.bytes_max;
         let last_check = self.check_at.checked_sub(CHECK_INTERVAL).filter(|_| is_urgent);
         (!self.pieces.is_empty()).then(|| last_check.unwrap_or(self.check_at))
     }

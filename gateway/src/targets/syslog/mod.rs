@@ -15,7 +15,7 @@ pub use self::message::{Formatter, is_syslog_record, write_after_timestamp, writ
 use self::relp::Relp;
 use super::stream::{Unconfirmed, trust};
 use super::{Counts, Failure, Fault, Receipt, Response, Target};
-use crate::config::{SyslogTarget, Transport};
+use crate::config::{Bridge, SyslogTarget, Transport};
 use crate::item::{Item, count_in_first_log};
 use crate::positions::PositionSet;
 use crate::stop::Stop;
@@ -46,10 +46,10 @@ pub fn check(config: &SyslogTarget) -> Result<(), String> {
 }
 
 impl Syslog {
-    pub fn new(config: &Arc<SyslogTarget>) -> Self {
+    pub fn new(config: &Arc<SyslogTarget>, bridge: &Bridge) -> Self {
         let sender = match config.transport {
             Transport::Udp => Sender::Udp(None),
-            Transport::Tcp | Transport::Tls => Sender::Stream(Unconfirmed::new(config.link())),
+            Transport::Tcp | Transport::Tls => Sender::Stream(Unconfirmed::new(config.link(), bridge)),
             Transport::Relp => Sender::Relp(Relp::new(config.link())),
         };
         Self { config: config.clone(), formatter: Formatter::new(config), sender, redelivered_count: 0 }

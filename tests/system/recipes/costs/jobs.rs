@@ -196,8 +196,9 @@ fn kafka_records(cluster: &MockCluster<'static, DefaultProducerContext>) -> u64 
     partitions.map(|partition| client.fetch_watermarks("flows", partition.id(), WAIT_TIMEOUT).unwrap().1 as u64).sum()
 }
 
-fn peak_mebibytes(processes: &[Pid]) -> f64 {
-    processes.iter().map(|pid| memory_bytes(*pid, "VmHWM:").unwrap() as f64 / f64::from(1 << 20)).sum()
+/// Adds up a field of /proc/PID/status.
+fn mebibytes(processes: &[Pid], field: &str) -> f64 {
+    processes.iter().map(|pid| memory_bytes(*pid, field).unwrap() as f64 / f64::from(1 << 20)).sum()
 }
 
 fn describe(traffic: Traffic) -> String {
@@ -239,7 +240,16 @@ fn measure(case: &Case<'_>) -> (Notes, Vec<Row>) {
     senders.send(&ports, rate, warm_up_seconds);
     let our_start = Usage::of(&our_processes);
     let their_starts = Vec::from_iter(peers.iter().map(|peer| peer.process.cpu_time()));
-    let record_count = senders.send(&ports, rate, seconds);
+    let mut record_count = 0;
+    let [mut data_mebibytes, mut code_mebibytes] = [0.0_f64; 2];
+    thread::scope(|scope| {
+        let sending = scope.spawn(|| record_count = senders.send(&ports, rate, seconds));
+        while !sending.is_finished() {
+            data_mebibytes = data_mebibytes.max(mebibytes(&our_processes, "RssAnon:"));
+            code_mebibytes = code_mebibytes.max(mebibytes(&our_processes, "RssFile:"));
+            thread::sleep(Duration::from_millis(50));
+        }
+    });
     if case.recipe == "statsd-to-prometheus" {
         assert_eq!(http::get(engine.http_port(), "/metrics/statsd").unwrap().status, 200);
     }
@@ -247,13 +257,13 @@ fn measure(case: &Case<'_>) -> (Notes, Vec<Row>) {
     let our_end = Usage::of(&our_processes);
     let their_costs = Vec::from_iter(peers.iter().zip(their_starts).map(|(peer, start)| {
         collector::drain(peer.port, &Stop::default()).unwrap();
-        (peer.process.cpu_time() - start, peak_mebibytes(&[peer.process.pid()]))
+        (peer.process.cpu_time() - start, mebibytes(&[peer.process.pid()], "VmHWM:"))
     }));
     let sent = senders.devices.totals();
     thread::sleep(SYNC_WAIT);
     settle(&engine, sent.datagrams, lag_max);
     let usage = if load_end.elapsed() > CATCH_UP_MAX { Usage::of(&our_processes) } else { our_end }.since(&our_start);
-    let our_memory = peak_mebibytes(&our_processes);
+    let our_memory = mebibytes(&our_processes, "VmHWM:");
 
     let graphite_share = target.downcast_ref::<Graphite>().map(|graphite| graphite.share_of(sent.counter_sum));
     let metrics = gateway.map(|gateway| gateway.metrics()).unwrap_or_default();
@@ -287,6 +297,9 @@ fn measure(case: &Case<'_>) -> (Notes, Vec<Row>) {
         for (name, figures) in &theirs {
             rows.push(Row::of_rounds(what, &[ours[index]], name, &[figures[index]], Better::Less));
         }
+    }
+    for (metric, value) in recipes::MEMORY_METRICS.into_iter().zip([data_mebibytes, code_mebibytes]) {
+        rows.push(Row::alone((case.name, metric, "MiB"), value));
     }
     let threads = usage.threads.iter().map(|((_, name), time)| (&**name, per_record_ns(*time, our_share)));
     rows.extend(recipes::thread_rows(case.name, ours[0], threads.collect()));

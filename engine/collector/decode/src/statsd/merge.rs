@@ -7,7 +7,7 @@ use eventstream_record::canonical::{with_sorted_tags, with_utf8};
 use eventstream_record::quota::{Candidate, Quota};
 use eventstream_record::rows::{Row, RowWriter, Window};
 use eventstream_record::value::{Address, Record, Value, finite};
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use serde::{Deserialize, Serialize};
 
 use super::cut::{EXACT_VALUES_MAX, EarlierPart};
@@ -214,15 +214,17 @@ impl SeriesMerger {
         table.clear();
     }
 
+    /// Passes the rows to `publish` one by one, because together they take ten times the memory of their series.
     pub(crate) fn finish(
         &mut self,
         window: Window,
         is_last: bool,
         observe: &mut dyn FnMut(SeriesUpdate<'_>),
-    ) -> Vec<Row> {
+        publish: &mut dyn FnMut(Row),
+    ) {
         let (plan, mut shares) = (self.plan.clone(), std::mem::take(&mut self.shares));
         shares.retain(|share| share.measures.count > 0.0);
-        shares.extend(self.idle_shares());
+        self.add_idle_shares(&mut shares);
         shares.sort_by(|a, b| a.key.cmp(&b.key));
         let due_ns = Window::at(window.end_ns - 1, plan.flush).end_ns;
         let mut earlier = std::mem::take(&mut self.earlier);
@@ -230,9 +232,7 @@ impl SeriesMerger {
         let is_large = shares.iter().map(|share| share.values.len()).sum::<usize>() > EXACT_VALUES_MAX;
         let mut writer = RowWriter::new(&plan.topic, &plan.columns, window);
         let mut gauges = Vec::new();
-        let series = Vec::from_iter(shares.chunk_by(|a, b| a.key == b.key));
-        let row = |index: usize| {
-            let shares = series[index];
+        for shares in shares.chunk_by(|a, b| a.key == b.key) {
             let Key { ref name, ref tags, metric_type, source } = shares[0].key;
             let (schema, text, value, weight) = (&plan.schema, &[][..], 0.0, 1.0);
             let metric =
@@ -284,22 +284,20 @@ impl SeriesMerger {
                 if metric_type == MetricType::Gauge {
                     let sum = total(shares.iter().map(|share| share.measures.sum));
                     update.relative = set_ns.is_none().then_some(RelativeChange { sum, previous });
-                    gauges.push((set_ns.or(latest(|it| it.updated_ns)), index, update));
+                    gauges.push((set_ns.or(latest(|it| it.updated_ns)), row.topic.clone(), update));
                 } else {
                     observe(SeriesUpdate { topic: &row.topic, ..update });
                 }
             }
-            row
-        };
-        let rows = Vec::from_iter((0..series.len()).map(row));
+            publish(row);
+        }
         // The observer may merge several gauges, and then needs them in the order of their arrival.
         gauges.sort_by_key(|(time_ns, ..)| *time_ns);
-        gauges.into_iter().for_each(|(_, index, update)| observe(SeriesUpdate { topic: &rows[index].topic, ..update }));
+        gauges.into_iter().for_each(|(_, topic, update)| observe(SeriesUpdate { topic: &topic, ..update }));
         if is_last {
             self.earlier = earlier;
         }
         self.forget_excess(window.end_ns);
-        rows
     }
 
     /// Returns the result of one series, and the values of its row apart from the key and the interval.
@@ -319,20 +317,25 @@ impl SeriesMerger {
         (measurement, values)
     }
 
-    /// Returns an empty share for each known series that has a row even without values.
-    fn idle_shares(&self) -> impl Iterator<Item = Share> {
+    /// Adds an empty share for each known series that has none, if it has a row even without values.
+    fn add_idle_shares(&self, shares: &mut Vec<Share>) {
         let SeriesPlan { repeat_idle, is_per_source, .. } = &*self.plan;
-        let known = (!repeat_idle.is_empty()).then_some(&self.gauges).into_iter().flatten();
+        if repeat_idle.is_empty() {
+            return;
+        }
+        let active = HashSet::from_iter(shares.iter().map(|share| &share.key));
         let has_row =
             |key: &Key| repeat_idle.contains(&key.metric_type) && !(*is_per_source && key.source == Address::default());
-        known.filter(move |(key, _)| has_row(key)).map(|(key, &Remembered { updated_ns, sender, .. })| Share {
+        let idle = self.gauges.iter().filter(|(key, _)| has_row(key) && !active.contains(key));
+        let idle = Vec::from_iter(idle.map(|(key, &Remembered { updated_ns, sender, .. })| Share {
             sender,
             key: key.clone(),
             measures: Measures { updated_ns, ..Measures::EMPTY },
             values: Vec::new(),
             is_milliseconds: false,
             is_bucketed: false,
-        })
+        }));
+        shares.extend(idle);
     }
 
     /// Applies the latest absolute value, and each table's relative changes unless they all preceded that value.

@@ -18,7 +18,7 @@ pub const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Size of the leading part of a pool or queue that keeps regular pages under demand paging. A light load stays within
 /// it, and would otherwise stall for up to 4 ms each time that the kernel zeroes a huge page.
-const REGULAR_START_BYTES: usize = 2 * HUGE_PAGE_BYTES;
+const REGULAR_START_BYTES: usize = 4 * HUGE_PAGE_BYTES;
 
 /// The order in which an allocation is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

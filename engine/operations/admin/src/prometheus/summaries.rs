@@ -3,6 +3,7 @@
 //! Metric and label names come from the configuration. Text from senders appears only in label values.
 
 use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use eventstream_collect::decoding::LastWindow;
@@ -11,12 +12,12 @@ use eventstream_record::{Cell, Role, Row, parse_time};
 use eventstream_text::prometheus::Family;
 
 type Labels = Vec<(String, String)>;
-type Samples = Vec<(Labels, f64)>;
+type Samples = Vec<(Rc<Labels>, f64)>;
 
 /// Formats the rows for whose topics `may_read` returns true.
 pub(crate) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str) -> bool) -> String {
     let mut families: BTreeMap<String, (&str, Samples)> = BTreeMap::new();
-    let mut add = |name: String, help, labels: &Labels, value| {
+    let mut add = |name: String, help, labels: &Rc<Labels>, value| {
         families.entry(name).or_insert((help, Vec::new())).1.push((labels.clone(), value));
     };
     for window in windows {
@@ -27,14 +28,16 @@ pub(crate) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str) -> bool)
         };
         let mut common = vec![("input".to_owned(), window.input.clone())];
         common.extend((!is_statsd).then(|| ("summary".to_owned(), window.index.to_string())));
+        let common = Rc::new(common);
         let columns = window.aggregation.columns.iter().map(|column| &*column.name);
         let names = valid_names(columns, &["input", "summary", "topic", "other", "records"]);
         // Different keys can have the same text, such as the number 3 and the string "3".
         let mut seen = HashMap::<Labels, usize>::new();
-        for row in window.report.rows.iter().filter(|row| may_read(&row.topic)) {
-            let mut labels = [common.clone(), row_labels(window, &names, row)].concat();
+        for row in window.rows.iter().filter(|row| may_read(&row.topic)) {
+            let mut labels = [common.to_vec(), row_labels(window, &names, &row)].concat();
             let repeats = *seen.entry(labels.clone()).and_modify(|count| *count += 1).or_default();
             labels.extend((repeats > 0).then(|| ("_repeat".to_owned(), repeats.to_string())));
+            let labels = Rc::new(labels);
             for ((column, name), cell) in window.aggregation.columns.iter().zip(&names).zip(&row.cells) {
                 let value = match cell {
                     _ if column.role == Role::Key => continue,
@@ -52,14 +55,14 @@ pub(crate) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str) -> bool)
                 add(format!("eventstream_{kind}_{name}"), help, &labels, value);
             }
         }
-        if !seen.is_empty() || (window.report.rows.is_empty() && may_read(&window.aggregation.topic)) {
-            let seconds = (window.report.window.end_ns - window.report.window.start_ns) as f64 / 1e9;
+        if !seen.is_empty() || (window.rows.count() == 0 && may_read(&window.aggregation.topic)) {
+            let seconds = (window.window.end_ns - window.window.start_ns) as f64 / 1e9;
             add("eventstream_window_seconds".to_owned(), "Length of the last window.", &common, seconds);
             let (help, is_partial) =
-                ("1 if the last window lacks some traffic, or includes a stall.", window.report.window.is_partial);
+                ("1 if the last window lacks some traffic, or includes a stall.", window.window.is_partial);
             add("eventstream_window_partial".to_owned(), help, &common, u8::from(is_partial).into());
             let help = "Rows of the last window that exceed the limit of this page.";
-            add("eventstream_window_rows_omitted".to_owned(), help, &common, window.omitted_count as f64);
+            add("eventstream_window_rows_omitted".to_owned(), help, &common, window.rows.omitted_count as f64);
         }
     }
     let mut page = String::new();

@@ -2,7 +2,7 @@
 
 mod admin_port;
 mod announcement;
-mod bridges;
+pub(crate) mod bridges;
 pub mod failed_start;
 mod process;
 pub mod quick_build;

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use eventstream_config::{Config, Input};
-use eventstream_decode::{Decoder, Merger, Spec};
+use eventstream_decode::{Decoder, Merger, SeriesUpdate, Spec};
 use eventstream_exporter::{Exporter, Options, Outcome, Registry, SavedSeries, Snapshot};
 use eventstream_metrics::ExportedSeries;
-use eventstream_record::{Report, Window};
+use eventstream_record::{Row, Window};
 use eventstream_text::throttle::Throttle;
 
 use super::{DecodingHub, DecodingState, InputDecoder, lock, unix_now_ns};
@@ -108,29 +108,30 @@ impl DecodingHub {
         exporter
     }
 
-    /// Ends a window. If it has statsd series, adds them to the page.
-    pub(super) fn finish_window<'a>(
+    /// Passes the rows of a statsd flush to `publish`, and adds its series to the page.
+    pub(super) fn flush_series(
         &self,
         input: &InputDecoder,
-        index: usize,
-        merger: &'a mut Merger,
+        merger: &mut Merger,
         (window, is_last): (Window, bool),
-    ) -> Box<dyn Iterator<Item = Report> + 'a> {
+        publish: &mut dyn FnMut(Row),
+    ) {
         let export = &input.state.export;
-        let mut exporter = input.plan.aggregations()[index].is_statsd().then(|| self.exporter(export));
-        let Some(Some(exporter)) = exporter.as_deref_mut() else { return merger.finish(window, is_last) };
+        let mut exporter = self.exporter(export);
+        let Some(exporter) = &mut *exporter else { return merger.flush(window, is_last, &mut |_| {}, publish) };
         let mut registry = lock(&self.statsd_page.registry);
         if registry.series_count(export.owner) >= exporter.options().max_series {
             registry.expire(unix_now_ns(), |_| true);
         }
         let (now_ns, mut outcomes, mut example) = (unix_now_ns(), [0; Outcome::NAMES.len()], None);
-        let reports = merger.finish_with(window, is_last, &mut |update| {
+        let mut observe = |update: SeriesUpdate<'_>| {
             let outcome = exporter.update(&mut registry, update, now_ns);
             outcomes[outcome as usize] += 1;
             if !matches!(outcome, Outcome::Exported | Outcome::Dropped) {
                 example.get_or_insert_with(|| (update.name.to_owned(), Outcome::NAMES[outcome as usize]));
             }
-        });
+        };
+        merger.flush(window, is_last, &mut observe, publish);
         let evicted_count = exporter.evict(&mut registry, now_ns);
         let mut counts = lock(&export.counts);
         counts.series = registry.series_count(export.owner) as u64;
@@ -151,7 +152,6 @@ impl DecodingHub {
             let input = &input.plan.spec().name;
             tracing::warn!(target: LOG_TARGET, %input, ?name, reason, "left a series out of /metrics/statsd");
         }
-        reports
     }
 
     /// Removes the expired series, and those of inputs that are no longer on the page.

@@ -4,15 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use eventstream_decode::Aggregation;
-use eventstream_record::Report;
+use eventstream_record::{Report, Window};
 
 use super::history::History;
+use super::kept_rows::KeptRows;
 use super::{DecodingHub, DecodingState, InputDecoder, lock};
-
-/// Maximum number of rows kept per summary, besides `other`.
-const ROWS_MAX: usize = 1_000;
-/// Maximum number of statsd series kept per input.
-const SERIES_MAX: usize = 10_000;
 
 /// The most recently closed window of a summary, or the last flush of a statsd input. This is event data.
 pub struct LastWindow {
@@ -20,17 +16,23 @@ pub struct LastWindow {
     /// Index among the input's summaries.
     pub index: usize,
     pub aggregation: Aggregation,
-    pub report: Report,
-    /// Number of rows that were removed from `report`.
-    pub omitted_count: usize,
+    pub window: Window,
+    pub rows: KeptRows,
     /// This window and the previous ones.
     pub history: History,
-    /// Whether the summary has no `top`, so that its readers expect a row for each key.
-    wants_all_keys: bool,
+    /// The summary's `max_keys`.
+    max_keys: usize,
     state: Arc<DecodingState>,
 }
 
 impl LastWindow {
+    /// Returns whether it has had too many keys for the current settings. With `top`, no reader expects all keys.
+    fn has_overflowed(&self) -> bool {
+        let decoder = lock(&self.state.decoder).upgrade();
+        let summary = decoder.as_ref().and_then(|decoder| decoder.plan.spec().summaries.get(self.index));
+        self.rows.has_other() && summary.is_some_and(|it| it.top.is_none() && it.max_keys <= self.max_keys)
+    }
+
     /// Returns whether the input still has this summary. A reload may have changed its filters.
     fn is_current(&self) -> bool {
         let is_same =
@@ -50,23 +52,28 @@ impl DecodingHub {
 
     /// Returns the summaries without `top` whose last window had more keys than `max_keys`, as `INPUT: TOPIC`.
     pub fn overflowing_summaries(&self) -> Vec<String> {
-        let has_overflowed = |window: &&Arc<LastWindow>| {
-            window.wants_all_keys && window.report.rows.last().is_some_and(|row| row.is_other)
-        };
         let name = |window: &Arc<LastWindow>| format!("{}: {}", window.input, window.aggregation.topic);
-        self.last_windows().iter().filter(has_overflowed).map(name).collect()
+        self.last_windows().iter().filter(|window| window.has_overflowed()).map(name).collect()
     }
 
-    pub(super) fn set_last_window(&self, decoder: &InputDecoder, index: usize, mut report: Report) {
+    pub(super) fn set_last_report(&self, decoder: &InputDecoder, index: usize, report: &Report) {
+        let extend = |history: &mut History| history.push(&decoder.plan.aggregations()[index], report);
+        self.set_last_window(decoder, index, report.window, KeptRows::of_summary(&report.rows), extend);
+    }
+
+    pub(super) fn set_last_window(
+        &self,
+        decoder: &InputDecoder,
+        index: usize,
+        window: Window,
+        rows: KeptRows,
+        extend: impl FnOnce(&mut History),
+    ) {
         let aggregation = decoder.plan.aggregations()[index].clone();
-        let limit = if aggregation.is_statsd() { SERIES_MAX } else { ROWS_MAX };
-        let omitted_count = report.rows.extract_if(limit.min(report.rows.len()).., |row| !row.is_other).count();
-        report.rows.shrink_to_fit();
         let input = decoder.plan.spec().name.clone();
         let (state, history) = (decoder.state.clone(), History::default());
-        let wants_all_keys = decoder.plan.spec().summaries.get(index).is_some_and(|summary| summary.top.is_none());
-        let mut window =
-            LastWindow { input, index, aggregation, report, omitted_count, history, wants_all_keys, state };
+        let max_keys = decoder.plan.spec().summaries.get(index).map_or(0, |summary| summary.max_keys);
+        let mut window = LastWindow { input, index, aggregation, window, rows, history, max_keys, state };
         if !window.is_current() {
             return;
         }
@@ -77,7 +84,7 @@ impl DecodingHub {
         {
             window.history = old.history.clone();
         }
-        window.history.push(&window.aggregation, &window.report);
+        extend(&mut window.history);
         windows.push(Arc::new(window));
     }
 }

@@ -17,6 +17,7 @@ use eventstream_record::{Report, Window};
 
 use super::alerts::{AlertStore, Alerting};
 use super::exchange::Exchange;
+use super::kept_rows::KeptRows;
 use super::published::Published;
 use super::timing::{Action, WindowTimer};
 use super::{DecodingHub, InputDecoder, TemplateFile, lock, unix_now_ns};
@@ -33,6 +34,9 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 const CHANGEOVER_NS: i64 = 2_000_000_000;
 /// Time after a late row in which the latest window probably lacks flows too. It covers an exporter's next report.
 const LATENESS_NS: i64 = 120_000_000_000;
+
+/// Number of statsd rows that are queued together. They fill a few slots.
+const PIECE_ROWS: usize = 1024;
 
 /// A handle to the `summaries` thread. Dropping it stops the thread without waiting for the agents.
 pub struct SummaryThread {
@@ -220,12 +224,18 @@ impl Merging {
     fn publish(&mut self, decoder: usize, index: usize, window: Window, is_last: bool) {
         let OpenWindows { input, windows, late_until_ns, opened_ns, .. } = &mut self.decoders[decoder];
         let (aggregation, merger) = (&input.plan.aggregations()[index], &mut windows[index].1);
-        if aggregation.is_statsd() {
-            merger.inherit(std::mem::take(&mut *lock(&input.state.gauges)));
-        }
         // The windows that `spread` has held open all close at once, and their number is bounded.
-        let (ignores_limit, mut rows) = (is_last && aggregation.has_spread(), 0);
-        for mut report in self.hub.finish_window(input, index, merger, (window, is_last)) {
+        let has_capacity = || {
+            is_last && aggregation.has_spread() || self.hub.outbox.has_capacity_for_rows(&(input.state.clone(), index))
+        };
+        let mut rows = 0;
+        let reports = if aggregation.is_statsd() {
+            rows = self.hub.publish_flush(input, index, merger, (window, is_last));
+            None
+        } else {
+            Some(merger.finish(window, is_last))
+        };
+        for mut report in reports.into_iter().flatten() {
             self.alerting.observe(input, index, &mut report);
             if !report.rows.is_empty() {
                 self.hub.rows_end_ns.fetch_max(report.window.end_ns, Ordering::Relaxed);
@@ -237,7 +247,7 @@ impl Merging {
             if report.is_late {
                 late_until_ns[index] = window.end_ns + LATENESS_NS;
                 add_field(&mut report, aggregation, "lossless", "true");
-                rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
+                rows += self.hub.outbox.push_rows(input, index, &report.rows, has_capacity());
                 continue;
             }
             let whole = Window::at(report.window.end_ns - 1, aggregation.every);
@@ -259,9 +269,9 @@ impl Merging {
             {
                 add_field(&mut report, aggregation, "lossless", "true");
             }
-            rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
+            rows += self.hub.outbox.push_rows(input, index, &report.rows, has_capacity());
             report.window.is_partial |= window.end_ns < late_until_ns[index];
-            self.hub.set_last_window(input, index, report);
+            self.hub.set_last_report(input, index, &report);
         }
         if let Some((count, sender)) = merger.take_forgotten() {
             input.state.set_largest_sender("gauges", sender);
@@ -307,6 +317,34 @@ impl Merging {
         let end_ns = timers().map(|timer| timer.window.end_ns).min();
         let left = end_ns.map(|end_ns| Duration::from_nanos((end_ns - unix_now_ns()).max(0) as u64));
         std::thread::park_timeout(left.unwrap_or(IDLE_INTERVAL).min(IDLE_INTERVAL));
+    }
+}
+
+impl DecodingHub {
+    /// Publishes a statsd flush in pieces. Returns the number of rows that were dropped.
+    fn publish_flush(
+        &self,
+        input: &InputDecoder,
+        index: usize,
+        merger: &mut Merger,
+        (window, is_last): (Window, bool),
+    ) -> u64 {
+        merger.inherit(std::mem::take(&mut *lock(&input.state.gauges)));
+        let has_capacity = self.outbox.has_capacity_for_rows(&(input.state.clone(), index));
+        let mut piece = Vec::with_capacity(PIECE_ROWS);
+        let mut kept = KeptRows::of_flush();
+        let mut dropped_count = 0;
+        self.flush_series(input, merger, (window, is_last), &mut |row| {
+            self.rows_end_ns.fetch_max(window.end_ns, Ordering::Relaxed);
+            kept.push(&row);
+            piece.push(row);
+            if piece.len() == PIECE_ROWS {
+                dropped_count += self.outbox.push_rows(input, index, &std::mem::take(&mut piece), has_capacity);
+            }
+        });
+        dropped_count += self.outbox.push_rows(input, index, &piece, has_capacity);
+        self.set_last_window(input, index, window, kept, |_| {});
+        dropped_count
     }
 }
 
@@ -358,7 +396,7 @@ fn quoted(time_ns: i64) -> String {
 /// Adds a field to a summary's rows that cover a part of their window, unless they have such a field.
 fn add_field(report: &mut Report, aggregation: &Aggregation, field: &str, json: &str) {
     let member = format!(r#","{field}":{json}}}"#);
-    if !aggregation.is_statsd() && aggregation.columns.iter().all(|column| column.name != field) {
+    if aggregation.columns.iter().all(|column| column.name != field) {
         for row in &mut report.rows {
             row.payload.pop();
             row.payload.extend_from_slice(member.as_bytes());

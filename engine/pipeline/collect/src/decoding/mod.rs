@@ -18,6 +18,7 @@ mod exchange;
 mod export;
 pub mod history;
 mod identity;
+mod kept_rows;
 mod last_window;
 mod merging;
 mod outbox;

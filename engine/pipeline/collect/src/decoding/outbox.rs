@@ -76,7 +76,7 @@ impl Outbox {
     }
 
     /// Deferred rows count only against the sources that have a good part of them, so that the others continue.
-    fn has_capacity_for_rows(&self, source: &RowSource) -> bool {
+    pub(super) fn has_capacity_for_rows(&self, source: &RowSource) -> bool {
         let bytes_max = self.row_bytes_max.get().copied().unwrap_or(ROW_BYTES_MAX);
         let own_bytes = |(batch, _): &(Batch, u8)| if batch.has_rows_of(source) { batch.frames.len() } else { 0 };
         let is_heavy = lock(&self.deferred).iter().map(own_bytes).sum::<usize>() > bytes_max / HEAVY_SHARE;
@@ -140,10 +140,9 @@ impl Outbox {
         self.push(Batch { content: Content::Alert, peer: Peer::NONE, frames });
     }
 
-    /// Queues and counts the rows of one window. Returns the number of rows that were dropped.
-    pub(super) fn push_rows(&self, input: &InputDecoder, index: usize, rows: &[Row], ignores_limit: bool) -> u64 {
+    /// Counts rows, and queues them if the outbox `has_capacity` for their window. Returns the number that were dropped.
+    pub(super) fn push_rows(&self, input: &InputDecoder, index: usize, rows: &[Row], has_capacity: bool) -> u64 {
         let source = (input.state.clone(), index);
-        let has_capacity = ignores_limit || self.has_capacity_for_rows(&source);
         let event_bytes = |row: &Row| row.topic.len() + row.payload.len();
         let is_queued = |row: &&Row| has_capacity && event_bytes(row) <= input.plan.spec().event_bytes_max;
         let queued_count = rows.iter().filter(is_queued).count() as u64;

@@ -48,7 +48,7 @@ use self::service::ServiceGateway;
 use super::LOG_TARGET;
 use crate::check::bridges::{overlap_warning, request, review, warnings};
 
-const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
+pub const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
 /// Time between attempts to write the roster or the notice.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const OVERLAP: &str = "the edited bridges wait until the events of the previous inputs are logged";
