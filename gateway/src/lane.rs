@@ -3,8 +3,7 @@
 //! - **Threads**: the reader pushes events, and the lane's writer takes them in batches.
 //! - **Overload**: a lane is unbounded, because the engine limits unacknowledged events to `max_in_flight` and the
 //!   reader limits the bytes held.
-//! - **Invariant**: an event is held from delivery until it is stored or rejected. The events that a closed lane still
-//!   has are not acked, and so stay in the log.
+//! - **Invariant**: the events that a closed lane still has are not acked, and so stay in the log.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -13,7 +12,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashSet;
 
 use crate::heap::wait_for_work;
-use crate::item::{ChunkSlice, FileLine};
+use crate::item::{ChunkSlice, FileLine, HeldItem, Item};
 
 /// Limits for one batch of events.
 #[derive(Clone, Copy, Debug)]
@@ -23,18 +22,6 @@ pub struct Batch {
     pub bytes: usize,
     /// Maximum time to wait for a batch to fill up.
     pub wait: Duration,
-}
-
-impl Batch {
-    /// Returns how many events from the start of `slices` make a batch. The result is at least 1.
-    fn fitting_count(&self, slices: &[ChunkSlice]) -> usize {
-        let mut bytes = 0;
-        let fitting = slices.iter().flat_map(ChunkSlice::items).take(self.events).take_while(|item| {
-            bytes += item.event.payload.len();
-            bytes <= self.bytes
-        });
-        fitting.count().max(1)
-    }
 }
 
 /// Events that a bridge is holding because the target refuses their topics. The target may still accept other topics.
@@ -74,8 +61,8 @@ struct State {
     /// Events that the writer has not taken yet, in delivery order.
     queued: VecDeque<ChunkSlice>,
     queued_count: usize,
-    /// Events that the writer is sending, or holds for a retry.
-    taken: Vec<ChunkSlice>,
+    /// Number of events that the writer is sending, or holds for a retry.
+    taken_count: usize,
     /// Number of queued events for which the writer waits.
     wanted_count: usize,
     refused: Refused,
@@ -114,7 +101,7 @@ impl BridgeLane {
     /// Returns the number of events in the lane.
     pub fn len(&self) -> usize {
         let state = self.lock();
-        state.queued_count + state.taken.iter().map(ChunkSlice::len).sum::<usize>()
+        state.queued_count + state.taken_count
     }
 
     /// Flushes the current partial batch. Used when no more events can arrive until some are acked.
@@ -159,13 +146,18 @@ impl BridgeLane {
         }
         // The sizes are known only after shaping, and the reader must not wait for that.
         drop(state);
-        Some(self.take(batch.fitting_count(&front)))
+        let mut bytes = 0;
+        let fitting = front.iter().flat_map(ChunkSlice::items).take(batch.events).take_while(|item| {
+            bytes += item.event.payload.len();
+            bytes <= batch.bytes
+        });
+        Some(self.take(fitting.count().max(1)))
     }
 
     fn take(&self, mut count: usize) -> Vec<ChunkSlice> {
         let mut state = self.lock();
         let mut slices = Vec::new();
-        state.queued_count -= count;
+        (state.queued_count, state.taken_count) = (state.queued_count - count, state.taken_count + count);
         while let Some(mut slice) = state.queued.pop_front_if(|_| count > 0) {
             if let Some(rest) = slice.split_off(count) {
                 state.queued.push_front(rest);
@@ -173,14 +165,7 @@ impl BridgeLane {
             count -= slice.len();
             slices.push(slice);
         }
-        state.taken.extend_from_slice(&slices);
         slices
-    }
-
-    /// Releases the events that are stored or rejected.
-    pub fn release_settled(&self) {
-        let taken = &mut self.lock().taken;
-        *taken = taken.iter().flat_map(ChunkSlice::unsettled).collect();
     }
 
     /// Frees the events of a lane whose writer has exited.
@@ -188,21 +173,17 @@ impl BridgeLane {
         *self.lock() = State::default();
     }
 
-    /// Records whether the target is refusing the events that remain after [`release_settled`](Self::release_settled).
-    /// If so, they are counted in [`Refused`].
-    pub fn set_refused(&self, are_refused: bool) {
-        let State { taken, refused, .. } = &mut *self.lock();
-        *refused = Refused::default();
+    /// Records the events that the writer still holds after a batch, and whether the target is refusing them.
+    pub fn set_held<'a>(&self, held: impl Iterator<Item = &'a HeldItem> + Clone, are_refused: bool) {
+        let (count, mut refused) = (held.clone().count(), Refused::default());
         if are_refused {
-            let items = || taken.iter().flat_map(ChunkSlice::items);
-            let due = items().flat_map(|item| item.file_lines()).filter(FileLine::is_due);
-            let topics: HashSet<&str> = due.map(|line| line.path).collect();
-            *refused = Refused {
-                count: taken.len(),
-                payload_bytes: items().map(|item| item.event.payload.len()).sum(),
-                topics: vec![Arc::new(topics.into_iter().map(str::to_owned).collect())],
-            };
+            let items = Vec::from_iter(held.map(HeldItem::item));
+            let topics = items.iter().flat_map(Item::file_lines).filter(FileLine::is_due).map(|line| line.path);
+            let topics = vec![Arc::new(HashSet::from_iter(topics).into_iter().map(str::to_owned).collect())];
+            refused = Refused { count, payload_bytes: items.iter().map(|it| it.event.payload.len()).sum(), topics };
         }
+        let state = &mut *self.lock();
+        (state.taken_count, state.refused) = (count, refused);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -213,8 +194,8 @@ impl BridgeLane {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::item::Unshaped;
     use crate::item::tests::{item, origin};
-    use crate::item::{Item, Unshaped};
 
     const BATCH: Batch = Batch { events: 3, bytes: 100, wait: Duration::from_millis(1) };
 

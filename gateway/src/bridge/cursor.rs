@@ -87,8 +87,11 @@ impl Cursor {
         self.reached >= self.newest()
     }
 
+    /// Forgets a second member's deliveries, because those that it has not read leave a gap in them.
     pub fn end_pass(&mut self) {
-        self.reserved = None;
+        if self.reserved.take().is_some() {
+            self.recent = PositionSet::default();
+        }
     }
 
     /// Forgets the recent deliveries, because events in transit on a lost connection leave a gap in them.
@@ -129,5 +132,15 @@ mod tests {
         assert_eq!((cursor.take_passed_count(), cursor.is_shared()), (0, false));
         deliver(&mut cursor, &[4], 1);
         assert_eq!((cursor.take_passed_count(), cursor.is_shared(), cursor.has_caught_up()), (2, true, false));
+    }
+
+    #[test]
+    fn the_unread_events_of_a_second_member_are_no_sign_of_another_gateway() {
+        let mut cursor = Cursor::default();
+        cursor.note_delivered(&[item_with(0, "a", b"", |_| {}).event], true, 3);
+        cursor.end_pass();
+        deliver(&mut cursor, &[0, 1], 2);
+        deliver(&mut cursor, &[2], 1);
+        assert!(!cursor.check((3, 1)) && !cursor.is_shared());
     }
 }

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex};
 use eventstream_client::{EventRef, LogIds, Subscription};
 use eventstream_protocol::FOLLOWED_STREAM_SHIFT;
 
+use super::progress::Progress;
 use super::reader::{Exit, Reader};
 use super::spawn;
 use crate::lane::BridgeLane;
@@ -61,7 +62,7 @@ impl Launcher {
             );
         }
         if self.config.origin.holder.is_none() {
-            return self.start_reader(None, None);
+            return self.start_reader(None, None, None);
         }
         lock(&self.merger).reset_connections();
         let nodes = self.engine.nodes();
@@ -72,10 +73,15 @@ impl Launcher {
         };
         let each_node = nodes.iter().map(|node| (nodes.len() > 1).then_some(*node));
         let mut readers = each_node.flat_map(|node| logs.iter().map(move |log| (node, *log)));
-        readers.try_for_each(|(node, log)| self.start_reader(node, log))
+        readers.try_for_each(|(node, log)| self.start_reader(node, log, None))
     }
 
-    fn start_reader(self: &Arc<Self>, node: Option<&str>, replicated: Option<bool>) -> Result<(), String> {
+    fn start_reader(
+        self: &Arc<Self>,
+        node: Option<&str>,
+        replicated: Option<bool>,
+        earlier: Option<Arc<Progress>>,
+    ) -> Result<(), String> {
         let targets = (0..self.config.lanes())
             .map(|_| targets::open(&self.config, &self.merger))
             .collect::<Result<Vec<_>, _>>()?;
@@ -88,10 +94,13 @@ impl Launcher {
         let run = move || {
             let Self { config, engine, status: bridge, stop, .. } = &*launcher;
             let reader = Reader::new(config, engine, bridge, status.clone(), stop);
+            earlier.into_iter().for_each(|earlier| reader.progress.inherit(&earlier));
             let result = match catch_unwind(AssertUnwindSafe(|| reader.run(targets))) {
                 Ok(Ok(Exit::Stopped)) => Ok(()),
                 Ok(Ok(Exit::Unreplicated)) => launcher.read_each_node(),
-                Ok(Ok(Exit::Reread(_open))) => launcher.start_reader(status.node.as_deref(), status.replicated),
+                Ok(Ok(Exit::Reread(_open, acks))) => {
+                    launcher.start_reader(status.node.as_deref(), replicated, Some(acks))
+                }
                 Ok(Err(error)) => Err(error),
                 Err(_) => Err("a reader thread failed".to_owned()),
             };
@@ -103,6 +112,6 @@ impl Launcher {
 
     fn read_each_node(self: &Arc<Self>) -> Result<(), String> {
         tracing::info!(bridge = self.config.name, "each node has its own events on these topics; reading all nodes");
-        self.engine.nodes().into_iter().try_for_each(|node| self.start_reader(Some(node), None))
+        self.engine.nodes().into_iter().try_for_each(|node| self.start_reader(Some(node), None, None))
     }
 }

@@ -11,7 +11,7 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use eventstream_client::{Event, EventRef, Handle, LogIds};
 use foldhash::HashMap;
@@ -26,6 +26,8 @@ use crate::targets::Receipt;
 
 /// Maximum number of ack deadlines that are extended at once, so that the requests fit in the socket buffer.
 const EXTEND_BATCH_MAX: usize = 512;
+/// Minimum time for which an ack is remembered. A killed engine loses those since its last save.
+const ACK_LIFETIME: Duration = Duration::from_secs(5);
 
 pub struct Progress {
     status: Arc<Status>,
@@ -52,8 +54,10 @@ struct State {
     /// Outcomes that are not reported yet.
     stored: PositionSet,
     rejections: HashMap<LogPosition, (Event, String)>,
-    /// The latest acks, which the engine may have missed. At `max_in_flight`, the first set replaces the second.
+    /// The latest acks, which the engine may have missed. The first set replaces the second once it is old and
+    /// has `max_in_flight` events.
     acked: [PositionSet; 2],
+    replaced_at: Option<Instant>,
     /// The latest arrival time of a delivered event, and the same for the earlier connections.
     newest_time_ns: u64,
     earlier_time_ns: u64,
@@ -116,8 +120,9 @@ impl Progress {
     fn ack(&self, state: &mut State, positions: &PositionSet) {
         state.unacked.remove_all(positions);
         state.stored.remove_all(positions);
-        if state.acked[0].len() >= self.in_flight_max {
-            state.acked[1] = std::mem::take(&mut state.acked[0]);
+        if state.acked[0].len() >= self.in_flight_max && state.replaced_at.is_none_or(|at| at.elapsed() > ACK_LIFETIME)
+        {
+            (state.acked[1], state.replaced_at) = (std::mem::take(&mut state.acked[0]), Some(Instant::now()));
         }
         state.acked[0].insert_all(positions);
         self.send_acks(state.engine.as_ref(), &state.ids, positions);
@@ -145,9 +150,11 @@ impl Progress {
         }
     }
 
-    /// Forgets the earlier acks, because the group of a new subscription may have been reset.
-    pub fn forget_acks(&self) {
-        lock(&self.state).acked = Default::default();
+    /// Takes over the acks of a reader that has stopped.
+    pub fn inherit(&self, earlier: &Self) {
+        let State { ids, acked, newest_time_ns, .. } = std::mem::take(&mut *lock(&earlier.state));
+        *lock(&self.state) =
+            State { ids, acked, newest_time_ns, replaced_at: Some(Instant::now()), ..State::default() };
     }
 
     pub fn set_member(&self, member: Option<Handle>) {
@@ -169,6 +176,11 @@ impl Progress {
         self.status.filtered.fetch_add(finished.iter().filter(is_unacked).count() as u64, Ordering::Relaxed);
         // A cluster that was restored from a snapshot gives the same positions to new events.
         let old = events.iter().filter(|it| it.delivery_count > 1 || it.received_time_ns <= state.earlier_time_ns);
+        let oldest = state.acked.iter().chain([&state.taken]).filter_map(PositionSet::first).min();
+        if old.clone().any(|event| event.delivery_count == 1 && Some(position(*event)) < oldest) {
+            // The group has been reset, so the operator wants all events again.
+            state.acked = Default::default();
+        }
         let old = old.copied().map(position).collect();
         state.acked.iter().for_each(|acked| finished.insert_all(&acked.intersection(&old)));
         state.newest_time_ns = events.iter().map(|it| it.received_time_ns).fold(state.newest_time_ns, u64::max);
@@ -253,12 +265,6 @@ impl Progress {
         held
     }
 
-    /// Lets events leave their lane.
-    fn release(&self, items: &[Item<'_>]) {
-        let bytes = items.iter().inspect(|item| item.mark_settled()).map(|item| item.event.payload.len() as u64).sum();
-        self.status.held_bytes.fetch_sub(bytes, Ordering::Relaxed);
-    }
-
     /// Acks stored events as far as possible. Returns how many of them were not known to be stored.
     fn settle(&self, Receipt { log, positions }: Receipt) -> u64 {
         let state = &mut *lock(&self.state);
@@ -278,7 +284,7 @@ impl Progress {
 
 impl Outcomes for Arc<Progress> {
     fn stored(&self, items: &[Item<'_>]) {
-        self.release(items);
+        self.status.held_bytes.fetch_sub(items.iter().map(|it| it.event.payload.len() as u64).sum(), Ordering::Relaxed);
         for run in items.chunk_by(|first, next| next.is_from(first.log)).filter(|_| !self.has_receipts) {
             self.status.delivered.fetch_add(run.len() as u64, Ordering::Relaxed);
             self.settle(Receipt { log: run[0].log.clone(), positions: run.iter().map(Item::position).collect() });
@@ -291,7 +297,7 @@ impl Outcomes for Arc<Progress> {
     }
 
     fn rejected(&self, item: &Item<'_>, reason: &str) {
-        self.release(&[*item]);
+        self.status.held_bytes.fetch_sub(item.event.payload.len() as u64, Ordering::Relaxed);
         let state = &mut *lock(&self.state);
         self.status.note_rejected(item, reason);
         let position = item.position();
@@ -343,6 +349,8 @@ mod tests {
             progress.ack(&mut lock(&progress.state), &stored);
             assert_eq!((deliver(&progress, &[0, 2, 4, 6], 1), progress.in_flight()), (vec![6], 2), "{transport}");
             assert_eq!(deliver(&progress, &[2], 2), [2], "{transport}: a later event has the position");
+            lock(&progress.state).acked[0] = PositionSet::from_iter([(3, 10)]);
+            assert_eq!(deliver(&progress, &[1, 10], 1), [1, 10], "{transport}: the group starts over");
         }
     }
 }

@@ -49,7 +49,7 @@ pub enum Exit {
     /// The reader has several addresses, but each node has its own stream.
     Unreplicated,
     /// The target has lost events that it had buffered. It must stay open until the next reader has opened its own.
-    Reread(Box<dyn Target>),
+    Reread(Box<dyn Target>, Arc<Progress>),
 }
 
 pub struct Reader<'a> {
@@ -61,7 +61,7 @@ pub struct Reader<'a> {
     endpoints: Vec<Endpoint>,
     /// Whether this is the reader of an address other than the first.
     is_secondary: bool,
-    progress: Arc<Progress>,
+    pub progress: Arc<Progress>,
     writers: Vec<JoinHandle<Box<dyn Target>>>,
     refusal_log: Throttle<10>,
 }
@@ -123,7 +123,7 @@ impl<'a> Reader<'a> {
         self.status.lanes.iter().filter(|_| abandoned.is_empty()).for_each(|lane| lane.clear());
         let targets: Result<Vec<_>, _> = finished.into_iter().map(JoinHandle::join).collect();
         match targets.map_err(|_| "a writer thread failed")?.into_iter().find(|target| target.has_lost_events()) {
-            Some(target) if !self.stop.is_requested() => Ok(Exit::Reread(target)),
+            Some(target) if !self.stop.is_requested() => Ok(Exit::Reread(target, self.progress)),
             _ => exit.map_err(|error| error.to_string()),
         }
     }
@@ -255,7 +255,6 @@ impl<'a> Reader<'a> {
         router: &mut Router<'_>,
         ahead: &mut ReadAhead<'_>,
     ) -> Result<Option<Exit>, Error> {
-        self.progress.forget_acks();
         let limits = Limits::of(self.config);
         let mut events = Events::default();
         let (mut ids, mut stream) = (Arc::<LogIds>::default(), String::new());
@@ -425,8 +424,7 @@ fn write(mut policy: Policy<Arc<Progress>>, status: &Status, number: usize, stop
             report(&mut policy);
         }
         report(&mut policy);
-        lane.release_settled();
-        lane.set_refused(policy.is_refusing_topics());
+        lane.set_held(policy.held(), policy.is_refusing_topics());
     }
     while policy.finish(stop) && stop.is_unlimited() {
         report(&mut policy);

@@ -5,7 +5,7 @@
 //! - **Invariant**: an event that waits for a retry moves to a chunk of its own, so that it keeps no others in memory.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use eventstream_client::EventRef;
@@ -28,19 +28,10 @@ pub(super) struct Chunk {
     pub(super) origin: Origin,
     headers: Vec<Header>,
     topics: String,
-    pub(super) marks: Vec<Marks>,
+    /// Only the lane's writer uses them.
+    pub(super) unique_times_ns: Vec<AtomicU64>,
     /// `None` if the shaper has failed.
     results: OnceLock<Option<ShapedEvents>>,
-}
-
-/// The state of one event. All accesses are Relaxed: the lane's lock orders everything that depends on them.
-#[derive(Default)]
-pub(super) struct Marks {
-    pub(super) unique_time_ns: AtomicU64,
-    /// Whether the lane is done with the event.
-    pub(super) is_settled: AtomicBool,
-    /// The copy that has taken the event's place.
-    copy: OnceLock<HeldItem>,
 }
 
 impl Chunk {
@@ -74,8 +65,9 @@ pub struct Unshaped {
 impl Unshaped {
     pub fn new(origin: Origin, events: &[EventRef<'_>]) -> Self {
         let Events { headers, topics, payloads } = Events::of(events);
-        let marks = events.iter().map(|_| Marks::default()).collect();
-        Self { chunk: Arc::new(Chunk { origin, headers, topics, marks, results: OnceLock::new() }), payloads }
+        let unique_times_ns = events.iter().map(|_| AtomicU64::default()).collect();
+        let chunk = Chunk { origin, headers, topics, unique_times_ns, results: OnceLock::new() };
+        Self { chunk: Arc::new(chunk), payloads }
     }
 
     pub fn events(&self) -> impl ExactSizeIterator<Item = EventRef<'_>> + Clone {
@@ -130,15 +122,6 @@ impl ChunkSlice {
     pub fn items(&self) -> impl Iterator<Item = Item<'_>> {
         self.range.clone().map(|index| self.chunk.item(index))
     }
-
-    /// Returns each event that has no outcome, in a chunk of its own.
-    pub fn unsettled(&self) -> impl Iterator<Item = Self> {
-        let unsettled = self.range.clone().filter(|index| {
-            let own = &self.chunk.marks[*index];
-            !own.copy.get().map_or(own, |copy| &copy.0.marks[0]).is_settled.load(Ordering::Relaxed)
-        });
-        unsettled.map(|index| Self { chunk: self.chunk.item(index).hold().0, range: 0..1 })
-    }
 }
 
 /// An event in a chunk of its own.
@@ -162,19 +145,16 @@ impl HeldItem {
 }
 
 impl Item<'_> {
-    /// Keeps the event beyond its batch. From then on, only the result may be sent or marked.
+    /// Keeps the event beyond its batch. From then on, only the result may be sent.
     pub fn hold(&self) -> HeldItem {
         if self.chunk.headers.len() == 1 {
             return HeldItem(self.chunk.clone());
         }
-        let copy = || {
-            let origin = Origin { sequence: self.sequence(), ..self.chunk.origin.clone() };
-            let earlier_lines = self.earlier_lines().to_vec();
-            let mut draft = Draft { shaped: self.shaped.clone(), names: self.names.to_owned(), earlier_lines };
-            let held = HeldItem::new(origin, self.event, &mut draft);
-            held.0.marks[0].unique_time_ns.store(self.unique_time_ns(), Ordering::Relaxed);
-            held
-        };
-        self.marks().copy.get_or_init(copy).clone()
+        let origin = Origin { sequence: self.sequence(), ..self.chunk.origin.clone() };
+        let earlier_lines = self.earlier_lines().to_vec();
+        let mut draft = Draft { shaped: self.shaped.clone(), names: self.names.to_owned(), earlier_lines };
+        let held = HeldItem::new(origin, self.event, &mut draft);
+        held.0.unique_times_ns[0].store(self.unique_time_ns(), Ordering::Relaxed);
+        held
     }
 }

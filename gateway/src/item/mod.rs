@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use eventstream_client::EventRef;
 use eventstream_record::prefetch::{PREFETCH_DISTANCE, prefetch_start};
 
-use self::chunk::{Chunk, Marks};
+use self::chunk::Chunk;
 pub use self::chunk::{ChunkSlice, HeldItem, Origin, Unshaped};
 pub use self::events::Events;
 use self::shaped::EarlierLine;
@@ -70,7 +70,7 @@ pub struct UniqueTimes {
 
 impl UniqueTimes {
     pub fn assign(&mut self, item: &Item<'_>) {
-        item.marks().unique_time_ns.store(self.of(item.time_ns(), item.offset()), Ordering::Relaxed);
+        item.chunk.unique_times_ns[item.index].store(self.of(item.time_ns(), item.offset()), Ordering::Relaxed);
     }
 
     fn of(&mut self, time_ns: u64, offset: u64) -> u64 {
@@ -109,10 +109,6 @@ pub fn prefetched<'a>(items: &'a [Item<'a>]) -> impl Iterator<Item = &'a Item<'a
 }
 
 impl<'a> Item<'a> {
-    fn marks(&self) -> &'a Marks {
-        &self.chunk.marks[self.index]
-    }
-
     fn earlier_lines(&self) -> &'a [EarlierLine] {
         let results = self.chunk.results();
         if results.earlier_lines.is_empty() {
@@ -142,7 +138,7 @@ impl<'a> Item<'a> {
 
     /// Returns the timestamp from [`UniqueTimes`].
     pub fn unique_time_ns(&self) -> u64 {
-        self.marks().unique_time_ns.load(Ordering::Relaxed)
+        self.chunk.unique_times_ns[self.index].load(Ordering::Relaxed)
     }
 
     pub fn route(&self) -> Route<'a> {
@@ -199,10 +195,6 @@ impl<'a> Item<'a> {
         }
         buffer.push_str(itoa::Buffer::new().format(self.offset()));
         buffer
-    }
-
-    pub fn mark_settled(&self) {
-        self.marks().is_settled.store(true, Ordering::Relaxed);
     }
 }
 
@@ -272,8 +264,6 @@ pub mod tests {
         assert_eq!(Vec::from_iter(lines), [("h", &b"x\n"[..], true), ("i", b"y\n", false)]);
         assert_eq!((copy.sequence(), copy.key(), copy.unique_time_ns()), (1, item.key(), item.unique_time_ns()));
         assert_eq!(Arc::strong_count(item.chunk), 1);
-        copy.mark_settled();
-        assert!(slice.unsettled().map(|rest| rest.items().next().unwrap().offset()).eq([0]));
     }
 
     #[test]

@@ -141,6 +141,10 @@ impl<O: Outcomes> Policy<O> {
         !self.is_unavailable() && self.target.flush_at().is_some_and(|due| due <= Instant::now())
     }
 
+    pub fn held(&self) -> impl Iterator<Item = &HeldItem> + Clone {
+        self.waiting.iter().chain(&self.interrupted).chain(self.suspects.iter().map(|suspect| &suspect.held))
+    }
+
     fn is_unavailable(&self) -> bool {
         self.is_paused && self.hold_reason.is_some()
     }

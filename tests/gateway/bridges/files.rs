@@ -162,6 +162,7 @@ fn lines_whose_sync_fails_are_removed_and_written_again() {
             && group["in_flight"] == group["lag"]
             && group["lag"] == gateway.metric("held_events")
     });
+    assert_eq!(gateway.metric("possible_duplicates_total"), 0);
     assert!(gateway.stop().status.success());
     assert!((text(&rotated) + &text(&current)).lines().eq((0..6 * STEP).map(|number| number.to_string())));
     assert_eq!(group(&engine)["lag"], 0);

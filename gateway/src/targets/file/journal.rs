@@ -10,12 +10,12 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirEntryExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use eventstream_protocol::FOLLOWED_STREAM_SHIFT;
-use foldhash::{HashMap, HashSet};
+use foldhash::HashMap;
 use rustix::fs::OFlags;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -30,6 +30,8 @@ const LOG_TARGET: &str = "eventstream_gateway::target::file::journal";
 const PART_EVENTS: usize = 4 * IN_FLIGHT_MAX;
 /// Maximum number of lines in a part, which bounds the memory for a restart.
 const PART_LINES_MAX: usize = 4 * PART_EVENTS;
+/// Size of a stored [`Line`].
+const LINE_BYTES: usize = 20;
 /// The position of a line that belongs to no event, such as a CSV header.
 const NO_EVENT: LogPosition = (u32::MAX, u64::MAX);
 /// How long after the first batch the lines that were found at startup are trusted to be still there. Events that come
@@ -55,6 +57,8 @@ struct Entry<'a> {
     path: &'a str,
     start: u64,
     lines: Vec<Line>,
+    /// It finds a file that has been renamed. Earlier releases neither write nor read it.
+    inode: Option<u64>,
 }
 
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
@@ -73,19 +77,30 @@ impl<'a> Entry<'a> {
         let (length, hash) = (u32::from_le_bytes(take(&mut rest)?) as usize, u64::from_le_bytes(take(&mut rest)?));
         let body = &mut rest.split_off(..length).filter(|body| xxh3_64(body) == hash)?;
         let (log, path, start) = (take_text(body)?, take_text(body)?, u64::from_le_bytes(take(body)?));
+        let inode = body.split_off(body.len() / LINE_BYTES * LINE_BYTES..).and_then(|mut rest| take(&mut rest));
         let line = || {
             let position = (u32::from_le_bytes(take(body)?), u64::from_le_bytes(take(body)?));
             Some(Line { position, bytes: u32::from_le_bytes(take(body)?), hash: u32::from_le_bytes(take(body)?) })
         };
         *journal = rest;
-        Some(Self { log, path, start, lines: std::iter::from_fn(line).collect() })
+        Some(Self { log, path, start, lines: std::iter::from_fn(line).collect(), inode: inode.map(u64::from_le_bytes) })
+    }
+
+    /// Returns the file's current path, which a rotation may have changed. `directories` caches the paths by inode.
+    fn locate(&self, directories: &mut HashMap<&'a Path, HashMap<u64, PathBuf>>) -> PathBuf {
+        let path = Path::new(self.path);
+        let is_moved = |inode: &u64| path.symlink_metadata().map_or(true, |file| file.ino() != *inode);
+        let Some((inode, parent)) = self.inode.filter(is_moved).zip(path.parent()) else { return path.to_owned() };
+        let files = || fs::read_dir(Path::new(".").join(parent)).into_iter().flatten().flatten();
+        let paths = directories.entry(parent).or_insert_with(|| files().map(|it| (it.ino(), it.path())).collect());
+        paths.get(&inode).map_or(path, PathBuf::as_path).to_owned()
     }
 
     /// Returns the number of leading lines that are in the file before the position `end`. If the file ends within the
     /// next line, and `end` is unlimited because nothing was written later, that part is removed.
-    fn verify(&self, end: u64) -> io::Result<usize> {
+    fn verify(&self, path: &Path, end: u64) -> io::Result<usize> {
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-        let file = File::options().read(true).write(end == u64::MAX).custom_flags(flags).open(self.path)?;
+        let file = File::options().read(true).write(end == u64::MAX).custom_flags(flags).open(path)?;
         let (size, wanted) = (file.metadata()?.len(), self.lines.iter().map(|line| u64::from(line.bytes)).sum::<u64>());
         let mut text = vec![0; size.min(end).saturating_sub(self.start).min(wanted) as usize];
         file.read_exact_at(&mut text, self.start)?;
@@ -108,10 +123,12 @@ impl<'a> Entry<'a> {
 /// The events of one log that earlier runs of the gateway have written.
 #[derive(Default)]
 pub struct History {
-    /// Each line with the hash of its path.
-    written: HashSet<(Line, u64)>,
+    /// Each line with the hash of its path, and whether its file has been renamed.
+    written: HashMap<(Line, u64), bool>,
     /// The highest position in the journal, for each of the subscription's streams.
     newest: BTreeMap<u64, LogPosition>,
+    /// Number of times that this run has had its events delivered again, after a failed sync.
+    reread_count: u8,
 }
 
 impl History {
@@ -119,14 +136,17 @@ impl History {
         self.newest.get(&(offset >> FOLLOWED_STREAM_SHIFT)).copied()
     }
 
-    pub fn is_written(&self, position: LogPosition, line: &FileLine<'_>) -> bool {
-        self.newest(position) >= Some(position)
-            && self.written.contains(&(Line::new(Some(position), line.text), xxh3_64(line.path.as_bytes())))
+    /// A renamed file does not count for a first delivery, which is a replay into new files.
+    pub fn is_written(&self, item: &Item<'_>, line: &FileLine<'_>) -> bool {
+        let key = || (Line::new(Some(item.position()), line.text), xxh3_64(line.path.as_bytes()));
+        self.newest(item.position()) >= Some(item.position())
+            && self.written.get(&key()).is_some_and(|is_renamed| !is_renamed || item.event.delivery_count > 1)
     }
 
     /// Returns whether an event whose line was not found may be in a rotated file, or be older than the journal.
     pub fn may_be_written(&self, item: &Item<'_>) -> bool {
-        self.newest(item.position()).map_or(item.event.delivery_count > 1, |newest| newest >= item.position())
+        self.newest(item.position())
+            .map_or(item.event.delivery_count.saturating_sub(self.reread_count) > 1, |newest| newest >= item.position())
     }
 }
 
@@ -190,17 +210,18 @@ impl Journal {
         [&self.lock, &self.file].iter().all(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() > 0))
     }
 
-    pub fn history(&mut self, log: &str) -> &History {
+    pub fn history(&mut self, log: &str, reread_count: u8) -> &History {
         let is_expired = self.first_batch_at.get_or_insert_with(Instant::now).elapsed() > HISTORY_LIFETIME;
         let history = self.histories.entry(log.to_owned()).or_default();
+        history.reread_count = reread_count;
         if is_expired {
-            history.written = HashSet::default();
+            history.written = HashMap::default();
         }
         history
     }
 
-    /// Records that `lines` are about to be appended to a file whose size is `start`.
-    pub fn record(&mut self, log: &str, path: &str, start: u64, lines: impl Iterator<Item = Line>) {
+    /// Records that `lines` are about to be appended to the file with this inode, whose size is `start`.
+    pub fn record(&mut self, log: &str, path: &str, (inode, start): (u64, u64), lines: impl Iterator<Item = Line>) {
         const HEADER_BYTES: usize = 12;
         let (entry_start, entry) = (self.buffer.len(), &mut self.buffer);
         entry.resize(entry_start + HEADER_BYTES, 0);
@@ -216,6 +237,7 @@ impl Journal {
             entry.extend_from_slice(&hash.to_le_bytes());
             self.buffered_line_count += 1;
         }
+        entry.extend_from_slice(&inode.to_le_bytes());
         let (header, body) = entry[entry_start..].split_at_mut(HEADER_BYTES);
         header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
         header[4..].copy_from_slice(&xxh3_64(body).to_le_bytes());
@@ -248,17 +270,19 @@ impl Journal {
 
 fn recover<'a>(newest_first: impl Iterator<Item = &'a Entry<'a>>) -> HashMap<String, History> {
     let (mut histories, mut ends) = (HashMap::<String, History>::default(), HashMap::default());
+    let mut directories = HashMap::default();
     for entry in newest_first {
         // The bytes from a later entry's start on belong to that entry, even if their text is the same.
-        let end = ends.entry(entry.path).or_insert(u64::MAX);
-        let found_count = entry.verify(*end).unwrap_or(0);
+        let path = entry.locate(&mut directories);
+        let end = ends.entry(path.clone()).or_insert(u64::MAX);
+        let found_count = entry.verify(&path, *end).unwrap_or(0);
         *end = entry.start.min(*end);
         let history = histories.entry(entry.log.to_owned()).or_default();
         for (index, line) in entry.lines.iter().enumerate().filter(|(_, line)| line.position != NO_EVENT) {
             let newest = history.newest.entry(line.position.1 >> FOLLOWED_STREAM_SHIFT).or_default();
             *newest = line.position.max(*newest);
             if index < found_count {
-                history.written.insert((*line, xxh3_64(entry.path.as_bytes())));
+                history.written.insert((*line, xxh3_64(entry.path.as_bytes())), path != *entry.path);
             }
         }
     }

@@ -95,6 +95,7 @@ struct Writer {
     wanted_count: usize,
     unsynced: Unsynced,
     unsynced_max: usize,
+    reread_count: u8,
     /// The time of the last sync, unless it has failed.
     synced_at: Option<Instant>,
     possible_duplicate_count: u64,
@@ -145,6 +146,7 @@ impl Files {
             unsynced: Unsynced::default(),
             unsynced_max: bridge.batch().events.min(bridge.in_flight() / 2),
             synced_at: None,
+            reread_count: 0,
             possible_duplicate_count: 0,
         };
         // This repairs the files even if the engine is down. The first batch reports any error.
@@ -304,7 +306,7 @@ impl Writer {
         let (log, mut journal) = (&**items[0].log, self.take_journal()?);
         journal.unacked.mark_written(items, &self.outputs);
         let lines = due_lines(items).filter(|(_, line)| !self.output(line).is_pipe && !errors.contains_key(line.path));
-        let mut appends = group_by_file(lines, journal.history(log));
+        let mut appends = group_by_file(lines, journal.history(log, self.reread_count));
         let mut tree = Tree::new(self.permissions, std::mem::take(&mut self.unsynced));
         appends.chunks_mut(OPEN_FILES_MAX).for_each(|group| self.append(group, log, &mut tree, &mut journal));
         self.unsynced = std::mem::take(&mut tree.unsynced);
@@ -350,6 +352,7 @@ impl Writer {
     fn finish_sync(&mut self) -> Result<(), String> {
         let unsynced = std::mem::take(&mut self.unsynced);
         let result = unsynced.sync();
+        self.reread_count = self.reread_count.saturating_add((result.is_err() && unsynced.event_count > 0).into());
         self.synced_at = result.is_ok().then(Instant::now);
         if result.is_err() && unsynced.writes.iter().rev().filter(|(file, written)| !undo(file, written)).count() > 0 {
             self.possible_duplicate_count += unsynced.event_count as u64;
@@ -364,12 +367,8 @@ impl Writer {
             match self.prepare(append, &files, tree) {
                 Ok(file) => {
                     if !append.lines.is_empty() {
-                        journal.record(
-                            log,
-                            append.path,
-                            file.range.start,
-                            append.prefix.iter().chain(&append.lines).copied(),
-                        );
+                        let lines = append.prefix.iter().chain(&append.lines).copied();
+                        journal.record(log, append.path, (file.id.1, file.range.start), lines);
                     }
                     files.push(file);
                 }
@@ -434,7 +433,7 @@ fn group_by_file<'a>(lines: impl Iterator<Item = (&'a Item<'a>, FileLine<'a>)>, 
         let new = || Append { path, rule_index: rule_index.into(), ..Append::default() };
         let append = by_path.entry(path).or_insert_with(new);
         // The file of a line that a killed gateway has written must still be synced.
-        if !history.is_written(item.position(), &line) {
+        if !history.is_written(item, &line) {
             append.text.extend_from_slice(text);
             append.lines.push(Line::new(Some(item.position()), text));
             append.possible_duplicate_count += u64::from(history.may_be_written(item));

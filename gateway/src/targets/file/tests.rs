@@ -66,6 +66,26 @@ fn a_restart_completes_a_write_that_was_cut_off_at_any_byte() {
 }
 
 #[test]
+fn a_restart_finds_the_lines_in_a_renamed_file() {
+    let fixture = Fixture::new();
+    let redelivered = |offset| {
+        item_with(offset, "a", b"same\n", |it| {
+            it.event.delivery_count = 2;
+            fixture.route(&mut it.draft, "f");
+        })
+    };
+    let items = [0, 1, 2].map(redelivered);
+    let mut files = fixture.start("");
+    files.send(&items[..1]);
+    fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
+    files.send(&items[1..2]);
+    drop(files);
+    fs::rename(fixture.path("f"), fixture.path("other")).unwrap();
+    assert_eq!(fixture.start("").send(&items), Response::Stored);
+    assert_eq!(["f.1", "other", "f"].map(|name| fixture.read(name)), ["same\n"; 3]);
+}
+
+#[test]
 fn an_equal_line_of_another_event_is_not_mistaken_for_a_lost_one() {
     let fixture = Fixture::new();
     let items = fixture.items(&[(0, "f", "same"), (1, "f", "same")]);
