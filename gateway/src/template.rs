@@ -225,8 +225,6 @@ pub fn truncate(text: &mut String, bytes: usize) {
 pub struct Names {
     naming: Naming,
     known: HashMap<String, String>,
-    /// The last route and its name, because consecutive events often share them.
-    last: Option<(String, String)>,
 }
 
 /// Number of names at which the cache is cleared.
@@ -234,24 +232,17 @@ const KNOWN_MAX: usize = 10_000;
 
 impl Names {
     pub fn new(naming: Naming) -> Self {
-        Self { naming, known: HashMap::default(), last: None }
+        Self { naming, known: HashMap::default() }
     }
 
     pub fn of(&mut self, template: &Template, route: Route<'_>) -> &str {
-        let is_repeated = self.last.as_ref().is_some_and(|(key, _)| key == route.key);
-        let (key, name) = self.last.get_or_insert_default();
-        if is_repeated {
-            return name;
-        }
         if !self.known.contains_key(route.key) {
             if self.known.len() == KNOWN_MAX {
                 self.known.clear();
             }
             self.known.insert(route.key.to_owned(), self.naming.name(template, route));
         }
-        route.key.clone_into(key);
-        name.clone_from(&self.known[route.key]);
-        name
+        &self.known[route.key]
     }
 }
 

@@ -194,9 +194,14 @@ impl Kafka {
                 }
             }
         }
+        // Records are freed where their reports are polled, which costs least on the thread that has allocated them.
+        let began = Instant::now();
+        while client.in_flight_count() > 0 && self.late.is_empty() && began.elapsed() < LATE_REPORT_TIMEOUT {
+            client.poll(Duration::from_millis(1));
+        }
         let inbox = client.context().clone();
+        self.producer.iter().filter(|_| client.in_flight_count() > 0 || !failures.is_empty()).for_each(Producer::wake);
         drop(client);
-        self.producer.iter().for_each(Producer::wake);
         let reports = self.wait_for(&inbox, awaited.len(), timeout);
         if reports.len() < awaited.len() || reports.iter().any(|(_, report)| report.is_err()) {
             let reports = HashMap::from_iter(reports);

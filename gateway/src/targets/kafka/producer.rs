@@ -1,6 +1,6 @@
 //! A librdkafka producer, and the thread that owns it.
 //!
-//! - **Threads**: the lane's writer enqueues records and takes their reports. The producer's own thread receives the
+//! - **Threads**: the lane's writer enqueues records and takes their reports. The producer's own thread receives late
 //!   reports and errors, applies new passwords, and closes the producer, also while the lane is idle or backing off.
 //!   The thread of `ThreadedProducer` would wake up ten times per second, even without records.
 //! - **Overload**: the lane limits the number of records in the producer.
@@ -162,7 +162,7 @@ impl Producer {
         self.client.upgrade()
     }
 
-    /// Call this after enqueuing records.
+    /// Makes the thread poll for reports, and check the producer.
     pub fn wake(&self) {
         self.thread.iter().for_each(|(waker, _)| _ = waker.try_send(()));
     }
