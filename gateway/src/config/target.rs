@@ -142,26 +142,24 @@ impl Target {
     }
 
     pub fn check(&self) -> Result<(), String> {
-        let check_tls = |target: &str, tls: &Option<TlsFiles>| match tls {
-            Some(tls) => tls.check().map_err(|error| format!("target.{target}.{error}")),
-            None => Ok(()),
-        };
+        let within = |target: &str, result: Result<(), String>| result.map_err(|it| format!("target.{target}.{it}"));
+        let check_tls = |target, tls: &Option<TlsFiles>| within(target, tls.as_ref().map_or(Ok(()), TlsFiles::check));
         let left_out = |name| Err(format!("target.{name}: {}", missing_feature(name)));
         match self {
             Self::Kafka(_) if cfg!(not(feature = "kafka")) => left_out("kafka"),
             Self::Nats(_) if cfg!(not(feature = "nats")) => left_out("nats"),
             Self::Parquet(_) if cfg!(not(feature = "parquet")) => left_out("parquet"),
             Self::Postgres(_) if cfg!(not(feature = "postgres")) => left_out("postgres"),
-            Self::Clickhouse(clickhouse) => clickhouse.check().map_err(|error| format!("target.clickhouse.{error}")),
-            Self::Parquet(parquet) => parquet.check().map_err(|error| format!("target.parquet.{error}")),
-            Self::Syslog(syslog) => syslog.check().map_err(|error| format!("target.syslog.{error}")),
-            Self::File(file) => file.check().map_err(|error| format!("target.file.{error}")),
-            Self::Graphite(graphite) => graphite.check().map_err(|error| format!("target.graphite.{error}")),
-            Self::Influxdb(influx) => influx.check().map_err(|error| format!("target.influxdb.{error}")),
-            Self::Http(http) => http.check().map_err(|error| format!("target.http.{error}")),
+            Self::Clickhouse(clickhouse) => within("clickhouse", clickhouse.check()),
+            Self::Parquet(parquet) => within("parquet", parquet.check()),
+            Self::Syslog(syslog) => within("syslog", syslog.check()),
+            Self::File(file) => within("file", file.check()),
+            Self::Graphite(graphite) => within("graphite", graphite.check()),
+            Self::Influxdb(influx) => within("influxdb", influx.check()),
+            Self::Http(http) => within("http", http.check()),
             Self::Kafka(kafka) => {
                 check_tls("kafka", &kafka.tls)?;
-                kafka.check().map_err(|error| format!("target.kafka.{error}"))?;
+                within("kafka", kafka.check())?;
                 let has_name = kafka.tls.as_ref().is_some_and(|tls| tls.server_name.is_some());
                 // `rd_kafka_transport_ssl_set_endpoint_id` always uses the broker's address, and the Rust bindings
                 // expose no verification callback.

@@ -97,10 +97,12 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the number of leading lines that are in the file before the position `end`. If the file ends within the
-    /// next line, and `end` is unlimited because nothing was written later, that part is removed.
+    /// next line, and `end` is unlimited because nothing was written later, that part is removed, but only
+    /// from a file that has its original path.
     fn verify(&self, path: &Path, end: u64) -> io::Result<usize> {
+        let may_repair = end == u64::MAX && *path == *self.path;
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-        let file = File::options().read(true).write(end == u64::MAX).custom_flags(flags).open(path)?;
+        let file = File::options().read(true).write(may_repair).custom_flags(flags).open(path)?;
         let (size, wanted) = (file.metadata()?.len(), self.lines.iter().map(|line| u64::from(line.bytes)).sum::<u64>());
         let mut text = vec![0; size.min(end).saturating_sub(self.start).min(wanted) as usize];
         file.read_exact_at(&mut text, self.start)?;
@@ -108,7 +110,7 @@ impl<'a> Entry<'a> {
         for (index, line) in self.lines.iter().enumerate() {
             match rest.split_off(..line.bytes as usize) {
                 Some(found) if Line::new(None, found).hash == line.hash => continue,
-                None if end == u64::MAX && rest.last().is_some_and(|last| *last != b'\n') => {
+                None if may_repair && rest.last().is_some_and(|last| *last != b'\n') => {
                     file.set_len(size - rest.len() as u64)?;
                     tracing::info!(target: LOG_TARGET, path = self.path, "removed a partial line; its event will be written again");
                 }
@@ -243,6 +245,12 @@ impl Journal {
         header[4..].copy_from_slice(&xxh3_64(body).to_le_bytes());
     }
 
+    /// Writes an entry without a path. Losing it only makes a restart look for more renamed files.
+    pub fn record_sync(&mut self) {
+        self.record("", "", (0, 0), std::iter::empty());
+        let _ = self.commit();
+    }
+
     /// Writes the recorded entries, or else discards them. Their lines may be appended only after it has succeeded.
     pub fn commit(&mut self) -> io::Result<()> {
         let line_count = std::mem::take(&mut self.buffered_line_count);
@@ -270,10 +278,12 @@ impl Journal {
 
 fn recover<'a>(newest_first: impl Iterator<Item = &'a Entry<'a>>) -> HashMap<String, History> {
     let (mut histories, mut ends) = (HashMap::<String, History>::default(), HashMap::default());
-    let mut directories = HashMap::default();
+    let (mut directories, mut is_unsynced) = (HashMap::default(), true);
     for entry in newest_first {
         // The bytes from a later entry's start on belong to that entry, even if their text is the same.
-        let path = entry.locate(&mut directories);
+        // An older entry's inode may have gone to another file, or its events may be in a replay.
+        is_unsynced &= !entry.path.is_empty();
+        let path = if is_unsynced { entry.locate(&mut directories) } else { entry.path.into() };
         let end = ends.entry(path.clone()).or_insert(u64::MAX);
         let found_count = entry.verify(&path, *end).unwrap_or(0);
         *end = entry.start.min(*end);

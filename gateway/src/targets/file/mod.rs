@@ -313,24 +313,23 @@ impl Writer {
         let awaits_sync = errors.is_empty() && !has_held && journal.unacked.is_empty() && self.defer(items, &appends);
         let bytes = appends.iter().map(|append| append.text.len()).sum::<usize>() / items.len() + EVENT_BYTES;
         self.wanted_count = (WRITE_BYTES / bytes).max(WRITE_LINES_PER_FILE * appends.len());
-        if !awaits_sync {
-            if let Err(error) = self.unsynced.sync() {
-                for append in appends.iter_mut().rev().filter(|append| append.error.is_none()) {
-                    append.error = Some(format!("cannot sync {}: {error}", append.path));
-                    let open =
-                        || Some(tree.open(append.path, self.outputs[append.rule_index].root_depth).ok()?.0.into());
-                    if !append.file.upgrade().or_else(open).is_some_and(|file| undo(&file, &append.written)) {
-                        self.possible_duplicate_count += append.lines.len() as u64;
-                    }
+        if !awaits_sync && let Err(error) = self.unsynced.sync() {
+            for append in appends.iter_mut().rev().filter(|append| append.error.is_none()) {
+                append.error = Some(format!("cannot sync {}: {error}", append.path));
+                let open = || Some(tree.open(append.path, self.outputs[append.rule_index].root_depth).ok()?.0.into());
+                if !append.file.upgrade().or_else(open).is_some_and(|file| undo(&file, &append.written)) {
+                    self.possible_duplicate_count += append.lines.len() as u64;
                 }
             }
-            let _ = self.finish_sync();
         }
         let stored = appends.iter().filter(|append| append.error.is_none());
         self.possible_duplicate_count += stored.map(|append| append.possible_duplicate_count).sum::<u64>();
         errors.extend(appends.into_iter().filter_map(|append| Some((append.path, append.error?))));
         journal.unacked.record(items, &self.outputs, errors, has_held);
         self.journal = Some(journal);
+        if !awaits_sync {
+            let _ = self.finish_sync();
+        }
         Ok(awaits_sync.then(|| self.unsynced.result.clone()))
     }
 
@@ -353,6 +352,7 @@ impl Writer {
         let unsynced = std::mem::take(&mut self.unsynced);
         let result = unsynced.sync();
         self.reread_count = self.reread_count.saturating_add((result.is_err() && unsynced.event_count > 0).into());
+        self.journal.iter_mut().for_each(Journal::record_sync);
         self.synced_at = result.is_ok().then(Instant::now);
         if result.is_err() && unsynced.writes.iter().rev().filter(|(file, written)| !undo(file, written)).count() > 0 {
             self.possible_duplicate_count += unsynced.event_count as u64;

@@ -66,23 +66,31 @@ fn a_restart_completes_a_write_that_was_cut_off_at_any_byte() {
 }
 
 #[test]
-fn a_restart_finds_the_lines_in_a_renamed_file() {
-    let fixture = Fixture::new();
-    let redelivered = |offset| {
-        item_with(offset, "a", b"same\n", |it| {
-            it.event.delivery_count = 2;
-            fixture.route(&mut it.draft, "f");
-        })
-    };
-    let items = [0, 1, 2].map(redelivered);
-    let mut files = fixture.start("");
-    files.send(&items[..1]);
-    fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
-    files.send(&items[1..2]);
-    drop(files);
-    fs::rename(fixture.path("f"), fixture.path("other")).unwrap();
-    assert_eq!(fixture.start("").send(&items), Response::Stored);
-    assert_eq!(["f.1", "other", "f"].map(|name| fixture.read(name)), ["same\n"; 3]);
+fn a_restart_looks_in_renamed_files_only_for_unsynced_lines_and_never_changes_them() {
+    for (case, is_synced, rest, expected) in [
+        ("unsynced", false, "a\nb\n", "c\n"),
+        ("cut", false, "a\nb", "b\nc\n"),
+        ("synced", true, "a\nb\n", "a\nb\nc\n"),
+    ] {
+        let fixture = Fixture::new();
+        let items = [(0, b"a\n"), (1, b"b\n"), (2, b"c\n")].map(|(offset, line)| {
+            item_with(offset, "a", line, |it| {
+                it.event.delivery_count = 2;
+                fixture.route(&mut it.draft, "f");
+            })
+        });
+        let mut files = fixture.start("");
+        let mut writer = lock(&files.writer);
+        (writer.wanted_count, writer.batch_wait) = (1, Duration::from_secs(3600));
+        writer.synced_at = (!is_synced).then(Instant::now);
+        drop(writer);
+        files.send(&items[..2]);
+        drop(files);
+        fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
+        fs::write(fixture.path("f.1"), rest).unwrap();
+        assert_eq!(fixture.start("").send(&items), Response::Stored);
+        assert_eq!(["f.1", "f"].map(|name| fixture.read(name)), [rest, expected], "{case}");
+    }
 }
 
 #[test]

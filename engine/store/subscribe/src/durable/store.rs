@@ -107,8 +107,7 @@ pub(super) fn encode_with(out: &mut Vec<u8>, saved: &Saved, undone: impl Iterato
         let _ = serde_json::to_writer(&mut *out, saved);
         out.truncate(out.len() - "]}".len());
         // Entries with the same tens and attempts differ only in one digit.
-        let mut entry = [0; 32];
-        let (mut shared, mut digit_index, mut length) = (None, 0, 0);
+        let (mut entry, mut shared, mut digit_index, mut length) = ([0; 32], None, 0, 0);
         undone.for_each(|(offset, attempts)| {
             if shared.replace((offset / 10, attempts)) != shared {
                 length = 0;

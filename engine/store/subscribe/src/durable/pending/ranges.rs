@@ -13,7 +13,7 @@ const RANGE_OFFSETS: u64 = u64::BITS as u64;
 
 /// The delivery of one record.
 #[derive(Clone, Copy, Debug)]
-pub struct Delivery {
+pub(crate) struct Delivery {
     pub offset: u64,
     /// Its sequence number among the member's deliveries. The numbers have gaps.
     pub turn: u64,
@@ -44,7 +44,7 @@ impl Range {
 }
 
 #[derive(Debug, Default)]
-pub struct Ranges {
+pub(crate) struct Ranges {
     by_offset: BTreeMap<u64, Range>,
     record_count: usize,
 }
