@@ -2,6 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
+use std::ffi::{c_int, c_long};
 use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -11,9 +12,19 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-// SAFETY: this is the signature in mimalloc.h. The function is thread-safe, and touches only memory that has been freed.
+// SAFETY: these are the signatures in mimalloc.h. `mi_collect` is thread-safe, and touches only memory that has been
+// freed. `mi_option_set` checks its index, and any delay is valid.
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
+    safe fn mi_option_set(option: c_int, value: c_long);
+}
+
+/// Under a small memory limit, returns freed pages at once. Keeping them for a second can double the peak.
+pub fn fit_memory_limit() {
+    const MI_OPTION_PURGE_DELAY: c_int = 15;
+    if eventstream_cgroup::memory_limit_bytes().is_some_and(|bytes| bytes < 512 << 20) {
+        mi_option_set(MI_OPTION_PURGE_DELAY, 0);
+    }
 }
 
 /// Releases the unused pages of the calling thread and those that no thread owns. mimalloc does that by itself only for

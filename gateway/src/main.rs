@@ -163,6 +163,7 @@ const INVALID: u8 = 2;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
+    heap::fit_memory_limit();
     let result = match Cli::parse().command {
         Command::Bridge { config, check } => bridge(&config, check),
         #[cfg(feature = "serve")]

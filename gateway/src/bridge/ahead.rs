@@ -82,7 +82,7 @@ impl Limits {
     pub fn of(config: &config::Bridge) -> Self {
         // Two batches per lane: one in flight and one being filled.
         let (count, bytes) = (config.in_flight(), 2 * config.lanes() * config.batch().bytes);
-        Self { count, bytes: bytes.max(HELD_BYTES_MIN).max(count * HELD_BYTES_PER_EVENT) }
+        Self { count, bytes: bytes.max(HELD_BYTES_MIN.min(config.memory_bytes / 4)).max(count * HELD_BYTES_PER_EVENT) }
     }
 }
 

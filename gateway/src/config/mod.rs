@@ -67,9 +67,10 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const LANES_MAX: usize = 64;
 /// The engine's upper limit on `max_in_flight` for a group member.
 pub const IN_FLIGHT_MAX: usize = 65_536;
-/// The least memory that a bridge plans with, and the part of it that it allows for each event in flight.
-const MEMORY_BYTES_MIN: usize = 8 << 20;
-const EVENT_MEMORY_BYTES: usize = 2048;
+/// The least memory that a bridge plans with. Its held events get about a quarter, and its target the rest.
+const MEMORY_BYTES_MIN: usize = 4 << 20;
+/// Four times the size of an event that waits for a retry.
+const EVENT_MEMORY_BYTES: usize = 4096;
 const EVENTS: Limit = range(1, IN_FLIGHT_MAX as u64, "events");
 
 settings! {
@@ -333,7 +334,7 @@ impl Bridge {
         };
         // Each lane fills one batch while it sends another.
         let share_bytes = self.memory_bytes / (2 * self.lanes());
-        let (events, bytes) = ((share_bytes / EVENT_MEMORY_BYTES).min(events), (share_bytes / 2).min(bytes));
+        let (events, bytes) = ((share_bytes / EVENT_MEMORY_BYTES).clamp(1, events), (share_bytes / 4).min(bytes));
         let wait = Duration::from_millis(self.batch.wait_ms.unwrap_or(wait_ms));
         Batch { events: self.batch.events.unwrap_or(events), bytes: self.batch.bytes.unwrap_or(bytes), wait }
     }

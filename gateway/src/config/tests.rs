@@ -187,8 +187,8 @@ fn unset_buffers_fit_a_share_of_the_memory_limit() {
         let bridge = Bridge { memory_bytes, ..config.bridges.remove(0) };
         (bridge.in_flight(), bridge.batch().events, bridge.batch().bytes >> 20)
     };
-    assert_eq!(sizes("", 128 << 20), (65_536, 32_768, 32));
-    assert_eq!(sizes("", 32 << 20), (16_384, 8192, 8));
-    assert_eq!(sizes("batch: {events: 20000}", 32 << 20), (20_000, 20_000, 8));
+    assert_eq!(sizes("", 256 << 20), (65_536, 32_768, 32));
+    assert_eq!(sizes("", 32 << 20), (8192, 4096, 4));
+    assert_eq!(sizes("batch: {events: 20000}", 32 << 20), (20_000, 20_000, 4));
     assert_eq!(sizes("max_in_flight: 50000", 32 << 20).0, 50_000);
 }

@@ -281,6 +281,10 @@ impl<O: Outcomes> Policy<O> {
                     self.request(&free);
                 }
             }
+            // After an outage, the held events can be more than a buffering target may take at once.
+            while !items.is_empty() && self.is_flush_due() && !self.outcomes.has_stopped(self.lane) {
+                self.flush(Some(Instant::now()));
+            }
         }
     }
 

@@ -118,6 +118,9 @@ pub struct EngineSettings {
     pub holder: Option<u64>,
 }
 
+/// The environment variable with the path of the [`Notice`]. Without it, the engine starts the gateway as its child.
+pub const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
+
 /// The file through which the engine controls a gateway that is a service of its own. It exists while there are bridges.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -2,12 +2,11 @@
 
 use std::sync::OnceLock;
 
+use eventstream_bridging::NOTICE_VARIABLE;
 use eventstream_cgroup::GATEWAY_SHARE;
 pub use eventstream_cgroup::{Limits, memory_limit_bytes};
 use eventstream_config::Config;
 use eventstream_control::topology::{Machine, Plan, Role};
-
-use crate::run::bridges::NOTICE_VARIABLE;
 
 /// Lowers the default sizes of buffers and tables until the engine fits the memory limit of its cgroup.
 pub fn fit_memory_limit(config: &mut Config) {
@@ -25,7 +24,7 @@ pub fn fit_memory_limit(config: &mut Config) {
 struct Fit {
     limit_bytes: u64,
     halvings: u32,
-    /// The memory use after the reduction, with all buffers full. It includes a gateway that runs as a child.
+    /// The engine's memory use after the reduction, with all buffers full.
     buffer_bytes: u64,
     /// Number of ingest agents that can read a UDP input.
     datagram_agents: usize,
@@ -35,18 +34,17 @@ impl Fit {
     /// Finds the smallest reduction that fits, or else the largest. Returns `None` if no layout can be planned.
     fn find(config: &Config, limit_bytes: u64) -> Option<Self> {
         const HALVINGS_MAX: u32 = 3;
-        // The rest is for socket buffers and the page cache, which count against the limit too.
-        let budget_bytes = limit_bytes / 8 * 7;
         let has_child = config.gateway_text().is_some() && std::env::var_os(NOTICE_VARIABLE).is_none();
         let gateway_bytes = if has_child { limit_bytes / GATEWAY_SHARE } else { 0 };
+        // An eighth is for socket buffers and the page cache, which count against the limit too.
+        let budget_bytes = limit_bytes / 8 * 7 - gateway_bytes;
         let machine = Machine::discover();
         let mut fits = (0..=HALVINGS_MAX).map_while(|halvings| {
             let mut smaller = config.clone();
             smaller.shrink_default_buffers(halvings, limit_bytes);
             let plan = Plan::for_host(&smaller, &machine).ok()?;
             let datagram_agents = plan.agents().filter(|it| it.role.is_ingest() && it.role != Role::Tcp).count();
-            let fit =
-                Self { limit_bytes, halvings, buffer_bytes: plan.memory_bytes() + gateway_bytes, datagram_agents };
+            let fit = Self { limit_bytes, halvings, buffer_bytes: plan.memory_bytes(), datagram_agents };
             Some((fit.buffer_bytes + smaller.shrink_default_tables(limit_bytes, datagram_agents), fit))
         });
         fits.find(|(bytes, fit)| *bytes <= budget_bytes || fit.halvings == HALVINGS_MAX).map(|(_, fit)| fit)

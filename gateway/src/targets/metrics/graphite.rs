@@ -26,7 +26,7 @@ impl Graphite {
         Self {
             address: config.address.clone(),
             paths: Paths::new(config, &bridge.shape, merger),
-            unconfirmed: Unconfirmed::new(config.link(), bridge),
+            unconfirmed: Unconfirmed::new(config.link(), bridge.memory_bytes / 2 / bridge.lanes()),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use eventstream_cgroup::{GATEWAY_SHARE, memory_limit_bytes};
 use foldhash::{HashMap, HashSet};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -17,7 +18,7 @@ use crate::item::Item;
 use crate::positions::{LogPosition, PositionSet};
 
 /// Number of points that are remembered besides those of the current second, and in that second. Under a memory limit,
-/// they take at most a quarter and a half of the bridge's share.
+/// the first get a quarter of the bridge's share. The second cannot be forgotten without doubts, and get the gateway's.
 const POINTS_MAX: usize = 400_000;
 const POINTS_PER_SECOND_MAX: usize = 3_500_000;
 const POINT_BYTES: usize = 80;
@@ -158,7 +159,7 @@ impl Merger {
     pub fn start(&mut self, item: &Item<'_>, row: Row) -> Merge<'_> {
         self.forget_beyond_limit(row.time_s);
         self.newest_ns = item.event.received_time_ns;
-        let points_max = self.fitting(POINTS_PER_SECOND_MAX, 2);
+        let points_max = fitting(POINTS_PER_SECOND_MAX, memory_limit_bytes().map(|it| (it / GATEWAY_SHARE) as usize));
         // A flush is about as large as the one before, and a growing table leaves as much again to the allocator.
         let last = self.seconds.last_key_value().filter(|(time_s, last)| **time_s < row.time_s && !last.has_records);
         let expected_count = last.filter(|_| row.series != 0).map_or(0, |(_, last)| last.points.len());
@@ -188,14 +189,11 @@ impl Merger {
         }
     }
 
-    /// Returns `count`, or the number of points that fit one part in `parts` of the memory if that is less.
-    fn fitting(&self, count: usize, parts: usize) -> usize {
-        self.memory_bytes.map_or(count, |bytes| count.min(bytes / parts / POINT_BYTES))
-    }
-
     fn forget_beyond_limit(&mut self, current_s: i64) {
         let current_count = self.seconds.get(&current_s).map_or(0, |second| second.points.len());
-        while self.point_count - current_count + self.seconds.len() * SECOND_WEIGHT > self.fitting(POINTS_MAX, 4) {
+        while self.point_count - current_count + self.seconds.len() * SECOND_WEIGHT
+            > fitting(POINTS_MAX, self.memory_bytes.map(|bytes| bytes / 4))
+        {
             let others = self.seconds.iter().filter(|(time_s, _)| **time_s != current_s);
             let Some((&time_s, _)) = others.min_by_key(|(_, second)| second.needed_ns) else { break };
             self.forget(time_s);
@@ -225,6 +223,11 @@ impl Merger {
             self.forgotten.pop_first();
         }
     }
+}
+
+/// Returns `count`, or the number of points that fit in `bytes` if that is less.
+fn fitting(count: usize, bytes: Option<usize>) -> usize {
+    bytes.map_or(count, |bytes| count.min(bytes / POINT_BYTES))
 }
 
 /// Hashes a path as carbon stores it: without empty levels, and with its tags in any order.

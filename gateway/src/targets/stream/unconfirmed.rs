@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use super::Stream;
 use super::backpressure::{Backpressure, WAIT_MIN};
-use crate::config::{Bridge, Link};
+use crate::config::Link;
 use crate::positions::{LogPosition, PositionSet};
 use crate::stop::Stop;
 use crate::targets::Receipt;
@@ -93,14 +93,14 @@ pub struct Unconfirmed {
 }
 
 impl Unconfirmed {
-    pub fn new(config: Arc<Link>, bridge: &Bridge) -> Self {
+    pub fn new(config: Arc<Link>, memory_bytes: usize) -> Self {
         let now = Instant::now();
         Self {
             config,
             stream: None,
             pieces: VecDeque::new(),
             bytes: 0,
-            bytes_max: BYTES_MAX.min(bridge.memory_bytes / bridge.lanes()),
+            bytes_max: BYTES_MAX.min(memory_bytes),
             sent_count: 0,
             sent_bytes: 0,
             sending_count: 0,

@@ -49,7 +49,9 @@ impl Syslog {
     pub fn new(config: &Arc<SyslogTarget>, bridge: &Bridge) -> Self {
         let sender = match config.transport {
             Transport::Udp => Sender::Udp(None),
-            Transport::Tcp | Transport::Tls => Sender::Stream(Unconfirmed::new(config.link(), bridge)),
+            Transport::Tcp | Transport::Tls => {
+                Sender::Stream(Unconfirmed::new(config.link(), bridge.memory_bytes / 4 * 3 / bridge.lanes()))
+            }
             Transport::Relp => Sender::Relp(Relp::new(config.link())),
         };
         Self { config: config.clone(), formatter: Formatter::new(config), sender, redelivered_count: 0 }

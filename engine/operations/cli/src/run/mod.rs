@@ -2,7 +2,7 @@
 
 mod admin_port;
 mod announcement;
-pub(crate) mod bridges;
+mod bridges;
 pub mod failed_start;
 mod process;
 pub mod quick_build;

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use eventstream_bridging::{BridgeState, Notice, Request, Review, Task};
+use eventstream_bridging::{BridgeState, NOTICE_VARIABLE, Notice, Request, Review, Task};
 use eventstream_config::{Config, refused_file};
 use eventstream_control::engine::{Control, LogBarrier, Reloaded};
 use eventstream_control::health::OwnBridge;
@@ -48,7 +48,6 @@ use self::service::ServiceGateway;
 use super::LOG_TARGET;
 use crate::check::bridges::{overlap_warning, request, review, warnings};
 
-pub const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
 /// Time between attempts to write the roster or the notice.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const OVERLAP: &str = "the edited bridges wait until the events of the previous inputs are logged";
