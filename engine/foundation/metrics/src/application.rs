@@ -44,6 +44,16 @@ pub struct ApplicationSeries<T> {
 }
 
 impl<T: Clone> ApplicationMetric<T> {
+    /// Returns every value, also from the report of an earlier release, which has only `workers`.
+    #[doc(hidden)]
+    pub fn all_series(&self) -> Vec<ApplicationSeries<T>> {
+        let mut metric = self.clone();
+        if self.series.is_empty() {
+            self.workers.iter().for_each(|(worker, value)| _ = metric.add(worker, BTreeMap::new(), value.clone()));
+        }
+        metric.series
+    }
+
     /// Adds a series, and returns it.
     #[doc(hidden)]
     pub fn add(&mut self, worker: &str, labels: BTreeMap<String, String>, value: T) -> &mut ApplicationSeries<T> {

@@ -165,15 +165,16 @@ fn application_lines(ApplicationReport { counters, gauges, .. }: &ApplicationRep
     const VALUES_MAX: usize = 16;
     let mut out = String::new();
     for (name, counter) in counters {
-        let total: u128 = counter.series.iter().map(|series| u128::from(series.value)).sum();
+        let total: u128 = counter.all_series().iter().map(|series| u128::from(series.value)).sum();
         let _ = writeln!(out, "application {name}: {total}");
     }
     for (name, gauge) in gauges {
-        let values = gauge.series.iter().take(VALUES_MAX).map(|series| {
+        let all = gauge.all_series();
+        let values = all.iter().take(VALUES_MAX).map(|series| {
             let labels: String = series.labels.iter().map(|(label, value)| format!(" {label}={value}")).collect();
             format!("{} in {}{}", series.text(), series.worker, escaped(labels.as_bytes()))
         });
-        let more = (gauge.series.len() > VALUES_MAX).then(|| "and more in /metrics".to_owned());
+        let more = (all.len() > VALUES_MAX).then(|| "and more in /metrics".to_owned());
         let _ = writeln!(out, "application {name}: {}", Vec::from_iter(values.chain(more)).join(", "));
     }
     out
@@ -376,6 +377,14 @@ mod tests {
         let report = r#"{"findings": [{"condition": "new_one", "severity": "notice", "title": "New\u001b"}]}"#;
         let page = status_page(&serde_json::from_str(report).unwrap());
         assert!(page.contains("NEW ONE") && !page.contains('\x1b'), "{page}");
+    }
+
+    #[test]
+    fn the_status_shows_the_application_metrics_of_an_earlier_release() {
+        let report = r#"{"counters": {"bans": {"help": "", "workers": {"a": 2, "b": 3}}},
+            "gauges": {"level": {"help": "", "workers": {"a": 1.5}}}}"#;
+        let lines = application_lines(&serde_json::from_str(report).unwrap());
+        assert_eq!(lines, "application bans: 5\napplication level: 1.5 in a\n");
     }
 
     #[test]

@@ -97,8 +97,8 @@ impl Broadcaster {
 
 impl Outlet {
     /// Returns the arrival time of the first event in `input`, if it is late and may hold back events for this buffer.
-    /// Those can also be in the backlog, or be emitted, so every worker that has written to the buffer counts,
-    /// and until one has, all do.
+    /// Such events can also be in the backlog, or be emitted, so every worker that has written to the buffer counts.
+    /// Until one has, all workers count.
     fn delayed_since_ns(&self, input: &mut spsc::Consumer<Event>, frames: &Frames, now: Nanos) -> Option<Nanos> {
         let count = input.available(usize::MAX);
         let arrival_ns = frames.arrival_ns(input.peek(0..count).next()?);
