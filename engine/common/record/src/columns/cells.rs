@@ -1,6 +1,6 @@
 //! Gives a query access to one field of each row, whichever of the field's columns has the value.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use super::parse::{TimeParser, typed_text};
 use super::{ColumnReader, Kind};
@@ -45,14 +45,19 @@ impl Cells {
         self.kinds[shape]
     }
 
-    /// Decompresses the values.
-    pub(crate) fn load(&mut self, reader: &mut ColumnReader) -> Option<()> {
-        self.load_narrow(reader)?;
+    /// Returns the stored size of the dictionaries.
+    pub(crate) fn dictionary_bytes(&self, reader: &ColumnReader) -> usize {
+        self.columns.iter().map(|(column, _)| reader.dictionary_bytes(*column)).sum()
+    }
+
+    /// Decompresses the values. Texts are then available only in `rows`, which must be in ascending order.
+    pub(crate) fn load(&mut self, reader: &mut ColumnReader, rows: &[u32]) -> Option<()> {
+        self.load_narrow(reader, rows)?;
         if self.columns.iter().any(|(_, kind)| kind.is_numeric()) { self.load_wide(reader) } else { Some(()) }
     }
 
     /// Like [`load`](Self::load), but does not prepare [`all`](Self::all) if there are [`narrow`](Self::narrow) values.
-    pub(crate) fn load_narrow(&mut self, reader: &mut ColumnReader) -> Option<()> {
+    pub(crate) fn load_narrow(&mut self, reader: &mut ColumnReader, rows: &[u32]) -> Option<()> {
         match self.columns[..] {
             _ if !self.narrow.is_empty() => {}
             [(column, _)] if reader.is_narrow(column) && reader.columns[column].count == reader.shapes.len() => {
@@ -61,7 +66,16 @@ impl Cells {
             }
             _ => self.load_wide(reader)?,
         }
+        self.columns.iter().for_each(|(column, _)| reader.unescape_rows(*column, rows));
         Some(())
+    }
+
+    /// Returns the code of each row and the indexes of all entries, if the values are in one dictionary that has at
+    /// most as many entries as the number of loaded rows. All of its entries are then available.
+    pub(crate) fn small_dictionary(&self, reader: &ColumnReader, row_count: usize) -> Option<(&[u16], Range<u64>)> {
+        let entries = reader.entries_of(self.columns.first()?.0);
+        let is_small = (1..=row_count as u64).contains(&(entries.end - entries.start));
+        self.narrow().filter(|_| is_small).map(|(codes, _)| (codes, entries))
     }
 
     fn load_wide(&mut self, reader: &mut ColumnReader) -> Option<()> {

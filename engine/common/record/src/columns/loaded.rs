@@ -31,8 +31,7 @@ impl ColumnReader {
         let kind = self.layout.columns[index].0;
         if !kind.is_numeric() {
             self.load_narrow(index)?;
-            let column = &self.columns[index];
-            return Some((self, Loaded::Entries(&self.narrow[column.narrow_start?..][..column.count])));
+            return Some((self, Loaded::Entries(self.narrow_values_of(index))));
         }
         let column = &mut self.columns[index];
         let count = column.count;
@@ -56,12 +55,6 @@ impl ColumnReader {
             }
         }
         Some((self, Loaded::Scaled { values: &self.scaled[start..][..count], base, unit }))
-    }
-
-    /// Returns the entries of a loaded column as they are stored, each with its newline.
-    pub(super) fn dictionary(&self, column: usize) -> &[u8] {
-        let entries = self.entries_of(column);
-        &self.text[self.stored_entry(entries.start).start..=self.stored_entry(entries.end - 1).end]
     }
 
     /// Returns the shape of the rows, if all have the same.

@@ -46,7 +46,9 @@
 //! - **Invariant**: malformed columns cause neither a panic nor an allocation beyond the limits below.
 
 mod block_filter;
+mod candidates;
 mod cells;
+mod dictionary;
 mod digest;
 mod encoding;
 mod layout;
@@ -65,6 +67,7 @@ mod writer;
 
 pub(crate) use self::block_filter::address_key;
 pub use self::block_filter::{BlockFilter, FilterBuilder};
+pub(crate) use self::candidates::Clue;
 pub(crate) use self::cells::{Cells, ColumnFields, as_in_json, consecutive};
 pub use self::digest::Digest;
 pub use self::encoding::{Cursor, PartSource, head_bytes, put_number};

@@ -1,15 +1,14 @@
 //! Locates the columns of a block, and decompresses each when it is first needed.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::RangeInclusive;
 
-use memchr::memmem::Finder;
 use zstd::zstd_safe::{MAGICNUMBER, find_frame_compressed_size};
 
+use super::dictionary::{Dictionary, Entry};
 use super::encoding::{Cursor, Numbers, Packed, PartSource, Unpacker, preamble};
 use super::layout::Layout;
 use super::print::Printed;
-use super::{JSON_BYTES_MAX, Kind, LAYOUT_BYTES_MAX, MARKER, PREAMBLE_BYTES, ROWS_MAX, TEXT_BYTES_MAX};
-use crate::json::unescape;
+use super::{JSON_BYTES_MAX, Kind, LAYOUT_BYTES_MAX, MARKER, PREAMBLE_BYTES, ROWS_MAX};
 use crate::vector::{positions, vectorized};
 
 /// Number of shapes up to which a vectorized pass for each costs less than one increment for each row.
@@ -21,16 +20,13 @@ pub(super) struct Column {
     pub(super) count: usize,
     /// The numbers, or the codes of the entries.
     pub(super) numbers: Option<Numbers>,
-    /// The number of entries, and their text.
-    dictionary: (usize, Packed),
+    pub(super) dictionary: Dictionary,
     /// The index of the column's first value in `values`, once it is loaded.
     pub(super) start: Option<usize>,
     /// The same in `narrow`.
     pub(super) narrow_start: Option<usize>,
     /// The same in `scaled`, if the column is kept there.
     pub(super) kept_start: Option<usize>,
-    /// The indexes of its entries, once it is loaded.
-    pub(super) entries: Range<u64>,
 }
 
 /// Reads the columns of one block after another. Each method that returns `None` has found the block to be malformed.
@@ -54,9 +50,11 @@ pub struct ColumnReader {
     /// The values that were [unpacked](Self::unpack) to 32 bits: `kept_count` that stay, and those of the last column.
     pub(super) scaled: Vec<u32>,
     pub(super) kept_count: usize,
-    /// The location of each entry in `text`, as it is stored and without its escapes.
-    pub(super) entries: Vec<[Range<u32>; 2]>,
+    /// The entries of the loaded dictionaries, and their text.
+    pub(super) entries: Vec<Entry>,
     pub(super) text: Vec<u8>,
+    /// Text that is being unescaped or searched.
+    pub(super) buffer: Vec<u8>,
     pub(super) printed: Printed,
 }
 
@@ -103,9 +101,9 @@ impl ColumnReader {
             self.columns.iter_mut().zip(&self.layout.columns).filter(|(found, _)| found.count > 0)
         {
             if !kind.is_numeric() {
-                column.dictionary = (cursor.count(column.count).filter(|count| *count > 0)?, cursor.packed()?);
+                column.dictionary = Dictionary::read(&mut cursor, column.count)?;
             }
-            if column.dictionary.0 != 1 && column.dictionary.0 != column.count {
+            if ![1, column.count].contains(&column.dictionary.entry_count) {
                 column.numbers = Some(cursor.numbers()?);
             }
         }
@@ -180,6 +178,7 @@ impl ColumnReader {
         lists
             + self.unpacker.bytes.capacity()
             + self.text.capacity()
+            + self.buffer.capacity()
             + 4 * self.layout.text.len()
             + self.printed.buffer_bytes()
     }
@@ -267,63 +266,34 @@ impl ColumnReader {
         self.entries.len()
     }
 
-    /// Returns an entry of a dictionary, without its escapes.
-    #[inline(always)]
-    pub(crate) fn entry(&self, index: u64) -> &[u8] {
-        let range = &self.entries[index as usize][1];
-        &self.text[range.start as usize..range.end as usize]
-    }
-
-    /// Returns the location of an entry with its escapes.
-    #[inline(always)]
-    pub(super) fn stored_entry(&self, index: u64) -> Range<usize> {
-        let range = &self.entries[index as usize][0];
-        range.start as usize..range.end as usize
-    }
-
-    /// Returns an entry with its escapes.
-    pub(crate) fn escaped_entry(&self, index: u64) -> &[u8] {
-        &self.text[self.stored_entry(index)]
-    }
-
-    /// Returns the indexes of a loaded column's entries.
-    pub(crate) fn entries_of(&self, column: usize) -> Range<u64> {
-        self.columns[column].entries.clone()
-    }
-
-    /// Returns the entries of a loaded column that may contain a text, with or without their escapes. It searches the whole
-    /// dictionary at once, in lower case if it `ignores_case`.
-    pub(crate) fn candidates(&self, column: usize, finder: &Finder<'_>, ignores_case: bool) -> Vec<u64> {
-        let indexes = self.entries_of(column);
-        let entries = &self.entries[indexes.start as usize..indexes.end as usize];
-        let start = entries.first().map_or(0, |[stored, _]| stored.start as usize);
-        let text = &self.text[start..entries.iter().map(|[_, plain]| plain.end as usize).max().unwrap_or(0)];
-        let text = if ignores_case { &text.to_ascii_lowercase() } else { text };
-        let (is_folded, mut next_hits) = (!ignores_case || text.is_ascii(), [None; 2]);
-        let mut has_hit = |side: usize, range: &Range<u32>| {
-            let range = range.start as usize - start..range.end as usize - start;
-            if next_hits[side] < Some(range.start) {
-                next_hits[side] = Some(finder.find(&text[range.start..]).map_or(usize::MAX, |at| range.start + at));
-            }
-            next_hits[side] <= Some(range.end) || !is_folded && !text[range].is_ascii()
-        };
-        let found = indexes
-            .zip(entries)
-            .filter(|(_, [stored, plain])| has_hit(0, stored) || stored != plain && has_hit(1, plain));
-        found.map(|(index, _)| index).collect()
-    }
-
     /// Returns the values of a loaded column.
-    pub(super) fn values_of(&self, column: usize) -> &[u64] {
+    pub(crate) fn values_of(&self, column: usize) -> &[u64] {
         self.columns[column].start.map_or(&[], |start| &self.values[start..][..self.columns[column].count])
     }
 
-    /// Sets `marks` for the rows whose value in a loaded column passes `test`.
-    pub(crate) fn mark(&self, column: usize, marks: &mut [bool], mut test: impl FnMut(u64) -> bool) {
+    /// Returns the values of a [narrow](Self::is_narrow) column that is loaded.
+    pub(super) fn narrow_values_of(&self, column: usize) -> &[u16] {
+        self.columns[column].narrow_start.map_or(&[], |start| &self.narrow[start..][..self.columns[column].count])
+    }
+
+    /// Calls `each` with those of `rows` that have a column, and the index of their value in it. The rows must be in
+    /// ascending order.
+    #[inline(always)]
+    pub(crate) fn for_each_value(&self, column: usize, rows: &[u32], mut each: impl FnMut(u32, usize)) {
+        if self.columns[column].count == self.shapes.len() {
+            return rows.iter().for_each(|row| each(*row, *row as usize));
+        }
         let mut has_column = vec![false; self.shape_count()];
         self.shapes_with(column).for_each(|shape| has_column[shape] = true);
-        let marks = marks.iter_mut().zip(&self.shapes).filter(|(_, shape)| has_column[**shape as usize]);
-        marks.zip(self.values_of(column)).for_each(|((mark, _), value)| *mark |= test(*value));
+        let mut index = 0;
+        let mut next_row = 0;
+        for &row in rows {
+            index += self.shapes[next_row..row as usize].iter().filter(|it| has_column[usize::from(**it)]).count();
+            next_row = row as usize;
+            if has_column[self.shape(row)] {
+                each(row, index);
+            }
+        }
     }
 
     /// Decompresses a column unless that has been done, and returns the index of its first value.
@@ -339,7 +309,8 @@ impl ColumnReader {
             _ => {
                 self.load_narrow(index)?;
                 let column = &self.columns[index];
-                let (narrow, first) = (&self.narrow[column.narrow_start?..][..column.count], column.entries.start);
+                let (narrow, first) =
+                    (&self.narrow[column.narrow_start?..][..column.count], self.entries_of(index).start);
                 vectorized(
                     #[inline(always)]
                     || self.values.extend(narrow.iter().map(move |value| first + u64::from(*value))),
@@ -353,7 +324,7 @@ impl ColumnReader {
     /// Returns whether a column is unpacked to 16 bits per row, with which it fits into the L1 cache.
     pub(super) fn is_narrow(&self, column: usize) -> bool {
         let (min, max) = self.range(column).into_inner();
-        self.columns[column].dictionary.0 > 0 || min < max && max <= u16::MAX.into()
+        self.columns[column].dictionary.entry_count > 0 || min < max && max <= u16::MAX.into()
     }
 
     /// Decompresses a narrow column unless that has been done, and returns its values.
@@ -362,7 +333,7 @@ impl ColumnReader {
         if let Some(start) = column.narrow_start {
             return Some(&self.narrow[start..][..column.count]);
         }
-        let ((entry_count, packed), first_entry) = (column.dictionary.clone(), self.entries.len() as u64);
+        let entry_count = column.dictionary.entry_count;
         match &column.numbers {
             Some(numbers) => self.unpacker.numbers(numbers, column.count, &mut self.narrow)?,
             None if entry_count == 1 => self.narrow.resize(start + column.count, 0),
@@ -370,34 +341,10 @@ impl ColumnReader {
         }
         if entry_count > 0 {
             (column.numbers.is_none() || resolve_codes(&mut self.narrow[start..]) <= entry_count).then_some(())?;
-            self.load_entries(entry_count, &packed)?;
-            self.columns[index].entries = first_entry..first_entry + entry_count as u64;
+            self.load_dictionary(index)?;
         }
         self.columns[index].narrow_start = Some(start);
         Some(&self.narrow[start..])
-    }
-
-    fn load_entries(&mut self, count: usize, packed: &Packed) -> Option<()> {
-        let (first_byte, first_entry) = (self.text.len(), self.entries.len());
-        // The text is kept with and without its escapes.
-        self.unpacker.text(packed, &mut self.text, 2 * TEXT_BYTES_MAX)?;
-        let mut start = first_byte as u32;
-        let ends = positions(&self.text[first_byte..], start, |byte| byte == b'\n');
-        self.entries.extend(ends.into_iter().take(count).map(|end| {
-            let start = std::mem::replace(&mut start, end + 1);
-            [start..end, start..end]
-        }));
-        (self.entries.len() == first_entry + count).then_some(())?;
-        let (mut buffer, mut entries, mut from) = (Vec::new(), self.entries[first_entry..].iter_mut(), first_byte);
-        while let Some(at) = memchr::memchr(b'\\', &self.text[from..start as usize]) {
-            let [stored, unescaped] = entries.find(|[stored, _]| from + at < stored.end as usize)?;
-            from = stored.end as usize;
-            unescape(&self.text[stored.start as usize..from], &mut buffer);
-            *unescaped = self.text.len() as u32..(self.text.len() + buffer.len()) as u32;
-            self.text.extend_from_slice(&buffer);
-            self.text.push(b'\n');
-        }
-        Some(())
     }
 }
 

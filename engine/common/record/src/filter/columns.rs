@@ -3,49 +3,23 @@
 //! A condition on numbers, addresses or times becomes a list of ranges. If the minimum and maximum of a column decide
 //! it, the column is not decompressed. Any other condition is evaluated once for each entry of a dictionary.
 //!
-//! **Invariant**: the rows and the warnings are the same as with [`Filter::matches`] on each row's JSON. A condition
-//! therefore sees only the rows that the conditions before it have left undecided.
+//! The conditions of an `and` or an `or` run in the order of their cost, and each sees only the rows that are still
+//! undecided.
+//!
+//! **Invariant**: the rows and the warnings are the same as with [`Filter::matches_in_any_order`] on each row's JSON.
 
-use std::cell::Cell;
 use std::ops::RangeInclusive;
 
-use super::{Filter, Literal, Test};
-use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, as_in_json, consecutive};
-use crate::rates::Rates;
+use super::doubts::Outcome;
+use super::{Filter, Literal, Table, Test};
+use crate::columns::{Cells, Kind, as_in_json, consecutive};
 use crate::scalars::Window;
-use crate::schema::Warnings;
 use crate::stored;
-use crate::value::{Address, FieldId, Flag, Record, Value};
+use crate::value::{Address, FieldId, Record, Value};
 use crate::vector::positions;
 
-/// The columns of a block, and the cells of each field of the schema.
-pub(crate) struct Table<'a> {
-    pub(crate) reader: &'a mut ColumnReader,
-    pub(crate) fields: &'a mut [Cells],
-    pub(crate) warnings: &'a Warnings,
-    pub(crate) rates: &'a Rates,
-}
-
-impl Table<'_> {
-    /// Decompresses a field, and those from which it may be calculated.
-    pub(super) fn load(&mut self, field: FieldId) -> Option<()> {
-        self.rates.inputs_of(field).chain([field]).try_for_each(|field| self.fields[field].load(self.reader))
-    }
-
-    /// Returns the value of a loaded field, as a scan of the row's JSON would.
-    pub(super) fn value<'v>(&'v self, field: FieldId, row: u32, buffer: &'v mut Window) -> Value<'v> {
-        let (reader, shape) = (&*self.reader, self.reader.shape(row));
-        match self.fields[field]
-            .kind_in(shape)
-            .map(|kind| as_in_json(reader, kind, self.fields[field].stored(row), buffer))
-        {
-            None | Some(Value::Absent) => {
-                self.rates.get(field, &ColumnFields { reader, cells: self.fields, shape, row })
-            }
-            Some(own) => own,
-        }
-    }
-}
+/// The cost of a condition that is evaluated row by row, as the size of a dictionary that costs as much.
+const ROW_COST_BYTES: usize = 4;
 
 /// How a condition applies to one column.
 #[derive(Clone, Default)]
@@ -64,10 +38,16 @@ impl Filter {
     pub(crate) fn select(&self, table: &mut Table<'_>, rows: &[u32]) -> Option<Vec<u32>> {
         match self {
             _ if rows.is_empty() => Some(Vec::new()),
-            Self::All(filters) => filters.iter().try_fold(rows.to_vec(), |rows, filter| filter.select(table, &rows)),
+            Self::All(filters) => {
+                let filters = by_cost(filters, table, rows.len());
+                filters.into_iter().try_fold(rows.to_vec(), |rows, filter| filter.select(table, &rows))
+            }
             Self::Any(filters) => {
-                let unmatched = |rows: Vec<u32>, filter: &Self| Some(without(&rows, &filter.select(table, &rows)?));
-                Some(without(rows, &filters.iter().try_fold(rows.to_vec(), unmatched)?))
+                let mut unmatched = rows.to_vec();
+                for filter in by_cost(filters, table, rows.len()) {
+                    unmatched = without(&unmatched, &filter.select(table, &unmatched)?);
+                }
+                Some(without(rows, &unmatched))
             }
             Self::Fields(comparison) => comparison.select(table, rows),
             Self::Not(filter) => Some(without(rows, &filter.select(table, rows)?)),
@@ -82,14 +62,50 @@ impl Filter {
         }
     }
 
+    /// Removes the rows that clearly fail one of the required conditions that cost at most `cost_max`. The others still
+    /// need [`select`](Self::select). Returns `None` if the columns are malformed.
+    pub(crate) fn narrow(&self, table: &mut Table<'_>, rows: &mut Vec<u32>, cost_max: usize) -> Option<()> {
+        if let Self::All(filters) = self {
+            let filters = by_cost(filters, table, rows.len());
+            return filters.into_iter().try_for_each(|filter| filter.narrow(table, rows, cost_max));
+        }
+        if self.cost(table, rows.len()) <= cost_max {
+            *rows = self.select(table, rows)?;
+            if !table.doubtful.is_empty() {
+                table.doubtful.append(rows);
+                *rows = table.take_doubtful();
+            }
+        }
+        Some(())
+    }
+
+    /// Estimates the cost for `row_count` rows, in bytes of dictionaries that must be read.
+    fn cost(&self, table: &Table<'_>, row_count: usize) -> usize {
+        let of_field = |field: FieldId, tests_each_number: bool| {
+            let cells = &table.fields[field];
+            let is_by_row = table.rates.is_calculated(field)
+                || tests_each_number && cells.statistics(table.reader).any(|(kind, _)| kind.is_numeric());
+            cells.dictionary_bytes(table.reader) + usize::from(is_by_row) * ROW_COST_BYTES * row_count
+        };
+        match self {
+            Self::All(filters) | Self::Any(filters) => filters.iter().map(|one| one.cost(table, row_count)).sum(),
+            Self::Not(filter) => filter.cost(table, row_count),
+            Self::Test(field, Test::Present) if !table.rates.is_calculated(*field) => 0,
+            Self::Fields(comparison) => comparison.fields.iter().map(|field| of_field(*field, true)).sum(),
+            Self::Test(field, test) => of_field(*field, matches!(test, Test::Contains(_) | Test::Matches(_))),
+            Self::Canonical { field, .. } => of_field(*field, true),
+            Self::Quoted(field, quoted) => of_field(*field, !quoted.is_universal),
+        }
+    }
+
     /// Returns the flows that match by a value which they do not store.
     fn select_calculated(&self, field: FieldId, table: &mut Table<'_>, rows: &[u32]) -> Option<Vec<u32>> {
         let mut rows = without(rows, &Self::Test(field, Test::Present).select_by(field, table, rows)?);
-        table.load(field)?;
+        table.load(field, &rows)?;
         rows.retain(|row| {
-            let (holds, flags) = self.evaluate(table.value(field, *row, &mut Window::default()), true);
-            table.warnings.set_all(field, flags);
-            holds
+            let outcome = self.evaluate(table.value(field, *row, &mut Window::default()), true);
+            table.doubtful.extend(outcome.has_doubt.then_some(row));
+            outcome.holds
         });
         Some(rows)
     }
@@ -104,59 +120,65 @@ impl Filter {
             return Some(Vec::new());
         }
         if verdicts.iter().any(|verdict| matches!(verdict, Verdict::Within(_) | Verdict::Unknown)) {
-            cells.load_narrow(reader)?;
+            cells.load_narrow(reader, rows)?;
         }
-        match cells.uniform_kind(reader).map(|kind| &verdicts[kind as usize]) {
-            Some(Verdict::Always) => return Some(rows.to_vec()),
-            Some(Verdict::Within(ranges)) => return Some(rows_within(ranges, cells, rows)),
-            _ => {}
+        let probe = |kind, stored| self.probe(as_in_json(reader, kind, stored, &mut Window::default()));
+        match cells.uniform_kind(reader).map(|kind| (kind, &verdicts[kind as usize])) {
+            Some((_, Verdict::Always)) => return Some(rows.to_vec()),
+            Some((_, Verdict::Within(ranges))) => return Some(rows_within(ranges, cells, rows)),
+            Some((kind, _)) => {
+                if let Some((codes, entries)) = cells.small_dictionary(reader, rows.len())
+                    && let Some(passes) = entries.map(|it| probe(kind, it)?.if_clear()).collect::<Option<Vec<_>>>()
+                {
+                    return Some(rows_with_codes(&passes, codes, rows));
+                }
+            }
+            None => {}
         }
-        let (mut selected, mut count, mut undecided) = (vec![0; rows.len()], 0, Vec::new());
         let mut known = vec![None; reader.entry_count()];
-        let probe =
-            |kind, stored| self.probe(field, as_in_json(reader, kind, stored, &mut Window::default()), table.warnings);
+        let (mut selected, mut count, mut undecided) = (vec![0; rows.len()], 0, Vec::new());
         for &row in rows {
             let Some(kind) = cells.kind_in(reader.shape(row)) else { continue };
-            let holds = match &verdicts[kind as usize] {
-                Verdict::Never => Some(false),
-                Verdict::Always => Some(true),
-                Verdict::Within(ranges) => Some(is_within(ranges, cells.stored(row))),
+            let outcome = match &verdicts[kind as usize] {
+                Verdict::Never => Some(Outcome::clear(false)),
+                Verdict::Always => Some(Outcome::clear(true)),
+                Verdict::Within(ranges) => Some(Outcome::clear(is_within(ranges, cells.stored(row)))),
                 Verdict::Unknown if kind.is_numeric() => probe(kind, cells.stored(row)),
                 Verdict::Unknown => {
                     *known[cells.stored(row) as usize].get_or_insert_with(|| probe(kind, cells.stored(row)))
                 }
             };
-            undecided.extend(holds.is_none().then_some(row));
+            let Some(Outcome { holds, has_doubt }) = outcome else {
+                undecided.push(row);
+                continue;
+            };
+            if has_doubt {
+                table.doubtful.push(row);
+            }
             selected[count] = row;
-            count += usize::from(holds == Some(true));
+            count += usize::from(holds);
         }
         selected.truncate(count);
         reader.print(&undecided)?;
         for &row in &undecided {
             let (kind, mut buffer) = (cells.kind_in(reader.shape(row))?, Window::default());
             let value = as_in_json(reader, kind, cells.stored(row), &mut buffer);
-            let (holds, flags) = self.evaluate(value, stored::is_decoded(reader.payload(row)));
-            table.warnings.set_all(field, flags);
-            selected.extend(holds.then_some(row));
+            let outcome = self.evaluate(value, stored::is_decoded(reader.payload(row)));
+            table.doubtful.extend(outcome.has_doubt.then_some(row));
+            selected.extend(outcome.holds.then_some(row));
         }
         selected.sort_unstable();
         Some(selected)
     }
 
-    /// Returns the result for a value, unless it depends on whether a decoder has written the payload.
-    fn probe(&self, field: FieldId, value: Value<'_>, warnings: &Warnings) -> Option<bool> {
-        let (holds, flags) = self.evaluate(value, true);
-        if matches!(self, Self::Quoted(..)) && self.evaluate(value, false) != (holds, flags) {
-            return None;
-        }
-        warnings.set_all(field, flags);
-        Some(holds)
+    /// Returns the outcome for a value, unless it depends on whether a decoder has written the payload.
+    fn probe(&self, value: Value<'_>) -> Option<Outcome> {
+        let outcome = self.evaluate(value, true);
+        (!matches!(self, Self::Quoted(..)) || self.evaluate(value, false) == outcome).then_some(outcome)
     }
 
-    /// Evaluates a condition on a value. Returns the result and the bits of its flags.
-    fn evaluate(&self, value: Value<'_>, is_decoded: bool) -> (bool, u32) {
-        let record = SingleValue { value, is_decoded, flags: Cell::new(0) };
-        (self.matches(&record), record.flags.get())
+    fn evaluate(&self, value: Value<'_>, is_decoded: bool) -> Outcome {
+        self.matches_quietly(&SingleValue { value, is_decoded })
     }
 
     /// Decides a condition as far as possible from the type of a column and the range of its values.
@@ -221,16 +243,39 @@ impl Literal {
     }
 }
 
-/// Returns the rows whose value is in one of the ranges. It does not branch on the result, which is unpredictable.
+/// Returns conditions in the order of their cost.
+fn by_cost<'f>(filters: &'f [Filter], table: &Table<'_>, row_count: usize) -> Vec<&'f Filter> {
+    let mut filters = Vec::from_iter(filters);
+    filters.sort_by_cached_key(|filter| filter.cost(table, row_count));
+    filters
+}
+
+/// Returns the rows whose code is that of an entry which passes.
+fn rows_with_codes(passes: &[bool], codes: &[u16], rows: &[u32]) -> Vec<u32> {
+    let mut passing = (0..).zip(passes).filter(|(_, passes)| **passes).map(|(code, _)| code);
+    match (passing.next(), passing.next(), consecutive(codes, rows)) {
+        (None, ..) => Vec::new(),
+        (Some(only), None, Some(codes)) => positions(codes, rows[0], move |code| code == only),
+        _ => rows_where(rows, |row| passes[usize::from(codes[row as usize])]),
+    }
+}
+
+/// Returns the rows whose value is in one of the ranges.
 fn rows_within(ranges: &[RangeInclusive<u64>], cells: &Cells, rows: &[u32]) -> Vec<u32> {
     if let ([range], Some(values)) = (ranges, cells.narrow().and_then(|(values, _)| consecutive(values, rows))) {
         let (low, span) = (*range.start() as u16, (range.end() - range.start()) as u16);
         return positions(values, rows[0], move |value| value.wrapping_sub(low) <= span);
     }
+    rows_where(rows, |row| is_within(ranges, cells.stored(row)))
+}
+
+/// Returns the rows that pass a test. It does not branch on the result, which is unpredictable.
+#[inline(always)]
+fn rows_where(rows: &[u32], test: impl Fn(u32) -> bool) -> Vec<u32> {
     let (mut selected, mut count) = (vec![0; rows.len()], 0);
     for &row in rows {
         selected[count] = row;
-        count += usize::from(is_within(ranges, cells.stored(row)));
+        count += usize::from(test(row));
     }
     selected.truncate(count);
     selected
@@ -259,7 +304,6 @@ fn without(rows: &[u32], removed: &[u32]) -> Vec<u32> {
 struct SingleValue<'a> {
     value: Value<'a>,
     is_decoded: bool,
-    flags: Cell<u32>,
 }
 
 impl Record for SingleValue<'_> {
@@ -269,9 +313,5 @@ impl Record for SingleValue<'_> {
 
     fn is_decoded(&self) -> bool {
         self.is_decoded
-    }
-
-    fn flag(&self, _: FieldId, flag: Flag) {
-        self.flags.set(self.flags.get() | flag.bit());
     }
 }

@@ -35,14 +35,17 @@ impl Comparison {
 
     /// Returns those of `rows` that match. Returns `None` if the columns are malformed.
     pub(super) fn select(&self, table: &mut Table<'_>, rows: &[u32]) -> Option<Vec<u32>> {
-        self.fields.iter().try_for_each(|field| table.load(*field))?;
+        self.fields.iter().try_for_each(|field| table.load(*field, rows))?;
+        let mut doubtful = Vec::new();
         let holds = |row: &u32| {
             let (mut first, mut second) = (Window::default(), Window::default());
             let (one, other) =
                 (table.value(self.fields[0], *row, &mut first), table.value(self.fields[1], *row, &mut second));
-            self.holds([one, other], |field, flag| table.warnings.set(field, flag))
+            self.holds([one, other], |_, _| doubtful.push(*row))
         };
-        Some(rows.iter().copied().filter(holds).collect())
+        let selected = rows.iter().copied().filter(holds).collect();
+        table.doubtful.append(&mut doubtful);
+        Some(selected)
     }
 }
 

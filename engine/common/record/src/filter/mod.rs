@@ -3,10 +3,12 @@
 
 mod columns;
 mod comparison;
+mod doubts;
 mod fields;
 mod lexer;
 mod parser;
 mod regex;
+mod table;
 mod types;
 pub mod watch;
 
@@ -15,10 +17,10 @@ use std::fmt;
 
 use memchr::memmem::Finder;
 
-pub(crate) use self::columns::Table;
 use self::comparison::Comparison;
 use self::regex::Regex;
 pub use self::regex::compile_nfa;
+pub(crate) use self::table::Table;
 use crate::canonical::{with_sorted_tags, with_utf8};
 use crate::error::SpecError;
 use crate::json::Scanner;

@@ -64,7 +64,8 @@ impl Compiled {
 pub struct Block<'a> {
     pub reader: &'a ColumnReader,
     pub topics: &'a [&'a [u8]],
-    /// The index of each row's topic. It is empty if there is only one.
+    /// The index of each row's topic. It is empty if there is only one, and may be if the matcher
+    /// [needs none](Matcher::needs_topics).
     pub topic_keys: &'a [u32],
     /// The time at which each row was stored, and whether these times never decrease.
     pub times_ns: &'a [u64],

@@ -143,7 +143,8 @@ pub(super) struct StoredRecord<'a, F> {
 impl StoredRecord<'_, TextFields<'_>> {
     pub(super) fn passes(&self, filter: &Filter) -> bool {
         let print = |&(field, prefix): &(FieldId, Prefix)| Some((field, prefix.show(self.get(field))?));
-        filter.matches(&Filtered { record: self, printed: self.special.printed.iter().filter_map(print).collect() })
+        let printed = self.special.printed.iter().filter_map(print).collect();
+        filter.matches_in_any_order(&Filtered { record: self, printed })
     }
 }
 

@@ -49,7 +49,7 @@ impl Routers {
             [] => {}
             [(Kind::Ipv4, (min, max))] if min == max => self.add(Value::Address(Address::of_v4(min as u32))),
             _ => {
-                cells.load(reader)?;
+                cells.load(reader, rows)?;
                 for run in rows.chunk_by(|one, other| cells.stored(*one) == cells.stored(*other)) {
                     self.add(cells.typed(reader, reader.shape(run[0]), run[0]));
                 }

@@ -1,8 +1,10 @@
 //! Finds text in a payload, also where JSON has escaped it.
 
+use std::sync::Arc;
+
 use memchr::memmem::Finder;
 
-use crate::columns::{ColumnReader, Kind};
+use crate::columns::{Clue, ColumnReader, Kind};
 use crate::json;
 use crate::words::{Dots, Folded};
 
@@ -10,6 +12,7 @@ use crate::words::{Dots, Folded};
 #[derive(Clone, Debug)]
 pub struct TextFilter {
     finder: Finder<'static>,
+    clue: Arc<Clue>,
     ignores_case: bool,
     unescaped: Vec<u8>,
     folded: Folded,
@@ -20,7 +23,8 @@ impl TextFilter {
     pub fn new(text: &str, ignores_case: bool) -> Self {
         let mut folded = Folded::default();
         let needle = if ignores_case { folded.fold(text.as_bytes(), Dots::Dropped) } else { text.as_bytes() };
-        Self { finder: Finder::new(needle).into_owned(), ignores_case, unescaped: Vec::new(), folded }
+        let clue = Arc::new(Clue::new(needle, ignores_case));
+        Self { finder: Finder::new(needle).into_owned(), clue, ignores_case, unescaped: Vec::new(), folded }
     }
 
     /// Returns a part of the text that has only one spelling. A search can skip data that does not contain it.
@@ -33,7 +37,7 @@ impl TextFilter {
 
     /// Returns whether `payload` contains the text.
     pub fn matches(&mut self, payload: &[u8]) -> bool {
-        let Self { finder, ignores_case, unescaped, folded } = self;
+        let Self { finder, ignores_case, unescaped, folded, .. } = self;
         let mut contains =
             |text: &[u8]| finder.find(if *ignores_case { folded.fold(text, Dots::Dropped) } else { text }).is_some();
         let is_json = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
@@ -59,7 +63,7 @@ impl TextFilter {
         let is_in_key = reader.used_shapes().flat_map(|shape| reader.fragments(shape)).any(|text| self.is_in(text));
         let uses_entries = self.is_only_in_strings() && !is_in_key;
         for (column, _) in reader.used_columns().into_iter().filter(|(_, kind)| uses_entries && *kind == Kind::Text) {
-            mark_entries(reader, column, (&self.finder.clone(), self.ignores_case), &mut marks, |reader, entry| {
+            mark_entries(reader, (column, rows), &self.clue.clone(), &mut marks, |reader, entry| {
                 let (plain, escaped) = (reader.entry(entry), reader.escaped_entry(entry));
                 self.is_in(plain) || plain.len() < escaped.len() && self.is_in(escaped)
             })?;
@@ -69,22 +73,18 @@ impl TextFilter {
     }
 }
 
-/// Tests each entry of a column's dictionary that may have a text, and marks the rows whose entry passes.
+/// Marks those of `rows` whose entry in a column has a clue and passes a test. Each entry is tested at most once.
 pub(super) fn mark_entries(
     reader: &mut ColumnReader,
-    column: usize,
-    (finder, ignores_case): (&Finder<'_>, bool),
+    (column, rows): (usize, &[u32]),
+    clue: &Clue,
     marks: &mut [bool],
     mut test: impl FnMut(&ColumnReader, u64) -> bool,
 ) -> Option<()> {
-    reader.load(column)?;
-    let entries = reader.entries_of(column);
-    let mut passes = vec![false; (entries.end - entries.start) as usize];
-    for entry in reader.candidates(column, finder, ignores_case) {
-        passes[(entry - entries.start) as usize] = test(reader, entry);
-    }
-    if passes.contains(&true) {
-        reader.mark(column, marks, |entry| passes[(entry - entries.start) as usize]);
+    let candidates = reader.candidates(column, rows, clue)?;
+    let mut known = vec![None; if candidates.is_empty() { 0 } else { reader.entry_count() }];
+    for (row, entry) in candidates {
+        marks[row as usize] |= *known[entry as usize].get_or_insert_with(|| test(reader, entry));
     }
     Some(())
 }

@@ -43,7 +43,7 @@ impl Windowed {
     ) -> Option<()> {
         for (cells, key) in self.times.iter_mut().zip(["start", "end"]) {
             cells.open(reader, key.as_bytes());
-            cells.load(reader)?;
+            cells.load(reader, rows)?;
         }
         let has_times =
             |shape| shapes[shape] && self.times.iter().all(|cells| cells.kind_in(shape) == Some(Kind::Time));

@@ -1,9 +1,11 @@
 //! Finds whole words in the values of a payload, in any case.
 
+use std::sync::Arc;
+
 use memchr::memmem::Finder;
 
 use super::text::{mark_entries, retain_marked};
-use crate::columns::{BlockFilter, ColumnReader, Kind, address_key, as_in_json};
+use crate::columns::{BlockFilter, Clue, ColumnReader, Kind, address_key, as_in_json};
 use crate::json::{Scanner, skip_space, string_end, unescape};
 use crate::scalars::Window;
 use crate::schema::Schema;
@@ -17,6 +19,7 @@ pub struct WordFilter {
     finder: Finder<'static>,
     /// The term with [`Dots::Kept`].
     dotted: Finder<'static>,
+    clue: Arc<Clue>,
     word_keys: Vec<u64>,
     run_keys: Vec<u64>,
     /// The keys of the runs that every match has, whatever surrounds it.
@@ -50,6 +53,7 @@ impl WordFilter {
             is_part_of_time: address.is_none() && text.split(|byte| b"-:.".contains(byte)).all(is_in_time),
             finder: Finder::new(&text).into_owned(),
             dotted: Finder::new(&dotted).into_owned(),
+            clue: Arc::new(Clue::new(&text, true)),
             word_keys: keys(runs(&text).flat_map(words)),
             run_keys,
             inner_keys: keys(inner),
@@ -121,7 +125,7 @@ impl WordFilter {
                 Kind::Ipv4 => (self.address.map(u64::from), self.is_part_of_address),
                 Kind::Time => (None, self.is_part_of_time),
                 Kind::Text | Kind::Literal if may_be_in_text => {
-                    mark_entries(reader, column, (&self.finder.clone(), true), &mut marks, |reader, entry| {
+                    mark_entries(reader, (column, rows), &self.clue.clone(), &mut marks, |reader, entry| {
                         self.is_in(reader.entry(entry))
                     })?;
                     continue;
@@ -130,12 +134,15 @@ impl WordFilter {
             };
             if is_part || only.is_some_and(|only| reader.range(column).contains(&only)) {
                 reader.load(column)?;
-                reader.mark(column, &mut marks, |value| match only {
-                    Some(only) => value == only,
-                    None => match as_in_json(reader, kind, value, &mut Window::default()) {
-                        Value::Text(text) => self.is_in(text),
-                        _ => false,
-                    },
+                let values = reader.values_of(column);
+                reader.for_each_value(column, rows, |row, index| {
+                    marks[row as usize] |= match only {
+                        Some(only) => values[index] == only,
+                        None => match as_in_json(reader, kind, values[index], &mut Window::default()) {
+                            Value::Text(text) => self.is_in(text),
+                            _ => false,
+                        },
+                    };
                 });
             }
         }

@@ -118,14 +118,8 @@ impl Warnings {
     /// Sets a flag. Only the first call writes, so agents do not contend for the cache line.
     #[inline]
     pub fn set(&self, field: FieldId, flag: Flag) {
-        self.set_all(field, flag.bit());
-    }
-
-    /// Sets the flags whose bits are given.
-    #[inline]
-    pub(crate) fn set_all(&self, field: FieldId, bits: u32) {
-        if let Some(flags) = self.flags.get(field).filter(|flags| flags.load(Relaxed) & bits != bits) {
-            flags.fetch_or(bits, Relaxed);
+        if let Some(flags) = self.flags.get(field).filter(|flags| flags.load(Relaxed) & flag.bit() == 0) {
+            flags.fetch_or(flag.bit(), Relaxed);
             self.has_changed.store(true, Relaxed);
         }
     }

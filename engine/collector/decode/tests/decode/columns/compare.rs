@@ -1,5 +1,6 @@
 //! Runs a query on payloads as text and as columns. The fuzz target `columns` uses this too.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use eventstream_record::columns::{BlockFilter, ColumnReader, ColumnWriter, FilterBuilder, Packing};
@@ -19,7 +20,9 @@ fn results(mut query: PayloadQuery) -> String {
     let rows = ranking.iter().flat_map(|ranking| ranking.rows(Window::at(0, EVERY)));
     let rows = Vec::from_iter(rows.map(|row| String::from_utf8(row.payload).unwrap()));
     let seen = format!("{:?}", query.seen_rows());
-    let (warnings, unseen) = (query.take_warnings(), Vec::from_iter(query.unseen_fields()));
+    // The fields are numbered in the order in which the filter names them.
+    let warnings = Vec::from_iter(BTreeSet::from_iter(query.take_warnings()));
+    let unseen = Vec::from_iter(BTreeSet::from_iter(query.unseen_fields()));
     format!("{rows:?} {warnings:?} {unseen:?} {seen} {} {}", query.invalid_count(), query.has_cut_keys())
 }
 

@@ -3,11 +3,11 @@
 mod compare;
 mod flows;
 
-use eventstream_record::{PayloadQuery, QueryOptions};
+use eventstream_record::{PayloadQuery, QueryOptions, WordFilter};
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use self::compare::{assert_same_results, summary};
+use self::compare::{assert_same_results, compare, summary};
 
 const KEYS: [&str; 8] = ["a", "b", "bytes", "sampling_rate", "severity", "src_addr", "tags", "topic"];
 const VALUES: [&str; 24] = [
@@ -72,7 +72,8 @@ fn payload() -> impl Strategy<Value = String> {
     )
 }
 
-fn filter() -> impl Strategy<Value = String> {
+/// Returns a filter, and the same with its conditions in the opposite order.
+fn filters() -> impl Strategy<Value = [String; 2]> {
     let (field, literal) = (select([&KEYS[..], &["tags.env", "source"]].concat()), || select(&LITERALS[..]));
     let condition = prop_oneof![
         4 => (select(&["==", "!=", "<", "<=", ">", ">="][..]), literal()).prop_map(|(test, value)| format!("{test} {value}")),
@@ -80,10 +81,11 @@ fn filter() -> impl Strategy<Value = String> {
         1 => ("[=!<]=|>", select(&KEYS[..])).prop_map(|(test, other)| format!("{test} `{other}`")),
         1 => select(&["", "in 1..443", r#"contains "0.0""#, r#"matches "long|Z$""#][..]).prop_map(String::from),
     ];
-    let test = (field, condition).prop_map(|(field, condition)| format!("{field} {condition}"));
+    let test = (field, condition).prop_map(|(field, condition)| [(); 2].map(|()| format!("{field} {condition}")));
     test.prop_recursive(2, 6, 2, |inner| {
-        ("(not )?", inner.clone(), "and|or", inner)
-            .prop_map(|(not, left, join, right)| format!("{not}({left} {join} {right})"))
+        ("(not )?", inner.clone(), "and|or", inner).prop_map(|(not, left, join, right)| {
+            [format!("{not}({} {join} {})", left[0], right[0]), format!("{not}({} {join} {})", right[1], left[1])]
+        })
     })
 }
 
@@ -93,13 +95,49 @@ proptest! {
     #[test]
     fn columns_give_the_same_results_as_text(
         payloads in prop::collection::vec(payload(), 0..40),
-        filter in filter(),
+        [filter, _] in filters(),
         (by, sum, max) in (select(&["", "a", "src_addr/24 b", "topic", "tags.env"][..]), "bytes|a|", "bytes|b|"),
     ) {
         assert_same_results(&payloads, Some(&filter), None);
         for filter in [None, Some(&*filter)] {
             assert_same_results(&payloads, filter, Some(&summary(by, &sum, &max)));
         }
+    }
+
+    #[test]
+    fn the_order_of_conditions_changes_neither_matches_nor_warnings(
+        payloads in prop::collection::vec(payload(), 0..40),
+        filters in filters(),
+        word in prop::option::of(select(&["long", "10.0.0.1", "3"][..])),
+    ) {
+        // The first payload has every field and word. Its text makes the other fields cheap by comparison.
+        let members = String::from_iter(KEYS.map(|key| format!(r#""{key}":"env:a","#)));
+        let text = String::from_iter((0..400).map(|number| format!("{} ", number * number)));
+        let first = format!(r#"{{{members}"source":0,"text":"long 10.0.0.1 3 {text}"}}"#);
+        let payloads = [vec![first], payloads].concat();
+        let [one, other] = filters.map(|filter| {
+            let compile = || {
+                let mut query = PayloadQuery::new(Some(&filter), None, 0).ok()?;
+                query.set_words(word.into_iter().filter_map(WordFilter::new).collect());
+                Some(query)
+            };
+            compare(&payloads, compile)
+        });
+        prop_assert_eq!(one, other);
+    }
+}
+
+#[test]
+fn a_value_of_the_wrong_type_causes_a_warning_unless_another_condition_decides() {
+    let payloads = [r#"{"kind":"a","n":5}"#, r#"{"kind":"b","n":"5"}"#];
+    for (filter, warns) in [
+        ("n > 3 and kind == 'a'", false),
+        ("n > 3 and kind == 'b'", true),
+        ("n > 3 or kind == 'b'", false),
+        ("not (n > 3 or kind == 'a')", true),
+    ] {
+        let (_, results) = assert_same_results(&payloads, Some(filter), None).unwrap();
+        assert_eq!(results.contains("`n` is text in some records"), warns, "{filter}: {results}");
     }
 }
 

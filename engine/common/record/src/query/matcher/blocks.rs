@@ -35,14 +35,12 @@ impl Matcher {
         out: &mut Matched,
     ) -> Option<()> {
         let windowed_shapes = self.open(reader);
-        self.preselect(reader, rows, screened)?;
+        self.preselect(reader, rows, screened, out)?;
         self.windowed.clear();
         if let Some(intervals) = self.intervals.as_ref().filter(|_| windowed_shapes.contains(&true)) {
             self.windowed.take(reader, rows, &windowed_shapes, intervals)?;
         }
-        let needs_any_scan = !reader.is_all_split() || reader.used_shapes().any(|shape| self.needs_scan[shape]);
-        let examined = if needs_any_scan { rows.len() } else { 0 };
-        let mut scanned = Vec::from_iter(rows.extract_if(..examined, |row| self.needs_scan[reader.shape(*row)]));
+        let mut scanned = self.take_scanned(reader, rows);
         self.filter_columns(reader, rows, out)?;
         if !self.windowed.rows.is_empty() {
             let mut windowed = std::mem::take(&mut self.windowed.rows);
@@ -66,33 +64,74 @@ impl Matcher {
         Some([ends().min()?, ends().max()?])
     }
 
-    /// Applies the filter to rows that need no scan, and loads the columns for the next step.
-    fn filter_columns(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, out: &mut Matched) -> Option<()> {
-        let Compiled { filter, summary, special, warnings, .. } = &*self.compiled;
-        let rates = &special.rates;
+    /// Removes the rows that must be scanned as text, and returns them.
+    fn take_scanned(&self, reader: &ColumnReader, rows: &mut Vec<u32>) -> Vec<u32> {
+        let examined = if self.needs_any_scan(reader) { rows.len() } else { 0 };
+        rows.extract_if(..examined, |row| self.needs_scan[reader.shape(*row)]).collect()
+    }
+
+    fn needs_any_scan(&self, reader: &ColumnReader) -> bool {
+        !reader.is_all_split() || reader.used_shapes().any(|shape| self.needs_scan[shape])
+    }
+
+    /// Returns whether [`accept_rows`](Self::accept_rows) needs the topics of the current block.
+    pub fn needs_topics(&self, reader: &ColumnReader) -> bool {
+        self.compiled.special.topic.is_some() || self.needs_any_scan(reader)
+    }
+
+    /// Notes which of the query's fields occur in rows that need no scan.
+    fn note_fields(&mut self, reader: &mut ColumnReader, rows: &[u32], out: &mut Matched) -> Option<()> {
+        let Compiled { expected, special, .. } = &*self.compiled;
         if self.directions[0].scanner.is_some() && !rows.is_empty() {
-            let mut table = Table { reader, fields: &mut self.directions[0].cells, warnings, rates };
+            let mut table = Table::new(reader, &mut self.directions[0].cells, &special.rates);
             out.observed.has_json = true;
-            for field in self.compiled.expected.iter().flat_map(|field| special.alternatives(*field)) {
+            for field in expected.iter().flat_map(|field| special.alternatives(*field)) {
                 // The first row usually settles the question.
                 let mut is_in = |rows| Some(!Filter::Test(field, Test::Present).select(&mut table, rows)?.is_empty());
                 out.observed.seen_fields |= u64::from(is_in(&rows[..1])? || is_in(rows)?) << field;
             }
             self.seen_fields |= out.observed.seen_fields;
         }
+        Some(())
+    }
+
+    /// Removes the rows that fail a condition which is much cheaper than a search of the texts.
+    fn narrow(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, out: &mut Matched) -> Option<()> {
+        let scanned = self.take_scanned(reader, rows);
+        // The removed rows may be the only ones to show that a field is not misspelled.
+        self.note_fields(reader, rows, out)?;
+        let text_bytes: usize = reader.used_columns().iter().map(|(column, _)| reader.dictionary_bytes(*column)).sum();
+        let mut table = Table::new(reader, &mut self.directions[0].cells, &self.compiled.special.rates);
+        self.compiled.filter.as_ref()?.narrow(&mut table, rows, text_bytes / 4)?;
+        if !scanned.is_empty() {
+            rows.extend(scanned);
+            rows.sort();
+        }
+        Some(())
+    }
+
+    /// Applies the filter to rows that need no scan, and loads the columns for the next step.
+    fn filter_columns(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, out: &mut Matched) -> Option<()> {
+        self.note_fields(reader, rows, out)?;
+        let Compiled { filter, summary, special, warnings, .. } = &*self.compiled;
+        let rates = &special.rates;
+        let mut select = |filter: &Filter, cells: &mut [Cells], rows: &[u32]| {
+            let mut table = Table::new(reader, cells, rates);
+            let selected = filter.select(&mut table, rows)?;
+            table.report_doubts(filter, warnings).map(|()| selected)
+        };
         let directions = &mut self.directions[..=usize::from(self.has_reverse)];
         if self.has_reverse {
             out.observed.has_reverse = true;
             for Direction { cells, passes, .. } in directions.iter_mut() {
                 *passes = vec![filter.is_none(); rows.last().map_or(0, |last| *last as usize + 1)];
                 if let Some(filter) = filter {
-                    let selected = filter.select(&mut Table { reader, fields: cells, warnings, rates }, rows)?;
-                    selected.into_iter().for_each(|row| passes[row as usize] = true);
+                    select(filter, cells, rows)?.into_iter().for_each(|row| passes[row as usize] = true);
                 }
             }
             rows.retain(|row| directions.iter().any(|direction| direction.passes[*row as usize]));
         } else if let Some(filter) = filter {
-            *rows = filter.select(&mut Table { reader, fields: &mut directions[0].cells, warnings, rates }, rows)?;
+            *rows = select(filter, &mut directions[0].cells, rows)?;
         }
         if let Some(routers) = self.routers.as_ref().filter(|it| !rows.is_empty() && !it.has_several()) {
             routers.add_rows(reader, &mut directions[0].cells, rows)?;
@@ -102,13 +141,19 @@ impl Matcher {
             let used =
                 summary.iter().flat_map(|summary| summary.fields()).chain(self.largest.as_ref().map(|it| it.field));
             let used = used.flat_map(|field| rates.inputs_of(field).chain([field]));
-            used.chain(special.inputs()).chain(examined).try_for_each(|field| cells[field].load(reader))?;
+            used.chain(special.inputs()).chain(examined).try_for_each(|field| cells[field].load(reader, rows))?;
         }
         Some(())
     }
 
     /// Removes the split rows that are of the wrong kind, or lack the query's text or words.
-    fn preselect(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, screened: Screened) -> Option<()> {
+    fn preselect(
+        &mut self,
+        reader: &mut ColumnReader,
+        rows: &mut Vec<u32>,
+        screened: Screened,
+        out: &mut Matched,
+    ) -> Option<()> {
         if !reader.has_columns() {
             return Some(());
         }
@@ -120,6 +165,9 @@ impl Matcher {
             };
             let wanted = Vec::from_iter((0..reader.shape_count()).map(is_wanted));
             rows.retain(|row| wanted[reader.shape(*row)]);
+        }
+        if self.compiled.filter.is_some() && !self.has_reverse && (self.text.is_some() || !self.words.is_empty()) {
+            self.narrow(reader, rows, out)?;
         }
         for (index, word) in self.words.iter_mut().enumerate() {
             if !rows.is_empty() {

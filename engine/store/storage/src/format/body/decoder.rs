@@ -90,26 +90,34 @@ impl BlockDecoder {
 
     /// Prepares [`row`](Self::row).
     pub fn load_rows(&mut self) -> Option<()> {
+        self.load_keys().and_then(|()| self.load_times())
+    }
+
+    /// Prepares [`key`](Self::key).
+    pub fn load_keys(&mut self) -> Option<()> {
+        if !self.keys.is_empty() || self.templates.len() == 1 {
+            return Some(());
+        }
+        self.decompress(Lists::KEYS)?;
+        let row_count = self.row_count();
+        if self.templates.len() <= 0x80 {
+            // Each key is then a single byte.
+            self.keys.extend(self.lists.keys.get(..row_count)?.iter().map(|key| u32::from(*key)));
+        } else {
+            let mut keys = Cursor::new(&self.lists.keys);
+            self.keys.resize(row_count, 0);
+            self.keys.iter_mut().try_for_each(|key| keys.number()?.try_into().ok().map(|number| *key = number))?;
+        }
+        ((self.keys.iter().fold(0, |highest, key| *key.max(&highest)) as usize) < self.templates.len()).then_some(())
+    }
+
+    fn load_times(&mut self) -> Option<()> {
         if !self.times_ns.is_empty() {
             return Some(());
         }
-        self.decompress(Lists::KEYS).and_then(|()| self.decompress(Lists::TIMES))?;
-        let (mut keys, mut times, mut time_ns) = (Cursor::new(&self.lists.keys), Cursor::new(&self.lists.times), 0);
+        self.decompress(Lists::TIMES)?;
+        let (mut times, mut time_ns) = (Cursor::new(&self.lists.times), 0);
         let (row_count, has_runs) = (self.row_count(), self.body.first() == Some(&BODY_VERSION));
-        match self.templates.len() {
-            1 => {}
-            // Each key is then a single byte.
-            count @ ..=0x80 => {
-                let keys = self.lists.keys.get(..row_count)?;
-                (usize::from(keys.iter().fold(0, |highest, key| *key.max(&highest))) < count).then_some(())?;
-                self.keys.extend(keys.iter().map(|key| u32::from(*key)));
-            }
-            count => {
-                for _ in 0..row_count {
-                    self.keys.push(keys.number().filter(|key| *key < count as u64)? as u32);
-                }
-            }
-        }
         self.is_in_order = true;
         while let left @ 1.. = row_count - self.times_ns.len() {
             let previous_ns = time_ns;
@@ -120,10 +128,16 @@ impl BlockDecoder {
         Some(())
     }
 
+    /// Returns the index of a row's template.
+    #[inline(always)]
+    pub fn key(&self, row: u32) -> usize {
+        self.keys.get(row as usize).map_or(0, |key| *key as usize)
+    }
+
     /// Returns the index of a row's template, and the row's time.
     #[inline(always)]
     pub fn row(&self, row: u32) -> (usize, u64) {
-        (self.keys.get(row as usize).map_or(0, |key| *key as usize), self.times_ns[row as usize])
+        (self.key(row), self.times_ns[row as usize])
     }
 
     /// Returns the payloads that are not in the columns, concatenated.
@@ -233,7 +247,10 @@ impl BlockDecoder {
 
     /// Passes the rows that `matcher` has selected to [`Matcher::accept_rows`].
     pub fn offer(&mut self, matcher: &mut Matcher, rows: &mut Vec<u32>, out: &mut Matched) -> Option<()> {
-        self.load_rows().and_then(|()| self.load_whole(rows))?;
+        if matcher.needs_topics(&self.columns) {
+            self.load_keys()?;
+        }
+        self.load_times().and_then(|()| self.load_whole(rows))?;
         let Self { columns: reader, keys: topic_keys, times_ns, payloads, .. } = &*self;
         let (topics, whole) = (&Vec::from_iter(self.topics()), &self.lists.payloads);
         let block = Block { reader, topics, topic_keys, times_ns, is_in_order: self.is_in_order, payloads, whole };

@@ -277,10 +277,13 @@ impl SearchWorker {
         let [first, end] = [self.offsets.start, self.offsets.end]
             .map(|offset| offset.saturating_sub(header.first_offset).min(count) as u32);
         let mut rows = Vec::from_iter(first..end);
-        if topics.contains(&false) || ![header.earliest_ns, header.latest_ns].iter().all(|ns| query.times.contains(ns))
-        {
+        if topics.contains(&false) {
+            decoder.load_keys()?;
+            rows.retain(|row| topics[decoder.key(*row)]);
+        }
+        if ![header.earliest_ns, header.latest_ns].iter().all(|ns| query.times.contains(ns)) {
             decoder.load_rows()?;
-            rows.retain(|row| topics[decoder.row(*row).0] && query.times.contains(&decoder.row(*row).1));
+            rows.retain(|row| query.times.contains(&decoder.row(*row).1));
         }
         if !query.text.is_empty() && !matcher.filters_by_text() {
             decoder.load_payloads(&rows)?;
