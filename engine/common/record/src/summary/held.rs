@@ -11,10 +11,10 @@ use std::sync::Arc;
 use super::distortion::Sample;
 use super::late::{LateTable, PastWindows};
 use super::projection::{Keys, ProjectedFlow, Projection};
-use super::spread::{Periods, Share, Spread};
+use super::spread::{Periods, Spread};
 use super::{Summary, SummaryMerger, SummaryTable};
 use crate::rows::{Report, Window};
-use crate::set::{ROWS_MAX, RecordSet, RowMask, rows_in};
+use crate::set::{RecordSet, RowMask, rows_in};
 use crate::value::Record;
 
 pub struct HeldTables {
@@ -85,47 +85,7 @@ impl HeldTables {
                 return;
             }
         }
-        if self.divide_between_newest(rows, keys, projection, periods, oldest_ns).is_none() {
-            rows_in(rows).for_each(|row| self.divide(keys.get(row), projection.flow(row), periods.each[row].clone()));
-        }
-    }
-
-    /// Adds flows that have two whole sums and span exactly the two newest windows, as many do soon after a window has
-    /// begun. None of `rows` may be within one of these windows.
-    ///
-    /// Returns `None`, and adds nothing, if any flow differs: the order of the flows decides how a huge sum is rounded.
-    #[inline(never)]
-    fn divide_between_newest(
-        &mut self,
-        rows: RowMask,
-        keys: &Keys,
-        projection: &Projection<'_>,
-        periods: &Periods,
-        oldest_ns: i64,
-    ) -> Option<()> {
-        let [(first, first_table), (second, second_table)] = self.open.last_chunk_mut()?;
-        (first.end_ns == second.start_ns && first.end_ns > oldest_ns.max(self.closed_ns)).then_some(())?;
-        let (regular, sums) = projection.only_sums::<2>()?;
-        (periods.within(&Window { end_ns: second.end_ns, ..*first }, rows & regular) == rows).then_some(())?;
-        let share = |row: usize, window: &Window| {
-            let period = &periods.each[row];
-            Share::new(period, period.start.max(window.start_ns)..period.end.min(window.end_ns))
-        };
-        let mut before = [[0; ROWS_MAX]; 2];
-        let mut after = before;
-        for row in rows_in(rows) {
-            for (index, sum) in sums.iter().enumerate() {
-                [before[index][row], _] = share(row, first).of([sum[row], 0]);
-                after[index][row] = sum[row] - before[index][row];
-            }
-        }
-        // A flow counts with its last share.
-        for (window, table, sums, count) in [(&*first, first_table, &before, 0), (&*second, second_table, &after, 1)] {
-            for row in rows_in(table.add_sums(rows, keys, sums.each_ref(), count)) {
-                table.add_flow(keys.get(row), projection.flow(row), Some(share(row, window)));
-            }
-        }
-        Some(())
+        rows_in(rows).for_each(|row| self.divide(keys.get(row), projection.flow(row), periods.each[row].clone()));
     }
 
     #[inline(never)]

@@ -136,10 +136,5 @@ pub(super) fn canonical(key: &[u64], count: usize, tag_list: Option<usize>) -> V
 
 #[inline(always)]
 pub(super) fn hash(words: &[u64], seed: [u64; 2]) -> u64 {
-    hash_words(words.iter().copied(), seed)
-}
-
-#[inline(always)]
-pub(super) fn hash_words(words: impl Iterator<Item = u64>, seed: [u64; 2]) -> u64 {
-    mix(words.fold(seed[0], mix), seed[1])
+    mix(words.iter().copied().fold(seed[0], mix), seed[1])
 }

@@ -9,8 +9,7 @@ use super::{LIST_MAX, Summary, add_sum, distinct, extreme_value, improve, key};
 use crate::set::{ROWS_MAX, RecordSet, RowMask, Type, rows_in};
 use crate::value::FieldId;
 
-/// A word for each flow.
-pub(super) type Words = [u64; ROWS_MAX];
+type Words = [u64; ROWS_MAX];
 
 /// Space for the first two sums of flows of which some lack them. Those get a zero.
 pub(super) type FilledSums = [Words; 2];
@@ -75,34 +74,28 @@ impl Keys {
             let first_key = &mut self.words[first * self.stride..];
             summary.encode_key(&set.row(first), first_key);
             let types = first_key[0];
-            // Keys tend to start with the exporter, which the flows of a set share.
-            let is_shared = |&field: &FieldId| set.outline(field).is_constant && set.rows_with(field) >> first & 1 == 1;
-            let count = set.row_count();
-            match (length, summary.by.first().is_some_and(is_shared)) {
-                _ if alike != rows => self.encode_some(types, &columns[1..length], alike, summary.seed),
-                (2, _) => self.encode_all::<2, _>([types], &columns, count, summary.seed),
-                (3, false) => self.encode_all::<3, _>([types], &columns, count, summary.seed),
-                (3, true) => self.encode_all::<3, _>([types, columns[1][first]], &columns, count, summary.seed),
-                (4, false) => self.encode_all::<4, _>([types], &columns, count, summary.seed),
-                (4, true) => self.encode_all::<4, _>([types, columns[1][first]], &columns, count, summary.seed),
+            match length {
+                2 if alike == rows => self.encode_all::<2>(types, &columns, set.row_count(), summary.seed),
+                3 if alike == rows => self.encode_all::<3>(types, &columns, set.row_count(), summary.seed),
+                4 if alike == rows => self.encode_all::<4>(types, &columns, set.row_count(), summary.seed),
                 _ => self.encode_some(types, &columns[1..length], alike, summary.seed),
             }
             rest &= !alike;
         }
     }
 
-    /// Encodes short keys as the `shared` words, followed by a word from each further column.
+    /// Encodes short keys as `types`, followed by a word from each column after the first.
     #[inline(never)]
-    fn encode_all<const LENGTH: usize, const SHARED: usize>(
+    fn encode_all<const LENGTH: usize>(
         &mut self,
-        shared: [u64; SHARED],
+        types: u64,
         columns: &[&Words; PLAIN_WORDS_MAX],
         count: usize,
         seed: [u64; 2],
     ) {
         let Some(keys) = self.words.as_chunks_mut::<LENGTH>().0.first_chunk_mut::<ROWS_MAX>() else { return };
         for row in 0..count.min(ROWS_MAX) {
-            let key = std::array::from_fn(|position| *shared.get(position).unwrap_or(&columns[position][row]));
+            let key = std::array::from_fn(|position| if position == 0 { types } else { columns[position][row] });
             keys[row] = key;
             self.hashes[row] = key::hash(&key, seed);
         }
@@ -117,11 +110,8 @@ impl Keys {
         for row in rows_in(rows) {
             let key = &mut self.words[row * self.stride..][..=columns.len()];
             key[0] = types;
-            let values = key[1..].iter_mut().zip(columns).map(|(word, column)| {
-                *word = column[row];
-                *word
-            });
-            self.hashes[row] = key::hash_words(std::iter::once(types).chain(values), seed);
+            key[1..].iter_mut().zip(columns).for_each(|(word, column)| *word = column[row]);
+            self.hashes[row] = key::hash(key, seed);
             self.lengths[row] = key.len() as u16;
         }
     }
@@ -150,7 +140,8 @@ pub(super) struct Projection<'a> {
 impl<'a> Projection<'a> {
     #[inline]
     pub(super) fn new(summary: &'a Summary, set: &'a RecordSet, rows: RowMask, filled: &'a mut FilledSums) -> Self {
-        let mut whole_sums = [&[0; ROWS_MAX]; LIST_MAX];
+        // Without sums, the first of these is the weight of each flow.
+        let mut whole_sums = [&[1; ROWS_MAX]; LIST_MAX];
         let mut whole_count = 0;
         let mut filled = filled.iter_mut();
         for (words, column) in whole_sums.iter_mut().zip(summary.sums.iter().map(|&field| set.measure_column(field))) {
@@ -197,7 +188,7 @@ pub(super) struct ProjectedFlow<'a> {
 
 #[inline(always)]
 fn part(sum: [u64; 2], share: Option<Share>) -> [u64; 2] {
-    if let Some(share) = share { share.of(sum) } else { sum }
+    share.map_or(sum, |share| share.of(sum))
 }
 
 impl ProjectedFlow<'_> {
@@ -209,9 +200,9 @@ impl ProjectedFlow<'_> {
     /// Returns the weight of the whole flow, or of a share.
     #[inline(always)]
     pub(super) fn weight(self, share: Option<Share>) -> f64 {
-        let Projection { summary, set, whole_sums, whole_count, .. } = self.projection;
-        if *whole_count > 0 {
-            return part([whole_sums[0][self.row], 0], share)[0] as f64;
+        let Projection { summary, set, whole_sums, .. } = self.projection;
+        if self.is_regular() && share.is_none() {
+            return whole_sums[0][self.row] as f64;
         }
         let first = summary.sums.first().map(|&field| part(summand_of(&set.row(self.row), field), share));
         weight(first.as_slice(), share.is_none_or(Share::is_last).into())

@@ -144,16 +144,14 @@ impl Share {
     }
 
     /// Returns this share of a sum.
-    #[inline(always)]
     pub(super) fn of(self, [whole, rest]: [u64; 2]) -> [u64; 2] {
         let before = |time: u64| match time {
             0 => 0,
             _ if time == self.total => whole,
             _ => fraction_of(whole, time, self.total),
         };
-        let fraction = || (self.until - self.from) as f64 / self.total as f64;
-        let rest = if rest == 0 { 0 } else { (f64::from_bits(rest) * fraction()).to_bits() };
-        [before(self.until) - before(self.from), rest]
+        let fraction = (self.until - self.from) as f64 / self.total as f64;
+        [before(self.until) - before(self.from), (f64::from_bits(rest) * fraction).to_bits()]
     }
 
     pub(super) fn is_last(self) -> bool {

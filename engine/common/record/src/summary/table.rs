@@ -341,33 +341,12 @@ impl SummaryTable {
             self.words[self.hand * self.row_words + CEILING] = ceiling.to_bits();
             self.hand
         };
+        let bucket = self.bucket(hash);
         let row = &mut self.words[index * self.row_words..];
-        row[KEY_LENGTH] = key.len() as u64;
+        (row[NEXT], row[KEY_LENGTH]) = (self.buckets[bucket].into(), key.len() as u64);
         row[self.key_offset..][..key.len()].copy_from_slice(key);
-        self.link(self.bucket(hash), index);
+        self.buckets[bucket] = index as u32;
         index
-    }
-
-    /// Puts a row at the end of a bucket's chain. Frequent keys arrive early and stay, so they end up in the first row,
-    /// which is the only one that is prefetched.
-    #[inline(always)]
-    fn link(&mut self, bucket: usize, index: usize) {
-        self.words[index * self.row_words + NEXT] = OTHER as u64;
-        self.replace_link(bucket, OTHER, index);
-    }
-
-    /// Changes the link in a bucket's chain that leads to the row `old`.
-    #[inline(always)]
-    fn replace_link(&mut self, bucket: usize, old: usize, new: usize) {
-        let mut previous = self.buckets[bucket] as usize;
-        if previous == old {
-            self.buckets[bucket] = new as u32;
-            return;
-        }
-        while self.words[previous * self.row_words + NEXT] != old as u64 {
-            previous = self.words[previous * self.row_words + NEXT] as usize;
-        }
-        self.words[previous * self.row_words + NEXT] = new as u64;
     }
 
     /// Appends an empty row within the reserved capacity, and returns its index.
@@ -391,7 +370,9 @@ impl SummaryTable {
         self.buckets.fill(0);
         self.buckets.resize(2 * self.buckets.len(), 0);
         for index in 1..=self.key_count {
-            self.link(self.bucket(key::hash(self.row(index).0, self.summary.seed)), index);
+            let bucket = self.bucket(key::hash(self.row(index).0, self.summary.seed));
+            self.words[index * self.row_words + NEXT] = self.buckets[bucket].into();
+            self.buckets[bucket] = index as u32;
         }
     }
 
@@ -421,7 +402,16 @@ impl SummaryTable {
     fn evict(&mut self, index: usize) {
         let bucket = self.bucket(key::hash(self.row(index).0, self.summary.seed));
         self.ceilings[bucket] = self.ceilings[bucket].max(f64::from_bits(self.words[index * self.row_words + CEILING]));
-        self.replace_link(bucket, index, self.words[index * self.row_words + NEXT] as usize);
+        let next = self.words[index * self.row_words + NEXT];
+        let mut previous = self.buckets[bucket] as usize;
+        if previous == index {
+            self.buckets[bucket] = next as u32;
+        } else {
+            while self.words[previous * self.row_words + NEXT] != index as u64 {
+                previous = self.words[previous * self.row_words + NEXT] as usize;
+            }
+            self.words[previous * self.row_words + NEXT] = next;
+        }
         let (other, row) = self.words.split_at_mut(index * self.row_words);
         self.summary.combine(&mut other[HEAD_WORDS..self.key_offset], &row[HEAD_WORDS..self.key_offset]);
         row[..self.key_offset].fill(0);
