@@ -206,10 +206,7 @@ impl Marks {
         let external = self.external_rows((all, router[1]), now_ns, |edge, side| {
             let results =
                 external[side].resolve(set, &edge.fields[side], |row| edge.matches(side, &set.row(row)).into());
-            let known = match set.numbers(self.interfaces[side]) {
-                Some(indexes) => rows_where(all, |row| is_known_interface(Value::Unsigned(indexes[row]))),
-                None => rows_where(all, |row| is_known_interface(set.get(self.interfaces[side], row))),
-            };
+            let known = rows_where(all, |row| is_known_interface(set.get(self.interfaces[side], row)));
             (known, rows_where(all, |row| results[row] == 1))
         });
         let external_of = |row: usize| external.map(|rows| rows >> row & 1 == 1);

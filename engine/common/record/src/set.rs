@@ -394,16 +394,13 @@ impl RecordSet {
     fn set_cell(&mut self, column: usize, row: usize, cell: Option<(Type, u64)>) {
         let row = row % ROWS_MAX;
         let outline = &mut self.outlines[column];
+        outline.is_constant = false;
         let Some((own, word)) = cell else {
             outline.rows &= !(1 << row);
             return;
         };
-        outline.is_constant = false;
         outline.rows |= 1 << row;
-        // In most columns this is never true, and a branch costs less than the update.
-        if word > u32::MAX.into() {
-            outline.sizes |= sizes_of(word);
-        }
+        outline.sizes |= sizes_of(word);
         outline.types |= 1 << own as u16;
         self.cells[column].types[row] = own;
         self.cells[column].words[row] = word;

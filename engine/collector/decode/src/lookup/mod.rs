@@ -6,7 +6,7 @@
 mod plan;
 
 use eventstream_record::schema::{Kind, Phase};
-use eventstream_record::set::{Memo, ROWS_MAX, RecordSet, first_rows, rows_in};
+use eventstream_record::set::{Memo, ROWS_MAX, RecordSet};
 use eventstream_record::value::{Extensible, Found, SOURCE, Value};
 
 pub(crate) use self::plan::Lookups;
@@ -177,26 +177,13 @@ impl Output {
     /// Sets the field in each record of a set, from the next value of its table row.
     #[inline(never)]
     fn fill(&self, rows: &mut [TableRow<'_>; ROWS_MAX], set: &mut RecordSet) {
-        let mut rest = first_rows(set.row_count());
-        if self.original.is_none() {
-            self.fill_usual(rows, set);
-            rest &= !set.rows_with(self.field);
-        }
-        rows_in(rest).for_each(|row| self.set(rows[row].take(), &mut set.row_mut(row)));
-    }
-
-    /// Takes only the interned texts, or else only the whole numbers. A loop for one type costs less per value.
-    #[inline(always)]
-    fn fill_usual(&self, rows: &mut [TableRow<'_>; ROWS_MAX], set: &mut RecordSet) {
-        let has_interned = || rows[..set.row_count()].iter().copied().any(|mut row| row.take_interned().is_some());
-        match self.kind {
-            Kind::Text | Kind::Any if self.is_only_table && has_interned() => {
-                set.fill_found(self.field, |row| rows[row].take_interned().map_or(Found::ABSENT, Found::Interned));
-            }
-            Kind::Number | Kind::Any => {
-                set.fill(self.field, |row| rows[row].take_unsigned().map_or(Value::Absent, Value::Unsigned));
-            }
-            _ => {}
+        match self.original {
+            None => set.fill_found(
+                self.field,
+                #[inline(always)]
+                |row| self.or_default(rows[row].take()),
+            ),
+            Some(_) => (0..set.row_count()).for_each(|row| self.set(rows[row].take(), &mut set.row_mut(row))),
         }
     }
 }

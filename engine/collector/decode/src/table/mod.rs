@@ -186,26 +186,9 @@ impl<'a> TableRow<'a> {
     /// Returns the next value. The caller knows the number of columns.
     #[inline(always)]
     pub(crate) fn take(&mut self) -> Found<'a> {
-        self.take_interned().map_or_else(|| Found::Value(self.take_value()), Found::Interned)
-    }
-
-    /// Returns the next value only if it is an interned text.
-    #[inline(always)]
-    pub(crate) fn take_interned(&mut self) -> Option<Interned> {
-        self.take_tagged(INTERNED).map(|bytes| Interned(u32::from_le_bytes(bytes)))
-    }
-
-    /// Returns the next value only if it is a whole number.
-    #[inline(always)]
-    pub(crate) fn take_unsigned(&mut self) -> Option<u64> {
-        self.take_tagged(UNSIGNED).map(u64::from_le_bytes)
-    }
-
-    #[inline(always)]
-    fn take_tagged<const LENGTH: usize>(&mut self, tag: u8) -> Option<[u8; LENGTH]> {
-        let (bytes, rest) = self.0.strip_prefix(&[tag])?.split_first_chunk()?;
+        let [INTERNED, a, b, c, d, rest @ ..] = self.0 else { return Found::Value(self.take_value()) };
         self.0 = rest;
-        Some(*bytes)
+        Found::Interned(Interned(u32::from_le_bytes([*a, *b, *c, *d])))
     }
 
     /// Like [`take`](Self::take), for a table [without interned texts](TableBuilder::without_interning).

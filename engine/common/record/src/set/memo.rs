@@ -49,8 +49,7 @@ impl Memo {
         let mut indexes = [0; ROWS_MAX];
         for (index, &[first, second, last, _]) in indexes.iter_mut().zip(keys) {
             // Consecutive numbers, such as a router's interfaces, get consecutive slots.
-            let hash = mix(first.rotate_left(43) ^ second.rotate_left(22), last / 32);
-            *index = (hash ^ (last % 32)) as usize % SLOT_COUNT;
+            *index = (mix(mix(mix(0, first), second), last / 32) ^ (last % 32)) as usize % SLOT_COUNT;
             prefetch(&slots[*index][0]);
             prefetch(&slots[*index][FIELDS_MAX]);
         }

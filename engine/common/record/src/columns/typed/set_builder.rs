@@ -260,10 +260,8 @@ fn write_any(
     for (kind, own) in Kind::ALL.into_iter().zip(rows_by_kind).filter(|(_, own)| *own != 0) {
         let member = (stored, if outline.is_constant { rows } else { own });
         if kind.is_numeric() {
-            let mut numbers = selected(set.words(stored.field).get(start..)?, own);
-            if outline.may_have(Type::Text) {
-                numbers.iter_mut().zip(rows_in(own)).for_each(|(number, row)| *number = typed(row).1);
-            }
+            let mut numbers = [0; ROWS_MAX];
+            numbers.iter_mut().zip(rows_in(own)).for_each(|(number, row)| *number = typed(row).1);
             out.numbers(member, (kind, outline.sizes & set::WIDE != 0), &numbers, count_rows(own))?;
             continue;
         }
