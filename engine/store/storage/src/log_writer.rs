@@ -46,9 +46,6 @@ const LOG_TARGET: &str = "eventstream::storage::log_writer";
 /// using the sync thread would cost two extra wakeups. Under such a load, the workers can buffer events during a slow
 /// sync.
 const LIGHT_BYTES: usize = 256 << 10;
-/// Under such a load, a sync may be early by the time that the batch has waited, divided by this. If batches arrive at
-/// a fraction of the sync interval, it would otherwise be due just after one of them, and need its own wakeups.
-const EARLY_DIVISOR: u64 = 16;
 /// Time after which the writer checks on a background sync that nothing waits for. Under a steady load the next batch
 /// arrives first, which saves a wakeup.
 const SYNC_POLL_NS: Nanos = 10_000_000;
@@ -209,7 +206,6 @@ impl LogWriter {
         let lingered_ns = std::mem::take(&mut self.lingered_ns);
         let pending_bytes = || self.streams.logs().iter().map(EventLog::pending_bytes).sum::<usize>();
         let is_light = lingered_ns > 0 && pending_bytes() <= LIGHT_BYTES;
-        let horizon = self.now + if is_light { lingered_ns / EARLY_DIVISOR } else { 0 };
         let is_awaited = is_urgent
             || self.sources.iter().any(Source::is_waiting)
             || self.readers.as_ref().is_some_and(LogReaders::are_active);
@@ -233,7 +229,7 @@ impl LogWriter {
             }
             let mut is_polled = false;
             // Also sync after a failure, because only a successful sync makes the log writable again.
-            if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= horizon) {
+            if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
                 flushed = if is_light { log.sync(self.now) } else { log.begin_sync(self.now) };
                 is_polled = lingered_ns > 0 && !is_light && !is_awaited;
             }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use eventstream_core::acks::AckStatus;
 pub use eventstream_core::log_options::{StreamSpec, StreamSpecs};
-use eventstream_record::prefetch::prefetch_start;
 
 use super::directory::DataDirectory;
 use super::disk::Disk;
@@ -16,9 +15,6 @@ use super::inventory::{Bounds, BoundsFile, listed_streams};
 use super::log::{EventLog, Fsync, LogOptions, Recovery, Survey, Trust, View};
 use super::retention_file::RetentionFile;
 use super::topics::TopicFilter;
-
-/// Distance at which a batch is prefetched. Each record's position depends on the previous record.
-const PREFETCH_BYTES: usize = 4096;
 
 /// All configured streams, open for writing.
 pub struct Streams {
@@ -67,7 +63,6 @@ impl Streams {
         }
         let (mut end, mut first) = (0, None);
         while let Some(prefix) = Prefix::parse(&records[end..]) {
-            prefetch_start(records.get(end + PREFETCH_BYTES..).unwrap_or_default(), prefix.bytes);
             let topic = topic_of(&records[end + RECORD_BYTES_MIN..end + prefix.bytes]);
             let (same_topic, same_stream) = *first.get_or_insert_with(|| (topic, self.of_topic(topic)));
             if topic != same_topic && self.of_topic(topic) != same_stream {

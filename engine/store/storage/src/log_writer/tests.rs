@@ -12,7 +12,7 @@ use super::*;
 use crate::directory::Owner;
 use crate::disk::{Disk, FaultyDisk};
 use crate::feed::{LogProducer, feed};
-use crate::log::{Fsync, Item, LogOptions, Start};
+use crate::log::{Item, LogOptions, Start};
 use crate::streams::StreamSpecs;
 use crate::testing::frame;
 
@@ -122,17 +122,6 @@ fn adopted_and_copied_batches_survive_segment_rolls_and_failed_syncs() {
             fixture.settle();
         }
         [0, 499, 3001].into_iter().for_each(|first| fixture.assert_reads_from(first));
-    }
-}
-
-#[test]
-fn a_sync_that_is_due_just_after_a_light_batch_is_done_with_it() {
-    for (remaining_ns, settled) in [(LINGER_NS / 20, 2), (LINGER_NS / 10, 0)] {
-        let fsync = Fsync::Every(2 * LINGER_NS + remaining_ns);
-        let mut fixture = Fixture::new(LogOptions { fsync, ..LogOptions::new("test") });
-        fixture.send(1, false);
-        fixture.send(1, false);
-        assert_eq!(fixture.settled, settled, "due in {remaining_ns} ns");
     }
 }
 
