@@ -39,7 +39,7 @@ const CYCLE_SERVES: usize = 128;
 const CYCLE_BYTES: usize = 256 << 10;
 /// Maximum number of connections checked per housekeeping round, which takes a few microseconds.
 const SWEEP_CONNECTIONS: usize = 1024;
-/// The same with short cycles. Up to the default limit of connections, a whole sweep takes about a second at most.
+/// The same with short cycles. A round every millisecond covers the default limit of connections in about a second.
 const SHORT_SWEEP_CONNECTIONS: usize = 16;
 /// Interval for checking whether a class is still full. Polling is needed because epoll cannot report this.
 const CLASS_RETRY_NS: Nanos = 100_000;
@@ -451,10 +451,6 @@ impl Backend for TcpBackend {
         }
         if Class::ALL.iter().any(|class| !self.lists.is_empty(List::Large(*class))) {
             return until(LARGE_RETRY_NS);
-        }
-        // Short sweeps of this many connections need every housekeeping round, so the runner must not defer any.
-        if self.has_short_cycles && self.connections.capacity() > SWEEP_CONNECTIONS {
-            return until(0);
         }
         let for_deadlines = match due {
             Some(due) => Blocking::Until(due),

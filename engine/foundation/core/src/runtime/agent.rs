@@ -20,7 +20,7 @@ pub struct Cycle {
     ///
     /// While this is set, an agent that polls with a system call should do so only at its own interval. Otherwise, it
     /// should poll immediately. A busy-spinning runner with a [memory-polled source](Agent::asks_memory) also sets this
-    /// in most idle rounds, and steps its other sources only before housekeeping while they are quiet.
+    /// in most idle rounds, and steps its other sources only once per millisecond while they are quiet.
     pub busy: bool,
 }
 

@@ -9,8 +9,8 @@ use crate::clock::Nanos;
 /// Interval between socket polls while the runner is idle, and the sockets are not quiet. If packets keep the runner
 /// busy, the agent's own interval applies instead.
 const POLL_NS: Nanos = 3_000;
-/// Interval at which quiet sockets are polled, in case the watch is late. Housekeeping can be deferred as long.
-pub(super) const QUIET_POLL_NS: Nanos = 10_000_000;
+/// Interval at which quiet sockets are polled, in case the watch is late.
+const QUIET_POLL_NS: Nanos = 10_000_000;
 /// Time without work after which an input counts as quiet.
 const QUIET_NS: Nanos = 1_000_000_000;
 

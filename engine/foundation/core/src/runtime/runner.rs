@@ -15,7 +15,7 @@ use super::affinity::raise_priority;
 use super::agent::{Agent, Blocking, Cycle};
 use super::epoll_set::EpollSet;
 use super::idle::IdleStrategy;
-use super::polling::{Polling, QUIET_POLL_NS, RING_CHECKS, Sockets};
+use super::polling::{Polling, RING_CHECKS, Sockets};
 use super::rest::Rest;
 use super::socket_watch::SocketWatch;
 use super::spin::Spin;
@@ -96,16 +96,12 @@ pub struct RunnerHandle {
     /// Number of completed housekeeping rounds. Once this has advanced by two, all earlier counter updates have been
     /// published.
     rounds: Arc<AtomicU64>,
-    /// Set if the next housekeeping must not be deferred. Relaxed, because the deferral is short.
-    is_awaited: Arc<AtomicBool>,
     load: Arc<RunnerLoad>,
     pub pinned: Result<Option<u32>, String>,
 }
 
 impl RunnerHandle {
-    /// Makes the runner step all its agents and do their housekeeping soon.
     pub fn wake(&self) {
-        self.is_awaited.store(true, Ordering::Relaxed);
         self.waker.wake();
     }
 
@@ -145,7 +141,6 @@ impl RunnerSpec {
         let work = if opens_files { ThreadWork::Files } else { ThreadWork::Data };
         let (report, pinned) = std::sync::mpsc::channel();
         let rounds = Arc::new(AtomicU64::new(0));
-        let is_awaited = Arc::<AtomicBool>::default();
         let (name, waker) = (self.name.clone(), self.waker.clone());
         let agent_names = self.agents.iter().map(|agent| agent.name().to_owned()).collect();
         let first_watched = if prefers_rings { rings } else { 0 };
@@ -163,7 +158,6 @@ impl RunnerSpec {
             spec: self,
             poll,
             rounds: rounds.clone(),
-            is_awaited: is_awaited.clone(),
             load: load.clone(),
             busy_ns: 0,
             idle_at_busy_ns: 0,
@@ -176,7 +170,7 @@ impl RunnerSpec {
             sources,
             rings,
             polling,
-            socket_chores: Blocking::Allowed,
+            has_socket_chores: false,
             has_spin_deadlines,
         };
         // The kernel truncates thread names to 15 bytes.
@@ -191,7 +185,7 @@ impl RunnerSpec {
             runner.run();
         })?;
         let pinned = pinned.recv().unwrap_or_else(|_| Err("the thread exited before it was pinned".into()));
-        Ok(RunnerHandle { name, agent_names, thread, waker, rounds, is_awaited, load, pinned })
+        Ok(RunnerHandle { name, agent_names, thread, waker, rounds, load, pinned })
     }
 }
 
@@ -208,7 +202,6 @@ struct Runner {
     spec: RunnerSpec,
     poll: EpollSet,
     rounds: Arc<AtomicU64>,
-    is_awaited: Arc<AtomicBool>,
     load: Arc<RunnerLoad>,
     /// Total duration of the rounds that found work, in nanoseconds.
     busy_ns: Nanos,
@@ -230,8 +223,8 @@ struct Runner {
     rings: usize,
     /// Present if the runner spins on rings. `poll` then has only the other descriptors.
     polling: Option<Polling>,
-    /// The time at which the agents of quiet sockets have work that no descriptor signals.
-    socket_chores: Blocking,
+    /// Whether a quiet socket's agent has work left that no descriptor signals.
+    has_socket_chores: bool,
     has_spin_deadlines: bool,
 }
 
@@ -245,9 +238,6 @@ impl Runner {
                 self.busy_ns += now.saturating_sub(before);
             }
             before = now;
-            if now >= self.next_housekeeping_ns && self.defers_housekeeping(now) {
-                self.next_housekeeping_ns += HOUSEKEEPING_NS;
-            }
             busy = self.round(now, busy) > 0;
             self.has_worked |= busy;
             if now >= self.next_housekeeping_ns {
@@ -270,27 +260,12 @@ impl Runner {
         results.fold(Ok(()), Result::and).unwrap_or_else(|panic| resume_unwind(panic));
     }
 
-    /// Returns whether a runner that spins on rings may skip a housekeeping. A packet that arrives during one waits
-    /// several times as long as the others, so at the usual interval, they would determine the 99th percentile.
-    #[cold]
-    fn defers_housekeeping(&self, now: Nanos) -> bool {
-        self.polling.as_ref().is_some_and(|polling| polling.are_others_quiet(now))
-            && self.socket_chores > Blocking::Until(now)
-            && now < self.housekept_ns + QUIET_POLL_NS
-            && self.busy_ns < self.load.busy_ns.load(Ordering::Relaxed) + HOUSEKEEPING_NS
-            && !self.is_awaited.swap(false, Ordering::Relaxed)
-    }
-
     /// Runs a round with the sources that are due. `busy` is whether the previous round found work.
     #[inline]
     fn round(&mut self, now: Nanos, busy: bool) -> usize {
-        let chores = match self.socket_chores {
-            Blocking::Forbidden => Sockets::Step,
-            _ if now >= self.next_housekeeping_ns => Sockets::Tick,
-            _ => Sockets::Skip,
-        };
+        let tick = if now >= self.next_housekeeping_ns { Sockets::Tick } else { Sockets::Skip };
         let sockets = match &mut self.polling {
-            Some(polling) => polling.sockets(now, busy, chores),
+            Some(polling) => polling.sockets(now, busy, if self.has_socket_chores { Sockets::Step } else { tick }),
             None if busy => Sockets::Step,
             None => Sockets::Poll,
         };
@@ -300,7 +275,7 @@ impl Runner {
         let work = self.step(now, sockets);
         if sockets != Sockets::Skip && self.polling.as_ref().is_some_and(Polling::are_sockets_quiet) {
             let agents = &self.spec.agents[self.rings..self.sources];
-            self.socket_chores = agents.iter().map(|agent| agent.blocking()).fold(Blocking::Allowed, Blocking::min);
+            self.has_socket_chores = agents.iter().any(|agent| agent.blocking() == Blocking::Forbidden);
         }
         work
     }

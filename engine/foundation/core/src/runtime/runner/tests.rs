@@ -1,7 +1,5 @@
 //! Runner tests that use scripted agents.
 
-use std::ops::Range;
-
 use super::*;
 use crate::runtime::rest::{BLOCK_MAX_NS, REST_AFTER_NS, REST_NS};
 
@@ -27,7 +25,7 @@ impl Agent for Counting {
     fn housekeeping(&mut self, _now: Nanos) {}
 }
 
-/// Counts of a runner's activity up to its second housekeeping.
+/// Counts of a runner's activity during its first millisecond.
 #[derive(Default)]
 struct Tally {
     socket_steps: AtomicU64,
@@ -44,11 +42,10 @@ enum Part {
     Stage,
 }
 
-/// An agent that finds work in the rounds that start within `works`. The stage's duty cycle takes one microsecond.
+/// An agent that finds work in at most one round. The stage's duty cycle takes one microsecond.
 struct Scripted {
     part: Part,
-    works: Range<Nanos>,
-    blocking: Blocking,
+    works_at: Option<Nanos>,
     tally: Arc<Tally>,
     time: Arc<AtomicU64>,
     shutdown: Shutdown,
@@ -66,7 +63,7 @@ impl Agent for Scripted {
         } else if self.part == Part::Stage {
             self.time.fetch_add(1_000, Ordering::Relaxed);
         }
-        usize::from(self.works.contains(&cycle.now))
+        usize::from(self.works_at == Some(cycle.now))
     }
 
     fn is_source(&self) -> bool {
@@ -82,10 +79,6 @@ impl Agent for Scripted {
         false
     }
 
-    fn blocking(&self) -> Blocking {
-        self.blocking
-    }
-
     fn housekeeping(&mut self, now: Nanos) {
         if now > 0 {
             self.shutdown.request();
@@ -93,30 +86,21 @@ impl Agent for Scripted {
     }
 }
 
-/// Runs agents until their second housekeeping. `script` returns each one's `works` and `blocking`. Returns the numbers
-/// of rounds, of socket steps and polls, and of rounds after which the runner checked the rings.
-fn run_script(idle: IdleStrategy, parts: &[Part], script: impl Fn(Part) -> (Range<Nanos>, Blocking)) -> [u64; 4] {
+/// Runs 1001 rounds, in which the agent selected by `works` finds work once: a socket in the first, and another in the
+/// second. Returns the numbers of socket steps and polls, and of rounds after which the runner checked the rings.
+fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) -> (u64, u64, u64) {
     let (tally, time, shutdown) = (Arc::<Tally>::default(), Arc::<AtomicU64>::default(), Shutdown::default());
     let agents = parts.iter().map(|&part| -> Box<dyn Agent> {
-        let (works, blocking) = script(part);
-        let (tally, time, shutdown) = (tally.clone(), time.clone(), shutdown.clone());
-        Box::new(Scripted { part, works, blocking, tally, time, shutdown })
+        let works_at = (works == Some(part)).then_some(if part == Part::Socket { 0 } else { 1_000 });
+        Box::new(Scripted { part, works_at, tally: tally.clone(), time: time.clone(), shutdown: shutdown.clone() })
     });
     let (agents, waker, clock) = (agents.collect(), Waker::new().unwrap(), Clock::manual(time.clone()));
     let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
     assert!(spec.spawn().unwrap().join());
-    let [time_ns, steps, polls, checks] =
-        [&*time, &tally.socket_steps, &tally.polls, &tally.ring_checks].map(|it| it.load(Ordering::Relaxed));
-    [time_ns / 1_000, steps, polls, checks / u64::from(RING_CHECKS)]
-}
-
-/// Like [`run_script`]. The agent selected by `works` finds work once: a socket in the first round, and another in the
-/// second.
-fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) -> [u64; 4] {
-    run_script(idle, parts, |part| {
-        let start = if part == Part::Socket { 0 } else { 1_000 };
-        (start..start + u64::from(works == Some(part)), Blocking::Allowed)
-    })
+    assert_eq!(time.load(Ordering::Relaxed), 1_001 * 1_000);
+    let [steps, polls, checks] =
+        [&tally.socket_steps, &tally.polls, &tally.ring_checks].map(|it| it.load(Ordering::Relaxed));
+    (steps, polls, checks / u64::from(RING_CHECKS))
 }
 
 const ALL: [Part; 3] = [Part::Stage, Part::Socket, Part::Ring];
@@ -125,34 +109,22 @@ const ALL: [Part; 3] = [Part::Stage, Part::Socket, Part::Ring];
 fn a_spinning_runner_watches_its_ring_while_nothing_else_has_work() {
     let spin = |works| polls_and_watches(IdleStrategy::BusySpin, &ALL, works);
     // Quiet sockets are stepped only before each housekeeping.
-    assert_eq!(spin(None), [10_001, 2, 1, 10_000]);
-    assert_eq!(spin(Some(Part::Ring)), [10_001, 2, 1, 9_999]);
-    assert_eq!(spin(Some(Part::Stage)), [1_001, 2, 0, 1]);
-    assert_eq!(spin(Some(Part::Socket)), [1_001, 1_001, 333, 0]);
-}
-
-#[test]
-fn a_deadline_or_a_millisecond_of_work_ends_the_deferral_of_housekeeping() {
-    let rounds = |ring_works: Range<Nanos>, blocking| {
-        let script = |part| (if part == Part::Ring { ring_works.clone() } else { 0..0 }, blocking);
-        run_script(IdleStrategy::BusySpin, &ALL, script)[0]
-    };
-    assert_eq!(rounds(0..0, Blocking::Until(2_500_000)), 3_001);
-    assert_eq!(rounds(0..0, Blocking::Forbidden), 1_001);
-    assert_eq!(rounds(3_500_000..4_400_000, Blocking::Allowed), 10_001);
-    assert_eq!(rounds(3_500_000..4_600_000, Blocking::Allowed), 5_001);
+    assert_eq!(spin(None), (2, 0, 1_000));
+    assert_eq!(spin(Some(Part::Ring)), (2, 0, 999));
+    assert_eq!(spin(Some(Part::Stage)), (2, 0, 1));
+    assert_eq!(spin(Some(Part::Socket)), (1_001, 333, 0));
 }
 
 #[test]
 fn other_runners_poll_their_sockets_in_each_idle_round() {
-    assert_eq!(polls_and_watches(IdleStrategy::BusySpin, &ALL[..2], None), [1_001, 1_001, 1_001, 0]);
-    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, None), [1_001, 1_001, 1_001, 0]);
+    assert_eq!(polls_and_watches(IdleStrategy::BusySpin, &ALL[..2], None), (1_001, 1_001, 0));
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, None), (1_001, 1_001, 0));
 }
 
 #[test]
 fn ring_work_also_skips_the_socket_poll_in_the_same_round() {
-    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Socket)), [1_001, 1_001, 1_000, 0]);
-    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Ring)), [1_001, 1_001, 999, 0]);
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Socket)), (1_001, 1_000, 0));
+    assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Ring)), (1_001, 999, 0));
 }
 
 /// An agent with slow idle cycles, which requests shutdown when its runner is about to block.
