@@ -68,10 +68,8 @@ fn decoded_records_that_exceed_a_frame_keep_their_order() {
         let engine = Setup::default().interface(ENGINE).listen("udp_address: '::'").config(CONFIG).start();
         let mut subscriber = Subscriber::connect(engine.tcp_port());
         subscriber.subscribe(r#"{"sub":1,"filter":"t"}"#);
-        // Each control character takes six bytes in JSON. There are more large records than jumbo slots. Every second
-        // datagram is small, and starts with a record of about a frame's size.
-        let length = |number: usize| [0, 400, 800, 200 + number / 2, 0, 0][number % 6];
-        let messages = Vec::from_iter((0..300).map(|number| format!("{number}{}", "\x01".repeat(length(number)))));
+        // Each control character takes six bytes in JSON. There are more large records than jumbo slots.
+        let messages = Vec::from_iter((0..300).map(|number| format!("{number}{}", "\x01".repeat(number % 3 * 400))));
         let datagrams = Vec::from_iter(messages.chunks(3).map(|lines| lines.join("\n")));
         link.at_sender(move || {
             let socket = UdpSocket::bind("0.0.0.0:0").unwrap();

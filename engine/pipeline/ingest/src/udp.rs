@@ -24,7 +24,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering;
 
-use eventstream_core::memory::{CACHE_LINE_BYTES, Peer, Slot};
+use eventstream_core::memory::{Peer, Slot};
 use eventstream_core::runtime::agent::{Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{Readiness, State};
@@ -377,8 +377,7 @@ impl Backend for UdpBackend {
             events += if let Some(to) = self.input() {
                 // All slots start in the same cache sets, so the kernel's copies can evict each other.
                 if let Some(next) = self.pending.front() {
-                    let length = CACHE_LINE_BYTES + next.bytes.min(PREFETCHED_BYTES);
-                    intake.pool.prefetch_range(&next.slot, HEADROOM - CACHE_LINE_BYTES, length);
+                    intake.pool.prefetch_range(&next.slot, 0, HEADROOM + next.bytes.min(PREFETCHED_BYTES));
                 }
                 let payload = HEADROOM..HEADROOM + bytes;
                 intake.hop_limit = hop_limit;

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use eventstream_config::InputFormat;
 use eventstream_core::frame::FLAG_DEDUP;
-use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
+use eventstream_core::memory::{FramePool, Peer, Slot};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, MalformedReason};
 
@@ -35,8 +35,6 @@ pub(super) struct Split {
     pub is_parsed: bool,
     /// Position of the message that a decoder has started and not finished.
     pub message: Option<Range<usize>>,
-    /// Position of the first record in the next slot that a decoder fills.
-    pub records_at: usize,
 }
 
 impl Split {
@@ -195,13 +193,9 @@ impl Intake {
         arrival: Arrival,
         peer: Peer,
     ) -> usize {
-        // The next free slot usually held the previous datagram, so it is in the cache from this position on. The
-        // records of a large datagram may need a whole slot.
-        let is_small = bytes.len() <= self.pool.slot_bytes() / 4;
         self.split_payloads(Split {
             slot: Some(slot),
             end: bytes.end,
-            records_at: if is_small { bytes.start - bytes.start % CACHE_LINE_BYTES } else { 0 },
             payloads: Payloads::new(format, bytes, segment_bytes),
             index,
             arrival,

@@ -5,8 +5,6 @@
 //!   receiving.
 //! - **Invariant**: a datagram counts as parsed unless it is empty. The decoder's own counts record its outcome.
 
-use std::ops::Range;
-
 use eventstream_core::frame::ParsedFrame;
 use eventstream_core::memory::{Route, Slot};
 use eventstream_decode::Step;
@@ -37,7 +35,7 @@ impl Intake {
 
     /// Fills one slot with decoded events. Returns their number, and the reason for stopping.
     pub(super) fn decode_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, Progress) {
-        let Split { slot, payloads, index, arrival, peer, is_parsed, message, records_at, .. } = split;
+        let Split { slot, payloads, index, arrival, peer, is_parsed, message, .. } = split;
         let jumbo_slot_bytes = self.jumbo_slot_bytes();
         let Some((decoder, counts, _)) = self.inputs.as_mut().and_then(|inputs| inputs.decoder(*index)) else {
             self.pool.give_back(target);
@@ -45,20 +43,19 @@ impl Intake {
         };
         let source = slot.as_ref().map_or(&*self.scratch, |slot| self.pool.bytes(slot));
         let buffer = self.pool.bytes_mut(&mut target);
-        let start = std::mem::take(records_at);
-        let mut end = start;
+        let mut used = 0;
         let progress = loop {
             if let Some(range) = message.clone() {
                 let shedder = self.shedder.as_mut().filter(|shedder| shedder.is_accounting());
                 let accounted = shedder.map(|shedder| (shedder, Work::of(decoder.processor.counts())));
-                let (bytes, step) = decoder.fill(&source[range], &mut buffer[end..]);
+                let (bytes, step) = decoder.fill(&source[range], &mut buffer[used..]);
                 if let Some((shedder, before)) = accounted {
                     shedder.account(before, Work::of(decoder.processor.counts()));
                 }
-                end += bytes;
+                used += bytes;
                 match step {
                     Step::Done(_) => *message = None,
-                    Step::Full if end > 0 => break Progress::SlotFull,
+                    Step::Full if used > 0 => break Progress::SlotFull,
                     Step::Full if decoder.processor.pending_bytes() <= jumbo_slot_bytes => {
                         break Progress::NeedsJumboSlot;
                     }
@@ -89,7 +86,7 @@ impl Intake {
                 Next::End => break Progress::Done,
             }
         };
-        (self.accept_decoded(split, target, start..end), progress)
+        (self.accept_decoded(split, target, used), progress)
     }
 
     /// Publishes the record that caused [`Progress::NeedsJumboSlot`]. Returns `None` if no jumbo slot is free.
@@ -99,37 +96,37 @@ impl Intake {
             let (decoder, ..) = intake.inputs.as_mut()?.decoder(split.index)?;
             let mut target = intake.pool.acquire()?;
             let used = decoder.processor.write_pending(intake.pool.bytes_mut(&mut target));
-            Some(intake.accept_decoded(split, target, 0..used))
+            Some(intake.accept_decoded(split, target, used))
         })?
     }
 
-    /// Publishes the frames in the `used` part of `slot`, and returns the number of their events.
+    /// Publishes the frames in the first `used` bytes of `slot`, and returns the number of their events.
     #[inline]
-    fn accept_decoded(&mut self, split: &Split, slot: Slot, used: Range<usize>) -> usize {
-        let Some(inputs) = self.inputs.as_mut().filter(|_| !used.is_empty()) else {
+    fn accept_decoded(&mut self, split: &Split, slot: Slot, used: usize) -> usize {
+        let Some(inputs) = self.inputs.as_mut().filter(|_| used > 0) else {
             self.pool.give_back(slot);
             return 0;
         };
-        let frames = &self.pool.bytes(&slot)[used.clone()];
+        let frames = &self.pool.bytes(&slot)[..used];
         inputs.parser.decoded(frames, &mut self.frames);
         let count_of = |frame: &ParsedFrame| event_count(&frames[frame.offset as usize..]);
         let count: usize = self.frames.iter().map(count_of).sum();
         inputs.count(split.index).events += count as u64;
         if count == self.frames.len() {
-            return self.accept(slot, used.start, split.arrival, (split.peer, input_number(split.index)));
+            return self.accept(slot, 0, split.arrival, (split.peer, input_number(split.index)));
         }
         self.extra_counts.clear();
         self.extra_counts.extend(self.frames.iter().map(|frame| count_of(frame) as u8 - 1));
-        self.accept_sets(split, slot, used.start, count);
+        self.accept_sets(split, slot, count);
         count
     }
 
     /// Like [`accept`](Self::accept), for frames that have `count` events together.
-    fn accept_sets(&mut self, split: &Split, slot: Slot, offset: usize, count: usize) {
+    fn accept_sets(&mut self, split: &Split, slot: Slot, count: usize) {
         let Self { pool, counters, queue, frames, extra_counts, pending, realtime, .. } = self;
         let Arrival { consumed_ns, waited_ns } = split.arrival;
         if realtime.is_sampling() {
-            realtime.sample(&pool.bytes(&slot)[offset..], frames);
+            realtime.sample(pool.bytes(&slot), frames);
         }
         counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
         queue.add_extra((count - frames.len()) as u64);
@@ -137,7 +134,7 @@ impl Intake {
         let mut maker = pool.seal_from(slot, frames.len() as u32, consumed_ns.saturating_sub(waited_ns.into()), origin);
         pending.extend(frames.iter().zip(&*extra_counts).rev().map(move |(frame, &extra)| {
             let connection = Route::SET_CONNECTION + u32::from(extra);
-            FrameOrigin { at: offset as u32, connection, arrival_delta_ns: waited_ns }.make(frame, &mut maker)
+            FrameOrigin { at: 0, connection, arrival_delta_ns: waited_ns }.make(frame, &mut maker)
         }));
         self.queue_pending();
         self.counters.add(Counter::MPSC_BACKPRESSURED, (!self.pending.is_empty()).into());
