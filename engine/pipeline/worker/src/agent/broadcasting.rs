@@ -3,8 +3,6 @@
 //! - **Overload**: none. A ring overwrites its oldest events, and the worker never waits for a reader.
 //! - **Invariant**: an event is published at once, before it is logged or acknowledged.
 
-mod prefix;
-
 use std::ops::Range;
 
 use eventstream_broadcast::writer::{Batch, Record, Writer};
@@ -16,7 +14,6 @@ use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::TopicFilter;
 use eventstream_storage::format::rows::{FramePrinter, event_count};
 
-use self::prefix::Prefix;
 use crate::burst::Burst;
 
 /// Each heartbeat costs the spinning readers a cache miss.
@@ -35,13 +32,12 @@ pub(super) struct Broadcaster {
 /// The worker's ring in one buffer.
 struct Outlet {
     filter: TopicFilter,
-    prefix: Option<Prefix>,
     writer: Writer,
 }
 
 impl Broadcaster {
     pub fn new(rings: Vec<(TopicFilter, Writer)>, clock: &Clock) -> Self {
-        let outlets = rings.into_iter().map(|(filter, writer)| Outlet { prefix: Prefix::of(&filter), filter, writer });
+        let outlets = rings.into_iter().map(|(filter, writer)| Outlet { filter, writer });
         Self {
             outlets: outlets.collect(),
             printer: FramePrinter::default(),
@@ -121,16 +117,7 @@ impl Outlet {
             while let Some(first) = ring.peek(indices.clone()).next() {
                 let events = ring.peek(indices.clone()).contiguous();
                 let alike = (first, frames.arrival_ns(first).wrapping_add_signed(to_unix), frames);
-                let count = match &self.prefix {
-                    Some(prefix) if !first.shape().has(FLAG_ID) => push_alike::<false>(
-                        batch,
-                        events,
-                        alike,
-                        #[inline(always)]
-                        |record| prefix.matches(record),
-                    ),
-                    _ => push_alike::<true>(batch, events, alike, |record| self.filter.matches(topic_of(record))),
-                };
+                let count = push_alike(batch, events, alike, &self.filter);
                 if count == 0 {
                     break;
                 }
@@ -157,21 +144,21 @@ impl Outlet {
 
 /// Pushes the selected events that arrived together with `first`, as far as it can. Returns the index of the next event.
 #[inline(never)]
-fn push_alike<'a, const MAY_HAVE_ID: bool>(
+fn push_alike<'a>(
     batch: &mut Batch<'_>,
     mut events: impl ExactSizeIterator<Item = &'a Event>,
     (first, arrival_ns, frames): (&Event, u64, &'a Frames),
-    selects: impl Fn(&Record<'_>) -> bool,
+    filter: &TopicFilter,
 ) -> usize {
     let bytes_of = frames.bytes_of_alike(first);
-    let head = first.shape().head() & if MAY_HAVE_ID { u8::MAX } else { !FLAG_ID };
+    let head = first.shape().head();
     let count = events.len();
     while let Some(event) = events.next() {
         let index = count - events.len() - 1;
         let Some(frame) = bytes_of(event) else { return index };
         let record = record(frame, Shape::new(head, event.shape().topic_length()), arrival_ns);
         // Only the frame has this flag, and not the event's shape.
-        if selects(&record) && (frame[0] & FLAG_ROW != 0 || !batch.push(record)) {
+        if filter.matches(topic_of(&record)) && (frame[0] & FLAG_ROW != 0 || !batch.push(record)) {
             return index;
         }
     }
