@@ -4,6 +4,7 @@
 
 mod memo;
 
+use std::hint::select_unpredictable;
 use std::sync::Arc;
 
 pub use self::memo::Memo;
@@ -39,6 +40,22 @@ pub fn rows_in(mut rows: RowMask) -> impl Iterator<Item = usize> + Clone {
 #[inline(always)]
 pub fn rows_where(rows: RowMask, mut test: impl FnMut(usize) -> bool) -> RowMask {
     rows_in(rows).fold(0, |found, row| found | RowMask::from(test(row)) << row)
+}
+
+/// Divides `rows` into groups that have values in the same columns. `columns` yields the rows that have a value in
+/// each. Returns the first row of each group, and the group.
+#[inline(always)]
+pub(crate) fn alike_rows(
+    mut rows: RowMask,
+    columns: impl Iterator<Item = RowMask> + Clone,
+) -> impl Iterator<Item = (usize, RowMask)> {
+    std::iter::from_fn(move || {
+        let first = rows_in(rows).next()?;
+        let like_first = |present: RowMask| select_unpredictable(present >> first & 1 == 1, present, !present);
+        let alike = columns.clone().fold(rows, |alike, present| alike & like_first(present));
+        rows &= !alike;
+        Some((first, alike))
+    })
 }
 
 /// The meaning of a cell's word. For the last two types, it is the start and the end of the value's bytes.

@@ -6,7 +6,7 @@
 use super::spread::Share;
 use super::table::{extreme_of, summand_of, weight};
 use super::{LIST_MAX, Summary, add_sum, distinct, extreme_value, improve, key};
-use crate::set::{ROWS_MAX, RecordSet, RowMask, Type, rows_in};
+use crate::set::{ROWS_MAX, RecordSet, RowMask, Type, alike_rows, rows_in};
 use crate::value::FieldId;
 
 type Words = [u64; ROWS_MAX];
@@ -59,17 +59,13 @@ impl Keys {
             return self.encode_each(summary, set, rows);
         }
         self.stride = 1 + summary.by.len();
-        let mut rest = rows;
-        // Each round takes the rows that have the same fields, and so the same types, as the first remaining one.
-        while let Some(first) = rows_in(rest).next() {
-            let mut alike = rest;
+        // Rows that have the same fields also have the same types.
+        for (first, alike) in alike_rows(rows, summary.by.iter().map(|&field| set.rows_with(field))) {
             let mut columns = [&[0; ROWS_MAX]; PLAIN_WORDS_MAX];
             let mut length = 1;
             for &field in &summary.by {
-                let is_present = set.rows_with(field) >> first & 1 == 1;
-                alike &= if is_present { set.rows_with(field) } else { !set.rows_with(field) };
                 columns[length] = set.words(field);
-                length += usize::from(is_present);
+                length += usize::from(set.rows_with(field) >> first & 1 == 1);
             }
             let first_key = &mut self.words[first * self.stride..];
             summary.encode_key(&set.row(first), first_key);
@@ -80,7 +76,6 @@ impl Keys {
                 4 if alike == rows => self.encode_all::<4>(types, &columns, set.row_count(), summary.seed),
                 _ => self.encode_some(types, &columns[1..length], alike, summary.seed),
             }
-            rest &= !alike;
         }
     }
 

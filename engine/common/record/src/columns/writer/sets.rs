@@ -13,7 +13,7 @@ use crate::columns::{SHAPES_MAX, TypedRow, TypedSet};
 use crate::interned::{INTERNED_BYTES_MAX, Interned};
 use crate::prefetch::prefetch_start;
 use crate::scalars::mac_text;
-use crate::set::{ROWS_MAX, RowMask, first_rows, rows_in};
+use crate::set::{ROWS_MAX, RowMask, alike_rows, first_rows, rows_in};
 
 /// Distinguishes the number of a MAC address from that of an interned text.
 const IS_MAC: u64 = 1 << 48;
@@ -93,17 +93,10 @@ impl ColumnWriter {
         };
         let mut shapes = [[0; 4]; ROWS_MAX];
         let mut size = self.size;
-        let mut rest = every_row;
         let mut only_shape = None;
-        // Each round takes the rows that have the same members as the first remaining one.
-        while let Some(first) = rows_in(rest).next() {
-            let mut alike = rest;
-            let mut absent = 0;
-            for &(member, rows) in gaps.iter() {
-                let is_present = rows >> first & 1 == 1;
-                alike &= select_unpredictable(is_present, rows, !rows);
-                absent |= select_unpredictable(is_present, 0, member);
-            }
+        for (first, alike) in alike_rows(every_row, gaps.iter().map(|&(_, rows)| rows)) {
+            let absent: MemberMask =
+                gaps.iter().map(|&(member, rows)| select_unpredictable(rows >> first & 1 == 1, 0, member)).sum();
             let (shape, json_bytes) = route.shapes.get(&absent).copied().or_else(|| {
                 *shape_count += 1;
                 route.add(set, absent, &mut self.routes, &mut self.splitter.table)
@@ -114,7 +107,6 @@ impl ColumnWriter {
             } else {
                 rows_in(alike).for_each(|row| shapes[row] = u32::from(shape).to_le_bytes());
             }
-            rest &= !alike;
         }
         // No row has more text than the whole set.
         let text_bytes_max = set.row_count() * (set.bytes().len() + numbered_count * INTERNED_BYTES_MAX);
