@@ -240,8 +240,7 @@ fn events_beyond_a_stalled_workers_share_leave_tcp_frames() {
     send(&mut pipeline, Priority::Batch, PIN_LIMIT + COPIES);
     settle_without(&mut pipeline, &["batch-0"]);
     assert!(pipeline.progress(0).full.has(Class::Batch));
-    // Within microseconds of an idle cycle, the dispatcher would pass on the burst before it looks at the worker.
-    pipeline.advance(100_000);
+    pipeline.advance(1001);
     send(&mut pipeline, Priority::Batch, 5);
     settle_without(&mut pipeline, &["batch-0"]);
     assert!(pipeline.progress(0).full.is_empty(), "a stalled class causes no backpressure");

@@ -21,7 +21,7 @@ use eventstream_core::frame::{Class, FLAG_DEDUP};
 use eventstream_core::memory::{Event, Frames, Releaser};
 use eventstream_core::queue::mpsc;
 use eventstream_core::queue::picks::Picks;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle, UPKEEP_NS};
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, Spans};
@@ -85,8 +85,6 @@ pub struct Dispatcher {
     stalled_links: Arc<AtomicU64>,
     /// Number of events that the last duty cycle received.
     arrived: usize,
-    /// The time until which a burst need not wait for the links and the accounts to be updated.
-    upkeep_due_ns: Nanos,
 }
 
 /// The dispatcher's routing state, separated from the queue so that both can be borrowed at once.
@@ -171,17 +169,7 @@ impl Dispatcher {
             waits: Waits::new(clock),
         };
         let destinations = Destinations::new();
-        Self {
-            name,
-            queue,
-            table,
-            router,
-            destinations,
-            sampler: None,
-            stalled_links: Arc::default(),
-            arrived: 0,
-            upkeep_due_ns: 0,
-        }
+        Self { name, queue, table, router, destinations, sampler: None, stalled_links: Arc::default(), arrived: 0 }
     }
 
     /// Attaches a traffic sampler.
@@ -382,11 +370,14 @@ impl Agent for Dispatcher {
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
-        let Self { queue, table, router, destinations, sampler, arrived, upkeep_due_ns, .. } = self;
-        let defers_upkeep = cycle.now < *upkeep_due_ns && queue.has_values();
-        if !defers_upkeep {
-            router.refresh(cycle.now);
-        }
+        self.router.refresh(cycle.now);
+        let work = self.urgent_cycle(cycle);
+        self.router.accounts.iter().for_each(|account| account.feedback.tell(self.router.progress(account)));
+        work
+    }
+
+    fn urgent_cycle(&mut self, cycle: &Cycle) -> usize {
+        let Self { queue, table, router, destinations, sampler, arrived, .. } = self;
         if router.transition.is_some() {
             router.end_transition();
         } else if router.topics.newer_than(router.table_version) {
@@ -426,10 +417,6 @@ impl Agent for Dispatcher {
         }
         router.publish();
         router.waits.publish();
-        if !defers_upkeep {
-            router.accounts.iter().for_each(|account| account.feedback.tell(router.progress(account)));
-        }
-        *upkeep_due_ns = if count + resumed == 0 { cycle.now + UPKEEP_NS } else { 0 };
         count + resumed
     }
 

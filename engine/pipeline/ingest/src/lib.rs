@@ -57,10 +57,10 @@ pub trait Backend: Send {
         true
     }
 
-    /// Returns whether the backend polls first in this cycle, and reuses the intake's memory only if it finds nothing.
+    /// Like [`receive`](Self::receive), for an [`Agent::urgent_cycle`].
     #[doc(hidden)]
-    fn defers_upkeep(&self, _now: Nanos) -> bool {
-        false
+    fn receive_urgently(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
+        self.receive(intake, state, cycle)
     }
 
     /// Returns whether the backend has nothing left to receive during a drain.
@@ -151,14 +151,19 @@ impl<B: Backend> Agent for IngestAgent<B> {
             self.backend.state_changed(&mut self.intake, state);
             self.drain.set(false);
         }
-        if !self.backend.defers_upkeep(cycle.now) {
-            self.intake.reuse_memory();
-        }
+        self.intake.reuse_memory();
         let pushed = self.intake.push_pending();
         if self.intake.is_blocked() {
             return pushed;
         }
         pushed + self.backend.receive(&mut self.intake, state, cycle)
+    }
+
+    fn urgent_cycle(&mut self, cycle: &Cycle) -> usize {
+        if self.state.get() != self.last_state || self.intake.is_blocked() {
+            return self.duty_cycle(cycle);
+        }
+        self.backend.receive_urgently(&mut self.intake, self.last_state, cycle)
     }
 
     fn is_source(&self) -> bool {

@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle, UPKEEP_NS};
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::{Counter, MalformedReason, Span, Spans};
@@ -63,8 +63,6 @@ pub struct XdpBackend<R: Rings = XskRings> {
     waits: RxWaits,
     drain: Drain,
     last_wake: Nanos,
-    /// The time until which a poll need not wait for the fill ring to be refilled.
-    upkeep_due_ns: Nanos,
     now: Nanos,
     starving: bool,
     drop_checks: DropChecks,
@@ -91,7 +89,6 @@ impl<R: Rings> XdpBackend<R> {
             waits: RxWaits::new(clock),
             drain: Drain::Open,
             last_wake: 0,
-            upkeep_due_ns: 0,
             now: 0,
             starving: false,
             is_renewed: false,
@@ -123,21 +120,17 @@ impl<R: Rings> XdpBackend<R> {
         self.starving = self.queue.is_starving(&intake.pool);
     }
 
-    /// Refills the fill ring, then polls the rx ring and returns the indices of its descriptors. Refilling first gives
-    /// the kernel free frames as early as possible, unless an idle cycle has just done so.
+    /// Returns whether a cycle at this time polls the rx ring.
     #[inline]
-    fn refill_and_poll(&mut self, intake: &mut Intake, now: Nanos) -> Range<usize> {
-        let defers_upkeep = now < std::mem::take(&mut self.upkeep_due_ns);
-        if !defers_upkeep {
-            self.refill(intake);
-        }
+    fn reads(&self, now: Nanos) -> bool {
+        self.batch.is_empty() && !self.coalescer.holds_back(now)
+    }
+
+    /// Polls the rx ring, and returns the indices of its descriptors.
+    #[inline]
+    fn poll(&mut self, intake: &mut Intake, now: Nanos) -> Range<usize> {
         let polled = self.queue.poll(&mut intake.pool, self.prefetched_by_poll());
         if polled.is_empty() {
-            if defers_upkeep {
-                intake.reuse_memory();
-                self.refill(intake);
-            }
-            self.upkeep_due_ns = now + UPKEEP_NS;
             self.found_empty(intake, now);
         } else {
             self.drain = Drain::Open;
@@ -268,12 +261,20 @@ impl BoxedBackend for XdpBackend {
 
 impl<R: Rings> Backend for XdpBackend<R> {
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
+        // Refilling first gives the kernel free frames as early as possible.
+        if self.reads(cycle.now) {
+            self.refill(intake);
+        }
+        self.receive_urgently(intake, state, cycle)
+    }
+
+    fn receive_urgently(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
-        let reads = self.batch.is_empty() && !self.coalescer.holds_back(cycle.now);
+        let reads = self.reads(cycle.now);
         let mut polled = 0..0;
         if reads {
             self.coalescer.before_read(&mut intake.realtime);
-            polled = self.refill_and_poll(intake, cycle.now);
+            polled = self.poll(intake, cycle.now);
         }
         let mut ingested = 0;
         loop {
@@ -338,10 +339,6 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn has_input(&self, intake: &Intake) -> bool {
         !self.batch.is_empty() || self.queue.has_packets(&intake.pool)
-    }
-
-    fn defers_upkeep(&self, now: Nanos) -> bool {
-        now < self.upkeep_due_ns
     }
 
     fn state_changed(&mut self, intake: &mut Intake, state: State) {

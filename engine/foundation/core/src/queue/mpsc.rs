@@ -196,12 +196,6 @@ impl<T: Send> Consumer<T> {
         })
     }
 
-    /// Returns whether any ring has a value to consume.
-    #[inline]
-    pub fn has_values(&mut self) -> bool {
-        self.rings.iter_mut().any(|ring| ring.available(1) > 0)
-    }
-
     /// Calls `take` on each non-empty ring in turn, passing the maximum number of values to consume. Stops after
     /// `limit` values or when all rings are empty, and returns the number consumed.
     #[inline]

@@ -5,11 +5,6 @@ use std::os::fd::BorrowedFd;
 use super::Readiness;
 use crate::clock::Nanos;
 
-/// Time after an idle cycle for which its upkeep, such as reclaiming memory, counts as done. Input that a spinning
-/// agent finds in that time is passed on first. Another cycle always follows one that had work, and does the upkeep.
-#[doc(hidden)]
-pub const UPKEEP_NS: Nanos = 20_000;
-
 /// The context that a runner passes to each duty cycle.
 #[derive(Clone, Copy, Debug)]
 pub struct Cycle {
@@ -42,6 +37,13 @@ pub trait Agent: Send {
 
     /// Performs a bounded batch of work and returns the amount done. Zero means that the agent is idle.
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize;
+
+    /// Like [`duty_cycle`](Self::duty_cycle), but may leave out upkeep, such as reclaiming memory, so that a packet
+    /// does not wait for it. A runner that spins on its rings calls this only between two ordinary cycles.
+    #[doc(hidden)]
+    fn urgent_cycle(&mut self, cycle: &Cycle) -> usize {
+        self.duty_cycle(cycle)
+    }
 
     /// Returns whether this agent is an event source. After a source produces events, the runner steps all downstream
     /// agents before the next source, so that the data is still in the cache.

@@ -162,6 +162,7 @@ impl RunnerSpec {
             busy_ns: 0,
             idle_at_busy_ns: 0,
             has_worked: false,
+            has_urgent_input: false,
             worked_ns: 0,
             slept_ns: 0,
             housekept_ns: 0,
@@ -209,6 +210,8 @@ struct Runner {
     idle_at_busy_ns: Nanos,
     /// Whether a round has found work since the start of the last idle period.
     has_worked: bool,
+    /// Whether a ring's input has ended the last idle period.
+    has_urgent_input: bool,
     /// Time at which the last idle period started.
     worked_ns: Nanos,
     /// Time at which the last sleep started.
@@ -269,6 +272,13 @@ impl Runner {
             None if busy => Sockets::Step,
             None => Sockets::Poll,
         };
+        if std::mem::take(&mut self.has_urgent_input) && sockets == Sockets::Skip {
+            let work = self.step_urgently(now);
+            // Otherwise the input is blocked, and only the upkeep can make space for it.
+            if work > 0 {
+                return work;
+            }
+        }
         if sockets == Sockets::Tick {
             self.spec.agents[self.rings..self.sources].iter_mut().for_each(|agent| agent.woken(now, 0));
         }
@@ -309,6 +319,15 @@ impl Runner {
             }
             work
         })
+    }
+
+    /// Passes on the rings' input without upkeep. The idle round before has just done that, and so does the next one.
+    #[inline]
+    fn step_urgently(&mut self, now: Nanos) -> usize {
+        let cycle = Cycle { now, busy: true };
+        let (sources, stages) = self.spec.agents.split_at_mut(self.sources);
+        let agents = sources[..self.rings].iter_mut().chain(stages);
+        crate::memory::on_data_path(|| agents.map(|agent| agent.urgent_cycle(&cycle)).sum())
     }
 
     fn housekeeping(&mut self, now: Nanos) {
@@ -368,9 +387,10 @@ impl Runner {
     }
 
     /// Spins until a ring has input, for at most [`RING_CHECKS`] iterations.
-    fn watch_rings(&self) {
+    fn watch_rings(&mut self) {
         for _ in 0..RING_CHECKS {
             if self.has_ring_input() {
+                self.has_urgent_input = true;
                 return;
             }
             std::hint::spin_loop();

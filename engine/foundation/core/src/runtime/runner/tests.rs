@@ -127,6 +127,71 @@ fn ring_work_also_skips_the_socket_poll_in_the_same_round() {
     assert_eq!(polls_and_watches(IdleStrategy::Yield, &ALL, Some(Part::Ring)), (1_001, 999, 0));
 }
 
+/// A ring that always reports input, and records its cycles. Each takes a microsecond, and only an urgent one can find
+/// work.
+struct Recording {
+    urgent_work: usize,
+    cycles: std::sync::mpsc::Sender<&'static str>,
+    time: Arc<AtomicU64>,
+    shutdown: Shutdown,
+}
+
+impl Recording {
+    fn record(&self, kind: &'static str) {
+        self.cycles.send(kind).unwrap();
+        self.time.fetch_add(1_000, Ordering::Relaxed);
+    }
+}
+
+impl Agent for Recording {
+    fn name(&self) -> &str {
+        "recording"
+    }
+
+    fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
+        self.record("upkeep");
+        0
+    }
+
+    fn urgent_cycle(&mut self, _cycle: &Cycle) -> usize {
+        self.record("urgent");
+        // After the first housekeeping, so that the runner continues until the second.
+        self.shutdown.request();
+        self.urgent_work
+    }
+
+    fn is_source(&self) -> bool {
+        true
+    }
+
+    fn asks_memory(&self) -> bool {
+        true
+    }
+
+    fn housekeeping(&mut self, _now: Nanos) {}
+}
+
+#[test]
+fn input_that_ends_a_spin_goes_before_the_upkeep_but_never_starves_it() {
+    for (case, urgent_work) in [("the input is passed on", 1), ("the input is blocked", 0)] {
+        let time = Arc::<AtomicU64>::default();
+        let shutdown = Shutdown::default();
+        let (cycles, recorded) = std::sync::mpsc::channel();
+        let spec = RunnerSpec {
+            name: "test".into(),
+            cpu: None,
+            idle: IdleStrategy::BusySpin,
+            agents: vec![Box::new(Recording { urgent_work, cycles, time: time.clone(), shutdown: shutdown.clone() })],
+            waker: Waker::new().unwrap(),
+            clock: Clock::manual(time),
+            shutdown,
+        };
+        assert!(spec.spawn().unwrap().join());
+        let cycles = Vec::from_iter(recorded.iter().skip_while(|kind| *kind == "upkeep").take(6));
+        assert_eq!(cycles, ["urgent", "upkeep"].repeat(3), "{case}");
+    }
+}
+
 /// An agent with slow idle cycles, which requests shutdown when its runner is about to block.
 struct Slow(Arc<AtomicU64>, Shutdown);
 
