@@ -332,29 +332,6 @@ impl RecordSet {
         self.outlines[column] = Outline { sizes: sizes_of(bits), is_constant, ..outline };
     }
 
-    /// Like [`fill`](Self::fill). All values must be present, and have one type. It takes four rows at a time, so `value`
-    /// must accept three more.
-    #[inline(always)]
-    pub fn fill_alike(&mut self, column: usize, value: impl Fn(usize) -> Value<'static>) {
-        let row_count = self.row_count();
-        let cells = &mut self.cells[column];
-        let mut only = Type::Unsigned;
-        let mut high_bits = 0;
-        let mut word = |row: usize| {
-            let (own, word) = encode(value(row), &mut self.long_bytes).unwrap_or((only, 0));
-            only = own;
-            high_bits |= word >> 32;
-            word
-        };
-        for (index, words) in cells.words.as_chunks_mut().0[..row_count.div_ceil(4)].iter_mut().enumerate() {
-            *words = [word(4 * index), word(4 * index + 1), word(4 * index + 2), word(4 * index + 3)];
-        }
-        cells.types.fill(only);
-        let sizes = sizes_of(high_bits << 32);
-        self.outlines[column] =
-            Outline { rows: first_rows(row_count), types: 1 << only as u16, is_constant: false, sizes };
-    }
-
     #[inline]
     pub fn copy_column(&mut self, from: usize, to: usize) {
         self.outlines[to] = self.outlines[from];

@@ -26,7 +26,7 @@ pub(super) struct Details {
     pub(super) with_out_counters: RowMask,
 }
 
-/// A copy of records of up to 255 bytes, followed by three of zeros. Reading a field from it needs no bounds check.
+/// A copy of records of up to 255 bytes, followed by padding. Reading a field from it needs no bounds check.
 pub(super) type Padded = [u8; PADDED_POSITIONS + (3 << u8::BITS)];
 
 const PADDED_POSITIONS: usize = ROWS_MAX << u8::BITS;
@@ -163,9 +163,7 @@ impl<'a> Flows<'a> {
         let stride = Some(usize::from(self.common.view.spans.record_bytes))
             .filter(|stride| stride.saturating_sub(offset) >= WIDTH)?;
         let bytes = self.records[offset..].first_chunk::<{ PADDED_POSITIONS + size_of::<u64>() }>()?;
-        set.fill_alike(field, |row| {
-            value(*bytes[row * stride % PADDED_POSITIONS..].first_chunk().unwrap_or(&[0; WIDTH]))
-        });
+        set.fill(field, |row| value(*bytes[row * stride % PADDED_POSITIONS..].first_chunk().unwrap_or(&[0; WIDTH])));
         Some(())
     }
 }

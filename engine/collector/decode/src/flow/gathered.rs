@@ -152,12 +152,7 @@ impl Gathered {
             let rows = set.rows_with(field);
             let column = set.measure_column(field);
             if let Some(&sent) = set.numbers(field).filter(|_| is_scaled && *with_delta == 0) {
-                match rates[0] {
-                    rate if !*has_several_rates && rate.ratio().is_none() => {
-                        set.fill_alike(column, |row| amount(Some(sent[row]), None, rate));
-                    }
-                    _ => set.fill(column, |row| amount(Some(sent[row]), None, rates[row])),
-                }
+                set.fill(column, |row| amount(Some(sent[row]), None, rates[row]));
             } else if rows != 0 {
                 set.copy_column(field, column);
                 for row in rows_in(if is_scaled { rows } else { rows & *with_delta }) {
