@@ -31,8 +31,9 @@ impl Findings {
         }
         for bridge in &config.bridges {
             let place = format!("bridge {}: target", bridge.name);
-            let has_secrets = findings.has_files(&place, bridge.target.files());
-            let has_certificates = findings.check_tls(&place, bridge.target.tls().as_ref());
+            let destination = bridge.target.destination();
+            let has_secrets = findings.has_files(&place, destination.files);
+            let has_certificates = findings.check_tls(&place, destination.tls.as_ref());
             findings.check(&place, targets::check(&bridge.target, has_secrets && has_certificates));
             findings.warnings.extend(targets::warning(&bridge.target).map(|warning| format!("{place}: {warning}")));
             let unwritable = targets::unwritable_paths(&bridge.target, writing_user);

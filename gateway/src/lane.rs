@@ -15,7 +15,7 @@ use crate::heap::wait_for_work;
 use crate::item::{ChunkSlice, FileLine, HeldItem, Item};
 
 /// Limits for one batch of events.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Batch {
     pub events: usize,
     /// Maximum total payload size, in bytes. A batch with a single event may be larger.

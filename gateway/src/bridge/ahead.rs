@@ -215,8 +215,11 @@ impl<'a> ReadAhead<'a> {
         let refused = Refused::of(&self.status.lanes);
         let is_enabled = self.config.read_ahead || self.config.is_exclusive();
         let is_allowed = is_enabled && !is_removed && self.status.is_subscribed();
-        let capacity =
-            if self.config.target.is_buffering() { self.buffering_capacity() } else { self.refused_capacity(&refused) };
+        let capacity = if self.config.target.delivery().is_buffering {
+            self.buffering_capacity()
+        } else {
+            self.refused_capacity(&refused)
+        };
         // Start a new pass if a skipped topic has recovered, even though another topic may still block the group.
         let is_over = self.pass.as_ref().is_some_and(|pass| {
             pass.close_at.is_some() || pass.skipped_topics.iter().any(|topic| !refused.has_topic(topic))
@@ -291,7 +294,7 @@ impl<'a> ReadAhead<'a> {
                 );
             }
         }
-        if !pass.is_scanning && !self.config.target.is_buffering() {
+        if !pass.is_scanning && !self.config.target.delivery().is_buffering {
             self.progress.withhold(true);
             // A subscription that has stopped at the byte limit has unread events, which a second member would miss.
             let is_at_count_limit = self.progress.in_flight() >= self.limits.count;
@@ -381,7 +384,7 @@ impl<'a> ReadAhead<'a> {
                     continue;
                 }
                 let refused_route = match &mut router.shapers {
-                    _ if self.config.target.is_buffering() => None,
+                    _ if self.config.target.delivery().is_buffering => None,
                     Some(shapers) => shapers.find_route(event, |route| refused.has_topic(route)),
                     None => refused.has_topic(event.topic).then(|| event.topic.to_owned()),
                 };

@@ -89,8 +89,8 @@ impl Progress {
     pub fn new(status: Arc<Status>, bridge: &Bridge) -> Self {
         Self {
             status,
-            is_buffering: bridge.target.is_buffering(),
-            has_receipts: bridge.target.is_buffering() || bridge.target.is_file(),
+            is_buffering: bridge.target.delivery().is_buffering,
+            has_receipts: bridge.target.delivery().is_buffering || bridge.target.is_file(),
             in_flight_max: bridge.in_flight() as u64,
             selections: Mutex::new(Selections::new(bridge)),
             state: Mutex::default(),

@@ -24,7 +24,7 @@ pub struct Router<'a> {
 
 impl<'a> Router<'a> {
     pub fn new(config: &'a config::Bridge, status: &'a Arc<Status>) -> Self {
-        let run_length = config.target.is_unordered().then(|| config.batch().events as u64);
+        let run_length = config.target.delivery().is_unordered.then(|| config.batch().events as u64);
         Self { status, hasher: FixedState::default(), run_length, shapers: Shapers::new(config, status.clone()) }
     }
 

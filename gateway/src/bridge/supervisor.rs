@@ -210,7 +210,8 @@ impl Bridges {
                 stop.limit(SHUTDOWN_TIMEOUT);
             } else if !self.successor(old).is_some_and(is_same) {
                 // Messages need their time to settle and to be read, but a Parquet file is stored at once.
-                let settle_time = Some(old.target.hold_time()).filter(|time| !time.is_zero() && !old.is_exclusive());
+                let settle_time =
+                    Some(old.target.delivery().hold_time).filter(|time| !time.is_zero() && !old.is_exclusive());
                 stop.limit(SHUTDOWN_TIMEOUT + settle_time.map_or(Duration::ZERO, |time| time + CLOSE_TIMEOUT));
             }
         }

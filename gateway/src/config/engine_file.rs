@@ -8,6 +8,7 @@ use eventstream_bridging::{BridgePlan, EngineSettings, Request};
 use eventstream_settings::Settings as _;
 use eventstream_text::yaml::{Entry, Lookup, Node, Position, Value};
 
+use super::properties::Destination;
 use super::{Bridge, Config, TlsFiles, file_version};
 
 /// The facts about a bridge in the engine's file, besides its settings. A reload restarts it if they change.
@@ -80,8 +81,8 @@ impl Config {
         config.finishing.clone_from(&request.finishing);
         config.fingerprint = hash((engine, document.child("gateway").map(|node| node.fingerprint(text))));
         for (Bridge { target, origin, .. }, node) in config.bridges.iter_mut().zip(nodes) {
-            let tls = target.tls();
-            let files = tls.iter().chain(&config.engine.tls).flat_map(TlsFiles::files).chain(target.files());
+            let Destination { files, tls, .. } = target.destination();
+            let files = tls.iter().chain(&config.engine.tls).flat_map(TlsFiles::files).chain(files);
             let uses_system_cas = tls.iter().chain(&config.engine.tls).any(|tls| tls.ca_file.is_none());
             let paths = files.map(|(_, path)| path.to_owned()).chain(system_ca_paths().filter(|_| uses_system_cas));
             let versions = paths.map(|path| file_version(&path));

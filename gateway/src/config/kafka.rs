@@ -55,6 +55,7 @@ settings! {
 
 impl KafkaTarget {
     pub(super) fn check(&self) -> Result<(), String> {
+        self.tls.as_ref().map_or(Ok(()), TlsFiles::check)?;
         if self.brokers.trim().is_empty() {
             return Err("brokers: at least one broker is required; use a comma-separated list of host:port".to_owned());
         }
@@ -67,7 +68,13 @@ impl KafkaTarget {
                  setting"
             ));
         }
-        Naming::Kafka.check(&self.topic).map_err(|error| format!("topic: {error}"))
+        Naming::Kafka.check(&self.topic).map_err(|error| format!("topic: {error}"))?;
+        // `rd_kafka_transport_ssl_set_endpoint_id` always uses the broker's address, and the Rust bindings expose no
+        // verification callback.
+        let refused = "tls.server_name: not supported, because librdkafka verifies each broker against its own \
+                       address; remove this key, and add each broker's configured (`brokers`) and advertised names to \
+                       its certificate";
+        if self.tls.as_ref().is_some_and(|tls| tls.server_name.is_some()) { Err(refused.to_owned()) } else { Ok(()) }
     }
 
     /// Returns the producer's properties, except for the password. Each appears under only one of its names, because

@@ -34,7 +34,7 @@ impl Link {
             timeout_ms,
             confirm: false,
             settles: true,
-            settle_time: Duration::from_millis(settle_ms.unwrap_or(SETTLE_MS).into()),
+            settle_time: settle_time(settle_ms),
             has_responses: false,
             tls: None,
             fingerprints: Vec::new(),
@@ -42,6 +42,10 @@ impl Link {
             expectations: "plain text on this port",
         }
     }
+}
+
+pub(super) fn settle_time(settle_ms: Option<u32>) -> Duration {
+    Duration::from_millis(settle_ms.unwrap_or(SETTLE_MS).into())
 }
 
 pub fn host_of(address: &str) -> &str {

@@ -46,7 +46,7 @@ settings! {
         /// Whether each batch gets its own connection, whose orderly close confirms that the receiver has read it.
         pub confirm: bool => Boolean;
         /// How long the connection must outlive a point before it counts as delivered, without `confirm`.
-        settle_ms: Option<u32> => nullable(range(0, 60_000, "ms")).or(SETTLE_MS as usize);
+        pub settle_ms: Option<u32> => nullable(range(0, 60_000, "ms")).or(SETTLE_MS as usize);
         /// TLS for the connection.
         pub tls: Option<TlsFiles> => nullable(section());
         /// Timeout for connecting, for replacing a dead connection, and for reporting a receiver that does not read.

@@ -3,7 +3,7 @@
 //! `--check-config` reports them as errors. At startup they are only warnings, because the rest of the configuration
 //! still works.
 
-use super::{Config, Format, HttpTarget, ServeConfig, Target};
+use super::{Config, ServeConfig};
 
 impl Config {
     pub fn mistakes(&self) -> Vec<String> {
@@ -11,7 +11,7 @@ impl Config {
         for bridge in self.bridges.iter().filter(|bridge| bridge.origin.error.is_none()) {
             let stream = bridge.stream.as_ref().filter(|name| name.is_empty() || name.contains([' ', '/']));
             let stream = stream.map(|name| format!("stream: {name:?} is not a valid stream name"));
-            let target = target_mistake(&bridge.target).map(|mistake| format!("target.{mistake}"));
+            let target = bridge.target.destination().mistake.map(|mistake| format!("target.{mistake}"));
             mistakes.extend(stream.into_iter().chain(target).map(|text| format!("bridge {}: {text}", bridge.name)));
         }
         mistakes
@@ -30,55 +30,6 @@ impl ServeConfig {
             is_shared.then(|| format!("status.address: {address} is already used by listen.address; use another port"));
         self.origins.iter().filter_map(origin).chain(status).collect()
     }
-}
-
-fn target_mistake(target: &Target) -> Option<String> {
-    match target {
-        Target::Clickhouse(_) | Target::File(_) | Target::Parquet(_) | Target::Syslog(_) => None,
-        Target::Graphite(graphite) => graphite.mistake(),
-        Target::Influxdb(influx) => influx.mistake(),
-        Target::Http(http) => http_mistake(http),
-        Target::Kafka(kafka) => kafka.mistake(),
-        Target::Nats(nats) => nats.subject.has_empty_level().then(|| {
-            "nats.subject: a subject cannot have an empty token; remove the leading, trailing or doubled dot".to_owned()
-        }),
-        Target::Postgres(postgres) => (!is_table_name(&postgres.table)).then(|| {
-            let table = &postgres.table;
-            format!(
-                "postgres.table: {table:?} is not a table name; expected a name such as events, logs.events or '\"My \
-             Events\"'"
-            )
-        }),
-    }
-}
-
-fn http_mistake(http: &HttpTarget) -> Option<String> {
-    let endpoints: &[&str] = match http.format {
-        Format::Lines | Format::Array => &[],
-        Format::Elasticsearch => &["/_bulk"],
-        Format::Loki => &["/loki/api/v1/push", "/loki/api/v1", "/api/prom/push"],
-        Format::Victorialogs => &["/insert/jsonline"],
-    };
-    let base = http.url.split('?').next().unwrap_or_default().trim_end_matches('/');
-    if let Some(path) = endpoints.iter().find(|path| base.ends_with(*path)) {
-        return Some(format!(
-            "http.url: remove {path} from the URL, because the gateway appends the API's path itself"
-        ));
-    }
-    let is_encoding = |(name, value): (&String, &String)| {
-        name.eq_ignore_ascii_case("content-encoding") && !value.eq_ignore_ascii_case("identity")
-    };
-    let message = "http.headers: remove Content-Encoding, because the gateway does not compress requests";
-    http.headers.iter().any(is_encoding).then(|| message.to_owned())
-}
-
-/// Returns whether `to_regclass` accepts a name: up to three identifiers, separated by dots and optionally quoted.
-fn is_table_name(name: &str) -> bool {
-    // Replace each quoted section with a letter, because it may contain any character.
-    let sections: Vec<&str> = name.split('"').collect();
-    let plain = sections.iter().step_by(2).copied().collect::<Vec<_>>().join("q");
-    let is_identifier = |part: &str| part.split_whitespace().count() == 1;
-    !sections.len().is_multiple_of(2) && plain.split('.').count() <= 3 && plain.split('.').all(is_identifier)
 }
 
 /// Returns an error message if a browser could never send this origin (RFC 6454, section 6.2).
@@ -102,6 +53,7 @@ fn origin_mistake(origin: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::target::is_table_name;
     use super::*;
 
     #[test]

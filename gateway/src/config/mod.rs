@@ -11,6 +11,7 @@ mod log;
 mod metrics;
 mod mistakes;
 mod outline;
+mod properties;
 mod serve;
 mod shape;
 mod snmp;
@@ -243,9 +244,8 @@ impl Bridge {
         condition.fold(Subscription::new(&self.filter), |all, text| all.where_(text))
     }
 
-    /// Returns whether the bridge uses a durable subscription, which only one gateway can hold, instead of a group.
     pub fn is_exclusive(&self) -> bool {
-        matches!(self.target, Target::Parquet(_))
+        self.target.delivery().is_exclusive
     }
 
     /// Returns the subscription to the bridge's group. `replicated` limits it to one of a node's two logs.
@@ -260,7 +260,7 @@ impl Bridge {
             "known_filters": plan.known_filters,
             "condition": self.payload_filter.as_deref().map_or(Some(""), |text| filters_in_gateway.then_some(text)),
             "knows_boundaries": true,
-            "writes_ahead": self.target.is_buffering() && (self.read_ahead || self.is_exclusive()),
+            "writes_ahead": self.target.delivery().is_buffering && (self.read_ahead || self.is_exclusive()),
         });
         let start = match self.start {
             From::Earliest => Start::Earliest,
@@ -286,23 +286,15 @@ impl Bridge {
     /// The default is four batches per lane. A lane needs one batch in flight and one being filled, and that is doubled
     /// because topics are spread unevenly across lanes.
     pub fn in_flight(&self) -> usize {
-        let wanted = match &self.target {
-            // Each message stays unacknowledged for seconds.
-            Target::Syslog(syslog) if syslog.settles() => IN_FLIGHT_MAX,
-            Target::Graphite(graphite) if !graphite.confirm => IN_FLIGHT_MAX,
-            _ => (4 * self.lanes() * self.batch().events).min(IN_FLIGHT_MAX),
-        };
+        // An event that settles stays unacknowledged for seconds.
+        let wanted =
+            if self.target.delivery().settles { IN_FLIGHT_MAX } else { 4 * self.lanes() * self.batch().events };
         let fitting = (self.memory_bytes / EVENT_MEMORY_BYTES).max(self.lanes() * self.batch().events);
-        self.max_in_flight.unwrap_or(wanted.min(fitting))
+        self.max_in_flight.unwrap_or(wanted.min(IN_FLIGHT_MAX).min(fitting))
     }
 
     pub fn lanes(&self) -> usize {
-        match self.target {
-            Target::Parquet(_) | Target::File(_) => 1,
-            Target::Graphite(_) | Target::Syslog(_) => self.lanes.unwrap_or(1),
-            Target::Clickhouse(_) => self.lanes.unwrap_or(2),
-            _ => self.lanes.unwrap_or(4),
-        }
+        self.target.delivery().lanes.map_or(1, |default| self.lanes.unwrap_or(default))
     }
 
     pub fn max_field_values(&self) -> usize {
@@ -315,7 +307,7 @@ impl Bridge {
 
     /// Returns the time for which the bridge holds an event before it acks it, if nothing fails.
     pub fn hold_time(&self) -> Duration {
-        self.batch().wait + self.target.hold_time()
+        self.batch().wait + self.target.delivery().hold_time
     }
 
     pub fn ack_wait(&self) -> Duration {
@@ -323,19 +315,11 @@ impl Bridge {
     }
 
     pub fn batch(&self) -> Batch {
-        let (events, bytes, wait_ms) = match self.target {
-            // Each insert creates a part on disk, so ClickHouse recommends large batches about once a second.
-            Target::Clickhouse(_) => (IN_FLIGHT_MAX / 2, 32 << 20, 1000),
-            // Each batch costs a write and a sync for each of its files.
-            Target::File(_) => (IN_FLIGHT_MAX / 2, 32 << 20, 500),
-            // InfluxDB 3 responds only after its next flush, so a lane writes one batch per second.
-            Target::Influxdb(_) => (10_000, 4 << 20, 20),
-            _ => (1000, 4 << 20, 20),
-        };
+        let Batch { events, bytes, wait } = self.target.delivery().batch;
         // Each lane fills one batch while it sends another.
         let share_bytes = self.memory_bytes / (2 * self.lanes());
         let (events, bytes) = ((share_bytes / EVENT_MEMORY_BYTES).clamp(1, events), (share_bytes / 4).min(bytes));
-        let wait = Duration::from_millis(self.batch.wait_ms.unwrap_or(wait_ms));
+        let wait = self.batch.wait_ms.map_or(wait, Duration::from_millis);
         Batch { events: self.batch.events.unwrap_or(events), bytes: self.batch.bytes.unwrap_or(bytes), wait }
     }
 

@@ -1,7 +1,6 @@
 //! Describes a bridge to `eventstream check`: where it writes, and which fields it uses.
 
 use eventstream_bridging::{BridgeOutline, FieldUse};
-use ureq::http::Uri;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Added, Bridge, FileRule, FileTarget, LineFormat, RecordKey, Target};
@@ -47,7 +46,8 @@ impl Bridge {
         }
         uses.placeholders("shape.text", shape.text.iter().flat_map(|text| text.placeholders()));
         uses.placeholders("shape.time", &shape.time);
-        uses.placeholders("target", self.target.name_placeholders());
+        let destination = self.target.destination();
+        uses.placeholders("target", destination.placeholders);
         match &self.target {
             Target::File(file) => {
                 if let [rules @ .., last] = &file.all_rules()[..] {
@@ -76,7 +76,7 @@ impl Bridge {
             filter: self.filter.clone(),
             condition: self.payload_filter.clone(),
             stream: self.stream.clone(),
-            target: self.target.describe(),
+            target: destination.description,
             path_hash: self.target.path_hash(),
             reads_all_streams: self.is_in_engine_file,
             time_zone: self.time_zone.clone().map(|(text, _)| text),
@@ -101,40 +101,10 @@ impl Target {
         match (self, other) {
             (Self::File(own), Self::File(other)) => paths(own).iter().any(|path| paths(other).contains(path)),
             (Self::Syslog(own), Self::Syslog(other)) => own.address == other.address,
-            _ => (self.describe(), self.path_hash()) == (other.describe(), other.path_hash()),
-        }
-    }
-
-    /// Returns the destination. Of a URL it has only the host and port, because any other part can be a secret.
-    pub fn describe(&self) -> String {
-        let host = |uri: Result<Uri, String>| {
-            let host = uri.ok().and_then(|uri| Some(uri.authority()?.as_str().rsplit('@').next()?.to_owned()));
-            host.unwrap_or_default()
-        };
-        match self {
-            Self::Clickhouse(it) => format!("the ClickHouse table {} at {}", it.table, host(it.uri())),
-            Self::File(file) => {
-                file.all_rules().iter().fold("files:".to_owned(), |all, it| all + "\n" + &it.describe())
+            _ => {
+                self.destination().description == other.destination().description
+                    && self.path_hash() == other.path_hash()
             }
-            Self::Graphite(it) => format!("Graphite at {}", it.address),
-            Self::Http(it) => format!("{} over HTTP, in the format `{}`", host(it.uri()), it.format),
-            Self::Influxdb(it) => format!("InfluxDB at {}", host(it.uri())),
-            Self::Kafka(it) => format!("the Kafka topic {} at {}", it.topic, it.brokers),
-            Self::Nats(it) => format!("the NATS subject {}", it.subject),
-            Self::Parquet(it) => match &it.s3 {
-                Some(s3) => format!("Parquet files in the bucket {}", s3.bucket),
-                None => format!("Parquet files in {}", it.directory.clone().unwrap_or_default().display()),
-            },
-            Self::Postgres(it) => format!("the PostgreSQL table {}", it.table),
-            Self::Syslog(it) if it.is_plain_stream() => {
-                format!(
-                    "syslog at {} over {}, framed by `{}`",
-                    it.address,
-                    it.transport,
-                    it.framing.unwrap_or_default()
-                )
-            }
-            Self::Syslog(it) => format!("syslog at {} over {}", it.address, it.transport),
         }
     }
 }
@@ -145,7 +115,7 @@ impl FileRule {
         self.path.is_some() && self.line.is_none() && !is_other_format
     }
 
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let events = self.condition.as_ref().map_or("all that get here".to_owned(), |(text, _)| format!("if `{text}`"));
         let Some(path) = &self.path else { return format!("{events}: discard") };
         let format = self.format.unwrap_or(LineFormat::Traditional).to_string();

@@ -35,7 +35,7 @@ settings! {
         /// How long the connection must outlive a message before it counts as delivered. TCP and TLS without `confirm`.
         /// Meanwhile, the gateway keeps sending, and holds up to 512 MiB per lane. Above 65,536 messages in that time,
         /// it reads ahead, which needs a group with only one gateway.
-        settle_ms: Option<u32> => nullable(range(0, 60_000, "ms")).or(SETTLE_MS as usize);
+        pub settle_ms: Option<u32> => nullable(range(0, 60_000, "ms")).or(SETTLE_MS as usize);
         /// Maximum length of a message, at most 65507 for UDP. The default is that of rsyslog's `maxMessageSize`.
         pub max_message_bytes: usize = 8096 => range(1, 1 << 30, "bytes");
         /// Maximum number of datagrams per second and lane, so that a backlog does not overrun the receiver. UDP only.
@@ -111,14 +111,19 @@ impl TryFrom<String> for Fingerprint {
 }
 
 impl SyslogTarget {
-    /// Returns whether messages travel over a connection without acknowledgements.
-    pub fn is_plain_stream(&self) -> bool {
+    /// Returns whether messages travel over TCP or TLS, where the receiver does not acknowledge them.
+    pub fn is_unacknowledged_stream(&self) -> bool {
         matches!(self.transport, Transport::Tcp | Transport::Tls)
+    }
+
+    /// Returns the framing, unless the transport delimits messages itself.
+    pub fn stream_framing(&self) -> Option<Framing> {
+        self.is_unacknowledged_stream().then(|| self.framing.unwrap_or_default())
     }
 
     /// Returns whether only the passing of time confirms a message.
     pub fn settles(&self) -> bool {
-        self.is_plain_stream() && !self.confirm
+        self.is_unacknowledged_stream() && !self.confirm
     }
 
     pub fn link(&self) -> Arc<Link> {
@@ -156,8 +161,8 @@ impl SyslogTarget {
         let misplaced = [
             ("tls", self.tls.is_some() && is_unencrypted, "tls or relp"),
             ("fingerprints", !self.fingerprints.is_empty() && is_unencrypted, "tls or relp"),
-            ("framing", self.framing.is_some() && !self.is_plain_stream(), "tcp or tls"),
-            ("confirm", self.confirm && !self.is_plain_stream(), "tcp or tls"),
+            ("framing", self.framing.is_some() && !self.is_unacknowledged_stream(), "tcp or tls"),
+            ("confirm", self.confirm && !self.is_unacknowledged_stream(), "tcp or tls"),
             ("settle_ms", self.settle_ms.is_some() && !self.settles(), "tcp or tls, without `confirm`"),
             ("max_per_second", self.max_per_second.is_some() && !is_udp, "udp"),
         ];

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 #[cfg(feature = "nats")]
 use async_nats::ServerAddr;
@@ -22,9 +21,9 @@ use super::stores::{ClickHouseTarget, ParquetTarget};
 use super::syslog::SyslogTarget;
 use super::text_files::FileTarget;
 use super::tls::TlsFiles;
-use crate::template::{Naming, Placeholder, Template};
+use crate::template::{Naming, Template};
 
-/// Declares each target as a variant of [`Target`] and as a key under `target`.
+/// Declares each target as a variant of [`Target`] and as a key under `target`. Its settings need a method `check`.
 macro_rules! targets {
     ($(#[doc = $help:literal] $key:ident: $variant:ident($settings:ty),)+) => {
         #[derive(Clone, Debug)]
@@ -36,6 +35,17 @@ macro_rules! targets {
             #[derive(Clone)]
             struct TargetKeys {
                 $(#[doc = $help] $key: Option<Arc<$settings>> => optional(shared());)+
+            }
+        }
+
+        impl Target {
+            pub fn check(&self) -> Result<(), String> {
+                match self {
+                    $(Self::$variant(_) if self.destination().is_left_out => {
+                        Err(format!("target.{}: {}", stringify!($key), missing_feature(stringify!($key))))
+                    })+
+                    $(Self::$variant(it) => it.check().map_err(|why| format!("target.{}.{why}", stringify!($key))),)+
+                }
             }
         }
 
@@ -101,94 +111,8 @@ impl Kind<Target> for OneTarget {
 }
 
 impl Target {
-    /// Returns whether the target takes batches first, and confirms them later.
-    pub fn is_buffering(&self) -> bool {
-        matches!(self, Self::Graphite(_) | Self::Parquet(_))
-            || matches!(self, Self::Syslog(syslog) if syslog.is_plain_stream())
-    }
-
-    /// Returns the time for which the target holds an event before it confirms it, if nothing fails.
-    pub fn hold_time(&self) -> Duration {
-        match self {
-            Self::Graphite(graphite) if !graphite.confirm => graphite.link().settle_time,
-            Self::Syslog(syslog) if syslog.settles() => syslog.link().settle_time,
-            Self::Parquet(parquet) => Duration::from_millis(parquet.file_age_ms),
-            _ => Duration::ZERO,
-        }
-    }
-
-    /// Returns whether the order of a topic's events is irrelevant, so that one topic can use all lanes.
-    pub fn is_unordered(&self) -> bool {
-        matches!(self, Self::Clickhouse(_))
-    }
-
     pub fn is_file(&self) -> bool {
         matches!(self, Self::File(_))
-    }
-
-    /// Returns the placeholders that the name of an event's destination depends on.
-    pub fn name_placeholders(&self) -> Vec<&Placeholder> {
-        match self {
-            Self::Http(http) if http.format == Format::Elasticsearch => http.index.placeholders().collect(),
-            Self::Http(http) if http.format == Format::Loki => {
-                http.labels.values().flat_map(Template::placeholders).collect()
-            }
-            Self::Graphite(graphite) => graphite.name.iter().flat_map(Template::placeholders).collect(),
-            Self::Influxdb(influx) => influx.measurement.iter().flat_map(Template::placeholders).collect(),
-            Self::Kafka(kafka) => kafka.topic.placeholders().collect(),
-            Self::Nats(nats) => nats.subject.placeholders().collect(),
-            _ => Vec::new(),
-        }
-    }
-
-    pub fn check(&self) -> Result<(), String> {
-        let within = |target: &str, result: Result<(), String>| result.map_err(|it| format!("target.{target}.{it}"));
-        let check_tls = |target, tls: &Option<TlsFiles>| within(target, tls.as_ref().map_or(Ok(()), TlsFiles::check));
-        let left_out = |name| Err(format!("target.{name}: {}", missing_feature(name)));
-        match self {
-            Self::Kafka(_) if cfg!(not(feature = "kafka")) => left_out("kafka"),
-            Self::Nats(_) if cfg!(not(feature = "nats")) => left_out("nats"),
-            Self::Parquet(_) if cfg!(not(feature = "parquet")) => left_out("parquet"),
-            Self::Postgres(_) if cfg!(not(feature = "postgres")) => left_out("postgres"),
-            Self::Clickhouse(clickhouse) => within("clickhouse", clickhouse.check()),
-            Self::Parquet(parquet) => within("parquet", parquet.check()),
-            Self::Syslog(syslog) => within("syslog", syslog.check()),
-            Self::File(file) => within("file", file.check()),
-            Self::Graphite(graphite) => within("graphite", graphite.check()),
-            Self::Influxdb(influx) => within("influxdb", influx.check()),
-            Self::Http(http) => within("http", http.check()),
-            Self::Kafka(kafka) => {
-                check_tls("kafka", &kafka.tls)?;
-                within("kafka", kafka.check())?;
-                let has_name = kafka.tls.as_ref().is_some_and(|tls| tls.server_name.is_some());
-                // `rd_kafka_transport_ssl_set_endpoint_id` always uses the broker's address, and the Rust bindings
-                // expose no verification callback.
-                let refused = "target.kafka.tls.server_name: not supported, because librdkafka verifies each broker \
-                               against its own address; remove this key, and add each broker's configured \
-                               (`brokers`) and advertised names to its certificate";
-                if has_name { Err(refused.to_owned()) } else { Ok(()) }
-            }
-            Self::Nats(nats) => {
-                let has_user = nats.username.is_some() || nats.password_file.is_some();
-                let ways = [has_user, nats.token_file.is_some(), nats.credentials_file.is_some()];
-                if ways.into_iter().filter(|is_set| *is_set).count() > 1 {
-                    return Err(
-                        "target.nats: username, token_file and credentials_file are mutually exclusive".to_owned()
-                    );
-                }
-                if nats.username.is_some() != nats.password_file.is_some() {
-                    return Err("target.nats: username and password_file must be set together".to_owned());
-                }
-                Naming::Nats.check(&nats.subject).map_err(|error| format!("target.nats.subject: {error}"))?;
-                check_tls("nats", &nats.tls)
-            }
-            Self::Postgres(postgres) => {
-                if postgres.url.ssl_mode == Some(SslMode::Disable) && postgres.tls.is_some() {
-                    return Err("target.postgres: sslmode=disable conflicts with `tls`; remove one of them".to_owned());
-                }
-                check_tls("postgres", &postgres.tls)
-            }
-        }
     }
 }
 
@@ -320,6 +244,26 @@ impl HttpTarget {
         }
     }
 
+    pub(super) fn mistake(&self) -> Option<String> {
+        let endpoints: &[&str] = match self.format {
+            Format::Lines | Format::Array => &[],
+            Format::Elasticsearch => &["/_bulk"],
+            Format::Loki => &["/loki/api/v1/push", "/loki/api/v1", "/api/prom/push"],
+            Format::Victorialogs => &["/insert/jsonline"],
+        };
+        let base = self.url.split('?').next().unwrap_or_default().trim_end_matches('/');
+        if let Some(path) = endpoints.iter().find(|path| base.ends_with(*path)) {
+            return Some(format!(
+                "http.url: remove {path} from the URL, because the gateway appends the API's path itself"
+            ));
+        }
+        let is_encoding = |(name, value): (&String, &String)| {
+            name.eq_ignore_ascii_case("content-encoding") && !value.eq_ignore_ascii_case("identity")
+        };
+        let message = "http.headers: remove Content-Encoding, because the gateway does not compress requests";
+        self.headers.iter().any(is_encoding).then(|| message.to_owned())
+    }
+
     fn check(&self) -> Result<(), String> {
         let has_token = self.header_map()?.contains_key(AUTHORIZATION) || self.token_file.is_some();
         let (is_plain, user) = (self.uri()?.scheme_str() != Some("https"), self.username.as_ref());
@@ -383,6 +327,27 @@ impl PostgresTarget {
         let files = self.tls.clone().unwrap_or_default();
         is_verified.then(|| TlsFiles { ca_file: files.ca_file.or_else(|| self.url.ca_file.clone()), ..files })
     }
+
+    fn check(&self) -> Result<(), String> {
+        if self.url.ssl_mode == Some(SslMode::Disable) && self.tls.is_some() {
+            return Err("url: sslmode=disable conflicts with `tls`; remove one of them".to_owned());
+        }
+        self.tls.as_ref().map_or(Ok(()), TlsFiles::check)
+    }
+
+    pub(super) fn mistake(&self) -> Option<String> {
+        let advice = r#"expected a name such as events, logs.events or '"My Events"'"#;
+        (!is_table_name(&self.table)).then(|| format!("postgres.table: {:?} is not a table name; {advice}", self.table))
+    }
+}
+
+/// Returns whether `to_regclass` accepts a name: up to three identifiers, separated by dots and optionally quoted.
+pub(super) fn is_table_name(name: &str) -> bool {
+    // Replace each quoted section with a letter, because it may contain any character.
+    let sections: Vec<&str> = name.split('"').collect();
+    let plain = sections.iter().step_by(2).copied().collect::<Vec<_>>().join("q");
+    let is_identifier = |part: &str| part.split_whitespace().count() == 1;
+    !sections.len().is_multiple_of(2) && plain.split('.').count() <= 3 && plain.split('.').all(is_identifier)
 }
 
 settings! {
@@ -404,6 +369,26 @@ settings! {
         pub tls: Option<TlsFiles> => nullable(section());
         /// The bridge's `shape.envelope`.
         pub has_envelope: bool = true => Computed;
+    }
+}
+
+impl NatsTarget {
+    fn check(&self) -> Result<(), String> {
+        let has_user = self.username.is_some() || self.password_file.is_some();
+        let ways = [has_user, self.token_file.is_some(), self.credentials_file.is_some()];
+        if ways.into_iter().filter(|is_set| *is_set).count() > 1 {
+            return Err("username, token_file and credentials_file are mutually exclusive".to_owned());
+        }
+        if self.username.is_some() != self.password_file.is_some() {
+            return Err("username and password_file must be set together".to_owned());
+        }
+        Naming::Nats.check(&self.subject).map_err(|error| format!("subject: {error}"))?;
+        self.tls.as_ref().map_or(Ok(()), TlsFiles::check)
+    }
+
+    pub(super) fn mistake(&self) -> Option<String> {
+        let message = "nats.subject: a subject cannot have an empty token; remove the leading, trailing or doubled dot";
+        self.subject.has_empty_level().then(|| message.to_owned())
     }
 }
 

@@ -107,7 +107,7 @@ impl Shaper {
     /// Returns `None` if the bridge passes payloads on unchanged, and its target has no names that depend on events.
     pub fn new(bridge: &config::Bridge) -> Option<Self> {
         let (shape, mut catalog) = (&bridge.shape, Catalog::new(bridge.time_zone()));
-        let mut fields = bridge.target.name_placeholders();
+        let mut fields = bridge.target.destination().placeholders;
         let topic_parts = Vec::from_iter(fields.extract_if(.., |field| field.in_topic("").is_some()).cloned());
         fields.sort_by_key(|field| &field.text);
         fields.dedup();

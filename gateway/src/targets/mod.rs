@@ -156,7 +156,7 @@ pub trait Target: Send {
 
     /// Returns when [`flush`](Self::flush) is due, or `None` if nothing is buffered or kept open.
     ///
-    /// A [buffering](config::Target::is_buffering) or file target responds with `Stored` once it has buffered a batch.
+    /// A [buffering](config::Target::delivery) or file target responds with `Stored` once it has buffered a batch.
     fn flush_at(&self) -> Option<Instant> {
         None
     }

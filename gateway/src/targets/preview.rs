@@ -15,7 +15,7 @@ pub fn preview(
     item: &Item<'_>,
     merger: &Arc<Mutex<Merger>>,
 ) -> Result<Vec<(String, Vec<u8>)>, String> {
-    let (mut place, payload) = (bridge.target.describe(), item.event.payload.to_vec());
+    let (mut place, payload) = (bridge.target.destination().description, item.event.payload.to_vec());
     let (mut bytes, mut text) = (Vec::new(), String::new());
     let sent = match &bridge.target {
         Target::File(_) => {

@@ -35,7 +35,7 @@ impl Formatter {
         Self {
             reader: (!config.raw).then(|| FieldReader::new(&FIELDS)),
             is_shaped: config.is_shaped,
-            framing: config.is_plain_stream().then(|| config.framing.unwrap_or_default()),
+            framing: config.stream_framing(),
             bytes_max: config.max_message_bytes,
             message: Vec::new(),
         }
