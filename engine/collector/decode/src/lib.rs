@@ -18,6 +18,7 @@ mod added;
 mod address_marks;
 mod aggregation;
 mod counts;
+mod decoder;
 mod doubts;
 mod event_fields;
 mod extract;

@@ -61,7 +61,8 @@ impl Plan {
             }
             schema.fields.push((name.clone(), element.element_type.kind()));
         }
-        if matches!((spec.keep, spec.decoder), (Keep::OneIn(0), _) | (Keep::OneIn(_), Decoder::Statsd)) {
+        let has_series = spec.decoder.properties().has_series;
+        if matches!(spec.keep, Keep::OneIn(count) if count == 0 || has_series) {
             return Err(SpecError::new(
                 "keep",
                 "1/N needs an N of at least 1, and does not apply to statsd; use all or none",
@@ -98,7 +99,7 @@ impl Plan {
         marks.iter_mut().for_each(|marks| marks.schedule(&mut schema));
         doubts.iter_mut().for_each(|doubts| doubts.schedule(&schema));
         lookups.schedule(&mut schema);
-        if spec.decoder == Decoder::Statsd && spec.keep == Keep::All {
+        if has_series && spec.keep == Keep::All {
             if topic.fields().any(|field| schema.is_added(field)) {
                 return Err(SpecError::new("topic", "a series has no added fields; use them in `where` or a summary"));
             }

@@ -12,22 +12,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::extract::{ExtractFormat, ExtractSpec, ExtractType};
 pub use self::lookup::{ColumnType, LOOKUP_FIELDS_MAX, LookupField, LookupSource, LookupSpec};
+pub use crate::decoder::Decoder;
 use crate::flow::{DefaultRate, Element, FlowSettings};
 use crate::percentile::Percentile;
 use crate::syslog::TimeZone;
-
-/// The format of an input's payloads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decoder {
-    /// One syslog message per payload.
-    Syslog,
-    /// NetFlow v5 and v9, IPFIX and sFlow v5.
-    Flow,
-    /// Lines of statsd or DogStatsD.
-    Statsd,
-    /// One JSON value per payload.
-    Json,
-}
 
 /// The share of matching records that become events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -47,7 +47,7 @@ const SYSLOG: Condition =
     Condition { holds: |input| may_decode(input, Decoder::Syslog), message: || only_for(Decoder::Syslog) };
 const TEXTUAL: Condition = Condition {
     holds: |input| {
-        input.has("decode") && !matches!(input.key("decode").peek(&DECODE), Some(Some(Decoder::Flow | Decoder::Statsd)))
+        input.has("decode") && input.key("decode").peek(&DECODE).flatten().is_none_or(|it| it.properties().has_messages)
     },
     message: || "applies only to an input with `decode: syslog`, `text` or `json`".to_owned(),
 };
@@ -259,7 +259,7 @@ fn fields() -> impl Kind<Vec<String>> {
 
 /// Returns the defaults of the statsd decoder.
 fn statsd() -> Spec {
-    Spec::new(decode::Decoder::Statsd, "")
+    Spec::new(Decoder::Statsd, "")
 }
 
 impl Input {
@@ -291,13 +291,7 @@ impl Decoding {
     }
 
     fn spec(&self, topic: &str, name: &str, port: u16, topic_bytes: u16) -> Spec {
-        let decoder = match self.decode {
-            Decoder::Syslog => decode::Decoder::Syslog,
-            Decoder::Flow => decode::Decoder::Flow,
-            Decoder::Statsd => decode::Decoder::Statsd,
-            Decoder::Json => decode::Decoder::Json,
-        };
-        let default = Spec::new(decoder, topic);
+        let default = Spec::new(self.decode, topic);
         Spec {
             name: name.to_owned(),
             port,

@@ -1,6 +1,6 @@
 //! Decides how many sockets each UDP port has, how large they are, and how datagrams are spread over them.
 
-use super::{Config, Decoder, Input, Udp, UdpSpread};
+use super::{Config, Input, Udp, UdpSpread};
 
 /// Each socket gets a core, and leaves another for the log, the gateway and the kernel.
 const CORES_PER_SOCKET: usize = 2;
@@ -28,7 +28,7 @@ pub struct UdpMemory {
 
 impl Input {
     pub(super) fn is_statsd(&self) -> bool {
-        self.decoding.as_ref().is_some_and(|decoding| decoding.decode == Decoder::Statsd)
+        self.decoding.as_ref().is_some_and(|decoding| decoding.decode.properties().has_series)
     }
 
     /// Returns whether the input gets several sockets by default. A multicast group has a single one of its own.

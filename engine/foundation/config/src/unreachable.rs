@@ -1,6 +1,6 @@
 //! Warnings about inputs that no sender can reach, and about pages of the admin port that no client can read.
 
-use super::{Config, Decoder, Input, Keep, StatsdPrometheus};
+use super::{Config, Input, Keep, StatsdPrometheus};
 
 impl Config {
     /// Returns whether the admin port refuses all requests for event data, as it does on a network without users.
@@ -12,7 +12,7 @@ impl Config {
     pub(super) fn refused_pages(&self) -> Option<String> {
         let mut decodings = self.inputs.iter().filter_map(|input| input.decoding.as_ref());
         let has_pages = decodings
-            .any(|it| !it.summaries.is_empty() || it.decode == Decoder::Statsd && it.prometheus.max_series > 0);
+            .any(|it| !it.summaries.is_empty() || it.decode.properties().has_series && it.prometheus.max_series > 0);
         (has_pages && self.hides_event_data()).then(|| {
             format!(
                 "{}: beyond loopback, only users can read /metrics/statsd, summaries and the web page's charts. Use a \

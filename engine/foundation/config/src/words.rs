@@ -4,6 +4,7 @@
 //! use that definition.
 
 pub use eventstream_core::frame::{Class, Priority};
+pub use eventstream_decode::Decoder;
 use eventstream_settings::{Words, words};
 
 pub(super) const CLASS: Words<Class> = {
@@ -19,20 +20,6 @@ pub const PRIORITY: Words<Priority> = {
         &[Batch, Low, Medium, High, Critical],
     )
 };
-
-words! {
-    /// The format that an input decodes.
-    Decoder {
-        /// Syslog messages in RFC 5424, RFC 3164 or a vendor's format.
-        Syslog = "syslog",
-        /// NetFlow v5 and v9, IPFIX and sFlow v5.
-        Flow = "flow",
-        /// Lines of statsd or DogStatsD.
-        Statsd = "statsd",
-        /// One JSON value per message.
-        Json = "json",
-    }
-}
 
 words! {
     /// The rules by which statsd values are aggregated.

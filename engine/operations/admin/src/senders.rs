@@ -108,7 +108,7 @@ impl Viewer {
             ..if sees_all { entry.sender_counts() } else { SenderCounts::default() }
         });
         let names_sender = match &input.decoding {
-            Some(decoding) if decoding.keep == Keep::None || decoding.decode == Decoder::Statsd => false,
+            Some(decoding) if decoding.decode.only_aggregates(decoding.keep) => false,
             Some(decoding) if decoding.decode != Decoder::Json => true,
             _ => filters[0].contains(SOURCE),
         };

@@ -22,7 +22,7 @@ use self::regex::Matcher;
 use self::rule::Rule;
 use crate::added::AddedFields;
 use crate::counts::{Counter, Counts};
-use crate::spec::{Decoder, ExtractFormat, ExtractSpec, ExtractType, Spec};
+use crate::spec::{ExtractFormat, ExtractSpec, ExtractType, Spec};
 use crate::syslog::SenderZones;
 
 const RULES_MAX: usize = 64;
@@ -60,7 +60,7 @@ pub(crate) struct Extraction {
 
 impl Extraction {
     pub(crate) fn compile(spec: &Spec, schema: &mut Schema) -> Result<Self, SpecError> {
-        let has_text = matches!(spec.decoder, Decoder::Syslog | Decoder::Json);
+        let has_text = spec.decoder.properties().has_messages;
         check_range("extract", spec.extract.len(), 0..=if has_text { RULES_MAX } else { 0 })?;
         let compile =
             |(index, rule)| Rule::compile(rule, schema).map_err(|error| SpecError { rule: Some(index), ..error });

@@ -12,12 +12,6 @@ use crate::spec::{ColumnType, Decoder, LOOKUP_FIELDS_MAX, LookupField, LookupSou
 use crate::table::KEY_PARTS_MAX;
 use crate::{flow, syslog};
 
-/// The built-in fields that `fill` can set. The others identify a record, or are used in computing its amounts.
-const FILLABLE: [(Decoder, &[&str]); 2] = [
-    (Decoder::Flow, &["src_as", "dst_as", "src_mask", "dst_mask", "in_if", "out_if", "vlan"]),
-    (Decoder::Syslog, &["hostname", "app"]),
-];
-
 #[derive(Debug, Default)]
 pub(crate) struct Lookups {
     pub(super) all: Vec<Lookup>,
@@ -110,7 +104,7 @@ impl Lookups {
             ColumnType::Text => Kind::Text,
             ColumnType::Any | ColumnType::Address => Kind::Any,
         };
-        let fillable = FILLABLE.iter().find(|entry| entry.0 == decoder).map_or(&[][..], |entry| entry.1);
+        let fillable = decoder.properties().fillable;
         let is_fillable = |field: &FieldId| {
             schema.declared.contains(field) || fillable.contains(&name.as_str()) && *field < flow::FIELDS.len()
         };

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use eventstream_config::{Class, Config, Decoder, Input, Keep, Priority};
+use eventstream_config::{Class, Config, Input, Keep, Priority};
 use eventstream_decode::Plan;
 use eventstream_record::schema::{Extractable, Kind, Schema};
 use eventstream_record::summary::ALERT_DECLARED;
@@ -83,7 +83,7 @@ impl<'a> Feed<'a> {
             return vec![feed("undecoded messages".to_owned(), input.topic.as_str(), input.priority, None)];
         };
         let mut feeds = Vec::new();
-        if decoding.keep != Keep::None && decoding.decode != Decoder::Statsd {
+        if !decoding.decode.only_aggregates(decoding.keep) {
             let mut schema = plan.schema().clone();
             schema.fields.extend(["sampling_rate", "truncated"].map(|name| (name.to_owned(), Kind::Any)));
             let share = if let Keep::OneIn(count) = decoding.keep { format!("1 in {count} ") } else { String::new() };

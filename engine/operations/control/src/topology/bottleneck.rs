@@ -64,10 +64,9 @@ impl Load {
     fn decoded(input: &Input) -> Option<Self> {
         let decoding = input.decoding.as_ref()?;
         let kept = match decoding.keep {
-            Keep::None => 0.0,
-            _ if decoding.decode == Decoder::Statsd => 0.0,
+            keep if decoding.decode.only_aggregates(keep) => 0.0,
             Keep::OneIn(count) => 1.0 / f64::from(count),
-            Keep::All => 1.0,
+            _ => 1.0,
         };
         // The process times of the `decode_*` cases, and their records per datagram. Those of text include storing
         // the records, so they are upper bounds. JSON has no case of its own.

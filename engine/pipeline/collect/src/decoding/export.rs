@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use eventstream_config::{Config, Input};
-use eventstream_decode::{Decoder, Merger, SeriesUpdate, Spec};
+use eventstream_decode::{Merger, SeriesUpdate, Spec};
 use eventstream_exporter::{Exporter, Options, Outcome, Registry, SavedSeries, Snapshot};
 use eventstream_metrics::ExportedSeries;
 use eventstream_record::{Row, Window};
@@ -57,7 +57,7 @@ impl InputExport {
     /// Applies the settings from the next flush or scrape on.
     pub fn configure(&self, input: &Input, spec: &Spec) {
         let settings = input.decoding.as_ref().map(|decoding| &decoding.prometheus);
-        let settings = settings.filter(|settings| spec.decoder == Decoder::Statsd && settings.max_series > 0);
+        let settings = settings.filter(|settings| spec.decoder.properties().has_series && settings.max_series > 0);
         match settings.map(|settings| settings.options(spec.flush)).transpose() {
             Ok(options) => {
                 let topic = spec.topic.replace("{port}", &spec.port.to_string()).replace("{input}", &spec.name);

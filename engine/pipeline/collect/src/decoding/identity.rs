@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use eventstream_config::{Config, Input};
+use eventstream_config::Input;
 use eventstream_decode::Decoder;
 use serde::{Deserialize, Serialize};
 
@@ -27,30 +27,23 @@ fn port_in_name(name: &str) -> Option<String> {
     Some(format!("{transport}-{}", numbers.first()?))
 }
 
-fn state_of(decoder: Decoder) -> Option<String> {
-    match decoder {
-        Decoder::Flow => Some("templates".to_owned()),
-        Decoder::Statsd => Some("gauges".to_owned()),
-        Decoder::Syslog | Decoder::Json => None,
-    }
-}
-
 impl InputIdentity {
     pub fn of(input: &Input) -> Self {
-        let decoded = input.decoder_spec(&Config::default().limits).and_then(|spec| state_of(spec.decoder));
+        let decoded = input.decoding.as_ref().and_then(|decoding| decoding.decode.properties().state);
         Self {
             name: input.name.to_string(),
             port: Some(format!("{}-{}", if input.udp_port.is_some() { "udp" } else { "tcp" }, input.port())),
             channels: input.channels(),
             interface: input.multicast_interface.as_ref().map(ToString::to_string),
-            state: decoded.or_else(|| input.id.map(|_| "ids".to_owned())),
+            state: decoded.or(input.id.map(|_| "ids")).map(str::to_owned),
             topic: Some(input.topic.as_str().to_owned()),
         }
     }
 
     /// Describes an input whose state an older version has saved under its name alone.
     pub fn named(name: &str, decoder: Option<Decoder>) -> Self {
-        Self { name: name.to_owned(), port: port_in_name(name), state: decoder.and_then(state_of), ..Self::default() }
+        let state = decoder.and_then(|decoder| decoder.properties().state).map(str::to_owned);
+        Self { name: name.to_owned(), port: port_in_name(name), state, ..Self::default() }
     }
 
     /// Returns for each of the `new` inputs the index of the `old` one that it continues.
@@ -85,6 +78,8 @@ impl InputIdentity {
 
 #[cfg(test)]
 mod tests {
+    use eventstream_config::Config;
+
     use super::*;
 
     fn flows(inputs: &[&str]) -> Vec<InputIdentity> {

@@ -37,7 +37,7 @@ use eventstream_core::frame::{HEADER_BYTES, Priority};
 use eventstream_core::memory::{Peer, off_data_path};
 use eventstream_core::runtime::clock::{Nanos, unix_now};
 use eventstream_core::runtime::lock;
-use eventstream_decode::{Decoder, Dropped, Exporters, FlowLimits, Gauge, Keep, Plan, Totals, Undecodable};
+use eventstream_decode::{Dropped, Exporters, FlowLimits, Gauge, Plan, Totals, Undecodable};
 use eventstream_metrics::{InputRecords, InputRows};
 use eventstream_record::value::Address;
 
@@ -399,7 +399,7 @@ impl InputDecoder {
     #[inline]
     pub fn only_aggregates(&self) -> bool {
         let spec = self.plan.spec();
-        spec.keep == Keep::None || spec.decoder == Decoder::Statsd
+        spec.decoder.only_aggregates(spec.keep)
     }
 
     /// Returns the number of the input's known senders.
