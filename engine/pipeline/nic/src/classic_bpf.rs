@@ -18,7 +18,8 @@ pub(super) const fn packet_type() -> libc::sock_filter {
 
 /// Sets a socket option whose value is a classic BPF program.
 pub(super) fn attach(fd: BorrowedFd<'_>, option: libc::c_int, steps: &[libc::sock_filter]) -> io::Result<()> {
-    // The kernel copies the instructions during the call and does not modify them.
     let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_ptr().cast_mut() };
-    set_option(fd, libc::SOL_SOCKET, option, &program)
+    // SAFETY: `program` points to `steps`, and its length is at most theirs. The kernel copies them during the call,
+    // and does not modify them.
+    unsafe { set_option(fd, libc::SOL_SOCKET, option, &program) }
 }

@@ -114,7 +114,7 @@ impl Drop for Membership {
         if let Some(fd) = self.socket.0.upgrade() {
             let request = GroupRequest { interface_index: self.interface_index, addresses: [self.group.into()] };
             // Closing the socket leaves the group too.
-            let _ = set_option(fd.as_fd(), level(self.group), libc::MCAST_LEAVE_GROUP, &request);
+            let _ = request.send(fd.as_fd(), level(self.group), libc::MCAST_LEAVE_GROUP);
         }
     }
 }
@@ -182,11 +182,11 @@ impl UdpSocket {
         match source {
             None => {
                 let request = GroupRequest { interface_index, addresses: [group.into()] };
-                set_option(self.as_fd(), level(group), libc::MCAST_JOIN_GROUP, &request)
+                request.send(self.as_fd(), level(group), libc::MCAST_JOIN_GROUP)
             }
             Some(source) => {
                 let request = GroupRequest { interface_index, addresses: [group.into(), source.into()] };
-                set_option(self.as_fd(), level(group), libc::MCAST_JOIN_SOURCE_GROUP, &request)
+                request.send(self.as_fd(), level(group), libc::MCAST_JOIN_SOURCE_GROUP)
             }
         }
     }
@@ -214,6 +214,13 @@ const fn level(group: IpAddr) -> libc::c_int {
 struct GroupRequest<const N: usize> {
     interface_index: u32,
     addresses: [SocketAddress; N],
+}
+
+impl<const N: usize> GroupRequest<N> {
+    fn send(&self, fd: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int) -> io::Result<()> {
+        // SAFETY: a request consists of integers and bytes, and contains no pointer.
+        unsafe { set_option(fd, level, option, self) }
+    }
 }
 
 /// `struct sockaddr_storage`.
