@@ -33,7 +33,7 @@ pub fn receive(iface: &str, port: u16, mut work: Work, ready: impl FnOnce()) -> 
 
 fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) -> std::io::Result<Report> {
     let (mut seen, mut tracker) = (Seen::default(), IdleTracker::default());
-    let mut batch = XskQueue::<XskRings>::batch();
+    let mut batch = XskQueue::<XskRings>::empty_batch();
     while !stop::is_requested() {
         if queue.fill(pool) > 0 {
             queue.wake_if_asked();

@@ -85,7 +85,7 @@ impl<R: Rings> XdpBackend<R> {
         Self {
             drop_checks: DropChecks::new(queue.rx_ring() as usize),
             queue,
-            batch: XskQueue::<R>::batch(),
+            batch: XskQueue::<R>::empty_batch(),
             waits: RxWaits::new(clock),
             drain: Drain::Open,
             last_wake: 0,

@@ -152,8 +152,13 @@ impl<R: Rings> XskQueue<R> {
     }
 
     /// Returns an empty batch with enough capacity to avoid allocating on the data path.
-    pub fn batch() -> Batch {
+    pub fn empty_batch() -> Batch {
         VecDeque::with_capacity(BURST)
+    }
+
+    #[deprecated(note = "use `empty_batch`")]
+    pub fn batch() -> Batch {
+        Self::empty_batch()
     }
 
     /// Refills the fill ring with free slots. Returns the number of slots added.

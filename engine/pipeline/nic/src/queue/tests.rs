@@ -35,7 +35,7 @@ fn with_no_free_slot_it_starves_and_recovers() {
     let (mut queue, rings, mut pool) = queue(64, 64);
     assert_eq!(queue.fill(&mut pool), 64);
     assert!(!queue.is_starving(&pool));
-    let mut batch = XskQueue::<FakeRings>::batch();
+    let mut batch = XskQueue::<FakeRings>::empty_batch();
     for _ in 0..64 {
         rings.deliver(SLOT as u64, 256, 60).unwrap();
     }
@@ -97,7 +97,7 @@ fn invalid_descriptors_are_rejected() {
     name(&rings, u64::from(not_given) * SLOT as u64, 60, false);
     name(&rings, start + 256, SLOT as u64 - 255, false); // one byte beyond its slot
     name(&rings, start + 256, 60, false); // duplicate descriptor
-    let mut batch = XskQueue::<FakeRings>::batch();
+    let mut batch = XskQueue::<FakeRings>::empty_batch();
     let receipt = queue.receive(&mut pool, &mut batch);
     assert_eq!(receipt, Receipt { packets: 0, in_pieces: 0, invalid: 5 });
     assert_eq!((pool.free(), pool.kernel()), (33, 31));
@@ -117,7 +117,7 @@ fn a_multi_frame_packet_counts_once_and_leaks_no_frames() {
     for (slot, continues) in slots.iter().zip([true, true, false, false]) {
         name(&rings, u64::from(*slot) * SLOT as u64 + 256, 60, continues);
     }
-    let mut batch = XskQueue::<FakeRings>::batch();
+    let mut batch = XskQueue::<FakeRings>::empty_batch();
     let receipt = queue.receive(&mut pool, &mut batch);
     assert_eq!(receipt, Receipt { packets: 1, in_pieces: 1, invalid: 0 });
     assert_eq!(batch[0].slot.index(), slots[3]);
@@ -141,7 +141,7 @@ fn rings_are_replaced_after_the_old_ones_are_drained() {
     let (mut queue, old, mut pool) = queue(64, 64);
     queue.fill(&mut pool);
     old.kernel.lock().unwrap().statistics.rx_dropped = 5;
-    let mut batch = XskQueue::<FakeRings>::batch();
+    let mut batch = XskQueue::<FakeRings>::empty_batch();
     assert!(queue.receive(&mut pool, &mut batch).is_empty());
     // This packet was steered just before the socket was closed, after the poll above.
     old.deliver(SLOT as u64, 256, 60).unwrap();

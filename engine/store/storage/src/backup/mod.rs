@@ -92,7 +92,7 @@ fn update(disk: &Arc<dyn Disk>, source: &DataDirectory, mut target: Target) -> R
 }
 
 fn copy_all(disk: &Arc<dyn Disk>, source: &DataDirectory, target: &mut Target) -> Result<(), StorageError> {
-    let audits = stream_directories(source)?.into_iter().map(|directory| StreamCopy::audit(directory, target));
+    let audits = stream_directories(source)?.into_iter().map(|directory| StreamCopy::load_verified(directory, target));
     let mut run = Run { streams: audits.collect::<Result<_, _>>()?, disk, source, target };
     let mut copied = run.copy();
     // Expired segments normally go last, so that a failed run leaves as much as possible. Old dead letters stay even
@@ -133,7 +133,7 @@ impl Run<'_, '_> {
         // The engine may have restarted with more streams in the meantime.
         for directory in stream_directories(source)? {
             if streams.iter().all(|stream| stream.directory != directory) {
-                streams.push(StreamCopy::audit(directory, target)?);
+                streams.push(StreamCopy::load_verified(directory, target)?);
             }
         }
         for stream in streams.iter_mut().filter(|stream| stream.directory.starts_with("log/")) {

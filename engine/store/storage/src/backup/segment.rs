@@ -35,8 +35,8 @@ impl SegmentCopy {
         Self { name, directory, extent: Extent::default(), readable: Vec::new(), corruption, unwritten_index: None }
     }
 
-    /// Verifies a segment that an earlier run has copied.
-    pub fn audit(directory: &str, name: SegmentName, target: &mut Target) -> Result<Self, StorageError> {
+    /// Loads and verifies a segment that an earlier run has copied.
+    pub fn load_verified(directory: &str, name: SegmentName, target: &mut Target) -> Result<Self, StorageError> {
         let missing = Self::missing(directory, name);
         let is_trusted = target.suspects.as_ref().is_some_and(|suspects| !suspects.contains(&missing.file()));
         let listed = target.manifest.segments.get(&missing.file()).filter(|_| is_trusted);

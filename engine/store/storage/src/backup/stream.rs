@@ -26,12 +26,12 @@ pub(super) struct StreamCopy {
 }
 
 impl StreamCopy {
-    /// Verifies all that the backup has of the stream.
-    pub fn audit(directory: String, target: &mut Target) -> Result<Self, StorageError> {
+    /// Loads the stream's segments from the backup, and verifies each.
+    pub fn load_verified(directory: String, target: &mut Target) -> Result<Self, StorageError> {
         let mut segments = BTreeMap::new();
         for file in target.files_in(&directory)? {
             if let Some(name) = SegmentName::of_file(&file, SegmentName::SEGMENT) {
-                segments.insert(file, SegmentCopy::audit(&directory, name, target)?);
+                segments.insert(file, SegmentCopy::load_verified(&directory, name, target)?);
             }
         }
         Ok(Self { directory, segments })
