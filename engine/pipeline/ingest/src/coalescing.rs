@@ -39,6 +39,27 @@ const SAMPLES_PER_WINDOW: usize = 512;
 pub(super) const DATAGRAM_BUFFER_BYTES: usize = 2304;
 
 /// Schedules the next read of one socket or rx ring.
+///
+/// The timeline of a busy source whose datagrams may spend the log's wait in the kernel:
+///
+/// ```text
+///   read A                       read B                       read C
+///     |--------- delay_ns ---------|--------- delay_ns ---------|
+///     |  datagrams queue up in     |  a ring's events may stay  |
+///     |  the kernel                |  in their worker           |
+///                                  ^ next_read_ns, as set by A      ^ held_until_ns, as set by B
+///                                  ^ next_log_due_ns, at the earliest
+/// ```
+///
+/// 1. Each read adds to `window_count`. Once [`WINDOW_NS`] has passed since `window_start_ns`, that rate gives a new
+///    `delay_ns`, and `samples_left` is refilled. The delay is zero if waiting does not pay, or before
+///    `realtime_until_ns`.
+/// 2. Read A empties the source, and sets `next_read_ns`. It also sets `next_log_due_ns`, the time by which the
+///    datagrams that arrive from now on must reach the log writer.
+/// 3. Read B takes those datagrams. Their deadline moves to `log_due_ns`, and their wait to `waited_ns`.
+/// 4. [`after_burst`](Self::after_burst) passes both to the workers, so that the events do not wait a second time. A
+///    ring instead keeps the events in their worker if read C comes before `held_until_ns`.
+/// 5. If a whole delay passes without `has_arrivals`, coalescing stops.
 #[derive(Debug, Default)]
 pub(super) struct Coalescer {
     /// Maximum number of datagrams to wait for. The kernel can queue at least four times as many.

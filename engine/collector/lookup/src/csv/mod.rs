@@ -202,7 +202,10 @@ struct Layout {
 }
 
 impl Layout {
-    /// Applies the form of the networks, after guessing it if it is still open. Returns warnings.
+    /// Finds the column that completes the key's networks: one with masks, or with the last addresses of ranges. If
+    /// `networks` is `None`, guesses that column and stores the guess. Returns warnings.
+    ///
+    /// A row that does not fit the column is an error if the configuration names it, and otherwise a warning.
     fn set_networks(
         &mut self,
         sheet: &Sheet<'_>,

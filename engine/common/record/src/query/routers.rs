@@ -10,7 +10,7 @@ use crate::value::{Address, FieldId, Record, Value};
 #[derive(Default)]
 pub(super) struct Routers {
     exporter: FieldId,
-    /// The first router, with its text, which is faster to compare than to parse.
+    /// The address of the first router, also as text: comparing a record with that is faster than parsing the record.
     first: OnceLock<(Address, String)>,
     has_several: AtomicBool,
 }
@@ -41,7 +41,8 @@ impl Routers {
         self.add(record.get(self.exporter));
     }
 
-    /// Adds the matches of a block. If it has only one IPv4 router, its column stays compressed.
+    /// Records the routers of a block's matching `rows`. If the block's statistics show a single IPv4 address, the
+    /// exporter's column is not decompressed. Returns `None` if that column cannot be read.
     pub(super) fn add_rows(&self, reader: &mut ColumnReader, fields: &mut [Cells], rows: &[u32]) -> Option<()> {
         let cells = &mut fields[self.exporter];
         let bounds = Vec::from_iter(cells.statistics(reader).map(|(kind, range)| (kind, range.into_inner())));

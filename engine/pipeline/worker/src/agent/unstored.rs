@@ -12,16 +12,18 @@ use eventstream_storage::{TopicFilter, is_logged};
 
 use crate::status::HandlerStatus;
 
-/// Time for which an event is reported.
+/// Time after the last such event at which its health finding is cleared.
 const REPORTED_NS: Nanos = 60_000_000_000;
 
-/// The settings that mark a topic as logged: its class in the table, or else the filter of a named stream.
+/// Decides whether the log stores a topic. A configured topic is stored if its class is. Any other topic is stored if
+/// it matches the filter of a named stream.
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct LoggedTopics {
     pub table: Arc<TopicTableCell>,
-    /// Provides the table's hash.
+    /// Hashes a topic for the lookup in `table`.
     pub parser: Parser,
+    /// The filters of the named streams.
     pub of_streams: Vec<TopicFilter>,
 }
 
@@ -29,7 +31,7 @@ pub(super) struct UnstoredEmits {
     topics: LoggedTopics,
     /// The current table and its version.
     table: (u64, Arc<TopicTable>),
-    /// The topic that the finding names, or nothing.
+    /// The topic that the finding names. Empty if there is no finding.
     topic: Vec<u8>,
     emitted_ns: Nanos,
     is_reported: bool,
