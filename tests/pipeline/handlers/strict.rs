@@ -123,17 +123,19 @@ fn an_event_that_is_not_retried_holds_nothing_back() {
     let (mut pipeline, calls) = pipeline(Class::Transactional, PipelineSpec { retry: once, ..PipelineSpec::default() });
     send_all(&mut pipeline, &[("strict", "o"), ("strict", "b"), ("strict", "o"), ("strict", "c")]);
     pipeline.settle();
+    // Each call is a payload and its attempt. `o` asks for a retry, and the other payloads succeed.
     assert_eq!(called(&calls), "o1 b1 o1 c1");
-    assert_eq!(dead(&pipeline.finish(), "retries_exhausted"), 2);
+    assert_eq!(dead(&pipeline.finish(), "retries_exhausted"), 2, "neither `o` has a second attempt");
 
     let (mut pipeline, calls) = self::pipeline(Class::Transactional, PipelineSpec::default());
-    send_all(&mut pipeline, &[("loose", "r"); 16]);
+    // `r` always asks for a retry, so these fill the retry queue.
+    send_all(&mut pipeline, &vec![("loose", "r"); PipelineSpec::default().retry_depth]);
     pipeline.settle();
-    called(&calls);
+    calls.lock().unwrap().clear();
     send_all(&mut pipeline, &[("strict", "o"), ("strict", "b"), ("strict", "c")]);
     pipeline.settle();
     assert_eq!(called(&calls), "o1 b1 c1");
-    assert_eq!(dead(&pipeline.finish(), "retry_overflow"), 1);
+    assert_eq!(dead(&pipeline.finish(), "retry_overflow"), 1, "the queue has no space for `o`");
 }
 
 #[test]

@@ -340,10 +340,12 @@ fn a_blocked_intake_resumes_where_it_stopped() {
 fn a_cycle_ends_after_a_burst_of_events() {
     let mut bench = bench(&PLAIN);
     let sender = bench.sender("127.0.0.1");
-    send_each(&sender, 0..4, |batch| datagram(batch * 1500..batch * 1500 + 1500));
-    assert_eq!((bench.step(true), bench.backend.blocking()), (2, Blocking::Forbidden));
-    assert_eq!((bench.step(true), bench.backend.blocking()), (2, Blocking::Allowed));
-    assert_eq!(bench.numbers(), (0..6000).collect::<Vec<_>>());
+    // The frames of one datagram are fewer than `BURST_EVENTS`, and those of two are more. A step counts datagrams.
+    let frames = 1500;
+    send_each(&sender, 0..4, |index| datagram(index * frames..(index + 1) * frames));
+    assert_eq!((bench.step(true), bench.backend.blocking()), (2, Blocking::Forbidden), "two datagrams remain");
+    assert_eq!((bench.step(true), bench.backend.blocking()), (2, Blocking::Allowed), "none remains");
+    assert_eq!(bench.numbers(), (0..4 * frames).collect::<Vec<_>>());
 }
 
 #[test]
@@ -359,6 +361,7 @@ fn a_busy_runner_polls_an_empty_socket_at_an_interval() {
     assert_eq!(bench.step(true), 1);
     sender.send(&frame(1)).unwrap();
     assert_eq!((bench.step(true), bench.step(false)), (0, 1), "an idle runner polls immediately");
+    // The first read offers `BATCH_MIN` slots, the second a full batch of 64, and the third takes the rest.
     send_each(&sender, 0..129, frame);
     bench.now += interval;
     assert_eq!(

@@ -158,41 +158,52 @@ mod tests {
     use super::super::tests::taken;
     use super::*;
 
+    /// Short, so that the tests' times are easy to add.
+    const LINGER_NS: Nanos = 5;
+    /// A frame with the topic `t` and no payload.
+    const FRAME: &[u8] = b"\0\0\x01t";
+
     #[test]
     fn the_time_that_events_waited_in_the_kernel_counts_as_lingering() {
         let (deadline, (producer, mut inlet)) = (LingerDeadline::default(), feed(Class::Batch, 100, None, None));
-        let mut producer = producer.with_linger(5).with_linger_deadline(deadline.clone());
-        producer.append(b"\0\0\x01t", None);
-        // The second source must not postpone the first one's deadline.
+        let mut producer = producer.with_linger(LINGER_NS).with_linger_deadline(deadline.clone());
+        producer.append(FRAME, None);
+        // At time 10, two sources read events that are due at 12 and 14. Without a deadline, they would be due at 15.
         [12, 14].into_iter().for_each(|due| deadline.set(10, due));
         producer.publish_when_due(10, false);
-        assert_eq!(producer.due_ns(10), Some(12));
+        assert_eq!(producer.due_ns(10), Some(12), "the second source must not postpone the first one's deadline");
         producer.publish_when_due(12, false);
-        assert_eq!(inlet.full.take().map(|batch| batch.lingered_ns), Some(5));
+        let lingered_ns = inlet.full.take().map(|batch| batch.lingered_ns);
+        assert_eq!(lingered_ns, Some(LINGER_NS), "3 ns in the kernel, and 2 ns in the worker");
 
-        producer.append(b"\0\0\x01t", None);
+        producer.append(FRAME, None);
         producer.publish_when_due(13, false);
-        assert_eq!(producer.due_ns(13), Some(18));
+        assert_eq!(producer.due_ns(13), Some(13 + LINGER_NS), "a past deadline does not apply to the next batch");
     }
 
     #[test]
     fn the_batches_of_all_workers_are_due_together() {
         let start = Arc::<AtomicU64>::default();
         let mut workers = [Class::Batch, Class::Transactional]
-            .map(|class| feed(class, 100, None, None).0.with_linger(5).with_linger_start(start.clone()));
-        for (index, now, due) in [(0, 10, 15), (1, 13, 15), (0, 15, 15 + OUTCOME_POLL_NS), (0, 17, 22)] {
-            workers[index].append(b"\0\0\x01t", None);
-            workers[index].publish_when_due(now, false);
-            assert_eq!(workers[index].due_ns(now), Some(due));
+            .map(|class| feed(class, 100, None, None).0.with_linger(LINGER_NS).with_linger_start(start.clone()));
+        for (case, worker, now, due) in [
+            ("the first event starts the wait", 0, 10, 10 + LINGER_NS),
+            ("another worker joins that wait", 1, 13, 10 + LINGER_NS),
+            ("the batch is handed over, and its outcome is polled", 0, 15, 15 + OUTCOME_POLL_NS),
+            ("the next event starts a new wait", 0, 17, 17 + LINGER_NS),
+        ] {
+            workers[worker].append(FRAME, None);
+            workers[worker].publish_when_due(now, false);
+            assert_eq!(workers[worker].due_ns(now), Some(due), "{case}");
         }
     }
 
     #[test]
     fn a_small_batch_lingers_until_it_is_due_or_awaited() {
         let (producer, mut inlet) = feed(Class::Batch, 100, None, None);
-        let mut producer = producer.with_linger(5);
+        let mut producer = producer.with_linger(LINGER_NS);
         for now in [10, 14] {
-            producer.append(b"\0\0\x01t", None);
+            producer.append(FRAME, None);
             producer.publish_when_due(now, false);
         }
         assert_eq!((taken(&mut inlet).len(), producer.due_ns(14)), (0, Some(15)));
@@ -200,7 +211,7 @@ mod tests {
         assert_eq!((taken(&mut inlet).len(), producer.due_ns(15)), (2, Some(15 + OUTCOME_POLL_NS)));
         assert!(inlet.polls.load(Ordering::Relaxed));
 
-        producer.append(b"\0\0\x01t", None);
+        producer.append(FRAME, None);
         producer.publish_when_due(16, true);
         assert_eq!(taken(&mut inlet).len(), 1);
         assert!(!inlet.polls.load(Ordering::Relaxed));
