@@ -122,7 +122,11 @@ impl<'a> Reader<'a> {
         keeper_stop.request(Duration::ZERO);
         self.status.lanes.iter().filter(|_| abandoned.is_empty()).for_each(|lane| lane.clear());
         let targets: Result<Vec<_>, _> = finished.into_iter().map(JoinHandle::join).collect();
-        match targets.map_err(|_| "a writer thread failed")?.into_iter().find(|target| target.has_lost_events()) {
+        let targets = targets.map_err(|panic| {
+            let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+            format!("a writer thread panicked: {}; please report this bug", message.unwrap_or("no message"))
+        })?;
+        match targets.into_iter().find(|target| target.has_lost_events()) {
             Some(target) if !self.stop.is_requested() => Ok(Exit::Reread(target, self.progress)),
             _ => exit.map_err(|error| error.to_string()),
         }

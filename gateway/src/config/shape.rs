@@ -161,9 +161,15 @@ impl Shape {
         }
         match target {
             Target::Http(http) if self.text.is_some() && !self.envelope && http.format != Format::Loki => {
-                return Err("text: a document without an envelope must be a JSON object; use `add` instead".to_owned());
+                return Err(
+                    "text: with `envelope: false`, the server takes each payload as a JSON object, so it cannot \
+                            be a text; remove `envelope: false`, or put the text into a field with `add`"
+                        .to_owned(),
+                );
             }
-            Target::File(_) if self.text.is_some() => return Err("text: use the file target's `line`".to_owned()),
+            Target::File(_) if self.text.is_some() => {
+                return Err("text: a file target formats its own lines; move the template to its `line`".to_owned());
+            }
             Target::File(file)
                 if self.changes_fields() && !file.all_rules().iter().any(|rule| rule.has_format(LineFormat::Json)) =>
             {

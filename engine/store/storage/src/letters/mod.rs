@@ -112,23 +112,20 @@ impl HeldLetters {
     pub fn reader_from(&self, offset: u64) -> Result<LetterReader<'_>, StorageError> {
         // The current epoch is always correct here, because the offset of a held dead letter is never reused.
         let start = Start::At(Position { epoch: self.view.epoch, offset });
-        let latest = || self.view.reader(Start::Latest, None);
-        let reader = self.view.reader(start, None).or_else(|_| latest());
-        let reader = reader
-            .map_err(|_| StorageError::invalid(&self.view.directory, "read", "cannot locate the end of the queue"))?;
+        let at_end = |_| Reader::at(self.view.clone(), self.view.end_offset());
+        let reader = self.view.reader(start, None).unwrap_or_else(at_end);
         Ok(LetterReader { reader, view: &self.view, live: &self.live })
     }
 
     /// Returns a reader over the dead letters from `since_ns` on. It may skip those that have no id.
     pub fn reader_of_ids(&self, since_ns: u64) -> Result<LetterReader<'_>, StorageError> {
-        let reader = self.view.reader_since(since_ns).or_else(|_| reader(&self.view))?.needing(Contents::IDS);
+        let reader = self.view.reader_since(since_ns).unwrap_or_else(|_| reader(&self.view)).needing(Contents::IDS);
         Ok(LetterReader { reader, view: &self.view, live: &self.live })
     }
 }
 
-fn reader(view: &Arc<View>) -> Result<Reader, StorageError> {
-    let reader = view.reader(Start::Earliest, None);
-    reader.map_err(|_| StorageError::invalid(&view.directory, "read", "cannot locate the start of the queue"))
+fn reader(view: &Arc<View>) -> Reader {
+    Reader::at(view.clone(), view.earliest().offset)
 }
 
 impl Letters {
@@ -346,7 +343,7 @@ impl Letters {
 
     /// Returns a reader for [`read_next`](Self::read_next) that starts at the oldest dead letter.
     pub fn reader(&self) -> Result<Reader, StorageError> {
-        reader(&self.held.view)
+        Ok(reader(&self.held.view))
     }
 
     /// Reads the next durable dead letter in the queue. The reader stays valid if dead letters are removed between
@@ -362,7 +359,7 @@ impl Letters {
 }
 
 fn each_held(view: Arc<View>, live: &LiveSet, each: &mut impl FnMut(&RecordView<'_>)) -> Result<(), StorageError> {
-    let mut letters = LetterReader { reader: reader(&view)?, view: &view, live };
+    let mut letters = LetterReader { reader: reader(&view), view: &view, live };
     while let Some(letter) = letters.read()? {
         each(&letter);
     }

@@ -67,7 +67,7 @@ impl Summary {
             return Ok(this);
         }
         let (mut this, mut reader) =
-            (Self::default(), super::reader(&Arc::new(view.of_segments(vec![segment.clone()])))?);
+            (Self::default(), super::reader(&Arc::new(view.of_segments(vec![segment.clone()]))));
         while let Some(item) = reader.read()? {
             match item {
                 Item::Record(record) => this.add(record.offset, record.kind, record.reference, queue),

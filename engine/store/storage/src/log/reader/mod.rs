@@ -174,7 +174,7 @@ impl View {
 }
 
 impl Reader {
-    pub(super) fn at(view: Arc<View>, offset: u64) -> Self {
+    pub(crate) fn at(view: Arc<View>, offset: u64) -> Self {
         let (window, repair, needs) = (Window::default(), RepairWait::None, Contents::default());
         let (block, is_in_block, returns_blocks) = (None, false, false);
         Self {
