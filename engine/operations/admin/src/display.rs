@@ -11,6 +11,9 @@ use eventstream_metrics::{
 };
 use eventstream_text::escape::{escaped, escaped_json};
 
+/// Number of events from which their average CPU time is shown. With fewer, it is mostly that of startup and timers.
+const AVERAGED_EVENTS_MIN: u64 = 10_000;
+
 /// Prepares JSON for standard output. On a terminal, also escapes the control characters that JSON allows in strings.
 pub fn json_for_stdout(json: String) -> String {
     static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
@@ -196,14 +199,19 @@ pub fn ledger_table(report: &Report) -> String {
     let mut table = Table::default();
     let ledger = &report.ledger;
     let (d, t, e) = (&ledger.datagrams, &ledger.tcp_frames, &ledger.events);
-    table.head("packets seen by the XDP program", d.program_runs);
+    let has_xdp = d.program_runs + d.consumed > 0 || report.queues.iter().any(|queue| queue.mode != "socket");
+    if has_xdp {
+        table.head("packets seen by the XDP program", d.program_runs);
+    }
     table.row("steered into AF_XDP", d.steered);
     table.rows("passed to the kernel: ", d.passed_reasons.iter().map(|(k, v)| (k.as_str(), *v)));
     table.row("refused (paused or draining)", d.refused);
     table.row("filtered (wrong checksum)", d.filtered);
     table.row("refused (source not allowed)", d.source_refused);
     table.row("refused (source over rate limit)", d.source_over_rate);
-    table.head("steered into AF_XDP", d.steered);
+    if has_xdp {
+        table.head("steered into AF_XDP", d.steered);
+    }
     table.row("consumed", d.consumed);
     table.row("dropped by the kernel: rx_dropped", d.kernel.rx_dropped);
     table.row("dropped by the kernel: rx_ring_full", d.kernel.rx_ring_full);
@@ -332,7 +340,9 @@ pub fn time_table(report: &Report) -> String {
     }
     for RunnerReport { name, busy_share, busy_ns_per_event, .. } in &report.runners {
         let what = format!("runner {name} busy");
-        let _ = writeln!(out, "{what:<44}{:>9.1}% {busy_ns_per_event:>9.1} ns per event", busy_share * 100.0);
+        let has_average = report.ledger.events.accepted >= AVERAGED_EVENTS_MIN;
+        let cost = if has_average { format!(" {busy_ns_per_event:>9.1} ns per event") } else { String::new() };
+        let _ = writeln!(out, "{what:<44}{:>9.1}%{cost}", busy_share * 100.0);
     }
     out
 }
@@ -385,6 +395,24 @@ mod tests {
             "gauges": {"level": {"help": "", "workers": {"a": 1.5}}}}"#;
         let lines = application_lines(&serde_json::from_str(report).unwrap());
         assert_eq!(lines, "application bans: 5\napplication level: 1.5 in a\n");
+    }
+
+    #[test]
+    fn the_ledger_has_xdp_rows_only_if_a_queue_uses_xdp() {
+        for (mode, has_rows) in [("socket", false), ("xdp-generic-copy", true)] {
+            let queue = QueueReport { iface: "eth0".into(), queue: 0, mode: mode.into(), reason: String::new() };
+            let table = ledger_table(&Report { queues: vec![queue], ..Report::default() });
+            assert_eq!(table.contains("XDP"), has_rows, "{mode}");
+        }
+    }
+
+    #[test]
+    fn the_time_per_event_needs_enough_events() {
+        let mut report = Report { runners: vec![RunnerReport::default()], ..Report::default() };
+        for (accepted, is_shown) in [(AVERAGED_EVENTS_MIN - 1, false), (AVERAGED_EVENTS_MIN, true)] {
+            report.ledger.events.accepted = accepted;
+            assert_eq!(time_table(&report).contains("ns per event"), is_shown, "{accepted} events");
+        }
     }
 
     #[test]
