@@ -75,7 +75,7 @@ fn who_caused_that_spike() {
     browser.wait_for_text("#shortcuts .legend", &SPIKE_SOURCE.to_string());
     browser.click("#shortcuts a[href*='by=src_addr']");
     browser.wait_for_text("#status", "1,050 events");
-    // The chart shows at least a minute. The end is rounded up to the next second.
+    // The chart shows at least 30 seconds. The end is rounded up to the next second.
     browser.drag(".u-over", 0.01, 0.9999);
     browser.wait_for("location.search.includes('since') && document.querySelector('#groups') !== null");
     assert_eq!(browser.texts("#groups .include")[0], SPIKE_SOURCE.to_string());

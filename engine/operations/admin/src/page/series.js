@@ -126,7 +126,16 @@ export async function loadSeries(searches, selection, period, grouping, longestM
 }
 
 /**
- * Like `loadSeries`, but the averages and percentiles leave out the time before the first event of the selected topics.
+ * Leaves the intervals before `sinceMs` out of a chart, as long as enough remain, so that the traffic fills its width.
+ * @param {Series} series @param {number} sinceMs
+ */
+function drawnFrom({ drawnEdges, drawn }, sinceMs) {
+  const skipped = Math.max(Math.min(drawnEdges.findLastIndex((ms) => ms <= sinceMs), drawnEdges.length - 1 - STORED_INTERVALS_MIN), 0);
+  return { drawnEdges: drawnEdges.slice(skipped), drawn: (/** @type {number[]} */ amounts, /** @type {number} */ factor) => drawn(amounts, factor).slice(skipped) };
+}
+
+/**
+ * Like `loadSeries`, but the chart, the averages and the percentiles leave out the time before the topics' first event.
  * @param {import('./search.js').Searches} searches @param {{filter: string}} selection @param {Period} period @param {Grouping} grouping
  * @returns {Promise<Series>}
  */
@@ -150,7 +159,7 @@ export async function loadStored(searches, selection, period, grouping) {
   const isSettled = from >= 0 && totals.slice(from, reported).some(Boolean);
   const last = grouping.field ? Math.max(totals.findLastIndex(Boolean), first) : edges.length - 2;
   const [start, end] = isSettled ? [from, reported] : [first, last + 1];
-  return { ...series, ...measuring(edges, stepMs, start, end, Math.min(first, start)), settled: isSettled ? reported : 0, isClipped: true };
+  return { ...series, ...drawnFrom(series, Math.min(edges[first], storedMs)), ...measuring(edges, stepMs, start, end, Math.min(first, start)), settled: isSettled ? reported : 0, isClipped: true };
 }
 
 /**
