@@ -48,7 +48,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: eventstream
-  # The new pod starts beside the old one and takes over its sockets, so that an update loses no datagrams.
+  # The new pod starts beside the old one and takes over its sockets, so that the ports stay open during an update.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}

@@ -325,9 +325,12 @@ pub fn families() -> [Metric; 16] {
             "Events that `where` left out in the gateway; not counted as read.",
             |s| s.total(|reader| &reader.filtered),
         ),
-        ("events_incomplete_total", "counter", "Delivered events that a table, view or series lacks in part.", |s| {
-            s.total(|reader| &reader.incomplete)
-        }),
+        (
+            "events_incomplete_total",
+            "counter",
+            "Delivered events that a table, view or series stored only in part.",
+            |s| s.total(|reader| &reader.incomplete),
+        ),
         ("events_rejected_total", "counter", "Events rejected by the target and dead-lettered in the engine.", |s| {
             s.total(|reader| &reader.rejected)
         }),
@@ -355,7 +358,7 @@ pub fn families() -> [Metric; 16] {
         ("events_over_value_limit_total", "counter", "Events named `other` because of max_field_values.", |s| {
             s.total(|reader| &reader.over_value_limit)
         }),
-        ("events_emptied_total", "counter", "Events of whose payload the shape left nothing.", |s| {
+        ("events_emptied_total", "counter", "Events whose whole payload the shape removed.", |s| {
             s.total(|reader| &reader.emptied)
         }),
         (

@@ -59,8 +59,8 @@ pub struct RunOptions {
     report: Option<PathBuf>,
     /// Take over the sockets of the running engine, or start normally if there is none.
     ///
-    /// No datagrams are lost. SOCKET is the running engine's control socket, and is needed only if
-    /// control.socket has changed.
+    /// Datagrams wait in the socket buffers meanwhile. SOCKET is the running engine's control socket, and is needed only
+    /// if control.socket has changed.
     #[arg(long, value_name = "SOCKET", num_args = 0..=1, conflicts_with = "check_config")]
     take_over: Option<Option<PathBuf>>,
     /// After a successor has taken over, wait for SIGTERM instead of exiting.
