@@ -94,7 +94,7 @@ pub(super) fn fixture(name: &str) -> Arc<View> {
 }
 
 /// Returns a stream that a release has stored in the given segment format, and adds its events. They are like the
-/// random ones, but some lack `bytes` or have it as text.
+/// random ones, but some lack `bytes` or have it as text. In format 6, the messages are long enough for frames.
 fn released(format: u32, events: &mut Vec<Stored>) -> Arc<View> {
     let view = fixture(&format!("format-{format}"));
     assert_eq!(view.end_offset(), 1000);
@@ -169,7 +169,7 @@ fn results_equal_a_naive_scan() {
     let mut events: Vec<_> = (0..EVENT_COUNT).map(|index| random_event(&mut random, time_ns(index))).collect();
     let logs = store(&scratch, &events, &mut random);
     let catalog = Catalog::of_views(
-        logs.iter().map(EventLog::view).chain([4, 5].map(|format| released(format, &mut events))).collect(),
+        logs.iter().map(EventLog::view).chain([4, 5, 6].map(|format| released(format, &mut events))).collect(),
     );
     events.sort_by_key(|event| event.time_ns);
 

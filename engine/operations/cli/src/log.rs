@@ -8,10 +8,10 @@ use eventstream_data_cli::{LogCommand, Verdict, accept_loss, decompress_newer_th
 pub enum LogAction {
     #[command(flatten)]
     Released(LogCommand),
-    /// Converts compressed segments to the plain format, so that a release without compression can open the directory.
+    /// Converts segments to an older format, so that an earlier release can open the directory.
     Decompress {
-        /// Keep the segments up to this format version, because the release that you go back to reads them.
-        #[arg(long, value_name = "VERSION", default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=4))]
+        /// The newest format that the earlier release reads. With 5, newer segments stay compressed; otherwise they become plain.
+        #[arg(long, value_name = "VERSION", default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=5))]
         keep_format: u32,
         /// The data directory (storage.directory). It must not be in use by an engine.
         #[arg(long)]

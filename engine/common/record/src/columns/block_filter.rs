@@ -167,7 +167,7 @@ impl FilterBuilder {
     /// Adds the columns of a block. Returns `None` if they are malformed.
     pub fn add_columns(&mut self, reader: &mut ColumnReader) -> Option<()> {
         reader.load_texts()?;
-        reader.used_columns().into_iter().for_each(|(column, _)| reader.unescape_all(column));
+        reader.used_columns().into_iter().try_for_each(|(column, _)| reader.unescape_all(column))?;
         self.words.push(&reader.text);
         self.has_exceptions |= reader.used_shapes().any(|shape| reader.first_fragment(shape) == ROW_START);
         let mut needs_printing = false;

@@ -1,4 +1,4 @@
-//! Finds the entries that may contain a text, with one pass over a whole dictionary and without unescaping it.
+//! Finds the entries that may contain a text, with one pass over the loaded frames and without unescaping them.
 
 use std::sync::LazyLock;
 
@@ -61,6 +61,7 @@ impl ColumnReader {
     /// unescaped. Returns `None` if the column is malformed.
     pub(crate) fn candidates(&mut self, column: usize, rows: &[u32], clue: &Clue) -> Option<Vec<(u32, u64)>> {
         self.load_narrow(column)?;
+        self.load_frames(column, rows)?;
         let found = if rows.len() * ENTRIES_PER_TEST < self.columns[column].dictionary.entry_count {
             self.entries_in(column, rows, |_| true)
         } else {
@@ -74,16 +75,17 @@ impl ColumnReader {
         let mut lower_case = std::mem::take(&mut self.buffer);
         // One bit for each byte of the text. It is set for the newline after a candidate.
         let mut ends = Vec::new();
-        let mut rest = self.stored_text(column);
-        while !rest.is_empty() {
-            let text = &self.text[rest.clone()];
-            let tail = text.get(STEP_BYTES..).and_then(|tail| memchr::memchr(b'\n', tail));
-            let step = &text[..tail.map_or(text.len(), |at| STEP_BYTES + at + 1)];
-            clue.search(step, &mut lower_case, |end| {
-                ends.resize(self.text.len().div_ceil(64), 0_u64);
-                ends[(rest.start + end) / 64] |= 1 << ((rest.start + end) % 64);
-            });
-            rest.start += step.len();
+        for mut rest in self.stored_texts(column) {
+            while !rest.is_empty() {
+                let text = &self.text[rest.clone()];
+                let tail = text.get(STEP_BYTES..).and_then(|tail| memchr::memchr(b'\n', tail));
+                let step = &text[..tail.map_or(text.len(), |at| STEP_BYTES + at + 1)];
+                clue.search(step, &mut lower_case, |end| {
+                    ends.resize(self.text.len().div_ceil(64), 0_u64);
+                    ends[(rest.start + end) / 64] |= 1 << ((rest.start + end) % 64);
+                });
+                rest.start += step.len();
+            }
         }
         self.buffer = lower_case;
         if ends.is_empty() {

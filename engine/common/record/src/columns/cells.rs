@@ -66,16 +66,15 @@ impl Cells {
             }
             _ => self.load_wide(reader)?,
         }
-        self.columns.iter().for_each(|(column, _)| reader.unescape_rows(*column, rows));
-        Some(())
+        self.columns.iter().try_for_each(|(column, _)| reader.unescape_rows(*column, rows))
     }
 
-    /// Returns the code of each row and the indexes of all entries, if the values are in one dictionary that has at
-    /// most as many entries as the number of loaded rows. All of its entries are then available.
+    /// Returns the code of each row and the indexes of all entries, if the values are in one dictionary, and loading
+    /// `row_count` rows has made all of its entries available.
     pub(crate) fn small_dictionary(&self, reader: &ColumnReader, row_count: usize) -> Option<(&[u16], Range<u64>)> {
-        let entries = reader.entries_of(self.columns.first()?.0);
-        let is_small = (1..=row_count as u64).contains(&(entries.end - entries.start));
-        self.narrow().filter(|_| is_small).map(|(codes, _)| (codes, entries))
+        let &(column, kind) = self.columns.first()?;
+        let (codes, _) = self.narrow().filter(|_| !kind.is_numeric() && reader.is_small(column, row_count))?;
+        Some((codes, reader.entries_of(column)))
     }
 
     fn load_wide(&mut self, reader: &mut ColumnReader) -> Option<()> {

@@ -23,7 +23,7 @@ impl ColumnReader {
     /// Decompresses all columns that are not numeric.
     pub(super) fn load_texts(&mut self) -> Option<()> {
         let mut texts = self.used_columns().into_iter().filter(|(_, kind)| !kind.is_numeric());
-        texts.try_for_each(|(column, _)| self.load_narrow(column).map(drop))
+        texts.try_for_each(|(column, _)| self.unpack(column).map(drop))
     }
 
     /// Decompresses a column that has values. Returns them together with the reader, from which they are borrowed.
@@ -31,6 +31,7 @@ impl ColumnReader {
         let kind = self.layout.columns[index].0;
         if !kind.is_numeric() {
             self.load_narrow(index)?;
+            self.load_all_frames(index)?;
             return Some((self, Loaded::Entries(self.narrow_values_of(index))));
         }
         let column = &mut self.columns[index];

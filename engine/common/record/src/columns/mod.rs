@@ -27,10 +27,16 @@
 //!     for each column that a row has:                       they are a part
 //!       of a numeric type: numbers                  the bytes; for a part, only their CRC32C
 //!       otherwise:
-//!         number  size of the dictionary
-//!         packed  its entries, each with a newline
+//!         a dictionary
 //!         numbers 0 for the next unused entry, or an entry's index plus 1; omitted if there is one entry, or one for
 //!                 each value
+//!
+//!   dictionary                                    dictionary with frames, from segment format 6 on
+//!     number  number of entries                     number  0
+//!     packed  the entries, each with a newline      number  number of entries
+//!                                                   number  number of frames
+//!                                                   packed  each frame: its entries in order, each with a newline
+//!                                                   numbers the frame of each entry
 //! ```
 //!
 //! A number is LEB128, and a u32 is big-endian. A column has values only for the rows whose shape includes it. The head
@@ -83,6 +89,12 @@ pub const ROWS_MAX: usize = 1 << 15;
 pub const JSON_BYTES_MAX: usize = 8 << 20;
 /// Maximum total size of the dictionaries.
 const TEXT_BYTES_MAX: usize = 3 << 19;
+/// Size at which a frame is full. Smaller ones compress worse, and larger ones make a search for one host slower.
+pub const FRAME_BYTES: usize = 32 << 10;
+/// Size from which text is divided into frames.
+pub const FRAMED_BYTES_MIN: usize = 4 * FRAME_BYTES;
+/// Maximum number of frames in a dictionary. It leaves later releases a choice of smaller ones.
+const FRAMES_MAX: usize = 1024;
 const COLUMNS_MAX: usize = 512;
 const SHAPES_MAX: usize = 1024;
 const LAYOUT_BYTES_MAX: usize = 256 << 10;

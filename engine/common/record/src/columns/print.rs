@@ -50,6 +50,11 @@ impl ColumnReader {
                 self.load(self.layout.shapes[shape].members[member].1)?;
             }
         }
+        for column in 0..self.columns.len() {
+            if self.columns[column].start.is_some() {
+                self.load_frames(column, rows)?;
+            }
+        }
         let mut printed = std::mem::take(&mut self.printed);
         let outcome = self.print_into(&mut printed, rows);
         self.printed = printed;

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use zstd::zstd_safe::{MAGICNUMBER, find_frame_compressed_size};
 
-use super::dictionary::{Dictionary, Entry};
+use super::dictionary::{Dictionary, Entry, Frame};
 use super::encoding::{Cursor, Numbers, Packed, PartSource, Unpacker, preamble};
 use super::layout::Layout;
 use super::print::Printed;
@@ -50,6 +50,7 @@ pub struct ColumnReader {
     /// The values that were [unpacked](Self::unpack) to 32 bits: `kept_count` that stay, and those of the last column.
     pub(super) scaled: Vec<u32>,
     pub(super) kept_count: usize,
+    pub(super) frames: Vec<Frame>,
     /// The entries of the loaded dictionaries, and their text.
     pub(super) entries: Vec<Entry>,
     pub(super) text: Vec<u8>,
@@ -73,6 +74,7 @@ impl ColumnReader {
         self.text.clear();
         self.shape_counts.clear();
         self.columns.clear();
+        self.frames.clear();
         self.entries.clear();
         self.printed.reset(0);
         bytes.clone_into(&mut self.unpacker.bytes);
@@ -101,7 +103,7 @@ impl ColumnReader {
             self.columns.iter_mut().zip(&self.layout.columns).filter(|(found, _)| found.count > 0)
         {
             if !kind.is_numeric() {
-                column.dictionary = Dictionary::read(&mut cursor, column.count)?;
+                column.dictionary = Dictionary::read(&mut cursor, column.count, &mut self.frames)?;
             }
             if ![1, column.count].contains(&column.dictionary.entry_count) {
                 column.numbers = Some(cursor.numbers()?);
@@ -151,6 +153,16 @@ impl ColumnReader {
             self.lists.push(cursor.packed()?);
         }
         Some(cursor)
+    }
+
+    /// Returns the number of the caller's lists.
+    pub fn list_count(&self) -> usize {
+        self.lists.len()
+    }
+
+    /// Returns whether a dictionary has several frames, which needs segment format 6.
+    pub fn has_frames(&self) -> bool {
+        self.columns.iter().any(|column| column.dictionary.has_frames())
     }
 
     /// Replaces the contents of `out` with one of the caller's lists, unless that is longer than `max`.

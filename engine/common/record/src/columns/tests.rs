@@ -240,6 +240,69 @@ fn typed_rows_print_the_same_in_every_form_and_corrupt_parts_are_refused() {
     }
 }
 
+/// Returns the body of a block whose large dictionaries may have frames.
+fn with_frames(payloads: &[String], topics: &[u64]) -> Vec<u8> {
+    let mut writer = ColumnWriter::new().unwrap();
+    let mut body = Vec::new();
+    payloads.iter().for_each(|payload| assert!(writer.push(payload.as_bytes())));
+    writer.use_frames(|| topics.to_vec());
+    writer.finish(&[], Packing::Compressed, &mut body).unwrap();
+    body
+}
+
+#[test]
+fn the_lines_of_one_origin_share_few_frames() {
+    // 3,000 lines of 200 bytes fill 19 frames. Each of 50 origins has a third of one.
+    let mut random = fastrand::Rng::with_seed(1);
+    let origins = Vec::from_iter((0..3000).map(|_| random.u64(..50)));
+    type Members = fn(u64) -> String;
+    let cases: [(&str, Members); 4] = [
+        ("topic", |_| String::new()),
+        ("sender", |origin| format!(r#""source":"10.0.0.{origin}","#)),
+        ("host beside a finer label", |origin| format!(r#""user":"u{}","host":"h{origin}","#, fastrand::u8(..))),
+        ("unknown key", |origin| format!(r#""method":"m{}","pod":"p{origin}","#, fastrand::u8(..8))),
+    ];
+    for (case, members) in cases {
+        let line = |(number, origin): (usize, &u64)| format!(r#"{{{}"m":"{number:-<200}"}}"#, members(*origin));
+        let payloads = Vec::from_iter(origins.iter().enumerate().map(line));
+        let topics = Vec::from_iter(origins.iter().map(|origin| if case == "topic" { *origin } else { 0 }));
+        let rows = Vec::from_iter((0..3000).filter(|row| origins[*row as usize] == 7));
+        let mut reader = ColumnReader::default();
+        reader.open(&with_frames(&payloads, &topics), 3000).and_then(|()| reader.print(&rows)).unwrap();
+        assert!(rows.iter().all(|row| reader.payload(*row) == payloads[*row as usize].as_bytes()), "{case}");
+        assert!(reader.text.len() < 3 * FRAME_BYTES, "{case}: {}", reader.text.len());
+    }
+}
+
+#[test]
+fn the_addresses_of_flows_get_no_frames() {
+    let flow = |number: u64| format!(r#"{{"src_addr":"2001:db8:1234:5678:9abc:def0:1234:{number:x}"}}"#);
+    let body = with_frames(&Vec::from_iter((0..8000).map(flow)), &Vec::from_iter((0..8000).map(|row| row % 2)));
+    let mut reader = ColumnReader::default();
+    reader.open(&body, 8000).unwrap();
+    assert!(!reader.has_frames());
+}
+
+#[test]
+fn malformed_frames_cause_no_panic() {
+    let payloads = Vec::from_iter((0..40).map(|number| format!(r#"{{"m":"\"{:-<4000}"}}"#, number % 36)));
+    let intact = with_frames(&payloads, &Vec::from_iter((0..40).map(|row| row % 4)));
+    let mut reader = ColumnReader::default();
+    assert!(reader.open(&intact, 40).is_some() && reader.has_frames());
+    let clue = Clue::new(b"7", false);
+    for position in 0..intact.len() {
+        for mask in [1, 0x84] {
+            let mut body = intact.clone();
+            body[position] ^= mask;
+            let _ = reader.open(&body, 40).and_then(|()| {
+                reader.print(&[1, 39])?;
+                let (column, _) = reader.used_columns().pop().filter(|(_, kind)| !kind.is_numeric())?;
+                reader.candidates(column, &[0, 2, 3, 4, 5, 38], &clue)
+            });
+        }
+    }
+}
+
 #[test]
 fn sets_keep_their_values_while_their_shapes_come_and_go() {
     let names = Vec::from_iter((0..12).map(|field| format!("f{field}")));

@@ -2,6 +2,7 @@
 
 mod blocks;
 mod column;
+mod origins;
 mod rows;
 mod sets;
 mod values;
@@ -10,6 +11,7 @@ use std::io;
 
 use self::blocks::Mapping;
 use self::column::{Column, Slots};
+use self::origins::Origins;
 use self::rows::Routes;
 use self::sets::SetRoutes;
 use super::encoding::put_number;
@@ -57,6 +59,8 @@ pub struct ColumnWriter {
     shapes: Column,
     size: Size,
     extension: Vec<u8>,
+    /// Set if the large dictionaries of this block get frames.
+    origins: Option<Origins>,
 }
 
 impl ColumnWriter {
@@ -74,6 +78,7 @@ impl ColumnWriter {
             shapes: Column::default(),
             size: Size::default(),
             extension: Vec::new(),
+            origins: None,
         })
     }
 
@@ -123,6 +128,19 @@ impl ColumnWriter {
         self.size.json_bytes >= FULL.json_bytes || self.size.text_bytes >= FULL.text_bytes
     }
 
+    /// Returns the rows whose payloads were not split.
+    pub fn whole_rows(&mut self) -> impl Iterator<Item = usize> {
+        self.shapes.values.all_narrow().iter().enumerate().filter(|(_, shape)| **shape == 0).map(|(row, _)| row)
+    }
+
+    /// Makes the next call, which must be [`finish`](Self::finish), divide large dictionaries into frames by the
+    /// origins of their rows. `topics` returns a number for each row's topic.
+    pub fn use_frames(&mut self, topics: impl FnOnce() -> Vec<u64>) {
+        if self.columns.iter().any(Column::is_large) {
+            self.origins = Origins::find(self, &topics());
+        }
+    }
+
     /// Appends a body with `lists` and the columns to `out`, and starts the next block. After an error, `out` is empty,
     /// and the writer must not be used again.
     pub fn finish(&mut self, lists: &[&[u8]], packing: Packing, out: &mut Vec<u8>) -> io::Result<()> {
@@ -170,10 +188,16 @@ impl ColumnWriter {
         packer.head.extend_from_slice(&self.layout.0);
         put_number(&mut packer.head, self.size.json_bytes as u64);
         packer.column_id = 0;
+        let origins = self.origins.take();
         self.shapes.values.pack(false, packer)?;
         for (index, column) in self.columns.iter_mut().enumerate().filter(|(_, column)| column.len() > 0) {
             packer.column_id = table.ids[index];
-            column.finish(table.kinds[index], &mut self.slots, packer)?;
+            column.finish(
+                table.kinds[index],
+                origins.as_ref().map(|origins| (origins, index)),
+                &mut self.slots,
+                packer,
+            )?;
         }
         Ok(())
     }

@@ -1,7 +1,9 @@
-//! `eventstream log decompress`: converts a data directory to the format that releases without compression read.
+//! `eventstream log decompress`: converts a data directory to the formats that an earlier release reads.
 
 use std::io::Write as _;
 use std::path::Path;
+
+use eventstream_storage::backup::relist_converted;
 
 use super::local_view;
 use crate::progress::Progress;
@@ -30,6 +32,7 @@ pub fn decompress_newer_than(directory: &Path, version: u32) -> Result<Verdict, 
         converted.map_err(|error| error.to_string())?;
     }
     drop(progress);
+    relist_converted(&directory).map_err(|error| error.to_string())?;
     if lost > 0 {
         eprintln!("eventstream: {lost} records are corrupt or missing; `eventstream log verify` lists their offsets");
     }

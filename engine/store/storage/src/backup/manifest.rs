@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::super::directory::DataDirectory;
 use super::super::disk::DiskFile as _;
 use super::super::error::StorageError;
-use super::super::format::{Form, HEADER_BYTES, SegmentHeader};
-use super::super::log::survey_replicated;
+use super::super::format::{Form, HEADER_BYTES, SegmentHeader, SegmentName};
+use super::super::log::{survey_replicated, trailer};
 use super::super::version;
 use super::{CLUSTER, read_if_present};
 
@@ -106,6 +106,28 @@ fn compare_segment(backup: &Path, name: &str, listed: Extent) -> std::io::Result
     let other_form = other_form.filter(|_| !name.starts_with(CLUSTER));
     let bytes = file.length()?;
     Ok((other_form.is_none() && bytes < listed.bytes).then(|| format!("has only {bytes} of {} bytes", listed.bytes)))
+}
+
+/// Updates the sizes in a backup's manifest after compressed segments have been rewritten in another format. It does
+/// nothing in any other directory, and leaves the size of a segment that has lost its end.
+#[doc(hidden)]
+pub fn relist_converted(directory: &DataDirectory) -> Result<(), StorageError> {
+    let Some(mut manifest) = Manifest::read(directory.path())? else { return Ok(()) };
+    let mut has_changed = false;
+    for (name, listed) in manifest.segments.iter_mut().filter(|(_, listed)| listed.is_compressed) {
+        if let Some(bytes) = complete_bytes(&directory.path().join(name)) {
+            has_changed |= std::mem::replace(&mut listed.bytes, bytes) != bytes;
+        }
+    }
+    if has_changed { manifest.write(directory) } else { Ok(()) }
+}
+
+/// Returns the size of a compressed segment that ends with its trailer.
+fn complete_bytes(path: &Path) -> Option<u64> {
+    let name = SegmentName::of_file(path.file_name()?.to_str()?, SegmentName::SEGMENT)?;
+    let file = File::open(path).ok()?;
+    let bytes = file.length().ok()?;
+    trailer(&file, bytes, name.salt).ok()?.map(|_| bytes)
 }
 
 /// Returns the id of the last run in a directory, if its `run` file is intact.

@@ -138,7 +138,8 @@ impl SegmentCopy {
         if self.corruption.is_none()
             && (self.next_offset() >= limit
                 || self.extent.bytes > listed.bytes
-                || self.extent.is_compressed != listed.is_compressed)
+                || self.extent.is_compressed
+                || listed.is_compressed)
         {
             *listed = self.extent;
         }

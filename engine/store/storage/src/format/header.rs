@@ -12,7 +12,9 @@ const VERSION: u32 = 2;
 const TEXT_BLOCKS_VERSION: u32 = 3;
 /// Blocks without parts or filters, which are only read.
 const WHOLE_BLOCKS_VERSION: u32 = 4;
-const BLOCKS_VERSION: u32 = 5;
+pub(crate) const BLOCKS_VERSION: u32 = 5;
+/// The compressed form with text in frames.
+pub(crate) const FRAMES_VERSION: u32 = 6;
 /// From version 4 on, this bit in the length of the stream's name marks the compressed form.
 const COMPRESSED_BIT: u8 = 0x80;
 const CHECKED_BYTES: usize = HEADER_BYTES - 4;
@@ -90,7 +92,10 @@ impl SegmentHeader {
     }
 
     pub(crate) fn encode_as(&self, form: Form) -> [u8; HEADER_BYTES] {
-        let version = if form == Form::Plain { VERSION } else { BLOCKS_VERSION };
+        self.encode_version(form, if form == Form::Plain { VERSION } else { BLOCKS_VERSION })
+    }
+
+    pub(crate) fn encode_version(&self, form: Form, version: u32) -> [u8; HEADER_BYTES] {
         let SegmentName { number, base_offset, salt } = self.name;
         let stream = &self.stream.as_bytes()[..self.stream.len().min(STREAM_NAME_BYTES_MAX)];
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
@@ -133,7 +138,9 @@ impl SegmentHeader {
         let form = match (*magic, u32::from_be_bytes(*version), stream_bytes & COMPRESSED_BIT) {
             (MAGIC, VERSION, 0) => Form::Plain,
             (MAGIC, WHOLE_BLOCKS_VERSION..=BLOCKS_VERSION, 0) => Form::Mixed,
-            (MAGIC, WHOLE_BLOCKS_VERSION..=BLOCKS_VERSION, _) | (MAGIC, TEXT_BLOCKS_VERSION, 0) => Form::Compressed,
+            (MAGIC, WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, COMPRESSED_BIT) | (MAGIC, TEXT_BLOCKS_VERSION, 0) => {
+                Form::Compressed
+            }
             _ => return None,
         };
         let header = Self {

@@ -29,6 +29,7 @@
 //! In version 2, a segment has only records. From version 4 on, a *block* of records can stand wherever a record
 //! can; see `block.rs`. A closed segment may be replaced by a compressed one with the same name, which has only blocks
 //! and a table of them. The top bit of the name's length then marks it. Version 3 is the earlier compressed form.
+//! Version 6 is a compressed segment in which a block has text in frames; any other still has version 5.
 
 mod block;
 mod body;
@@ -50,6 +51,6 @@ pub use record::{
 };
 
 pub(super) use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockHeader, TRAILER_MAGIC};
-pub(super) use body::{BLOCK_RECORDS_FULL, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records};
-pub(super) use header::Form;
+pub(super) use body::{BLOCK_RECORDS_FULL, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records, is_text};
+pub(super) use header::{BLOCKS_VERSION, FRAMES_VERSION, Form};
 pub(super) use record::{HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, topic_of};

@@ -14,7 +14,9 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use super::super::disk::DiskFile;
 use super::super::error::StorageError;
-use super::super::format::{BLOCK_MAGIC, BlockHeader, Form, HEADER_BYTES, SegmentHeader, TRAILER_MAGIC, encode};
+use super::super::format::{
+    BLOCK_MAGIC, BLOCKS_VERSION, BlockHeader, FRAMES_VERSION, Form, HEADER_BYTES, SegmentHeader, TRAILER_MAGIC, encode,
+};
 use super::closing::EARLY_CLOSE_BYTES;
 use super::files::{REPLACEMENT, write_index};
 use super::index::Index;
@@ -78,7 +80,7 @@ impl View {
         let path = self.directory.join(segment.file());
         let compressed = self.disk.open_to_read(&path).and_then(|source| {
             let mut output = Output::create(self, stop)?;
-            let index = write_compressed(&*source, segment, buffers, &mut output)?;
+            let (index, _) = write_compressed(&*source, segment, buffers, &mut output)?;
             // Declared last, so that it is released before the source is closed. Freeing the source's space is slow.
             let _names = self.lock_names(stop)?;
             // Retention removes a segment from the list first, and then deletes its file while holding the lock.
@@ -117,7 +119,8 @@ impl View {
         self.decompress_newer_than(2, converted)
     }
 
-    /// Like [`decompress`](Self::decompress), but keeps the segments whose format is at most `version`.
+    /// Like [`decompress`](Self::decompress), but keeps the segments whose format is at most `version`. If that is 5,
+    /// the newer ones stay compressed, unless they are corrupt.
     pub fn decompress_newer_than(&self, version: u32, mut converted: impl FnMut(&Index)) -> Result<(), StorageError> {
         self.remove_catalog();
         let (disk, stop) = (&*self.disk, AtomicBool::new(false));
@@ -131,34 +134,67 @@ impl View {
             if segment.entries.is_some() || SegmentHeader::version(&header).is_some_and(|found| found <= version) {
                 continue;
             }
-            let mut output = Output::create(self, &stop).map_err(StorageError::at(&path, "decompress"))?;
-            let index = write_plain(segment, &mut output).map_err(StorageError::at(&path, "decompress"))?;
+            let (output, index) =
+                self.write_older(segment, version, &stop).map_err(StorageError::at(&path, "decompress"))?;
             // After a crash, the old index must not be taken for that of the new file.
             let _ = disk.remove(&self.directory.join(segment.header.name.index_file()));
             sync_directory()?;
             output.replace(&path).map_err(StorageError::at(&path, "decompress"))?;
-            write_index(disk, &self.directory, &index)?;
+            if !index.is_compressed {
+                write_index(disk, &self.directory, &index)?;
+            }
             sync_directory()?;
             converted(&index);
         }
         Ok(())
     }
+
+    /// Writes a segment in a format of at most `version`.
+    fn write_older<'d>(
+        &'d self,
+        segment: &Arc<Segment>,
+        version: u32,
+        stop: &'d AtomicBool,
+    ) -> io::Result<(Output<'d>, Index)> {
+        if version >= BLOCKS_VERSION
+            && segment.index().is_some_and(|index| index.is_compressed && index.quarantined.is_empty())
+        {
+            let source = self.disk.open_to_read(&self.directory.join(segment.file()))?;
+            let mut buffers = CompressionBuffers { merger: Merger::without_frames(), job: MergeJob::default() };
+            let mut output = Output::create(self, stop)?;
+            match write_compressed(&*source, segment, &mut buffers, &mut output) {
+                Ok((index, written)) if written <= version => return Ok((output, index)),
+                Err(error) if error.kind() != ErrorKind::InvalidData => return Err(error),
+                // Only the plain format can keep the intact records around a gap.
+                _ => {}
+            }
+        }
+        let mut output = Output::create(self, stop)?;
+        write_plain(segment, &mut output).map(|index| (output, index))
+    }
 }
 
-/// Writes the compressed form of a segment, and returns its index.
+/// Writes the compressed form of a segment, and returns its index and its format version.
 fn write_compressed(
     source: &dyn DiskFile,
     segment: &Segment,
     buffers: &mut CompressionBuffers,
     out: &mut Output,
-) -> io::Result<Index> {
+) -> io::Result<(Index, u32)> {
     let (header, salt, limit_offset) = (&segment.header, segment.header.name.salt, segment.next_offset());
     let (epoch, end) = (Some(header.epoch), segment.end());
     let mut scan = Scan { file: source, salt, epoch, end, limit_offset, has_blocks: true };
     out.write(&header.encode_as(Form::Compressed))?;
     // After a failure, they may hold part of a block, so only a success returns them.
     let CompressionBuffers { merger, mut job } = std::mem::take(buffers);
-    let mut blocks = BlockWriter { segment, out, pool: Pool::new(merger), table: Vec::new(), summary: None };
+    let mut blocks = BlockWriter {
+        segment,
+        out,
+        pool: Pool::new(merger),
+        table: Vec::new(),
+        summary: None,
+        version: BLOCKS_VERSION,
+    };
     blocks.pool.start_threads("compress", blocks.out.view.compression_threads());
     let mut window = Window::default();
     let (mut position, mut offset) = (HEADER_BYTES as u64, segment.base_offset());
@@ -191,7 +227,7 @@ fn write_compressed(
 
     let index = blocks.finish()?;
     *buffers = CompressionBuffers { merger: blocks.pool.local, job };
-    Ok(index)
+    Ok((index, blocks.version))
 }
 
 /// Appends the blocks of finished jobs to a compressed segment.
@@ -201,6 +237,8 @@ struct BlockWriter<'a, 'd> {
     pool: Pool<Merger>,
     table: Vec<u8>,
     summary: Option<BlockHeader>,
+    /// The oldest format version that can hold the blocks so far.
+    version: u32,
 }
 
 impl BlockWriter<'_, '_> {
@@ -221,6 +259,9 @@ impl BlockWriter<'_, '_> {
         if self.out.stop.load(Ordering::Relaxed) || !self.out.view.has(self.segment) {
             return Err(ErrorKind::Interrupted.into());
         }
+        if std::mem::take(&mut job.blocks.has_frames) {
+            self.version = FRAMES_VERSION;
+        }
         for (header, mut bytes) in std::mem::take(&mut job.blocks.finished) {
             let encoded = header.encode(BLOCK_MAGIC, self.segment.header.name.salt);
             bytes[..encoded.len()].copy_from_slice(&encoded);
@@ -237,6 +278,9 @@ impl BlockWriter<'_, '_> {
         let trailer = self.summary.ok_or_else(|| invalid("it has no records".to_owned()))?.with_body(&self.table);
         self.table.extend(trailer.encode(TRAILER_MAGIC, self.segment.header.name.salt));
         self.out.write(&self.table)?;
+        if self.version != BLOCKS_VERSION {
+            self.out.file.pwrite_all(&self.segment.header.encode_version(Form::Compressed, self.version), 0)?;
+        }
         self.out.sync()?;
         Ok(Index::of_compressed(self.segment.header.clone(), Some(&trailer), self.out.length))
     }

@@ -64,7 +64,7 @@ pub(crate) fn form_of(file: &dyn DiskFile) -> io::Result<Option<Form>> {
 }
 
 /// Reads the trailer, which summarizes the segment. Returns `None` if it is corrupt or missing.
-pub(super) fn trailer(file: &dyn DiskFile, length: u64, salt: u32) -> io::Result<Option<BlockHeader>> {
+pub(crate) fn trailer(file: &dyn DiskFile, length: u64, salt: u32) -> io::Result<Option<BlockHeader>> {
     let mut bytes = [0; BLOCK_HEADER_BYTES];
     file.pread(&mut bytes, length.saturating_sub(BLOCK_HEADER_BYTES as u64))?;
     Ok(BlockHeader::decode(&bytes, TRAILER_MAGIC, salt))

@@ -9,7 +9,7 @@ use eventstream_record::columns::{BODY_VERSION, Digest, FilterBuilder, Packing, 
 
 use super::pool::Worker;
 use crate::format::{
-    BLOCK_HEADER_BYTES, BLOCK_RECORDS_FULL, BlockDecoder, BlockEncoder, BlockHeader, RecordView, Records,
+    BLOCK_HEADER_BYTES, BLOCK_RECORDS_FULL, BlockDecoder, BlockEncoder, BlockHeader, RecordView, Records, is_text,
 };
 
 /// The size of a job. It makes several blocks, because the last one is seldom full.
@@ -40,6 +40,8 @@ pub(super) struct MergeJob {
 #[derive(Default)]
 pub(super) struct Blocks {
     pub finished: Vec<EncodedBlock>,
+    /// Whether any of them has frames.
+    pub has_frames: bool,
     /// The buffer of a block that has been written.
     pub spare: Vec<u8>,
     /// That of a source that has been merged, which is much smaller under a light load.
@@ -80,15 +82,19 @@ impl MergeJob {
     }
 }
 
-/// The buffers are created for the first job, and again after an error.
 #[derive(Default)]
-pub(super) struct Merger(Option<Box<Buffers>>);
+pub(super) struct Merger {
+    /// They are created for the first job, and again after an error.
+    buffers: Option<Box<Buffers>>,
+    /// Whether to write segment format 5, for an earlier release.
+    avoids_frames: bool,
+}
 
 impl Worker for Merger {
     type Job = MergeJob;
 
     fn fork(&self) -> Self {
-        Self::default()
+        Self { buffers: None, ..*self }
     }
 
     fn run(&mut self, job: &mut MergeJob) {
@@ -98,6 +104,10 @@ impl Worker for Merger {
 }
 
 impl Merger {
+    pub const fn without_frames() -> Self {
+        Self { buffers: None, avoids_frames: true }
+    }
+
     /// Merges the sources that a job has so far. The same merger must then run the job.
     pub fn add_sources(&mut self, job: &mut MergeJob) {
         self.attempt(job, |buffers, job| job.sources.drain(..).try_for_each(|it| buffers.add(it, &mut job.blocks)));
@@ -105,13 +115,15 @@ impl Merger {
 
     fn attempt(&mut self, job: &mut MergeJob, step: impl FnOnce(&mut Buffers, &mut MergeJob) -> io::Result<()>) {
         if job.error.is_none() {
-            let buffers = self.0.take().map_or_else(Buffers::new, Ok);
-            job.error = buffers.and_then(|mut buffers| step(&mut buffers, job).map(|()| self.0 = Some(buffers))).err();
+            let buffers = self.buffers.take().map_or_else(|| Buffers::new(!self.avoids_frames), Ok);
+            job.error =
+                buffers.and_then(|mut buffers| step(&mut buffers, job).map(|()| self.buffers = Some(buffers))).err();
         }
     }
 }
 
 struct Buffers {
+    uses_frames: bool,
     /// Turns plain records into blocks, which are then merged like the others.
     splitter: BlockEncoder,
     decoded: Records,
@@ -124,9 +136,10 @@ struct Buffers {
 }
 
 impl Buffers {
-    fn new() -> io::Result<Box<Self>> {
+    fn new(uses_frames: bool) -> io::Result<Box<Self>> {
         let (decoded, source, digest, result, filter) = Default::default();
         Ok(Box::new(Self {
+            uses_frames,
             splitter: BlockEncoder::new()?,
             decoded,
             source,
@@ -175,7 +188,8 @@ impl Buffers {
     fn add_source(&mut self, header: BlockHeader, out: &mut Blocks) -> io::Result<()> {
         self.source.load_lists().ok_or_else(|| malformed(&header))?;
         let is_compressed = self.source.body.first() != Some(&BODY_VERSION) || head_bytes(&self.source.body).is_some();
-        let is_kept = is_compressed && !self.source.columns.has_columns();
+        let needs_change = if self.uses_frames { self.source.suits_frames() } else { self.source.has_frames() };
+        let is_kept = is_compressed && !self.source.columns.has_columns() && !needs_change;
         if is_kept || !self.append_source(&header)? {
             self.finish(out)?;
             if is_kept || !self.append_source(&header)? {
@@ -192,6 +206,9 @@ impl Buffers {
 
     fn finish(&mut self, out: &mut Blocks) -> io::Result<()> {
         self.result.body.clear();
+        if self.uses_frames {
+            self.merged.use_frames();
+        }
         let Some(header) = self.merged.finish(Packing::Compressed, &mut self.result.body)? else { return Ok(()) };
         let mut digest = Digest::default();
         self.result
@@ -218,12 +235,12 @@ fn with_filter(
     bytes.reserve(BLOCK_HEADER_BYTES + body_bytes + body_bytes / FILTER_DIVISOR);
     bytes.resize(BLOCK_HEADER_BYTES, 0);
     bytes.extend_from_slice(&block.body);
-    let sample = block.whole_payloads().ok_or_else(|| malformed(&header))?.iter().take(4096);
-    if sample.filter(|byte| **byte < b'\t').count() < 64 {
+    if is_text(block.whole_payloads().ok_or_else(|| malformed(&header))?) {
         block.add_to_filter(filter).ok_or_else(|| malformed(&header))?;
         filter.finish(header.body_checksum, body_bytes / FILTER_DIVISOR, &mut bytes);
     }
     let filter_bytes = (bytes.len() - BLOCK_HEADER_BYTES - body_bytes) as u32;
+    out.has_frames |= block.has_frames();
     out.finished.push((BlockHeader { filter_bytes, ..header }, bytes));
     Ok(())
 }

@@ -36,6 +36,7 @@ fn stored(payloads: &[&[u8]]) -> (Vec<u8>, Vec<u8>) {
     writer.finish(&[], Packing::Quick, &mut quick).unwrap();
     reader.open(&quick, payloads.len()).unwrap();
     assert_eq!(writer.append(&mut reader, payloads.len(), &mut Default::default()), Some(true));
+    writer.use_frames(|| vec![0; payloads.len()]);
     writer.finish(&[], Packing::Compressed, &mut body).unwrap();
     reader.open(&body, payloads.len()).and_then(|()| reader.print(&split)).unwrap();
     split.iter().for_each(|row| assert_eq!(reader.payload(*row), payloads[*row as usize]));

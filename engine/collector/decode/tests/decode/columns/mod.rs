@@ -128,6 +128,42 @@ proptest! {
 }
 
 #[test]
+fn text_in_frames_gives_the_same_results() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let pieces = ["timeout", "TIMED out", r#"say \"hi\""#, r"\u0074imeout", "\u{212a}elvin", r"a\/b", "ok"];
+    let line = |number| {
+        let host = random.u32(..40).min(random.u32(..40));
+        // Some messages are shared by several hosts, some are repeated in `raw`, and some rows have none.
+        let serial = if random.u8(..5) == 0 { 0 } else { number };
+        let message = format!("{} {serial:-<400}", random.choice(pieces).unwrap());
+        let members = match random.u8(..10) {
+            0 => r#""message":7"#.to_owned(),
+            1 => r#""other":true"#.to_owned(),
+            2 => format!(r#""message":"{message}","raw":"<3>{message}""#),
+            _ => format!(r#""message":"{message}""#),
+        };
+        format!(r#"{{"app":"a{}","host":"h{host}",{members}}}"#, host % 3)
+    };
+    let payloads = Vec::from_iter((0..700).map(line));
+    let filters = ["host == 'h30'", "message contains 'hi' and host == 'h1'", "app == 'a1' or message == 7"];
+    let mut match_count = 0;
+    for (filter, term) in filters.into_iter().flat_map(|it| ["timeout", "kelvin", "a/b"].map(|term| (it, term))) {
+        for spec in [None, Some(summary("message", "", ""))] {
+            let compile = || {
+                let mut query = PayloadQuery::new(Some(filter), spec.as_ref(), 4 << 20).ok()?;
+                query.set_words(vec![WordFilter::new(term)?]);
+                Some(query)
+            };
+            match_count += compare(&payloads, compile).unwrap().0.len();
+        }
+    }
+    assert!(match_count > 100, "{match_count}");
+    for term in ["timeout", "\"hi\"", "kelvin"] {
+        assert!(compare::assert_same_terms(&payloads, term).unwrap().len() > 50, "{term}");
+    }
+}
+
+#[test]
 fn a_value_of_the_wrong_type_causes_a_warning_unless_another_condition_decides() {
     let payloads = [r#"{"kind":"a","n":5}"#, r#"{"kind":"b","n":"5"}"#];
     for (filter, warns) in [

@@ -79,7 +79,7 @@ impl ColumnWriter {
     /// Accounts for the size, the columns and the shapes of a source. Returns `None` if they do not fit.
     fn make_space(&mut self, source: &ColumnReader) -> Option<()> {
         let texts = source.used_columns().into_iter().filter(|(_, kind)| !kind.is_numeric());
-        let text_bytes = texts.map(|(column, _)| source.stored_text(column).len()).sum();
+        let text_bytes = texts.flat_map(|(column, _)| source.stored_texts(column)).map(|text| text.len()).sum();
         let size = self.size.plus(source.printed.total_bytes, text_bytes)?;
         // A merged block is kept for long, so it inherits no shapes that it may not use.
         if self.shapes.len() == 0 && self.mapping.known_count(source) < self.splitter.table.shape_count() {
@@ -97,8 +97,11 @@ impl ColumnWriter {
             Loaded::Constant(number) => target.repeat_number(number, source.columns[column].count),
             Loaded::Scaled { values, base, unit } => target.values.extend_scaled(values, base, unit),
             Loaded::Wide(values) => target.values.wide().extend_from_slice(values),
+            Loaded::Entries(indexes) if source.columns[column].dictionary.has_frames() => {
+                target.extend_entries(source.entries_of(column).map(|entry| source.escaped_entry(entry)), indexes);
+            }
             Loaded::Entries(indexes) => {
-                let text = source.stored_text(column);
+                let text = source.stored_texts(column).next().unwrap_or_default();
                 let entries = source.entries_of(column);
                 let ends = (entries.start as u32..entries.end as u32)
                     .map(|entry| (source.stored_entry(entry.into()).end + 1 - text.start) as u32);

@@ -3,17 +3,23 @@
 use std::io;
 use std::ops::Range;
 
+use super::origins::Origins;
 use super::values::Values;
-use crate::columns::Kind;
 use crate::columns::digest::hash_text;
 use crate::columns::encoding::put_number;
 use crate::columns::packer::{Packer, Packing};
+use crate::columns::{FRAME_BYTES, FRAMED_BYTES_MIN, Kind};
 use crate::prefetch::{prefetch_address, prefetch_start};
 use crate::set::ROWS_MAX;
+use crate::vector::positions;
 use crate::words::mix;
 
 /// Number of entries that a dictionary can look up. An entry that loses its slot to another is added again.
 const SLOT_COUNT: usize = 8192;
+
+/// Size of the longest IPv6 address, with its newline. A dictionary whose entries are no longer than that on average
+/// gets no frames, which spares flows the cost.
+const SHORT_ENTRY_BYTES: usize = 40;
 
 /// The latest entry for each hash. A slot can be stale, so the text or its number is always compared.
 pub(super) type Slots = [u16; SLOT_COUNT];
@@ -156,6 +162,24 @@ impl Column {
         self.values.narrow.extend(indexes.iter().map(move |index| first_index + u32::from(*index)));
     }
 
+    /// Like [`extend_texts`](Self::extend_texts), for entries that are not adjacent.
+    pub(super) fn extend_entries<'a>(&mut self, entries: impl Iterator<Item = &'a [u8]>, indexes: &[u16]) {
+        let first_index = self.ends.len() as u32;
+        entries.for_each(|entry| self.push_entry(entry));
+        self.values.narrow.extend(indexes.iter().map(move |index| first_index + u32::from(*index)));
+    }
+
+    /// Returns whether the dictionary is worth dividing into frames.
+    pub(super) fn is_large(&self) -> bool {
+        self.text.len() >= FRAMED_BYTES_MIN && self.text.len() > SHORT_ENTRY_BYTES * self.ends.len()
+    }
+
+    /// Returns a number for each text or IPv4 address, which is the same for equal values.
+    pub(super) fn fingerprints(&mut self) -> impl Iterator<Item = u64> {
+        let hashes = Vec::from_iter((0..self.ends.len()).map(|index| hash_text(&self.text[self.entry(index)])));
+        self.values.all_narrow().iter().map(move |value| hashes.get(*value as usize).map_or((*value).into(), |it| *it))
+    }
+
     /// Removes the entries that repeat earlier ones. Doing this one column at a time keeps the slots in the L1 cache.
     fn deduplicate(&mut self, slots: &mut Slots) {
         // A stale slot would cost a mispredicted branch, and often a comparison.
@@ -187,12 +211,18 @@ impl Column {
         self.ends.truncate(kept_count);
     }
 
-    /// Packs the column, and empties it.
-    pub(super) fn finish(&mut self, kind: Kind, slots: &mut Slots, packer: &mut Packer) -> io::Result<()> {
+    /// Packs the column, and empties it. It gets frames only with the `origins` of the block and its own index there.
+    pub(super) fn finish(
+        &mut self,
+        kind: Kind,
+        origins: Option<(&Origins, usize)>,
+        slots: &mut Slots,
+        packer: &mut Packer,
+    ) -> io::Result<()> {
         if kind.is_numeric() {
             self.values.pack(kind == Kind::Time, packer)?;
         } else {
-            self.pack_dictionary(slots, packer)?;
+            self.pack_dictionary(origins, slots, packer)?;
         }
         self.values.clear();
         self.text.clear();
@@ -201,12 +231,22 @@ impl Column {
         Ok(())
     }
 
-    fn pack_dictionary(&mut self, slots: &mut Slots, packer: &mut Packer) -> io::Result<()> {
+    fn pack_dictionary(
+        &mut self,
+        origins: Option<(&Origins, usize)>,
+        slots: &mut Slots,
+        packer: &mut Packer,
+    ) -> io::Result<()> {
         if packer.packing == Packing::Compressed && self.ends.len() > 2 {
             self.deduplicate(slots);
         }
-        put_number(&mut packer.head, self.ends.len() as u64);
-        packer.put_text(&self.text)?;
+        match origins.filter(|_| self.is_large()).and_then(|(origins, column)| self.place(origins, column)) {
+            Some(placement) => self.pack_frames(&placement, packer)?,
+            None => {
+                put_number(&mut packer.head, self.ends.len() as u64);
+                packer.put_text(&self.text)?;
+            }
+        }
         if self.ends.len() == 1 || self.ends.len() == self.len() {
             return Ok(());
         }
@@ -217,6 +257,60 @@ impl Column {
             *value = std::hint::select_unpredictable(is_first_use, 0, *value + 1);
         }
         self.values.pack(false, packer)
+    }
+
+    /// Returns the frame of each entry, unless there would be only one.
+    fn place(&mut self, origins: &Origins, column: usize) -> Option<Vec<u16>> {
+        // For each entry, whether only one sender uses it, and the origin of its first row.
+        let mut first_uses: Vec<(bool, [u16; 3])> = Vec::with_capacity(self.ends.len());
+        for (row, entry) in origins.rows_of(column).zip(self.values.all_narrow()) {
+            let origin @ [_, sender, _] = origins.rows[row];
+            match first_uses.get_mut(*entry as usize) {
+                Some((is_private, [_, first_sender, _])) => *is_private &= *first_sender == sender,
+                None => first_uses.push((true, origin)),
+            }
+        }
+        (first_uses.len() == self.ends.len()).then_some(())?;
+        // Shared entries come first. With their first senders, they would lead the others to many frames.
+        let rank = |(entry, (is_private, origin)): (u64, (bool, [u16; 3]))| {
+            origin.into_iter().fold(u64::from(is_private), |rank, label| rank << 16 | u64::from(label)) << 15 | entry
+        };
+        let mut ranks = Vec::from_iter((0..).zip(first_uses).map(rank));
+        ranks.sort_unstable();
+        let mut placement = vec![0; ranks.len()];
+        let mut frame = 0;
+        let mut filled_bytes = 0;
+        for entry in ranks.into_iter().map(|rank| (rank % (1 << 15)) as usize) {
+            if filled_bytes >= FRAME_BYTES {
+                frame += 1;
+                filled_bytes = 0;
+            }
+            placement[entry] = frame;
+            filled_bytes += self.entry(entry).len() + 1;
+        }
+        (frame > 0).then_some(placement)
+    }
+
+    fn pack_frames(&self, placement: &[u16], packer: &mut Packer) -> io::Result<()> {
+        let frame_count = placement.iter().max().map_or(0, |last| last + 1);
+        for number in [0, self.ends.len() as u64, frame_count.into()] {
+            put_number(&mut packer.head, number);
+        }
+        let mut text = Vec::with_capacity(2 * FRAME_BYTES);
+        for number in 0..frame_count {
+            text.clear();
+            for entry in positions(placement, 0, |frame| frame == number) {
+                let entry = self.entry(entry as usize);
+                text.extend_from_slice(&self.text[entry.start..=entry.end]);
+            }
+            packer.put_text(&text)?;
+        }
+        // The planes of the codes have other contents, and so need their own choice of compression.
+        let column_id = packer.column_id;
+        packer.column_id = !column_id;
+        let packed = packer.put_numbers(placement, 0, 1);
+        packer.column_id = column_id;
+        packed
     }
 
     pub(super) fn buffer_bytes(&self) -> usize {

@@ -7,6 +7,7 @@ use eventstream_core::frame::{FLAG_ID, FLAG_TIME, HEADER_BYTES, LENGTH_BYTES, Sh
 use eventstream_record::columns::{BODY_VERSION, ColumnReader, Cursor, Digest, FilterBuilder, PartSource};
 use eventstream_record::{Block, Matched, Matcher};
 
+use super::whole::{self, Frames};
 use super::{BLOCK_RECORDS_MAX, CODES_BYTES, DECODED_BYTES_MAX, Extras, ID_BYTES, Lists, Records};
 use crate::format::block::BlockHeader;
 use crate::format::record::{CLASS_AT, PREFIX_BYTES, RECORD_ALIGN, RECORD_BYTES_MIN};
@@ -30,6 +31,7 @@ pub(crate) struct BlockDecoder {
     is_in_order: bool,
     /// For each row, the location of its payload if that is not in the columns.
     payloads: Vec<Range<u32>>,
+    frames: Frames,
 }
 
 impl BlockDecoder {
@@ -40,7 +42,11 @@ impl BlockDecoder {
         let Lists { templates, keys, lengths, times, extras, payloads } = &self.lists;
         let buffers = [&self.body, templates, keys, lengths, times, extras, payloads].map(Vec::capacity);
         let rows = 12 * self.times_ns.capacity() + 8 * self.payloads.capacity();
-        CONTEXT_BYTES + buffers.into_iter().sum::<usize>() + rows + self.columns.buffer_bytes()
+        CONTEXT_BYTES
+            + buffers.into_iter().sum::<usize>()
+            + rows
+            + self.frames.buffer_bytes()
+            + self.columns.buffer_bytes()
     }
 
     /// Verifies the body's checksum, and decompresses the topics.
@@ -140,27 +146,65 @@ impl BlockDecoder {
         (self.key(row), self.times_ns[row as usize])
     }
 
-    /// Returns the payloads that are not in the columns, concatenated.
+    /// Returns the payloads that are not in the columns, concatenated in any order.
     pub fn whole_payloads(&mut self) -> Option<&[u8]> {
-        self.decompress(Lists::PAYLOADS)?;
+        match self.has_whole_frames() {
+            true => self.load_whole(&Vec::from_iter(0..self.row_count() as u32))?,
+            false => self.decompress(Lists::PAYLOADS)?,
+        }
         Some(&self.lists.payloads)
+    }
+
+    fn has_whole_frames(&self) -> bool {
+        self.columns.list_count() > Lists::COUNT
+    }
+
+    /// Returns whether the block needs segment format 6.
+    pub fn has_frames(&self) -> bool {
+        self.has_whole_frames() || self.columns.has_frames()
+    }
+
+    /// Returns whether the payloads of a loaded block that are not in the columns are worth dividing into frames.
+    pub fn suits_frames(&self) -> bool {
+        whole::suits_frames(&self.lists.payloads, self.templates.len())
     }
 
     /// Prepares [`payload`](Self::payload) for those of `rows` that are not in the columns.
     pub fn load_whole(&mut self, rows: &[u32]) -> Option<()> {
-        if !self.payloads.is_empty()
-            || self.columns.is_all_split()
-            || rows.iter().all(|row| self.columns.is_split(*row))
-        {
+        if self.columns.is_all_split() || rows.iter().all(|row| self.columns.is_split(*row)) {
             return Some(());
         }
-        self.decompress(Lists::LENGTHS).and_then(|()| self.decompress(Lists::PAYLOADS))?;
-        let (mut lengths, mut payloads) = (Cursor::new(&self.lists.lengths), Cursor::new(&self.lists.payloads));
-        for row in 0..self.row_count() as u32 {
-            let payload = payloads.take(if self.columns.is_split(row) { 0 } else { lengths.number()? as usize })?;
-            self.payloads.push(payload.start as u32..payload.end as u32);
+        if self.payloads.is_empty() {
+            self.locate_whole()?;
+        }
+        if self.has_whole_frames() {
+            for &row in rows {
+                if !self.columns.is_split(row) {
+                    let key = self.key(row);
+                    self.frames.load(&mut self.columns, key, &mut self.lists.payloads)?;
+                }
+            }
         }
         Some(())
+    }
+
+    /// Finds the payloads that are not in the columns. Unless they are in frames, they are loaded too.
+    fn locate_whole(&mut self) -> Option<()> {
+        self.decompress(Lists::LENGTHS).and_then(|()| self.decompress(Lists::PAYLOADS))?;
+        let mut lengths = Cursor::new(&self.lists.lengths);
+        let mut end = 0_u32;
+        for row in 0..self.row_count() as u32 {
+            let length = if self.columns.is_split(row) { 0 } else { lengths.number()?.try_into().ok()? };
+            let start = end;
+            end = start.checked_add(length)?;
+            self.payloads.push(start..end);
+        }
+        if self.has_whole_frames() {
+            self.load_keys()?;
+            let bytes = self.frames.locate(&mut self.columns, &self.keys, &mut self.payloads)?;
+            self.lists.payloads.resize(bytes, 0);
+        }
+        (end as usize <= self.lists.payloads.len()).then_some(())
     }
 
     /// Prepares [`payload`](Self::payload) for `rows`, which must be in ascending order.
@@ -177,11 +221,15 @@ impl BlockDecoder {
         &self.lists.payloads[payload.start as usize..payload.end as usize]
     }
 
+    fn has_extras(&self) -> bool {
+        self.templates().any(|template| flags(template) != (0, 0))
+    }
+
     /// Returns the extras of each row, once they are decompressed. It stops early if they are malformed.
     #[inline(always)]
     pub(super) fn extras(&self) -> impl Iterator<Item = Extras<'_>> {
         let (list, mut sent_ns) = (&self.lists.extras[..], 0);
-        let (mut cursor, has_any) = (Cursor::new(list), self.templates().any(|template| flags(template) != (0, 0)));
+        let (mut cursor, has_any) = (Cursor::new(list), self.has_extras());
         (0..self.row_count() as u32).map_while(move |row| {
             if !has_any {
                 return Some(Extras::default());
@@ -212,7 +260,7 @@ impl BlockDecoder {
 
     /// Returns whether all payloads are in the columns, and no record has extras.
     pub(super) fn has_only_columns(&self) -> bool {
-        self.columns.is_all_split() && self.templates().all(|template| flags(template) == (0, 0))
+        self.columns.is_all_split() && !self.has_extras()
     }
 
     /// Returns the payloads of a loaded block that are not in the columns.
@@ -262,14 +310,17 @@ impl BlockDecoder {
     pub fn append(&mut self, rows: &[u32], out: &mut Records) -> Option<()> {
         self.load_rows().and_then(|()| self.decompress(Lists::EXTRAS))?;
         // Extras can only be read from their start.
-        let step = if self.lists.extras.is_empty() { PRINTED_ROWS } else { self.row_count() };
+        let has_extras = self.has_extras();
+        let step = if has_extras { self.row_count() } else { PRINTED_ROWS };
         let bytes_max = out.bytes.len() + DECODED_BYTES_MAX;
         for rows in rows.chunks(step) {
             self.columns.discard_printed();
             self.load_payloads(rows)?;
-            let (mut extras, mut next_row) = (self.extras(), if self.lists.extras.is_empty() { rows[0] } else { 0 });
+            let mut all_extras = self.extras();
+            let mut next_row = 0;
             for &row in rows {
-                self.append_record(row, extras.nth((row - std::mem::replace(&mut next_row, row + 1)) as usize)?, out);
+                let skipped = (row - std::mem::replace(&mut next_row, row + 1)) as usize;
+                self.append_record(row, if has_extras { all_extras.nth(skipped)? } else { Extras::default() }, out);
                 (out.bytes.len() <= bytes_max).then_some(())?;
             }
         }

@@ -3,11 +3,11 @@
 use std::io;
 
 use eventstream_core::frame::{FLAG_ROW, HEADER_BYTES, LENGTH_BYTES, Shape};
-use eventstream_record::columns::{ColumnWriter, Digest, Packing, TypedSet, put_number};
+use eventstream_record::columns::{ColumnWriter, Cursor, Digest, Packing, TypedSet, put_number};
 use eventstream_record::scan::runs;
 use foldhash::HashMap;
 
-use super::{BLOCK_RECORDS_FULL, BlockDecoder, CODES_BYTES, ENVELOPE_BYTES_FULL, Extras, Lists};
+use super::{BLOCK_RECORDS_FULL, BlockDecoder, CODES_BYTES, ENVELOPE_BYTES_FULL, Extras, Lists, whole};
 use crate::format::block::BlockHeader;
 use crate::format::record::{CLASS_AT, RECORD_ALIGN, RECORD_BYTES_MIN, RecordView};
 use crate::format::rows::{FramePrinter, has_row};
@@ -38,6 +38,8 @@ struct Envelopes {
     /// Number of records that have had that time in a row.
     run_length: u64,
     last_sent_ns: u64,
+    /// The lists that replace `lists.payloads`, if that is divided into frames.
+    frames: Vec<Vec<u8>>,
 }
 
 impl Envelopes {
@@ -208,11 +210,32 @@ impl BlockEncoder {
             || self.columns.is_full()
     }
 
+    /// Makes the next call, which must be [`finish`](Self::finish), divide large texts into frames.
+    pub fn use_frames(&mut self) {
+        let Envelopes { lists, keys: templates, frames, .. } = &mut self.envelopes;
+        let keys = || {
+            let mut cursor = Cursor::new(&lists.keys);
+            Vec::from_iter(std::iter::from_fn(|| cursor.number()))
+        };
+        self.columns.use_frames(keys);
+        if whole::suits_frames(&lists.payloads, templates.len()) {
+            let keys = keys();
+            let keys = Vec::from_iter(self.columns.whole_rows().map(|row| keys[row]));
+            let mut order = Vec::from_iter(templates.iter().map(|(it, key)| (&it[CODES_BYTES + HEADER_BYTES..], *key)));
+            order.sort_unstable();
+            let order = Vec::from_iter(order.into_iter().map(|(_, key)| key));
+            if let Some(divided) = whole::divide(lists, &keys, &order) {
+                *frames = divided;
+                lists.payloads.clear();
+            }
+        }
+    }
+
     /// Appends the body of the block to `out`, returns its header, and starts a new block. Returns `None` if there are
     /// no records.
     pub fn finish(&mut self, packing: Packing, out: &mut Vec<u8>) -> io::Result<Option<BlockHeader>> {
         let Some(header) = self.header.take() else { return Ok(None) };
-        let (start, Envelopes { mut lists, mut keys, bytes, run_length, .. }) =
+        let (start, Envelopes { mut lists, mut keys, bytes, run_length, frames, .. }) =
             (out.len(), std::mem::take(&mut self.envelopes));
         put_number(&mut lists.times, run_length);
         if keys.len() == 1 {
@@ -220,7 +243,8 @@ impl BlockEncoder {
         }
         let packing =
             if !self.columns.has_columns() && bytes >= FINAL_BYTES_MIN { Packing::Compressed } else { packing };
-        self.columns.finish(&lists.all().map(|list| &list[..]), packing, out)?;
+        let all = lists.all().map(|list| &list[..]).into_iter().chain(frames.iter().map(Vec::as_slice));
+        self.columns.finish(&Vec::from_iter(all), packing, out)?;
         out.resize(start + (out.len() - start).next_multiple_of(RECORD_ALIGN), 0);
         lists.all().into_iter().chain([&mut self.template.0]).for_each(Vec::clear);
         keys.clear();

@@ -10,6 +10,9 @@
 //!   payloads    the payloads that are not in the columns, concatenated
 //! ```
 //!
+//! From version 6 on, `payloads` can be empty, and followed by lists that replace it: one with a byte for each template,
+//! which is the number of its *frame*, and then each frame with the payloads of its templates, in the order of the rows.
+//!
 //! Numbers are LEB128, and differences are zigzag-encoded. Offsets are implicit. Records have no checksums of their own,
 //! because the block header has one for the whole body. Zeros pad the body to a multiple of 8 bytes.
 //!
@@ -18,6 +21,7 @@
 
 mod decoder;
 mod encoder;
+mod whole;
 
 use std::ops::Range;
 
@@ -25,6 +29,7 @@ use eventstream_record::columns::{JSON_BYTES_MAX, ROWS_MAX};
 
 pub(crate) use self::decoder::BlockDecoder;
 pub(crate) use self::encoder::BlockEncoder;
+pub(crate) use self::whole::is_text;
 use super::record::{CLASS_AT, PREFIX_BYTES, RECORD_BYTES_MAX, RECORD_BYTES_MIN, RecordView};
 
 /// Number of records at which a block is full. Larger blocks compress slightly better, but need more memory in each
@@ -70,6 +75,8 @@ impl Lists {
     const TIMES: usize = 3;
     const EXTRAS: usize = 4;
     const PAYLOADS: usize = 5;
+    const PLACEMENT: usize = 6;
+    const FIRST_FRAME: usize = 7;
 
     /// Returns the lists in the order in which they are stored.
     fn all(&mut self) -> [&mut Vec<u8>; Self::COUNT] {

@@ -270,7 +270,9 @@ impl SearchWorker {
     fn candidates(&mut self, header: &BlockHeader, count: u64) -> Option<Vec<u32>> {
         let Self { query, finder, matcher, decoder, .. } = self;
         let topics = Vec::from_iter(decoder.topics().map(|topic| query.any_filter(|filter| filter.matches(topic))));
-        let is_searchable = !query.text.is_empty() && !decoder.columns.has_columns();
+        // With frames, only those of the wanted topics are read.
+        let reads_all = !decoder.has_frames() || !topics.contains(&false);
+        let is_searchable = !query.text.is_empty() && !decoder.columns.has_columns() && reads_all;
         if !topics.contains(&true) || is_searchable && finder.find(decoder.whole_payloads()?).is_none() {
             return Some(Vec::new());
         }

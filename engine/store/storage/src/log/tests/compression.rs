@@ -6,7 +6,6 @@ use eventstream_core::frame::{FrameHeader, Priority, encode};
 use proptest::prelude::*;
 use rustix::io::Errno;
 
-use super::super::super::disk::RealDisk;
 use super::super::super::format::{BLOCK_HEADER_BYTES, Contents, HEADER_BYTES, LetterQueue, Reference, SegmentHeader};
 use super::*;
 
@@ -31,14 +30,6 @@ fn large(fixture: &Fixture) -> EventLog {
     log.write(0).unwrap();
     log.sync(0).unwrap();
     log
-}
-
-fn survey(fixture: &Fixture, trust: Trust) -> Survey {
-    Survey::of(&RealDisk, &fixture.directory(), "test", trust).unwrap()
-}
-
-fn surveyed_view(fixture: &Fixture) -> Arc<View> {
-    Arc::new(survey(fixture, Trust::Indexes).into_view(Arc::new(RealDisk), fixture.directory(), "test").0)
 }
 
 fn compressed_count(fixture: &Fixture) -> usize {

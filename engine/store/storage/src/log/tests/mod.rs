@@ -4,6 +4,7 @@ mod catalog;
 mod compression;
 mod failing;
 mod floods;
+mod frames;
 mod model;
 mod power;
 mod prewriting;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use eventstream_core::frame::Class;
 use tempfile::TempDir;
 
-use super::super::disk::{Disk, FaultyDisk, power_cut};
+use super::super::disk::{Disk, FaultyDisk, RealDisk, power_cut};
 use super::super::error::StorageError;
 use super::super::format::Record;
 use super::super::testing::frame;
@@ -103,6 +104,28 @@ fn drain(reader: &mut Reader) -> Vec<Seen> {
         });
     }
     seen
+}
+
+fn survey(fixture: &Fixture, trust: Trust) -> Survey {
+    Survey::of(&RealDisk, &fixture.directory(), "test", trust).unwrap()
+}
+
+fn surveyed_view(fixture: &Fixture) -> Arc<View> {
+    Arc::new(survey(fixture, Trust::Indexes).into_view(Arc::new(RealDisk), fixture.directory(), "test").0)
+}
+
+/// Runs a search to its end. Returns the matches and gaps, and the final progress.
+fn run_search(mut search: Search) -> (Vec<Seen>, SearchProgress) {
+    let mut seen = Vec::new();
+    while let Some(step) = search.advance().unwrap() {
+        if let Searched::Corrupt(gap) | Searched::Expired(gap) = step {
+            seen.push(Seen::Gap(gap.from, gap.until));
+        }
+        seen.extend(search.records().map(|record| Seen::Record(record.offset, record.event().payload().to_vec())));
+    }
+    let progress = search.progress();
+    assert_eq!(progress.done_records, progress.total_records);
+    (seen, progress)
 }
 
 fn all(view: &Arc<View>) -> Vec<Seen> {

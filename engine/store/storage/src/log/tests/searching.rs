@@ -4,18 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Runs a search to its end. Returns the matches and gaps, and the final progress.
 fn search(view: &Arc<View>, query: &Query) -> (Vec<Seen>, SearchProgress) {
-    let (mut search, mut seen) = (view.search(query.clone()), Vec::new());
-    while let Some(step) = search.advance().unwrap() {
-        if let Searched::Corrupt(gap) | Searched::Expired(gap) = step {
-            seen.push(Seen::Gap(gap.from, gap.until));
-        }
-        seen.extend(search.records().map(|record| Seen::Record(record.offset, record.event().payload().to_vec())));
-    }
-    let progress = search.progress();
-    assert_eq!(progress.done_records, progress.total_records);
-    (seen, progress)
+    run_search(view.search(query.clone()))
 }
 
 fn wide_options() -> LogOptions {
@@ -31,7 +21,7 @@ proptest! {
         queries in prop::collection::vec((900..2300u64, 0..800u64, prop::collection::vec("[ab+]/[ab+#]", 0..3), "[xy]{0,3}", any::<bool>()), 6),
     ) {
         let fixture = Fixture::new();
-        let (mut log, _) = EventLog::open(Arc::new(super::super::super::disk::RealDisk), &fixture.directory(), wide_options()).unwrap();
+        let (mut log, _) = EventLog::open(Arc::new(RealDisk), &fixture.directory(), wide_options()).unwrap();
         let (mut time_ns, mut written) = (1000u64, Vec::new());
         for (step, topic, text, padding) in records {
             time_ns = time_ns.saturating_add_signed(step);
