@@ -2,8 +2,6 @@
 
 use serde::Serialize;
 
-use crate::spec::Keep;
-
 /// The format that an input decodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -52,13 +50,6 @@ impl Decoder {
     /// Returns the keyword for this value in the configuration.
     pub const fn as_str(self) -> &'static str {
         self.properties().name
-    }
-
-    /// Returns whether records are only aggregated, and never become individual events.
-    #[doc(hidden)]
-    #[inline]
-    pub fn only_aggregates(self, keep: Keep) -> bool {
-        keep == Keep::None || self.properties().has_series
     }
 }
 

@@ -29,6 +29,15 @@ pub enum Keep {
     OneIn(u32),
 }
 
+impl Decoder {
+    /// Returns whether records are only aggregated, and never become individual events.
+    #[doc(hidden)]
+    #[inline]
+    pub fn only_aggregates(self, keep: Keep) -> bool {
+        keep == Keep::None || self.properties().has_series
+    }
+}
+
 impl Keep {
     /// Parses `all`, `none` or `1/N`.
     pub fn parse(text: &str) -> Result<Self, String> {
