@@ -50,6 +50,17 @@ impl Class<'_> {
         self.compiled.record(self.block.topic(row), fields, false)
     }
 
+    /// Returns whether any of `rows` adds to a sum that is not grouped by the topic.
+    fn sums_across_topics(&self, rows: &[u32]) -> bool {
+        let special = &self.compiled.special;
+        // Any other value is present in all rows of a class or in none.
+        let may_be_absent = |field: &FieldId| {
+            self.cells[*field].kind_in(self.shape) == Some(Kind::Literal) || special.rates.is_calculated(*field)
+        };
+        let examined = if self.summary.sums.iter().any(may_be_absent) { rows } else { &rows[..1] };
+        examined.iter().any(|row| self.summary.sums_across(special.topic, &self.record(*row)))
+    }
+
     /// Appends the amount of each row for one sum. Returns `None` unless all are small whole numbers.
     fn amounts(&self, field: FieldId, rows: &[u32], out: &mut Vec<u64>) -> Option<()> {
         let (start, bounds) = (out.len(), |field: FieldId| self.cells[field].bounds(self.block.reader, self.shape));
@@ -138,7 +149,7 @@ impl Totals {
     /// Adds `rows` to `out`, except those that must be added one at a time, which it appends to `rest`.
     pub(super) fn add(&mut self, class: &Class<'_>, rows: &[u32], rest: &mut Vec<u32>, out: &mut Matched) {
         let (stored, scope) = (class.block.span(rows), class.scope);
-        out.sums_records |= class.summary.sums_across(class.compiled.special.topic, &class.record(rows[0]));
+        out.sums_records = out.sums_records || class.sums_across_topics(rows);
         if let (None, Some(Place::Window(start_ns))) = (&class.summary.spread, scope.place(stored.clone())) {
             out.cover(stored);
             return self.add_window(class, rows, start_ns, rest, out);

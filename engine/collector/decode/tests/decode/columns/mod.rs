@@ -164,6 +164,13 @@ fn text_in_frames_gives_the_same_results() {
 }
 
 #[test]
+fn a_sum_of_records_and_rows_causes_a_warning_even_if_the_first_record_has_null() {
+    let payloads = [r#"{"a":null}"#.to_owned(), format!(r#"{},"a":0}}"#, STARTS[3]), r#"{"a":0.5}"#.to_owned()];
+    let (_, results) = assert_same_results(&payloads, None, Some(&summary("", "a", ""))).unwrap();
+    assert!(results.contains("mixes summary rows with records"), "{results}");
+}
+
+#[test]
 fn a_value_of_the_wrong_type_causes_a_warning_unless_another_condition_decides() {
     let payloads = [r#"{"kind":"a","n":5}"#, r#"{"kind":"b","n":"5"}"#];
     for (filter, warns) in [
