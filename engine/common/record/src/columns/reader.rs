@@ -256,7 +256,7 @@ impl ColumnReader {
     }
 
     /// Returns the columns of a key that have values, and their types.
-    pub(super) fn columns_of(&self, key: &[u8]) -> impl Iterator<Item = (usize, Kind)> {
+    pub(crate) fn columns_of(&self, key: &[u8]) -> impl Iterator<Item = (usize, Kind)> {
         let columns =
             (0..self.columns.len()).filter(move |at| self.columns[*at].count > 0 && self.layout.key(*at) == key);
         columns.map(|column| (column, self.layout.columns[column].0))

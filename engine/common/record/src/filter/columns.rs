@@ -79,6 +79,19 @@ impl Filter {
         Some(())
     }
 
+    /// Returns the required conditions that test only one field.
+    pub(crate) fn conditions_on(&self, field: FieldId) -> Vec<&Self> {
+        match self {
+            Self::All(filters) => filters.iter().flat_map(|filter| filter.conditions_on(field)).collect(),
+            _ => Vec::from_iter(self.fields().iter().all(|tested| *tested == field).then_some(self)),
+        }
+    }
+
+    /// Returns whether a condition on one field is false for a value, without doubt and in any payload.
+    pub(crate) fn clearly_fails(&self, value: Value<'_>) -> bool {
+        [true, false].into_iter().all(|is_decoded| self.evaluate(value, is_decoded) == Outcome::clear(false))
+    }
+
     /// Estimates the cost for `row_count` rows, in bytes of dictionaries that must be read.
     fn cost(&self, table: &Table<'_>, row_count: usize) -> usize {
         let of_field = |field: FieldId, tests_each_number: bool| {

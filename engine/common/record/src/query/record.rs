@@ -15,7 +15,7 @@ use crate::value::{Address, FieldId, Fields, Flag, Record, Value};
 use crate::vocabulary::sides;
 
 /// The field that stands for the event's topic.
-const TOPIC: &str = "topic";
+pub(super) const TOPIC: &str = "topic";
 
 /// The fields whose values are calculated. A payload's own field of the same name takes precedence.
 #[derive(Default)]

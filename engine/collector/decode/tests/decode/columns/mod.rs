@@ -171,6 +171,19 @@ fn a_sum_of_records_and_rows_causes_a_warning_even_if_the_first_record_has_null(
 }
 
 #[test]
+fn events_without_the_word_cause_no_warning_about_a_missing_field() {
+    let compile = || {
+        let mut query = PayloadQuery::new(Some("host == 'a'"), None, 0).ok()?;
+        query.set_words(vec![WordFilter::new("segfault")?]);
+        Some(query)
+    };
+    for (word, warns) in [("other", false), ("segfault", true)] {
+        let (_, results) = compare(&[format!(r#"{{"message":"{word}"}}"#)], compile).unwrap();
+        assert_eq!(results.contains(r#"["host"]"#), warns, "{results}");
+    }
+}
+
+#[test]
 fn a_value_of_the_wrong_type_causes_a_warning_unless_another_condition_decides() {
     let payloads = [r#"{"kind":"a","n":5}"#, r#"{"kind":"b","n":"5"}"#];
     for (filter, warns) in [

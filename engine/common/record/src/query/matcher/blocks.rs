@@ -3,12 +3,12 @@
 use super::{Block, Compiled, Direction, Matcher, examine, instant, push, summarize};
 use crate::columns::{BlockFilter, Cells, ColumnFields, ColumnReader, Kind};
 use crate::filter::{Filter, Table, Test};
-use crate::query::record::StoredRecord;
+use crate::query::record::{StoredRecord, TOPIC};
 use crate::query::totals::{Class, classes};
 use crate::query::{Matched, Screened};
 use crate::stored::{self, ROW_START};
 use crate::summary::{Distortion, Place};
-use crate::value::FieldId;
+use crate::value::{FieldId, Value};
 use crate::vocabulary::TAG_PREFIX;
 
 impl Matcher {
@@ -18,9 +18,7 @@ impl Matcher {
         for (index, word) in self.words.iter().enumerate().filter(|(_, word)| !word.may_be_in_text(filter)) {
             numeric_words |= word.may_be_in_numbers(filter).then_some(1 << index)?;
         }
-        // Until then, blocks are read for the sake of the warnings about misspelled fields and wrong types.
-        let has_seen_all = self.compiled.unseen(self.seen_fields).next().is_none();
-        let has_only_exceptions = has_seen_all && !self.compiled.requirement.may_be_met(filter);
+        let has_only_exceptions = self.has_seen_all() && !self.compiled.requirement.may_be_met(filter);
         (!has_only_exceptions || filter.may_have_exceptions())
             .then_some(Screened { has_only_exceptions, numeric_words })
     }
@@ -82,27 +80,30 @@ impl Matcher {
     /// Notes which of the query's fields occur in rows that need no scan.
     fn note_fields(&mut self, reader: &mut ColumnReader, rows: &[u32], out: &mut Matched) -> Option<()> {
         let Compiled { expected, special, .. } = &*self.compiled;
-        if self.directions[0].scanner.is_some() && !rows.is_empty() {
-            let mut table = Table::new(reader, &mut self.directions[0].cells, &special.rates);
-            out.observed.has_json = true;
-            for field in expected.iter().flat_map(|field| special.alternatives(*field)) {
-                // The first row usually settles the question.
-                let mut is_in = |rows| Some(!Filter::Test(field, Test::Present).select(&mut table, rows)?.is_empty());
-                out.observed.seen_fields |= u64::from(is_in(&rows[..1])? || is_in(rows)?) << field;
-            }
-            self.seen_fields |= out.observed.seen_fields;
+        let mut table = Table::new(reader, &mut self.directions[0].cells, &special.rates);
+        for field in expected.iter().flat_map(|field| special.alternatives(*field)).filter(|_| !rows.is_empty()) {
+            // The first row usually settles the question.
+            let mut is_in = |rows| Some(!Filter::Test(field, Test::Present).select(&mut table, rows)?.is_empty());
+            out.observed.seen_fields |= u64::from(is_in(&rows[..1])? || is_in(rows)?) << field;
         }
+        self.seen_fields |= out.observed.seen_fields;
         Some(())
+    }
+
+    /// Returns whether no field can be misspelled. Until then, rows are read for the sake of that warning.
+    fn has_seen_all(&self) -> bool {
+        self.compiled.unseen(self.seen_fields).next().is_none()
     }
 
     /// Removes the rows that fail a condition which is much cheaper than a search of the texts.
     fn narrow(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, out: &mut Matched) -> Option<()> {
         let scanned = self.take_scanned(reader, rows);
-        // The removed rows may be the only ones to show that a field is not misspelled.
         self.note_fields(reader, rows, out)?;
-        let text_bytes: usize = reader.used_columns().iter().map(|(column, _)| reader.dictionary_bytes(*column)).sum();
-        let mut table = Table::new(reader, &mut self.directions[0].cells, &self.compiled.special.rates);
-        self.compiled.filter.as_ref()?.narrow(&mut table, rows, text_bytes / 4)?;
+        if let Some(filter) = self.compiled.filter.as_ref().filter(|_| self.has_seen_all()) {
+            let text_bytes: usize = reader.used_columns().iter().map(|it| reader.dictionary_bytes(it.0)).sum();
+            let mut table = Table::new(reader, &mut self.directions[0].cells, &self.compiled.special.rates);
+            filter.narrow(&mut table, rows, text_bytes / 4)?;
+        }
         if !scanned.is_empty() {
             rows.extend(scanned);
             rows.sort();
@@ -110,9 +111,27 @@ impl Matcher {
         Some(())
     }
 
+    /// Returns for each of a block's `topics` whether a condition on the topic rules out its split rows. Returns `None`
+    /// if the block or the filter does not allow that.
+    pub fn excluded_topics<'t>(
+        &self,
+        reader: &ColumnReader,
+        topics: impl Iterator<Item = &'t [u8]>,
+    ) -> Option<Vec<bool>> {
+        let (filter, field) = self.compiled.filter.as_ref().zip(self.compiled.special.topic)?;
+        // A payload's own field takes precedence.
+        (self.has_seen_all() && reader.columns_of(TOPIC.as_bytes()).next().is_none()).then_some(())?;
+        let conditions = filter.conditions_on(field);
+        let is_excluded = |topic| conditions.iter().any(|condition| condition.clearly_fails(Value::Text(topic)));
+        (!conditions.is_empty()).then(|| topics.map(is_excluded).collect())
+    }
+
     /// Applies the filter to rows that need no scan, and loads the columns for the next step.
     fn filter_columns(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, out: &mut Matched) -> Option<()> {
-        self.note_fields(reader, rows, out)?;
+        if self.directions[0].scanner.is_some() && !rows.is_empty() {
+            out.observed.has_json = true;
+            self.note_fields(reader, rows, out)?;
+        }
         let Compiled { filter, summary, special, warnings, .. } = &*self.compiled;
         let rates = &special.rates;
         let mut select = |filter: &Filter, cells: &mut [Cells], rows: &[u32]| {

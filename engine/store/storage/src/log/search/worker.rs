@@ -283,6 +283,10 @@ impl SearchWorker {
             decoder.load_keys()?;
             rows.retain(|row| topics[decoder.key(*row)]);
         }
+        if let Some(excluded) = matcher.excluded_topics(&decoder.columns, decoder.topics()) {
+            decoder.load_keys()?;
+            rows.retain(|row| !excluded[decoder.key(*row)] || !decoder.columns.is_split(*row));
+        }
         if ![header.earliest_ns, header.latest_ns].iter().all(|ns| query.times.contains(ns)) {
             decoder.load_rows()?;
             rows.retain(|row| query.times.contains(&decoder.row(*row).1));
