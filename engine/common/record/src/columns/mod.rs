@@ -90,7 +90,9 @@ pub const JSON_BYTES_MAX: usize = 8 << 20;
 /// Maximum total size of the dictionaries.
 const TEXT_BYTES_MAX: usize = 3 << 19;
 /// Size at which a frame is full. Smaller ones compress worse, and larger ones make a search for one host slower.
-pub const FRAME_BYTES: usize = 32 << 10;
+const FRAME_BYTES: usize = 32 << 10;
+/// Number of average texts that a frame holds at least, so that long ones can still share their repetitions.
+const FRAME_TEXTS_MIN: usize = 32;
 /// Size from which text is divided into frames.
 pub const FRAMED_BYTES_MIN: usize = 4 * FRAME_BYTES;
 /// Maximum number of frames in a dictionary. It leaves later releases a choice of smaller ones.
@@ -107,6 +109,11 @@ const PREAMBLE_BYTES: usize = 9;
 const MARKER: u8 = 1;
 /// Stands for the previous text in an entry of the type [`Kind::Extension`]. A JSON string cannot contain it.
 const PREVIOUS_TEXT: u8 = b'\t';
+
+/// Returns the size at which a frame is full, given the total size and the number of the texts.
+pub fn frame_bytes(total_bytes: usize, text_count: usize) -> usize {
+    FRAME_BYTES.max(FRAME_TEXTS_MIN * total_bytes / text_count.max(1))
+}
 
 /// The type of a column. The discriminants are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

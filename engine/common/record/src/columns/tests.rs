@@ -256,16 +256,18 @@ fn the_lines_of_one_origin_share_few_frames() {
     let mut random = fastrand::Rng::with_seed(1);
     let origins = Vec::from_iter((0..3000).map(|_| random.u64(..50)));
     type Members = fn(u64) -> String;
-    let cases: [(&str, Members); 4] = [
+    let cases: [(&str, Members); 6] = [
         ("topic", |_| String::new()),
         ("sender", |origin| format!(r#""source":"10.0.0.{origin}","#)),
         ("host beside a finer label", |origin| format!(r#""user":"u{}","host":"h{origin}","#, fastrand::u8(..))),
+        ("journald", |origin| format!(r#""_PID":"{}","_HOSTNAME":"h{origin}","#, fastrand::u8(..))),
+        ("topic beside other meanings", |_| format!(r#""source":"a.go:{0}","host":"site{0}","#, fastrand::u8(..))),
         ("unknown key", |origin| format!(r#""method":"m{}","pod":"p{origin}","#, fastrand::u8(..8))),
     ];
     for (case, members) in cases {
         let line = |(number, origin): (usize, &u64)| format!(r#"{{{}"m":"{number:-<200}"}}"#, members(*origin));
         let payloads = Vec::from_iter(origins.iter().enumerate().map(line));
-        let topics = Vec::from_iter(origins.iter().map(|origin| if case == "topic" { *origin } else { 0 }));
+        let topics = Vec::from_iter(origins.iter().map(|origin| if case.starts_with("topic") { *origin } else { 0 }));
         let rows = Vec::from_iter((0..3000).filter(|row| origins[*row as usize] == 7));
         let mut reader = ColumnReader::default();
         reader.open(&with_frames(&payloads, &topics), 3000).and_then(|()| reader.print(&rows)).unwrap();
@@ -285,21 +287,19 @@ fn the_addresses_of_flows_get_no_frames() {
 
 #[test]
 fn malformed_frames_cause_no_panic() {
-    let payloads = Vec::from_iter((0..40).map(|number| format!(r#"{{"m":"\"{:-<4000}"}}"#, number % 36)));
-    let intact = with_frames(&payloads, &Vec::from_iter((0..40).map(|row| row % 4)));
+    let payloads = Vec::from_iter((0..140).map(|number| format!(r#"{{"m":"\"{:-<1000}"}}"#, number % 136)));
+    let intact = with_frames(&payloads, &Vec::from_iter((0..140).map(|row| row % 4)));
     let mut reader = ColumnReader::default();
-    assert!(reader.open(&intact, 40).is_some() && reader.has_frames());
+    assert!(reader.open(&intact, 140).is_some() && reader.has_frames());
     let clue = Clue::new(b"7", false);
     for position in 0..intact.len() {
-        for mask in [1, 0x84] {
-            let mut body = intact.clone();
-            body[position] ^= mask;
-            let _ = reader.open(&body, 40).and_then(|()| {
-                reader.print(&[1, 39])?;
-                let (column, _) = reader.used_columns().pop().filter(|(_, kind)| !kind.is_numeric())?;
-                reader.candidates(column, &[0, 2, 3, 4, 5, 38], &clue)
-            });
-        }
+        let mut body = intact.clone();
+        body[position] ^= 1 << (position % 8);
+        let _ = reader.open(&body, 140).and_then(|()| {
+            reader.print(&[1, 139])?;
+            let (column, _) = reader.used_columns().pop().filter(|(_, kind)| !kind.is_numeric())?;
+            reader.candidates(column, &Vec::from_iter((0..140).step_by(4)), &clue)
+        });
     }
 }
 

@@ -8,7 +8,7 @@ use super::values::Values;
 use crate::columns::digest::hash_text;
 use crate::columns::encoding::put_number;
 use crate::columns::packer::{Packer, Packing};
-use crate::columns::{FRAME_BYTES, FRAMED_BYTES_MIN, Kind};
+use crate::columns::{FRAMED_BYTES_MIN, Kind, frame_bytes};
 use crate::prefetch::{prefetch_address, prefetch_start};
 use crate::set::ROWS_MAX;
 use crate::vector::positions;
@@ -264,9 +264,9 @@ impl Column {
         // For each entry, whether only one sender uses it, and the origin of its first row.
         let mut first_uses: Vec<(bool, [u16; 3])> = Vec::with_capacity(self.ends.len());
         for (row, entry) in origins.rows_of(column).zip(self.values.all_narrow()) {
-            let origin @ [_, sender, _] = origins.rows[row];
+            let origin = origins.rows[row];
             match first_uses.get_mut(*entry as usize) {
-                Some((is_private, [_, first_sender, _])) => *is_private &= *first_sender == sender,
+                Some((is_private, first)) => *is_private &= first[origins.sender_index] == origin[origins.sender_index],
                 None => first_uses.push((true, origin)),
             }
         }
@@ -278,10 +278,11 @@ impl Column {
         let mut ranks = Vec::from_iter((0..).zip(first_uses).map(rank));
         ranks.sort_unstable();
         let mut placement = vec![0; ranks.len()];
+        let full_bytes = frame_bytes(self.text.len(), self.ends.len());
         let mut frame = 0;
         let mut filled_bytes = 0;
         for entry in ranks.into_iter().map(|rank| (rank % (1 << 15)) as usize) {
-            if filled_bytes >= FRAME_BYTES {
+            if filled_bytes >= full_bytes {
                 frame += 1;
                 filled_bytes = 0;
             }
@@ -296,7 +297,7 @@ impl Column {
         for number in [0, self.ends.len() as u64, frame_count.into()] {
             put_number(&mut packer.head, number);
         }
-        let mut text = Vec::with_capacity(2 * FRAME_BYTES);
+        let mut text = Vec::new();
         for number in 0..frame_count {
             text.clear();
             for entry in positions(placement, 0, |frame| frame == number) {

@@ -3,9 +3,12 @@
 
 use std::ops::Range;
 
-use eventstream_record::columns::{ColumnReader, Cursor, FRAME_BYTES, FRAMED_BYTES_MIN};
+use eventstream_record::columns::{ColumnReader, Cursor, FRAMED_BYTES_MIN, frame_bytes};
 
 use super::{DECODED_BYTES_MAX, Lists};
+
+/// Size of the payloads per topic below which a search spends its time on the list of topics, so that frames do not pay.
+const TOPIC_BYTES_MIN: usize = 512;
 
 /// Returns whether payloads are text. A sample of binary data has many of the lowest control characters.
 pub(crate) fn is_text(payloads: &[u8]) -> bool {
@@ -14,7 +17,9 @@ pub(crate) fn is_text(payloads: &[u8]) -> bool {
 
 /// Returns whether frames would help the searches of a block that has these payloads and templates.
 pub(super) fn suits_frames(payloads: &[u8], template_count: usize) -> bool {
-    payloads.len() >= FRAMED_BYTES_MIN && template_count > 1 && is_text(payloads)
+    payloads.len() >= FRAMED_BYTES_MIN
+        && (2..=payloads.len() / TOPIC_BYTES_MIN).contains(&template_count)
+        && is_text(payloads)
 }
 
 /// Returns the lists that replace `payloads`: the frame of each template, and then the frames. `keys` has the template
@@ -25,19 +30,20 @@ pub(super) fn divide(lists: &Lists, keys: &[u64], order: &[u64]) -> Option<Vec<V
     let lengths: Vec<_> = keys.iter().map(|_| Some(lengths.number()? as usize)).collect::<Option<_>>()?;
     let mut template_bytes = vec![0; order.len()];
     keys.iter().zip(&lengths).for_each(|(key, length)| template_bytes[*key as usize] += length);
-    let mut frame_bytes = vec![0];
+    let full_bytes = frame_bytes(lists.payloads.len(), keys.len());
+    let mut sizes = vec![0];
     let mut placement = vec![0; order.len()];
     for &key in order {
         let bytes = template_bytes[key as usize];
         // A busy topic gets a frame of its own, so that its neighbors need not read it.
-        if bytes > 0 && frame_bytes.last().is_some_and(|filled| *filled > 0 && filled + bytes > FRAME_BYTES) {
-            frame_bytes.push(0);
+        if bytes > 0 && sizes.last().is_some_and(|filled| *filled > 0 && filled + bytes > full_bytes) {
+            sizes.push(0);
         }
-        *frame_bytes.last_mut()? += bytes;
-        placement[key as usize] = u8::try_from(frame_bytes.len() - 1).ok()?;
+        *sizes.last_mut()? += bytes;
+        placement[key as usize] = u8::try_from(sizes.len() - 1).ok()?;
     }
-    (2..=usize::from(u8::MAX) - Lists::FIRST_FRAME).contains(&frame_bytes.len()).then_some(())?;
-    let mut frames = Vec::from_iter(frame_bytes.into_iter().map(Vec::with_capacity));
+    (2..=usize::from(u8::MAX) - Lists::FIRST_FRAME).contains(&sizes.len()).then_some(())?;
+    let mut frames = Vec::from_iter(sizes.into_iter().map(Vec::with_capacity));
     let mut rest = &lists.payloads[..];
     for (key, length) in keys.iter().zip(lengths) {
         frames[usize::from(placement[*key as usize])].extend_from_slice(rest.split_off(..length)?);
