@@ -502,7 +502,7 @@ storage:
   min_free_bytes: 0
 
   # Compression of the event log: large batches before they are written, and all other events once their segment is
-  # closed. The replicated stream is not compressed. Before a downgrade, run `eventstream log decompress`.
+  # closed. The replicated stream is not compressed. Before a downgrade, see docs/upgrading.md.
   # zstd | none
   compression: zstd
 

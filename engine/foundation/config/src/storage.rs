@@ -25,7 +25,7 @@ settings! {
         /// regardless of the other retention limits. `eventstream doctor` suggests a value.
         pub min_free_bytes: u64 = 0 => range(0, 1 << 50, "bytes, 0: off"), live;
         /// Compression of the event log: large batches before they are written, and all other events once their segment
-        /// is closed. The replicated stream is not compressed. Before a downgrade, run `eventstream log decompress`.
+        /// is closed. The replicated stream is not compressed. Before a downgrade, see docs/upgrading.md.
         pub compression: Compression = Compression::Zstd => Compression::WORDS;
         /// With compression, the engine closes a segment this long after its first event, once it has at least 1 MiB.
         pub compress_after as "compress_after_ms": Duration = Duration::from_secs(600)

@@ -3,7 +3,8 @@
 use std::io::Write as _;
 use std::path::Path;
 
-use eventstream_storage::backup::relist_converted;
+use eventstream_storage::backup::{known_differences, relist_converted};
+use eventstream_storage::format::SegmentName;
 
 use super::local_view;
 use crate::progress::Progress;
@@ -19,6 +20,16 @@ pub fn decompress(directory: &Path) -> Result<Verdict, String> {
 #[doc(hidden)]
 pub fn decompress_newer_than(directory: &Path, version: u32) -> Result<Verdict, String> {
     let directory = locked(directory, "log decompress")?;
+    // After a conversion, the manifest could no longer show that a segment has lost its end.
+    let differences = known_differences(&directory).map_err(|error| error.to_string())?;
+    let is_truncated = |name: &String| name.ends_with(SegmentName::SEGMENT) && directory.path().join(name).exists();
+    if let Some((name, what)) = differences.iter().find(|(name, _)| is_truncated(name)) {
+        return Err(format!(
+            "{}: cannot convert this backup: {name} {what}; back up again to repair it, or restore it, run the engine \
+             once, and convert the result",
+            directory.path().display()
+        ));
+    }
     let progress = Progress::shown_unless(false, "segments decompressed");
     let (mut segments, mut lost) = (0, 0);
     for stream in directory.streams().map_err(|error| error.to_string())? {

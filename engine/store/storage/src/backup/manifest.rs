@@ -105,11 +105,13 @@ fn compare_segment(backup: &Path, name: &str, listed: Extent) -> std::io::Result
     // A replicated segment has only one form, whose header looks like a compressed one.
     let other_form = other_form.filter(|_| !name.starts_with(CLUSTER));
     let bytes = file.length()?;
-    Ok((other_form.is_none() && bytes < listed.bytes).then(|| format!("has only {bytes} of {} bytes", listed.bytes)))
+    // A conversion to format 5 can shrink a compressed segment.
+    let is_short = other_form.is_none() && bytes < listed.bytes && complete_bytes(&backup.join(name)).is_none();
+    Ok(is_short.then(|| format!("has only {bytes} of {} bytes", listed.bytes)))
 }
 
-/// Updates the sizes in a backup's manifest after compressed segments have been rewritten in another format. It does
-/// nothing in any other directory, and leaves the size of a segment that has lost its end.
+/// Updates the sizes in a backup's manifest after compressed segments have been rewritten in another format, so that
+/// an earlier release does not take them for truncated ones. It does nothing in any other directory.
 #[doc(hidden)]
 pub fn relist_converted(directory: &DataDirectory) -> Result<(), StorageError> {
     let Some(mut manifest) = Manifest::read(directory.path())? else { return Ok(()) };

@@ -25,7 +25,10 @@ use crate::disk::{Disk, RealDisk};
 use crate::format::{Contents, SegmentHeader, SegmentName};
 
 const FILE: &str = "catalog";
-const MAGIC: [u8; 8] = *b"esc-cat\n";
+const MAGIC: [u8; 8] = *b"esc-ct6\n";
+/// The magic of releases that cannot read segment format 6. They ignore a catalog with the other one, and so open each
+/// segment and refuse to start, instead of taking it for a corrupt one later.
+const EARLIER_MAGIC: [u8; 8] = *b"esc-cat\n";
 /// Number of newest segments that are always opened. The catalog is also written again after this many.
 pub(super) const UNLISTED_COUNT: usize = 64;
 
@@ -106,7 +109,8 @@ pub(super) fn load(disk: &dyn Disk, directory: &Path, stream: &str) -> Vec<Arc<S
         file.pread(&mut bytes, 0).ok()?;
         let (checked, _) =
             bytes.split_last_chunk().filter(|(checked, sum)| crc32c::crc32c(checked).to_be_bytes() == **sum)?;
-        let entries = checked.strip_prefix(&MAGIC)?.as_chunks::<8>().0.as_chunks().0;
+        let entries = checked.strip_prefix(&MAGIC).or_else(|| checked.strip_prefix(&EARLIER_MAGIC))?;
+        let entries = entries.as_chunks::<8>().0.as_chunks().0;
         Some(entries.iter().map(|words| segment(words.map(u64::from_be_bytes), stream)).collect())
     };
     let surveyed = lock(&SURVEYED).remove(&crate::pinned::shown(directory));

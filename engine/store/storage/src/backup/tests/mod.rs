@@ -135,9 +135,13 @@ fn a_backup_follows_a_conversion_and_can_be_converted_itself() {
             assert_eq!(fixture.back_up(&|_| {}).corruption, [""; 0]);
         } else {
             convert(fixture.target().join("log/hosts"));
+            assert_eq!(check_manifest(&open()).unwrap(), [], "an interruption here causes no false alarm");
             relist_converted(&open()).unwrap();
         }
-        assert_eq!(Manifest::read(&fixture.target()).unwrap().unwrap().differences(&fixture.target()), []);
+        // An earlier release compares the sizes.
+        for (name, listed) in Manifest::read(&fixture.target()).unwrap().unwrap().segments {
+            assert_eq!(fixture.target().join(name).metadata().unwrap().len(), listed.bytes);
+        }
     }
 }
 
