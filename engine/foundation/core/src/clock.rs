@@ -1,9 +1,11 @@
-//! The data path's clock: CLOCK_MONOTONIC nanoseconds, derived from the time-stamp counter (TSC).
+//! The data path's clock: CLOCK_MONOTONIC nanoseconds, derived from the CPU's time-stamp counter (TSC).
 //!
 //! `clock_gettime` takes about 20 ns through the vDSO, and much longer without it. Reading the TSC takes about 8 ns and
 //! never enters the kernel. The TSC is calibrated at startup and anchored to CLOCK_MONOTONIC, so timestamps are
 //! comparable with `bpf_ktime_get_ns`. A [`Pacer`] corrects later drift. If the CPU does not have an invariant TSC
 //! (CPUID 8000_0007h EDX bit 8), the clock falls back to `clock_gettime` and reports that as its source.
+//!
+//! On arm64, the generic timer's virtual count takes the place of the TSC. Its rate is always constant.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -126,6 +128,7 @@ impl Clock {
     /// Returns the name of the clock source, as shown in the engine's report.
     pub fn source(&self) -> &'static str {
         match self.source {
+            Source::Counter { .. } if cfg!(target_arch = "aarch64") => "cntvct",
             Source::Counter { .. } => "tsc",
             Source::Kernel => "clock_gettime",
             Source::Manual(_) => "manual",
@@ -243,14 +246,24 @@ fn counter_is_invariant() -> bool {
     __cpuid(0x8000_0000).eax >= 0x8000_0007 && __cpuid(0x8000_0007).edx & (1 << 8) != 0
 }
 
-#[cfg(not(target_arch = "x86_64"))]
+#[cfg(target_arch = "aarch64")]
+#[inline]
+fn read_counter() -> u64 {
+    let ticks;
+    // SAFETY: Linux lets every process read CNTVCT_EL0, and emulates the read on CPUs whose counter has errata. Without
+    // the barrier, the CPU may read the counter early, and a later reading could be the smaller one.
+    unsafe { std::arch::asm!("isb", "mrs {}, cntvct_el0", out(reg) ticks, options(nomem, nostack, preserves_flags)) };
+    ticks
+}
+
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 fn read_counter() -> u64 {
     kernel_now()
 }
 
 #[cfg(not(target_arch = "x86_64"))]
 fn counter_is_invariant() -> bool {
-    false
+    cfg!(target_arch = "aarch64")
 }
 
 #[cfg(test)]
@@ -260,6 +273,7 @@ mod tests {
     #[test]
     fn counter_follows_the_kernels_clock() {
         let clock = Clock::calibrated();
+        assert_eq!(clock.source() == "cntvct", cfg!(target_arch = "aarch64"));
         for _ in 0..3 {
             let before = kernel_now();
             let ours = clock.now();

@@ -18,7 +18,12 @@ pub(super) fn prefetch_at(address: *const u8) {
         // SAFETY: a prefetch has no visible memory effects and ignores unmapped addresses. SSE is part of x86_64.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
     }
-    #[cfg(not(all(target_arch = "x86_64", not(loom_model))))]
+    #[cfg(all(target_arch = "aarch64", not(loom_model)))]
+    // SAFETY: a prefetch has no visible memory effects, and never faults.
+    unsafe {
+        std::arch::asm!("prfm pldl1keep, [{}]", in(reg) address.addr(), options(nomem, nostack, preserves_flags));
+    }
+    #[cfg(any(loom_model, not(any(target_arch = "x86_64", target_arch = "aarch64"))))]
     let _ = address;
 }
 
@@ -31,6 +36,11 @@ pub(super) fn prefetch_to_l2(address: *const u8) {
         // SAFETY: as in `prefetch_at`.
         unsafe { _mm_prefetch::<_MM_HINT_T1>(address.cast()) };
     }
-    #[cfg(not(all(target_arch = "x86_64", not(loom_model))))]
+    #[cfg(all(target_arch = "aarch64", not(loom_model)))]
+    // SAFETY: as in `prefetch_at`.
+    unsafe {
+        std::arch::asm!("prfm pldl2keep, [{}]", in(reg) address.addr(), options(nomem, nostack, preserves_flags));
+    }
+    #[cfg(any(loom_model, not(any(target_arch = "x86_64", target_arch = "aarch64"))))]
     let _ = address;
 }

@@ -252,7 +252,7 @@ fn cpu_limit(plan: &Plan, percent: u64) -> Check {
 
 fn clocks() -> Vec<Check> {
     let source = read("/sys/devices/system/clocksource/clocksource0/current_clocksource");
-    let counter = if Clock::calibrated().source() == "tsc" {
+    let counter = if Clock::calibrated().source() != "clock_gettime" {
         Check::ok("clock", "the engine uses the CPU's time-stamp counter")
     } else {
         let found =
