@@ -13,7 +13,8 @@ use rustix::net::{AddressFamily, SendFlags, SocketType, send, socket};
 use crate::link::Link;
 
 pub const FRAME_COUNT: usize = 4;
-const FRAME_BYTES: usize = 4_096;
+/// The ring must consist of whole pages, which have up to 64 KiB on arm64.
+const FRAME_BYTES: usize = if cfg!(target_arch = "aarch64") { 16_384 } else { 4_096 };
 const RING_BYTES: usize = FRAME_COUNT * FRAME_BYTES;
 const PACKET_AT: usize = size_of::<tpacket_hdr>().next_multiple_of(libc::TPACKET_ALIGNMENT);
 

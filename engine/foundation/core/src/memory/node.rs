@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::paging::{HUGE_PAGE_BYTES, Paging};
+use super::paging::{Paging, RESERVED_PAGE_BYTES};
 
 /// Extra free memory required on a node, because other processes may allocate between the check and the mapping.
 const MARGIN_BYTES: u64 = 64 << 20;
@@ -119,7 +119,7 @@ impl NodeMemory {
             line.split_whitespace().nth(3)?.parse().ok()
         };
         let bytes = (number("MemFree:")? + number("Inactive(file):").unwrap_or(0)) * 1024;
-        Some(Self { bytes, huge_bytes: number("HugePages_Free:").unwrap_or(0) * HUGE_PAGE_BYTES as u64 })
+        Some(Self { bytes, huge_bytes: number("HugePages_Free:").unwrap_or(0) * *RESERVED_PAGE_BYTES as u64 })
     }
 }
 
@@ -270,7 +270,7 @@ mod tests {
         let text = "Node 3 MemTotal:  400 kB\nNode 3 MemFree:   100 kB\nNode 3 Inactive(file):  50 kB\n\
                     Node 3 HugePages_Total:     9\nNode 3 HugePages_Free:      4\n";
         let available = NodeMemory::read(text).unwrap();
-        assert_eq!((available.bytes, available.huge_bytes), (150 * 1024, 8 << 20));
+        assert_eq!((available.bytes, available.huge_bytes), (150 * 1024, 4 * *RESERVED_PAGE_BYTES as u64));
         assert!(NodeMemory::read("").is_none());
     }
 

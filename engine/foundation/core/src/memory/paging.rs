@@ -7,14 +7,27 @@
 use std::cell::Cell;
 use std::ffi::c_void;
 use std::mem::MaybeUninit;
+use std::sync::LazyLock;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mm::{Advice, madvise};
 use rustix::param::page_size;
 
-/// Size of the smallest huge page on x86-64 and most arm64 systems, in bytes.
+/// Size of a huge page if regular pages have 4 KiB, in bytes. It is 32 MiB with pages of 16 KiB, and 512 MiB with 64 KiB.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// Size of the huge pages that `vm.nr_hugepages` reserves and MAP_HUGETLB maps, in bytes.
+pub(super) static RESERVED_PAGE_BYTES: LazyLock<usize> = LazyLock::new(|| {
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let size = meminfo.lines().find_map(|line| line.strip_prefix("Hugepagesize:")?.strip_suffix("kB"));
+    size.and_then(|kib| kib.trim().parse().ok()).map_or(HUGE_PAGE_BYTES, |kib: usize| kib << 10)
+});
+
+/// Returns the size of a transparent huge page, which replaces a page table of 8-byte entries.
+fn transparent_page_bytes() -> usize {
+    page_size() / 8 * page_size()
+}
 
 /// Size of the leading part of a pool or queue that keeps regular pages under demand paging. A light load stays within
 /// it, and would otherwise stall for up to 4 ms each time that the kernel zeroes a huge page.
@@ -69,9 +82,12 @@ impl Paging {
         if bytes >= HUGE_PAGE_BYTES {
             // SAFETY: this advice changes how the memory is backed, but not its contents.
             let _ = unsafe { madvise(start, bytes, Advice::LinuxHugepage) };
-            if self == Self::OnDemand && access == Access::FromStart {
+            // Zeroing a larger huge page on demand would stall the data path for too long.
+            let are_too_large = transparent_page_bytes() > HUGE_PAGE_BYTES;
+            if self == Self::OnDemand && (are_too_large || access == Access::FromStart) {
+                let regular_bytes = if are_too_large { bytes } else { bytes.min(REGULAR_START_BYTES) };
                 // SAFETY: as above.
-                let _ = unsafe { madvise(start, bytes.min(REGULAR_START_BYTES), Advice::LinuxNoHugepage) };
+                let _ = unsafe { madvise(start, regular_bytes, Advice::LinuxNoHugepage) };
             }
         }
         if self == Self::OnDemand || bytes < page_size() {

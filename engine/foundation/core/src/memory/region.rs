@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::mm::{Advice, madvise};
 
 use super::node::{Placement, on_node};
-use super::paging::{Access, HUGE_PAGE_BYTES, Paging};
+use super::paging::{Access, Paging, RESERVED_PAGE_BYTES};
 use super::prefetch::{CACHE_LINE_BYTES, prefetch_at};
 
 /// The kind of memory that backs a region. Printed at startup.
@@ -64,7 +64,8 @@ impl Region {
     }
 
     pub(super) fn map_with(bytes: usize, may_be_huge: bool) -> io::Result<Self> {
-        if may_be_huge && bytes >= HUGE_PAGE_BYTES && bytes.is_multiple_of(HUGE_PAGE_BYTES) {
+        // The kernel would round any other size up, and then refuse to unmap it.
+        if may_be_huge && bytes.is_multiple_of(*RESERVED_PAGE_BYTES) {
             Self::map_huge(bytes, libc::MAP_HUGETLB)
         } else {
             Self::map_flags(bytes, 0, Backing::Pages)
@@ -233,7 +234,7 @@ mod tests {
     fn huge_pages_that_cannot_be_used_are_replaced_by_small_ones() {
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();
         let free = meminfo.lines().find_map(|line| line.strip_prefix("HugePages_Free:")).unwrap_or("0");
-        let bytes = (free.trim().parse::<usize>().unwrap() + 1) * HUGE_PAGE_BYTES;
+        let bytes = (free.trim().parse::<usize>().unwrap() + 1) * *RESERVED_PAGE_BYTES;
         let flags = libc::MAP_HUGETLB | libc::MAP_NORESERVE;
         assert!(Region::map_flags(bytes, flags, Backing::HugePages).is_err());
         let region = Region::map_huge(bytes, flags).unwrap();
@@ -242,5 +243,12 @@ mod tests {
         // SAFETY: the byte is within the region, and there are no other references to it.
         let last = unsafe { region.slice_mut(bytes - 1, 1) };
         last[0] = 7;
+    }
+
+    /// The emulated machines reserve huge pages, which have 32 MiB on one of them.
+    #[test]
+    fn a_region_never_takes_a_huge_page_that_is_larger_than_itself() {
+        let region = Region::map(*RESERVED_PAGE_BYTES / 2).unwrap();
+        assert_eq!(region.backing(), Backing::Pages);
     }
 }

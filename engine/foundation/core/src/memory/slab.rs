@@ -219,6 +219,18 @@ mod tests {
     }
 
     #[test]
+    fn a_write_to_demand_paged_memory_makes_at_most_2_mib_resident() {
+        let mut slab = Paging::OnDemand.scope(|| Slab::zeros(128 << 20));
+        slab[64 << 20] = 1;
+        let mut pages = vec![0_u8; slab.len() / page_size()];
+        // SAFETY: the range is mapped and page-aligned, and the kernel writes one byte per page.
+        assert_eq!(unsafe { libc::mincore(slab.as_mut_ptr().cast(), slab.len(), pages.as_mut_ptr()) }, 0);
+        // The allocator's header may share a huge page with the first quarter.
+        let resident = pages[pages.len() / 4..].iter().filter(|page| **page & 1 == 1).count();
+        assert!((1..=HUGE_PAGE_BYTES / page_size()).contains(&resident), "{resident} pages are resident");
+    }
+
+    #[test]
     fn elements_are_initialized_in_order_and_dropped_once() {
         for len in [0, 1, 1000, (2 << 20) / 8, (3 << 20) / 8 + 1] {
             let counted = Arc::new(());
