@@ -28,6 +28,8 @@ const SELECTION: [&str; 5] = [
 /// The packages of a quick build, which never has a gateway.
 const QUICK_SELECTION: [&str; 2] = ["--package=eventstream", "--package=eventstream-tools"];
 const GATEWAY: &str = "eventstream-gateway";
+/// librdkafka ignores the profile. A different CFLAGS would make a plain `cargo test` rebuild every C library.
+pub const UNOPTIMIZED_LIBRDKAFKA: (&str, &str) = ("GNUMAKEFLAGS", "--eval=%.o:CFLAGS+=-O0");
 
 /// A profile of the root `Cargo.toml`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,17 +148,32 @@ impl Build<'_> {
 /// features and compiles nothing twice. For the same reason, clippy wraps the compiler, since a separate `cargo clippy`
 /// would analyze every crate again.
 pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
+    let mut command = linting_cargo(verb);
+    command.args(["--workspace", "--features", features]);
+    command
+}
+
+/// Like [`cargo_for_tests`], for one package. Only that package is compiled incrementally, so its dependencies keep the
+/// settings of other builds.
+pub fn cargo_for_package(verb: &[&str], package: &str) -> Command {
+    let mut command = linting_cargo(verb);
+    command.args(["--package", package]);
+    for setting in ["incremental=true", "codegen-units=256"] {
+        command.arg(format!("--config=profile.dev.package.{package}.{setting}"));
+    }
+    command
+}
+
+fn linting_cargo(verb: &[&str]) -> Command {
     static HAS_CLIPPY: LazyLock<bool> = LazyLock::new(|| capture(tool("clippy-driver").arg("--version")).is_ok());
     // Tests and benchmarks must not inherit the settings of the compiler's allocator.
     let mut command = if verb == ["build"] { compiling_cargo() } else { cargo() };
-    command.args(verb).args(["--workspace", "--features", features]);
-    // librdkafka ignores the profile. A different CFLAGS would make a plain `cargo test` rebuild every C library.
-    command.env("GNUMAKEFLAGS", "--eval=%.o:CFLAGS+=-O0");
+    command.args(verb).envs([UNOPTIMIZED_LIBRDKAFKA]);
     command.envs(HAS_CLIPPY.then(|| ("RUSTC_WORKSPACE_WRAPPER", workspace_root().join("xtask/clippy-wrapper"))));
     command
 }
 
-fn compiling_cargo() -> Command {
+pub fn compiling_cargo() -> Command {
     let mut command = cargo();
     // rustc's allocator then uses huge pages, which saves about 5 % of the CPU time.
     command.env("MALLOC_CONF", "thp:always,metadata_thp:always");

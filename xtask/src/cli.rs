@@ -60,7 +60,7 @@ enum Command {
     /// Build a Debian package of the engine, including a systemd service.
     Package(package::Arguments),
     /// Check formatting and lints, and run the unit and pipeline tests. Does not need root or install anything.
-    Check(checks::Filter),
+    Check(checks::Check),
     /// Run `check`, and the integration tests with real processes and XDP.
     Test(checks::Filter),
     /// Run the slow checks: models, sanitizers, fuzzing, the simulator, packages, a browser, real servers and emulated NICs.

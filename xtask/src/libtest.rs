@@ -3,10 +3,28 @@
 //! A test that cannot run on this machine passes and prints `SKIPPED: name: reason`. It is counted as skipped.
 
 use std::io::{BufRead, BufReader, Read};
+use std::process::{Command, ExitStatus};
 
-use eventstream_support::SKIPPED;
+use eventstream_support::process::{Process, shown};
+use eventstream_support::{Error, Result, SKIPPED};
 
 use crate::outcome::Outcome;
+
+/// Runs `cargo test` or a test binary, and counts its tests.
+pub fn count(command: &mut Command) -> Result<Outcome> {
+    println!("    {}", shown(command));
+    let (mut tests, output) = Process::spawn_piped(command)?;
+    concluded(read(output), command, tests.wait())
+}
+
+/// Records a failure if the command failed without a failing test, for example on a build error. Returns an error if no
+/// test ran.
+pub fn concluded(mut outcome: Outcome, command: &Command, status: ExitStatus) -> Result<Outcome> {
+    if !status.success() && outcome.failed == 0 {
+        outcome += Outcome::failure(format!("`{}`: {status}", shown(command)));
+    }
+    if outcome == Outcome::default() { Err(Error::failed("no test matches the filter")) } else { Ok(outcome) }
+}
 
 /// Reads a test run's stdout until EOF. Prints each binary's result and the output of failed tests.
 pub fn read(output: impl Read) -> Outcome {

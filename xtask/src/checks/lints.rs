@@ -4,16 +4,15 @@
 
 use std::collections::BTreeSet;
 use std::io::BufRead;
+use std::process::Command;
 
 use eventstream_support::Result;
 use eventstream_support::process::{Process, shown};
 use serde_json::Value;
 
-use crate::build::cargo_for_tests;
 use crate::outcome::Outcome;
 
-pub fn build(targets: &[&str], features: &str) -> Result<Outcome> {
-    let mut command = cargo_for_tests(&["build"], features);
+pub fn build(mut command: Command, targets: &[&str]) -> Result<Outcome> {
     command.args(targets).args(["--message-format", "json"]);
     println!("    {}", shown(&command));
     let (mut cargo, messages) = Process::spawn_piped(&mut command)?;

@@ -5,6 +5,7 @@
 mod c;
 mod javascript;
 mod lints;
+mod packages;
 mod python;
 mod runner;
 mod skips;
@@ -26,14 +27,25 @@ pub struct Filter {
     filter: Option<String>,
 }
 
+#[derive(Clone, Debug, clap::Args)]
+pub struct Check {
+    /// Build and test only this crate, such as `dispatch`. Any other word selects the tests whose names contain it.
+    #[arg(value_name = "CRATE")]
+    word: Option<String>,
+}
+
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Verify {
     /// Run only this step.
     #[arg(value_parser = clap::builder::PossibleValuesParser::new(steps::VERIFY.iter().chain(steps::FULL).map(|step| step.name)))]
     step: Option<String>,
-    /// Run the long form of each step, and add `ebpf`, `overload`, `restarts` and `embedding`.
-    #[arg(long)]
+    #[arg(long, help = full_help())]
     full: bool,
+}
+
+fn full_help() -> String {
+    let names = Vec::from_iter(steps::FULL.iter().map(|step| step.name));
+    format!("Run the long form of each step, and add these steps: {}", names.join(", "))
 }
 
 /// Settings for the steps of one command.
@@ -42,10 +54,18 @@ struct Context {
     installer: Installer,
     /// Cargo features for every build. They determine which system packages are required.
     features: &'static str,
+    /// The package of `check CRATE`, which only its steps use.
+    package: &'static str,
     filter: Option<String>,
     is_full: bool,
     /// Whether a skip counts as a failure unless it is on the allowlist.
     is_strict: bool,
+}
+
+impl Context {
+    fn new(installer: Installer, features: &'static str) -> Self {
+        Self { installer, features, package: "", filter: None, is_full: false, is_strict: false }
+    }
 }
 
 /// Returns whether this is a CI run.
@@ -54,16 +74,19 @@ pub fn is_ci() -> bool {
 }
 
 /// Runs the fast checks for the edit-test cycle. Installs nothing and needs no privileges.
-pub fn check(arguments: Filter) -> Result<()> {
+pub fn check(arguments: Check) -> Result<()> {
     let installer = Installer::FORBIDDEN;
     installer.ensure(&[Purpose::Run, Purpose::Gateway])?;
-    run(steps::CHECK, &Context { installer, features: "", filter: arguments.filter, is_full: false, is_strict: false })
+    let context = Context::new(installer, "");
+    match arguments.word.as_deref().map_or(Ok(None), packages::named)? {
+        Some(package) => run(steps::CHECK_PACKAGE, &Context { package, ..context }),
+        None => run(steps::CHECK, &Context { filter: arguments.word, ..context }),
+    }
 }
 
 pub fn test(arguments: Filter, installer: Installer, is_strict: bool) -> Result<()> {
     installer.ensure(Purpose::TESTS)?;
-    let features = TEST_FEATURES;
-    run(steps::TEST, &Context { installer, features, filter: arguments.filter, is_full: false, is_strict })
+    run(steps::TEST, &Context { filter: arguments.filter, is_strict, ..Context::new(installer, TEST_FEATURES) })
 }
 
 pub fn verify(arguments: &Verify, installer: Installer, is_strict: bool) -> Result<()> {
@@ -71,8 +94,7 @@ pub fn verify(arguments: &Verify, installer: Installer, is_strict: bool) -> Resu
     let is_selected = |step: &&Step| arguments.step.as_ref().is_none_or(|name| name == step.name);
     let full = if arguments.full || arguments.step.is_some() { steps::FULL } else { &[] };
     let selected: Vec<Step> = steps::VERIFY.iter().chain(full).filter(is_selected).copied().collect();
-    let features = TEST_FEATURES;
-    run(&selected, &Context { installer, features, filter: None, is_full: arguments.full, is_strict })
+    run(&selected, &Context { is_full: arguments.full, is_strict, ..Context::new(installer, TEST_FEATURES) })
 }
 
 fn run(steps: &[Step], context: &Context) -> Result<()> {

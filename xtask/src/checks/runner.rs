@@ -5,11 +5,11 @@
 
 use std::process::Command;
 
-use eventstream_support::process::{Process, capture, cargo, shown, target_directory, workspace_root};
+use eventstream_support::process::{capture, cargo, shown, target_directory, workspace_root};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
-use crate::build::cargo_for_tests;
-use crate::libtest;
+use crate::build::{cargo_for_package, cargo_for_tests};
+use crate::libtest::{self, concluded, count};
 use crate::outcome::Outcome;
 
 const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
@@ -17,6 +17,8 @@ const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
 /// The tests to run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Selection<'a> {
+    /// The only package to build. By default, the whole workspace is built.
+    pub package: Option<&'a str>,
     /// Cargo's target options, such as `--lib`.
     pub targets: &'a [&'a str],
     pub features: &'a str,
@@ -54,28 +56,19 @@ impl Selection<'_> {
     }
 
     fn command(&self, verb: &[&str]) -> Result<Command> {
-        let mut command = cargo_for_tests(verb, self.features);
+        let mut command = match self.package {
+            Some(package) => cargo_for_package(verb, package),
+            None => cargo_for_tests(verb, self.features),
+        };
         command.args(self.targets);
         command.arg("--").args(self.filters).args(self.skips.iter().flat_map(|skip| ["--skip", skip]));
-        command.env(PROGRAMS_VARIABLE, target_directory()?.join("debug")).envs(self.environment.iter().copied());
+        // Without this variable, a test builds the binaries of other packages itself.
+        if self.package.is_none() {
+            command.env(PROGRAMS_VARIABLE, target_directory()?.join("debug"));
+        }
+        command.envs(self.environment.iter().copied());
         Ok(command)
     }
-}
-
-/// Runs a `cargo test` command and counts its tests.
-pub fn count(command: &mut Command) -> Result<Outcome> {
-    println!("    {}", shown(command));
-    let (mut tests, output) = Process::spawn_piped(command)?;
-    concluded(libtest::read(output), command, tests.wait())
-}
-
-/// Records a failure if the command failed without a failing test, for example on a build error. Returns an error if no
-/// test ran.
-fn concluded(mut outcome: Outcome, command: &Command, status: std::process::ExitStatus) -> Result<Outcome> {
-    if !status.success() && outcome.failed == 0 {
-        outcome += Outcome::failure(format!("`{}`: {status}", shown(command)));
-    }
-    if outcome == Outcome::default() { Err(Error::failed("no test matches the filter")) } else { Ok(outcome) }
 }
 
 fn read_junit(xml: &str) -> Result<Outcome> {

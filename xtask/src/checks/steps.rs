@@ -6,9 +6,10 @@ use std::process::Command;
 use eventstream_support::process::{capture, cargo, shown, target_directory, visible, workspace_root};
 use eventstream_support::{Error, Result};
 
-use super::runner::{Selection, count};
-use super::{Context, c, javascript, lints, python};
-use crate::build::cargo_for_tests;
+use super::runner::Selection;
+use super::{Context, c, javascript, lints, packages, python};
+use crate::build::{cargo_for_package, cargo_for_tests};
+use crate::libtest::count;
 use crate::outcome::Outcome;
 use crate::setup::{Purpose, nightly};
 use crate::verification::{self, Sanitizer};
@@ -82,10 +83,23 @@ const TIDY: Step = step("tidy", "rules for source, layering and documentation", 
 const FMT: Step = step("fmt", "formatting", &[Purpose::Style], |_| checked(cargo().args(["fmt", "--all", "--check"])));
 const PYTHON: Step = step("python", "ruff and mypy on new files", &[], |context| python::check(context.installer));
 const CLIPPY: Step = step("clippy", "builds every target, with lints", &[Purpose::Style], |context| {
-    lints::build(&["--all-targets"], context.features)
+    lints::build(cargo_for_tests(&["build"], context.features), &["--all-targets"])
 });
 
 pub const CHECK: &[Step] = &[TIDY, FMT, PYTHON, CLIPPY, step("tests", "unit and pipeline tests", &[], unit_tests)];
+
+/// The steps of `check CRATE`.
+pub const CHECK_PACKAGE: &[Step] = &[
+    step("fmt", "formatting", &[Purpose::Style], |context| {
+        checked(cargo().args(["fmt", "--check", "--package", context.package]))
+    }),
+    step("clippy", "builds the crate's tests, with lints", &[Purpose::Style], |context| {
+        lints::build(cargo_for_package(&["build"], context.package), &["--tests"])
+    }),
+    step("tests", "the crate's tests", &[], |context| {
+        Selection { package: Some(context.package), ..selection(context, &["--tests"]) }.run()
+    }),
+];
 
 pub const TEST: &[Step] = &[
     TIDY,
@@ -94,7 +108,7 @@ pub const TEST: &[Step] = &[
     step("c", "lints of the C header", &[], |_| c::check()),
     step("javascript", "lints and types of the web page", &[], |context| javascript::check(context.installer)),
     step("clippy", "builds the tests, with lints", &[Purpose::Style], |context| {
-        lints::build(&["--bins", "--examples", "--tests"], context.features)
+        lints::build(cargo_for_tests(&["build"], context.features), &["--bins", "--examples", "--tests"])
     }),
     step("tests", "unit and integration tests", &[], all_tests),
     step("doctests", "examples in the API docs, and code that must not compile", &[], doctests),
@@ -131,8 +145,8 @@ pub const VERIFY: &[Step] = &[
 
 /// Steps that run only with `verify --full` or when named explicitly. `ebpf` must first build its linker, and `tidy`
 /// already detects objects that are older than their sources. `fuzz` must compile the decoders again, and every test
-/// run already feeds them mutated input. `overload` and `shards` take minutes, `restarts` needs a fast machine, and `embedding` must
-/// build every dependency again.
+/// run already feeds them mutated input. `overload` and `shards` take minutes, `restarts` needs a fast machine, and `embedding` and
+/// `arm64` must build every dependency again.
 pub const FULL: &[Step] = &[
     step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
     step("fuzz", "the frame parser, decoders, filters and columns", &[Purpose::Nightly, Purpose::Fuzz], fuzz),
@@ -165,8 +179,8 @@ fn selection<'a>(context: &'a Context, targets: &'a [&'a str]) -> Selection<'a> 
 }
 
 fn unit_tests(context: &Context) -> Result<Outcome> {
-    let binaries = ["eventstream-gateway", "xtask"].map(|name| ["--bin", name]);
-    let targets = [&["--lib", "--test", "pipeline", "--test", "shared"], binaries.as_flattened()].concat();
+    let targets = packages::own_tests()?;
+    let targets = Vec::from_iter(targets.iter().map(String::as_str));
     Selection { filters: context.filter.as_deref().as_slice(), ..selection(context, &targets) }.run()
 }
 
@@ -367,8 +381,7 @@ mod tests {
     use crate::setup::Installer;
 
     fn outcome(needs: &'static [Purpose]) -> Outcome {
-        let installer = Installer::FORBIDDEN;
-        let context = Context { installer, features: "", filter: None, is_full: false, is_strict: false };
+        let context = Context::new(Installer::FORBIDDEN, "");
         step("a", "b", needs, |_| Err(Error::failed("it ran"))).outcome(&context)
     }
 
