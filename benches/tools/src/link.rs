@@ -48,7 +48,7 @@ impl Link {
         let address = unsafe { request.ifr_ifru.ifru_hwaddr };
         let mut mac = [0; 6];
         for (byte, raw) in mac.iter_mut().zip(address.sa_data) {
-            *byte = raw as u8;
+            *byte = u8::from_ne_bytes(raw.to_ne_bytes());
         }
         Ok(mac)
     }
