@@ -1,10 +1,12 @@
 //! Measures a NIC as a user does: runs `cargo xtask run --iface`, pastes its commands, and loses the terminal.
+//! Also runs the README's first command.
 
 use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
 use eventstream_support::process::{Process, capture, own_group};
+use eventstream_support::totals::{Totals, is_balanced};
 use eventstream_tests::binaries;
 use rustix::process::{Signal, kill_process_group};
 
@@ -59,4 +61,22 @@ fn the_nic_report_agrees_with_the_sender() {
     assert_eq!(last["pktgen"]["unknown_runs"], 0, "the loss of two threads is known");
     // The emulator's network can drop the end of a flood, which nothing counts.
     assert!((flood * 9 / 10..=flood).contains(&numbers("run 3").iter().sum()));
+}
+
+/// Only the totals are compared, because an emulated engine can still be working on one phase when the next starts.
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn the_first_run_accounts_for_every_datagram() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("default.yaml"), include_str!("../../../configs/default.yaml")).unwrap();
+    let mut command = binaries::xtask();
+    command.args(["run", "--seconds", "3", "--config", "default.yaml", "--report", "report.json"]);
+    let printed = capture(command.current_dir(&directory)).unwrap();
+    println!("{printed}");
+    let report = serde_json::from_slice(&fs::read(directory.path().join("report.json")).unwrap()).unwrap();
+    let totals = Totals::of(&report);
+    assert!(is_balanced(&report) && totals.program_runs > 0 && totals.processed > 0, "{report:#}");
+    let lost: u64 = totals.lost_datagrams().iter().map(|(_, count)| count).sum();
+    let link_dropped = report["load"]["link_dropped"].as_u64().unwrap();
+    assert_eq!(report["load"]["sent_datagrams"], totals.parsed + totals.malformed + lost + link_dropped);
 }

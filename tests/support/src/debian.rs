@@ -13,6 +13,10 @@ const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 const HOST_STATUS: &str = "/var/lib/dpkg/status";
 /// Name of the marker file that indicates a completed download.
 const COMPLETE: &str = "complete";
+/// Suffix of the suites that Debian serves from a separate archive.
+const SECURITY: &str = "-security";
+const DOWNLOAD_WITH_DEPENDENCIES: [&str; 5] =
+    ["--quiet", "--yes", "--no-install-recommends", "--download-only", "install"];
 
 /// One Debian suite, such as `bookworm`. Holds a lock, so that parallel tests download each package once.
 pub struct Suite {
@@ -23,16 +27,26 @@ pub struct Suite {
 impl Suite {
     /// Downloads the suite's package lists, unless an earlier run did.
     pub fn open(name: &str) -> Result<Self> {
-        Self::open_all(&[name])
+        Self::open_all(&[name], None)
     }
 
     /// Like [`open`](Self::open), but prefers the newer packages of the suite's backports.
     pub fn with_backports(name: &str) -> Result<Self> {
-        Self::open_all(&[name, &format!("{name}-backports")])
+        Self::open_all(&[name, &format!("{name}-backports")], None)
+    }
+
+    /// Like [`open`](Self::open), but for the packages of another `architecture`, such as `arm64`.
+    pub fn foreign(name: &str, architecture: &str) -> Result<Self> {
+        Self::open_all(&[name], Some(architecture))
+    }
+
+    /// Opens a suite with its security updates, for the host's architecture or another one.
+    pub fn with_security(name: &str, architecture: Option<&str>) -> Result<Self> {
+        Self::open_all(&[name, &format!("{name}{SECURITY}")], architecture)
     }
 
     /// Opens several suites as one, in which the last has precedence.
-    fn open_all(names: &[&str]) -> Result<Self> {
+    fn open_all(names: &[&str], architecture: Option<&str>) -> Result<Self> {
         for needed in ["apt-get", "dpkg-deb"] {
             find_program(needed)
                 .ok_or_else(|| Error::Prerequisites(format!("{needed} is needed to download Debian packages")))?;
@@ -40,7 +54,7 @@ impl Suite {
         if !Path::new(KEYRING).exists() {
             return Err(Error::Prerequisites(format!("{KEYRING} is missing; install debian-archive-keyring")));
         }
-        let directory = target_directory()?.join("debian").join(names.join("+"));
+        let directory = target_directory()?.join("debian").join([names, architecture.as_slice()].concat().join("+"));
         for inner in ["lists/partial", "archives/partial", "none"] {
             create_directory(&directory.join(inner))?;
         }
@@ -48,11 +62,13 @@ impl Suite {
         let lock = lock.map_err(|error| Error::of_io(&format!("locking {}", directory.display()), &error))?;
         let suite = Self { directory, _lock: lock };
         let preferred = names[1..].last().map(|name| format!("APT::Default-Release \"{name}\";\n"));
-        write(&suite.directory.join("apt.conf"), &(suite.settings() + &preferred.unwrap_or_default()))?;
+        let foreign =
+            architecture.map(|name| format!("APT::Architecture \"{name}\"; APT::Architectures {{ \"{name}\"; }};\n"));
+        let settings = [Some(suite.settings()), preferred, foreign];
+        write(&suite.directory.join("apt.conf"), &String::from_iter(settings.into_iter().flatten()))?;
         if !suite.directory.join(COMPLETE).exists() {
-            let mirror = mirror()?;
-            let sources = names.iter().map(|name| format!("deb [signed-by={KEYRING}] {mirror} {name} main\n"));
-            write(&suite.sources(), &String::from_iter(sources))?;
+            let source = |name: &&str| Ok(format!("deb [signed-by={KEYRING}] {} {name} main\n", mirror(name)?));
+            write(&suite.sources(), &names.iter().map(source).collect::<Result<String>>()?)?;
             write(&suite.status(), "")?;
             capture(&mut suite.apt("apt-get", &["--quiet", "update"]))?;
             write(&suite.directory.join(COMPLETE), "")?;
@@ -128,8 +144,16 @@ impl Suite {
         self.unpack(name, || {
             let host = fs::read(HOST_STATUS).map_err(|error| Error::of_io(HOST_STATUS, &error))?;
             write(&self.status(), &status_without(&String::from_utf8_lossy(&host), packages))?;
-            let install = ["--quiet", "--yes", "--no-install-recommends", "--download-only", "install"];
-            capture(self.apt("apt-get", &install).args(packages))
+            capture(self.apt("apt-get", &DOWNLOAD_WITH_DEPENDENCIES).args(packages))
+        })
+    }
+
+    /// Unpacks `packages` with all their dependencies, and `additions` without theirs. Returns the directory.
+    pub fn root(&self, name: &str, packages: &[&str], additions: &[&str]) -> Result<PathBuf> {
+        self.unpack(name, || {
+            write(&self.status(), "")?;
+            capture(self.apt("apt-get", &DOWNLOAD_WITH_DEPENDENCIES).args(packages))?;
+            capture(self.apt("apt-get", &["--quiet", "download"]).args(additions))
         })
     }
 
@@ -188,14 +212,15 @@ fn status_without(status: &str, packages: &[&str]) -> String {
     kept
 }
 
-/// Returns the mirror that the host installs its own packages from.
-fn mirror() -> Result<String> {
+/// Returns the mirror that the host installs its own packages from, or its security updates if `suite` has those.
+fn mirror(suite: &str) -> Result<String> {
     let listing =
         capture(tool("apt-get").args(["indextargets", "--format", "$(REPO_URI) $(CODENAME)", "Created-By: Packages"]))?;
-    let ordinary =
-        listing.lines().filter_map(|line| line.split_once(' ')).find(|(_, codename)| !codename.contains('-'));
+    let serves_suite =
+        |codename: &str| if suite.ends_with(SECURITY) { codename.ends_with(SECURITY) } else { !codename.contains('-') };
+    let found = listing.lines().filter_map(|line| line.split_once(' ')).find(|(_, codename)| serves_suite(codename));
     let (mirror, _) =
-        ordinary.ok_or_else(|| Error::Prerequisites("apt has no mirror configured: run apt-get update".into()))?;
+        found.ok_or_else(|| Error::Prerequisites(format!("apt has no mirror for {suite}: run apt-get update")))?;
     Ok(mirror.to_owned())
 }
 

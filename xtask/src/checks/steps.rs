@@ -155,6 +155,7 @@ pub const FULL: &[Step] = &[
     step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
     step("shards", "overload, order, deduplication, reloads and takeovers with four shards", &[], shards),
     step("embedding", "builds without optional features, and an application outside the workspace", &[], embedding),
+    step("arm64", "a cross build, on emulated CPUs and kernels", &[], |context| vm::arm64::check(context.installer)),
 ];
 
 fn checked(command: &mut Command) -> Result<Outcome> {

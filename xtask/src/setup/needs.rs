@@ -44,6 +44,8 @@ pub enum Purpose {
     Kafka,
     /// Building the first release, for compatibility tests.
     FirstRelease,
+    /// Building for arm64 on x86-64, and running the result.
+    Arm64,
     #[cfg(test)]
     NeverMet,
 }
@@ -197,6 +199,14 @@ pub const NEEDS: &[Need] = &[
     check(Servers, "protobuf-compiler", Tool::Package, Program("protoc"), GO_EXAMPLE),
     check(Servers, "protoc-gen-go", Tool::Package, Program("protoc-gen-go"), GO_EXAMPLE),
     check(Servers, "protoc-gen-go-grpc", Tool::Package, Program("protoc-gen-go-grpc"), GO_EXAMPLE),
+    check(
+        Purpose::Arm64,
+        "g++-aarch64-linux-gnu",
+        Tool::Package,
+        Program("aarch64-linux-gnu-g++"),
+        "compiles C code and links binaries for arm64",
+    ),
+    check(Purpose::Arm64, "qemu-user", Tool::Package, Program("qemu-aarch64"), "runs arm64 binaries"),
     #[cfg(test)]
     package(
         Purpose::NeverMet,

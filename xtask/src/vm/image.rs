@@ -5,9 +5,10 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 
+use eventstream_support::process::{capture, tool};
 use eventstream_support::{Error, Result};
 
-use super::kernel::libraries;
+use super::cross::Cross;
 
 const DIRECTORY: u32 = 0o040_755;
 const PROGRAM: u32 = 0o100_755;
@@ -39,12 +40,19 @@ impl Image {
         }
     }
 
-    /// Adds a host binary at `path`, and its shared libraries at their original paths.
-    pub fn add_program(&mut self, path: &str, program: &Path) -> Result<()> {
-        let read = |file: &Path| fs::read(file).map_err(|error| Error::of_io(&file.display().to_string(), &error));
-        self.add(path, &read(program)?);
-        for library in libraries(program) {
-            self.add(&library.to_string_lossy(), &read(&library)?);
+    pub fn copy(&mut self, path: &str, file: &Path) -> Result<()> {
+        self.add(path, &fs::read(file).map_err(|error| Error::of_io(&file.display().to_string(), &error))?);
+        Ok(())
+    }
+
+    /// Adds a binary at `path`, and its shared libraries at their original paths. With `cross`, it is an arm64 binary.
+    pub fn add_program(&mut self, path: &str, program: &Path, cross: Option<&Cross>) -> Result<()> {
+        self.copy(path, program)?;
+        let (mut ldd, root) = cross.map_or((tool("ldd"), Path::new("/")), |cross| (cross.ldd(), &cross.root));
+        // This fails for a static binary.
+        let listing = capture(ldd.arg(program)).unwrap_or_default();
+        for library in listing.split_whitespace().filter_map(|word| word.strip_prefix('/')) {
+            self.copy(library, &root.join(library))?;
         }
         Ok(())
     }

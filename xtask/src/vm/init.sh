@@ -1,7 +1,9 @@
 #!/bin/busybox sh
-# The guest's init process. Mounts file systems, loads modules and renames the NICs, then runs the scenarios or a shell.
+# The guest's init process. Mounts file systems, loads modules and renames the NICs, then runs the scenarios, a script
+# or a shell.
 /bin/busybox --install -s /bin
 export PATH=/usr/sbin:/usr/bin:/bin:/programs HOME=/tmp TMPDIR=/tmp RUST_BACKTRACE=1 EVENTSTREAM_TEST_PROGRAMS=/programs
+export EVENTSTREAM_TEST_C_READER=/programs/c-reader
 mount -t proc proc /proc; mount -t sysfs sysfs /sys; mount -t devtmpfs dev /dev; mount -t tmpfs tmp /tmp; mount -t tmpfs run /run
 mkdir -p /dev/shm /dev/hugepages /run/netns; mount -t tmpfs shm /dev/shm; mount -t hugetlbfs huge /dev/hugepages
 mount -t bpf bpf /sys/fs/bpf; mount -t cgroup2 cgroup /sys/fs/cgroup
@@ -23,9 +25,12 @@ while read -r scenario program; do
     echo "GUEST-ENDED $scenario"
 done < /programs/list
 echo "GUEST-DONE"
-if [ -e /programs/shell ]; then
+if [ -e /programs/script ]; then
+    sh /programs/script
+elif [ -e /programs/shell ]; then
     cat /programs/shell
     # Job control does not work on /dev/console, so use the underlying serial port.
-    setsid -c sh < /dev/ttyS0 > /dev/ttyS0 2>&1
+    port=/dev/$(cat /sys/class/tty/console/active)
+    setsid -c sh < "$port" > "$port" 2>&1
 fi
 poweroff -f

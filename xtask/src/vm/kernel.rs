@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use eventstream_support::debian::Suite;
-use eventstream_support::process::{capture, tool};
+use eventstream_support::process::tool;
 use eventstream_support::{Error, Result};
 
 use super::nic::{Nic, VIRTIO};
@@ -15,16 +15,24 @@ use super::nic::{Nic, VIRTIO};
 pub struct Release {
     pub name: &'static str,
     suite: &'static str,
+    /// The flavor of an arm64 kernel. The others are for x86-64.
+    arm64_flavor: Option<&'static str>,
+}
+
+const fn x86(name: &'static str, suite: &'static str) -> Release {
+    Release { name, suite, arm64_flavor: None }
 }
 
 /// CI uses nothing older, because mirrors drop a suite after its end of life.
-pub const OLDEST_MAINTAINED: Release = Release { name: "6.1", suite: "bookworm" };
+pub const OLDEST_MAINTAINED: Release = x86("6.1", "bookworm");
 
-pub const RELEASES: [Release; 4] = [
-    Release { name: "latest", suite: "trixie-backports" },
-    Release { name: "6.12", suite: "trixie" },
-    OLDEST_MAINTAINED,
-    Release { name: "5.10", suite: "bullseye" },
+pub const RELEASES: [Release; 4] =
+    [x86("latest", "trixie-backports"), x86("6.12", "trixie"), OLDEST_MAINTAINED, x86("5.10", "bullseye")];
+
+/// Linux 6.12 with pages of 4 KiB and of 16 KiB.
+pub const ARM64_RELEASES: [Release; 2] = [
+    Release { name: "arm64", suite: "trixie", arm64_flavor: Some("arm64") },
+    Release { name: "arm64-16k", suite: "trixie", arm64_flavor: Some("arm64-16k") },
 ];
 
 /// Kernel modules for the virtio NICs, the virtual network devices on top of them, and communication with the host.
@@ -50,17 +58,24 @@ pub struct Kernel {
 
 impl Release {
     pub fn named(name: &str) -> Result<Self> {
-        let found = RELEASES.iter().find(|release| release.name == name).copied();
-        found.ok_or_else(|| {
-            let known: Vec<_> = RELEASES.iter().map(|release| release.name).collect();
+        let all = || RELEASES.into_iter().chain(ARM64_RELEASES);
+        all().find(|release| release.name == name).ok_or_else(|| {
+            let known: Vec<_> = all().map(|release| release.name).collect();
             Error::failed(format!("unknown kernel {name}; choose one of {}", known.join(", ")))
         })
     }
 
+    pub fn is_arm64(self) -> bool {
+        self.arm64_flavor.is_some()
+    }
+
     pub fn fetch(self, nic: Nic) -> Result<Kernel> {
-        // The cloud flavor is a third of the size, but has few drivers.
-        let package = if nic == VIRTIO { "linux-image-cloud-amd64" } else { "linux-image-amd64" };
-        let directory = Suite::open(self.suite)?.kernel(package)?;
+        let (suite, flavor) = match self.arm64_flavor {
+            Some(flavor) => (Suite::foreign(self.suite, "arm64")?, flavor),
+            // The cloud flavor is a third of the size, but has few drivers.
+            None => (Suite::open(self.suite)?, if nic == VIRTIO { "cloud-amd64" } else { "amd64" }),
+        };
+        let directory = suite.kernel(&format!("linux-image-{flavor}"))?;
         let modules = ["usr/lib/modules", "lib/modules"].iter().find_map(|place| only_entry(&directory.join(place)));
         let modules = modules.ok_or_else(|| Error::failed(format!("{} has no modules", directory.display())))?;
         let image = [modules.join("vmlinuz")].into_iter().chain(entries(&directory.join("boot")));
@@ -143,12 +158,6 @@ fn only_entry(directory: &Path) -> Option<PathBuf> {
 
 fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
-}
-
-/// Returns a binary's shared libraries according to `ldd`. The list is empty for a static binary.
-pub fn libraries(program: &Path) -> Vec<PathBuf> {
-    let text = capture(tool("ldd").arg(program)).unwrap_or_default();
-    text.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! The emulated machine. It has four CPUs on two NUMA nodes, and each node has a [`Nic`]. The two NICs are
-//! connected to each other.
+//! connected to each other. The arm64 machine has one node, because it needs firmware to place a NIC on another.
 //!
 //! Software emulation runs on any host, but is only suitable for functional tests, not for performance measurements.
 
@@ -15,6 +15,7 @@ use eventstream_support::debian::Suite;
 use eventstream_support::process::{Process, capture, child_command, find_program};
 use eventstream_support::{Error, Result};
 
+use super::kernel::Release;
 use super::nic::{Nic, VIRTIO};
 
 /// Boot timeout. A boot takes 15 to 40 s on an idle host.
@@ -23,6 +24,8 @@ const BOOT_LIMIT: Duration = Duration::from_secs(150);
 const BOOTS_MAX: u32 = 3;
 /// The Debian suite that provides QEMU and BusyBox.
 pub const SUITE: &str = "bookworm";
+/// The CPU of Graviton2 and Ampere Altra.
+pub const ARM64_CPU: &str = "neoverse-n1";
 const MEMORY_MIB: u32 = 1_536;
 const READY: &str = "GUEST-READY";
 
@@ -37,6 +40,7 @@ pub enum Console {
 
 /// A QEMU installation, and the NIC that it emulates.
 pub struct Emulator {
+    is_arm64: bool,
     nic: Nic,
     program: PathBuf,
     /// The directory with QEMU's libraries and data, if it was unpacked from a package.
@@ -61,18 +65,23 @@ impl Drop for Initrd {
 
 impl Emulator {
     /// Finds a QEMU with the NIC on the host, or unpacks its package into the cache.
-    pub fn find(nic: Nic) -> Result<Self> {
-        const NAME: &str = "qemu-system-x86_64";
+    pub fn find(release: Release, nic: Nic) -> Result<Self> {
+        let is_arm64 = release.is_arm64();
+        let [name, directory, package] = if is_arm64 {
+            ["qemu-system-aarch64", "qemu-arm", "qemu-system-arm"]
+        } else {
+            ["qemu-system-x86_64", "qemu", "qemu-system-x86"]
+        };
         // The other models are connected to an igb, which came with QEMU 8.
         let has_igb = |program: &PathBuf| {
             capture(Command::new(program).args(["-device", "help"])).is_ok_and(|list| list.contains("\"igb\""))
         };
-        if let Some(program) = find_program(NAME).filter(|program| nic == VIRTIO || has_igb(program)) {
-            return Ok(Self { nic, program, unpacked: None });
+        if let Some(program) = find_program(name).filter(|program| nic == VIRTIO || has_igb(program)) {
+            return Ok(Self { is_arm64, nic, program, unpacked: None });
         }
         let suite = if nic == VIRTIO { Suite::open(SUITE) } else { Suite::with_backports(SUITE) }?;
-        let unpacked = suite.programs("qemu", &["qemu-system-x86"])?;
-        Ok(Self { nic, program: unpacked.join("usr/bin").join(NAME), unpacked: Some(unpacked) })
+        let unpacked = suite.programs(directory, &[package])?;
+        Ok(Self { is_arm64, nic, program: unpacked.join("usr/bin").join(name), unpacked: Some(unpacked) })
     }
 
     /// Boots a guest and waits until it reports that it is ready. Retries failed boots.
@@ -134,21 +143,27 @@ impl Emulator {
                 command.arg("-L").arg(unpacked.join(data));
             }
         }
-        command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", "q35"]);
-        command.args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "4,sockets=2,cores=2"]);
+        command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
+        let [machine, cpu, options] = if self.is_arm64 {
+            ["virt,gic-version=3", ARM64_CPU, "console=ttyAMA0 hugepages=8"]
+        } else {
+            ["q35", "max", "console=ttyS0 hugepages=32"]
+        };
+        command.args(["-machine", machine, "-accel", "tcg,thread=multi", "-cpu", cpu, "-smp", "4,sockets=2,cores=2"]);
         command.args(["-m", &format!("{}M", 2 * MEMORY_MIB)]);
         command.args(["-chardev", "stdio,id=console,signal=off", "-serial", "chardev:console"]);
         command.arg("-kernel").arg(kernel).arg("-initrd").arg(initrd);
-        command.args(["-append", "console=ttyS0 quiet panic=-1 mitigations=off hugepages=32"]);
+        command.args(["-append", &format!("{options} quiet panic=-1 mitigations=off")]);
         for node in 0..2 {
             let (first, last, bus) = (node * 2, node * 2 + 1, 64 + 64 * node);
-            command.args(["-object", &format!("memory-backend-ram,id=memory{node},size={MEMORY_MIB}M")]);
-            command.args(["-numa", &format!("node,nodeid={node},cpus={first}-{last},memdev=memory{node}")]);
-            command.args(["-device", &format!("pxb-pcie,id=bus{node},bus=pcie.0,bus_nr={bus},numa_node={node}")]);
-            command.args([
-                "-device",
-                &format!("pcie-root-port,id=port{node},bus=bus{node},chassis={0},slot={0}", node + 1),
-            ]);
+            let mut port = format!("pcie-root-port,id=port{node},chassis={0},slot={0}", node + 1);
+            if !self.is_arm64 {
+                command.args(["-object", &format!("memory-backend-ram,id=memory{node},size={MEMORY_MIB}M")]);
+                command.args(["-numa", &format!("node,nodeid={node},cpus={first}-{last},memdev=memory{node}")]);
+                command.args(["-device", &format!("pxb-pcie,id=bus{node},bus=pcie.0,bus_nr={bus},numa_node={node}")]);
+                port += &format!(",bus=bus{node}");
+            }
+            command.args(["-device", &port]);
             command.args(self.nic.arguments(node));
         }
         command

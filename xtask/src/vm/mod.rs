@@ -6,12 +6,18 @@
 //! machine    the emulated machine: boot, console and shutdown
 //! nic        its NIC models
 //! scenario   named groups of workspace tests to run in the guest
+//! cross      the build for arm64
+//! exchange   one data directory, written and read by both architectures
+//! arm64      the step `arm64` of `cargo xtask verify`
 //! ```
 //!
 //! Scenarios are ordinary tests that are skipped on kernels without the required features. The guest provides all of
 //! them: zero-copy, multiple queues, two NUMA nodes, latency timestamps and `pktgen`.
 
+pub mod arm64;
 mod crash;
+mod cross;
+mod exchange;
 mod image;
 mod kernel;
 mod machine;
@@ -19,27 +25,26 @@ mod nic;
 mod scenario;
 
 use std::io::Cursor;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use eventstream_support::debian::Suite;
-use eventstream_support::process::{find_program, target_directory, tool};
+use eventstream_support::process::{find_program, target_directory};
 use eventstream_support::{Error, Result};
 
 use crate::libtest;
 use crate::outcome::Outcome;
 use crate::setup::{Installer, Purpose};
 use crash::Crash;
+use cross::Cross;
 use image::Image;
-use kernel::{Kernel, OLDEST_MAINTAINED, RELEASES, Release};
+use kernel::{ARM64_RELEASES, Kernel, OLDEST_MAINTAINED, RELEASES, Release};
 use machine::{Console, Emulator, Guest};
 use nic::{Nic, OTHER_NICS, VIRTIO};
 use scenario::{Programs, SCENARIOS, SLOW_SCENARIOS, Scenario};
 
-/// Host tools that the tests and the engine run.
-const TOOLS: [&str; 8] = ["ip", "ethtool", "taskset", "setpriv", "sh", "cat", "sleep", "ping"];
-/// Tools provided by BusyBox, because the host versions need more than their shared libraries.
-const FROM_BUSYBOX: [&str; 4] = ["sh", "cat", "sleep", "ping"];
+/// Tools that the tests and the engine run, and that BusyBox lacks or has with fewer options.
+const TOOLS: [&str; 4] = ["ip", "ethtool", "taskset", "setpriv"];
 /// Message shown when an interactive shell starts in the guest.
 const WELCOME: &[u8] =
     b"The NICs nic0 and nic1 are connected to each other and have no addresses. eventstream, blast and the test \
@@ -50,9 +55,9 @@ const LIMIT: Duration = Duration::from_secs(1800);
 /// Test against real NIC drivers and other kernels in an emulated machine. Requires a Debian-based host.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Linux release: latest, 6.12, 6.1 or 5.10
-    #[arg(long, default_value = "latest")]
-    kernel: String,
+    /// Linux release: latest, 6.12, 6.1, 5.10, arm64 or arm64-16k [default: latest, or arm64 for its scenarios]
+    #[arg(long)]
+    kernel: Option<String>,
     /// Run only on this NIC: virtio, igb, vmxnet3 or e1000e
     #[arg(long, value_name = "MODEL")]
     nic: Option<String>,
@@ -65,6 +70,9 @@ pub struct Arguments {
     /// Boot and open a shell in the machine, instead of running scenarios
     #[arg(long, conflicts_with_all = ["scenario", "list"])]
     shell: bool,
+    /// Boot and run this shell script in the machine, instead of running scenarios
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["scenario", "test", "shell", "list"])]
+    script: Option<PathBuf>,
     /// List the scenarios and exit
     #[arg(long)]
     list: bool,
@@ -75,15 +83,21 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
         SCENARIOS.iter().for_each(|scenario| println!("{:<14} {}", scenario.name, scenario.what));
         return Ok(());
     }
-    let release = Release::named(&arguments.kernel)?;
     let nic = arguments.nic.as_deref().map(Nic::named).transpose()?;
     let chosen = match (&arguments.scenario, &arguments.test) {
         (Some(name), _) => Some(Scenario::named(name)?),
         (None, filter) => filter.as_deref().map(Scenario::of_tests),
     };
+    let release = match &arguments.kernel {
+        Some(name) => Release::named(name)?,
+        None if chosen.is_some_and(Scenario::is_for_arm64) => ARM64_RELEASES[0],
+        None => RELEASES[0],
+    };
+    require_x86()?;
     installer.ensure(Purpose::TESTS)?;
-    let host = Host::prepare()?;
-    if arguments.shell {
+    let mut host = Host::prepare(release.is_arm64().then(|| Cross::fetch(installer)).transpose()?)?;
+    host.script.clone_from(&arguments.script);
+    if arguments.shell || host.script.is_some() {
         return host.shell(&Hardware::fetch(release, nic.unwrap_or(VIRTIO))?);
     }
     let nics = match (nic, chosen) {
@@ -105,7 +119,10 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
 /// kernel that Debian maintains. With `is_full`, it adds the slow scenarios and the other NICs, and starts every
 /// older kernel.
 pub fn check(is_full: bool) -> Result<Outcome> {
-    let host = match Host::prepare() {
+    if let Err(error) = require_x86() {
+        return Ok(Outcome::skip(format!("architecture: {error}")));
+    }
+    let host = match Host::prepare(None) {
         Ok(host) => host,
         Err(error) => return Ok(Outcome::skip(format!("emulator: {error}"))),
     };
@@ -135,6 +152,12 @@ pub fn check(is_full: bool) -> Result<Outcome> {
     })
 }
 
+/// Fails on other hosts. The x86-64 guests run the host's own binaries, and the arm64 guests cross-built ones.
+fn require_x86() -> Result<()> {
+    let error = || Error::Prerequisites("the emulated machines need an x86-64 host".into());
+    cfg!(target_arch = "x86_64").then_some(()).ok_or_else(error)
+}
+
 /// The kernel and the emulator of one kind of guest.
 struct Hardware {
     /// The kernel's release and the NIC, such as `latest-igb`.
@@ -146,7 +169,7 @@ struct Hardware {
 impl Hardware {
     fn fetch(release: Release, nic: Nic) -> Result<Self> {
         let name = format!("{}-{}", release.name, nic.0);
-        Ok(Self { name, kernel: release.fetch(nic)?, emulator: Emulator::find(nic)? })
+        Ok(Self { name, kernel: release.fetch(nic)?, emulator: Emulator::find(release, nic)? })
     }
 }
 
@@ -155,14 +178,21 @@ struct Host {
     cache: PathBuf,
     busybox: PathBuf,
     programs: Programs,
+    /// Set if the guests are arm64 machines.
+    cross: Option<Cross>,
+    /// A script that replaces the interactive shell.
+    script: Option<PathBuf>,
 }
 
 impl Host {
-    fn prepare() -> Result<Self> {
+    fn prepare(cross: Option<Cross>) -> Result<Self> {
         let cache = target_directory()?.join("vm");
         std::fs::create_dir_all(&cache).map_err(|error| Error::of_io(&cache.to_string_lossy(), &error))?;
-        let busybox = Suite::open(machine::SUITE)?.package("busybox-static")?.join("bin/busybox");
-        Ok(Self { busybox, programs: Programs::build(&cache)?, cache })
+        let (root, programs) = match &cross {
+            Some(cross) => (cross.root.clone(), Programs::build_for_arm64(&cache, cross)?),
+            None => (Suite::open(machine::SUITE)?.package("busybox-static")?, Programs::build(&cache)?),
+        };
+        Ok(Self { cache, busybox: root.join("bin/busybox"), programs, cross, script: None })
     }
 
     fn run(&self, hardware: &Hardware, scenarios: &[&Scenario]) -> Result<Outcome> {
@@ -211,9 +241,9 @@ impl Host {
         Ok((output, ended))
     }
 
-    /// Runs an interactive shell in a guest until the user exits.
+    /// Runs the script in a guest, or else an interactive shell until the user exits.
     fn shell(&self, hardware: &Hardware) -> Result<()> {
-        let guest = self.boot(hardware, &[], Console::Joined)?;
+        let guest = self.boot(hardware, &[], if self.script.is_some() { Console::Read } else { Console::Joined })?;
         guest.relay().map_err(|error| Error::of_io("the guest's console", &error))
     }
 
@@ -225,7 +255,7 @@ impl Host {
     fn image(&self, kernel: &Kernel, scenarios: &[&Scenario]) -> Result<Vec<u8>> {
         let mut image = Image::default();
         image.add("init", include_bytes!("init.sh"));
-        image.add_program("bin/busybox", &self.busybox)?;
+        image.copy("bin/busybox", &self.busybox)?;
         ["proc", "sys", "dev", "tmp", "run", "var", "etc"].into_iter().for_each(|directory| image.directory(directory));
         image.add("etc/os-release", b"ID=guest\n");
         for (name, module) in &kernel.modules {
@@ -233,27 +263,22 @@ impl Host {
         }
         let order: Vec<&str> = kernel.modules.iter().map(|(name, _)| name.as_str()).collect();
         image.add("modules/order", order.join("\n").as_bytes());
-        for name in TOOLS.into_iter().filter(|name| !FROM_BUSYBOX.contains(name)) {
-            if let Some(program) = find_program(name) {
-                image.add_program(&format!("usr/sbin/{name}"), &program)?;
+        let cross = self.cross.as_ref();
+        for name in TOOLS {
+            if let Some(program) = cross.map_or_else(|| find_program(name), |cross| cross.find_program(name)) {
+                image.add_program(&format!("usr/sbin/{name}"), &program, cross)?;
             }
         }
         let commands: Vec<String> = scenarios.iter().map(|scenario| scenario.command()).collect();
         image.add("programs/list", commands.concat().as_bytes());
-        if scenarios.is_empty() {
+        if let Some(script) = &self.script {
+            image.copy("programs/script", script)?;
+        } else if scenarios.is_empty() {
             image.add("programs/shell", WELCOME);
         }
         for (name, program) in self.programs.all() {
-            image.add_program(&format!("programs/{name}"), program)?;
+            image.add_program(&format!("programs/{name}"), program, cross)?;
         }
         Ok(image.finish())
     }
-}
-
-/// Copies a binary without its debug symbols, because the guest keeps all files in memory.
-fn stripped(program: &Path, into: &Path) -> Result<PathBuf> {
-    let name = program.file_name().ok_or_else(|| Error::failed(format!("{} is not a file", program.display())))?;
-    let copy = into.join(name);
-    eventstream_support::process::capture(tool("strip").arg("-o").arg(&copy).arg(program))?;
-    Ok(copy)
 }

@@ -2,19 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
-use eventstream_support::process::capture;
+use eventstream_support::process::{capture, tool};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
+use super::cross::{self, Cross};
 use super::kernel::Release;
 use super::nic::{Nic, VIRTIO};
-use super::stripped;
 use crate::build::{TEST_FEATURES, cargo_for_tests};
 
 /// A named group of related tests.
 pub struct Scenario {
     pub name: &'static str,
     pub what: &'static str,
-    /// Filters for the tests in the `kernel` test binary.
+    /// The test binary.
+    program: &'static str,
+    /// Filters for its tests.
     tests: &'static [&'static str],
     guests: Guests,
 }
@@ -28,14 +30,25 @@ enum Guests {
     Older,
     /// Each of the other NICs.
     OtherNics,
+    /// Each arm64 kernel.
+    Arm64,
 }
 
 const fn latest(name: &'static str, what: &'static str, tests: &'static [&'static str]) -> Scenario {
-    Scenario { name, what, tests, guests: Guests::Latest }
+    Scenario { name, what, program: "kernel", tests, guests: Guests::Latest }
 }
 
 const fn other_nics(name: &'static str, what: &'static str, tests: &'static [&'static str]) -> Scenario {
-    Scenario { name, what, tests, guests: Guests::OtherNics }
+    Scenario { name, what, program: "kernel", tests, guests: Guests::OtherNics }
+}
+
+const fn arm64(
+    name: &'static str,
+    what: &'static str,
+    program: &'static str,
+    tests: &'static [&'static str],
+) -> Scenario {
+    Scenario { name, what, program, tests, guests: Guests::Arm64 }
 }
 
 /// The scenarios that `verify` runs only with `--full`, because together they take minutes.
@@ -46,6 +59,7 @@ pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "start",
         what: "the engine starts on older kernels, and falls back when a feature is missing",
+        program: "kernel",
         tests: &["every_kernel"],
         guests: Guests::Older,
     },
@@ -96,6 +110,24 @@ pub const SCENARIOS: &[Scenario] = &[
     other_nics("nic-faults", "the engine notices a driver's fault that it does not know", &["models::an_unknown_"]),
     other_nics("nic-takeover", "a takeover, and the NIC's settings after the stop", &["models::a_successor_"]),
     other_nics("nic-kill", "the host and the next engine after kill -9", &["models::a_killed_"]),
+    arm64("arm-memory", "huge pages, demand paging and the clock", "eventstream_core", &["memory::", "clock::"]),
+    arm64("arm-filter", "the system call filter refuses what it should", "eventstream_cli", &["sandbox::"]),
+    arm64(
+        "arm-xdp",
+        "the XDP program's verdicts, and AF_XDP on veth and on virtio",
+        "kernel",
+        &["every_kernel_steers", "jumbo_frames_arrive", "every_kind_of_packet", "both_queues_receive"],
+    ),
+    arm64("arm-sandbox", "every thread is confined", "engine", &["only_the_control_thread_keeps_xdp"]),
+    arm64("arm-takeover", "takeovers with XDP lose nothing", "engine", &["takeovers_lose_nothing_with_xdp"]),
+    arm64(
+        "arm-broadcast",
+        "the Rust and the C reader of a broadcast buffer",
+        "engine",
+        &["a_buffer_has_the_matching", "received_plus_missed"],
+    ),
+    arm64("arm-gateway", "a bridge writes text files", "gateway", &["a_shutdown_delivers_the_lines"]),
+    arm64("arm-run", "`cargo xtask run` balances its ledger", "kernel", &["the_first_run_accounts"]),
 ];
 
 impl Scenario {
@@ -115,16 +147,21 @@ impl Scenario {
 
     /// Returns this scenario's line in the guest's run list: its name, followed by its command.
     pub fn command(&self) -> String {
-        let tests = self.tests.join(" ");
-        format!("{} /programs/kernel --include-ignored --test-threads 1 --show-output {tests}\n", self.name)
+        let Self { name, program, tests, .. } = self;
+        format!("{name} /programs/{program} --include-ignored --test-threads 1 --show-output {}\n", tests.join(" "))
     }
 
     pub fn is_for_other_nics(&self) -> bool {
         self.guests == Guests::OtherNics
     }
 
+    pub fn is_for_arm64(&self) -> bool {
+        self.guests == Guests::Arm64
+    }
+
     pub fn runs_on(&self, release: Release, nic: Nic) -> bool {
         match self.guests {
+            guests if release.is_arm64() || guests == Guests::Arm64 => release.is_arm64() && guests == Guests::Arm64,
             Guests::OtherNics => nic != VIRTIO,
             guests => nic == VIRTIO && (release.name == "latest") == (guests == Guests::Latest),
         }
@@ -148,10 +185,26 @@ impl Programs {
             executables(&capture(command.args(["--message-format", "json-render-diagnostics"]))?)
         };
         found.retain(|(name, _)| NAMES.contains(&name.as_str()));
-        let directory = cache.join("programs");
-        std::fs::create_dir_all(&directory).map_err(|error| Error::of_io(&directory.display().to_string(), &error))?;
-        let strip = |(name, path): (String, PathBuf)| Ok((name, stripped(&path, &directory)?));
-        found.into_iter().map(strip).collect::<Result<_>>().map(Self)
+        Self::stripped(found, "strip", &cache.join("programs"))
+    }
+
+    pub fn build_for_arm64(cache: &Path, cross: &Cross) -> Result<Self> {
+        Self::stripped(cross.build()?, cross::STRIP, &cache.join("programs-arm64"))
+    }
+
+    /// Copies binaries without their debug symbols, because the guest keeps all files in memory.
+    fn stripped(programs: Vec<(String, PathBuf)>, strip: &str, directory: &Path) -> Result<Self> {
+        std::fs::create_dir_all(directory).map_err(|error| Error::of_io(&directory.display().to_string(), &error))?;
+        let copy = |(name, path): (String, PathBuf)| {
+            let copy = directory.join(&name);
+            capture(tool(strip).arg("-o").arg(&copy).arg(path)).map(|_| (name, copy))
+        };
+        programs.into_iter().map(copy).collect::<Result<_>>().map(Self)
+    }
+
+    pub fn named(&self, name: &str) -> Result<&Path> {
+        let found = self.all().find(|(built, _)| *built == name);
+        found.map(|(_, path)| path).ok_or_else(|| Error::failed(format!("cargo built no binary {name}")))
     }
 
     pub fn all(&self) -> impl Iterator<Item = (&str, &Path)> {
@@ -160,7 +213,7 @@ impl Programs {
 }
 
 /// Extracts the names and paths of the executables from cargo's JSON output.
-fn executables(messages: &str) -> Vec<(String, PathBuf)> {
+pub fn executables(messages: &str) -> Vec<(String, PathBuf)> {
     let program = |line: &str| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
         let path = message["executable"].as_str()?;

@@ -39,10 +39,14 @@ impl AnyReader {
     /// Returns a reader of each language. `clients` is the repository's directory of that name.
     pub fn both(clients: &Path, compiler_flags: &[&str]) -> [Self; 2] {
         let directory = tempfile::tempdir().unwrap();
-        let program = directory.path().join("driver");
-        let mut gcc = Command::new("gcc");
-        gcc.args(["-O1", "-Ic", "broadcast/tests/buffers/driver.c"]).args(compiler_flags).arg("-o").arg(&program);
-        assert!(gcc.current_dir(clients).status().unwrap().success());
+        // An emulated machine has no compiler.
+        let program = std::env::var_os("EVENTSTREAM_TEST_C_READER").unwrap_or_else(|| {
+            let program = directory.path().join("driver");
+            let mut gcc = Command::new("gcc");
+            gcc.args(["-O1", "-Ic", "broadcast/tests/buffers/driver.c"]).args(compiler_flags).arg("-o").arg(&program);
+            assert!(gcc.current_dir(clients).status().unwrap().success());
+            program.into()
+        });
         [Self::Rust(None), Self::C(Command::new(program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())]
     }
 
