@@ -12,7 +12,10 @@ jobs:
     uses: ./.github/workflows/ci.yml
 
   build:
-    runs-on: ubuntu-latest
+    strategy:
+      matrix:
+        runner: [ubuntu-latest, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     container:
       # The binaries run on this release of Debian and on later ones.
@@ -26,7 +29,7 @@ jobs:
       - run: cargo xtask package --all
       - uses: actions/upload-artifact@v6
         with:
-          name: release
+          name: release-${{ runner.arch }}
           path: target/package/eventstream*
           if-no-files-found: error
 
@@ -38,7 +41,8 @@ jobs:
     steps:
       - uses: actions/download-artifact@v7
         with:
-          name: release
+          pattern: release-*
+          merge-multiple: true
       - run: sha256sum eventstream* > SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --verify-tag --generate-notes ./*
         env:
