@@ -19,6 +19,18 @@ unsafe extern "C" {
     safe fn mi_option_set(option: c_int, value: c_long);
 }
 
+/// Runs before the allocator's first write. The feature `no_thp` only keeps mimalloc from asking for huge pages, so a
+/// host that always uses them would still give it one, which has 512 MiB with pages of 64 KiB.
+// SAFETY: the loader calls each function of this section once. This one makes a system call, and needs no runtime.
+#[unsafe(link_section = ".preinit_array")]
+#[used]
+static REFUSE_HUGE_PAGES: extern "C" fn() = {
+    extern "C" fn refuse() {
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
+    refuse
+};
+
 /// Under a small memory limit, returns freed pages at once. Keeping them for a second can double the peak.
 pub fn fit_memory_limit() {
     const MI_OPTION_PURGE_DELAY: c_int = 15;
@@ -57,5 +69,13 @@ pub fn wait_for_work<'a, T>(
             wait(guard, timeout - TRIM_INTERVAL).0
         }
         (guard, _) => guard,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_process_gets_no_transparent_huge_pages() {
+        assert_eq!(rustix::thread::transparent_huge_pages_are_disabled(), Ok(true));
     }
 }
