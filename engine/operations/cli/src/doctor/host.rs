@@ -10,6 +10,8 @@ use eventstream_control::topology::Plan;
 use eventstream_core::runtime::clock::{self, Clock};
 use eventstream_core::runtime::{IdleStrategy, descriptors};
 use eventstream_nic::{PortKind, holder_name, holder_of, missing_rights};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketType};
 use rustix::process::{Resource, getrlimit};
 
 use super::check::Check;
@@ -57,6 +59,13 @@ fn kernel(config: &Config) -> Check {
     let mut numbers = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     let found = format!("Linux {release}");
+    // A kernel that has these sockets refuses an unprivileged process with another error.
+    if rustix::net::socket(AddressFamily::XDP, SocketType::RAW, None).err() == Some(Errno::AFNOSUPPORT) {
+        let found = format!("{found} offers no AF_XDP sockets");
+        let check = if config.xdp.interface.is_some() { Check::problem } else { Check::advice };
+        return check("kernel", found, "all datagrams go through the slower kernel UDP socket")
+            .with_fix("use a kernel with CONFIG_XDP_SOCKETS, such as Debian's");
+    }
     if config.xdp.interface.is_none() {
         let without =
             format!("{found}; no xdp.interface is configured, so all datagrams go through the kernel's UDP socket");
