@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::{Mutex, PoisonError};
 
 use super::paging::{Paging, RESERVED_PAGE_BYTES};
 
@@ -21,6 +22,9 @@ const MARGIN_BYTES: u64 = 64 << 20;
 const NODE_BITS: usize = 1024;
 /// Number of pages queried per `move_pages` call.
 const PAGES_PER_CALL: usize = 512;
+
+/// For each node, the size of the demand-paged mappings that have been bound to it. The node still counts them as free.
+static PROMISED_BYTES: Mutex<BTreeMap<u32, u64>> = Mutex::new(BTreeMap::new());
 
 /// The NUMA policy used for an allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +86,10 @@ pub fn on_node<T, E>(
         return Ok((mapped, Placement { node, policy, pages: pages_by_node(address, bytes) }));
     };
     let available = NodeMemory::of(wanted);
-    let has_enough = available.as_ref().is_some_and(|available| available.bytes >= bytes as u64 + MARGIN_BYTES);
+    let has_enough = available.as_ref().is_some_and(|available| {
+        let mut promised = PROMISED_BYTES.lock().unwrap_or_else(PoisonError::into_inner);
+        available.admits(bytes as u64, Paging::current(), promised.entry(wanted).or_default())
+    });
     let mode = if has_enough { libc::MPOL_BIND } else { libc::MPOL_PREFERRED };
     let (policy, before) = match ThreadPolicy::set(mode, wanted) {
         Ok(before) => (if has_enough { Policy::Bound } else { Policy::Preferred }, Some(before)),
@@ -110,6 +117,15 @@ struct NodeMemory {
 impl NodeMemory {
     fn of(node: u32) -> Option<Self> {
         Self::read(&std::fs::read_to_string(format!("/sys/devices/system/node/node{node}/meminfo")).ok()?)
+    }
+
+    /// Returns whether `bytes` fit besides the promised ones, and adds them to those if they are not allocated at once.
+    fn admits(&self, bytes: u64, paging: Paging, promised_bytes: &mut u64) -> bool {
+        let fits = self.bytes >= *promised_bytes + bytes + MARGIN_BYTES;
+        if fits && paging == Paging::OnDemand {
+            *promised_bytes += bytes;
+        }
+        fits
     }
 
     /// Parses lines such as `Node 0 MemFree:  123 kB`. Huge pages are reported as a count rather than a size.
@@ -256,6 +272,15 @@ mod tests {
             assert!(matches!(placement.policy, Policy::Anywhere(_)), "{placement}");
             assert_eq!(policy(), Some(before));
         }
+    }
+
+    #[test]
+    fn demand_paged_pools_are_bound_only_while_all_of_them_fit() {
+        // A Raspberry Pi divides its memory into eight such nodes.
+        let node = NodeMemory { bytes: 512 << 20, huge_bytes: 0 };
+        let mut promised_bytes = 0;
+        let admitted = [200, 200, 200, 8].map(|mib| node.admits(mib << 20, Paging::OnDemand, &mut promised_bytes));
+        assert_eq!(admitted, [true, true, false, true]);
     }
 
     #[test]
