@@ -219,6 +219,9 @@ fn partial_checksums_pass_to_the_kernel() {
 #[test]
 fn the_drivers_reason_for_rejecting_the_program_is_reported() {
     const TEST: &str = "the_drivers_reason_for_rejecting_the_program_is_reported";
+    if rustix::param::page_size() > 9000 {
+        return skipped(TEST, "a jumbo frame fits into a page, so the driver accepts the program");
+    }
     with_link(TEST, 1, |link| {
         ip(&format!("link set {ENGINE} mtu 9000")).unwrap();
         link.at_sender(|| ip(&format!("link set {SENDER} mtu 9000"))).unwrap();

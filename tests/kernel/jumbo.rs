@@ -91,7 +91,9 @@ fn without_multi_buffer_jumbo_datagrams_use_the_kernel_socket() {
         raise_mtu(&link);
         let setup = Setup::default().interface(ENGINE).listen("udp_address: '::'");
         let engine = setup.config("xdp: {multi_buffer: false}\n").start();
-        assert_eq!(engine.modes()[0].0, "xdp-generic-copy");
+        // The driver refuses the program unless a frame fits into a page.
+        let mode = if rustix::param::page_size() > 9001 { "xdp-native-copy" } else { "xdp-generic-copy" };
+        assert_eq!(engine.modes()[0].0, mode);
         let to = ("198.18.0.1", engine.udp_port());
         let datagram = event(Priority::High, "t", &text(8_000));
         link.at_sender(move || UdpSocket::bind("0.0.0.0:0").unwrap().send_to(&datagram, to).unwrap());

@@ -22,10 +22,11 @@ impl XskSocket {
         }
         // SAFETY: the descriptor was just created, and nothing else owns it.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-        let umem = vec![0_u8; 2 * UMEM_FRAME_BYTES];
+        let page_bytes = rustix::param::page_size();
+        let umem = vec![0_u8; 2 * page_bytes];
         let registration = libc::xdp_umem_reg {
-            addr: (umem.as_ptr() as u64).next_multiple_of(UMEM_FRAME_BYTES as u64),
-            len: UMEM_FRAME_BYTES as u64,
+            addr: (umem.as_ptr() as u64).next_multiple_of(page_bytes as u64),
+            len: page_bytes as u64,
             chunk_size: UMEM_FRAME_BYTES as u32,
             headroom: 0,
             flags: 0,
