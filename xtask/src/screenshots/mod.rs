@@ -27,15 +27,19 @@ const WARM_UP: Duration = Duration::from_secs(150);
 /// Time for a view to load.
 const LOADING: Duration = Duration::from_secs(25);
 /// The file, the address and the rows of pixels of each picture of the web page.
-const VIEWS: [(&str, &str, Range<u32>); 4] = [
+const VIEWS: [(&str, &str, Range<u32>); 3] = [
     ("web.png", "", 0..538),
-    ("explore.png", "explore?range=170s&top=5", 0..968),
     ("links.png", "links?range=3m", 0..900),
     ("logs.png", "events?kind=syslog&range=3m&where=severity+<%3D+err", 0..900),
 ];
-/// The seconds between the demo's spike and the failure of its router, which the README's picture shows. It is taken
-/// last, when their long flows have been reported.
-const HEALTHY_SECONDS: [u32; 2] = [58, 118];
+/// The same for the pictures of a fixed range of the demo's seconds. They are taken last, when the range's long flows
+/// have been reported.
+const PAST_VIEWS: [(&str, &str, Range<u32>, [u32; 2]); 2] = [
+    // Around the spike.
+    ("explore.png", "explore?by=src_addr/24/48&top=5", 0..968, [25, 70]),
+    // From the spike to the failure of its router.
+    ("network.png", "explore?by=service_port,protocol&top=10", 368..942, [58, 118]),
+];
 
 pub fn run(installer: Installer) -> Result<()> {
     let binaries = Build::new(Profile::Release).run(installer)?;
@@ -44,8 +48,10 @@ pub fn run(installer: Installer) -> Result<()> {
     let mut camera = Camera::start(&browser::command(profile.path()).map_err(Error::failed)?).map_err(failed)?;
     let (stop, images) = (Stop::on_signals()?, workspace_root().join("docs/images"));
     let Some(mut demo) = Demo::start(&binaries, &stop)? else { return Ok(()) };
-    let [since, until] = HEALTHY_SECONDS.map(time_in);
-    let healthy = format!("explore?by=service_port,protocol&top=10&since={}&until={}", since?, until?);
+    let mut views = Vec::from(VIEWS.map(|(file, address, rows)| (file, address.to_owned(), rows)));
+    for (file, address, rows, [since, until]) in PAST_VIEWS {
+        views.push((file, format!("{address}&since={}&until={}", time_in(since)?, time_in(until)?), rows));
+    }
     demo.simulate(WARM_UP, &stop)?;
     if stop.requested() {
         return Ok(());
@@ -54,8 +60,8 @@ pub fn run(installer: Installer) -> Result<()> {
     let mut top = std::process::Command::new(&binaries.eventstream);
     top.args(["top", "--once", "--size", &format!("{COLUMNS}x{ROWS}"), "--config"]).arg(demo.config_file());
     write(&images.join("top.svg"), svg(&capture(&mut top)?))?;
-    for (file, address, rows) in VIEWS.into_iter().chain([("network.png", &*healthy, 368..942)]) {
-        camera.open(&(demo.page() + address), rows.end).map_err(failed)?;
+    for (file, address, rows) in views {
+        camera.open(&(demo.page() + &address), rows.end).map_err(failed)?;
         demo.simulate(LOADING, &stop)?;
         write(&images.join(file), camera.png(rows).map_err(failed)?)?;
     }
