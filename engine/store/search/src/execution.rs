@@ -218,6 +218,7 @@ impl<E> Execution<'_, E> {
                     self.note_problem(stream, searched, catalog);
                     if let Output::Rows { .. } = self.plan.output {
                         self.add_sums(stream, search, catalog);
+                        self.plan.query.skip_rare_keys(scan.progress().done_records, scan.progress().total_records);
                         flow = self.emit_closed(scan.time_ns().min(i64::MAX as u64 - 1) as i64, catalog)?;
                     }
                     let progress = scan.progress();

@@ -30,6 +30,7 @@ fn top_by(sort: &str, events: &[(u64, i64)], memory_bytes: usize) -> (Vec<String
     let options = QueryOptions { sort: Some(sort), ..QueryOptions::default() };
     let mut query = PayloadQuery::with_options(None, Some(&spec), options, memory_bytes).unwrap();
     query.add(&read(query.matcher()), 0, 0..1);
+    query.skip_rare_keys(events.len() as u64, events.len() as u64);
     let (mut tally, mut pass_count) = (query.take_closed(i64::MAX, 0).unwrap(), 1);
     while let Some(scope) = tally.next_pass() {
         read(query.matcher().within(scope)).add_to(&mut tally);
@@ -57,6 +58,17 @@ fn further_passes_give_the_same_rows_as_more_memory() {
     }
     let (rows, _, is_exact) = top(&events(|_| 1), 8 << 10);
     assert!(!is_exact && rows[3].contains(r#""count":5994"#), "{rows:?}");
+}
+
+#[test]
+fn a_second_pass_replaces_a_large_table_only_if_the_top_keys_stand_out() {
+    // Their table has 37 MiB.
+    let events = |amount: fn(u64) -> i64| Vec::from_iter((0..420_000).map(|key| (key, amount(key))));
+    let (rows, pass_count, is_exact) = top(&events(|key| if key % 100_000 == 7 { key as i64 } else { 1 }), 1 << 30);
+    assert_eq!((pass_count, is_exact), (2, true));
+    assert!(rows.iter().zip([400_007, 300_007, 200_007]).all(|(row, key)| row.contains(&format!(r#""k":{key},"#))));
+    assert!(rows[3].contains(r#""count":419997"#) && rows[3].contains(r#""n":520009"#), "{rows:?}");
+    assert_eq!(top(&events(|_| 1), 1 << 30).1, 1);
 }
 
 #[test]

@@ -183,6 +183,12 @@ impl PayloadQuery {
         }
     }
 
+    /// Lets windows take [further passes](Tally::next_pass) also if that only saves time. Call this after each
+    /// [`add`](Self::add) of a search, which has then read `done_count` of its `total_count` records.
+    pub fn skip_rare_keys(&mut self, done_count: u64, total_count: u64) {
+        self.summary.iter_mut().for_each(|summary| summary.skip_rare_keys(done_count, total_count));
+    }
+
     /// Changes the length of the windows, before a pass over the events. Only the keys of `listed` then get rows.
     pub fn regroup(&mut self, every: Option<Duration>, listed: Option<&Ranking>) {
         self.matcher.scope.every = every;

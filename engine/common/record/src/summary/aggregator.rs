@@ -19,6 +19,8 @@ use crate::spec::{InputContext, SummarySpec};
 const TABLE_BYTES_MIN: usize = 4 << 10;
 /// Size up to which a table can address its rows.
 const TABLE_BYTES_MAX: usize = 16 << 30;
+/// Size from which a new key costs more, in cache misses and page faults, than reading its record again.
+const TABLE_BYTES_SLOW: usize = 32 << 20;
 
 pub(crate) struct Aggregator {
     pub(crate) summary: Arc<Summary>,
@@ -27,6 +29,8 @@ pub(crate) struct Aggregator {
     call_count: u64,
     bytes: usize,
     bytes_max: usize,
+    /// Whether [`skip_rare_keys`](Self::skip_rare_keys) has decided.
+    is_examined: bool,
 }
 
 impl Aggregator {
@@ -56,7 +60,8 @@ impl Aggregator {
             return Err(SpecError::new("spread", "its intervals do not fit into search.memory_bytes; shorten it"));
         }
         let bytes_max = (memory_bytes / 2).min(TABLE_BYTES_MAX);
-        Ok(Self { summary: Arc::new(summary), windows: BTreeMap::new(), call_count: 0, bytes: 0, bytes_max })
+        let summary = Arc::new(summary);
+        Ok(Self { summary, windows: BTreeMap::new(), call_count: 0, bytes: 0, bytes_max, is_examined: false })
     }
 
     /// Adds the sums of the records that one source has at `offsets`.
@@ -92,6 +97,21 @@ impl Aggregator {
         while let Some(tally) = large.pop_if(|_| self.bytes > self.bytes_max / 8 * 7) {
             self.bytes -= tally.bytes();
             tally.overflow(tally.table_bytes() / divisor);
+            self.bytes += tally.bytes();
+        }
+    }
+
+    /// Gives up the table of a search without intervals, if a second pass is cheaper. That is decided once, when the table
+    /// gets slow. The search has read `done_count` of its `total_count` records.
+    pub(crate) fn skip_rare_keys(&mut self, done_count: u64, total_count: u64) {
+        let Some((tally, _)) = self.windows.get_mut(&Scope::default().window(0).start_ns) else { return };
+        if tally.table_bytes() < TABLE_BYTES_SLOW || std::mem::replace(&mut self.is_examined, true) {
+            return;
+        }
+        if tally.has_mostly_rare_keys(done_count) {
+            self.bytes -= tally.bytes();
+            // With a bucket per record, few buckets get enough small keys to look like a top key.
+            tally.overflow((size_of::<f32>() * total_count as usize).min(self.bytes_max / 2));
             self.bytes += tally.bytes();
         }
     }

@@ -3,6 +3,7 @@
 //! If the keys outgrow their memory, the table is replaced by hash buckets that only add up the value that ranks the
 //! rows. A bucket's total is a *ceiling* for each of its keys. Further passes over the window's records then count the
 //! keys of the buckets with the highest ceilings, until no other bucket can hold a top key. One such pass usually does.
+//! A large table of keys that each occur once is replaced too, because the second pass is faster than filling it.
 //!
 //! **Overload**: after [`PASSES_MAX`] passes, the rows are still exact, but `other` may contain a heavier key.
 
@@ -227,6 +228,16 @@ impl Tally {
         let Some(overflow) = &mut self.overflow else { return self.table.add(&self.summary, summand) };
         prefetch(&overflow.ceilings[bucket(summand.coming.far, overflow.ceilings.len())]);
         overflow.add(summand.hash, self.summary.rank(summand.measures, &[]));
+    }
+
+    /// Returns whether nearly each of `record_count` records has added a key, and the top keys stand out from the others.
+    pub(super) fn has_mostly_rare_keys(&self, record_count: u64) -> bool {
+        let (summary, table, key_count) = (&*self.summary, &self.table, self.table.groups.linked_count() as u64);
+        let ranks = table.rows(summary).map(|(_, measures, sketches)| summary.rank(measures, sketches).max(0.0));
+        (record_count / 8 * 7..=record_count).contains(&key_count)
+            && table
+                .cutoff(summary, self.top)
+                .is_some_and(|(rank, _)| rank > 8.0 * ranks.sum::<f64>() / key_count as f64)
     }
 
     /// Replaces the table with buckets of about `bytes`.
