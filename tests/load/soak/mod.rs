@@ -7,6 +7,7 @@ mod readers;
 
 use std::fs;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -110,6 +111,11 @@ fn schedule(duration: Duration, random: &mut fastrand::Rng) -> Vec<(Duration, Di
     }
 }
 
+fn open_files(engine: &Engine) -> Vec<PathBuf> {
+    let entries = fs::read_dir(format!("/proc/{}/fd", engine.pid().as_raw_nonzero())).unwrap();
+    entries.flatten().filter_map(|entry| fs::read_link(entry.path()).ok()).collect()
+}
+
 /// The memory and descriptors of an engine process.
 #[derive(Clone, Copy, Debug)]
 struct Resources {
@@ -119,8 +125,7 @@ struct Resources {
 
 impl Resources {
     fn of(engine: &Engine) -> Self {
-        let entries = fs::read_dir(format!("/proc/{}/fd", engine.pid().as_raw_nonzero())).unwrap();
-        let targets: Vec<_> = entries.flatten().filter_map(|entry| fs::read_link(entry.path()).ok()).collect();
+        let targets = open_files(engine);
         let is_open = |name: &&str| targets.iter().any(|target| target.to_string_lossy().contains(name));
         let descriptors = targets.len() - OPENED_ON_DEMAND.into_iter().filter(is_open).count();
         Self { resident_bytes: engine.resident_bytes(), descriptors }
@@ -334,7 +339,8 @@ impl<'a> Soak<'a> {
             // After a takeover, the scrub has one segment open until it has read the whole log, which can take minutes.
             let scrubbed_files = usize::from(self.engine.status()["storage"]["scrub_passes"] == 0);
             let is_back = now.resident_bytes <= limit && now.descriptors <= self.baseline.descriptors + scrubbed_files;
-            is_back.then_some(()).ok_or(format!("{now:?} exceeds {limit} bytes, or the baseline {:?}", self.baseline))
+            let (baseline, files) = (self.baseline, open_files(&self.engine));
+            is_back.then_some(()).ok_or(format!("{now:?} exceeds {limit} bytes, or {baseline:?}; open: {files:?}"))
         });
         println!("         {now:?}");
         now
