@@ -185,6 +185,8 @@ pub fn statsd_command(script: &Path, directory: &Path, port: u16, mut config: Va
     fs::write(directory.join("config.js"), config.to_string()).unwrap();
     let mut command = child_command("node");
     command.arg(script).arg("config.js").current_dir(directory);
+    // Node makes inherited pipes non-blocking, and the test harness then fails to write its results to them.
+    command.stdout(Stdio::null()).stderr(Stdio::null());
     command
 }
 
