@@ -18,19 +18,22 @@ const INSTALL: &str = "set -e
     umask 077; OPENSSL_CONF=/dev/null eventstream recipe install syslog-to-files
     printf '<14>Mar 14 09:26:53 db1 Demo[7]: hello' > /dev/udp/127.0.0.1/514";
 
-/// Sends numbered messages during each fault, and waits after it until the file grows again.
+/// Sends numbered messages during each fault, and waits after it until the file grows again. Only a reload keeps the
+/// gateway's process.
 const FAULTS: &str = r#"set -e; file=/var/log/eventstream-gateway/hosts/db1/load.log
     send() { printf "<14>Mar 14 09:26:53 db1 load: n=$1" > /dev/udp/127.0.0.1/514; }
     (for ((n = 0; ; n++)); do send $n; ((n % 20)) || sleep 0.01; done) &> /dev/null & sender=$!
     trap 'kill $sender 2> /dev/null || true' EXIT
     main() { systemctl show --property MainPID --value $1; }
     resume() {
+        echo "$SECONDS s: $1" >&2
         while [ -e /proc/$old ]; do sleep 0.05; done
         until grep -qs "n=$1" $file; do send $1; sleep 0.2; done; old=$(main eventstream-bridges)
     }
     old=none; resume started
     systemctl restart eventstream; resume restarted
-    sed -i s/sudo.log/root.log/ /etc/eventstream/eventstream.yaml; systemctl reload eventstream; resume reloaded
+    sed -i s/sudo.log/root.log/ /etc/eventstream/eventstream.yaml; systemctl reload eventstream
+    kept=$old; old=none; resume reloaded; [ $old = $kept ]
     kill -KILL $old; resume gateway
     kill -KILL $(main eventstream); resume engine
     kill $sender; wait; send last; until grep -q n=last $file; do sleep 0.1; done"#;

@@ -41,7 +41,8 @@ impl Systemd {
                 fs::remove_dir_all(entry.path()).unwrap();
             }
         }
-        let cgroup = own_cgroup()?.join(format!("eventstream-test-{}", std::process::id()));
+        // Tests boot their containers in parallel.
+        let cgroup = own_cgroup()?.join(format!("eventstream-test-{:08x}", fastrand::u32(..)));
         fs::create_dir(&cgroup).map_err(|error| Error::of_io(&cgroup.display().to_string(), &error))?;
         let mut command = child_command("sh");
         command.args(["-c", JOIN]).arg(&cgroup).arg(BOOT).arg(root.path("")).stdin(Stdio::null());
