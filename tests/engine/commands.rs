@@ -115,9 +115,9 @@ fn reload_reports_its_result() {
         (code(&out), text(&out.stdout) + &text(&out.stderr))
     };
     assert_eq!(reload(&config), (0, "configuration reloaded\n".to_owned()));
-    let changed = format!("{config}workers: {{realtime: 2}}\n");
+    let changed = format!("{config}dedup: {{capacity: 4096}}\n");
     for _ in 0..2 {
-        let wanted = "configuration reloaded; these changes need a restart: workers.realtime\n";
+        let wanted = "configuration reloaded; these changes need a restart: dedup.capacity\n";
         assert_eq!(reload(&changed), (0, wanted.to_owned()), "reported until the engine restarts");
     }
     let without_topics: String =

@@ -36,6 +36,8 @@ fn the_order_book_equals_a_model_although_both_feeds_lose_packets() {
     let (_, inputs) = include_str!("../../../engine/examples/order_book.yaml").split_once("inputs:").unwrap();
     let yaml =
         dir.storage("") + "inputs:" + &inputs.replace("30001", &a).replace("30002", &b).replace("30003", &server);
+    // One handler must see both feeds, so this keeps the harness from adding shards.
+    let yaml = yaml + "workers: {transactional: 1}\n";
     let socket = dir.path().with_extension("sock");
     let setup = |yaml: &str| Setup::default().binary(&binary).taking_over(&socket).with_http().config(yaml);
     let engine = setup(&yaml).start();

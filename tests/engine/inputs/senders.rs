@@ -54,7 +54,9 @@ fn silent_subjects(report: &Value) -> Vec<&str> {
 fn every_kind_of_input_counts_its_senders_across_reloads_and_restarts() {
     let ([syslog, flows, plain, tcp, lines], dir) = (free_ports(), DataDir::new());
     let config = |name: &str| {
+        // If several sockets shared a port by the kernel's hash, the empty datagram could count as a kernel drop.
         dir.storage("")
+            + "udp: {spread: address}\n"
             + &format!(
                 "inputs: [{{udp_port: {syslog}, decode: syslog, topic: a, name: {name}}}, \
                  {{udp_port: {flows}, decode: flow, keep: none}}, \

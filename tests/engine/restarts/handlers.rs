@@ -120,7 +120,11 @@ fn pipe(dir: &DataDir, name: &str) -> PathBuf {
 fn a_factory_has_no_capabilities_and_a_late_save_is_a_failure() {
     let dir = DataDir::new();
     let setup = telemetry(setup(&dir), &dir).config("drain: {timeout_ms: 900}\n");
-    let [loaded, _saved] = ["devices-batch-0", "devices-transactional-0.new"].map(|name| pipe(&dir, name));
+    let loaded = pipe(&dir, "devices-batch-0");
+    // With shards, any of these workers may get the devices.
+    for worker in 0..4 {
+        pipe(&dir, &format!("devices-transactional-{worker}.new"));
+    }
     let old = setup.launch();
     let writer = fs::File::create(&loaded).unwrap();
     assert_eq!(threads(&old)["factory"].capabilities, 0);
