@@ -20,20 +20,20 @@ const QUIET: std::ops::Range<u32> = 1..101;
 const FLOODER: std::ops::Range<u32> = 456..457;
 const CROWD: std::ops::Range<u32> = 1_000..101_000;
 
-/// Datagrams per second of a flood of [`SYSLOG`] or [`FLOWS`]. Either fills about 15 MB of the log per second.
+/// Datagrams per second of a flood of [`SYSLOG`] or [`FLOWS`].
 const FLOOD_RATE: u64 = 12_000;
 const SYSLOG: (&str, Content) = ("syslog", Content::LongSyslog(1_000));
 /// The datagrams are small, so that the crowd needs only seconds to use all of its addresses.
 const FLOWS: (&str, Content) = ("flow", Content::Netflow5(3));
 /// Datagrams per second of all quiet senders together.
 const QUIET_RATE: u64 = 1_000;
-const SHEDDING_BEGINS: Duration = Duration::from_secs(60);
+const SHEDDING_BEGINS: Duration = Duration::from_secs(150);
 /// Time for which the engine is observed while it sheds. It covers two syncs of the log's whole buffer.
 const SHEDDING: Duration = Duration::from_secs(8);
 /// Datagrams per second of a burst of full flow datagrams: 112,000 flows.
 const BURST_RATE: u64 = 4_000;
 /// Number of flows that is twice as much as the log's buffers hold, and fits in the default backlog.
-const BACKLOG_FLOWS: u64 = 250_000;
+const BACKLOG_FLOWS: u64 = 500_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Path {
@@ -129,7 +129,7 @@ fn quiet_senders_are_stored(path: Path, flood: (&str, Content), sources: std::op
     let offered = record_bytes * (records_per_s(flood.sent(), FLOOD_RATE) + records_per_s(quiet.sent(), QUIET_RATE));
     cgroup.throttle(&rig.disk, Some(offered / 2)).unwrap();
     let throttled = Instant::now();
-    // The log's buffers and the backlog absorb the excess for about half a minute.
+    // The log's buffers and the backlog absorb the excess for half a minute, or for over a minute with flows.
     while shed(&engine.status()) == 0 {
         assert!(throttled.elapsed() < SHEDDING_BEGINS, "nothing is shed: {}", summary(&engine.status()));
         std::thread::sleep(Duration::from_millis(100));
@@ -251,11 +251,12 @@ fn a_shutdown_with_a_backlog_on_a_slow_disk_leaves_a_balanced_ledger() {
     run_or_skip(|| {
         let Some(rig) = Rig::create(Path::Socket)? else { return Ok(()) };
         let cgroup = Cgroup::for_disk(&rig.disk)?;
-        let engine = rig.setup("flow").wrapped_by(&cgroup.wrapper()).start();
-        // At this rate, the backlog takes several times as long as `drain.timeout_ms`.
-        cgroup.throttle(&rig.disk, Some(4 << 20)).unwrap();
+        let engine = rig.setup("flow").config("drain: {timeout_ms: 1000}\n").wrapped_by(&cgroup.wrapper()).start();
+        // At this rate, the backlog takes several times as long as `drain.timeout_ms`. On a much slower disk, one
+        // write would take so long that the shutdown treats the log as stalled.
+        cgroup.throttle(&rig.disk, Some(3 << 19)).unwrap();
         let burst = rig.burst();
-        burst.wait_for(BACKLOG_FLOWS);
+        burst.wait_for(3 * BACKLOG_FLOWS);
         let sent = burst.stop();
         let before = engine.wait_until("the burst to be read", |report| {
             count(report, "/datagrams/socket_received") + kernel_drops(report) == sent.datagrams

@@ -16,7 +16,7 @@ use eventstream_metrics::{
     BacklogReport, Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, Histogram, IngestReport,
     Latencies, Ledger, LostReason, MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
 };
-use eventstream_storage::{DeadLetterGauges, DiskTroubles};
+use eventstream_storage::{DeadLetterGauges, DiskTroubles, FeedProgress};
 
 use crate::engine::plane::states::controller::Inputs;
 
@@ -107,6 +107,7 @@ pub(crate) struct Observers {
     pub udp_buffer_bytes: u64,
     pub pending: Vec<Arc<AtomicU64>>,
     pub held: Vec<Arc<AtomicU64>>,
+    pub feeds: Vec<Arc<FeedProgress>>,
     /// Number of events forwarded by cluster nodes that have not yet reached a worker.
     pub from_nodes: Option<Arc<AtomicU64>>,
     pub acks: Vec<Arc<AtomicU64>>,
@@ -251,6 +252,11 @@ impl Observers {
     /// Returns whether any worker is blocked on the event log.
     pub fn is_log_awaited(&self) -> bool {
         self.depths.iter().any(DepthProbe::waits)
+    }
+
+    /// Returns whether the event log has any worker's events that it has not completed.
+    pub fn is_log_busy(&self) -> bool {
+        self.feeds.iter().any(|feed| feed.settled() < feed.appended())
     }
 
     /// Returns the level of all backlogs together.

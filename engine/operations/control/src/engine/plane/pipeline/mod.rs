@@ -114,7 +114,7 @@ impl Pipeline {
             let seemed_empty = wait_until(left(), || {
                 is_extended |= observers.is_log_awaited();
                 is_quiescent(observers)
-            }) || (is_extended && wait_for_progress(observers));
+            }) || ((is_extended || observers.is_log_busy()) && wait_for_progress(observers));
             let are_fresh = self.runners.wait_for_counters(left().max(Duration::from_millis(250)));
             if is_quiescent(observers) || left().is_zero() {
                 if seemed_empty && !are_fresh {
@@ -161,12 +161,13 @@ impl Pipeline {
 /// would write most of them anyway, but leave them uncounted. A restart also waits for slow handlers. Returns whether
 /// all events have completed.
 fn wait_for_progress(observers: &Observers) -> bool {
-    let mut progress = (0, Instant::now());
+    let mut progress = ([0; 3], Instant::now());
     wait_until(LOG_CLOSE_TIMEOUT, || {
         let appended = observers.sum(Counter::LOG_RECORDS_APPENDED);
         let stages = observers.ledger().stages;
-        let count = appended + stages.waiting_for_retry + stages.taken.total();
-        progress = if count == progress.0 { progress } else { (count, Instant::now()) };
+        // A sum would hide progress, because each appended record stops waiting.
+        let counts = [appended, stages.waiting_for_retry, stages.taken.total()];
+        progress = if counts == progress.0 { progress } else { (counts, Instant::now()) };
         is_quiescent(observers) || progress.1.elapsed() > LOG_PROGRESS_TIMEOUT
     });
     is_quiescent(observers)
