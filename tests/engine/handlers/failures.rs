@@ -16,6 +16,8 @@ use crate::restarts::failures::wait_for_failures;
 struct Application {
     dir: DataDir,
     port: u16,
+    /// One socket sends everything, so that it all reaches the same shard.
+    sender: UdpSocket,
     setup: Setup,
 }
 
@@ -29,11 +31,11 @@ impl Application {
             .environment("FAIL_FILE", dir.path().with_extension("fail").to_str().unwrap())
             .taking_over(&dir.path().with_extension("sock"))
             .config(&format!("inputs: [{input}]\ndrain: {{timeout_ms: 1000}}\n{}", more(&dir)));
-        Self { dir, port, setup }
+        Self { dir, port, sender: UdpSocket::bind("127.0.0.1:0").unwrap(), setup }
     }
 
     fn send(&self, payload: &str) {
-        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(payload.as_bytes(), ("127.0.0.1", self.port)).unwrap();
+        self.sender.send_to(payload.as_bytes(), ("127.0.0.1", self.port)).unwrap();
     }
 
     /// Makes the factories of a successor and of `engine` fail.
