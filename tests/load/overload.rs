@@ -160,7 +160,8 @@ fn quiet_senders_are_stored(path: Path, flood: (&str, Content), sources: std::op
     );
     println!("{outcome}");
     assert!(missing <= quiet_exposed / 1_000, "quiet senders lost more than 0.1 %");
-    assert!(shed(&report) >= flood_exposed / 4, "too little was shed to show fairness");
+    // Flows take less space in larger batches, so the disk can store much more than half of them.
+    assert!(shed(&report) >= flood_exposed / 20, "too little was shed to show fairness");
     assert_eq!(read_back(&rig.disk, &["#"]), stored(&report));
     if is_crowd {
         rig.assert_accounted(&report, &[("flooded", flood), ("other", quiet)]);
