@@ -24,6 +24,7 @@ const CLUSTERS: &str = "1000";
 const CLUSTERS_FULL: &str = "10000";
 const SOAK_SECONDS: &str = "60";
 const SOAK_SECONDS_FULL: &str = "1800";
+const FOUR_SHARDS: (&str, &str) = ("EVENTSTREAM_TEST_SHARDS", "4");
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
 /// Tests that take ten seconds or more each.
@@ -118,7 +119,7 @@ pub const VERIFY: &[Step] = &[
     CLIPPY,
     step("simulator", "the replicated stream under faults", &[], simulator),
     step("chaos", "a cluster of real processes under random faults", &[], chaos),
-    step("soak", "mixed traffic with pauses, floods, reloads and takeovers", &[], soak),
+    step("soak", "mixed traffic with pauses, floods, reloads and takeovers", &[], |context| soak(context, &[])),
     step("models", "the lock-free code under loom and shuttle", &[], models),
     step(
         "sanitizers",
@@ -145,8 +146,8 @@ pub const VERIFY: &[Step] = &[
 
 /// Steps that run only with `verify --full` or when named explicitly. `ebpf` must first build its linker, and `tidy`
 /// already detects objects that are older than their sources. `fuzz` must compile the decoders again, and every test
-/// run already feeds them mutated input. `overload` and `shards` take minutes, `restarts` needs a fast machine, and `embedding` and
-/// `arm64` must build every dependency again.
+/// run already feeds them mutated input. `overload`, `shards` and `soak-shards` take minutes, `restarts` needs a fast
+/// machine, and `embedding` and `arm64` must build every dependency again.
 pub const FULL: &[Step] = &[
     step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
     step("fuzz", "the frame parser, decoders, filters and columns", &[Purpose::Nightly, Purpose::Fuzz], fuzz),
@@ -154,6 +155,7 @@ pub const FULL: &[Step] = &[
     step("overload", "fair shedding, memory limits and shutdowns on a slow disk", &[], overload),
     step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
     step("shards", "overload, order, deduplication, reloads and takeovers with four shards", &[], shards),
+    step("soak-shards", "the soak with four shards", &[], |context| soak(context, &[FOUR_SHARDS])),
     step("embedding", "builds without optional features, and an application outside the workspace", &[], embedding),
     step("arm64", "a cross build, on emulated CPUs and kernels", &[], |context| vm::arm64::check(context.installer)),
 ];
@@ -218,18 +220,14 @@ fn restarts(context: &Context) -> Result<Outcome> {
 fn shards(context: &Context) -> Result<Outcome> {
     const TARGETS: &[&str] = &["--test", "engine", "--test", "load"];
     build(context, &[TARGETS, &["--examples"]].concat())?;
-    let filters = &["overload::", "stalls::", "soak::", "restarts::", "reload", "order", "duplicate", "resen"];
-    let seconds = if context.is_full { SOAK_SECONDS_FULL } else { SOAK_SECONDS };
-    let environment = &[("EVENTSTREAM_TEST_SHARDS", "4"), ("SOAK_SECONDS", seconds), ("RUST_TEST_THREADS", "1")];
-    Selection { filters, environment, ..selection(context, TARGETS) }.run()
+    let filters = &["overload::", "stalls::", "restarts::", "reload", "order", "duplicate", "resen"];
+    let environment = &[FOUR_SHARDS, ("RUST_TEST_THREADS", "1")];
+    Selection { filters, skips: &["soak::"], environment, ..selection(context, TARGETS) }.run()
 }
 
-fn soak(context: &Context) -> Result<Outcome> {
-    load_tests(
-        context,
-        &["soak::"],
-        &[("SOAK_SECONDS", if context.is_full { SOAK_SECONDS_FULL } else { SOAK_SECONDS })],
-    )
+fn soak(context: &Context, environment: &[(&str, &str)]) -> Result<Outcome> {
+    let seconds = ("SOAK_SECONDS", if context.is_full { SOAK_SECONDS_FULL } else { SOAK_SECONDS });
+    load_tests(context, &["soak::"], &[environment, &[seconds]].concat())
 }
 
 /// Runs one test at a time. `.config/nextest.toml` has the same setting for nextest.
