@@ -3,6 +3,7 @@
 use std::net::UdpSocket;
 use std::ops::Range;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -30,9 +31,10 @@ fn config(disk: &Disk, port: u16, more: &str) -> String {
 
 /// Sends numbered events, no faster than the engine reads them. They must be the only events that it accepts.
 fn send(engine: &Engine, port: u16, numbers: Range<u64>) {
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    // Order holds per shard, and another source port could select another shard.
+    static SOCKET: LazyLock<UdpSocket> = LazyLock::new(|| UdpSocket::bind("127.0.0.1:0").unwrap());
     for number in numbers {
-        socket.send_to(format!("{number:<1000}").as_bytes(), ("127.0.0.1", port)).unwrap();
+        SOCKET.send_to(format!("{number:<1000}").as_bytes(), ("127.0.0.1", port)).unwrap();
         if number % 1_000 == 999 {
             engine.wait_until("the events to be read", |report| count(report, "/events/accepted") > number);
         }
