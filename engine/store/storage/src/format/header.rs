@@ -13,7 +13,7 @@ const TEXT_BLOCKS_VERSION: u32 = 3;
 /// Blocks without parts or filters, which are only read.
 const WHOLE_BLOCKS_VERSION: u32 = 4;
 pub(crate) const BLOCKS_VERSION: u32 = 5;
-/// The compressed form with text in frames.
+/// Blocks with text in frames.
 pub(crate) const FRAMES_VERSION: u32 = 6;
 /// From version 4 on, this bit in the length of the stream's name marks the compressed form.
 const COMPRESSED_BIT: u8 = 0x80;
@@ -137,7 +137,7 @@ impl SegmentHeader {
         let (stream_bytes, rest) = rest.split_first()?;
         let form = match (*magic, u32::from_be_bytes(*version), stream_bytes & COMPRESSED_BIT) {
             (MAGIC, VERSION, 0) => Form::Plain,
-            (MAGIC, WHOLE_BLOCKS_VERSION..=BLOCKS_VERSION, 0) => Form::Mixed,
+            (MAGIC, WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, 0) => Form::Mixed,
             (MAGIC, WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, COMPRESSED_BIT) | (MAGIC, TEXT_BLOCKS_VERSION, 0) => {
                 Form::Compressed
             }

@@ -120,7 +120,7 @@ impl View {
     }
 
     /// Like [`decompress`](Self::decompress), but keeps the segments whose format is at most `version`. If that is 5,
-    /// the newer ones stay compressed, unless they are corrupt.
+    /// the newer ones are written in the compressed form, unless they are corrupt.
     pub fn decompress_newer_than(&self, version: u32, mut converted: impl FnMut(&Index)) -> Result<(), StorageError> {
         self.remove_catalog();
         let (disk, stop) = (&*self.disk, AtomicBool::new(false));
@@ -156,9 +156,7 @@ impl View {
         version: u32,
         stop: &'d AtomicBool,
     ) -> io::Result<(Output<'d>, Index)> {
-        if version >= BLOCKS_VERSION
-            && segment.index().is_some_and(|index| index.is_compressed && index.quarantined.is_empty())
-        {
+        if version >= BLOCKS_VERSION && segment.index().is_some_and(|index| index.quarantined.is_empty()) {
             let source = self.disk.open_to_read(&self.directory.join(segment.file()))?;
             let mut buffers = CompressionBuffers { merger: Merger::without_frames(), job: MergeJob::default() };
             let mut output = Output::create(self, stop)?;

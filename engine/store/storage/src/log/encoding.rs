@@ -2,12 +2,13 @@
 //!
 //! A block holds the records that are waiting anyway, so it delays no sync. Its columns are only packed. They are
 //! merged and compressed once their segment is closed, as are the smaller batches that were written as plain records.
+//! A large block without columns gets its final form at once, so that its text is compressed only once.
 //!
 //! - **Threads**: the writer divides the records among the stream's `encode` threads, and writes the blocks in order as
 //!   they arrive. It runs a single job itself, because it would only wait for the thread.
 //! - **Overload**: a flood without rows gets a share of the writer's time. Records beyond that are written plain.
-//! - **Invariant**: only a segment that was created as [`Form::Mixed`](crate::format::Form::Mixed) gets blocks. Until
-//!   its first block, a log therefore stays readable by releases that do not know them.
+//! - **Invariant**: only a segment that was created as [`Form::Mixed`] gets blocks, and only one with format 6 gets
+//!   frames. Until a log needs either, it therefore stays readable by releases that do not know them.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +24,9 @@ use super::unwritten::encoded_records;
 use super::view::View;
 use crate::error::StorageError;
 use crate::format::rows::{FramePrinter, record_count};
-use crate::format::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockEncoder, BlockHeader, HEADER_BYTES};
+use crate::format::{
+    BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockEncoder, BlockHeader, FRAMES_VERSION, Form, HEADER_BYTES, SegmentHeader,
+};
 
 /// The smallest flood.
 const FLOOD_BYTES: usize = 128 << 10;
@@ -39,6 +42,8 @@ pub(super) struct Encoding {
     pub flood_bytes: usize,
     /// Created for the first block. From then on, new segments may contain blocks.
     pool: Option<Pool<Encoder>>,
+    /// Set for the first block with frames. From then on, new segments may contain them.
+    has_frames: bool,
     /// The time that encoding may take, as of `updated`.
     credit_ns: i64,
     updated: Instant,
@@ -47,13 +52,29 @@ pub(super) struct Encoding {
 
 impl Default for Encoding {
     fn default() -> Self {
-        Self { flood_bytes: usize::MAX, pool: None, credit_ns: BURST_NS, updated: Instant::now(), spare: Vec::new() }
+        Self {
+            flood_bytes: usize::MAX,
+            pool: None,
+            has_frames: false,
+            credit_ns: BURST_NS,
+            updated: Instant::now(),
+            spare: Vec::new(),
+        }
     }
 }
 
 impl Encoding {
-    pub fn has_started(&self) -> bool {
+    fn has_started(&self) -> bool {
         self.pool.is_some()
+    }
+
+    /// Encodes the header of a new segment, in the oldest format that can hold what the log has written so far.
+    pub fn encode_header(&self, header: &SegmentHeader) -> [u8; HEADER_BYTES] {
+        match (self.has_started(), self.has_frames) {
+            (false, _) => header.encode(),
+            (true, false) => header.encode_as(Form::Mixed),
+            (true, true) => header.encode_version(Form::Mixed, FRAMES_VERSION),
+        }
     }
 
     fn has_credit(&mut self) -> bool {
@@ -70,6 +91,8 @@ struct Job {
     /// The header of each block, and the size of its records.
     blocks: Vec<(BlockHeader, usize)>,
     bytes: Vec<u8>,
+    /// Whether any of the blocks has frames.
+    has_frames: bool,
     /// Whether the blocks have all records. They end before one that is not an event.
     is_complete: bool,
     error: Option<io::Error>,
@@ -103,6 +126,7 @@ impl Encoder {
             (self.encoder.take().map_or_else(BlockEncoder::new, Ok)?, all().peekable(), 0);
         job.blocks.clear();
         job.bytes.clear();
+        job.has_frames = false;
         loop {
             let (start, mut record_bytes) = (job.bytes.len(), 0);
             let mut count = 0;
@@ -111,6 +135,10 @@ impl Encoder {
             {
                 record_bytes += record.len();
                 count += 1;
+            }
+            if encoder.is_final() {
+                encoder.use_frames();
+                job.has_frames |= encoder.has_whole_frames();
             }
             job.bytes.resize(start + BLOCK_HEADER_BYTES, 0);
             let Some(header) = encoder.finish(Packing::Quick, &mut job.bytes)? else { break };
@@ -203,6 +231,10 @@ impl EventLog {
         job.error
             .take()
             .map_or(Ok(()), |error| Err(StorageError::new(&self.files.directory, "encode a block", error)))?;
+        if job.has_frames && !self.encoding.has_frames {
+            self.roll()?;
+            self.encoding.has_frames = true;
+        }
         let (mut rest, segment_bytes) = (&job.bytes[..], self.options.segment_bytes);
         for (header, record_bytes) in &job.blocks {
             let block;

@@ -9,7 +9,7 @@ use eventstream_core::counters::Histogram;
 
 use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
-use super::super::format::{Contents, Form, HEADER_BYTES, Prefix, SegmentHeader, SegmentName, topic_of};
+use super::super::format::{Contents, HEADER_BYTES, Prefix, SegmentHeader, SegmentName, topic_of};
 use super::super::inventory::BoundsFile;
 use super::super::topics::TopicSet;
 use super::encoding::Encoding;
@@ -310,8 +310,7 @@ impl EventLog {
         let stream = self.options.stream.clone();
         let header = SegmentHeader { name, epoch: self.view.epoch, created_ns, stream };
         self.restore_directory()?;
-        let form = if self.encoding.has_started() { Form::Mixed } else { Form::Plain };
-        let file = Arc::from(self.files.begin(&header, form)?);
+        let file = Arc::from(self.files.begin(&name, &self.encoding.encode_header(&header))?);
         let created = CreatedFile::at(self.files.path(&name))?;
         self.bounds.update(|bounds| (bounds.number, bounds.epoch) = (name.number, header.epoch));
         let index = Index::new(header, self.options.segment_bytes);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::super::disk::{Disk, DiskFile, may_preallocate};
 use super::super::error::{StorageError, is_full};
-use super::super::format::{Form, HEADER_BYTES, SegmentHeader, SegmentName};
+use super::super::format::{HEADER_BYTES, SegmentName};
 use super::LogOptions;
 use super::index::Index;
 use super::listing::Listing;
@@ -64,11 +64,11 @@ impl Files {
 
     /// Creates a segment and writes its header. The header and the directory entry are synced regardless of the fsync
     /// policy, because they are needed to determine the previous epochs at startup.
-    pub fn begin(&mut self, header: &SegmentHeader, form: Form) -> Result<Box<dyn DiskFile>, StorageError> {
-        let path = self.path(&header.name);
+    pub fn begin(&mut self, name: &SegmentName, header: &[u8]) -> Result<Box<dyn DiskFile>, StorageError> {
+        let path = self.path(name);
         let prewritten = self.prewriter.as_ref().and_then(|prewriter| prewriter.take(&path));
         let begun = prewritten.map_or_else(|| self.create(&path), Ok).and_then(|file| {
-            file.pwrite_all(&header.encode_as(form), 0).map_err(StorageError::at(&path, "write"))?;
+            file.pwrite_all(header, 0).map_err(StorageError::at(&path, "write"))?;
             file.fdatasync().map_err(StorageError::at(&path, "sync"))?;
             self.sync_directory()?;
             Ok(file)

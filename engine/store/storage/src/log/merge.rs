@@ -171,6 +171,9 @@ impl Buffers {
             if !self.splitter.is_full() && range.end < records.bytes.len() {
                 continue;
             }
+            if self.uses_frames && self.splitter.is_final() {
+                self.splitter.use_frames();
+            }
             self.source.body.clear();
             let Some(header) = self.splitter.finish(Packing::Quick, &mut self.source.body)? else { continue };
             if self.source.decode(&header, &mut self.decoded).is_none()
@@ -188,7 +191,10 @@ impl Buffers {
     fn add_source(&mut self, header: BlockHeader, out: &mut Blocks) -> io::Result<()> {
         self.source.load_lists().ok_or_else(|| malformed(&header))?;
         let is_compressed = self.source.body.first() != Some(&BODY_VERSION) || head_bytes(&self.source.body).is_some();
-        let needs_change = if self.uses_frames { self.source.suits_frames() } else { self.source.has_frames() };
+        let needs_change = match self.source.has_frames() {
+            true => !self.uses_frames,
+            false => self.uses_frames && self.source.suits_frames(),
+        };
         let is_kept = is_compressed && !self.source.columns.has_columns() && !needs_change;
         if is_kept || !self.append_source(&header)? {
             self.finish(out)?;

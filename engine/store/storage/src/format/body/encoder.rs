@@ -210,7 +210,17 @@ impl BlockEncoder {
             || self.columns.is_full()
     }
 
-    /// Makes the next call, which must be [`finish`](Self::finish), divide large texts into frames.
+    /// Returns whether [`finish`](Self::finish) compresses the block with any packing. It is then never merged.
+    pub fn is_final(&self) -> bool {
+        !self.columns.has_columns() && self.envelopes.bytes >= FINAL_BYTES_MIN
+    }
+
+    /// Returns whether [`use_frames`](Self::use_frames) has divided the payloads that are not in the columns.
+    pub fn has_whole_frames(&self) -> bool {
+        !self.envelopes.frames.is_empty()
+    }
+
+    /// Makes [`finish`](Self::finish) divide large texts into frames. No record may be added before that.
     pub fn use_frames(&mut self) {
         let Envelopes { lists, keys: templates, frames, .. } = &mut self.envelopes;
         let keys = || {
@@ -235,14 +245,13 @@ impl BlockEncoder {
     /// no records.
     pub fn finish(&mut self, packing: Packing, out: &mut Vec<u8>) -> io::Result<Option<BlockHeader>> {
         let Some(header) = self.header.take() else { return Ok(None) };
-        let (start, Envelopes { mut lists, mut keys, bytes, run_length, frames, .. }) =
-            (out.len(), std::mem::take(&mut self.envelopes));
+        let packing = if self.is_final() { Packing::Compressed } else { packing };
+        let start = out.len();
+        let Envelopes { mut lists, mut keys, run_length, frames, .. } = std::mem::take(&mut self.envelopes);
         put_number(&mut lists.times, run_length);
         if keys.len() == 1 {
             lists.keys.clear();
         }
-        let packing =
-            if !self.columns.has_columns() && bytes >= FINAL_BYTES_MIN { Packing::Compressed } else { packing };
         let all = lists.all().map(|list| &list[..]).into_iter().chain(frames.iter().map(Vec::as_slice));
         self.columns.finish(&Vec::from_iter(all), packing, out)?;
         out.resize(start + (out.len() - start).next_multiple_of(RECORD_ALIGN), 0);

@@ -3,7 +3,7 @@
 use eventstream_record::{PayloadQuery, WordFilter};
 
 use super::super::super::disk::DiskFile as _;
-use super::super::super::format::{HEADER_BYTES, SegmentHeader};
+use super::super::super::format::{BLOCK_HEADER_BYTES, HEADER_BYTES, SegmentHeader};
 use super::super::super::testing::host_line;
 use super::*;
 
@@ -25,8 +25,24 @@ fn stored(fixture: &Fixture) -> (Arc<View>, Vec<Seen>) {
     (surveyed_view(fixture), written)
 }
 
-fn version(fixture: &Fixture) -> Option<u32> {
-    SegmentHeader::version(&std::fs::read(&fixture.files(".segment")[0]).unwrap())
+/// Writes undecoded lines in two floods, of which the first is from one host, and so has no frames. The log stays open.
+fn flooded(fixture: &Fixture) -> (EventLog, Vec<Seen>) {
+    let (mut log, _) = EventLog::open(Arc::new(RealDisk), &fixture.directory(), LogOptions::new("test")).unwrap();
+    log.compress_floods();
+    let mut written = Vec::new();
+    for step in [20, 1] {
+        for number in 0..COUNT {
+            let (topic, payload) = host_line(step * number, false);
+            written.push(Seen::Record(append(&mut log, number, &topic, &payload).unwrap(), payload));
+        }
+        log.write(0).and_then(|()| log.sync(0)).unwrap();
+    }
+    (log, written)
+}
+
+fn versions(fixture: &Fixture) -> Vec<u32> {
+    let version = |path| SegmentHeader::version(&std::fs::read(path).unwrap()).unwrap();
+    fixture.files(".segment").into_iter().map(version).collect()
 }
 
 fn search_host(view: &Arc<View>, host: &str) -> Vec<Seen> {
@@ -40,7 +56,7 @@ fn search_host(view: &Arc<View>, host: &str) -> Vec<Seen> {
 fn a_flip_of_any_byte_is_reported_and_never_changes_a_result() {
     let fixture = Fixture::new();
     let (view, written) = stored(&fixture);
-    assert_eq!((version(&fixture), &all(&view)), (Some(6), &written));
+    assert_eq!((versions(&fixture), &all(&view)), (vec![6], &written));
     // Host 2 sends decoded lines, and host 3 undecoded ones.
     let expected = ["h/2", "h/3"].map(|host| search_host(&view, host));
     assert!(expected.iter().all(|lines| lines.len() == COUNT as usize / 10));
@@ -69,6 +85,31 @@ fn a_flip_of_any_byte_is_reported_and_never_changes_a_result() {
 }
 
 #[test]
+fn a_flood_gets_its_frames_at_once_and_only_in_a_segment_of_format_6() {
+    let fixture = Fixture::new();
+    let (mut log, written) = flooded(&fixture);
+    let lines = search_host(&log.view(), "h/3");
+    assert_eq!((versions(&fixture), lines.len()), (vec![5, 6], COUNT as usize / 20));
+    assert!(all(&log.view()) == written);
+    log.close(0).unwrap();
+    let path = &fixture.files(".segment")[1];
+    let body = std::fs::read(path).unwrap().split_off(HEADER_BYTES + BLOCK_HEADER_BYTES);
+    log.view().compress(&log.view().segments()[1], &mut Default::default(), &false.into()).unwrap();
+    assert!(std::fs::read(path).unwrap()[HEADER_BYTES + BLOCK_HEADER_BYTES..].starts_with(&body), "the block is kept");
+    assert_eq!((versions(&fixture), search_host(&surveyed_view(&fixture), "h/3")), (vec![5, 6], lines));
+}
+
+#[test]
+fn a_rollback_converts_the_frames_of_a_segment_that_a_crash_left_open() {
+    let fixture = Fixture::new();
+    let (log, written) = flooded(&fixture);
+    drop(log);
+    surveyed_view(&fixture).decompress_newer_than(5, |index| assert!(index.is_compressed)).unwrap();
+    assert_eq!(versions(&fixture), [5, 5]);
+    assert!(all(&surveyed_view(&fixture)) == written && !survey(&fixture, Trust::Nothing).findings.is_damage());
+}
+
+#[test]
 fn a_rollback_gets_compressed_format_5_or_plain_records_around_a_gap() {
     let fixture = Fixture::new();
     let (view, written) = stored(&fixture);
@@ -77,7 +118,7 @@ fn a_rollback_gets_compressed_format_5_or_plain_records_around_a_gap() {
     for expected_count in [1, 0] {
         let mut count = 0;
         surveyed_view(&fixture).decompress_newer_than(5, |_| count += 1).unwrap();
-        assert_eq!((count, version(&fixture)), (expected_count, Some(5)));
+        assert_eq!((count, versions(&fixture)), (expected_count, vec![5]));
     }
     assert!(surveyed_view(&fixture).segments()[0].is_compressed() && fixture.files(".index").is_empty());
     assert!(all(&surveyed_view(&fixture)) == written && !survey(&fixture, Trust::Nothing).findings.is_damage());
@@ -86,5 +127,5 @@ fn a_rollback_gets_compressed_format_5_or_plain_records_around_a_gap() {
     std::fs::write(path, bytes).unwrap();
     let mut lost = Vec::new();
     view.decompress_newer_than(5, |index| lost.extend(index.quarantined.iter().map(|it| it.from..it.until))).unwrap();
-    assert_eq!((version(&fixture), &lost[..]), (Some(2), std::slice::from_ref(&(0..2 * COUNT))));
+    assert_eq!((versions(&fixture), &lost[..]), (vec![2], std::slice::from_ref(&(0..2 * COUNT))));
 }
