@@ -269,6 +269,7 @@ fn a_shutdown_with_a_backlog_on_a_slow_disk_leaves_a_balanced_ledger() {
         let ledger = &report["ledger"];
         assert!(ledger["balanced"] == true && ledger["imbalances"] == serde_json::json!([]), "{ledger:#}\n{log:#?}");
         assert_eq!(status.code(), Some(3), "the exit code reports the loss: {log:#?}");
+        assert!(!log.iter().any(|line| line.contains("summary windows")), "the input has no summaries: {log:#?}");
         rig.assert_accounted(&report, &[("flooded", sent)]);
         // A record that was written but not synced in time counts as lost, and may still be there.
         let possible = stored(&report)..=stored(&report) + count(&report, "/events/lost/log_disk");

@@ -90,7 +90,14 @@ impl SummaryThread {
         self.hub.wake_thread();
     }
 
-    /// Returns whether all rows have been published after [`close`](Self::close).
+    /// Returns whether any window is still open, or any row is still queued.
+    #[doc(hidden)]
+    pub fn holds_rows(&self) -> bool {
+        let has_windows = |input: &Arc<InputDecoder>| !input.plan.aggregations().is_empty();
+        lock(&self.hub.open_decoders).iter().any(has_windows) || !self.hub.outbox.is_empty()
+    }
+
+    /// Returns whether all rows have been published after [`close`](Self::close), and the inputs' state has been saved.
     pub fn is_flushed(&self) -> bool {
         self.hub.outbox.wake();
         self.thread.is_finished() && self.hub.outbox.is_empty()

@@ -71,10 +71,13 @@ impl Pipeline {
         if let Some(summaries) = self.background.summaries.take() {
             summaries.close();
             if !wait_until(left().max(SUMMARY_FLUSH_TIMEOUT), || summaries.is_flushed()) {
-                tracing::warn!(
-                    target: LOG_TARGET,
+                let problem = if summaries.holds_rows() {
                     "the open summary windows were not published within drain.timeout_ms; their rows are lost"
-                );
+                } else {
+                    "the inputs' state was not saved within drain.timeout_ms; the next run may lack the latest flow \
+                     templates and alerts"
+                };
+                tracing::warn!(target: LOG_TARGET, "{problem}");
             }
         }
         let mut ended = self.wait_for_events(plane, left());
