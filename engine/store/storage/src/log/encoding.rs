@@ -7,6 +7,7 @@
 //! - **Threads**: the writer divides the records among the stream's `encode` threads, and writes the blocks in order as
 //!   they arrive. It runs a single job itself, because it would only wait for the thread.
 //! - **Overload**: a flood without rows gets a share of the writer's time. Records beyond that are written plain.
+//!   Frames make a block up to a third larger, so they are left to the compression thread while the disk is behind.
 //! - **Invariant**: only a segment that was created as [`Form::Mixed`] gets blocks, and only one with format 6 gets
 //!   frames. Until a log needs either, it therefore stays readable by releases that do not know them.
 
@@ -88,6 +89,7 @@ impl Encoding {
 struct Job {
     records: Run,
     has_rows: bool,
+    allows_frames: bool,
     /// The header of each block, and the size of its records.
     blocks: Vec<(BlockHeader, usize)>,
     bytes: Vec<u8>,
@@ -136,7 +138,7 @@ impl Encoder {
                 record_bytes += record.len();
                 count += 1;
             }
-            if encoder.is_final() {
+            if job.allows_frames && encoder.is_final() {
                 encoder.use_frames();
                 job.has_frames |= encoder.has_whole_frames();
             }
@@ -208,6 +210,7 @@ impl EventLog {
         }
         let bytes_max = JOB_BYTES_MAX.min(self.options.segment_bytes as usize / 2);
         let job_count = self.pool().thread_count().min(bytes / JOB_BYTES_MIN).max(bytes.div_ceil(bytes_max));
+        let allows_frames = self.pending.len() < self.options.buffer_bytes / 2;
         let mut runs = self.pending.unwritten_runs(bytes.div_ceil(job_count)).into_iter();
         loop {
             let mut finished = None;
@@ -215,7 +218,7 @@ impl EventLog {
                 && !self.pool().is_full()
                 && let Some(records) = runs.next()
             {
-                let job = Job { records, has_rows, ..self.encoding.spare.pop().unwrap_or_default() };
+                let job = Job { records, has_rows, allows_frames, ..self.encoding.spare.pop().unwrap_or_default() };
                 if job_count == 1 { self.pool().local.run(finished.insert(job)) } else { self.pool().submit(job) }
             }
             let Some(mut job) = finished.or_else(|| self.pool().take()) else { return Ok(()) };

@@ -26,8 +26,9 @@ fn stored(fixture: &Fixture) -> (Arc<View>, Vec<Seen>) {
 }
 
 /// Writes undecoded lines in two floods, of which the first is from one host, and so has no frames. The log stays open.
-fn flooded(fixture: &Fixture) -> (EventLog, Vec<Seen>) {
-    let (mut log, _) = EventLog::open(Arc::new(RealDisk), &fixture.directory(), LogOptions::new("test")).unwrap();
+fn flooded(fixture: &Fixture, buffer_bytes: usize) -> (EventLog, Vec<Seen>) {
+    let options = LogOptions { buffer_bytes, ..LogOptions::new("test") };
+    let (mut log, _) = EventLog::open(Arc::new(RealDisk), &fixture.directory(), options).unwrap();
     log.compress_floods();
     let mut written = Vec::new();
     for step in [20, 1] {
@@ -87,7 +88,7 @@ fn a_flip_of_any_byte_is_reported_and_never_changes_a_result() {
 #[test]
 fn a_flood_gets_its_frames_at_once_and_only_in_a_segment_of_format_6() {
     let fixture = Fixture::new();
-    let (mut log, written) = flooded(&fixture);
+    let (mut log, written) = flooded(&fixture, 8 << 20);
     let lines = search_host(&log.view(), "h/3");
     assert_eq!((versions(&fixture), lines.len()), (vec![5, 6], COUNT as usize / 20));
     assert!(all(&log.view()) == written);
@@ -100,9 +101,20 @@ fn a_flood_gets_its_frames_at_once_and_only_in_a_segment_of_format_6() {
 }
 
 #[test]
+fn a_flood_that_fills_half_of_the_buffer_gets_its_frames_only_later() {
+    let fixture = Fixture::new();
+    // Each flood has about 150 kB.
+    let (mut log, written) = flooded(&fixture, 256 << 10);
+    log.close(0).unwrap();
+    assert_eq!(versions(&fixture), [5]);
+    log.view().compress(&log.view().segments()[0], &mut Default::default(), &false.into()).unwrap();
+    assert!(versions(&fixture) == [6] && all(&surveyed_view(&fixture)) == written);
+}
+
+#[test]
 fn a_rollback_converts_the_frames_of_a_segment_that_a_crash_left_open() {
     let fixture = Fixture::new();
-    let (log, written) = flooded(&fixture);
+    let (log, written) = flooded(&fixture, 8 << 20);
     drop(log);
     surveyed_view(&fixture).decompress_newer_than(5, |index| assert!(index.is_compressed)).unwrap();
     assert_eq!(versions(&fixture), [5, 5]);
