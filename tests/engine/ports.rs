@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::event;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count, finding};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::veth::Veth;
@@ -35,6 +36,18 @@ fn a_second_engine_on_the_same_port_fails_and_another_program_is_reported() {
     let names_rival = |text: &str| text.contains(&format!("is using port {input}")) && !text.contains(&holder);
     first.wait_until("the finding", |status| finding(status, "port_shared").is_some_and(names_rival));
     first.drain().assert_balanced();
+}
+
+#[test]
+fn a_start_that_finds_an_input_port_in_use_is_not_taken_for_a_crash() {
+    let dir = DataDir::new();
+    let taken = UdpSocket::bind("[::]:0").unwrap();
+    let inputs = format!("inputs: [{{udp_port: {}, format: datagram, topic: a}}]", taken.local_addr().unwrap().port());
+    let (_, message) = Setup::default().config(&dir.storage("")).config(&inputs).launch().refused();
+    assert!(message.contains("EADDRINUSE"), "{message}");
+    let engine = Setup::default().config(&dir.storage("")).start();
+    assert_eq!(finding(&engine.status(), "restart_lost_data"), None);
+    engine.drain().assert_balanced();
 }
 
 /// Sends datagrams one at a time until one is refused, because the data thread may not notice the pause immediately.

@@ -187,6 +187,7 @@ pub(crate) fn build(
     let ports = sources.ports;
 
     let handlers = &mut WiredHandlers::new(context, handlers, ports.tcp, &inputs.admission)?;
+    inputs.open(config).map_err(EngineError)?;
     let mut buffers = Buffers::open(context, &mut reserved, is_resuming)?;
     if let Some(directory) = directory.as_ref().filter(|_| handlers.are_custom()) {
         eventstream_storage::torn_writes::cut_at_first_hole(directory)?;
@@ -198,7 +199,6 @@ pub(crate) fn build(
     let mut subscribing = requests.map(open).transpose()?;
     let readers = subscribing.as_ref().and_then(|subscribing| subscribing.readers.clone());
     let searches = subscriptions::searches(context, log.as_ref(), clustering.as_ref());
-    inputs.open(config).map_err(EngineError)?;
     let summaries = decoding::start(context, &inputs, log.as_ref(), &searches, cluster.clone())?;
     let senders = log.as_ref().map(|log| SenderFile::restore(log.directory(), &inputs.cell));
     let previous_ids = previous.and_then(State::take_ids);
