@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 use std::io::{self, BufReader, ErrorKind, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use eventstream::frame::{FLAG_ID, FLAG_TIME, Priority};
@@ -138,6 +138,13 @@ impl Subscriber {
     pub fn done(&mut self, offsets: &BTreeMap<u32, Vec<u64>>) {
         let frames = offsets.iter().flat_map(|(sub, all)| all.chunks(DONE_OFFSETS).map(|some| done_frame(*sub, some)));
         self.send(&Vec::from_iter(frames).concat());
+    }
+
+    /// Acknowledges each offset in its own frame, half-closes the connection, and reads until the engine closes it.
+    pub fn finish(mut self, sub: u32, offsets: impl Iterator<Item = u64>) {
+        self.send(&Vec::from_iter(offsets.flat_map(|offset| done_frame(sub, &[offset]))));
+        self.reader.get_ref().shutdown(Shutdown::Write).expect("an open connection");
+        io::copy(&mut self.reader, &mut io::sink()).expect("the engine closes the connection cleanly");
     }
 
     /// Sends raw frames.

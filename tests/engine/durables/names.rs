@@ -1,5 +1,6 @@
 //! Ownership, listing and deletion of durable subscriptions.
 
+use eventstream_tests::bridge::wait_until;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::subscriber::{Incoming, Subscriber};
@@ -86,6 +87,24 @@ fn subscriptions_are_listed_persisted_and_deleted() {
     // A deleted subscription starts over.
     owner.request("$esc/subscribe", durable(1)).unwrap();
     assert_eq!(owner.take(1, 1)[0].payload, b"1");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn acknowledgements_just_before_a_half_close_are_applied() {
+    // The delivery agent needs several duty cycles for that many requests, and meanwhile writes to the closed socket.
+    const COUNT: usize = 1000;
+    const ROUNDS: usize = 5;
+    let dir = DataDir::new();
+    let engine = start(&dir, "");
+    publish(&engine, "a/b", &[&b"1"[..]; (ROUNDS + 1) * COUNT]);
+    for round in 1..=ROUNDS {
+        let mut owner = Subscriber::subscribed(engine.tcp_port(), durable(1));
+        let events = owner.take(1, COUNT);
+        owner.finish(1, events.iter().map(|event| event.offset));
+        wait_until("the owner to leave", || listed(&engine)[0]["members"] == 0);
+        assert_eq!(listed(&engine)[0]["position"]["offset"], round * COUNT);
+    }
     engine.drain().assert_balanced();
 }
 

@@ -48,6 +48,8 @@ const CLOSE_TIMEOUT_NS: Nanos = 250_000_000;
 /// Time after the last live event for which a spinning agent keeps its CPU.
 const SPIN_NS: Nanos = 1_000_000_000;
 const POLL_EVENTS_MAX: usize = 128;
+/// Maximum number of requests handled per duty cycle.
+const CYCLE_REQUESTS: usize = 256;
 /// Delay before retrying a write while the TCP agent holds the write lock.
 const WRITE_LOCK_RETRY_NS: Nanos = 100_000;
 /// Delay before retrying after a disk error.
@@ -232,7 +234,7 @@ impl Agent for DeliveryAgent {
         // The delivery agent is not on the data path, so it may allocate.
         off_data_path(|| {
             self.limit_memory();
-            let mut work = self.take_requests() + self.take_compiled();
+            let mut work = self.take_requests(CYCLE_REQUESTS) + self.take_compiled();
             self.has_paused_reader = false;
             if let Some(readers) = &self.spec.readers {
                 readers.set(!self.clients.is_empty());

@@ -26,7 +26,7 @@ use crate::Permissions;
 pub type ConnectionKey = u64;
 
 /// Capacity of the request channel.
-const WAITING_MAX: usize = 1 << 14;
+pub(super) const WAITING_MAX: usize = 1 << 14;
 /// Size from which a search is large, and the number of such searches per second. This bounds their memory in the
 /// channel, and the time for parsing them.
 const LARGE_SEARCH_BYTES: usize = 16 << 10;

@@ -39,14 +39,12 @@ const PROBE_EVERY: Duration = Duration::from_secs(15);
 const PROBES_MAX: u32 = 60;
 /// Maximum number of subscriptions with a `where` filter on one connection.
 const FILTERS_MAX: usize = 32;
-/// Maximum number of requests handled per duty cycle.
-const CYCLE_REQUESTS: usize = 256;
 
 impl DeliveryAgent {
-    /// Handles the pending requests, and returns the number of requests handled.
-    pub(super) fn take_requests(&mut self) -> usize {
+    /// Handles up to `count_max` pending requests, and returns their number.
+    pub(super) fn take_requests(&mut self, count_max: usize) -> usize {
         let mut count = 0;
-        while count < CYCLE_REQUESTS {
+        while count < count_max {
             let Ok(message) = self.spec.requests.try_recv() else { break };
             // The health check lists the consumers every second, which must not keep the thread from resting.
             count += usize::from(!matches!(message, Message::Names(NameCommand::List(_))));

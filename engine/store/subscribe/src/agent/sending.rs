@@ -12,7 +12,7 @@ use super::super::client::{Client, LogFeed, Written};
 use super::super::durable::DeliveryContext;
 use super::super::filter::Withheld;
 use super::super::frames;
-use super::super::link::ConnectionKey;
+use super::super::link::{ConnectionKey, WAITING_MAX};
 use super::super::missed::Missed;
 use super::super::reading::{Got, push_gap_notice};
 use super::super::request::Slow;
@@ -341,6 +341,11 @@ impl DeliveryAgent {
             client.is_listed
         });
         self.listed.append(&mut listed);
+        if !gone.is_empty() {
+            // The TCP agent shuts a socket down once it has queued the client's last acknowledgements. They need the
+            // subscriptions.
+            self.take_requests(WAITING_MAX);
+        }
         // Remove the subscriptions of failed sockets now. The TCP agent reports later that the connections have closed.
         for connection in gone {
             let subs: Vec<u32> =
