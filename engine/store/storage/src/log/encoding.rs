@@ -2,12 +2,12 @@
 //!
 //! A block holds the records that are waiting anyway, so it delays no sync. Its columns are only packed. They are
 //! merged and compressed once their segment is closed, as are the smaller batches that were written as plain records.
-//! A large block without columns gets its final form at once, so that its text is compressed only once.
+//! A large block without columns normally gets its final form at once, so that its text is compressed only once.
 //!
 //! - **Threads**: the writer divides the records among the stream's `encode` threads, and writes the blocks in order as
 //!   they arrive. It runs a single job itself, because it would only wait for the thread.
 //! - **Overload**: a flood without rows gets a share of the writer's time. Records beyond that are written plain.
-//!   Frames make a block up to a third larger, so they are left to the compression thread while the disk is behind.
+//!   Frames make a block larger, so they are left to the compression thread while the disk is behind.
 //! - **Invariant**: only a segment that was created as [`Form::Mixed`] gets blocks, and only one with format 6 gets
 //!   frames. Until a log needs either, it therefore stays readable by releases that do not know them.
 
@@ -89,6 +89,7 @@ impl Encoding {
 struct Job {
     records: Run,
     has_rows: bool,
+    /// False while the disk is behind.
     allows_frames: bool,
     /// The header of each block, and the size of its records.
     blocks: Vec<(BlockHeader, usize)>,

@@ -210,7 +210,7 @@ impl BlockEncoder {
             || self.columns.is_full()
     }
 
-    /// Returns whether [`finish`](Self::finish) compresses the block with any packing. It is then never merged.
+    /// Returns whether [`finish`](Self::finish) compresses the block with any packing.
     pub fn is_final(&self) -> bool {
         !self.columns.has_columns() && self.envelopes.bytes >= FINAL_BYTES_MIN
     }
