@@ -3,7 +3,7 @@
 use eventstream_record::{PayloadQuery, WordFilter};
 
 use super::super::super::disk::DiskFile as _;
-use super::super::super::format::{BLOCK_HEADER_BYTES, HEADER_BYTES, SegmentHeader};
+use super::super::super::format::{HEADER_BYTES, SegmentHeader};
 use super::super::super::testing::host_line;
 use super::*;
 
@@ -25,13 +25,13 @@ fn stored(fixture: &Fixture) -> (Arc<View>, Vec<Seen>) {
     (surveyed_view(fixture), written)
 }
 
-/// Writes undecoded lines in two floods, of which the first is from one host, and so has no frames. The log stays open.
+/// Writes undecoded lines in three floods. The first is from one host, and so has no frames. The log stays open.
 fn flooded(fixture: &Fixture, buffer_bytes: usize) -> (EventLog, Vec<Seen>) {
     let options = LogOptions { buffer_bytes, ..LogOptions::new("test") };
     let (mut log, _) = EventLog::open(Arc::new(RealDisk), &fixture.directory(), options).unwrap();
     log.compress_floods();
     let mut written = Vec::new();
-    for step in [20, 1] {
+    for step in [20, 1, 1] {
         for number in 0..COUNT {
             let (topic, payload) = host_line(step * number, false);
             written.push(Seen::Record(append(&mut log, number, &topic, &payload).unwrap(), payload));
@@ -90,13 +90,14 @@ fn a_flood_gets_its_frames_at_once_and_only_in_a_segment_of_format_6() {
     let fixture = Fixture::new();
     let (mut log, written) = flooded(&fixture, 8 << 20);
     let lines = search_host(&log.view(), "h/3");
-    assert_eq!((versions(&fixture), lines.len()), (vec![5, 6], COUNT as usize / 20));
+    assert_eq!((versions(&fixture), lines.len()), (vec![5, 6], 2 * COUNT as usize / 20));
     assert!(all(&log.view()) == written);
     log.close(0).unwrap();
-    let path = &fixture.files(".segment")[1];
-    let body = std::fs::read(path).unwrap().split_off(HEADER_BYTES + BLOCK_HEADER_BYTES);
-    log.view().compress(&log.view().segments()[1], &mut Default::default(), &false.into()).unwrap();
-    assert!(std::fs::read(path).unwrap()[HEADER_BYTES + BLOCK_HEADER_BYTES..].starts_with(&body), "the block is kept");
+    let segment = &log.view().segments()[1];
+    log.view().compress(segment, &mut Default::default(), &false.into()).unwrap();
+    let file = std::fs::File::open(&fixture.files(".segment")[1]).unwrap();
+    let table = compressed::BlockTable::read(&file, segment.header.name.salt).unwrap();
+    assert_eq!(table.blocks.len(), 2, "compressing them again would merge the blocks");
     assert_eq!((versions(&fixture), search_host(&surveyed_view(&fixture), "h/3")), (vec![5, 6], lines));
 }
 
