@@ -1,5 +1,6 @@
 //! State that the engine restores after a restart.
 
+use std::fs;
 use std::io::Write as _;
 
 use eventstream::frame::Priority;
@@ -8,8 +9,9 @@ use eventstream_tests::client::connect;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, WRITTEN, payload_of};
+use serde_json::Value;
 
-use super::config;
+use super::{TOPICS, config};
 
 const EVENTS: u64 = 300;
 
@@ -57,6 +59,38 @@ fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
     }
     let (records, findings) = dir.read();
     assert_eq!((records.len() as u64, findings.is_damage()), (3 * EVENTS, false));
+}
+
+#[test]
+fn a_start_that_cannot_open_the_log_leaves_the_previous_run_as_it_ended() {
+    let dir = DataDir::new();
+    let setup = Setup::default().config(&config(&dir, "fsync: every"));
+    let start_after_failure = |blocked: &str| {
+        let (path, aside) = (dir.path().join(blocked), dir.path().join("aside"));
+        let recorded_at = || dir.path().join("run").metadata().and_then(|run| run.modified()).ok();
+        let (before, was_moved) = (recorded_at(), fs::rename(&path, &aside).is_ok());
+        fs::create_dir_all(dir.path()).and_then(|()| fs::write(&path, "")).unwrap();
+        let (_, message) = setup.launch().refused();
+        assert!(message.contains(blocked), "{message}");
+        assert_eq!(recorded_at(), before, "it dates the summaries' gap");
+        fs::remove_file(&path).and_then(|()| if was_moved { fs::rename(&aside, &path) } else { Ok(()) }).unwrap();
+        setup.start()
+    };
+    let engine = start_after_failure("dlq");
+    assert_eq!(engine.status()["restart"], Value::Null);
+    assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], 0..EVENTS), [DURABLE]);
+    engine.drain().assert_balanced();
+
+    let engine = start_after_failure("subscriptions");
+    let status = engine.status();
+    assert_eq!(status["restart"], Value::Null);
+    engine.kill();
+
+    let engine = start_after_failure("subscriptions");
+    let restart = &engine.status()["restart"];
+    assert_eq!((&restart["is_after_crash"], &restart["previous_run_id"]), (&true.into(), &status["run_id"]));
+    engine.drain().assert_balanced();
+    assert_eq!(dir.read().0.len() as u64, EVENTS);
 }
 
 /// A stream with `fsync: never` does not weaken the acks of other streams.

@@ -109,7 +109,7 @@ impl LastEnd {
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
-    owner: Owner,
+    pub(crate) owner: Owner,
     pub(crate) runs: OnceLock<Arc<Runs>>,
     /// A second lock, on `log/`, which still holds if the file `lock` is deleted.
     log_lock: OnceLock<File>,
@@ -261,14 +261,17 @@ impl DataDirectory {
 
     pub(crate) fn write_run(&self, ended_in_order: bool) -> Result<(), StorageError> {
         let runs = self.runs().map(|runs| runs.note());
-        let run = Run {
+        self.store_run(&Run {
             run_id: self.owner.run_id.clone(),
             started_ns: self.owner.started_ns,
             ended_in_order,
             runs,
             updates_inventory: true,
-        };
-        let text = serde_json::to_string(&run).unwrap_or_default();
+        })
+    }
+
+    pub(crate) fn store_run(&self, run: &Run) -> Result<(), StorageError> {
+        let text = serde_json::to_string(run).unwrap_or_default();
         match self.replace("run", &text) {
             Err(error) if error.is_disk_full() => self.overwrite_run(&text),
             replaced => replaced,

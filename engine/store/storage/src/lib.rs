@@ -53,6 +53,8 @@ mod run_file;
 #[doc(hidden)]
 pub mod run_loader;
 #[doc(hidden)]
+pub mod run_rollback;
+#[doc(hidden)]
 pub mod runs;
 mod spool;
 mod streams;

@@ -79,7 +79,7 @@ impl From<StorageError> for EngineError {
 
 impl Logging {
     /// Locks the configured data directory and reads the log ID, which is sent to clients.
-    pub fn lock(context: &Context<'_>) -> Result<Option<(DataDirectory, Option<String>)>, EngineError> {
+    pub fn lock(context: &Context<'_>) -> Result<Option<(Arc<DataDirectory>, Option<String>)>, EngineError> {
         let Some(path) = &context.config.storage.directory else { return Ok(None) };
         let mut directory = DataDirectory::lock_or_make(path, Owner::this("the engine", &*context.run.id))?;
         match directory.pin() {
@@ -103,11 +103,11 @@ impl Logging {
             },
             |runs| Some(runs.identity().to_owned()),
         );
-        Ok(Some((directory, log_id)))
+        Ok(Some((directory.into(), log_id)))
     }
 
     /// Opens the event log and the dead letter queues in the data directory, and recovers them after a crash.
-    pub fn open(context: &Context<'_>, directory: DataDirectory) -> Result<Self, EngineError> {
+    pub fn open(context: &Context<'_>, directory: Arc<DataDirectory>) -> Result<Self, EngineError> {
         let storage = &context.config.storage;
         let disk = directory.watch_syncs(disk::for_process().map_err(EngineError)?);
         let run_written_at = directory.path().join("run").metadata().and_then(|file| file.modified()).ok();
@@ -157,7 +157,7 @@ impl Logging {
             failed,
             shed,
             disk,
-            directory: directory.into(),
+            directory,
             crashed_run,
             stopped_at: run_written_at.filter(|_| !last.is_crash()),
             done: if never { AckStatus::WRITTEN } else { AckStatus::DURABLE },

@@ -54,6 +54,7 @@ use eventstream_server::Admission;
 use eventstream_server::access::AccessControl;
 use eventstream_server::tls::{Prepared, TlsTasks, TlsThreads};
 use eventstream_storage::LetterControl;
+use eventstream_storage::run_rollback::RunRollback;
 use eventstream_subscribe::{NameControl, SubscriptionLink};
 use eventstream_worker::Handlers;
 
@@ -193,18 +194,22 @@ pub(crate) fn build(
         eventstream_storage::torn_writes::cut_at_first_hole(directory)?;
         hash_seed::save(run.hash_seed, directory);
     }
+    let rollback = directory.as_ref().map(RunRollback::new);
     let mut log = directory.map(|directory| Logging::open(context, directory)).transpose()?;
     let crashed_run = log.as_ref().and_then(|log| log.crashed_run.clone());
     let open = |requests| Subscribing::open(context, assembly, requests, log.as_mut(), clustering.as_ref());
     let mut subscribing = requests.map(open).transpose()?;
-    let readers = subscribing.as_ref().and_then(|subscribing| subscribing.readers.clone());
-    let searches = subscriptions::searches(context, log.as_ref(), clustering.as_ref());
-    let summaries = decoding::start(context, &inputs, log.as_ref(), &searches, cluster.clone())?;
-    let senders = log.as_ref().map(|log| SenderFile::restore(log.directory(), &inputs.cell));
     let previous_ids = previous.and_then(State::take_ids);
     let claimers = deduplication::claimers(context, reserved.claimers.take(), previous_ids, log.as_ref())?;
     let claims = claimers.first().map(|claimer| claimer.table().clone());
     assembly.observers.dedup = claims.clone();
+
+    // The next steps consume saved state. They fail only if memory or threads run out.
+    rollback.into_iter().for_each(RunRollback::cancel);
+    let readers = subscribing.as_ref().and_then(|subscribing| subscribing.readers.clone());
+    let searches = subscriptions::searches(context, log.as_ref(), clustering.as_ref());
+    let summaries = decoding::start(context, &inputs, log.as_ref(), &searches, cluster.clone())?;
+    let senders = log.as_ref().map(|log| SenderFile::restore(log.directory(), &inputs.cell));
 
     let mut letters = DeadLetterLinks::new(context);
     let parts = WorkerParts {
