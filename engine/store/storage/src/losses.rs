@@ -1,6 +1,7 @@
 //! Records the losses that a data directory has at startup, and those that the operator accepts.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 
 use crate::backup::{if_present, known_differences, stream_directories};
 use crate::checked_line;
@@ -15,14 +16,17 @@ use crate::log::{Survey, Trust};
 const LOG_TARGET: &str = "eventstream::storage::maintenance";
 
 /// Records the faulty state files, and those that a restored backup lacks, before an engine writes new ones. Fails for
-/// a backup in a newer format.
+/// a backup that is in a newer format, or whose files cannot be opened: they may be intact.
 pub fn record_lost_files(directory: &DataDirectory) -> Result<(), StorageError> {
     let root = directory.path();
-    let restored = known_differences(directory)?.into_iter().map(|(name, _)| name);
     let has_data =
         |name: &String| IRREPLACEABLE.contains(&&**name) || name.starts_with("log/") || name.starts_with("dlq/");
+    let restored = Vec::from_iter(known_differences(directory)?.into_iter().map(|(name, _)| name).filter(has_data));
+    for path in restored.iter().map(|name| root.join(name)) {
+        if_present(File::open(&path)).map_err(StorageError::at(&path, "open"))?;
+    }
     let faulty = faults_among(root, IRREPLACEABLE).into_iter().filter(|(_, fault)| *fault != UNREADABLE);
-    let names: BTreeSet<_> = faulty.map(|(name, _)| name).chain(restored.filter(has_data)).collect();
+    let names: BTreeSet<_> = faulty.map(|(name, _)| name).chain(restored).collect();
     if names != recorded_losses(root)
         && let Err(error) = directory.replace(LOST_FILES, &checked_line::encode(&(VERSION, &names)))
     {

@@ -3,8 +3,9 @@
 use std::fs;
 
 use super::*;
+use crate::inventory::state_files::recorded_losses;
 use crate::log::{Position, Query, Searched, Start};
-use crate::losses::accept_losses;
+use crate::losses::{accept_losses, record_lost_files};
 
 type Fault = fn(&Path);
 
@@ -168,4 +169,19 @@ fn a_backup_shows_what_its_source_had_lost_at_either_end_until_that_is_accepted(
         assert_eq!(lost_directories(&fixture.target()), [""; 0], "{case}");
         assert!(!fixture.target().join("log/s").exists() || !copy().1.is_damage(), "{case}");
     }
+}
+
+#[test]
+fn a_restored_file_that_cannot_be_opened_fails_the_start_and_is_not_recorded_as_lost() {
+    let fixture = Fixture::new();
+    fixture.back_up(&|_| {});
+    let restored = DataDirectory::lock(&fixture.target(), Owner::this("test", "")).unwrap();
+    let path = restored.stream("s").join(fixture.segment(0).file_name().unwrap());
+    // Unlike a missing permission, a loop of links also stops root.
+    fs::remove_file(&path).and_then(|()| std::os::unix::fs::symlink(&path, &path)).unwrap();
+    assert_eq!(record_lost_files(&restored).unwrap_err().path, path);
+    assert!(recorded_losses(restored.path()).is_empty());
+    fs::remove_file(&path).unwrap();
+    record_lost_files(&restored).unwrap();
+    assert_eq!(recorded_losses(restored.path()).len(), 1);
 }
