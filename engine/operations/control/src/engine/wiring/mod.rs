@@ -204,7 +204,7 @@ pub(crate) fn build(
     let claims = claimers.first().map(|claimer| claimer.table().clone());
     assembly.observers.dedup = claims.clone();
 
-    // The next steps consume saved state. They fail only if memory or threads run out.
+    // The next steps consume saved state. They fail only if memory, threads or descriptors run out.
     rollback.into_iter().for_each(RunRollback::cancel);
     let readers = subscribing.as_ref().and_then(|subscribing| subscribing.readers.clone());
     let searches = subscriptions::searches(context, log.as_ref(), clustering.as_ref());
