@@ -141,6 +141,39 @@ fn a_group_resumes_with_each_new_leader() {
 }
 
 #[test]
+fn a_leader_saves_the_last_acks_before_it_stops_or_restarts() {
+    let mut cluster = Cluster::of(3);
+    for is_takeover in [false, true] {
+        let keeps_ack = |_| {
+            let leader = cluster.leader();
+            eventstream_tests::bridge::publish_to(cluster.engine(leader), vec![("orders/new".to_owned(), vec![0]); 2]);
+            let subscription = Subscription::new("orders/#").durable("billing").start(Start::Earliest).max_in_flight(1);
+            let mut subscriber = Subscriber::new(&ports_and_addresses(&cluster).1, subscription).unwrap();
+            let next = |subscriber: &mut Subscriber| match subscriber.next_within(WAIT_TIMEOUT).unwrap() {
+                Some(Delivery::Event(event)) => event,
+                other => panic!("{other:?}"),
+            };
+            let first = next(&mut subscriber);
+            subscriber.done(&[&first]).unwrap();
+            // This delivery shows that the leader has the ack.
+            let unacknowledged = next(&mut subscriber).offset.unwrap();
+            drop(subscriber);
+            if is_takeover {
+                cluster.take_over(leader).assert_balanced();
+            } else {
+                cluster.drain_one(leader).assert_balanced();
+                cluster.start(leader);
+            }
+            cluster.wait_until_caught_up();
+            listed(&cluster)[0]["position"]["offset"] == unacknowledged
+        };
+        // On a busy machine, an election can come first.
+        assert!((0..2).any(keeps_ack), "takeover: {is_takeover}");
+    }
+    cluster.drain().iter().for_each(|exited| exited.assert_balanced());
+}
+
+#[test]
 fn only_the_current_leader_lists_and_deletes_subscriptions() {
     let cluster = Cluster::of(3);
     Group::join(&ports_and_addresses(&cluster).1, 1).leave();

@@ -235,11 +235,6 @@ impl Bridges {
         }
         supervisor.gateway.stop(control, &supervisor.reserved);
         supervisor.step_finishing(control);
-        // A leader steps down before the next periodic save.
-        let names = control.names().filter(|_| supervisor.accepted.is_some() && control.cluster().is_ok());
-        if let Some(Err(error)) = names.map(|names| names.save_replicated()) {
-            tracing::warn!(target: LOG_TARGET, %error, "cannot save the bridges' positions; the next leader repeats their last events");
-        }
         (supervisor.reserved, supervisor.reported) = Default::default();
     }
 }

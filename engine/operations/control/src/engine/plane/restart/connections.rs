@@ -108,6 +108,7 @@ pub(in crate::engine) fn close_connections(plane: &ControlPlane) {
     plane.lock().restarts.connections.counts = ConnectionCounts { passed: passed as u64, interrupted };
     let drain_timeout = plane.lock().config.drain.timeout;
     plane.lock().pipeline.runners.tick_before_transfer(plane, drain_timeout);
+    plane.save_replicated_positions();
     plane.services.cluster.iter().for_each(NodeLink::prepare_for_gap);
 }
 
