@@ -31,7 +31,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use eventstream_config::Config;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{NapiReport, Report};
-use eventstream_subscribe::{NameControl, SharedPositions as _};
 
 pub use self::barrier::LogBarrier;
 pub use self::handle::{Control, ReloadError};
@@ -173,20 +172,8 @@ impl ControlPlane {
         restart::connections::read_waiting(guarded);
         self.run.descriptors.close();
         guarded.pipeline.interface.refuse();
-        self.save_replicated_positions();
+        pipeline::save_replicated_positions(&self.services);
         self.drain_stages(guarded)
-    }
-
-    /// Call this before a leader steps down, because it then misses the next periodic save.
-    fn save_replicated_positions(&self) {
-        let is_leader = self.services.cluster.as_ref().is_some_and(|node| node.term().is_some());
-        let names = self.services.subscriptions.clone().filter(|_| is_leader).map(NameControl::new);
-        if let Some(Err(error)) = names.map(|names| names.save_replicated()) {
-            tracing::warn!(
-                target: LOG_TARGET, %error,
-                "cannot save the subscriptions' positions; the next leader repeats their last events"
-            );
-        }
     }
 
     fn drain_stages(&self, guarded: &mut ControlState) -> Drained {

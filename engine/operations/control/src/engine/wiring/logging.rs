@@ -79,7 +79,7 @@ impl From<StorageError> for EngineError {
 
 impl Logging {
     /// Locks the configured data directory and reads the log ID, which is sent to clients.
-    pub fn lock(context: &Context<'_>) -> Result<Option<(Arc<DataDirectory>, Option<String>)>, EngineError> {
+    pub fn lock(context: &Context<'_>) -> Result<Option<(DataDirectory, Option<String>)>, EngineError> {
         let Some(path) = &context.config.storage.directory else { return Ok(None) };
         let mut directory = DataDirectory::lock_or_make(path, Owner::this("the engine", &*context.run.id))?;
         match directory.pin() {
@@ -103,7 +103,7 @@ impl Logging {
             },
             |runs| Some(runs.identity().to_owned()),
         );
-        Ok(Some((directory.into(), log_id)))
+        Ok(Some((directory, log_id)))
     }
 
     /// Opens the event log and the dead letter queues in the data directory, and recovers them after a crash.

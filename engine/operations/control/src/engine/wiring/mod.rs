@@ -194,6 +194,7 @@ pub(crate) fn build(
         eventstream_storage::torn_writes::cut_at_first_hole(directory)?;
         hash_seed::save(run.hash_seed, directory);
     }
+    let directory = directory.map(Arc::new);
     let rollback = directory.as_ref().map(RunRollback::new);
     let mut log = directory.map(|directory| Logging::open(context, directory)).transpose()?;
     let crashed_run = log.as_ref().and_then(|log| log.crashed_run.clone());

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 use eventstream_core::runtime::State;
 use eventstream_metrics::Counter;
 use eventstream_server::tls::TlsThreads;
+use eventstream_subscribe::{NameControl, SharedPositions as _};
 
 use self::runners::{LOG_CLOSE_TIMEOUT, Runners};
 use super::{ControlPlane, Interface};
 use crate::engine::wait_until;
-use crate::engine::wiring::Background;
 use crate::engine::wiring::inputs::InputPorts;
 use crate::engine::wiring::observe::Observers;
+use crate::engine::wiring::{Background, Services};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
@@ -157,6 +158,18 @@ impl Pipeline {
         self.background.summaries = None;
         self.background.senders.take().into_iter().for_each(|file| file.abandon());
         self.inputs.handshakes.stop();
+    }
+}
+
+/// Call this before a leader steps down, because it then misses the next periodic save.
+pub(super) fn save_replicated_positions(services: &Services) {
+    let is_leader = services.cluster.as_ref().is_some_and(|node| node.term().is_some());
+    let names = services.subscriptions.clone().filter(|_| is_leader).map(NameControl::new);
+    if let Some(Err(error)) = names.map(|names| names.save_replicated()) {
+        tracing::warn!(
+            target: LOG_TARGET, %error,
+            "cannot save the subscriptions' positions; the next leader repeats their last events"
+        );
     }
 }
 

@@ -19,7 +19,7 @@ use eventstream_replication::NodeLink;
 use eventstream_server::tls::TlsThreads;
 use eventstream_server::{Adoption, TcpRestartStep};
 
-use super::super::{ControlPlane, ControlState};
+use super::super::{ControlPlane, ControlState, pipeline};
 use crate::engine::wait_until;
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
@@ -108,7 +108,7 @@ pub(in crate::engine) fn close_connections(plane: &ControlPlane) {
     plane.lock().restarts.connections.counts = ConnectionCounts { passed: passed as u64, interrupted };
     let drain_timeout = plane.lock().config.drain.timeout;
     plane.lock().pipeline.runners.tick_before_transfer(plane, drain_timeout);
-    plane.save_replicated_positions();
+    pipeline::save_replicated_positions(&plane.services);
     plane.services.cluster.iter().for_each(NodeLink::prepare_for_gap);
 }
 
