@@ -22,7 +22,7 @@ use super::status::Status;
 use super::{Answer, Applied, Kept, Proposed, Request};
 use crate::Records;
 use crate::format::Tip;
-use crate::node::{Node, Place, Refused, Role, Stopped};
+use crate::node::{Node, Place, Refused, Stopped};
 use crate::transport::{Incoming, Peers, Transport};
 
 /// Maximum number of items taken from one queue before moving to the next.
@@ -122,7 +122,7 @@ impl<R: Records> RaftThread<R> {
                 self.collect();
             }
             self.report_applied();
-            let is_over = |ends_at: Instant| self.node.role() != Role::Leader || Instant::now() >= ends_at;
+            let is_over = |ends_at: Instant| !self.node.must_finish_leading() || Instant::now() >= ends_at;
             if ends_at.is_some_and(is_over) {
                 return Ok(());
             }

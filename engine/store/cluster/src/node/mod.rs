@@ -314,6 +314,12 @@ impl<R: Records> Node<R> {
         self.process()
     }
 
+    /// Returns whether a stopping node still leads, and has a write to finish or another voter to hand over to.
+    pub(crate) fn must_finish_leading(&self) -> bool {
+        let is_successor = |id: &u64| self.votes(*id) && *id != self.identity().node;
+        self.role() == Role::Leader && (self.job.is_some() || self.state.members.keys().any(is_successor))
+    }
+
     /// Starts a leadership transfer to `node`, which must be a voter.
     pub fn hand_over_to(&mut self, node: u64) -> Result<(), Refused> {
         if !self.leads() {

@@ -1,4 +1,4 @@
-//! Tests for safeguards whose scenarios are too rare to occur in random simulations.
+//! Tests for scenarios that are too rare to occur in random simulations.
 
 use fastrand::Rng;
 use protobuf::Message as _;
@@ -50,6 +50,22 @@ fn the_only_voter_sends_nothing_before_its_vote_is_durable() {
     };
     assert!(!sends_early());
     assert!(without(Some(Safeguard::LeadFollowsVote), sends_early));
+}
+
+#[test]
+fn the_only_voter_may_stop_once_its_writes_are_done() {
+    let mut disk = made(1, members(&[1], &[2]));
+    let mut node = open(&disk);
+    let mut write_count = 0;
+    for time in 0..200 {
+        node.tick(time).unwrap();
+        while let Some(job) = node.take_output().job {
+            assert!(node.must_finish_leading());
+            write_count += 1;
+            node.job_done(job.number, job.perform(&mut disk)).unwrap();
+        }
+    }
+    assert!(write_count > 0 && node.is_leader() && !node.must_finish_leading());
 }
 
 #[test]
