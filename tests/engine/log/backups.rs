@@ -160,3 +160,23 @@ fn a_conversion_refuses_a_backup_whose_loss_it_would_hide() {
     let (code, text) = convert();
     assert!(code == 2 && text.contains("has only 1000 of"), "{text}");
 }
+
+#[test]
+fn an_import_into_a_restored_backup_is_not_taken_for_corruption() {
+    let (dir, restored) = (DataDir::new(), DataDir::new());
+    let engine = Setup::default().config(&config(&dir, "fsync: every")).start();
+    assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], 0..10), [DURABLE]);
+    back_up(&engine, &restored);
+    engine.drain().assert_balanced();
+    let file = dir.path().join("later.json");
+    fs::write(&file, r#"{"topic": "log/later", "class": "batch", "payload": "AAAAAAAAAAA="}"#).unwrap();
+    for arguments in [&["log", "import", file.to_str().unwrap()][..], &["log", "verify"]] {
+        let (code, text) = run(arguments, &restored.path());
+        assert_eq!(code, 0, "{text}");
+    }
+    let engine = Setup::default().config(&config(&restored, "fsync: every")).start();
+    assert_eq!(engine.status()["restart"]["unknown_losses"], json!(["events that arrived after the backup"]));
+    engine.drain().assert_balanced();
+    assert_eq!(run(&["log", "verify"], &restored.path()).0, 0);
+    assert_eq!(run(&["log", "export"], &restored.path()).1.matches(r#""topic":"log/"#).count(), 11);
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 
-use crate::backup::{if_present, known_differences, stream_directories};
+use crate::backup::{check_manifest, if_present, stream_directories};
 use crate::checked_line;
 use crate::directory::DataDirectory;
 use crate::disk::RealDisk;
@@ -21,7 +21,7 @@ pub fn record_lost_files(directory: &DataDirectory) -> Result<(), StorageError> 
     let root = directory.path();
     let has_data =
         |name: &String| IRREPLACEABLE.contains(&&**name) || name.starts_with("log/") || name.starts_with("dlq/");
-    let restored = Vec::from_iter(known_differences(directory)?.into_iter().map(|(name, _)| name).filter(has_data));
+    let restored = Vec::from_iter(check_manifest(directory)?.into_iter().map(|(name, _)| name).filter(has_data));
     for path in restored.iter().map(|name| root.join(name)) {
         if_present(File::open(&path)).map_err(StorageError::at(&path, "open"))?;
     }

@@ -23,6 +23,10 @@ pub fn for_import(directory: &DataDirectory) -> Result<Option<Runs>, StorageErro
         true => Some(directory.identity()?),
         false => source_identity(path).or_else(|| path.join(FILE).exists().then(random_id)),
     };
+    // An identity shows that a restored backup no longer follows its manifest, which the import would contradict.
+    if source_identity(path).is_some() {
+        directory.identity()?;
+    }
     Ok(identity.map(|identity| load(directory, identity, false)))
 }
 

@@ -84,7 +84,7 @@ impl<'t> Target<'t> {
         }
         let directory = DataDirectory::lock_or_make(path, Owner::this("eventstream backup", RUN_ID))?;
         if path.join("identity").exists() {
-            return refuse("an engine has run on it, so it is no longer a backup; use a new directory");
+            return refuse("an engine has run on it, or an import, so it is no longer a backup; use a new directory");
         }
         let (manifest, faulty, findings) = Default::default();
         let mut this = Self {

@@ -176,12 +176,16 @@ fn a_restored_file_that_cannot_be_opened_fails_the_start_and_is_not_recorded_as_
     let fixture = Fixture::new();
     fixture.back_up(&|_| {});
     let restored = DataDirectory::lock(&fixture.target(), Owner::this("test", "")).unwrap();
-    let path = restored.stream("s").join(fixture.segment(0).file_name().unwrap());
-    // Unlike a missing permission, a loop of links also stops root.
-    fs::remove_file(&path).and_then(|()| std::os::unix::fs::symlink(&path, &path)).unwrap();
-    assert_eq!(record_lost_files(&restored).unwrap_err().path, path);
-    assert!(recorded_losses(restored.path()).is_empty());
-    fs::remove_file(&path).unwrap();
+    let (segment, aside) =
+        (restored.stream("s").join(fixture.segment(0).file_name().unwrap()), fixture.target().join("aside"));
+    for path in [restored.path().join("backup"), segment.clone()] {
+        // Unlike a missing permission, a loop of links also stops root.
+        fs::rename(&path, &aside).and_then(|()| std::os::unix::fs::symlink(&path, &path)).unwrap();
+        assert_eq!(record_lost_files(&restored).unwrap_err().path, path);
+        assert!(recorded_losses(restored.path()).is_empty());
+        fs::rename(&aside, &path).unwrap();
+    }
+    fs::remove_file(&segment).unwrap();
     record_lost_files(&restored).unwrap();
     assert_eq!(recorded_losses(restored.path()).len(), 1);
 }
