@@ -11,6 +11,8 @@ from typing import Any, Callable, Optional
 PATIENCE = 20.0
 """Only a test that fails waits for so long."""
 NOT_LOGGED = (1 << 64) - 1
+FEATURES = "ack subscribe announce reject working take_over resume heartbeat where search runs hold_ms bridge".split()
+"""Those of an engine without users, from "Feature negotiation" in docs/internals/protocol.md."""
 
 
 def frame(topic: bytes, payload: bytes, head: int = 4, optional: bytes = b"") -> bytes:
@@ -20,6 +22,18 @@ def frame(topic: bytes, payload: bytes, head: int = 4, optional: bytes = b"") ->
 
 def control(topic: str, **payload: Any) -> bytes:
     return frame(topic.encode(), json.dumps(payload).encode())
+
+
+def greeting(**more: Any) -> bytes:
+    return control("$esc/ok", **{"version": 1, "max_frame": 1 << 20, "features": FEATURES, **more})
+
+
+def grant(request: dict[str, Any]) -> bytes:
+    """Accepts a subscription to one stream, at the position that it requests."""
+    if "resume" not in request:
+        return control("$esc/ok", sub=1)
+    name = request.get("stream", "default")
+    return control("$esc/ok", sub=1, streams=[{"name": name, "position": request["resume"].get(name)}])
 
 
 def ack(*answers: tuple[int, int, int, bytes]) -> bytes:
@@ -63,11 +77,19 @@ class Peer:
     def greet(self) -> None:
         topic, payload, _ = self.read()
         assert topic == "$esc/hello" and json.loads(payload)["version"] == 1, (topic, payload)
-        self.send(control("$esc/ok", version=1, max_frame=1 << 20, features=["ack", "subscribe"], run_id="r"))
+        self.send(greeting())
+
+    def read_request(self) -> tuple[str, bytes, bytes]:
+        """Like `read`, but responds to an announcement and skips it."""
+        received = self.read()
+        if received[0] != "$esc/hello":
+            return received
+        self.send(greeting())
+        return self.read()
 
     def asked(self) -> dict[str, Any]:
         """The next subscribe request."""
-        topic, payload, _ = self.read()
+        topic, payload, _ = self.read_request()
         assert topic == "$esc/subscribe", topic
         request: dict[str, Any] = json.loads(payload)
         return request
@@ -76,7 +98,7 @@ class Peer:
         """Greets and grants the subscription; returns what was asked."""
         self.greet()
         request = self.asked()
-        self.send(control("$esc/ok", sub=request["sub"]))
+        self.send(grant(request))
         return request
 
     def read_done(self) -> list[int]:

@@ -16,20 +16,18 @@ from . import fake
 from .engine import BINARY, PATIENCE, Engine, needs_engine
 from .fake import FakeEngine, Peer, control
 
-_KNOWN = {"version": 1, "max_frame": 1 << 20, "features": ["ack", "subscribe", "auth"]}
-
 
 def authenticated(peer: Peer, asks: bool) -> None:
     """Greets a client with the token `secret`."""
     topic, _, _ = peer.read()
     assert topic == "$esc/hello", topic
     if not asks:
-        peer.send(control("$esc/ok", version=1, features=["ack", "subscribe"]))
+        peer.send(fake.greeting())
         return
     peer.send(control("$esc/ok", version=1, features=["auth"]))
     topic, payload, _ = peer.read()
     assert (topic, json.loads(payload)) == ("$esc/auth", {"token": "secret"}), topic
-    peer.send(control("$esc/ok", **_KNOWN))
+    peer.send(fake.greeting(features=[*fake.FEATURES, "auth"]))
 
 
 class Tokens(unittest.TestCase):
@@ -40,7 +38,7 @@ class Tokens(unittest.TestCase):
             def script(peer: Peer) -> None:
                 authenticated(peer, asks)
                 for ordinal in range(3):
-                    topic, payload, event_id = peer.read()
+                    topic, payload, event_id = peer.read_request()
                     assert (topic, payload) == ("a", b"%d" % ordinal), topic
                     peer.send(fake.ack((1, 0, ordinal, event_id)))
                 peer.wait_for_end()
@@ -94,8 +92,6 @@ class WithAnEngine(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
         assert BINARY is not None
-        if " user " not in subprocess.run([BINARY, "--help"], capture_output=True, text=True).stdout:
-            raise unittest.SkipTest("this engine's release had no users")
         folder = tempfile.TemporaryDirectory()
         cls.addClassCleanup(folder.cleanup)
         users = Path(folder.name) / "users.yaml"

@@ -24,11 +24,8 @@ from eventstream import (
     SubscriptionRefused,
     UdpPublisher,
     Unreachable,
-    Unsupported,
     UsageError,
 )
-
-from eventstream.types import Start
 
 from .engine import PATIENCE, Engine, needs_engine, reserved_port
 
@@ -198,16 +195,6 @@ class WithoutEngine(unittest.TestCase):
         asyncio.run(run())
 
 
-def subscribe(client: Client, filter: str, start: Start = "live") -> Subscription:
-    """Where the engine serves none, the test is skipped."""
-    try:
-        return client.subscribe(filter, start=start)
-    except SubscriptionRefused as refusal:
-        if refusal.code == "unsupported":
-            raise unittest.SkipTest("this engine serves no subscriptions") from refusal
-        raise
-
-
 def taken(subscription: Subscription, count: int) -> list[Item]:
     items: list[Item] = []
     while len(items) < count:
@@ -220,7 +207,7 @@ def taken(subscription: Subscription, count: int) -> list[Item]:
 @needs_engine
 class Subscriptions(unittest.TestCase):
     def test_a_live_one_gets_each_class(self) -> None:
-        with Engine() as engine, Client(port=engine.port) as client, subscribe(client, "s/#") as subscription:
+        with Engine() as engine, Client(port=engine.port) as client, client.subscribe("s/#") as subscription:
             sent = {client.publish(f"s/{p.name}", b"x", priority=p).result(PATIENCE).event_id: p for p in Priority}
             for item in taken(subscription, len(Priority)):
                 assert isinstance(item, Event) and item.id is not None
@@ -233,7 +220,7 @@ class Subscriptions(unittest.TestCase):
 
     def test_one_from_the_log_gets_each_event_once_though_the_engine_is_killed(self) -> None:
         with Engine() as engine, Client(port=engine.port, max_outstanding=50) as client:
-            with subscribe(client, "t", "earliest") as subscription:
+            with client.subscribe("t", start="earliest") as subscription:
                 items: list[Item] = []
                 for _ in range(ROUNDS):
                     begun = len(items)
@@ -251,10 +238,7 @@ class Subscriptions(unittest.TestCase):
     def test_where_selects_events_in_the_engine(self) -> None:
         with Engine() as engine, Client(port=engine.port) as client:
             with self.assertRaisesRegex(SubscriptionRefused, "column 3: .*did you mean `==`"):
-                try:
-                    client.subscribe("t", where="n = 1")
-                except Unsupported as error:
-                    raise unittest.SkipTest("this engine's release had no payload filters") from error
+                client.subscribe("t", where="n = 1")
             with client.subscribe("t", where="severity <= err") as subscription:
                 for severity in (6, 3):
                     client.publish("t", b'{"severity": %d}' % severity)
@@ -263,7 +247,7 @@ class Subscriptions(unittest.TestCase):
         self.assertEqual(item.payload, b'{"severity": 3}')
 
     def test_a_live_one_says_when_it_was_away(self) -> None:
-        with Engine() as engine, Client(port=engine.port) as client, subscribe(client, "t") as subscription:
+        with Engine() as engine, Client(port=engine.port) as client, client.subscribe("t") as subscription:
             engine.kill()
             engine.start()
             self.assertEqual(taken(subscription, 1), [Reconnected(truncated=False)])
@@ -274,12 +258,12 @@ class Subscriptions(unittest.TestCase):
 
     def test_a_position_that_never_was_is_refused_with_one_that_is(self) -> None:
         with Engine() as engine, Client(port=engine.port) as client:
-            subscribe(client, "t", "earliest").close()
+            client.subscribe("t", start="earliest").close()
             with self.assertRaises(SubscriptionRefused) as caught:
                 client.subscribe("t", start=Position(1, 1000))
             self.assertEqual((caught.exception.code, caught.exception.first_valid is None), ("truncated", False))
 
-    def test_a_durable_one_works_with_every_engine_and_rejects_where_it_can(self) -> None:
+    def test_a_durable_one_rejects_events_and_is_taken_over(self) -> None:
         with Engine() as engine, Client(port=engine.port) as client:
             for data in (b"bad", b"good"):
                 client.publish("t", data).result(PATIENCE)
@@ -287,25 +271,16 @@ class Subscriptions(unittest.TestCase):
                 bad, good = taken(first, 2)
                 assert isinstance(bad, Event) and isinstance(good, Event)
                 first.done(good)
-                try:
-                    first.working(bad)
-                    first.reject(bad, "no card")
-                    is_old = False
-                except Unsupported:
-                    is_old = True
-                    first.done(bad)
-                if is_old:
-                    with self.assertRaises(SubscriptionRefused):
-                        client.subscribe("t", durable="d", take_over=True)
-                else:
-                    with client.subscribe("t", durable="d", take_over=True) as second:
-                        with self.assertRaises(SubscriptionRefused) as caught:
-                            first.next(PATIENCE)
-                        self.assertEqual(caught.exception.code, "taken_over")
-                        self.assertEqual((second.stream, second.left_out), ("default", ()))
-                        self.assertIsNone(second.next(0.2))
+                first.working(bad)
+                first.reject(bad, "no card")
+                with client.subscribe("t", durable="d", take_over=True) as second:
+                    with self.assertRaises(SubscriptionRefused) as caught:
+                        first.next(PATIENCE)
+                    self.assertEqual(caught.exception.code, "taken_over")
+                    self.assertEqual((second.stream, second.left_out), ("default", ()))
+                    self.assertIsNone(second.next(0.2))
             ledger = engine.drain()
-            self.assertEqual(ledger["dlq"]["received"], 0 if is_old else 1)
+            self.assertEqual(ledger["dlq"]["received"], 1)
 
     def test_asyncio_gets_the_same(self) -> None:
         async def run(engine: Engine) -> list[bytes]:
@@ -325,7 +300,7 @@ class Subscriptions(unittest.TestCase):
 
         with Engine() as engine:
             with Client(port=engine.port) as client:
-                subscribe(client, "t").close()
+                client.subscribe("t").close()
             payloads = asyncio.run(asyncio.wait_for(run(engine), PATIENCE))
             self.assertEqual(payloads, [payload(number) for number in range(100 * ROUNDS)])
 

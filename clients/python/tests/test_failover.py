@@ -14,13 +14,12 @@ from eventstream.subscribing import Request, Subscribing
 from . import fake
 from .fake import PATIENCE, FakeEngine, Peer, Script
 
-FEATURES = ["ack", "subscribe", "announce", "resume", "heartbeat"]
 ALIVE = fake.control("$esc/heartbeat")
 UNAVAILABLE = fake.control("$esc/heartbeat", unavailable=True)
 
 
 def greeting(log: str = "a") -> bytes:
-    return fake.control("$esc/ok", version=1, features=FEATURES, log=log)
+    return fake.greeting(log=log)
 
 
 def grant(position: list[int] | None = None) -> bytes:
@@ -134,8 +133,7 @@ class Positions(unittest.TestCase):
         self.state = Subscribing(Request("#", group="billing"))
         events = []
         for log in "ab":
-            hello = fake.control("$esc/ok", version=1, features=["reject", "working"], log=log)
-            self.reconnect(hello, fake.control("$esc/ok", sub=1), fake.delivered(0))
+            self.reconnect(greeting(log), fake.control("$esc/ok", sub=1), fake.delivered(0))
             events.append(self.state.items.pop())
         for event, frame_count in zip(events, (0, 3)):
             self.state.working([event])
@@ -151,6 +149,5 @@ class Positions(unittest.TestCase):
         self.assertEqual(self.reconnect(greeting("b"), grant([1, 8]))["resume"], {"r": [1, 8]})
         seen = [item.node if isinstance(item, Event) else item for item in self.state.items]
         self.assertEqual(seen, [0, 0, Reconnected(truncated=False)])
-        older = fake.control("$esc/ok", version=1), fake.control("$esc/ok", sub=1), fake.delivered(8)
-        self.assertEqual(self.reconnect(*older)["start"], {"stream": "r", "epoch": 1, "offset": 8})
+        self.state.receive(fake.delivered(8))
         self.assertEqual(self.reconnect(greeting("a"))["resume"], {"r": [1, 9], "default": [1, 3]})

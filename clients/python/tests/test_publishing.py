@@ -12,7 +12,8 @@ from eventstream.types import Acknowledgement, Priority, Status
 
 from . import fake
 
-GREETING = fake.control("$esc/ok", version=1)
+GREETING = fake.greeting()
+ANNOUNCEMENT = wire.encode_announcement(["heartbeat"])
 
 
 class Message(NamedTuple):
@@ -49,6 +50,7 @@ class Core(unittest.TestCase):
         hello = wire.encode_hello()
         self.assertTrue(output.startswith(hello))
         self.receive(GREETING)
+        self.assertEqual(self.state.take_output(), ANNOUNCEMENT)
         return output[len(hello) :]
 
     def told(self, message: Message) -> Union[Acknowledgement, EventStreamError]:
@@ -82,7 +84,7 @@ class Publications(Core):
             self.state.connection_lost()
             fresh = self.publish()
             self.state.connection_made()
-            self.receive(fake.control("$esc/ok", version=1, dedup_window_ms=window_ms))
+            self.receive(fake.greeting(dedup_window_ms=window_ms))
             self.receive(fake.ack((status, 0, 0, resent.event_id), (1, 0, 1, fresh.event_id)))
             return self.state.late_resends
 

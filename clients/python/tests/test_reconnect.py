@@ -8,18 +8,6 @@ import unittest
 from eventstream.reconnect import Addresses, Attempts, Policy
 
 
-class OutdatedNodes(unittest.TestCase):
-    def test_the_client_fails_only_if_all_nodes_are_too_old(self) -> None:
-        addresses = Addresses("a,b", 1)
-        addresses.take_next()
-        self.assertTrue(addresses.skip_outdated())
-        addresses.take_next()
-        self.assertEqual(addresses.describe_outdated(), "; the engine at a:1 is too old")
-        self.assertFalse(addresses.skip_outdated())
-        addresses.take_next()
-        self.assertEqual(addresses.describe_outdated(), "; the engine at b:1 is too old")
-
-
 class Nodes(unittest.TestCase):
     def test_each_attempt_goes_to_the_next_address(self) -> None:
         nodes = Addresses("10.0.0.1:9000, [::1]:9001, node-3", 8081)

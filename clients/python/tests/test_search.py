@@ -14,7 +14,6 @@ from eventstream import (
     Query,
     SearchIncomplete,
     SearchRefused,
-    Unsupported,
     UsageError,
 )
 
@@ -32,11 +31,6 @@ class SearchTest(unittest.TestCase):
             # The first address has no engine.
             hosts = f"127.0.0.1:{reserved_port()}, 127.0.0.1:{engine.port}"
             client = Client(hosts)
-
-            try:
-                list(client.search(Query("orders/#", count=True)))
-            except Unsupported as error:
-                raise unittest.SkipTest("this engine's release had no search") from error
 
             since = datetime(2020, 1, 1, tzinfo=timezone.utc)
             search = client.search(Query("orders/#", since=since, where="n < 50", text="Zürich", last=2))

@@ -4,25 +4,17 @@ from __future__ import annotations
 
 import json
 import unittest
-from typing import Any, Callable, Optional
+from typing import Any, Optional
 
 from eventstream import wire
-from eventstream.errors import (
-    CannotResume,
-    ConnectionBroken,
-    ProtocolError,
-    SubscriptionRefused,
-    Unsupported,
-    UsageError,
-)
+from eventstream.errors import ConnectionBroken, ProtocolError, SubscriptionRefused, Unsupported, UsageError
 from eventstream.subscribing import Request, Subscribing
 from eventstream.types import Dropped, Event, EventClass, FromTime, Gap, Item, Position, Reconnected
 
 from . import fake
 
-GREETING = fake.control("$esc/ok", version=1)
+GREETING = fake.greeting()
 GRANT = fake.control("$esc/ok", sub=1)
-LATER = fake.control("$esc/ok", version=1, features=["ack", "subscribe", "announce", "reject", "working", "take_over"])
 
 
 def refusal(code: str, **more: Any) -> bytes:
@@ -38,10 +30,10 @@ class Core(unittest.TestCase):
     def connect(self, *answers: bytes) -> dict[str, Any]:
         self.state.connection_made()
         self.state.receive(GREETING)
-        hello, asked = wire.Decoder().feed(self.state.take_output())
+        hello, _, asked = wire.Decoder().feed(self.state.take_output())
         self.assertEqual((hello.topic, asked.topic), ("$esc/hello", "$esc/subscribe"))
-        self.state.receive(b"".join(answers or (GRANT,)))
         request: dict[str, Any] = json.loads(asked.payload)
+        self.state.receive(b"".join(answers) or fake.grant(request))
         return request
 
     def items(self) -> list[Item]:
@@ -144,12 +136,11 @@ class Logged(Core):
             self.begin(start=start)
             self.state.receive(fake.delivered(4) + fake.delivered(6))
             self.state.connection_lost()
-            self.assertEqual(self.connect()["start"], {"epoch": 1, "offset": 7, "stream": "default"})
-            # Whatever comes twice is handed out once.
-            self.state.receive(fake.delivered(6) + fake.delivered(7) + fake.delivered(9, epoch=2))
+            self.assertEqual(self.connect()["resume"], {"default": [1, 7]})
+            self.state.receive(fake.delivered(7) + fake.delivered(9, epoch=2))
             self.assertEqual(self.offsets(), [4, 6, 7, 9])
             self.state.connection_lost()
-            self.assertEqual(self.connect()["start"], {"epoch": 2, "offset": 10, "stream": "default"})
+            self.assertEqual(self.connect()["resume"], {"default": [2, 10]})
             self.assertEqual(self.items(), [])
 
     def test_before_the_first_event_it_begins_where_it_was_to_begin(self) -> None:
@@ -158,43 +149,23 @@ class Logged(Core):
         self.assertEqual(self.connect()["start"], "latest")
         self.assertEqual(self.items(), [])
 
-    def test_it_goes_on_in_the_stream_it_is_in(self) -> None:
-        for request in ({"start": Position(1, 0, "orders")}, {"start": "earliest", "resume_stream": "orders"}):
-            self.begin(**request)
-            self.state.receive(fake.delivered(0))
-            self.state.connection_lost()
-            self.assertEqual(self.connect()["start"], {"epoch": 1, "offset": 1, "stream": "orders"})
-
     def test_it_goes_on_behind_a_gap(self) -> None:
         self.begin(start="earliest")
         gap = {"stream": "default", "epoch": 1, "from": 3, "to": 8, "count": 5}
         self.state.receive(fake.delivered(2) + fake.control("$esc/gap", sub=1, **gap))
         self.state.connection_lost()
-        self.assertEqual(self.connect()["start"], {"epoch": 1, "offset": 8, "stream": "default"})
+        self.assertEqual(self.connect()["resume"], {"default": [1, 8]})
         self.assertEqual(self.items()[1:], [Gap("default", 1, 3, 8, 5)])
 
     def test_what_was_cut_off_the_log_is_told(self) -> None:
         self.begin(start="earliest")
         self.state.receive(fake.delivered(5))
         self.state.connection_lost()
-        self.connect(refusal("truncated", first_valid={"epoch": 2, "offset": 5}))
-        (again,) = wire.Decoder().feed(self.state.take_output())
-        self.assertEqual(json.loads(again.payload)["start"], {"epoch": 2, "offset": 5, "stream": "default"})
-        self.assertFalse(self.state.is_granted)
-        self.state.receive(GRANT + fake.delivered(5, b"new", epoch=2))
+        streams = [{"name": "default", "position": [2, 5], "truncated": True}]
+        self.connect(fake.control("$esc/ok", sub=1, streams=streams), fake.delivered(5, b"new", epoch=2))
         _, notice, event = self.items()
         assert isinstance(event, Event)
         self.assertEqual((notice, event.payload), (Reconnected(truncated=True), b"new"))
-
-    def test_several_streams_have_no_position(self) -> None:
-        gap = {"stream": "orders", "epoch": 1, "from": 5, "to": 8, "count": 3}
-        for second in (fake.delivered(1), fake.control("$esc/gap", sub=1, **gap)):
-            self.begin(start="earliest")
-            self.state.receive(fake.delivered(4) + second + fake.delivered(9))
-            self.state.connection_lost()
-            with self.assertRaises(CannotResume):
-                self.state.connection_made()
-            self.assertEqual(len(self.items()), 3)
 
 
 class Durable(Core):
@@ -252,9 +223,7 @@ class Durable(Core):
         self.assertTrue(self.state.is_granted)
 
 
-class Later(Core):
-    """With engines that can more than the first ones, and with those that cannot."""
-
+class Features(Core):
     def greeted(self, greeting: bytes, **request: Any) -> list[wire.Received]:
         """What a client says before the greeting, and after it."""
         self.state = Subscribing(Request("a/#", **request))
@@ -271,38 +240,30 @@ class Later(Core):
         with self.assertRaises(ProtocolError):
             self.state.receive(fake.frame(b"a/b", b"no notice, and not delivered"))
 
-    def test_the_released_greeting_comes_first_and_more_only_to_engines_that_know_it(self) -> None:
-        for greeting, topics in (
-            (GREETING, ["$esc/hello", "$esc/subscribe"]),
-            (LATER, ["$esc/hello", "$esc/subscribe", "$esc/hello"]),
-        ):
-            frames = self.greeted(greeting, durable="d")
-            self.assertEqual([frame.topic for frame in frames], topics)
-            self.assertEqual(json.loads(frames[0].payload), {"version": 1, "client": "eventstream-python"})
-        self.assertEqual(json.loads(frames[2].payload)["features"], ["taken_over"])
+    def test_a_durable_one_announces_that_it_understands_takeovers(self) -> None:
+        frames = self.greeted(GREETING, durable="d")
+        self.assertEqual([frame.topic for frame in frames], ["$esc/hello", "$esc/hello", "$esc/subscribe"])
+        self.assertEqual(json.loads(frames[0].payload), {"version": 1, "client": "eventstream-python"})
+        self.assertEqual(json.loads(frames[1].payload)["features"], ["taken_over", "heartbeat"])
         # The second greeting is answered as well, before the subscription or after it.
-        self.state.receive(LATER + GRANT + fake.delivered(1))
-        self.state.receive(LATER)
+        self.state.receive(GREETING + GRANT + fake.delivered(1))
+        self.state.receive(GREETING)
         self.assertEqual(self.offsets(), [1])
 
-    def test_a_filter_needs_the_feature_and_resumes_at_the_reported_position(self) -> None:
-        with self.assertRaisesRegex(Unsupported, "`where`"):
-            self.greeted(LATER, where="a > 1")
-        greeting = fake.control("$esc/ok", version=1, features=["subscribe", "resume", "where"])
-        frames = self.greeted(greeting, where="a > 1", start="earliest")
-        self.assertEqual(json.loads(frames[1].payload)["where"], "a > 1")
-        self.state.receive(fake.control("$esc/ok", sub=1, streams=[{"name": "default"}]))
+    def test_an_engine_that_lacks_a_feature_is_not_sent_a_subscription(self) -> None:
+        for missing in fake.FEATURES:
+            with self.assertRaisesRegex(Unsupported, f"`{missing}`"):
+                self.greeted(fake.greeting(features=[name for name in fake.FEATURES if name != missing]))
+            self.assertEqual(self.state.take_output(), b"")
+
+    def test_a_filter_resumes_at_the_reported_position(self) -> None:
+        self.assertEqual(self.begin(where="a > 1", start="earliest")["where"], "a > 1")
         self.state.receive(fake.control("$esc/position", sub=1, stream="default", epoch=2, offset=90))
         self.state.connection_lost()
-        self.state.connection_made()
-        self.state.receive(greeting)
-        frames = wire.Decoder().feed(self.state.take_output())
-        self.assertEqual(json.loads(frames[1].payload)["resume"], {"default": [2, 90]})
+        self.assertEqual(self.connect()["resume"], {"default": [2, 90]})
 
     def test_a_name_is_taken_over_by_the_first_connection_only(self) -> None:
         frames = self.greeted(GREETING, durable="d", take_over=True)
-        self.assertNotIn("take_over", json.loads(frames[1].payload))
-        frames = self.greeted(LATER, durable="d", take_over=True)
         self.assertEqual([frame.topic for frame in frames], ["$esc/hello", "$esc/hello", "$esc/subscribe"])
         self.assertIs(json.loads(frames[2].payload)["take_over"], True)
         self.state.receive(GRANT)
@@ -313,7 +274,7 @@ class Later(Core):
         self.assertEqual(caught.exception.code, "taken_over")
 
     def test_a_rejection_is_told_again_and_the_event_is_not_handed_out(self) -> None:
-        self.greeted(LATER, group="g")
+        self.greeted(GREETING, group="g")
         self.state.receive(GRANT + fake.delivered(1) + fake.delivered(2))
         first, second = self.state.items.popleft(), self.state.items.popleft()
         assert isinstance(first, Event) and isinstance(second, Event)
@@ -325,22 +286,9 @@ class Later(Core):
         self.assertEqual(json.loads(frames[1].payload), {"sub": 1, "offset": 1, "reason": "no card"})
         self.state.connection_lost()
         self.state.working([second])
-        self.state.connection_made()
-        self.state.take_output()
-        self.state.receive(LATER + GRANT + fake.delivered(1, count=2) + fake.delivered(2, count=2))
+        self.connect(GRANT, fake.delivered(1, count=2), fake.delivered(2, count=2))
         (again,) = wire.Decoder().feed(self.state.take_output())
         self.assertEqual((again.topic, self.offsets()), ("$esc/reject", [2]))
-
-    def test_an_engine_that_knows_neither_is_not_asked(self) -> None:
-        self.begin(durable="d")
-        self.state.receive(fake.delivered(1))
-        event = self.state.items.popleft()
-        assert isinstance(event, Event)
-        asks: list[Callable[[], None]] = [lambda: self.state.reject(event, ""), lambda: self.state.working([event])]
-        for ask in asks:
-            with self.assertRaises(Unsupported):
-                ask()
-        self.assertEqual(self.state.take_output(), b"")
 
     def test_the_answer_names_the_stream_and_those_left_out(self) -> None:
         self.begin(durable="d", stream="orders")
@@ -355,6 +303,6 @@ class Later(Core):
         self.assertEqual(self.connect()["start"], "live")
         self.state.receive(fake.delivered(7))
         self.state.connection_lost()
-        self.assertEqual(self.connect()["start"], {"epoch": 1, "offset": 8, "stream": "orders"})
+        self.assertEqual(self.connect()["resume"], {"orders": [1, 8]})
         notice, event = self.items()
         self.assertEqual(notice, Reconnected(truncated=False))

@@ -45,23 +45,23 @@ class Blocking(unittest.TestCase):
         return taken
 
     def test_a_logged_one_goes_on_where_it_was(self) -> None:
-        starts: list[object] = []
+        positions: list[object] = []
 
         def first(peer: Peer) -> None:
-            starts.append(peer.grant()["start"])
+            positions.append(peer.grant()["resume"])
             event = fake.delivered(2)
             peer.send(fake.delivered(0), fake.delivered(1), event[: len(event) // 2])
 
         def second(peer: Peer) -> None:
-            starts.append(peer.grant()["start"])
-            peer.send(fake.delivered(1), fake.delivered(2))
+            positions.append(peer.grant()["resume"])
+            peer.send(fake.delivered(2))
             peer.wait_for_end()
 
         with FakeEngine(first, second) as engine:
             with Client(port=engine.port) as client, client.subscribe("a/#", start="earliest") as subscription:
                 self.assertEqual(offsets(self.take(subscription, 3)), [0, 1, 2])
                 self.assertIsNone(subscription.next(0.01))
-        self.assertEqual(starts, ["earliest", {"epoch": 1, "offset": 2, "stream": "default"}])
+        self.assertEqual(positions, [{}, {"default": [1, 2]}])
 
     def test_a_live_one_says_that_it_was_away(self) -> None:
         def script(peer: Peer) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from eventstream import AsyncClient, Client, Event, ProtocolError, Status, TlsRefused
 
-from .engine import BINARY, PATIENCE, Engine, needs_engine
+from .engine import PATIENCE, Engine, needs_engine
 
 _EXTENSIONS = """
 [ca]
@@ -60,9 +60,6 @@ class Tls(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        assert BINARY is not None
-        if "--tls" not in subprocess.run([BINARY, "tail", "--help"], capture_output=True, text=True).stdout:
-            raise unittest.SkipTest("this engine's release had no TLS")
         folder = Path(tempfile.mkdtemp(prefix="esc-python-tls-"))
         cls.addClassCleanup(shutil.rmtree, folder)
         cls.authority, cls.stranger = Authority(folder, "ours"), Authority(folder, "theirs")
