@@ -90,26 +90,16 @@ fn acknowledged_events_are_in_the_log_once_after_a_kill() {
     assert!(records.iter().copied().eq(0..receipts.len() as u64), "{} of {}", records.len(), receipts.len());
 }
 
-/// Subscribes, or returns `None` if the engine does not support subscriptions.
-fn subscribe(test: &str, engine: &Engine, subscription: Subscription) -> Option<Subscriber> {
-    match Subscriber::new(&address(engine.tcp_port()), subscription) {
-        Err(Error::SubscriptionRefused { code, .. }) if code == "unsupported" => {
-            skipped(test, "this engine serves no subscriptions");
-            None
-        }
-        subscribed => Some(subscribed.unwrap()),
-    }
+fn subscribe(engine: &Engine, subscription: Subscription) -> Subscriber {
+    Subscriber::new(&address(engine.tcp_port()), subscription).unwrap()
 }
 
 #[test]
 fn a_subscription_gets_logged_events_once_over_a_kill() {
-    const TEST: &str = "a_subscription_gets_logged_events_once_over_a_kill";
     let dir = DataDir::new();
     let setup = Setup::default().same_tcp_port().config(&dir.storage("fsync: always, segment_bytes: 4194304"));
     let mut engine = setup.start();
-    let Some(mut subscriber) = subscribe(TEST, &engine, Subscription::new("log/#").start(Start::Earliest)) else {
-        return;
-    };
+    let mut subscriber = subscribe(&engine, Subscription::new("log/#").start(Start::Earliest));
     let publisher = Publisher::new(&address(engine.tcp_port())).unwrap();
     let mut numbers = 0..;
     for round in 1..=KILLS as u64 {
@@ -137,10 +127,7 @@ fn a_subscription_gets_logged_events_once_over_a_kill() {
 fn a_live_subscription_reports_a_reconnect() {
     let setup = Setup::default().same_tcp_port();
     let engine = setup.start();
-    let Some(mut subscriber) = subscribe("a_live_subscription_reports_a_reconnect", &engine, Subscription::new("#"))
-    else {
-        return;
-    };
+    let mut subscriber = subscribe(&engine, Subscription::new("#"));
     engine.kill();
     let engine = setup.start();
     let notice = Delivery::Reconnected { is_truncated: false };

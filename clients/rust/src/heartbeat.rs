@@ -9,8 +9,8 @@ use std::time::Duration;
 use crate::error::Error;
 use crate::wire;
 
-/// Name of the heartbeat feature. The client announces the same name to request heartbeats.
-pub(crate) const FEATURE: &str = "heartbeat";
+/// The notice that the client announces to request heartbeats.
+pub(crate) const NOTICE: &str = "heartbeat";
 /// Timeout that applies separately to the TCP connect, the TLS handshake and the greeting. Used when the client has
 /// several addresses.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,8 +39,6 @@ pub(crate) enum Watch {
 #[derive(Debug, Default)]
 pub(crate) struct Heartbeats {
     watch: Watch,
-    /// Whether the engine will send heartbeats. `None` until the engine has replied to the greeting.
-    are_expected: Option<bool>,
     received: u32,
     /// Number of consecutive `unavailable` heartbeats since the client last made progress.
     unavailable: u32,
@@ -51,10 +49,9 @@ impl Heartbeats {
         Self { watch, ..Self::default() }
     }
 
-    /// Records the engine's features. Returns whether the client should announce `heartbeat`.
-    pub fn greeted(&mut self, features: &[String]) -> bool {
-        let offers = |name| features.iter().any(|feature| feature == name);
-        *self.are_expected.insert(self.watch != Watch::Off && offers("announce") && offers(FEATURE))
+    /// Returns whether the client should request heartbeats.
+    pub fn are_wanted(&self) -> bool {
+        self.watch != Watch::Off
     }
 
     pub fn receive(&mut self, payload: &[u8]) -> Result<(), Error> {
@@ -84,12 +81,12 @@ impl Heartbeats {
     }
 
     /// Returns whether the client is still waiting for this node's first heartbeat. Always false if the client has a
-    /// single address or the engine does not send heartbeats.
+    /// single address.
     pub fn is_probing(&self) -> bool {
-        self.watch == Watch::SeveralAddresses && self.received == 0 && self.are_expected != Some(false)
+        self.watch == Watch::SeveralAddresses && self.received == 0
     }
 
-    /// Returns how long the connection may be idle, or `None` if the engine does not send heartbeats.
+    /// Returns how long the connection may be idle, or `None` if no limit applies yet.
     pub fn idle_timeout(&self) -> Option<Duration> {
         Some(match self.watch {
             _ if self.is_probing() => ATTEMPT_TIMEOUT,

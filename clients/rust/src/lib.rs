@@ -21,6 +21,7 @@
 //! error        error types and messages
 //! types        events, notices and acknowledgements
 //! wire         frame encoding and decoding
+//! greeting     the check of the engine's features
 //! heartbeat    detection of dead connections (no I/O)
 //! reconnect    TCP setup and reconnect backoff
 //! tls          encryption and certificates (feature `tls`)
@@ -50,6 +51,7 @@ mod connection;
 mod done;
 mod endpoint;
 mod error;
+mod greeting;
 mod heartbeat;
 mod logs;
 mod message;

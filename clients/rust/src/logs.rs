@@ -18,7 +18,7 @@ type IdRange = (u64, Option<Arc<str>>);
 /// The log id of each event in a subscription's stream. The id, stream, epoch and offset together are an event's key.
 ///
 /// With [`Subscription::with_runs`](crate::Subscription::with_runs), keys are unique even among copies of a data
-/// directory. Otherwise, or if the engine is too old, each id is [`Subscriber::log`](crate::Subscriber::log).
+/// directory. Otherwise, each id is [`Subscriber::log`](crate::Subscriber::log).
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct LogIds {
@@ -81,8 +81,6 @@ pub(crate) struct Logs {
     /// The ids of the last accepted subscription, and the number of each range.
     ids: Arc<LogIds>,
     numbers: Vec<u32>,
-    /// The offset after the highest one that was delivered from this log.
-    delivered_end: u64,
     /// The engine's `run_id` and ranges on a connection whose subscription has not been accepted yet.
     process: Option<String>,
     announced: Vec<IdRange>,
@@ -114,15 +112,9 @@ impl Logs {
 
     /// Handles the engine's acceptance of the subscription.
     pub fn switch_to(&mut self, log: Option<Arc<str>>, stream: Option<String>, is_replicated: bool) {
-        if (&log, &stream) != (&self.ids.log, &self.ids.stream) {
-            self.delivered_end = 0;
-        }
         let mut ranges = std::mem::take(&mut self.announced);
         if ranges.is_empty() {
-            // The delivered events keep their ids if the engine was rolled back to a release without runs.
-            ranges.extend(self.ids.ranges.iter().filter(|(first, _)| *first < self.delivered_end).cloned());
-            ranges.push((self.delivered_end, log.clone()));
-            ranges.dedup_by(|next, previous| next.1 == previous.1);
+            ranges.push((0, log.clone()));
         }
         let number = |(_, id): &IdRange| {
             let next = self.seen.len() as u32 + 1;
@@ -136,11 +128,6 @@ impl Logs {
     /// Returns the number of the current id at `offset`, or 0 before the first subscription is accepted.
     pub fn number(&self, offset: u64) -> u32 {
         self.numbers.get(self.ids.index(offset)).copied().unwrap_or_default()
-    }
-
-    pub fn tag(&mut self, event: &mut EventMetadata, offset: u64) {
-        event.sub = self.number(offset);
-        self.delivered_end = self.delivered_end.max(offset.saturating_add(1));
     }
 
     /// Returns `false` if the event's offset now refers to another event. An unknown number counts as the current one,

@@ -20,8 +20,6 @@ use crate::publishing::Publishing;
 use crate::receipt::{Receipt, Receipts};
 use crate::reconnect::{Attempts, random};
 use crate::signal::Signal;
-#[cfg(feature = "tls")]
-use crate::tls::Tls;
 use crate::wire::FLAG_ACK;
 
 const READ_BYTES: usize = 1 << 16;
@@ -109,12 +107,6 @@ impl Publisher {
     pub fn connect(engine: &Endpoint, options: Options) -> Result<Self, Error> {
         let (target, token) = engine.checked()?;
         Self::to(target, token, options)
-    }
-
-    /// Creates a publisher that connects over TLS.
-    #[cfg(feature = "tls")]
-    pub fn with_tls(address: &str, options: Options, tls: Tls) -> Result<Self, Error> {
-        Self::connect(&Endpoint::new(address).tls(tls), options)
     }
 
     /// Creates a publisher for an engine in this process. For each connection, `connect` must give the engine one end

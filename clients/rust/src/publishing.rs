@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
+use crate::greeting::{self, Auth};
 use crate::heartbeat::{self, Heartbeats, Watch};
 use crate::ordinals::ByOrdinal;
 use crate::receipt::Settler;
@@ -153,20 +154,22 @@ impl Publishing {
             return Ok(()); // This is the response to the announcement.
         }
         let greeting = wire::decode_json(payload)?;
-        let features = wire::texts(&greeting, "features");
+        let auth = greeting::check(&greeting)?;
         connection.dedup_window = greeting.get("dedup_window_ms").and_then(Value::as_u64).map(Duration::from_millis);
         let before = connection.output.len();
-        if let Some(Secret(token)) = connection.token.take().filter(|_| features.iter().any(|known| known == "auth")) {
+        if let Some(Secret(token)) = connection.token.take().filter(|_| auth != Auth::Off) {
             wire::encode_auth(&mut connection.output, &token)?;
             connection.has_authenticated = true;
         } else {
             connection.is_greeted = true;
-            if connection.heartbeats.greeted(&features) {
-                wire::encode_announcement(&mut connection.output, &[heartbeat::FEATURE])?;
+            if connection.heartbeats.are_wanted() && auth != Auth::Required {
+                wire::encode_announcement(&mut connection.output, &[heartbeat::NOTICE])?;
             }
         }
         connection.position += (connection.output.len() - before) as u64;
-        if !connection.heartbeats.is_probing() {
+        // A client that lacks a required token gets no heartbeat, and must send an event to receive the refusal.
+        let lacks_token = connection.is_greeted && auth == Auth::Required;
+        if lacks_token || !connection.heartbeats.is_probing() {
             self.begin_writing();
         }
         Ok(())

@@ -45,23 +45,15 @@ pub struct Search {
     #[serde(default)]
     pub distinct: Vec<String>,
     pub top: Option<u64>,
-    /// Omitted unless it is set, because older engines refuse the key.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub spread: Option<String>,
-    /// Omitted unless it is set, for the same reason.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub ignore_case: bool,
-    /// Omitted unless it is set, for the same reason.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub both_directions: bool,
-    /// Omitted unless it is set, for the same reason.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub words: Vec<String>,
-    /// Omitted unless it is set, for the same reason.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub sort: Option<String>,
-    /// Omitted unless it is set, for the same reason.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     pub lists: BTreeMap<String, String>,
 }
 

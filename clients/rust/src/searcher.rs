@@ -8,6 +8,7 @@ use eventstream_protocol::control::{ERROR, FOUND, OK, SEARCH};
 use crate::connection::{Connection, Target};
 use crate::endpoint::{Endpoint, Secret};
 use crate::error::{Error, Failure};
+use crate::greeting::{self, Auth};
 use crate::heartbeat::{ATTEMPT_TIMEOUT, Watch};
 use crate::reconnect::CONNECT_TIMEOUT;
 use crate::search::{Search, SearchError, SearchItem};
@@ -93,16 +94,9 @@ impl SearchSession {
     }
 
     fn greeted(&mut self, payload: &[u8]) -> Result<(), SearchError> {
-        let features = wire::texts(&wire::decode_json(payload)?, "features");
-        let supports = |name: &str| features.iter().any(|feature| feature == name);
-        if let Some(Secret(token)) = self.token.take().filter(|_| supports("auth")) {
+        let auth = greeting::check(&wire::decode_json(payload)?)?;
+        if let Some(Secret(token)) = self.token.take().filter(|_| auth != Auth::Off) {
             return Ok(wire::encode_auth(&mut self.output, &token)?);
-        }
-        // An engine that waits for a token lists no other feature. It refuses the request with the right error.
-        if !supports("search") && features != ["auth"] {
-            let message = "this engine is too old to search; upgrade it, or use `eventstream search --directory` on \
-                           its host";
-            return Err(SearchError::refused("unsupported", message));
         }
         if let Some(request) = self.request.take() {
             wire::encode_control(&mut self.output, SEARCH, &request)?;
@@ -141,7 +135,7 @@ pub struct Searcher {
 
 impl Searcher {
     /// Starts a search, and blocks until the engine accepts it. With several addresses, it uses the first node that
-    /// responds and supports searches.
+    /// responds.
     pub fn connect(engine: &Endpoint, search: &Search) -> Result<Self, SearchError> {
         let (target, token) = engine.checked()?;
         let token = token.map(|token| token.read()).transpose().map_err(Error::Usage)?;
@@ -149,7 +143,6 @@ impl Searcher {
         for _ in 1..engine.address_count() {
             match attempt() {
                 Err(SearchError::Client(Error::Socket(_))) => {}
-                Err(SearchError::Refused { code, .. }) if code == "unsupported" => {}
                 result => return result,
             }
         }

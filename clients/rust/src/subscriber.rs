@@ -6,7 +6,6 @@
 mod handle;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
 use std::sync::{Arc, Mutex};
@@ -23,8 +22,6 @@ use crate::reconnect::{Attempts, random};
 use crate::signal::Signal;
 use crate::subscribing::Subscribing;
 use crate::subscription::Subscription;
-#[cfg(feature = "tls")]
-use crate::tls::Tls;
 use crate::types::{Delivery, Event};
 
 /// Read buffer size, in bytes. A large buffer matters because acks are flushed before each read. With 64 KiB, a durable
@@ -54,8 +51,6 @@ pub struct Subscriber {
     /// The current connection. Only the subscriber's own thread reads from it.
     stream: Option<Arc<Connection>>,
     attempts: Attempts,
-    /// The nodes that were too old for the subscription at their latest attempt.
-    outdated: BTreeSet<String>,
     retry_at: Instant,
     /// When the connection was opened or last received data.
     last_read_at: Instant,
@@ -109,31 +104,10 @@ impl Subscriber {
         give_up_after: Option<Duration>,
     ) -> Result<Self, Error> {
         let (target, token) = engine.checked()?;
-        Self::to(target, token, subscription, give_up_after)
-    }
-
-    /// Subscribes over TLS.
-    #[cfg(feature = "tls")]
-    pub fn with_tls(
-        address: &str,
-        subscription: Subscription,
-        give_up_after: Option<Duration>,
-        tls: Tls,
-    ) -> Result<Self, Error> {
-        Self::connect(&Endpoint::new(address).tls(tls), subscription, give_up_after)
-    }
-
-    fn to(
-        target: Target,
-        token: Option<Token>,
-        subscription: Subscription,
-        give_up_after: Option<Duration>,
-    ) -> Result<Self, Error> {
         let state = Subscribing::new(subscription)?.with_watch(target.watch());
         let shared = Mutex::new(SubscriberState { state, stream: None, is_closed: false, has_sender: false });
         let mut subscriber = Self {
             attempts: Attempts::new(give_up_after, target.backoff_max()),
-            outdated: BTreeSet::new(),
             target,
             token,
             handle: Handle { inner: Arc::new(Inner { shared, has_changed: Signal::default() }), log: None },
@@ -186,7 +160,7 @@ impl Subscriber {
     /// Returns the unique id of the event log that the last delivery came from.
     ///
     /// Copies of a data directory have the same id, so use [`log_ids`](Self::log_ids) to identify events. Returns
-    /// `None` if the engine has no log or is too old to report the id.
+    /// `None` if the engine has no log.
     pub fn log(&self) -> Option<Arc<str>> {
         self.handle.lock().state.log()
     }
@@ -267,20 +241,9 @@ impl Subscriber {
         };
         match stepped {
             Ok(()) => Ok(()),
-            Err(Failure::Final(error @ Error::Unsupported(_))) => self.skip_outdated(error),
             Err(Failure::Final(error)) => Err(error),
             Err(Failure::Broken(reason)) => self.lost(reason),
         }
-    }
-
-    /// Continues with the next node of a cluster that is being upgraded. Fails if all nodes are too old.
-    fn skip_outdated(&mut self, error: Error) -> Result<(), Error> {
-        let Some(addresses) = self.target.addresses() else { return Err(error) };
-        self.outdated.insert(addresses.current().to_owned());
-        if addresses.iter().all(|address| self.outdated.contains(address)) {
-            return Err(error);
-        }
-        self.lost(error.to_string())
     }
 
     fn open(&mut self, timeout: Option<Duration>) -> Result<(), Failure> {
@@ -292,11 +255,7 @@ impl Subscriber {
             return Ok(());
         }
         let token = self.token.as_ref().map(Token::read).transpose().map_err(Failure::Broken)?;
-        let connected = self.target.connect();
-        if let Some(addresses) = self.target.addresses() {
-            self.outdated.remove(addresses.current());
-        }
-        let stream = Arc::new(connected?);
+        let stream = Arc::new(self.target.connect()?);
         if self.target.watch() == Watch::SeveralAddresses {
             // A blocked write holds the lock, which would prevent the reader thread from failing over.
             stream.set_write_timeout(Some(FAILOVER_TIMEOUT))?;
@@ -350,8 +309,7 @@ impl Subscriber {
         Err(Failure::Broken(reason))
     }
 
-    fn lost(&mut self, mut reason: String) -> Result<(), Error> {
-        self.outdated.iter().for_each(|address| reason += &format!("; the engine at {address} is too old"));
+    fn lost(&mut self, reason: String) -> Result<(), Error> {
         self.stream = None;
         let mut shared = self.handle.lock();
         shared.stream = None;

@@ -18,17 +18,17 @@ mod acks;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use eventstream_protocol::released_text;
 use serde_json::{Map, Value};
 
 use crate::borrowed::{EventMetadata, EventRef, EventSink};
 use crate::done::{DoneEvents, Name};
 use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
+use crate::greeting::{self, Auth};
 use crate::heartbeat::{self, Heartbeats, UNAVAILABLE, Watch};
 use crate::logs::{LogIds, Logs};
 use crate::positions::Positions;
-use crate::subscription::{PositionOwner, SUB, Start, Subscription, WHERE};
+use crate::subscription::{PositionOwner, SUB, Start, Subscription};
 use crate::types::{Delivery, Gap};
 use crate::wire::{self, Decoder, Frame};
 
@@ -47,18 +47,12 @@ struct Connection {
     /// The token to send if the engine requires authentication.
     token: Option<Secret>,
     has_authenticated: bool,
-    /// Whether the subscribe request is deferred until the engine's greeting arrives.
-    is_subscribe_deferred: bool,
     is_greeted: bool,
     is_granted: bool,
     /// Whether all of the subscription's topics are replicated, so that any node can serve it.
     is_replicated: bool,
-    /// Whether the engine accepts a bridge's state for this subscription.
-    takes_bridge_reports: bool,
     /// Maximum frame size that the engine accepts, in bytes.
     max_frame: usize,
-    /// The features that the engine advertised.
-    features: Vec<String>,
     heartbeats: Heartbeats,
     /// The authentication or permission error for which the engine closed the connection, if any.
     denial: Option<Error>,
@@ -143,42 +137,31 @@ impl Subscribing {
         self.granted_log.ids()
     }
 
-    /// Resets the state for a new connection and queues the greeting.
+    /// Resets the state for a new connection and queues the greeting. The subscribe request follows the engine's
+    /// response, which determines the positions that are valid and whether to send the token.
     pub fn connection_made(&mut self, token: Option<Secret>) -> Result<(), Error> {
-        self.positions.check_resumable()?;
-        let heartbeats = Heartbeats::new(self.watch);
-        let needs_features = self.takes_over() || self.request.is_logged() || self.request.is_filtered();
-        let has_optional_keys = self.request.wants_runs || self.request.hold_ms > 0;
-        let is_subscribe_deferred = token.is_some() || needs_features || has_optional_keys || heartbeats.is_probing();
-        self.connection = Connection { token, is_subscribe_deferred, heartbeats, ..Connection::default() };
-        wire::encode_hello(&mut self.connection.output)?;
-        if is_subscribe_deferred { Ok(()) } else { self.subscribe() }
+        self.connection = Connection { token, heartbeats: Heartbeats::new(self.watch), ..Connection::default() };
+        wire::encode_hello(&mut self.connection.output)
     }
 
-    /// Returns whether to request a takeover. Only the first connection requests one; otherwise two clients could keep
-    /// taking the subscription from each other.
-    fn takes_over(&self) -> bool {
-        self.request.takes_over && !self.was_granted
-    }
-
-    fn supports(&self, feature: &str) -> bool {
-        self.connection.features.iter().any(|known| known == feature)
+    /// Requests the notices that this subscription needs.
+    fn announce(&mut self) -> Result<(), Error> {
+        let taken_over = matches!(self.request.position_owner, PositionOwner::Durable(_)).then_some("taken_over");
+        let heartbeat = self.connection.heartbeats.are_wanted().then_some(heartbeat::NOTICE);
+        let notices: Vec<&str> = taken_over.into_iter().chain(heartbeat).collect();
+        if notices.is_empty() { Ok(()) } else { wire::encode_announcement(&mut self.connection.output, &notices) }
     }
 
     fn subscribe(&mut self) -> Result<(), Error> {
-        let mut payload = self.positions.payload(&self.request);
-        // An engine that does not support this key would close the connection.
-        if self.takes_over() && self.supports("take_over") {
+        let mut payload = if self.request.is_logged() {
+            self.positions.connect(self.log.clone());
+            self.positions.payload(&self.request)
+        } else {
+            self.request.payload()
+        };
+        // Only the first connection takes over. Otherwise, two clients could keep replacing each other.
+        if self.request.takes_over && !self.was_granted {
             payload["take_over"] = true.into();
-        }
-        if self.request.wants_runs && self.supports("runs") {
-            payload["runs"] = true.into();
-        }
-        if self.request.hold_ms > 0 && self.supports("hold_ms") {
-            payload["hold_ms"] = self.request.hold_ms.into();
-        }
-        if let Some(claim) = self.request.bridge.as_ref().filter(|_| self.supports("bridge")) {
-            payload["bridge"] = claim.clone();
         }
         wire::encode_subscribe(&mut self.connection.output, &payload)
     }
@@ -223,13 +206,13 @@ impl Subscribing {
         self.deliveries.pop_front()
     }
 
-    /// Queues a bridge's state, if the engine accepts it.
+    /// Queues a bridge's state, unless the subscription is disconnected or the state is too large.
     pub fn report_bridge(&mut self, state: &Value) -> Result<(), Error> {
         /// The engine refuses larger requests.
         const REQUEST_BYTES_MAX: usize = 4096;
         let (payload, mut frame) = (serde_json::json!({"sub": SUB, "bridge": state}).to_string(), Vec::new());
         wire::encode_control(&mut frame, eventstream_protocol::control::WORKING, payload.as_bytes())?;
-        if self.connection.takes_bridge_reports && frame.len() <= self.connection.max_frame.min(REQUEST_BYTES_MAX) {
+        if self.connection.is_granted && frame.len() <= self.connection.max_frame.min(REQUEST_BYTES_MAX) {
             self.connection.output.append(&mut frame);
         }
         Ok(())
@@ -290,41 +273,32 @@ impl Subscribing {
                 return wire::encode_reject(&mut self.connection.output, SUB, offset, &reason).map(|()| false);
             }
             self.connection.unacked_count += 1;
-            self.granted_log.tag(metadata, offset);
+            metadata.sub = self.granted_log.number(offset);
+        } else if self.request.is_logged() {
+            self.positions.advance(metadata, offset);
         }
-        Ok(!self.request.is_logged() || self.positions.advance(metadata, offset))
+        Ok(true)
     }
 
     fn greeted(&mut self, payload: &Map<String, Value>) -> Result<(), Error> {
-        self.connection.features = wire::texts(payload, "features");
+        let auth = greeting::check(payload)?;
         if let Some(Secret(token)) = self.connection.token.take()
-            && self.supports("auth")
+            && auth != Auth::Off
         {
             // The engine replies with a second greeting once the client is authenticated.
             self.connection.has_authenticated = true;
             return wire::encode_auth(&mut self.connection.output, &token);
-        }
-        // An engine that requires authentication lists no other features.
-        if self.request.is_filtered() && !self.supports(WHERE) && self.connection.features != ["auth"] {
-            return Err(Error::Unsupported(WHERE.to_owned()));
         }
         self.connection.is_greeted = true;
         self.granted_log.greeted(payload.get("run_id").and_then(Value::as_str));
         self.log = payload.get("log").and_then(Value::as_str).map(Arc::from);
         let max_frame = payload.get("max_frame").and_then(Value::as_u64).and_then(|bytes| usize::try_from(bytes).ok());
         self.connection.max_frame = max_frame.unwrap_or(wire::FRAME_BYTES_MAX);
-        let taken_over = (matches!(self.request.position_owner, PositionOwner::Durable(_))
-            && self.supports("announce"))
-        .then_some("taken_over");
-        let heartbeat = self.connection.heartbeats.greeted(&self.connection.features).then_some(heartbeat::FEATURE);
-        let notices: Vec<&str> = taken_over.into_iter().chain(heartbeat).collect();
-        if !notices.is_empty() {
-            wire::encode_announcement(&mut self.connection.output, &notices)?;
+        // Without a required token, the engine refuses the subscribe request with the right error.
+        if auth != Auth::Required {
+            self.announce()?;
         }
-        if self.request.is_logged() {
-            self.positions.connect(&self.request, self.log.clone(), self.supports("resume"))?;
-        }
-        if self.connection.is_subscribe_deferred { self.subscribe() } else { Ok(()) }
+        self.subscribe()
     }
 
     fn handle_ok(&mut self, payload: &Map<String, Value>) -> Result<(), Error> {
@@ -350,7 +324,6 @@ impl Subscribing {
         let missing = self.positions.granted(payload).or(is_live.then_some(false)).filter(|_| self.was_granted);
         self.deliveries.extend(missing.map(|is_truncated| Delivery::Reconnected { is_truncated }));
         self.connection.is_replicated = payload.get("replicated").is_some_and(|flag| *flag == true);
-        self.connection.takes_bridge_reports = payload.contains_key("bridge_reports");
         self.connection.is_granted = true;
         self.was_granted = true;
         Ok(())
@@ -371,19 +344,15 @@ impl Subscribing {
             let is_fatal = error.get("fatal").and_then(Value::as_bool) == Some(true);
             return Err(if is_fatal { Failure::Broken(reason) } else { Error::protocol(reason).into() });
         }
-        let first_valid = first_valid(error);
-        if code == "truncated" && first_valid.is_some_and(|first_valid| self.positions.truncate(first_valid)) {
-            return Ok(self.subscribe()?);
-        }
-        if code == "not_leader" || code == "busy" || released_text::is_leader_change(&code, &message) {
+        if code == "not_leader" || code == "busy" {
             // Retry: the next address may be the leader, or this node may become the leader.
             return Err(Failure::Broken(message));
         }
-        if code == "durable_in_use" && self.was_granted && self.request.bridge.is_none() {
+        if code == "durable_in_use" && self.was_granted && !self.request.is_bridge() {
             // The engine has not yet detected that the previous connection is dead.
             return Err(Failure::Broken(format!("the engine has not yet closed the previous connection: {message}")));
         }
-        Err(Error::SubscriptionRefused { code, message, first_valid }.into())
+        Err(Error::SubscriptionRefused { code, message, first_valid: first_valid(error) }.into())
     }
 
     fn handle_notice(&mut self, frame: &Frame) -> Result<(), Error> {

@@ -9,8 +9,6 @@ use crate::types::{Class, Position};
 /// a slow subscription from delaying the others.
 pub(crate) const SUB: u32 = 1;
 const NAME_BYTES_MAX: usize = 64;
-/// The request key for a payload filter, and the engine feature that enables it.
-pub(crate) const WHERE: &str = "where";
 
 /// Where a subscription starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,13 +32,9 @@ pub struct Subscription {
     pub(crate) start: Start,
     classes: Vec<Class>,
     pub(crate) position_owner: PositionOwner,
-    resume_stream: Option<String>,
     /// The only stream to read, if set.
     stream: Option<String>,
     pub(crate) takes_over: bool,
-    pub(crate) wants_runs: bool,
-    pub(crate) hold_ms: u64,
-    pub(crate) bridge: Option<Value>,
     pub(crate) max_in_flight: Option<u32>,
     /// Whether an option was set that is valid only for consumer groups.
     is_for_group: bool,
@@ -65,12 +59,8 @@ impl Subscription {
             start: Start::Live,
             classes: Vec::new(),
             position_owner: PositionOwner::Client,
-            resume_stream: None,
             stream: None,
             takes_over: false,
-            wants_runs: false,
-            hold_ms: 0,
-            bridge: None,
             max_in_flight: None,
             is_for_group: false,
             more: Map::new(),
@@ -78,10 +68,9 @@ impl Subscription {
     }
 
     /// Receives only events whose JSON payload matches `filter`, such as `severity <= err`. The engine evaluates the
-    /// filter. Subscribing fails with the code `bad_where` if it is invalid, and with [`Error::Unsupported`] if the
-    /// engine is too old.
+    /// filter. Subscribing fails with the code `bad_where` if it is invalid.
     pub fn where_(self, filter: &str) -> Self {
-        self.with(WHERE, filter.into())
+        self.with("where", filter.into())
     }
 
     pub fn start(self, start: Start) -> Self {
@@ -130,12 +119,6 @@ impl Subscription {
         self.with("slow", "disconnect".into())
     }
 
-    /// Sets the stream in which to resume after a reconnect. It must be the stream that stores the subscription's
-    /// topics. Needed only for engines without the `resume` feature.
-    pub fn resume_stream(self, stream: &str) -> Self {
-        Self { resume_stream: Some(stream.to_owned()), ..self }
-    }
-
     /// Restricts the subscription to one stream from `storage.streams`. A new durable subscription or group stays bound
     /// to that stream.
     pub fn stream(self, stream: &str) -> Self {
@@ -151,19 +134,19 @@ impl Subscription {
     /// Requests the id of the run that wrote each event: see [`LogIds`](crate::LogIds). Valid only for durable
     /// subscriptions and consumer groups.
     pub fn with_runs(self) -> Self {
-        Self { wants_runs: true, ..self }
+        self.with("runs", true.into())
     }
 
     /// Announces that this consumer holds events for up to this long before it acknowledges them, so that the engine
     /// does not report it as stalled. The ack timeout of a group still applies.
     pub fn hold_ms(self, hold_ms: u64) -> Self {
-        Self { hold_ms, ..self }
+        self.with("hold_ms", hold_ms.into())
     }
 
-    /// Identifies the gateway's bridge, to an engine that supports that.
+    /// Identifies the gateway's bridge to the engine.
     #[doc(hidden)]
     pub fn bridge(self, claim: Value) -> Self {
-        Self { bridge: Some(claim), ..self }
+        self.with("bridge", claim)
     }
 
     fn with(mut self, key: &str, value: Value) -> Self {
@@ -202,8 +185,8 @@ impl Subscription {
         Err(Error::Usage(message))
     }
 
-    pub(crate) fn is_filtered(&self) -> bool {
-        self.more.contains_key(WHERE)
+    pub(crate) fn is_bridge(&self) -> bool {
+        self.more.contains_key("bridge")
     }
 
     pub(crate) fn is_kept_by_engine(&self) -> bool {
@@ -215,21 +198,11 @@ impl Subscription {
         (self.start != Start::Live || self.stream.is_some()) && !self.is_kept_by_engine()
     }
 
-    /// Returns the stream that the user specified, if any. On an older engine, a subscription that reads from the log
-    /// resumes in this stream.
-    pub(crate) fn logged_stream(&self) -> Option<&str> {
-        match (&self.start, &self.stream) {
-            (Start::At(position), _) => Some(&position.stream),
-            (_, Some(stream)) => Some(stream),
-            _ => self.resume_stream.as_deref(),
-        }
-    }
-
-    pub(crate) fn payload(&self, start: &Start) -> Value {
+    pub(crate) fn payload(&self) -> Value {
         let mut payload = self.more.clone();
         payload.insert("sub".into(), SUB.into());
         payload.insert("filter".into(), self.filter.clone().into());
-        let start = match start {
+        let start = match &self.start {
             Start::Live => "live".into(),
             Start::Earliest => "earliest".into(),
             Start::Latest => "latest".into(),

@@ -26,10 +26,10 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// certificates can be renewed without a restart.
 ///
 /// ```no_run
-/// use eventstream_client::{Message, Options, Publisher, Tls};
+/// use eventstream_client::{Endpoint, Message, Options, Publisher, Tls};
 ///
 /// let tls = Tls::new().ca_file("ca.pem").client_certificate("client.pem", "client.key");
-/// let publisher = Publisher::with_tls("engine.example:8081", Options::default(), tls)?;
+/// let publisher = Publisher::connect(&Endpoint::new("engine.example:8081").tls(tls), Options::default())?;
 /// publisher.publish(Message::new("sensor/temp", "23.5"))?.wait()?;
 /// # Ok::<(), eventstream_client::Error>(())
 /// ```

@@ -3,7 +3,6 @@
 //! Invariant: a datagram contains whole frames in publish order, and exceeds `datagram_bytes` only if a single frame
 //! does. Event ids contain a counter, so a receiver can detect loss.
 
-use std::io::ErrorKind;
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -15,8 +14,6 @@ use crate::message::{EventIds, Message};
 /// UDP payload size of a 1500-byte IPv6 packet.
 const DATAGRAM_BYTES: usize = 1452;
 const DATAGRAM_BYTES_MAX: usize = 65_507;
-/// How long to wait for a "port unreachable" reply. The local host replies immediately.
-const REFUSAL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Options that control when a [`UdpPublisher`] sends a datagram.
 #[derive(Clone, Debug)]
@@ -59,9 +56,9 @@ pub struct UdpPublisher {
 
 #[derive(Debug)]
 struct UdpInner {
-    /// Candidate engine addresses in order of preference, each with a socket of the same address family. The sockets
-    /// are left unconnected. On a connected socket, a "port unreachable" reply would make the next send fail.
-    addresses: Vec<(UdpSocket, SocketAddr)>,
+    /// The socket is left unconnected. On a connected socket, a "port unreachable" reply would make the next send fail.
+    socket: UdpSocket,
+    address: SocketAddr,
     options: UdpOptions,
     packed: Mutex<Packed>,
     changed: Condvar,
@@ -75,8 +72,6 @@ struct Packed {
     due: Option<Instant>,
     /// An error from a send by the timer thread, to be returned to the next caller.
     failure: Option<Error>,
-    /// Index of the chosen address, once probing has selected one.
-    found: Option<usize>,
     is_closed: bool,
 }
 
@@ -86,41 +81,30 @@ impl UdpPublisher {
         Self::with_options(address, UdpOptions::default())
     }
 
-    /// Creates a publisher that tries `addresses` in order. An address is skipped if it replies to the first datagram
-    /// with "port unreachable".
-    pub fn to_first_of(addresses: &[&str]) -> Result<Self, Error> {
-        Self::to(addresses, UdpOptions::default())
-    }
-
     pub fn with_options(address: &str, options: UdpOptions) -> Result<Self, Error> {
-        Self::to(&[address], options)
-    }
-
-    fn to(addresses: &[&str], options: UdpOptions) -> Result<Self, Error> {
         if !(1..=DATAGRAM_BYTES_MAX).contains(&options.datagram_bytes) {
             return Err(Error::Usage(format!("datagram_bytes must be between 1 and {DATAGRAM_BYTES_MAX}")));
         }
-        let resolve = |address: &&str| {
-            let socket_error = |error: std::io::Error| Error::Socket(format!("{address}: {error}"));
-            let found = address.to_socket_addrs().map_err(socket_error)?.next();
-            let found = found
-                .ok_or_else(|| Error::Socket(format!("{address}: the host name did not resolve to any address")))?;
-            Ok((UdpSocket::bind(any_of(&found)).map_err(socket_error)?, found))
-        };
-        let addresses = addresses.iter().map(resolve).collect::<Result<Vec<_>, Error>>()?;
-        if addresses.is_empty() {
-            return Err(Error::Usage("at least one address is required".into()));
-        }
+        let socket_error = |error: std::io::Error| Error::Socket(format!("{address}: {error}"));
+        let resolved = address.to_socket_addrs().map_err(socket_error)?.next();
+        let resolved = resolved
+            .ok_or_else(|| Error::Socket(format!("{address}: the host name did not resolve to any address")))?;
+        let socket = UdpSocket::bind(if resolved.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).map_err(socket_error)?;
         let packed = Packed {
             frames: Vec::with_capacity(options.datagram_bytes),
             frame: Vec::new(),
             ids: EventIds::new(),
             due: None,
             failure: None,
-            found: (addresses.len() == 1).then_some(0),
             is_closed: false,
         };
-        let shared = Arc::new(UdpInner { addresses, options, packed: Mutex::new(packed), changed: Condvar::new() });
+        let shared = Arc::new(UdpInner {
+            socket,
+            address: resolved,
+            options,
+            packed: Mutex::new(packed),
+            changed: Condvar::new(),
+        });
         let thread = thread::Builder::new().name("eventstream-udp".into());
         let started = thread.spawn({
             let shared = shared.clone();
@@ -166,19 +150,6 @@ impl UdpPublisher {
     }
 }
 
-fn any_of(address: &SocketAddr) -> &'static str {
-    if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }
-}
-
-/// Sends a datagram and returns whether the host replied with "port unreachable".
-fn refuses(datagram: &[u8], address: &SocketAddr) -> std::io::Result<bool> {
-    let socket = UdpSocket::bind(any_of(address))?;
-    socket.connect(address)?;
-    socket.send(datagram)?;
-    socket.set_read_timeout(Some(REFUSAL_TIMEOUT))?;
-    Ok(socket.recv(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused))
-}
-
 impl Drop for UdpPublisher {
     /// Sends the current datagram.
     fn drop(&mut self) {
@@ -201,31 +172,9 @@ impl UdpInner {
         if packed.frames.is_empty() {
             return Ok(());
         }
-        let socket_error = |address: &SocketAddr, error: std::io::Error| Error::Socket(format!("{address}: {error}"));
-        let sent = match packed.found {
-            Some(found) => {
-                let (socket, address) = &self.addresses[found];
-                socket.send_to(&packed.frames, address).map(|_| ()).map_err(|error| socket_error(address, error))
-            }
-            None => {
-                let mut sent = Ok(());
-                for (index, (_, address)) in self.addresses.iter().enumerate() {
-                    // If every address refuses, the last one is used.
-                    packed.found = Some(index);
-                    match refuses(&packed.frames, address) {
-                        Ok(true) => {}
-                        Ok(false) => break,
-                        Err(error) => {
-                            sent = Err(socket_error(address, error));
-                            break;
-                        }
-                    }
-                }
-                sent
-            }
-        };
+        let sent = self.socket.send_to(&packed.frames, self.address);
         packed.frames.clear();
-        sent
+        sent.map(drop).map_err(|error| Error::Socket(format!("{}: {error}", self.address)))
     }
 
     fn run(&self) {

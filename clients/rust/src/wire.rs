@@ -128,8 +128,7 @@ pub(crate) fn encode_hello(out: &mut Vec<u8>) -> Result<(), Error> {
     encode_control(out, control::HELLO, payload.to_string().as_bytes())
 }
 
-/// Appends a second greeting that lists the notices this client understands. The engine must support the `announce`
-/// feature.
+/// Appends a second greeting that lists the notices this client understands.
 pub(crate) fn encode_announcement(out: &mut Vec<u8>, notices: &[&str]) -> Result<(), Error> {
     let payload = json!({"version": VERSION, "client": "eventstream-rust", "features": notices});
     encode_control(out, control::HELLO, payload.to_string().as_bytes())

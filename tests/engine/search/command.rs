@@ -103,8 +103,8 @@ fn a_closed_pipe_stops_the_command_quietly() {
     engine.drain().assert_balanced();
 }
 
-/// Serves one connection like the first release, which closes it on an unknown control topic. Returns the address, and
-/// a thread that returns the client's requests.
+/// Serves one connection with a greeting that lacks features. Returns the address, and a thread that returns the
+/// client's requests.
 fn older_engine() -> (String, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -123,13 +123,16 @@ fn older_engine() -> (String, JoinHandle<String>) {
 fn an_older_engine_is_not_sent_a_search() {
     let (older, requests) = older_engine();
     let refused = search(&["#", "--address", &older]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("too old to search"), "{refused:?}");
+    assert!(refused.code == Some(2) && refused.stderr.contains("too old for this client"), "{refused:?}");
     assert!(!requests.join().unwrap().contains("$esc/search"));
+}
 
+#[test]
+fn a_search_of_several_collectors_warns_that_it_covers_one() {
     let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("")).start();
     super::publish(&Endpoint::new(address(&engine)), "a", ["not JSON"]);
-    let both = format!("{},{}", older_engine().0, address(&engine));
+    let both = format!("{0},{0}", address(&engine));
     let found = search(&["#", "--by", " topic", "--csv", "--address", &both]);
     assert_eq!((found.code, &*found.stdout), (Some(0), "topic,count,other\na,1,\n"));
     assert!(found.stderr.lines().count() == 1 && found.stderr.contains("search each collector"), "{found:?}");

@@ -171,40 +171,6 @@ fn costly_filters_lose_live_events_and_other_subscribers_do_not() {
     assert_eq!(withheld, 32 * exited.processed() / 2);
 }
 
-/// Starts a server that responds to `$esc/hello` as the first release does. Returns its address.
-fn old_engine() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let _ = stream.write_all(&event(
-                Priority::Critical,
-                "$esc/ok",
-                br#"{"version":1,"max_frame":65536,"features":["ack","subscribe"]}"#,
-            ));
-            let _ = std::io::copy(&mut stream, &mut std::io::sink());
-        }
-    });
-    address
-}
-
-#[test]
-fn clients_skip_nodes_that_are_too_old_for_filters() {
-    use eventstream_client::{Error, Subscriber, Subscription};
-    let (engine, old) = (Setup::default().start(), old_engine());
-    let (mixed, wanted) = (format!("{old},127.0.0.1:{}", engine.tcp_port()), || Subscription::new("a").where_("n"));
-    Subscriber::new(&mixed, wanted()).unwrap();
-    assert_eq!(
-        Subscriber::new(&format!("{old},{}", old_engine()), wanted()).unwrap_err(),
-        Error::Unsupported("where".into())
-    );
-    let gateway = eventstream_tests::serve::Gateway::start_at(&mixed, "", "", "");
-    gateway.subscribe("/v1/events?filter=a&where=n", &[]);
-    engine.drain().assert_balanced();
-    let error = Subscriber::with_patience(&mixed, wanted(), Some(std::time::Duration::from_millis(300))).unwrap_err();
-    assert!(error.to_string().contains(&format!("{old} is too old")), "{error}");
-}
-
 #[test]
 fn tail_takes_a_filter() {
     let dir = DataDir::new();

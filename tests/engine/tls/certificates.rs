@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use eventstream_client::{Error, Message, Options, Publisher, Status, Tls};
+use eventstream_client::{Endpoint, Error, Message, Options, Publisher, Status, Tls};
 use eventstream_support::process::capture;
 use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::client::WAIT_TIMEOUT;
@@ -120,7 +120,7 @@ fn a_client_reports_a_ca_certificate_used_by_the_engine() {
 fn wrong_files_are_named_before_anything_is_sent() {
     let authority = TestCa::new();
     let (own, other) = (authority.sign("client"), authority.sign("other"));
-    let refused = |tls: Tls| match Publisher::with_tls("127.0.0.1:1", Options::default(), tls) {
+    let refused = |tls: Tls| match Publisher::connect(&Endpoint::new("127.0.0.1:1").tls(tls), Options::default()) {
         Err(Error::Usage(why)) => why,
         other => panic!("{other:?}"),
     };

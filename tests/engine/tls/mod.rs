@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream_client::{
-    Delivery, Message, Options, Publisher, Receipt, Start, Status, Subscriber, Subscription, Tls,
+    Delivery, Endpoint, Message, Options, Publisher, Receipt, Start, Status, Subscriber, Subscription, Tls,
 };
 use eventstream_support::wait;
 use eventstream_tests::certificates::{Signed, TestCa};
@@ -26,7 +26,7 @@ fn address(engine: &Engine) -> String {
 
 fn publisher(engine: &Engine, tls: Tls) -> Publisher {
     let options = Options { give_up_after: Some(WAIT_TIMEOUT), ..Options::default() };
-    Publisher::with_tls(&address(engine), options, tls).unwrap()
+    Publisher::connect(&Endpoint::new(address(engine)).tls(tls), options).unwrap()
 }
 
 fn statuses(receipts: &[Receipt]) -> Vec<Status> {
@@ -57,7 +57,8 @@ fn events_of_all_sizes_are_published_and_come_back_in_order() {
     assert_eq!(statuses(&receipts), vec![Status::Durable; payloads.len()]);
     let wanted = Subscription::new("tls/#").start(Start::Earliest);
     let mut subscriber =
-        Subscriber::with_tls(&address(&engine), wanted, Some(WAIT_TIMEOUT), authority.trusted()).unwrap();
+        Subscriber::connect(&Endpoint::new(address(&engine)).tls(authority.trusted()), wanted, Some(WAIT_TIMEOUT))
+            .unwrap();
     for payload in &payloads {
         assert!(next(&mut subscriber) == *payload, "{} bytes", payload.len());
     }
@@ -79,7 +80,8 @@ fn a_durable_subscription_keeps_a_clients_final_acks() {
     let subscribe = |take_over: bool| {
         let wanted = Subscription::new("tls/#").start(Start::Earliest).durable("billing");
         let wanted = if take_over { wanted.take_over() } else { wanted };
-        Subscriber::with_tls(&address(&engine), wanted, Some(WAIT_TIMEOUT), authority.trusted()).unwrap()
+        Subscriber::connect(&Endpoint::new(address(&engine)).tls(authority.trusted()), wanted, Some(WAIT_TIMEOUT))
+            .unwrap()
     };
     for first in [0, 10] {
         let mut subscriber = subscribe(false);

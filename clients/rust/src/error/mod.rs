@@ -18,7 +18,7 @@ pub enum Error {
     Unreachable(String),
     /// The server does not speak this version of the protocol.
     Protocol(String),
-    /// The engine is too old for the requested feature.
+    /// The engine is too old for this client. Contains a feature that it lacks.
     Unsupported(String),
     /// The engine could not authenticate this client, or denied it access.
     AccessRefused { code: String, message: String },
@@ -27,8 +27,6 @@ pub enum Error {
     /// The engine refused a subscription. If the start position was invalid, `first_valid` holds the first valid epoch
     /// and offset.
     SubscriptionRefused { code: String, message: String, first_valid: Option<(u32, u64)> },
-    /// A subscription to several streams lost its connection, and cannot resume from a single position.
-    CannotResume,
     /// A socket or TLS error.
     Socket(String),
     /// A handler waited for its own engine, which has acknowledged nothing for 2 s. The events that were published
@@ -44,15 +42,8 @@ impl fmt::Display for Error {
             Self::Unreachable(why) => {
                 write!(f, "could not reach the engine within `give_up_after`: {why}. Is the engine running?")
             }
-            Self::Unsupported(feature) if feature == "where" => {
-                f.write_str("this engine does not support `where`; use a newer engine, or subscribe without it")
-            }
             Self::Unsupported(feature) => {
-                write!(
-                    f,
-                    "this engine does not support `{feature}`; use a newer engine, or leave the event \
-                     unacknowledged"
-                )
+                write!(f, "the engine is too old for this client: it lacks the feature `{feature}`; upgrade the engine")
             }
             Self::AccessRefused { code, message } => {
                 write!(f, "the engine refused this client ({code}): {message}; {}", advice(code))
@@ -65,11 +56,6 @@ impl fmt::Display for Error {
             Self::SubscriptionRefused { code, message, .. } => {
                 write!(f, "subscription refused ({code}): {message}; {}", advice(code))
             }
-            Self::CannotResume => f.write_str(
-                "the connection was lost, and the subscription cannot resume because it reads several streams \
-                 with separate offsets: use a durable subscription, or subscribe to each stream separately with a \
-                 start position",
-            ),
             Self::Socket(what) => f.write_str(what),
             Self::WouldDeadlock => f.write_str(
                 "the engine cannot acknowledge events while its handler waits for them; use `HandlerContext::emit`",
@@ -133,7 +119,6 @@ fn advice(code: &str) -> &'static str {
         "taken_over" => "another client has taken over the subscription; use a consumer group to share the work",
         "too_many_subscriptions" => "close unused subscriptions",
         "truncated" => "the position is no longer in the log: resume from `first_valid` or from the earliest event",
-        "unsupported" => "this engine does not support subscriptions: upgrade the engine",
         _ => "see the engine's log",
     }
 }

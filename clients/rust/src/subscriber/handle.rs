@@ -83,7 +83,7 @@ impl Handle {
         Ok(())
     }
 
-    /// Sends the state of the gateway's bridge, if the engine is connected and accepts it.
+    /// Sends the state of the gateway's bridge, if the engine is connected.
     #[doc(hidden)]
     pub fn report_bridge(&self, state: &serde_json::Value) -> Result<(), Error> {
         let mut shared = self.lock();

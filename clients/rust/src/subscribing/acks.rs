@@ -52,20 +52,13 @@ impl Subscribing {
     /// Rejects an event from the current connection by offset.
     pub fn reject_at(&mut self, offset: u64, reason: &str) -> Result<(), Error> {
         self.check_acks()?;
-        self.need("reject")?;
         self.connection.unacked_count = self.connection.unacked_count.saturating_sub(1);
         wire::encode_reject(&mut self.connection.output, SUB, offset, reason)
-    }
-
-    fn need(&self, feature: &str) -> Result<(), Error> {
-        let is_missing = self.connection.is_granted && !self.supports(feature);
-        if is_missing { Err(Error::Unsupported(feature.to_owned())) } else { Ok(()) }
     }
 
     /// Rejects an event, which becomes a dead letter.
     pub fn reject(&mut self, event: &Event, reason: &str) -> Result<(), Error> {
         for offset in self.offsets(&[event])? {
-            self.need("reject")?;
             let (name, is_sent) = (self.done.name(&self.granted_log, event, offset), self.connection.is_granted);
             self.rejected.push_back(Rejected { name, reason: reason.to_owned(), is_sent });
             if self.rejected.len() > self.in_flight_max() {
@@ -87,7 +80,6 @@ impl Subscribing {
 
     pub fn working_at(&mut self, offsets: &[u64]) -> Result<(), Error> {
         self.check_acks()?;
-        self.need("working")?;
         for offset in offsets.iter().filter(|_| self.connection.is_granted) {
             wire::encode_working(&mut self.connection.output, SUB, *offset)?;
         }
@@ -96,7 +88,7 @@ impl Subscribing {
 
     /// Returns the rejection reason if the event was rejected and the rejection must be resent.
     pub(super) fn rejection(&mut self, event: EventRef<'_>, offset: u64) -> Option<String> {
-        if self.rejected.is_empty() || !self.supports("reject") {
+        if self.rejected.is_empty() {
             return None;
         }
         let name = self.done.name(&self.granted_log, event, offset);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::fake::{ack, control, delivered, grant, greeting};
+use super::fake::{ack, control, delivered, features, grant, greeting_of, unauthenticated_greeting};
 use crate::error::Failure;
 use crate::heartbeat::Watch;
 use crate::message::{EventIds, Message};
@@ -14,11 +14,6 @@ use crate::subscribing::Subscribing;
 use crate::subscription::{Start, Subscription};
 use crate::types::Delivery;
 use crate::wire::{Decoder, FLAG_ACK};
-
-fn greeting_of(log: &str) -> Vec<u8> {
-    let features = ["ack", "subscribe", "announce", "reject", "resume", "heartbeat"];
-    control("$esc/ok", &json!({"version": 1, "features": features, "log": log}))
-}
 
 fn heartbeat(unavailable: bool) -> Vec<u8> {
     control("$esc/heartbeat", &if unavailable { json!({"unavailable": true}) } else { json!({}) })
@@ -46,7 +41,8 @@ fn a_resend_after_the_deduplication_window_is_counted() {
         let id = Message::new("t", "x").encode(&mut frame, &mut EventIds::new(), FLAG_ACK).unwrap();
         state.publish(id, frame, Receipts::default().issue(id).0);
         (0..=u8::from(is_resent)).for_each(|_| state.connection_made(None).unwrap());
-        state.receive(&control("$esc/ok", &json!({"version": 1, "dedup_window_ms": window_ms}))).unwrap();
+        let greeting = json!({"version": 1, "features": features(), "dedup_window_ms": window_ms});
+        state.receive(&control("$esc/ok", &greeting)).unwrap();
         state.receive(&ack(&[(status, 0, 0, id)])).unwrap();
         state.late_resends()
     };
@@ -55,17 +51,17 @@ fn a_resend_after_the_deduplication_window_is_counted() {
 }
 
 #[test]
-fn idle_timeout_applies_only_if_heartbeats_were_negotiated() {
+fn the_idle_timeout_depends_on_the_addresses_and_the_first_heartbeat() {
     let limit = |watch, received: &[Vec<u8>]| {
         let mut state = publisher(watch);
         state.receive(&received.concat()).unwrap();
         (0..100).find(|seconds| state.heartbeats().timed_out(Duration::from_secs(*seconds)).is_some())
     };
     let (offered, beating) = ([greeting_of("a")], [greeting_of("a"), heartbeat(false)]);
-    let cases: [&[Vec<u8>]; 4] = [&[], &[greeting()], &offered, &beating];
-    assert_eq!(cases.map(|received| limit(Watch::SeveralAddresses, received)), [Some(3), None, Some(3), Some(5)]);
+    let cases: [&[Vec<u8>]; 3] = [&[], &offered, &beating];
+    assert_eq!(cases.map(|received| limit(Watch::SeveralAddresses, received)), [Some(3), Some(3), Some(5)]);
     // With one address there is no greeting deadline, because the announcement may be queued behind unread events.
-    assert_eq!(cases.map(|received| limit(Watch::OneAddress, received)), [None, None, None, Some(30)]);
+    assert_eq!(cases.map(|received| limit(Watch::OneAddress, received)), [None, None, Some(30)]);
 }
 
 #[test]
@@ -86,6 +82,13 @@ fn a_publisher_leaves_an_unavailable_node_and_sends_again_only_to_an_available_o
             (unavailable, !unavailable)
         );
     }
+}
+
+#[test]
+fn a_publisher_without_a_required_token_does_not_wait_for_a_heartbeat() {
+    let mut state = publisher(Watch::SeveralAddresses);
+    state.receive(&unauthenticated_greeting()).unwrap();
+    assert_eq!(sent_topics(&mut state), ["$esc/hello", "t"]);
 }
 
 /// Reconnects and returns the subscribe request.
@@ -119,18 +122,8 @@ fn a_position_is_sent_only_to_nodes_that_have_its_stream() {
         std::iter::from_fn(|| state.next_delivery()).nth(2),
         Some(Delivery::Reconnected { is_truncated: false })
     );
-    // A node that has not been upgraded yet.
-    assert_eq!(reconnect(&mut state, &greeting(), &grant())["start"], json!({"stream": "r", "epoch": 1, "offset": 8}));
-    state.receive(&delivered(8)).unwrap();
+    state.receive(&tagged(0, 8)).unwrap();
     assert_eq!(reconnect(&mut state, &greeting_of("a"), &[])["resume"], json!({"r": [1, 9], "default": [1, 3]}));
-}
-
-#[test]
-fn a_position_from_an_older_engine_is_sent_without_a_stream() {
-    let mut state = Subscribing::new(Subscription::new("a/#").start(Start::Earliest)).unwrap();
-    reconnect(&mut state, &greeting(), &[grant(), delivered(4)].concat());
-    assert_eq!(reconnect(&mut state, &greeting_of("a"), &streams(json!([1, 5])))["resume"], json!({"": [1, 5]}));
-    assert_eq!(reconnect(&mut state, &greeting_of("a"), &[])["resume"], json!({"r": [1, 5]}));
 }
 
 #[test]

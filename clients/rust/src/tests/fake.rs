@@ -21,8 +21,19 @@ pub fn control(topic: &str, payload: &Value) -> Vec<u8> {
     frame(4, b"", topic.as_bytes(), payload.to_string().as_bytes())
 }
 
+/// The features of an engine without users, from "Feature negotiation" in docs/internals/protocol.md.
+pub fn features() -> Vec<&'static str> {
+    "ack subscribe announce reject working take_over resume heartbeat where search runs hold_ms bridge"
+        .split(' ')
+        .collect()
+}
+
 pub fn greeting() -> Vec<u8> {
-    control("$esc/ok", &json!({"version": 1, "features": ["ack", "subscribe"]}))
+    greeting_of("log")
+}
+
+pub fn greeting_of(log: &str) -> Vec<u8> {
+    control("$esc/ok", &json!({"version": 1, "features": features(), "log": log}))
 }
 
 /// Returns the greeting that an engine sends to an unauthenticated client.
@@ -32,6 +43,11 @@ pub fn unauthenticated_greeting() -> Vec<u8> {
 
 pub fn grant() -> Vec<u8> {
     control("$esc/ok", &json!({"sub": 1}))
+}
+
+/// Accepts a subscription that has the key `resume`. `position` is where delivery starts, or null.
+pub fn grant_at(stream: &str, position: Value) -> Vec<u8> {
+    control("$esc/ok", &json!({"sub": 1, "streams": [{"name": stream, "position": position}]}))
 }
 
 pub fn refusal(code: &str) -> Vec<u8> {
@@ -99,18 +115,20 @@ impl Peer {
 
     /// Completes the greeting and returns the client's subscribe request.
     pub fn read_subscribe(&mut self) -> Value {
-        let (topic, hello) = self.read().unwrap();
-        let hello: Value = serde_json::from_slice(&hello).unwrap();
-        assert_eq!((topic.as_str(), &hello["version"]), ("$esc/hello", &json!(1)));
-        self.send(&greeting());
-        let (topic, request) = self.read().unwrap();
+        let (mut topic, mut request) = self.read().unwrap();
+        // The second greeting is the announcement.
+        while topic == "$esc/hello" {
+            assert_eq!(serde_json::from_slice::<Value>(&request).unwrap()["version"], 1);
+            self.send(&greeting());
+            (topic, request) = self.read().unwrap();
+        }
         assert_eq!(topic, "$esc/subscribe");
         serde_json::from_slice(&request).unwrap()
     }
 
     pub fn grant(&mut self) -> Value {
         let request = self.read_subscribe();
-        self.send(&grant());
+        self.send(&request.get("resume").map_or_else(grant, |resume| grant_at("default", resume["default"].clone())));
         request
     }
 

@@ -44,22 +44,15 @@ fn outcomes_in_one_log_do_not_apply_to_another() {
 
 #[test]
 fn outcomes_apply_only_to_the_events_that_a_restored_copy_shares() {
-    let connection = |runs: Option<serde_json::Value>, acked: u64| {
+    let connection = |runs: serde_json::Value, acked: u64| {
         Box::new(move |peer: &mut Peer| {
-            peer.read();
-            peer.send(&control("$esc/ok", &json!({"version": 1, "log": "log", "features": ["runs"]})));
-            peer.read();
-            runs.iter().for_each(|runs| peer.send(&control("$esc/runs", &json!({"sub": 1, "runs": runs}))));
+            peer.read_subscribe();
+            peer.send(&control("$esc/runs", &json!({"sub": 1, "runs": runs})));
             peer.send(&[control("$esc/ok", &json!({"sub": 1})), all_delivered(0..3)].concat());
             assert_eq!(peer.done(), [acked]);
         })
     };
-    let engine = FakeEngine::start(vec![
-        connection(Some(json!([[0, "a"]])), 2),
-        connection(Some(json!([[0, "a"], [1, "b"]])), 0),
-        // A rolled-back engine redelivers the event whose ack it has missed.
-        connection(None, 0),
-    ]);
+    let engine = FakeEngine::start(vec![connection(json!([[0, "a"]]), 2), connection(json!([[0, "a"], [1, "b"]]), 0)]);
     let mut subscriber = Subscriber::new(&engine.address, Subscription::new("a/#").group("g").with_runs()).unwrap();
     let (old, old_ids) = (three_events(&mut subscriber), subscriber.log_ids());
     subscriber.done(&[&old[2]]).unwrap();
@@ -67,7 +60,6 @@ fn outcomes_apply_only_to_the_events_that_a_restored_copy_shares() {
     assert!(ids.continues(&old_ids, Some(0)) && !ids.continues(&old_ids, Some(1)));
     subscriber.handle().for_log("a".into()).done(&[&Event { sub: 0, ..old[1].clone() }]).unwrap();
     subscriber.done(&[&old[0], &old[1]]).unwrap();
-    subscriber.next_within(TIMEOUT).unwrap();
-    assert_eq!([0, 2, 3].map(|offset| subscriber.log_ids().at(offset).unwrap().to_string()), ["a", "b", "log"]);
+    assert_eq!([0, 2].map(|offset| ids.at(offset).unwrap().to_string()), ["a", "b"]);
     engine.end();
 }

@@ -40,8 +40,8 @@ fn a_logged_subscription_resumes_at_its_position() {
         peer.send(&delivered(2)[..40]);
     });
     let second = script(|peer| {
-        assert_eq!(peer.grant()["start"], json!({"epoch": 1, "offset": 2, "stream": "default"}));
-        peer.send(&all_delivered([1, 2]));
+        assert_eq!(peer.grant()["resume"], json!({"default": [1, 2]}));
+        peer.send(&delivered(2));
         peer.wait_for_end();
     });
     let engine = FakeEngine::start(vec![first, second]);

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::fake::{
-    Delivered, NOT_LOGGED, ack, all_delivered, control, delivered, grant, greeting, refusal, unauthenticated_greeting,
+    Delivered, NOT_LOGGED, ack, all_delivered, control, delivered, features, grant, grant_at, greeting, refusal,
+    unauthenticated_greeting,
 };
 use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
@@ -30,20 +31,24 @@ impl Core {
         self.0.connection_made(None)?;
         self.0.receive(&greeting())?;
         let frames = Decoder::default().feed(&self.0.take_output())?;
-        let [hello, read_subscribe] = &frames[..] else { panic!("{frames:?}") };
+        let [hello, .., read_subscribe] = &frames[..] else { panic!("{frames:?}") };
         assert_eq!((hello.topic.as_str(), read_subscribe.topic.as_str()), ("$esc/hello", "$esc/subscribe"));
         self.0.receive(answer)?;
         Ok(serde_json::from_slice(&read_subscribe.payload).unwrap())
     }
 
+    /// Connects, and accepts the subscription at the position that it requests.
     fn connect(&mut self) -> Value {
-        self.connect_and(&grant()).unwrap()
+        let request = self.connect_and(&[]).unwrap();
+        let stream = request["stream"].as_str().unwrap_or("default");
+        self.receive(&request.get("resume").map_or_else(grant, |resume| grant_at(stream, resume[stream].clone())));
+        request
     }
 
-    /// Reconnects and returns the requested start position.
+    /// Reconnects and returns the subscribe request.
     fn reconnect(&mut self) -> Value {
         self.0.connection_lost();
-        self.connect()["start"].clone()
+        self.connect()
     }
 
     fn receive(&mut self, bytes: &[u8]) {
@@ -77,10 +82,6 @@ fn subscription() -> Subscription {
 
 fn from_earliest() -> Subscription {
     subscription().start(Start::Earliest)
-}
-
-fn at(stream: &str, epoch: u32, offset: u64) -> Value {
-    json!({"epoch": epoch, "offset": offset, "stream": stream})
 }
 
 fn gap(stream: &str, from: u64, to: u64) -> Vec<u8> {
@@ -150,7 +151,7 @@ fn a_live_subscription_resumes_live_with_a_notice() {
     let mut core = Core::begin(subscription());
     let unlogged = Delivered { offset: NOT_LOGGED, epoch: 0, topic: b"a/b" }.bytes();
     core.receive(&[unlogged, control("$esc/dropped", &json!({"sub": 1, "count": 4}))].concat());
-    assert_eq!(core.reconnect(), "live");
+    assert_eq!(core.reconnect()["start"], "live");
     core.receive(&delivered(7));
     let all = core.deliveries();
     let [Delivery::Event(first), dropped, notice, Delivery::Event(second)] = &all[..] else { panic!("{all:?}") };
@@ -176,12 +177,11 @@ fn a_logged_subscription_resumes_after_the_last_event() {
     for start in [Start::Earliest, Start::Latest, Start::Time(1), position] {
         let mut core = Core::begin(subscription().start(start));
         core.receive(&all_delivered([4, 6]));
-        assert_eq!(core.reconnect(), at("default", 1, 7));
-        // An event that arrives twice is delivered only once.
-        core.receive(&all_delivered([6, 7]));
+        assert_eq!(core.reconnect()["resume"], json!({"default": [1, 7]}));
+        core.receive(&delivered(7));
         core.receive(&Delivered { offset: 9, epoch: 2, topic: b"a/b" }.bytes());
         assert_eq!(core.offsets(), [4, 6, 7, 9]);
-        assert_eq!(core.reconnect(), at("default", 2, 10));
+        assert_eq!(core.reconnect()["resume"], json!({"default": [2, 10]}));
         assert_eq!(core.deliveries(), []);
     }
 }
@@ -189,20 +189,14 @@ fn a_logged_subscription_resumes_after_the_last_event() {
 #[test]
 fn a_reconnect_before_the_first_event_uses_the_original_start() {
     let mut core = Core::begin(subscription().start(Start::Latest));
-    assert_eq!((core.reconnect(), core.deliveries()), (json!("latest"), vec![]));
+    assert_eq!((core.reconnect()["start"].clone(), core.deliveries()), (json!("latest"), vec![]));
 }
 
 #[test]
-fn a_subscription_resumes_in_its_stream_and_after_a_gap() {
-    let position = Start::At(Position { stream: "orders".into(), epoch: 1, offset: 0 });
-    for request in [subscription().start(position), from_earliest().resume_stream("orders")] {
-        let mut core = Core::begin(request);
-        core.receive(&delivered(0));
-        assert_eq!(core.reconnect(), at("orders", 1, 1));
-    }
+fn a_subscription_resumes_after_a_gap() {
     let mut core = Core::begin(from_earliest());
     core.receive(&[delivered(2), gap("default", 3, 8)].concat());
-    assert_eq!(core.reconnect(), at("default", 1, 8));
+    assert_eq!(core.reconnect()["resume"], json!({"default": [1, 8]}));
     let expected = Gap { stream: "default".into(), epoch: 1, start: 3, end: 8, count: 5 };
     assert_eq!(core.deliveries()[1..], [Delivery::Gap(expected)]);
 }
@@ -212,25 +206,11 @@ fn a_truncated_log_is_reported() {
     let mut core = Core::begin(from_earliest());
     core.receive(&delivered(5));
     core.0.connection_lost();
-    let truncated = json!({"code": "truncated", "message": "cut", "first_valid": {"epoch": 2, "offset": 5}});
-    core.connect_and(&control("$esc/error", &truncated)).unwrap();
-    let again = Decoder::default().feed(&core.0.take_output()).unwrap();
-    let read_subscribe: Value = serde_json::from_slice(&again[0].payload).unwrap();
-    assert_eq!((&read_subscribe["start"], core.0.is_granted()), (&at("default", 2, 5), false));
-    core.receive(&[grant(), Delivered { offset: 5, epoch: 2, topic: b"a/b" }.bytes()].concat());
+    let streams = json!([{"name": "default", "position": [2, 5], "truncated": true}]);
+    core.connect_and(&control("$esc/ok", &json!({"sub": 1, "streams": streams}))).unwrap();
+    core.receive(&Delivered { offset: 5, epoch: 2, topic: b"a/b" }.bytes());
     let all = core.deliveries();
     assert_eq!((all.len(), &all[1]), (3, &Delivery::Reconnected { is_truncated: true }));
-}
-
-#[test]
-fn several_streams_have_no_position() {
-    for second in [delivered(1), gap("orders", 5, 8)] {
-        let mut core = Core::begin(from_earliest());
-        core.receive(&[delivered(4), second, delivered(9)].concat());
-        core.0.connection_lost();
-        assert_eq!(core.0.connection_made(None), Err(Error::CannotResume));
-        assert_eq!(core.deliveries().len(), 3);
-    }
 }
 
 #[test]
@@ -305,11 +285,6 @@ fn durable_in_use_is_retried_after_a_reconnect() {
     assert!(core.0.is_granted());
 }
 
-fn later_greeting() -> Vec<u8> {
-    let features = ["ack", "subscribe", "announce", "reject", "working", "take_over"];
-    control("$esc/ok", &json!({"version": 1, "features": features}))
-}
-
 /// Returns the topics and payloads of the frames that the client sends before and after a greeting.
 fn sent_frames(core: &mut Core, greeting: &[u8]) -> Vec<(String, Value)> {
     core.0.connection_made(None).unwrap();
@@ -333,42 +308,43 @@ fn unknown_notices_are_ignored() {
 }
 
 #[test]
-fn the_announcement_is_sent_only_to_engines_that_support_it() {
+fn a_durable_subscription_announces_that_it_understands_takeovers() {
     let mut core = Core::new(subscription().durable("d"));
-    assert_eq!(topics(&sent_frames(&mut core, &greeting())), ["$esc/hello", "$esc/subscribe"]);
-    let sent_frames = sent_frames(&mut core, &later_greeting());
-    assert_eq!(topics(&sent_frames), ["$esc/hello", "$esc/subscribe", "$esc/hello"]);
+    let sent_frames = sent_frames(&mut core, &greeting());
+    assert_eq!(topics(&sent_frames), ["$esc/hello", "$esc/hello", "$esc/subscribe"]);
     assert_eq!(sent_frames[0].1, json!({"version": 1, "client": "eventstream-rust"}));
-    assert_eq!(sent_frames[2].1["features"], json!(["taken_over"]));
+    assert_eq!(sent_frames[1].1["features"], json!(["taken_over"]));
     // The engine also replies to the second greeting, either before or after accepting the subscription.
-    core.receive(&[later_greeting(), grant(), delivered(1), later_greeting()].concat());
+    core.receive(&[greeting(), grant(), delivered(1), greeting()].concat());
     assert_eq!(core.offsets(), [1]);
 }
 
 #[test]
-fn a_filter_is_never_sent_to_an_engine_without_the_feature() {
-    let mut core = Core::new(subscription().where_("a > 1"));
-    core.0.connection_made(None).unwrap();
-    assert_eq!(core.0.receive(&later_greeting()), Err(Failure::Final(Error::Unsupported("where".into()))));
-    assert!(!String::from_utf8_lossy(&core.0.take_output()).contains("subscribe"));
+fn an_engine_that_lacks_a_feature_is_not_sent_a_subscription() {
+    for missing in features() {
+        let listed = Vec::from_iter(features().into_iter().filter(|feature| *feature != missing));
+        let mut core = Core::new(subscription());
+        core.0.connection_made(None).unwrap();
+        let result = core.0.receive(&control("$esc/ok", &json!({"version": 1, "features": listed})));
+        assert_eq!(result, Err(Failure::Final(Error::Unsupported(missing.into()))));
+        assert!(!String::from_utf8_lossy(&core.0.take_output()).contains("subscribe"));
+    }
 }
 
 #[test]
 fn a_filtered_subscription_resumes_at_the_reported_position() {
-    let greeting = control("$esc/ok", &json!({"version": 1, "features": ["subscribe", "resume", "where"]}));
     let mut core = Core::new(subscription().start(Start::Earliest).where_("a > 1"));
-    assert_eq!(sent_frames(&mut core, &greeting)[1].1["where"], "a > 1");
+    assert_eq!(sent_frames(&mut core, &greeting())[1].1["where"], "a > 1");
     core.receive(&control("$esc/ok", &json!({"sub": 1, "streams": [{"name": "default"}]})));
     core.receive(&control("$esc/position", &json!({"sub": 1, "stream": "default", "epoch": 2, "offset": 90})));
     core.0.connection_lost();
-    assert_eq!(sent_frames(&mut core, &greeting)[1].1["resume"], json!({"default": [2, 90]}));
+    assert_eq!(sent_frames(&mut core, &greeting())[1].1["resume"], json!({"default": [2, 90]}));
 }
 
 #[test]
 fn a_name_is_taken_over_by_the_first_connection_only() {
     let mut core = Core::new(subscription().durable("d").take_over());
-    assert_eq!(sent_frames(&mut core, &greeting())[1].1.get("take_over"), None);
-    let sent_frames = sent_frames(&mut core, &later_greeting());
+    let sent_frames = sent_frames(&mut core, &greeting());
     assert_eq!(topics(&sent_frames), ["$esc/hello", "$esc/hello", "$esc/subscribe"]);
     assert_eq!(sent_frames[2].1["take_over"], true);
     core.receive(&grant());
@@ -381,7 +357,7 @@ fn a_name_is_taken_over_by_the_first_connection_only() {
 #[test]
 fn a_rejection_is_repeated_and_the_event_is_not_delivered() {
     let mut core = Core::new(subscription().group("g"));
-    sent_frames(&mut core, &later_greeting());
+    sent_frames(&mut core, &greeting());
     core.receive(&[grant(), all_delivered([1, 2])].concat());
     let events = core.events();
     core.0.working(&[&events[1]]).unwrap();
@@ -393,21 +369,11 @@ fn a_rejection_is_repeated_and_the_event_is_not_delivered() {
     assert_eq!((frames[1].topic.as_str(), payload(1)), ("$esc/reject", rejection.clone()));
     core.0.connection_lost();
     core.0.working(&[&events[1]]).unwrap();
-    sent_frames(&mut core, &later_greeting());
+    sent_frames(&mut core, &greeting());
     core.receive(&[grant(), all_delivered([1, 2])].concat());
     let again = Decoder::default().feed(&core.0.take_output()).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&again[0].payload).unwrap(), rejection);
     assert_eq!((again.len(), core.offsets()), (1, vec![2]));
-}
-
-#[test]
-fn reject_and_working_fail_on_engines_without_support() {
-    let mut core = Core::begin(subscription().durable("d"));
-    core.receive(&delivered(1));
-    let event = core.events().remove(0);
-    assert_eq!(core.0.reject(&event, ""), Err(Error::Unsupported("reject".into())));
-    assert_eq!(core.0.working(&[&event]), Err(Error::Unsupported("working".into())));
-    assert_eq!(core.0.take_output(), b"");
 }
 
 #[test]
@@ -421,9 +387,9 @@ fn the_response_lists_the_stream_and_the_omitted_streams() {
 #[test]
 fn a_live_subscription_to_one_stream_resumes_by_position() {
     let mut core = Core::begin(subscription().stream("orders"));
-    assert_eq!(core.reconnect(), "live");
+    assert_eq!(core.reconnect()["start"], "live");
     core.receive(&delivered(7));
-    assert_eq!(core.reconnect(), at("orders", 1, 8));
+    assert_eq!(core.reconnect()["resume"], json!({"orders": [1, 8]}));
     let all = core.deliveries();
     assert_eq!((all.len(), &all[0]), (2, &Delivery::Reconnected { is_truncated: false }));
 }

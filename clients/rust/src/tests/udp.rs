@@ -97,16 +97,3 @@ fn a_closed_port_does_not_affect_later_datagrams() {
     publisher.flush().unwrap();
     assert_eq!(receive(&socket).1[0].payload, b"heard");
 }
-
-#[test]
-fn an_address_without_a_listener_is_skipped() {
-    let (closed, socket) = (receiver(), receiver());
-    let addresses = [&closed, &socket].map(|socket| socket.local_addr().unwrap().to_string());
-    drop(closed);
-    let publisher = UdpPublisher::to_first_of(&addresses.each_ref().map(String::as_str)).unwrap();
-    for _ in 0..2 {
-        publisher.publish(Message::new("t", "x")).unwrap();
-        publisher.flush().unwrap();
-        assert_eq!(receive(&socket).1.len(), 1);
-    }
-}

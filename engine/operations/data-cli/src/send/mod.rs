@@ -18,6 +18,9 @@ use crate::client::endpoint::TokenOptions;
 use crate::client::tls::TlsOptions;
 use crate::client::waiting::{WaitMonitor, parse_seconds};
 
+/// The engine's default UDP address.
+const UDP_ADDRESS: &str = "127.0.0.1:8082";
+
 /// Publishes events and waits for their acknowledgements.
 ///
 /// Exit codes: 0 if every event was processed or stored, 1 if an event was dead-lettered or lost, 2 if events could not
@@ -29,7 +32,7 @@ pub struct SendOptions {
     /// Payload of a single event. If omitted, the payload is read from standard input or --file.
     payload: Option<String>,
     /// The engine's TCP address, or its UDP address with --udp. For a cluster, list the TCP addresses of all nodes,
-    /// separated by commas. Default: 127.0.0.1:8081; with --udp, 127.0.0.1:8082, falling back to port 8081.
+    /// separated by commas. Default: 127.0.0.1:8081; with --udp, 127.0.0.1:8082.
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
     /// Priority of the events. This determines their class, unless the engine's configuration assigns one to the topic.
@@ -88,7 +91,7 @@ impl From<Level> for Priority {
 
 impl SendOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
-        let address = self.address.as_deref().unwrap_or(ADDRESS);
+        let address = self.address.as_deref().unwrap_or(if self.udp { UDP_ADDRESS } else { ADDRESS });
         let mut sending =
             Sending::new(self, WaitMonitor::watched(address, "acknowledge events", self.timeout, self.tls.tls()))?;
         let read = match (&self.topic, &self.payload) {

@@ -13,10 +13,6 @@ use super::SendOptions;
 use crate::client::failed;
 use crate::client::waiting::WaitMonitor;
 
-/// UDP addresses to use by default. The first is the engine's default, and the second was this command's default in
-/// earlier versions.
-const UDP_ADDRESSES: [&str; 2] = ["127.0.0.1:8082", "127.0.0.1:8081"];
-
 /// Maximum number of unacknowledged events. This matches the engine's default per-connection limit when the event log
 /// is enabled and each ack takes about 10 ms.
 const OUTSTANDING_MAX: usize = 32_768;
@@ -53,11 +49,7 @@ impl<'o> Sending<'o> {
     pub fn new(options: &'o SendOptions, waiting: WaitMonitor) -> Result<Self, String> {
         let address = waiting.address();
         let transport = if options.udp {
-            let publisher = match &options.address {
-                Some(address) => UdpPublisher::new(address),
-                None => UdpPublisher::to_first_of(&UDP_ADDRESSES),
-            };
-            Transport::Udp(publisher.map_err(|error| failed(address, &error))?)
+            Transport::Udp(UdpPublisher::new(address).map_err(|error| failed(address, &error))?)
         } else {
             let engine = options.token.endpoint(address, &options.tls);
             let options = Options { max_outstanding: OUTSTANDING_MAX, ..Options::default() };
