@@ -27,6 +27,7 @@ use crate::{FAILED, inputs, start_log};
 
 /// Limits a check, which can block on a file, because the engine's start waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const NO_REQUEST: &str = "this command needs a request from the engine on standard input";
 
 fn receive<T: DeserializeOwned>() -> Option<T> {
     serde_json::from_str(&io::stdin().lines().next()?.ok()?).ok()
@@ -42,8 +43,9 @@ pub fn serve() -> Result<(), String> {
     set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })
         .and_then(|()| set_no_new_privs(true))
         .map_err(|error| format!("cannot drop capabilities: {error}"))?;
-    ENGINE_OUTPUT.get_or_init(receive_output);
-    let request: Request = receive().ok_or("this command needs a request from the engine on standard input")?;
+    let output = receive_output().ok_or(NO_REQUEST)?;
+    ENGINE_OUTPUT.get_or_init(|| output);
+    let request: Request = receive().ok_or(NO_REQUEST)?;
     match request.task {
         Task::Check => {
             thread::spawn(|| {
@@ -65,7 +67,7 @@ pub fn serve() -> Result<(), String> {
         }
         Task::Run => {
             let (link, orders) = EngineLink::new(None);
-            *lock(&link.output) = request.engine.holder.map(|_| Box::new(io::stdout()) as _);
+            *lock(&link.output) = Some(Box::new(io::stdout()));
             let own = link.clone();
             thread::spawn(move || {
                 own.listen(io::stdin().lock());

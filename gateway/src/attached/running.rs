@@ -27,7 +27,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 pub type Order = Option<Request>;
 
 pub struct EngineLink {
-    /// `None` while a service is not connected, and for an older engine, which does not read.
+    /// `None` while a service is not connected.
     pub output: Mutex<Option<Box<dyn Write + Send>>>,
     orders: Sender<Order>,
     has_order: Notify,

@@ -305,7 +305,7 @@ impl<'a> ReadAhead<'a> {
             if pass.sources.is_empty() && is_at_count_limit {
                 let member = subscription(self.config, self.status).max_in_flight(IN_FLIGHT_MAX as u32);
                 let joined = self.connect(pass, None, member.ack_wait_ms(ACK_WAIT_MAX_MS).max_deliveries(0));
-                // Older engines refuse unlimited deliveries, and would dead-letter the skipped events.
+                // Without a second member, only a scan of the log can pass the held events.
                 pass.is_scanning = joined.is_err();
                 self.progress.set_member(pass.sources.first().map(|source| source.subscriber.handle()));
             }

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use eventstream_client::{Delivery, Endpoint, Error, LogIds, Subscriber};
-use eventstream_protocol::{DEFAULT_STREAM, released_text};
+use eventstream_protocol::DEFAULT_STREAM;
 use eventstream_text::throttle::Throttle;
 
 use super::ahead::{Limits, ReadAhead};
@@ -186,16 +186,7 @@ impl<'a> Reader<'a> {
         }
         // A reload must be able to stop the reader, and the engine's report needs the reason.
         let timeout = self.config.is_in_engine_file.then_some(GIVE_UP_AFTER);
-        let join = |most| Subscriber::connect(endpoint, request().max_deliveries(most), timeout);
-        match join(0) {
-            // Older engines do not support unlimited deliveries.
-            Err(Error::SubscriptionRefused { code, message, .. })
-                if released_text::limits_deliveries(&code, &message) =>
-            {
-                join(u8::MAX.into())
-            }
-            subscriber => subscriber,
-        }
+        Subscriber::connect(endpoint, request().max_deliveries(0), timeout)
     }
 
     fn follow_until_stopped(&self) -> Result<Exit, Error> {

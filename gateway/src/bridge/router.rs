@@ -46,8 +46,7 @@ impl<'a> Router<'a> {
         let mut chunks = Vec::new();
         for (lane, events) in self.status.lanes.iter().zip(self.by_lane(events)) {
             for events in events.chunk_by(|first, next| id_of(first) == id_of(next)) {
-                let log = id_of(&events[0])
-                    .ok_or("the engine does not report the identity of its event log: upgrade the engine")?;
+                let log = id_of(&events[0]).ok_or("the engine does not report the identity of its event log")?;
                 let sequence = self.status.read.fetch_add(events.len() as u64, Ordering::Relaxed);
                 let chunk = Unshaped::new(Origin { log: log.clone(), stream: stream.into(), sequence }, events);
                 self.status.held_bytes.fetch_add(chunk.payload_bytes() as u64, Ordering::Relaxed);

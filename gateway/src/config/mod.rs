@@ -259,6 +259,7 @@ impl Bridge {
             "former_filter": plan.former_filter,
             "known_filters": plan.known_filters,
             "condition": self.payload_filter.as_deref().map_or(Some(""), |text| filters_in_gateway.then_some(text)),
+            // An engine of 0.5.0 sends the `selections` only if this is set.
             "knows_boundaries": true,
             "writes_ahead": self.target.delivery().is_buffering && (self.read_ahead || self.is_exclusive()),
         });

@@ -224,7 +224,7 @@ impl EventStream for Service {
         if let Some(streams) = left_out.parse().ok().filter(|_| !left_out.is_empty()) {
             response.metadata_mut().insert("eventstream-left-out", streams);
         }
-        // Older gateways ignore the field `where`, so a client needs a way to tell that its filter applies.
+        // Protobuf ignores unknown fields, so a client needs a way to tell that its filter applies.
         response.metadata_mut().insert("eventstream-features", tonic::metadata::MetadataValue::from_static("where"));
         Ok(response)
     }

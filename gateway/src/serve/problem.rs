@@ -10,7 +10,6 @@ use eventstream_client::{Error, SearchError};
 use serde::Serialize;
 
 const UNREACHABLE: &str = "engine_unreachable";
-const TOO_OLD: &str = "engine_too_old";
 
 /// An error response. The message identifies the input and the rule that it violates.
 #[derive(Clone, Debug, Serialize)]
@@ -63,10 +62,6 @@ impl Problem {
         self.code == UNREACHABLE
     }
 
-    pub fn is_too_old(&self) -> bool {
-        self.code == TOO_OLD
-    }
-
     pub fn at_line(self, line: usize) -> Self {
         Self { message: format!("line {line}: {}", self.message), line: Some(line), ..self }
     }
@@ -75,8 +70,8 @@ impl Problem {
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         let (status, code) = match &error {
-            Error::Unsupported(feature) if feature == "where" => (StatusCode::BAD_REQUEST, TOO_OLD),
-            Error::Usage(_) | Error::Unsupported(_) => (StatusCode::BAD_REQUEST, "invalid"),
+            Error::Unsupported(_) => (StatusCode::BAD_REQUEST, "engine_too_old"),
+            Error::Usage(_) => (StatusCode::BAD_REQUEST, "invalid"),
             Error::AccessRefused { code, .. } if code == "too_many_attempts" => {
                 (StatusCode::TOO_MANY_REQUESTS, code.as_str())
             }

@@ -82,9 +82,7 @@ impl Catalog {
             self.read_syslog();
         }
         let index = if let Source::Field(name) = &source { self.index(name) } else { 0 };
-        let slot = Slot { index, source, fallback: None };
-        // Released templates read this name as a field.
-        if slot.source == Source::Syslog(SyslogPart::Tag) { self.field_or("syslog.tag", slot) } else { slot }
+        Slot { index, source, fallback: None }
     }
 
     /// Like [`slot`](Self::slot), for a template or a condition, in which `tags.env` can also be a statsd tag.

@@ -429,7 +429,6 @@ fn a_name_has_the_same_value_in_where_in_a_rule_and_in_a_template() {
         (RECORD, "syslog.tag", "Sshd[7]:"),
         (RECORD, "payload.app", "Sshd"),
         (r#"{"tags":"a:b,env:prod"}"#, "tags.env", "prod"),
-        (r#"{"syslog":{"tag":"own"}}"#, "syslog.tag", "own"),
     ] {
         for (operator, holds) in [("==", true), ("!=", false)] {
             let condition = format!("where: '`{name}` {operator} \"{value}\"'");

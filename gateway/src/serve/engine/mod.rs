@@ -68,21 +68,16 @@ impl Engine {
     /// Subscribes over a dedicated connection. Tries each cluster node in turn, because only one node may be able to
     /// serve the subscription.
     pub async fn subscribe(&self, caller: &Caller, subscription: Subscription) -> Result<Upstream, Problem> {
-        let (mut last, mut outdated) = (Problem::invalid("no engine address is configured"), String::new());
+        let mut last = Problem::invalid("no engine address is configured");
         let nodes = &self.connector.nodes;
         for node in nodes {
             match Upstream::subscribe(node, &self.attempts, &caller.token, subscription.clone(), nodes.len() > 1).await
             {
                 Err(problem) if problem.is_unreachable() => last = problem,
-                Err(problem) if problem.is_too_old() => {
-                    outdated += &format!("; the engine at {} is too old", node.address);
-                    // The caller should retry if a newer node may serve it later.
-                    last = if last.is_unreachable() { last } else { problem };
-                }
                 result => return result,
             }
         }
-        Err(Problem { message: last.message + &outdated, ..last })
+        Err(last)
     }
 
     /// Checks that some node responds to a greeting. The error has one line for each node.

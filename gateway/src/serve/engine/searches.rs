@@ -26,18 +26,12 @@ fn unreachable(reason: impl std::fmt::Display) -> Problem {
 }
 
 impl Engine {
-    /// Starts a search on the first node that responds and supports searches. Returns it with its first item.
+    /// Starts a search on the first node that responds. Returns it with its first item.
     pub async fn search(&self, caller: &Caller, search: &Search) -> Result<(RunningSearch, SearchItem), Problem> {
         let mut last = Err(Problem::invalid("no engine address is configured"));
         for node in &self.connector.nodes {
             match self.search_at(node, &caller.token, search).await {
                 Err(problem) if problem.is_unreachable() => last = Err(problem),
-                // The caller should retry if a newer node may serve it later.
-                Err(problem) if problem.code == "unsupported" => {
-                    if !last.as_ref().is_err_and(Problem::is_unreachable) {
-                        last = Err(problem);
-                    }
-                }
                 result => {
                     last = result;
                     break;

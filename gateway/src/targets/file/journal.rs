@@ -57,7 +57,7 @@ struct Entry<'a> {
     path: &'a str,
     start: u64,
     lines: Vec<Line>,
-    /// It finds a file that has been renamed. Earlier releases neither write nor read it.
+    /// It finds a file that has been renamed. Journals of earlier releases lack it.
     inode: Option<u64>,
 }
 

@@ -26,8 +26,8 @@ use crate::status::lock;
 const ATOMIC_BYTES: usize = 4096;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Set in a child of the engine, whose own standard output carries its responses. An older engine passes none.
-pub static ENGINE_OUTPUT: OnceLock<Option<OwnedFd>> = OnceLock::new();
+/// Set in a child of the engine, whose own standard output carries its responses.
+pub static ENGINE_OUTPUT: OnceLock<OwnedFd> = OnceLock::new();
 /// Pipes stay open during a reload, so that their readers do not exit and their buffers are kept.
 static PIPES: Mutex<BTreeMap<String, Arc<Mutex<Pipe>>>> = Mutex::new(BTreeMap::new());
 
@@ -75,8 +75,7 @@ fn open(path: &str) -> io::Result<OwnedFd> {
         }
         _ if STANDARD_ERROR.contains(&path) => io::stderr().as_fd().try_clone_to_owned(),
         None => io::stdout().as_fd().try_clone_to_owned(),
-        Some(Some(output)) => output.try_clone(),
-        Some(None) => Err(io::Error::other("the engine does not share its output; upgrade and restart it")),
+        Some(output) => output.try_clone(),
     }
 }
 

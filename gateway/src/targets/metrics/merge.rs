@@ -37,8 +37,8 @@ const UNORDERED: Doubt = "its rows use several connections, so their total may n
 const UNSEEN: Doubt = "this gateway has not seen the first part of its window, or no longer remembers it";
 const SKIPPED: Doubt = "it lacks a late row, which would replace a total that this gateway has not seen, or no longer \
                         remembers";
-const UNALIGNED: Doubt = "its statsd row is partial and has no `interval`, so it may replace the previous flush; upgrade \
-                          the engine, and keep that field in the bridge's `shape`";
+const UNALIGNED: Doubt = "its statsd row is partial and has no `interval`, so it may replace the previous flush; keep \
+                          that field in the bridge's `shape`";
 
 /// The way in which two values of a point combine.
 #[derive(Clone, Copy, PartialEq, Eq)]
