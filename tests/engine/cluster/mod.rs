@@ -146,7 +146,11 @@ fn a_node_without_a_majority_keeps_replicated_events_and_serves_all_others() {
 fn events_without_ids_are_logged_once_although_their_leader_steps_down() {
     let mut cluster = Cluster::of(2);
     let leader = cluster.leader();
-    cluster.engine(leader).wait_until("receipts", |status| status["cluster"]["deduplicates_forwarded"] == true);
+    // The leader admits events once it has applied its first entry, which follows the bootstrap's entry 1.
+    cluster.engine(leader).wait_until("the leader's first entry", |status| {
+        let node = &status["cluster"];
+        node["applied_entry"] == node["last_entry"] && node["last_entry"] != 1
+    });
     let mut sender = connect(cluster.engine(leader).tcp_port());
     let frame =
         |number: u64| frame_with_ack(Priority::Medium, number.is_multiple_of(3).then_some(number), "orders/a", b".");

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use eventstream_protocol::released_text;
 use serde::{Deserialize, Serialize};
 
 use super::{BacklogReport, DiskTrouble, ExporterReport, Latencies, Ledger, RestartReport};
@@ -233,8 +232,6 @@ pub struct ClusterReport {
     pub checksum: u32,
     /// Current members of the cluster, as known to this node.
     pub members: Vec<ClusterMember>,
-    /// Whether events without ids are logged once even if the leader changes. Every member must support this.
-    pub deduplicates_forwarded: bool,
     /// Messages describing the nodes that this node rejected, and why.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<String>,
@@ -248,22 +245,14 @@ pub struct ClusterReport {
     /// cleared once the node has recovered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// Whether the `failure` is that the node has lost the end of its log. Older engines do not report this.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub catching_up: Option<bool>,
+    /// Whether the `failure` is that the node has lost the end of its log.
+    pub catching_up: bool,
     /// Reason why this node cannot currently serve the replicated stream. Absent if it can.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<ClusterTrouble>,
     /// Expiry time of the certificate in `cluster.tls`, in seconds since the UNIX epoch. Absent without TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_expires_s: Option<u64>,
-}
-
-impl ClusterReport {
-    #[doc(hidden)]
-    pub fn is_catching_up(&self) -> bool {
-        self.catching_up.unwrap_or_else(|| self.failure.as_deref().is_some_and(released_text::is_catching_up))
-    }
 }
 
 /// The reason why a node cannot serve the replicated stream.

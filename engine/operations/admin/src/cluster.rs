@@ -11,7 +11,6 @@ use super::reply::ControlError;
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub enum ClusterRequest {
     Overview,
-    Compare,
     Verify { nodes: Vec<u64>, from: u64, until: u64 },
     Probe,
     Add { node: u64, address: String },
@@ -25,7 +24,6 @@ impl ClusterRequest {
     pub(super) fn answer(self, cluster: &NodeLink) -> Result<Value, ControlError> {
         Ok(match self {
             Self::Overview => json!(cluster.overview()),
-            Self::Compare => json!(cluster.compare()?),
             Self::Verify { nodes, from, until } => json!(cluster.verify(&nodes, from, until)?),
             Self::Probe => json!(cluster.probe()?.as_secs_f64()),
             Self::Add { node, address } => cluster.add(node, address).map(|()| Value::Null)?,

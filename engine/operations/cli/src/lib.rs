@@ -237,9 +237,7 @@ pub fn main(version: &'static str, is_quick: bool, program: Program) -> ExitCode
         Command::Backup(options) => options.run().map(code),
         Command::Log { command } => command.run().map(code),
         Command::Subscriptions { command } => command.run(ask).map(|()| ExitCode::SUCCESS),
-        Command::Cluster(options) => options
-            .run_with_codes(|request, config| Ok(call(request, config)?.value))
-            .map(|is_healthy| ExitCode::from(u8::from(!is_healthy))),
+        Command::Cluster(options) => options.run(ask).map(|is_healthy| ExitCode::from(u8::from(!is_healthy))),
         Command::User { command } => command.run().map(|is_allowed| ExitCode::from(u8::from(!is_allowed))),
         Command::Dlq { command } => command.run(ask_for_letters).map(code),
     };

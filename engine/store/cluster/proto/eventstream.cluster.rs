@@ -4,7 +4,7 @@ pub struct Operation {
     #[prost(message, optional, tag = "1")]
     pub hello: ::core::option::Option<Hello>,
     /// The requested operation. If unset, only the node's state is returned.
-    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 30, 31, 6, 7, 20")]
+    #[prost(oneof = "operation::What", tags = "2, 3, 4, 5, 30, 31, 6, 20")]
     pub what: ::core::option::Option<operation::What>,
 }
 /// Nested message and enum types in `Operation`.
@@ -33,10 +33,7 @@ pub mod operation {
         /// Appends an empty entry, to check for a quorum.
         #[prost(bool, tag = "6")]
         Probe(bool),
-        /// Requests the checksum of the log up to this index.
-        #[prost(uint64, tag = "7")]
-        Compare(u64),
-        /// Reads committed entries from disk. An older node ignores this and returns only its state.
+        /// Reads committed entries from disk.
         #[prost(message, tag = "20")]
         Read(super::ReadRange),
     }
@@ -70,7 +67,7 @@ pub struct RangeRead {
     /// Descriptions of the entries that are marked as lost, because no node had an intact copy.
     #[prost(string, repeated, tag = "6")]
     pub lost: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Checksum of the stored bytes of the lost entries that have events. Not set by older nodes.
+    /// Checksum of the stored bytes of the lost entries that have events. Nodes of 0.5.0 need it even if it is 0.
     #[prost(fixed32, optional, tag = "7")]
     pub lost_checksum: ::core::option::Option<u32>,
 }
@@ -88,7 +85,7 @@ pub struct NodeState {
     /// The node's role: leader, candidate, follower, learner or recovering.
     #[prost(string, tag = "1")]
     pub role: ::prost::alloc::string::String,
-    /// The response to `program_request`, which sets no other field. Empty if the node does not support the request.
+    /// The response to `program_request`, which sets no other field.
     #[prost(bytes = "bytes", tag = "30")]
     pub program_response: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
@@ -106,13 +103,10 @@ pub struct NodeState {
     /// The 99th percentile latency of the last 1,024 writes, including fdatasync, in microseconds.
     #[prost(uint64, tag = "7")]
     pub write_p99_us: u64,
-    /// The checksum requested by `compare`. Unset if the node does not have it yet, or no longer has it.
-    #[prost(fixed32, optional, tag = "8")]
-    pub checksum: ::core::option::Option<u32>,
     /// The response to `read`, which sets no other field.
     #[prost(message, optional, tag = "20")]
     pub read: ::core::option::Option<RangeRead>,
-    /// Index of the first retained entry. Older nodes report 0.
+    /// Index of the first retained entry.
     #[prost(uint64, tag = "21")]
     pub first: u64,
 }
@@ -188,10 +182,10 @@ pub struct Batch {
     /// The events, in an encoding defined by the application.
     #[prost(bytes = "bytes", tag = "2")]
     pub events: ::prost::bytes::Bytes,
-    /// Not set by older nodes, whose events are treated as having just arrived.
+    /// Always set.
     #[prost(message, optional, tag = "3")]
     pub waited: ::core::option::Option<Waited>,
-    /// Not set by older nodes, or if all events have ids.
+    /// Not set if all events have ids.
     #[prost(message, optional, tag = "4")]
     pub numbering: ::core::option::Option<Numbering>,
 }
@@ -223,7 +217,7 @@ pub struct Waited {
     /// The log time known to the calling node when the events arrived.
     #[prost(uint64, tag = "3")]
     pub log_time_ns: u64,
-    /// Set unless the events are replays of dead letters that failed. Older nodes never set it.
+    /// Set unless the events are replays of dead letters that failed.
     #[prost(bool, tag = "4")]
     pub is_first_delivery: bool,
 }
@@ -276,7 +270,7 @@ pub struct Hello {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// Whether the node numbers the events that it forwards, and checks receipts; see format/receipts.rs.
+    /// Always set. A leader of 0.5.0 writes receipts only if every member sets it; see format/receipts.rs.
     #[prost(bool, tag = "8")]
     pub supports_receipts: bool,
 }

@@ -240,7 +240,7 @@ impl Admission {
         if claiming.ids.is_empty() {
             return;
         }
-        let arrival = batch.forwarded.as_ref().and_then(|forwarded| forwarded.arrival);
+        let arrival = batch.forwarded.as_ref().map(|forwarded| forwarded.arrival);
         batch.is_claiming = true;
         let ids = claiming.ids.clone();
         let promise = self.claims.promise(claiming);
@@ -265,7 +265,7 @@ impl Admission {
             };
             batch.is_claiming = false;
             batch.claim_at = self.now + RETRY_NS;
-            let arrival = batch.forwarded.as_ref().and_then(|forwarded| forwarded.arrival);
+            let arrival = batch.forwarded.as_ref().map(|forwarded| forwarded.arrival);
             let mut failed = Vec::new();
             let (mut duplicates, mut expired, mut is_leading) = (0, 0, true);
             for ((event, id), claim) in events.into_iter().zip(ids).zip(claims.into_iter().flatten()) {

@@ -103,7 +103,7 @@ impl NodeLink {
 fn trouble(report: &ClusterReport, waits_for: Option<String>, is_stalled: bool) -> Option<(&'static str, String)> {
     let is_member = report.members.iter().any(|member| member.node == report.node);
     Some(if let Some(failure) = &report.failure {
-        let prefix = if report.is_catching_up() { "" } else { "this node has stopped replicating: " };
+        let prefix = if report.catching_up { "" } else { "this node has stopped replicating: " };
         ("failed", format!("{prefix}{failure}"))
     } else if report.role == "waiting" {
         let cause = waits_for.unwrap_or_else(|| "it is starting".to_owned());
@@ -171,7 +171,6 @@ mod tests {
                 applied: Tip { index: applied, ..Tip::default() },
                 members: [].into(),
                 peers: Vec::new(),
-                has_receipts: false,
                 inbox_full: 0,
                 refusals: Vec::new(),
                 failure: None,

@@ -111,10 +111,9 @@ impl NodeLink {
             next_offset: status.applied.next_offset,
             checksum: status.applied.running,
             members: status.members.iter().map(member).collect(),
-            deduplicates_forwarded: status.has_receipts,
             refusals: status.refusals.clone(),
             failure: status.failure.clone(),
-            catching_up: Some(status.is_catching_up),
+            catching_up: status.is_catching_up,
             corruption: self.0.maintenance.unrepaired(),
             gaps: self.0.maintenance.gaps(status.first),
             ..ClusterReport::default()

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use eventstream_cluster::driver::{Proposed, Request, Status};
 use eventstream_cluster::{Refused, Role};
-use eventstream_protocol::released_text;
 use eventstream_subscribe::{LeaderCall, Positions, Saving, SharedPositions};
 
 use super::link::NodeLink;
@@ -87,6 +86,10 @@ impl SharedPositions for NodeLink {
     }
 }
 
+/// The error at the cluster's limit of consumers. Without the words "more names", clients of 0.5.0 would retry forever.
+const TOO_MANY_NAMES: &str =
+    "the cluster cannot store more names of durable subscriptions; delete unused durable subscriptions";
+
 fn failed(why: &str) -> io::Error {
     io::Error::other(why)
 }
@@ -100,7 +103,7 @@ fn wait_for(answered: &Receiver<Proposed>, count: usize, timeout: Duration) -> i
             // `Pointless` means that the position is already in the log.
             Ok(Proposed::Replicated(_) | Proposed::Refused(Refused::Pointless(_))) => {}
             Ok(Proposed::Refused(Refused::TooLarge)) => {
-                return Err(io::Error::new(io::ErrorKind::QuotaExceeded, released_text::TOO_MANY_NAMES));
+                return Err(io::Error::new(io::ErrorKind::QuotaExceeded, TOO_MANY_NAMES));
             }
             Ok(Proposed::Refused(Refused::Busy)) => return Err(failed("the cluster's log is overloaded")),
             Ok(Proposed::Refused(_) | Proposed::TermLost) => return Err(failed("this node is no longer the leader")),

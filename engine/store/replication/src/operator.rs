@@ -10,7 +10,6 @@ use eventstream_cluster::transport::Objection;
 use eventstream_cluster::transport::wire::operation::What;
 use eventstream_cluster::transport::wire::{Newcomer, NodeState};
 use eventstream_metrics::{ClusterMember, ClusterReport};
-use eventstream_protocol::released_text;
 use serde::{Deserialize, Serialize};
 
 use super::link::NodeLink;
@@ -32,7 +31,7 @@ pub struct ClusterNodeReport {
     #[serde(flatten)]
     pub member: ClusterMember,
     /// The node's role: `leader`, `candidate`, `follower`, `learner` or `recovering`. `None` if the node did not
-    /// respond or is out of service, in which case the following fields are also unset.
+    /// respond or is out of service, in which case the following numbers are 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
     pub term: u64,
@@ -42,20 +41,8 @@ pub struct ClusterNodeReport {
     pub next_offset: u64,
     /// The 99th percentile latency of the node's last 1,024 writes, including `fdatasync`, in microseconds.
     pub write_p99_us: u64,
-    /// Checksum of the node's log up to `compared_entry`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub checksum: Option<u32>,
-    /// Whether the node's log is closed. Absent if the node has a role, and in the reports of older engines.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub out_of_service: Option<bool>,
-}
-
-impl ClusterNodeReport {
-    /// Returns whether the node reported that its log is unusable.
-    pub fn is_out_of_service(&self) -> bool {
-        self.out_of_service
-            .unwrap_or_else(|| self.member.trouble.as_deref().is_some_and(released_text::is_out_of_service))
-    }
+    /// Whether the node has reported that its log is closed.
+    pub out_of_service: bool,
 }
 
 /// The state of all cluster members.
@@ -66,12 +53,7 @@ pub struct ClusterOverview {
     /// The reason why events cannot currently be written, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
-    /// The last entry that all nodes have applied. Present only if checksums were requested.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub compared_entry: Option<u64>,
     pub nodes: Vec<ClusterNodeReport>,
-    /// Whether events without ids are logged once even if the leader changes.
-    pub deduplicates_forwarded: bool,
 }
 
 impl NodeLink {
@@ -89,31 +71,7 @@ impl NodeLink {
             }
             _ => trouble.message.clone(),
         });
-        ClusterOverview {
-            leader,
-            trouble,
-            compared_entry: None,
-            nodes,
-            deduplicates_forwarded: report.deduplicates_forwarded,
-        }
-    }
-
-    /// Like [`overview`](Self::overview), but also collects each node's checksum of the entries that all nodes have
-    /// applied.
-    pub fn compare(&self) -> Result<ClusterOverview, Objection> {
-        self.member()?;
-        let mut overview = self.overview();
-        let answered: Vec<u64> =
-            overview.nodes.iter().filter(|node| node.role.is_some()).map(|node| node.member.node).collect();
-        let applied = overview.nodes.iter().filter(|node| node.role.is_some()).map(|node| node.applied_entry);
-        let Some(entry) = applied.min() else { return Ok(overview) };
-        overview.compared_entry = Some(entry);
-        for (id, answer) in self.member()?.operator().ask(&answered, Some(What::Compare(entry))) {
-            if let Some(node) = overview.nodes.iter_mut().find(|node| node.member.node == id) {
-                node.checksum = answer.ok().and_then(|state| state.checksum);
-            }
-        }
-        Ok(overview)
+        ClusterOverview { leader, trouble, nodes }
     }
 
     /// Commits an empty entry and returns how long that took.
@@ -253,12 +211,11 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
             applied_entry: state.applied,
             next_offset: state.next_offset,
             write_p99_us: state.write_p99_us,
-            checksum: None,
-            out_of_service: None,
+            out_of_service: false,
         },
         Err(objection) => ClusterNodeReport {
             member: ClusterMember { trouble: Some(objection.to_string()), ..member },
-            out_of_service: Some(matches!(objection, Objection::OutOfService(_))),
+            out_of_service: matches!(objection, Objection::OutOfService(_)),
             ..ClusterNodeReport::default()
         },
     }
@@ -318,15 +275,9 @@ mod tests {
     }
 
     #[test]
-    fn text_identifies_a_failure_only_in_the_report_of_a_release() {
-        let nodes: Vec<ClusterNodeReport> = serde_json::from_str(released_text::recorded("out_of_service")[0]).unwrap();
-        assert!(nodes[0].is_out_of_service() && !nodes[1].is_out_of_service());
-        let is_out = |objection| node_report(&nodes[0].member, Err(objection)).is_out_of_service();
-        assert!(is_out(Objection::OutOfService("other words".into())));
-        assert!(!is_out(Objection::Later(released_text::OUT_OF_SERVICE.into())));
-
-        let report: ClusterReport = serde_json::from_str(released_text::recorded("catching_up")[0]).unwrap();
-        assert!(report.is_catching_up());
-        assert!(!ClusterReport { catching_up: Some(false), ..report }.is_catching_up());
+    fn only_a_closed_log_counts_as_out_of_service() {
+        let is_out = |objection| node_report(&ClusterMember::default(), Err(objection)).out_of_service;
+        assert!(is_out(Objection::OutOfService("the disk is full".into())));
+        assert!(!is_out(Objection::Later("connection refused".into())));
     }
 }

@@ -25,21 +25,14 @@ pub struct VerifyStep {
     /// The entry at which the next step begins, or `None` after the last step.
     pub next: Option<u64>,
     /// The entries with no intact copy on any node, each paired with the node that marked it as lost.
-    #[serde(default)]
     pub lost: Vec<(u64, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeRead {
-    Intact {
-        first: u64,
-        last: u64,
-        checksum: u32,
-    },
+    Intact { first: u64, last: u64, checksum: u32 },
     Corrupt(Vec<String>),
-    /// The node runs a version that cannot read its log on request.
-    Unsupported,
     Failed(String),
 }
 
@@ -59,7 +52,6 @@ impl NodeLink {
         }
         for (node, state) in states {
             match state {
-                Ok(state) if state.first == 0 => step.nodes.push((node, NodeRead::Unsupported)),
                 Ok(state) => kept.push((node, state.first, state.applied)),
                 Err(objection) => step.nodes.push((node, failed(objection))),
             }
@@ -68,28 +60,17 @@ impl NodeLink {
         let readers = kept.iter().filter(|(_, oldest, applied)| (*oldest..=*applied).contains(&first));
         let readers: Vec<u64> = readers.map(|(node, ..)| *node).collect();
         let read = What::Read(ReadRange { first, last, wants_entries: false });
-        let states = operator.ask(&readers, Some(read));
-        // A lost entry keeps its original checksum, so its stored bytes are compared too. An older node does not
-        // report them, and is assumed to agree with the first node that does.
-        let assumed = states.iter().find_map(|(_, state)| {
-            state
-                .as_ref()
-                .ok()?
-                .read
-                .as_ref()
-                .filter(|read| read.first == first && read.corruption.is_empty())?
-                .lost_checksum
-        });
-        for (node, state) in states {
+        for (node, state) in operator.ask(&readers, Some(read)) {
             let read = match state.map(|state| state.read) {
                 Err(objection) => failed(objection),
-                Ok(None) => NodeRead::Unsupported,
+                Ok(None) => NodeRead::Failed("the node sent an empty response".into()),
                 // Retention deleted the start of the range in the meantime.
                 Ok(Some(read)) if read.first != first || read.last < first => continue,
                 Ok(Some(read)) => {
                     last = last.min(read.last);
                     step.lost.extend(read.lost.into_iter().map(|entry| (node, entry)));
-                    let checksum = read.checksum ^ read.lost_checksum.or(assumed).unwrap_or_default();
+                    // A lost entry keeps its original checksum, so its stored bytes are compared too.
+                    let checksum = read.checksum ^ read.lost_checksum.unwrap_or_default();
                     match read.corruption.is_empty() {
                         true => NodeRead::Intact { first, last: read.last, checksum },
                         false => NodeRead::Corrupt(read.corruption),

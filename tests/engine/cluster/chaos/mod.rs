@@ -68,7 +68,6 @@ fn run(seed: u64, rounds: u64, first_feed_id: &str) -> Result<History, String> {
     let mut random = fastrand::Rng::with_seed(seed);
     let on_client_host = || {
         wait_for_command(&hosts, "health");
-        hosts[0].engine().wait_until("receipts", |status| status["cluster"]["deduplicates_forwarded"] == true);
         let mut clients = Clients::start(&mut random);
         let has_read = || clients.history().readers.values().all(|records| records.len() > 200);
         assert!(wait_for(has_read), "no traffic: {:?}", clients.history().errors);

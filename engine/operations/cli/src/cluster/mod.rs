@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use eventstream_admin::{ClusterRequest, ControlError, Request};
+use eventstream_admin::{ClusterRequest, Request};
 use eventstream_replication::{ClusterNodeReport, ClusterOverview};
 use serde_json::Value;
 
@@ -91,20 +91,11 @@ impl ClusterOptions {
     /// Runs the command, using `ask` to send requests to the engine. Returns false if the cluster is unhealthy, its
     /// logs differ, or it was not recovered.
     pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<bool, String> {
-        self.run_with_codes(|request, config| ask(request, config).map_err(ControlError::of_release))
-    }
-
-    /// Like [`run`](Self::run), for an `ask` that keeps the codes of errors.
-    pub fn run_with_codes(
-        &self,
-        ask: impl Fn(&Request, Option<&Path>) -> Result<Value, ControlError>,
-    ) -> Result<bool, String> {
         let local_problem = || {
             let status = ask(&Request::Status, self.config.as_deref()).ok()?;
             Some(status["cluster"]["trouble"]["message"].as_str()?.to_owned())
         };
-        let call = |request| ask(&Request::Cluster(request), self.config.as_deref());
-        let ask: Ask<'_> = &|request| call(request).map_err(|error| error.message);
+        let ask: Ask<'_> = &|request| ask(&Request::Cluster(request), self.config.as_deref());
         match &self.command {
             ClusterCommand::Status { json: true } => {
                 let response = ask(ClusterRequest::Overview)?;
@@ -130,7 +121,7 @@ impl ClusterOptions {
                 }
             },
             ClusterCommand::Verify => {
-                let (text, is_equal) = verify(&overview(ask(ClusterRequest::Compare)?)?, &call)?;
+                let (text, is_equal) = verify(&overview(ask(ClusterRequest::Overview)?)?, ask)?;
                 print(&text)?;
                 Ok(is_equal)
             }
@@ -226,7 +217,7 @@ fn table(overview: &ClusterOverview) -> String {
         [
             member.node.to_string(),
             member.address.clone(),
-            node.role.as_deref().unwrap_or(if node.is_out_of_service() { "failed" } else { "unreachable" }).to_owned(),
+            node.role.as_deref().unwrap_or(if node.out_of_service { "failed" } else { "unreachable" }).to_owned(),
             if member.votes { "yes" } else { "no" }.to_owned(),
             if_reachable(node.term),
             if_reachable(node.last_entry),
@@ -247,12 +238,7 @@ fn table(overview: &ClusterOverview) -> String {
     } else {
         ""
     };
-    let duplicates = if overview.deduplicates_forwarded || overview.trouble.is_some() {
-        ""
-    } else {
-        "events without ids can be logged twice until every node has connected with a version that prevents it\n"
-    };
-    trouble + &columns(&rows) + warning + duplicates
+    trouble + &columns(&rows) + warning
 }
 
 /// Formats the number of entries by which a node lags behind the longest log.

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use eventstream_admin::{ClusterRequest, ControlError, ReplyCode};
+use eventstream_admin::ClusterRequest;
 use eventstream_data_cli::Progress;
 use eventstream_replication::{ClusterNodeReport, ClusterOverview, NodeRead, VerifyStep};
-use serde_json::Value;
+
+use super::Ask;
 
 /// The results of the steps so far, by node.
 #[derive(Default)]
@@ -20,17 +21,12 @@ struct Results {
     read: BTreeMap<u64, (u64, u64)>,
     corrupt: BTreeMap<u64, Vec<String>>,
     failed: BTreeMap<u64, String>,
-    unsupported: Vec<u64>,
     /// A description of the first mismatch found between the nodes' intact copies of the log.
     difference: Option<String>,
 }
 
-/// Returns the report text, and whether all copies are intact and equal. `overview` contains the checksums that the
-/// nodes hold in memory.
-pub(super) fn verify(
-    overview: &ClusterOverview,
-    ask: &dyn Fn(ClusterRequest) -> Result<Value, ControlError>,
-) -> Result<(String, bool), String> {
+/// Returns the report text, and whether all copies are intact and equal.
+pub(super) fn verify(overview: &ClusterOverview, ask: Ask<'_>) -> Result<(String, bool), String> {
     let until = overview.nodes.iter().map(|node| node.applied_entry).max().unwrap_or_default();
     let mut results = Results { until, trouble: overview.trouble.clone(), ..Results::default() };
     let mut next = Some(0);
@@ -40,19 +36,11 @@ pub(super) fn verify(
     let progress = Progress::shown_unless(false, "entries verified");
     while let Some(from) = next {
         progress.set(from);
-        let is_left = |node: &u64| !results.failed.contains_key(node) && !results.unsupported.contains(node);
+        let is_left = |node: &u64| !results.failed.contains_key(node);
         let nodes: Vec<u64> = overview.nodes.iter().map(|node| node.member.node).filter(is_left).collect();
-        let step = match ask(ClusterRequest::Verify { nodes: nodes.clone(), from, until }) {
-            // The engine is older than this command.
-            Err(error) if error.code == ReplyCode::UnknownCommand => {
-                let nodes = nodes.iter().map(|node| (*node, NodeRead::Unsupported)).collect();
-                VerifyStep { nodes, ..VerifyStep::default() }
-            }
-            Err(error) => return Err(error.message),
-            Ok(step) => {
-                serde_json::from_value(step).map_err(|error| format!("invalid response from the engine: {error}"))?
-            }
-        };
+        let step = ask(ClusterRequest::Verify { nodes, from, until })?;
+        let step: VerifyStep =
+            serde_json::from_value(step).map_err(|error| format!("invalid response from the engine: {error}"))?;
         next = step.next;
         results.add(step.nodes);
         results.lost.extend(step.lost);
@@ -70,7 +58,6 @@ impl Results {
                     copies.entry((first, last, checksum)).or_default().push(node.to_string());
                 }
                 NodeRead::Corrupt(parts) => self.corrupt.entry(node).or_default().extend(parts),
-                NodeRead::Unsupported => self.unsupported.push(node),
                 NodeRead::Failed(why) => drop(self.failed.insert(node, why)),
             }
         }
@@ -84,9 +71,6 @@ impl Results {
 
     fn report(mut self, nodes: &[ClusterNodeReport]) -> (String, bool) {
         let (mut text, mut is_equal) = (String::new(), self.failed.is_empty() && self.corrupt.is_empty());
-        // In older versions, these checksums can differ between intact nodes, so only a match is conclusive.
-        let reference = nodes.iter().find(|node| self.read.contains_key(&node.member.node)).or(nodes.first());
-        let remembered = reference.and_then(|node| node.checksum);
         for node in nodes {
             let id = node.member.node;
             let line = if let Some(parts) = self.corrupt.get_mut(&id) {
@@ -94,7 +78,7 @@ impl Results {
                 format!("is corrupt: {}", parts.join("; "))
             } else if let Some(why) = self.failed.get(&id) {
                 format!("was not compared: {why}")
-            } else if !self.unsupported.contains(&id) {
+            } else {
                 match self.read.get(&id) {
                     read if read.map_or(node.applied_entry, |(_, last)| *last) < self.until => {
                         is_equal = false;
@@ -107,11 +91,6 @@ impl Results {
                     Some((first, last)) => format!("has read entries {first} to {last} and found no corruption"),
                     None => "has no entries to read".to_owned(),
                 }
-            } else if remembered.is_some() && node.checksum == remembered {
-                "has a matching checksum in memory; upgrade the node to verify its data on disk".to_owned()
-            } else {
-                is_equal = false;
-                "was not compared: upgrade the node and run the command again".to_owned()
             };
             text += &format!("node {id} {line}\n");
         }
@@ -149,26 +128,26 @@ mod tests {
         NodeRead::Intact { first: 2, last: 7, checksum }
     }
 
-    fn report(remembered: [u32; 3], reads: [NodeRead; 3]) -> (String, bool) {
-        let node = |(node, checksum)| {
+    fn report(reads: [NodeRead; 3]) -> (String, bool) {
+        let node = |node| {
             let member = ClusterMember { node, ..ClusterMember::default() };
-            ClusterNodeReport { member, checksum: Some(checksum), ..ClusterNodeReport::default() }
+            ClusterNodeReport { member, ..ClusterNodeReport::default() }
         };
         let mut results = Results::default();
         results.add((1..).zip(reads).collect());
-        let (text, is_equal) = results.report(&(1..).zip(remembered).map(node).collect::<Vec<_>>());
+        let (text, is_equal) = results.report(&[1, 2, 3].map(node));
         assert!(!text.contains("replace"), "{text}");
         (text, is_equal)
     }
 
     #[test]
-    fn checksums_read_from_disk_override_those_in_memory() {
-        assert!(report([1, 1, 2], [intact(5), intact(5), intact(5)]).1);
-        let (text, is_equal) = report([1; 3], [intact(5), intact(6), intact(5)]);
+    fn logs_are_equal_only_if_all_nodes_read_the_same_checksum() {
+        assert!(report([intact(5), intact(5), intact(5)]).1);
+        let (text, is_equal) = report([intact(5), intact(6), intact(5)]);
         assert!(!is_equal && text.contains("on node 1, 3\n") && text.contains("differ"), "{text}");
-        let (text, is_equal) = report([1; 3], [intact(5), NodeRead::Corrupt(vec!["entry 3".into()]), intact(5)]);
+        let (text, is_equal) = report([intact(5), NodeRead::Corrupt(vec!["entry 3".into()]), intact(5)]);
         assert!(!is_equal && text.contains("node 2 is corrupt: entry 3") && !text.contains("differ"), "{text}");
-        assert!(!report([1; 3], [intact(5), NodeRead::Failed("no answer".into()), intact(5)]).1);
+        assert!(!report([intact(5), NodeRead::Failed("no answer".into()), intact(5)]).1);
     }
 
     #[test]
@@ -181,12 +160,5 @@ mod tests {
             is_equal
         };
         assert_eq!([report(7, None), report(8, None), report(7, Some("this node was removed"))], [true, false, false]);
-    }
-
-    #[test]
-    fn an_older_node_passes_only_by_a_matching_checksum_and_never_differs() {
-        assert!(report([1; 3], [NodeRead::Unsupported, intact(5), intact(5)]).1);
-        let (text, is_equal) = report([2, 1, 1], [NodeRead::Unsupported, intact(5), intact(5)]);
-        assert!(!is_equal && text.contains("node 1 was not compared") && !text.contains("differ"), "{text}");
     }
 }

@@ -52,8 +52,8 @@ use crate::node::{Change, Claim, NodeOptions, Place, Refused, Role, Stopped};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{Hello, Membership};
 use crate::transport::{
-    Arrival, CAPACITY_SETTING, ForwardedEvents, Forwarder, Notify, Operated, Operator, PeerTls, Started, Transport,
-    TransportOptions, out_of_service,
+    Arrival, ForwardedEvents, Forwarder, Notify, Operated, Operator, PeerTls, Started, Transport, TransportOptions,
+    out_of_service,
 };
 use disk_thread::DiskThread;
 use outage::{Opener, Outage};
@@ -387,7 +387,6 @@ fn with_settings_of_node(mut settings: BTreeMap<String, String>, options: &NodeO
     let window = Duration::from_nanos(options.log.window_ns);
     settings.extend([
         ("deduplication window".into(), format!("{window:?}")),
-        (CAPACITY_SETTING.into(), format!("{} ids", options.ids_max)),
         ("largest entry".into(), format!("{} bytes", options.entry_bytes_max)),
         ("largest message".into(), format!("{} bytes", options.message_bytes)),
     ]);

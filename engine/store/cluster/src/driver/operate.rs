@@ -13,14 +13,10 @@ use crate::transport::wire::{Newcomer, NodeState};
 
 impl<R: Records> RaftThread<R> {
     pub(super) fn operate(&mut self, what: Option<What>, answer: oneshot::Sender<Operated>) -> Result<(), Stopped> {
-        let mut state = self.state();
+        let state = self.state();
         let change = match what {
             // The transport routes reads and application requests to other threads.
             None | Some(What::Read(_) | What::ProgramRequest(_) | What::ProgramNote(_)) => {
-                return done(answer, Ok(state));
-            }
-            Some(What::Compare(index)) => {
-                state.checksum = self.node.log().tip_at(index).map(|tip| tip.running);
                 return done(answer, Ok(state));
             }
             Some(What::TransferLead(node)) => {
@@ -67,7 +63,6 @@ impl<R: Records> RaftThread<R> {
             applied: applied.index,
             next_offset: applied.next_offset,
             write_p99_us: self.disk.times.p99_us(),
-            checksum: None,
             read: None,
             first: node.log().first(),
         }

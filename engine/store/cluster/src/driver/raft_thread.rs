@@ -13,12 +13,11 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use crossbeam_channel::{Receiver, Select, TryRecvError};
-use eventstream_protocol::released_text::CATCHING_UP;
 
 use super::disk_thread::DiskThread;
 use super::outage::{Opener, Outage};
 use super::repair::Repairer;
-use super::status::Status;
+use super::status::{CATCHING_UP, Status};
 use super::{Answer, Applied, Kept, Proposed, Request};
 use crate::Records;
 use crate::format::Tip;
@@ -161,8 +160,6 @@ impl<R: Records> RaftThread<R> {
         }
         let missing_segments = std::mem::take(&mut self.repairer.maintenance.lock().missing_segments);
         missing_segments.into_iter().for_each(|number| self.node.recreate_segment(number));
-        let by_all = self.node.state().members.keys().all(|node| self.peers.supports_receipts(*node) == Some(true));
-        self.node.set_receipts_supported(by_all);
         self.node.tick(self.clock.now_ns())?;
         self.collect();
         for node in self.peers.take_unreachable() {
@@ -270,13 +267,6 @@ impl<R: Records> RaftThread<R> {
             (true, false) => tracing::info!("this node has caught up and can vote again"),
             _ => {}
         }
-        let status = Status::of(&self.node, &self.peers, &self.transport);
-        if self.status.load().has_receipts && !status.has_receipts && self.node.state().receipts.are_enabled {
-            tracing::warn!(
-                "a member of the cluster runs an older version, so a leader change can log events without ids twice; \
-                 upgrade that node"
-            );
-        }
-        self.status.store(Arc::new(status));
+        self.status.store(Arc::new(Status::of(&self.node, &self.peers, &self.transport)));
     }
 }

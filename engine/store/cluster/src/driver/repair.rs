@@ -123,7 +123,7 @@ impl Repairer {
         let mut read = RangeRead { first, last, lost_checksum: Some(0), ..RangeRead::default() };
         let mut bytes_left = if range.wants_entries { RETURNED_BYTES } else { CHECKED_BYTES };
         let found = archive.check(&FileDisk::new(&self.directory)?, first..=last, |head, payload| {
-            // Exclude the timestamp and the running checksum. In older releases they could differ between intact nodes.
+            // Exclude the timestamp and the running checksum. They can differ in intact entries of old releases.
             let fields =
                 [head.tip.index, head.tip.term, head.tip.next_offset, head.kind as u64, head.payload_checksum.into()];
             read.checksum = crc32c::crc32c_append(read.checksum, fields.map(u64::to_be_bytes).as_flattened());
@@ -271,7 +271,7 @@ impl Repairer {
             let Some((_, response)) = self.operator.ask(&[*node], Some(what)).pop() else { continue };
             let why = match response.map(|state| state.read) {
                 Err(objection) => objection.to_string(),
-                Ok(None) => "the peer runs an older version that does not support log repair".into(),
+                Ok(None) => "the peer sent an empty response".into(),
                 // Retention has already deleted the entry on that node.
                 Ok(Some(read)) if read.first > first => continue,
                 Ok(Some(read)) if read.last < first => "the peer has not applied the entry yet".into(),

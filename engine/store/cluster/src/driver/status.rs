@@ -2,8 +2,6 @@
 
 use std::time::Instant;
 
-use eventstream_protocol::released_text::CATCHING_UP;
-
 use crate::Records;
 use crate::format::{Identity, Members, Tip};
 use crate::node::{Node, Role};
@@ -11,6 +9,10 @@ use crate::transport::{PeerStatus, Peers, Transport};
 
 /// The role reported to operators by a node that has lost the end of its log.
 pub const RECOVERING_ROLE: &str = "recovering";
+/// The failure of such a node.
+pub(super) const CATCHING_UP: &str = "the end of this node's replicated log is missing or corrupt, so the node \
+    does not vote until it has fetched the lost entries from a leader. Start all other nodes; if they can never \
+    form a majority, run `eventstream cluster recover`";
 
 /// The state of a node as of its last tick. It is available without a leader or a quorum, and after the node has
 /// stopped.
@@ -36,8 +38,6 @@ pub struct Status {
     pub applied: Tip,
     pub members: Members,
     pub peers: Vec<Peer>,
-    /// Whether receipts are enabled, and no member is known to run a version that ignores them.
-    pub has_receipts: bool,
     /// Number of peer messages dropped because the raft thread's queue was full.
     pub inbox_full: u64,
     /// Nodes whose connections this node rejected, with the reasons.
@@ -60,7 +60,6 @@ pub struct Peer {
 impl Status {
     pub(super) fn of<R: Records>(node: &Node<R>, peers: &Peers, transport: &Transport) -> Self {
         let last = node.log().tip().index;
-        let has_old_member = node.state().members.keys().any(|node| peers.supports_receipts(*node) == Some(false));
         let peers = peers.status().into_iter().map(|link| {
             let lag = node.matched(link.node).map(|matched| last.saturating_sub(matched));
             Peer { link, lag }
@@ -78,7 +77,6 @@ impl Status {
             applied: node.state().tip,
             members: node.state().members.clone(),
             peers: peers.collect(),
-            has_receipts: node.state().receipts.are_enabled && !has_old_member,
             inbox_full: transport.inbox_full(),
             refusals: transport.refusals(),
             failure: node.log().is_catching_up().then(|| CATCHING_UP.to_owned()),
@@ -101,7 +99,6 @@ impl Status {
             applied: Tip::default(),
             members,
             peers: Vec::new(),
-            has_receipts: false,
             inbox_full: 0,
             refusals: Vec::new(),
             failure: Some(failure),

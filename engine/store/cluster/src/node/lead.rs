@@ -223,18 +223,18 @@ impl<R: Records> Node<R> {
         }
         let time_ns = self.lead.log_time_ns(self.now_ns);
         self.records.place(&mut records, self.log().tip().next_offset, time_ns);
-        if receipt.is_empty() || !self.writes_receipts() {
+        if receipt.is_empty() {
             return self.propose_entry(Kind::Events, events, records);
         }
         let (bytes, context) = (records.len(), self.stamp(Kind::Events, events).into());
-        let proposed = self.propose_receipt(receipt, Some(Entry { context, data: records.into(), ..Entry::default() }));
+        let proposed = self.propose_receipt(receipt, Entry { context, data: records.into(), ..Entry::default() });
         self.note_proposed(proposed, events, bytes)
     }
 
     /// Proposes a receipt and its events together, so that they are adjacent and share a message and a sync.
-    fn propose_receipt(&mut self, receipt: &Receipt, events: Option<Entry>) -> raft::Result<()> {
+    fn propose_receipt(&mut self, receipt: &Receipt, events: Entry) -> raft::Result<()> {
         let first = Entry { data: receipt.encode().into(), ..Entry::default() };
-        let (from, entries) = (self.identity().node, std::iter::once(first).chain(events).collect());
+        let (from, entries) = (self.identity().node, [first, events].into_iter().collect());
         self.raft.raft.step(Message { msg_type: MessageType::MsgPropose, from, entries, ..Message::default() })?;
         self.lead.receipts.get_or_insert_with(|| self.state.receipts.clone()).add(receipt);
         Ok(())
@@ -246,25 +246,12 @@ impl<R: Records> Node<R> {
         Some((0..events.count).map(|index| self.state.receipts.contain(&events.event(index))).collect())
     }
 
-    /// Sets whether every member has announced that it supports receipts.
-    pub fn set_receipts_supported(&mut self, by_all: bool) {
-        self.are_receipts_supported = by_all;
-    }
-
-    pub(crate) fn writes_receipts(&self) -> bool {
-        self.are_receipts_supported || self.state.receipts.are_enabled
-    }
-
-    /// Proposes the entries that the leader writes without a request. If raft refuses one, the next tick retries.
-    pub(super) fn propose_housekeeping(&mut self) {
+    /// Proposes a timestamp if the log needs one. If raft refuses it, the next tick retries.
+    pub(super) fn propose_timestamp(&mut self) {
         if self.check_term(self.term()).is_err() {
             return;
         }
-        // Record the support in the log, because the next leader may never hear from a member that is down.
-        if self.are_receipts_supported && !self.state.receipts.are_enabled && self.lead.receipts.is_none() {
-            let _ = self.propose_receipt(&Receipt::default(), None);
-        }
-        // A position without a name changes nothing. Unlike an empty entry, it keeps its timestamp in all versions.
+        // A position without a name changes nothing. It only records the time.
         if self.log().needs_timestamp(self.lead.log_time_ns(self.now_ns)) {
             let _ = self.raft.propose(self.stamp(Kind::Position, 0), Vec::new());
         }
@@ -273,8 +260,6 @@ impl<R: Records> Node<R> {
     /// Proposes an empty entry, to verify that a majority is responding.
     pub fn propose_probe(&mut self) -> Result<Place, Refused> {
         self.check_term(self.term())?;
-        // The entry has no timestamp, because older versions drop the timestamp of an empty entry when they read it
-        // from disk.
         let proposed = self.raft.propose(Vec::new(), Vec::new());
         self.note_proposed(proposed, 0, 0)
     }

@@ -127,7 +127,6 @@ pub struct Node<R> {
     applied_at: (u64, Option<u64>),
     ids: CommittedIds,
     lead: Lead,
-    are_receipts_supported: bool,
     unpersisted: VecDeque<Unpersisted>,
     /// The job that makes the latest vote durable, or `None` once it is durable.
     vote_job: Option<u64>,
@@ -163,7 +162,6 @@ impl<R: Records> Node<R> {
             applied_at: (0, None),
             ids,
             lead: Lead::default(),
-            are_receipts_supported: false,
             unpersisted: VecDeque::new(),
             vote_job: None,
             job: None,
@@ -227,7 +225,7 @@ impl<R: Records> Node<R> {
             let ticks = *ticks;
             self.watch_disk(ticks);
         }
-        self.propose_housekeeping();
+        self.propose_timestamp();
         self.apply_retention();
         self.process()
     }

@@ -164,9 +164,6 @@ impl World<'_> {
             let receipt = numbered.iter().filter(|(event, _)| admitted.contains(event)).map(|(_, one)| *one).collect();
             let ids: Vec<_> = admitted.iter().map(|event| batch.events[*event]).collect();
             let (window, now_ns) = (node.window_ns(), Machine::time_of(machine.clock, self.time));
-            if !node.writes_receipts() {
-                self.truth.without_receipt.extend(&ids);
-            }
             match node.propose_forwarded(
                 now_ns,
                 open.progress.term(),

@@ -1,7 +1,7 @@
 //! The reference model of the committed log, and the invariants that are checked against it. Each entry is added to the
 //! model when the first node applies it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -25,8 +25,6 @@ pub struct Truth {
     /// For each entry that contains forwarded events, the simulation time at which those events arrived at the
     /// forwarding node.
     arrivals: BTreeMap<(u64, u64), u64>,
-    /// The events without ids that were proposed before receipts were enabled, and may therefore be logged twice.
-    pub without_receipt: BTreeSet<EventId>,
     votes: BTreeMap<(u64, u64), u64>,
     leaders: BTreeMap<u64, u64>,
     /// Index of the last membership change.
@@ -93,7 +91,7 @@ impl Truth {
                 }
                 let last = self.committed.insert(id, time);
                 if !records::has_id(&id) {
-                    if last.is_some() && !self.without_receipt.contains(&id) {
+                    if last.is_some() {
                         return Err(format!("entry {} doubles an event without an id", entry.index));
                     }
                     continue;

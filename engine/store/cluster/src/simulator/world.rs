@@ -19,8 +19,6 @@ use crate::node::{Node, NodeOptions, Stopped};
 /// Time between two ticks of a node, in simulation time units.
 pub const TICK: u64 = 100;
 pub const ELECTION_TICKS: usize = 50;
-/// Time after which all members support receipts, in ticks.
-const UPGRADE_TICKS: u64 = 150;
 /// Time allowed for a healed cluster to acknowledge all events, in ticks.
 const HEALING_TICKS: u64 = 40 * ELECTION_TICKS as u64;
 
@@ -282,9 +280,6 @@ impl<'p> World<'p> {
         let delay = machine.paused_until.saturating_sub(time).max(TICK);
         if machine.paused_until <= time {
             let now_ns = Machine::time_of(machine.clock, time);
-            // The last member is upgraded early in the run. Later, some nodes have not heard from all members.
-            let is_known = !self.truth.state.receipts.are_enabled || start.is_multiple_of(2);
-            machine.node.as_mut()?.set_receipts_supported(time > UPGRADE_TICKS * TICK && is_known);
             let result = machine.node.as_mut()?.tick(now_ns);
             self.check_stopped(at, result);
         }

@@ -16,7 +16,7 @@ pub struct Arrival {
     pub at: Instant,
     /// See [`Age::log_time_ns`].
     pub log_time_ns: u64,
-    /// Set unless the events are replays of dead letters that failed. Older nodes never set it.
+    /// Set unless the events are replays of dead letters that failed.
     pub is_first_delivery: bool,
 }
 

@@ -34,7 +34,7 @@ pub async fn open(tls: Option<PeerTls>, address: &str) -> Result<Channel, String
 }
 
 impl TransportState {
-    /// Checks that the responding node is the expected one and belongs to this cluster, and records its handshake.
+    /// Checks that the responding node is the expected one and belongs to this cluster.
     pub fn check(&self, node: u64, theirs: &Hello) -> Result<(), String> {
         if let Some(rejection_reason) = rejection_reason(&self.hello, theirs, &self.members.load()) {
             return Err(rejection_reason);
@@ -42,7 +42,6 @@ impl TransportState {
         if theirs.node != node {
             return Err(format!("the address belongs to node {}", theirs.node));
         }
-        self.announced().insert(node, theirs.clone());
         Ok(())
     }
 }

@@ -169,7 +169,7 @@ async fn call(shared: &Arc<TransportState>, node: u64) -> Result<(mpsc::Sender<F
     let address = shared.members.load().get(&node).map(|member| member.address.clone());
     let channel = open(shared.tls.clone(), &address.ok_or("the leader is not a known cluster member yet")?).await?;
     // The channel is empty, so this cannot fail.
-    let _ = frames.try_send(ForwardFrame { content: Some(Frame::Hello(shared.hello_for(node, 0))) });
+    let _ = frames.try_send(ForwardFrame { content: Some(Frame::Hello(shared.hello.clone())) });
     let called = PeerClient::new(channel).forward(outgoing).await.map_err(|status| status.to_string())?;
     let mut answers = called.into_inner();
     match answers.message().await.map_err(|status| status.to_string())?.and_then(|answer| answer.content) {

@@ -1,10 +1,8 @@
 //! Handshake checks that decide whether two nodes may communicate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::sync::{MutexGuard, PoisonError};
 
-use super::TransportState;
 use super::wire::Hello;
 use crate::format::Members;
 
@@ -14,29 +12,8 @@ pub const PROTOCOL: u32 = 1;
 /// Maximum number of differing settings listed in an error, to keep the message readable.
 const SETTINGS_NAMED: usize = 5;
 
-/// The one setting that may differ between nodes, because a memory limit lowers it. Only the leader's value has an
-/// effect. Older versions reject any value but their own, so each peer is sent the value that it has announced.
-pub(crate) const CAPACITY_SETTING: &str = "deduplication capacity";
-/// The default capacities of older versions under different memory limits.
-const DEFAULT_CAPACITIES: [u32; 4] = [1 << 20, 1 << 19, 1 << 18, 1 << 17];
-
-impl TransportState {
-    /// Returns the latest accepted handshake of each node.
-    pub fn announced(&self) -> MutexGuard<'_, BTreeMap<u64, Hello>> {
-        self.announced.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the handshake to send to `node`, after `failures` failed calls. A node that is being added makes no
-    /// calls and so announces nothing. Each attempt to reach it therefore uses a different capacity.
-    pub fn hello_for(&self, node: u64, failures: u32) -> Hello {
-        let known = self.announced().get(&node).and_then(|theirs| theirs.settings.get(CAPACITY_SETTING).cloned());
-        let guess = (failures as usize % (DEFAULT_CAPACITIES.len() + 1)).checked_sub(1);
-        let capacity = known.or_else(|| guess.map(|at| format!("{} ids", DEFAULT_CAPACITIES[at])));
-        let mut hello = self.hello.clone();
-        hello.settings.extend(capacity.map(|capacity| (CAPACITY_SETTING.to_owned(), capacity)));
-        hello
-    }
-}
+/// A setting that only nodes of 0.5.0 send. It may differ between nodes, so it is ignored.
+const CAPACITY_SETTING: &str = "deduplication capacity";
 
 /// Returns the reason to reject a peer, if any. The message names both nodes, so that it can be shown on either side.
 pub fn rejection_reason(ours: &Hello, theirs: &Hello, members: &Members) -> Option<String> {

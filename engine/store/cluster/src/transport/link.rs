@@ -107,7 +107,7 @@ impl Caller {
     async fn run(self, mut messages: mpsc::Receiver<Message>, mut random: Rng) {
         let mut failures = 0;
         loop {
-            let last_error = match self.call(failures).await {
+            let last_error = match self.call().await {
                 Ok((frames, answers)) => {
                     failures = 0;
                     self.state.set_last_error(self.node, &self.address, None);
@@ -131,16 +131,15 @@ impl Caller {
     }
 
     /// Connects and exchanges `Hello` messages. The error is a message for the operator.
-    async fn call(&self, failures: u32) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
-        timeout(HANDSHAKE_TIMEOUT, self.greet(failures)).await.unwrap_or_else(|_| Err("it is not responding".into()))
+    async fn call(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
+        timeout(HANDSHAKE_TIMEOUT, self.greet()).await.unwrap_or_else(|_| Err("it is not responding".into()))
     }
 
-    async fn greet(&self, failures: u32) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
+    async fn greet(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
         let channel = open(self.shared.tls.clone(), &self.address).await?;
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
         // The channel is empty, so this cannot fail.
-        let _ =
-            frames.try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello_for(self.node, failures))) });
+        let _ = frames.try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello.clone())) });
         let called = PeerClient::new(channel).raft(ReceiverStream::new(outgoing)).await;
         let mut answers = called.map_err(|status| self.explain(&status))?.into_inner();
         let theirs = answers.message().await.map_err(|status| self.explain(&status))?;

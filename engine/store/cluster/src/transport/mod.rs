@@ -28,7 +28,6 @@ pub mod wire;
 pub use arrival::Arrival;
 pub use connection::PeerTls;
 pub use forward::Forwarder;
-pub(crate) use hello::CAPACITY_SETTING;
 pub use hello::PROTOCOL;
 pub(crate) use operate::out_of_service;
 pub use operate::{Objection, Operate, Operated, Operator};
@@ -99,7 +98,6 @@ pub struct TransportOptions {
 /// State shared by all connections.
 struct TransportState {
     hello: Hello,
-    announced: Mutex<BTreeMap<u64, Hello>>,
     tls: Option<PeerTls>,
     message_bytes_max: usize,
     /// The members currently known to this node.
@@ -180,7 +178,6 @@ impl Transport {
             .build()?;
         let (forwarded, events) = mpsc::channel(FORWARDED_AHEAD);
         let shared = Arc::new(TransportState {
-            announced: Mutex::new([(hello.node, hello.clone())].into()),
             hello,
             tls: tls.clone(),
             message_bytes_max: entry_bytes_max.max(POSITIONS_BYTES_MAX) + ENVELOPE_BYTES,

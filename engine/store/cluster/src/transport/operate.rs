@@ -7,7 +7,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_protocol::released_text;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -46,9 +45,9 @@ impl fmt::Display for Objection {
     }
 }
 
-/// Returns the wire format of [`Objection::OutOfService`]. Released nodes treat its code as a temporary failure.
+/// Returns the wire format of [`Objection::OutOfService`].
 pub(crate) fn out_of_service(cause: &str) -> Status {
-    Status::data_loss(format!("{}{cause}", released_text::OUT_OF_SERVICE))
+    Status::data_loss(format!("out of service: {cause}"))
 }
 
 impl From<Status> for Objection {
@@ -57,7 +56,6 @@ impl From<Status> for Objection {
         match status.code() {
             Code::FailedPrecondition | Code::InvalidArgument => Self::Refused(why),
             Code::DataLoss => Self::OutOfService(why),
-            Code::Unavailable if released_text::is_out_of_service(&why) => Self::OutOfService(why),
             _ => Self::Later(why),
         }
     }
@@ -127,7 +125,7 @@ impl TransportState {
             // The entries for a repair may exceed their size limit by one entry.
             let client = PeerClient::new(channel.map_err(Status::unavailable)?);
             let mut client = client.max_decoding_message_size(2 * self.message_bytes_max);
-            let operation = Operation { hello: Some(self.hello_for(node, 0)), what };
+            let operation = Operation { hello: Some(self.hello.clone()), what };
             client.operate(operation).await.map(Response::into_inner)
         };
         timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err(Status::unavailable("the request timed out")))

@@ -119,11 +119,6 @@ impl Peers {
         self.peers.iter().filter(|(_, peer)| is_lost(peer)).map(|(node, _)| *node).collect()
     }
 
-    /// Returns whether a node supports receipts, or `None` if there has been no handshake with it.
-    pub fn supports_receipts(&self, node: u64) -> Option<bool> {
-        self.shared.announced().get(&node).map(|hello| hello.supports_receipts)
-    }
-
     pub fn status(&self) -> Vec<PeerStatus> {
         let status = |(node, peer): (&u64, &Peer)| {
             let links = [&peer.control.state, &peer.entries.state];

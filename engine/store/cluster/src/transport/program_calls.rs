@@ -45,8 +45,7 @@ impl ProgramCalls {
 }
 
 impl Operator {
-    /// Sends a request to the application on `node` without blocking. A node running an older version returns an empty
-    /// response.
+    /// Sends a request to the application on `node` without blocking.
     pub fn call_program(
         &self,
         node: u64,

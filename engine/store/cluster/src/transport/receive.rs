@@ -35,7 +35,6 @@ impl Receiver {
             return Err(Status::failed_precondition(rejection_reason));
         }
         self.0.refusals.forget(&name);
-        self.0.announced().insert(theirs.node, theirs.clone());
         Ok(())
     }
 }
@@ -61,7 +60,7 @@ impl Peer for Receiver {
         self.admit(&theirs, remote)?;
         let (answers, answered) = mpsc::channel(2);
         // The channel is empty, so this cannot fail.
-        let _ = answers.try_send(Ok(self.0.hello_for(theirs.node, 0)));
+        let _ = answers.try_send(Ok(self.0.hello.clone()));
         let shared = self.0.clone();
         tokio::spawn(async move {
             if let Err(status) = receive(frames, &shared, theirs.into()).await {
@@ -83,7 +82,7 @@ impl Peer for Receiver {
         };
         self.admit(&theirs, remote)?;
         let (answers, answered) = mpsc::unbounded_channel();
-        let ours = ForwardAnswer { content: Some(Answered::Hello(self.0.hello_for(theirs.node, 0))) };
+        let ours = ForwardAnswer { content: Some(Answered::Hello(self.0.hello.clone())) };
         // The receiver is still in scope, so this cannot fail.
         let _ = answers.send(Ok(ours));
         tokio::spawn(take(self.0.program(), frames, answers));

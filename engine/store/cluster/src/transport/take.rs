@@ -45,8 +45,7 @@ impl Call {
 /// are replicated. If the batch is dropped without a response, the forwarding node resends it to the current leader.
 pub struct Forwarded {
     pub events: Bytes,
-    /// The arrival time, or `None` if the forwarding node's version does not report it.
-    pub arrival: Option<Arrival>,
+    pub arrival: Arrival,
     /// The numbers of the events without ids, unless there are none or the forwarding node does not number them.
     pub sequence: Option<Sequence>,
     /// Whether the numbered events have been sent before, and may therefore be in the log.
@@ -118,7 +117,10 @@ pub async fn take(
             return call.end(Status::invalid_argument(format!("received batch {}, expected {expected}", batch.number)));
         }
         expected += 1;
-        let arrival = batch.waited.map(|waited| transit.arrival(&waited, Instant::now()));
+        let Some(waited) = batch.waited else {
+            return call.end(Status::invalid_argument(format!("batch {} has no arrival time", batch.number)));
+        };
+        let arrival = transit.arrival(&waited, Instant::now());
         let is_resent = batch.numbering.is_some_and(|numbering| numbering.is_resent);
         let sequence = batch.numbering.map(|Numbering { node, run, first, count, acknowledged, .. }| Sequence {
             node,

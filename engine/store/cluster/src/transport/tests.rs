@@ -107,17 +107,6 @@ fn messages_up_to_the_maximum_size_arrive_intact() {
 }
 
 #[test]
-fn a_node_learns_what_its_peer_supports_and_repeats_its_capacity() {
-    let nodes = pair([None, None], |hello| {
-        hello.supports_receipts = false;
-        hello.settings.insert(super::CAPACITY_SETTING.into(), "4096 ids".into());
-    });
-    exchanges(&nodes);
-    assert_eq!([1, 2, 3].map(|node| nodes[0].peers.supports_receipts(node)), [Some(true), Some(false), None]);
-    assert_eq!(nodes[0].transport.shared.hello_for(2, 1).settings[super::CAPACITY_SETTING], "4096 ids");
-}
-
-#[test]
 fn mismatched_nodes_both_report_the_rejection() {
     let [mut first, second] = pair([None, None], |hello| drop(hello.settings.insert("window".into(), "30 s".into())));
     let expected = "cluster settings differ: window is";

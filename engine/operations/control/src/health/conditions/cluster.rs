@@ -121,7 +121,7 @@ fn unavailable(all: &Evidence<'_>, wanted: &str) -> Option<String> {
     let fault = cluster.trouble.as_ref()?;
     let cause = match fault.reason.as_str() {
         known @ ("waiting" | "not_member" | "stalled" | "no_leader" | "corrupt") => known,
-        _ if cluster.is_catching_up() => "catching_up",
+        _ if cluster.catching_up => "catching_up",
         _ => "failed",
     };
     (cause == wanted).then(|| match cause {
