@@ -124,14 +124,14 @@ udp:
   burst_per_source: 0
 
   # Number of sockets on each port (SO_REUSEPORT), each with its own agent. With `auto`, inputs get one socket per two
-  # cores, up to 4: see docs/sizing.md. A statsd input always has one, and the first socket handles all broadcast and
-  # multicast datagrams.
+  # cores, up to 4: see docs/sizing.md. A statsd or multicast input always has one, and the first socket handles all
+  # broadcast datagrams.
   # auto | 1..=64 (sockets)
   sockets: auto
 
   # How an input's datagrams are spread over its sockets. `address` keeps each host on one socket, and so in order.
-  # `port` also spreads the source ports of one host, such as a relay. `auto` means `address`, or `port` if `sockets` is
-  # a number. listen.udp_port always uses `port`.
+  # `port` also spreads the source ports of one host, such as a relay. `auto` means `address`. listen.udp_port always
+  # uses `port`.
   # auto | address | port
   spread: auto
 
@@ -502,7 +502,7 @@ storage:
   min_free_bytes: 0
 
   # Compression of the event log: large batches before they are written, and all other events once their segment is
-  # closed. The replicated stream is not compressed. Before a downgrade, see docs/upgrading.md.
+  # closed. The replicated stream is not compressed.
   # zstd | none
   compression: zstd
 
@@ -523,14 +523,15 @@ storage:
   # When to sync records to disk.
   # - `always`: immediately, together with all other records written so far. To speed up syncs, the engine fills the
   #   next segment with zeros in advance, which writes every byte twice and needs space for one more segment.
-  # - `every`: fsync_every_ms after the first unsynced record, or sooner if many are waiting or during shutdown.
+  # - `every`: at once if a publisher waits for its ack, within 5 ms if a subscriber other than a bridge follows the
+  #   stream, and at the latest after fsync_every_ms.
   # - `never`: when the kernel decides to. If the machine crashes, an unknown number of events is lost.
   # always | every | never
   fsync: every
 
   # Sync interval for `fsync: every`.
   # 1..=60000 (ms)
-  fsync_every_ms: 5
+  fsync_every_ms: 200
 
   # Maximum size of each stream, at least two segments. Above this size, the engine deletes the oldest segments.
   # Can be reloaded.

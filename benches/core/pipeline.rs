@@ -3,27 +3,27 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier, LazyLock};
 
-use eventstream::acks::{AckSender, AckStatus};
-use eventstream::config::Config;
-use eventstream::control::{State, StateCell};
-use eventstream::dedup::{Claimer, DedupConfig, DedupTable};
-use eventstream::dispatch::{
+use eventstream_config::Config;
+use eventstream_control::topology::Machine;
+use eventstream_core::acks::{AckSender, AckStatus};
+use eventstream_core::dead_letter::{ByteRing, DeadLetterAgent, DeadLetterSender, ShedBudget};
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable};
+use eventstream_core::frame::{Class, Limits, Parser, Priority, Transport};
+use eventstream_core::memory::{FramePool, Frames, PoolSpec, Region};
+use eventstream_core::queue::{mpsc, spsc};
+use eventstream_core::runtime::agent::{Agent, Cycle};
+use eventstream_core::runtime::clock::{Clock, Nanos};
+use eventstream_core::runtime::waker::Waker;
+use eventstream_core::runtime::{State, StateCell, confine};
+use eventstream_dispatch::{
     Dispatcher, DispatcherSpec, Link, LinkSpec, Sampler, SpillPool, TopicEntry, TopicTableCell, TrafficSample,
 };
-use eventstream::frame::{Class, Limits, Parser, Priority, Transport};
-use eventstream::ingest::inputs::{InputCell, InputReader};
-use eventstream::ingest::xdp::XdpBackend;
-use eventstream::ingest::{IngestAgent, Intake, IntakeSpec};
-use eventstream::memory::{FramePool, Frames, PoolSpec, Region};
-use eventstream::metrics::{Counter, CounterBlock, Totals};
-use eventstream::nic::XskQueue;
-use eventstream::queue::{mpsc, spsc};
-use eventstream::runtime::agent::{Agent, Cycle};
-use eventstream::runtime::clock::{Clock, Nanos};
-use eventstream::runtime::waker::Waker;
-use eventstream::storage::{ByteRing, DeadLetterAgent, DeadLetterSender, ShedBudget};
-use eventstream::topology::{Machine, confine};
-use eventstream::worker::{CountingHandler, Worker, WorkerSpec};
+use eventstream_ingest::inputs::{InputCell, InputReader};
+use eventstream_ingest::xdp::XdpBackend;
+use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
+use eventstream_metrics::{Counter, CounterBlock, Totals};
+use eventstream_nic::XskQueue;
+use eventstream_worker::{CountingHandler, Worker, WorkerSpec};
 use fastrand::Rng;
 
 use crate::lap::{Candidate, Cost, SLOTS, core_dispatch, core_ingest, core_work};
@@ -103,7 +103,7 @@ impl Pipeline {
             frames: Frames::new(&Vec::from_iter(pools.as_flattened())),
             state: StateCell::new(State::Running),
             inputs: InputCell::new(&Config::parse(&inputs, "inputs").expect("a valid input").inputs),
-            topics: TopicTableCell::new(&entries(&traffic), parser(Transport::Udp)),
+            topics: TopicTableCell::new(&entries(&traffic), None, parser(Transport::Udp)),
             clock,
             time,
         };
@@ -175,7 +175,7 @@ impl Shard {
             waker: None,
         });
         let mut intake = intake.with_inputs(InputReader::new(inputs, FRAME_PORT, parser(Transport::Udp)));
-        intake.pktgen.push(eventstream::ingest::pktgen::Runs::default().recorder());
+        intake.pktgen.push(eventstream_ingest::pktgen::Runs::default().recorder());
         let mut blocks = vec![intake.counters.block()];
         let source = IngestAgent::new("xdp-0".into(), XdpBackend::new(xsk, clock.clone()), intake, state.clone());
 

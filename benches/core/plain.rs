@@ -12,8 +12,8 @@ use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
-use eventstream::memory::{CACHE_LINE_BYTES, Slab, prefetch};
-use eventstream::nic::Rings as _;
+use eventstream_core::memory::{CACHE_LINE_BYTES, Slab, prefetch};
+use eventstream_nic::Rings as _;
 use fastrand::Rng;
 use foldhash::fast::FixedState;
 

@@ -5,7 +5,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use eventstream::nic::{Descriptor, Rings, XskStatistics};
+use eventstream_nic::{Descriptor, Rings, XskStatistics};
 
 use crate::lap::DEFAULT_SLOTS;
 use crate::traffic::Traffic;

@@ -1,6 +1,6 @@
 //! Generates packets as a NIC would write them to memory.
 
-use eventstream::frame::{FLAG_ID, LENGTH_BYTES};
+use eventstream_core::frame::{FLAG_ID, LENGTH_BYTES};
 use fastrand::Rng;
 
 /// Combined size of the Ethernet, IPv4 and UDP headers, in bytes.

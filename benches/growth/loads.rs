@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_harness::compression_time;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::data_directory::DataDir;

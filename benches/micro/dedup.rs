@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use eventstream::dedup::{Claim, ClaimToken, Claimer, DedupConfig, DedupTable, EventId};
+use eventstream_core::dedup::{Claim, ClaimToken, Claimer, DedupConfig, DedupTable, EventId};
 
 use crate::case::{Case, Comparison, Fact, Made, Round, Scale};
 use crate::ids::{BATCH, Batch, Plan, Stream};

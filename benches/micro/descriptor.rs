@@ -5,7 +5,7 @@
 
 use std::mem::{align_of, size_of};
 
-use eventstream::memory::Event;
+use eventstream_core::memory::Event;
 
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Default)]

@@ -1,6 +1,6 @@
 //! Generates the ids that a thread claims: sequential ids with occasional duplicates.
 
-use eventstream::dedup::EventId;
+use eventstream_core::dedup::EventId;
 use fastrand::Rng;
 
 /// Number of ids claimed at once. Matches a worker's burst size.

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use eventstream::dedup::EventId;
+use eventstream_core::dedup::EventId;
 use foldhash::fast::RandomState;
 
 use crate::dedup::Claims;

@@ -1,6 +1,6 @@
 //! Benchmarks the queue from the ingest agents to a dispatcher, at the depth that the engine uses.
 
-use eventstream::queue::mpsc::{self, Consumer, Producer};
+use eventstream_core::queue::mpsc::{self, Consumer, Producer};
 
 use crate::baselines::{array_queue, disruptor_multi};
 use crate::case::{Case, Made, Scale};

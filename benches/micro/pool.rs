@@ -13,8 +13,8 @@ use std::time::Instant;
 
 use crossbeam::queue::ArrayQueue;
 use crossbeam::utils::{Backoff, CachePadded};
-use eventstream::memory::{Event, FramePool, Frames, Peer, PoolSpec, Region, Releaser, Route};
-use eventstream::queue::spsc;
+use eventstream_core::memory::{Event, FramePool, Frames, Peer, PoolSpec, Region, Releaser, Route};
+use eventstream_core::queue::spsc;
 
 use crate::case::{Case, Made, Round, Run, Scale};
 use crate::machine;

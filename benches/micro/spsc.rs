@@ -1,6 +1,6 @@
 //! Benchmarks the ring from a dispatcher to a worker, at the depth that the engine uses.
 
-use eventstream::queue::spsc::{self, Consumer, Producer};
+use eventstream_core::queue::spsc::{self, Consumer, Producer};
 
 use crate::baselines::{array_queue, disruptor_single};
 use crate::case::{Case, Scale};

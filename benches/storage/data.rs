@@ -3,12 +3,13 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use eventstream::frame::{Class, Priority};
-use eventstream::runtime::clock::unix_now;
-use eventstream::storage::directory::{DataDirectory, Owner};
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::format::Record;
-use eventstream::storage::log::{EventLog, Fsync, LogOptions};
+use eventstream_core::frame::{Class, Priority};
+use eventstream_core::log_options::{Fsync, LogOptions};
+use eventstream_core::runtime::clock::unix_now;
+use eventstream_storage::directory::{DataDirectory, Owner};
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::format::Record;
+use eventstream_storage::log::EventLog;
 use eventstream_tests::client::event;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tools::devices::{Generator, Syslog, Traffic};

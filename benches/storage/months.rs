@@ -4,13 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream::frame::{Class, Priority};
-use eventstream::runtime::clock::unix_now;
-use eventstream::storage::directory::{DataDirectory, Owner};
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::format::Record;
-use eventstream::storage::log::{EventLog, Fsync, LogOptions};
+use eventstream_core::frame::{Class, Priority};
+use eventstream_core::log_options::{Fsync, LogOptions};
+use eventstream_core::runtime::clock::unix_now;
 use eventstream_harness::row::{Better, Row};
+use eventstream_storage::directory::{DataDirectory, Owner};
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::format::Record;
+use eventstream_storage::log::EventLog;
 use eventstream_support::process::{capture, child_command};
 use eventstream_tests::client::event;
 use eventstream_tests::data_directory::DataDir;
@@ -93,7 +94,7 @@ fn round(dir: &DataDir, step: Duration) -> [f64; METRICS.len()] {
             .unwrap();
     let rows = Vec::from_iter(rows.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap()));
     let times =
-        Vec::from_iter(rows.iter().map(|row| eventstream::admin::parse_time(row["start"].as_str().unwrap()).unwrap()));
+        Vec::from_iter(rows.iter().map(|row| eventstream_search::time::parse(row["start"].as_str().unwrap()).unwrap()));
     let gap_ns = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max().unwrap_or(0);
     let lost = sent - rows.iter().map(|row| row["count"].as_u64().unwrap()).sum::<u64>();
     [100.0 * idle_share, (idle_bytes >> 20) as f64, lost as f64, gap_ns as f64 / 1e6, search_time.as_secs_f64() * 1e3]

@@ -6,8 +6,8 @@ use std::io::Write as _;
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
-use eventstream::frame::Priority;
-use eventstream::runtime::clock::unix_now;
+use eventstream_core::frame::Priority;
+use eventstream_core::runtime::clock::unix_now;
 use eventstream_harness::collector;
 use eventstream_harness::row::{Better, Row};
 use eventstream_harness::specialists::NFCAPD_LZ4;

@@ -6,10 +6,10 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::sync::Arc;
 
-use eventstream::runtime::clock::unix_now;
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::log::{Query, Survey, Trust};
+use eventstream_core::runtime::clock::unix_now;
 use eventstream_harness::row::{Better, Row};
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::log::{Query, Survey, Trust};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, sum};
 use eventstream_tests::ports;

@@ -3,7 +3,7 @@
 use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
 use std::process::Command;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_harness::row::{Better, Row};
 use eventstream_harness::timed;
 use eventstream_tests::binaries;

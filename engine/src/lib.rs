@@ -3,14 +3,14 @@
 //! | module | use it to |
 //! |---|---|
 //! | [`engine`] | start, observe and drain an engine |
-//! | [`config`] | load or build its configuration |
+//! | [`config`] | load its configuration |
 //! | [`worker`] | handle and emit events, and test a handler |
 //! | [`publish`], [`subscribe`] | publish and receive events in the same process |
 //! | [`metrics`] | read the report and the ledger |
-//! | [`frame`] | encode and parse the wire format |
+//! | [`frame`] | name an event's priority and class |
 //!
-//! Other modules are internal and hidden from these docs. With the default feature `cli`, [`run_cli`] runs the whole
-//! `eventstream` command line with your handlers. Turn it off if you start the engine yourself.
+//! With the default feature `cli`, [`run_cli`] runs the whole `eventstream` command line with your handlers.
+//! Turn it off if you start the engine yourself.
 //!
 //! This example starts an engine with a handler for each worker, publishes an event and receives it:
 //!
@@ -42,54 +42,38 @@
 //! # }
 //! ```
 #![forbid(unsafe_code)]
+#![deny(missing_docs)]
 
-// When rustdoc inlines another crate's module, it ignores `#[doc(hidden)]` on that module's re-exports. The modules
-// with many internal items therefore list their supported ones.
+pub mod config;
+pub mod engine;
+pub mod metrics;
 
-#[cfg(not(doc))]
-mod released;
-
-#[doc(inline)]
-pub use eventstream_config as config;
-#[doc(inline)]
-pub use eventstream_core::frame;
-#[doc(inline)]
-pub use eventstream_metrics as metrics;
-#[doc(inline)]
-pub use eventstream_server::publish;
-#[cfg(not(doc))]
-pub use released::*;
-
-/// Starts, monitors, controls and shuts down an [`Engine`](engine::Engine).
-pub mod engine {
-    #[cfg(not(doc))]
-    pub use eventstream_control::engine::*;
+/// Describes the priority and the class of an event.
+pub mod frame {
     #[doc(inline)]
-    pub use eventstream_control::engine::{
-        Control, Engine, EngineBuilder, EngineError, LetterControl, LetterFilter, LetterQueue, Ports, ReloadError,
-        ReplayOrder, ReplayStatus, State, check_files, is_operator_state,
-    };
+    pub use eventstream_core::frame::{Class, Priority};
+}
+
+/// Publishes events from the process that embeds the engine.
+pub mod publish {
+    #[doc(inline)]
+    pub use eventstream_client::{Acknowledgement, Error as PublishError, Message, Publisher, Receipt, Status};
 }
 
 /// Receives events in the process that embeds the engine.
 pub mod subscribe {
-    #[cfg(not(doc))]
-    pub use eventstream_subscribe::*;
     #[doc(inline)]
-    pub use eventstream_subscribe::{
-        Delivered, Events, EventsHandle, Item, Position, SubscribeError, Subscription, TopicFilter,
-    };
+    pub use eventstream_storage::Position;
+    #[doc(inline)]
+    pub use eventstream_subscribe::{Delivered, Events, EventsHandle, Item, SubscribeError, Subscription};
 }
 
 /// Runs your [`Handler`](worker::Handler) on each event. [`TestWorker`](worker::TestWorker) runs it in a unit test.
 pub mod worker {
-    #[cfg(not(doc))]
-    pub use eventstream_worker::*;
     #[doc(inline)]
     pub use eventstream_worker::{
-        Counter, CountingHandler, DefaultHandlers, EmitError, EventView, FieldKey, FieldValue, Gauge, Handler,
-        HandlerContext, HandlerFactory, Handlers, Outcome, TestWorker, WindowEvent, WindowView, WorkerSetup,
-        handler_fn,
+        Counter, DefaultHandlers, EmitError, EventView, FieldKey, FieldValue, Gauge, Handler, HandlerContext,
+        HandlerFactory, Handlers, Outcome, TestWorker, WindowEvent, WindowView, WorkerSetup, handler_fn,
     };
 }
 
@@ -147,7 +131,7 @@ where
     H: worker::Handler + 'static,
 {
     use eventstream_worker::{FallibleHandlers, SharedHandlers};
-    let handlers = |config: &config::Config| {
+    let handlers = |config: &eventstream_config::Config| {
         let settings = config.application()?;
         Ok(SharedHandlers::new(FallibleHandlers::new(move |worker| factory(&settings, worker))))
     };
@@ -162,4 +146,4 @@ fn run_program(program: eventstream_cli::Program) -> std::process::ExitCode {
 // Compiles the README's handler as a doctest.
 #[cfg(all(doctest, feature = "cli"))]
 #[doc = include_str!("../../README.md")]
-pub struct Readme;
+struct Readme;

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use eventstream::control::State;
-use eventstream::engine::{Control, Engine};
-use eventstream::frame::{Class, Priority};
-use eventstream::metrics::Report;
-use eventstream::worker::Outcome;
+use eventstream_control::engine::{Control, Engine};
+use eventstream_core::frame::{Class, Priority};
+use eventstream_core::runtime::State;
+use eventstream_metrics::Report;
 use eventstream_support::process::capture;
 use eventstream_tests::acks::{Ack, Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, publish, wait_for};
@@ -21,6 +20,7 @@ use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::local;
 use eventstream_tests::pipeline::FnHandler;
+use eventstream_worker::Outcome;
 use fastrand::Rng;
 
 const PROCESSED: u8 = 3;

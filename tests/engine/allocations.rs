@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use eventstream::config::Config;
-use eventstream::engine::{Control, Engine};
-use eventstream::frame::{FLAG_ACK, FrameHeader, Priority, encode};
-use eventstream::memory::data_path_allocations;
-use eventstream::metrics::Report;
-use eventstream::worker::Outcome;
+use eventstream_config::Config;
+use eventstream_control::engine::{Control, Engine};
+use eventstream_core::frame::{FLAG_ACK, FrameHeader, Priority, encode};
+use eventstream_core::memory::data_path_allocations;
+use eventstream_metrics::Report;
 use eventstream_support::testbed::{Options, Testbed};
 use eventstream_tests::acks::Reader;
 use eventstream_tests::data_directory::DataDir;
@@ -22,6 +21,7 @@ use eventstream_tests::local::parse;
 use eventstream_tests::pipeline::FnHandler;
 use eventstream_tests::users::Users;
 use eventstream_tests::{child, skipped};
+use eventstream_worker::Outcome;
 use fastrand::Rng;
 
 const EVENTS: u64 = 1_000_000;

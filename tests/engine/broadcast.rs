@@ -11,7 +11,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::workspace_root;
 use eventstream_support::wait;
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};

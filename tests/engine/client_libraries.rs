@@ -6,11 +6,11 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use eventstream::frame::{FrameHeader, encode};
 use eventstream_client::{
     Delivery, Error, Message, Options, Priority, Publisher, Receipt, Start, Status, Subscriber, Subscription,
     UdpOptions, UdpPublisher, wire,
 };
+use eventstream_core::frame::{FrameHeader, encode};
 use eventstream_support::process::{capture, find_program, workspace_root};
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::{DataDir, Logged};
@@ -185,9 +185,9 @@ fn client_and_engine_encode_identical_frames() {
         let sent_time_ns = random.bool().then(|| random.u64(..));
         let (ours, theirs) = *random
             .choice(&[
-                (eventstream::frame::Priority::Batch, Priority::Batch),
-                (eventstream::frame::Priority::Medium, Priority::Medium),
-                (eventstream::frame::Priority::Critical, Priority::Critical),
+                (eventstream_core::frame::Priority::Batch, Priority::Batch),
+                (eventstream_core::frame::Priority::Medium, Priority::Medium),
+                (eventstream_core::frame::Priority::Critical, Priority::Critical),
             ])
             .unwrap();
         let topic = "ü/".repeat(1 + random.usize(..80));

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::capture;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::{connect, event, publish, read_answers};

@@ -1,9 +1,8 @@
-//! Replies on the control socket have codes, and keep the text that released commands match on.
+//! Replies on the control socket have codes.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 
-use eventstream_protocol::released_text;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::{Value, json};
 
@@ -17,11 +16,11 @@ pub(crate) fn assert_code(engine: &Engine, request: &Value, code: &str) -> Strin
 }
 
 #[test]
-fn each_reply_has_its_code_and_the_released_text() {
+fn each_reply_has_its_code() {
     let engine = Setup::default().start();
     let check = |request: Value, code: &str| assert_code(&engine, &request, code);
     for unknown in [json!({"command": "future", "x": 1}), json!({"command": "cluster", "ask": "future"})] {
-        assert!(released_text::is_unknown_command(&check(unknown, "unknown_command")));
+        check(unknown, "unknown_command");
     }
     check(json!(7), "bad_request");
     check(json!({"command": "set_state"}), "bad_request");
@@ -31,6 +30,6 @@ fn each_reply_has_its_code_and_the_released_text() {
     check(json!({"command": "cluster", "ask": "probe"}), "disabled");
     check(json!({"command": "reload"}), "ok");
     engine.rewrite_config("dedup: {capacity: 65536}\n");
-    assert!(released_text::needs_restart(&check(json!({"command": "reload"}), "needs_restart")));
+    check(json!({"command": "reload"}), "needs_restart");
     engine.drain().assert_balanced();
 }

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::time::Duration;
 
-use eventstream::config::Config;
-use eventstream::engine::{Control, Engine, ReloadError};
-use eventstream::frame::Class;
-use eventstream::publish::{Message, Priority, Status};
-use eventstream::storage::letters::LetterFilter;
-use eventstream::subscribe::{Delivered, Events, Item, SubscribeError, Subscription};
-use eventstream::worker::{EventView, Handler, Outcome, WindowView};
+use eventstream_client::{Message, Priority, Status};
+use eventstream_config::Config;
+use eventstream_control::engine::{Control, Engine, ReloadError};
+use eventstream_core::frame::Class;
+use eventstream_storage::letters::LetterFilter;
+use eventstream_subscribe::{Delivered, Events, Item, SubscribeError, Subscription};
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::local::config;
 use eventstream_tests::ports;
+use eventstream_worker::{EventView, Handler, Outcome, WindowView};
 
 fn publish(control: &Control, topic: &str, payloads: &[&str]) -> Vec<Status> {
     let publisher = control.publisher().unwrap();
@@ -187,9 +187,9 @@ fn an_embedded_publisher_fails_after_shutdown() {
     config.listen.tcp_port = ports::reserved();
     let engine = Engine::builder().config(config).start().unwrap();
     let publisher = engine.control().publisher().unwrap();
-    let urgent = Message::new("t", "1").priority(eventstream::frame::Priority::Critical.into());
+    let urgent = Message::new("t", "1").priority(eventstream_core::frame::Priority::Critical.into());
     assert_eq!(publisher.publish(urgent).unwrap().wait().unwrap().status, Status::Processed);
-    assert_eq!(Priority::from(eventstream::frame::Priority::Low), Priority::Low);
+    assert_eq!(Priority::from(eventstream_core::frame::Priority::Low), Priority::Low);
     let report = engine.drain();
     assert!(report.ledger.balanced && report.ledger.acks.asked == 1);
     let refused =

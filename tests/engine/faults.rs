@@ -3,8 +3,8 @@
 
 use std::net::UdpSocket;
 
-use eventstream::fault::Stage;
-use eventstream::frame::Priority;
+use eventstream_core::fault::Stage;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{event, publish};
 use eventstream_tests::engine_process::{Exited, Setup, count};
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use eventstream::config::Config;
+use eventstream_config::Config;
 use eventstream_support::process::{feed, workspace_root};
 use eventstream_tests::binaries;
 use eventstream_tests::data_directory::DataDir;

@@ -136,7 +136,7 @@ fn memory_use_equals_the_announced_size_and_does_not_grow() {
         .find_map(|line| line.strip_prefix("memory ")?.split(' ').next()?.parse().ok())
         .unwrap_or_else(|| panic!("no memory in {reported}"));
     // A spinning thread makes the engine pre-fault all its memory, except for the backlog.
-    let announced = announced - (eventstream::config::Config::default().control.backlog_bytes >> 20) as f64;
+    let announced = announced - (eventstream_config::Config::default().control.backlog_bytes >> 20) as f64;
     let engine = Setup::default().interface(&link.iface).config(SPINNING).start();
     // The binary's own pages depend on the build, and the kernel can reclaim them.
     let file_bytes = || memory_bytes(engine.pid(), "RssFile:").unwrap();

@@ -4,7 +4,7 @@ use std::os::fd::AsFd as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::capture;
 use eventstream_support::testbed::LinkCounters;
 use eventstream_tests::blast::{Blast, Sent};

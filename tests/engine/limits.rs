@@ -4,7 +4,7 @@
 use std::net::{TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::find_program;
 use eventstream_tests::client::{event, publish};
 use eventstream_tests::data_directory::DataDir;

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::blast::{Blast, Sent};
 use eventstream_tests::client::event;
 use eventstream_tests::engine_process::{Engine, Exited, Setup, sum};

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use eventstream::config::Config;
-use eventstream::control::State;
-use eventstream::engine::{Control, Engine};
-use eventstream::frame::{FrameHeader, Priority, encode};
-use eventstream::metrics::Report;
-use eventstream::runtime::clock::kernel_now;
-use eventstream::worker::Outcome;
+use eventstream_config::Config;
+use eventstream_control::engine::{Control, Engine};
+use eventstream_core::frame::{FrameHeader, Priority, encode};
+use eventstream_core::runtime::State;
+use eventstream_core::runtime::clock::kernel_now;
+use eventstream_metrics::Report;
 use eventstream_tests::blast::{Blast, Sent};
 use eventstream_tests::pipeline::FnHandler;
 use eventstream_tests::veth::{self, Veth};
+use eventstream_worker::Outcome;
 use hdrhistogram::Histogram;
 
 /// Handler time per event, which limits one data thread to 100,000 events per second.

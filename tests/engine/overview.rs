@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use eventstream::admin::Watcher;
-use eventstream::engine::Engine;
-use eventstream::frame::{Class, FrameHeader, Priority};
-use eventstream::worker::Outcome;
+use eventstream_control::engine::Engine;
+use eventstream_control::health::overview::Watcher;
+use eventstream_core::frame::{Class, FrameHeader, Priority};
 use eventstream_tests::blast::Blast;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
 use eventstream_tests::data_directory::DataDir;
@@ -19,6 +18,7 @@ use eventstream_tests::local::config;
 use eventstream_tests::pipeline::datagram;
 use eventstream_tests::subscriber::Subscriber;
 use eventstream_tests::veth::Veth;
+use eventstream_worker::Outcome;
 use serde_json::json;
 
 /// Polls `top --once` until its output contains `text`.

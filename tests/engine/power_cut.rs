@@ -7,6 +7,6 @@ pub fn power_cut(dir: &DataDir, seed: u64) -> usize {
     if !dir.journal().exists() {
         return 0; // the engine had not written anything yet
     }
-    let changed = eventstream::storage::disk::power_cut(&dir.journal(), &dir.path(), seed);
+    let changed = eventstream_storage::disk::power_cut(&dir.journal(), &dir.path(), seed);
     changed.expect("the journal is readable").len()
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;

@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use eventstream::admin::{ledger_table, prometheus, time_table};
-use eventstream::control::State;
-use eventstream::engine::Engine;
-use eventstream::frame::{Class, FrameHeader, Priority, encode};
-use eventstream::runtime::clock::unix_now;
-use eventstream::worker::Outcome;
+use eventstream_admin::{ledger_table, prometheus, time_table};
+use eventstream_control::engine::Engine;
+use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
+use eventstream_core::runtime::State;
+use eventstream_core::runtime::clock::unix_now;
 use eventstream_tests::client::wait_for;
 use eventstream_tests::local;
 use eventstream_tests::pipeline::FnHandler;
+use eventstream_worker::Outcome;
 
 const SMALL: &str = "limits: {frame_bytes: 65536}\ntcp: {large_slots: 1, slots: 16}\n";
 

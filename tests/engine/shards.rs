@@ -3,8 +3,8 @@
 use std::io::Write as _;
 use std::net::UdpSocket;
 
-use eventstream::frame::Priority;
-use eventstream::storage::log::Trust;
+use eventstream_core::frame::Priority;
+use eventstream_storage::log::Trust;
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::data_directory::{DataDir, map_records};

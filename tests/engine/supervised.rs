@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::binaries;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
 use eventstream_tests::data_directory::DataDir;

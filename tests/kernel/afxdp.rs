@@ -9,10 +9,11 @@ use std::os::fd::AsFd;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use eventstream::control::State;
-use eventstream::frame::{FrameHeader, Priority, encode};
-use eventstream::metrics::{Counter, MalformedReason};
-use eventstream::nic::{self, Attach, ChecksumPolicy, Mode, NetEvent, Require, Switch, XdpOptions};
+use eventstream_core::frame::{FrameHeader, Priority, encode};
+use eventstream_core::runtime::State;
+use eventstream_metrics::{Counter, MalformedReason};
+use eventstream_nic as nic;
+use eventstream_nic::{Attach, ChecksumPolicy, Mode, NetEvent, Require, Switch, XdpOptions};
 use eventstream_steer::Verdict;
 use eventstream_steer::maps::{CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, STEER_PARTIAL_CHECKSUMS};
 use eventstream_steer::stamp::STAMP_INTERVAL;

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use eventstream::nic::send_in_segments;
+use eventstream_nic::send_in_segments;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 
 use crate::link::{ENGINE, ethtool, ip, with_host};

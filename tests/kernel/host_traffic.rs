@@ -7,7 +7,8 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use eventstream::nic::{self, ChecksumPolicy, Mode, XdpOptions};
+use eventstream_nic as nic;
+use eventstream_nic::{ChecksumPolicy, Mode, XdpOptions};
 use eventstream_steer::Verdict;
 use eventstream_tests::skipped;
 use rustix::thread::{CapabilitySet, CapabilitySets};

@@ -4,8 +4,8 @@
 use std::net::UdpSocket;
 use std::process::Command;
 
-use eventstream::frame::Priority;
-use eventstream::nic::{Interface, PreparedNic, XdpOptions};
+use eventstream_core::frame::Priority;
+use eventstream_nic::{Interface, PreparedNic, XdpOptions};
 use eventstream_support::process::capture;
 use eventstream_support::wait;
 use eventstream_tests::binaries;

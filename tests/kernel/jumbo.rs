@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::subscriber::Subscriber;

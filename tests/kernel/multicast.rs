@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, UdpSocket};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Engine, Exited, Setup};
 use eventstream_tests::subscriber::Subscriber;

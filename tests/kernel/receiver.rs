@@ -2,16 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use eventstream::control::{State, StateCell};
-use eventstream::frame::{Limits, Parser, Priority, Transport};
-use eventstream::ingest::xdp::XdpBackend;
-use eventstream::ingest::{IngestAgent, Intake, IntakeSpec};
-use eventstream::memory::{Event, Frames, Releaser};
-use eventstream::metrics::{Counter, MalformedReason};
-use eventstream::nic::{Interface, NetWatch, NicSetup, QueueMode, QueueVerdicts, SteerProgram, XdpOptions};
-use eventstream::queue::mpsc;
-use eventstream::runtime::agent::{Agent, Blocking, Cycle};
-use eventstream::runtime::clock::{Clock, kernel_now};
+use eventstream_core::frame::{Limits, Parser, Priority, Transport};
+use eventstream_core::memory::{Event, Frames, Releaser};
+use eventstream_core::queue::mpsc;
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::clock::{Clock, kernel_now};
+use eventstream_core::runtime::{State, StateCell};
+use eventstream_ingest::xdp::XdpBackend;
+use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
+use eventstream_metrics::{Counter, MalformedReason};
+use eventstream_nic::{Interface, NetWatch, NicSetup, QueueMode, QueueVerdicts, SteerProgram, XdpOptions};
 use eventstream_steer::Verdict;
 use eventstream_support::wait;
 use rustix::event::{PollFd, PollFlags};
@@ -41,7 +41,7 @@ impl Receiver {
         let parser = Parser::new(limits, Transport::Udp, Priority::Critical, 7);
         let state = StateCell::new(State::Running);
         let clock = Clock::calibrated();
-        let agent = |ready: eventstream::nic::XskReady| {
+        let agent = |ready: eventstream_nic::XskReady| {
             let spec = IntakeSpec { pool: ready.pool, queue: producers.remove(0), parser: parser.clone(), waker: None };
             let backend = XdpBackend::new(ready.rings, clock.clone());
             let agent = IngestAgent::new(format!("xdp-{}", ready.queue), backend, Intake::new(spec), state.clone());
@@ -156,7 +156,7 @@ impl Receiver {
 
 /// Opens the interface. If AF_XDP is unavailable, reports the test as skipped and returns `None`.
 pub fn receiver(test: &str, options: &XdpOptions) -> Option<Receiver> {
-    let setup = eventstream::nic::open(options).expect("the interface exists");
+    let setup = eventstream_nic::open(options).expect("the interface exists");
     if setup.program.is_none() {
         eventstream_tests::skipped(test, &setup.modes[0].reason);
         return None;

@@ -3,5 +3,4 @@
 mod handlers;
 mod order;
 mod overload;
-mod released_paths;
 mod windows;

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use eventstream::control::State;
-use eventstream::dispatch::TopicEntry;
-use eventstream::frame::{Class, FrameHeader, Priority, encode};
-use eventstream::metrics::{Counter, Ledger};
-use eventstream::worker::Outcome;
+use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
+use eventstream_core::runtime::State;
+use eventstream_dispatch::TopicEntry;
+use eventstream_metrics::{Counter, Ledger};
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, topic};
+use eventstream_worker::Outcome;
 use fastrand::Rng;
 
 const SOURCES: usize = 3;

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eventstream::frame::{FLAG_ACK, FrameHeader, Priority, encode};
+use eventstream_core::frame::{FLAG_ACK, FrameHeader, Priority, encode};
 use serde_json::Value;
 
 /// Size of one ack (status, reason, ordinal and ID), in bytes.

@@ -4,8 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use eventstream::engine::Control;
-use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_control::engine::Control;
+use eventstream_core::frame::{FrameHeader, Priority, encode};
 use serde_json::Value;
 
 /// Timeout for operations that should succeed. Only a failing test waits this long.

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use eventstream::frame::Class;
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::format::RecordView;
-use eventstream::storage::log::{Findings, Item, Start, Survey, Trust};
+use eventstream_core::frame::Class;
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::format::RecordView;
+use eventstream_storage::log::{Findings, Item, Start, Survey, Trust};
 use tempfile::TempDir;
 
 use crate::publisher::payload_of;

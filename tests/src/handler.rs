@@ -1,6 +1,6 @@
 //! Closure-based handlers for tests.
 
-use eventstream::worker::{EventView, Handler, Outcome, WindowView};
+use eventstream_worker::{EventView, Handler, Outcome, WindowView};
 
 /// A handler made of a closure.
 pub struct FnHandler {

@@ -1,6 +1,6 @@
 //! Configurations for in-process engines.
 
-use eventstream::config::Config;
+use eventstream_config::Config;
 
 /// Returns a configuration with ephemeral loopback ports, plus the sections in `more`.
 pub fn config(more: &str) -> Config {

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use eventstream::frame::Priority;
-use eventstream::storage::log::Trust;
+use eventstream_core::frame::Priority;
+use eventstream_storage::log::Trust;
 use serde_json::Value;
 
 use crate::client::{WAIT_TIMEOUT, event};

@@ -8,25 +8,27 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eventstream::acks::{AckSender, AckStatus};
-use eventstream::control::{State, StateCell};
-use eventstream::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
-use eventstream::dispatch::{
-    BacklogSpec, Dispatcher, DispatcherSpec, Link, LinkSpec, SourceAccount, SpillPool, TopicEntry, TopicTableCell,
-    WindowLimits,
+use eventstream_core::acks::{AckSender, AckStatus};
+use eventstream_core::dead_letter::{
+    ByteRing, DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, ShedBudget,
 };
-use eventstream::frame::{Class, FrameHeader, Limits, Parser, Priority, Transport, encode};
-use eventstream::ingest::memory::{MemoryBackend, MemorySender};
-use eventstream::ingest::{IngestAgent, Intake, IntakeSpec};
-use eventstream::memory::{Event, FramePool, Frames, PoolGauges, PoolSpec, Region};
-use eventstream::metrics::{Counter, CounterBlock, Ledger, Processed, Totals};
-use eventstream::overload::{BacklogGauges, ShedNote, shed_notes};
-use eventstream::queue::{Feedback, Progress, mpsc, spsc};
-use eventstream::runtime::agent::Agent;
-use eventstream::runtime::clock::{Clock, Nanos};
-use eventstream::runtime::invoker::Invoker;
-use eventstream::storage::{ByteRing, DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, ShedBudget};
-use eventstream::worker::{RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
+use eventstream_core::frame::{Class, FrameHeader, Limits, Parser, Priority, Transport, encode};
+use eventstream_core::memory::{Event, FramePool, Frames, PoolGauges, PoolSpec, Region};
+use eventstream_core::overload::{BacklogGauges, ShedNote, shed_notes};
+use eventstream_core::queue::{Feedback, Progress, mpsc, spsc};
+use eventstream_core::runtime::agent::Agent;
+use eventstream_core::runtime::clock::{Clock, Nanos};
+use eventstream_core::runtime::invoker::Invoker;
+use eventstream_core::runtime::{State, StateCell};
+use eventstream_dispatch::{
+    BacklogSpec, Dispatcher, DispatcherSpec, Link, LinkSpec, SharedBacklog, SourceAccount, SpillPool, TopicEntry,
+    TopicTableCell, WindowLimits,
+};
+use eventstream_ingest::memory::{MemoryBackend, MemorySender};
+use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
+use eventstream_metrics::{Counter, CounterBlock, Ledger, Processed, Totals};
+use eventstream_worker::{RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
 
 pub use crate::handler::FnHandler;
 
@@ -281,7 +283,9 @@ impl Maker<'_> {
             let ((notes, noted), gauges) = (shed_notes(), self.observed.backlog.clone());
             self.observed.shed_notes = Some(noted);
             let burst_ns = self.spec.burst_ns;
-            agent = agent.with_backlog(BacklogSpec { pool, burst_ns, drain_ns: DRAIN_NS, threads, gauges, notes });
+            let shared = SharedBacklog::new(pool.slots(), 1);
+            agent =
+                agent.with_backlog(BacklogSpec { pool, burst_ns, drain_ns: DRAIN_NS, threads, gauges, notes }, shared);
         }
         self.observed.blocks.push(agent.counters().block());
         self.observed.stalled_links = agent.stalled_links_gauge();
@@ -353,7 +357,7 @@ impl Pipeline {
         let (producers, consumer) = mpsc::queue(spec.mpsc_depth, sources.len());
         let ingest_depth = consumer.depth();
         let senders = maker.sources(sources, producers);
-        let topics = TopicTableCell::with_windows(&spec.topics, spec.unnamed_window, parser(Priority::Critical));
+        let topics = TopicTableCell::new(&spec.topics, spec.unnamed_window, parser(Priority::Critical));
         let windowed = |pool| {
             Windows::new(WindowsSpec {
                 spill: SpillPool::new(pool),

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use fastrand::Rng;
 
 use crate::acks::{Ack, Reader, Responses, frame_with_ack};

@@ -6,7 +6,7 @@ use std::io::{self, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use eventstream::frame::{FLAG_ID, FLAG_TIME, Priority};
+use eventstream_core::frame::{FLAG_ID, FLAG_TIME, Priority};
 use serde_json::{Value, json};
 
 use crate::client::{WAIT_TIMEOUT, event, try_connect};

@@ -7,8 +7,8 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use eventstream::frame::Priority;
-use eventstream::metrics::Report;
+use eventstream_core::frame::Priority;
+use eventstream_metrics::Report;
 use eventstream_support::debian::Suite;
 use eventstream_support::process::{Process, capture, child_command, feed, workspace_root};
 use eventstream_tests::certificates::TestCa;
@@ -110,7 +110,7 @@ fn simulated_metrics() -> String {
     report.nic_drops[0].counters.insert("pps_allowance_exceeded".into(), 0);
     report.bridges =
         serde_json::from_value(json!([{"name": "b", "rejected": 1}, {"name": "b", "rejected": 2}])).unwrap();
-    eventstream::admin::prometheus(&report)
+    eventstream_admin::prometheus(&report)
 }
 
 #[test]

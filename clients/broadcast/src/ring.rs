@@ -256,6 +256,7 @@ fn store_words(words: &[AtomicU64], chunks: &[[u8; 8]]) {
 
 /// A ring contains a size or a position that no writer stores.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Corrupt;
 
 /// A reader's copy of a part of a ring. Its last record may be incomplete.

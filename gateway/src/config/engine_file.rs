@@ -165,7 +165,7 @@ impl Config {
         if engine.needs_tls && tls.is_none() {
             return Err("gateway.engine.tls: the engine's port uses TLS, so its bridges need this key".to_owned());
         }
-        if engine.needs_credentials && token_file.is_none() && tls.is_none_or(|tls| tls.certificate_file.is_none()) {
+        if engine.needs_credentials && token_file.is_none() && tls.is_none_or(|tls| tls.cert_file.is_none()) {
             return Err("gateway.engine.token_file: the engine authenticates its clients, so its bridges need this \
                         key or a client certificate; see docs/bridges.md"
                 .to_owned());

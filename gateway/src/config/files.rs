@@ -52,7 +52,7 @@ impl Snmp {
 
 impl TlsFiles {
     pub fn files(&self) -> Vec<NamedFile<'_>> {
-        configured(&[("ca_file", &self.ca_file), ("cert_file", &self.certificate_file), ("key_file", &self.key_file)])
+        configured(&[("ca_file", &self.ca_file), ("cert_file", &self.cert_file), ("key_file", &self.key_file)])
     }
 
     pub fn check_server_name(&self) -> Result<(), String> {

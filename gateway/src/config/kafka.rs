@@ -117,7 +117,7 @@ impl KafkaTarget {
             }
             let files = [
                 ("ssl.ca.location", &tls.ca_file),
-                ("ssl.certificate.location", &tls.certificate_file),
+                ("ssl.certificate.location", &tls.cert_file),
                 ("ssl.key.location", &tls.key_file),
             ];
             for (name, file) in files {

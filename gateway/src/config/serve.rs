@@ -60,7 +60,7 @@ settings! {
     #[derive(Clone, Debug)]
     pub struct Certificate {
         /// PEM file with the certificate, followed by any intermediate certificates.
-        pub certificate_file as "cert_file": PathBuf => PATH, required, alias("certificate_file");
+        pub cert_file: PathBuf => PATH, required;
         /// PEM file with the private key, which must not be encrypted.
         pub key_file: PathBuf => PATH, required;
     }
@@ -117,9 +117,9 @@ impl EngineAddress {
 impl Certificate {
     /// Loads the files, with the same checks as the engine. The dates are left to the caller.
     pub fn load(&self) -> Result<Identity, String> {
-        Identity::load(&self.certificate_file, &self.key_file).map_err(|error| match error {
+        Identity::load(&self.cert_file, &self.key_file).map_err(|error| match error {
             FileError::Certificate(why) => {
-                format!("listen.tls.cert_file: {}: {why}", self.certificate_file.display())
+                format!("listen.tls.cert_file: {}: {why}", self.cert_file.display())
             }
             FileError::Key(why) => format!("listen.tls.key_file: {}: {why}", self.key_file.display()),
         })
@@ -148,15 +148,15 @@ impl ServeConfig {
             let opened = std::fs::File::open(path);
             opened.map_err(|error| warnings.push(format!("{key}: {}: cannot be read: {error}", path.display()))).is_ok()
         };
-        if let Some(files @ Certificate { certificate_file, key_file }) = &self.listen.tls {
-            let has_certificate = is_readable("listen.tls.cert_file", certificate_file);
+        if let Some(files @ Certificate { cert_file, key_file }) = &self.listen.tls {
+            let has_certificate = is_readable("listen.tls.cert_file", cert_file);
             if is_readable("listen.tls.key_file", key_file) && has_certificate {
                 let checked = files.load()?.validity.check();
-                checked.map_err(|why| format!("listen.tls.cert_file: {}: {why}", certificate_file.display()))?;
+                checked.map_err(|why| format!("listen.tls.cert_file: {}: {why}", cert_file.display()))?;
             } else if has_certificate {
-                let checked = eventstream_net::tls::certificates(certificate_file)
+                let checked = eventstream_net::tls::certificates(cert_file)
                     .and_then(|chain| eventstream_net::tls::check_time(&chain[0]));
-                checked.map_err(|why| format!("listen.tls.cert_file: {}: {why}", certificate_file.display()))?;
+                checked.map_err(|why| format!("listen.tls.cert_file: {}: {why}", cert_file.display()))?;
             }
         }
         let ca_file = self.engine.tls.as_ref().and_then(|tls| tls.ca_file.as_deref());
@@ -170,7 +170,7 @@ impl ServeConfig {
         let (config, yaml_warnings) = from_yaml(text)?;
         let config = Self { yaml_warnings, ..config };
         config.log.directives()?;
-        if config.engine.tls.as_ref().is_some_and(|tls| tls.certificate_file.is_some() || tls.key_file.is_some()) {
+        if config.engine.tls.as_ref().is_some_and(|tls| tls.cert_file.is_some() || tls.key_file.is_some()) {
             return Err("engine.tls.cert_file: not allowed, because the gateway has no permissions of its own; \
                  callers authenticate with their own tokens"
                 .to_owned());
@@ -203,9 +203,8 @@ mod tests {
     fn errors_identify_the_invalid_setting() {
         for (text, named) in [
             ("listen: {address: '127.0.0.1:1'}", "engine"),
-            ("listen: {tls: {cert_file: c, certificate_file: c}}", "duplicate key, first set on line 1 as cert_file"),
             ("engine: {address: 'a:1', token_file: t}", "token_file"),
-            ("engine: {address: 'a:1', tls: {certificate_file: c, key_file: k}}", "no permissions of its own"),
+            ("engine: {address: 'a:1', tls: {cert_file: c, key_file: k}}", "no permissions of its own"),
             ("engine: {address: 'a:1'}\norigins: ['https://a/b']", "`https://a/b` is not a valid origin"),
             ("engine: {address: 'a:1'}\nlimits: {events: 0}", "limits.events: value 0 is outside"),
             ("engine: {address: 'a:1'}\nlimits: {buffered_bytes: 1}", "limits.buffered_bytes"),

@@ -68,8 +68,8 @@ words! {
     #[derive(Default)]
     Framing {
         #[default]
-        OctetCounting = "octet_count" | "octet_counting",
-        Lines = "newline" | "lines",
+        OctetCounting = "octet_count",
+        Lines = "newline",
     }
 }
 

@@ -238,7 +238,7 @@ impl HttpTarget {
     pub fn tls_files(&self) -> TlsFiles {
         TlsFiles {
             ca_file: self.ca_file.clone(),
-            certificate_file: self.cert_file.clone(),
+            cert_file: self.cert_file.clone(),
             key_file: self.key_file.clone(),
             server_name: self.server_name.clone(),
         }

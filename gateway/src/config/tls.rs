@@ -13,7 +13,7 @@ settings! {
         /// File containing the trusted CAs. Defaults to the system's CAs.
         pub ca_file: Option<PathBuf> => nullable(PATH);
         /// PEM file with a client certificate. Requires `key_file`.
-        pub certificate_file as "cert_file": Option<PathBuf> => nullable(PATH), alias("certificate_file");
+        pub cert_file: Option<PathBuf> => nullable(PATH);
         /// PEM file with the client certificate's private key.
         pub key_file: Option<PathBuf> => nullable(PATH);
         /// The name expected in the server's certificate, if it differs from the host name.
@@ -27,7 +27,7 @@ impl TlsFiles {
         if let Some(path) = &self.ca_file {
             tls = tls.ca_file(path);
         }
-        if let (Some(certificate), Some(key)) = (&self.certificate_file, &self.key_file) {
+        if let (Some(certificate), Some(key)) = (&self.cert_file, &self.key_file) {
             tls = tls.client_certificate(certificate, key);
         }
         match &self.server_name {
@@ -37,7 +37,7 @@ impl TlsFiles {
     }
 
     pub fn check(&self) -> Result<(), String> {
-        match (&self.certificate_file, &self.key_file) {
+        match (&self.cert_file, &self.key_file) {
             (Some(_), None) | (None, Some(_)) => Err("tls: cert_file and key_file must be set together".to_owned()),
             _ => Ok(()),
         }

@@ -115,7 +115,7 @@ impl Gateway {
 pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>) -> Result<(), String> {
     let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     let ServeConfig { engine, listen, status, origins, limits, .. } = config;
-    let own = listen.tls.iter().map(|tls| ("listen.tls.cert_file".to_owned(), tls.certificate_file.clone()));
+    let own = listen.tls.iter().map(|tls| ("listen.tls.cert_file".to_owned(), tls.cert_file.clone()));
     certificates::watch(own.chain(certificates::files("engine", engine.tls.as_ref())));
     let engine = Arc::new(Engine::new(engine).map_err(|error| in_file(&error))?);
     let tls = listen.tls.map(Tls::new).transpose().map_err(|error| in_file(&error))?.map(Arc::new);

@@ -12,7 +12,7 @@ pub const RECEIVER: Terms<'_> = Terms::client("the gateway", "the receiver", "`c
 pub const SERVER: Terms<'_> = Terms::client("the gateway", "the server", "`ca_file`", "`cert_file`");
 
 pub fn client_files(files: &TlsFiles) -> ClientFiles<'_> {
-    ClientFiles::new(files.ca_file.as_deref(), files.certificate_file.as_deref().zip(files.key_file.as_deref()))
+    ClientFiles::new(files.ca_file.as_deref(), files.cert_file.as_deref().zip(files.key_file.as_deref()))
 }
 
 /// Returns a configuration that verifies the server's certificate chain. If `verifies_name` is set, the certificate

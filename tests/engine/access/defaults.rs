@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};
 use std::process::{Command, Output};
 
-use eventstream::frame::Priority;
 use eventstream_client::{Endpoint, Publisher, Subscription};
+use eventstream_core::frame::Priority;
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::event;
 use eventstream_tests::engine_process::{Setup, count};

@@ -4,8 +4,8 @@ use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use eventstream::frame::Priority;
 use eventstream_client::{Error, Options, Publisher};
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, event, read_answers};
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::http::{get, get_as};

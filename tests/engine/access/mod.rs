@@ -198,7 +198,8 @@ fn a_user_publishes_at_its_rate_and_loses_nothing() {
 #[test]
 fn an_embedded_publisher_needs_no_user() {
     let users = Users::new();
-    let engine = eventstream::engine::Engine::builder().config(local::config(&users.section(""))).start().unwrap();
+    let engine =
+        eventstream_control::engine::Engine::builder().config(local::config(&users.section(""))).start().unwrap();
     let publisher = engine.control().publisher().unwrap();
     assert_eq!(publish(&publisher, "own").unwrap().status, Status::Processed);
     drop(publisher);

@@ -3,8 +3,8 @@
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
 
-use eventstream::frame::Priority;
 use eventstream_client::{Endpoint, Message};
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::http::{self, Answer};

@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-use eventstream::frame::Priority;
 use eventstream_client::{Delivery, Start, Subscriber, Subscription};
+use eventstream_core::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
 use eventstream_tests::mounted::Mounted;

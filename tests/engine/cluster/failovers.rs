@@ -8,7 +8,7 @@
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::chosen;
 use eventstream_tests::client::connect;

@@ -23,8 +23,8 @@ use std::net::UdpSocket;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream_client::Status;
+use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, Publisher, payload_of};

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::Error;
 use eventstream_support::testbed::in_namespace;
 use eventstream_support::testbed::network::Network;

@@ -3,8 +3,8 @@
 use std::io::Write as _;
 use std::ops::Range;
 
-use eventstream::frame::Priority;
 use eventstream_client::{Delivery, Error, Position, Start, Subscriber, Subscription};
+use eventstream_core::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::data_directory::DataDir;

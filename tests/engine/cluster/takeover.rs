@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_tests::acks::wire_id;
 use eventstream_tests::client::event;
 use eventstream_tests::engine_process::count;

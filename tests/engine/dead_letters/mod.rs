@@ -13,23 +13,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use eventstream::control::State;
-use eventstream::engine::{Control, Engine};
-use eventstream::frame::{Class, FrameHeader, Priority, encode};
-use eventstream::metrics::{DeadLetterReason, Report};
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::format::{LetterQueue, Reference};
-use eventstream::storage::letters::{HeldLetters, Letter, LetterFilter, LetterOptions, Letters};
-use eventstream::storage::log::{Fsync, Item, Start, Survey, Trust};
-use eventstream::storage::topics::TopicFilter;
-use eventstream::storage::{ReplayOrder, ReplayStatus};
-use eventstream::worker::Outcome;
+use eventstream_control::engine::{Control, Engine};
+use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
+use eventstream_core::letter_options::LetterOptions;
+use eventstream_core::log_options::Fsync;
+use eventstream_core::runtime::State;
+use eventstream_metrics::{DeadLetterReason, Report};
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::format::{LetterQueue, Reference};
+use eventstream_storage::letters::{HeldLetters, Letter, LetterFilter, Letters};
+use eventstream_storage::log::{Item, Start, Survey, Trust};
+use eventstream_storage::topics::TopicFilter;
+use eventstream_storage::{ReplayOrder, ReplayStatus};
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::{connect, wait_for};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::handler::FnHandler;
 use eventstream_tests::local;
 use eventstream_tests::publisher::{DEAD_LETTERED, DURABLE};
+use eventstream_worker::Outcome;
 use tempfile::TempDir;
 
 fn letters(usually: u64) -> u64 {
@@ -342,7 +344,7 @@ fn recovery_follows_references_between_dead_letter_queues() {
         frame: first.frame,
     };
     let mut shed = queue(LetterQueue::Shed);
-    let place = shed.append_again(&letter, first.time_ns, Some(was)).unwrap();
+    let place = shed.append_rejected(&letter, (None, None), first.time_ns, Some(was)).unwrap();
     assert_eq!(shed.remove(place, true, first.time_ns), Ok(true));
     shed.close(1).unwrap();
     drop((shed, failed));

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::acks::frame_with_ack;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::data_directory::DataDir;

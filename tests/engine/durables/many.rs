@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;

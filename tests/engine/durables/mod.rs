@@ -13,7 +13,7 @@ mod taking_over;
 
 use std::io::Write as _;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::data_directory::DataDir;

@@ -1,14 +1,15 @@
 //! A discarded input reaches neither the log nor a subscriber, and dead letters can omit their payloads.
 
-use eventstream::engine::{LetterFilter, State};
-use eventstream::publish::{Message, Publisher, Status};
-use eventstream::subscribe::Subscription;
-use eventstream::worker::{EventView, Handler, HandlerContext, Outcome, TestWorker, WindowView, handler_fn};
+use eventstream_client::{Message, Publisher, Status};
+use eventstream_core::runtime::State;
+use eventstream_storage::letters::LetterFilter;
+use eventstream_subscribe::Subscription;
 use eventstream_tests::binaries;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::local::config;
 use eventstream_tests::ports::{free_ports, reserved};
+use eventstream_worker::{EventView, Handler, HandlerContext, Outcome, TestWorker, WindowView, handler_fn};
 
 use super::rules::{TRANSACTIONAL, WINDOWED, read, replay};
 use super::{cluster, eventually, publish, start, stored, text};

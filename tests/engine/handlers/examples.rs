@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-use eventstream::publish::{Message, Publisher, Status};
+use eventstream_client::{Message, Publisher, Status};
 use eventstream_support::process::{Process, child_command};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, count};
@@ -60,8 +60,9 @@ fn the_order_book_equals_a_model_although_both_feeds_lose_packets() {
     assert!(metrics.contains("\neventstream_application_orders{worker=\"transactional-0\"} "), "{metrics}");
     let exited = engine.drain();
     exited.assert_balanced();
-    let requests = &exited.report["application"]["counters"]["requests"]["workers"];
-    assert!(requests["transactional-0"].as_u64() > Some(0) && requests["batch-0"] == 0, "{requests}");
+    let requests = &exited.report["application"]["counters"]["requests"]["series"];
+    let of = |worker: &str| requests.as_array()?.iter().find(|series| series["worker"] == worker)?["value"].as_u64();
+    assert!(of("transactional-0") > Some(0) && of("batch-0") == Some(0), "{requests}");
     assert_eq!(Vec::from_iter(stored(&dir, "book/best").into_iter().map(|(_, prices)| prices)), model);
     let on_feeds: usize = stored(&dir, "feed")
         .iter()

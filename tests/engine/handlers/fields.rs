@@ -1,9 +1,9 @@
 //! A handler sees the same fields and payloads, whether a record reaches it as a typed row or as JSON.
 
-use eventstream::subscribe::Subscription;
-use eventstream::worker::{EventView, FieldKey, Handler, HandlerContext, Outcome};
+use eventstream_subscribe::Subscription;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::ports::free_ports;
+use eventstream_worker::{EventView, FieldKey, Handler, HandlerContext, Outcome};
 use serde_json::Value;
 
 use super::rules::{WINDOWED, read};

@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use eventstream::control::State;
-use eventstream::engine::{Control, Engine};
-use eventstream::publish::{Message, PublishError, Publisher, Status};
-use eventstream::worker::{EventView, Handler, HandlerContext, Outcome, handler_fn};
+use eventstream_client::{Error as PublishError, Message, Publisher, Status};
+use eventstream_control::engine::{Control, Engine};
+use eventstream_core::runtime::State;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::local::config;
 use eventstream_tests::ports::free_ports;
+use eventstream_worker::{EventView, Handler, HandlerContext, Outcome, handler_fn};
 
 use super::{cluster, eventually, numbers, publish, sleep_ms, start};
 

@@ -17,16 +17,16 @@ mod telemetry;
 
 use std::time::Duration;
 
-use eventstream::engine::{Control, Engine};
-use eventstream::publish::{Acknowledgement, Message};
-use eventstream::storage::log::Trust;
-use eventstream::worker::Handler;
+use eventstream_client::{Acknowledgement, Message};
+use eventstream_control::engine::{Control, Engine};
+use eventstream_storage::log::Trust;
 use eventstream_support::wait;
 use eventstream_tests::binaries;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::{DataDir, map_records};
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::local::config;
+use eventstream_worker::Handler;
 
 /// Runs the telemetry example, with its state beside the data directory.
 pub fn telemetry(setup: Setup, dir: &DataDir) -> Setup {

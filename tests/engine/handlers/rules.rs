@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use eventstream::engine::{Control, LetterFilter, ReplayOrder};
-use eventstream::metrics::MalformedReason::{ReservedTopic, TopicEmpty, TopicWildcard};
-use eventstream::publish::{Message, Status};
-use eventstream::subscribe::{Events, Item, Subscription};
-use eventstream::worker::{EmitError, EventView, HandlerContext, Outcome, handler_fn};
+use eventstream_client::{Message, Status};
+use eventstream_control::engine::Control;
+use eventstream_metrics::MalformedReason::{ReservedTopic, TopicEmpty, TopicWildcard};
+use eventstream_storage::ReplayOrder;
+use eventstream_storage::letters::LetterFilter;
+use eventstream_subscribe::{Events, Item, Subscription};
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::ports::free_ports;
+use eventstream_worker::{EmitError, EventView, HandlerContext, Outcome, handler_fn};
 
 use super::{cluster, eventually, numbers, publish, start, text};
 

@@ -4,12 +4,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use eventstream::engine::{Control, Engine};
-use eventstream::subscribe::Subscription;
-use eventstream::worker::{EventView, Handler, HandlerContext, Outcome, handler_fn};
+use eventstream_control::engine::{Control, Engine};
+use eventstream_subscribe::Subscription;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::local::config;
 use eventstream_tests::ports::free_ports;
+use eventstream_worker::{EventView, Handler, HandlerContext, Outcome, handler_fn};
 
 use super::lifecycle::lead;
 use super::rules::read;

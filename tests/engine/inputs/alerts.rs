@@ -4,8 +4,8 @@ use std::net::UdpSocket;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use eventstream::storage::format::RecordView;
-use eventstream::storage::log::Trust;
+use eventstream_storage::format::RecordView;
+use eventstream_storage::log::Trust;
 use eventstream_support::{http, wait};
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::{DataDir, map_records};

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use eventstream::engine::{Control, Engine};
-use eventstream::frame::Class;
-use eventstream::metrics::Report;
-use eventstream::worker::Outcome;
+use eventstream_control::engine::{Control, Engine};
+use eventstream_core::frame::Class;
+use eventstream_metrics::Report;
 use eventstream_tests::local;
 use eventstream_tests::pipeline::FnHandler;
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::veth::Veth;
+use eventstream_worker::Outcome;
 
 const LINE: &[u8] = b"web.requests.count:1|c\n";
 

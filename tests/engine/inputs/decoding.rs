@@ -297,7 +297,7 @@ fn records_that_exceed_a_umem_frame_are_decoded_over_af_xdp() {
 fn invalid_decoder_settings_are_rejected_at_their_position() {
     let parse = |keys: &str| {
         let text = format!("inputs:\n- topic: t\n  {}", keys.replace("; ", "\n  "));
-        eventstream::config::Config::parse(&text, "c.yaml").map_err(|errors| errors.to_string())
+        eventstream_config::Config::parse(&text, "c.yaml").map_err(|errors| errors.to_string())
     };
     for (keys, expected) in [
         ("udp_port: 1; decode: syslog; where: sevrity < 3", "5:10: inputs[0].where: column 1: unknown field `sevrity`"),

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};
 use std::time::{Duration, SystemTime};
 
-use eventstream::storage::checked_line;
+use eventstream_storage::checked_line;
 use eventstream_support::wait;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;

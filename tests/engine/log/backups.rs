@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::binaries;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
@@ -138,27 +138,10 @@ fn commands_refuse_a_backup_in_a_newer_format() {
     engine.drain().assert_balanced();
     fs::write(backup.path().join("backup"), r#"{"version": 2}"#).unwrap();
     let target = copy.path();
-    for command in [["log", "export"], ["log", "decompress"], ["backup", target.to_str().unwrap()]] {
+    for command in [["log", "export"], ["backup", target.to_str().unwrap()]] {
         let (code, text) = run(&command, &backup.path());
         assert!(code == 2 && text.contains("format version 2"), "{command:?}: {text}");
     }
-}
-
-#[test]
-fn a_conversion_refuses_a_backup_whose_loss_it_would_hide() {
-    let (dir, backup) = (DataDir::new(), DataDir::new());
-    let engine = Setup::default().config(&config(&dir, "fsync: every")).start();
-    assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], 0..100), [DURABLE]);
-    back_up(&engine, &backup);
-    engine.drain().assert_balanced();
-    let convert = || run(&["log", "decompress", "--keep-format", "5"], &backup.path());
-    assert_eq!(convert().0, 0);
-    let manifest: Value = serde_json::from_slice(&fs::read(backup.path().join("backup")).unwrap()).unwrap();
-    let mut segments = manifest["segments"].as_object().unwrap().iter();
-    let (name, _) = segments.find(|(_, listed)| listed["bytes"].as_u64() > Some(1000)).unwrap();
-    fs::File::options().write(true).open(backup.path().join(name)).unwrap().set_len(1000).unwrap();
-    let (code, text) = convert();
-    assert!(code == 2 && text.contains("has only 1000 of"), "{text}");
 }
 
 #[test]

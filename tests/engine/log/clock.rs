@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::publisher::{DUPLICATE, DURABLE};

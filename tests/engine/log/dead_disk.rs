@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::Process;
 use eventstream_tests::acks::{Ack, Reader, frame_with_ack};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};

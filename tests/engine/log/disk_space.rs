@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::process::Command;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, event};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Exited, Setup, count};

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::publish;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};

@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::acks::frame_with_ack;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};

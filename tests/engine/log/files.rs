@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::capture;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;

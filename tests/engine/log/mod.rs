@@ -20,7 +20,7 @@ use std::collections::HashMap;
 use std::io::Write as _;
 use std::net::TcpStream;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
 use eventstream_tests::data_directory::{DataDir, Logged};

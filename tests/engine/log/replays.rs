@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::process::Stdio;
 
-use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_support::process::Process;
 use eventstream_tests::acks::wire_id;
 use eventstream_tests::data_directory::DataDir;

@@ -4,10 +4,11 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use eventstream::frame::Class;
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::format::Record;
-use eventstream::storage::log::{EventLog, Fsync, Item, LogOptions, Recovery, Start};
+use eventstream_core::frame::Class;
+use eventstream_core::log_options::{Fsync, LogOptions};
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::format::Record;
+use eventstream_storage::log::{EventLog, Item, Recovery, Start};
 use tempfile::TempDir;
 
 use super::{file, frame};

@@ -121,7 +121,7 @@ fn a_locked_directory_can_only_be_read_and_a_missing_one_is_rejected() {
         let read = run(words, scratch.path());
         assert!(read.code == 0 && !read.out.is_empty() && !read.out.contains("not closed"), "{words}: {}", read.err);
     }
-    for words in ["log import", "log decompress", "dlq list", "dlq purge --all", "dlq stats"] {
+    for words in ["log import", "dlq list", "dlq purge --all", "dlq stats"] {
         let refused = run(words, scratch.path());
         let expected = format!("in use by eventstream log import, pid {}", holder.id());
         assert!(refused.code == 2 && refused.err.contains(&expected), "{words}: {}", refused.err);

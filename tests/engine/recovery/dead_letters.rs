@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use eventstream::frame::Class;
-use eventstream::metrics::DeadLetterReason;
-use eventstream::storage::directory::{DataDirectory, Owner};
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::format::LetterQueue;
-use eventstream::storage::letters::{Letter, LetterOptions, Letters};
-use eventstream::storage::log::Fsync;
+use eventstream_core::frame::Class;
+use eventstream_core::letter_options::LetterOptions;
+use eventstream_core::log_options::Fsync;
+use eventstream_metrics::DeadLetterReason;
+use eventstream_storage::directory::{DataDirectory, Owner};
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::format::LetterQueue;
+use eventstream_storage::letters::{Letter, Letters};
 use tempfile::TempDir;
 
 use super::{frame, run};

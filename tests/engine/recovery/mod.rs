@@ -9,7 +9,7 @@ mod power;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_support::process;
 use eventstream_tests::binaries;
 

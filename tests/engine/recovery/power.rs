@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, Write as _};
 use std::process::Stdio;
 
-use eventstream::storage::disk::power_cut;
+use eventstream_storage::disk::power_cut;
 use eventstream_support::process::Process;
 use fastrand::Rng;
 use tempfile::TempDir;

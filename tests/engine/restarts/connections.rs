@@ -3,8 +3,8 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 
-use eventstream::frame::Priority;
-use eventstream::storage::log::Trust;
+use eventstream_core::frame::Priority;
+use eventstream_storage::log::Trust;
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::data_directory::{DataDir, map_records};

@@ -5,7 +5,6 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
-use eventstream_protocol::released_text::recorded;
 use eventstream_support::process::{capture, tool};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::data_directory::DataDir;
@@ -153,12 +152,6 @@ fn error_after(reply: &str) -> String {
     BufReader::new(&stream).read_line(&mut String::new()).unwrap();
     writeln!(&stream, "{reply}").unwrap();
     successor.refused().1
-}
-
-#[test]
-fn a_release_without_takeovers_is_not_stopped_for_a_successor_that_cannot_start() {
-    // The successor would send SIGTERM to this process.
-    assert!(error_after(recorded("unknown_command")[0]).contains("EADDRINUSE"));
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::ops::Range;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use eventstream::frame::{FLAG_ACK, FrameHeader, Priority, encode};
-use eventstream::storage::log::Trust;
+use eventstream_core::frame::{FLAG_ACK, FrameHeader, Priority, encode};
+use eventstream_storage::log::Trust;
 use eventstream_support::process::Process;
 use eventstream_tests::binaries;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::mpsc;
 use std::thread;
 
-use eventstream::storage::log::Trust;
+use eventstream_storage::log::Trust;
 use eventstream_tests::data_directory::{DataDir, map_records};
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::numbered::{Sender, missing_from, number_of};

@@ -3,8 +3,8 @@
 use std::net::UdpSocket;
 use std::process::{Command, Stdio};
 
-use eventstream::frame::{FrameHeader, Priority, encode};
-use eventstream::storage::log::Trust;
+use eventstream_core::frame::{FrameHeader, Priority, encode};
+use eventstream_storage::log::Trust;
 use eventstream_support::process::Process;
 use eventstream_tests::binaries;
 use eventstream_tests::data_directory::{DataDir, map_records};

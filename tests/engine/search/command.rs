@@ -5,8 +5,8 @@ use std::net::{TcpListener, UdpSocket};
 use std::process::{Command, Stdio};
 use std::thread::JoinHandle;
 
-use eventstream::frame::Priority;
 use eventstream_client::Endpoint;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::Process;
 use eventstream_tests::binaries;
 use eventstream_tests::client::event;

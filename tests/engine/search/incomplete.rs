@@ -86,7 +86,7 @@ fn retention_on_a_quiet_stream_affects_only_the_times_of_the_deleted_events() {
         Setup::default().config(&(dir.storage("retention_age_ms: 1000") + "dedup: {window_ms: 1000}\n")).start();
     let address = address(&engine);
     publish(&Endpoint::new(&address), "a", ["1"]);
-    let afterwards = format!("@{}", eventstream::runtime::clock::unix_now() + 1);
+    let afterwards = format!("@{}", eventstream_core::runtime::clock::unix_now() + 1);
     let run = |since: &str| search(&["a", "--since", since, "--address", &address]);
     engine.wait_until("retention", |_| run("1h").stdout.is_empty());
     assert_incomplete(&run("1h"), "retention has deleted");

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use eventstream::frame::{Class, Priority};
-use eventstream::search::{Catalog, Limits, Plan};
-use eventstream::storage::TopicFilter;
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::format::Record;
-use eventstream::storage::log::{EventLog, Fsync, Item, LogOptions, Start, Survey, Trust, View};
 use eventstream_client::{Search, SearchEnd, SearchItem};
+use eventstream_core::frame::{Class, Priority};
+use eventstream_core::log_options::{Fsync, LogOptions};
+use eventstream_search::{Catalog, Limits, Plan};
+use eventstream_storage::TopicFilter;
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::format::Record;
+use eventstream_storage::log::{EventLog, Item, Start, Survey, Trust, View};
 use eventstream_tests::client::event;
 use fastrand::Rng;
 use proptest::prelude::*;
@@ -153,7 +154,7 @@ fn assert_rows(catalog: &Catalog, search: Search, expected: &[&Stored], every_se
     let row = |item: SearchItem| {
         let SearchItem::Row(row) = item else { panic!("{item:?}") };
         let row = Value::from(row);
-        let start_ns = eventstream::admin::parse_time(row["start"].as_str().unwrap()).unwrap();
+        let start_ns = eventstream_search::time::parse(row["start"].as_str().unwrap()).unwrap();
         let key = (start_ns, row["topic"].as_str().unwrap().to_owned(), row["port"].as_u64());
         (key, ["count", "bytes", "max_bytes"].map(|name| row[name].as_u64().unwrap_or_default()))
     };

@@ -17,7 +17,7 @@ use super::{address, search};
 fn rows_count_in_their_windows_and_their_gaps_are_reported() {
     let time = |hour: u64, minute: u64| format!("2026-03-14T{hour:02}:{minute:02}:00.000Z");
     let line = |topic, stored: String, payload: String| {
-        let time_ns = eventstream::admin::parse_time(&stored).unwrap();
+        let time_ns = eventstream_search::time::parse(&stored).unwrap();
         format!("{}\n", json!({"topic": topic, "payload": payload, "received_time_ns": time_ns}))
     };
     // Each row is stored ten minutes after its hour, and after a record of the next one.
@@ -62,7 +62,7 @@ fn a_directory_search_finds_the_rows_of_a_backlog() {
     let line = |hour: u64, stored_hour: u64| {
         let [start, end, stored] = [hour, hour + 1, stored_hour].map(|hour| format!("2026-03-14T{hour:02}:00:00.000Z"));
         let row = format!(r#"{{"start":"{start}","end":"{end}","count":1,"bytes":100}}"#);
-        let time_ns = eventstream::admin::parse_time(&stored).unwrap();
+        let time_ns = eventstream_search::time::parse(&stored).unwrap();
         format!("{}\n", json!({"topic": "rows", "payload": row, "received_time_ns": time_ns}))
     };
     let dir = DataDir::new();

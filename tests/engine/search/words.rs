@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use eventstream::frame::{Class, Priority};
-use eventstream::search::Catalog;
-use eventstream::storage::disk::RealDisk;
-use eventstream::storage::format::Record;
-use eventstream::storage::log::{EventLog, Fsync, LogOptions};
 use eventstream_client::{Search, SearchItem};
+use eventstream_core::frame::{Class, Priority};
+use eventstream_core::log_options::{Fsync, LogOptions};
+use eventstream_search::Catalog;
+use eventstream_storage::disk::RealDisk;
+use eventstream_storage::format::Record;
+use eventstream_storage::log::EventLog;
 use eventstream_tests::client::event;
 use fastrand::Rng;
 use serde_json::{Value, json};

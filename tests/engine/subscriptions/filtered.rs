@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::Command;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::binaries;
 use eventstream_tests::bridge::{engine, group, wait_until};
 use eventstream_tests::client::{connect, event};

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::Process;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::engine_process::Setup;

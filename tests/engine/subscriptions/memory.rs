@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::process::Command;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_support::process::capture;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::data_directory::DataDir;

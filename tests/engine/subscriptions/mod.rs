@@ -11,7 +11,7 @@ mod slow;
 use std::io::Write as _;
 use std::net::{Shutdown, TcpStream};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{connect, event, read_answers};
 use eventstream_tests::engine_process::Setup;
 

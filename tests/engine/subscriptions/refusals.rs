@@ -1,6 +1,6 @@
 //! Invalid subscriptions are rejected with an error code, and the connection stays open.
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::connect;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, sum};

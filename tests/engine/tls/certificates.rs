@@ -159,7 +159,7 @@ fn expired_certificates_are_served_and_reported_on_every_port() {
     let settings = Vec::from_iter(findings.map(|it| it["subject"].as_str().unwrap().split_once(':').unwrap().0));
     assert_eq!(settings, ["tls.cert_file", "admin.tls.cert_file", "inputs[0].tls.cert_file"]);
     assert!(finding(&report, "cluster_certificate_expires").is_some());
-    let metrics = eventstream::admin::prometheus(&serde_json::from_value(report).unwrap());
+    let metrics = eventstream_admin::prometheus(&serde_json::from_value(report).unwrap());
     let series = metrics.lines().filter(|line| line.starts_with("eventstream_certificate_expiry_timestamp_seconds{"));
     assert_eq!(series.count(), 6, "four certificates and two CAs");
 

@@ -7,10 +7,10 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream_client::{
     Delivery, Endpoint, Message, Options, Publisher, Receipt, Start, Status, Subscriber, Subscription, Tls,
 };
+use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_support::wait;
 use eventstream_tests::certificates::{Signed, TestCa};
 use eventstream_tests::client::WAIT_TIMEOUT;
@@ -182,14 +182,14 @@ fn a_drain_accepts_data_that_clients_already_sent() {
 fn a_program_publishes_to_its_own_engine_without_a_certificate() {
     let authority = TestCa::new();
     let config = eventstream_tests::local::config(&authority.sign("127.0.0.1").section("client_ca_file: /dev/null"));
-    let Err(error) = eventstream::engine::Engine::builder().config(config).start() else {
+    let Err(error) = eventstream_control::engine::Engine::builder().config(config).start() else {
         panic!("the engine started without a CA")
     };
     assert!(error.0.contains("tls.client_ca_file") && error.0.contains("has no certificate"), "{error}");
 
     let more = format!("client_ca_file: {}", authority.file().display());
     let config = eventstream_tests::local::config(&authority.sign("127.0.0.1").section(&more));
-    let engine = eventstream::engine::Engine::builder().config(config).start().unwrap();
+    let engine = eventstream_control::engine::Engine::builder().config(config).start().unwrap();
     let publisher = engine.control().publisher().unwrap();
     let receipts: Vec<_> = (0..100u8).map(|n| publisher.publish(Message::new("own", &[n])).unwrap()).collect();
     assert_eq!(statuses(&receipts), [Status::Processed; 100]);

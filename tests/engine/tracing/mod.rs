@@ -6,7 +6,7 @@ mod collector;
 use std::io::Write as _;
 use std::time::Duration;
 
-use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, publish};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};

@@ -30,7 +30,7 @@ fn a_missing_file_is_a_warning_and_with_strict_an_error() {
     for (key, expected) in
         [(signed.key.to_str().unwrap(), [0, 0]), (&missing, [0, 2]), (other.key.to_str().unwrap(), [2, 2])]
     {
-        let tls = format!("{{certificate_file: {}, key_file: {key}}}", signed.certificate.display());
+        let tls = format!("{{cert_file: {}, key_file: {key}}}", signed.certificate.display());
         let config = format!("engine: {{address: '127.0.0.1:1'}}\nlisten: {{tls: {tls}}}\n");
         let codes = [&["serve"][..], &["serve", "--strict"]].map(|words| check_with(words, config.as_bytes()).0.code());
         assert_eq!(codes, expected.map(Some), "{key}");

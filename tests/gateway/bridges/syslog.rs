@@ -21,7 +21,7 @@ fn a_receiver_that_closes_or_stalls_gets_each_message_once() {
     let (dir, listener) = (DataDir::new(), listen(32 << 10));
     let engine = engine(&dir);
     let target = format!(
-        "syslog: {{address: '{}', transport: tcp, framing: lines, timeout_ms: 200, settle_ms: 100}}",
+        "syslog: {{address: '{}', transport: tcp, framing: newline, timeout_ms: 200, settle_ms: 100}}",
         listener.local_addr().unwrap()
     );
     let gateway = Gateway::start(&engine, "", &target);
@@ -74,7 +74,7 @@ fn a_receiver_that_keeps_stalling_gets_acks_for_what_it_has_read() {
     let listener = listen(32 << 10);
     let engine = engine(&dir);
     publish(&engine, numbered(1000).map(|line| line + &" ".repeat(1000)));
-    let options = "transport: tcp, framing: lines, timeout_ms: 200, settle_ms: 1s";
+    let options = "transport: tcp, framing: newline, timeout_ms: 200, settle_ms: 1s";
     let gateway = Gateway::start(&engine, "", &relay_to(&listener, options));
     let mut lines = BufReader::new(listener.accept().unwrap().0).lines();
     // Each round reads more than the buffer of 64 KiB.
@@ -128,7 +128,7 @@ fn messages_beyond_max_in_flight_are_sent_at_once_and_resent_until_they_settle()
     let engine = engine(&dir);
     publish(&engine, numbered(500));
     let start = |settle: &str| {
-        let target = relay_to(&listener, &format!("transport: tcp, framing: lines, settle_ms: {settle}"));
+        let target = relay_to(&listener, &format!("transport: tcp, framing: newline, settle_ms: {settle}"));
         Gateway::start(&engine, "max_in_flight: 20", &target)
     };
     let gateway = start("60s");
@@ -155,7 +155,7 @@ fn a_gateway_that_shares_its_group_does_not_read_ahead() {
     let (dir, listeners) = (DataDir::new(), [listen(1 << 20), listen(1 << 20)]);
     let engine = engine(&dir);
     let gateways = listeners.each_ref().map(|listener| {
-        let target = relay_to(listener, "transport: tcp, framing: lines, settle_ms: 300");
+        let target = relay_to(listener, "transport: tcp, framing: newline, settle_ms: 300");
         Gateway::start(&engine, "max_in_flight: 50", &target)
     });
     wait_until("both members", || group(&engine)["members"] == 2);
@@ -235,7 +235,7 @@ fn a_relp_session_that_dies_before_its_responses_is_replaced() {
 #[test]
 fn a_stalled_receiver_is_waited_for_until_its_packets_vanish() {
     let (dir, listener) = (DataDir::new(), listen(32 << 10));
-    let (engine, target) = (engine(&dir), relay_to(&listener, "transport: tcp, framing: lines, timeout_ms: 200"));
+    let (engine, target) = (engine(&dir), relay_to(&listener, "transport: tcp, framing: newline, timeout_ms: 200"));
     publish(&engine, numbered(20_000));
     let gateway = Gateway::start(&engine, "", &target);
     let _stalled = listener.accept().unwrap();

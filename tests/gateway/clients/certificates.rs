@@ -9,7 +9,7 @@ use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 
 fn listen_keys(files: &Signed) -> String {
-    format!("tls: {{certificate_file: {}, key_file: {}}}", files.certificate.display(), files.key.display())
+    format!("tls: {{cert_file: {}, key_file: {}}}", files.certificate.display(), files.key.display())
 }
 
 #[test]

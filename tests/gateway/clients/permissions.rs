@@ -103,7 +103,7 @@ fn tokens_are_encrypted_on_both_sides() {
     let press = users.add("press-7", &["--publish", "press/7/#"]);
     let engine = Setup::default().config(&users.section("")).config(&signed.section("")).start();
     let trusted = format!(", tls: {{ca_file: {}}}", authority.file().display());
-    let files = format!(", tls: {{certificate_file: {}, key_file: {}}}", own.certificate.display(), own.key.display());
+    let files = format!(", tls: {{cert_file: {}, key_file: {}}}", own.certificate.display(), own.key.display());
     let gateway = Gateway::start_with(&engine, &trusted, &files, "");
     let url = gateway.url("/v1/events?topic=press/7/temp").replace("http://", "https://");
     let publish = |version: &str, trusted: &TestCa| {

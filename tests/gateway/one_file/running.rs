@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
-use eventstream::storage::log::Trust;
+use eventstream_storage::log::Trust;
 use eventstream_support::process::capture;
 use eventstream_tests::bridge::{Gateway, WAIT_TIMEOUT, child_of, publish, publish_to, wait_until};
 use eventstream_tests::data_directory::{DataDir, map_records};

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{fs, thread};
 
-use eventstream::nic::Interface;
+use eventstream_nic::Interface;
 use eventstream_support::process::{Process, capture, own_group};
 use eventstream_support::wait;
 use eventstream_tests::binaries;

@@ -5,7 +5,7 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use eventstream::topology::confine;
+use eventstream_core::runtime::confine;
 use eventstream_tests::engine_process::sum;
 use eventstream_tests::veth;
 use rustix::thread::{CpuSet, sched_getaffinity};

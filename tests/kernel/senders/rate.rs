@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use eventstream::frame::Priority;
+use eventstream_core::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::count;
 

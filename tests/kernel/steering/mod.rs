@@ -9,7 +9,7 @@ mod kernel;
 mod senders;
 mod stamping;
 
-use eventstream::runtime::clock::kernel_now;
+use eventstream_core::runtime::clock::kernel_now;
 use eventstream_steer::maps::{
     AddressKey, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, LinkKey, MODE_PARKED, MODE_REFUSE, MODE_STEER,
     PASS_PARTIAL_CHECKSUMS, QUEUE_COUNT, ROW_COUNT, SteerConfig, mac, row,

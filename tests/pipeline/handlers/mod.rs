@@ -7,11 +7,11 @@ mod view;
 
 use std::sync::{Arc, Mutex};
 
-use eventstream::dispatch::TopicEntry;
-use eventstream::frame::{Class, FrameHeader, Priority};
-use eventstream::metrics::{Counter, Ledger};
-use eventstream::worker::Outcome;
+use eventstream_core::frame::{Class, FrameHeader, Priority};
+use eventstream_dispatch::TopicEntry;
+use eventstream_metrics::{Counter, Ledger};
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, datagram, topic};
+use eventstream_worker::Outcome;
 
 /// Builds an event ID from a producer and a sequence number.
 fn id(producer: u64, sequence: u64) -> [u8; 16] {

@@ -3,12 +3,12 @@
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
 
-use eventstream::control::State;
-use eventstream::frame::{FrameHeader, Priority};
-use eventstream::metrics::{Counter, Processed};
-use eventstream::runtime::clock::Nanos;
-use eventstream::worker::Outcome;
+use eventstream_core::frame::{FrameHeader, Priority};
+use eventstream_core::runtime::State;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::{Counter, Processed};
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec};
+use eventstream_worker::Outcome;
 
 use super::{dead, ends, id, send, with_id};
 
@@ -39,7 +39,7 @@ fn pipeline(spec: &PipelineSpec) -> (Pipeline, Arc<Mutex<Vec<u32>>>) {
 }
 
 fn retries(spec: PipelineSpec, max_attempts: u32) -> PipelineSpec {
-    PipelineSpec { retry: eventstream::worker::RetryPolicy { max_attempts, ..spec.retry }, ..spec }
+    PipelineSpec { retry: eventstream_worker::RetryPolicy { max_attempts, ..spec.retry }, ..spec }
 }
 
 #[test]

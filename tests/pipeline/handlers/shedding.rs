@@ -1,10 +1,10 @@
 //! Load shedding in each overload state, and how the dead letter queue stores shed events.
 
-use eventstream::control::State;
-use eventstream::frame::{Class, FrameHeader, Priority};
-use eventstream::metrics::{Counter, Ledger};
-use eventstream::worker::Outcome;
+use eventstream_core::frame::{Class, FrameHeader, Priority};
+use eventstream_core::runtime::State;
+use eventstream_metrics::{Counter, Ledger};
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, topic};
+use eventstream_worker::Outcome;
 
 use super::{Log, dead, payloads, recorder, send};
 

@@ -3,11 +3,11 @@
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
 
-use eventstream::dispatch::TopicEntry;
-use eventstream::frame::{Class, FrameHeader, Priority};
-use eventstream::metrics::{Counter, Ledger};
-use eventstream::worker::{Outcome, RetryPolicy};
+use eventstream_core::frame::{Class, FrameHeader, Priority};
+use eventstream_dispatch::TopicEntry;
+use eventstream_metrics::{Counter, Ledger};
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, topic};
+use eventstream_worker::{Outcome, RetryPolicy};
 
 use super::{dead, ends, id, send, with_id};
 

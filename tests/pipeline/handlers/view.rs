@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use eventstream::frame::{Class, FrameHeader, Priority, encode};
-use eventstream::worker::{EventView, Outcome};
+use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, START_NS, datagram, topic};
+use eventstream_worker::{EventView, Outcome};
 
 use super::{Log, id, payloads, recorder, send, with_id};
 

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-use eventstream::control::State;
-use eventstream::frame::{Class, FrameHeader, Priority};
-use eventstream::memory::Peer;
-use eventstream::worker::Outcome;
+use eventstream_core::frame::{Class, FrameHeader, Priority};
+use eventstream_core::memory::Peer;
+use eventstream_core::runtime::State;
 use eventstream_tests::pipeline::{BACKLOG_SLOT_BYTES, DRAIN_NS, FnHandler, Pipeline, PipelineSpec, datagram, topic};
+use eventstream_worker::Outcome;
 
 use super::{from, send, settle_without, spec, watched};
 

@@ -7,12 +7,12 @@ mod stuck_handler;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use eventstream::config::Config;
-use eventstream::frame::{Class, FrameHeader, Priority};
-use eventstream::metrics::Counter;
-use eventstream::worker::Outcome;
+use eventstream_config::Config;
+use eventstream_core::frame::{Class, FrameHeader, Priority};
+use eventstream_metrics::Counter;
 use eventstream_tests::local;
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, datagram};
+use eventstream_worker::Outcome;
 
 /// Returns the configuration of a small engine in which the workers of `classes` have dedicated threads, because a
 /// blocked handler stalls every agent on its thread.

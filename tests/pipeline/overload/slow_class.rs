@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use eventstream::engine::{Control, Engine};
-use eventstream::frame::{Class, FrameHeader, Priority, encode};
-use eventstream::metrics::Report;
-use eventstream::worker::Outcome;
+use eventstream_control::engine::{Control, Engine};
+use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
+use eventstream_metrics::Report;
 use eventstream_tests::client::wait_for;
 use eventstream_tests::pipeline::FnHandler;
+use eventstream_worker::Outcome;
 
 use super::apart;
 

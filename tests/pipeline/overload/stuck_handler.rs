@@ -5,13 +5,13 @@ use std::net::{TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use eventstream::engine::Engine;
-use eventstream::frame::{Class, FrameHeader, Priority, encode};
-use eventstream::worker::Outcome;
+use eventstream_control::engine::Engine;
+use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
 use eventstream_support::process::Process;
 use eventstream_tests::child;
 use eventstream_tests::client::wait_for;
 use eventstream_tests::pipeline::FnHandler;
+use eventstream_worker::Outcome;
 
 use super::apart;
 

@@ -1,8 +1,8 @@
 //! Tests the conditions that close a window, and the limits on its size.
 
-use eventstream::frame::{Class, FrameHeader, Priority};
-use eventstream::worker::Outcome;
+use eventstream_core::frame::{Class, FrameHeader, Priority};
 use eventstream_tests::pipeline::{PipelineSpec, datagram, topic};
+use eventstream_worker::Outcome;
 
 use super::{MS, called, closed, dead, done, limits, send, spec, wait, watched, windowed};
 

@@ -6,11 +6,11 @@ mod random;
 
 use std::sync::{Arc, Mutex};
 
-use eventstream::dispatch::{TopicEntry, WindowLimits};
-use eventstream::frame::{Class, FrameHeader, Priority};
-use eventstream::metrics::{Counter, Ledger};
-use eventstream::worker::{Outcome, WindowView};
+use eventstream_core::frame::{Class, FrameHeader, Priority};
+use eventstream_dispatch::{TopicEntry, WindowLimits};
+use eventstream_metrics::{Counter, Ledger};
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, datagram, topic};
+use eventstream_worker::{Outcome, WindowView};
 
 const MS: u64 = 1_000_000;
 

@@ -3,11 +3,11 @@
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
 
-use eventstream::dispatch::TopicEntry;
-use eventstream::frame::{FrameHeader, Priority};
-use eventstream::metrics::Counter;
-use eventstream::worker::Outcome;
+use eventstream_core::frame::{FrameHeader, Priority};
+use eventstream_dispatch::TopicEntry;
+use eventstream_metrics::Counter;
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, datagram};
+use eventstream_worker::Outcome;
 
 use super::{called, dead, done, send, spec, strict, wait, watched, windowed};
 

@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use eventstream::dispatch::TopicEntry;
-use eventstream::frame::{FrameHeader, Priority, encode};
-use eventstream::worker::Outcome;
+use eventstream_core::frame::{FrameHeader, Priority, encode};
+use eventstream_dispatch::TopicEntry;
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec};
+use eventstream_worker::Outcome;
 use fastrand::Rng;
 
 use super::{closed, dead, limits, strict, windowed};
@@ -116,7 +116,7 @@ fn check(seed: u64) -> [u64; 5] {
 }
 
 /// Returns the number of rejected events that were lost because the link to the dead letter queue was full.
-fn lost(ledger: &eventstream::metrics::Ledger) -> u64 {
+fn lost(ledger: &eventstream_metrics::Ledger) -> u64 {
     ledger.events.lost.values().sum()
 }
 

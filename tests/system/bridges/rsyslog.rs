@@ -129,13 +129,13 @@ fn rsyslog_sees_the_original_host_and_time_over_each_transport() {
         Gateway::start(&engine, &format!("group: g{}", fastrand::u64(..)), &target)
     };
     let anonymous = format!("tls, tls: {{ca_file: {ca:?}, server_name: siem.test");
-    let identity = format!("certificate_file: {:?}, key_file: {:?}", client.certificate, client.key);
+    let identity = format!("cert_file: {:?}, key_file: {:?}", client.certificate, client.key);
     let known = format!("{anonymous}, {identity}}}");
     let confirmed = format!("{known}, confirm: true");
     let pinned = |fingerprint: &str| format!("relp, tls: {{{identity}}}, fingerprints: ['{fingerprint}']");
     let working = [
         (tcp, "tcp, settle_ms: 0"),
-        (tcp, "tcp, framing: lines, settle_ms: 0"),
+        (tcp, "tcp, framing: newline, settle_ms: 0"),
         (udp, "udp"),
         (tls, &format!("{known}, settle_ms: 0")),
         (tls, &confirmed),

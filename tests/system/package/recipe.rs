@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use eventstream::storage::log::Trust;
 use eventstream_packaging::{Contents, GATEWAY};
+use eventstream_storage::log::Trust;
 use eventstream_support::wait;
 use eventstream_tests::binaries;
 use eventstream_tests::client::WAIT_TIMEOUT;

@@ -2,7 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use eventstream::search::time;
+use eventstream_search::time;
 use eventstream_tests::recipe::Recipe;
 use serde_json::json;
 

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use eventstream::search::time;
+use eventstream_search::time;
 use eventstream_support::process::capture;
 use eventstream_support::recipe::ENGINE_FILE;
 use eventstream_tests::binaries;

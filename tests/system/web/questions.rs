@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, UNIX_EPOCH};
 
-use eventstream::search::time;
+use eventstream_search::time;
 use eventstream_support::scenes::{INCIDENT, Router, SPIKE_SOURCE, incident_line};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};

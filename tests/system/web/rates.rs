@@ -2,7 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use eventstream::search::time;
+use eventstream_search::time;
 
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;

@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use eventstream::storage::checked_line;
+use eventstream_storage::checked_line;
 use eventstream_support::scenes::{FLOWS_PER_DATAGRAM, Router, SILENT_ROUTER};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;

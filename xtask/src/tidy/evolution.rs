@@ -1,23 +1,25 @@
-//! Requires `#[non_exhaustive]` on new public types, so that a later release can add variants and fields.
+//! Requires `#[non_exhaustive]` on the public types of the supported crates, so that a later release can add variants and
+//! fields.
 
 use super::code;
 
-/// The directories of the supported crates and of those that they re-export, each followed by the exhaustive types that
-/// it has released. Do not add to these types.
-const RELEASED: &str = include_str!("exhaustive_types.txt");
+const SUPPORTED: [&str; 3] = ["engine/src/", "clients/rust/src/", "clients/broadcast/src/"];
+/// The Rust client's types that programs build or match in full.
+const EXHAUSTIVE: &str = "Acknowledgement Delivered Delivery Event Gap Header Omission Options Position SearchEnd \
+                          SearchProgress SearchStart Start UdpOptions";
 
-/// Reports each new public enum, and each new public struct without a private field, that is exhaustive.
+/// Reports each public enum, and each public struct without a private field, that is exhaustive.
 pub fn check(name: &str, text: &str) -> Vec<String> {
-    let mut crates = RELEASED.split("\n\n").filter_map(|list| list.split_once('\n'));
-    let found = crates.find(|(directory, _)| name.starts_with(directory));
-    let Some((_, released)) = found else { return Vec::new() };
+    if !SUPPORTED.iter().any(|directory| name.starts_with(directory)) {
+        return Vec::new();
+    }
     let code = code(text);
     let lines: Vec<&str> = code.lines().map(str::trim).collect();
     let violation = |index: usize| {
         let item = exhaustive_type(&lines[index..])?;
         let mut attributes = lines[..index].iter().rev().take_while(|line| !line.ends_with([';', '{', '}']));
         let is_allowed = attributes.any(|line| ["#[non_exhaustive]", "#[doc(hidden)]"].contains(line))
-            || released.split_whitespace().any(|known| known == item);
+            || EXHAUSTIVE.split_whitespace().any(|known| known == item);
         (!is_allowed).then(|| format!("{name}:{}: make `{item}` #[non_exhaustive] or pub(crate)", index + 1))
     };
     (0..lines.len()).filter_map(violation).collect()
@@ -47,6 +49,6 @@ mod tests {
         assert_eq!(count("#[non_exhaustive]\n#[derive(Debug)]\npub enum A {\n}\npub enum B {\n}"), 1);
         assert_eq!(count("pub(crate) enum A {\n}\npub struct B {\npub a: u8,\nb: u8,\n}\npub struct C(u8);"), 0);
         assert_eq!(count("pub enum Start {\n}"), 0);
-        assert!(check("gateway/src/a.rs", "pub enum A {\n}").is_empty());
+        assert!(check("engine/store/storage/src/a.rs", "pub enum A {\n}").is_empty());
     }
 }

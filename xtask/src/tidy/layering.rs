@@ -1,6 +1,6 @@
 //! Rejects dependencies on a higher layer, and cycles between crates or between the top-level modules of a crate.
 //!
-//! Test code may use any module. So may `released.rs` files, which only keep the old paths of items that have moved.
+//! Test code may use any module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -69,7 +69,7 @@ fn modules<'a>(directory: &Path, root: &str, sources: impl Iterator<Item = (&'a 
     for (file, text) in sources {
         let path = file.strip_prefix(directory).unwrap_or(file).with_extension("");
         let segments: Vec<&str> = path.iter().filter_map(|part| part.to_str()).filter(|part| *part != "mod").collect();
-        let is_exempt = |segment: &&str| ["tests", "models", "released"].contains(segment);
+        let is_exempt = |segment: &&str| ["tests", "models"].contains(segment);
         let Some(module) = segments.first().filter(|_| !segments.iter().any(is_exempt)) else { continue };
         let text = code(text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default());
         let supers = "super::".repeat(segments.len());
@@ -217,14 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn comments_tests_released_paths_and_inner_modules_add_no_edge() {
+    fn comments_tests_and_inner_modules_add_no_edge() {
         for source in [
             ("src/a.rs", "// crate::c\nconst S: &str = \"crate::c\";"),
             ("src/a.rs", "#[cfg(test)]\nmod tests {\nuse crate::c; }"),
             ("src/a.rs", "#[cfg(test)]\nuse crate::c;"),
             ("src/a.rs", "mod inline {\n    use super::*;\n}"),
             ("src/a/tests.rs", "use crate::c;"),
-            ("src/a/released.rs", "pub use crate::c::X;"),
             ("src/a/x.rs", "use super::c; use crate::{b::{x, c},}; c"),
         ] {
             assert_eq!(violations(&[source, ("src/c.rs", "use crate::a;")]), [""; 0], "{source:?}");

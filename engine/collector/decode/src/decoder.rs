@@ -14,6 +14,8 @@ pub enum Decoder {
     Statsd,
     /// One JSON value per message.
     Json,
+    /// Plain text without a header. Records have only `source` and `message`.
+    Text,
 }
 
 /// The facts about a decoder that the rest of the engine needs.
@@ -30,7 +32,7 @@ pub struct DecoderProperties {
 }
 
 impl Decoder {
-    #[doc(hidden)]
+    /// Returns the decoder's properties.
     #[inline]
     pub const fn properties(self) -> DecoderProperties {
         let none = DecoderProperties { name: "", fillable: &[], has_messages: false, has_series: false, state: None };
@@ -44,6 +46,7 @@ impl Decoder {
             }
             Self::Statsd => DecoderProperties { name: "statsd", has_series: true, state: Some("gauges"), ..none },
             Self::Json => DecoderProperties { name: "json", has_messages: true, ..none },
+            Self::Text => DecoderProperties { name: "text", has_messages: true, ..none },
         }
     }
 

@@ -3,7 +3,7 @@
 use eventstream_record::schema::Kind;
 
 use crate::spec::Decoder;
-use crate::{flow, statsd, syslog};
+use crate::{flow, statsd, syslog, text};
 
 /// The type of a field in an event's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,10 +38,10 @@ impl Decoder {
             Kind::Any if name == "discarded" => (name, FieldType::Bool),
             Kind::Text | Kind::Any => (name, FieldType::Text),
         };
+        let of_messages = vec![("sampling_rate", number_type("sampling_rate")), ("truncated", FieldType::Bool)];
         let (standard, added): (&[_], Vec<_>) = match self {
-            Self::Syslog => {
-                (&syslog::FIELDS, vec![("sampling_rate", number_type("sampling_rate")), ("truncated", FieldType::Bool)])
-            }
+            Self::Syslog => (&syslog::FIELDS, of_messages),
+            Self::Text => (&text::FIELDS, of_messages),
             Self::Flow => (&flow::FIELDS, Vec::new()),
             Self::Statsd => {
                 let window = [("start", FieldType::Time), ("end", FieldType::Time), ("partial", FieldType::Bool)];

@@ -55,6 +55,5 @@ pub use spec::{
 };
 pub use statsd::{Gauge, IDLE_FLUSHES, Measurement, Observations, RelativeChange, SeriesUpdate, split_tags};
 pub use syslog::TimeZone;
-#[doc(hidden)]
 pub use syslog::zone_database;
 pub use table::{KEY_PARTS_MAX, RowId, SharedTable, Table, TableBuilder, TableValue};

@@ -41,7 +41,7 @@ impl Plan {
     /// Compiles the settings. It allocates no tables, so it also serves to validate a configuration.
     pub fn new(spec: Spec) -> Result<Arc<Self>, SpecError> {
         let mut schema = match spec.decoder {
-            Decoder::Syslog if spec.is_text => Schema::new(&text::FIELDS, None),
+            Decoder::Text => Schema::new(&text::FIELDS, None),
             Decoder::Syslog if spec.raw => Schema::new(&[&syslog::FIELDS[..], &[("raw", Kind::Text)]].concat(), None),
             Decoder::Syslog => Schema::new(&syslog::FIELDS, None),
             Decoder::Flow => Schema::new(&flow::FIELDS, None),
@@ -69,7 +69,7 @@ impl Plan {
             ));
         }
         schema.end_built_in(match spec.decoder {
-            Decoder::Syslog => &["sampling_rate", "truncated", "raw"],
+            Decoder::Syslog | Decoder::Text => &["sampling_rate", "truncated", "raw"],
             Decoder::Json if spec.keeps_invalid => &["message", "truncated"],
             _ => &[],
         });

@@ -97,7 +97,7 @@ impl Processor {
     pub fn new(plan: &Arc<Plan>, exporters: &Exporters) -> Self {
         let spec = &plan.spec;
         let state = match spec.decoder {
-            Decoder::Syslog if spec.is_text => State::Text,
+            Decoder::Text => State::Text,
             Decoder::Syslog => State::Syslog,
             Decoder::Flow => State::Flow(Box::new(FlowDecoder::new(exporters.clone(), &spec.flow_settings()))),
             Decoder::Statsd => State::Statsd,

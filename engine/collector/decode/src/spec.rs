@@ -31,7 +31,6 @@ pub enum Keep {
 
 impl Decoder {
     /// Returns whether records are only aggregated, and never become individual events.
-    #[doc(hidden)]
     #[inline]
     pub fn only_aggregates(self, keep: Keep) -> bool {
         keep == Keep::None || self.properties().has_series
@@ -89,8 +88,6 @@ pub struct Spec {
     pub keep: Keep,
     /// The summaries.
     pub summaries: Vec<SummarySpec>,
-    /// Syslog: whether payloads are plain text without a header. Records then have only `source` and `message`.
-    pub is_text: bool,
     /// Syslog: the zone of timestamps without an offset.
     pub time_zone: TimeZone,
     /// Syslog: the address and prefix length of each network whose senders are in another zone, and that zone.
@@ -176,7 +173,6 @@ impl Spec {
             lookups: Vec::new(),
             keep: Keep::All,
             summaries: Vec::new(),
-            is_text: false,
             time_zone: TimeZone::default(),
             time_zones: Vec::new(),
             raw: false,

@@ -175,7 +175,7 @@ pub struct BridgeOutline {
     pub target: String,
     /// The hash of an HTTP target's path and index, which `target` leaves out.
     pub path_hash: Option<u64>,
-    /// Whether it is in the engine's file, and its gateway is new enough to request whole logs as their holder.
+    /// Whether it is in the engine's file, and so requests whole logs as their holder.
     pub reads_all_streams: bool,
     /// Its `time_zone`, as it is written.
     pub time_zone: Option<String>,

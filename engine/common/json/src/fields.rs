@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use serde::de::{Error as _, MapAccess, SeqAccess, Visitor};
+use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
 use serde_json::value::RawValue;
 
-/// The reader of a line. Each keeps the meaning that its released version gives to handwritten lines.
+/// The reader of a line, which decides the meaning of some fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Dialect {
@@ -54,7 +54,7 @@ impl<'a> Fields<'a> {
         let line =
             str::from_utf8(line).map_err(|error| format!("invalid UTF-8 at column {}", error.valid_up_to() + 1))?;
         let mut json = serde_json::Deserializer::from_str(line);
-        json.deserialize_any(FieldsVisitor(self, dialect)).and_then(|()| json.end()).map_err(|error| {
+        json.deserialize_any(FieldsVisitor(self)).and_then(|()| json.end()).map_err(|error| {
             let hint =
                 if error.is_data() || dialect == Dialect::Http { "" } else { "; each line must be a JSON object" };
             format!("{} at column {}{hint}", without_position(&error), error.column())
@@ -98,7 +98,7 @@ fn without_position(error: &serde_json::Error) -> String {
     text.rsplit_once(" at line ").map_or(&*text, |(message, _)| message).to_owned()
 }
 
-struct FieldsVisitor<'f, 'a>(&'f mut Fields<'a>, Dialect);
+struct FieldsVisitor<'f, 'a>(&'f mut Fields<'a>);
 
 impl<'a> Visitor<'a> for FieldsVisitor<'_, 'a> {
     type Value = ();
@@ -108,34 +108,11 @@ impl<'a> Visitor<'a> for FieldsVisitor<'_, 'a> {
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
-        let Self(Fields(values), _) = self;
+        let Self(Fields(values)) = self;
         while let Some(key) = map.next_key::<Key>()? {
             if values[key as usize].replace(map.next_value()?).is_some() {
                 return Err(A::Error::duplicate_field(key.name()));
             }
-        }
-        Ok(())
-    }
-
-    /// Reads an array of values without keys, which each released reader accepts in its own order.
-    fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<(), A::Error> {
-        let Self(Fields(values), dialect) = self;
-        let order = match dialect {
-            Dialect::Http => {
-                "topic payload payload_base64 priority id class sent_time_ns received_time_ns epoch offset \
-                 delivery"
-            }
-            Dialect::Text => {
-                "stream topic payload payload_base64 class priority id sent_time_ns received_time_ns epoch offset \
-                 delivery queue reason rejection"
-            }
-            Dialect::Base64 => {
-                "stream epoch offset time_ns class kind reason rejection arrival_ns reference priority head id \
-                 sent_time_ns topic payload payload_base64"
-            }
-        };
-        for index in order.split(' ').filter_map(|name| NAMES.iter().position(|known| *known == name)) {
-            values[index] = array.next_element()?;
         }
         Ok(())
     }

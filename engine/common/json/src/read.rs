@@ -76,11 +76,7 @@ impl<'a> ParsedLine<'a> {
         let fields = &self.fields;
         let (topic, priority) = (fields.required_text(Key::Topic)?, self.priority()?);
         let default_class = (!self.is_record()).then(|| priority.unwrap_or(Priority::Medium).class());
-        // Released imports read the id as a number, which may start with a plus sign.
-        let id = |text: Cow<'_, str>| match text.strip_prefix('+') {
-            Some(digits) => Id::parse(&format!("0{digits}")),
-            None => Id::parse(&text),
-        };
+        let id = |text: Cow<'_, str>| Id::parse(&text);
         Ok(RecordLine {
             stream: fields.text(Key::Stream)?,
             epoch: fields.get(Key::Epoch)?.unwrap_or_default(),

@@ -130,15 +130,16 @@ impl TopicFilter {
 }
 
 /// The topics that match any of some filters, such as the replicated ones.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Topics(Arc<[TopicFilter]>);
 
 impl Topics {
+    /// Creates the set of the topics that match any of `filters`.
     pub fn new(filters: &[TopicFilter]) -> Self {
         Self(filters.into())
     }
 
+    /// Returns whether `topic` is in the set.
     pub fn have(&self, topic: &[u8]) -> bool {
         self.0.iter().any(|filter| filter.matches(topic))
     }

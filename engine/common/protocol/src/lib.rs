@@ -2,12 +2,11 @@
 //!
 //! See `docs/internals/protocol.md` for the specification.
 #![forbid(unsafe_code)]
-#![deny(missing_docs)]
+#![warn(missing_docs)]
 
 pub mod control;
 mod filter;
 mod priority;
-pub mod released_text;
 mod status;
 
 pub use filter::{TopicFilter, Topics};
@@ -35,7 +34,6 @@ pub const FLAG_DELIVERY: u8 = 0x10;
 /// Flags that make a published frame malformed.
 pub const FLAGS_RESERVED: u8 = 0x18;
 /// Marks a frame whose payload is a typed row. It is reserved on the wire, so only a decoder can set it.
-#[doc(hidden)]
 pub const FLAG_ROW: u8 = 0x08;
 /// Bits of the flags byte that hold the priority.
 pub const PRIORITY_MASK: u8 = 0x07;

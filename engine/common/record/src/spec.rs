@@ -75,7 +75,6 @@ impl SummarySpec {
 
 /// The settings of one alert.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct AlertSpec {
     /// Identifies the alert, also across reloads and restarts.
     pub name: String,

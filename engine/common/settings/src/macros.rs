@@ -96,21 +96,20 @@ macro_rules! settings {
     };
 }
 
-/// Declares an enum of keywords, whose kind is its constant `WORDS`. `"a" | "b"` adds an undocumented spelling.
+/// Declares an enum of keywords, whose kind is its constant `WORDS`.
 #[macro_export]
 macro_rules! words {
     (
         $(#[$attribute:meta])*
-        $name:ident { $($(#[$variant_attribute:meta])* $variant:ident = $word:literal $(| $alias:literal)?,)+ }
+        $name:ident { $($(#[$variant_attribute:meta])* $variant:ident = $word:literal,)+ }
     ) => {
         $(#[$attribute])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum $name { $($(#[$variant_attribute])* $variant,)+ }
 
         impl $name {
-            #[allow(dead_code, reason = "some keywords are only read as part of a longer list")]
-            pub(crate) const WORDS: $crate::Words<Self> =
-                $crate::Words::new(&[$($word),+], &[$(Self::$variant),+]).aliases(&[$($(($alias, $word),)?)+]);
+            /// The keywords, as the kind of a setting.
+            pub const WORDS: $crate::Words<Self> = $crate::Words::new(&[$($word),+], &[$(Self::$variant),+]);
 
             /// Returns the keyword for this value in the configuration.
             pub const fn as_str(self) -> &'static str {

@@ -41,7 +41,6 @@ impl Config {
     }
 
     /// Adds a warning if the file has the section, for a program that does not read it.
-    #[doc(hidden)]
     pub fn ignore_application(&mut self) {
         if self.application.0.file_text().is_some() {
             let warning = format!("{} is ignored, because this binary has no settings of its own", self.places.of(KEY));

@@ -39,7 +39,7 @@ impl Broadcast {
         Self::path_of(&self.name, self.directory.as_deref())
     }
 
-    #[doc(hidden)]
+    /// Returns the path of the buffer `name`, in `directory` or the default one.
     pub fn path_of(name: &str, directory: Option<&Path>) -> PathBuf {
         let default = || Some(Path::new(PACKAGE_DIRECTORY)).filter(|path| path.is_dir());
         directory.or_else(default).unwrap_or(Path::new("/dev/shm")).join(format!("{name}.broadcast"))

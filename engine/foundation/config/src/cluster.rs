@@ -65,7 +65,7 @@ settings! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct ClusterTls: Default, Serialize {
         /// PEM file with this node's certificate, which must be valid for the host in the node's address.
-        pub cert_file: Option<PathBuf> => nullable(FILE), alias("certificate_file");
+        pub cert_file: Option<PathBuf> => nullable(FILE);
         /// PEM file with the certificate's private key, which must not be encrypted.
         pub key_file: Option<PathBuf> => nullable(FILE);
         /// The CA that signed all node certificates. Do not use this CA to sign anything else.

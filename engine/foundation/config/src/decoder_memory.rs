@@ -75,7 +75,6 @@ fn tables(index: usize, decoding: &mut Decoding, spec: Spec, agents: usize) -> V
 impl Config {
     /// Lowers the decoders' default limits to fit a share of `limit_bytes`, and adds a warning that lists them. Returns
     /// the memory that all tables need when they are full.
-    #[doc(hidden)]
     pub fn shrink_default_tables(&mut self, limit_bytes: u64, datagram_agents: usize) -> u64 {
         self.fit_tables(limit_bytes, datagram_agents).0
     }

@@ -8,8 +8,8 @@ use eventstream_decode::{self as decode, FlowLimits, Plan, Spec};
 pub use eventstream_decode::{Keep, Percentile};
 use eventstream_record::SummarySpec;
 use eventstream_settings::{
-    Boolean, Computed, Condition, Item, Kind, Limit, Words, Written, convert, custom, decimal, list, nullable,
-    optional, range, section, settings, string, text, text_with,
+    Boolean, Condition, Item, Kind, Limit, Words, Written, convert, decimal, list, nullable, optional, range, section,
+    settings, string, text, text_with,
 };
 
 use super::alerts::{self, Alert};
@@ -30,12 +30,11 @@ const INCOMPLETE_ELEMENT: &str = "is missing; write an entry such as {name: flow
 const INCOMPLETE_RATE: &str = "is missing; write an entry such as {exporter: 192.0.2.0/24, rate: 1000}";
 const INCOMPLETE_ZONE: &str = "is missing; write an entry such as {network: 10.8.0.0/16, time_zone: America/Chicago}";
 
-/// The values of `decode`. `None` stands for `text`, which the released [`Decoder`] has no variant for.
-pub(super) const DECODE: Words<Option<Decoder>> = {
-    use Decoder::{Flow, Json, Statsd, Syslog};
+pub(super) const DECODE: Words<Decoder> = {
+    use Decoder::{Flow, Json, Statsd, Syslog, Text};
     Words::new(
-        &[Syslog.as_str(), Flow.as_str(), Statsd.as_str(), Json.as_str(), "text"],
-        &[Some(Syslog), Some(Flow), Some(Statsd), Some(Json), None],
+        &[Syslog.as_str(), Flow.as_str(), Statsd.as_str(), Json.as_str(), Text.as_str()],
+        &[Syslog, Flow, Statsd, Json, Text],
     )
 };
 
@@ -47,7 +46,7 @@ const SYSLOG: Condition =
     Condition { holds: |input| may_decode(input, Decoder::Syslog), message: || only_for(Decoder::Syslog) };
 const TEXTUAL: Condition = Condition {
     holds: |input| {
-        input.has("decode") && input.key("decode").peek(&DECODE).flatten().is_none_or(|it| it.properties().has_messages)
+        input.has("decode") && input.key("decode").peek(&DECODE).is_none_or(|it| it.properties().has_messages)
     },
     message: || "applies only to an input with `decode: syslog`, `text` or `json`".to_owned(),
 };
@@ -67,10 +66,7 @@ settings! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Decoding: Serialize {
         /// Format of the payloads. Each record becomes a JSON event. See docs/decoders.md.
-        pub decode using(is_text): Decoder = Decoder::Json
-            => decoder(*is_text), defaults_to("payloads are passed on unchanged");
-        /// Whether the input has `decode: text`. The field `decode` is then `Syslog`.
-        pub is_text: bool => Computed;
+        pub decode: Decoder = Decoder::Json => DECODE, defaults_to("payloads are passed on unchanged");
         /// Rules that turn parts of a message into fields. See docs/extract.md.
         pub extract: Vec<ExtractRule> => list(64, "rules", section()), sparse, only(TEXTUAL);
         /// Lookups, which add fields from tables, MaxMind files, DNS or SNMP before the filter. See docs/lookups.md.
@@ -236,14 +232,6 @@ settings! {
     }
 }
 
-fn decoder(is_text: bool) -> impl Kind<Decoder> {
-    custom(
-        DECODE,
-        |words, item| Some(words.read(item, None)?.unwrap_or(Decoder::Syslog)),
-        move |words, decoder| words.write(&Some(*decoder).filter(|decoder| !is_text || *decoder != Decoder::Syslog)),
-    )
-}
-
 fn keep() -> impl Kind<Keep> {
     let share = text_with("all, none or a fraction such as 1/100", Keep::parse, |keep| match keep {
         Keep::All => Written::plain(&"all"),
@@ -264,7 +252,6 @@ fn statsd() -> Spec {
 
 impl Input {
     /// Returns the settings in the decoder's terms, or `None` if the input does not decode.
-    #[doc(hidden)]
     pub fn decoder_spec(&self, limits: &Limits) -> Option<Spec> {
         let spec = self.decoding.as_ref()?.spec(self.topic.as_str(), &self.name, self.port(), limits.topic_bytes);
         let event_bytes_max = EVENT_BYTES_MAX.min(limits.frame_bytes as usize - HEADER_BYTES);
@@ -273,13 +260,11 @@ impl Input {
 }
 
 impl Decoding {
-    fn complete(&mut self, item: &Item<'_>) {
-        self.is_text = item.key("decode").peek(&DECODE) == Some(None);
+    fn complete(&mut self, _: &Item<'_>) {
         self.extract.retain(ExtractRule::is_complete);
     }
 
     /// Returns the limits of a flow input.
-    #[doc(hidden)]
     pub fn flow_limits(&self) -> FlowLimits {
         let default = FlowLimits::default();
         FlowLimits {
@@ -296,7 +281,6 @@ impl Decoding {
             name: name.to_owned(),
             port,
             topic_bytes_max: INPUT_TOPIC_BYTES_MAX.min(topic_bytes.into()),
-            is_text: self.is_text,
             extract: self.extract.iter().map(ExtractRule::spec).collect(),
             lookups: self.lookup.iter().map(Lookup::spec).collect(),
             filter: self.filter.clone(),
@@ -328,7 +312,11 @@ impl Decoding {
 
     /// Returns the framing to use if `format` is not set.
     pub(super) fn default_format(&self, is_tcp: bool) -> InputFormat {
-        if is_tcp || self.is_text || self.decode == Decoder::Json { InputFormat::Lines } else { InputFormat::Datagram }
+        if is_tcp || matches!(self.decode, Decoder::Text | Decoder::Json) {
+            InputFormat::Lines
+        } else {
+            InputFormat::Datagram
+        }
     }
 
     /// Compiles the settings of `input`, to report errors at their positions.
@@ -369,7 +357,7 @@ impl Decoding {
 
 /// Returns whether an input has this decoder, or an invalid one that may have been meant as this one.
 fn may_decode(input: &Item<'_>, decoder: Decoder) -> bool {
-    input.has("decode") && input.key("decode").peek(&DECODE).is_none_or(|own| own == Some(decoder))
+    input.has("decode") && input.key("decode").peek(&DECODE).is_none_or(|own| own == decoder)
 }
 
 fn only_for(decoder: Decoder) -> String {

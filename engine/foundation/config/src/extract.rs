@@ -37,17 +37,17 @@ words! {
     #[non_exhaustive]
     ExtractType {
         /// Any text.
-        Text = "text" | "string",
+        Text = "text",
         /// A decimal integer, or a hexadecimal one after `0x`.
-        Integer = "integer" | "int",
+        Integer = "integer",
         /// Any finite number.
-        Float = "float" | "number",
+        Float = "float",
         /// An IPv4 or IPv6 address.
-        Address = "address" | "ip",
+        Address = "address",
         /// A Unix time, or a time in a form that syslog headers use.
         Time = "time",
         /// `true`, `yes`, `on` or `1`, and their opposites.
-        Boolean = "boolean" | "bool",
+        Boolean = "boolean",
     }
 }
 

@@ -20,7 +20,6 @@ pub struct GatewaySection {
     /// The hash of the values, and the text of the whole file. `None` if the section is absent or empty.
     content: Option<(u64, Arc<str>)>,
     /// The table of interfaces, if the section has `snmp`.
-    #[doc(hidden)]
     pub snmp_file: Option<PathBuf>,
 }
 
@@ -42,7 +41,6 @@ impl GatewaySection {
     }
 
     /// Returns the text of the file, unless the section is absent or empty.
-    #[doc(hidden)]
     pub fn file_text(&self) -> Option<&str> {
         self.content.as_ref().map(|(_, text)| &**text)
     }
@@ -50,7 +48,6 @@ impl GatewaySection {
 
 impl Config {
     /// Returns the text of the file, if it has work for the gateway: bridges, or routers to poll.
-    #[doc(hidden)]
     pub fn gateway_text(&self) -> Option<&str> {
         self.bridges.file_text().or(self.gateway.snmp_file.as_ref().and(self.gateway.file_text()))
     }

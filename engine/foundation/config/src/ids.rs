@@ -138,7 +138,7 @@ impl Kind<InputId> for IdKind {
     }
 
     fn shape(&self, _: Option<&InputId>) -> Shape {
-        Shape::words(&["payload"], &[]).or(section::<IdKeys>().shape(None))
+        Shape::words(&["payload"]).or(section::<IdKeys>().shape(None))
     }
 }
 

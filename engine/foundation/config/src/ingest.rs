@@ -68,12 +68,12 @@ settings! {
         /// Number of datagrams that an address may send in one burst before the rate limit applies.
         pub burst_per_source: u32 = 0 => BURST_PER_SOURCE;
         /// Number of sockets on each port (SO_REUSEPORT), each with its own agent. With `auto`, inputs get one socket
-        /// per two cores, up to 4: see docs/sizing.md. A statsd input always has one, and the first socket handles all
-        /// broadcast and multicast datagrams.
+        /// per two cores, up to 4: see docs/sizing.md. A statsd or multicast input always has one, and the first socket
+        /// handles all broadcast datagrams.
         pub sockets: u32 = 1 => unset_or("auto", range(1, 64, "sockets"));
         /// How an input's datagrams are spread over its sockets. `address` keeps each host on one socket, and so in
-        /// order. `port` also spreads the source ports of one host, such as a relay. `auto` means `address`, or `port`
-        /// if `sockets` is a number. listen.udp_port always uses `port`.
+        /// order. `port` also spreads the source ports of one host, such as a relay. `auto` means `address`.
+        /// listen.udp_port always uses `port`.
         pub spread: UdpSpread = UdpSpread::Auto => UdpSpread::WORDS;
         /// Maximum number of datagrams per recvmmsg call.
         // The kernel accepts at most UIO_MAXIOV messages per call.
@@ -189,7 +189,6 @@ impl Xdp {
     /// The default of `frames` and `rx_ring`, written as `auto` in a file. The engine chooses the size when it starts.
     pub const AUTO: u32 = 0;
     /// Number of frames with which a queue holds about as long a burst as a kernel socket. One sender uses one queue.
-    #[doc(hidden)]
     pub const BURST_FRAMES: u32 = 8192;
 }
 
@@ -271,7 +270,6 @@ settings! {
 
 impl crate::Config {
     /// Raises the default of `tcp.agents` on a large host. The limits that the agents divide must have their defaults too.
-    #[doc(hidden)]
     pub fn choose_tcp_agents(&mut self, core_count: usize) {
         let is_default = !self.places.has("tcp.agents")
             && self.tcp.agents == 1

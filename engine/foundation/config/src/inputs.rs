@@ -214,7 +214,6 @@ impl InputTopics {
 
     /// Returns whether the input could produce a topic that matches `filter`. Only the text before the first
     /// placeholder is compared, so false positives are possible.
-    #[doc(hidden)]
     pub fn may_match(&self, filter: &eventstream_protocol::TopicFilter) -> bool {
         let pattern = self.0.join(SOURCE);
         let Some((prefix, _)) = pattern.split_once('{') else { return filter.matches(pattern.as_bytes()) };
@@ -255,7 +254,6 @@ pub(super) fn kind(topic_bytes: u16) -> impl Kind<Vec<Input>> {
     })
 }
 
-#[doc(hidden)]
 pub fn check_name(name: &str) -> Result<Box<str>, String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {

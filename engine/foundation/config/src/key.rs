@@ -8,10 +8,8 @@ use super::Input;
 use super::words::KeyFormat;
 
 /// The key's placeholder in a topic.
-#[doc(hidden)]
 pub const KEY_PLACEHOLDER: &str = "{key}";
 /// Maximum length of a key, in the payload and in a topic.
-#[doc(hidden)]
 pub const KEY_BYTES_MAX: usize = 64;
 const NUMBER_BYTES_MAX: u16 = 8;
 
@@ -38,7 +36,6 @@ impl InputKey {
     }
 
     /// Returns the maximum length of the key in a topic.
-    #[doc(hidden)]
     #[inline]
     pub fn text_bytes_max(self) -> usize {
         let bits = 8 * u32::from(self.bytes.clamp(1, NUMBER_BYTES_MAX));
@@ -46,7 +43,6 @@ impl InputKey {
     }
 
     /// Returns the key of a payload, as one level of a topic.
-    #[doc(hidden)]
     #[inline]
     pub fn text<'b>(self, payload: &[u8], buffer: &'b mut [u8; KEY_BYTES_MAX]) -> &'b [u8] {
         let Some(field) = payload.get(usize::from(self.at)..usize::from(self.at) + usize::from(self.bytes)) else {

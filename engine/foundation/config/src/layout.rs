@@ -123,7 +123,6 @@ impl Serialize for AgentPattern {
 
 impl crate::Config {
     /// Returns a key whose value excludes shards.
-    #[doc(hidden)]
     pub fn key_against_shards(&self) -> Option<&'static str> {
         let keys = [
             ("layout.mode", matches!(self.layout.mode, LayoutMode::Dedicated | LayoutMode::Explicit)),
@@ -136,14 +135,12 @@ impl crate::Config {
     }
 
     /// Returns a key whose feature compares the events of different sources, and so needs them in one order.
-    #[doc(hidden)]
     pub fn key_for_one_dispatcher(&self) -> Option<String> {
         let input = self.inputs.iter().position(|input| input.id.is_some()).map(|index| format!("inputs[{index}].id"));
         input.or_else(|| self.gap_tracking.enabled.then(|| "gap_tracking.enabled".into()))
     }
 
     /// Returns a warning if that feature runs on several `shards`.
-    #[doc(hidden)]
     pub fn shard_order_warning(&self, shards: usize) -> Option<String> {
         let place = self.places.of(&self.key_for_one_dispatcher().filter(|_| shards > 1)?);
         Some(format!(

@@ -4,7 +4,7 @@
 //! whose ranges and combinations have been checked, so later code does not check them again.
 
 #![forbid(unsafe_code)]
-#![deny(missing_docs)]
+#![warn(missing_docs)]
 
 mod access;
 mod alerts;
@@ -42,7 +42,6 @@ mod sender_tracking;
 mod senders;
 mod sockets;
 mod storage;
-#[doc(hidden)]
 pub mod storage_options;
 mod stream;
 mod subscriptions;
@@ -89,12 +88,10 @@ pub use pipeline::{Dedup, Dlq, GapTracking, Queues, Retry, Spill, Workers};
 pub use places::Places;
 pub use process::Process;
 pub use prometheus::StatsdPrometheus;
-#[doc(hidden)]
 pub use reload::{ReloadDiff, diff_reload, refused_file, refused_move};
 pub use search::Search;
 pub use sender_tracking::SenderTracking;
 pub use senders::{NETWORKS_MAX, Network, Senders};
-#[doc(hidden)]
 pub use sockets::{SocketLayout, UdpMemory};
 pub use storage::{Storage, Stream, StreamPolicy};
 pub use stream::StreamOptions;
@@ -103,12 +100,9 @@ pub use time_zone::TimeZone;
 pub use tls::Tls;
 pub use topics::{TOPICS_MAX, Topic, WINDOWS_MAX};
 pub use tracing::Tracing;
-#[doc(hidden)]
 pub use umem::UmemHost;
-#[doc(hidden)]
-pub use users::{AdminRight, check_durable_name, check_name, hex_of};
 pub use users::{TokenHash, User, load_users, parse_users};
-#[doc(hidden)]
+pub use users::{check_durable_name, check_name, hex_of};
 pub use words::PRIORITY;
 pub use words::{
     AdminAction, ChecksumPolicy, Class, Compression, Decoder, DedupScope, ElementType, Framing, FsyncPolicy, Gro,

@@ -43,7 +43,7 @@ words! {
         /// Text, even if it consists of digits.
         Text = "text",
         /// A number.
-        Number = "number" | "integer",
+        Number = "number",
     }
 }
 
@@ -297,7 +297,6 @@ impl Lookup {
 
 impl Input {
     /// Returns the reason why a lookup table keeps the input from starting.
-    #[doc(hidden)]
     pub fn table_error(&self) -> Option<&str> {
         let mut lookups = self.decoding.iter().flat_map(|decoding| &decoding.lookup);
         lookups.find_map(|it| if let Some(Loaded::Failed(error)) = &it.loaded { Some(error.as_str()) } else { None })
@@ -326,7 +325,6 @@ impl Config {
     }
 
     /// Returns the files that have been loaded, each once.
-    #[doc(hidden)]
     pub fn table_files(&self) -> Vec<Arc<TableFile>> {
         let mut files = Vec::new();
         for lookup in self.lookups() {
@@ -339,21 +337,19 @@ impl Config {
         files
     }
 
-    #[doc(hidden)]
+    /// Returns the resolver of the DNS lookups, once it is loaded.
     pub fn resolver(&self) -> Option<Arc<Resolver>> {
         self.lookups()
             .find_map(|it| if let Some(Loaded::Resolver(own)) = &it.loaded { Some(own.clone()) } else { None })
     }
 
     /// Reads the files of all lookups, and checks the inputs against their columns.
-    #[doc(hidden)]
     pub fn load_tables(&mut self) -> Result<(), String> {
         let is_unattended = self.places.is_unattended;
         self.reload_tables(Vec::new(), None, &|_| is_unattended).map(drop)
     }
 
     /// Reads the files of the inputs that have a [`table_error`](Input::table_error) again.
-    #[doc(hidden)]
     pub fn retry_tables(&mut self) {
         let (mut loader, mut resolver) = (self.table_loader(Vec::new()), self.resolver());
         for index in 0..self.inputs.len() {
@@ -366,7 +362,6 @@ impl Config {
 
     /// Like [`load_tables`](Self::load_tables), but continues the running files and DNS cache. Their contents change
     /// when the result is committed. An input that `may_stay_down` gets a [`table_error`](Input::table_error) instead.
-    #[doc(hidden)]
     pub fn reload_tables(
         &mut self,
         running: Vec<Arc<TableFile>>,
@@ -420,7 +415,6 @@ impl Config {
     }
 
     /// Returns warnings about the loaded files, including the optional ones that are missing.
-    #[doc(hidden)]
     pub fn table_warnings(&self) -> Vec<String> {
         let warning = |file: &Arc<TableFile>| {
             let status = file.status();

@@ -51,7 +51,6 @@ impl Config {
     ///
     /// Sizes that are set in the file are left unchanged. No size is reduced below the minimum that the rest of the
     /// configuration requires.
-    #[doc(hidden)]
     pub fn shrink_default_buffers(&mut self, halvings: u32, limit_bytes: u64) {
         // No rule relates topics to these sizes, and the list can be very long to clone.
         let topics = std::mem::take(&mut self.topics);
@@ -85,7 +84,6 @@ impl Config {
     }
 
     /// Adds a warning that the buffers, at their smallest defaults, need `needed_bytes` when they are all full.
-    #[doc(hidden)]
     pub fn warn_of_excess_memory(&mut self, needed_bytes: u64) {
         self.places.warnings.push(format!(
             "the engine needs {} MiB if all of its buffers fill up, which exceeds the cgroup's memory limit; the \
@@ -101,14 +99,12 @@ impl Config {
     }
 
     /// Returns the limit for the backlogs of all subscribers together, if there is one.
-    #[doc(hidden)]
     pub fn all_backlogs_bytes(&self) -> Option<u64> {
         let limit_bytes = self.places.memory_limit_bytes.filter(|_| !self.places.has("subscriptions.backlog_bytes"));
         limit_bytes.map(|limit| limit / BACKLOGS_SHARE)
     }
 
     /// Returns `bytes`, or one part in `parts` of the memory limit if that is less.
-    #[doc(hidden)]
     pub fn share_of_limit(&self, parts: u64, bytes: u64) -> u64 {
         self.places.memory_limit_bytes.map_or(bytes, |limit| bytes.min(limit / parts))
     }

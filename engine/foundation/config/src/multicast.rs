@@ -15,7 +15,6 @@ const CHANNELS_MAX: usize = 256;
 impl Input {
     /// Returns the (group, source) pairs that the input joins. If `address` is a multicast address and no groups are
     /// listed, it is used as the group.
-    #[doc(hidden)]
     pub fn channels(&self) -> Vec<(IpAddr, Option<IpAddr>)> {
         match self.address {
             Some(group) if group.is_multicast() && self.multicast_groups.is_empty() => vec![(group, None)],
@@ -25,7 +24,6 @@ impl Input {
 
     /// Returns whether this input receives the unicast datagrams on its UDP port. They go to the input without
     /// multicast groups if there is one, and otherwise to the first input on the port.
-    #[doc(hidden)]
     pub fn takes_unicast(&self, inputs: &[Self]) -> bool {
         let on_port = inputs.iter().filter(|input| input.udp_port.is_some() && input.udp_port == self.udp_port);
         on_port.min_by_key(|input| !input.multicast_groups.is_empty()).is_some_and(|input| input.name == self.name)

@@ -108,7 +108,6 @@ settings! {
 impl Thresholds {
     /// Returns the thresholds that differ from `defaults`. The others count as unset, because files that were copied
     /// from `default.yaml` list them all.
-    #[doc(hidden)]
     pub fn without(self, defaults: Self) -> Self {
         let set = |own: Option<Threshold>, default| own.filter(|_| own != default);
         Self {

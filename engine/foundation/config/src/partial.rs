@@ -17,7 +17,6 @@ impl Config {
     /// If the file has unrelated errors, returns them along with a configuration in which all other keys have their
     /// defaults. Fails if an error could affect the setting, so that a misspelled `control.socket` does not send a
     /// command to the wrong engine.
-    #[doc(hidden)]
     pub fn load_keys(path: &Path, keys: &[(&str, &str)]) -> Result<(Self, Option<ConfigErrors>), ConfigErrors> {
         with_text(path, |text, file_name| Self::parse_keys(text, file_name, keys))
     }

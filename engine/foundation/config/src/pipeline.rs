@@ -106,7 +106,6 @@ impl Dedup {
     }
 
     /// Returns the scope in effect.
-    #[doc(hidden)]
     pub fn id_scope(&self) -> Scope {
         match self.scope {
             None | Some(DedupScope::Global) => Scope::Global,

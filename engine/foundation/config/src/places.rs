@@ -19,17 +19,14 @@ pub struct Places {
     pub(super) chosen_frames: Option<u32>,
     pub(super) chosen_rx_ring: Option<u32>,
     /// Whether the engine runs an application's handlers, which changes the meaning of `layout.shards: auto`.
-    #[doc(hidden)]
     pub has_custom_handlers: bool,
     /// Whether a supervisor starts the engine, so that a missing address, interface or file costs only its own part.
-    #[doc(hidden)]
     pub is_unattended: bool,
     /// Whether `tcp.agents` has been raised for the host.
     pub(super) has_chosen_tcp_agents: bool,
     /// Whether `udp.sockets` has been chosen for the host.
     pub(super) has_chosen_sockets: bool,
     /// The host's limit for all UDP buffers, if they were fitted to it.
-    #[doc(hidden)]
     pub udp_memory: Option<UdpMemory>,
     /// The default of `udp.receive_buffer_bytes` before it was fitted.
     pub(super) default_buffer_bytes: Option<u32>,

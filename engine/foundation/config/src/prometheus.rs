@@ -40,7 +40,6 @@ settings! {
 
 impl StatsdPrometheus {
     /// Returns the settings in the exporter's terms. Reads the mapping file of a configuration that was built in code.
-    #[doc(hidden)]
     pub fn options(&self, flush: Duration) -> Result<Options, String> {
         let mapping = match (&self.mapping_file, &self.mapping) {
             (None, _) => Arc::default(),

@@ -11,7 +11,6 @@ use super::{Class, Config, DedupScope, Input, Topic};
 
 /// The keys that differ between two configurations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct ReloadDiff {
     /// Changed keys that are applied immediately.
     pub live: Vec<String>,
@@ -28,7 +27,6 @@ impl ReloadDiff {
 
 impl Config {
     /// Copies the keys that are declared as live from `new`.
-    #[doc(hidden)]
     pub fn apply_live_keys(&mut self, new: &Self) {
         let (storage, retention_bytes) = (self.storage.clone(), self.cluster.retention_bytes);
         let has_same_streams = self.has_same_streams(new);
@@ -43,7 +41,6 @@ impl Config {
     }
 
     /// Returns each stream with its topics, in the order in which they are tried. The default stream has none.
-    #[doc(hidden)]
     pub fn routes(&self) -> Vec<(&str, &[TopicFilter])> {
         let replicated = self.cluster.is_on().then_some((&*self.cluster.stream, &self.cluster.topics[..]));
         let named = self.storage.streams.iter().map(|stream| (&*stream.name, &stream.topics[..]));
@@ -51,14 +48,12 @@ impl Config {
     }
 
     /// Returns whether `other` stores every topic in the same directory and stream.
-    #[doc(hidden)]
     pub fn has_same_streams(&self, other: &Self) -> bool {
         self.storage.directory == other.storage.directory && self.routes() == other.routes()
     }
 }
 
 /// Compares two configurations, and groups the changed keys by whether they need a restart.
-#[doc(hidden)]
 pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     // Compare the topics directly, because they can be far larger than the rest when written out.
     let mut live = Vec::from_iter((old.topics != new.topics).then(|| "topics".to_owned()));
@@ -96,7 +91,6 @@ fn new_id_scopes(old: &Config, new: &Config) -> Vec<String> {
 /// Such a topic's events can stay queued in the old class indefinitely, in a window or behind a retry, so events in the
 /// new class would overtake them. Other topics may change class. Their events only wait for retries, during which
 /// reordering is already allowed.
-#[doc(hidden)]
 pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
     let waits = |topic: &&Topic| topic.order == TopicOrder::Strict || old.window_of(topic).is_some();
     let mut waiting = old.topics.iter().filter(waits).peekable();
@@ -126,7 +120,6 @@ pub(super) fn valueless_lists(document: &Node<'_>) -> Vec<&'static str> {
 
 /// Returns an error message if a reloaded file looks incomplete or truncated, because applying it would remove every
 /// topic, input or bridge.
-#[doc(hidden)]
 pub fn refused_file(old: &Config, new: &Config) -> Option<String> {
     if new.places.is_empty() {
         return Some("the file is empty or contains only comments; to use the defaults, write `topics: []`".to_owned());

@@ -17,8 +17,8 @@ const BUFFER_STEP_BYTES: u64 = 1 << 20;
 
 /// The memory that the kernel grants to all UDP sockets together. Beyond it, even an empty socket drops datagrams.
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub struct UdpMemory {
+    /// The limit, in bytes.
     pub bytes: u64,
     /// Whether `bytes` is the kernel's default, because a network namespace hides the setting.
     pub is_assumed: bool,
@@ -31,7 +31,7 @@ impl Input {
         self.decoding.as_ref().is_some_and(|decoding| decoding.decode.properties().has_series)
     }
 
-    /// Returns whether the input gets several sockets by default. A multicast group has a single one of its own.
+    /// Returns whether the input can have several sockets. A multicast group has a single one of its own.
     fn gains_from_sockets(&self) -> bool {
         let is_multicast = !self.multicast_groups.is_empty() || self.address.is_some_and(|it| it.is_multicast());
         self.udp_port.is_some() && !self.is_statsd() && !is_multicast
@@ -40,7 +40,6 @@ impl Input {
 
 /// The sockets of a run. A reload does not change these settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct SocketLayout {
     count: usize,
     is_set: bool,
@@ -57,7 +56,7 @@ impl SocketLayout {
     /// Returns the number of sockets on an input's port. statsd has one, because gauges need an order, and merging
     /// series costs more than reading them.
     pub fn count_for(self, input: &Input) -> usize {
-        if input.gains_from_sockets() || self.is_set && !input.is_statsd() { self.count } else { 1 }
+        if input.gains_from_sockets() { self.count } else { 1 }
     }
 }
 
@@ -67,16 +66,15 @@ impl Config {
         !self.places.has_chosen_sockets && (self.places.has("udp.sockets") || self.udp.sockets != 1)
     }
 
-    #[doc(hidden)]
+    /// Returns the number of sockets on each port, and how they share its datagrams.
     pub fn socket_layout(&self) -> SocketLayout {
         let is_set = self.sets_sockets();
-        let is_by_address = self.udp.spread == UdpSpread::Address || self.udp.spread == UdpSpread::Auto && !is_set;
+        let is_by_address = self.udp.spread != UdpSpread::Port;
         SocketLayout { count: self.udp.sockets as usize, is_set, is_by_address }
     }
 
     /// Raises the default of `udp.sockets` as far as the host allows. `planned_bytes` returns the memory of a
     /// candidate's buffers, or `None` if its sockets would not get a shard each.
-    #[doc(hidden)]
     pub fn choose_sockets(&mut self, core_count: usize, planned_bytes: &dyn Fn(&Self) -> Option<u64>) {
         if self.sets_sockets()
             || self.xdp.interface.is_some()
@@ -98,7 +96,6 @@ impl Config {
 
     /// Sets `udp.receive_buffer_bytes` to as much of `default_bytes` as `memory` holds, unless the file has the key.
     /// Call this before [`choose_sockets`](Self::choose_sockets), which adds sockets only if they fit too.
-    #[doc(hidden)]
     pub fn fit_socket_buffers(&mut self, default_bytes: u32, memory: UdpMemory) {
         self.places.udp_memory = Some(memory);
         if !self.places.has("udp.receive_buffer_bytes") {
@@ -110,7 +107,6 @@ impl Config {
     }
 
     /// Returns a warning if full receive buffers would exceed the host's limit, or take too much of the cgroup's.
-    #[doc(hidden)]
     pub fn socket_buffer_warning(&self) -> Option<String> {
         let socket_count = self.socket_count();
         let needed_bytes = socket_count * self.kernel_buffer_bytes();

@@ -25,7 +25,7 @@ settings! {
         /// regardless of the other retention limits. `eventstream doctor` suggests a value.
         pub min_free_bytes: u64 = 0 => range(0, 1 << 50, "bytes, 0: off"), live;
         /// Compression of the event log: large batches before they are written, and all other events once their segment
-        /// is closed. The replicated stream is not compressed. Before a downgrade, see docs/upgrading.md.
+        /// is closed. The replicated stream is not compressed.
         pub compression: Compression = Compression::Zstd => Compression::WORDS;
         /// With compression, the engine closes a segment this long after its first event, once it has at least 1 MiB.
         pub compress_after as "compress_after_ms": Duration = Duration::from_secs(600)
@@ -86,7 +86,6 @@ const NO_TOPICS: &str = "is missing; each stream needs topics";
 
 impl Storage {
     /// Returns the name and policy of every stream, with `default` last.
-    #[doc(hidden)]
     pub fn policies(&self) -> impl Iterator<Item = (&str, &StreamPolicy)> {
         self.streams.iter().map(|stream| (&*stream.name, &stream.policy)).chain([(DEFAULT_STREAM, &self.policy)])
     }

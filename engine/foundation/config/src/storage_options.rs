@@ -31,7 +31,6 @@ pub fn log_options(name: &str, config: &Storage, policy: &StreamPolicy) -> LogOp
 
 /// Returns the size of a dead letter queue's buffer. Under a memory limit, it is at most a 32nd of the limit, as long as
 /// the largest dead letter fits.
-#[doc(hidden)]
 pub fn fitted_letter_buffer_bytes(config: &Config) -> u64 {
     let frame_bytes = u64::from(config.limits.frame_bytes);
     config.share_of_limit(32, letter_buffer_bytes(frame_bytes)).max(4 * frame_bytes)
@@ -51,7 +50,6 @@ pub fn letter_options(config: &Config, bytes: u64, after_crash: bool) -> LetterO
 
 impl Config {
     /// Returns the age limit of the replicated stream, which has one only if it is set explicitly.
-    #[doc(hidden)]
     pub fn replicated_retention_age(&self) -> Option<std::time::Duration> {
         let age = self.storage.policy.retention_age;
         age.filter(|_| self.places.has("storage.retention_age_ms") || age != Storage::default().policy.retention_age)

@@ -107,18 +107,6 @@ fn every_key_documents_its_purpose_and_allowed_values() {
 }
 
 #[test]
-fn the_gateways_spellings_are_accepted_but_not_both_at_once() {
-    let text = "tls: {cert_file: /c, key_file: /k}\ncluster: {tls: {cert_file: /c, key_file: /k, ca_file: /a}}\n\
-                inputs: [{tcp_port: 1, format: lines, topic: t, framing: octet_count}]";
-    let other = text.replace("cert_", "certificate_").replace("_count", "_counting");
-    assert_eq!(parse(&other).expect("valid"), parse(text).expect("valid"));
-    assert_eq!(
-        parse("tls:\n  cert_file: /c\n  certificate_file: /c").expect_err("both"),
-        "c.yaml:3:3: tls.certificate_file: duplicate key, first set on line 2 as cert_file"
-    );
-}
-
-#[test]
 fn a_null_in_a_required_key_does_not_silently_drop_the_entry() {
     let error = parse("inputs: [{udp_port: 1, decode: json, topic: t, summaries: [{topic: null, every: 1s}]}]");
     assert!(error.expect_err("null").contains("summaries[0].topic: expected a topic, found nothing"));

@@ -33,7 +33,6 @@ impl TimeZone {
     }
 
     /// Returns whether both zones have the same offsets in the year after `now_ns`.
-    #[doc(hidden)]
     pub fn agrees_with(&self, other: &Self, now_ns: u64) -> bool {
         self.rule.agrees_with(&other.rule, now_ns)
     }

@@ -16,7 +16,7 @@ settings! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Tls: Default, Serialize {
         /// PEM file with the engine's certificate, followed by any intermediate certificates. null turns TLS off.
-        pub cert_file: Option<PathBuf> => nullable(FILE), alias("certificate_file");
+        pub cert_file: Option<PathBuf> => nullable(FILE);
         /// PEM file with the certificate's private key, which must not be encrypted.
         pub key_file: Option<PathBuf> => nullable(FILE);
         /// PEM file with CA certificates. If set, clients must present a certificate signed by one of these CAs.

@@ -116,7 +116,6 @@ impl Kind<Priority> for PriorityKind {
 }
 
 /// Rejects topic names that the frame parser would reject in a published event.
-#[doc(hidden)]
 pub fn check_name(name: &str, topic_bytes: u16) -> Result<(), String> {
     let shown = shown(name);
     if !(1..=usize::from(topic_bytes)).contains(&name.len()) {

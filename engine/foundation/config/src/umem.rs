@@ -19,8 +19,8 @@ pub(super) const RX_RING_MAX: u32 = 65_536;
 
 /// The properties of the host that the automatic sizes depend on.
 #[derive(Clone, Copy, Debug, Default)]
-#[doc(hidden)]
 pub struct UmemHost {
+    /// Number of steered queues.
     pub queue_count: usize,
     /// Number of frames per queue that the driver needs for zero-copy mode, or 0 if unknown.
     pub zero_copy_frames: u32,
@@ -34,7 +34,6 @@ pub struct UmemHost {
 
 impl Config {
     /// Returns the number of frames in each queue's UMEM.
-    #[doc(hidden)]
     pub fn umem_frames(&self, host: UmemHost) -> u32 {
         let xdp = &self.xdp;
         if xdp.frames != Xdp::AUTO {
@@ -58,7 +57,6 @@ impl Config {
     }
 
     /// Returns the number of queues above which the automatic UMEMs shrink below [`Xdp::BURST_FRAMES`].
-    #[doc(hidden)]
     pub fn affordable_queues(&self, host: UmemHost) -> u32 {
         let frames = |queue_count| self.umem_frames(UmemHost { queue_count, ..host });
         (1..=256).take_while(|count| frames(*count) >= frames(1).min(Xdp::BURST_FRAMES)).count() as u32
@@ -68,13 +66,12 @@ impl Config {
         self.xdp.zero_copy && self.xdp.mode != XdpMode::Generic
     }
 
-    #[doc(hidden)]
+    /// Returns whether the engine chooses `xdp.frames`.
     pub fn has_automatic_frames(&self) -> bool {
         self.xdp_as_configured().frames == Xdp::AUTO
     }
 
     /// Replaces [`Xdp::AUTO`] with the sizes for `host`.
-    #[doc(hidden)]
     pub fn choose_umem_sizes(&mut self, host: UmemHost) {
         if self.xdp.frames == Xdp::AUTO {
             if self.tries_zero_copy() && host.zero_copy_frame_bytes > self.xdp.frame_bytes {
@@ -103,7 +100,6 @@ impl Config {
 
     /// Returns the number of slots in the jumbo pool of an agent with `frames` frames, given the size of one slot for
     /// every agent. A burst waits in the UMEM, so the pool does not grow with an automatic size.
-    #[doc(hidden)]
     pub fn jumbo_slots(&self, frames: u64, slots_bytes: u64) -> u64 {
         if !self.has_automatic_frames() {
             return (frames / 16).max(16);

@@ -4,7 +4,6 @@ use super::{Config, Input, Keep, StatsdPrometheus};
 
 impl Config {
     /// Returns whether the admin port refuses all requests for event data, as it does on a network without users.
-    #[doc(hidden)]
     pub fn hides_event_data(&self) -> bool {
         self.admin.enabled && !self.access.is_on() && !self.admin.address.to_canonical().is_loopback()
     }
@@ -52,7 +51,6 @@ impl Config {
 
 impl Input {
     /// Returns whether the input's settings show that its series are meant to be scraped.
-    #[doc(hidden)]
     pub fn configures_statsd_page(&self) -> bool {
         self.decoding.iter().any(|it| it.prometheus.max_series > 0 && it.prometheus != StatsdPrometheus::default())
     }

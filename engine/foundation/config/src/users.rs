@@ -7,8 +7,7 @@ use std::path::Path;
 
 use eventstream_protocol::TopicFilter;
 use eventstream_settings::{
-    Computed, Findings, Item, Kind, Settings, Words, Written, custom, list, nullable, optional, range, section,
-    settings, text, zero_is_none,
+    Computed, Findings, Item, Kind, list, nullable, optional, range, section, settings, text, zero_is_none,
 };
 use serde::{Serialize, Serializer};
 
@@ -65,34 +64,12 @@ settings! {
         pub bytes_per_s: Option<u64> => zero_is_none(range(0, 1 << 40, "bytes per second, 0: no limit"));
         /// The actions that the user may perform on the admin port. See docs/access.md.
         pub admin: Vec<AdminAction>
-            => custom(list(4, "actions", AdminRight::WORDS), read_actions, |_, actions| Written::plain(actions));
-        /// Whether the user may modify the running engine over HTTP. Set by `control` in the `admin` list.
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        pub may_control: bool => Computed;
+            => list(4, "actions", AdminAction::WORDS);
         /// The line on which the user's entry starts.
         #[serde(skip)]
         pub line: u32 => Computed;
     }
     then Self::complete;
-}
-
-/// An entry in a user's `admin` list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
-pub enum AdminRight {
-    Ask(AdminAction),
-    Control,
-}
-
-impl AdminRight {
-    #[doc(hidden)]
-    pub const WORDS: Words<Self> = {
-        use AdminAction::{Health, Metrics, Report};
-        Words::new(
-            &[Health.as_str(), Metrics.as_str(), Report.as_str(), "control"],
-            &[Self::Ask(Health), Self::Ask(Metrics), Self::Ask(Report), Self::Control],
-        )
-    };
 }
 
 settings! {
@@ -109,9 +86,7 @@ impl User {
         if !item.has("token_sha256") && !item.has("certificate") && !self.is_anonymous() {
             item.key("token_sha256").error("is missing; each user needs token_sha256, certificate or both");
         }
-        self.may_control =
-            item.key("admin").items().any(|word| word.peek(&AdminRight::WORDS) == Some(AdminRight::Control));
-        if self.may_control && self.is_anonymous() {
+        if self.admin.contains(&AdminAction::Control) && self.is_anonymous() {
             item.key("admin").error("`control` needs credentials, because any web page can send anonymous requests");
         }
         self.line = item.at.line;
@@ -121,28 +96,9 @@ impl User {
     pub fn is_anonymous(&self) -> bool {
         &*self.name == ANONYMOUS && self.token_sha256.is_none() && self.certificate.is_none()
     }
-
-    /// Returns the user with the given admin permissions.
-    #[doc(hidden)]
-    pub fn with_admin(self, permissions: &[AdminRight]) -> Self {
-        let action = |permission: &AdminRight| match permission {
-            AdminRight::Ask(action) => Some(*action),
-            AdminRight::Control => None,
-        };
-        let may_control = permissions.contains(&AdminRight::Control);
-        Self { admin: permissions.iter().filter_map(action).collect(), may_control, ..self }
-    }
-
-    /// Returns the entries of the `admin` list, as they are written in the file.
-    #[doc(hidden)]
-    pub fn admin_words(&self) -> Vec<&'static str> {
-        let control = self.may_control.then_some("control");
-        self.admin.iter().map(|action| action.as_str()).chain(control).collect()
-    }
 }
 
 /// Formats a hash as hexadecimal.
-#[doc(hidden)]
 pub fn hex_of(hash: &TokenHash) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -188,10 +144,6 @@ fn filters() -> impl Kind<Vec<TopicFilter>> {
     list(FILTERS_MAX, "topic filters", text("a topic filter", topic_filter))
 }
 
-fn read_actions(permissions: &impl Kind<Vec<AdminRight>>, item: &Item<'_>) -> Option<Vec<AdminAction>> {
-    Some(User::initial().with_admin(&permissions.read(item, None)?).admin)
-}
-
 fn certificate_name(name: &str) -> Result<Box<str>, String> {
     match name.len() {
         1..=CERTIFICATE_BYTES_MAX => Ok(name.into()),
@@ -200,7 +152,6 @@ fn certificate_name(name: &str) -> Result<Box<str>, String> {
 }
 
 /// Validates a user name. The error message is intended for the operator.
-#[doc(hidden)]
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte);
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {
@@ -214,7 +165,6 @@ pub fn check_name(name: &str) -> Result<(), String> {
 }
 
 /// Checks an entry of `durable_names`.
-#[doc(hidden)]
 pub fn check_durable_name(pattern: &str) -> Result<(), String> {
     let name = pattern.strip_suffix('*').unwrap_or(pattern);
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
@@ -266,8 +216,10 @@ mod tests {
         assert_eq!(users[0].token_sha256.as_ref().map(hex_of).as_deref(), Some(HASH));
         assert!(users[0].publish.is_empty() && users[0].subscribe.is_empty() && users[0].admin.is_empty());
         assert_eq!((users[0].events_per_s, users[0].max_priority), (None, Priority::Critical));
-        assert_eq!((users[1].admin.as_slice(), users[1].publish[0].as_str()), (&[AdminAction::Metrics][..], "b/#"));
-        assert_eq!((users[1].admin_words(), users[0].may_control), (vec!["metrics", "control"], false));
+        assert_eq!(
+            (users[1].admin.as_slice(), users[1].publish[0].as_str()),
+            (&[AdminAction::Metrics, AdminAction::Control][..], "b/#")
+        );
     }
 
     #[test]

@@ -218,7 +218,6 @@ impl Config {
     }
 
     /// Returns the warnings about settings that need `storage.directory`.
-    #[doc(hidden)]
     pub fn ineffective_settings(&self) -> Vec<String> {
         let (storage, default) = (&self.storage, Storage::default());
         if storage.directory.is_some() {

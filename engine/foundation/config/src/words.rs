@@ -12,7 +12,7 @@ pub(super) const CLASS: Words<Class> = {
     Words::new(&[Realtime.as_str(), Transactional.as_str(), Batch.as_str()], &[Realtime, Transactional, Batch])
 };
 
-#[doc(hidden)]
+/// The keywords of the priorities.
 pub const PRIORITY: Words<Priority> = {
     use Priority::{Batch, Critical, High, Low, Medium};
     Words::new(
@@ -157,11 +157,11 @@ words! {
         /// Detects the framing of each connection.
         Auto = "auto",
         /// A message ends with LF or CR LF.
-        Newline = "newline" | "lines",
+        Newline = "newline",
         /// A message ends with a NUL byte.
         Nul = "nul",
         /// Each message is preceded by its length and a space (RFC 6587).
-        OctetCount = "octet_count" | "octet_counting",
+        OctetCount = "octet_count",
     }
 }
 
@@ -190,7 +190,7 @@ words! {
 words! {
     /// The part of a datagram's source that chooses among an input's sockets.
     UdpSpread {
-        /// Same as `Address`, or as `Port` if `udp.sockets` is set.
+        /// Same as `Address`.
         Auto = "auto",
         /// Only the address, so that each host's datagrams stay in order.
         Address = "address",
@@ -218,6 +218,8 @@ words! {
         Metrics = "metrics",
         /// Read the report, including the ledger.
         Report = "report",
+        /// Modify the running engine.
+        Control = "control",
     }
 }
 

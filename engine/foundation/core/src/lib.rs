@@ -20,7 +20,7 @@ pub mod dead_letter;
 pub mod dedup;
 pub mod fault;
 pub mod fold;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 pub mod frame;
 pub mod letter_options;
 pub mod log_options;

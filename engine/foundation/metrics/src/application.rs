@@ -21,10 +21,7 @@ pub struct ApplicationReport {
 pub struct ApplicationMetric<T> {
     /// The description.
     pub help: String,
-    /// The value in each worker that has registered the metric without labels.
-    pub workers: BTreeMap<String, T>,
     /// Every value, with or without labels.
-    #[serde(default = "Vec::new")]
     pub series: Vec<ApplicationSeries<T>>,
 }
 
@@ -43,23 +40,9 @@ pub struct ApplicationSeries<T> {
     pub non_finite: Option<String>,
 }
 
-impl<T: Clone> ApplicationMetric<T> {
-    /// Returns every value, also from the report of an earlier release, which has only `workers`.
-    #[doc(hidden)]
-    pub fn all_series(&self) -> Vec<ApplicationSeries<T>> {
-        let mut metric = self.clone();
-        if self.series.is_empty() {
-            self.workers.iter().for_each(|(worker, value)| _ = metric.add(worker, BTreeMap::new(), value.clone()));
-        }
-        metric.series
-    }
-
+impl<T> ApplicationMetric<T> {
     /// Adds a series, and returns it.
-    #[doc(hidden)]
     pub fn add(&mut self, worker: &str, labels: BTreeMap<String, String>, value: T) -> &mut ApplicationSeries<T> {
-        if labels.is_empty() {
-            self.workers.insert(worker.to_owned(), value.clone());
-        }
         self.series.push_mut(ApplicationSeries { worker: worker.to_owned(), labels, value, non_finite: None })
     }
 }
@@ -78,14 +61,12 @@ impl ApplicationReport {
     }
 
     /// Adds the counts of an earlier run in the same process.
-    #[doc(hidden)]
     pub fn add_earlier(&mut self, earlier: &Self) {
         for (name, metric) in &mut self.counters {
             let earlier = earlier.counters.get(name).into_iter().flat_map(|metric| &metric.series);
             let earlier = HashMap::<_, _>::from_iter(earlier.map(|it| ((&it.worker, &it.labels), it.value)));
-            for ApplicationSeries { worker, labels, value, .. } in std::mem::take(&mut metric.series) {
-                let count = value.wrapping_add(*earlier.get(&(&worker, &labels)).unwrap_or(&0));
-                metric.add(&worker, labels, count);
+            for ApplicationSeries { worker, labels, value, .. } in &mut metric.series {
+                *value = value.wrapping_add(*earlier.get(&(&*worker, &*labels)).unwrap_or(&0));
             }
         }
     }

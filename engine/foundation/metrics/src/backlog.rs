@@ -27,7 +27,6 @@ pub struct BacklogReport {
 
 impl BacklogReport {
     /// Lists the first `count` of the senders being shed, with their rates.
-    #[doc(hidden)]
     pub fn describe_senders(&self, count: usize) -> String {
         let named = &self.shed_senders[..count.min(self.shed_senders.len())];
         let mut parts: Vec<_> = named.iter().map(|one| format!("{} ({:.0}/s)", one.name, one.events_per_s)).collect();

@@ -6,14 +6,20 @@ use serde::{Deserialize, Serialize};
 
 /// The reason why a copy was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum CopyDrop {
+    /// The queue to the thread that sends copies was full.
     QueueFull,
+    /// The socket's send buffer was full.
     Congested,
+    /// The receiver was unreachable.
     Unreachable,
+    /// Sending failed for another reason.
     SendFailed,
+    /// The sender's address cannot be kept in the receiver's address family.
     AddressFamily,
+    /// No socket could be opened for the receiver.
     NoSocket,
+    /// The datagram has been copied in a loop.
     Loop,
 }
 
@@ -29,6 +35,7 @@ impl CopyDrop {
         Self::Loop,
     ];
 
+    /// Returns the label in reports and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::QueueFull => "queue_full",

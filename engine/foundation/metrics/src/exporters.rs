@@ -40,7 +40,7 @@ pub struct ExporterReport {
 }
 
 impl ExporterReport {
-    #[doc(hidden)]
+    /// Describes an exporter that sends to `input`.
     pub fn new(input: &str, exporter: &ExporterInfo) -> Self {
         Self {
             input: input.to_owned(),
@@ -59,7 +59,6 @@ impl ExporterReport {
     }
 
     /// Selects the exporters for a report from those of all inputs.
-    #[doc(hidden)]
     pub fn with_most_loss(inputs: &BTreeMap<String, Vec<ExporterInfo>>) -> Vec<Self> {
         let mut all: Vec<_> =
             inputs.iter().flat_map(|(input, list)| list.iter().map(move |one| (input, one))).collect();

@@ -106,7 +106,6 @@ pub struct InputStream {
 
 impl InputStream {
     /// Returns the total number of bytes accounted for, which must equal `received_bytes`.
-    #[doc(hidden)]
     pub fn accounted_bytes(&self) -> u64 {
         self.event_bytes + self.framing_bytes + self.refused_bytes + self.buffered_bytes
     }

@@ -27,14 +27,14 @@ pub enum Span {
 }
 
 /// Latency histograms, each with its span. Several agents may record the same span.
-#[doc(hidden)]
 pub type Spans = Vec<(Span, Histogram)>;
 
 /// The origin of a datagram's receive timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum StampOrigin {
+    /// The XDP program.
     Xdp = 0,
+    /// A kernel socket.
     Socket = 1,
 }
 
@@ -112,7 +112,7 @@ impl Rx {
 }
 
 impl Latencies {
-    #[doc(hidden)]
+    /// Summarizes the histograms of each span.
     pub fn read(spans: &[(Span, Histogram)]) -> Self {
         let of = |wanted| {
             let histograms = spans.iter().filter(|(span, _)| *span == wanted).map(|(_, histogram)| histogram);
@@ -132,14 +132,12 @@ impl Latencies {
     }
 
     /// Returns the number of samples of `rx_to_handler` by their upper bound.
-    #[doc(hidden)]
     pub fn histogram(&self, spans: &[(Span, Histogram)]) -> BTreeMap<u64, u64> {
         let wanted = if self.rx_is == Rx::XdpProgram { Span::RxToHandler } else { Span::ConsumedToHandler };
         Self::buckets(spans.iter().filter(|(span, _)| *span == wanted).map(|(_, histogram)| histogram))
     }
 
     /// Returns the number of samples in `histograms` by their upper bound.
-    #[doc(hidden)]
     pub fn buckets<'a>(histograms: impl IntoIterator<Item = &'a Histogram>) -> BTreeMap<u64, u64> {
         let mut counts = BTreeMap::new();
         for (top_ns, count) in histograms.into_iter().flat_map(Histogram::ranges) {
@@ -150,7 +148,6 @@ impl Latencies {
 
     /// Returns the label, the median and the 99th percentile that a one-line summary shows. They start at the kernel's
     /// timestamps if those represent at least a third of the events. Otherwise, the label says what is left out.
-    #[doc(hidden)]
     pub fn headline(&self) -> (&'static str, u64, u64) {
         let all = self.consumed_to_handler.unwrap_or(self.rx_to_handler);
         let xdp = Some(self.rx_to_handler).filter(|_| self.rx_is == Rx::XdpProgram);

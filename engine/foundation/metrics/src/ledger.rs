@@ -274,11 +274,10 @@ pub struct Ledger {
 }
 
 /// Sums counters across all agents.
-#[doc(hidden)]
 pub struct Totals<'a>(pub &'a [std::sync::Arc<CounterBlock>]);
 
 impl Totals<'_> {
-    #[doc(hidden)]
+    /// Returns a counter's sum over all blocks.
     pub fn sum(&self, counter: Counter) -> u64 {
         self.0.iter().map(|block| block.get(counter)).sum()
     }

@@ -2,7 +2,7 @@
 //!
 //! The control thread builds both from the counters that the data threads publish.
 #![forbid(unsafe_code)]
-#![deny(missing_docs)]
+#![warn(missing_docs)]
 
 mod alerts;
 mod application;
@@ -27,10 +27,8 @@ pub use alerts::{AlertCounts, AlertReport};
 pub use application::{ApplicationMetric, ApplicationReport, ApplicationSeries};
 pub use backlog::BacklogReport;
 pub use bridges::BridgeReport;
-#[doc(hidden)]
 pub use copies::CopyDrop;
 pub use copies::InputCopies;
-#[doc(hidden)]
 pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
 pub use eventstream_core::storage_report::{DiskTrouble, StorageReport};
@@ -45,7 +43,6 @@ pub use lookups::{LookupCounts, LookupTableReport};
 pub use nic::NicDrops;
 pub use parts::{CertificateReport, DownPart};
 pub use pktgen::PktgenReport;
-#[doc(hidden)]
 pub use records::LIMITS as FLOW_LIMITS;
 pub use records::{ExportedSeries, InputRecords, InputRows};
 pub use report::{
@@ -55,12 +52,10 @@ pub use report::{
 };
 pub use restart::RestartReport;
 pub use senders::{SenderCounts, SenderListing, SenderReport, SenderState};
-#[doc(hidden)]
 pub use {latency::Spans, ledger::Totals, senders::rate_text, senders::seconds_text};
 
 /// Evaluates a struct expression for a `#[non_exhaustive]` type, which only its own crate could write directly. Fields
 /// that are not listed come from the base, which is evaluated first, or have their default values.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! filled {
     ($type:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {

@@ -33,7 +33,6 @@ pub struct LookupCounts {
 
 impl LookupTableReport {
     /// Returns one report for each path. If several lookups read it differently, an error takes precedence.
-    #[doc(hidden)]
     pub fn all(config: &Config) -> Vec<Self> {
         let mut reports = Vec::from_iter(config.table_files().iter().map(|file| {
             let (status, stale, file) = (file.status(), file.staleness(), file.spec().path.display().to_string());

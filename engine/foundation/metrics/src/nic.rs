@@ -24,19 +24,17 @@ pub struct NicDrops {
 }
 
 impl NicDrops {
-    #[doc(hidden)]
+    /// Returns whether the NIC has dropped packets, or may have.
     pub fn has_loss(&self) -> bool {
         self.is_loss_unknown || self.missed > Some(0) || self.over_allowances().any(|(_, count)| *count > 0)
     }
 
     /// Returns the counters of the packets that a cloud has delayed or dropped because of the instance's limits.
-    #[doc(hidden)]
     pub fn over_allowances(&self) -> impl Iterator<Item = (&String, &u64)> {
         self.counters.iter().filter(|(name, _)| name.ends_with("_allowance_exceeded"))
     }
 
     /// Adds the device's losses during an earlier run of this process.
-    #[doc(hidden)]
     pub fn add_earlier(&mut self, earlier: &Self) {
         self.missed = self.missed.into_iter().chain(earlier.missed).reduce(|sum, more| sum + more);
         self.fill_ring_empty += earlier.fill_ring_empty;

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::lookups::LookupCounts;
 
 /// The limits of a flow input, each with the counter of its refusals.
-#[doc(hidden)]
 pub const LIMITS: [(&str, Counter); 5] = [
     ("exporters", Counter::ExportersRefused),
     ("templates", Counter::TemplatesRefused),

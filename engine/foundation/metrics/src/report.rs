@@ -1,5 +1,4 @@
-//! The report that `--report` writes, and that the control socket and `/report` serve. Released keys must keep their
-//! names and meanings.
+//! The report that `--report` writes, and that the control socket and `/report` serve.
 //!
 //! `eventstream status` may parse a report from a different engine version, so unknown keys are ignored and missing
 //! keys default to zero.
@@ -297,7 +296,7 @@ pub struct Report {
     pub run_id: String,
     /// Uptime in seconds.
     pub seconds: f64,
-    /// Name of the engine's current [`State`](eventstream_control::engine::State).
+    /// Name of the engine's current [`State`](eventstream_core::runtime::State).
     pub state: String,
     /// Number of state transitions since startup.
     pub state_transitions: u64,

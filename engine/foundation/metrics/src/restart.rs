@@ -60,7 +60,6 @@ impl fmt::Display for RestartReport {
 
 impl Ledger {
     /// Adds the final ledger of an earlier run of this process. The caller must then call [`settle`](Self::settle).
-    #[doc(hidden)]
     pub fn add_earlier(&mut self, earlier: &Self) {
         // Dead letters that both runs held count once. The rest were only in memory, and count as evicted.
         let mut earlier = earlier.clone();

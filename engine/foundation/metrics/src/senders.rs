@@ -137,14 +137,12 @@ impl SenderReport {
 }
 
 /// Formats a duration with its two largest units, such as `2h 5m`.
-#[doc(hidden)]
 pub fn seconds_text(seconds: f64) -> String {
     let text = humantime::format_duration(std::time::Duration::from_secs(seconds.round() as u64)).to_string();
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
 /// Formats a rate, which may be far below one.
-#[doc(hidden)]
 pub fn rate_text(per_s: f64) -> String {
     let decimals = if per_s > 0.0 { (1.0 - per_s.log10().floor()).clamp(0.0, 6.0) } else { 0.0 };
     format!("{per_s:.*}", decimals as usize)

@@ -12,15 +12,14 @@ use eventstream_control::engine::Control;
 use eventstream_core::runtime::{State, descriptors};
 use eventstream_handover::takeover::{Successor, TakeoverRequest};
 use eventstream_handover::{Descriptors, Name, Role};
-use eventstream_protocol::released_text;
 use eventstream_storage::ReplayOrder;
 use eventstream_storage::format::{LetterQueue, parse_reason};
 use eventstream_storage::letters::LetterFilter;
 use eventstream_storage::topics::TopicFilter;
 use eventstream_subscribe::NameKind;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
@@ -28,9 +27,9 @@ use tokio::sync::mpsc;
 
 use super::cluster::ClusterRequest;
 use super::letter_lines::{Query, send};
-use super::reload_request::{ReloadRequest, Reloads};
+use super::reload_request::{Reloads, reload};
 use super::reply::{self, ControlError, RawReply, Reply, ReplyCode, invalid_response, lacks_command};
-use super::senders::{self, SenderRequest};
+use super::senders::{Forget, Viewer};
 use super::summary_tables;
 
 /// Maximum length of a request line, in bytes. Real requests are much shorter.
@@ -75,18 +74,16 @@ pub enum Request {
     },
     /// Inspects or changes the cluster.
     Cluster(ClusterRequest),
-}
-
-/// A request about the engine's decoders. It is a separate type because [`Request`] cannot get new variants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
-pub enum DecodingRequest {
     /// Lists the flow exporters of each input, with their templates.
     Templates,
     /// Returns the last window of each summary as a table.
     Summaries,
     /// Lists the active alerts.
     Alerts,
+    /// Lists the senders of each input.
+    Senders,
+    /// Removes senders from the lists, and returns their number.
+    SendersForget(Forget),
 }
 
 /// A filter for dead letters. A dead letter must match all of the conditions that are set.
@@ -208,18 +205,8 @@ impl ControlSocket {
         &self.path
     }
 
-    /// Serves connections until the task is dropped. Reload requests are acknowledged immediately and forwarded to
-    /// `reloads`.
-    pub async fn serve(self, control: Control, reloads: mpsc::Sender<()>) {
-        self.serve_with(control, Reloads::Unanswered(reloads)).await;
-    }
-
-    /// Like [`Self::serve`], but waits for each reload to finish and responds with the result from `reloads`.
-    pub async fn serve_waiting(self, control: Control, reloads: mpsc::Sender<ReloadRequest>) {
-        self.serve_with(control, Reloads::Answered(reloads)).await;
-    }
-
-    async fn serve_with(self, control: Control, reloads: Reloads) {
+    /// Serves connections until the task is dropped. A reload request gets its result from `reloads`.
+    pub async fn serve(self, control: Control, reloads: Reloads) {
         loop {
             match self.listener.accept().await {
                 // Close the connection, because the remaining file descriptors are reserved for the event log.
@@ -288,13 +275,8 @@ async fn serve_connection(stream: UnixStream, control: Control, reloads: Reloads
         true => respond(&line, &control, &reloads, &mut write).await,
         false => Err(ReplyCode::NotAllowed.error(NOT_ALLOWED)),
     };
-    let response = match result {
-        // A released successor cannot parse an error that has a second key.
-        Err(error) if is_takeover => format!("{}\n", json!({ "error": error.message })),
-        result => reply::encode(result),
-    };
     // Ignore write errors: the client may have disconnected.
-    let _ = write.write_all(response.as_bytes()).await;
+    let _ = write.write_all(reply::encode(result).as_bytes()).await;
 }
 
 async fn respond(
@@ -303,75 +285,60 @@ async fn respond(
     reloads: &Reloads,
     write: &mut OwnedWriteHalf,
 ) -> Result<RawReply, ControlError> {
-    if let Ok(request) = serde_json::from_str(line) {
-        return senders::execute(request, control.clone()).await;
-    }
-    match serde_json::from_str(line) {
-        Err(error) => match serde_json::from_str(line) {
-            Ok(DecodingRequest::Templates) => RawReply::of(control.decoding().exporters()),
-            Ok(DecodingRequest::Alerts) => RawReply::of(control.decoding().alerts.active()),
-            Ok(DecodingRequest::Summaries) => {
-                RawReply::of(summary_tables::tables(&control.decoding().last_windows(), |_| true))
-            }
-            Err(_) => {
-                let is_unknown = lacks_command::<Request>(line)
-                    && lacks_command::<DecodingRequest>(line)
-                    && lacks_command::<SenderRequest>(line);
-                let code = if is_unknown { ReplyCode::UnknownCommand } else { ReplyCode::BadRequest };
-                Err(code.error(format!("{}{error}", released_text::INVALID_REQUEST)))
-            }
-        },
-        Ok(Request::DlqList(Listing { which, limit, whole })) => {
+    let request = serde_json::from_str(line).map_err(|error| {
+        let code = if lacks_command::<Request>(line) { ReplyCode::UnknownCommand } else { ReplyCode::BadRequest };
+        code.error(format!("invalid request: {error}"))
+    })?;
+    match request {
+        Request::Status => RawReply::of(control.report()),
+        Request::State => RawReply::of(control.state().name()),
+        Request::SetState { state } => {
+            control.set_state(parse_state(&state)?)?;
+            RawReply::of(control.state().name())
+        }
+        Request::Reload => {
+            let Reply { code, value } = reload(reloads, write).await?;
+            Ok(Reply { code, ..RawReply::of(value)? })
+        }
+        Request::DlqList(Listing { which, limit, whole }) => {
             RawReply::of(send(Query::list(&which, limit, whole)?, control, write).await?)
         }
-        Ok(Request::DlqShow { queue, offset }) => {
-            RawReply::of(send(Query::one(&queue, offset)?, control, write).await?)
+        Request::DlqShow { queue, offset } => RawReply::of(send(Query::one(&queue, offset)?, control, write).await?),
+        Request::Templates => RawReply::of(control.decoding().exporters()),
+        Request::Summaries => RawReply::of(summary_tables::tables(&control.decoding().last_windows(), |_| true)),
+        Request::Alerts => RawReply::of(control.decoding().alerts.active()),
+        request => {
+            let control = control.clone();
+            let execute = move || execute_blocking(request, &control);
+            tokio::task::spawn_blocking(execute).await.map_err(|error| error.to_string())?
         }
-        Ok(Request::Reload) => {
-            reloads.ask(write).await.and_then(|Reply { code, value }| Ok(Reply { code, ..RawReply::of(value)? }))
-        }
-        Ok(Request::Status) => RawReply::of(control.report()),
-        Ok(request) => RawReply::of(execute(request, control).await?),
     }
 }
 
-fn to_value(value: impl Serialize) -> Result<Value, ControlError> {
-    serde_json::to_value(value).map_err(|error| error.to_string().into())
+fn parse_state(name: &str) -> Result<State, ControlError> {
+    State::ALL.into_iter().find(|state| state.name() == name).ok_or_else(|| {
+        let message = format!("unknown state `{name}`; use `running`, `paused`, `dropping` or `emergency`");
+        ReplyCode::BadRequest.error(message)
+    })
 }
 
-async fn execute(request: Request, control: &Control) -> Result<Value, ControlError> {
+/// Executes a request that can wait for the disk or for another node.
+fn execute_blocking(request: Request, control: &Control) -> Result<RawReply, ControlError> {
     match request {
-        Request::State => Ok(json!(control.state().name())),
-        Request::SetState { state } => {
-            let known = State::ALL.into_iter().find(|known| known.name() == state);
-            let known = known.ok_or_else(|| {
-                let message = format!("unknown state `{state}`; use `running`, `paused`, `dropping` or `emergency`");
-                ReplyCode::BadRequest.error(message)
-            })?;
-            control.set_state(known)?;
-            Ok(json!(control.state().name()))
+        Request::Senders => RawReply::of(Viewer::Unrestricted.list(control)),
+        Request::SendersForget(which) => RawReply::of(Viewer::Unrestricted.forget(control, &which)?),
+        Request::Subscriptions | Request::SubscriptionDelete { .. } => execute_subscription_request(request, control),
+        Request::Cluster(request) => {
+            RawReply::of(request.answer(control.cluster().map_err(|why| ReplyCode::Disabled.error(why))?)?)
         }
-        request => {
-            let control = control.clone();
-            // These requests can block on disk I/O.
-            let asked = tokio::task::spawn_blocking(move || match request {
-                Request::Subscriptions | Request::SubscriptionDelete { .. } => {
-                    execute_subscription_request(request, &control)
-                }
-                Request::Cluster(request) => {
-                    request.answer(control.cluster().map_err(|why| ReplyCode::Disabled.error(why))?)
-                }
-                request => execute_dlq_request(&request, &control),
-            });
-            asked.await.map_err(|error| error.to_string())?
-        }
+        request => execute_dlq_request(&request, control),
     }
 }
 
 pub(super) const IN_MEMORY: &str =
     "the engine keeps dead letters only in memory; set storage.directory to list, purge and replay them";
 
-fn execute_subscription_request(request: Request, control: &Control) -> Result<Value, ControlError> {
+fn execute_subscription_request(request: Request, control: &Control) -> Result<RawReply, ControlError> {
     let disabled = || ReplyCode::Disabled.error("subscriptions are disabled because tcp.enabled is false");
     let names = control.names().ok_or_else(disabled)?;
     let unavailable = |why: String| ReplyCode::Unavailable.error(why);
@@ -381,64 +348,37 @@ fn execute_subscription_request(request: Request, control: &Control) -> Result<V
     match request {
         Request::SubscriptionDelete { name, kind } => match names.delete(kind, name) {
             Err(why) if control.cluster().is_ok_and(|node| node.report().leader.is_none()) => Err(unavailable(why)),
-            deleted => to_value(deleted?),
+            deleted => RawReply::of(deleted?),
         },
-        _ => to_value(names.list().map_err(unavailable)?),
+        _ => RawReply::of(names.list().map_err(unavailable)?),
     }
 }
 
-fn execute_dlq_request(request: &Request, control: &Control) -> Result<Value, ControlError> {
+fn execute_dlq_request(request: &Request, control: &Control) -> Result<RawReply, ControlError> {
     let letters = control.dead_letters().ok_or_else(|| ReplyCode::Disabled.error(IN_MEMORY))?;
     match request {
         Request::DlqStats(which) => {
             let (queue, filter) = which.parse()?;
-            to_value(letters.stats(queue, &filter)?)
+            RawReply::of(letters.stats(queue, &filter)?)
         }
         Request::DlqPurge(which) => {
             let (queue, filter) = which.parse()?;
-            to_value(letters.purge(queue, &filter)?)
+            RawReply::of(letters.purge(queue, &filter)?)
         }
         Request::DlqReplay(Replay { which, per_s }) => {
             let (queue, filter) = which.parse()?;
             letters.replay(ReplayOrder { queue, filter, per_s: *per_s })?;
-            Ok(json!("begun"))
+            RawReply::of("begun")
         }
-        _ => to_value(letters.replay_status()?),
+        _ => RawReply::of(letters.replay_status()?),
     }
 }
 
-/// Sends a request to a running engine and returns the response. Calls `each` for every dead letter in the response as
-/// it arrives.
-pub fn ask(
-    paths: impl IntoIterator<Item = PathBuf>,
-    request: &Request,
-    each: impl FnMut(Value) -> Result<(), String>,
-) -> Result<Value, String> {
-    send_request(paths, request, each)
-}
-
-/// Like [`ask`], for any type of request.
-pub fn send_request(
-    paths: impl IntoIterator<Item = PathBuf>,
-    request: &impl Serialize,
-    each: impl FnMut(Value) -> Result<(), String>,
-) -> Result<Value, String> {
-    call(paths, request, each).map(|reply| reply.value).map_err(|error| error.message)
-}
-
-/// Like [`send_request`], but also returns the reply's code.
+/// Sends a request to the first engine that listens on one of `paths`. Calls `each` for every dead letter in the response
+/// as it arrives.
 pub fn call(
     paths: impl IntoIterator<Item = PathBuf>,
-    request: &impl Serialize,
-    each: impl FnMut(Value) -> Result<(), String>,
-) -> Result<Reply, ControlError> {
-    call_raw(paths, request, each)?.parse()
-}
-
-/// Like [`call`], for replies that can be large.
-pub fn call_raw(
-    paths: impl IntoIterator<Item = PathBuf>,
-    request: &impl Serialize,
+    request: &Request,
     each: impl FnMut(Value) -> Result<(), String>,
 ) -> Result<RawReply, ControlError> {
     let mut refused = Vec::new();
@@ -459,7 +399,7 @@ pub fn call_raw(
 
 fn exchange(
     mut stream: std::os::unix::net::UnixStream,
-    request: &impl Serialize,
+    request: &Request,
     mut each: impl FnMut(Value) -> Result<(), String>,
 ) -> Result<RawReply, ControlError> {
     let text = |error: io::Error| error.to_string();

@@ -168,11 +168,11 @@ fn application_lines(ApplicationReport { counters, gauges, .. }: &ApplicationRep
     const VALUES_MAX: usize = 16;
     let mut out = String::new();
     for (name, counter) in counters {
-        let total: u128 = counter.all_series().iter().map(|series| u128::from(series.value)).sum();
+        let total: u128 = counter.series.iter().map(|series| u128::from(series.value)).sum();
         let _ = writeln!(out, "application {name}: {total}");
     }
     for (name, gauge) in gauges {
-        let all = gauge.all_series();
+        let all = &gauge.series;
         let values = all.iter().take(VALUES_MAX).map(|series| {
             let labels: String = series.labels.iter().map(|(label, value)| format!(" {label}={value}")).collect();
             format!("{} in {}{}", series.text(), series.worker, escaped(labels.as_bytes()))

@@ -7,7 +7,6 @@
 mod cluster;
 mod control_socket;
 mod display;
-mod event_line;
 mod http;
 mod letter_lines;
 mod page;
@@ -22,23 +21,14 @@ mod socket_paths;
 mod summary_tables;
 
 pub use cluster::ClusterRequest;
-pub use control_socket::{
-    ControlSocket, DecodingRequest, Listing, Replay, Request, Which, ask, call, call_raw, send_request,
-};
+pub use control_socket::{ControlSocket, Listing, Replay, Request, Which, call};
 pub use display::{StatusLine, json_for_stdout, ledger_table, queue_lines, status_page, time_table};
-pub use event_line::EventLine;
-pub use eventstream_collect::decoding::alerts::ActiveAlert;
-pub use eventstream_control::health::overview::{
-    Consumer, DecoderRates, ExporterLoss, Ingest, LinkLevel, Loss, Overview, Stage, ThreadLoad, Watcher, short,
-};
-pub use eventstream_metrics::{Finding, Severity};
-pub use eventstream_search::time::parse as parse_time;
-pub use http::{serve as serve_http, start as start_http};
+pub use http::start as start_http;
 pub use prometheus::prometheus;
 pub use refusals::refuse_requests;
 pub use reload_request::ReloadRequest;
 pub use reply::{ControlError, RawReply, Reply, ReplyCode};
-pub use senders::{Forget, SenderRequest};
+pub use senders::Forget;
 pub use signals::{Signal, Signals};
 pub use socket_paths::{existing_private_folder, private_folder, sockets_of_users};
 pub use summary_tables::{SummaryLine, SummaryRow, SummaryTable};

@@ -4,8 +4,6 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use eventstream_handover::takeover::TakeoverRequest;
-use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
@@ -23,10 +21,6 @@ pub async fn refuse_requests(socket: &OwnedFd, reason: &str) -> io::Result<()> {
 async fn refuse(mut stream: UnixStream, reason: String) -> io::Result<()> {
     let mut line = String::new();
     BufReader::new(&mut stream).take(REQUEST_BYTES_MAX).read_line(&mut line).await?;
-    let response = match serde_json::from_str::<TakeoverRequest>(&line) {
-        // A released successor cannot parse an error that has a second key.
-        Ok(_) => format!("{}\n", json!({ "error": reason })),
-        Err(_) => reply::encode(Err(ReplyCode::Unavailable.error(reason))),
-    };
+    let response = reply::encode(Err(ReplyCode::Unavailable.error(reason)));
     stream.write_all(response.as_bytes()).await
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use eventstream_protocol::released_text::{self, NEEDS_RESTART};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{mpsc, oneshot};
@@ -22,25 +21,16 @@ impl ReloadRequest {
         Self(None)
     }
 
-    /// Returns whether a reload response from the control socket lists changes that were not applied.
-    pub fn needs_restart(response: &str) -> bool {
-        released_text::needs_restart(response)
-    }
-
     /// Sends the result to the client: the keys that need a restart, or the reason why the reload failed.
-    pub fn answer(self, reloaded: Result<Vec<String>, String>) {
-        self.answer_with(reloaded, &[]);
-    }
-
-    /// Like [`answer`](Self::answer), with warnings about the new configuration.
-    pub fn answer_with(self, reloaded: Result<Vec<String>, String>, warnings: &[String]) {
+    /// `warnings` are about the new configuration.
+    pub fn answer(self, reloaded: Result<Vec<String>, String>, warnings: &[String]) {
         let text =
             warnings.iter().fold("configuration reloaded".to_owned(), |text, warning| text + "; warning: " + warning);
         let reloaded = reloaded.map(|keys| match keys.is_empty() {
             true => Reply::ok(text),
             false => Reply {
                 code: ReplyCode::NeedsRestart,
-                value: format!("{text}; {NEEDS_RESTART}{}", keys.join(", ")).into(),
+                value: format!("{text}; these changes need a restart: {}", keys.join(", ")).into(),
             },
         });
         if let Some(client) = self.0 {
@@ -51,30 +41,17 @@ impl ReloadRequest {
 }
 
 /// The channel that receives reload requests.
-#[derive(Clone)]
-pub(super) enum Reloads {
-    Unanswered(mpsc::Sender<()>),
-    Answered(mpsc::Sender<ReloadRequest>),
-}
+pub(super) type Reloads = mpsc::Sender<ReloadRequest>;
 
-impl Reloads {
-    /// Requests a reload and returns the response for the client.
-    pub async fn ask(&self, write: &mut OwnedWriteHalf) -> Result<Reply, ControlError> {
-        let draining = || ReplyCode::Unavailable.error("cannot reload: the engine is shutting down");
-        let reloads = match self {
-            Self::Unanswered(reloads) => {
-                reloads.send(()).await.map_err(|_| draining())?;
-                return Ok(Reply::ok("reload requested; see the engine's log for the result"));
-            }
-            Self::Answered(reloads) => reloads,
-        };
-        let (sender, mut result) = oneshot::channel();
-        reloads.send(ReloadRequest(Some(sender))).await.map_err(|_| draining())?;
-        loop {
-            match tokio::time::timeout(KEEPALIVE, &mut result).await {
-                Ok(reloaded) => return Ok(reloaded.map_err(|_| draining())??),
-                Err(_) => write.write_all(b"{}\n").await.map_err(|error| error.to_string())?,
-            }
+/// Requests a reload and returns the response for the client.
+pub(super) async fn reload(reloads: &Reloads, write: &mut OwnedWriteHalf) -> Result<Reply, ControlError> {
+    let draining = || ReplyCode::Unavailable.error("cannot reload: the engine is shutting down");
+    let (sender, mut result) = oneshot::channel();
+    reloads.send(ReloadRequest(Some(sender))).await.map_err(|_| draining())?;
+    loop {
+        match tokio::time::timeout(KEEPALIVE, &mut result).await {
+            Ok(reloaded) => return Ok(reloaded.map_err(|_| draining())??),
+            Err(_) => write.write_all(b"{}\n").await.map_err(|error| error.to_string())?,
         }
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use eventstream_cluster::transport::Objection;
-use eventstream_protocol::released_text;
 use serde::de::value::MapDeserializer;
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Serialize};
@@ -76,14 +75,6 @@ pub struct ControlError {
     pub message: String,
 }
 
-impl ControlError {
-    /// Classifies an error that came without a code.
-    pub fn of_release(message: String) -> Self {
-        let is_unknown = released_text::is_unknown_command(&message);
-        Self { code: if is_unknown { ReplyCode::UnknownCommand } else { ReplyCode::Failed }, message }
-    }
-}
-
 impl fmt::Display for ControlError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
@@ -134,18 +125,12 @@ pub(super) fn encode(result: Result<RawReply, ControlError>) -> String {
 
 /// Returns `None` if `line` is not the last line of a response.
 pub(super) fn decode(line: &BTreeMap<String, &RawValue>) -> Option<Result<RawReply, ControlError>> {
-    let code_or = |unknown| line.get("code").map(|code| ReplyCode::deserialize(*code).unwrap_or(unknown));
-    let text = |key| String::deserialize(*line.get(key)?).ok();
-    if let Some(message) = text("error") {
-        let coded = code_or(ReplyCode::Failed).map(|code| code.error(&message));
-        return Some(Err(coded.unwrap_or_else(|| ControlError::of_release(message))));
+    let code = line.get("code").and_then(|code| ReplyCode::deserialize(*code).ok());
+    if let Some(message) = line.get("error") {
+        let message = String::deserialize(*message).ok()?;
+        return Some(Err(code.unwrap_or(ReplyCode::Failed).error(message)));
     }
-    let code = match code_or(ReplyCode::Ok) {
-        Some(code) => code,
-        None if text("ok").is_some_and(|text| released_text::needs_restart(&text)) => ReplyCode::NeedsRestart,
-        None => ReplyCode::Ok,
-    };
-    Some(Ok(Reply { code, value: (*line.get("ok")?).to_owned() }))
+    Some(Ok(Reply { code: code.unwrap_or(ReplyCode::Ok), value: (*line.get("ok")?).to_owned() }))
 }
 
 #[cfg(test)]
@@ -160,22 +145,11 @@ mod tests {
     }
 
     #[test]
-    fn text_counts_only_without_a_code_and_unknown_codes_are_tolerated() {
-        for (case, expected) in [
-            ("reloaded", Ok(ReplyCode::Ok)),
-            ("needs_restart", Ok(ReplyCode::NeedsRestart)),
-            ("unknown_command", Err(ReplyCode::UnknownCommand)),
-            ("other_error", Err(ReplyCode::Failed)),
-        ] {
-            for line in released_text::recorded(case) {
-                let mut line: Value = serde_json::from_str(line).unwrap();
-                assert_eq!(code_of(line.clone()), expected, "{line}");
-                line["code"] = "of_a_later_release".into();
-                assert_eq!(code_of(line), expected.map(|_| ReplyCode::Ok).map_err(|_| ReplyCode::Failed));
-            }
-            let reworded =
-                expected.map(|code| Reply { code, ..RawReply::of("x").unwrap() }).map_err(|code| code.error("x"));
-            assert_eq!(code_of(encode(reworded)), expected);
-        }
+    fn a_code_is_kept_and_an_unknown_one_is_tolerated() {
+        let restart = Reply { code: ReplyCode::NeedsRestart, ..RawReply::of("x").unwrap() };
+        assert_eq!(code_of(encode(Ok(restart))), Ok(ReplyCode::NeedsRestart));
+        assert_eq!(code_of(encode(Err(ReplyCode::Disabled.error("x")))), Err(ReplyCode::Disabled));
+        assert_eq!(code_of(json!({"code": "of_a_later_release", "ok": 1})), Ok(ReplyCode::Ok));
+        assert_eq!(code_of(json!({"code": "of_a_later_release", "error": "x"})), Err(ReplyCode::Failed));
     }
 }

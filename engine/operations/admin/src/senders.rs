@@ -17,20 +17,9 @@ use eventstream_server::access::Identity;
 use eventstream_subscribe::Permissions as _;
 use serde::{Deserialize, Serialize};
 
-use super::reply::{ControlError, RawReply, ReplyCode};
+use super::reply::{ControlError, ReplyCode};
 
 const SOURCE: &str = "{source}";
-
-/// A request about the senders of inputs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
-#[non_exhaustive]
-pub enum SenderRequest {
-    /// Lists the senders of each input.
-    Senders,
-    /// Removes senders from the lists, and returns their number.
-    SendersForget(Forget),
-}
 
 /// Selects the senders to forget. It needs `address` or `silent`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,15 +40,6 @@ pub(super) enum Viewer {
     User(Arc<Identity>),
     /// An unauthenticated client of an admin port that is open to a network.
     Excluded,
-}
-
-/// Executes a request on the control socket, to which no permissions apply.
-pub(super) async fn execute(request: SenderRequest, control: Control) -> Result<RawReply, ControlError> {
-    let execute = move || match request {
-        SenderRequest::Senders => RawReply::of(Viewer::Unrestricted.list(&control)),
-        SenderRequest::SendersForget(which) => Viewer::Unrestricted.forget(&control, &which).and_then(RawReply::of),
-    };
-    tokio::task::spawn_blocking(execute).await.map_err(|error| error.to_string())?
 }
 
 /// Returns a filter for the topics of `pattern`, with [`SOURCE`] left in place.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use eventstream_admin::Request;
 use eventstream_config::Config;
-use eventstream_data_cli::{Verdict, back_up_with};
+use eventstream_data_cli::{Verdict, back_up};
 
 use crate::control_socket::ask;
 
@@ -30,7 +30,7 @@ pub struct BackupOptions {
 impl BackupOptions {
     pub fn run(&self) -> Result<Verdict, String> {
         let source = self.directory.clone().map_or_else(|| self.engine_directory(), Ok)?;
-        back_up_with(&source, &self.target, self.only_new, self.json)
+        back_up(&source, &self.target, self.only_new, self.json)
     }
 
     /// Returns the data directory in the configuration. The running engine's is used only if there is no configuration

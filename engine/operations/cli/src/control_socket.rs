@@ -29,15 +29,6 @@ pub fn ask_for_letters(
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
 ) -> Result<serde_json::Value, String> {
-    self::request(request, config, each)
-}
-
-/// Sends any type of request, and calls `each` for every dead letter in the response.
-pub fn request(
-    request: &impl serde::Serialize,
-    config: Option<&Path>,
-    each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
-) -> Result<serde_json::Value, String> {
     find_and_call(request, config, each)
         .and_then(RawReply::parse)
         .map(|reply| reply.value)
@@ -50,16 +41,13 @@ pub fn call(request: &Request, config: Option<&Path>) -> Result<Reply, ControlEr
 }
 
 /// Sends a request, and reads its reply without building a tree.
-pub fn fetch<V: serde::de::DeserializeOwned>(
-    request: &impl serde::Serialize,
-    config: Option<&Path>,
-) -> Result<V, String> {
+pub fn fetch<V: serde::de::DeserializeOwned>(request: &Request, config: Option<&Path>) -> Result<V, String> {
     let reply = find_and_call(request, config, &mut |_| Ok(())).and_then(RawReply::parse);
     reply.map(|reply| reply.value).map_err(|error| error.message)
 }
 
 fn find_and_call(
-    request: &impl serde::Serialize,
+    request: &Request,
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
 ) -> Result<RawReply, ControlError> {
@@ -70,7 +58,7 @@ fn find_and_call(
         let others: Vec<PathBuf> = eventstream_admin::sockets_of_users().into_iter().filter(is_served).collect();
         match &others[..] {
             [] => {}
-            [one] => return eventstream_admin::call_raw([one.clone()], request, each),
+            [one] => return eventstream_admin::call([one.clone()], request, each),
             several => {
                 let paths: Vec<String> = several.iter().map(|path| path.display().to_string()).collect();
                 let paths = paths.join(", ");
@@ -82,7 +70,7 @@ fn find_and_call(
             }
         }
     }
-    eventstream_admin::call_raw(own, request, each)
+    eventstream_admin::call(own, request, each)
 }
 
 fn is_served(path: &PathBuf) -> bool {

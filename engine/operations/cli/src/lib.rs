@@ -10,7 +10,6 @@ mod control_socket;
 mod doctor;
 #[cfg(test)]
 mod documented;
-mod log;
 mod logging;
 mod options;
 mod output;
@@ -41,7 +40,6 @@ use doctor::DoctorOptions;
 use eventstream_admin::{ReplyCode, Request};
 use eventstream_config::LogFormat;
 use eventstream_data_cli::{DecodeOptions, DlqCommand, FAILED, SearchOptions, SendOptions, TailOptions, Verdict};
-use log::LogAction;
 use options::LayoutOptions;
 pub use program::Program;
 use run::RunOptions;
@@ -165,7 +163,7 @@ enum Command {
     /// Reads, verifies, exports, imports or decompresses the event log in a data directory.
     Log {
         #[command(subcommand)]
-        command: LogAction,
+        command: eventstream_data_cli::LogCommand,
     },
     /// Lists or deletes the durable subscriptions and consumer groups of a running engine.
     Subscriptions {

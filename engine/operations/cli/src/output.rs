@@ -13,7 +13,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use eventstream_control::topology;
 use eventstream_core::memory::off_data_path;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -173,7 +172,7 @@ impl<S: AsFd> Writer<S> {
                 }
                 // Ignore failures: the writer rarely runs, so its affinity is only an optimization.
                 Entry::Confine(cpus) => {
-                    let _ = topology::confine(&cpus);
+                    let _ = eventstream_core::runtime::confine(&cpus);
                     continue;
                 }
             };

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use eventstream_admin::{Forget, SenderRequest, json_for_stdout};
+use eventstream_admin::{Forget, Request, json_for_stdout};
 use eventstream_metrics::{SenderListing, SenderReport, SenderState, rate_text, seconds_text};
 
 use crate::columns::columns;
@@ -56,13 +56,13 @@ impl SendersOptions {
         }
         let mut which = Forget::default();
         (which.input, which.address, which.silent) = (self.input.clone(), address, self.silent);
-        let count: u64 = fetch(&SenderRequest::SendersForget(which), self.config.as_deref())?;
+        let count: u64 = fetch(&Request::SendersForget(which), self.config.as_deref())?;
         let noun = if count == 1 { "sender" } else { "senders" };
         Ok(if self.json { format!("{{\"forgotten\":{count}}}") } else { format!("forgot {count} {noun}") })
     }
 
     fn list(&self) -> Result<String, String> {
-        let mut inputs: Vec<SenderListing> = fetch(&SenderRequest::Senders, self.config.as_deref())?;
+        let mut inputs: Vec<SenderListing> = fetch(&Request::Senders, self.config.as_deref())?;
         if let Some(name) = &self.input {
             inputs.retain(|listing| listing.counts.input == *name);
             if inputs.is_empty() {

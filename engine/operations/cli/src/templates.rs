@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use eventstream_admin::{DecodingRequest, json_for_stdout};
+use eventstream_admin::{Request, json_for_stdout};
 use eventstream_decode::{ExporterInfo, TemplateField};
 use eventstream_metrics::ExporterReport;
 
@@ -14,10 +14,10 @@ use crate::print;
 
 pub fn run(json: bool, config: Option<&Path>) -> Result<ExitCode, String> {
     if json {
-        let response: Box<serde_json::value::RawValue> = fetch(&DecodingRequest::Templates, config)?;
+        let response: Box<serde_json::value::RawValue> = fetch(&Request::Templates, config)?;
         return print(json_for_stdout(Box::<str>::from(response).into())).map(|()| ExitCode::SUCCESS);
     }
-    let inputs: BTreeMap<String, Vec<ExporterInfo>> = fetch(&DecodingRequest::Templates, config)?;
+    let inputs: BTreeMap<String, Vec<ExporterInfo>> = fetch(&Request::Templates, config)?;
     if inputs.is_empty() {
         print("no flow exporter has sent data")?;
     }

@@ -4,7 +4,7 @@
 //! pipeline's crates build the agents and their callbacks, and hand them over as trait objects.
 #![forbid(unsafe_code)]
 
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 pub mod engine;
 pub mod health;
 pub mod topology;

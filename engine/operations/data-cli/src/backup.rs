@@ -10,14 +10,8 @@ use super::progress::Progress;
 use super::{Verdict, printed, read_only};
 
 /// Creates or updates a backup of the data directory `source` in `target`.
-#[doc(hidden)]
-pub fn back_up(source: &Path, target: &Path, json: bool) -> Result<Verdict, String> {
-    back_up_with(source, target, false, json)
-}
-
-/// Like [`back_up`]. With `only_new`, the segments that an earlier run has verified are not read again.
-#[doc(hidden)]
-pub fn back_up_with(source: &Path, target: &Path, only_new: bool, json: bool) -> Result<Verdict, String> {
+/// With `only_new`, the segments that an earlier run has verified are not read again.
+pub fn back_up(source: &Path, target: &Path, only_new: bool, json: bool) -> Result<Verdict, String> {
     let source = read_only(source)?;
     let progress = Progress::show(false, |bytes, seconds| format!("{} MB copied in {seconds} s", bytes / 1_000_000));
     let copy = if only_new { backup::back_up_new } else { backup::back_up };

@@ -16,14 +16,14 @@ mod tail;
 
 use std::path::Path;
 
-pub use backup::{back_up, back_up_with};
+pub use backup::back_up;
 pub use decode::DecodeOptions;
 pub use dlq::DlqCommand;
 use eventstream_storage::backup::known_differences;
 use eventstream_storage::directory::{DataDirectory, Owner};
 use eventstream_storage::topics::TopicFilter;
 use eventstream_text::topic::filter_warning;
-pub use log::{LogCommand, accept_loss, decompress, decompress_newer_than, search_catalog};
+pub use log::{LogCommand, search_catalog};
 pub use progress::Progress;
 pub use search::SearchOptions;
 pub use send::SendOptions;

@@ -14,11 +14,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use eventstream_admin::{json_for_stdout, parse_time};
+use eventstream_admin::json_for_stdout;
 use eventstream_client::{Class, Delivery, Error, Event, Handle, Position, Start, Subscriber, Subscription};
 use eventstream_config::Config;
 use eventstream_json::{EventLine, delivery_json};
 use eventstream_record::{FilterError, PayloadFilter};
+use eventstream_search::time::parse as parse_time;
 use eventstream_text::escape::escaped;
 use eventstream_text::topic::filter_warning;
 use serde_json::{Value, json};

@@ -2,11 +2,11 @@
 
 use eventstream_collect::senders::{RecentSenders, SenderRun};
 use eventstream_core::acks::AckStatus;
+use eventstream_core::dead_letter::{Sent, ShedBudget};
 use eventstream_core::frame::Class;
 use eventstream_core::memory::Event;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason, LostReason};
-use eventstream_storage::{Sent, ShedBudget};
 
 use super::dispatcher::{Dispatcher, Router};
 use super::spill::SpillPool;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use eventstream_core::acks::AckSender;
+use eventstream_core::dead_letter::DeadLetterSender;
 use eventstream_core::dedup::{EventId, GapTable};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::{Class, FLAG_DEDUP};
@@ -25,7 +26,6 @@ use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, Spans};
-use eventstream_storage::DeadLetterSender;
 
 use super::account::SourceAccount;
 use super::backlog::Backlog;

@@ -13,7 +13,6 @@ use eventstream_storage::log::{Item, Reader};
 use crate::{TopicTable, topic_word};
 
 /// Decides which events are deduplicated, using the same rules as the dispatchers.
-#[doc(hidden)]
 pub struct DedupRules {
     pub topics: Arc<TopicTable>,
     pub parser: Parser,

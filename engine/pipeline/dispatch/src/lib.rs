@@ -22,7 +22,6 @@ mod windows;
 pub use account::SourceAccount;
 pub use backlog::{BacklogSpec, SharedBacklog};
 pub use dispatcher::{Dispatcher, DispatcherSpec};
-pub use eventstream_core::frame::UNNAMED_TOPICS;
 pub use link::{Link, LinkSpec};
 pub use replicated::ReplicatedRoute;
 pub use sampler::{Sampler, TrafficSample};

@@ -158,11 +158,6 @@ impl Link {
         self.pins.newest.is_none() || self.pins.newest.key() != slot.key()
     }
 
-    #[deprecated(note = "use `is_new_slot`")]
-    pub fn pins_anew(&self, slot: &EventSlot) -> bool {
-        self.is_new_slot(slot)
-    }
-
     /// Pushes an event along with its topic word (the topic number and flags).
     ///
     /// Returns `false` without calling `event` if there is no [capacity](Self::has_room) for its priority. If the event
@@ -174,11 +169,6 @@ impl Link {
             event.set_topic(word);
             self.extra += u64::from(event.extra_count());
         })
-    }
-
-    #[deprecated(note = "use `pin_slot`")]
-    pub fn begin_run(&mut self, slot: &EventSlot) {
-        self.pin_slot(slot);
     }
 
     /// Records that the next event to be pushed is the first one in `slot`.

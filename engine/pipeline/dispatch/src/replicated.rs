@@ -8,7 +8,6 @@ use super::spill::SpillPool;
 
 /// The route for events on replicated topics. Like each class, it has its own link and spill pool, so that a stalled
 /// cluster does not affect other topics.
-#[doc(hidden)]
 pub struct ReplicatedRoute {
     pub topics: Topics,
     pub has_leader: Box<dyn Fn() -> bool + Send>,

@@ -6,14 +6,14 @@
 //! A whole batch of events is routed before any event is moved. The read-only loop keeps the table pointers in
 //! registers and lets the lookups overlap.
 
-use eventstream_core::frame::{Class, PRIORITY_MASK, Priority};
+use eventstream_core::frame::{Class, PRIORITY_MASK, Priority, UNNAMED_TOPICS};
 use eventstream_core::memory::{Event, Frames};
 use eventstream_core::queue::picks::Picks;
 use eventstream_core::queue::spsc::Peek;
 
 use super::link::Link;
 use super::topic_table::{Record, TopicTable};
-use super::{UNNAMED_TOPICS, topic_word};
+use super::topic_word;
 
 /// Maximum number of events that are routed in one batch.
 pub(super) const RUN: usize = Picks::<Event>::MAX;
@@ -202,7 +202,7 @@ mod tests {
 
         let routes = Routes::new(&[], frames.clone(), [false; 3], 0);
         let word = |entries| {
-            let (_, table) = TopicTableCell::new(entries, parser.clone()).load();
+            let (_, table) = TopicTableCell::new(entries, None, parser.clone()).load();
             routes.look_up(&table, table.likely(event.topic()), &event).word
         };
         assert_eq!((word(&entries[..1]) & topic_word::NAMED, word(&entries)), (0, topic_word::NAMED | 1));

@@ -97,10 +97,6 @@ pub struct TopicTable {
 }
 
 impl TopicTable {
-    /// Approximate number of cache misses that a core can have in flight.
-    #[deprecated(note = "the dispatcher now prefetches hash buckets one event batch in advance")]
-    pub const FETCHED_AHEAD: usize = 16;
-
     /// Builds a table. `parser` provides the process's topic hash, and `numbers` holds the topic numbers that persist
     /// across reloads.
     fn build(
@@ -282,12 +278,8 @@ struct ControlState {
 }
 
 impl TopicTableCell {
-    pub fn new(entries: &[TopicEntry], parser: Parser) -> Arc<Self> {
-        Self::with_windows(entries, None, parser)
-    }
-
-    /// Like [`new`](Self::new), but with window limits for unconfigured batch topics.
-    pub fn with_windows(entries: &[TopicEntry], unnamed_window: Option<WindowLimits>, parser: Parser) -> Arc<Self> {
+    /// Creates the first table. `unnamed_window` has the window limits for unconfigured batch topics.
+    pub fn new(entries: &[TopicEntry], unnamed_window: Option<WindowLimits>, parser: Parser) -> Arc<Self> {
         let (mut numbers, windows) = (HashMap::new(), WindowProfiles::default());
         let assigned = windows.assign(wanted(unnamed_window, entries));
         let table = Arc::new(TopicTable::build(entries, &parser, &mut numbers, &assigned));
@@ -405,7 +397,7 @@ mod tests {
     #[test]
     fn finds_each_topic_and_no_other() {
         let entries: Vec<_> = (0..10_000).map(|i| entry(&format!("t/{i}"), Class::ALL[i % 3])).collect();
-        let cell = TopicTableCell::new(&entries, parser());
+        let cell = TopicTableCell::new(&entries, None, parser());
         let (_, table) = cell.load();
         for (i, wanted) in entries.iter().enumerate() {
             let name = wanted.name.as_bytes();
@@ -422,7 +414,7 @@ mod tests {
     fn names_of_every_length_are_compared_to_their_end() {
         let long: String = ('a'..='z').cycle().take(255).collect();
         let entries: Vec<_> = (1..=255).map(|length| entry(&long[..length], Class::Batch)).collect();
-        let cell = TopicTableCell::new(&entries, parser());
+        let cell = TopicTableCell::new(&entries, None, parser());
         let (_, table) = cell.load();
         for (index, entry) in entries.iter().enumerate() {
             let (name, hash) = (entry.name.as_bytes(), parser().topic_hash(entry.name.as_bytes()));
@@ -437,7 +429,7 @@ mod tests {
 
     #[test]
     fn equal_hashes_are_not_equal_topics() {
-        let cell = TopicTableCell::new(&[entry("a", Class::Batch)], parser());
+        let cell = TopicTableCell::new(&[entry("a", Class::Batch)], None, parser());
         let (_, table) = cell.load();
         assert_eq!(table.find(parser().topic_hash(b"a"), || b"b"), None);
     }
@@ -465,7 +457,7 @@ mod tests {
         let entries = [(false, false), (true, false), (false, true), (true, true)];
         let entries = entries.map(|(dedup, strict)| TopicEntry { dedup, strict, ..entry("t", Class::Batch) });
         let named = entries.map(|entry| TopicEntry { name: format!("{entry:?}"), ..entry });
-        let (_, table) = TopicTableCell::new(&named, parser()).load();
+        let (_, table) = TopicTableCell::new(&named, None, parser()).load();
         for (index, entry) in named.iter().enumerate() {
             let word = word_of(&table, &entry.name);
             let actual = [topic_word::DEDUP, topic_word::STRICT, topic_word::NAMED].map(|flag| word & flag != 0);
@@ -480,7 +472,7 @@ mod tests {
         let windowed = |name, class, max_events| TopicEntry { window: limits(max_events), ..entry(name, class) };
         let entries =
             [windowed("a", Class::Batch, 10), windowed("b", Class::Transactional, 10), entry("c", Class::Batch)];
-        let cell = TopicTableCell::with_windows(&entries, limits(20), parser());
+        let cell = TopicTableCell::new(&entries, limits(20), parser());
         let actual = |cell: &TopicTableCell, name| cell.windows().limits(word_of(&cell.load().1, name));
         assert_eq!(["a", "b", "c"].map(|name| actual(&cell, name)), [limits(10), None, None]);
         assert_eq!(cell.windows().limits(cell.unnamed_window()), limits(20));
@@ -491,7 +483,7 @@ mod tests {
 
     #[test]
     fn numbers_outlive_a_reload_and_old_tables_do_not() {
-        let cell = TopicTableCell::new(&[entry("a", Class::Batch), entry("b", Class::Batch)], parser());
+        let cell = TopicTableCell::new(&[entry("a", Class::Batch), entry("b", Class::Batch)], None, parser());
         let (version, old) = cell.load();
         cell.publish(&[entry("b", Class::Realtime)]);
         assert!(cell.newer_than(version));

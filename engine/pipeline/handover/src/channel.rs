@@ -32,14 +32,13 @@ pub(super) enum Message {
     Descriptor(String),
     Released,
     Running,
-    /// An error of the control socket. It is sent without a code, which a released successor could not parse.
+    /// An error of the control socket.
     Error(String),
 }
 
 /// A description of what a predecessor will hand over.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct Offer {
     pub run_id: String,
     /// The format in which TCP connections can be passed on, or 0 if they cannot.
@@ -77,7 +76,7 @@ impl Channel {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 let message: serde_json::Value = serde_json::from_slice(&line)?;
                 return Ok(Some(match message["error"].as_str() {
-                    // A later release may add a code.
+                    // The control socket adds a code.
                     Some(error) => Message::Error(error.to_owned()),
                     None => serde_json::from_value(message)?,
                 }));

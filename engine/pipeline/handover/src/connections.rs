@@ -8,14 +8,13 @@
 //!   connections to the next one, and no two runs get the same bytes. A release that does not know the queue closes it,
 //!   which closes the connections.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Write as _};
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use eventstream_config::{Config, TokenHash};
@@ -31,15 +30,14 @@ const LOG_TARGET: &str = "eventstream::engine::handover";
 
 /// The version of the format, which is the only byte of each message.
 pub const VERSION: u8 = 1;
-/// The name of the memory files. A binary that contains this text can read the format.
-const FORMAT_NAME: &str = "eventstream-connections-v1";
+/// The name of the memory files.
+const FILE_NAME: &str = "eventstream-connections-v1";
 /// The kernel's limit on the descriptors in one message (`SCM_MAX_FD`).
 const MESSAGE_DESCRIPTORS_MAX: usize = 253;
 /// Estimated number of descriptors that a run opens before it takes the connections, apart from its listening sockets.
 const OTHER_DESCRIPTORS: usize = 64;
 
 /// A connection on its way to the next run.
-#[doc(hidden)]
 pub struct PassedConnection {
     pub socket: OwnedFd,
     pub state: ConnectionState,
@@ -48,7 +46,6 @@ pub struct PassedConnection {
 /// The state of a connection. Different releases exchange it, so an incompatible change needs a new [`VERSION`].
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[doc(hidden)]
 pub enum ConnectionState {
     /// A proxy's connection to an input, with the part of its PROXY header that has been read.
     Proxy { port: u16, proxy: SocketAddr, header: Bytes },
@@ -76,7 +73,6 @@ impl ConnectionState {
 }
 
 /// Bytes that are serialized as Base64.
-#[doc(hidden)]
 pub struct Bytes(pub Vec<u8>);
 
 impl Serialize for Bytes {
@@ -120,16 +116,6 @@ impl WantedConnections {
         }
     }
 
-    /// Returns the connections to leave in systemd's store: all, unless a downgrade has replaced this process's binary.
-    pub fn after_restart() -> Self {
-        let binary = std::env::args_os().next().unwrap_or_default();
-        if lacks_format(Path::new(&binary)).unwrap_or(false) {
-            tracing::info!(target: LOG_TARGET, "the installed release cannot continue TCP connections; closing them");
-            return Self::default();
-        }
-        Self::all()
-    }
-
     pub fn all() -> Self {
         Self { count_max: usize::MAX, is_assumed: true, ..Self::default() }
     }
@@ -137,25 +123,6 @@ impl WantedConnections {
     /// Returns whether plain connections to an input are wanted, or with `None`, those to the client port.
     pub fn includes(&self, input_port: Option<u16>) -> bool {
         self.is_assumed || input_port.map_or(self.has_client_port, |port| self.input_ports.contains(&port))
-    }
-}
-
-/// Returns whether `binary` cannot read the queue. It is searched, because the sandbox does not allow running it.
-fn lacks_format(binary: &Path) -> io::Result<bool> {
-    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
-    if identity(binary)? == identity(Path::new("/proc/self/exe"))? {
-        return Ok(false);
-    }
-    // `black_box` keeps the text in one piece in this binary.
-    let (name, file) = (std::hint::black_box(FORMAT_NAME).as_bytes(), File::open(binary)?);
-    let (mut chunk, mut position) = (vec![0; 1 << 20], 0);
-    loop {
-        let count = file.read_at(&mut chunk, position)?;
-        let is_found = memchr::memmem::find(&chunk[..count], name).is_some();
-        if is_found || count <= name.len() {
-            return Ok(!is_found);
-        }
-        position += (count - name.len()) as u64;
     }
 }
 
@@ -173,7 +140,7 @@ impl ConnectionQueue {
     pub fn send(&self, connections: &mut Vec<PassedConnection>) -> io::Result<()> {
         while !connections.is_empty() {
             let batch = &connections[..connections.len().min(MESSAGE_DESCRIPTORS_MAX - 1)];
-            let mut file = File::from(memfd_create(FORMAT_NAME, MemfdFlags::CLOEXEC)?);
+            let mut file = File::from(memfd_create(FILE_NAME, MemfdFlags::CLOEXEC)?);
             file.write_all(&serde_json::to_vec(&batch.iter().map(|passed| &passed.state).collect::<Vec<_>>())?)?;
             let mut attached = vec![file.as_fd()];
             attached.extend(batch.iter().map(|passed| passed.socket.as_fd()));
@@ -246,14 +213,5 @@ mod tests {
         ]);
         let parsed: Vec<ConnectionState> = serde_json::from_value(states.clone()).unwrap();
         assert_eq!(serde_json::to_value(parsed).unwrap(), states);
-    }
-
-    #[test]
-    fn a_binary_without_the_format_is_recognized() {
-        let mut file = tempfile::NamedTempFile::new().unwrap();
-        file.write_all(&vec![0; (1 << 20) - 5]).unwrap();
-        assert!(lacks_format(file.path()).unwrap());
-        file.write_all(FORMAT_NAME.as_bytes()).unwrap();
-        assert!(!lacks_format(file.path()).unwrap(), "the name spans two reads");
     }
 }

@@ -38,7 +38,6 @@ struct Table {
 
 /// Inherited descriptors that have not been claimed.
 #[derive(Default)]
-#[doc(hidden)]
 pub struct Leftovers {
     pub udp: BTreeMap<Name, UdpSocket>,
     pub others: BTreeMap<Name, OwnedFd>,
@@ -167,7 +166,7 @@ impl Descriptors {
         // Inherited sockets with another address stay open until they are empty.
         let others = inherited.iter().filter(|(name, _)| name.is_on_port(role, options.port));
         let is_port_shared = others.map(|(_, socket)| socket.allow_sharing(true)).count() > 0;
-        let sockets = UdpSocket::complete_spread_port(options, count, sockets, is_port_shared, rule)?;
+        let sockets = UdpSocket::complete_port(options, count, sockets, is_port_shared, rule)?;
         for (index, socket) in (0..).zip(&sockets).skip(names.len()) {
             table.share_new_socket(
                 Name::socket(role, SocketAddr::new(address.ip(), socket.local_port()), index),

@@ -24,7 +24,6 @@ const ID_BYTES: usize = 16 + 8 + 1;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct State {
     pub run_id: String,
     /// Whether the run drained. If not, this is its last checkpoint before it crashed.
@@ -75,7 +74,6 @@ pub struct State {
 /// The outcomes of a run's TCP senders.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct ConnectionCounts {
     /// Connections that are queued for the next run.
     pub passed: u64,
@@ -86,7 +84,6 @@ pub struct ConnectionCounts {
 /// The settings under which the saved ids are valid.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct SavedDedup {
     /// The key of the topic hash, if ids were scoped to their topic.
     pub secret: Option<[u64; 2]>,
@@ -171,7 +168,6 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use eventstream_protocol::released_text::recorded;
     use serde_json::Value;
 
     use super::*;
@@ -192,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_released_state_is_written_back_with_all_its_fields() {
-        let (released, file) = (recorded("state")[0], State::create_file().unwrap());
+        let (released, file) = (include_str!("state-0.1.0.json"), State::create_file().unwrap());
         read(released).unwrap().write(&file).unwrap();
         let written: Value = serde_json::from_reader(file).unwrap();
         assert_includes(&written, &serde_json::from_str(released).unwrap());

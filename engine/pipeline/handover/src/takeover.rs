@@ -10,7 +10,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use eventstream_config::Config;
-use eventstream_protocol::released_text;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
@@ -29,13 +28,12 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a successor waits for an offer, because the predecessor may itself still be taking over. Also the interval
 /// between its warnings while it waits for the release.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that a successor waits for a predecessor to exit, if there is no handover.
+/// Time that a successor waits for a predecessor to exit, after it has closed the connection.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The control socket request that starts a takeover.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
-#[doc(hidden)]
 pub enum TakeoverRequest {
     TakeOver,
 }
@@ -222,7 +220,7 @@ fn describe_failure(received: io::Result<Option<Message>>) -> String {
 pub struct Predecessor {
     channel: Channel,
     peer: Peer,
-    offer: Option<Offer>,
+    offer: Offer,
     writer: Writer,
     /// The heartbeat thread. A message notifies it that step 4 has started, and closing the channel stops it.
     heartbeat: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
@@ -284,10 +282,6 @@ impl Predecessor {
         let (peer, mut channel) = (Peer::of(&stream), Channel::new(stream));
         let offer = match channel.receive() {
             Ok(Some(Message::Offer(offer))) => offer,
-            // A release without takeovers does not know the request.
-            Ok(Some(Message::Error(error))) if released_text::is_unknown_command(&error) => {
-                return Ok(Self { channel, peer, offer: None, writer, heartbeat: None, is_waiting: false });
-            }
             Ok(Some(Message::Error(error))) => return Err(io::Error::other(error)),
             Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
             _ => return Err(io::Error::other("it did not respond; it may be shutting down")),
@@ -295,7 +289,7 @@ impl Predecessor {
         let (beating, (released, receiver)) = (writer.clone(), mpsc::channel());
         let thread =
             std::thread::Builder::new().name("takeover".into()).spawn(move || beating.send_heartbeats(&receiver))?;
-        Ok(Self { channel, peer, offer: Some(offer), writer, heartbeat: Some((released, thread)), is_waiting: false })
+        Ok(Self { channel, peer, offer, writer, heartbeat: Some((released, thread)), is_waiting: false })
     }
 
     /// Returns the path to which the predecessor's control socket is bound.
@@ -314,31 +308,20 @@ impl Predecessor {
         Box::new(move |name, socket| writer.send(&Message::Descriptor(name.to_owned()), Some(socket)))
     }
 
-    /// Returns the offer, or `None` if the predecessor is a release without takeovers.
-    pub fn offer(&self) -> Option<&Offer> {
-        self.offer.as_ref()
+    pub fn offer(&self) -> &Offer {
+        &self.offer
     }
 
     /// Requests the TCP connections that `config` can continue, if the predecessor can pass them on.
     pub fn request_connections(&self, config: &Config) {
-        if let Some(offer) = self.offer.as_ref().filter(|offer| offer.connections_version == connections::VERSION) {
-            self.writer.send(&Message::Connections(WantedConnections::by(config, offer.names.len())), None);
+        if self.offer.connections_version == connections::VERSION {
+            self.writer.send(&Message::Connections(WantedConnections::by(config, self.offer.names.len())), None);
         }
     }
 
     /// Reports that this process is ready, and waits until the predecessor has released its descriptors or exited.
     pub fn take_descriptors(&mut self) -> Result<Bundle, String> {
         let mut bundle = Bundle::new();
-        let Some((released, _)) = &self.heartbeat else {
-            tracing::warn!(
-                target: LOG_TARGET,
-                "the running engine is a release without takeovers; stopping it. Datagrams are lost until this one starts"
-            );
-            let stopped = self.peer.signal(Signal::TERM);
-            stopped.map_err(|error| format!("cannot stop the running engine: {error}; stop it yourself"))?;
-            self.peer.wait();
-            return Ok(bundle);
-        };
         self.writer.send(&Message::Ready, None);
         loop {
             let received = self.channel.receive();
@@ -356,7 +339,7 @@ impl Predecessor {
                     bundle.push((name.clone(), Arc::new(descriptor.ok_or_else(missing)?)));
                 }
                 Some(Message::Released) => {
-                    self.is_waiting = released.send(()).is_ok();
+                    self.is_waiting = self.heartbeat.as_ref().is_some_and(|(released, _)| released.send(()).is_ok());
                     return Ok(bundle);
                 }
                 Some(Message::Error(error)) => return Err(error),

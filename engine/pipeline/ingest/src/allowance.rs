@@ -20,7 +20,6 @@ const AGGREGATED_FACTOR: u64 = 10;
 
 /// The time that events wait for the event log's next sync. Nothing observes a logged event before then, so an input's
 /// messages can spend this time in the kernel instead, and share one wakeup with the sync.
-#[doc(hidden)]
 pub struct LogWait {
     pub linger_ns: Nanos,
     /// The longer wait that a long sync interval allows.
@@ -31,7 +30,6 @@ pub struct LogWait {
 }
 
 /// The kind of messages that a port receives.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
     /// Frames, and payloads that have ids or are copied.
@@ -49,7 +47,6 @@ impl Traffic {
 }
 
 /// The wait that some traffic allows.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
     /// Zero if the agent reads every message as it arrives.
@@ -72,7 +69,6 @@ impl Allowance {
 }
 
 /// One agent's settings for the rule.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct WaitRule {
     /// `layout.coalesce_us`, or zero if the agent does not coalesce wakeups.

@@ -263,13 +263,11 @@ impl Intake {
     }
 
     /// Returns whether an event with this priority can be realtime.
-    #[doc(hidden)]
     pub fn may_be_realtime(&self, priority: Priority) -> bool {
         priority.class() == Class::Realtime || self.realtime.has_topics()
     }
 
     /// Saves most class lookups while no configured topic is realtime. Call this after [`Self::with_coalescing`].
-    #[doc(hidden)]
     pub fn with_realtime_topics(mut self, has_any: Arc<AtomicBool>) -> Self {
         self.realtime.has_realtime_topics = Some(has_any);
         self

@@ -95,7 +95,6 @@ pub struct Intake {
     shedder: Option<Box<Shedder>>,
     outbox: Option<Box<OutboxReader>>,
     pub(super) realtime: RealtimeSampler,
-    #[doc(hidden)]
     pub wait_rule: WaitRule,
 }
 
@@ -169,19 +168,6 @@ impl Intake {
         prefetch_next(&self.pool);
         self.counters.add(Counter::DATAGRAMS_PARSED, 1);
         self.accept(slot, offset, arrival, (peer, 0))
-    }
-
-    #[deprecated(note = "use `datagram_with_prefetch`")]
-    pub fn datagram_while(
-        &mut self,
-        slot: Slot,
-        offset: usize,
-        length: usize,
-        arrival: Arrival,
-        peer: Peer,
-        meanwhile: impl FnOnce(&FramePool),
-    ) -> usize {
-        self.datagram_with_prefetch(slot, offset, length, arrival, peer, meanwhile)
     }
 
     /// Handles a datagram that failed to parse. A pktgen datagram becomes an event, and any other is counted as

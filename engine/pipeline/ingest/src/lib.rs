@@ -23,7 +23,7 @@ use std::os::fd::BorrowedFd;
 
 pub use allowance::{Allowance, LogWait, Traffic, WaitRule};
 pub use changes::Changes;
-pub use eventstream_core::runtime::DrainStatus;
+use eventstream_core::runtime::DrainStatus;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{Readiness, State, StateCell};
@@ -58,7 +58,6 @@ pub trait Backend: Send {
     }
 
     /// Like [`receive`](Self::receive), for an [`Agent::urgent_cycle`].
-    #[doc(hidden)]
     fn receive_urgently(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.receive(intake, state, cycle)
     }
@@ -84,7 +83,6 @@ pub trait Backend: Send {
     fn descriptors(&self) -> Vec<BorrowedFd<'_>>;
 
     /// See [`Agent::watched_by`].
-    #[doc(hidden)]
     fn watched_by(&mut self, _readiness: Readiness) {}
 
     /// Returns whether the file descriptors have changed since the last call.

@@ -38,7 +38,6 @@ const CONTROL_BYTES: usize = 64;
 
 /// A datagram to send.
 #[derive(Clone, Copy)]
-#[doc(hidden)]
 pub struct Outgoing<'a> {
     pub payload: &'a [u8],
     /// The original sender. If the socket keeps sources, it must have the receiver's address family.

@@ -5,12 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use aya::maps::{Array, HashMap, Map, MapData, MapError};
+use aya::maps::{Array, HashMap, MapData, MapError};
 use aya::{Ebpf, Pod};
 use eventstream_steer::maps::{self, ANY_SOURCE, AddressKey, AddressWords, ChannelKey, LinkKey};
 
 use super::addresses::LocalLinks;
 use super::error::describe;
+use super::load::take_map;
 use super::options::{Channel, SteeredChannel};
 
 /// A summary of one update to an address map.
@@ -24,16 +25,14 @@ pub struct AddressChange {
 
 pub(super) struct HostMaps {
     addresses: Set<AddressKey>,
-    /// `None` for older object files.
-    address_cache: Option<Array<MapData, AddressWords>>,
+    address_cache: Array<MapData, AddressWords>,
     groups: BTreeSet<AddressKey>,
-    /// The MAC address and VLAN maps. `None` for older object files, which do not check MAC addresses or VLANs.
-    links: Option<(Array<MapData, u64>, Set<LinkKey>)>,
+    own_mac_map: Array<MapData, u64>,
     own_mac: u64,
-    /// The multicast channel map. `None` for older object files, which pass all channels to the kernel.
-    channels: Option<Set<[u8; size_of::<ChannelKey>()]>>,
-    /// The local source address maps. `None` for older object files, which do not check source addresses.
-    local_sources: Option<(Bitmap, Set<[u8; 4]>)>,
+    links: Set<LinkKey>,
+    channels: Set<[u8; size_of::<ChannelKey>()]>,
+    local_filter: Bitmap,
+    local_sources: Set<[u8; 4]>,
 }
 
 /// An array map that is used as a bitmap.
@@ -44,8 +43,8 @@ pub(super) struct Bitmap {
 }
 
 impl Bitmap {
-    pub fn new(map: Map) -> Result<Self, MapError> {
-        Ok(Self { map: Array::try_from(map)?, words: BTreeMap::new() })
+    pub fn new(map: Array<MapData, u64>) -> Self {
+        Self { map, words: BTreeMap::new() }
     }
 
     /// Sets the given bits and clears all others. Each bit is specified as a word index and a mask.
@@ -74,34 +73,16 @@ impl HostMaps {
     /// Takes ownership of the maps in a loaded BPF object. `groups` lists the multicast groups to steer in addition to
     /// the host's own addresses.
     pub fn take(ebpf: &mut Ebpf, groups: &[IpAddr]) -> Result<Self, String> {
-        let text = |error: MapError| format!("steering map: {}", describe(&error));
-        let missing = || format!("the XDP steering object has no map named {}", maps::ADDRESSES);
-        let addresses = ebpf.take_map(maps::ADDRESSES).ok_or_else(missing)?;
-        let links = match (ebpf.take_map(maps::OWN_MAC), ebpf.take_map(maps::LINKS)) {
-            (Some(own_mac), Some(links)) => {
-                let own_mac = Array::try_from(own_mac).map_err(text)?;
-                Some((own_mac, Set::new(links, maps::LINK_COUNT).map_err(text)?))
-            }
-            _ => None,
-        };
-        let addresses = Set::new(addresses, maps::ADDRESS_COUNT).map_err(text)?;
-        let channels = ebpf.take_map(maps::CHANNELS).map(|map| Set::new(map, maps::CHANNEL_COUNT));
-        let channels = channels.transpose().map_err(text)?;
-        let local_sources = match (ebpf.take_map(maps::LOCAL_FILTER), ebpf.take_map(maps::LOCAL_SOURCES)) {
-            (Some(filter), Some(sources)) => {
-                Some((Bitmap::new(filter).map_err(text)?, Set::new(sources, maps::LOCAL_SOURCE_COUNT).map_err(text)?))
-            }
-            _ => None,
-        };
-        let address_cache = ebpf.take_map(maps::ADDRESS_CACHE).map(Array::try_from).transpose().map_err(text)?;
         Ok(Self {
-            addresses,
-            address_cache,
+            addresses: Set::new(take_map(ebpf, maps::ADDRESSES)?, maps::ADDRESS_COUNT),
+            address_cache: take_map(ebpf, maps::ADDRESS_CACHE)?,
             groups: groups.iter().map(key).collect(),
-            links,
+            own_mac_map: take_map(ebpf, maps::OWN_MAC)?,
             own_mac: 0,
-            channels,
-            local_sources,
+            links: Set::new(take_map(ebpf, maps::LINKS)?, maps::LINK_COUNT),
+            channels: Set::new(take_map(ebpf, maps::CHANNELS)?, maps::CHANNEL_COUNT),
+            local_filter: Bitmap::new(take_map(ebpf, maps::LOCAL_FILTER)?),
+            local_sources: Set::new(take_map(ebpf, maps::LOCAL_SOURCES)?, maps::LOCAL_SOURCE_COUNT),
         })
     }
 
@@ -114,12 +95,11 @@ impl HostMaps {
     }
 
     pub fn local_sources(&self) -> Vec<[u8; 4]> {
-        self.local_sources.iter().flat_map(|(_, sources)| &sources.installed).copied().collect()
+        self.local_sources.installed.iter().copied().collect()
     }
 
     /// Replaces the multicast channels that are steered.
     pub fn set_channels(&mut self, channels: &[SteeredChannel]) -> Result<AddressChange, String> {
-        let Some(map) = &mut self.channels else { return Ok(AddressChange::default()) };
         let keys = |steered: &SteeredChannel| {
             let Channel { port, group, source } = steered.channel;
             let (group, source) = (key(&group), source.as_ref().map_or(ANY_SOURCE, key));
@@ -127,16 +107,15 @@ impl HostMaps {
                 .map(move |is_tagged| ChannelKey { group, source, port, is_tagged }.to_bytes())
         };
         let wanted = channels.iter().flat_map(keys).collect();
-        map.replace(&wanted).map_err(|error| format!("channel map: {}", describe(&error)))
+        self.channels.replace(&wanted).map_err(|error| format!("channel map: {}", describe(&error)))
     }
 
     /// Replaces the set of local source addresses. Packets from these addresses are passed to the kernel.
     pub fn set_local_sources(&mut self, addresses: &BTreeSet<Ipv4Addr>) -> Result<AddressChange, String> {
         let failed = |error: MapError| format!("cannot update the map of local addresses: {}", describe(&error));
-        let Some((filter, sources)) = &mut self.local_sources else { return Ok(AddressChange::default()) };
         let wanted: BTreeSet<_> = addresses.iter().map(Ipv4Addr::octets).collect();
-        filter.replace(wanted.iter().copied().map(maps::local_filter_bit)).map_err(failed)?;
-        sources.replace(&wanted).map_err(failed)
+        self.local_filter.replace(wanted.iter().copied().map(maps::local_filter_bit)).map_err(failed)?;
+        self.local_sources.replace(&wanted).map_err(failed)
     }
 
     pub fn set_groups(&mut self, groups: &[IpAddr]) {
@@ -148,9 +127,12 @@ impl HostMaps {
         let wanted = own.iter().map(key).chain(self.groups.iter().copied()).collect();
         let failed = |error: MapError| format!("address map: {}", describe(&error));
         let change = self.addresses.replace(&wanted).map_err(failed)?;
-        if let Some(cache) = self.address_cache.as_mut().filter(|_| change.added + change.removed > 0) {
+        if change.added + change.removed > 0 {
             let entries = cache_entries(&self.addresses.installed);
-            (0..).zip(entries).try_for_each(|(index, entry)| cache.set(index, entry, 0)).map_err(failed)?;
+            (0..)
+                .zip(entries)
+                .try_for_each(|(index, entry)| self.address_cache.set(index, entry, 0))
+                .map_err(failed)?;
         }
         Ok(change)
     }
@@ -158,19 +140,18 @@ impl HostMaps {
     /// Replaces the MAC addresses and VLANs for which packets are steered.
     pub fn set_links(&mut self, local_links: &LocalLinks) -> Result<AddressChange, String> {
         let failed = |error: MapError| format!("link map: {}", describe(&error));
-        let Some((own_mac, links)) = &mut self.links else { return Ok(AddressChange::default()) };
         let mac = local_links.mac.unwrap_or_default();
         if self.own_mac != mac {
-            own_mac.set(0, mac, 0).map_err(failed)?;
+            self.own_mac_map.set(0, mac, 0).map_err(failed)?;
             self.own_mac = mac;
         }
-        links.replace(&local_links.links).map_err(failed)
+        self.links.replace(&local_links.links).map_err(failed)
     }
 }
 
 impl<K: Pod + Ord> Set<K> {
-    fn new(map: Map, capacity: usize) -> Result<Self, MapError> {
-        Ok(Self { map: HashMap::try_from(map)?, installed: BTreeSet::new(), capacity })
+    fn new(map: HashMap<MapData, K, u32>, capacity: usize) -> Self {
+        Self { map, installed: BTreeSet::new(), capacity }
     }
 
     fn replace(&mut self, wanted: &BTreeSet<K>) -> Result<AddressChange, MapError> {

@@ -6,6 +6,7 @@
 //! Timestamps need `bpf_xdp_adjust_meta`, which some kernels do not offer to XDP programs. Steering does not need it,
 //! so timestamps are disabled unless the loader enables them.
 
+use aya::maps::{Map, MapError};
 use aya::programs::{ProgramError, Xdp};
 use aya::{Ebpf, EbpfLoader};
 use eventstream_steer::maps;
@@ -49,16 +50,14 @@ fn raise_memory_limit() {
 fn load_with(options: &XdpOptions, name: &str, is_bond: bool, stamps: bool) -> Result<Ebpf, String> {
     let (stamps, rate) = (u32::from(stamps), options.source_rate);
     let mut loader = EbpfLoader::new();
-    // Object files from earlier versions lack this global.
-    loader.override_global(maps::STAMPS, &stamps, false);
+    loader.override_global(maps::STAMPS, &stamps, true);
     if name == maps::STEER_FRAGS_PROGRAM && lacks_multi_buffer_sockets() {
-        loader.override_global(maps::HAS_SINGLE_BUFFER_SOCKETS, &1_u32, false);
+        loader.override_global(maps::HAS_SINGLE_BUFFER_SOCKETS, &1_u32, true);
     }
     if is_bond {
         loader.override_global(maps::IS_BOND, &1_u32, true);
     }
     if rate.is_limited() {
-        // These globals must exist. Otherwise the rate limit would be silently ignored.
         loader.override_global(maps::SOURCE_INTERVAL_NS, &rate.interval_ns, true);
         loader.override_global(maps::SOURCE_BURST_NS, &rate.burst_ns, true);
         loader.map_max_entries(maps::SOURCES, maps::SOURCE_COUNT);
@@ -73,6 +72,12 @@ fn load_with(options: &XdpOptions, name: &str, is_bond: bool, stamps: bool) -> R
         .load()
         .map_err(|error| explain(format!("steering program: {}", refusal(&error)), &error, PROGRAM))?;
     Ok(ebpf)
+}
+
+/// Takes a map from a loaded object.
+pub(super) fn take_map<M: TryFrom<Map, Error = MapError>>(ebpf: &mut Ebpf, name: &str) -> Result<M, String> {
+    let map = ebpf.take_map(name).ok_or_else(|| format!("the XDP steering object has no map named {name}"))?;
+    M::try_from(map).map_err(|error| format!("steering map {name}: {}", describe(&error)))
 }
 
 /// Returns the steering program from a loaded object.

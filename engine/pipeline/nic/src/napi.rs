@@ -48,17 +48,10 @@ impl NapiThreads {
     }
 
     /// Makes the kernel poll the interface in threads, and pins them to `cpus` in the order of the queues.
-    pub fn pin(interface: &Interface, cpus: &[u32]) -> Result<Self, String> {
-        Self::pin_while_attached(interface, cpus, None)
-    }
-
-    /// Like [`pin`](Self::pin), but for drivers that only allow threaded NAPI to be switched while an XDP program is
-    /// attached. `program` is the program's BPF link, which is kept open until the setting is restored.
-    pub fn pin_while_attached(
-        interface: &Interface,
-        cpus: &[u32],
-        program: Option<BorrowedFd<'_>>,
-    ) -> Result<Self, String> {
+    ///
+    /// Some drivers only allow that to be switched while an XDP program is attached. `program` is its BPF link, which is
+    /// kept open until the setting is restored.
+    pub fn pin(interface: &Interface, cpus: &[u32], program: Option<BorrowedFd<'_>>) -> Result<Self, String> {
         let threaded = Setting::change(interface, "threaded", "1", program)?;
         let mut threads = Self { threaded, pinned: Vec::new(), pids: Vec::new(), next_check: Instant::now() };
         threads.pin_all(&interface.name, cpus)?;
@@ -156,7 +149,7 @@ mod tests {
     fn error_names_an_interface_missing_from_sysfs() {
         let mut loopback = Interface::named("lo").unwrap();
         loopback.index += 1000;
-        let error = NapiThreads::pin(&loopback, &[0]).unwrap_err();
+        let error = NapiThreads::pin(&loopback, &[0], None).unwrap_err();
         assert_eq!(error, "sysfs belongs to a different network namespace than lo");
     }
 }

@@ -27,7 +27,6 @@ pub fn holder_of(kind: PortKind, wanted: SocketAddr) -> Option<String> {
 }
 
 /// Describes another process that can receive the datagrams for `own`, on which this one has `own_count` sockets.
-#[doc(hidden)]
 pub fn udp_rival(own: SocketAddr, own_count: usize) -> Option<String> {
     let mut links = sockets_on(PortKind::Udp, own.port(), |other| competes(own.ip().to_canonical(), other));
     // Listing the open files is slow if there are many connections.

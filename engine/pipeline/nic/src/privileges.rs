@@ -58,7 +58,6 @@ pub fn lockable_bytes() -> Option<u64> {
 }
 
 /// Returns the size of the host's memory.
-#[doc(hidden)]
 pub fn host_memory_bytes() -> u64 {
     let host = rustix::system::sysinfo();
     host.totalram * u64::from(host.mem_unit)

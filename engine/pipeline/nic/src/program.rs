@@ -27,7 +27,7 @@ use super::host_maps::{AddressChange, Bitmap, HostMaps};
 use super::interface::{Hook, Interface};
 use super::jumbo::PACKET_HEADROOM_BYTES;
 use super::link_status::LinkStatus;
-use super::load::{Loaded, load, steer};
+use super::load::{Loaded, load, steer, take_map};
 use super::options::PortSenders;
 use super::options::{ChecksumPolicy, SteeredChannel, XdpOptions};
 use super::other_sockets::OtherSockets;
@@ -108,15 +108,12 @@ impl SteerProgram {
         bond: Option<&Interface>,
     ) -> Result<Self, String> {
         let Loaded { mut ebpf, without_stamps } = load(options, name, bond.is_some())?;
-        let mut take =
-            |name: &'static str| ebpf.take_map(name).ok_or(format!("the XDP steering object has no map named {name}"));
-        let text = |error: aya::maps::MapError| format!("steering map: {}", describe(&error));
-        let ports = Bitmap::new(take(maps::PORTS)?).map_err(text)?;
-        let config = Array::try_from(take(maps::CONFIG)?).map_err(text)?;
-        let sockets = XskMap::try_from(take(maps::SOCKETS)?).map_err(text)?;
-        let verdicts = PerCpuArray::try_from(take(maps::VERDICTS)?).map_err(text)?;
-        let runs = PerCpuArray::try_from(take(maps::RUNS)?).map_err(text)?;
-        let members = bond.map(|_| Array::try_from(take(maps::MEMBERS)?).map_err(text)).transpose()?;
+        let ports = Bitmap::new(take_map(&mut ebpf, maps::PORTS)?);
+        let config = take_map(&mut ebpf, maps::CONFIG)?;
+        let sockets = take_map(&mut ebpf, maps::SOCKETS)?;
+        let verdicts = take_map(&mut ebpf, maps::VERDICTS)?;
+        let runs = take_map(&mut ebpf, maps::RUNS)?;
+        let members = bond.map(|_| take_map(&mut ebpf, maps::MEMBERS)).transpose()?;
         let host = HostMaps::take(&mut ebpf, &options.multicast_groups)?;
         let senders = SenderMap::take(&mut ebpf)?;
         let refused_sources = RefusedSources::take_map(&mut ebpf)?;
@@ -416,7 +413,7 @@ impl SteerProgram {
 
     /// Returns the `steered` count of [`verdicts`](Self::verdicts), with a single system call.
     pub(super) fn steered(&self, queue: u32) -> u64 {
-        let index = maps::row(queue) * (self.verdicts.len() / maps::ROW_COUNT as u32) + Verdict::Steered as u32;
+        let index = maps::verdict_index(maps::row(queue), Verdict::Steered);
         self.verdicts.get(&index, 0).map_or(0, |counts| counts.iter().sum())
     }
 
@@ -428,10 +425,8 @@ impl SteerProgram {
         let failed = |error| format!("steering counters: {}", describe(&error));
         let row = maps::row(queue);
         let mut found = QueueVerdicts::default();
-        // Object files from earlier versions have fewer verdicts, so their rows are shorter.
-        let known = self.verdicts.len() as usize / maps::ROW_COUNT;
-        for verdict in Verdict::ALL.into_iter().take(known) {
-            let index = row * known as u32 + verdict as u32;
+        for verdict in Verdict::ALL {
+            let index = maps::verdict_index(row, verdict);
             found.verdicts[verdict as usize] = self.verdicts.get(&index, 0).map_err(failed)?.iter().sum();
         }
         found.runs = self.runs.get(&row, 0).map_err(failed)?.iter().sum();

@@ -156,11 +156,6 @@ impl<R: Rings> XskQueue<R> {
         VecDeque::with_capacity(BURST)
     }
 
-    #[deprecated(note = "use `empty_batch`")]
-    pub fn batch() -> Batch {
-        Self::empty_batch()
-    }
-
     /// Refills the fill ring with free slots. Returns the number of slots added.
     ///
     /// # Panics

@@ -16,6 +16,7 @@ use eventstream_steer::maps::{self, AddressKey, v4_mapped};
 use eventstream_steer::senders::{NetworkKey, PORT_BITS, network_key};
 
 use super::error::describe;
+use super::load::take_map;
 use super::options::PortSenders;
 
 /// Length of the prefix of an IPv4-mapped IPv6 address, in bits.
@@ -36,16 +37,14 @@ pub enum SourceRefusal {
 type Entries = BTreeMap<(u32, NetworkKey), u32>;
 
 pub(super) struct SenderMap {
-    /// The allowed networks map. `None` for older object files, which allow all senders.
-    map: Option<LpmTrie<MapData, NetworkKey, u32>>,
+    map: LpmTrie<MapData, NetworkKey, u32>,
     installed: Entries,
     wanted: Entries,
 }
 
 impl SenderMap {
     pub fn take(ebpf: &mut Ebpf) -> Result<Self, String> {
-        let map = ebpf.take_map(maps::NETWORKS).map(LpmTrie::try_from).transpose().map_err(|error| failed(&error))?;
-        Ok(Self { map, installed: Entries::new(), wanted: Entries::new() })
+        Ok(Self { map: take_map(ebpf, maps::NETWORKS)?, installed: Entries::new(), wanted: Entries::new() })
     }
 
     /// Starts an update by adding the given senders. The previous senders remain allowed until [`finish`](Self::finish)
@@ -54,18 +53,9 @@ impl SenderMap {
         // If every port is open to all senders, the program skips the lookup.
         let has_lists = senders.iter().any(|port| port.networks.is_some());
         let wanted: Entries = if has_lists { senders.iter().flat_map(entries).collect() } else { Entries::new() };
-        let Some(map) = &mut self.map else {
-            let missing = || {
-                format!(
-                    "the XDP steering object has no map named {}, which is required to restrict senders by network",
-                    maps::NETWORKS
-                )
-            };
-            return if has_lists { Err(missing()) } else { Ok(false) };
-        };
         for (entry, value) in &wanted {
             if self.installed.get(entry) != Some(value) {
-                map.insert(&Key::new(entry.0, entry.1), value, 0).map_err(|error| failed(&error))?;
+                self.map.insert(&Key::new(entry.0, entry.1), value, 0).map_err(|error| failed(&error))?;
                 self.installed.insert(*entry, *value);
             }
         }
@@ -75,10 +65,9 @@ impl SenderMap {
 
     /// Removes all entries that were not included in the last call to `begin`.
     pub fn finish(&mut self) -> Result<(), String> {
-        let Some(map) = &mut self.map else { return Ok(()) };
         let gone: Vec<_> = self.installed.keys().filter(|entry| !self.wanted.contains_key(entry)).copied().collect();
         for entry in gone {
-            map.remove(&Key::new(entry.0, entry.1)).map_err(|error| failed(&error))?;
+            self.map.remove(&Key::new(entry.0, entry.1)).map_err(|error| failed(&error))?;
             self.installed.remove(&entry);
         }
         Ok(())
@@ -87,22 +76,19 @@ impl SenderMap {
 
 /// The source addresses that the program rejected most recently.
 pub(super) struct RefusedSources {
-    /// The map of rejected sources. `None` for older object files.
-    map: Option<PerCpuArray<MapData, AddressKey>>,
+    map: PerCpuArray<MapData, AddressKey>,
 }
 
 impl RefusedSources {
     pub fn take_map(ebpf: &mut Ebpf) -> Result<Self, String> {
-        let map = ebpf.take_map(maps::REFUSED_SOURCES).map(PerCpuArray::try_from).transpose();
-        Ok(Self { map: map.map_err(|error| failed(&error))? })
+        Ok(Self { map: take_map(ebpf, maps::REFUSED_SOURCES)? })
     }
 
     /// Returns the sources rejected since the last call: at most one per reason and CPU.
     pub fn take(&mut self) -> Vec<(SourceRefusal, IpAddr)> {
         let mut refused = Vec::new();
-        let Some(map) = &mut self.map else { return refused };
         for (index, why) in [(maps::NOT_ADMITTED, SourceRefusal::Network), (maps::OVER_RATE, SourceRefusal::Rate)] {
-            let Ok(addresses) = map.get(&index, 0) else { continue };
+            let Ok(addresses) = self.map.get(&index, 0) else { continue };
             let before = refused.len();
             let found = addresses.iter().filter(|address| **address != [0; 16]);
             refused.extend(found.map(|address| (why, Peer { address: *address, port: 0 }.socket_address().ip())));
@@ -110,7 +96,7 @@ impl RefusedSources {
                 && let Ok(none) = PerCpuValues::try_from(vec![[0; 16]; addresses.len()])
             {
                 // This may erase a concurrent update, but that sender's next packet records it again.
-                let _ = map.set(index, none, 0);
+                let _ = self.map.set(index, none, 0);
             }
         }
         refused

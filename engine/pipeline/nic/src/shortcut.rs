@@ -11,11 +11,10 @@ use eventstream_steer::shortcut::{Settings, Shortcut};
 
 use super::error::describe;
 use super::host_maps::HostMaps;
+use super::load::take_map;
 
-#[derive(Default)]
 pub(super) struct ShortcutMap {
-    /// `None` for older object files.
-    map: Option<Array<MapData, [u8; size_of::<Shortcut>()]>>,
+    map: Array<MapData, [u8; size_of::<Shortcut>()]>,
     written: Option<Box<Shortcut>>,
     pub ports: Vec<u16>,
     pub open_ports: Vec<u16>,
@@ -23,13 +22,11 @@ pub(super) struct ShortcutMap {
 
 impl ShortcutMap {
     pub fn take(ebpf: &mut Ebpf) -> Result<Self, String> {
-        let map = ebpf.take_map(maps::SHORTCUT).map(Array::try_from).transpose().map_err(failed)?;
-        Ok(Self { map, ..Self::default() })
+        Ok(Self { map: take_map(ebpf, maps::SHORTCUT)?, written: None, ports: Vec::new(), open_ports: Vec::new() })
     }
 
     /// Writes the digest if it has changed.
     pub fn update(&mut self, config: SteerConfig, host: &HostMaps) -> Result<(), String> {
-        let Some(map) = &mut self.map else { return Ok(()) };
         let wanted = Shortcut::new(&Settings {
             config,
             own_mac: host.own_mac(),
@@ -39,7 +36,7 @@ impl ShortcutMap {
             local_sources: &host.local_sources(),
         });
         if self.written.as_deref() != Some(&wanted) {
-            map.set(0, wanted.to_bytes(), 0).map_err(failed)?;
+            self.map.set(0, wanted.to_bytes(), 0).map_err(failed)?;
             self.written = Some(Box::new(wanted));
         }
         Ok(())

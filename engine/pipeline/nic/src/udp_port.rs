@@ -64,24 +64,10 @@ fn prepare_to_join(new: BorrowedFd<'_>, first: BorrowedFd<'_>) -> io::Result<()>
 }
 
 impl UdpSocket {
-    /// Binds `count` sockets to a port that no other process uses. The first socket receives the broadcasts.
-    pub fn bind_port(options: &UdpSocketOptions, count: usize) -> Result<Vec<Self>, String> {
-        Self::complete_port(options, count, Vec::new(), false)
-    }
-
-    /// Like [`bind_port`](Self::bind_port), but starts with the `inherited` sockets. `is_port_shared` must be set if
-    /// other inherited sockets on the port have [allowed sharing](Self::allow_sharing).
+    /// Completes the `inherited` sockets to `count` on a port that no other process uses. The first socket receives the
+    /// broadcasts. If no socket is inherited, the port has `rule` from the start. `is_port_shared` must be set if other
+    /// inherited sockets on the port have [allowed sharing](Self::allow_sharing).
     pub fn complete_port(
-        options: &UdpSocketOptions,
-        count: usize,
-        inherited: Vec<Self>,
-        is_port_shared: bool,
-    ) -> Result<Vec<Self>, String> {
-        Self::complete_spread_port(options, count, inherited, is_port_shared, Spread::ByPort)
-    }
-
-    /// Like [`complete_port`](Self::complete_port). If no socket is inherited, the port has `rule` from the start.
-    pub fn complete_spread_port(
         options: &UdpSocketOptions,
         count: usize,
         inherited: Vec<Self>,
@@ -134,12 +120,6 @@ impl UdpSocket {
         Ok(socket)
     }
 
-    /// Receives from all multicast groups that the host has joined, whichever socket holds the membership. A dual-stack
-    /// socket does not do this for IPv4 by default.
-    pub fn take_joined_groups(&self) -> io::Result<()> {
-        set_int(self.as_fd(), libc::SOL_IP, libc::IP_MULTICAST_ALL, 1)
-    }
-
     /// Returns whether this socket's filter truncates broadcasts to zero length. If so, an empty message is only a copy
     /// of a datagram that another socket on the port received in full.
     #[inline]
@@ -170,9 +150,8 @@ mod tests {
     use rustix::net::{RecvFlags, recv, sockopt};
 
     use super::*;
-    use crate::{Gro, Memberships};
+    use crate::Gro;
 
-    const LOOPBACK: u32 = 1;
     const COUNT: usize = 100;
 
     fn port(count: usize, port: u16) -> Result<Vec<UdpSocket>, String> {
@@ -183,7 +162,7 @@ mod tests {
         let address = Ipv6Addr::UNSPECIFIED.into();
         let options =
             UdpSocketOptions { address, port, reuse_port: false, receive_buffer_bytes: 1 << 20, gro: Gro::Off };
-        UdpSocket::complete_spread_port(&options, count, Vec::new(), false, rule)
+        UdpSocket::complete_port(&options, count, Vec::new(), false, rule)
     }
 
     /// Returns the lengths of the datagrams on each socket. Loopback delivers a datagram as soon as it is sent.
@@ -213,9 +192,8 @@ mod tests {
         assert!(shares.iter().all(|share| !share.is_empty() && share.iter().all(|bytes| *bytes == 5)), "{shares:?}");
         assert_eq!(shares.concat().len(), COUNT);
         let group = "239.255.77.200".parse().unwrap();
-        let _memberships = Memberships::join(&[group], LOOPBACK).unwrap();
-        sockets[0].take_joined_groups().unwrap();
-        send(group, number, b"whole");
+        rustix::net::sockopt::set_ip_add_membership(&sockets[0], &group, &Ipv4Addr::LOCALHOST).unwrap();
+        send(group.into(), number, b"whole");
         assert_eq!(received(&sockets), [vec![5; COUNT], vec![], vec![]]);
         // The other sockets reject empty datagrams, which they would mistake for copies.
         send(Ipv4Addr::LOCALHOST.into(), number, b"");

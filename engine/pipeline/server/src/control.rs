@@ -12,12 +12,14 @@ use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_core::memory::off_data_path;
 use eventstream_metrics::MalformedReason;
 use eventstream_protocol::{VERSION as PROTOCOL_VERSION, control};
-use eventstream_subscribe::client_request::{self, ClientRequest, Notices, REJECT, SEARCH, SEARCH_BYTES_MAX, WORKING};
-use eventstream_subscribe::request::{COUNT, DONE, Refused, SUBSCRIBE, UNSUBSCRIBE};
+use eventstream_subscribe::client_request::{
+    self, COUNT, ClientRequest, DONE, Notices, REJECT, SEARCH, SEARCH_BYTES_MAX, SUBSCRIBE, UNSUBSCRIBE, WORKING,
+};
+use eventstream_subscribe::request::Refused;
 use serde::{Deserialize, Serialize};
 
 use super::TcpOptions;
-use super::gate::{AUTH, AUTH_REQUIRED};
+use super::gate::AUTH;
 
 /// Maximum size of a response. A message consists of fixed text, numbers, and serde's description of a JSON error. That
 /// description quotes at most an unknown key, and is truncated to [`DETAIL_BYTES_MAX`].
@@ -31,7 +33,7 @@ pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
 /// Like [`PAYLOAD_BYTES_MAX`], for `$esc/subscribe`. JSON escapes can triple the 4096 bytes of a `where` filter.
 const SUBSCRIBE_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 
-/// The protocol features that the engine advertises. The first release supported only `ack` and `subscribe`.
+/// The protocol features that the engine advertises.
 ///
 /// - `announce`: a client may send a second `$esc/hello` to list the optional notices that it supports.
 /// - `reject`, `working`: the `$esc/reject` and `$esc/working` requests are supported.
@@ -81,9 +83,6 @@ impl Fault {
 
     /// Appends the `$esc/error` frame.
     pub(super) fn encode(&self, out: &mut Vec<u8>, fatal: bool) {
-        // Clients of the first release keep reconnecting for 30 seconds after a fatal error, but give up immediately
-        // after any other.
-        let fatal = fatal && self.code != AUTH_REQUIRED;
         #[derive(Serialize)]
         struct Payload<'a> {
             code: &'a str,

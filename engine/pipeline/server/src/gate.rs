@@ -40,7 +40,7 @@ const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 256;
 /// Maximum length of a topic whose permission check is cached.
 const TOPIC_BYTES_KEPT: usize = 1024;
 /// The error code for a request or event from an unauthenticated client.
-pub(super) const AUTH_REQUIRED: &str = "auth_required";
+const AUTH_REQUIRED: &str = "auth_required";
 const AUTH_FAILED: &str = "auth_failed";
 
 /// A refused event that requested an ack.

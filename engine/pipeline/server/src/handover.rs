@@ -12,7 +12,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use eventstream_nic::TcpOrigin;
+use eventstream_core::tcp_info::TcpOrigin;
 use rustix::event::{EventfdFlags, epoll, eventfd};
 
 use super::{Admission, LISTENER, TcpBackend};

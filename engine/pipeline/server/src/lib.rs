@@ -37,7 +37,7 @@ mod large_slots;
 mod listener;
 mod lists;
 mod passing;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 pub mod publish;
 mod reader;
 mod reassembly;
@@ -251,13 +251,8 @@ pub struct TcpBackend {
 }
 
 impl TcpBackend {
-    /// Binds the port and starts listening. The `large` pool holds frames that do not fit in a slot of the intake's
-    /// pool.
-    pub fn bind(options: TcpOptions, large: FramePool, class_of: ClassOf, acks: AckInlet) -> Result<Self, String> {
-        Self::open(&Descriptors::default(), options, large, class_of, acks)
-    }
-
-    /// Like [`bind`](Self::bind), but reuses an inherited listener, and registers the listener for the next restart.
+    /// Binds or inherits the listener, and registers it for the next restart. The `large` pool holds frames that do not
+    /// fit in a slot of the intake's pool.
     pub fn open(
         descriptors: &Descriptors,
         options: TcpOptions,

@@ -41,7 +41,6 @@ impl Admission {
     }
 
     /// Returns the flag, for the workers.
-    #[doc(hidden)]
     pub fn flag(&self) -> Arc<AtomicBool> {
         self.0.clone()
     }

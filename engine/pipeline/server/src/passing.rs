@@ -22,7 +22,6 @@ use super::{Accepted, TcpBackend};
 use crate::access::Credential;
 
 /// A connection to continue.
-#[doc(hidden)]
 pub struct Adoption {
     pub passed: PassedConnection,
     /// The connection's input, or `None` for the client port.

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use eventstream_client::Endpoint;
-pub use eventstream_client::{Acknowledgement, Error as PublishError, Message, Priority, Publisher, Receipt, Status};
+use eventstream_client::{Error as PublishError, Publisher};
 
 use crate::access::Token;
 use crate::{Accepted, Handover};
@@ -16,7 +16,6 @@ use crate::{Accepted, Handover};
 const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
 
 /// Returns the address at which this process can connect to its own listener.
-#[doc(hidden)]
 pub fn own_address(listening: IpAddr, port: u16) -> SocketAddr {
     let address = match listening {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
@@ -29,7 +28,6 @@ pub fn own_address(listening: IpAddr, port: u16) -> SocketAddr {
 
 /// Connects an in-process publisher. If the TCP port requires TLS, `handover` passes a socket directly to a TCP agent.
 /// `token` authenticates this process if access control is enabled.
-#[doc(hidden)]
 pub fn publisher(
     address: SocketAddr,
     handover: Option<&Handover>,

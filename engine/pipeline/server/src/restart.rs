@@ -34,7 +34,6 @@ const EMPTY_CHECKS: u8 = 3;
 
 /// A request from the control plane during a restart, reload or shutdown. It comes with a flag, which the agent sets
 /// once it is complete. Each step ends the connections' [waits](super::waiting).
-#[doc(hidden)]
 pub enum TcpRestartStep {
     /// Stops accepting senders on the inputs, and half-closes the connections that the next run does not want. Complete
     /// once those have closed.

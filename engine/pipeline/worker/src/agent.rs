@@ -32,6 +32,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use eventstream_core::acks::{AckSender, AckStatus};
+use eventstream_core::dead_letter::DeadLetterSender;
 use eventstream_core::dedup::Claimer;
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::{Class, FLAG_TIME};
@@ -42,8 +43,8 @@ use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_dispatch::trace::Probe;
 use eventstream_metrics::{Counter, Counters};
+use eventstream_storage::LogProducer;
 use eventstream_storage::format::rows::FramePrinter;
-use eventstream_storage::{DeadLetterSender, LogProducer};
 use eventstream_subscribe::LiveProducer;
 
 use self::broadcasting::Broadcaster;
@@ -420,7 +421,8 @@ impl<H: Handler> Agent for Worker<H> {
 #[cfg(test)]
 mod tests {
     use eventstream_core::memory::{Peer, Route};
-    use eventstream_subscribe::{Interest, TopicFilter, live_link};
+    use eventstream_storage::TopicFilter;
+    use eventstream_subscribe::{Interest, live_link};
 
     use super::*;
 

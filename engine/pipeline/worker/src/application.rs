@@ -230,7 +230,6 @@ fn check_metrics(workers: &[WorkerSetup]) -> Result<(), String> {
 }
 
 /// The handlers of a factory that can fail.
-#[doc(hidden)]
 pub struct FallibleHandlers<F, H> {
     factory: F,
     /// The handlers that have no worker yet.
@@ -241,6 +240,7 @@ impl<F, H> FallibleHandlers<F, H>
 where
     F: FnMut(&mut WorkerSetup) -> Result<H, Box<dyn Error>>,
 {
+    /// Wraps the factory.
     pub fn new(factory: F) -> Self {
         Self { factory, made: Vec::new() }
     }

@@ -62,11 +62,11 @@ impl Handlers for DefaultHandlers {
 }
 
 /// Handlers that serve every run of a process.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct SharedHandlers(Arc<Mutex<dyn Handlers>>);
 
 impl SharedHandlers {
+    /// Wraps the handlers.
     pub fn new(handlers: impl Handlers + 'static) -> Self {
         Self(Arc::new(Mutex::new(handlers)))
     }

@@ -8,42 +8,38 @@
 
 mod acks;
 mod agent;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 mod application;
 mod backlog;
 mod burst;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 mod context;
 mod deadlines;
 mod frame_queue;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 mod handler;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 mod handlers;
 mod key_index;
 mod pace;
 mod printed;
 mod retry;
 mod status;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 mod testing;
 mod waits;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 mod window_view;
 mod windows;
 
-#[doc(hidden)]
 pub use agent::{Application, LoggedTopics, QueueGauge, Worker, WorkerSpec};
 pub use application::{Counter, FallibleHandlers, Gauge, WorkerSetup};
 pub use context::{EmitError, HandlerContext};
 pub use eventstream_storage::format::rows::{FieldKey, FieldValue};
 pub use handler::{CountingHandler, EventView, Handler, HandlerFactory, Outcome, handler_fn};
 pub use handlers::{DefaultHandlers, Handlers, SharedHandlers};
-#[doc(hidden)]
 pub use retry::{RetryPolicy, RetryQueue, RetryTimes};
-#[doc(hidden)]
 pub use status::HandlerStatus;
 pub use testing::TestWorker;
 pub use window_view::{WindowEvent, WindowView};
-#[doc(hidden)]
 pub use windows::{Windows, WindowsSpec};

@@ -55,7 +55,6 @@ impl RetrySchedule {
 
 /// The times with which a restart and a worker agree on its retries. They publish no other data.
 #[derive(Default)]
-#[doc(hidden)]
 pub struct RetryTimes {
     /// The time until which the waiting events may need retries. Set by the worker.
     pub last_due_ns: AtomicU64,

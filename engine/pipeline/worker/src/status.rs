@@ -5,7 +5,6 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Accesses are Relaxed unless noted, because the fields publish no other data.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct HandlerStatus {
     /// Set before the worker's thread starts, like `wants_last_tick`.

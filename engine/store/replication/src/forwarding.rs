@@ -17,6 +17,7 @@ use bytes::Bytes;
 use eventstream_cluster::driver::Request;
 use eventstream_cluster::transport::Arrival;
 use eventstream_core::acks::{AckRequest, AckSender, AckStatus, Ended, REPLAY};
+use eventstream_core::dead_letter::{DeadLetterSender, Sent};
 use eventstream_core::frame::{Class, FLAG_ACK, FLAG_ID, LENGTH_BYTES, ParsedFrame, Parser, Shape};
 use eventstream_core::memory::{Event, FramePool, Frames, Peer, Releaser, Route, off_data_path};
 use eventstream_core::queue::spsc;
@@ -27,7 +28,6 @@ use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, DeadLetterReason};
 use eventstream_storage::format::rows::FramePrinter;
-use eventstream_storage::{DeadLetterSender, Sent};
 
 use super::batch::{BATCH_BYTES, EXPIRED, Statuses, frame_bytes, frames_of, push_frame};
 use super::input_clock::{Date, InputClock};

@@ -38,7 +38,6 @@ pub fn lower_priority() {
 }
 
 /// A search that the client is allowed to run.
-#[doc(hidden)]
 pub struct Job {
     pub search: Search,
     /// The topics to search: the search's filter, or the parts of it that the user may read.
@@ -124,7 +123,6 @@ impl Searches {
     }
 
     /// Returns the Unix time of the previous run's last write. Call this at startup, after a crash.
-    #[doc(hidden)]
     pub fn last_write_ns(&self) -> Option<u64> {
         self.catalog.load().last_write_ns()
     }

@@ -66,7 +66,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             input: input.name.to_string(),
             kind: match decoding.map(|decoding| decoding.decode) {
                 Some(Decoder::Flow) => "flow",
-                Some(Decoder::Syslog) => "syslog",
+                Some(Decoder::Syslog | Decoder::Text) => "syslog",
                 _ => "other",
             },
             topic: keeps_records.then(|| filter_of(input, input.topic.as_str())),

@@ -149,7 +149,6 @@ impl DataDirectory {
     }
 
     /// Makes [`path`](Self::path) lead to this directory, whatever happens to its name. Call this before using it.
-    #[doc(hidden)]
     pub fn pin(&mut self) -> std::io::Result<Arc<PinnedDirectory>> {
         let pin = PinnedDirectory::open(&self.path, &self.lock)?;
         pin.path().clone_into(&mut self.path);
@@ -207,7 +206,6 @@ impl DataDirectory {
     }
 
     /// Records where this run starts in each stream, if the runs have been loaded. Call this before the first append.
-    #[doc(hidden)]
     pub fn begin_streams(&self, views: impl Iterator<Item = Arc<View>>) -> Result<(), StorageError> {
         // A new directory had no `log/` when it was locked.
         let _ = lock_log(&self.path).map(|lock| self.log_lock.set(lock));
@@ -215,7 +213,6 @@ impl DataDirectory {
     }
 
     /// Returns the runs, if they have been loaded.
-    #[doc(hidden)]
     pub fn runs(&self) -> Option<&Arc<Runs>> {
         self.runs.get()
     }
@@ -299,7 +296,6 @@ impl DataDirectory {
         replace_file(&self.path, name, text, &self.has_failed_sync)
     }
 
-    #[doc(hidden)]
     pub fn has_identity(&self) -> bool {
         self.path.join("identity").exists()
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub use eventstream_core::storage_report::DiskTrouble;
+use eventstream_core::storage_report::DiskTrouble;
 use rustix::io::Errno;
 
 use super::error::StorageError;

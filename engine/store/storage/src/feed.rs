@@ -292,11 +292,6 @@ impl LogProducer {
         self.current.checksum_bodies();
     }
 
-    #[deprecated(note = "use `checksum_bodies`")]
-    pub fn sum_up(&mut self) {
-        self.checksum_bodies();
-    }
-
     fn hand_over(&mut self, next: Batch) {
         self.current.checksum_bodies();
         let full = std::mem::replace(&mut self.current, next);

@@ -23,7 +23,7 @@ use eventstream_core::dead_letter::{DeadLetter, DeadLetterGauges, Refusing};
 use eventstream_core::dedup::{ClaimToken, DedupTable, EventId, Scope};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::LENGTH_BYTES;
-pub use eventstream_core::letter_options::letter_buffer_bytes;
+use eventstream_core::letter_options::letter_buffer_bytes;
 use eventstream_core::memory::{Event, Frames, Releaser, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};

@@ -19,12 +19,9 @@
 //! inventory, losses        what the data directory should contain, and the losses that have been accepted
 //! backup                   copies a data directory while an engine runs
 //! ```
-//!
-//! This crate is internal. Use it through `eventstream::storage`.
 #![forbid(unsafe_code)]
 
 pub mod backup;
-#[doc(hidden)]
 pub mod checked_line;
 mod consumer_letters;
 pub mod directory;
@@ -33,7 +30,6 @@ mod disk_status;
 mod error;
 mod feed;
 pub mod format;
-#[doc(hidden)]
 pub mod inventory;
 mod letter_agent;
 mod letter_control;
@@ -41,20 +37,15 @@ pub mod letters;
 pub mod log;
 mod log_readers;
 mod log_writer;
-#[doc(hidden)]
 pub mod losses;
 mod maintenance;
-#[doc(hidden)]
 pub mod pinned;
 mod replay;
 mod retainer;
 mod retention_file;
 mod run_file;
-#[doc(hidden)]
 pub mod run_loader;
-#[doc(hidden)]
 pub mod run_rollback;
-#[doc(hidden)]
 pub mod runs;
 mod spool;
 mod streams;
@@ -62,7 +53,6 @@ mod streams;
 mod testing;
 pub mod topics;
 pub mod torn_writes;
-#[doc(hidden)]
 pub mod version;
 
 use eventstream_core::frame::Class;
@@ -71,44 +61,27 @@ pub use consumer_letters::{
     ConsumerLetter, ConsumerLetterReceiver, ConsumerLetters, Returned, ReturnedLetter, Ticket, consumer_letters,
 };
 pub use error::StorageError;
-pub use eventstream_core::dead_letter::{
-    ByteRing, DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, Refusing, Sent, ShedBudget,
-};
 pub use feed::{
     BATCHES, FeedProgress, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX, Settled, feed,
     feed_bytes,
 };
-pub use letter_agent::{LetterAgent, LetterAgentSpec, letter_buffer_bytes, letter_bytes};
+pub use letter_agent::{LetterAgent, LetterAgentSpec, letter_bytes};
 pub use letter_control::{HeldFor, LetterCommands, LetterControl, letter_control};
 pub use log_readers::LogReaders;
 pub use log_writer::{LogWriter, LogWriterSpec};
-pub use maintenance::{Maintenance, MaintenanceSpec, MaintenanceStatus, StorageReport};
+pub use maintenance::{Maintenance, MaintenanceSpec, MaintenanceStatus};
 pub use replay::{Queues, REPLAYED_MAX, ReplayOrder, ReplaySource, ReplayStatus, Replays, of_other_queue};
 /// Returns whether events of `class` are stored in the event log.
 pub const fn is_logged(class: Class) -> bool {
     matches!(class, Class::Transactional | Class::Batch)
 }
 
-pub use disk_status::{DiskTrouble, DiskTroubles};
+pub use disk_status::DiskTroubles;
 pub use eventstream_protocol::DEFAULT_STREAM;
 pub use log::Position;
 pub use log::{EventRecords, ReplicatedView, entries_of};
-pub use retainer::{RetentionLimits, RetentionUpdates, StreamRetention, retain_offline};
-#[doc(hidden)]
+pub use retainer::{RetentionUpdates, retain_offline};
 pub use retention_file::last_limits;
 pub use spool::{Spool, SpoolControl};
-pub use streams::{StreamAnswers, StreamSpec, StreamSpecs, Streams};
+pub use streams::{StreamAnswers, Streams};
 pub use topics::TopicFilter;
-
-#[deprecated(note = "use `LogProducer`")]
-pub type LogSender = LogProducer;
-#[deprecated(note = "use `LogConsumer`")]
-pub type LogInlet = LogConsumer;
-#[deprecated(note = "use `LogOutcome`")]
-pub type Kept = LogOutcome;
-#[deprecated(note = "use `LogWriter`")]
-pub type LogAgent = LogWriter;
-#[deprecated(note = "use `LogWriterSpec`")]
-pub type LogAgentSpec = LogWriterSpec;
-#[deprecated(note = "use `ConsumerLetterReceiver`")]
-pub type ConsumerLetterInlet = ConsumerLetterReceiver;

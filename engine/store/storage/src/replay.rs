@@ -192,7 +192,7 @@ impl Replayer {
             carry: None,
             refused: VecDeque::new(),
             removals: VecDeque::new(),
-            status: ReplayStatus { began_ns: Some(0), ..ReplayStatus::default() },
+            status: ReplayStatus::default(),
             drain,
             parsed: Vec::new(),
         }
@@ -218,7 +218,7 @@ impl Replayer {
         }
         let interval_ns = order.per_s.map_or(0, |per_s| 1_000_000_000 / per_s.max(1));
         self.running = Some(ActiveReplay { readers, filter: order.filter, interval_ns, next_ns: now });
-        self.status = ReplayStatus { running: true, began_ns: Some(unix_now()), ..ReplayStatus::default() };
+        self.status = ReplayStatus { running: true, began_ns: unix_now(), ..ReplayStatus::default() };
         self.source.wanted.begin();
         Ok(())
     }

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use eventstream_core::clock::{Nanos, unix_now};
-pub use eventstream_core::retention::{RetentionLimits, StreamRetention};
+use eventstream_core::retention::{RetentionLimits, StreamRetention};
 
 use self::free_space::{FreeSpaceRule, Members};
 use super::directory::DataDirectory;
@@ -25,7 +25,8 @@ use super::disk_status::{Change, DiskTroubles};
 use super::error::StorageError;
 use super::log::{AgeClock, EventLog, Limit, Segment};
 use super::retention_file::{FILE, RetentionFile};
-use super::streams::{StreamSpecs, Streams};
+use super::streams::Streams;
+use eventstream_core::log_options::StreamSpecs;
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
 

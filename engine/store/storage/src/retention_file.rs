@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::checked_line;
 use super::directory::DataDirectory;
 use super::error::StorageError;
-use super::log::{EventLog, LogOptions};
+use super::log::EventLog;
+use eventstream_core::log_options::LogOptions;
 
 pub(crate) const FILE: &str = super::inventory::state_files::RETENTION;
 
@@ -35,7 +36,6 @@ pub(crate) struct Unreleased {
 }
 
 /// Returns the size and age limits with which an engine last ran a stream.
-#[doc(hidden)]
 pub fn last_limits(directory: &DataDirectory, stream: &str) -> Option<(u64, Option<Duration>)> {
     RetentionFile::read(directory).ok()?.limits.remove(stream)
 }

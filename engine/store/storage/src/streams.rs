@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use eventstream_core::acks::AckStatus;
-pub use eventstream_core::log_options::{StreamSpec, StreamSpecs};
+use eventstream_core::log_options::{Fsync, LogOptions, StreamSpec, StreamSpecs};
 
 use super::directory::DataDirectory;
 use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{Prefix, RECORD_BYTES_MIN, topic_of};
 use super::inventory::{Bounds, BoundsFile, listed_streams};
-use super::log::{EventLog, Fsync, LogOptions, Recovery, Survey, Trust, View};
+use super::log::{EventLog, Recovery, Survey, Trust, View};
 use super::retention_file::RetentionFile;
 use super::topics::TopicFilter;
 

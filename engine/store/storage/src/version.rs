@@ -1,5 +1,5 @@
-//! Format versions of JSON state. A version increases only if an older release would misread the contents. New fields
-//! need none, because readers ignore unknown fields and have defaults for missing ones.
+//! Format versions of JSON state. A release refuses a version that is newer than its own. New fields need no new version,
+//! because readers ignore unknown fields and have defaults for missing ones.
 
 use std::io;
 

@@ -166,7 +166,6 @@ impl DeliveryAgent {
     }
 
     /// Makes the thread poll while it delivers live events, which saves each of them a wakeup.
-    #[doc(hidden)]
     pub fn spinning(self, is_spinning: bool) -> Self {
         Self { spin_deadline: is_spinning.then_some(0), ..self }
     }

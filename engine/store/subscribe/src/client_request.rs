@@ -1,5 +1,4 @@
-//! Parses all subscription requests. This covers the [base protocol](super::request) and the extensions that the engine
-//! advertises in `features`.
+//! Parses the requests of subscribers. [`request`] validates the one that opens a subscription.
 
 use eventstream_metrics::BridgeReport;
 use eventstream_protocol::control;
@@ -7,9 +6,12 @@ use eventstream_storage::format::rejection_text;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::request::{self, Extensions, Refused, Request, SUBSCRIBE, Subscribe, sub_of};
-use super::resume::ResumePositions;
+use super::request::{self, Refused, Subscribe, bad, sub_of};
 
+pub const SUBSCRIBE: &[u8] = control::SUBSCRIBE.as_bytes();
+pub const UNSUBSCRIBE: &[u8] = control::UNSUBSCRIBE.as_bytes();
+pub const COUNT: &[u8] = control::COUNT.as_bytes();
+pub const DONE: &[u8] = control::DONE.as_bytes();
 pub const REJECT: &[u8] = control::REJECT.as_bytes();
 pub const WORKING: &[u8] = control::WORKING.as_bytes();
 pub const SEARCH: &[u8] = control::SEARCH.as_bytes();
@@ -17,11 +19,14 @@ pub const SEARCH_BYTES_MAX: usize = eventstream_client::Search::BYTES_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientRequest {
-    Released(Request),
-    /// Subscribes to a durable subscription, taking it over from the connection that currently holds it.
-    TakeOver(Box<Subscribe>),
-    /// Subscribes from positions that the client has stored, one per stream.
-    Resume(Box<Subscribe>, ResumePositions),
+    Subscribe(Box<Subscribe>),
+    Unsubscribe(u32),
+    Count(u32),
+    /// Acknowledges records.
+    Done {
+        sub: u32,
+        offsets: Vec<u64>,
+    },
     /// Dead-letters a single record.
     Reject {
         sub: u32,
@@ -46,9 +51,7 @@ impl ClientRequest {
     /// Returns the subscription that the request opens, if any.
     pub fn subscription(&self) -> Option<&Subscribe> {
         match self {
-            Self::Released(Request::Subscribe(subscribe)) | Self::TakeOver(subscribe) | Self::Resume(subscribe, _) => {
-                Some(subscribe)
-            }
+            Self::Subscribe(subscribe) => Some(subscribe),
             _ => None,
         }
     }
@@ -56,10 +59,10 @@ impl ClientRequest {
     /// Returns the number of the subscription that the request refers to.
     pub fn sub(&self) -> u32 {
         match self {
-            Self::Released(Request::Subscribe(subscribe)) | Self::TakeOver(subscribe) | Self::Resume(subscribe, _) => {
-                subscribe.sub
-            }
-            Self::Released(Request::Unsubscribe(sub) | Request::Count(sub) | Request::Done { sub, .. })
+            Self::Subscribe(subscribe) => subscribe.sub,
+            Self::Unsubscribe(sub)
+            | Self::Count(sub)
+            | Self::Done { sub, .. }
             | Self::Reject { sub, .. }
             | Self::Bridge { sub, .. }
             | Self::Working { sub, .. } => *sub,
@@ -68,7 +71,7 @@ impl ClientRequest {
     }
 }
 
-/// The optional notices that a client has announced support for. The first release had none of them.
+/// The optional notices that a client has announced support for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Notices {
     /// Whether the client accepts `$esc/taken_over`, which is sent before another client takes over its subscription.
@@ -96,11 +99,10 @@ impl Notices {
 /// Parses a subscription request. Returns `None` if `topic` is not a subscription topic.
 pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refused>> {
     Some(match topic {
-        SUBSCRIBE => request::subscribe(payload).map(|(subscribe, extensions)| match extensions {
-            Extensions { take_over: true, .. } => ClientRequest::TakeOver(Box::new(subscribe)),
-            Extensions { resume: Some(positions), .. } => ClientRequest::Resume(Box::new(subscribe), positions),
-            _ => ClientRequest::Released(Request::Subscribe(Box::new(subscribe))),
-        }),
+        SUBSCRIBE => request::subscribe(payload).map(|subscribe| ClientRequest::Subscribe(Box::new(subscribe))),
+        UNSUBSCRIBE => parse(topic, payload).map(|Sub { sub }| ClientRequest::Unsubscribe(sub)),
+        COUNT => parse(topic, payload).map(|Sub { sub }| ClientRequest::Count(sub)),
+        DONE => done(payload),
         REJECT => parse(topic, payload).map(|Reject { sub, offset, reason }| ClientRequest::Reject {
             sub,
             offset,
@@ -113,8 +115,29 @@ pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refuse
             },
         ),
         SEARCH => Ok(ClientRequest::Search(payload.into())),
-        _ => return request::read(topic, payload).map(|read| read.map(ClientRequest::Released)),
+        _ => return None,
     })
+}
+
+fn done(payload: &[u8]) -> Result<ClientRequest, Refused> {
+    let (sub, offsets) = payload
+        .split_first_chunk()
+        .map(|(sub, rest)| (u32::from_be_bytes(*sub), rest))
+        .ok_or_else(|| bad(None, "$esc/done: the payload must start with a 4-byte subscription number"))?;
+    let (offsets, rest) = offsets.as_chunks::<8>();
+    if offsets.is_empty() || !rest.is_empty() {
+        return Err(bad(
+            Some(sub),
+            "$esc/done: the subscription number must be followed by one or more 8-byte offsets",
+        ));
+    }
+    Ok(ClientRequest::Done { sub, offsets: offsets.iter().map(|offset| u64::from_be_bytes(*offset)).collect() })
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Sub {
+    sub: u32,
 }
 
 #[derive(Deserialize)]
@@ -141,8 +164,8 @@ struct WorkingBridge {
 }
 
 fn parse<T: DeserializeOwned>(topic: &[u8], payload: &[u8]) -> Result<T, Refused> {
-    let bad = |error| request::bad(sub_of(payload), format!("{}: {error}", String::from_utf8_lossy(topic)));
-    serde_json::from_slice(payload).map_err(bad)
+    let refuse = |error| bad(sub_of(payload), format!("{}: {error}", String::from_utf8_lossy(topic)));
+    serde_json::from_slice(payload).map_err(refuse)
 }
 
 #[cfg(test)]
@@ -174,9 +197,9 @@ mod tests {
     #[test]
     fn only_a_durable_name_can_be_taken_over() {
         let taken = ask(SUBSCRIBE, r#"{"sub":1,"filter":"a","durable":"d","take_over":true}"#);
-        assert!(matches!(taken, Ok(ClientRequest::TakeOver(_))), "{taken:?}");
+        assert!(taken.unwrap().subscription().unwrap().take_over);
         let joined = ask(SUBSCRIBE, r#"{"sub":1,"filter":"a","durable":"d","take_over":false}"#);
-        assert!(matches!(joined, Ok(ClientRequest::Released(Request::Subscribe(_)))), "{joined:?}");
+        assert!(!joined.unwrap().subscription().unwrap().take_over);
         for name in ["", r#","group":"g""#] {
             let (sub, refusal) =
                 ask(SUBSCRIBE, &format!(r#"{{"sub":1,"filter":"a","take_over":true{name}}}"#)).unwrap_err();
@@ -187,10 +210,20 @@ mod tests {
     #[test]
     fn only_a_client_that_keeps_its_position_can_resume() {
         let resume = |keys: &str| ask(SUBSCRIBE, &format!(r#"{{"sub":1,"filter":"a","resume":{{"s":[1,2]}}{keys}}}"#));
-        assert!(matches!(resume(r#","start":"earliest""#), Ok(ClientRequest::Resume(..))));
+        assert!(resume(r#","start":"earliest""#).unwrap().subscription().unwrap().resume.is_some());
         for keys in ["", r#","start":"earliest","group":"g""#] {
             assert!(resume(keys).unwrap_err().1.message.starts_with("`resume` "), "{keys}");
         }
+    }
+
+    #[test]
+    fn done_has_a_binary_payload() {
+        let ask = |payload: &[u8]| read(DONE, payload).unwrap();
+        assert_eq!(ask(&[0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9]), Ok(ClientRequest::Done { sub: 7, offsets: vec![9] }));
+        for bad in [&[][..], &[0, 0, 0, 7], &[0, 0, 0, 7, 1], &[0; 13]] {
+            assert!(ask(bad).is_err(), "{bad:?}");
+        }
+        assert!(read(b"$esc/hello", b"").is_none());
     }
 
     #[test]

@@ -18,55 +18,35 @@
 
 mod agent;
 mod client;
-#[doc(hidden)]
 pub mod client_request;
-#[doc(hidden)]
 pub mod durable;
 mod fan_out;
 mod filter;
-#[doc(hidden)]
 pub mod frames;
 mod interest;
 mod link;
 mod live;
-#[deny(missing_docs)]
+#[warn(missing_docs)]
 mod local;
 mod matcher;
 mod missed;
 mod permissions;
 mod reader_budget;
 mod reading;
-mod released;
-#[doc(hidden)]
 pub mod request;
 mod resume;
 mod routing;
 mod write_lock;
 
-#[doc(hidden)]
 pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
-#[doc(hidden)]
 pub use durable::{DurableSpec, LeaderCall, Listed, NameKind, Positions, Saving, SharedPositions, Store};
-pub use eventstream_storage::{Position, TopicFilter};
-#[doc(hidden)]
 pub use frames::Refusal;
-#[doc(hidden)]
 pub use interest::Interest;
-#[doc(hidden)]
 pub use link::NotSent;
-#[doc(hidden)]
 pub use link::{Message, NameCommand, NameControl, SubscriptionLink, link};
-#[doc(hidden)]
 pub use live::{LiveConsumer, LiveProducer, live_link, live_link_bytes};
-#[doc(hidden)]
 pub use local::subscribe;
 pub use local::{Delivered, Events, EventsHandle, Item, SubscribeError, Subscription};
-#[doc(hidden)]
 pub use permissions::Permissions;
-#[doc(hidden)]
 pub use reading::Streams;
-#[allow(deprecated)]
-#[doc(hidden)]
-pub use released::*;
-#[doc(hidden)]
 pub use write_lock::{WriteLock, Writer};

@@ -17,7 +17,7 @@ use eventstream_protocol::control::SEARCH_SUB;
 use super::client_request::{ClientRequest, Notices};
 use super::durable::{BridgeEdit, Listed, NameKind, Offsets};
 use super::frames::Refusal;
-use super::request::{Refused, Request};
+use super::request::Refused;
 use super::write_lock::WriteLock;
 use crate::Permissions;
 
@@ -37,38 +37,16 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Debug)]
 pub enum Message {
     /// Announces a new connection, before its first request. Carries a duplicate of the socket and its write lock.
-    Opened {
-        connection: ConnectionKey,
-        socket: OwnedFd,
-        turn: WriteLock,
-    },
-    Asked {
-        connection: ConnectionKey,
-        at_byte: u64,
-        asked: Result<Request, Refused>,
-    },
-    /// A client's request, which may use the protocol's extensions.
-    Requested {
-        connection: ConnectionKey,
-        at_byte: u64,
-        request: Result<ClientRequest, Refused>,
-    },
+    Opened { connection: ConnectionKey, socket: OwnedFd, turn: WriteLock },
+    /// A client's request.
+    Requested { connection: ConnectionKey, at_byte: u64, request: Result<ClientRequest, Refused> },
     /// The client supports these notices.
-    Announced {
-        connection: ConnectionKey,
-        notices: Notices,
-    },
+    Announced { connection: ConnectionKey, notices: Notices },
     /// Sets the client's read permissions. A client for which this is never sent may read everything.
-    Identified {
-        connection: ConnectionKey,
-        identity: Arc<dyn Permissions>,
-    },
+    Identified { connection: ConnectionKey, identity: Arc<dyn Permissions> },
     /// The TCP agent has closed the connection. `stays` is set during a drain, when pending events should still be
     /// sent.
-    Closed {
-        connection: ConnectionKey,
-        stays: bool,
-    },
+    Closed { connection: ConnectionKey, stays: bool },
     /// An operator's command.
     Names(NameCommand),
 }
@@ -160,7 +138,6 @@ pub fn link(waker: Waker) -> (SubscriptionLink, Receiver<Message>) {
 
 /// The reason why a message could not be sent to the delivery agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum NotSent {
     /// The channel is full.
     Full,

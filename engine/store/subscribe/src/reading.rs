@@ -447,9 +447,10 @@ pub fn push_gap_notice(out: &mut Vec<u8>, sub: u32, view: &View, gap: Gap) {
 #[cfg(test)]
 mod tests {
     use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
+    use eventstream_core::log_options::LogOptions;
     use eventstream_storage::disk::RealDisk;
     use eventstream_storage::format::Record;
-    use eventstream_storage::log::{EventLog, LogOptions};
+    use eventstream_storage::log::EventLog;
 
     use super::*;
 

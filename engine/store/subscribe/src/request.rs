@@ -1,10 +1,9 @@
-//! Strictly parses and validates the subscription requests of clients.
+//! Strictly parses and validates the request that opens a subscription.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use eventstream_core::frame::Class;
-use eventstream_protocol::control;
 use eventstream_storage::{Position, TopicFilter};
 use serde::Deserialize;
 
@@ -13,11 +12,6 @@ use super::resume::ResumePositions;
 
 /// Maximum length of the name of a durable subscription or group. These names must be valid file names.
 const NAME_BYTES_MAX: usize = 64;
-
-pub const SUBSCRIBE: &[u8] = control::SUBSCRIBE.as_bytes();
-pub const UNSUBSCRIBE: &[u8] = control::UNSUBSCRIBE.as_bytes();
-pub const COUNT: &[u8] = control::COUNT.as_bytes();
-pub const DONE: &[u8] = control::DONE.as_bytes();
 
 /// The position at which a subscription starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,14 +35,6 @@ pub enum Slow {
     Drop,
     Disconnect,
 }
-
-/// The former name of [`StartFrom`].
-#[deprecated(note = "use `StartFrom`")]
-pub type From = StartFrom;
-
-/// The former name of [`ConsumerOptions`].
-#[deprecated(note = "use `ConsumerOptions`")]
-pub type Kept = ConsumerOptions;
 
 /// The options of a durable subscription or group member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,8 +71,6 @@ pub struct BridgeClaim {
     pub known_filters: Vec<String>,
     /// Its `where`, unless the engine evaluates that. It is empty if the bridge has none.
     pub condition: Option<String>,
-    /// Whether it applies the `selections` in the response.
-    pub knows_boundaries: bool,
     /// Whether it writes records before they are delivered to it. To acknowledge them when it stops, it must receive
     /// them whatever it holds in other streams, so `max_in_flight` then applies to each stream.
     pub writes_ahead: bool,
@@ -105,29 +89,14 @@ pub struct Subscribe {
     pub stream: Option<String>,
     pub kept: Option<ConsumerOptions>,
     pub slow: Slow,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
-    Subscribe(Box<Subscribe>),
-    Unsubscribe(u32),
-    Count(u32),
-    Done { sub: u32, offsets: Vec<u64> },
+    /// Whether to take a durable subscription over from the connection that holds it.
+    pub take_over: bool,
+    /// The positions that the client has stored, one per stream.
+    pub resume: Option<ResumePositions>,
 }
 
 /// The error for an invalid request, with its subscription number if that could be parsed.
 pub type Refused = (Option<u32>, Refusal);
-
-/// Parses a subscription request. Returns `None` if `topic` is not a subscription topic.
-pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<Request, Refused>> {
-    Some(match topic {
-        SUBSCRIBE => subscribe(payload).map(|(subscribe, _)| Request::Subscribe(Box::new(subscribe))),
-        UNSUBSCRIBE => named("$esc/unsubscribe", payload).map(Request::Unsubscribe),
-        COUNT => named("$esc/count", payload).map(Request::Count),
-        DONE => done(payload),
-        _ => return None,
-    })
-}
 
 pub(super) fn bad(sub: Option<u32>, message: impl Into<String>) -> Refused {
     (sub, Refusal::new("bad_request", message))
@@ -140,32 +109,6 @@ pub(super) fn sub_of(payload: &[u8]) -> Option<u32> {
         sub: u32,
     }
     serde_json::from_slice::<Sub>(payload).ok().map(|Sub { sub }| sub)
-}
-
-fn named(topic: &str, payload: &[u8]) -> Result<u32, Refused> {
-    #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
-    struct Sub {
-        sub: u32,
-    }
-    serde_json::from_slice::<Sub>(payload)
-        .map(|Sub { sub }| sub)
-        .map_err(|error| bad(sub_of(payload), format!("{topic}: {error}")))
-}
-
-fn done(payload: &[u8]) -> Result<Request, Refused> {
-    let (sub, offsets) = payload
-        .split_first_chunk()
-        .map(|(sub, rest)| (u32::from_be_bytes(*sub), rest))
-        .ok_or_else(|| bad(None, "$esc/done: the payload must start with a 4-byte subscription number"))?;
-    let (offsets, rest) = offsets.as_chunks::<8>();
-    if offsets.is_empty() || !rest.is_empty() {
-        return Err(bad(
-            Some(sub),
-            "$esc/done: the subscription number must be followed by one or more 8-byte offsets",
-        ));
-    }
-    Ok(Request::Done { sub, offsets: offsets.iter().map(|offset| u64::from_be_bytes(*offset)).collect() })
 }
 
 #[derive(Deserialize)]
@@ -193,13 +136,6 @@ struct Wire {
     #[serde(default)]
     take_over: bool,
     resume: Option<ResumePositions>,
-}
-
-/// The optional keys of `$esc/subscribe` that the engine advertises as features.
-#[doc(hidden)]
-pub struct Extensions {
-    pub take_over: bool,
-    pub resume: Option<ResumePositions>,
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -248,7 +184,7 @@ struct Time {
 }
 
 /// Parses the payload of `$esc/subscribe`.
-pub fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refused> {
+pub fn subscribe(payload: &[u8]) -> Result<Subscribe, Refused> {
     let wire: Wire =
         serde_json::from_slice(payload).map_err(|error| bad(sub_of(payload), format!("$esc/subscribe: {error}")))?;
     let sub = wire.sub;
@@ -302,10 +238,10 @@ pub fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refused> {
             "`resume` requires `start` or `stream`, and cannot be combined with `durable` or `group`".into(),
         ));
     }
-    let extensions = Extensions { take_over: wire.take_over, resume: wire.resume };
-    let (stream, slow) = (wire.stream, wire.slow.unwrap_or_default());
+    let Wire { stream, take_over, resume, .. } = wire;
+    let slow = wire.slow.unwrap_or_default();
     let payload_filter = wire.payload_filter.map(Arc::from);
-    Ok((Subscribe { sub, filter, payload_filter, classes, from, stream, kept, slow }, extensions))
+    Ok(Subscribe { sub, filter, payload_filter, classes, from, stream, kept, slow, take_over, resume })
 }
 
 /// Validates and returns the options of a durable subscription or group, if the request specifies one.
@@ -363,8 +299,8 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
 mod tests {
     use super::*;
 
-    fn ask(payload: &str) -> Result<Request, Refused> {
-        read(SUBSCRIBE, payload.as_bytes()).unwrap()
+    fn ask(payload: &str) -> Result<Subscribe, Refused> {
+        subscribe(payload.as_bytes())
     }
 
     fn code(payload: &str) -> (Option<u32>, &'static str) {
@@ -374,21 +310,27 @@ mod tests {
 
     #[test]
     fn missing_keys_have_their_defaults() {
-        let Ok(Request::Subscribe(subscribe)) = ask(r#"{"sub":7,"filter":"a/+"}"#) else { panic!("refused") };
-        let filter = TopicFilter::parse("a/+").unwrap();
-        let (from, stream, kept, slow) = (StartFrom::Live, None, None, Slow::Drop);
-        let wanted = Subscribe { sub: 7, filter, payload_filter: None, classes: None, from, stream, kept, slow };
-        assert_eq!(*subscribe, wanted);
-        let Ok(Request::Subscribe(subscribe)) = ask(r#"{"sub":7,"filter":"a","group":"g"}"#) else { panic!("refused") };
-        let kept = subscribe.kept.unwrap();
+        let wanted = Subscribe {
+            sub: 7,
+            filter: TopicFilter::parse("a/+").unwrap(),
+            payload_filter: None,
+            classes: None,
+            from: StartFrom::Live,
+            stream: None,
+            kept: None,
+            slow: Slow::Drop,
+            take_over: false,
+            resume: None,
+        };
+        assert_eq!(ask(r#"{"sub":7,"filter":"a/+"}"#), Ok(wanted));
+        let kept = ask(r#"{"sub":7,"filter":"a","group":"g"}"#).unwrap().kept.unwrap();
         assert_eq!((kept.max_in_flight, kept.ack_wait.as_secs(), kept.max_deliveries), (1024, 30, 5));
     }
 
     #[test]
     fn starts_are_words_positions_or_times() {
         let from = |start: &str| match ask(&format!(r#"{{"sub":1,"filter":"a","start":{start}}}"#)) {
-            Ok(Request::Subscribe(subscribe)) => Ok(subscribe.from),
-            Ok(other) => panic!("{other:?}"),
+            Ok(subscribe) => Ok(subscribe.from),
             Err((_, refusal)) => Err(refusal.code),
         };
         let position = Position { epoch: 2, offset: 3 };
@@ -426,15 +368,5 @@ mod tests {
         ] {
             assert_eq!(code(payload), wanted, "{payload}");
         }
-    }
-
-    #[test]
-    fn done_has_a_binary_payload() {
-        let ask = |payload: &[u8]| read(DONE, payload).unwrap();
-        assert_eq!(ask(&[0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9]), Ok(Request::Done { sub: 7, offsets: vec![9] }));
-        for bad in [&[][..], &[0, 0, 0, 7], &[0, 0, 0, 7, 1], &[0; 13]] {
-            assert!(ask(bad).is_err(), "{bad:?}");
-        }
-        assert!(read(b"$esc/hello", b"").is_none());
     }
 }

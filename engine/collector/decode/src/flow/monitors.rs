@@ -29,11 +29,7 @@ pub(super) type PathKey = (Address, u32, u32);
 /// An exporter, the place whose records are originals, and whether they are egress records.
 pub(super) type Monitor<Place> = (IpAddr, Place, bool);
 
-/// Returns a monitor in the form of older versions, which know only its own interface.
-pub(super) fn by_interface(&(exporter, interfaces, is_egress): &Monitor<[u32; 2]>) -> Monitor<u32> {
-    (exporter, interfaces[usize::from(is_egress)], is_egress)
-}
-
+/// Converts a monitor from an older file, which has only its own interface.
 pub(super) fn by_path(&(exporter, index, is_egress): &Monitor<u32>) -> Monitor<[u32; 2]> {
     (exporter, if is_egress { [0, index] } else { [index, 0] }, is_egress)
 }

@@ -1,9 +1,9 @@
 //! Snapshots of a flow input's state, for reports and for the next run.
 //!
-//! Older versions know neither ports nor most scopes. The fields that they read hold the newest port's values, and they
-//! ignore the others. State from them is restored under port 0, which every port may use.
+//! The state files of older versions have neither ports nor most scopes. They are restored under port 0, which every
+//! port may use.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::drops::{DROP_KINDS, DropKey};
 use super::held::HeldSet;
 use super::interfaces::Interface;
-use super::monitors::{Monitor, by_interface, by_path};
+use super::monitors::{Monitor, by_path};
 use super::options::{Announcement, IN_IF, SAMPLER, Scope, Setting};
 use super::sequence::{Message, Numbering, Port};
 use super::session::Clock;
@@ -94,9 +94,9 @@ pub struct ExporterInfo {
     by_port: Option<ByPort>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     interfaces: Vec<Interface>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// The form of `paths` in older files. It is only read.
+    #[serde(default, skip_serializing)]
     monitors: Vec<Monitor<u32>>,
-    /// Replaces `monitors`, except in older versions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     paths: Vec<Monitor<[u32; 2]>>,
 }
@@ -129,7 +129,9 @@ pub struct SavedSequence {
     agent: IpAddr,
     format: FlowFormat,
     domain: u32,
-    /// The size of the last message above the expected number, and whether numbers are inclusive.
+    /// The size of the last message above the expected number, and whether numbers are inclusive. Older files
+    /// have it instead of `ports`, so it is only read.
+    #[serde(default, skip_serializing)]
     state: (u64, bool),
     #[serde(default)]
     ports: Vec<(SavedPort, Message, Numbering)>,
@@ -245,7 +247,8 @@ impl ExporterInfo {
     /// Returns whether the next run needs anything of this exporter.
     pub fn is_worth_saving(&self) -> bool {
         let mut ports = self.by_port.iter().flat_map(|by_port| &by_port.ports);
-        !self.templates.is_empty() || !self.monitors.is_empty() || ports.any(|port| port.clock_offset_ns.is_some())
+        let has_monitors = !self.paths.is_empty() || !self.monitors.is_empty();
+        !self.templates.is_empty() || has_monitors || ports.any(|port| port.clock_offset_ns.is_some())
     }
 
     /// Returns the templates that differ from those in `templates`, each with the source port that uses it.
@@ -310,12 +313,9 @@ impl Exporters {
         let save = |(&ExporterKey { source, agent, format, domain }, entry): (&ExporterKey, &Entry)| {
             let save = |port: &Port| Some((SavedPort::new(port), port.position()?, port.numbering));
             let ports: Vec<_> = entry.exporter.sequences().ports.iter().filter_map(save).collect();
-            let state = ports.iter().max_by_key(|port| port.0.clock.arrival_ns).and_then(|&(_, last, numbering)| {
-                Some((KNOWN | u64::from(last.count?) << 32 | u64::from(numbering.end(last)?), numbering.is_inclusive()))
-            });
             let drops = entry.drops.iter().map(|(key, last)| (*key, last.load(Relaxed))).collect();
             let (source, agent) = (source.ip(), agent.ip());
-            SavedSequence { source, agent, format, domain, state: state.unwrap_or_default(), ports, drops }
+            SavedSequence { source, agent, format, domain, state: Default::default(), ports, drops }
         };
         self.lock().entries.iter().map(save).collect()
     }
@@ -443,7 +443,6 @@ impl Store {
         let plain = BTreeMap::from_iter(options.clone().filter_map(OptionInfo::new).map(|option| (option.key, option)));
         let interfaces =
             self.devices.get(&key.source)?.interfaces.values().flatten().filter(|one| one.domain == key.domain);
-        let paths = self.saved_monitors(key);
         let counters = ExporterInfo::with_counters(key, exporter);
         let sequences = exporter.sequences();
         Some(ExporterInfo {
@@ -452,8 +451,7 @@ impl Store {
             templates: newest.values().copied().cloned().collect(),
             options: plain.into_values().collect(),
             interfaces: interfaces.map(|one| Interface::clone(one)).collect(),
-            monitors: BTreeSet::from_iter(paths.iter().map(by_interface)).into_iter().collect(),
-            paths,
+            paths: self.saved_monitors(key),
             by_port: Some(ByPort {
                 ports: sequences.ports.iter().map(SavedPort::new).collect(),
                 templates: templates.iter().copied().map(save).collect(),

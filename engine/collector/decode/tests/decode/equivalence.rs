@@ -39,7 +39,7 @@ const FIELDS: &[(Decoder, &str, &str)] = &[
 fn datagrams(decoder: Decoder) -> Vec<Vec<u8>> {
     let lines: &[u8] = match decoder {
         Decoder::Flow => return vec![packets::v5(0, 1), packets::sflow(), packets::rich_ipfix()],
-        Decoder::Syslog => {
+        Decoder::Syslog | Decoder::Text => {
             b"<83>1 2026-03-14T09:26:53Z 10.0.0.1 a 42 - - caf\xe9\n<15>1 - caf a - - - 2026-03-14T09:26:53Z\n\
               <8>1 2026-03-14T09:26:53.000000001Z 42 a 042 - - caf\xc3\xa9\n192.0.2.1"
         }

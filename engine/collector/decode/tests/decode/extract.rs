@@ -32,7 +32,7 @@ fn spec(decoder: Decoder, rules: impl Into<Vec<ExtractSpec>>) -> Spec {
 }
 
 fn text_spec(rule: ExtractSpec) -> Spec {
-    Spec { is_text: true, ..spec(Decoder::Syslog, [ExtractSpec { from: Some("message".into()), ..rule }]) }
+    spec(Decoder::Text, [ExtractSpec { from: Some("message".into()), ..rule }])
 }
 
 /// Returns the fields that a line gets besides `source` and `message`.

@@ -263,9 +263,9 @@ fn matches_survive_a_restart_until_they_are_contradicted() {
     minutes(&mut router, 1, &mpls);
     assert_eq!(sum(&minutes(&mut router.restarted(), 1, &mpls), "bytes", "in_copy"), 1001);
 
-    // Older versions read and write only `monitors`.
+    // Older files have only `monitors`.
     let mut saved = json!(switch.exporters.list());
-    assert_eq!(saved[0]["monitors"], json!([["192.0.2.1", 3, false]]));
+    saved[0]["monitors"] = json!([["192.0.2.1", 3, false]]);
     saved[0].as_object_mut().unwrap().remove("paths");
     let mut upgraded = billing();
     upgraded.exporters.restore(&serde_json::from_value::<Vec<_>>(saved).unwrap(), NOW_NS);

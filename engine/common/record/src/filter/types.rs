@@ -39,7 +39,6 @@ impl Filter {
 
 impl PayloadFilter {
     /// Returns the names of the fields that a condition compares only with numbers or booleans.
-    #[doc(hidden)]
     pub fn numeric_fields(&self) -> impl Iterator<Item = &str> {
         self.filter.numeric_fields(&self.schema).into_iter().map(|field| &*self.schema.fields[field].0)
     }

@@ -97,7 +97,7 @@ impl<T: Clone + PartialEq, K: Kind<T>> Kind<T> for WordOr<T, K> {
     }
 
     fn shape(&self, default: Option<&T>) -> Shape {
-        Shape::words(&[self.0], &[]).or(self.2.shape(default))
+        Shape::words(&[self.0]).or(self.2.shape(default))
     }
 }
 
@@ -122,7 +122,7 @@ impl<T: Clone, K: Kind<T>> Kind<T> for UnsetOr<K> {
     }
 
     fn shape(&self, default: Option<&T>) -> Shape {
-        Shape::words(&[self.0], &[]).or(self.1.shape(default)).optional(false, Some(self.0.into()))
+        Shape::words(&[self.0]).or(self.1.shape(default)).optional(false, Some(self.0.into()))
     }
 }
 

@@ -33,32 +33,25 @@ impl Kind<bool> for Boolean {
 pub struct Words<T: 'static> {
     words: &'static [&'static str],
     values: &'static [T],
-    aliases: &'static [(&'static str, &'static str)],
 }
 
 impl<T: Copy> Words<T> {
     pub const fn new(words: &'static [&'static str], values: &'static [T]) -> Self {
         assert!(words.len() == values.len());
-        Self { words, values, aliases: &[] }
-    }
-
-    /// Adds pairs of an undocumented spelling and its keyword.
-    pub const fn aliases(self, aliases: &'static [(&'static str, &'static str)]) -> Self {
-        Self { aliases, ..self }
+        Self { words, values }
     }
 
     pub fn parse(&self, word: &str) -> Option<T> {
-        Some(self.values[index_of(word, self.words, self.aliases)?])
+        Some(self.values[index_of(word, self.words)?])
     }
 }
 
-fn index_of(word: &str, words: &[&str], aliases: &[(&str, &str)]) -> Option<usize> {
-    let word = aliases.iter().find(|(alias, _)| *alias == word).map_or(word, |(_, word)| word);
+fn index_of(word: &str, words: &[&str]) -> Option<usize> {
     words.iter().position(|known| *known == word)
 }
 
-fn read_word(item: &Item<'_>, words: &[&str], aliases: &[(&str, &str)]) -> Option<usize> {
-    item.accept(item.text().and_then(|word| index_of(word, words, aliases)).ok_or_else(|| {
+fn read_word(item: &Item<'_>, words: &[&str]) -> Option<usize> {
+    item.accept(item.text().and_then(|word| index_of(word, words)).ok_or_else(|| {
         let expected = format!("one of {}", words.join(" | "));
         match item.hides_values {
             true => lenient::mismatch(item, &expected),
@@ -75,7 +68,7 @@ impl<T> fmt::Display for Words<T> {
 
 impl<T: Copy + PartialEq> Kind<T> for Words<T> {
     fn read(&self, item: &Item<'_>, _: Option<&T>) -> Option<T> {
-        Some(self.values[read_word(item, self.words, self.aliases)?])
+        Some(self.values[read_word(item, self.words)?])
     }
 
     fn write(&self, value: &T) -> Written {
@@ -83,7 +76,7 @@ impl<T: Copy + PartialEq> Kind<T> for Words<T> {
     }
 
     fn shape(&self, _: Option<&T>) -> Shape {
-        Shape::words(self.words, self.aliases)
+        Shape::words(self.words)
     }
 }
 

@@ -48,7 +48,6 @@ pub struct Condition {
 pub struct Key {
     pub(crate) name: &'static str,
     pub(crate) help: &'static str,
-    pub(crate) alias: Option<&'static str>,
     pub(crate) if_missing: Option<&'static str>,
     pub(crate) default_text: Option<&'static str>,
     pub(crate) condition: Option<Condition>,
@@ -60,9 +59,9 @@ pub struct Key {
 
 impl Key {
     pub const fn new(name: &'static str, help: &'static str) -> Self {
-        let (alias, if_missing, default_text, condition) = (None, None, None, None);
+        let (if_missing, default_text, condition) = (None, None, None);
         let [is_flat, is_sparse, is_live, is_early] = [false; 4];
-        Self { name, help, alias, if_missing, default_text, condition, is_flat, is_sparse, is_live, is_early }
+        Self { name, help, if_missing, default_text, condition, is_flat, is_sparse, is_live, is_early }
     }
 
     /// Makes a reload apply the key, and all keys within it.
@@ -78,11 +77,6 @@ impl Key {
     /// Like [`Self::required`], with a specific message.
     pub const fn if_missing(self, message: &'static str) -> Self {
         Self { if_missing: Some(message), ..self }
-    }
-
-    /// Accepts a second, undocumented spelling.
-    pub const fn alias(self, name: &'static str) -> Self {
-        Self { alias: Some(name), ..self }
     }
 
     /// Describes a default that depends on other keys or on the environment.
@@ -108,9 +102,5 @@ impl Key {
     /// Reads the key first, so that keys declared above it can name it in `using`.
     pub const fn early(self) -> Self {
         Self { is_early: true, ..self }
-    }
-
-    pub(crate) fn matches(&self, name: &str) -> bool {
-        self.name == name || self.alias == Some(name)
     }
 }

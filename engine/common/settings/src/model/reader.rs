@@ -187,14 +187,13 @@ impl<'a> Mapping<'a> {
             return Some(Item { outer: Some(known), ..self.item });
         }
         known.borrow_mut().push(key);
-        let mut found = self.item.entries().iter().filter(|entry| key.matches(&entry.key));
+        let mut found = self.item.entries().iter().filter(|entry| entry.key == key.name);
         let Some(first) = found.next() else {
             self.item.key(key.name).error(key.if_missing.filter(|_| !self.item.hides_values)?);
             return None;
         };
         for repeated in found {
-            let spelling = if repeated.key == first.key { String::new() } else { format!(" as {}", first.key) };
-            self.item.reject(repeated, &format!("duplicate key, first set on line {}{spelling}", first.at.line));
+            self.item.reject(repeated, &format!("duplicate key, first set on line {}", first.at.line));
         }
         let item = self.item.child(Path::Key(&self.item.path, key.name), &first.node);
         if let Some(condition) = key.condition.filter(|condition| !(condition.holds)(&self.item)) {
@@ -207,7 +206,7 @@ impl<'a> Mapping<'a> {
     pub fn finish(self) -> Option<()> {
         let (item, known) = (self.item, self.known.take());
         for entry in item.entries() {
-            if item.outer.is_none() && !known.iter().any(|key| key.matches(&entry.key)) {
+            if item.outer.is_none() && !known.iter().any(|key| entry.key == key.name) {
                 let names: Vec<_> = known.iter().map(|key| key.name).collect();
                 item.reject(entry, &format!("unknown key; valid keys: {}", names.join(", ")));
             }

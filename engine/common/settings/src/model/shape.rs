@@ -63,10 +63,9 @@ impl Shape {
         Self::new(what, json!({"type": ["number", "string"]}))
     }
 
-    /// Describes keywords. `aliases` are accepted, but not suggested.
-    pub fn words(words: &[&str], aliases: &[(&str, &str)]) -> Self {
-        let pattern = aliases.iter().fold(VARIABLE.to_owned(), |pattern, (alias, _)| format!("{pattern}|^{alias}$"));
-        Self::new(words.join(" | "), json!({"anyOf": [{"enum": words}, {"type": "string", "pattern": pattern}]}))
+    /// Describes keywords.
+    pub fn words(words: &[&str]) -> Self {
+        Self::new(words.join(" | "), json!({"anyOf": [{"enum": words}, {"type": "string", "pattern": VARIABLE}]}))
     }
 
     /// Describes a string.
@@ -85,20 +84,12 @@ impl Shape {
         let mut required = Vec::new();
         for described @ Described { key, default, shape } in &keys {
             let mut property = shape.schema.clone();
-            if let Some(alias) = key.alias {
-                schema["properties"][alias] = property.clone();
-                schema["properties"][alias]["doNotSuggest"] = true.into();
-                schema["dependencies"][alias] = json!({"not": {"required": [key.name]}});
-            }
             property["description"] = format!("{}\n\nAllowed: {}", described.help().join("\n"), shape.allowed).into();
             if let Some(default) = default.as_ref().filter(|_| shape.keys.is_empty()) {
                 property["default"] = default.clone();
             }
             schema["properties"][key.name] = property;
-            required.extend(key.if_missing.map(|_| match key.alias {
-                Some(alias) => json!({"anyOf": [{"required": [key.name]}, {"required": [alias]}]}),
-                None => json!({"required": [key.name]}),
-            }));
+            required.extend(key.if_missing.map(|_| json!({"required": [key.name]})));
         }
         if !required.is_empty() {
             schema["type"] = "object".into();

@@ -163,11 +163,6 @@ pub struct Ack {
     pub told: AckStatus,
 }
 
-#[deprecated(note = "use `AckStatus`")]
-pub type Told = AckStatus;
-#[deprecated(note = "use `AckRequest`")]
-pub type Asked = AckRequest;
-
 #[cfg(test)]
 mod tests {
     use super::*;

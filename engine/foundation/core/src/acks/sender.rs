@@ -63,7 +63,6 @@ impl AckSender {
     }
 
     /// Like [`new`](Self::new), with `None` for the TCP agents of other shards.
-    #[doc(hidden)]
     pub fn to_some(links: Vec<Option<AckLink>>, wanted: AcksWanted) -> Self {
         Self { links, replay: None, forwarded: None, wanted, pushed: false }
     }
@@ -109,16 +108,6 @@ impl AckSender {
             ordinal: frames.ordinal(event),
             id: frames.view(event).id().unwrap_or_default(),
         })
-    }
-
-    #[deprecated(note = "use `request`")]
-    pub fn asked(&self, event: &Event, frames: &Frames) -> Option<AckRequest> {
-        self.request(event, frames)
-    }
-
-    #[deprecated(note = "use `acknowledge`")]
-    pub fn tell(&mut self, request: AckRequest, status: AckStatus) {
-        self.acknowledge(request, status);
     }
 
     /// Queues an acknowledgement. The receiving agent sees it after the next call to [`publish`](Self::publish).

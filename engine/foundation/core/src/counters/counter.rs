@@ -257,7 +257,6 @@ named! {
 
 /// Identifies a counter, which is either standalone or part of a family labeled by reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Counter(u8);
 
 const SCALARS: usize = Scalar::ALL.len();

@@ -31,7 +31,6 @@ pub struct LatencySummary {
 
 /// A latency histogram. Clones share the same buckets, and only one clone may record values.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct Histogram {
     buckets: Arc<[AtomicU64]>,
     max: Arc<AtomicU64>,

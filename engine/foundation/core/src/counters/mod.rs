@@ -19,7 +19,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_utils::CachePadded;
 
 /// An agent's published counter values, which any thread can read.
-#[doc(hidden)]
 pub struct CounterBlock(CachePadded<[AtomicU64; Counter::COUNT]>);
 
 impl CounterBlock {
@@ -31,7 +30,6 @@ impl CounterBlock {
 }
 
 /// The writable counters, owned by a single agent.
-#[doc(hidden)]
 pub struct Counters {
     local: Box<[u64; Counter::COUNT]>,
     /// Bitmap of the counters that may have changed since the last flush. Most counters rarely change.

@@ -92,7 +92,6 @@ impl DeadLetterSender {
         Self { link, budget, waker, disk: None, rejection: None, due_ns: None }
     }
 
-    #[doc(hidden)]
     pub fn with_budget(self, budget: ShedBudget) -> Self {
         Self { budget, ..self }
     }

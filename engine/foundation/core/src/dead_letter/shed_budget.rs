@@ -42,7 +42,6 @@ impl ShedBudget {
     }
 
     /// Creates `count` budgets with one common part. Each has its own reserve, unless it is the only one.
-    #[doc(hidden)]
     pub fn shared(bytes_per_s: u64, count: u64) -> Vec<Self> {
         let reserve = if count > 1 { bytes_per_s / RESERVES_DIVISOR / count } else { 0 };
         let common = Bucket::new(bytes_per_s - count * reserve);
@@ -50,7 +49,6 @@ impl ShedBudget {
     }
 
     /// Returns the bytes that shedding an event takes from the budget.
-    #[doc(hidden)]
     pub fn cost_of(event: &Event) -> u32 {
         event.length() + SHARED_BYTES * event.extra_count()
     }

@@ -17,7 +17,6 @@ mod parse;
 mod shape;
 /// Predicts a frame's class from its topic hash, header fields and topic. The dispatcher makes the final decision,
 /// because a reload may change the class before the event is dispatched.
-#[doc(hidden)]
 pub type ClassOf = Box<dyn Fn(u32, Shape, &[u8]) -> Class + Send>;
 
 #[cfg(test)]
@@ -32,27 +31,22 @@ pub use eventstream_protocol::{
 };
 pub use parse::{Incomplete, Limits, Malformed, ParsedFrame, Parser, StreamStep, Transport};
 pub use shape::Shape;
-#[doc(hidden)]
 pub use topic_hash::topic_hash_seed;
 pub use view::FrameView;
 
 /// Internal [`Shape`] flag that forces deduplication regardless of the topic's settings. It uses a reserved bit, so
 /// clients cannot set it.
-#[doc(hidden)]
 pub const FLAG_DEDUP: u8 = 0x10;
 /// Internal [`Shape`] flag for summary rows and statsd series, which are never shed. It also uses a reserved bit.
-#[doc(hidden)]
 pub const FLAG_SUMMARY: u8 = 0x08;
 const _: () = assert!(FLAG_DEDUP | FLAG_SUMMARY == FLAGS_RESERVED);
 
 /// Number of hash buckets shared by topics that have no configuration entry. Must be a power of two.
-#[doc(hidden)]
 pub const UNNAMED_TOPICS: u32 = 1 << 12;
 
 /// Reads eight bytes at offset `at`. The caller must have checked the bounds. This avoids `last_chunk`, for which the
 /// compiler emits a null check.
 #[inline(always)]
-#[doc(hidden)]
 pub fn word_at(bytes: &[u8], at: usize) -> u64 {
     let mut word = [0; 8];
     word.copy_from_slice(&bytes[at..][..8]);

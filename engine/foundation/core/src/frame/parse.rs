@@ -96,13 +96,11 @@ impl Parser {
     }
 
     /// Returns a parser for a stream of frames that the engine itself has written, which may have typed rows.
-    #[doc(hidden)]
     pub fn with_rows(&self) -> Self {
         Self { ignored_flags: FLAG_ROW, ..self.clone() }
     }
 
     /// Like [`datagram`](Self::datagram), for the frames of a decoder, which need no checks and may have typed rows.
-    #[doc(hidden)]
     pub fn decoded(&self, bytes: &[u8], frames: &mut Vec<ParsedFrame>) {
         frames.clear();
         let (mut at, mut last_topic, mut topic_hash) = (0, &[][..], 0);
@@ -139,7 +137,6 @@ impl Parser {
     /// Parses a datagram that consists of exactly one [`plain`](Self::plain) frame. `None` does not mean that the
     /// datagram is invalid.
     #[inline(always)]
-    #[doc(hidden)]
     pub fn single_frame(&self, bytes: &[u8]) -> Option<ParsedFrame> {
         header_at(bytes, 0).filter(|(length, _)| LENGTH_BYTES + *length as usize == bytes.len())?;
         self.plain::<1, { u16::MAX }>(bytes, 0)
@@ -151,7 +148,6 @@ impl Parser {
     /// Adjacent frames usually have topics of similar length. The loop is therefore specialized for the first frame's
     /// topic length, so that it has a single hash path and keeps its state in registers.
     #[inline(never)]
-    #[doc(hidden)]
     pub fn plain_frames(&self, bytes: &[u8], at: usize, frames: &mut Vec<ParsedFrame>, most: usize) -> usize {
         let at = at.min(bytes.len());
         let at = match header_at(bytes, at).map(|(_, shape)| shape.topic_length()) {
@@ -273,7 +269,6 @@ impl Parser {
 
     /// Validates the topic and the frame length of an event that has not been encoded yet.
     #[inline]
-    #[doc(hidden)]
     pub fn check_event(&self, topic: &[u8], length: usize) -> Result<(), MalformedReason> {
         self.check_length(length.try_into().unwrap_or(u32::MAX))?;
         match topic.len() {

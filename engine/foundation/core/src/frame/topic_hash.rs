@@ -22,7 +22,6 @@ const SECRET_BITS: u32 = 40;
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Returns a new seed for the topic hash.
-#[doc(hidden)]
 pub fn topic_hash_seed(random: u64) -> u64 {
     SEED_MARK | random >> (u64::BITS - SECRET_BITS)
 }

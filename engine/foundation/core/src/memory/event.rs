@@ -32,7 +32,6 @@ pub struct Route {
 impl Route {
     /// The first reserved connection number. A flow set has this number plus its [extra count](Event::extra_count), so
     /// that every copy of its route keeps that count.
-    #[doc(hidden)]
     pub const SET_CONNECTION: u32 = u32::MAX - 2 * SET_EVENTS_MAX;
 }
 
@@ -170,14 +169,12 @@ impl Event {
     }
 
     /// Returns the number of further events in the frame. It is 0 unless the frame is a flow set.
-    #[doc(hidden)]
     #[inline]
     pub fn extra_count(&self) -> u32 {
         Some(self.connection.wrapping_sub(Route::SET_CONNECTION)).filter(|extra| *extra < SET_EVENTS_MAX).unwrap_or(0)
     }
 
     /// Returns the number of events that the ledger counts for this descriptor.
-    #[doc(hidden)]
     #[inline]
     pub fn count(&self) -> u64 {
         1 + u64::from(self.extra_count())

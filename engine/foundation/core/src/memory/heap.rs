@@ -6,7 +6,6 @@ use crate::clock::Nanos;
 const TRIM_INTERVAL_NS: Nanos = 10_000_000_000;
 
 /// Schedules the release of memory that an earlier load has needed.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct TrimTimer(Option<Nanos>);
 
@@ -31,7 +30,6 @@ pub fn trim_heap() {
 }
 
 /// The policy of glibc's allocator for freed memory.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FreedMemory {
     Returned,
@@ -43,7 +41,6 @@ pub enum FreedMemory {
 ///
 /// By default, they rise with the largest block that has been freed, up to 64 MiB. Each thread's arena then keeps that
 /// much at its top, where [`trim_heap`] does not reach, and zeroed buffers become resident at once. See mallopt(3).
-#[doc(hidden)]
 pub fn set_heap_thresholds(freed: FreedMemory) {
     let is_set = |name| std::env::var_os(name).is_some();
     let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();

@@ -45,12 +45,8 @@ pub use peer::Peer;
 pub use pool::{FramePool, KernelPacket, PacketEvent, PacketSealer, PoolGauges, PoolSpec};
 pub use pool_memory::PoolMemory;
 pub(crate) use prefault::prefault_thread;
-#[doc(hidden)]
 pub use prefault::{THREAD_HEAP_BYTES, prefault_allocations, prefault_code};
 pub use prefetch::{CACHE_LINE_BYTES, prefetch};
 pub use region::{Backing, Region, are_huge_pages_forbidden};
 pub use slab::{Slab, sparse_atomics};
 pub use slot::{OpenSlot, Slot};
-
-#[deprecated(note = "use `ArrivalBatch`")]
-pub type Run = ArrivalBatch;

@@ -64,7 +64,6 @@ impl Paging {
     }
 
     /// Returns the mode of the calling thread.
-    #[doc(hidden)]
     pub fn current() -> Self {
         CURRENT.get()
     }

@@ -31,7 +31,6 @@ const SKETCHED_FRACTION: f64 = 1.0 / 32.0;
 
 /// The source of a datagram.
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub struct Origin {
     pub address: [u8; 16],
     /// The input's number, or 0 for the native port.
@@ -77,7 +76,6 @@ impl Group {
 
 /// The traffic of all dispatchers at one bottleneck. For each input and priority, it has the count and the bytes of the
 /// senders within their share, and of those above it. That is enough for the shares to converge in a few ticks.
-#[doc(hidden)]
 pub struct SharedDemand {
     groups: Box<[[[Total; 2]; 2]]>,
     sketch: Box<[Total]>,

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A sum over all dispatchers. Every access is Relaxed, because it only guides shedding and publishes no other data.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Total(AtomicU64);
 
 impl Total {

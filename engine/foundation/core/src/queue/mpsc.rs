@@ -49,7 +49,6 @@ impl<T> Depth<T> {
     }
 
     /// See [`spsc::Depth::item_count`].
-    #[doc(hidden)]
     pub fn item_count(&self) -> u64 {
         self.0.iter().map(spsc::Depth::item_count).sum()
     }
@@ -74,7 +73,6 @@ impl<T: Send> Producer<T> {
     }
 
     /// See [`spsc::Producer::add_extra`].
-    #[doc(hidden)]
     #[inline]
     pub fn add_extra(&self, count: u64) {
         self.0.add_extra(count);

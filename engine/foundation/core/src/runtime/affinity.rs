@@ -12,7 +12,6 @@ pub fn confine(cpus: &[u32]) -> Result<(), String> {
 }
 
 /// Restricts the calling thread until it is dropped. The threads that were spawned meanwhile stay restricted.
-#[doc(hidden)]
 pub struct Confinement(CpuSet);
 
 impl Confinement {
@@ -33,7 +32,6 @@ const NICENESS: i32 = -10;
 
 /// Raises the thread's priority above other work on its core. An rx ring only holds a few milliseconds of packets,
 /// which is about one time slice. Does nothing if the process lacks the privilege.
-#[doc(hidden)]
 pub fn raise_priority() {
     // On Linux, pid 0 refers to the calling thread, although POSIX specifies the process; see setpriority(2).
     let _ = rustix::process::setpriority_process(None, NICENESS);

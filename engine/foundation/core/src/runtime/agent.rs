@@ -40,7 +40,6 @@ pub trait Agent: Send {
 
     /// Like [`duty_cycle`](Self::duty_cycle), but may leave out upkeep, such as reclaiming memory, so that a packet
     /// does not wait for it. A runner that spins on its rings calls this only between two ordinary cycles.
-    #[doc(hidden)]
     fn urgent_cycle(&mut self, cycle: &Cycle) -> usize {
         self.duty_cycle(cycle)
     }
@@ -72,7 +71,6 @@ pub trait Agent: Send {
 
     /// Returns the time until which an idle `Backoff` runner yields its CPU instead of blocking. An agent that returns
     /// `None` at startup is not called again.
-    #[doc(hidden)]
     fn spin_deadline(&self) -> Option<Nanos> {
         None
     }
@@ -85,7 +83,6 @@ pub trait Agent: Send {
 
     /// Called once the runner watches the [descriptors](Self::descriptors). The agent can mute them with `readiness`.
     /// One that is watched again counts as the first descriptor.
-    #[doc(hidden)]
     fn watched_by(&mut self, _readiness: Readiness) {}
 
     /// Returns whether the descriptors have changed since the last call. Called after each `housekeeping` call.

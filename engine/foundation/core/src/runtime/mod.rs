@@ -12,7 +12,6 @@ mod lock;
 mod models;
 mod polling;
 mod readiness;
-#[doc(hidden)]
 pub mod rest;
 mod runner;
 mod socket_watch;

@@ -9,7 +9,6 @@ use rustix::io::Errno;
 /// The membership of a source's sockets in an epoll set. They leave it while the source leaves datagrams unread, which
 /// would otherwise keep waking the runner. The kernel then has no waiter to notify, either.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Readiness {
     set: Option<Arc<OwnedFd>>,
     token: u64,

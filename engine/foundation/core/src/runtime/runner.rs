@@ -68,7 +68,6 @@ pub struct RunnerLoad {
     /// The thread's exit time, or zero while it is running.
     ended_ns: AtomicU64,
     busy_ns: AtomicU64,
-    #[doc(hidden)]
     pub rest: Rest,
 }
 
@@ -88,10 +87,8 @@ impl RunnerLoad {
 /// A handle to a running runner thread.
 pub struct RunnerHandle {
     pub name: String,
-    #[doc(hidden)]
     pub agent_names: Vec<String>,
     thread: JoinHandle<()>,
-    #[doc(hidden)]
     pub waker: Waker,
     /// Number of completed housekeeping rounds. Once this has advanced by two, all earlier counter updates have been
     /// published.

@@ -30,7 +30,6 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Extension, Json, Router};
 use eventstream_control::engine::Control;
-use eventstream_handover::{Descriptors, Role};
 use eventstream_metrics::Finding;
 use eventstream_server::access::Identity;
 use serde_json::{Value, json};
@@ -50,19 +49,10 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 /// hung disk.
 static DISK: Semaphore = Semaphore::const_new(1);
 
-/// Binds `address` and serves requests until the runtime shuts down. Returns the bound address.
-pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, String> {
-    // The engine's own table would keep the port open after the runtime has shut down.
-    let listener = Descriptors::default().listen_alone(Role::Admin, address);
-    start_on(listener.map_err(|error| format!("cannot bind {address}: {error}"))?, control).map(|(bound, _)| bound)
-}
-
-/// Like [`serve`], but keeps the port open across a restart, and also returns the task that accepts connections.
+/// Serves requests on `address`, which stays open across a restart. Returns the bound address, and the task that accepts
+/// connections.
 pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinHandle<()>), String> {
-    start_on(control.listen_for_admin(address)?, control)
-}
-
-fn start_on(listener: std::net::TcpListener, control: Control) -> Result<(SocketAddr, JoinHandle<()>), String> {
+    let listener = control.listen_for_admin(address)?;
     let listener = TcpListener::from_std(listener).map_err(|error| format!("admin: {error}"))?;
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
     let is_loopback = bound.ip().to_canonical().is_loopback();

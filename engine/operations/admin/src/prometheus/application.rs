@@ -25,7 +25,7 @@ fn family<T: Clone, D: Display>(
 ) {
     let help = metric.help.replace('\\', r"\\").replace('\n', r"\n");
     let mut family = Family::new(page, name, kind, &help);
-    for series in &metric.all_series() {
+    for series in &metric.series {
         let labels = series.labels.iter().map(|(label, value)| (label.as_str(), value.as_str()));
         family.sample([("worker", series.worker.as_str())].into_iter().chain(labels), shown(series));
     }

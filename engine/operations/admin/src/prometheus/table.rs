@@ -1,7 +1,8 @@
 //! Defines every metric. The Prometheus output and the manual are generated from this table and from the descriptions
 //! of the [counters](eventstream_metrics::Counter).
 //!
-//! Released names, labels and label values must not change. New metrics use seconds and bytes.
+//! The manual lists the names, labels and label values, so changing one needs an upgrade step. New
+//! metrics use seconds and bytes.
 
 use eventstream_core::runtime::State;
 use eventstream_metrics::{

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use eventstream_config::{Class, Config, Input, Keep, Priority};
+use eventstream_config::{Class, Config, Decoder, Input, Keep, Priority};
 use eventstream_decode::Plan;
 use eventstream_record::schema::{Extractable, Kind, Schema};
 use eventstream_record::summary::ALERT_DECLARED;
@@ -87,9 +87,13 @@ impl<'a> Feed<'a> {
             let mut schema = plan.schema().clone();
             schema.fields.extend(["sampling_rate", "truncated"].map(|name| (name.to_owned(), Kind::Any)));
             let share = if let Keep::OneIn(count) = decoding.keep { format!("1 in {count} ") } else { String::new() };
-            let name = if decoding.is_text { "text" } else { decoding.decode.as_str() };
-            let records = feed(format!("{share}{name} records"), input.topic.as_str(), input.priority, Some(schema));
-            feeds.push(Self { is_syslog: name == "syslog", is_plain_text: decoding.is_text, ..records });
+            let decoder = decoding.decode;
+            let records = feed(format!("{share}{decoder} records"), input.topic.as_str(), input.priority, Some(schema));
+            feeds.push(Self {
+                is_syslog: decoder == Decoder::Syslog,
+                is_plain_text: decoder == Decoder::Text,
+                ..records
+            });
         }
         for (index, rows) in plan.aggregations().iter().enumerate() {
             let mut schema = row_schema(&rows.columns, &[], plan.schema());

@@ -15,7 +15,8 @@ pub fn check(config: &Config) -> Option<Check> {
         return None;
     }
     let sockets = socket_paths(config, eventstream_admin::existing_private_folder);
-    let mut report = eventstream_admin::ask(sockets, &Request::Status, &mut |_| Ok(())).ok()?;
+    let mut report: serde_json::Value =
+        eventstream_admin::call(sockets, &Request::Status, |_| Ok(())).ok()?.parse().ok()?.value;
     let cluster: ClusterReport = serde_json::from_value(report.get_mut("cluster")?.take()).ok()?;
     let fix = "eventstream cluster status # shows each node";
     let missing = cluster.members.iter().find(|member| !member.connected);

@@ -30,7 +30,8 @@ use std::process::ExitCode;
 
 use check::{Check, Level};
 use eventstream_config::Config;
-use eventstream_control::topology::{Plan, confine};
+use eventstream_control::topology::Plan;
+use eventstream_core::runtime::confine;
 pub use process::permission_problems;
 use service::Service;
 

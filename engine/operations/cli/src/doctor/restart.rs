@@ -50,7 +50,7 @@ impl Traffic {
 pub fn checks(config: &Config, service: Option<&Service>) -> Vec<Check> {
     let report = || -> Option<Report> {
         let sockets = socket_paths(config, eventstream_admin::existing_private_folder);
-        serde_json::from_value(eventstream_admin::ask(sockets, &Request::Status, &mut |_| Ok(())).ok()?).ok()
+        Some(eventstream_admin::call(sockets, &Request::Status, |_| Ok(())).ok()?.parse().ok()?.value)
     };
     let running = report();
     let traffic = running.as_ref().and_then(|before| {

@@ -31,7 +31,7 @@ async fn retry(address: SocketAddr, control: Control) {
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
         // An attempt would wait for the drain, or open a port that the next run needs.
-        if control.descriptors().is_handed_over() || control.state() == eventstream_control::engine::State::Draining {
+        if control.descriptors().is_handed_over() || control.state() == eventstream_core::runtime::State::Draining {
             return;
         }
         if let Ok((address, accepting)) = start_http(address, control.clone()) {

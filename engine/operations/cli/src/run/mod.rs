@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bridges::Bridges;
 use eventstream_admin::{ledger_table, time_table};
-use eventstream_config::{Config, LogFormat, UdpSpread};
+use eventstream_config::{Config, LogFormat};
 use eventstream_control::topology::Plan;
 use eventstream_core::runtime::descriptors;
 use eventstream_metrics::LostReason;
@@ -91,10 +91,6 @@ fn check_config(config: &mut Config, path: Option<&Path>, json: bool) -> Result<
     crate::check::conclude(config, &plan, path, &crate::check::examine(config, path, None)?.1)?;
     if json {
         Plan::choose_defaults(config, &machine);
-        // Beside a number of sockets, `auto` would mean `port`.
-        if config.udp.sockets > 1 && config.socket_layout().is_by_address {
-            config.udp.spread = UdpSpread::Address;
-        }
         print(serde_json::to_string_pretty(config).map_err(|error| error.to_string())?)?;
     } else {
         print(plan)?;

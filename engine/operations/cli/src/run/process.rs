@@ -194,7 +194,7 @@ impl<'a> Process<'a> {
         let builder = Engine::builder().config(config).handlers(handlers).hold_clients();
         let mut prepared = if let Some(predecessor) = &mut self.predecessor {
             // Until the handover, a signal terminates this process and leaves the predecessor running.
-            let offer = predecessor.offer().cloned().unwrap_or_default();
+            let offer = predecessor.offer().clone();
             let mut prepared = builder.prepare(offer.names()).map_err(text)?;
             prepared.prepare_takeover(&offer).map_err(text)?;
             descriptors = predecessor.take_descriptors()?;

@@ -42,7 +42,7 @@ pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layo
         });
         let reloaded = reloaded.await;
         let (reloaded, warnings) = reloaded.unwrap_or_else(|error| (Err(error.to_string()), Vec::new()));
-        request.answer_with(reloaded, &warnings);
+        request.answer(reloaded, &warnings);
     }
 }
 

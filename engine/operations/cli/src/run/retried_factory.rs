@@ -102,7 +102,7 @@ mod tests {
         };
         let run = |handlers: &mut SharedHandlers| {
             let mut workers = [WorkerSetup::new("batch-0", Class::Batch, 0)];
-            handlers.make_all(&mut workers).map(|()| WorkerSetup::report(&workers).counters["calls"].workers["batch-0"])
+            handlers.make_all(&mut workers).map(|()| WorkerSetup::report(&workers).counters["calls"].series[0].value)
         };
         assert!(run(&mut failing(1)).is_err_and(|error| error.ends_with("no file")));
         let mut handlers = failing(2);

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use eventstream_admin::{ControlSocket, ReloadRequest, Signal, StatusLine};
 use eventstream_control::engine::{Control, Engine, RetiredEngine};
-use eventstream_control::topology;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_handover::takeover::{Predecessor, Successor};
 use eventstream_handover::{Bundle, WantedConnections};
@@ -102,8 +101,7 @@ impl Process<'_> {
         // The inputs, the clients, the cluster, the drain and the handlers each have their own timeout.
         notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(5 * timeout));
         let closing = notifier.during(|| {
-            let wanted =
-                successor.as_ref().map_or_else(WantedConnections::after_restart, Successor::wanted_connections);
+            let wanted = successor.as_ref().map_or_else(WantedConnections::all, Successor::wanted_connections);
             engine.keep_connections(wanted);
             let descriptors = engine.commit_to_restart();
             successor.iter().for_each(|successor| successor.send_descriptors(&descriptors));
@@ -128,7 +126,7 @@ impl Process<'_> {
         control.on_log_change(move |changed| changing.change(changed));
         // This applies to this thread and the runtime's threads. The engine has confined its own.
         let cpus = &control.plan().control_cpus;
-        if let Err(error) = topology::confine(cpus) {
+        if let Err(error) = eventstream_core::runtime::confine(cpus) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot exclude the control plane from the data threads' CPUs; latency may increase");
         }
         [&log.output, screen].into_iter().for_each(|output| output.confine(cpus));
@@ -152,8 +150,7 @@ impl Process<'_> {
             );
         });
         let control_path = socket.as_ref().ok().map(|socket| socket.path().to_owned());
-        let control_socket =
-            socket.ok().map(|socket| tokio::spawn(socket.serve_waiting(control.clone(), reload.clone())));
+        let control_socket = socket.ok().map(|socket| tokio::spawn(socket.serve(control.clone(), reload.clone())));
         let admin = (config.admin.address, config.admin.port).into();
         let (admin_address, http) = config.admin.enabled.then(|| admin_port::open(admin, control)).unzip();
         threads::begin(ThreadWork::Files);

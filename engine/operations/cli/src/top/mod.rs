@@ -16,7 +16,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use eventstream_admin::{ActiveAlert, DecodingRequest, Overview, Request, SummaryTable, Watcher};
+use crate::control_socket::fetch;
+use eventstream_admin::{Request, SummaryTable};
+use eventstream_collect::decoding::alerts::ActiveAlert;
+use eventstream_control::health::overview::{Overview, Watcher};
 use eventstream_metrics::Report;
 use panels::Panel;
 use ratatui::Terminal;
@@ -95,23 +98,15 @@ pub fn run(options: &TopOptions) -> Result<ExitCode, String> {
     let mut watcher = Watcher::default();
     let mut look = || -> Result<Snapshot, String> {
         let config = options.config.as_deref();
-        let report: Report = serde_json::from_value(crate::control_socket::ask(&Request::Status, config)?)
-            .map_err(|error| format!("cannot parse the engine's report: {error}"))?;
+        let report: Report = fetch(&Request::Status, config)?;
         // An engine with TCP disabled has no subscriptions.
-        let names = crate::control_socket::ask(&Request::Subscriptions, config)
-            .ok()
-            .and_then(|names| serde_json::from_value(names).ok());
-        // An older engine does not know this request.
-        let summaries: Option<Vec<SummaryTable>> =
-            crate::control_socket::request(&DecodingRequest::Summaries, config, &mut |_| Ok(()))
-                .ok()
-                .and_then(|tables| serde_json::from_value(tables).ok());
-        let alerts: Option<Vec<ActiveAlert>> = (report.alerts.as_ref())
-            .and_then(|_| crate::control_socket::request(&DecodingRequest::Alerts, config, &mut |_| Ok(())).ok())
-            .and_then(|alerts| serde_json::from_value(alerts).ok());
+        let names = fetch(&Request::Subscriptions, config).ok();
+        let summaries: Vec<SummaryTable> = fetch(&Request::Summaries, config)?;
+        let alerts: Option<Vec<ActiveAlert>> =
+            report.alerts.as_ref().map(|_| fetch(&Request::Alerts, config)).transpose()?;
         let overview = watcher.look(&report, names.unwrap_or_default());
         let mut panels = Vec::from_iter(alerts.as_deref().map(panels::alerts));
-        panels.extend(panels::all(&overview, &summaries.unwrap_or_default()));
+        panels.extend(panels::all(&overview, &summaries));
         Ok(Snapshot { panels, overview })
     };
     let first = look()?;

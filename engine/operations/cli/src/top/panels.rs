@@ -1,8 +1,9 @@
 //! The contents and sort order of the tables in `top`.
 
-use eventstream_admin::{
-    ActiveAlert, Consumer, DecoderRates, ExporterLoss, Ingest, LinkLevel, Overview, SummaryRow, SummaryTable,
-    ThreadLoad, short,
+use eventstream_admin::{SummaryRow, SummaryTable};
+use eventstream_collect::decoding::alerts::ActiveAlert;
+use eventstream_control::health::overview::{
+    Consumer, DecoderRates, ExporterLoss, Ingest, LinkLevel, Overview, ThreadLoad, short,
 };
 use eventstream_metrics::{BridgeReport, TrafficShare};
 use eventstream_text::escape::escaped;

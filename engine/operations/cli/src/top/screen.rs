@@ -1,6 +1,7 @@
 //! Draws the screen: the headline, findings, pipeline stages and tables.
 
-use eventstream_admin::{Finding, Overview, Severity, Stage, short};
+use eventstream_control::health::overview::{Overview, Stage, short};
+use eventstream_metrics::{Finding, Severity};
 use eventstream_text::escape::escaped;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};

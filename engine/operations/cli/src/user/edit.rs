@@ -130,8 +130,7 @@ fn entry(user: &User, indentation: &str, line_end: &str) -> String {
         max_priority,
         events_per_s,
         bytes_per_s,
-        admin: _,
-        may_control: _,
+        admin,
         line: _,
     } = user;
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
@@ -150,9 +149,8 @@ fn entry(user: &User, indentation: &str, line_end: &str) -> String {
     }
     lines.extend(events_per_s.map(|rate| format!("  events_per_s: {rate}")));
     lines.extend(bytes_per_s.map(|rate| format!("  bytes_per_s: {rate}")));
-    let admin = user.admin_words();
     if !admin.is_empty() {
-        lines.push(format!("  admin: [{}]", admin.join(", ")));
+        lines.push(format!("  admin: {}", list(admin.iter().map(ToString::to_string).collect())));
     }
     lines.iter().map(|line| format!("{indentation}{line}{line_end}")).collect()
 }

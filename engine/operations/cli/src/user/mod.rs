@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use edit::UsersFile;
-use eventstream_config::{AdminRight, Config, PRIORITY, Priority, User, check_durable_name, check_name};
+use eventstream_config::{AdminAction, Config, PRIORITY, Priority, User, check_durable_name, check_name};
 use eventstream_data_cli::parse_filter;
 use eventstream_server::access::Token;
 use eventstream_storage::TopicFilter;
@@ -94,8 +94,8 @@ pub struct NewUser {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     bytes_per_s: Option<u64>,
     /// Permission on the HTTP admin port: health, metrics, report or control. May be given several times.
-    #[arg(long, value_name = "ACTION", value_parser = word(AdminRight::WORDS))]
-    admin: Vec<AdminRight>,
+    #[arg(long, value_name = "ACTION", value_parser = word(AdminAction::WORDS))]
+    admin: Vec<AdminAction>,
     /// Authenticate the user by this name in its TLS client certificate, instead of by a token.
     #[arg(long, value_name = "NAME")]
     certificate: Option<String>,
@@ -181,15 +181,14 @@ impl NewUser {
             max_priority: self.max_priority,
             events_per_s: self.events_per_s,
             bytes_per_s: self.bytes_per_s,
-            admin: Vec::new(),
-            may_control: false,
+            admin: self.admin.clone(),
             line: 0,
         };
-        if self.no_token && (!user.is_anonymous() || self.admin.contains(&AdminRight::Control)) {
+        if self.no_token && (!user.is_anonymous() || self.admin.contains(&AdminAction::Control)) {
             return Err("--no-token: the user must be named `anonymous`, and cannot have `--admin control`".to_owned());
         }
         let mut file = self.file.open(true)?;
-        file.add(user.with_admin(&self.admin))?;
+        file.add(user)?;
         if let Some(token) = token {
             let printed = writeln!(std::io::stdout(), "{}", token.as_str());
             printed.map_err(|error| format!("cannot print the token ({error}): remove the user and add it again"))?;
@@ -237,7 +236,7 @@ fn described(user: &User) -> String {
     }
     subscribes +=
         &user.max_durable_names.map(|most| format!("; up to {most} durable subscription names")).unwrap_or_default();
-    let admin = all(user.admin_words());
+    let admin = all(user.admin.iter().map(|action| action.as_str()).collect());
     format!(
         "{name} (by {})\n  publish    {publishes}\n  subscribe  {subscribes}\n  admin      {admin}\n",
         known_by.join(" and ")

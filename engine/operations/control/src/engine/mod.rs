@@ -27,23 +27,17 @@ use std::time::{Duration, Instant};
 
 use eventstream_config::Config;
 use eventstream_core::frame::Class;
-pub use eventstream_core::runtime::State;
+use eventstream_core::runtime::State;
 use eventstream_metrics::Report;
 use eventstream_server::access::Directory;
 use eventstream_server::tls::Prepared;
-pub use eventstream_storage::format::LetterQueue;
-pub use eventstream_storage::letters::LetterFilter;
-pub use eventstream_storage::{LetterControl, ReplayOrder, ReplayStatus};
 use eventstream_worker::{CountingHandler, Handlers, SharedHandlers};
 use plane::ControlPlane;
 pub use plane::{Control, LogBarrier, ReloadError, Reloaded};
 use run::Run;
-#[doc(hidden)]
 pub use wiring::broadcast::obstacles as broadcast_obstacles;
-#[doc(hidden)]
 pub use wiring::multicast::check_multicast;
 pub use wiring::sources::Ports;
-#[doc(hidden)]
 pub use {prepared::PreparedEngine, retired::RetiredEngine};
 
 /// The error returned when the engine fails to start.
@@ -160,12 +154,6 @@ pub fn check_files(config: &Config) -> Result<(), String> {
         config.clone().load_tables()?;
     }
     Ok(())
-}
-
-/// Checks that the configured certificates and users file can be loaded. Deprecated alias of [`check_files`].
-#[deprecated(note = "use `check_files`")]
-pub fn check_certificates(config: &Config) -> Result<(), String> {
-    check_files(config)
 }
 
 /// Polls `done` until it returns true or `timeout` expires. Returns `false` on timeout.

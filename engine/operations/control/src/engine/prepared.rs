@@ -67,7 +67,6 @@ impl From<PlanError> for EngineError {
 
 impl<F: Handlers> EngineBuilder<F> {
     /// Runs the first step of [`start`](Self::start). `inherited` names the descriptors that the second step will get.
-    #[doc(hidden)]
     pub fn prepare(mut self, inherited: &[String]) -> Result<PreparedEngine<F>, EngineError> {
         let config = &mut self.config;
         config.places.has_custom_handlers = self.handlers.as_ref().is_some_and(F::are_custom);

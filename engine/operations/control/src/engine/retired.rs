@@ -17,27 +17,23 @@ pub struct RetiredEngine {
 
 impl Engine {
     /// Makes the restart pass on these connections. Call this before [`commit_to_restart`](Self::commit_to_restart).
-    #[doc(hidden)]
     pub fn keep_connections(&self, wanted: WantedConnections) {
         connections::open_connection_queue(&self.shared, wanted);
     }
 
     /// Commits to a restart. Returns the descriptors for the next run, which stay open while the result exists.
-    #[doc(hidden)]
     pub fn commit_to_restart(&self) -> Bundle {
         disk::wait_for_disk(&self.shared);
         self.shared.on_control_thread(leave::commit_to_restart)
     }
 
     /// Passes on or closes the TCP connections. Datagrams are still read, so a slow peer does not lengthen the gap.
-    #[doc(hidden)]
     pub fn close_connections(&self) {
         connections::close_connections(&self.shared);
     }
 
     /// Like [`drain`](Self::drain), but leaves new datagrams queued, and saves the state for the next run. Call this
     /// after [`commit_to_restart`](Self::commit_to_restart).
-    #[doc(hidden)]
     pub fn retire(self) -> RetiredEngine {
         // The disk may have stalled while the connections were closing. Datagrams are still read during this wait.
         disk::wait_for_disk(&self.shared);

@@ -10,12 +10,9 @@ const RECENT_S: f64 = 3600.0;
 
 /// A bridge in the engine's own file.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[doc(hidden)]
 pub struct OwnBridge {
     pub group: String,
     pub state: BridgeReport,
-    /// Whether the gateway has no link to the engine, as an older one, so that a subscription may know more.
-    pub is_unlinked: bool,
 }
 
 pub(super) fn is_failing(bridge: &BridgeReport) -> bool {
@@ -67,11 +64,9 @@ pub(crate) struct BridgeWatch {
 impl BridgeWatch {
     pub fn states(&mut self, report: &Report, consumers: &[Listed]) -> Vec<BridgeReport> {
         let (mut states, has_peers) = (Vec::new(), report.cluster.as_ref().is_some_and(|it| it.members.len() > 1));
-        for OwnBridge { group, state: own, is_unlinked } in &self.own {
+        for OwnBridge { group, state: own } in &self.own {
             let consumers = || consumers.iter().filter(|consumer| consumer.name == *group);
-            let subscribed = consumers().flat_map(|it| &it.bridges).find(|it| *is_unlinked && it.name == own.name);
-            let mut state = subscribed.unwrap_or(own).clone();
-            state.groups.clone_from(&own.groups);
+            let mut state = own.clone();
             (state.excluded, state.recently_excluded) = consumers().next().map_or((0, 0), |it| it.excluded);
             state.has_rival = consumers().any(|consumer| consumer.has_rival);
             state.may_overwrite = state.merges_rows && state.has_local_events && has_peers;

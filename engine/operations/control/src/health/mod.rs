@@ -19,7 +19,6 @@ pub mod overview;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
 pub use bridges::OwnBridge;
 pub use conditions::{hide_largest_sender, named_sender};
 use eventstream_metrics::{Finding, Report};
@@ -30,7 +29,7 @@ pub fn condition_names() -> impl Iterator<Item = &'static str> {
     conditions::all().map(|condition| condition.name)
 }
 
-/// Returns the report's findings. If it has no list, as from an older engine, detects those that need no rates.
+/// Returns the report's findings. If it has no list, detects those that need no rates.
 pub fn findings(report: &Report) -> Vec<Finding> {
     let detect = || conditions::detect(report, &overview::Step::between(report, report), &Default::default());
     report.findings.clone().unwrap_or_else(detect)

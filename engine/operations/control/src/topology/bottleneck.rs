@@ -73,7 +73,7 @@ impl Load {
         let (ingest_ns, log_ns, records) = match decoding.decode {
             Decoder::Flow => (190 + (kept * f64::from(FLOW_NS - 190)) as u32, FLOW_LOG_NS, 28),
             Decoder::Statsd => (388, LOG_NS, 37),
-            Decoder::Syslog | Decoder::Json => (1162, LOG_NS, 1),
+            Decoder::Syslog | Decoder::Text | Decoder::Json => (1162, LOG_NS, 1),
         };
         let description = format!("records decoded by input {}", input.name);
         Some(Self {

@@ -15,7 +15,6 @@ mod check;
 mod cores;
 mod discover;
 mod disk;
-#[doc(hidden)]
 pub mod disk_budget;
 mod grouping;
 mod machine;
@@ -29,12 +28,10 @@ mod tests;
 
 pub use agents::{AgentPlan, DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, LOG, LinkPlan, Role, SUBSCRIBERS, ack_link_depth};
 pub use bottleneck::Bottleneck;
-pub use eventstream_core::runtime::confine;
 pub use machine::{Cache, Cpu, Machine, Node};
 pub use nic::Nic;
 pub use plan::{Plan, PlanError, RunnerPlan};
 pub(crate) use pools::{ADMISSION, BACKLOG, CLUSTER_RETRY, DEAD_LETTERS, FORWARDING, backlog_slots, cluster_spill};
 pub use pools::{PoolPlan, REPLAY};
-#[doc(hidden)]
 pub use show::size;
 pub use show::{Described, DescribedNic};

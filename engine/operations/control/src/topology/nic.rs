@@ -83,7 +83,6 @@ impl Nic {
     }
 
     /// Returns the properties on which the automatic sizes depend, if XDP is configured.
-    #[doc(hidden)]
     pub fn umem_host(&self, config: &Config) -> Option<UmemHost> {
         let name = config.xdp.interface.as_ref()?;
         let devices = Assignment::of(name, None, Self::selection(config).1).map_or(Vec::new(), |found| found.devices);

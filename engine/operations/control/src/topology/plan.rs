@@ -79,7 +79,6 @@ pub struct Plan {
 impl Plan {
     /// Chooses the settings whose defaults depend on the number of cores. Each TCP agent needs memory of its own, so a
     /// memory limit keeps their number.
-    #[doc(hidden)]
     pub fn choose_defaults(config: &mut Config, machine: &Machine) {
         let is_listed = |cpu: u32| config.layout.cpus.is_empty() || config.layout.cpus.contains(&cpu);
         let core_count =
@@ -94,7 +93,6 @@ impl Plan {
     }
 
     /// Returns whether any data thread busy-spins.
-    #[doc(hidden)]
     pub fn spins(&self) -> bool {
         self.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin)
     }

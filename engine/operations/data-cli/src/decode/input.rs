@@ -49,7 +49,7 @@ impl<'a> OfflineInput<'a> {
         };
         let compile = |spec| Plan::new(spec).map_err(|error| format!("input {}: {error}", input.name));
         let (plan, exporters) = (compile(spec.clone())?, Exporters::new(decoding.flow_limits(), |step| step()));
-        let has_one_record = matches!(spec.decoder, Decoder::Syslog | Decoder::Json);
+        let has_one_record = matches!(spec.decoder, Decoder::Syslog | Decoder::Text | Decoder::Json);
         let unfiltered =
             has_one_record.then(|| compile(Spec { filter: None, keep: Keep::All, summaries: Vec::new(), ..spec }));
         let summaries = plan.aggregations().iter().map(|aggregation| OfflineSummary {

@@ -11,12 +11,14 @@ use clap::{Subcommand, ValueEnum};
 use eventstream_admin::record_line::{NamedReason, Row, letter_as_text, parse_reason, whole};
 use eventstream_admin::{Request, json_for_stdout};
 use eventstream_config::FRAME_BYTES_MAX;
+use eventstream_core::letter_options::LetterOptions;
+use eventstream_core::log_options::Fsync;
 use eventstream_core::runtime::clock::{kernel_now, unix_now};
 use eventstream_search::time;
 use eventstream_storage::disk;
 use eventstream_storage::format::{LetterQueue, RecordView, reason_of_letter};
-use eventstream_storage::letters::{HeldLetters, LetterFilter, LetterOptions, Letters};
-use eventstream_storage::log::{Fsync, Position, Refused};
+use eventstream_storage::letters::{HeldLetters, LetterFilter, Letters};
+use eventstream_storage::log::{Position, Refused};
 use eventstream_storage::topics::TopicFilter;
 use serde_json::Value;
 

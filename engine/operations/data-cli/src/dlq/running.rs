@@ -117,7 +117,7 @@ pub(super) fn replay(
     let status = loop {
         let status = ask(&Request::DlqReplayStatus, config, &mut no_letters).map_err(|error| interrupted(&error))?;
         let status: ReplayStatus = serde_json::from_value(status).map_err(|error| error.to_string())?;
-        if status.began_ns == Some(0) || *began_ns.get_or_insert(status.began_ns) != status.began_ns {
+        if status.began_ns == 0 || *began_ns.get_or_insert(status.began_ns) != status.began_ns {
             return Err(interrupted("the engine has restarted, or has begun another replay"));
         }
         if !status.running {

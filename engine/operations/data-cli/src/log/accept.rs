@@ -9,7 +9,6 @@ use super::read_only;
 use crate::{Verdict, printed};
 
 /// Accepts the current losses in a data directory, whether or not an engine is running on it.
-#[doc(hidden)]
 pub fn accept_loss(directory: &Path) -> Result<Verdict, String> {
     let losses = accept_losses(&read_only(directory)?).map_err(|error| error.to_string())?;
     let mut out = std::io::stdout().lock();

@@ -1,7 +1,6 @@
 //! `eventstream log`: inspects, exports and imports the event log in a data directory.
 
 mod accept;
-mod decompress;
 mod expiry;
 mod export;
 mod import;
@@ -22,8 +21,7 @@ use eventstream_storage::format::LetterQueue;
 use eventstream_storage::inventory::{AcceptedOffsets, faulty_files, lost_directories};
 use eventstream_storage::log::{Findings, Survey, Trust, View};
 
-pub use self::accept::accept_loss;
-pub use self::decompress::{decompress, decompress_newer_than};
+use self::accept::accept_loss;
 use self::export::Export;
 use self::import::Import;
 use self::replicated::Replicated;
@@ -54,6 +52,12 @@ pub enum LogCommand {
     Export(Export),
     /// Appends records in the format of `export` to a stream.
     Import(Import),
+    /// Accepts the corrupt or missing data that `verify` lists, so that it is no longer reported. Deletes no events.
+    AcceptLoss {
+        /// The data directory (storage.directory). An engine may be running on it.
+        #[arg(long)]
+        directory: PathBuf,
+    },
 }
 
 /// Selects the streams that a command reads.
@@ -74,6 +78,7 @@ impl LogCommand {
             Self::Verify { of, json } => summarize(of, Trust::Nothing, *json),
             Self::Export(export) => export.run(),
             Self::Import(import) => import.run(),
+            Self::AcceptLoss { directory } => accept_loss(directory),
         }
     }
 }

@@ -69,7 +69,6 @@ impl CopyThread {
     }
 
     /// Returns a function to poll, which tells whether the datagrams that are queued now have been sent.
-    #[doc(hidden)]
     pub fn barrier(&self) -> impl Fn() -> bool {
         // AcqRel: pairs with the increment in `send_round`, so that later rounds see these datagrams.
         let before = self.hub.empty_rounds.fetch_add(0, Ordering::AcqRel);

@@ -186,8 +186,7 @@ impl DecodingHub {
     }
 
     pub(super) fn restore_series(&self, state: &DecodingState, saved: Vec<SavedSeries>, was_scraped: bool) {
-        // Older versions do not pass the flag on.
-        self.statsd_page.is_scraped.fetch_or(was_scraped || saved.len() > UNREAD_SERIES_MAX, Ordering::Relaxed);
+        self.statsd_page.is_scraped.fetch_or(was_scraped, Ordering::Relaxed);
         // The next flush or scrape checks the series against the mapping, so that a restart does not wait for it.
         let (mut exporter, mut registry) = (lock(&state.export.exporter), lock(&self.statsd_page.registry));
         *exporter = None;

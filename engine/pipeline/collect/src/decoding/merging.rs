@@ -91,7 +91,6 @@ impl SummaryThread {
     }
 
     /// Returns whether any window is still open, or any row is still queued.
-    #[doc(hidden)]
     pub fn holds_rows(&self) -> bool {
         let has_windows = |input: &Arc<InputDecoder>| !input.plan.aggregations().is_empty();
         lock(&self.hub.open_decoders).iter().any(has_windows) || !self.hub.outbox.is_empty()

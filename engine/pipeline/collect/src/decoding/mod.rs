@@ -262,7 +262,6 @@ impl DecodingHub {
     }
 
     /// Returns since when the sockets of each input that is down have queued its messages, for the next run.
-    #[doc(hidden)]
     pub fn backlogs(&self) -> BTreeMap<String, i64> {
         let inputs = lock(&self.inputs);
         let down = inputs.iter().filter(|state| state.late_start_ns.load(Ordering::Relaxed) == i64::MAX);
@@ -274,14 +273,12 @@ impl DecodingHub {
     }
 
     /// Continues the [`backlogs`](Self::backlogs) of the previous run.
-    #[doc(hidden)]
     pub fn inherit_backlogs(&self, backlogs: &BTreeMap<String, i64>) {
         self.backlogs.get_or_init(|| backlogs.clone());
     }
 
     /// Records the names of the inputs that are down, each with whether inherited sockets queue its messages. Call this
     /// before the agents get the sockets of the others.
-    #[doc(hidden)]
     pub fn note_down(&self, down: &BTreeMap<&str, bool>) {
         for state in lock(&self.inputs).iter() {
             let Some(decoder) = lock(&state.decoder).upgrade() else { continue };
@@ -403,14 +400,12 @@ impl InputDecoder {
     }
 
     /// Returns the number of the input's known senders.
-    #[doc(hidden)]
     #[inline]
     pub fn sender_count(&self) -> usize {
         self.senders.table.sender_count()
     }
 
     /// Returns the length of the shortest window of its summaries and series.
-    #[doc(hidden)]
     pub fn shortest_window(&self) -> Option<std::time::Duration> {
         self.plan.aggregations().iter().map(|aggregation| aggregation.every).min()
     }

@@ -43,7 +43,6 @@ pub(super) fn decode<E: DeserializeOwned>(bytes: &[u8]) -> io::Result<BTreeMap<S
 #[cfg(test)]
 mod tests {
     use eventstream_decode::ExporterInfo;
-    use eventstream_protocol::released_text::recorded;
 
     use super::*;
 
@@ -51,7 +50,7 @@ mod tests {
 
     #[test]
     fn a_released_file_is_written_back_in_a_form_that_the_release_reads() {
-        let inputs: Inputs = decode(recorded("templates")[0].as_bytes()).unwrap();
+        let inputs: Inputs = decode(include_bytes!("templates-0.1.0.json")).unwrap();
         assert_eq!(inputs["routers"][0].templates[0].fields.len(), 2);
         let written = encode(inputs.clone().into_iter()).unwrap();
         assert_eq!(decode::<ExporterInfo>(written.as_bytes()).unwrap(), inputs);

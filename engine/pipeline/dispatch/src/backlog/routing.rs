@@ -27,14 +27,7 @@ const DISCARD_EVENTS: usize = 4096;
 
 impl Dispatcher {
     /// Lets datagram events wait when their link is full. Call this after all links have been added.
-    pub fn with_backlog(self, spec: BacklogSpec) -> Self {
-        let shared = SharedBacklog::new(spec.pool.slots(), 1);
-        self.with_shared_backlog(spec, shared)
-    }
-
-    /// Like [`with_backlog`](Self::with_backlog), for one of an engine's dispatchers.
-    #[doc(hidden)]
-    pub fn with_shared_backlog(mut self, spec: BacklogSpec, shared: Arc<SharedBacklog>) -> Self {
+    pub fn with_backlog(mut self, spec: BacklogSpec, shared: Arc<SharedBacklog>) -> Self {
         let router = &mut self.router;
         let replicated = router.replicated.as_ref().map(|route| route.link);
         router.backlog = Some(Box::new(Backlog::new(spec, shared, &router.links, replicated)));

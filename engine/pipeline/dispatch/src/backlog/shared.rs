@@ -14,7 +14,6 @@ const RESERVES_DIVISOR: usize = 16;
 
 /// The memory limit of an engine's backlogs, and the bottlenecks that they have in common. Every access is Relaxed,
 /// because the values publish no other data.
-#[doc(hidden)]
 pub struct SharedBacklog {
     /// Number of slots that a backlog can use without borrowing.
     pub(super) reserved_slots: usize,

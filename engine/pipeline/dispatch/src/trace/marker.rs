@@ -13,7 +13,6 @@ const MARKS: usize = 64;
 
 /// Identifies a sampled event by its sequence number on the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Mark {
     pub sequence: u64,
     /// When the event became visible to the worker.

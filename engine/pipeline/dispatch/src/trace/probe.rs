@@ -19,7 +19,6 @@ use super::{Mark, Outcome, RING, TOPIC_BYTES, Trace};
 const UNLOGGED: usize = 1024;
 
 /// The result of handling a marked event, as reported by the worker.
-#[doc(hidden)]
 pub struct HandledEvent {
     pub started: Nanos,
     pub outcome: Outcome,

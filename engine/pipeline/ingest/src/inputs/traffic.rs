@@ -10,7 +10,6 @@ use crate::allowance::{Allowance, Traffic, WaitRule};
 const LONG_WINDOW: Duration = Duration::from_secs(10);
 
 impl InputEntry {
-    #[doc(hidden)]
     pub fn traffic(&self) -> Traffic {
         if self.only_aggregates() {
             return Traffic::Aggregated;
@@ -27,7 +26,6 @@ impl InputEntry {
 
 impl InputCell {
     /// Records whether the native port refuses all senders.
-    #[doc(hidden)]
     pub fn set_frame_port_closed(&self, is_closed: bool) {
         // Relaxed: seeing this late only affects the length of one wait.
         self.is_frame_port_closed.store(is_closed, Ordering::Relaxed);

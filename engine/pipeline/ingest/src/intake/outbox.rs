@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use eventstream_collect::decoding::{Content, DecodingHub};
+use eventstream_core::dead_letter::{DeadLetterSender, Sent};
 use eventstream_core::frame::FLAG_SUMMARY;
 use eventstream_core::memory::{Frames, Releaser, Route, off_data_path};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counters, DeadLetterReason};
-use eventstream_storage::{DeadLetterSender, Sent};
 
 use super::{Arrival, Intake};
 

@@ -46,7 +46,6 @@ pub enum GroupChange {
 }
 
 /// A request from the control thread during a restart, or while senders move between sockets.
-#[doc(hidden)]
 pub enum UdpRestartStep {
     /// Stops or starts reading the sockets. Datagrams queue in the kernel in between.
     Hold(bool),
@@ -112,7 +111,6 @@ impl UdpPorts {
     }
 
     /// Like [`new`](Self::new), for an agent that has no socket on the native protocol's `frame_port`.
-    #[doc(hidden)]
     pub fn for_inputs(frame_port: u16, options: UdpOptions) -> io::Result<Self> {
         Ok(Self {
             frames: None,
@@ -144,7 +142,6 @@ impl UdpPorts {
     }
 
     /// Measures how long datagrams wait in all sockets.
-    #[doc(hidden)]
     pub fn timed_by(self, clock: Clock) -> Self {
         let waits = Some(SocketWaits::new(clock));
         Self { frames: self.frames.map(|frames| frames.with_waits(waits.clone())), waits, ..self }
@@ -169,7 +166,6 @@ impl UdpPorts {
     }
 
     /// Like [`socket`](Self::socket), also for a backend that has none.
-    #[doc(hidden)]
     pub fn frame_socket(&self) -> Option<&UdpSocket> {
         self.frames.as_ref().map(UdpBackend::socket)
     }

@@ -222,16 +222,12 @@ impl NicSetup {
     }
 
     /// Checks the interface, and restores its sockets and XDP program if necessary.
-    pub fn keep(&mut self) -> Kept {
-        self.keep_with(|_| true)
-    }
-
-    /// Like [`keep`](Self::keep), but calls `restore` with a device's name before detaching the program from it, so
-    /// that the caller can undo settings that depend on the program.
+    /// Calls `restore` with a device's name before detaching the program from it, so that the caller can undo settings
+    /// that depend on the program.
     ///
     /// `restore` returns whether it succeeded. If it fails because the device was renamed and is down, the program stays
     /// attached until the device is up again.
-    pub fn keep_with(&mut self, mut restore: impl FnMut(&str) -> bool) -> Kept {
+    pub fn keep(&mut self, mut restore: impl FnMut(&str) -> bool) -> Kept {
         let (now, keeper) = (Instant::now(), &mut self.keeper);
         for queue in keeper.devices.iter_mut().flat_map(|device| &mut device.queues) {
             queue.record_heartbeat(now);

@@ -30,13 +30,12 @@ pub struct Identity {
     events: Option<Rate>,
     bytes: Option<Rate>,
     admin: Vec<AdminAction>,
-    may_control: bool,
 }
 
 impl Identity {
     pub fn of(user: User) -> Self {
         let has_credentials = !user.is_anonymous();
-        let User { name, publish, subscribe, max_priority, events_per_s, bytes_per_s, admin, may_control, .. } = user;
+        let User { name, publish, subscribe, max_priority, events_per_s, bytes_per_s, admin, .. } = user;
         let (events, bytes) = (events_per_s.map(Rate::new), bytes_per_s.map(Rate::new));
         Self {
             durable_names: NameSet::new(&user.durable_names),
@@ -48,7 +47,6 @@ impl Identity {
             events,
             bytes,
             admin,
-            may_control,
             ..Self::without_permissions(&name)
         }
     }
@@ -81,7 +79,6 @@ impl Identity {
             events: None,
             bytes: None,
             admin: Vec::new(),
-            may_control: false,
         }
     }
 
@@ -109,8 +106,8 @@ impl Identity {
 
     /// Returns whether the user may modify the running engine through the admin port. This is always false for
     /// anonymous clients, because any web page can make a browser send an unauthenticated request.
-    pub const fn may_control(&self) -> bool {
-        self.may_control
+    pub fn may_control(&self) -> bool {
+        self.admin.contains(&AdminAction::Control)
     }
 
     pub fn may_publish(&self, topic: &[u8]) -> bool {

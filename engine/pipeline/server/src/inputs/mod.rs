@@ -55,12 +55,7 @@ pub struct LineListener {
 }
 
 impl LineListener {
-    /// Binds one listener per agent to an input's port. Returns a message for the operator on failure.
-    pub fn bind(input: &Input, address: IpAddr, agents: usize, admission: &Admission) -> Result<Vec<Self>, String> {
-        Self::open(&Descriptors::default(), input, address, agents, admission)
-    }
-
-    /// Like [`bind`](Self::bind), but reuses inherited listeners.
+    /// Binds or inherits one listener per agent for an input's port. Returns a message for the operator on failure.
     pub fn open(
         descriptors: &Descriptors,
         input: &Input,

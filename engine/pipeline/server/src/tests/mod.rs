@@ -119,7 +119,7 @@ impl Setup {
         let wanted = AcksWanted::default();
         let inlet = AckInlet { links: vec![end], wanted: wanted.clone(), depth: self.ack_depth };
         let acks = AckSender::new(vec![AckLink { ring, waker: None }], wanted);
-        let backend = TcpBackend::bind(self.options, large, Box::new(class_of), inlet).unwrap();
+        let backend = TcpBackend::open(&Default::default(), self.options, large, Box::new(class_of), inlet).unwrap();
         let backend = match self.access {
             Some(access) => backend.guarded_by(access),
             None => backend,

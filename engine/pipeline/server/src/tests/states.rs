@@ -119,7 +119,7 @@ fn backends_share_a_port_only_if_configured_to() {
     let large =
         FramePool::new(0, Region::map(LARGE_BYTES).unwrap(), &PoolSpec { slot_bytes: LARGE_BYTES, reliable: true });
     let acks = AckInlet { links: Vec::new(), wanted: AcksWanted::default(), depth: 0 };
-    let error = TcpBackend::bind(options, large, Box::new(class_of), acks).err().unwrap();
+    let error = TcpBackend::open(&Default::default(), options, large, Box::new(class_of), acks).err().unwrap();
     assert!(error.contains(&format!("127.0.0.1:{}", second.backend.local_port())), "{error}");
 }
 

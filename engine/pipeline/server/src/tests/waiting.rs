@@ -21,7 +21,8 @@ fn with_input(keys: &str) -> (Bench, TcpStream) {
     input.tcp_port = Some(0);
     let admission = Admission::default();
     admission.open();
-    let listener = LineListener::bind(&input, Ipv4Addr::LOCALHOST.into(), 1, &admission).unwrap().remove(0);
+    let listener =
+        LineListener::open(&Default::default(), &input, Ipv4Addr::LOCALHOST.into(), 1, &admission).unwrap().remove(0);
     let sender = TcpStream::connect((Ipv4Addr::LOCALHOST, listener.listener.port())).unwrap();
     sender.set_nodelay(true).unwrap();
     bench.backend.change(TcpChange::Add(listener), &mut bench.intake);

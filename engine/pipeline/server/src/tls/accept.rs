@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use eventstream_core::runtime::descriptors;
+use eventstream_core::tcp_info::TcpOrigin;
 use eventstream_metrics::Counter;
-use eventstream_nic::TcpOrigin;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;

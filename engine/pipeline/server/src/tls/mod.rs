@@ -34,7 +34,6 @@ use eventstream_config::{Places, Tls};
 use eventstream_core::runtime::confine;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_metrics::{CounterBlock, Counters};
-pub use eventstream_replication::load_peers;
 pub(crate) use input::{InputTls, RelayHandle};
 use refusals::RefusalLog;
 pub(crate) use refusals::Refused;

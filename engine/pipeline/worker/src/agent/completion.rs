@@ -1,11 +1,11 @@
 //! Completes events in a worker. Each event gets one outcome, which is counted and acknowledged.
 
 use eventstream_core::acks::{AckRequest, AckStatus};
+use eventstream_core::dead_letter::Sent;
 use eventstream_core::dedup::ClaimToken;
 use eventstream_core::memory::Event;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason};
-use eventstream_storage::Sent;
 
 use super::{Logged, Worker};
 use crate::burst::Verdict;

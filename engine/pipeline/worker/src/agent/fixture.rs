@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use eventstream_core::acks::{AckSender, AckStatus};
+use eventstream_core::dead_letter::{DeadLetter, DeadLetterSender, ShedBudget};
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, FramePool, Frames, PoolSpec, Region};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Clock;
 use eventstream_core::runtime::{State, StateCell};
-use eventstream_storage::{DeadLetter, DeadLetterSender, ShedBudget};
 
 use super::{Worker, WorkerSpec};
 use crate::{CountingHandler, Windows};

@@ -24,7 +24,6 @@ use crate::context::{Outbox, Streams};
 use crate::{Handler, HandlerStatus};
 
 /// The settings that only an application's handlers need.
-#[doc(hidden)]
 pub struct Application {
     pub limits: Limits,
     /// The topics of each named stream.
@@ -39,7 +38,6 @@ pub struct Application {
 }
 
 /// Lets the control thread measure how quickly a queue of events is handled.
-#[doc(hidden)]
 pub struct QueueGauge {
     pub name: String,
     pub waiting: Box<dyn Fn() -> u64 + Send + Sync>,
@@ -118,7 +116,6 @@ impl<H> Worker<H> {
     }
 
     /// Returns the histogram of `socket_to_handler`.
-    #[doc(hidden)]
     pub fn socket_span(&self) -> eventstream_metrics::Histogram {
         self.waits.socket_to_handler.clone()
     }

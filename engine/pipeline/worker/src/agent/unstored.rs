@@ -17,7 +17,6 @@ const REPORTED_NS: Nanos = 60_000_000_000;
 
 /// Decides whether the log stores a topic. A configured topic is stored if its class is. Any other topic is stored if
 /// it matches the filter of a named stream.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct LoggedTopics {
     pub table: Arc<TopicTableCell>,

@@ -4,7 +4,7 @@
 //! their numbers directly before the entry that contains them. The receipt takes effect only together with that entry.
 //! If a new leader replaces the entry, the first entry of its term cancels the receipt.
 //!
-//! A receipt is the payload of an [empty](Kind::Empty) entry, which older versions store and replicate unchanged.
+//! A receipt is the payload of an [empty](Kind::Empty) entry.
 //!
 //! - **Invariant**: the table may forget an event, which can cause a duplicate. It never contains an event that is
 //!   neither logged nor acknowledged, which would cause a loss.
@@ -120,8 +120,8 @@ pub struct Receipts {
     pub are_enabled: bool,
     /// The runs, with the most recently active one last.
     runs: Vec<Run>,
-    /// The receipt in the last entry, and that entry's index. An older version passes the table on without updating
-    /// it, so the index may be out of date.
+    /// The receipt in the last entry, and that entry's index. A version before 0.5.0 stored the table without
+    /// updating it, so the index may be out of date.
     pending: Option<(u64, Receipt)>,
 }
 

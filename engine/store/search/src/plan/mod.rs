@@ -49,7 +49,6 @@ pub(super) enum Output {
 
 /// The form in which a client wants the result.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub enum Form {
     /// Events or rows.
     Plain,

@@ -99,29 +99,15 @@ impl Manifest {
 fn compare_segment(backup: &Path, name: &str, listed: Extent) -> std::io::Result<Option<String>> {
     let (file, mut header) = (File::open(backup.join(name))?, [0; HEADER_BYTES]);
     file.pread(&mut header, 0)?;
-    // An interrupted run, or `log decompress`, leaves a segment in its other form.
+    // An interrupted run leaves a segment in its other form.
     let other_form =
         SegmentHeader::decode_any(&header).filter(|(_, form)| (*form == Form::Compressed) != listed.is_compressed);
     // A replicated segment has only one form, whose header looks like a compressed one.
     let other_form = other_form.filter(|_| !name.starts_with(CLUSTER));
     let bytes = file.length()?;
-    // A conversion to format 5 can shrink a compressed segment.
+    // In a backup that 0.5.0 has converted to format 5, a compressed segment can have shrunk.
     let is_short = other_form.is_none() && bytes < listed.bytes && complete_bytes(&backup.join(name)).is_none();
     Ok(is_short.then(|| format!("has only {bytes} of {} bytes", listed.bytes)))
-}
-
-/// Updates the sizes in a backup's manifest after compressed segments have been rewritten in another format, so that
-/// an earlier release does not take them for truncated ones. It does nothing in any other directory.
-#[doc(hidden)]
-pub fn relist_converted(directory: &DataDirectory) -> Result<(), StorageError> {
-    let Some(mut manifest) = Manifest::read(directory.path())? else { return Ok(()) };
-    let mut has_changed = false;
-    for (name, listed) in manifest.segments.iter_mut().filter(|(_, listed)| listed.is_compressed) {
-        if let Some(bytes) = complete_bytes(&directory.path().join(name)) {
-            has_changed |= std::mem::replace(&mut listed.bytes, bytes) != bytes;
-        }
-    }
-    if has_changed { manifest.write(directory) } else { Ok(()) }
 }
 
 /// Returns the size of a compressed segment that ends with its trailer.

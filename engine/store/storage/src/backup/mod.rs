@@ -33,7 +33,7 @@ use super::error::StorageError;
 use super::format::{Kind, LetterQueue};
 use super::inventory::{AcceptedOffsets, forget_file, listed_streams, lost_directories};
 use super::log::{Findings, Item, Survey, Trust, View};
-pub use manifest::{RUN_ID, check_manifest, known_differences, relist_converted};
+pub use manifest::{RUN_ID, check_manifest, known_differences};
 pub(crate) use runs::source_identity;
 use small_files::SmallFiles;
 use stream::{StreamCopy, open_segment};

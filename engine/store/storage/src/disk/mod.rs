@@ -36,9 +36,6 @@ use eventstream_text::state_file::{self, Steps, directory_of};
 
 use super::error::StorageError;
 
-#[deprecated(note = "the log no longer uses direct I/O")]
-pub const DIRECT_BLOCK_BYTES: usize = 4096;
-
 /// File and directory operations used by storage.
 pub trait Disk: Send + Sync {
     /// Creates a directory and its parents. Succeeds if it already exists.
@@ -51,10 +48,6 @@ pub trait Disk: Send + Sync {
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
     /// Opens an existing file read-only.
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    #[deprecated(note = "the log no longer uses direct I/O")]
-    fn open_direct(&self, _path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Renames a file within its directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;

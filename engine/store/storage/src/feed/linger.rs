@@ -34,13 +34,11 @@ impl LingerDeadline {
     }
 
     /// Lets batches linger until `until_ns`, if that is longer than usual. A deadline still applies.
-    #[doc(hidden)]
     pub fn hold(&self, until_ns: Nanos) {
         self.held_until_ns.store(until_ns, Ordering::Relaxed);
     }
 
     /// Lets the writer deduct a wait in the kernel from its sync interval, even if it exceeds that of a batch.
-    #[doc(hidden)]
     pub fn note_wait(&self, waited_ns: Nanos) {
         self.waited_ns.fetch_max(waited_ns, Ordering::Relaxed);
     }

@@ -10,11 +10,10 @@ const MAGIC: [u8; 8] = *b"esc-seg\n";
 const VERSION: u32 = 2;
 /// The compressed form without columns, which is only read.
 const TEXT_BLOCKS_VERSION: u32 = 3;
-/// Blocks without parts or filters, which are only read.
+/// The first format with columns. Its blocks have no parts or filters, and those of format 5 have no frames.
 const WHOLE_BLOCKS_VERSION: u32 = 4;
-pub(crate) const BLOCKS_VERSION: u32 = 5;
-/// Blocks with text in frames.
-pub(crate) const FRAMES_VERSION: u32 = 6;
+/// The format in which segments with blocks are written.
+const FRAMES_VERSION: u32 = 6;
 /// From version 4 on, this bit in the length of the stream's name marks the compressed form.
 const COMPRESSED_BIT: u8 = 0x80;
 const CHECKED_BYTES: usize = HEADER_BYTES - 4;
@@ -92,10 +91,7 @@ impl SegmentHeader {
     }
 
     pub(crate) fn encode_as(&self, form: Form) -> [u8; HEADER_BYTES] {
-        self.encode_version(form, if form == Form::Plain { VERSION } else { BLOCKS_VERSION })
-    }
-
-    pub(crate) fn encode_version(&self, form: Form, version: u32) -> [u8; HEADER_BYTES] {
+        let version = if form == Form::Plain { VERSION } else { FRAMES_VERSION };
         let SegmentName { number, base_offset, salt } = self.name;
         let stream = &self.stream.as_bytes()[..self.stream.len().min(STREAM_NAME_BYTES_MAX)];
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
@@ -154,11 +150,6 @@ impl SegmentHeader {
             stream: std::str::from_utf8(rest.get(..usize::from(stream_bytes & !COMPRESSED_BIT))?).ok()?.to_owned(),
         };
         Some((header, form))
-    }
-
-    /// Returns the format version in a header, unless that is corrupt or unknown.
-    pub(crate) fn version(bytes: &[u8]) -> Option<u32> {
-        Self::decode_any(bytes).and_then(|_| bytes[MAGIC.len()..].first_chunk().copied().map(u32::from_be_bytes))
     }
 
     /// Returns whether `bytes` holds an intact header of any format other than the plain one.

@@ -37,7 +37,6 @@ mod header;
 mod position;
 mod reason;
 mod record;
-#[doc(hidden)]
 pub mod rows;
 
 pub use block::Contents;
@@ -52,5 +51,5 @@ pub use record::{
 
 pub(super) use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockHeader, TRAILER_MAGIC};
 pub(super) use body::{BLOCK_RECORDS_FULL, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records, is_text};
-pub(super) use header::{BLOCKS_VERSION, FRAMES_VERSION, Form};
+pub(super) use header::Form;
 pub(super) use record::{HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, topic_of};

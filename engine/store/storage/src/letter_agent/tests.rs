@@ -11,10 +11,10 @@ use tempfile::TempDir;
 
 use super::super::disk::FaultyDisk;
 use super::super::format::LetterQueue;
-use super::super::log::Fsync;
-use super::super::{DeadLetterSender, Sent, ShedBudget};
 use super::*;
-use crate::letters::LetterOptions;
+use eventstream_core::dead_letter::{DeadLetterSender, Sent, ShedBudget};
+use eventstream_core::letter_options::LetterOptions;
+use eventstream_core::log_options::Fsync;
 
 const SLOTS: usize = 4096;
 const SLOT_BYTES: usize = 2048;

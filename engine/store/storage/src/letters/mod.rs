@@ -23,7 +23,7 @@ use std::sync::Arc;
 use eventstream_core::clock::Nanos;
 use eventstream_core::counters::{DeadLetterReason, NO_QUORUM};
 use eventstream_core::frame::Class;
-pub use eventstream_core::letter_options::LetterOptions;
+use eventstream_core::letter_options::LetterOptions;
 
 use super::disk::Disk;
 use super::error::StorageError;
@@ -31,10 +31,9 @@ use super::format::{
     Contents, Kind, LetterQueue, RECORD_BYTES_MIN, Record, RecordView, Reference, encoded_bytes, is_without_quorum,
 };
 use super::inventory::AcceptedOffsets;
-use super::log::{
-    EventLog, Findings, Item, LogOptions, Position, Reader, Recovery, Refused, Segment, Start, Survey, Trust, View,
-};
+use super::log::{EventLog, Findings, Item, Position, Reader, Recovery, Refused, Segment, Start, Survey, Trust, View};
 use super::topics::TopicFilter;
+use eventstream_core::log_options::LogOptions;
 use live::LiveSet;
 pub use omission::OmittedPayloads;
 use summary::{Summary, SummaryWriter};
@@ -148,7 +147,6 @@ impl Letters {
         Ok((Self { queue, log, has_loss, held, summaries, counts, buffer_bytes, omitted }, recovery))
     }
 
-    #[doc(hidden)]
     pub fn omitting(self, omitted: OmittedPayloads) -> Self {
         Self { omitted, ..self }
     }
@@ -168,32 +166,13 @@ impl Letters {
     /// Appends a dead letter. It is counted as part of the queue immediately, and becomes durable once the log's
     /// durable offset passes it.
     pub fn append(&mut self, letter: &Letter<'_>, time_ns: u64) -> Result<Position, Refused> {
-        self.append_again(letter, time_ns, None)
+        self.append_rejected(letter, (None, None), time_ns, None)
     }
 
-    /// Appends a dead letter for a replayed event that failed again. If the original, `was`, is in this queue, the new
-    /// record replaces it. Otherwise the caller must remove the original once the new record is durable.
-    pub fn append_again(
-        &mut self,
-        letter: &Letter<'_>,
-        time_ns: u64,
-        was: Option<Reference>,
-    ) -> Result<Position, Refused> {
-        self.append_of(letter, None, time_ns, was)
-    }
-
-    /// Like [`append_again`](Self::append_again), but also records the consumer group that failed to process the event.
-    pub fn append_of(
-        &mut self,
-        letter: &Letter<'_>,
-        consumer: Option<&str>,
-        time_ns: u64,
-        was: Option<Reference>,
-    ) -> Result<Position, Refused> {
-        self.append_rejected(letter, (consumer, None), time_ns, was)
-    }
-
-    /// Like [`append_of`](Self::append_of), but also records the rejection message, if any.
+    /// Like [`append`](Self::append), with the consumer group that failed to process the event and its rejection message.
+    ///
+    /// `was` is the original of a replayed event that failed again. If it is in this queue, the new record replaces it.
+    /// Otherwise the caller must remove it once the new record is durable.
     pub fn append_rejected(
         &mut self,
         letter: &Letter<'_>,
@@ -286,11 +265,6 @@ impl Letters {
     /// Moves the sync deadline for written dead letters from the end of the interval to now.
     pub fn expedite_sync(&mut self, now: Nanos) {
         self.log.expedite_sync(now);
-    }
-
-    #[deprecated(note = "use `expedite_sync`")]
-    pub fn press(&mut self, now: Nanos) {
-        self.expedite_sync(now);
     }
 
     /// Closes the queue cleanly. Dead letters that still cannot be written are lost, and are counted as evicted.

@@ -12,7 +12,6 @@ use crate::format::{PAYLOAD_OMITTED, Record, rejection_text};
 type TopicTest = Box<dyn Fn(&[u8]) -> bool + Send>;
 
 /// The topics whose dead letters have no payloads. Clones share them.
-#[doc(hidden)]
 #[derive(Clone, Default)]
 pub struct OmittedPayloads(Arc<Mutex<Option<TopicTest>>>);
 

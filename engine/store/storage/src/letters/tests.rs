@@ -16,7 +16,7 @@ use crate::{Maintenance, MaintenanceSpec};
 
 fn options(bytes: u64) -> LetterOptions {
     LetterOptions {
-        fsync: crate::log::Fsync::Always,
+        fsync: eventstream_core::log_options::Fsync::Always,
         bytes,
         buffer_bytes: 32 << 10,
         frame_bytes: 1024,
@@ -144,7 +144,7 @@ fn fill_and_crash(fixture: &Fixture) -> Vec<u64> {
             160 => Some(IN_OTHER_QUEUE),
             _ => None,
         };
-        positions.push(letters.append_again(&letter, number, was).unwrap());
+        positions.push(letters.append_rejected(&letter, (None, None), number, was).unwrap());
         if number % 6 == 0 {
             letters.remove(positions[number as usize / 2], false, number).unwrap();
         }
@@ -216,7 +216,7 @@ fn the_scrub_evicts_a_corrupt_dead_letter() {
     let directory = fixture.scratch.path().to_owned();
     let spec =
         MaintenanceSpec { directory, views: vec![], compresses: false, scrub_bytes_per_s: 1 << 40, cpus: vec![] };
-    let maintenance = Maintenance::start_with(spec, vec![letters.log().view()]).unwrap();
+    let maintenance = Maintenance::start(spec, vec![letters.log().view()], || true).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     while maintenance.status().report().scrub_passes == 0 && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));

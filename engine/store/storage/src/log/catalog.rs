@@ -26,8 +26,7 @@ use crate::format::{Contents, SegmentHeader, SegmentName};
 
 const FILE: &str = "catalog";
 const MAGIC: [u8; 8] = *b"esc-ct6\n";
-/// The magic of releases that cannot read segment format 6. They ignore a catalog with the other one, and so open each
-/// segment and refuse to start, instead of taking it for a corrupt one later.
+/// The magic of a catalog that lists no segment of format 6. It is only read.
 const EARLIER_MAGIC: [u8; 8] = *b"esc-cat\n";
 /// Number of newest segments that are always opened. The catalog is also written again after this many.
 pub(super) const UNLISTED_COUNT: usize = 64;
@@ -155,10 +154,6 @@ impl View {
     pub(crate) fn write_cache(&self, name: &str, bytes: &[u8], stop: &AtomicBool) -> io::Result<()> {
         let _names = self.lock_names(stop)?;
         state_file::replace(&Replacement { disk: &*self.disk, syncs: false }, &self.directory.join(name), bytes)
-    }
-
-    pub(super) fn remove_catalog(&self) {
-        let _ = self.disk.remove(&self.directory.join(FILE));
     }
 
     /// Returns the segment with the entries and topics of its index file, if the catalog has left them out.

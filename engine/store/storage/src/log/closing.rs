@@ -6,7 +6,7 @@ use super::super::error::StorageError;
 use super::event_log::EventLog;
 
 /// Minimum size of a segment that is closed early. Smaller ones would add many files and save little space.
-pub(super) const EARLY_CLOSE_BYTES: u64 = 1 << 20;
+const EARLY_CLOSE_BYTES: u64 = 1 << 20;
 /// Time without writes after which a large segment is closed, whatever its age.
 const IDLE_NS: Nanos = 10_000_000_000;
 /// A segment counts as large from this fraction of the maximum size.

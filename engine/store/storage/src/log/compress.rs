@@ -1,8 +1,7 @@
-//! Replaces a closed segment with its compressed form, and back.
+//! Replaces a closed segment with its compressed form.
 //!
 //! The new form is written to a temporary file, synced, and renamed over the segment, so a crash leaves exactly one
-//! complete copy. Readers that have the old file open continue to read it. The file name stays the same, so that an
-//! older engine finds the file and rejects its version instead of overlooking it.
+//! complete copy. Readers that have the old file open continue to read it.
 //!
 //! - **Thread**: the compression thread, or a command that holds the data directory's lock.
 //! - **Invariant**: a segment is replaced only if all its records are intact. A corrupt segment is left as it is.
@@ -14,15 +13,11 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use super::super::disk::DiskFile;
 use super::super::error::StorageError;
-use super::super::format::{
-    BLOCK_MAGIC, BLOCKS_VERSION, BlockHeader, FRAMES_VERSION, Form, HEADER_BYTES, SegmentHeader, TRAILER_MAGIC, encode,
-};
-use super::closing::EARLY_CLOSE_BYTES;
-use super::files::{REPLACEMENT, write_index};
+use super::super::format::{BLOCK_MAGIC, BlockHeader, Form, HEADER_BYTES, TRAILER_MAGIC};
+use super::files::REPLACEMENT;
 use super::index::Index;
 use super::merge::{MergeJob, Merger, invalid};
 use super::pool::Pool;
-use super::reader::{Item, Reader};
 use super::scan::{Scan, Step, Window};
 use super::view::{Segment, View};
 
@@ -41,17 +36,14 @@ pub(crate) struct CompressionBuffers {
 }
 
 impl View {
-    /// Returns the segments that are waiting for compression, oldest first. A small last segment is left as it is, so
-    /// that an older engine can still open a directory that has hardly been used.
+    /// Returns the segments that are waiting for compression, oldest first.
     pub(crate) fn compressible(&self) -> Vec<Arc<Segment>> {
-        let segments = &self.outline().changing;
-        let small_last = segments.last().is_some_and(|last| last.end() < EARLY_CLOSE_BYTES);
         let is_compressible = |segment: &&Arc<Segment>| {
             let is_plain =
                 |index: &Arc<Index>| !index.is_compressed && index.records > 0 && index.quarantined.is_empty();
             segment.index().is_some_and(is_plain) && segment.replacement.get().is_none()
         };
-        segments[..segments.len() - usize::from(small_last)].iter().filter(is_compressible).cloned().collect()
+        self.outline().changing.iter().filter(is_compressible).cloned().collect()
     }
 
     /// Returns the number of threads that the backlog justifies.
@@ -80,7 +72,7 @@ impl View {
         let path = self.directory.join(segment.file());
         let compressed = self.disk.open_to_read(&path).and_then(|source| {
             let mut output = Output::create(self, stop)?;
-            let (index, _) = write_compressed(&*source, segment, buffers, &mut output)?;
+            let index = write_compressed(&*source, segment, buffers, &mut output)?;
             // Declared last, so that it is released before the source is closed. Freeing the source's space is slow.
             let _names = self.lock_names(stop)?;
             // Retention removes a segment from the list first, and then deletes its file while holding the lock.
@@ -112,87 +104,22 @@ impl View {
         let _names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
         let _ = self.disk.remove(&self.directory.join(REPLACEMENT));
     }
-
-    /// Converts the segments that may have blocks to the plain format, and calls `converted` after each. The log must
-    /// not be open for writing. The records of corrupt blocks become gaps.
-    pub fn decompress(&self, converted: impl FnMut(&Index)) -> Result<(), StorageError> {
-        self.decompress_newer_than(2, converted)
-    }
-
-    /// Like [`decompress`](Self::decompress), but keeps the segments whose format is at most `version`. If that is 5,
-    /// the newer ones are written in the compressed form, unless they are corrupt.
-    pub fn decompress_newer_than(&self, version: u32, mut converted: impl FnMut(&Index)) -> Result<(), StorageError> {
-        self.remove_catalog();
-        let (disk, stop) = (&*self.disk, AtomicBool::new(false));
-        let sync_directory = || disk.sync_directory(&self.directory).map_err(StorageError::at(&self.directory, "sync"));
-        for segment in self.segments().iter() {
-            let path = self.directory.join(segment.file());
-            let mut header = [0; HEADER_BYTES];
-            disk.open_to_read(&path)
-                .and_then(|file| file.pread(&mut header, 0))
-                .map_err(StorageError::at(&path, "read"))?;
-            if segment.entries.is_some() || SegmentHeader::version(&header).is_some_and(|found| found <= version) {
-                continue;
-            }
-            let (output, index) =
-                self.write_older(segment, version, &stop).map_err(StorageError::at(&path, "decompress"))?;
-            // After a crash, the old index must not be taken for that of the new file.
-            let _ = disk.remove(&self.directory.join(segment.header.name.index_file()));
-            sync_directory()?;
-            output.replace(&path).map_err(StorageError::at(&path, "decompress"))?;
-            if !index.is_compressed {
-                write_index(disk, &self.directory, &index)?;
-            }
-            sync_directory()?;
-            converted(&index);
-        }
-        Ok(())
-    }
-
-    /// Writes a segment in a format of at most `version`.
-    fn write_older<'d>(
-        &'d self,
-        segment: &Arc<Segment>,
-        version: u32,
-        stop: &'d AtomicBool,
-    ) -> io::Result<(Output<'d>, Index)> {
-        if version >= BLOCKS_VERSION && segment.index().is_some_and(|index| index.quarantined.is_empty()) {
-            let source = self.disk.open_to_read(&self.directory.join(segment.file()))?;
-            let mut buffers = CompressionBuffers { merger: Merger::without_frames(), job: MergeJob::default() };
-            let mut output = Output::create(self, stop)?;
-            match write_compressed(&*source, segment, &mut buffers, &mut output) {
-                Ok((index, written)) if written <= version => return Ok((output, index)),
-                Err(error) if error.kind() != ErrorKind::InvalidData => return Err(error),
-                // Only the plain format can keep the intact records around a gap.
-                _ => {}
-            }
-        }
-        let mut output = Output::create(self, stop)?;
-        write_plain(segment, &mut output).map(|index| (output, index))
-    }
 }
 
-/// Writes the compressed form of a segment, and returns its index and its format version.
+/// Writes the compressed form of a segment, and returns its index.
 fn write_compressed(
     source: &dyn DiskFile,
     segment: &Segment,
     buffers: &mut CompressionBuffers,
     out: &mut Output,
-) -> io::Result<(Index, u32)> {
+) -> io::Result<Index> {
     let (header, salt, limit_offset) = (&segment.header, segment.header.name.salt, segment.next_offset());
     let (epoch, end) = (Some(header.epoch), segment.end());
     let mut scan = Scan { file: source, salt, epoch, end, limit_offset, has_blocks: true };
     out.write(&header.encode_as(Form::Compressed))?;
     // After a failure, they may hold part of a block, so only a success returns them.
     let CompressionBuffers { merger, mut job } = std::mem::take(buffers);
-    let mut blocks = BlockWriter {
-        segment,
-        out,
-        pool: Pool::new(merger),
-        table: Vec::new(),
-        summary: None,
-        version: BLOCKS_VERSION,
-    };
+    let mut blocks = BlockWriter { segment, out, pool: Pool::new(merger), table: Vec::new(), summary: None };
     blocks.pool.start_threads("compress", blocks.out.view.compression_threads());
     let mut window = Window::default();
     let (mut position, mut offset) = (HEADER_BYTES as u64, segment.base_offset());
@@ -225,7 +152,7 @@ fn write_compressed(
 
     let index = blocks.finish()?;
     *buffers = CompressionBuffers { merger: blocks.pool.local, job };
-    Ok((index, blocks.version))
+    Ok(index)
 }
 
 /// Appends the blocks of finished jobs to a compressed segment.
@@ -235,8 +162,6 @@ struct BlockWriter<'a, 'd> {
     pool: Pool<Merger>,
     table: Vec<u8>,
     summary: Option<BlockHeader>,
-    /// The oldest format version that can hold the blocks so far.
-    version: u32,
 }
 
 impl BlockWriter<'_, '_> {
@@ -257,9 +182,6 @@ impl BlockWriter<'_, '_> {
         if self.out.stop.load(Ordering::Relaxed) || !self.out.view.has(self.segment) {
             return Err(ErrorKind::Interrupted.into());
         }
-        if std::mem::take(&mut job.blocks.has_frames) {
-            self.version = FRAMES_VERSION;
-        }
         for (header, mut bytes) in std::mem::take(&mut job.blocks.finished) {
             let encoded = header.encode(BLOCK_MAGIC, self.segment.header.name.salt);
             bytes[..encoded.len()].copy_from_slice(&encoded);
@@ -276,36 +198,9 @@ impl BlockWriter<'_, '_> {
         let trailer = self.summary.ok_or_else(|| invalid("it has no records".to_owned()))?.with_body(&self.table);
         self.table.extend(trailer.encode(TRAILER_MAGIC, self.segment.header.name.salt));
         self.out.write(&self.table)?;
-        if self.version != BLOCKS_VERSION {
-            self.out.file.pwrite_all(&self.segment.header.encode_version(Form::Compressed, self.version), 0)?;
-        }
         self.out.sync()?;
         Ok(Index::of_compressed(self.segment.header.clone(), Some(&trailer), self.out.length))
     }
-}
-
-/// Writes the plain form of a segment, and returns its index.
-fn write_plain(segment: &Arc<Segment>, out: &mut Output) -> io::Result<Index> {
-    const WRITE_BYTES: usize = 1 << 20;
-    let (header, next_offset) = (&segment.header, segment.next_offset());
-    let mut reader = Reader::at(Arc::new(out.view.of_segments(vec![segment.clone()])), segment.base_offset());
-    let (mut index, mut buffer) = (Index::new(header.clone(), 0), header.encode().to_vec());
-    while let Some(item) = reader.read_before(next_offset).map_err(|failed| failed.error)? {
-        let Item::Record(record) = item else { continue };
-        // After a gap in the offsets, a reader expects as much unreadable space as the missing records would take.
-        buffer.resize(buffer.len() + index.skip_to(record.offset) as usize, 0);
-        let start = buffer.len();
-        encode(&mut buffer, &record.to_record(), record.offset, header.epoch, header.name.salt);
-        index.add(&record, out.length + start as u64, buffer.len() - start);
-        if buffer.len() >= WRITE_BYTES {
-            out.write(&buffer)?;
-            buffer.clear();
-        }
-    }
-    buffer.resize(buffer.len() + index.skip_to(next_offset) as usize, 0);
-    out.write(&buffer)?;
-    out.sync()?;
-    Ok(index)
 }
 
 /// The temporary file that will replace a segment. It is deleted when dropped.

@@ -8,8 +8,7 @@
 //!   they arrive. It runs a single job itself, because it would only wait for the thread.
 //! - **Overload**: a flood without rows gets a share of the writer's time. Records beyond that are written plain.
 //!   Frames make a block larger, so they are left to the compression thread while the disk is behind.
-//! - **Invariant**: only a segment that was created as [`Form::Mixed`] gets blocks, and only one with format 6 gets
-//!   frames. Until a log needs either, it therefore stays readable by releases that do not know them.
+//! - **Invariant**: only a segment that was created as [`Form::Mixed`] gets blocks.
 
 use std::io;
 use std::sync::Arc;
@@ -25,9 +24,7 @@ use super::unwritten::encoded_records;
 use super::view::View;
 use crate::error::StorageError;
 use crate::format::rows::{FramePrinter, record_count};
-use crate::format::{
-    BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockEncoder, BlockHeader, FRAMES_VERSION, Form, HEADER_BYTES, SegmentHeader,
-};
+use crate::format::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockEncoder, BlockHeader, Form, HEADER_BYTES, SegmentHeader};
 
 /// The smallest flood.
 const FLOOD_BYTES: usize = 128 << 10;
@@ -43,8 +40,6 @@ pub(super) struct Encoding {
     pub flood_bytes: usize,
     /// Created for the first block. From then on, new segments may contain blocks.
     pool: Option<Pool<Encoder>>,
-    /// Set for the first block with frames. From then on, new segments may contain them.
-    has_frames: bool,
     /// The time that encoding may take, as of `updated`.
     credit_ns: i64,
     updated: Instant,
@@ -53,14 +48,7 @@ pub(super) struct Encoding {
 
 impl Default for Encoding {
     fn default() -> Self {
-        Self {
-            flood_bytes: usize::MAX,
-            pool: None,
-            has_frames: false,
-            credit_ns: BURST_NS,
-            updated: Instant::now(),
-            spare: Vec::new(),
-        }
+        Self { flood_bytes: usize::MAX, pool: None, credit_ns: BURST_NS, updated: Instant::now(), spare: Vec::new() }
     }
 }
 
@@ -69,13 +57,9 @@ impl Encoding {
         self.pool.is_some()
     }
 
-    /// Encodes the header of a new segment, in the oldest format that can hold what the log has written so far.
+    /// Encodes the header of a new segment, which is plain until the log has needed a block.
     pub fn encode_header(&self, header: &SegmentHeader) -> [u8; HEADER_BYTES] {
-        match (self.has_started(), self.has_frames) {
-            (false, _) => header.encode(),
-            (true, false) => header.encode_as(Form::Mixed),
-            (true, true) => header.encode_version(Form::Mixed, FRAMES_VERSION),
-        }
+        header.encode_as(if self.has_started() { Form::Mixed } else { Form::Plain })
     }
 
     fn has_credit(&mut self) -> bool {
@@ -94,8 +78,6 @@ struct Job {
     /// The header of each block, and the size of its records.
     blocks: Vec<(BlockHeader, usize)>,
     bytes: Vec<u8>,
-    /// Whether any of the blocks has frames.
-    has_frames: bool,
     /// Whether the blocks have all records. They end before one that is not an event.
     is_complete: bool,
     error: Option<io::Error>,
@@ -129,7 +111,6 @@ impl Encoder {
             (self.encoder.take().map_or_else(BlockEncoder::new, Ok)?, all().peekable(), 0);
         job.blocks.clear();
         job.bytes.clear();
-        job.has_frames = false;
         loop {
             let (start, mut record_bytes) = (job.bytes.len(), 0);
             let mut count = 0;
@@ -141,7 +122,6 @@ impl Encoder {
             }
             if job.allows_frames && encoder.is_final() {
                 encoder.use_frames();
-                job.has_frames |= encoder.has_whole_frames();
             }
             job.bytes.resize(start + BLOCK_HEADER_BYTES, 0);
             let Some(header) = encoder.finish(Packing::Quick, &mut job.bytes)? else { break };
@@ -168,10 +148,6 @@ impl EventLog {
     pub fn compress_floods(&mut self) {
         self.encoding.flood_bytes = FLOOD_BYTES;
     }
-
-    /// Does nothing.
-    #[deprecated(note = "the log no longer uses direct I/O")]
-    pub fn allow_direct_writes(&mut self) {}
 
     pub(super) fn has_unwritten_rows(&self) -> bool {
         self.written_offset < self.rows_end
@@ -235,10 +211,6 @@ impl EventLog {
         job.error
             .take()
             .map_or(Ok(()), |error| Err(StorageError::new(&self.files.directory, "encode a block", error)))?;
-        if job.has_frames && !self.encoding.has_frames {
-            self.roll()?;
-            self.encoding.has_frames = true;
-        }
         let (mut rest, segment_bytes) = (&job.bytes[..], self.options.segment_bytes);
         for (header, record_bytes) in &job.blocks {
             let block;

@@ -393,11 +393,6 @@ impl EventLog {
         segment.abandon(index);
     }
 
-    #[deprecated(note = "use `abandon_unsynced`")]
-    pub fn give_in(&mut self, now: Nanos) -> u64 {
-        self.abandon_unsynced(now)
-    }
-
     /// Makes a final attempt to write and sync all records after a failure. If it fails, discards the records that are
     /// not durable and returns their count, which the caller must report as lost. Their offsets are reused, since no
     /// reader has seen them.

@@ -4,7 +4,7 @@
 //! written only after the records are synced, so a segment with an index file does not need to be scanned at startup. A
 //! missing or corrupt index is rebuilt. A compressed segment has no index file.
 
-use super::super::format::{BlockHeader, Contents, HEADER_BYTES, RECORD_BYTES_MIN, RecordView, SegmentHeader};
+use super::super::format::{BlockHeader, Contents, HEADER_BYTES, RecordView, SegmentHeader};
 use super::super::topics::TopicSet;
 
 /// Distance between index entries, in bytes. It is about the size of one read, so a denser index would not save any
@@ -131,17 +131,6 @@ impl Index {
     /// Returns a lower and an upper bound for the timestamps of the records.
     pub(super) const fn time_bounds(&self) -> (u64, u64) {
         (self.first_time_ns.saturating_sub(self.step_back_ns), self.last_time_ns)
-    }
-
-    /// Marks the offsets before `offset` that the index lacks as lost. Returns the size of the corrupt range that
-    /// replaces them in the file.
-    pub(super) fn skip_to(&mut self, offset: u64) -> u64 {
-        let bytes = offset.saturating_sub(self.next_offset) * RECORD_BYTES_MIN as u64;
-        if bytes > 0 {
-            self.quarantined.push(Quarantined { position: self.end, bytes, from: self.next_offset, until: offset });
-            (self.end, self.next_offset) = (self.end + bytes, offset);
-        }
-        bytes
     }
 
     /// Adds a record and its topic to the index.

@@ -40,8 +40,6 @@ pub(super) struct MergeJob {
 #[derive(Default)]
 pub(super) struct Blocks {
     pub finished: Vec<EncodedBlock>,
-    /// Whether any of them has frames.
-    pub has_frames: bool,
     /// The buffer of a block that has been written.
     pub spare: Vec<u8>,
     /// That of a source that has been merged, which is much smaller under a light load.
@@ -86,15 +84,13 @@ impl MergeJob {
 pub(super) struct Merger {
     /// They are created for the first job, and again after an error.
     buffers: Option<Box<Buffers>>,
-    /// Whether to write segment format 5, for an earlier release.
-    avoids_frames: bool,
 }
 
 impl Worker for Merger {
     type Job = MergeJob;
 
     fn fork(&self) -> Self {
-        Self { buffers: None, ..*self }
+        Self::default()
     }
 
     fn run(&mut self, job: &mut MergeJob) {
@@ -104,10 +100,6 @@ impl Worker for Merger {
 }
 
 impl Merger {
-    pub const fn without_frames() -> Self {
-        Self { buffers: None, avoids_frames: true }
-    }
-
     /// Merges the sources that a job has so far. The same merger must then run the job.
     pub fn add_sources(&mut self, job: &mut MergeJob) {
         self.attempt(job, |buffers, job| job.sources.drain(..).try_for_each(|it| buffers.add(it, &mut job.blocks)));
@@ -115,7 +107,7 @@ impl Merger {
 
     fn attempt(&mut self, job: &mut MergeJob, step: impl FnOnce(&mut Buffers, &mut MergeJob) -> io::Result<()>) {
         if job.error.is_none() {
-            let buffers = self.buffers.take().map_or_else(|| Buffers::new(!self.avoids_frames), Ok);
+            let buffers = self.buffers.take().map_or_else(Buffers::new, Ok);
             job.error =
                 buffers.and_then(|mut buffers| step(&mut buffers, job).map(|()| self.buffers = Some(buffers))).err();
         }
@@ -123,7 +115,6 @@ impl Merger {
 }
 
 struct Buffers {
-    uses_frames: bool,
     /// Turns plain records into blocks, which are then merged like the others.
     splitter: BlockEncoder,
     decoded: Records,
@@ -136,10 +127,9 @@ struct Buffers {
 }
 
 impl Buffers {
-    fn new(uses_frames: bool) -> io::Result<Box<Self>> {
+    fn new() -> io::Result<Box<Self>> {
         let (decoded, source, digest, result, filter) = Default::default();
         Ok(Box::new(Self {
-            uses_frames,
             splitter: BlockEncoder::new()?,
             decoded,
             source,
@@ -171,7 +161,7 @@ impl Buffers {
             if !self.splitter.is_full() && range.end < records.bytes.len() {
                 continue;
             }
-            if self.uses_frames && self.splitter.is_final() {
+            if self.splitter.is_final() {
                 self.splitter.use_frames();
             }
             self.source.body.clear();
@@ -191,11 +181,8 @@ impl Buffers {
     fn add_source(&mut self, header: BlockHeader, out: &mut Blocks) -> io::Result<()> {
         self.source.load_lists().ok_or_else(|| malformed(&header))?;
         let is_compressed = self.source.body.first() != Some(&BODY_VERSION) || head_bytes(&self.source.body).is_some();
-        let needs_change = match self.source.has_frames() {
-            true => !self.uses_frames,
-            false => self.uses_frames && self.source.suits_frames(),
-        };
-        let is_kept = is_compressed && !self.source.columns.has_columns() && !needs_change;
+        let lacks_frames = !self.source.has_frames() && self.source.suits_frames();
+        let is_kept = is_compressed && !self.source.columns.has_columns() && !lacks_frames;
         if is_kept || !self.append_source(&header)? {
             self.finish(out)?;
             if is_kept || !self.append_source(&header)? {
@@ -212,9 +199,7 @@ impl Buffers {
 
     fn finish(&mut self, out: &mut Blocks) -> io::Result<()> {
         self.result.body.clear();
-        if self.uses_frames {
-            self.merged.use_frames();
-        }
+        self.merged.use_frames();
         let Some(header) = self.merged.finish(Packing::Compressed, &mut self.result.body)? else { return Ok(()) };
         let mut digest = Digest::default();
         self.result
@@ -246,7 +231,6 @@ fn with_filter(
         filter.finish(header.body_checksum, body_bytes / FILTER_DIVISOR, &mut bytes);
     }
     let filter_bytes = (bytes.len() - BLOCK_HEADER_BYTES - body_bytes) as u32;
-    out.has_frames |= block.has_frames();
     out.finished.push((BlockHeader { filter_bytes, ..header }, bytes));
     Ok(())
 }

@@ -50,12 +50,11 @@ mod unwritten;
 mod view;
 
 pub use append::{Appended, Refused};
-#[doc(hidden)]
 pub use catalog::survey_ahead;
 pub(crate) use compress::CompressionBuffers;
 pub(crate) use compressed::trailer;
 pub use event_log::{EventLog, LogCounts, Recovery};
-pub use eventstream_core::log_options::{Fsync, LogOptions};
+use eventstream_core::log_options::{Fsync, LogOptions};
 pub(crate) use expected::expected_start;
 pub(crate) use files::write_index;
 pub use index::{INDEX_INTERVAL_BYTES, Index, Quarantined};

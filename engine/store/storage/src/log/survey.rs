@@ -166,7 +166,6 @@ impl Survey {
     }
 
     /// Like [`of_live`](Self::of_live), and passes the size of each segment that it has examined to `progress`.
-    #[doc(hidden)]
     pub fn with_progress(
         disk: &dyn Disk,
         directory: &Path,
@@ -178,7 +177,6 @@ impl Survey {
     }
 
     /// Opens only the segments that the stream's catalog lacks. The others are only in the [view](Self::into_view).
-    #[doc(hidden)]
     pub fn with_catalog(disk: &dyn Disk, directory: &Path, stream: &str, is_live: bool) -> Result<Self, StorageError> {
         Surveyor { disk, directory, stream, trust: Trust::Indexes, is_live, progress: &drop }
             .run(catalog::load(disk, directory, stream))

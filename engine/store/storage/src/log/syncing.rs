@@ -60,11 +60,6 @@ impl EventLog {
         }
     }
 
-    #[deprecated(note = "use `expedite_sync`")]
-    pub fn press(&mut self, now: Nanos) {
-        self.expedite_sync(now);
-    }
-
     /// Returns the histogram of successful sync durations, in nanoseconds. The caller must not record to it.
     pub fn sync_took_ns(&self) -> Histogram {
         self.sync_took_ns.clone()

@@ -304,7 +304,6 @@ impl View {
     }
 
     /// Lets the stream use threads on `cpus` for its blocks. They start when they are first needed.
-    #[doc(hidden)]
     pub fn set_pool(&self, thread_count: usize, cpus: Vec<u32>) {
         let _ = self.pool.set((thread_count, cpus));
     }

@@ -12,9 +12,9 @@ use super::*;
 use crate::directory::Owner;
 use crate::disk::{Disk, FaultyDisk};
 use crate::feed::{LogProducer, feed};
-use crate::log::{Item, LogOptions, Start};
-use crate::streams::StreamSpecs;
+use crate::log::{Item, Start};
 use crate::testing::frame;
+use eventstream_core::log_options::{LogOptions, StreamSpecs};
 
 const LINGER_NS: Nanos = 5_000_000;
 const TIMEOUT: Duration = Duration::from_secs(20);

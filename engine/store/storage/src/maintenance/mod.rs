@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use eventstream_core::runtime::confine;
 use eventstream_core::runtime::threads::{self, ThreadWork};
-pub use eventstream_core::storage_report::StorageReport;
+use eventstream_core::storage_report::StorageReport;
 
 use super::error::StorageError;
 use super::inventory::AcceptedOffsets;
@@ -194,18 +194,9 @@ pub struct Maintenance {
 }
 
 impl Maintenance {
-    pub fn start(spec: MaintenanceSpec) -> io::Result<Self> {
-        Self::start_with(spec, Vec::new())
-    }
-
-    /// Like [`start`](Self::start), but also checks `other_views` for corrupt or missing data.
-    pub fn start_with(spec: MaintenanceSpec, other_views: Vec<Arc<View>>) -> io::Result<Self> {
-        Self::start_when(spec, other_views, || true)
-    }
-
-    /// Like [`start_with`](Self::start_with), but changes no file until `is_allowed` returns `true`.
-    #[doc(hidden)]
-    pub fn start_when(
+    /// Starts the threads, which also check `other_views` for corrupt or missing data. They change no file until
+    /// `is_allowed` returns `true`.
+    pub fn start(
         spec: MaintenanceSpec,
         other_views: Vec<Arc<View>>,
         is_allowed: impl Fn() -> bool + Send + 'static,

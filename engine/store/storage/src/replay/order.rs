@@ -23,9 +23,8 @@ pub struct ReplayStatus {
     /// Number of dead letters returned to their consumer groups.
     #[serde(default)]
     pub returned: u64,
-    /// The UNIX time at which the replay began, which identifies it. It is 0 if this run has had no replay, and `None`
-    /// in the response of an older engine.
-    pub began_ns: Option<u64>,
+    /// The UNIX time at which the replay began, which identifies it. It is 0 if this run has had no replay.
+    pub began_ns: u64,
     /// Whether a shutdown or a read error has kept the replay from reaching all matching dead letters.
     #[serde(default)]
     pub is_interrupted: bool,

@@ -7,10 +7,10 @@ use tempfile::TempDir;
 
 use super::super::directory::Owner;
 use super::super::format::Record;
-use super::super::log::{Fsync, LogOptions, Start};
-use super::super::streams::StreamSpec;
+use super::super::log::Start;
 use super::super::testing::{SmallDisk, frame, scratch};
 use super::*;
+use eventstream_core::log_options::{Fsync, LogOptions, StreamSpec};
 
 const SECOND: u64 = 1_000_000_000;
 const HOUR: u64 = 3600 * SECOND;

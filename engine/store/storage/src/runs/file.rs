@@ -17,14 +17,14 @@ const FORMAT: u32 = 1;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RunsFile {
     format: u32,
-    /// Whether an engine has recorded a run, and not only imports.
-    pub(super) has_engine_run: bool,
+    /// Unused. 0.5.0 requires the key, and reads this file when it resumes after a failed takeover.
+    has_engine_run: bool,
     pub(super) streams: BTreeMap<String, StreamRuns>,
 }
 
 impl RunsFile {
     pub(super) fn new() -> Self {
-        Self { format: FORMAT, has_engine_run: false, streams: BTreeMap::new() }
+        Self { format: FORMAT, has_engine_run: true, streams: BTreeMap::new() }
     }
 
     /// Returns `None` if no run has been recorded yet, and a description of the fault if the file is lost.

@@ -1,8 +1,8 @@
 //! Records which run wrote each event, so that copies of a data directory never give different events the same key.
 //!
 //! Each start of the engine, and each import, is a run with a random id. A bridge keys an event by that id and the
-//! event's position. Older bridges use the log's identity instead. The offsets that such a bridge may have seen are
-//! therefore *pinned* to the identity for its consumer, and an upgraded bridge repeats the same keys.
+//! event's position. A stored list can also *pin* a consumer's offsets to the log's identity, under which a bridge of
+//! 0.1.0 may have written them.
 //!
 //! - **Threads**: the startup thread begins a run, the delivery agent updates the consumers, and the log writer
 //!   finishes the run.
@@ -46,8 +46,6 @@ pub struct Runs {
     identity: String,
     /// The id of the current run.
     id: String,
-    /// Whether the previous engine was a release without runs.
-    was_rolled_back: bool,
     state: Mutex<RunsState>,
 }
 
@@ -94,14 +92,12 @@ impl Runs {
         });
         let (was_lost, saved) = (read.is_err(), read.unwrap_or_default());
         let file = saved.clone().unwrap_or_else(RunsFile::new);
-        let was_rolled_back =
-            file.has_engine_run && source_identity.is_none() && last.as_ref().is_some_and(|run| run.runs.is_none());
         let known_id = last.and_then(|run| Some(run.runs?.unrecorded_id)).or(source_identity);
         let unrecorded_id = if was_lost { random_id() } else { known_id.unwrap_or_else(|| identity.clone()) };
         let last_id = file.streams.values().filter_map(StreamRuns::last_id).fold(identity.as_str(), Ord::max);
         let id = if is_first_run { identity.clone() } else { id_after(last_id) };
         let state = RunsState { file, saved, unrecorded_id, views: Vec::new(), save_at: None, is_failing: false };
-        Self { directory: path.to_owned(), has_failed_sync, identity, id, was_rolled_back, state: Mutex::new(state) }
+        Self { directory: path.to_owned(), has_failed_sync, identity, id, state: Mutex::new(state) }
     }
 
     fn lock(&self) -> MutexGuard<'_, RunsState> {
@@ -124,7 +120,6 @@ impl Runs {
         let mut state = self.lock();
         let (had_file, mut has_unrecorded) = (state.saved.is_some(), false);
         views.for_each(|view| has_unrecorded |= state.begin(view, &self.id));
-        state.file.has_engine_run = true;
         let is_saved = self.save(&mut state).is_ok();
         if is_saved || !has_unrecorded {
             state.unrecorded_id.clone_from(&self.id);
@@ -139,7 +134,7 @@ impl Runs {
         self.save(&mut state)
     }
 
-    /// Records the end of the run, after the streams are closed. Only a rollback needs that, so errors are just logged.
+    /// Records the end of the run, after the streams are closed. The next start can do without it, so errors are only logged.
     pub fn finish(&self) {
         let state = &mut *self.lock();
         for view in &state.views {
@@ -177,7 +172,7 @@ impl Runs {
     /// Returns the first offset and the id of each range of a stream, for a member that has requested them.
     pub fn ids_for(&self, stream: &str, consumer: &str) -> Vec<(u64, String)> {
         let mut ids = Vec::new();
-        self.update(stream, consumer, |runs, _| {
+        self.update(stream, consumer, |runs| {
             runs.consumers.entry(consumer.to_owned()).or_default().uses_runs = true;
             ids = runs.ids_for(consumer);
         });
@@ -186,34 +181,19 @@ impl Runs {
 
     /// Returns whether a consumer's latest member has requested the ids.
     pub fn are_used_by(&self, stream: &str, consumer: &str) -> bool {
-        self.lock().stream(stream).is_some_and(|(runs, _)| runs.consumers.get(consumer).is_some_and(|it| it.uses_runs))
+        self.lock().stream(stream).is_some_and(|runs| runs.consumers.get(consumer).is_some_and(|it| it.uses_runs))
     }
 
-    /// Records that a member which keys events by the log's identity may receive all offsets starting at `from`.
-    pub fn pin(&self, stream: &str, consumer: &str, from: u64) {
-        self.update(stream, consumer, |runs, _| runs.pin(consumer, from, &self.identity));
-    }
-
-    /// Records that the last such member has left. That need not be on disk until another member requests the ids.
-    pub fn close_pins(&self, stream: &str, consumer: &str) {
-        if let Some((runs, end)) = self.lock().stream(stream) {
-            runs.consumers.entry(consumer.to_owned()).and_modify(|keys| keys.close_pins(end));
-        }
-    }
-
-    /// Pins an existing consumer's unacknowledged events after a rollback, during which no pins were recorded.
-    pub fn restore_consumer(&self, stream: &str, consumer: &str, from: u64) {
-        self.update(stream, consumer, |runs, end| {
-            if self.was_rolled_back && !runs.consumers.get(consumer).is_some_and(|keys| keys.uses_runs) {
-                runs.pin(consumer, from, &self.identity);
-                runs.consumers.entry(consumer.to_owned()).and_modify(|keys| keys.close_pins(end));
-            }
+    /// Records that a consumer's latest member has not requested the ids.
+    pub fn note_unused_by(&self, stream: &str, consumer: &str) {
+        self.update(stream, consumer, |runs| {
+            runs.consumers.entry(consumer.to_owned()).and_modify(|keys| keys.uses_runs = false);
         });
     }
 
     /// Forgets a stream's deleted consumers once there are too many.
     pub fn forget_deleted(&self, stream: &str, existing: impl ExactSizeIterator<Item = String>) {
-        if let Some((runs, _)) = self.lock().stream(stream)
+        if let Some(runs) = self.lock().stream(stream)
             && runs.consumers.len() > existing.len() + DELETED_CONSUMERS_MAX
         {
             let existing: BTreeSet<_> = existing.collect();
@@ -221,11 +201,11 @@ impl Runs {
         }
     }
 
-    /// Calls `change` with a stream's runs and end offset. Schedules a save if the consumer then differs from the disk.
-    fn update(&self, stream: &str, consumer: &str, change: impl FnOnce(&mut StreamRuns, u64)) {
+    /// Calls `change` with a stream's runs. Schedules a save if the consumer then differs from the disk.
+    fn update(&self, stream: &str, consumer: &str, change: impl FnOnce(&mut StreamRuns)) {
         let state = &mut *self.lock();
-        let Some((runs, end)) = state.stream(stream) else { return };
-        change(runs, end);
+        let Some(runs) = state.stream(stream) else { return };
+        change(runs);
         let [current, saved] =
             [Some(&state.file), state.saved.as_ref()].map(|file| file?.streams.get(stream)?.consumers.get(consumer));
         if current != saved {
@@ -241,8 +221,7 @@ impl RunsState {
         self.file.streams.entry(view.stream.clone()).or_default().begin(&view, &self.unrecorded_id, id)
     }
 
-    fn stream(&mut self, name: &str) -> Option<(&mut StreamRuns, u64)> {
-        let view = self.views.iter().find(|view| view.stream == name)?;
-        Some((self.file.streams.get_mut(name)?, view.end_offset()))
+    fn stream(&mut self, name: &str) -> Option<&mut StreamRuns> {
+        self.file.streams.get_mut(name).filter(|_| self.views.iter().any(|view| view.stream == name))
     }
 }

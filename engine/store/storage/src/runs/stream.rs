@@ -31,12 +31,10 @@ pub(super) struct ConsumerKeys {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Pin {
     from: u64,
-    /// [`OPEN`] while such a member is connected.
+    /// It is `u64::MAX` if the member was connected when its run stopped.
     until: u64,
     identity: String,
 }
-
-const OPEN: u64 = u64::MAX;
 
 impl StreamRuns {
     /// Starts the run `id` at the end of the stream. Events after the last recorded run get `unrecorded_id`. Returns
@@ -80,24 +78,12 @@ impl StreamRuns {
         (self.epoch, self.end_offset) = (view.last_epoch(), Some(view.end_offset()));
     }
 
-    /// Makes `identity` a consumer's id for all offsets starting at `from`, until its pins are closed.
-    pub fn pin(&mut self, consumer: &str, from: u64, identity: &str) {
-        if !self.consumers.contains_key(consumer) && self.ids.values().all(|id| id == identity) {
-            return;
-        }
-        let keys = self.consumers.entry(consumer.to_owned()).or_default();
-        keys.uses_runs = false;
-        let adjacent = keys.pins.pop_if(|last| last.identity == identity && last.until >= from);
-        let from = adjacent.map_or(from, |last| last.from.min(from));
-        keys.pins.push(Pin { from, until: OPEN, identity: identity.to_owned() });
-    }
-
     /// Returns the first offset and the id of each range, for one consumer.
     pub fn ids_for(&self, consumer: &str) -> Vec<(u64, String)> {
         let mut ids = self.ids.clone();
         let first = ids.first_key_value().map_or(0, |(first, _)| *first);
         for Pin { from, until, identity } in self.consumers.get(consumer).into_iter().flat_map(|keys| &keys.pins) {
-            let next = ids.range(..=*until).next_back().filter(|_| *until != OPEN).map(|(_, id)| (*until, id.clone()));
+            let next = ids.range(..=*until).next_back().map(|(_, id)| (*until, id.clone()));
             ids.retain(|offset, _| !(*from..*until).contains(offset));
             ids.insert(first.max(*from), identity.clone());
             ids.extend(next);
@@ -110,7 +96,7 @@ impl StreamRuns {
 
 impl ConsumerKeys {
     /// Limits the pins to the offsets before `end`.
-    pub fn close_pins(&mut self, end: u64) {
+    fn close_pins(&mut self, end: u64) {
         self.pins.retain(|pin| pin.from < end);
         self.pins.iter_mut().for_each(|pin| pin.until = pin.until.min(end));
     }

@@ -1,6 +1,7 @@
 use std::fs;
 
 use eventstream_core::frame::Class;
+use serde_json::json;
 use tempfile::TempDir;
 
 use super::*;
@@ -8,10 +9,11 @@ use crate::directory::{DataDirectory, Owner};
 use crate::disk::{Disk, RealDisk};
 use crate::format::Record;
 use crate::inventory::faulty_files;
-use crate::log::{EventLog, Fsync, LogOptions};
+use crate::log::EventLog;
 use crate::losses::record_lost_files;
 use crate::testing::frame;
 use crate::{backup, run_loader};
+use eventstream_core::log_options::{Fsync, LogOptions};
 
 /// The storage of an engine with the stream `s`. Dropping it is a crash.
 struct Engine {
@@ -91,33 +93,27 @@ fn runs_without_events_and_deleted_consumers_are_forgotten() {
     Engine::start(dir.path()).stop(false);
     let engine = Engine::start(dir.path());
     assert_eq!(engine.runs().ids_for("s", "c"), [(3, last), (4, engine.id())]);
-    (0..=DELETED_CONSUMERS_MAX).for_each(|name| engine.runs().pin("s", &name.to_string(), 0));
+    (0..=DELETED_CONSUMERS_MAX).for_each(|name| drop(engine.ids(&name.to_string())));
     engine.runs().forget_deleted("s", ["7".to_owned()].into_iter());
     assert!(engine.runs().lock().file.streams["s"].consumers.keys().eq(["7"]));
 }
 
 #[test]
-fn only_the_events_that_an_older_bridge_may_have_seen_keep_the_identity() {
+fn stored_pins_give_a_consumers_offsets_the_identity() {
     let dir = TempDir::new().unwrap();
     let identity = &*Engine::start(dir.path()).stop(true);
-    let engine = Engine::start(dir.path()).append();
-    ["left", "connected"].into_iter().for_each(|consumer| engine.runs().pin("s", consumer, 0));
-    engine.runs().close_pins("s", "left");
-    engine.ids("new");
-    engine.runs().save_if_due();
-    let second = &*engine.append().stop(false);
+    let engine = Engine::start(dir.path()).append().append();
+    // One member left after the first event, and the other was connected until the crash.
+    let pinned = |until: u64| json!({"uses_runs": false, "pins": [{"from": 0, "until": until, "identity": identity}]});
+    let consumers = serde_json::from_value(json!({"left": pinned(1), "connected": pinned(u64::MAX)})).unwrap();
+    engine.runs().lock().stream("s").unwrap().consumers = consumers;
+    engine.runs().save(&mut engine.runs().lock()).unwrap();
+    let second = &*engine.stop(false);
     let third = &*Engine::start(dir.path()).append().stop(true);
     let engine = Engine::start(dir.path());
-    engine.runs().restore_consumer("s", "left", 0);
     assert_eq!(engine.ids("left"), [identity, second, third]);
     assert_eq!(engine.ids("connected"), [identity, identity, third]);
-    engine.stop(true);
-
-    Engine::of_release(dir.path(), false).stop(true);
-    let engine = Engine::start(dir.path());
-    ["new", "unknown"].into_iter().for_each(|consumer| engine.runs().restore_consumer("s", consumer, 1));
     assert_eq!(engine.ids("new"), [second, second, third]);
-    assert_eq!(engine.ids("unknown"), [second, identity, identity]);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use eventstream_record::PayloadFilter;
 use super::super::client_request::ClientRequest;
 use super::super::frames::Refusal;
 use super::super::link::ConnectionKey;
-use super::super::request::{Refused, Request};
+use super::super::request::Refused;
 use super::DeliveryAgent;
 
 const LOG_TARGET: &str = "eventstream::subscribe::agent::compiling";
@@ -149,8 +149,5 @@ fn is_quick(text: &str) -> bool {
 }
 
 fn is_ack(request: &ClientRequest) -> bool {
-    matches!(
-        request,
-        ClientRequest::Released(Request::Done { .. }) | ClientRequest::Reject { .. } | ClientRequest::Working { .. }
-    )
+    matches!(request, ClientRequest::Done { .. } | ClientRequest::Reject { .. } | ClientRequest::Working { .. })
 }

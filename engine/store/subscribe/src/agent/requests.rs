@@ -18,8 +18,8 @@ use super::super::filter::MeteredFilter;
 use super::super::frames::{self, Count, Refusal};
 use super::super::link::{ConnectionKey, Message, NameCommand};
 use super::super::matcher::Place;
-use super::super::request::{Refused, Request, StartFrom, Subscribe};
-use super::super::resume::{self, ResumePositions};
+use super::super::request::{Refused, StartFrom, Subscribe};
+use super::super::resume;
 use super::DeliveryAgent;
 use super::permissions::check_permissions;
 
@@ -60,9 +60,6 @@ impl DeliveryAgent {
                     keep_alive(client.tcp());
                     self.clients.insert(connection, client);
                 }
-                Message::Asked { connection, at_byte, asked } => {
-                    self.receive(connection, at_byte, asked.map(ClientRequest::Released));
-                }
                 Message::Requested { connection, at_byte, request } => self.receive(connection, at_byte, request),
                 Message::Announced { connection, notices } => {
                     if let Some(client) = self.clients.get_mut(&connection) {
@@ -94,16 +91,10 @@ impl DeliveryAgent {
             Err((sub, _)) => *sub,
         };
         let answered = match asked {
-            Ok(ClientRequest::Released(Request::Subscribe(subscribe))) => {
-                self.subscribe(connection, &subscribe, filter, false, None)
-            }
-            Ok(ClientRequest::TakeOver(subscribe)) => self.subscribe(connection, &subscribe, filter, true, None),
-            Ok(ClientRequest::Resume(subscribe, positions)) => {
-                self.subscribe(connection, &subscribe, filter, false, Some(&positions))
-            }
-            Ok(ClientRequest::Released(Request::Unsubscribe(sub))) => self.unsubscribe(connection, sub),
-            Ok(ClientRequest::Released(Request::Count(sub))) => self.count(connection, sub),
-            Ok(ClientRequest::Released(Request::Done { sub, offsets })) => {
+            Ok(ClientRequest::Subscribe(subscribe)) => self.subscribe(connection, &subscribe, filter),
+            Ok(ClientRequest::Unsubscribe(sub)) => self.unsubscribe(connection, sub),
+            Ok(ClientRequest::Count(sub)) => self.count(connection, sub),
+            Ok(ClientRequest::Done { sub, offsets }) => {
                 let is_durable = self.durable.done((connection, sub), &offsets, self.now);
                 self.consumer_result(connection, sub, is_durable)
             }
@@ -146,8 +137,6 @@ impl DeliveryAgent {
         connection: ConnectionKey,
         asked: &Subscribe,
         filter: Option<PayloadFilter>,
-        takes_over: bool,
-        positions: Option<&ResumePositions>,
     ) -> Result<(), Refusal> {
         let has_memory = self.check_memory();
         let Some(client) = self.clients.get_mut(&connection) else { return Ok(()) };
@@ -181,7 +170,7 @@ impl DeliveryAgent {
             MeteredFilter::new(filter, share)
         });
         if asked.kept.is_some() {
-            return self.subscribe_durable(connection, asked, filter.as_ref(), takes_over);
+            return self.subscribe_durable(connection, asked, filter.as_ref());
         }
         let is_live = asked.from == StartFrom::Live && asked.stream.is_none();
         let default = if is_live { [true; 3] } else { self.spec.logged };
@@ -193,9 +182,9 @@ impl DeliveryAgent {
             return Err(Refusal::new("no_log", message));
         }
         let follows = has_log && wants_logged(classes);
-        let (payload_filter, tags_streams) = (asked.payload_filter.clone(), positions.is_some());
+        let (payload_filter, tags_streams) = (asked.payload_filter.clone(), asked.resume.is_some());
         let kind = Kind { sub, filter: asked.filter.clone(), payload_filter, classes, tags_streams };
-        let open = || resume::open_cursor(&self.spec.streams, asked, &kind, positions, &self.durable);
+        let open = || resume::open_cursor(&self.spec.streams, asked, &kind, asked.resume.as_ref(), &self.durable);
         let has_cursor = !is_live || (follows && filter.is_some());
         let (mut cursor, starts) = has_cursor.then(open).transpose()?.unzip();
         if let Some(stream) = resume::only_stream(asked)
@@ -256,7 +245,6 @@ impl DeliveryAgent {
         connection: ConnectionKey,
         asked: &Subscribe,
         filter: Option<&MeteredFilter>,
-        takes_over: bool,
     ) -> Result<(), Refusal> {
         let Some(options) = &asked.kept else { return Ok(()) };
         let classes = asked.classes.unwrap_or(self.spec.logged);
@@ -267,7 +255,7 @@ impl DeliveryAgent {
         let mut joined = self.durable.join(key, &joining, self.now, &mut self.counters);
         if joined.as_ref().is_err_and(|refusal| refusal.code == IN_USE) {
             let holder = self.durable.holder(&joining).filter(|(holder, _)| *holder != connection);
-            if self.evict_holder(holder, &options.name, takes_over) {
+            if self.evict_holder(holder, &options.name, asked.take_over) {
                 let joining = Joining { asked, filter, options, classes, streams: &self.spec.streams, user };
                 joined = self.durable.join(key, &joining, self.now, &mut self.counters);
             }

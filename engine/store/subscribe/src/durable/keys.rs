@@ -1,7 +1,6 @@
 //! Provides the log ids by which members key their events. See [`eventstream_storage::runs`].
 //!
-//! - **Invariant**: all members of a consumer give an event the same key, whether or not they have requested the runs.
-//!   The id of an event that a connected member has received does not change.
+//! - **Invariant**: the id of an event that a connected member has received does not change.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,12 +20,6 @@ pub(super) struct EventKeys {
     outdated: Vec<Key>,
 }
 
-impl EventKeys {
-    fn members_with_runs(&self, consumer: &Consumer) -> Vec<Key> {
-        consumer.pending.members().iter().map(|member| member.key).filter(|key| self.members.contains(key)).collect()
-    }
-}
-
 fn name(consumer: &Consumer) -> String {
     format!("{} {}", consumer.kind.as_str(), consumer.name)
 }
@@ -34,10 +27,6 @@ fn name(consumer: &Consumer) -> String {
 impl DurableConsumers {
     pub(super) fn load_keys(&mut self) {
         self.keys.runs = self.store.as_ref().and_then(|store| store.runs());
-        let Some(runs) = &self.keys.runs else { return };
-        for consumer in self.consumers.values() {
-            runs.restore_consumer(&consumer.stream, &name(consumer), consumer.pending.position());
-        }
     }
 
     /// Returns whether the latest member of a local consumer requested the runs, as gateways do.
@@ -54,23 +43,7 @@ impl DurableConsumers {
         let Some((runs, consumer)) = self.keys.runs.as_ref().zip(consumer) else { return };
         runs.forget_deleted(&consumer.stream, self.consumers.values().map(name));
         if !wants_runs {
-            let others = self.keys.members_with_runs(consumer);
-            let from =
-                if others.is_empty() { consumer.pending.position() } else { self.shared_readers.next_of(consumer) };
-            runs.pin(&consumer.stream, &name(consumer), from);
-            self.keys.outdated.extend(others);
-        }
-    }
-
-    /// Records that a member has left the consumer `id`.
-    pub(super) fn remove_member_keys(&mut self, key: Key, id: u32) {
-        let had_runs = self.keys.members.contains(&key);
-        let consumer = self.consumers.get(&id).filter(|consumer| !had_runs && !consumer.is_shared);
-        let Some((runs, consumer)) = self.keys.runs.as_ref().zip(consumer) else { return };
-        let others = self.keys.members_with_runs(consumer);
-        if others.len() == consumer.pending.members().len() {
-            runs.close_pins(&consumer.stream, &name(consumer));
-            self.keys.outdated.extend(others);
+            runs.note_unused_by(&consumer.stream, &name(consumer));
         }
     }
 

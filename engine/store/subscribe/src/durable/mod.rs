@@ -263,7 +263,6 @@ impl DurableConsumers {
             consumer.paused_at = None;
             self.shared_readers.matcher.remove(&consumer.filter, id);
         }
-        self.remove_member_keys(key, id);
         self.save_due.get_or_insert(now + SAVE_AFTER_NS);
         self.has_more = true;
     }

@@ -1,15 +1,15 @@
 mod shared_reader;
 
 use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
+use eventstream_core::log_options::LogOptions;
 use eventstream_metrics::Counters;
 use eventstream_storage::disk::{Disk, FaultyDisk, RealDisk};
 use eventstream_storage::format::Record;
-use eventstream_storage::log::{EventLog, LogOptions};
+use eventstream_storage::log::EventLog;
 use tempfile::TempDir;
 
 use super::super::client::Client;
 use super::super::link::ConnectionKey;
-use super::super::request::{Request, SUBSCRIBE, read};
 use super::super::write_lock::WriteLock;
 use super::*;
 
@@ -72,8 +72,7 @@ impl Fixture {
     }
 
     fn join(&mut self, connection: ConnectionKey, asked: &str) -> Result<(), &'static str> {
-        let asked = read(SUBSCRIBE, asked.as_bytes()).unwrap().unwrap();
-        let Request::Subscribe(asked) = asked else { panic!("{asked:?}") };
+        let asked = crate::request::subscribe(asked.as_bytes()).unwrap();
         let kept = asked.kept.clone().unwrap();
         let joining = Joining {
             asked: &asked,

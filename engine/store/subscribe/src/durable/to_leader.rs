@@ -87,7 +87,7 @@ impl DurableConsumers {
         state.call = None;
         let decode = |bytes: Vec<u8>| {
             let outcomes = serde_json::from_slice::<Vec<bool>>(&bytes).ok().filter(|outcomes| outcomes.len() == count);
-            outcomes.ok_or_else(|| "the leader runs an older version".to_owned())
+            outcomes.ok_or_else(|| "the leader's response is malformed".to_owned())
         };
         match response.and_then(decode) {
             Ok(outcomes) => {

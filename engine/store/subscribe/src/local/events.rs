@@ -14,7 +14,6 @@ use super::incoming::{Frame, Incoming};
 use super::{Delivered, Item, SUB, SubscribeError};
 use crate::client_request::ClientRequest;
 use crate::link::{Message, SubscriptionLink};
-use crate::request::Request;
 
 /// A blocking iterator over the events of a subscription. It finishes when the engine stops. Dropping it closes the
 /// subscription.
@@ -170,7 +169,7 @@ impl EventsHandle {
     /// Acknowledges an event of a durable subscription or consumer group, so that the engine does not redeliver it.
     pub fn done(&self, event: &Delivered) -> Result<(), SubscribeError> {
         let offset = offset_of(event)?;
-        self.send_request(ClientRequest::Released(Request::Done { sub: SUB, offsets: vec![offset] }));
+        self.send_request(ClientRequest::Done { sub: SUB, offsets: vec![offset] });
         Ok(())
     }
 

@@ -15,9 +15,9 @@ use serde_json::{Map, Value, json};
 pub use self::error::SubscribeError;
 pub use self::events::{Events, EventsHandle};
 use self::incoming::Incoming;
+use super::client_request::SUBSCRIBE;
 use super::client_request::{self, ClientRequest, Notices};
 use super::link::{Message, SubscriptionLink};
-use super::request::{Request, SUBSCRIBE};
 use super::write_lock::WriteLock;
 
 /// The first connection key for in-process subscribers, above all keys of TCP connections.
@@ -126,9 +126,7 @@ impl Subscription {
         }
         let request = client_request::read(SUBSCRIBE, Value::Object(more).to_string().as_bytes());
         let mut request = request.ok_or(SubscribeError::Ended)?.map_err(|(_, refusal)| refusal)?;
-        if let ClientRequest::Released(Request::Subscribe(subscribe)) | ClientRequest::TakeOver(subscribe) =
-            &mut request
-        {
+        if let ClientRequest::Subscribe(subscribe) = &mut request {
             // Unlike a TCP client, a local subscriber may pass an empty class list, which matches nothing.
             subscribe.classes = classes;
         }
@@ -174,7 +172,6 @@ pub enum Item {
 }
 
 /// Creates a subscription, and blocks until the engine has accepted it.
-#[doc(hidden)]
 pub fn subscribe(link: &SubscriptionLink, wanted: Subscription) -> Result<Events, SubscribeError> {
     let request = wanted.request()?;
     let socket = |error: std::io::Error| SubscribeError::Socket(format!("cannot create a socket pair: {error}"));

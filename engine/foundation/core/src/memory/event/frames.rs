@@ -93,7 +93,6 @@ impl Frames {
 
     /// Returns a function that is a faster [`bytes`](Self::bytes) for the events that have the slot, the arrival time and
     /// the flags of `first`. It returns `None` for the others.
-    #[doc(hidden)]
     #[inline(always)]
     pub fn bytes_of_alike<'a>(&'a self, first: &Event) -> impl Fn(&'a Event) -> Option<&'a [u8]> + use<'a> {
         let mask = self.slot(first).mask | u64::from(Shape::new(u8::MAX, 0).bits()) << SHAPE_SHIFT;

@@ -26,9 +26,4 @@ impl PoolGauges {
     pub fn defer_leak_check(&self) {
         self.leak_checker.defer_leak_check();
     }
-
-    #[deprecated(note = "use `defer_leak_check`")]
-    pub fn judge_later(&self) {
-        self.defer_leak_check();
-    }
 }

@@ -27,7 +27,6 @@ impl FramePool {
 
     /// Like [`prefetch_positions`](Self::prefetch_positions), for bytes that are only needed after the current burst.
     #[inline(always)]
-    #[doc(hidden)]
     pub fn warm_positions(&self, positions: Range<usize>) {
         self.shared.region.lines(positions).for_each(prefetch_to_l2);
     }

@@ -23,7 +23,6 @@ impl FramePool {
     /// Marks free slots as handed to the kernel, until `indices` is full or only `kept` slots are free. Returns the
     /// number of indices written.
     #[inline]
-    #[doc(hidden)]
     pub fn free_into_kernel(&mut self, indices: &mut [u32], kept: usize) -> usize {
         if self.free.len() < kept + indices.len() {
             self.reclaim();
@@ -63,7 +62,6 @@ impl FramePool {
     ///
     /// Panics if the pool [stores a peer per event](Self::keep_peer_per_event).
     #[inline(always)]
-    #[doc(hidden)]
     pub fn packet_sealer(&mut self) -> PacketSealer<'_> {
         let Self { shared, in_kernel, kernel_count, in_flight, .. } = self;
         // Relaxed: only the owner's thread sets this flag.
@@ -78,7 +76,6 @@ impl FramePool {
 }
 
 /// A packet that is still in the kernel's slot.
-#[doc(hidden)]
 pub struct KernelPacket<'a> {
     /// The whole slot.
     pub bytes: &'a mut [u8],
@@ -89,7 +86,6 @@ pub struct KernelPacket<'a> {
 }
 
 /// The only event in a packet.
-#[doc(hidden)]
 pub struct PacketEvent {
     /// Position of the frame's body in the slot.
     pub offset: u32,
@@ -104,7 +100,6 @@ pub struct PacketEvent {
 
 /// Combines [`FramePool::from_kernel`] and [`FramePool::seal`] for packets with one event. It holds copies of the pool's
 /// fields, because the compiler would otherwise load and check them again after every write to a slot.
-#[doc(hidden)]
 pub struct PacketSealer<'a> {
     shared: &'a PoolShared,
     states: &'a [SlotState],

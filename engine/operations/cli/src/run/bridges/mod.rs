@@ -268,10 +268,8 @@ impl BridgeSupervisor {
         self.report(control);
     }
 
-    /// Reserves no group for an older gateway, which could not claim it.
     fn reserve_reviewed(&mut self, control: &Control) {
-        let claimed = self.review.bridges.iter().filter(|bridge| bridge.reads_all_streams);
-        self.reserve(control, claimed.map(|bridge| bridge.group.clone()).collect());
+        self.reserve(control, self.review.bridges.iter().map(|bridge| bridge.group.clone()).collect());
     }
 
     fn reserve(&mut self, control: &Control, groups: Vec<String>) {
@@ -361,7 +359,7 @@ impl BridgeSupervisor {
                 let reason = "the gateway is not running, or does not respond; see its log";
                 (state.state, state.last_error) = ("down".to_owned(), Some(reason.to_owned()));
             }
-            OwnBridge { group, state, is_unlinked }
+            OwnBridge { group, state }
         };
         let bridges = match is_unlinked {
             true => Vec::from_iter(self.roster.iter().flat_map(|roster| &roster.bridges).map(unknown).map(own)),

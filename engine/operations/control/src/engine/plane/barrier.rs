@@ -10,8 +10,8 @@ use super::{Control, ControlPlane};
 use crate::engine::wait_until;
 
 /// The stage that may still hold such events.
-#[doc(hidden)]
 pub enum LogBarrier {
+    /// The inputs have not read them all yet.
     Inputs,
     /// The queues and backlogs have received all of them by this time.
     Queues(Instant),

@@ -4,6 +4,7 @@ use std::fmt;
 use std::process::{Child, Command};
 use std::sync::Arc;
 
+use eventstream_client::{Error as PublishError, Publisher};
 use eventstream_collect::decoding::DecodingHub;
 use eventstream_config::{Config, Input, refused_file};
 use eventstream_core::runtime::State;
@@ -11,7 +12,7 @@ use eventstream_metrics::{Ledger, MemoryReport, NapiReport, QueueReport, Report}
 use eventstream_replication::NodeLink;
 use eventstream_search::Searches;
 use eventstream_server::access::AccessControl;
-use eventstream_server::publish::{self, PublishError, Publisher};
+use eventstream_server::publish;
 use eventstream_server::tls::{TlsTasks, TlsThreads};
 use eventstream_storage::LetterControl;
 use eventstream_subscribe::{Events, NameControl, SubscribeError, Subscription};
@@ -69,7 +70,6 @@ impl Control {
     }
 
     /// Like [`reload`](Self::reload), but calls `prepare` once the tables are loaded, just before the inputs switch.
-    #[doc(hidden)]
     pub fn reload_after(
         &self,
         mut config: Config,
@@ -113,7 +113,6 @@ impl Control {
     }
 
     /// Returns the link to the local cluster node, or an error if no topic is replicated.
-    #[doc(hidden)]
     pub fn cluster(&self) -> Result<&NodeLink, String> {
         self.0
             .services
@@ -125,11 +124,6 @@ impl Control {
     /// Returns the handle for dead letter commands, or `None` if dead letters are not stored on disk.
     pub fn dead_letters(&self) -> Option<&LetterControl> {
         self.0.services.dead_letters.as_ref()
-    }
-
-    /// Like [`events`](Self::events), but returns the error as a string.
-    pub fn subscribe(&self, wanted: Subscription) -> Result<Events, String> {
-        self.events(wanted).map_err(|error| error.to_string())
     }
 
     /// Creates an in-process subscription to live events or to the event log. Requires `tcp.enabled`, because it uses
@@ -153,53 +147,46 @@ impl Control {
     }
 
     /// Returns the access control state, or `None` if clients do not have to authenticate.
-    #[doc(hidden)]
     pub fn access(&self) -> Option<&Arc<AccessControl>> {
         self.0.services.access.as_ref()
     }
 
-    #[doc(hidden)]
+    /// Returns the shared state of the decoders.
     pub fn decoding(&self) -> &DecodingHub {
         &self.0.services.decoding
     }
 
-    #[doc(hidden)]
+    /// Returns the service that runs searches.
     pub fn searches(&self) -> &Arc<Searches> {
         &self.0.services.searches
     }
 
     /// Returns the admin port's TLS tasks, if it uses TLS.
-    #[doc(hidden)]
     pub fn admin_tls(&self) -> Option<&TlsTasks> {
         self.0.services.admin_tls.as_ref()
     }
 
     /// Starts a process from the control thread, because the sandbox allows that to no other.
-    #[doc(hidden)]
     pub fn spawn(&self, mut command: Command) -> std::io::Result<Child> {
         self.0.on_control_thread(move |_| command.spawn())
     }
 
     /// Returns whether events from the previous run still wait for the disk.
-    #[doc(hidden)]
     pub fn has_inherited_events(&self) -> bool {
         self.0.observers.spools.has_inherited()
     }
 
     /// Sets the states of the bridges in the engine's file.
-    #[doc(hidden)]
     pub fn set_bridges(&self, bridges: Vec<OwnBridge>) {
         self.0.lock().watches.health.bridges.own = bridges;
     }
 
     /// Sets or clears the reason why the configuration file is not in effect.
-    #[doc(hidden)]
     pub fn set_reload_error(&self, error: Option<String>) {
         self.0.lock().watches.health.reload_error = error;
     }
 
     /// Returns `admin.hosts`.
-    #[doc(hidden)]
     pub fn admin_hosts(&self) -> Arc<[String]> {
         self.0.services.admin_hosts.clone()
     }

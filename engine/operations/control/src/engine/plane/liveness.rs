@@ -117,13 +117,11 @@ impl Control {
     }
 
     /// Returns the name of the first thread that has died of a panic.
-    #[doc(hidden)]
     pub fn dead_thread(&self) -> Option<&str> {
         self.0.liveness.dead_thread.get().map(String::as_str)
     }
 
     /// Returns whether no data thread hangs. Does not wait for the control thread.
-    #[doc(hidden)]
     pub fn is_alive(&self) -> bool {
         self.0.liveness.hung_threads().is_empty()
     }

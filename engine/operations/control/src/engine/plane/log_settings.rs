@@ -32,7 +32,6 @@ impl Control {
 
     /// Overrides the log levels until the next reload, and returns the new levels. `text` has the syntax of
     /// `log.level`.
-    #[doc(hidden)]
     pub fn set_log_levels(&self, text: &str) -> Result<String, String> {
         if self.0.log.0.get().is_none() {
             return Err(

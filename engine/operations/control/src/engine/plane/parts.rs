@@ -115,7 +115,6 @@ pub(super) fn certificates(plane: &ControlPlane, guarded: &ControlState) -> Vec<
 impl Control {
     /// Tries to start the parts that are down. Returns whether another attempt is needed. Do not call this during a
     /// reload.
-    #[doc(hidden)]
     pub fn retry_parts(&self) -> bool {
         let running = self.config();
         let mut config = running.clone();
@@ -136,7 +135,6 @@ impl Control {
     }
 
     /// Opens the admin port, unless it lacks its certificate or its users. An error becomes a finding.
-    #[doc(hidden)]
     pub fn listen_for_admin(&self, address: SocketAddr) -> Result<TcpListener, String> {
         // Only the control thread may still bind a privileged port.
         let listener = self.0.on_control_thread(move |plane| {
@@ -150,13 +148,11 @@ impl Control {
     }
 
     /// Sets the certificates that the engine's own gateway uses.
-    #[doc(hidden)]
     pub fn set_gateway_certificates(&self, certificates: &[CertificateReport]) {
         certificates.clone_into(&mut self.0.lock().parts.gateway_certificates);
     }
 
     /// Sets or clears the reason why the port with this configuration key is closed.
-    #[doc(hidden)]
     pub fn set_port_error(&self, key: &'static str, error: Option<String>) {
         let ports = &mut self.0.lock().parts.ports;
         ports.remove(key);

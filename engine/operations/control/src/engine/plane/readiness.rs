@@ -14,19 +14,16 @@ use crate::health;
 
 impl Control {
     /// Returns the directory that holds the event log and dead letters, if they are stored on disk.
-    #[doc(hidden)]
     pub fn data_directory(&self) -> Option<&Path> {
         self.0.run.directory_in_use()
     }
 
     /// Returns whether `storage.directory` no longer leads to the directory in use.
-    #[doc(hidden)]
     pub fn is_data_directory_replaced(&self) -> bool {
         self.0.observers.maintenance.as_ref().is_some_and(|status| status.is_directory_replaced())
     }
 
     /// Returns the current findings. Does not block during a drain, which is then the only finding.
-    #[doc(hidden)]
     pub fn findings(&self) -> Vec<Finding> {
         let Some(mut guarded) = self.lock_unless_draining().filter(|_| self.state() != State::Draining) else {
             return health::findings(&Report { state: State::Draining.name().into(), ..Report::default() });
@@ -39,7 +36,6 @@ impl Control {
     }
 
     /// Returns whether a link is expected back within seconds, after the engine has reset its NIC.
-    #[doc(hidden)]
     pub fn is_link_resetting(&self) -> bool {
         self.0.lock().pipeline.interface.links.is_resetting
     }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use eventstream_config::{Config, diff_reload, refused_move};
 use eventstream_core::clock::unix_now;
-use eventstream_replication::PeerCertificates;
+use eventstream_replication::{PeerCertificates, load_peers};
 use eventstream_server::access::Directory;
-use eventstream_server::tls::{Prepared, TlsStatus, load_peers};
+use eventstream_server::tls::{Prepared, TlsStatus};
 
 use super::restart::connections::read_waiting;
 use super::socket_moves::SocketMoves;
@@ -24,7 +24,6 @@ const LOG_TARGET: &str = "eventstream::engine::shared::reload";
 const INPUTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The outcome of a reload that has been applied.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Reloaded {
     /// The changed settings that need a restart.

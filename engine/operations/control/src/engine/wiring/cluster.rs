@@ -28,7 +28,6 @@ use eventstream_replication::{
     Admission, AdmissionSpec, ENTRY_BYTES_MIN, FailedIds, Forwarding, ForwardingSpec, IdScope, NAME, NodeLink,
     PipelineState, Proposer, ScopedRecords, Topics,
 };
-use eventstream_server::tls;
 use eventstream_storage::format::event_bytes;
 use eventstream_storage::log::View;
 use eventstream_storage::{EventRecords, LogReaders, OUTSTANDING_MAX, ReplicatedView, TopicFilter, disk, feed};
@@ -95,7 +94,8 @@ impl Clustering {
         let disk = disk::for_process().map_err(EngineError)?;
         let node = NodeLink::default();
         let own_address = config.cluster.own_address().unwrap_or_default();
-        let certificates = tls::load_peers(&config.cluster.tls, own_address, &config.places).map_err(EngineError)?;
+        let certificates = eventstream_replication::load_peers(&config.cluster.tls, own_address, &config.places)
+            .map_err(EngineError)?;
         // Start anyway, because the node still serves its unreplicated topics, and a reload can fix the certificate.
         if let Some(rejection) = certificates.as_ref().and_then(|certificates| certificates.rejection.as_ref()) {
             tracing::warn!(target: LOG_TARGET, "{rejection}");

@@ -102,7 +102,7 @@ impl<'a> Context<'a> {
         Ok(Self {
             config,
             run,
-            topics: TopicTableCell::with_windows(&topic_entries(config), default_window, parser),
+            topics: TopicTableCell::new(&topic_entries(config), default_window, parser),
             shutdown: Shutdown::default(),
             agents,
             data_runners,

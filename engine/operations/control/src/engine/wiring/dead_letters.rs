@@ -1,11 +1,11 @@
 //! Builds the rings that lead to the dead letter queue, and the agent that reads them if there is no data directory.
 
 use eventstream_config::Config;
+use eventstream_core::dead_letter::{ByteRing, DeadLetter, DeadLetterAgent, DeadLetterSender, Refusing, ShedBudget};
 use eventstream_core::memory::Frames;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_storage::letters::OmittedPayloads;
-use eventstream_storage::{ByteRing, DeadLetter, DeadLetterAgent, DeadLetterSender, Refusing, ShedBudget};
 
 use super::observe::Edge;
 use super::{Assembly, Context, PlacedAgent};

@@ -109,7 +109,7 @@ pub(super) fn build<'c>(
         .with_shed_senders(move |run| inputs.count_shed(run))
         .with_replicated(route.transpose()?)
         .with_umems(context.agents(|role| matches!(role, Role::Xdp { .. })).len(), config.xdp.frames)
-        .with_shared_backlog(backlog(context, assembly, agent)?, shared.clone())
+        .with_backlog(backlog(context, assembly, agent)?, shared.clone())
         // The plan has this pool only if dead letters wait for a disk.
         .with_dead_letter_pool(overflow_pool(assembly, agent, DEAD_LETTERS).ok().map(SpillPool::new));
         assembly.observers.blocks.push(dispatcher.counters().block());

@@ -26,6 +26,6 @@ pub(super) fn start(
     };
     // Until a takeover is confirmed, the predecessor may resume, and it may not know the format of new blocks.
     let is_restart = context.run.is_restart;
-    Maintenance::start_when(spec, other_views, move || !is_restart || restart.is_serving())
+    Maintenance::start(spec, other_views, move || !is_restart || restart.is_serving())
         .map_err(|error| EngineError(format!("cannot start the event log's background threads: {error}")))
 }

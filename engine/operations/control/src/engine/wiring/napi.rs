@@ -36,7 +36,7 @@ impl PinnedNapi {
         let cpus = &config.layout.napi_cpus;
         let devices = nic.filter(|_| !cpus.is_empty()).into_iter().flat_map(NicSetup::attached);
         let pinned = devices.map(|(device, link)| {
-            NapiThreads::pin_while_attached(device, cpus, link).map(|threads| (device.name.clone(), Some(threads)))
+            NapiThreads::pin(device, cpus, link).map(|threads| (device.name.clone(), Some(threads)))
         });
         let attached = pinned.collect::<Result<_, _>>().map_err(|error| refused(config, &error))?;
         Ok(Self { attached, ..Self::default() })
@@ -73,7 +73,7 @@ impl PinnedNapi {
                     "cannot pin the NAPI threads to layout.napi_cpus; leaving them unpinned"
                 );
             };
-            let pin = || NapiThreads::pin_while_attached(device, cpus, link).inspect_err(warn).ok();
+            let pin = || NapiThreads::pin(device, cpus, link).inspect_err(warn).ok();
             if let Some(threads) = self.attached.entry(device.name.clone()).or_insert_with(pin) {
                 threads.keep(device, cpus);
             }

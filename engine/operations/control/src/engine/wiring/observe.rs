@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use eventstream_core::dead_letter::DeadLetterGauges;
 use eventstream_core::dedup::DedupTable;
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{FramePool, Placement, Policy, PoolGauges};
@@ -16,7 +17,7 @@ use eventstream_metrics::{
     BacklogReport, Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, Histogram, IngestReport,
     Latencies, Ledger, LostReason, MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
 };
-use eventstream_storage::{DeadLetterGauges, DiskTroubles, FeedProgress};
+use eventstream_storage::{DiskTroubles, FeedProgress};
 
 use crate::engine::plane::states::controller::Inputs;
 

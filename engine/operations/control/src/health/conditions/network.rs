@@ -186,8 +186,8 @@ fn drop_remedy(all: &Evidence<'_>, is_socket: bool) -> Option<&'static str> {
              `udp.spread: port`. For listen.udp_port, set udp.sockets, and for statsd, xdp.interface."
         }
         (true, true) => {
-            "A socket's thread cannot keep up. If the host has idle cores, raise udp.sockets, and set `udp.spread: \
-             address` to keep each host's order. Otherwise, and for statsd, set xdp.interface."
+            "A socket's thread cannot keep up. If the host has idle cores, raise udp.sockets. Otherwise, and for statsd, \
+             set xdp.interface."
         }
         (false, false) => {
             "Bursts overflow a queue's buffer. Raise xdp.frames and xdp.rx_ring, or use fewer NIC queues, which then \

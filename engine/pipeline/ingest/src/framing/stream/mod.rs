@@ -121,12 +121,10 @@ impl Lines {
         self.entry.input.port()
     }
 
-    #[doc(hidden)]
     pub fn entry(&self) -> &InputEntry {
         &self.entry
     }
 
-    #[doc(hidden)]
     pub fn take_message_count(&mut self) -> u64 {
         std::mem::take(&mut self.message_count)
     }

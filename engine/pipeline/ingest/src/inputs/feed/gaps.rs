@@ -23,7 +23,6 @@ const OPEN_GAPS_MAX: usize = 1 << 16;
 
 /// Details of a gap or a reset, for logging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Occurrence {
     /// The sender of the message that revealed the gap or reset.
     pub sender: IpAddr,
@@ -33,7 +32,6 @@ pub struct Occurrence {
 
 /// The gaps and resets of a feed since the last review.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Review {
     pub counts: InputSequence,
     pub first_gap: Option<Occurrence>,

@@ -212,7 +212,7 @@ fn a_manifest_is_read_unless_its_format_is_newer() {
     fs::write(&path, written.to_string()).unwrap();
     assert!(verifies(&root));
 
-    fs::write(&path, eventstream_protocol::released_text::recorded("manifest")[0]).unwrap();
+    fs::write(&path, include_str!("manifest-0.1.0.json")).unwrap();
     let released = crate::backup::manifest::Manifest::read(&root).unwrap().unwrap();
     assert_eq!((released.identity.len(), released.segments.values().next().unwrap().bytes), (32, 448));
 

@@ -12,10 +12,10 @@ use tempfile::TempDir;
 use super::super::directory::Owner;
 use super::super::disk::{FaultyDisk, RealDisk, power_cut};
 use super::super::format::Record;
-use super::super::log::{EventLog, Fsync, LogOptions};
-use super::super::testing::{SmallDisk, frame, host_line, scratch};
-use super::manifest::Manifest;
+use super::super::log::EventLog;
+use super::super::testing::{SmallDisk, frame, scratch};
 use super::*;
+use eventstream_core::log_options::{Fsync, LogOptions};
 
 struct Fixture {
     scratch: TempDir,
@@ -107,42 +107,6 @@ fn a_backup_of_only_what_is_new_leaves_old_records_to_a_full_one() {
     let found = fixture.back_up(&|_| {}).corruption;
     let report = back_up_new(&view.disk, &fixture.source, &fixture.target(), &|_| {}).unwrap();
     assert!(!found.is_empty() && report.corruption == found, "{report:?}");
-}
-
-#[test]
-fn a_backup_follows_a_conversion_and_can_be_converted_itself() {
-    let fixture = Fixture::new();
-    let options = LogOptions { fsync: Fsync::Never, ..LogOptions::new("hosts") };
-    let mut log = EventLog::open(Arc::new(RealDisk), &fixture.source.stream("hosts"), options).unwrap().0;
-    for (topic, payload) in (0..300).map(|number| host_line(number, true)) {
-        log.append(&Record::event(1, Class::Batch, &frame(&topic, &payload))).unwrap();
-    }
-    log.close(0).unwrap();
-    log.view().compress(&log.view().segments()[0], &mut Default::default(), &false.into()).unwrap();
-    let convert = |directory: PathBuf| {
-        let survey = Survey::of(&RealDisk, &directory, "hosts", Trust::Indexes).unwrap();
-        let (view, _) = survey.into_view(Arc::new(RealDisk), directory, "hosts");
-        let mut saved_bytes = 0;
-        view.decompress_newer_than(5, |index| saved_bytes = view.segments()[0].end() - index.end).unwrap();
-        // Only a segment that has shrunk could be mistaken for a truncated one.
-        assert!(saved_bytes > 0);
-    };
-    let open = || DataDirectory::lock_or_make(&fixture.target(), Owner::this("test", "")).unwrap();
-    for converts_source in [false, true] {
-        assert_eq!(fixture.back_up(&|_| {}).corruption, [""; 0]);
-        if converts_source {
-            convert(fixture.source.stream("hosts"));
-            assert_eq!(fixture.back_up(&|_| {}).corruption, [""; 0]);
-        } else {
-            convert(fixture.target().join("log/hosts"));
-            assert_eq!(check_manifest(&open()).unwrap(), [], "an interruption here causes no false alarm");
-            relist_converted(&open()).unwrap();
-        }
-        // An earlier release compares the sizes.
-        for (name, listed) in Manifest::read(&fixture.target()).unwrap().unwrap().segments {
-            assert_eq!(fixture.target().join(name).metadata().unwrap().len(), listed.bytes);
-        }
-    }
 }
 
 #[test]

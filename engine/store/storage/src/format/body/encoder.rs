@@ -215,11 +215,6 @@ impl BlockEncoder {
         !self.columns.has_columns() && self.envelopes.bytes >= FINAL_BYTES_MIN
     }
 
-    /// Returns whether [`use_frames`](Self::use_frames) has divided the payloads that are not in the columns.
-    pub fn has_whole_frames(&self) -> bool {
-        !self.envelopes.frames.is_empty()
-    }
-
     /// Makes [`finish`](Self::finish) divide large texts into frames. No record may be added before that.
     pub fn use_frames(&mut self) {
         let Envelopes { lists, keys: templates, frames, .. } = &mut self.envelopes;

@@ -132,7 +132,6 @@ impl View {
     }
 
     /// Like [`search`](Self::search), for only these offsets.
-    #[doc(hidden)]
     pub fn search_within(self: &Arc<Self>, query: Query, offsets: Range<u64>) -> Search {
         let (mut tasks, mut total_records) = (Vec::new(), 0);
         let (mut newest_ns, mut step_back_ns) = (0, 0);
@@ -205,14 +204,12 @@ impl View {
 impl Search {
     /// Selects only the records that `matcher` accepts, on up to `thread_count` threads. If it has a summary, the matches
     /// are in [`matched`](Self::matched) instead of the records, and must be wanted oldest first.
-    #[doc(hidden)]
     pub fn with_matcher(mut self, matcher: Matcher, thread_count: usize) -> Self {
         (self.pool.local.matcher, self.thread_count) = (matcher, thread_count);
         self
     }
 
     /// Selects only the records with these offsets.
-    #[doc(hidden)]
     pub fn near(mut self, offsets: Range<u64>) -> Self {
         (self.pool.local.offsets, self.offsets) = (offsets.clone(), offsets);
         self
@@ -250,19 +247,16 @@ impl Search {
     }
 
     /// Returns the offset and the time of each current match. With a summary, a block has only its first and its last.
-    #[doc(hidden)]
     pub fn places(&self) -> &[(u64, u64)] {
         &self.current.matches.places
     }
 
     /// Returns the matcher's result for the current matches.
-    #[doc(hidden)]
     pub const fn matched(&self) -> &Matched {
         &self.current.matches.matched
     }
 
     /// Returns how far the times of the searched segments step back, as far as their indexes show that.
-    #[doc(hidden)]
     pub const fn step_back_ns(&self) -> u64 {
         self.step_back_ns
     }

@@ -46,7 +46,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn every_field_survives_compression_and_decompression(
+    fn every_field_survives_compression(
         records in prop::collection::vec(
             (any::<u64>(), any::<Option<[u8; 16]>>(), any::<Option<u64>>(), "[ab/]{1,9}", 0..300usize, any::<Option<u32>>()),
             40..120,
@@ -61,15 +61,11 @@ proptest! {
             log.append(&Record { reference, ..Record::event(time_ns, Class::ALL[1 + size % 2], &frame) }).unwrap();
         }
         log.close(0).unwrap();
-        let contents = || fixture.files(".segment").into_iter().map(|path| std::fs::read(path).unwrap());
-        let (plain, files): (_, Vec<_>) = (dump(&log.view()), contents().collect());
+        let plain = dump(&log.view());
         log.view().compress_closed().unwrap();
-        prop_assert_eq!(compressed_count(&fixture), files.len() - 1);
+        prop_assert_eq!(compressed_count(&fixture), fixture.files(".segment").len());
         prop_assert_eq!(&dump(&log.view()), &plain);
         prop_assert_eq!(&dump(&surveyed_view(&fixture)), &plain);
-        surveyed_view(&fixture).decompress(|_| {}).unwrap();
-        prop_assert!(contents().eq(files));
-        prop_assert!(survey(&fixture, Trust::Indexes).segments.iter().all(|found| found.has_index_file));
     }
 }
 
@@ -188,7 +184,6 @@ fn corruption_anywhere_costs_at_most_one_block_and_is_reported() {
     let rest = [large_records(BLOCK..2 * BLOCK), vec![Seen::Gap(2 * BLOCK, 79)], large_records(79..COUNT)].concat();
     let expected = [vec![Seen::Gap(0, BLOCK)], rest].concat();
     assert!(all(&fixture.open(&large_options()).0.view()) == expected);
-    surveyed_view(&fixture).decompress(|_| {}).unwrap();
     assert!(all(&surveyed_view(&fixture)) == expected && survey(&fixture, Trust::Nothing).findings.is_damage());
 }
 

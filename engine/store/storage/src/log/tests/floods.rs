@@ -125,10 +125,7 @@ fn a_flood_is_written_as_blocks_and_reads_the_same_in_every_form() {
     assert_has_everything(&surveyed(&fixture).0);
     log.close(0).unwrap();
     log.view().compress_closed().unwrap();
-    assert_eq!(forms(&fixture), [Form::Compressed, Form::Compressed, Form::Compressed, Form::Mixed]);
-    assert_has_everything(&fixture.open(&flood_options()).0.view());
-    surveyed(&fixture).0.decompress(|_| {}).unwrap();
-    assert_eq!(forms(&fixture), [Form::Plain; 4]);
+    assert_eq!(forms(&fixture), [Form::Compressed; 4]);
     let (log, recovery) = fixture.open(&flood_options());
     assert!(recovery.clean && surveyed(&fixture).1 == Findings::default(), "{recovery:?}");
     assert_has_everything(&log.view());

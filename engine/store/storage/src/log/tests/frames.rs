@@ -1,9 +1,9 @@
-//! Tests segments whose text is in frames: what a search reads, corruption, and the conversion for a rollback.
+//! Tests segments whose text is in frames: what a search reads, and corruption.
 
 use eventstream_record::{PayloadQuery, WordFilter};
 
 use super::super::super::disk::DiskFile as _;
-use super::super::super::format::{HEADER_BYTES, SegmentHeader};
+use super::super::super::format::{BlockDecoder, BlockHeader, HEADER_BYTES, SegmentHeader};
 use super::super::super::testing::host_line;
 use super::*;
 
@@ -41,9 +41,20 @@ fn flooded(fixture: &Fixture, buffer_bytes: usize) -> (EventLog, Vec<Seen>) {
     (log, written)
 }
 
-fn versions(fixture: &Fixture) -> Vec<u32> {
-    let version = |path| SegmentHeader::version(&std::fs::read(path).unwrap()).unwrap();
-    fixture.files(".segment").into_iter().map(version).collect()
+/// Returns whether each block of the only segment has frames.
+fn frames(fixture: &Fixture) -> Vec<bool> {
+    let bytes = std::fs::read(&fixture.files(".segment")[0]).unwrap();
+    let salt = SegmentHeader::decode_any(&bytes).unwrap().0.name.salt;
+    let mut rest = &bytes[HEADER_BYTES..];
+    let next = || {
+        let (header, body) = BlockHeader::split(rest, salt)?;
+        let mut decoder = BlockDecoder::default();
+        decoder.body = body.to_vec();
+        decoder.open_verified(&header, None).and_then(|()| decoder.load_lists()).unwrap();
+        rest = &rest[header.block_bytes() as usize..];
+        Some(decoder.has_frames())
+    };
+    std::iter::from_fn(next).collect()
 }
 
 fn search_host(view: &Arc<View>, host: &str) -> Vec<Seen> {
@@ -57,7 +68,7 @@ fn search_host(view: &Arc<View>, host: &str) -> Vec<Seen> {
 fn a_flip_of_any_byte_is_reported_and_never_changes_a_result() {
     let fixture = Fixture::new();
     let (view, written) = stored(&fixture);
-    assert_eq!((versions(&fixture), &all(&view)), (vec![6], &written));
+    assert_eq!((frames(&fixture), &all(&view)), (vec![true], &written));
     // Host 2 sends decoded lines, and host 3 undecoded ones.
     let expected = ["h/2", "h/3"].map(|host| search_host(&view, host));
     assert!(expected.iter().all(|lines| lines.len() == COUNT as usize / 10));
@@ -86,19 +97,16 @@ fn a_flip_of_any_byte_is_reported_and_never_changes_a_result() {
 }
 
 #[test]
-fn a_flood_gets_its_frames_at_once_and_only_in_a_segment_of_format_6() {
+fn a_flood_gets_its_frames_at_once() {
     let fixture = Fixture::new();
     let (mut log, written) = flooded(&fixture, 8 << 20);
     let lines = search_host(&log.view(), "h/3");
-    assert_eq!((versions(&fixture), lines.len()), (vec![5, 6], 2 * COUNT as usize / 20));
+    assert_eq!((frames(&fixture), lines.len()), (vec![false, true, true], 2 * COUNT as usize / 20));
     assert!(all(&log.view()) == written);
     log.close(0).unwrap();
-    let segment = &log.view().segments()[1];
-    log.view().compress(segment, &mut Default::default(), &false.into()).unwrap();
-    let file = std::fs::File::open(&fixture.files(".segment")[1]).unwrap();
-    let table = compressed::BlockTable::read(&file, segment.header.name.salt).unwrap();
-    assert_eq!(table.blocks.len(), 2, "compressing them again would merge the blocks");
-    assert_eq!((versions(&fixture), search_host(&surveyed_view(&fixture), "h/3")), (vec![5, 6], lines));
+    log.view().compress_closed().unwrap();
+    assert_eq!(frames(&fixture), [false, true, true], "compressing them again would merge the blocks");
+    assert_eq!(search_host(&surveyed_view(&fixture), "h/3"), lines);
 }
 
 #[test]
@@ -107,38 +115,7 @@ fn a_flood_that_fills_half_of_the_buffer_gets_its_frames_only_later() {
     // Each flood has about 150 kB.
     let (mut log, written) = flooded(&fixture, 256 << 10);
     log.close(0).unwrap();
-    assert_eq!(versions(&fixture), [5]);
+    assert_eq!(frames(&fixture), [false; 3]);
     log.view().compress(&log.view().segments()[0], &mut Default::default(), &false.into()).unwrap();
-    assert!(versions(&fixture) == [6] && all(&surveyed_view(&fixture)) == written);
-}
-
-#[test]
-fn a_rollback_converts_the_frames_of_a_segment_that_a_crash_left_open() {
-    let fixture = Fixture::new();
-    let (log, written) = flooded(&fixture, 8 << 20);
-    drop(log);
-    surveyed_view(&fixture).decompress_newer_than(5, |index| assert!(index.is_compressed)).unwrap();
-    assert_eq!(versions(&fixture), [5, 5]);
-    assert!(all(&surveyed_view(&fixture)) == written && !survey(&fixture, Trust::Nothing).findings.is_damage());
-}
-
-#[test]
-fn a_rollback_gets_compressed_format_5_or_plain_records_around_a_gap() {
-    let fixture = Fixture::new();
-    let (view, written) = stored(&fixture);
-    let path = &fixture.files(".segment")[0];
-    let mut bytes = std::fs::read(path).unwrap();
-    for expected_count in [1, 0] {
-        let mut count = 0;
-        surveyed_view(&fixture).decompress_newer_than(5, |_| count += 1).unwrap();
-        assert_eq!((count, versions(&fixture)), (expected_count, vec![5]));
-    }
-    assert!(surveyed_view(&fixture).segments()[0].is_compressed() && fixture.files(".index").is_empty());
-    assert!(all(&surveyed_view(&fixture)) == written && !survey(&fixture, Trust::Nothing).findings.is_damage());
-
-    bytes[HEADER_BYTES + 500] ^= 1;
-    std::fs::write(path, bytes).unwrap();
-    let mut lost = Vec::new();
-    view.decompress_newer_than(5, |index| lost.extend(index.quarantined.iter().map(|it| it.from..it.until))).unwrap();
-    assert_eq!((versions(&fixture), &lost[..]), (vec![2], std::slice::from_ref(&(0..2 * COUNT))));
+    assert!(frames(&fixture).contains(&true) && all(&surveyed_view(&fixture)) == written);
 }

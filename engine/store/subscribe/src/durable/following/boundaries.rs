@@ -20,7 +20,6 @@ pub type Offsets = BTreeMap<String, u64>;
 
 /// The events that a bridge wants. An unknown filter or condition is `None`, and gets the next value that is known.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct BridgeSelection {
     pub filter: Option<String>,
     pub stream: Option<String>,
@@ -30,7 +29,6 @@ pub struct BridgeSelection {
 
 /// The selection that the engine's file gives to a group.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct BridgeEdit {
     pub group: String,
     pub selection: BridgeSelection,

@@ -215,7 +215,7 @@ impl DurableConsumers {
         let until = |period: &Period| period.until.as_ref().map(|until| offset_in(until, &part.stream));
         let boundary = periods.iter().filter_map(until).max().unwrap_or(0);
         let has_one_stream = periods.iter().all(|period| period.selection.stream == asked.stream);
-        let knows_boundaries = options.bridge.as_ref().is_some_and(|claim| claim.knows_boundaries);
+        let is_bridge = options.bridge.is_some();
         let tag = part.tag();
         part.selections.filters.clear();
         for (index, period @ Period { selection, from, .. }) in periods.iter().enumerate() {
@@ -229,7 +229,7 @@ impl DurableConsumers {
                 filter = old_filter.intersection(&asked.filter);
             }
             filter.take_if(|_| !has_one_stream && selection.stream.as_ref().is_some_and(|only| *only != part.stream));
-            if knows_boundaries && !range.is_empty() {
+            if is_bridge && !range.is_empty() {
                 let text = filter.as_ref().map(TopicFilter::to_string);
                 joined.selections.push((
                     tag.offset(range.start)..tag.offset(range.end),
@@ -242,8 +242,8 @@ impl DurableConsumers {
         if let Some(moved) = part.moved.as_mut().filter(|_| !has_one_stream) {
             moved.selects_from = moved.selects_from.max(boundary);
         }
-        let all_know = knows_boundaries && (part.pending.members().is_empty() || part.selections.where_from > 0);
-        part.selections.where_from = if all_know { boundary } else { 0 };
+        let are_all_bridges = is_bridge && (part.pending.members().is_empty() || part.selections.where_from > 0);
+        part.selections.where_from = if are_all_bridges { boundary } else { 0 };
         part.selections.boundary = boundary;
     }
 }

@@ -80,7 +80,6 @@ struct MovesFile {
 }
 
 /// The layouts that a data directory has had, if they are known.
-#[doc(hidden)]
 pub struct SavedLayouts(Option<MovesFile>);
 
 impl SavedLayouts {
@@ -338,10 +337,7 @@ impl DurableConsumers {
             layout.ends.entry(view.stream.clone()).and_modify(|end| *end = view.end_offset().max(*end));
         }
         let parts = |follower: &Follower| follower.parts.iter().map(|id| saved(&self.consumers[id])).collect();
-        let mut followers = Vec::from_iter(followers.values().map(|follower| (follower.clone(), parts(follower))));
-        // After a rollback, early 0.3.0 must drop the timelines, because it does not record its edits in them. It
-        // rewrites this file only if there is a follower, and every version ignores one without parts.
-        followers.extend((!timelines.is_empty()).then(Default::default));
+        let followers = Vec::from_iter(followers.values().map(|follower| (follower.clone(), parts(follower))));
         let (layout, history, tags) = (layout.clone(), history.clone(), tags.clone());
         store.write_moves(&MovesFile {
             format: FORMAT,

@@ -104,7 +104,7 @@ impl Interface {
                 "cannot update the host's addresses in the XDP program; steering still uses the old addresses"
             );
         }
-        let is_back = nic.keep_with(|device| self.napi.restore(device)).is_back;
+        let is_back = nic.keep(|device| self.napi.restore(device)).is_back;
         self.napi.keep(nic, &config.layout.napi_cpus);
         if is_back {
             self.register_links(descriptors);

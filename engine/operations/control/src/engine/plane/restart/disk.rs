@@ -22,7 +22,6 @@ pub(crate) struct DiskWait(AtomicBool);
 
 impl Control {
     /// Returns whether a restart is waiting for the disk, which has no time limit. Does not block.
-    #[doc(hidden)]
     pub fn is_waiting_for_disk(&self) -> bool {
         self.0.disk_wait.0.load(Ordering::Relaxed)
     }

@@ -91,7 +91,6 @@ pub(super) fn initial_report(inheritance: Option<&Inheritance>, crashed_run: Opt
 
 impl Control {
     /// Starts reading the sockets and accepting clients. From now on, `store` holds copies of the descriptors.
-    #[doc(hidden)]
     pub fn start_serving(&self, store: Option<Store>) {
         self.0.on_control_thread(|plane| start_serving(plane, store));
     }

@@ -109,19 +109,17 @@ impl Restarts {
 }
 
 impl Control {
-    #[doc(hidden)]
+    /// Returns the descriptors that outlive this run.
     pub fn descriptors(&self) -> &Descriptors {
         &self.0.run.descriptors
     }
 
     /// Returns the configuration that is in effect.
-    #[doc(hidden)]
     pub fn config(&self) -> Config {
         self.0.lock().config.clone()
     }
 
     /// Describes what a successor would receive.
-    #[doc(hidden)]
     pub fn offer(&self) -> Offer {
         let names = self.0.run.descriptors.bundle().into_iter().map(|(name, _)| name).collect();
         // A node without a leader may be cut off by its settings, which the successor must be able to correct.
@@ -165,7 +163,6 @@ impl Control {
 
     /// Waits for a few seconds until the backlog is small enough for a handover. Returns the reason why a handover
     /// would still lose events, if there is one.
-    #[doc(hidden)]
     pub fn wait_for_takeover(&self) -> Option<String> {
         wait_until(BACKLOG_TIMEOUT, || !self.is_behind());
         self.takeover_obstacle()
@@ -175,7 +172,6 @@ impl Control {
     }
 
     /// Reports the losses of the previous run, which stopped because it had failed.
-    #[doc(hidden)]
     pub fn report_stop_losses(&self, run_id: &str, losses: &str) {
         tracing::warn!(target: LOG_TARGET, run = run_id, "the previous run lost data when it stopped: {losses}");
         let mut guarded = self.0.lock();
@@ -185,7 +181,6 @@ impl Control {
     }
 
     /// Counts a takeover that failed before its commit point.
-    #[doc(hidden)]
     pub fn count_failed_takeover(&self) {
         self.0.lock().restarts.failed_takeovers += 1;
     }

@@ -28,8 +28,11 @@ pub struct Inputs {
 /// A state transition and its cause, for logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transition {
+    /// The previous state.
     pub from: State,
+    /// The new state.
     pub to: State,
+    /// The reason, as it is logged.
     pub cause: String,
 }
 
@@ -87,6 +90,7 @@ fn left(inputs: &Inputs, thresholds: &Thresholds) -> bool {
 }
 
 impl Controller {
+    /// Creates a controller in the state `Running`.
     pub fn new(config: &Control) -> Self {
         let defaults = Control::default();
         Self {
@@ -108,6 +112,7 @@ impl Controller {
         *self = Self { dropping, emergency, dwell_ns, readmit_percent, ..*self };
     }
 
+    /// Returns the current state.
     pub fn state(&self) -> State {
         self.state
     }

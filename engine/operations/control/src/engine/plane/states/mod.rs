@@ -3,7 +3,6 @@
 //! An operator, a threshold or a shutdown *sets* a state, which the data path obeys. The data path also sheds by
 //! itself, and `dropping` and `emergency` then only *report* the priorities that this has reached.
 
-#[doc(hidden)]
 pub(crate) mod controller;
 mod overload;
 

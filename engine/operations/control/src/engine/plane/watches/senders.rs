@@ -111,13 +111,11 @@ impl SenderWatch {
 
 impl Control {
     /// Returns the current inputs.
-    #[doc(hidden)]
     pub fn inputs(&self) -> Arc<InputTable> {
         self.0.services.inputs.load()
     }
 
     /// Saves the senders in the data directory, if there is one, and waits for the result.
-    #[doc(hidden)]
     pub fn save_senders(&self) -> Result<(), String> {
         let request =
             self.0.on_control_thread(|plane| Some(plane.lock().pipeline.background.senders.as_mut()?.request_save()));
