@@ -111,7 +111,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
 }
 
 /// Returns an error message for invalid UTF-8, including how to fix it.
-pub fn not_utf8(bytes: &[u8]) -> String {
+pub(crate) fn not_utf8(bytes: &[u8]) -> String {
     let first = bytes.first().copied().unwrap_or_default();
     format!("not UTF-8 text: byte 0x{first:02x} may come from a code page such as windows-1252; save the file as UTF-8")
 }

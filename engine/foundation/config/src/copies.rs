@@ -9,7 +9,7 @@ use super::senders::Senders;
 use super::{Config, Input};
 
 /// Maximum number of receivers of one input. Each has one bit in the mask of a queued datagram.
-pub const COPY_RECEIVERS_MAX: usize = 32;
+pub(crate) const COPY_RECEIVERS_MAX: usize = 32;
 
 settings! {
     /// A collector that receives unchanged copies of an input's datagrams.

@@ -20,7 +20,7 @@ use super::words::{InputFormat, PRIORITY, Priority};
 use super::{multicast, topics};
 
 /// Maximum number of inputs. Each input has its own sockets, and one bit in a 64-bit readiness mask.
-pub const INPUTS_MAX: usize = 64;
+pub(crate) const INPUTS_MAX: usize = 64;
 
 /// Maximum length of an input's topic, in bytes. The frame header, including the topic, must fit in the space before an
 /// IPv4 datagram's payload in an AF_XDP frame.

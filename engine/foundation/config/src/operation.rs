@@ -119,7 +119,7 @@ impl Thresholds {
     }
 
     /// Returns each threshold with its key name.
-    pub fn by_input(&self) -> [(&'static str, Option<Threshold>); 4] {
+    pub(crate) fn by_input(&self) -> [(&'static str, Option<Threshold>); 4] {
         [
             ("queue_depth_percent", self.queue_depth_percent),
             ("pool_used_percent", self.pool_used_percent),

@@ -10,7 +10,7 @@ use super::document::shown;
 use super::kinds::all_or;
 
 /// Maximum number of networks across all ports. Each network takes one entry in a BPF map.
-pub const NETWORKS_MAX: usize = eventstream_steer::maps::NETWORK_COUNT;
+pub(crate) const NETWORKS_MAX: usize = eventstream_steer::maps::NETWORK_COUNT;
 
 const ALLOWED: &str = "all | none | [network, ...], such as 10.0.0.0/8 or fd00::/8";
 

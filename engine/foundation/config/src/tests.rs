@@ -304,7 +304,7 @@ fn the_topic_table_has_a_size_limit() {
     let text: String = std::iter::once("topics:\n".to_owned()).chain((0..50_000).map(entry)).collect();
     assert_eq!(parse(&text).expect("valid").topics.len(), 50_000);
 
-    let text = format!("topics:\n{}", "- a\n".repeat(TOPICS_MAX + 1));
+    let text = format!("topics:\n{}", "- a\n".repeat(topics::TOPICS_MAX + 1));
     let expected = "c.yaml:2:3: topics: too many topics: 1000001 (the limit is 1000000)";
     assert_eq!(parse(&text).expect_err("too many"), expected);
 }

@@ -15,7 +15,7 @@ use super::words::{CLASS, Class, PRIORITY, Priority, TopicOrder};
 pub const WINDOWS_MAX: usize = 31;
 
 /// Maximum number of entries in the topic table.
-pub const TOPICS_MAX: usize = 1_000_000;
+pub(crate) const TOPICS_MAX: usize = 1_000_000;
 
 settings! {
     /// Per-topic settings: a fixed class, and optional overrides for deduplication, ordering and windows.

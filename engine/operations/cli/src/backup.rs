@@ -9,7 +9,7 @@ use eventstream_data_cli::{Verdict, back_up};
 use crate::control_socket::ask;
 
 #[derive(clap::Args)]
-pub struct BackupOptions {
+pub(crate) struct BackupOptions {
     /// The directory that receives the backup. It must be new, empty, or an earlier backup of the same engine.
     #[arg(value_name = "DIR")]
     target: PathBuf,

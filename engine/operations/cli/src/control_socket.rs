@@ -24,7 +24,7 @@ pub fn ask(request: &Request, config: Option<&Path>) -> Result<serde_json::Value
     ask_for_letters(request, config, &mut |_| Ok(()))
 }
 
-pub fn ask_for_letters(
+pub(crate) fn ask_for_letters(
     request: &Request,
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
@@ -78,7 +78,7 @@ fn is_served(path: &PathBuf) -> bool {
 }
 
 /// Returns whether a process may be the engine that serves the configuration's control socket.
-pub fn may_be_own_engine(config: &Config, pid: u32) -> bool {
+pub(crate) fn may_be_own_engine(config: &Config, pid: u32) -> bool {
     let may_be_a_users = config.control.socket.is_none() && rustix::process::geteuid().is_root();
     let others = may_be_a_users.then(eventstream_admin::sockets_of_users).into_iter().flatten();
     socket_paths(config, eventstream_admin::existing_private_folder).chain(others).any(

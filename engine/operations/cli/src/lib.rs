@@ -33,7 +33,7 @@ use std::process::ExitCode;
 
 use backup::BackupOptions;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-pub use cluster::ClusterOptions;
+use cluster::ClusterOptions;
 pub use columns::columns;
 use control_socket::{ask, ask_for_letters, call};
 use doctor::DoctorOptions;
@@ -45,9 +45,9 @@ pub use program::Program;
 use run::RunOptions;
 use senders::SendersOptions;
 use state::StateAction;
-pub use subscriptions::SubscriptionsCommand;
+use subscriptions::SubscriptionsCommand;
 use top::TopOptions;
-pub use user::UserCommand;
+use user::UserCommand;
 
 /// Event streaming engine for high-rate UDP traffic and ordinary TCP clients.
 #[derive(Parser)]

@@ -29,7 +29,7 @@ fn load(path: Option<&Path>) -> Result<Config, String> {
 
 /// Loads only the keys needed to locate the control socket. Errors in other keys cause just a warning, because they do
 /// not affect the running engine.
-pub fn load_for_control(path: Option<&Path>) -> Result<Config, String> {
+pub(crate) fn load_for_control(path: Option<&Path>) -> Result<Config, String> {
     // Warn only once: a command may send many requests, and `top` takes over the screen after the first.
     static FIRST: Once = Once::new();
     let Some(path) = path else { return Ok(Config::default()) };
@@ -51,7 +51,7 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
 }
 
 /// Like [`configured`], for a command that describes the host, and so needs none of an application's settings.
-pub fn engine_configured(options: &LayoutOptions) -> Result<Config, String> {
+pub(crate) fn engine_configured(options: &LayoutOptions) -> Result<Config, String> {
     let mut config = load(options.config.as_deref())?;
     if let Some(interface) = &options.iface {
         config.xdp.interface = Some(interface.clone());
@@ -80,7 +80,7 @@ pub fn engine_configured(options: &LayoutOptions) -> Result<Config, String> {
     Ok(config)
 }
 
-pub fn machine_of(config: &Config) -> Machine {
+pub(crate) fn machine_of(config: &Config) -> Machine {
     Machine::discover().with_disk_of(config.storage.directory.as_deref())
 }
 

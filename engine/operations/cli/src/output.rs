@@ -55,7 +55,7 @@ impl Output {
     }
 
     /// Like [`Self::to`], but uses `note` to format the notices about dropped lines.
-    pub fn noting(
+    pub(crate) fn noting(
         name: &str,
         stream: impl AsFd + Send + 'static,
         note: impl Fn(&str) -> String + Send + 'static,
@@ -87,7 +87,7 @@ impl Output {
 
     /// Queues time-sensitive text, but only if all earlier text has been written. Returns an error if the stream is
     /// backed up or its last write failed.
-    pub fn print_now_or_never(&self, text: String) -> Result<(), String> {
+    pub(crate) fn print_now_or_never(&self, text: String) -> Result<(), String> {
         let state = self.0.lock();
         if state.is_behind() {
             return Err("the output is not being read".into());
@@ -113,7 +113,7 @@ impl Output {
     }
 
     /// Caps the timeout of every later [`flush`](Self::flush).
-    pub fn limit_flushes(&self, limit: Duration) {
+    pub(crate) fn limit_flushes(&self, limit: Duration) {
         self.0.lock().flush_limit = Some(limit);
     }
 

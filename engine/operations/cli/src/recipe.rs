@@ -23,7 +23,7 @@ const LOGROTATE_FILE: &str = "/etc/logrotate.d/eventstream-gateway";
 const SEPARATE_GATEWAY_FILE: &str = "/etc/eventstream-gateway/eventstream-gateway.yaml";
 
 #[derive(clap::Subcommand)]
-pub enum RecipeCommand {
+pub(crate) enum RecipeCommand {
     /// Lists the recipes.
     List,
     /// Checks a recipe, copies it to /etc/eventstream, and restarts the service. Needs root.

@@ -15,7 +15,7 @@ const HEADER: [&str; 10] =
     ["INPUT", "SENDER", "HOST", "STATE", "MESSAGES/S", "MESSAGES", "LAST", "UNDECODABLE", "CLOCK", "LOST"];
 
 #[derive(clap::Args)]
-pub struct SendersOptions {
+pub(crate) struct SendersOptions {
     #[command(subcommand)]
     action: Option<Action>,
     /// Select only the senders of this input.

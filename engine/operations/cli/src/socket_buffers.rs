@@ -12,7 +12,7 @@ pub fn fit(config: &mut Config, has_descriptor_store: bool, cgroup_bytes: Option
 }
 
 /// Returns the memory that all UDP sockets together may use.
-pub fn host_memory() -> UdpMemory {
+pub(crate) fn host_memory() -> UdpMemory {
     let setting = std::fs::read_to_string("/proc/sys/net/ipv4/udp_mem").unwrap_or_default();
     memory_of(&setting, rustix::param::page_size() as u64, eventstream_nic::host_memory_bytes())
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::columns::columns;
 
 #[derive(Subcommand)]
-pub enum SubscriptionsCommand {
+pub(crate) enum SubscriptionsCommand {
     /// Lists durable subscriptions and consumer groups with their position, lag and members.
     List {
         /// Print all fields as JSON.

@@ -8,5 +8,3 @@
 pub mod engine;
 pub mod health;
 pub mod topology;
-
-pub use engine::plane::states::controller::{Controller, Inputs, Transition};

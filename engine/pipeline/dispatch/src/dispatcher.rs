@@ -201,10 +201,6 @@ impl Dispatcher {
     pub fn stalled_links_gauge(&self) -> Arc<AtomicU64> {
         self.stalled_links.clone()
     }
-
-    pub fn spill_pools(&self) -> impl Iterator<Item = &eventstream_core::memory::FramePool> {
-        self.router.spill.iter().map(SpillPool::pool)
-    }
 }
 
 impl Router {

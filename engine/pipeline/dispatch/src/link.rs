@@ -154,7 +154,7 @@ impl Link {
     /// Returns whether an event in `slot` would pin an additional slot. This is the case unless `slot` is the most
     /// recently pinned slot.
     #[inline]
-    pub fn is_new_slot(&self, slot: &EventSlot) -> bool {
+    pub(crate) fn is_new_slot(&self, slot: &EventSlot) -> bool {
         self.pins.newest.is_none() || self.pins.newest.key() != slot.key()
     }
 
@@ -173,7 +173,7 @@ impl Link {
 
     /// Records that the next event to be pushed is the first one in `slot`.
     #[inline]
-    pub fn pin_slot(&mut self, slot: &EventSlot) {
+    pub(crate) fn pin_slot(&mut self, slot: &EventSlot) {
         self.pins.pin(*slot, self.sequence());
     }
 

@@ -150,7 +150,7 @@ impl Intake {
     /// Like [`datagram`](Self::datagram), but calls `prefetch_next` between validation and publishing, so that the next
     /// datagram loads in the meantime.
     #[inline(always)]
-    pub fn datagram_with_prefetch(
+    pub(crate) fn datagram_with_prefetch(
         &mut self,
         slot: Slot,
         offset: usize,

@@ -25,7 +25,7 @@ const MAGIC: u32 = 0xbe9b_e955;
 const _: () = assert!(MAGIC > FRAME_BYTES_MAX);
 const TOPIC: &[u8; 6] = b"pktgen";
 /// Maximum size of the frame header: the length, flags, topic length, send time and topic.
-pub const HEAD_BYTES: usize = LENGTH_BYTES + HEADER_BYTES + 8 + TOPIC.len();
+pub(crate) const HEAD_BYTES: usize = LENGTH_BYTES + HEADER_BYTES + 8 + TOPIC.len();
 /// Position of the send time in a header that has one.
 const TIME: Range<usize> = 7..15;
 
@@ -43,7 +43,7 @@ fn sent_ns(seconds: u32, micros: u32) -> u64 {
 
 /// Returns a buffer that ends with the frame header for a pktgen datagram, and the size of that header. Returns `None`
 /// for any other datagram.
-pub fn head_for(payload: &[u8]) -> Option<([u8; HEAD_BYTES], usize)> {
+pub(crate) fn head_for(payload: &[u8]) -> Option<([u8; HEAD_BYTES], usize)> {
     let [_, seconds, micros] = fields(payload)?;
     let sent_ns = sent_ns(seconds, micros);
     let mut head = [0; HEAD_BYTES];

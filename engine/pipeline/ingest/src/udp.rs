@@ -101,7 +101,7 @@ enum Drain {
 }
 
 /// The ingest backend for one UDP socket.
-pub struct UdpBackend {
+pub(crate) struct UdpBackend {
     socket: UdpSocket,
     options: UdpOptions,
     messages: Messages,

@@ -134,10 +134,6 @@ impl NetWatch {
         self.links.below(device)
     }
 
-    pub fn link_is_removed(&self) -> bool {
-        self.link == Link::Removed
-    }
-
     /// Processes pending notifications without blocking, and returns the resulting events.
     pub fn poll(&mut self) -> io::Result<Vec<NetEvent>> {
         let (addresses, local_links, link) = (self.addresses.clone(), self.local_links.clone(), self.link);
@@ -396,7 +392,7 @@ mod tests {
     #[test]
     fn the_host_can_be_watched() {
         let mut watch = NetWatch::new(1).unwrap();
-        assert!(!watch.link_is_removed());
+        assert_ne!(watch.link, Link::Removed);
         assert!(watch.addresses().iter().all(|address| !address.is_loopback()));
         watch.poll().unwrap();
     }

@@ -85,7 +85,7 @@ fn named(code: i32) -> String {
 }
 
 /// Returns the symbolic name of an errno, such as `EPERM`.
-pub fn errno_name(code: i32) -> &'static str {
+pub(crate) fn errno_name(code: i32) -> &'static str {
     match code {
         libc::EPERM => "EPERM",
         libc::ENOENT => "ENOENT",

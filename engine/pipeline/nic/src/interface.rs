@@ -217,7 +217,7 @@ impl Interface {
 
     /// Returns whether most packets may arrive with a partial UDP checksum. Local senders leave the checksum for a real
     /// NIC to complete.
-    pub fn has_partial_checksums(&self) -> bool {
+    pub(crate) fn has_partial_checksums(&self) -> bool {
         self.is_loopback
             || matches!(self.driver.as_str(), "veth" | "virtio_net" | "tun" | "netkit" | "vif" | "bridge" | "dummy")
     }

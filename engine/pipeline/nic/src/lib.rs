@@ -67,7 +67,7 @@ pub use busy_poll::missing_busy_polling;
 pub use copy_socket::{COPY_BATCH, CopyBatch, CopySocket, Outgoing};
 pub use device::{Device, Interrupt};
 pub use drivers::{InterfaceDrops, Obstacle, Remedy};
-pub use error::{NicError, describe, errno_name};
+pub use error::{NicError, describe};
 pub use ethtool::{Queues, Settings};
 pub use host_maps::AddressChange;
 pub use inherited::{peer_pid, take_passed_descriptors};

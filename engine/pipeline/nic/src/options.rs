@@ -187,7 +187,7 @@ impl XdpOptions {
     }
 
     /// Returns the size of one queue's UMEM, in bytes.
-    pub const fn umem_bytes(&self) -> usize {
+    pub(crate) const fn umem_bytes(&self) -> usize {
         self.frames as usize * self.frame_bytes as usize
     }
 }

@@ -31,7 +31,7 @@ impl<R> Renewal<R> {
     }
 
     /// Withdraws a pending offer. Called by the control thread.
-    pub fn withdraw(&self) {
+    pub(crate) fn withdraw(&self) {
         let mut offered = self.offered.lock().unwrap_or_else(PoisonError::into_inner);
         self.is_offered.store(false, Ordering::Release);
         *offered = None;
@@ -39,7 +39,7 @@ impl<R> Renewal<R> {
 
     /// Returns whether the agent has yet to take the offered rings. By the time this becomes `false`, the agent has
     /// populated the new fill ring.
-    pub fn is_offered(&self) -> bool {
+    pub(crate) fn is_offered(&self) -> bool {
         // Acquire: pairs with the Release in `offer` for the agent, and in `take` for the control thread.
         self.is_offered.load(Ordering::Acquire)
     }

@@ -7,7 +7,7 @@ use eventstream_core::runtime::clock::Nanos;
 
 /// Target duration of a burst. A duty cycle starts no new burst after twice this time.
 const BURST_NS: Nanos = 50_000;
-pub const CYCLE_NS: Nanos = 2 * BURST_NS;
+pub(crate) const CYCLE_NS: Nanos = 2 * BURST_NS;
 
 /// The burst size and cycle timer of one worker.
 #[derive(Debug)]

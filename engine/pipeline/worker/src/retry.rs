@@ -104,7 +104,7 @@ impl RetryQueue {
     }
 
     /// Returns when the next retry is due, or [`Nanos::MAX`] if the queue is empty.
-    pub fn next_due_ns(&self) -> Nanos {
+    pub(crate) fn next_due_ns(&self) -> Nanos {
         self.waiting.next_due_ns()
     }
 

@@ -23,7 +23,7 @@ pub fn entry(bytes: &Bytes) -> Result<Entry, String> {
     decode(bytes, &FLAT)
 }
 
-pub fn membership_change(bytes: &Bytes) -> Result<ConfChangeV2, String> {
+pub(crate) fn membership_change(bytes: &Bytes) -> Result<ConfChangeV2, String> {
     decode(bytes, &Schema(&[(2, FLAT)]))
 }
 

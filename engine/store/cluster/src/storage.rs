@@ -7,7 +7,7 @@ use crate::Log;
 use crate::format::{Entry, State};
 use crate::safeguard::{Safeguard, is_enabled};
 
-pub struct RaftLog(pub Log);
+pub(crate) struct RaftLog(pub Log);
 
 impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
@@ -70,12 +70,12 @@ fn conf_state(state: &State) -> ConfState {
     ConfState { voters: of(true).collect(), learners: of(false).collect(), ..ConfState::default() }
 }
 
-pub fn to_raft(Entry { index, term, changes_members, data, context }: Entry) -> eraftpb::Entry {
+pub(crate) fn to_raft(Entry { index, term, changes_members, data, context }: Entry) -> eraftpb::Entry {
     let entry_type = if changes_members { EntryType::EntryConfChangeV2 } else { EntryType::EntryNormal };
     eraftpb::Entry { entry_type, index, term, data, context, ..Default::default() }
 }
 
-pub fn from_raft(entries: Vec<eraftpb::Entry>) -> Vec<Entry> {
+pub(crate) fn from_raft(entries: Vec<eraftpb::Entry>) -> Vec<Entry> {
     let convert = |eraftpb::Entry { entry_type, index, term, data, context, .. }| {
         let changes_members = entry_type != EntryType::EntryNormal;
         Entry { index, term, changes_members, data, context }

@@ -11,16 +11,16 @@ pub const BATCH_BYTES: usize = 128 << 10;
 /// dead-letters the event.
 ///
 /// The leader sends this status only to nodes that report the age of their events. Clients never receive it.
-pub const EXPIRED: AckStatus = AckStatus { status: 0, reason: 1 };
+pub(crate) const EXPIRED: AckStatus = AckStatus { status: 0, reason: 1 };
 
 /// Appends a frame. The argument excludes the frame's length field.
-pub fn push_frame(batch: &mut Vec<u8>, body: &[u8]) {
+pub(crate) fn push_frame(batch: &mut Vec<u8>, body: &[u8]) {
     batch.extend_from_slice(&(body.len() as u32).to_be_bytes());
     batch.extend_from_slice(body);
 }
 
 /// Splits a batch into its frames, each with its length field.
-pub fn frames_of(mut batch: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn frames_of(mut batch: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (frame, rest) = batch.split_at_checked(frame_bytes(u32::from_be_bytes(*batch.first_chunk()?) as usize))?;
         batch = rest;
@@ -34,7 +34,7 @@ pub const fn frame_bytes(body: usize) -> usize {
 
 /// The statuses of a batch's events, in batch order.
 #[derive(Debug, Default)]
-pub struct Statuses(Vec<u8>);
+pub(crate) struct Statuses(Vec<u8>);
 
 impl Statuses {
     /// Creates a response for `events` events, with all statuses unset.

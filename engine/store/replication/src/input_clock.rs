@@ -21,7 +21,7 @@ const DRAIN_NS: Nanos = 250_000_000;
 const BUSY_DRAIN_NS: Nanos = 1_000_000_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Date {
+pub(crate) struct Date {
     pub clock_ns: Nanos,
     /// Timestamp of the last log entry that this node had applied.
     pub log_time_ns: u64,
@@ -42,7 +42,7 @@ struct Stall {
 }
 
 #[derive(Default)]
-pub struct InputClock {
+pub(crate) struct InputClock {
     last: Option<Date>,
     stall: Option<Stall>,
 }

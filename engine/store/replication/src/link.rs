@@ -157,7 +157,7 @@ impl PipelineState {
         self.term.load(Ordering::Relaxed)
     }
 
-    pub fn set_term(&self, term: u64) {
+    pub(crate) fn set_term(&self, term: u64) {
         self.term.store(term, Ordering::Relaxed);
     }
 
@@ -172,7 +172,7 @@ impl PipelineState {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    pub fn set_closed(&self, is_closed: bool) {
+    pub(crate) fn set_closed(&self, is_closed: bool) {
         self.is_closed.store(is_closed, Ordering::Relaxed);
     }
 }

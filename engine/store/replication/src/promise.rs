@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use eventstream_core::runtime::waker::Waker;
 
 /// A channel that receives replies, each tagged with its key.
-pub struct Answers<K, T> {
+pub(crate) struct Answers<K, T> {
     sender: Sender<(K, Option<T>)>,
     pub receiver: Receiver<(K, Option<T>)>,
     waker: Waker,
@@ -26,7 +26,7 @@ impl<K, T> Answers<K, T> {
 
 /// The sender for a single reply. If it is dropped without replying, it sends `None`, which means that the node has
 /// stopped or did not accept the request.
-pub struct Promise<K, T> {
+pub(crate) struct Promise<K, T> {
     sender: Sender<(K, Option<T>)>,
     key: Option<K>,
     waker: Waker,

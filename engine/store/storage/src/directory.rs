@@ -246,7 +246,7 @@ impl DataDirectory {
     }
 
     /// Records a clean shutdown, unless a sync has failed. Call this after all logs are closed.
-    pub fn end_run(&self) -> Result<(), StorageError> {
+    pub(crate) fn end_run(&self) -> Result<(), StorageError> {
         if let Some(runs) = self.runs() {
             runs.finish();
         }

@@ -23,7 +23,7 @@ impl StorageError {
     }
 
     /// Returns whether the file system, or the user's quota on it, is out of space.
-    pub fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         is_full(&self.error)
     }
 

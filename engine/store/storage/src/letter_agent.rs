@@ -23,7 +23,6 @@ use eventstream_core::dead_letter::{DeadLetter, DeadLetterGauges, Refusing};
 use eventstream_core::dedup::{ClaimToken, DedupTable, EventId, Scope};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::LENGTH_BYTES;
-use eventstream_core::letter_options::letter_buffer_bytes;
 use eventstream_core::memory::{Event, Frames, Releaser, off_data_path};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
@@ -45,12 +44,6 @@ const LOG_TARGET: &str = "eventstream::storage::letter_agent";
 /// Maximum number of dead letters taken from one link per duty cycle.
 const BURST: usize = 256;
 const RETENTION_INTERVAL_NS: Nanos = 1_000_000_000;
-
-/// Returns the maximum memory used by one queue, which is three times the buffer size. The buffer itself can use twice
-/// its size, and pending acks account for the rest.
-pub fn letter_bytes(frame_bytes: u64) -> u64 {
-    3 * letter_buffer_bytes(frame_bytes)
-}
 
 /// The parts needed to construct a [`LetterAgent`].
 pub struct LetterAgentSpec {

@@ -65,12 +65,12 @@ pub use feed::{
     BATCHES, FeedProgress, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX, Settled, feed,
     feed_bytes,
 };
-pub use letter_agent::{LetterAgent, LetterAgentSpec, letter_bytes};
+pub use letter_agent::{LetterAgent, LetterAgentSpec};
 pub use letter_control::{HeldFor, LetterCommands, LetterControl, letter_control};
 pub use log_readers::LogReaders;
 pub use log_writer::{LogWriter, LogWriterSpec};
 pub use maintenance::{Maintenance, MaintenanceSpec, MaintenanceStatus};
-pub use replay::{Queues, REPLAYED_MAX, ReplayOrder, ReplaySource, ReplayStatus, Replays, of_other_queue};
+pub use replay::{Queues, REPLAYED_MAX, ReplayOrder, ReplaySource, ReplayStatus, Replays};
 /// Returns whether events of `class` are stored in the event log.
 pub const fn is_logged(class: Class) -> bool {
     matches!(class, Class::Transactional | Class::Batch)

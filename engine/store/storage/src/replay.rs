@@ -29,7 +29,7 @@ pub use self::order::{ReplayOrder, ReplayStatus};
 use self::to_groups::ToGroup;
 use super::consumer_letters::ConsumerLetterReceiver;
 use super::error::StorageError;
-use super::format::{LetterQueue, RecordView, Reference, is_without_payload};
+use super::format::{LetterQueue, Reference, is_without_payload};
 use super::letters::{LetterFilter, Letters};
 use super::log::Reader;
 
@@ -483,9 +483,4 @@ fn log_failure(queue: LetterQueue, error: Option<StorageError>) {
             "dead letter replay failed; the remaining dead letters stay in the queue"
         );
     }
-}
-
-/// Returns a reference to the earlier dead letter that `letter` replaces, if that dead letter is in the other queue.
-pub fn of_other_queue(letter: &RecordView<'_>, queue: LetterQueue) -> Option<Reference> {
-    letter.reference.filter(|was| was.queue != queue)
 }

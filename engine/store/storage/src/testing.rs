@@ -96,7 +96,7 @@ impl Disk for SmallDisk {
 }
 
 /// Returns the topic and the payload of a log line of 1 kB from one of 20 hosts. It compresses to about 15 bytes.
-pub fn host_line(number: u64, is_decoded: bool) -> (String, Vec<u8>) {
+pub(crate) fn host_line(number: u64, is_decoded: bool) -> (String, Vec<u8>) {
     let host = number % 20;
     let text = format!("timeout {:x} {}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15), "-".repeat(1000));
     let payload = if is_decoded { format!(r#"{{"host":"{host}","message":"\"{text}\""}}"#) } else { text };

@@ -153,14 +153,14 @@ impl Client {
     }
 
     /// Starts to limit the unsent data in the kernel.
-    pub fn limit_memory(&mut self, now: Nanos) {
+    pub(crate) fn limit_memory(&mut self, now: Nanos) {
         let relay_bytes = self.turn.origin().and_then(|_| sockopt::socket_send_buffer_size(&self.socket).ok());
         self.kernel = Some(KernelBuffer { relay_bytes, progress_ns: now, ..KernelBuffer::default() });
         self.restrict_socket(true);
     }
 
     /// Sets whether the kernel accepts only a little unsent data. Errors are ignored, because the socket still works.
-    pub fn restrict_socket(&mut self, is_restricted: bool) {
+    pub(crate) fn restrict_socket(&mut self, is_restricted: bool) {
         let Some(kernel) = self.kernel.as_mut().filter(|kernel| kernel.is_restricted != is_restricted) else { return };
         kernel.is_restricted = is_restricted;
         if let Some(original_bytes) = kernel.relay_bytes {
@@ -210,7 +210,7 @@ impl Client {
     }
 
     /// Returns a lower bound for the number of buffered bytes that belong to responses and notices.
-    pub fn waiting_control_bytes(&self) -> usize {
+    pub(crate) fn waiting_control_bytes(&self) -> usize {
         self.waiting_bytes().saturating_sub(self.marked_bytes)
     }
 
@@ -219,7 +219,7 @@ impl Client {
     }
 
     /// Returns the number of buffered frames, including those of removed subscriptions.
-    pub fn waiting_frames(&self) -> u64 {
+    pub(crate) fn waiting_frames(&self) -> u64 {
         self.waiting
     }
 
@@ -233,12 +233,12 @@ impl Client {
         std::mem::take(&mut self.waiting)
     }
 
-    pub fn take_delivered(&mut self) -> u64 {
+    pub(crate) fn take_delivered(&mut self) -> u64 {
         std::mem::take(&mut self.delivered)
     }
 
     /// Appends a control frame, such as a response or a notice.
-    pub fn push_control(&mut self, what: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn push_control(&mut self, what: impl FnOnce(&mut Vec<u8>)) {
         let before = self.out.len();
         what(&mut self.out);
         self.appended_total += (self.out.len() - before) as u64;

@@ -16,7 +16,7 @@ use super::link::ConnectionKey;
 use super::matcher::{Matcher, Place};
 
 /// Number of encoded bytes at which a fan-out is sent early, before the end of the cycle.
-pub const RENDERED_MAX: usize = 256 << 10;
+pub(crate) const RENDERED_MAX: usize = 256 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Kind {
@@ -43,7 +43,7 @@ impl Rendered {
     }
 
     /// Like [`clear`](Self::clear), but frees a buffer that is larger than `bytes`.
-    pub fn clear_keeping(&mut self, bytes: usize) {
+    pub(crate) fn clear_keeping(&mut self, bytes: usize) {
         if self.bytes.capacity() > bytes { *self = Self::default() } else { self.clear() }
     }
 }
@@ -56,7 +56,7 @@ pub struct Member {
 }
 
 #[derive(Debug)]
-pub struct FanOut {
+pub(crate) struct FanOut {
     pub kind: Kind,
     pub members: Vec<Member>,
     at_tail: usize,
@@ -78,7 +78,7 @@ impl FanOut {
 }
 
 #[derive(Default)]
-pub struct FanOuts {
+pub(crate) struct FanOuts {
     places: HashMap<Kind, Place>,
     fan_outs: Vec<Option<FanOut>>,
     free: Vec<Place>,
@@ -108,10 +108,6 @@ impl FanOuts {
 
     pub fn get(&self, place: Place) -> Option<&FanOut> {
         self.fan_outs.get(place as usize)?.as_ref()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
     }
 
     /// Returns the number of members that follow the log's tail.
@@ -237,7 +233,7 @@ impl FanOuts {
 }
 
 /// Returns whether `classes` includes a class that is written to the event log.
-pub fn wants_logged(classes: [bool; 3]) -> bool {
+pub(crate) fn wants_logged(classes: [bool; 3]) -> bool {
     Class::ALL.iter().any(|class| is_logged(*class) && classes[*class as usize])
 }
 
@@ -275,8 +271,8 @@ mod tests {
         assert_eq!(touched, [all, other]);
         fan_outs.remove(other, 10);
         fan_outs.remove(all, 10);
-        assert!(!fan_outs.is_empty() && fan_outs.at_tail() == 1);
+        assert!(!fan_outs.places.is_empty() && fan_outs.at_tail() == 1);
         fan_outs.remove(all, 11);
-        assert!(fan_outs.is_empty() && fan_outs.at_tail() == 0);
+        assert!(fan_outs.places.is_empty() && fan_outs.at_tail() == 0);
     }
 }

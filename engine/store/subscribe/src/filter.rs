@@ -30,7 +30,7 @@ const DEBT_SECONDS_MAX: f64 = 0.25;
 /// The part of the pool's rate and capacity that is divided into shares.
 const SHARED_PART: f64 = 0.5;
 /// How long a log reader pauses when its filter is out of time.
-pub const PAUSE: Duration = Duration::from_millis(1);
+pub(crate) const PAUSE: Duration = Duration::from_millis(1);
 /// Minimum interval between readings of the thread's CPU time, which take a system call.
 const CPU_READ_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum ratio of real time to CPU time that a filter is charged. Beyond it, the whole process was stopped.
@@ -83,7 +83,7 @@ impl Pool {
 }
 
 /// The time budget of all filters.
-pub struct FilterBudget(Arc<Mutex<Pool>>);
+pub(crate) struct FilterBudget(Arc<Mutex<Pool>>);
 
 impl FilterBudget {
     pub fn new() -> Self {
@@ -162,7 +162,7 @@ impl MeteredFilter {
     }
 
     /// Returns whether to deliver a live event.
-    pub fn passes_live(&mut self, payload: &[u8]) -> bool {
+    pub(crate) fn passes_live(&mut self, payload: &[u8]) -> bool {
         let has_time = self.share.has_time(0.0);
         self.withheld.skipped += u64::from(!has_time);
         has_time && self.evaluate(payload, 0.0)
@@ -189,7 +189,7 @@ impl MeteredFilter {
     }
 
     /// Returns whether to deliver a logged event. Call [`may_read`](Self::may_read) before reading it.
-    pub fn passes_logged(&mut self, payload: &[u8]) -> bool {
+    pub(crate) fn passes_logged(&mut self, payload: &[u8]) -> bool {
         self.evaluate(payload, LIVE_RESERVE_SECONDS)
     }
 

@@ -51,7 +51,7 @@ pub fn event(out: &mut Vec<u8>, sub: u32, delivery: u8, origin: &Origin, body: &
 /// Appends the first delivery of a logged event. `stream` is the index of its stream, for subscriptions that resume by
 /// position.
 #[inline]
-pub fn tagged_event(out: &mut Vec<u8>, sub: u32, stream: Option<u16>, origin: &Origin, body: &[u8]) {
+pub(crate) fn tagged_event(out: &mut Vec<u8>, sub: u32, stream: Option<u16>, origin: &Origin, body: &[u8]) {
     let start = out.len();
     event(out, sub, 1, origin, body);
     if let (Some(stream), Some(header)) = (stream, body.first_chunk()) {
@@ -94,7 +94,7 @@ impl<'a> Made<'a> {
 
     /// Appends a copy of the frame with the subscription number `sub`.
     #[inline]
-    pub fn copy_for(&self, sub: u32, out: &mut Vec<u8>) {
+    pub(crate) fn copy_for(&self, sub: u32, out: &mut Vec<u8>) {
         let at = out.len() + self.sub_at;
         out.extend_from_slice(self.bytes);
         if let Some(place) = out.get_mut(at..at + 4) {

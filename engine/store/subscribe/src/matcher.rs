@@ -31,7 +31,7 @@ impl Node {
     }
 }
 
-pub struct Matcher {
+pub(crate) struct Matcher {
     exact: HashMap<Box<[u8]>, Vec<Place>>,
     /// The trie's nodes. The root is at index 0.
     nodes: Vec<Node>,

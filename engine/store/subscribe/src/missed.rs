@@ -5,7 +5,7 @@
 //! - **Overload**: all memory is preallocated. Events whose topics do not fit share a single count.
 
 /// Capacity for the counts and topics of one batch, in bytes.
-pub const MISSED_BYTES: usize = 16 << 10;
+pub(crate) const MISSED_BYTES: usize = 16 << 10;
 /// Size of the hash table that locates a topic's entry. After a collision, the topic simply gets a second entry.
 const SLOTS: usize = 256;
 const COUNT_BYTES: usize = 4;

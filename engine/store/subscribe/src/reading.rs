@@ -129,14 +129,14 @@ impl Streams {
     }
 
     /// Returns the view of the cluster's stream, if the topic is replicated.
-    pub fn replicated_view(&self, topic: &[u8]) -> Option<&Arc<View>> {
+    pub(crate) fn replicated_view(&self, topic: &[u8]) -> Option<&Arc<View>> {
         let has_topic = |stream: &&Stream| stream.topics.iter().any(|filter| filter.matches(topic));
         self.0.iter().filter(|stream| stream.is_replicated).find(has_topic).map(|stream| &stream.view)
     }
 
     /// Returns the stream that stores the topics matching `filter`. Returns `default` if those topics are spread over
     /// several streams.
-    pub fn main_stream(&self, filter: &TopicFilter) -> &str {
+    pub(crate) fn main_stream(&self, filter: &TopicFilter) -> &str {
         match self.of_filter(filter)[..] {
             [only] => only,
             _ => DEFAULT_STREAM,
@@ -145,7 +145,7 @@ impl Streams {
 
     /// Returns the names of the streams that may store topics matching `filter`. A topic is stored in the first stream
     /// with a matching filter.
-    pub fn of_filter(&self, filter: &TopicFilter) -> Vec<&str> {
+    pub(crate) fn of_filter(&self, filter: &TopicFilter) -> Vec<&str> {
         self.routing().streams_of(filter, &Selection::default())
     }
 
@@ -181,7 +181,7 @@ impl Streams {
     }
 
     /// Returns the position of the last record in a stream that matches `filter` and `classes`.
-    pub fn last_that_matches(
+    pub(crate) fn last_that_matches(
         &self,
         index: usize,
         filter: &TopicFilter,
@@ -201,7 +201,7 @@ impl Streams {
     }
 
     /// Like [`follow`](Self::follow), but continues from a cursor that has caught up.
-    pub fn follow_from(&mut self, cursor: Cursor) {
+    pub(crate) fn follow_from(&mut self, cursor: Cursor) {
         for (stream, reader) in self.0.iter_mut().zip(cursor.readers) {
             if stream.tail.is_none() {
                 stream.tail = reader.map(Reader::without_filter);
@@ -222,7 +222,7 @@ impl Streams {
 
     /// Reads new records from a stream's tail and encodes them for the fan-outs. Returns `(records, stopped_early)`.
     /// Reading stops early if a fan-out's buffer is full and should be sent.
-    pub fn read_tail(
+    pub(crate) fn read_tail(
         &mut self,
         index: usize,
         fan_outs: &mut FanOuts,
@@ -255,7 +255,7 @@ impl Streams {
     }
 
     /// Returns a cursor that continues in every stream after the last record that was sent to subscribers at the tail.
-    pub fn cursor_at_sent(&self, kind: &Kind) -> Cursor {
+    pub(crate) fn cursor_at_sent(&self, kind: &Kind) -> Cursor {
         let reader = |stream: &Stream| {
             let position = stream.view.position(stream.sent_offset);
             let start = if stream.tail.is_some() { Start::At(position) } else { Start::Latest };
@@ -402,7 +402,7 @@ impl Cursor {
 
     /// Appends position notices for a client that resumes by position, because a filter may deliver nothing for a long
     /// time.
-    pub fn report_positions(&mut self, sub: u32, streams: &Streams, now: Nanos, out: &mut Vec<u8>) {
+    pub(crate) fn report_positions(&mut self, sub: u32, streams: &Streams, now: Nanos, out: &mut Vec<u8>) {
         if self.filter.is_none() || !self.tags_streams || now < self.report_at {
             return;
         }
@@ -436,7 +436,7 @@ impl Cursor {
     }
 }
 
-pub fn push_gap_notice(out: &mut Vec<u8>, sub: u32, view: &View, gap: Gap) {
+pub(crate) fn push_gap_notice(out: &mut Vec<u8>, sub: u32, view: &View, gap: Gap) {
     let Gap { from, until } = gap;
     frames::gap(
         out,

@@ -38,7 +38,7 @@ pub struct StreamStart {
 }
 
 /// Opens a subscription's cursor. Returns the cursor and its start position in each stream.
-pub fn open_cursor(
+pub(crate) fn open_cursor(
     streams: &Streams,
     asked: &Subscribe,
     kind: &Kind,
@@ -116,7 +116,7 @@ pub fn is_replicated(streams: &Streams, asked: &Subscribe) -> bool {
 }
 
 /// Returns the stream that a subscription is restricted to, if any.
-pub fn only_stream(asked: &Subscribe) -> Option<&str> {
+pub(crate) fn only_stream(asked: &Subscribe) -> Option<&str> {
     match &asked.from {
         StartFrom::At { stream, .. } => Some(stream),
         _ => asked.stream.as_deref(),

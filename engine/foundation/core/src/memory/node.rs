@@ -75,7 +75,7 @@ impl std::fmt::Display for Placement {
 
 /// Maps `bytes` bytes on a NUMA node. `map` takes a flag that selects huge pages, and returns the mapping and its
 /// address.
-pub fn on_node<T, E>(
+pub(crate) fn on_node<T, E>(
     node: Option<u32>,
     bytes: usize,
     map: impl FnOnce(bool) -> Result<(T, usize), E>,

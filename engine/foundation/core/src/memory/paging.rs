@@ -15,7 +15,7 @@ use rustix::mm::{Advice, madvise};
 use rustix::param::page_size;
 
 /// Size of a huge page if regular pages have 4 KiB, in bytes. It is 32 MiB with pages of 16 KiB, and 512 MiB with 64 KiB.
-pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Size of the huge pages that `vm.nr_hugepages` reserves and MAP_HUGETLB maps, in bytes.
 pub(super) static RESERVED_PAGE_BYTES: LazyLock<usize> = LazyLock::new(|| {

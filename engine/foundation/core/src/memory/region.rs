@@ -1,6 +1,5 @@
 //! An anonymous memory mapping, backed by reserved (hugetlb) or transparent huge pages when they are available.
 
-use std::any::Any;
 use std::io;
 use std::ops::Range;
 use std::ptr::NonNull;
@@ -17,8 +16,6 @@ use super::prefetch::{CACHE_LINE_BYTES, prefetch_at};
 pub enum Backing {
     HugePages,
     Pages,
-    /// An existing mapping, such as the UMEM of an AF_XDP socket.
-    External,
 }
 
 /// A block of memory whose address is stable until it is dropped.
@@ -29,8 +26,6 @@ pub struct Region {
     base: NonNull<u8>,
     bytes: usize,
     backing: Backing,
-    /// Keeps an external mapping alive.
-    _keeper: Option<Box<dyn Any + Send + Sync>>,
 }
 
 // SAFETY: a region is only an address range. All access goes through slot and event tokens, which give each byte a
@@ -89,7 +84,7 @@ impl Region {
         // SAFETY: the mapping was just created, so it is page-aligned and has no other references.
         let populated = unsafe { paging.prepare(base, bytes, Access::FromStart) };
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mmap returned null"))?;
-        let region = Self { base, bytes, backing, _keeper: None };
+        let region = Self { base, bytes, backing };
         match populated {
             // `mmap` succeeds even if a limit forbids huge pages. The failure only appears when they are first touched.
             Err(error) if backing == Backing::HugePages => {
@@ -98,16 +93,6 @@ impl Region {
             }
             _ => Ok(region),
         }
-    }
-
-    /// Wraps an existing mapping.
-    ///
-    /// # Safety
-    ///
-    /// `base..base + bytes` must stay mapped, readable and writable while `keeper` is alive. Only the kernel (through
-    /// the AF_XDP rings) and the pool built on this region may access it.
-    pub unsafe fn external(base: NonNull<u8>, bytes: usize, keeper: Box<dyn Any + Send + Sync>) -> Self {
-        Self { base, bytes, backing: Backing::External, _keeper: Some(keeper) }
     }
 
     pub fn bytes(&self) -> usize {
@@ -217,10 +202,8 @@ pub fn are_huge_pages_forbidden() -> bool {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        if self.backing != Backing::External {
-            // SAFETY: `map_flags` created the mapping with this length, and no slice outlives the region.
-            unsafe { libc::munmap(self.base.as_ptr().cast(), self.bytes) };
-        }
+        // SAFETY: `map_flags` created the mapping with this length, and no slice outlives the region.
+        unsafe { libc::munmap(self.base.as_ptr().cast(), self.bytes) };
     }
 }
 

@@ -112,7 +112,7 @@ impl<T: Send> Claim<'_, T> {
 
     /// Shrinks the claim to the cells that have been written.
     #[inline]
-    pub fn give_up_rest(&mut self) {
+    pub(crate) fn give_up_rest(&mut self) {
         self.left = 0;
     }
 
@@ -176,7 +176,7 @@ impl<T: Send> Consumer<T> {
     /// Like [`take_each`](Self::take_each), but takes values in batches of up to `length` from one ring. `show` can
     /// inspect each value before it is taken. If enough values are available, `show` sees them one batch in advance.
     #[inline]
-    pub fn take_runs(
+    pub(crate) fn take_runs(
         &mut self,
         limit: usize,
         length: usize,

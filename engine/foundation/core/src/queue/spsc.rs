@@ -376,7 +376,7 @@ impl<T: Send> Consumer<T> {
 
     /// Passes the next `count` values to `each` in place, looking up each cell by its position.
     #[inline]
-    pub fn take_in_place(&mut self, count: usize, mut each: impl FnMut(Taken<'_, T>)) {
+    pub(crate) fn take_in_place(&mut self, count: usize, mut each: impl FnMut(Taken<'_, T>)) {
         let cells = self.ring.cells.view(self.origin);
         let end = self.cached_producer.min(self.next + count as u64);
         let mut cursor = Cursor::new(&mut self.next);

@@ -51,7 +51,7 @@ impl Kind {
 
 impl Metric {
     /// Returns the name used in `/metrics`, which has the suffix `_total` for counters.
-    pub fn exported_name(&self) -> String {
+    pub(crate) fn exported_name(&self) -> String {
         let is_counted = self.kind == Kind::Counter || matches!(self.source, Source::Plain);
         format!("eventstream_{}{}", self.name, if is_counted { "_total" } else { "" })
     }

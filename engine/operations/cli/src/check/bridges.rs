@@ -32,7 +32,7 @@ pub fn request(config: &Config, path: Option<&Path>) -> Result<Option<Request>, 
     Ok(Some(Request { path: path.to_owned(), text: Some(text.to_owned()), engine, inputs, ..Request::default() }))
 }
 
-pub fn input_topics(config: &Config) -> InputTopics {
+pub(crate) fn input_topics(config: &Config) -> InputTopics {
     let mut topics = InputTopics::default();
     for Feed { input, topic, .. } in Feed::all(config) {
         topics.add(&topic, &input.name, input.port(), input.decoding.is_some());
@@ -66,7 +66,7 @@ pub fn warnings(config: &Config, path: &Path, review: &Review) -> Vec<String> {
 }
 
 /// Returns the warning for a bridge without `stream`, if another one sends one of its streams to the same target.
-pub fn overlap_warning(config: &Config, review: &Review, bridge: &BridgeOutline) -> Option<String> {
+pub(crate) fn overlap_warning(config: &Config, review: &Review, bridge: &BridgeOutline) -> Option<String> {
     if bridge.stream.is_some() || !bridge.reads_all_streams {
         return None;
     }

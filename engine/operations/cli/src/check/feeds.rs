@@ -162,11 +162,11 @@ impl<'a> Feed<'a> {
         streams
     }
 
-    pub fn level_count(&self) -> usize {
+    pub(crate) fn level_count(&self) -> usize {
         self.pattern.split('/').count()
     }
 
-    pub fn has_sender_in_topic(&self) -> bool {
+    pub(crate) fn has_sender_in_topic(&self) -> bool {
         self.pattern.split('/').any(|level| level.chars().eq([ADDRESS]))
     }
 
@@ -179,7 +179,7 @@ impl<'a> Feed<'a> {
     }
 
     /// Returns whether the decoder or the configuration names this field.
-    pub fn names_field(&self, name: &str) -> bool {
+    pub(crate) fn names_field(&self, name: &str) -> bool {
         let is_named = |names: &Extractable| matches!(names, Extractable::Name(own) if own == name);
         self.schema.iter().any(|schema| schema.names().any(|it| it == name) || schema.extractable.iter().any(is_named))
     }

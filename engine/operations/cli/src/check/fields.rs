@@ -23,7 +23,7 @@ const WITHOUT_DECODER: [(&str, &str); 6] = [
 
 /// Returns the stored feeds that a bridge reads, or the warning that there are none. The list is empty if clients
 /// publish some of its events, which can have any fields.
-pub fn feeds_of<'a>(
+pub(crate) fn feeds_of<'a>(
     config: &Config,
     all: &'a [Feed<'a>],
     name: &str,
@@ -104,7 +104,7 @@ fn problems(feeds: &[&Feed<'_>], usage: &FieldUse) -> Vec<String> {
     }
 }
 
-pub fn condition_problems(feeds: &[&Feed<'_>], text: &str) -> Vec<String> {
+pub(crate) fn condition_problems(feeds: &[&Feed<'_>], text: &str) -> Vec<String> {
     let Ok(filter) = PayloadFilter::new(text) else { return Vec::new() };
     let names = Vec::from_iter(filter.tested_fields().into_iter().map(|(_, name)| name));
     let source = |name: &str| Source::parse(name).unwrap_or_else(|_| Source::Field(name.to_owned()));

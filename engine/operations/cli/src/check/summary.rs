@@ -88,7 +88,7 @@ fn storage(Config { storage, cluster, .. }: &Config) -> Vec<String> {
     lines
 }
 
-pub fn age_text(age: Duration) -> String {
+pub(crate) fn age_text(age: Duration) -> String {
     match age.as_secs() {
         seconds if seconds >= 2 * DAY_S && seconds % DAY_S == 0 => format!("{} days", seconds / DAY_S),
         seconds => seconds_text(seconds as f64),

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Exit codes: 0 on success; 1 if the cluster is unhealthy, its logs differ, or it was not recovered; 2 if the command
 /// failed.
 #[derive(Args)]
-pub struct ClusterOptions {
+pub(crate) struct ClusterOptions {
     #[command(subcommand)]
     command: ClusterCommand,
     /// The engine's configuration file. Required if it sets control.socket, and for `recover`.

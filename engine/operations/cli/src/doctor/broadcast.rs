@@ -17,7 +17,7 @@ pub fn checks(config: &Config, plan: &Plan) -> Vec<Check> {
 }
 
 /// Returns the checks for the user that this process has become.
-pub fn user_checks(config: &Config, service: Option<&Service>) -> Vec<Check> {
+pub(crate) fn user_checks(config: &Config, service: Option<&Service>) -> Vec<Check> {
     let is_deleted = service.is_some_and(|service| service.is_on("RemoveIPC"))
         && config.broadcast.iter().any(|buffer| buffer.path().starts_with("/dev/shm"));
     let deletion = is_deleted.then(|| {

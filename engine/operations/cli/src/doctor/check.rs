@@ -40,7 +40,7 @@ impl Check {
         Self { level: Level::Problem, ..Self::advice(check, found, costs) }
     }
 
-    pub fn with_fix(self, fix: impl Into<String>) -> Self {
+    pub(crate) fn with_fix(self, fix: impl Into<String>) -> Self {
         Self { fix: Some(fix.into()), ..self }
     }
 }

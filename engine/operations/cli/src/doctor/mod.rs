@@ -32,7 +32,7 @@ use check::{Check, Level};
 use eventstream_config::Config;
 use eventstream_control::topology::Plan;
 use eventstream_core::runtime::confine;
-pub use process::permission_problems;
+pub(crate) use process::permission_problems;
 use service::Service;
 
 use crate::options::{LayoutOptions, engine_configured, machine_of, planned};
@@ -94,7 +94,7 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
 }
 
 /// Returns the broadcast buffers that no user could create, for `eventstream check`.
-pub fn broadcast_problems(config: &Config, plan: &Plan) -> Vec<String> {
+pub(crate) fn broadcast_problems(config: &Config, plan: &Plan) -> Vec<String> {
     broadcast::checks(config, plan).into_iter().map(|check| check.found).collect()
 }
 

@@ -39,7 +39,7 @@ pub fn choose(config_file: Option<&Path>) -> (Option<Service>, Check) {
 }
 
 /// Permanently switches this process to the engine's user, and returns any problems with that user or its file access.
-pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Service>) -> Vec<Check> {
+pub(crate) fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Service>) -> Vec<Check> {
     let mut checks = Vec::new();
     let mut config = config.clone();
     if let Some(service) = service {
@@ -84,7 +84,7 @@ pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Serv
 }
 
 /// Like [`assume`], for `eventstream check`. Returns each problem with its fix, and none if only root could find them.
-pub fn permission_problems(config: &Config, config_file: Option<&Path>) -> Vec<String> {
+pub(crate) fn permission_problems(config: &Config, config_file: Option<&Path>) -> Vec<String> {
     let ((service, chosen), own) = (choose(config_file), nix::unistd::geteuid());
     let is_other = |name| !user::named(name).is_ok_and(|user| user.uid == own);
     if chosen.level != Level::Ok || !own.is_root() && config.process.user.as_deref().is_some_and(is_other) {

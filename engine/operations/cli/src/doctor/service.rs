@@ -112,7 +112,7 @@ impl Service {
         hard.map_or(OPEN_FILES, |hard| hard.parse().unwrap_or(u64::MAX))
     }
 
-    pub fn has_unlimited_locked_memory(&self) -> bool {
+    pub(crate) fn has_unlimited_locked_memory(&self) -> bool {
         self.value("LimitMEMLOCK").is_some_and(|limits| limits.starts_with("infinity"))
     }
 
@@ -147,7 +147,7 @@ impl Service {
     }
 
     /// Returns the systemd-managed state, runtime or cache directory that contains `path`, if any.
-    pub fn managed_directory(&self, path: &Path) -> Option<PathBuf> {
+    pub(crate) fn managed_directory(&self, path: &Path) -> Option<PathBuf> {
         let kinds = [("StateDirectory", "/var/lib"), ("RuntimeDirectory", "/run"), ("CacheDirectory", "/var/cache")];
         let mut directories = kinds
             .into_iter()
@@ -156,7 +156,7 @@ impl Service {
     }
 
     /// Returns whether the unit's sandboxing makes `path` read-only.
-    pub fn is_read_only(&self, path: &Path) -> bool {
+    pub(crate) fn is_read_only(&self, path: &Path) -> bool {
         let mut writable = self.words("ReadWritePaths").into_iter().map(|word| word.trim_start_matches(['-', '+']));
         self.value("ProtectSystem") == Some("strict")
             && !path.starts_with("/dev")

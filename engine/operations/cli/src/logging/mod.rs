@@ -80,12 +80,12 @@ impl Messages {
     }
 
     /// Prints suppressed duplicates that are now due. Call this once per second.
-    pub fn print_held_back(&self) {
+    pub(crate) fn print_held_back(&self) {
         self.print(false);
     }
 
     /// Prints all remaining suppressed duplicates. Call this at shutdown.
-    pub fn print_rest(&self) {
+    pub(crate) fn print_rest(&self) {
         self.print(true);
     }
 
@@ -98,7 +98,7 @@ impl Messages {
 }
 
 /// Prints a fatal error when the logger is not running. In the systemd journal, the message has error priority.
-pub fn print_error(message: &str, format: LogFormat) {
+pub(crate) fn print_error(message: &str, format: LogFormat) {
     let lines = Lines::new(false, is_journal());
     lines.set_json(format == LogFormat::Json);
     // If standard error is closed, the exit code still reports the failure.

@@ -14,7 +14,7 @@ const REMEMBERED_MAX: usize = 4096;
 
 /// The messages logged in the last minute, keyed by the hash of their text.
 #[derive(Default)]
-pub struct Repeats {
+pub(crate) struct Repeats {
     hasher: RandomState,
     recent: HashMap<u64, Recent>,
     /// Next sequence number, used to keep suppressed lines in order.

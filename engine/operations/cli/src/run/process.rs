@@ -156,7 +156,7 @@ impl<'a> Process<'a> {
     }
 
     /// Runs `work`, unless SIGTERM or SIGINT arrives first. A SIGHUP is kept for the next run.
-    pub async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let Self { signals, is_reload_pending, .. } = self;
         let stopped = async {
             let Some(signals) = signals else { return std::future::pending().await };

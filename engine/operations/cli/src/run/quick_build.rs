@@ -13,12 +13,12 @@ pub struct Warning {
 }
 
 impl Warning {
-    pub fn set_due(&self, is_due: bool) {
+    pub(crate) fn set_due(&self, is_due: bool) {
         self.is_due.store(is_due, Ordering::Relaxed);
     }
 
     /// Logs the warning for the first configuration that stores or decodes. Returns whether it did.
-    pub fn log_once(&self, config: &Config) -> bool {
+    pub(crate) fn log_once(&self, config: &Config) -> bool {
         let is_slow = config.storage.directory.is_some() || config.inputs.iter().any(|input| input.decoding.is_some());
         let is_due = is_slow && self.is_due.swap(false, Ordering::Relaxed);
         if is_due {

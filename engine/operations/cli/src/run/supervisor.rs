@@ -66,7 +66,7 @@ impl Supervisor {
     }
 
     /// Sends the engine's status. Every message repeats `READY=1`, so a lost message does no harm.
-    pub fn notify_status(&mut self, control: &Control) {
+    pub(crate) fn notify_status(&mut self, control: &Control) {
         let line = self.line.next(&control.report());
         let mut status = line.split_whitespace().collect::<Vec<_>>().join(" ");
         let stalled = self.threads.stalled(&control.data_thread_rounds());
@@ -82,7 +82,7 @@ impl Supervisor {
     }
 
     /// Notifies the supervisor that the engine is shutting down, and extends its timeout to cover the drain.
-    pub fn notify_stopping(&mut self, drain_timeout: Duration) {
+    pub(crate) fn notify_stopping(&mut self, drain_timeout: Duration) {
         self.stop_timeout = drain_timeout + AFTER_DRAIN;
         // The crate's variant for this message is limited to 71 minutes.
         let extend = format!("EXTEND_TIMEOUT_USEC={}", self.stop_timeout.as_micros());
@@ -90,19 +90,19 @@ impl Supervisor {
     }
 
     /// Extends the supervisor's timeout for as long as a restart waits for the disk.
-    pub fn notify_waiting_for_disk(&mut self) {
+    pub(crate) fn notify_waiting_for_disk(&mut self) {
         let extend = format!("EXTEND_TIMEOUT_USEC={}", self.stop_timeout.as_micros());
         self.send([Status("waiting for the disk before restarting"), Custom(&extend), Watchdog]);
     }
 
     /// Shows the reason for a failed start as the service's status.
-    pub fn notify_failure(&mut self, error: &str) {
+    pub(crate) fn notify_failure(&mut self, error: &str) {
         // The status is one line, and systemd ignores a message of more than 4 KiB.
         self.send([Status(&format!("failed: {:.500}", error.replace('\n', " ")))]);
     }
 
     /// Feeds the watchdog during the drain, which has its own timeout.
-    pub fn notify_draining(&mut self) {
+    pub(crate) fn notify_draining(&mut self) {
         self.send([Watchdog]);
     }
 

@@ -15,7 +15,7 @@ use super::keep;
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// A file or directory, with the configuration key or flag that refers to it.
-pub struct RequiredPath {
+pub(crate) struct RequiredPath {
     key: &'static str,
     path: PathBuf,
     access: Access,
@@ -36,7 +36,7 @@ impl fmt::Display for RequiredPath {
 }
 
 /// Returns every path that the engine may open while running, including for reloads, new log segments and shutdown.
-pub fn of_run(config: &Config, config_file: Option<&Path>, report: Option<&Path>) -> Vec<RequiredPath> {
+pub(crate) fn of_run(config: &Config, config_file: Option<&Path>, report: Option<&Path>) -> Vec<RequiredPath> {
     let read =
         |key, path: Option<&Path>| path.map(|path| RequiredPath { key, path: path.into(), access: Access::READ_OK });
     let tls = |tls: &Tls, keys: [&'static str; 3]| {
@@ -78,7 +78,7 @@ pub fn of_run(config: &Config, config_file: Option<&Path>, report: Option<&Path>
 }
 
 /// Returns the write access needed for `path`, or for its nearest existing ancestor if it does not exist yet.
-pub fn to_write(key: &'static str, path: &Path) -> RequiredPath {
+pub(crate) fn to_write(key: &'static str, path: &Path) -> RequiredPath {
     let is_missing = |path: &Path| fs::metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let found =
         path.ancestors().find(|path| !path.as_os_str().is_empty() && !is_missing(path)).unwrap_or(Path::new("."));
@@ -100,7 +100,7 @@ fn contents(dir: &Path, named: &mut Vec<RequiredPath>) {
 ///
 /// When running as root, this includes output paths owned by another user, because the engine changes the owner of each
 /// new file to match its directory.
-pub fn needing_capabilities(named: Vec<RequiredPath>) -> Vec<RequiredPath> {
+pub(crate) fn needing_capabilities(named: Vec<RequiredPath>) -> Vec<RequiredPath> {
     let is_root = rustix::process::geteuid().is_root();
     let is_beyond = move |named: &RequiredPath| {
         let is_others = || fs::metadata(&named.path).is_ok_and(|metadata| metadata.uid() != 0);

@@ -8,7 +8,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabiliti
 
 /// Switches to the user `name`, keeping only the capabilities in `for_set_up`. The error message is intended for the
 /// operator.
-pub fn change_to(name: &str, for_set_up: CapabilitySet) -> Result<(), String> {
+pub(crate) fn change_to(name: &str, for_set_up: CapabilitySet) -> Result<(), String> {
     let user = named(name)?;
     if rustix::process::geteuid().as_raw() == user.uid.as_raw() {
         return Ok(());

@@ -17,7 +17,7 @@ const FINDINGS: usize = 3;
 /// Maximum width of a column other than the first, so that one long key does not hide the rest.
 const COLUMN_WIDTH_MAX: usize = 40;
 
-pub fn draw(frame: &mut Frame<'_>, Snapshot { overview, panels }: &Snapshot, view: &mut View) {
+pub(crate) fn draw(frame: &mut Frame<'_>, Snapshot { overview, panels }: &Snapshot, view: &mut View) {
     let findings = findings(&overview.findings);
     let width = frame.area().width.max(1);
     // Long lines wrap, so compute the number of rows that each line needs.

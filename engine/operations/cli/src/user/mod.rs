@@ -13,7 +13,7 @@ use eventstream_server::access::Token;
 use eventstream_storage::TopicFilter;
 
 #[derive(Subcommand)]
-pub enum UserCommand {
+pub(crate) enum UserCommand {
     /// Adds a user and prints its token. The token is not shown again.
     ///
     /// The user only gets the permissions that you specify. If the engine was started with access.users_file, run
@@ -55,7 +55,7 @@ pub enum UserCommand {
 /// The location of the users file.
 #[derive(Args)]
 #[group(required = true, multiple = false)]
-pub struct FileOptions {
+pub(crate) struct FileOptions {
     /// The engine's configuration file. The users file is taken from access.users_file.
     #[arg(long, value_name = "PATH")]
     config: Option<PathBuf>,
@@ -65,7 +65,7 @@ pub struct FileOptions {
 }
 
 #[derive(Args)]
-pub struct NewUser {
+pub(crate) struct NewUser {
     /// Name of the user, as shown in logs and messages.
     #[arg(value_parser = parse_name)]
     name: String,

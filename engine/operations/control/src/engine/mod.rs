@@ -171,6 +171,6 @@ fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
 }
 
 /// Returns whether an operator may set this state.
-pub const fn is_operator_state(state: State) -> bool {
+pub(crate) const fn is_operator_state(state: State) -> bool {
     !matches!(state, State::Draining)
 }

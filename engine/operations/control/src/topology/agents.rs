@@ -50,7 +50,7 @@ pub struct LinkPlan {
 ///
 /// The link fits one dispatcher burst, because a whole burst may be shed before the dead letter agent gets to run on
 /// the same core. A deeper link would pin more frames.
-pub const DEAD_LETTER_LINK_DEPTH: u64 = 2048;
+pub(crate) const DEAD_LETTER_LINK_DEPTH: u64 = 2048;
 
 /// Factor by which the ack link depth is increased when the event log is enabled. A disk write takes milliseconds, so
 /// far more events are waiting for an ack at any time.
@@ -60,7 +60,7 @@ const DISK_ACK_DEPTH_FACTOR: u64 = 16;
 ///
 /// Without an event log, the depth equals the agent's in-flight limit, so that both limits are reached at about the
 /// same time.
-pub fn ack_link_depth(config: &Config) -> u64 {
+pub(crate) fn ack_link_depth(config: &Config) -> u64 {
     let in_flight = u64::from(config.queues.spsc_depth) / 2 / u64::from(config.tcp.agents);
     let waiting = if config.storage.directory.is_some() { DISK_ACK_DEPTH_FACTOR } else { 1 };
     (in_flight * waiting).max(1).next_power_of_two()
@@ -70,10 +70,10 @@ pub fn ack_link_depth(config: &Config) -> u64 {
 /// CPU.
 pub const LOG: &str = "log";
 /// Name of the thread that sends events to subscribers.
-pub const SUBSCRIBERS: &str = "subscribers";
+pub(crate) const SUBSCRIBERS: &str = "subscribers";
 /// Name of the dead letter stage. With a data directory, this stage runs on the log writer's thread. Otherwise, it runs
 /// as an agent.
-pub const DEAD_LETTER: &str = "dead-letter";
+pub(crate) const DEAD_LETTER: &str = "dead-letter";
 
 /// Returns all agents in data path order. Each of the `shards` has a dispatcher, and a worker of each class.
 pub(super) fn agents(config: &Config, queues: &[u32], shards: usize) -> Vec<AgentPlan> {

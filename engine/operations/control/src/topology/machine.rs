@@ -118,13 +118,13 @@ impl Machine {
     }
 
     /// Returns `node` if it has memory, or else the nearest node that does.
-    pub fn memory_near(&self, node: u32) -> Option<u32> {
+    pub(crate) fn memory_near(&self, node: u32) -> Option<u32> {
         let with_memory = self.nodes.iter().filter(|node| node.memory_bytes > 0).map(|node| node.number);
         with_memory.min_by_key(|candidate| (*candidate != node, self.distance(Some(node), Some(*candidate))))
     }
 
     /// Whether the CPU's node is known to have no memory for this process.
-    pub fn lacks_memory(&self, cpu: u32) -> bool {
+    pub(crate) fn lacks_memory(&self, cpu: u32) -> bool {
         let node = self.cpu(cpu).and_then(|cpu| self.node(cpu.node?));
         // If no node reports any memory, treat the sizes as unknown.
         node.is_some_and(|node| node.memory_bytes == 0 && self.memory_near(node.number).is_some())

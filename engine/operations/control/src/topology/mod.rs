@@ -26,12 +26,14 @@ mod show;
 #[cfg(test)]
 mod tests;
 
-pub use agents::{AgentPlan, DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, LOG, LinkPlan, Role, SUBSCRIBERS, ack_link_depth};
+pub use agents::{AgentPlan, LOG, LinkPlan, Role};
+pub(crate) use agents::{DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, SUBSCRIBERS, ack_link_depth};
 pub use bottleneck::Bottleneck;
 pub use machine::{Cache, Cpu, Machine, Node};
 pub use nic::Nic;
 pub use plan::{Plan, PlanError, RunnerPlan};
+pub use pools::PoolPlan;
+pub(crate) use pools::REPLAY;
 pub(crate) use pools::{ADMISSION, BACKLOG, CLUSTER_RETRY, DEAD_LETTERS, FORWARDING, backlog_slots, cluster_spill};
-pub use pools::{PoolPlan, REPLAY};
 pub use show::size;
 pub use show::{Described, DescribedNic};

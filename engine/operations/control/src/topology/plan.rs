@@ -153,7 +153,7 @@ impl Plan {
     }
 
     /// Returns the NIC queues selected by `xdp.queues`, given the number of `available` queues.
-    pub fn xdp_queues(config: &Config, available: u32) -> Result<Vec<u32>, PlanError> {
+    pub(crate) fn xdp_queues(config: &Config, available: u32) -> Result<Vec<u32>, PlanError> {
         match &config.xdp.queues {
             XdpQueues::All => Ok((0..available).collect()),
             XdpQueues::These(queues) => match queues.iter().find(|queue| **queue >= available) {
@@ -181,11 +181,6 @@ impl Plan {
 
     pub(crate) fn worker_count(&self) -> usize {
         self.agents().filter(|agent| matches!(agent.role, Role::Worker(_))).count()
-    }
-
-    /// Returns the NUMA node of the pool that belongs to `owner`.
-    pub fn pool_node(&self, owner: &str) -> Option<u32> {
-        self.pools.iter().find(|pool| pool.owner == owner)?.node
     }
 
     /// Returns the memory with all buffers full. The backlogs share one limit, so only one of them counts.

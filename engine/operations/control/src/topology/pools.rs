@@ -186,7 +186,7 @@ pub(crate) fn cluster_spill(dispatcher: &str) -> String {
 }
 
 /// Owner name of the pool used to replay dead letters.
-pub const REPLAY: &str = "replay";
+pub(crate) const REPLAY: &str = "replay";
 /// Target size of the replay pool, which is enough for a few bursts.
 const REPLAY_BYTES: u64 = 8 << 20;
 const REPLAY_SLOT_BYTES_MIN: u64 = 128 << 10;

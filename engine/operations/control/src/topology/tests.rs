@@ -58,6 +58,10 @@ fn refusal(text: &str, machine: &Machine) -> String {
     Plan::derive(&config(text), machine, &two_queues(Some(0))).expect_err(text).to_string()
 }
 
+fn pool_node(plan: &Plan, owner: &str) -> Option<u32> {
+    plan.pools.iter().find(|pool| pool.owner == owner)?.node
+}
+
 #[test]
 fn hwloc_reports_packages_cores_siblings_nodes_and_caches() {
     let machine = machine("package:2 [numa(memory=8GB)] l3:1(size=32MB) core:2 l1d:1(size=32KB) pu:2");
@@ -208,11 +212,11 @@ fn an_interface_on_another_node_than_its_reader_is_noted() {
     let text = "layout: {mode: explicit, runners: [{name: rx, cpu: 4, agents: ['xdp-*']}, {name: rest, cpu: 18, agents: ['*']}]}";
     let plan = Plan::derive(&config(text), &machine(TWO_SOCKETS), &two_queues(Some(1))).unwrap();
     assert_eq!(plan.notes, ["rx on CPU 4 (NUMA node 0) reads a UMEM on node 1; remote memory access is slower"]);
-    assert_eq!((plan.pool_node("xdp-1"), plan.pool_node("udp-0")), (Some(1), Some(1)));
+    assert_eq!((pool_node(&plan, "xdp-1"), pool_node(&plan, "udp-0")), (Some(1), Some(1)));
     // A configured node overrides the one that the firmware reports.
     let known = config(&format!("{text}\n").replace("mode:", "numa_node: 0, mode:"));
     let plan = Plan::derive(&known, &machine(TWO_SOCKETS), &two_queues(Some(1))).unwrap();
-    assert_eq!((plan.pool_node("xdp-1"), plan.notes.len()), (Some(0), 0));
+    assert_eq!((pool_node(&plan, "xdp-1"), plan.notes.len()), (Some(0), 0));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use super::tls::TlsOptions;
 const TOKEN_VARIABLE: &str = "EVENTSTREAM_TOKEN";
 
 #[derive(Args)]
-pub struct TokenOptions {
+pub(crate) struct TokenOptions {
     /// Token to authenticate with, if the engine requires one. Other users on this host can see command-line arguments,
     /// so prefer --token-file or the EVENTSTREAM_TOKEN environment variable.
     #[arg(long, value_name = "TOKEN", help_heading = "Identity")]

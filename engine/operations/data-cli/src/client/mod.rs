@@ -17,6 +17,6 @@ pub fn failed(address: &str, error: &dyn Display) -> String {
 
 /// Returns whether the process reading standard output, such as `head`, has exited. The command then exits
 /// successfully.
-pub fn is_broken_pipe(error: &io::Error) -> bool {
+pub(crate) fn is_broken_pipe(error: &io::Error) -> bool {
     error.kind() == ErrorKind::BrokenPipe
 }

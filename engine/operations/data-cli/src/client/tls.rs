@@ -7,7 +7,7 @@ use eventstream_client::Tls;
 
 /// TLS options. Setting any of them enables TLS.
 #[derive(Args)]
-pub struct TlsOptions {
+pub(crate) struct TlsOptions {
     /// Connect with TLS. Implied by the other TLS options.
     #[arg(long, help_heading = "TLS")]
     tls: bool,

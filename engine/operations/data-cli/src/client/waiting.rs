@@ -23,7 +23,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Parses seconds such as `0.5`, or a duration such as `2m`.
-pub fn parse_seconds(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<f64>().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     let duration = seconds.or_else(|| eventstream_text::units::duration(text).ok());
     duration
@@ -81,7 +81,7 @@ impl WaitMonitor {
     }
 
     /// Disables the timeout. The caller must enforce it from now on.
-    pub fn release_deadline(&self) {
+    pub(crate) fn release_deadline(&self) {
         self.0.has_deadline.store(false, Ordering::Relaxed);
     }
 }

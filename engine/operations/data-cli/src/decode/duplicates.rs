@@ -22,7 +22,7 @@ struct Series {
 }
 
 #[derive(Default)]
-pub struct Duplicates {
+pub(crate) struct Duplicates {
     /// The series, by the hash of their content and the time of their first packet.
     series: BTreeMap<(u64, i64), Series>,
     oldest_first: VecDeque<(u64, i64)>,

@@ -17,7 +17,7 @@ const OVERHEAD_BYTES: usize = 128;
 
 /// The fragments of one datagram. They never overlap.
 #[derive(Default)]
-pub struct Assembly {
+pub(crate) struct Assembly {
     sequence: u64,
     started_ns: i64,
     parts: BTreeMap<usize, Vec<u8>>,
@@ -47,7 +47,7 @@ impl Assembly {
 }
 
 #[derive(Default)]
-pub struct Fragments {
+pub(crate) struct Fragments {
     assemblies: HashMap<DatagramKey, Assembly>,
     by_sequence: BTreeMap<u64, DatagramKey>,
     sequence: u64,

@@ -34,7 +34,7 @@ pub(crate) struct IpPacket<'a> {
 
 /// The point at which a packet was captured, in a capture that can cover several interfaces.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Tap {
+pub(crate) struct Tap {
     interface: Option<u32>,
     /// The kernel's interface index in SLL2. SLL has only the kinds of device and frame.
     device: u32,

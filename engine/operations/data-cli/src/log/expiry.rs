@@ -7,7 +7,7 @@ use eventstream_storage::last_limits;
 
 use super::local_view;
 
-pub struct Expiry {
+pub(crate) struct Expiry {
     /// The origin of the limits.
     source: &'static str,
     bytes_max: u64,

@@ -26,7 +26,7 @@ pub(crate) enum Format {
     Csv,
 }
 
-pub struct Printer {
+pub(crate) struct Printer {
     out: BufWriter<StdoutLock<'static>>,
     format: Format,
     is_terminal: bool,

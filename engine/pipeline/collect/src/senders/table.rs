@@ -203,11 +203,11 @@ impl Slot<'_> {
 
     /// Returns whether the list wants a sample of this sender's next message.
     #[inline]
-    pub fn wants_sample(self) -> bool {
+    pub(crate) fn wants_sample(self) -> bool {
         self.0[SAMPLE_STATE].load(Relaxed) == WANTED
     }
 
-    pub fn put_sample(self, sample: SenderSample<'_>) {
+    pub(crate) fn put_sample(self, sample: SenderSample<'_>) {
         // Acquire: pairs with the Release in `request_sample`.
         if self.0[SAMPLE_STATE].compare_exchange(WANTED, WRITING, Acquire, Relaxed).is_ok() {
             for (word, part) in self.0[HOSTNAME..].iter().zip(sample.hostname.chunks(8)) {

@@ -52,7 +52,7 @@ impl Intake {
 
     /// Returns whether `port` receives frames in the engine's native protocol.
     #[inline]
-    pub fn is_for_frames(&self, port: u16) -> bool {
+    pub(crate) fn is_for_frames(&self, port: u16) -> bool {
         self.inputs.as_ref().is_none_or(|inputs| inputs.frame_port() == port)
     }
 

@@ -25,7 +25,7 @@ struct FailureCount {
 
 /// The failure counts and the log rate limit, shared by all threads that authenticate clients.
 #[derive(Default)]
-pub struct Failures {
+pub(crate) struct Failures {
     addresses: HashMap<IpAddr, FailureCount>,
     refusal_log: Throttle<60>,
 }

@@ -110,7 +110,7 @@ impl Identity {
         self.admin.contains(&AdminAction::Control)
     }
 
-    pub fn may_publish(&self, topic: &[u8]) -> bool {
+    pub(crate) fn may_publish(&self, topic: &[u8]) -> bool {
         self.is_unlimited || self.publish.iter().any(|filter| filter.matches(topic))
     }
 

@@ -33,7 +33,8 @@ use eventstream_text::throttle::Throttle;
 use failures::Failures;
 pub use identity::Identity;
 use names::NameSet;
-pub use token::{Token, hash_of};
+pub use token::Token;
+pub(crate) use token::hash_of;
 
 const LOG_TARGET: &str = "eventstream::access";
 
@@ -250,7 +251,7 @@ impl AccessControl {
 
     /// Logs a refused event, at most once per minute. `now` is a time on the engine's clock.
     #[cold]
-    pub fn log_refused_event(&self, identity: &Identity, topic: &[u8], now: Nanos) {
+    pub(crate) fn log_refused_event(&self, identity: &Identity, topic: &[u8], now: Nanos) {
         if !self.refused_event_log.allows_at(now) {
             return;
         }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 /// A set of exact names and of prefixes, which are written with a trailing `*`.
 #[derive(Debug, Default)]
-pub struct NameSet {
+pub(crate) struct NameSet {
     exact: HashSet<Box<str>>,
     prefixes: HashSet<Box<str>>,
 }

@@ -15,7 +15,7 @@ impl std::fmt::Debug for Token {
 }
 
 /// Returns the SHA-256 hash by which the engine identifies `token`.
-pub fn hash_of(token: &str) -> TokenHash {
+pub(crate) fn hash_of(token: &str) -> TokenHash {
     let mut hash = TokenHash::default();
     hash.copy_from_slice(digest(&SHA256, token.as_bytes()).as_ref());
     hash

@@ -25,7 +25,7 @@ const HANDSHAKE: [u8; 2] = [22, 3];
 /// The first two bytes of a PROXY protocol header, for versions 1 and 2.
 const PROXY_HEADERS: [[u8; 2]; 2] = [*b"PR", *b"\r\n"];
 
-pub struct Client {
+pub(crate) struct Client {
     pub socket: Arc<TcpStream>,
     pub tls: ServerConnection,
     /// TLS records read from the socket. The first `taken` bytes have been decrypted.
@@ -40,7 +40,7 @@ pub struct Client {
 
 /// The result of one attempt to read from the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Received {
+pub(crate) enum Received {
     Something,
     NothingYet,
     End,

@@ -34,7 +34,7 @@ pub enum Refused {
 
 /// The rate limit for each kind of refusal.
 #[derive(Default)]
-pub struct RefusalLog([Throttle<60>; 3]);
+pub(crate) struct RefusalLog([Throttle<60>; 3]);
 
 impl RefusalLog {
     /// Logs a refusal, unless one of the same kind was logged within the last minute.

@@ -39,7 +39,7 @@ enum Wait {
     Over,
 }
 
-pub struct Relay {
+pub(crate) struct Relay {
     client: Client,
     engine: UnixStream,
     /// The plaintext of the last read from the client that the engine has not received yet.

@@ -18,7 +18,7 @@ use eventstream_subscribe::LiveProducer;
 use super::broadcasting::Broadcaster;
 use super::replicated::{self, Replicated};
 use super::unstored::{LoggedTopics, UnstoredEmits};
-use super::{Acks, Burst, Logged, Pace, RetryQueue, RetryTimes, Waits, Worker, WorkerSpec};
+use super::{Acks, Burst, Logged, Pace, RetryTimes, Waits, Worker, WorkerSpec};
 use crate::burst::BURST;
 use crate::context::{Outbox, Streams};
 use crate::{Handler, HandlerStatus};
@@ -134,10 +134,6 @@ impl<H> Worker<H> {
     /// Returns the gauge of total processing time, including time in the handler.
     pub fn busy_gauge(&self) -> Arc<AtomicU64> {
         self.busy_ns.clone()
-    }
-
-    pub fn retry_pool(&self) -> Option<&eventstream_core::memory::FramePool> {
-        self.spec.retries.as_ref().map(RetryQueue::pool)
     }
 
     /// Marks this worker as writing to the cluster's replicated log.

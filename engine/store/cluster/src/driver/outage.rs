@@ -33,7 +33,7 @@ const REPLACE: &str =
     "the log cannot be repaired; if this persists, replace the node with `eventstream cluster replace`";
 
 /// Holds the parameters needed to open and reopen a node.
-pub struct Opener<R> {
+pub(crate) struct Opener<R> {
     records: R,
     options: NodeOptions,
     opened_at: Instant,
@@ -55,7 +55,7 @@ impl<R: Records + Clone> Opener<R> {
 }
 
 /// The parts of the raft thread that remain usable while the log is closed.
-pub struct Outage<'t, R> {
+pub(crate) struct Outage<'t, R> {
     pub opener: &'t mut Opener<R>,
     pub repairer: &'t Repairer,
     pub peers: &'t mut Peers,

@@ -27,7 +27,7 @@ use crate::transport::{Incoming, Peers, Transport};
 /// Maximum number of items taken from one queue before moving to the next.
 const BURST: usize = 64;
 
-pub struct RaftThread<R> {
+pub(crate) struct RaftThread<R> {
     pub node: Node<R>,
     pub opener: Opener<R>,
     pub repairer: Repairer,

@@ -41,11 +41,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-pub type ReadRequest = (ReadRange, oneshot::Sender<Operated>);
+pub(crate) type ReadRequest = (ReadRange, oneshot::Sender<Operated>);
 
 /// State used by the read, repair and scrub threads.
 #[derive(Clone)]
-pub struct Repairer {
+pub(crate) struct Repairer {
     pub directory: PathBuf,
     pub node: u64,
     pub maintenance: Arc<Maintenance>,
@@ -56,7 +56,7 @@ pub struct Repairer {
 }
 
 /// Handle to the read, repair and scrub threads. Dropping it stops and joins them.
-pub struct RepairThreads {
+pub(crate) struct RepairThreads {
     stop: Option<Sender<()>>,
     threads: Vec<JoinHandle<()>>,
 }

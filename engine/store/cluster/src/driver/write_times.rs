@@ -31,7 +31,7 @@ impl WriteTimes {
     }
 
     /// Returns the 99th percentile latency in microseconds, or 0 if no job has run.
-    pub fn p99_us(&self) -> u64 {
+    pub(crate) fn p99_us(&self) -> u64 {
         let mut times_us = self.0.lock().unwrap_or_else(PoisonError::into_inner).times_us.clone();
         times_us.sort_unstable();
         times_us.get(times_us.len() * 99 / 100).copied().unwrap_or(0)

@@ -197,7 +197,7 @@ impl<R: Records> Node<R> {
 
     /// Like [`propose`](Self::propose), but refuses the entry if the log already has one of the events in `receipt`.
     /// Their node then resends them, and [`logged`](Self::logged) shows which ones to leave out.
-    pub fn propose_forwarded(
+    pub(crate) fn propose_forwarded(
         &mut self,
         now_ns: u64,
         term: u64,
@@ -258,14 +258,14 @@ impl<R: Records> Node<R> {
     }
 
     /// Proposes an empty entry, to verify that a majority is responding.
-    pub fn propose_probe(&mut self) -> Result<Place, Refused> {
+    pub(crate) fn propose_probe(&mut self) -> Result<Place, Refused> {
         self.check_term(self.term())?;
         let proposed = self.raft.propose(Vec::new(), Vec::new());
         self.note_proposed(proposed, 0, 0)
     }
 
     /// Proposes a new position for a durable subscription. An empty position deletes the subscription.
-    pub fn propose_position(&mut self, term: u64, name: &str, position: &[u8]) -> Result<Place, Refused> {
+    pub(crate) fn propose_position(&mut self, term: u64, name: &str, position: &[u8]) -> Result<Place, Refused> {
         self.check_term(term)?;
         let known = self.state.positions.get(name);
         if known.map_or(&[][..], |known| known) == position {
@@ -290,7 +290,7 @@ impl<R: Records> Node<R> {
     /// Before shutting down a removed node, repeat the removal until it returns [`Refused::Pointless`]. At that point,
     /// the removal is durable on the other members and survives a power failure. Until then, they may still need the
     /// removed node's vote.
-    pub fn propose_change(&mut self, change: &Change) -> Result<Place, Refused> {
+    pub(crate) fn propose_change(&mut self, change: &Change) -> Result<Place, Refused> {
         let term = self.lead.term.ok_or(Refused::NotLeading)?;
         self.check_term(term)?;
         if self.raft.raft.has_pending_conf() || self.state.tip.index < self.lead.confirmation {

@@ -299,7 +299,7 @@ impl<R: Records> Node<R> {
 
     /// Reports that messages to `node` were lost or that it is unreachable. The leader then sends only probes until the
     /// node responds.
-    pub fn note_unreachable(&mut self, node: u64) -> Result<(), Stopped> {
+    pub(crate) fn note_unreachable(&mut self, node: u64) -> Result<(), Stopped> {
         self.raft.report_unreachable(node);
         self.process()
     }
@@ -319,7 +319,7 @@ impl<R: Records> Node<R> {
     }
 
     /// Starts a leadership transfer to `node`, which must be a voter.
-    pub fn hand_over_to(&mut self, node: u64) -> Result<(), Refused> {
+    pub(crate) fn hand_over_to(&mut self, node: u64) -> Result<(), Refused> {
         if !self.leads() {
             return Err(Refused::NotLeading);
         }

@@ -59,7 +59,7 @@ pub struct SimulatedDisk(Rc<RefCell<Contents>>);
 
 impl SimulatedDisk {
     /// Copies all files from another disk and treats them as durable.
-    pub fn clone_from_disk(&self, other: &dyn Disk) {
+    pub(crate) fn clone_from_disk(&self, other: &dyn Disk) {
         let file =
             |name: &String| File { bytes: read_all(other, name).unwrap(), undo: Vec::new(), is_name_synced: true };
         self.0.borrow_mut().files = other.list().unwrap().iter().map(|name| (name.clone(), file(name))).collect();
@@ -80,7 +80,7 @@ impl SimulatedDisk {
         self.0.borrow().read_bytes
     }
 
-    pub fn begin_job(&self) {
+    pub(crate) fn begin_job(&self) {
         self.0.borrow_mut().job += 1;
     }
 
@@ -88,12 +88,12 @@ impl SimulatedDisk {
         self.0.borrow_mut().is_full = is_full;
     }
 
-    pub fn fail_sync(&self) {
+    pub(crate) fn fail_sync(&self) {
         self.0.borrow_mut().failing_syncs += 1;
     }
 
     /// Makes all operations fail after the given number of further operations. `None` restores normal behavior.
-    pub fn stop_in(&self, operations: Option<u32>) {
+    pub(crate) fn stop_in(&self, operations: Option<u32>) {
         self.0.borrow_mut().stops_in = operations;
     }
 
@@ -112,7 +112,7 @@ impl SimulatedDisk {
     }
 
     /// Corrupts the newer copy of the vote, unless a copy is already corrupt.
-    pub fn flip_vote(&self) {
+    pub(crate) fn flip_vote(&self) {
         let contents = &mut *self.0.borrow_mut();
         let Some(file) = contents.files.get_mut(VOTE_FILE) else { return };
         let vote_at = |at: u64| Vote::decode(file.bytes.get(at as usize..)?);
@@ -148,7 +148,7 @@ impl SimulatedDisk {
     }
 
     /// Truncates or deletes the last segment, and returns whether there was one. The machine must be off.
-    pub fn lose_tail(&self, random: &mut Rng) -> bool {
+    pub(crate) fn lose_tail(&self, random: &mut Rng) -> bool {
         let files = &mut self.0.borrow_mut().files;
         let Some((name, file)) = files.iter_mut().rfind(|(name, _)| name.ends_with("segment")) else { return false };
         let written = file.bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
@@ -162,11 +162,11 @@ impl SimulatedDisk {
     }
 
     /// Makes the `synced` file durable, as kernel writeback eventually does.
-    pub fn write_back_synced(&self) {
+    pub(crate) fn write_back_synced(&self) {
         self.0.borrow_mut().files.get_mut(SYNCED_FILE).into_iter().for_each(|file| file.undo.clear());
     }
 
-    pub fn wipe(&self) {
+    pub(crate) fn wipe(&self) {
         *self.0.borrow_mut() = Contents::default();
     }
 

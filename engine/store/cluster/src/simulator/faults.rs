@@ -66,7 +66,7 @@ pub struct Profile {
 
 impl Profile {
     /// A mix of all fault types.
-    pub const GENERAL: Self = Self {
+    pub(crate) const GENERAL: Self = Self {
         nodes: &[3, 3, 5],
         ticks: 1500,
         fault_interval: 60,
@@ -101,7 +101,7 @@ impl Profile {
 
     /// Picks a random subset of about half of the faults, and always at least one fault. A run with every fault enabled
     /// rarely exercises any of them in depth.
-    pub fn some_faults(&self, random: &mut Rng) -> Vec<(Fault, u32)> {
+    pub(crate) fn some_faults(&self, random: &mut Rng) -> Vec<(Fault, u32)> {
         let some: Vec<_> = self.faults.iter().copied().filter(|_| random.bool()).collect();
         if some.is_empty() { self.faults.to_vec() } else { some }
     }

@@ -18,7 +18,7 @@ const BUFFERED_MAX: usize = 6;
 const FEED: u64 = 1000;
 
 #[derive(Default)]
-pub struct Feeds {
+pub(crate) struct Feeds {
     sent: u64,
     /// The number of events without ids that have been created.
     labeled: u64,

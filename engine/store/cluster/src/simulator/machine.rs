@@ -74,7 +74,7 @@ impl Machine {
     }
 
     /// Converts simulation time to the time on a machine's clock.
-    pub fn time_of((offset, faster): (u64, u64), time: u64) -> u64 {
+    pub(crate) fn time_of((offset, faster): (u64, u64), time: u64) -> u64 {
         offset + time * (1000 + faster) / 1000
     }
 

@@ -38,7 +38,7 @@ mod world;
 pub use disk::SimulatedDisk;
 pub use faults::{Fault, Profile};
 pub use records::TestRecords;
-pub use world::World;
+pub(crate) use world::World;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

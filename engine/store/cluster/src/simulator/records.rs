@@ -10,7 +10,7 @@ const HEAD_BYTES: usize = 4 + 8 + 8 + 16;
 pub struct TestRecords;
 
 /// The client number of events without ids. Their id field holds a label that only the reference model sees.
-pub const NO_ID: u64 = u64::MAX;
+pub(crate) const NO_ID: u64 = u64::MAX;
 
 pub fn has_id(id: &EventId) -> bool {
     !id.starts_with(&NO_ID.to_be_bytes())

@@ -11,10 +11,10 @@ use crate::format::{Entry, Kind, Stamp, State, Tip};
 use crate::node::Place;
 
 /// A description of a violated invariant.
-pub type Violation = String;
+pub(crate) type Violation = String;
 
 #[derive(Default)]
-pub struct Truth {
+pub(crate) struct Truth {
     /// The tip after each applied entry, starting with the initial state.
     applied: Vec<Tip>,
     pub state: State,

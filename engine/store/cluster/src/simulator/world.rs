@@ -86,7 +86,7 @@ impl Ord for Scheduled {
     }
 }
 
-pub struct World<'p> {
+pub(crate) struct World<'p> {
     pub profile: &'p Profile,
     /// The subset of the profile's faults enabled for this run.
     pub faults: Vec<(Fault, u32)>,

@@ -20,7 +20,7 @@ use tonic::transport::server::Connected;
 use super::Refusals;
 
 /// Timeout for establishing a connection, including the handshake.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent handshakes. A five-node cluster makes about twenty at startup.
 const HANDSHAKES_MAX: usize = 64;
 /// Delay after `accept` fails, for example because the process is out of file descriptors.

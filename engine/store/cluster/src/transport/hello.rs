@@ -16,7 +16,7 @@ const SETTINGS_NAMED: usize = 5;
 const CAPACITY_SETTING: &str = "deduplication capacity";
 
 /// Returns the reason to reject a peer, if any. The message names both nodes, so that it can be shown on either side.
-pub fn rejection_reason(ours: &Hello, theirs: &Hello, members: &Members) -> Option<String> {
+pub(crate) fn rejection_reason(ours: &Hello, theirs: &Hello, members: &Members) -> Option<String> {
     let (us, them) = (ours.node, theirs.node);
     // Check the version first, because the other fields may mean something else in another protocol.
     if ours.protocol != theirs.protocol {

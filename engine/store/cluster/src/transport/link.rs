@@ -57,7 +57,7 @@ impl LinkState {
     }
 
     /// Returns whether any message was dropped since the last call.
-    pub fn take_lost(&self) -> bool {
+    pub(crate) fn take_lost(&self) -> bool {
         self.has_lost.swap(false, Ordering::Relaxed)
     }
 }

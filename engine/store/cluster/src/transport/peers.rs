@@ -89,7 +89,7 @@ impl Peers {
 
     /// Accepts an incoming message. Returns `None` if the sender has a member's node id but not that member's directory
     /// id.
-    pub fn accept_message(&mut self, incoming: Incoming) -> Option<Message> {
+    pub(crate) fn accept_message(&mut self, incoming: Incoming) -> Option<Message> {
         let Incoming { from, message } = incoming;
         let Hello { node, directory, address, .. } = &*from;
         if self.members.get(node).is_some_and(|member| member.directory != *directory) {
@@ -114,7 +114,7 @@ impl Peers {
     }
 
     /// Returns the nodes for which messages were dropped since the last call.
-    pub fn take_unreachable(&self) -> Vec<u64> {
+    pub(crate) fn take_unreachable(&self) -> Vec<u64> {
         let is_lost = |peer: &Peer| peer.control.state.take_lost() | peer.entries.state.take_lost();
         self.peers.iter().filter(|(_, peer)| is_lost(peer)).map(|(node, _)| *node).collect()
     }

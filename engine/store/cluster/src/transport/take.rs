@@ -21,7 +21,7 @@ use super::wire::{Answer, ForwardAnswer, ForwardFrame, Numbering};
 use crate::format::Sequence;
 
 /// Capacity of the queue of batches for the application.
-pub const FORWARDED_AHEAD: usize = 16;
+pub(crate) const FORWARDED_AHEAD: usize = 16;
 
 type Answers = mpsc::UnboundedSender<Result<ForwardAnswer, Status>>;
 

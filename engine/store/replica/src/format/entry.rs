@@ -146,7 +146,13 @@ pub const fn entry_bytes(payload_bytes: usize) -> usize {
 }
 
 /// Appends an entry to `out` in the segment format, and returns the new tip.
-pub fn encode_entry(out: &mut Vec<u8>, entry: &Entry, before: &Tip, (commit, synced): (u64, u64), salt: u32) -> Tip {
+pub(crate) fn encode_entry(
+    out: &mut Vec<u8>,
+    entry: &Entry,
+    before: &Tip,
+    (commit, synced): (u64, u64),
+    salt: u32,
+) -> Tip {
     let stamp = Stamp::of(entry);
     let original_checksum = lost_checksum(entry);
     let payload_checksum = original_checksum.unwrap_or_else(|| crc32c::crc32c(&entry.data));

@@ -77,7 +77,7 @@ impl SegmentHeader {
     }
 
     /// Returns the format version if the header is intact but its version is unsupported.
-    pub fn other_version(bytes: &[u8]) -> Option<u32> {
+    pub(crate) fn other_version(bytes: &[u8]) -> Option<u32> {
         let Fields(sealed) = unseal(bytes.first_chunk::<HEADER_BYTES>()?)?;
         let version = Fields(sealed.strip_prefix(&MAGIC)?).u32()?;
         (version != VERSION).then_some(version)

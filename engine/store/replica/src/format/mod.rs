@@ -33,7 +33,8 @@ mod tip;
 mod vote;
 
 pub use checkpoint::{Checkpoint, IdList};
-pub use entry::{Entry, HEAD_BYTES, Head, Kind, Stamp, encode_entry, entry_bytes, lost_checksum};
+pub(crate) use entry::encode_entry;
+pub use entry::{Entry, HEAD_BYTES, Head, Kind, Stamp, entry_bytes, lost_checksum};
 pub use epoch::{FIRST_EPOCH, FORMER_IDS_KEY, epoch_of, first_term, log_ids};
 pub use fields::{seal, unseal};
 pub use header::{HEADER_BYTES, SegmentHeader, SegmentName};

@@ -70,7 +70,7 @@ impl Faults {
     }
 
     /// Makes every write fail with `errno`. `None` clears the fault.
-    pub fn fail_writes(&self, errno: Option<Errno>) {
+    pub(crate) fn fail_writes(&self, errno: Option<Errno>) {
         self.write_errno.store(errno.map_or(0, Errno::raw_os_error), SeqCst);
     }
 
@@ -80,17 +80,19 @@ impl Faults {
     }
 
     /// Simulates that readers have used up their share of the file descriptors.
-    pub fn refuse_readers(&self) {
+    #[cfg(test)]
+    pub(crate) fn refuse_readers(&self) {
         self.refuses_readers.store(true, SeqCst);
     }
 
     /// Lets `steps` more writes, syncs and directory changes succeed, and fails all later ones, as if the process had
     /// crashed.
-    pub fn halt_after(&self, steps: u64) {
+    #[cfg(test)]
+    pub(crate) fn halt_after(&self, steps: u64) {
         *self.steps_left.lock().expect("mutex poisoned") = Some(steps);
     }
 
-    /// Counts one step toward [`halt_after`](Self::halt_after).
+    /// Counts one step toward `halt_after`.
     pub(super) fn before_step(&self) -> io::Result<()> {
         if let Some(left) = &mut *self.steps_left.lock().expect("mutex poisoned") {
             *left = left.checked_sub(1).ok_or(Errno::IO)?;
@@ -156,7 +158,8 @@ impl Faults {
     }
 
     /// Returns the number of bytes that have been zero-filled in advance.
-    pub fn zeros_written(&self) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn zeros_written(&self) -> u64 {
         self.zeros.load(SeqCst)
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// Size of the segment header, which is also the position of the first record.
 pub const HEADER_BYTES: usize = 128;
-pub const STREAM_NAME_BYTES_MAX: usize = 79;
+pub(crate) const STREAM_NAME_BYTES_MAX: usize = 79;
 
 const MAGIC: [u8; 8] = *b"esc-seg\n";
 const VERSION: u32 = 2;
@@ -57,14 +57,14 @@ impl fmt::Display for SegmentName {
 }
 
 impl SegmentName {
-    pub const SEGMENT: &'static str = ".segment";
+    pub(crate) const SEGMENT: &'static str = ".segment";
     pub const INDEX: &'static str = ".index";
 
-    pub fn segment_file(&self) -> String {
+    pub(crate) fn segment_file(&self) -> String {
         format!("{self}{}", Self::SEGMENT)
     }
 
-    pub fn index_file(&self) -> String {
+    pub(crate) fn index_file(&self) -> String {
         format!("{self}{}", Self::INDEX)
     }
 
@@ -153,7 +153,7 @@ impl SegmentHeader {
     }
 
     /// Returns whether `bytes` holds an intact header of any format other than the plain one.
-    pub fn is_of_another_version(bytes: &[u8]) -> bool {
+    pub(crate) fn is_of_another_version(bytes: &[u8]) -> bool {
         bytes.starts_with(&MAGIC)
             && bytes.get(8..12).is_some_and(|version| version != VERSION.to_be_bytes())
             && bytes

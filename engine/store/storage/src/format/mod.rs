@@ -40,14 +40,18 @@ mod record;
 pub mod rows;
 
 pub use block::Contents;
-pub use header::{HEADER_BYTES, STREAM_NAME_BYTES_MAX, SegmentHeader, SegmentName};
+pub use header::{HEADER_BYTES, SegmentHeader, SegmentName};
 pub use position::Position;
+pub(crate) use reason::is_without_quorum;
+#[cfg(test)]
+pub(crate) use reason::reason_of;
 pub(crate) use reason::{PAYLOAD_OMITTED, is_without_payload};
-pub use reason::{is_without_quorum, parse_reason, reason_name, reason_of, reason_of_letter, rejection_text};
+pub use reason::{parse_reason, reason_of_letter, rejection_text};
 pub use record::{
-    Kind, LetterQueue, PREFIX_BYTES, RECORD_ALIGN, RECORD_BYTES_MAX, RECORD_BYTES_MIN, REJECTION_BYTES_MAX, Record,
-    RecordView, Reference, encode, encoded_bytes, event_bytes,
+    Kind, LetterQueue, PREFIX_BYTES, RECORD_BYTES_MAX, REJECTION_BYTES_MAX, Record, RecordView, Reference, encode,
+    event_bytes,
 };
+pub(crate) use record::{RECORD_ALIGN, RECORD_BYTES_MIN, encoded_bytes};
 
 pub(super) use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockHeader, TRAILER_MAGIC};
 pub(super) use body::{BLOCK_RECORDS_FULL, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records, is_text};

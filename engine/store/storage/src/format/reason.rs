@@ -14,11 +14,11 @@ pub(crate) fn is_without_payload(letter: &RecordView<'_>) -> bool {
 }
 
 /// Returns the reason for an on-disk code, or `None` for 0 and for codes added by a later version.
-pub fn reason_of(code: u8) -> Option<DeadLetterReason> {
+pub(crate) fn reason_of(code: u8) -> Option<DeadLetterReason> {
     DeadLetterReason::ALL.iter().copied().find(|reason| reason.code() == code)
 }
 
-pub fn reason_name(code: u8) -> &'static str {
+pub(crate) fn reason_name(code: u8) -> &'static str {
     reason_of(code).map_or("unknown", DeadLetterReason::name)
 }
 
@@ -33,7 +33,7 @@ pub fn reason_of_letter<'l>(letter: &RecordView<'l>) -> Cow<'l, str> {
 
 /// Returns whether the event was dead-lettered because the cluster had no leader. This is a special case of
 /// [`DeadLetterReason::LinkFull`], identified by its rejection message.
-pub fn is_without_quorum(letter: &RecordView<'_>) -> bool {
+pub(crate) fn is_without_quorum(letter: &RecordView<'_>) -> bool {
     let message = letter.rejection.map(|text| text.trim_start_matches(PAYLOAD_OMITTED).trim_start());
     letter.reason == DeadLetterReason::LinkFull.code() && message == Some(NO_QUORUM)
 }

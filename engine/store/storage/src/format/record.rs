@@ -6,7 +6,7 @@ use eventstream_core::memory::crc32c_append;
 /// Size of the record prefix: the length and the checksum.
 pub const PREFIX_BYTES: usize = 8;
 /// Alignment of records within a segment, in bytes.
-pub const RECORD_ALIGN: usize = 8;
+pub(crate) const RECORD_ALIGN: usize = 8;
 
 /// Size of the fixed fields after the prefix: offset, time, epoch, class, kind, reason and flags.
 pub(crate) const HEAD_BYTES: usize = 24;
@@ -15,7 +15,7 @@ pub(super) const CLASS_AT: usize = PREFIX_BYTES + 20;
 const ARRIVAL_BYTES: usize = 8;
 const REFERENCE_BYTES: usize = 16;
 /// Maximum length of a consumer group name, in bytes.
-pub const CONSUMER_BYTES_MAX: usize = 64;
+pub(crate) const CONSUMER_BYTES_MAX: usize = 64;
 /// Maximum length of a rejection message, in bytes.
 pub const REJECTION_BYTES_MAX: usize = 199;
 const _: () = assert!(8 + 8 + 4 + 1 + 1 + 1 + 1 == HEAD_BYTES);
@@ -24,7 +24,7 @@ const _: () = assert!(8 + 4 + 1 + 3 == REFERENCE_BYTES);
 const _: () = assert!((PREFIX_BYTES | HEAD_BYTES | ARRIVAL_BYTES | REFERENCE_BYTES).is_multiple_of(RECORD_ALIGN));
 
 /// Minimum record size: a record without a frame or optional fields.
-pub const RECORD_BYTES_MIN: usize = PREFIX_BYTES + HEAD_BYTES;
+pub(crate) const RECORD_BYTES_MIN: usize = PREFIX_BYTES + HEAD_BYTES;
 /// Maximum record size: every optional field and the largest configurable frame, plus padding.
 pub const RECORD_BYTES_MAX: usize = (RECORD_BYTES_MIN
     + ARRIVAL_BYTES
@@ -140,7 +140,7 @@ impl<'a> Record<'a> {
 }
 
 /// Returns the encoded size of a record, in bytes.
-pub const fn encoded_bytes(record: &Record<'_>) -> usize {
+pub(crate) const fn encoded_bytes(record: &Record<'_>) -> usize {
     let arrival = if record.arrival_ns.is_some() { ARRIVAL_BYTES } else { 0 };
     let reference = if record.reference.is_some() { REFERENCE_BYTES } else { 0 };
     let consumer = if let Some(name) = record.consumer { text_bytes(name.len()) } else { 0 };
@@ -348,7 +348,7 @@ impl<'a> RecordView<'a> {
         })
     }
 
-    pub const fn to_record(self) -> Record<'a> {
+    pub(crate) const fn to_record(self) -> Record<'a> {
         let Self { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame, .. } = self;
         Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame }
     }

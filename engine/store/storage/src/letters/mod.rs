@@ -263,7 +263,7 @@ impl Letters {
     }
 
     /// Moves the sync deadline for written dead letters from the end of the interval to now.
-    pub fn expedite_sync(&mut self, now: Nanos) {
+    pub(crate) fn expedite_sync(&mut self, now: Nanos) {
         self.log.expedite_sync(now);
     }
 
@@ -322,7 +322,7 @@ impl Letters {
 
     /// Reads the next durable dead letter in the queue. The reader stays valid if dead letters are removed between
     /// calls.
-    pub fn read_next<'r>(&self, reader: &'r mut Reader) -> Result<Option<RecordView<'r>>, StorageError> {
+    pub(crate) fn read_next<'r>(&self, reader: &'r mut Reader) -> Result<Option<RecordView<'r>>, StorageError> {
         next_held(reader, &self.held.view, &self.held.live)
     }
 

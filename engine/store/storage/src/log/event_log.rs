@@ -218,7 +218,7 @@ impl EventLog {
         self.view.end_offset()
     }
 
-    pub fn next_position(&self) -> Position {
+    pub(crate) fn next_position(&self) -> Position {
         Position { epoch: self.view.epoch, offset: self.next_offset }
     }
 
@@ -396,7 +396,7 @@ impl EventLog {
     /// Makes a final attempt to write and sync all records after a failure. If it fails, discards the records that are
     /// not durable and returns their count, which the caller must report as lost. Their offsets are reused, since no
     /// reader has seen them.
-    pub fn abandon_unsynced(&mut self, now: Nanos) -> u64 {
+    pub(crate) fn abandon_unsynced(&mut self, now: Nanos) -> u64 {
         if self.fails_again(now) { self.discard_unwritten() } else { 0 }
     }
 

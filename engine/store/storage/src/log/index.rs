@@ -9,7 +9,7 @@ use super::super::topics::TopicSet;
 
 /// Distance between index entries, in bytes. It is about the size of one read, so a denser index would not save any
 /// I/O.
-pub const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
+pub(crate) const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
 const INTERVAL_RECORDS: u64 = 256;
 const MAGIC: [u8; 8] = *b"esc-idx\n";
@@ -180,16 +180,6 @@ impl Index {
         self.end += bytes as u64;
     }
 
-    /// Returns the byte position from which to scan for `offset`, and the offset of the record at that position.
-    pub fn before_offset(&self, offset: u64) -> (u64, u64) {
-        Wanted::Offset(offset).among(&self.entries, &self.header)
-    }
-
-    /// Like [`before_offset`](Self::before_offset), but for the first record at or after `time_ns`.
-    pub fn before_time(&self, time_ns: u64) -> (u64, u64) {
-        Wanted::Time(time_ns).among(&self.entries, &self.header)
-    }
-
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         bytes.extend_from_slice(&MAGIC);
@@ -320,11 +310,11 @@ mod tests {
         let index = filled();
         assert!(index.entries.len() > 5, "{}", index.entries.len());
         for offset in 100..200 {
-            let (_, at) = index.before_offset(offset);
+            let (_, at) = Wanted::Offset(offset).among(&index.entries, &index.header);
             assert!(at <= offset && offset - at <= 20, "{offset}: {at}");
         }
         for (time, offset) in [(0, 100), (1000, 100), (1049, 149), (1050, 151), (1099, 199)] {
-            let (_, at) = index.before_time(time);
+            let (_, at) = Wanted::Time(time).among(&index.entries, &index.header);
             assert!(at <= offset && offset - at <= 20, "{time}: {at}");
         }
     }

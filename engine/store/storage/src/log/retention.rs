@@ -33,7 +33,7 @@ const CATCH_UP: u64 = 8;
 
 /// The clock used for age-based retention, in nanoseconds since the UNIX epoch. It resists jumps of the wall clock.
 #[derive(Clone, Copy, Debug)]
-pub struct AgeClock {
+pub(crate) struct AgeClock {
     time_ns: u64,
     last: Nanos,
 }
@@ -209,7 +209,7 @@ impl EventLog {
 
     /// Deletes the oldest segments while `goes` returns `true`, but never the last or the active segment. Calls
     /// `removed` with each segment before deleting it.
-    pub fn remove_oldest(
+    pub(crate) fn remove_oldest(
         &mut self,
         mut goes: impl FnMut(&Segment) -> bool,
         mut removed: impl FnMut(&Segment),

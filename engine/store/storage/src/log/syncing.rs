@@ -41,7 +41,7 @@ impl EventLog {
     }
 
     /// Moves the sync deadline for written records from the end of the interval to now.
-    pub fn expedite_sync(&mut self, now: Nanos) {
+    pub(crate) fn expedite_sync(&mut self, now: Nanos) {
         self.sync_due = self.sync_due.map(|due| due.min(now));
     }
 
@@ -71,7 +71,7 @@ impl EventLog {
     }
 
     /// Starts a sync on the [sync thread](Self::sync_beside), or syncs inline if there is none.
-    pub fn begin_sync(&mut self, now: Nanos) -> Result<(), StorageError> {
+    pub(crate) fn begin_sync(&mut self, now: Nanos) -> Result<(), StorageError> {
         let (Some(syncer), Some(active), None) = (&self.syncer, &self.active, self.syncing) else {
             return self.sync(now);
         };
@@ -109,7 +109,7 @@ impl EventLog {
     }
 
     /// Processes the result of the background sync if it has finished, and returns any error.
-    pub fn end_sync(&mut self, now: Nanos) -> Result<(), StorageError> {
+    pub(crate) fn end_sync(&mut self, now: Nanos) -> Result<(), StorageError> {
         let under_way = self.syncer.as_ref().filter(|_| self.syncing.is_some());
         match under_way.and_then(Syncer::ended) {
             Some(ended) => self.synced(ended).inspect_err(|_| self.abandon_segment(now)),

@@ -101,7 +101,7 @@ impl Joining<'_> {
 }
 
 /// The error code for a durable subscription that another connection holds.
-pub const IN_USE: &str = "durable_in_use";
+pub(crate) const IN_USE: &str = "durable_in_use";
 
 impl DurableConsumers {
     /// Returns the member that currently holds the requested durable subscription.

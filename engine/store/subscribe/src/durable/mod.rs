@@ -66,7 +66,8 @@ pub use listing::Listed;
 pub use pending::Key;
 use schedule::Schedule;
 use shared::Cluster;
-pub use shared::{LeaderCall, NOT_LEADER, Positions, Saving, SharedPositions};
+pub(crate) use shared::NOT_LEADER;
+pub use shared::{LeaderCall, Positions, Saving, SharedPositions};
 use shared_reader::SharedReaders;
 pub use store::{NameKind, Saved, Store};
 use to_leader::ToLeader;
@@ -96,7 +97,7 @@ pub struct DurableSpec {
 }
 
 /// All durable subscriptions and consumer groups.
-pub struct DurableConsumers {
+pub(crate) struct DurableConsumers {
     store: Option<Store>,
     letters: Option<ConsumerLetters>,
     cluster: Option<Cluster>,

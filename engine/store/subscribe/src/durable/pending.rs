@@ -61,12 +61,12 @@ const NEW_RECORD: OpenRecord = OpenRecord { state: State::Ready, deliveries: 0, 
 
 /// An assignment of a record to the member at index `member`. `delivery` counts the record's deliveries, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Given {
+pub(crate) struct Given {
     pub member: usize,
     pub delivery: u8,
 }
 
-pub struct PendingDeliveries {
+pub(crate) struct PendingDeliveries {
     by_topic: bool,
     /// The offset of the next record to read.
     next: u64,

@@ -30,7 +30,7 @@ const LEADER_CHECK_NS: Nanos = 100_000_000;
 /// saved, and a new leader redelivers all records from that offset.
 const UNDONE_MAX: usize = 100;
 /// The error code for a member that is connected to a node that is not the leader.
-pub const NOT_LEADER: &str = "not_leader";
+pub(crate) const NOT_LEADER: &str = "not_leader";
 
 /// Encoded positions, each with its consumer's key.
 pub type Positions = Vec<(String, Vec<u8>)>;

@@ -31,15 +31,6 @@ impl FramePool {
         self.shared.region.lines(positions).for_each(prefetch_to_l2);
     }
 
-    /// Prefetches the state of a slot that is about to be [sealed](Self::seal).
-    ///
-    /// In a large pool, the state is no longer cached when the slot is reused. Writing to it would then delay the event
-    /// writes that follow, and eventually fill the CPU's store buffer.
-    #[inline]
-    pub fn prefetch_state(&self, slot: &Slot) {
-        self.prefetch_state_at(self.position(slot));
-    }
-
     /// Prefetches the state of the slot that contains `position`, if there is one.
     #[inline(always)]
     pub fn prefetch_state_at(&self, position: usize) {

@@ -42,7 +42,7 @@ pub fn wait(gateway: &mut Gateway, control: &Control) {
 }
 
 /// Waits until the healthy bridges have reached the boundary, if they cannot deliver the earlier events afterwards.
-pub fn reach_boundary(gateway: &mut Gateway, control: &Control, change: &Change) {
+pub(crate) fn reach_boundary(gateway: &mut Gateway, control: &Control, change: &Change) {
     let Change { roster, previous, boundary, .. } = change;
     let ending = Vec::from_iter(previous.bridges.iter().filter(|old| !change.is_merged(old)).filter(|old| {
         roster.find(&old.group).is_none_or(|new| new.selection != old.selection && control.cluster().is_ok())

@@ -17,7 +17,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub struct ChildGateway {
+pub(crate) struct ChildGateway {
     /// The bridges that should be running.
     wanted: Option<Request>,
     process: Option<GatewayProcess>,

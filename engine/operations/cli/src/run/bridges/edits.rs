@@ -29,7 +29,7 @@ pub struct Change {
 }
 
 /// Returns the running feeds whose events get another topic or content, or stop.
-pub fn changed_feeds<'a>(running: &'a Config, config: &Config) -> Vec<Feed<'a>> {
+pub(crate) fn changed_feeds<'a>(running: &'a Config, config: &Config) -> Vec<Feed<'a>> {
     let output = |it: &Feed<'_>| (it.id().pattern, it.is_stored, it.input.format, it.input.decoding.clone());
     let feeds = Feed::all(config);
     let is_unchanged = |old: &Feed<'_>| {

@@ -24,7 +24,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits for a message on `link`, or briefly if there is none. Returns the time that counts as silence.
-pub fn wait_for_step(link: Option<UnixStream>) -> Duration {
+pub(crate) fn wait_for_step(link: Option<UnixStream>) -> Duration {
     let started = Instant::now();
     let timeout = Timespec::try_from(MESSAGE_TIMEOUT).ok();
     if link.is_none_or(|link| poll(&mut [PollFd::new(&link, PollFlags::IN)], timeout.as_ref()).is_err()) {
@@ -63,12 +63,12 @@ impl Gateway {
         self.silence >= SILENCE_MAX
     }
 
-    pub fn is_up_to_date(&self) -> bool {
+    pub(crate) fn is_up_to_date(&self) -> bool {
         self.applied_ns == self.wanted_ns
     }
 
     /// Returns `false` once a merged bridge has stopped, or is lost with the gateway that knew its settings.
-    pub fn may_be_finishing(&self, group: &str) -> bool {
+    pub(crate) fn may_be_finishing(&self, group: &str) -> bool {
         self.applied_ns.is_some() && (!self.is_up_to_date() || self.finishing.iter().any(|it| it == group))
     }
 

@@ -11,7 +11,7 @@ use crate::check::feeds::{Feed, FeedId};
 use crate::check::fields::{condition_problems, feeds_of};
 
 /// Refuses a changed filter that no input feeds, if one fed the old filter.
-pub fn check_filters(config: &Config, Change { roster, previous, .. }: &Change) -> Result<(), String> {
+pub(crate) fn check_filters(config: &Config, Change { roster, previous, .. }: &Change) -> Result<(), String> {
     for new in &roster.bridges {
         if let Some((old, filter)) = previous.started(&new.group).zip(new.selection.filter.as_ref())
             && old.filter != new.filter
@@ -51,7 +51,12 @@ pub fn warnings(running: Option<&Config>, config: &Config, change: &Change, stor
 }
 
 /// Returns the warning about a removed bridge, unless it has reached the `boundary` of its removal.
-pub fn backlog_warning(config: &Config, old: &RosterEntry, stored: &[Listed], boundary: &Offsets) -> Option<String> {
+pub(crate) fn backlog_warning(
+    config: &Config,
+    old: &RosterEntry,
+    stored: &[Listed],
+    boundary: &Offsets,
+) -> Option<String> {
     let none = &Roster::default();
     let comparison = Comparison { running: None, config, previous: none, roster: none, stored, boundary };
     let place = places(&comparison.backlog_start(old))?;

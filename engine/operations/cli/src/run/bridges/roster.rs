@@ -111,7 +111,7 @@ impl Roster {
 
     /// Returns the likely previous bridges of a directory without a roster. A position does not show its kind of
     /// target, so one with the filter of a new bridge is taken to have its target too.
-    pub fn guess_previous(&self, stored: &[Listed]) -> Self {
+    pub(crate) fn guess_previous(&self, stored: &[Listed]) -> Self {
         let is_new =
             |entry: &&RosterEntry| stored.iter().all(|it| it.name != entry.group) && !entry.group.contains('$');
         let previous = |Listed { name, filter, is_of_bridge, .. }: &Listed| {
@@ -122,12 +122,12 @@ impl Roster {
     }
 
     /// Returns `group`, and the groups that its bridge may continue if it is waiting.
-    pub fn groups_of(&self, group: &str) -> Vec<String> {
+    pub(crate) fn groups_of(&self, group: &str) -> Vec<String> {
         let predecessors = self.find(group).into_iter().flat_map(|entry| &entry.predecessors);
         predecessors.map(|old| &*old.group).chain([group]).map(str::to_owned).collect()
     }
 
-    pub fn has_had_bridges(&self) -> bool {
+    pub(crate) fn has_had_bridges(&self) -> bool {
         !self.filters.is_empty()
     }
 
@@ -146,7 +146,7 @@ impl Roster {
     }
 
     /// Returns whether a bridge with `start: latest` is split off the one into which it was merged.
-    pub fn splits_again(&self, entry: &RosterEntry, previous: &Self) -> bool {
+    pub(crate) fn splits_again(&self, entry: &RosterEntry, previous: &Self) -> bool {
         let mut heirs = previous.bridges.iter().filter(|it| it.merged.contains(&entry.group));
         entry.start.as_deref() == Some("latest")
             && heirs.any(|it| previous.written(&it.group) != self.written(&it.group))
@@ -255,7 +255,7 @@ impl Roster {
 }
 
 impl RosterEntry {
-    pub fn resolved_group(&self) -> &str {
+    pub(crate) fn resolved_group(&self) -> &str {
         self.resolved_group.as_ref().unwrap_or(&self.group)
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use eventstream_client::{Error as PublishError, Publisher};
 use eventstream_collect::decoding::DecodingHub;
-use eventstream_config::{Config, Input, refused_file};
+use eventstream_config::{Config, Input};
 use eventstream_core::runtime::State;
 use eventstream_metrics::{Ledger, MemoryReport, NapiReport, QueueReport, Report};
 use eventstream_replication::NodeLink;
@@ -92,13 +92,6 @@ impl Control {
         let reloaded = self.0.on_control_thread(|plane| reload::reload(plane, config))?;
         tables.commit();
         Ok(reloaded)
-    }
-
-    /// Like [`reload`](Self::reload), for a configuration that was read from a file. To guard against partially written
-    /// files, it rejects a file that is empty or that implicitly removes all topics.
-    pub fn reload_from_file(&self, config: Config) -> Result<Vec<String>, ReloadError> {
-        let refused = refused_file(&self.0.lock().config, &config);
-        refused.map_or_else(|| self.reload(config), |why| Err(ReloadError(why)))
     }
 
     /// Applies only the users file. Returns whether there is a valid one. Call this if a reload has failed, so that an

@@ -36,7 +36,7 @@ pub use self::totals::StreamTotals;
 use crate::inputs::{HEAD_BYTES_MAX, InputEntry, Sources};
 
 /// Maximum message length in bytes, chosen so that a message and its frame header fit in one slot.
-pub const LINE_BYTES_MAX: usize = 65_000;
+pub(crate) const LINE_BYTES_MAX: usize = 65_000;
 
 thread_local! {
     static SOURCES: RefCell<Sources> = RefCell::default();

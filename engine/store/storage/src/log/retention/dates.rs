@@ -17,7 +17,7 @@ use super::super::index::Index;
 use super::super::view::Segment;
 
 #[derive(Debug, Default)]
-pub struct SegmentDates {
+pub(crate) struct SegmentDates {
     /// The segments with future timestamps, by number: the next offset, and the time at which retention first saw it.
     future: HashMap<u64, (u64, u64)>,
     /// The last result, and the list of segments that it describes.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::super::super::disk::{DiskFile, RealDisk};
 use super::super::super::format::{Contents, HEADER_BYTES, SegmentName};
+use super::super::index::INDEX_INTERVAL_BYTES;
 use super::super::scan::{Scan, Step, Window};
 use super::*;
 

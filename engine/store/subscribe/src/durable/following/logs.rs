@@ -17,9 +17,9 @@ use crate::frames::Refusal;
 use crate::request::{StartFrom, Subscribe};
 
 /// The error code for a bridge whose replicated events the leader's gateway delivers.
-pub const STANDBY: &str = "standby";
+pub(crate) const STANDBY: &str = "standby";
 /// The error code for a bridge that has nothing to read in the requested log.
-pub const NO_TOPICS: &str = "no_topics";
+pub(crate) const NO_TOPICS: &str = "no_topics";
 
 fn no_topics() -> Refusal {
     Refusal::new(NO_TOPICS, "this log has none of the bridge's topics")

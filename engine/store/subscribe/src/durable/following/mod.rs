@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 
 use self::boundaries::Timeline;
 pub use self::boundaries::{BridgeEdit, BridgeSelection, Offsets};
-pub use self::logs::{NO_TOPICS, STANDBY};
+pub(crate) use self::logs::{NO_TOPICS, STANDBY};
 use self::moves::Layout;
 pub use self::moves::SavedLayouts;
 use self::replicated::Handoffs;

@@ -27,7 +27,7 @@ pub struct Inputs {
 
 /// A state transition and its cause, for logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transition {
+pub(crate) struct Transition {
     /// The previous state.
     pub from: State,
     /// The new state.
@@ -52,7 +52,7 @@ const TRY_AFTER_DWELLS: Nanos = 60;
 
 /// The overload state machine. Owned by the control thread.
 #[derive(Debug)]
-pub struct Controller {
+pub(crate) struct Controller {
     dropping: Thresholds,
     emergency: Thresholds,
     dwell_ns: Nanos,
@@ -112,11 +112,6 @@ impl Controller {
         *self = Self { dropping, emergency, dwell_ns, readmit_percent, ..*self };
     }
 
-    /// Returns the current state.
-    pub fn state(&self) -> State {
-        self.state
-    }
-
     /// Sets the state on behalf of an operator. Setting RUNNING returns control to the thresholds.
     pub fn set_by_operator(&mut self, state: State, now: Nanos) -> Option<Transition> {
         self.by_operator = state != State::Running;
@@ -129,11 +124,6 @@ impl Controller {
             self.since_ns = now;
             Transition { from, to, cause }
         })
-    }
-
-    /// Compares the inputs with the thresholds, and returns the transition if the state changes.
-    pub fn evaluate(&mut self, inputs: &Inputs, now: Nanos) -> Option<Transition> {
-        self.evaluate_with(inputs, Urgency::Immediate, now)
     }
 
     /// Returns a copy of `inputs` with the values that must not cause escalation set to zero. During a burst, only the
@@ -152,8 +142,8 @@ impl Controller {
         }
     }
 
-    /// Like [`evaluate`](Self::evaluate), with a given urgency.
-    pub(crate) fn evaluate_with(&mut self, inputs: &Inputs, urgency: Urgency, now: Nanos) -> Option<Transition> {
+    /// Compares the inputs with the thresholds, and returns the transition if the state changes.
+    pub(crate) fn evaluate(&mut self, inputs: &Inputs, urgency: Urgency, now: Nanos) -> Option<Transition> {
         let load = self.discount_burst(inputs, urgency, now);
         if self.by_operator {
             return None;
@@ -216,56 +206,56 @@ mod tests {
     #[test]
     fn enters_high_and_leaves_low() {
         let mut controller = controller();
-        assert_eq!(controller.evaluate(&depth(79), 2 * SECOND), None);
-        let entered = controller.evaluate(&depth(80), 2 * SECOND).unwrap();
+        assert_eq!(controller.evaluate(&depth(79), Urgency::Immediate, 2 * SECOND), None);
+        let entered = controller.evaluate(&depth(80), Urgency::Immediate, 2 * SECOND).unwrap();
         assert_eq!((entered.from, entered.to), (State::Running, State::Dropping));
         assert!(entered.cause.contains("queue_depth_percent 80 reached 80"), "{}", entered.cause);
         assert_eq!(
-            controller.evaluate(&depth(41), 4 * SECOND),
+            controller.evaluate(&depth(41), Urgency::Immediate, 4 * SECOND),
             None,
             "the state does not change between the leave and enter thresholds"
         );
-        assert_eq!(controller.evaluate(&depth(40), 4 * SECOND).unwrap().to, State::Running);
+        assert_eq!(controller.evaluate(&depth(40), Urgency::Immediate, 4 * SECOND).unwrap().to, State::Running);
     }
 
     #[test]
     fn a_state_is_left_when_the_shed_load_would_fit() {
         let mut controller = controller();
-        assert!(controller.evaluate(&depth(80), 2 * SECOND).is_some());
+        assert!(controller.evaluate(&depth(80), Urgency::Immediate, 2 * SECOND).is_some());
         let demand = |percent| Inputs { demand_percent: percent, ..Inputs::default() };
-        assert_eq!(controller.evaluate(&demand(81), 10 * SECOND), None);
-        let left = controller.evaluate(&demand(80), 10 * SECOND).unwrap();
+        assert_eq!(controller.evaluate(&demand(81), Urgency::Immediate, 10 * SECOND), None);
+        let left = controller.evaluate(&demand(80), Urgency::Immediate, 10 * SECOND).unwrap();
         assert!(left.to == State::Running && left.cause.contains("demand_percent 80 within 80"), "{}", left.cause);
-        assert!(controller.evaluate(&depth(80), 11 * SECOND).is_some());
-        assert_eq!(controller.evaluate(&demand(1000), 71 * SECOND - 1), None);
-        let tried = controller.evaluate(&demand(1000), 71 * SECOND).unwrap();
+        assert!(controller.evaluate(&depth(80), Urgency::Immediate, 11 * SECOND).is_some());
+        assert_eq!(controller.evaluate(&demand(1000), Urgency::Immediate, 71 * SECOND - 1), None);
+        let tried = controller.evaluate(&demand(1000), Urgency::Immediate, 71 * SECOND).unwrap();
         assert!(tried.to == State::Running && tried.cause.contains("tried anyway"), "{}", tried.cause);
         controller.readmit_percent = 0;
-        assert!(controller.evaluate(&depth(80), 72 * SECOND).is_some());
-        assert!(controller.evaluate(&demand(1000), 73 * SECOND).is_some(), "off");
+        assert!(controller.evaluate(&depth(80), Urgency::Immediate, 72 * SECOND).is_some());
+        assert!(controller.evaluate(&demand(1000), Urgency::Immediate, 73 * SECOND).is_some(), "off");
     }
 
     #[test]
     fn a_harsher_state_does_not_wait_for_the_dwell_time() {
         let mut controller = controller();
-        assert!(controller.evaluate(&depth(80), 0).is_some());
-        assert_eq!(controller.evaluate(&depth(95), 1).unwrap().to, State::Emergency);
+        assert!(controller.evaluate(&depth(80), Urgency::Immediate, 0).is_some());
+        assert_eq!(controller.evaluate(&depth(95), Urgency::Immediate, 1).unwrap().to, State::Emergency);
     }
 
     #[test]
     fn holds_each_state_for_the_dwell_time() {
         let mut controller = controller();
-        assert!(controller.evaluate(&depth(80), 2 * SECOND).is_some());
-        assert_eq!(controller.evaluate(&depth(0), 3 * SECOND - 1), None);
-        assert!(controller.evaluate(&depth(0), 3 * SECOND).is_some());
+        assert!(controller.evaluate(&depth(80), Urgency::Immediate, 2 * SECOND).is_some());
+        assert_eq!(controller.evaluate(&depth(0), Urgency::Immediate, 3 * SECOND - 1), None);
+        assert!(controller.evaluate(&depth(0), Urgency::Immediate, 3 * SECOND).is_some());
     }
 
     #[test]
     fn emergency_is_left_by_way_of_dropping() {
         let mut controller = controller();
-        assert_eq!(controller.evaluate(&depth(95), 2 * SECOND).unwrap().to, State::Emergency);
-        assert_eq!(controller.evaluate(&depth(0), 4 * SECOND).unwrap().to, State::Dropping);
-        assert_eq!(controller.evaluate(&depth(0), 6 * SECOND).unwrap().to, State::Running);
+        assert_eq!(controller.evaluate(&depth(95), Urgency::Immediate, 2 * SECOND).unwrap().to, State::Emergency);
+        assert_eq!(controller.evaluate(&depth(0), Urgency::Immediate, 4 * SECOND).unwrap().to, State::Dropping);
+        assert_eq!(controller.evaluate(&depth(0), Urgency::Immediate, 6 * SECOND).unwrap().to, State::Running);
     }
 
     #[test]
@@ -273,9 +263,9 @@ mod tests {
         let state_after = |steps: &[(Nanos, Urgency)]| {
             let mut controller = controller();
             for (second, urgency) in steps {
-                controller.evaluate_with(&depth(80), *urgency, second * SECOND);
+                controller.evaluate(&depth(80), *urgency, second * SECOND);
             }
-            controller.state()
+            controller.state
         };
         use Urgency::{AfterBurst, Immediate, Never};
         assert_eq!(state_after(&[(1, Never), (100, Never)]), State::Running);
@@ -288,15 +278,15 @@ mod tests {
     fn default_thresholds_count_as_unset() {
         let inputs =
             Inputs { pool_used_percent: 100, worker_latency_ms: 9999, loss_per_million: 999_999, ..depth(100) };
-        assert_eq!(Controller::new(&Config::default().control).evaluate(&inputs, SECOND), None);
+        assert_eq!(Controller::new(&Config::default().control).evaluate(&inputs, Urgency::Immediate, SECOND), None);
     }
 
     #[test]
     fn an_operators_state_stays() {
         let mut controller = controller();
         assert_eq!(controller.set_by_operator(State::Paused, SECOND).unwrap().to, State::Paused);
-        assert_eq!(controller.evaluate(&depth(99), 9 * SECOND), None);
+        assert_eq!(controller.evaluate(&depth(99), Urgency::Immediate, 9 * SECOND), None);
         assert_eq!(controller.set_by_operator(State::Running, 9 * SECOND).unwrap().to, State::Running);
-        assert!(controller.evaluate(&depth(99), 11 * SECOND).is_some());
+        assert!(controller.evaluate(&depth(99), Urgency::Immediate, 11 * SECOND).is_some());
     }
 }

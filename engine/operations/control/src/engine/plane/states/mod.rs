@@ -86,7 +86,7 @@ impl States {
             State::Running => Urgency::AfterBurst,
             _ => Urgency::Immediate,
         };
-        if let Some(transition) = self.controller.evaluate_with(&inputs, urgency, now) {
+        if let Some(transition) = self.controller.evaluate(&inputs, urgency, now) {
             self.apply(plane, pipeline, &transition);
         }
     }
