@@ -33,9 +33,6 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v6
-        with:
-          # The compatibility tests build the first release from the history.
-          fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
 
@@ -48,8 +45,6 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update && apt-get install -y --no-install-recommends npm
       - uses: mamba-org/setup-micromamba@v2

@@ -28,9 +28,6 @@ use tree::Tree;
 pub struct Contents {
     pub product: &'static Product,
     pub program: PathBuf,
-    /// The binary that generates the man pages and completions. This is the same as `program`, unless `program` is too
-    /// old to generate them.
-    pub documented_by: PathBuf,
     pub version: String,
 }
 
@@ -92,7 +89,7 @@ pub fn check_tools() -> Result<()> {
 
 /// Adds all installed files to the tree.
 fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
-    let Contents { product, program, documented_by, .. } = contents;
+    let Contents { product, program, .. } = contents;
     let name = product.name;
     let installed = tree.program(&format!("usr/bin/{name}"), program)?;
     capture(tool("strip").arg(&installed))?;
@@ -108,7 +105,7 @@ fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
     }
     documents::add(tree, contents)?;
     let pages = tree.directory("usr/share/man/man1")?;
-    capture(Command::new(documented_by).arg("man-pages").arg(&pages))?;
+    capture(Command::new(program).arg("man-pages").arg(&pages))?;
     for page in fs::read_dir(&pages).into_iter().flatten().flatten() {
         documents::compress(&page.path())?;
     }
@@ -117,7 +114,7 @@ fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
         ("zsh", format!("usr/share/zsh/vendor-completions/_{name}")),
         ("fish", format!("usr/share/fish/vendor_completions.d/{name}.fish")),
     ] {
-        let script = capture(Command::new(documented_by).args(["completions", shell]))?;
+        let script = capture(Command::new(program).args(["completions", shell]))?;
         tree.file(&path, script.as_bytes())?;
     }
     Ok(())

@@ -226,9 +226,7 @@ impl Setup {
             command.arg(&self.binary);
         }
         command.args(["run", "--config"]).arg(dir.path().join("config.yaml")).args(self.is_quiet.then_some("--quiet"));
-        command.arg("--report").arg(dir.path().join("report.json")).args(&self.arguments);
-        // Older engines do not have the flag, and always print the tables.
-        command.args((self.binary == crate::binaries::engine()).then_some("--verbose"));
+        command.args(["--verbose", "--report"]).arg(dir.path().join("report.json")).args(&self.arguments);
         if let Some(interface) = &self.interface {
             command.args(["--iface", interface]);
         }

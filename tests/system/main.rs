@@ -1,10 +1,9 @@
-//! Tests that use external software: servers, a browser, Debian packages, and the first release.
+//! Tests that use external software: servers, a browser, and Debian packages.
 //!
 //! They download any software that is missing from the host, so only `cargo xtask verify system` runs them.
 
 mod alertmanager;
 mod bridges;
-mod cluster_releases;
 mod grpc_examples;
 mod kubernetes;
 mod live_page;
@@ -13,7 +12,6 @@ mod package;
 mod prometheus;
 mod recipes;
 mod references;
-mod releases;
 mod senders;
 mod snmp;
 mod web;

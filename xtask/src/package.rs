@@ -38,9 +38,7 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     let gateway = binaries.gateway();
     let engine = binaries.eventstream;
     let out = arguments.out.clone().map_or_else(|| target_directory().map(|target| target.join("package")), Ok)?;
-    let package = |product, program: PathBuf| {
-        build(&Contents { product, documented_by: program.clone(), program, version: version() }, &out)
-    };
+    let package = |product, program: PathBuf| build(&Contents { product, program, version: version() }, &out);
     if arguments.all {
         let name = format!("eventstream-{}-{}", version(), std::env::consts::ARCH);
         let [image, tar] = ["image.tar", "tar.gz"].map(|ending| out.join(format!("{name}.{ending}")));

@@ -9,7 +9,7 @@ mod service;
 mod systemd;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use eventstream_packaging::{Contents, ENGINE, GATEWAY, Product};
 use eventstream_support::process::{Process, capture, tool};
@@ -24,10 +24,10 @@ use service::{DROP_INS, Service, UNIT, Unit};
 
 const CONFIGURATION: &str = "etc/eventstream/eventstream.yaml";
 
-/// Builds a package from the current or an older engine binary.
-fn package(program: &Path, version: &str, dir: &DataDir) -> PathBuf {
-    let (program, documented_by) = (program.to_path_buf(), binaries::engine().to_path_buf());
-    let contents = Contents { product: &ENGINE, program, documented_by, version: version.into() };
+/// Builds a package from the binary under test.
+fn package(product: &'static Product, version: &str, dir: &DataDir) -> PathBuf {
+    let program = if product.name == ENGINE.name { binaries::engine() } else { binaries::gateway() };
+    let contents = Contents { product, program: program.into(), version: version.into() };
     eventstream_packaging::build(&contents, dir.path().parent().unwrap()).unwrap_or_else(|error| panic!("{error}"))
 }
 
@@ -72,23 +72,18 @@ fn install_upgrade_and_removal_keep_the_events() {
     };
     let dir = DataDir::new();
     let data = "/var/lib/eventstream/log/default";
-    match binaries::released() {
-        Ok(released) => root.install(&package(&released.engine, "0.0.1", &dir)),
-        Err(reason) => {
-            skipped(&format!("{NAME} (from the first release)"), &reason);
-            root.install(&package(binaries::engine(), "0.0.1", &dir));
-        }
-    }
+    root.install(&package(&ENGINE, "0.0.1", &dir));
     assert!(
         root.path("etc/systemd/system/multi-user.target.wants/eventstream.service").is_symlink(),
         "the unit is enabled"
     );
-    let old = Service::start(&root).wait();
+    let old = Service::start(&root);
+    old.supervisor.wait_for("READY=1");
     old.command(&["send", "jobs/new", "one"]);
     old.stop();
 
     fs::write(root.path(CONFIGURATION), "storage: {directory: /var/lib/eventstream}\nlog: {level: warn}\n").unwrap();
-    let current = package(binaries::engine(), "0.1.0", &dir);
+    let current = package(&ENGINE, "0.1.0", &dir);
     assert_follows_policy(&current, &ENGINE);
     root.install(&current);
     assert!(
@@ -124,9 +119,8 @@ fn the_gateways_package_waits_for_a_configuration_and_runs_with_it() {
             return skipped("the_gateways_package_waits_for_a_configuration_and_runs_with_it", &reason.to_string());
         }
     };
-    let (dir, program) = (DataDir::new(), binaries::gateway().to_path_buf());
-    let contents = Contents { product: &GATEWAY, documented_by: program.clone(), program, version: "0.1.0".into() };
-    let package = eventstream_packaging::build(&contents, dir.path().parent().unwrap()).unwrap();
+    let dir = DataDir::new();
+    let package = package(&GATEWAY, "0.1.0", &dir);
     assert_follows_policy(&package, &GATEWAY);
     root.install(&package);
     assert_unit_is_sound(&root, &GATEWAY);

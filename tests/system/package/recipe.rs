@@ -2,10 +2,9 @@
 
 use std::fs;
 
-use eventstream_packaging::{Contents, GATEWAY};
 use eventstream_storage::log::Trust;
+use eventstream_packaging::{ENGINE, GATEWAY};
 use eventstream_support::wait;
-use eventstream_tests::binaries;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::{DataDir, map_records};
 
@@ -48,10 +47,9 @@ const SNMP: &str = "set -e; cd /etc/eventstream
 #[test]
 fn the_services_run_a_recipe() {
     let Some(root) = in_full_run("the_services_run_a_recipe", Root::unpack) else { return };
-    let (directory, program) = (DataDir::new(), binaries::gateway().to_path_buf());
-    let gateway = Contents { product: &GATEWAY, documented_by: program.clone(), program, version: "0.1.0".into() };
-    root.install(&package(binaries::engine(), "0.1.0", &directory));
-    root.install(&eventstream_packaging::build(&gateway, directory.path().parent().unwrap()).unwrap());
+    let directory = DataDir::new();
+    root.install(&package(&ENGINE, "0.1.0", &directory));
+    root.install(&package(&GATEWAY, "0.1.0", &directory));
     // The root is of the host's release, and has OpenSSL's libraries.
     fs::copy("/usr/bin/openssl", root.path("usr/bin/openssl")).unwrap();
     let systemd = Systemd::boot(&root).unwrap();

@@ -5,13 +5,14 @@ use std::fs;
 use std::ops::Range;
 use std::time::Instant;
 
+use eventstream_packaging::ENGINE;
 use eventstream_support::process::{capture, tool};
 use eventstream_support::{UDP_PORT, wait};
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::numbered::{self, Sender, assert_each_once, restart_load};
+use eventstream_tests::skipped;
 use eventstream_tests::veth::Veth;
-use eventstream_tests::{binaries, skipped};
 use serde_json::Value;
 
 use super::root::Root;
@@ -162,7 +163,7 @@ fn restarts_upgrades_and_crashes_under_systemd_keep_the_sockets() {
     let Some(link) = Veth::create(NAME) else { return };
     let booted = Root::unpack().and_then(|root| {
         let dir = DataDir::new();
-        fs::copy(package(binaries::engine(), "0.1.0", &dir), root.path("package.deb")).unwrap();
+        fs::copy(package(&ENGINE, "0.1.0", &dir), root.path("package.deb")).unwrap();
         root.run(&["dpkg", "--force-unsafe-io", "--install", "/package.deb"]);
         fs::create_dir_all(root.path(DROP_INS)).unwrap();
         fs::write(root.path(DROP_INS).join("test.conf"), DROP_IN).unwrap();

@@ -12,8 +12,8 @@ use eventstream_support::process::{Process, capture, child_command, target_direc
 use eventstream_support::{Error, Result};
 use tempfile::TempDir;
 
-/// The dependencies of our packages, in both the current version and the first release, and systemd.
-const DEPENDENCIES: &str = "adduser,libelf1,libhwloc15,libssl3,systemd";
+/// The dependencies of our packages, and systemd.
+const DEPENDENCIES: &str = "adduser,libhwloc15,libssl3,systemd";
 
 /// Script that sets up new mount and network namespaces with a container's usual file systems, loopback, and the link
 /// `nic0`.

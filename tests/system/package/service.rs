@@ -73,13 +73,6 @@ impl<'a> Service<'a> {
         capture(&mut self.root.beside(&self.process, &arguments)).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Polls until the engine responds, because older engines do not send a readiness notification.
-    pub fn wait(mut self) -> Self {
-        let mut query = self.root.beside(&self.process, &["/usr/bin/eventstream", "state", "get"]);
-        self.process.ready_when(WAIT_TIMEOUT, || capture(&mut query).is_ok()).unwrap();
-        self
-    }
-
     pub fn stop(mut self) {
         assert!(self.process.terminate(WAIT_TIMEOUT).success(), "the ledger balances");
     }

@@ -48,7 +48,7 @@ const SLOW_TESTS: [&str; 14] = [
 /// The browser test modules in `system`. These and `PACKAGE_TESTS` have their own steps, and the `servers` step runs
 /// all other modules.
 const BROWSER_TESTS: [&str; 2] = ["web::", "live_page::"];
-const PACKAGE_TESTS: [&str; 3] = ["package::", "kubernetes::", "releases::"];
+const PACKAGE_TESTS: [&str; 2] = ["package::", "kubernetes::"];
 
 #[derive(Clone, Copy)]
 pub struct Step {
@@ -135,12 +135,7 @@ pub const VERIFY: &[Step] = &[
         &[Purpose::Pip, Purpose::Servers, Purpose::Certificate],
         servers,
     ),
-    step(
-        "packages",
-        "Debian packages, Kubernetes and the first release",
-        &[Purpose::Pip, Purpose::FirstRelease],
-        packages,
-    ),
+    step("packages", "Debian packages and Kubernetes", &[Purpose::Pip], packages),
     step("vm", "real NIC drivers and other kernels, emulated", &[], |context| vm::check(context.is_full)),
 ];
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use eventstream_support::process::{capture, cargo, cargo_home, find_program, rustup, tool, workspace_root};
 
 use self::Probe::{CargoInstalled, File, LibClang, NightlyToolchain, PkgConfig, Postgres, Program, Subcommand};
-use self::Purpose::{Certificate, Ebpf, FirstRelease, Fuzz, Gateway, Nightly, Python, Run, Servers, Style, Xdp};
+use self::Purpose::{Certificate, Ebpf, Fuzz, Gateway, Nightly, Python, Run, Servers, Style, Xdp};
 use super::Distribution;
 
 /// Debian's install prefix for the LLVM version that bpf-linker is built against.
@@ -42,8 +42,6 @@ pub enum Purpose {
     Servers,
     /// Downloading and running Apache Kafka, in a full run.
     Kafka,
-    /// Building the first release, for compatibility tests.
-    FirstRelease,
     /// Building for arm64 on x86-64, and running the result.
     Arm64,
     #[cfg(test)]
@@ -153,12 +151,6 @@ pub const NEEDS: &[Need] = &[
         ["python3-pip", "python3-pip", "python-pip"],
         Probe::Pip,
         "downloads Python tools into the target directory",
-    ),
-    package(
-        FirstRelease,
-        ["libudev-dev", "systemd-devel", "systemd-libs"],
-        PkgConfig("libudev"),
-        "required to build the first release for compatibility tests",
     ),
     package(
         Servers,
