@@ -7,6 +7,7 @@ mod restarts;
 mod root;
 mod service;
 mod systemd;
+mod upgrade;
 
 use std::fs;
 use std::path::PathBuf;
