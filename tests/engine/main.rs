@@ -40,6 +40,7 @@ mod resources;
 mod restarts;
 mod search;
 mod shards;
+mod stored;
 mod subscriptions;
 mod supervised;
 mod time_zones;
