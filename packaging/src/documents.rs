@@ -18,7 +18,7 @@ pub fn add(tree: &Tree, contents: &Contents) -> Result<()> {
         tree.copy(&format!("{directory}/examples/{example}"), &root.join("configs").join(example))?;
     }
     // The same layout as in the repository, and uncompressed, so that links between the pages work.
-    for page in ["README.md", "SECURITY.md"] {
+    for page in ["README.md", "CHANGELOG.md", "SECURITY.md"] {
         tree.copy(&format!("{directory}/{page}"), &root.join(page))?;
     }
     tree.copy_all(&format!("{directory}/docs"), &root.join("docs"))
@@ -40,12 +40,12 @@ pub fn compress(file: &Path) -> Result<()> {
     capture(tool("gzip").args(["-9", "--no-name"]).arg(file)).map(drop)
 }
 
-/// Returns the changelog that Debian policy requires. It has a single entry, because the history is in git.
+/// Returns the changelog that Debian policy requires. It has a single entry, which refers to ours.
 fn changelog(Contents { product, version, .. }: &Contents) -> Result<String> {
     let time = time_of_commit().map_or_else(|| "now".to_owned(), |seconds| format!("@{seconds}"));
     let date = capture(tool("date").args(["--utc", "--rfc-email", "--date", &time]))?;
     Ok(format!(
-        "{} ({version}) unstable; urgency=medium\n\n  * Built from the source repository, whose log lists the changes.\n\n -- {}  {}\n",
+        "{} ({version}) unstable; urgency=medium\n\n  * CHANGELOG.md lists the changes.\n\n -- {}  {}\n",
         product.name,
         maintainer(),
         date.trim()
