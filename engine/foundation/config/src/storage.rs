@@ -53,11 +53,12 @@ settings! {
         /// - `always`: immediately, together with all other records written so far. To speed up syncs, the engine fills
         ///   the next segment with zeros in advance, which writes every byte twice and needs space for one more
         ///   segment.
-        /// - `every`: fsync_every_ms after the first unsynced record, or sooner if many are waiting or during shutdown.
+        /// - `every`: at once if a publisher waits for its ack, within 5 ms if a subscriber other than a bridge follows
+        ///   the stream, and at the latest after fsync_every_ms.
         /// - `never`: when the kernel decides to. If the machine crashes, an unknown number of events is lost.
         pub fsync: FsyncPolicy = FsyncPolicy::Every => FsyncPolicy::WORDS;
         /// Sync interval for `fsync: every`.
-        pub fsync_every as "fsync_every_ms": Duration = Duration::from_millis(5) => range(1, 60_000, "ms");
+        pub fsync_every as "fsync_every_ms": Duration = Duration::from_millis(200) => range(1, 60_000, "ms");
         /// Maximum size of each stream, at least two segments. Above this size, the engine deletes the oldest segments.
         pub retention_bytes: u64 = 10 << 30 => range(2 << 20, 1 << 50, "bytes"), live;
         /// The engine deletes a segment when its last record is older than this. Changes to the system clock do not

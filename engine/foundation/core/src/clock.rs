@@ -136,6 +136,40 @@ impl Clock {
     }
 }
 
+/// Converts between a [`Clock`] and UNIX time. The offset follows the wall clock, but not the noise of measuring it, so
+/// that the conversion keeps the order of times.
+#[derive(Clone, Debug)]
+pub struct UnixOffset {
+    clock: Clock,
+    offset_ns: i64,
+}
+
+impl UnixOffset {
+    /// The difference from which a new measurement counts.
+    const STEP_NS: u64 = 50_000;
+
+    pub fn new(clock: Clock) -> Self {
+        Self { offset_ns: clock.to_unix_at_first(), clock }
+    }
+
+    /// Compares the clocks again.
+    #[inline]
+    pub fn update(&mut self) {
+        let measured = self.clock.to_unix().filter(|offset_ns| offset_ns.abs_diff(self.offset_ns) >= Self::STEP_NS);
+        self.offset_ns = measured.unwrap_or(self.offset_ns);
+    }
+
+    #[inline]
+    pub fn to_unix(&self, time: Nanos) -> u64 {
+        time.saturating_add_signed(self.offset_ns)
+    }
+
+    #[inline]
+    pub fn to_clock(&self, unix_ns: u64) -> Nanos {
+        unix_ns.saturating_add_signed(-self.offset_ns)
+    }
+}
+
 /// Reads CLOCK_MONOTONIC from the kernel.
 pub fn kernel_now() -> Nanos {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);

@@ -6,7 +6,7 @@
 //!   otherwise would, apart from the rounding of the timer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::LingerDeadline;
@@ -22,8 +22,9 @@ const AGGREGATED_FACTOR: u64 = 10;
 /// messages can spend this time in the kernel instead, and share one wakeup with the sync.
 pub struct LogWait {
     pub linger_ns: Nanos,
-    /// The longer wait that a long sync interval allows.
+    /// The longer wait that a long sync interval allows while `follower_count` is zero.
     pub long_ns: Nanos,
+    pub follower_count: Arc<AtomicUsize>,
     pub deadline: LingerDeadline,
     /// Whether any configured topic is realtime, so that an input's event may bypass the log.
     pub has_realtime_topics: Arc<AtomicBool>,
@@ -79,12 +80,14 @@ pub struct WaitRule {
 impl WaitRule {
     #[inline]
     pub fn allowance(&self, traffic: Traffic) -> Allowance {
-        // Relaxed: seeing a reload late only affects the length of one wait.
+        // Relaxed: seeing a reload or a subscriber late only affects the length of one wait.
         let log = self.log.as_ref().filter(|log| !log.has_realtime_topics.load(Ordering::Relaxed));
         let (short_ns, long_ns, is_from_log) = match (traffic, log) {
             (Traffic::Aggregated, _) => (AGGREGATED_FACTOR * self.coalesce_ns, 0, false),
-            (Traffic::Input, Some(log)) => (self.coalesce_ns + log.linger_ns, log.long_ns, log.linger_ns > 0),
-            (Traffic::TimedInput, Some(log)) => (self.coalesce_ns + log.linger_ns, 0, log.linger_ns > 0),
+            (Traffic::Input | Traffic::TimedInput, Some(log)) => {
+                let is_long = traffic == Traffic::Input && log.follower_count.load(Ordering::Relaxed) == 0;
+                (self.coalesce_ns + log.linger_ns, if is_long { log.long_ns } else { 0 }, log.linger_ns > 0)
+            }
             (Traffic::Input | Traffic::TimedInput | Traffic::Prompt, _) => (self.coalesce_ns, 0, false),
         };
         Allowance { longest_ns: short_ns.max(long_ns), short_ns, is_from_log }
@@ -129,6 +132,7 @@ pub(super) mod tests {
         let log = LogWait {
             linger_ns: 5_000_000,
             long_ns: 100_000_000,
+            follower_count: Arc::default(),
             deadline: LingerDeadline::default(),
             has_realtime_topics: Arc::new(has_realtime_topics.into()),
         };

@@ -333,11 +333,11 @@ mod tests {
         let mut producer = producer.with_linger(*linger_ns).with_linger_deadline(deadline.clone());
         coalescer.schedule(&mut sampler, &rule, now, 60, true);
         assert_eq!(coalescer.deadline(), Some(12_000_000));
-        producer.append(b"\0\0\x01t", None);
-        producer.publish_when_due(now, false);
+        producer.append(b"\0\0\x01t", Nanos::MAX, None);
+        producer.publish_when_due(now);
         assert!(inlet.full.take().is_none(), "the rest of the burst must share the batch");
         coalescer.after_burst(&rule, now);
-        producer.publish_when_due(now, false);
+        producer.publish_when_due(now);
         assert!(inlet.full.take().is_some());
     }
 
@@ -354,8 +354,8 @@ mod tests {
             let now = coalescer.deadline().unwrap();
             coalescer.schedule(&mut RealtimeSampler::default(), &rule, now, 40, true);
             coalescer.after_burst(&rule, now);
-            producer.append(b"\0\0\x01t", None);
-            producer.publish_when_due(now, false);
+            producer.append(b"\0\0\x01t", Nanos::MAX, None);
+            producer.publish_when_due(now);
             inlet.full.take().is_some()
         });
         assert_eq!(handed_over, [false, false, false, true, false]);

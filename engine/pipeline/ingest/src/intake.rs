@@ -42,13 +42,15 @@ const CLAIM_EVENTS: usize = 256;
 pub struct Arrival {
     /// Time at which the engine took the datagram from the rx ring or socket.
     pub consumed_ns: Nanos,
-    /// Time that the packet waited there; zero if unknown.
+    /// Time that the packet waited there; zero unless it is in the latency sample.
     pub waited_ns: u32,
+    /// The wait in a socket that the event log deducts from the time of the read.
+    pub queued_us: u32,
 }
 
 impl From<Nanos> for Arrival {
     fn from(consumed_ns: Nanos) -> Self {
-        Self { consumed_ns, waited_ns: 0 }
+        Self { consumed_ns, waited_ns: 0, queued_us: 0 }
     }
 }
 
@@ -264,13 +266,14 @@ impl Intake {
     /// `offset` in the slot. `origin` is the sender and the [`input_number`].
     #[inline]
     fn accept(&mut self, slot: Slot, offset: usize, arrival: Arrival, origin: (Peer, u8)) -> usize {
-        let Arrival { consumed_ns, waited_ns } = arrival;
+        let Arrival { consumed_ns, waited_ns, queued_us } = arrival;
         let Self { pool, counters, queue, frames, pending, realtime, .. } = self;
         let count = frames.len();
         if realtime.is_sampling() {
             realtime.sample(&pool.bytes(&slot)[offset..], frames);
         }
         counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
+        pool.set_queued_us(&slot, queued_us);
         let maker = pool.seal_from(slot, count as u32, consumed_ns.saturating_sub(waited_ns.into()), origin);
         let origin = FrameOrigin { at: offset as u32, connection: 0, arrival_delta_ns: waited_ns };
         let flags = origin.publish(frames, maker, queue, counters, pending);

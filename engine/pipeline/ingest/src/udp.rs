@@ -28,12 +28,12 @@ use eventstream_core::memory::{Peer, Slot};
 use eventstream_core::runtime::agent::{Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{Readiness, State};
-use eventstream_metrics::{Counter, StampOrigin};
+use eventstream_metrics::Counter;
 use eventstream_nic::{Messages, PREFETCHED_BYTES, UdpSocket};
 
 use self::drops::Drops;
 pub use self::ports::{GroupChange, UdpChange, UdpPorts, UdpRestartStep};
-use self::waits::SocketWaits;
+use self::waits::{SocketWaits, Stamp};
 use super::allowance::Traffic;
 use super::coalescing::{Coalescer, DATAGRAM_BUFFER_BYTES};
 use super::drop_checks::DropChecks;
@@ -87,8 +87,7 @@ struct Received {
     datagrams: usize,
     peer: Peer,
     hop_limit: u8,
-    /// The kernel's timestamp, if the message is in the latency sample.
-    stamp_ns: Option<Nanos>,
+    stamp: Option<Stamp>,
 }
 
 /// Progress in draining a socket that rejects new datagrams.
@@ -233,7 +232,7 @@ impl UdpBackend {
         let offered = self.slots.len().min(self.next_batch);
         let needs_control =
             self.socket.gro() || self.socket.leaves_copies() || self.has_hop_limits || !self.gate.is_open();
-        self.messages.limit_control(self.waits.as_ref().filter(|_| !needs_control).map(SocketWaits::next_samples));
+        self.messages.limit_control(self.waits.as_ref().filter(|_| !needs_control).map(SocketWaits::next_stamps));
         let received = self.messages.receive(&self.socket, &intake.pool, &mut self.slots[..offered]);
         let expected = received.as_ref().map_or(0, |count| if *count < offered { 2 * count } else { usize::MAX });
         self.next_batch = expected.max(BATCH_MIN).min(self.messages.capacity());
@@ -290,9 +289,13 @@ impl UdpBackend {
                 continue;
             }
             let hop_limit = if self.has_hop_limits { self.messages.hop_limit(index).unwrap_or(0) } else { 0 };
-            let stamp_ns = self.waits.as_mut().and_then(|waits| waits.sample(|| self.messages.arrived_ns(index)));
+            let is_first = self.pending.is_empty();
+            let stamp = self.waits.as_mut().and_then(|waits| waits.stamp(is_first, || self.messages.arrived_ns(index)));
             let peer = message.peer;
-            self.pending.push_back(Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit, stamp_ns });
+            self.pending.push_back(Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit, stamp });
+        }
+        if let Some(waits) = self.waits.as_mut().filter(|_| received < offered) {
+            waits.empty_ns = self.now;
         }
         if !self.keeps_slots() {
             self.return_slots(intake);
@@ -311,6 +314,7 @@ impl UdpBackend {
         if error.kind() != io::ErrorKind::WouldBlock {
             return; // EINTR or a pending socket error does not mean that the buffer is empty
         }
+        self.waits.iter_mut().for_each(|waits| waits.empty_ns = self.now);
         self.drain = match self.drain {
             Drain::Open if self.should_refuse => Drain::EmptySince(self.now),
             Drain::EmptySince(since) if self.now.saturating_sub(since) >= DRAIN_PAUSE_NS => Drain::Over,
@@ -370,9 +374,8 @@ impl Backend for UdpBackend {
         }
         let mut events = 0;
         while let Some(message) = self.pending.pop_front() {
-            let Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit, stamp_ns } = message;
-            let waited_ns = stamp_ns.map_or(0, |stamp_ns| StampOrigin::Socket.mark(cycle.now.saturating_sub(stamp_ns)));
-            let arrival = Arrival { consumed_ns: cycle.now, waited_ns };
+            let Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit, stamp } = message;
+            let arrival = stamp.map_or(Arrival::from(cycle.now), |stamp| stamp.arrival(cycle.now));
             intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
             events += if let Some(to) = self.input() {
                 // All slots start in the same cache sets, so the kernel's copies can evict each other.

@@ -216,6 +216,7 @@ impl<E> Execution<'_, E> {
                         self.row_delay_ns = self.row_delay_ns.max(self.seen_delay_ns());
                     }
                     self.note_problem(stream, searched, catalog);
+                    self.order.step_back_ns = self.order.step_back_ns.max(search.step_back_ns());
                     if let Output::Rows { .. } = self.plan.output {
                         self.add_sums(stream, search, catalog);
                         self.plan.query.skip_rare_keys(scan.progress().done_records, scan.progress().total_records);

@@ -197,6 +197,11 @@ impl ConsumerLetterReceiver {
         self.answers.try_recv().ok()
     }
 
+    /// Returns whether a group waits for a dead letter to become durable.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.unsynced.is_empty()
+    }
+
     /// Notifies the delivery agent of all dead letters below the `durable` offset.
     pub(super) fn notify_durable(&mut self, durable: u64) {
         let before = self.unsynced.len();

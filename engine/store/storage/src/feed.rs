@@ -51,8 +51,6 @@ pub struct Batch {
     checksummed: usize,
     /// How long the worker delayed the batch, in nanoseconds.
     pub(crate) lingered_ns: Nanos,
-    /// Whether a client is waiting for the outcome of one of the worker's records.
-    pub(crate) is_awaited: bool,
 }
 
 impl Batch {
@@ -62,7 +60,6 @@ impl Batch {
             replayed: Vec::with_capacity(REPLAYED_MAX),
             checksummed: 0,
             lingered_ns: 0,
-            is_awaited: false,
         }
     }
 
@@ -152,6 +149,8 @@ pub struct LogProducer {
     /// Wakes the log writer's runner.
     waker: Option<Waker>,
     linger: Linger,
+    /// Whether the writer has yet to be woken for a client that has begun to wait.
+    is_newly_awaited: bool,
     polls: Arc<AtomicBool>,
 }
 
@@ -208,6 +207,7 @@ pub fn feed(
         progress: Arc::default(),
         waker: writer,
         linger: Linger::default(),
+        is_newly_awaited: false,
         polls: polls.clone(),
     };
     let progress = sender.progress();
@@ -268,9 +268,9 @@ impl LogProducer {
     }
 
     /// Appends a frame, given without its length prefix. `replayed` is the replay number of a replayed event. The
-    /// caller must have checked [`fits`](Self::fits).
+    /// caller must have checked [`fits`](Self::fits). A `received_ns` in the future stands for the time of appending.
     #[inline]
-    pub fn append(&mut self, body: &[u8], replayed: Option<u32>) {
+    pub fn append(&mut self, body: &[u8], received_ns: Nanos, replayed: Option<u32>) {
         let bytes = event_bytes(body.len());
         if self.current.room() < bytes
             && let Some(next) = self.spare.take()
@@ -279,12 +279,19 @@ impl LogProducer {
         }
         debug_assert!(self.current.room() >= bytes, "appended more events than `fits` allowed");
         self.current.replayed.extend(replayed.map(|number| (self.current.bytes.len(), number)));
-        format::encode_unplaced(&mut self.current.bytes, self.class, body);
+        format::encode_unplaced(&mut self.current.bytes, self.class, body, received_ns);
         let ahead = self.current.bytes.spare_capacity_mut().get(PREFETCH_BYTES..).unwrap_or_default();
         prefetch_start(ahead, bytes.min(PREFETCH_BYTES));
         let count = format::rows::event_count(body);
         self.outstanding += count;
         self.progress.count_appended(count as u64);
+    }
+
+    /// Asks the writer to make all frames so far durable at once, because a client waits for them.
+    #[inline]
+    pub fn await_appended(&mut self) {
+        self.progress.await_appended();
+        self.is_newly_awaited = true;
     }
 
     /// Checksums the bodies of all new records. Call this after each burst, while the data is still in the L1 cache.
@@ -309,7 +316,11 @@ impl LogProducer {
                 self.linger.reset();
             }
         }
-        if self.full.publish() > 0
+        let is_newly_awaited = std::mem::take(&mut self.is_newly_awaited);
+        if is_newly_awaited {
+            self.polls.store(false, Ordering::Relaxed);
+        }
+        if (self.full.publish() > 0 || is_newly_awaited)
             && let Some(waker) = &self.waker
         {
             waker.wake();
@@ -343,7 +354,7 @@ impl LogConsumer {
         batch.bytes.clear();
         batch.replayed.clear();
         batch.checksummed = 0;
-        (batch.lingered_ns, batch.is_awaited) = (0, false);
+        batch.lingered_ns = 0;
         let pushed = self.empty.push(batch);
         debug_assert!(pushed.is_ok(), "the ring can hold every batch");
     }
@@ -384,7 +395,7 @@ mod tests {
                 received.extend(taken(&mut inlet));
                 sender.publish();
             }
-            sender.append(&body, None);
+            sender.append(&body, Nanos::MAX, None);
             sent.push(body);
             if number % 7 == 0 {
                 sender.publish();
@@ -403,8 +414,8 @@ mod tests {
         let mut handed = 0;
         while sender.fits([1 << 20].into_iter()) == 1 {
             // One event beyond those counted by `fits` may also need to be appended.
-            sender.append(&body, None);
-            sender.append(&body, None);
+            sender.append(&body, Nanos::MAX, None);
+            sender.append(&body, Nanos::MAX, None);
             handed += 2;
             sender.publish();
         }
@@ -423,7 +434,7 @@ mod tests {
         let mut appended = 0;
         while appended < OUTSTANDING_MAX {
             let fitting = sender.fits(std::iter::repeat_n(4, 2 * OUTSTANDING_MAX));
-            (0..fitting).for_each(|_| sender.append(b"1234", None));
+            (0..fitting).for_each(|_| sender.append(b"1234", Nanos::MAX, None));
             appended += fitting;
             sender.publish();
             taken(&mut inlet);

@@ -35,7 +35,7 @@ use super::format::rows::FramePrinter;
 use super::format::{LetterQueue, rejection_text};
 use super::letter_control::{LetterCommand, LetterCommands, Purge};
 use super::letters::{Letter, LetterCounts, Letters};
-use super::log::{Position, Refused};
+use super::log::{PROMPT_SYNC_NS, Position, Refused};
 use super::replay::{Queues, ReplaySource, Replayer, Replays};
 use super::spool::Spool;
 
@@ -245,11 +245,15 @@ impl LetterAgent {
     fn flush(&mut self) {
         let (now, mut writable, mut refusing, mut failure) = (self.now, true, false, None);
         let is_draining = self.spec.state.get() == State::Draining;
-        for letters in self.queues() {
+        let awaited_offsets = self.unsettled.each_ref().map(|unsettled| unsettled.awaited_offset);
+        let is_followed = self.replayer.as_ref().is_some_and(Replayer::is_busy)
+            || self.spec.consumers.as_ref().is_some_and(ConsumerLetterReceiver::is_waiting);
+        for (letters, awaited_offset) in self.queues().into_iter().zip(awaited_offsets) {
             let mut flushed = letters.write(now);
-            if is_draining {
-                // The drain waits for dead letters whose senders requested an acknowledgement.
+            if is_draining || awaited_offset > letters.log().durable_offset() {
                 letters.expedite_sync(now);
+            } else if is_followed {
+                letters.expedite_sync(now + PROMPT_SYNC_NS);
             }
             if flushed.is_ok() && letters.due(now).is_some_and(|due| due <= now) {
                 flushed = letters.sync(now);

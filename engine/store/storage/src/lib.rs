@@ -67,7 +67,7 @@ pub use feed::{
 };
 pub use letter_agent::{LetterAgent, LetterAgentSpec};
 pub use letter_control::{HeldFor, LetterCommands, LetterControl, letter_control};
-pub use log_readers::LogReaders;
+pub use log_readers::{Follower, LogReaders};
 pub use log_writer::{LogWriter, LogWriterSpec};
 pub use maintenance::{Maintenance, MaintenanceSpec, MaintenanceStatus};
 pub use replay::{Queues, REPLAYED_MAX, ReplayOrder, ReplaySource, ReplayStatus, Replays};

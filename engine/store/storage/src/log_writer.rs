@@ -1,9 +1,10 @@
 //! The log writer appends the events that workers have handled to the event log, makes them durable, and reports the
 //! outcomes to the workers.
 //!
-//! - **Thread**: a runner shared with the dead letter agent. Both block on writes and, with the `always` policy, on
-//!   syncs. Events that arrive in the meantime share the next sync. With the `every` policy, a background thread syncs.
-//!   The writer syncs before the interval ends if many events are waiting or the engine is draining.
+//! - **Thread**: a runner shared with the dead letter agent. Both block on writes, and on the syncs of a light load.
+//!   Otherwise, a background thread syncs. Events that arrive in the meantime share the next sync.
+//! - **Syncs**: a stream is synced at once if a client waits for an ack, if many events are waiting, or in a drain.
+//!   Otherwise it waits for its interval, which is short while it has a [`Follower`](crate::Follower).
 //! - **In**: batches of records from each worker of a logged class.
 //! - **Out**: records in the streams' segments, and an outcome for each worker's frames, in order.
 //! - **Overload**: while a stream's buffer is full or its disk is failing, batches with records for that stream wait,
@@ -20,7 +21,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use eventstream_core::clock::{Nanos, unix_now};
+use eventstream_core::clock::{Clock, Nanos, UnixOffset};
 use eventstream_core::counters::{Counter, Counters};
 use eventstream_core::memory::{Paging, TrimTimer, off_data_path};
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
@@ -33,7 +34,7 @@ use super::disk_status::{Change, DiskTroubles};
 use super::feed::{Batch, LogConsumer, Part};
 use super::format::rows::record_count;
 use super::format::{Prefix, Record, topic_of};
-use super::log::{Appended, EventLog, Refused};
+use super::log::{AppendClock, Appended, EventLog, Refused};
 use super::log_readers::LogReaders;
 use super::maintenance::Maintenance;
 use super::replay::Replays;
@@ -68,6 +69,8 @@ pub struct LogWriterSpec {
     pub inlets: Vec<LogConsumer>,
     pub replays: Replays,
     pub state: StateCell,
+    /// The clock by which the workers give the arrival of events.
+    pub clock: Clock,
     /// How long a drain waits for a stream that cannot be written.
     pub drain_wait_ns: Nanos,
 }
@@ -85,6 +88,7 @@ pub struct LogWriter {
     /// `None` if memory is prefaulted, because unmapping a buffer would interrupt a spinning thread.
     trims: Option<TrimTimer>,
     now: Nanos,
+    clock: AppendClock,
     /// Write status, indexed by stream.
     health: Vec<Health>,
     disk_errors: DiskTroubles,
@@ -103,7 +107,7 @@ pub struct LogWriter {
 
 impl LogWriter {
     pub fn new(spec: LogWriterSpec) -> Self {
-        let LogWriterSpec { streams, directory, inlets, replays, state, drain_wait_ns } = spec;
+        let LogWriterSpec { streams, directory, inlets, replays, state, clock, drain_wait_ns } = spec;
         Self {
             maintenance: None,
             sources: inlets.into_iter().map(|feed| Source::new(feed, streams.logs().len())).collect(),
@@ -119,6 +123,7 @@ impl LogWriter {
             counters: Counters::default(),
             trims: (Paging::current() == Paging::OnDemand).then(TrimTimer::default),
             now: 0,
+            clock: AppendClock::new(UnixOffset::new(clock)),
             readers: None,
             lingered_ns: 0,
             sync_poll_at: None,
@@ -153,17 +158,16 @@ impl LogWriter {
 
     /// Appends incoming records until the buffers are full. Returns the number of records taken.
     fn receive(&mut self) -> usize {
-        let (time_ns, mut count) = (unix_now(), 0);
-        let Self { sources, streams, replays, lingered_ns, .. } = self;
+        let mut count = 0;
+        let Self { sources, streams, replays, lingered_ns, clock, .. } = self;
         let mut first_served = None;
         for (index, source) in sources.iter_mut().enumerate() {
-            source.awaited_interval_ns = None;
             while let Some((mut batch, mut at)) =
                 source.batch.take().or_else(|| source.feed.full.take().map(|batch| (batch, 0)))
             {
+                clock.update();
                 *lingered_ns = batch.lingered_ns.max(*lingered_ns);
-                source.is_awaited = batch.is_awaited;
-                while let Some((stream, taken)) = append(streams, replays, (&mut batch, at), time_ns) {
+                while let Some((stream, taken)) = append(streams, replays, (&mut batch, at), clock) {
                     let noted = match taken {
                         Ok(taken) => (Destination::Stream(stream), taken),
                         Err((Refused::TooLarge, bytes)) => {
@@ -172,11 +176,6 @@ impl LogWriter {
                         }
                         Err((Refused::Full, _)) => break,
                     };
-                    if batch.is_awaited {
-                        let interval_ns = streams.logs()[stream].sync_interval_ns();
-                        source.awaited_interval_ns =
-                            Some(interval_ns.min(source.awaited_interval_ns.unwrap_or(Nanos::MAX)));
-                    }
                     source.note(noted.0, &noted.1);
                     first_served.get_or_insert(index);
                     at += noted.1.bytes;
@@ -205,10 +204,9 @@ impl LogWriter {
         let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
         let lingered_ns = std::mem::take(&mut self.lingered_ns);
         let pending_bytes = || self.streams.logs().iter().map(EventLog::pending_bytes).sum::<usize>();
-        let is_light = lingered_ns > 0 && pending_bytes() <= LIGHT_BYTES;
-        let is_awaited = is_urgent
-            || self.sources.iter().any(Source::is_waiting)
-            || self.readers.as_ref().is_some_and(LogReaders::are_active);
+        let has_waiting_worker = self.sources.iter().any(Source::is_waiting);
+        let is_light = (lingered_ns > 0 || has_waiting_worker) && pending_bytes() <= LIGHT_BYTES;
+        let is_awaited = is_urgent || has_waiting_worker || self.readers.as_ref().is_some_and(LogReaders::are_active);
         if self.sync_poll_at.take_if(|at| has_new_records || is_awaited || *at <= self.now).is_some() {
             self.streams.logs().iter().for_each(|log| log.set_sync_wakeup(true));
         }
@@ -220,12 +218,8 @@ impl LogWriter {
             flushed = flushed.and_then(|()| log.write(self.now));
             flushed = flushed.and_then(|()| log.close_segment_if_due(self.now));
             log.start_sync_interval_at(self.now.saturating_sub(lingered_ns));
-            if is_urgent {
+            if is_urgent || self.sources.iter().any(|source| source.awaits_sync(index, log)) {
                 log.expedite_sync(self.now);
-            } else if let Some(wait_ns) =
-                self.sources.iter().filter_map(|source| source.sync_within_ns(index, log)).min()
-            {
-                log.expedite_sync(self.now.saturating_add(wait_ns));
             }
             let mut is_polled = false;
             // Also sync after a failure, because only a successful sync makes the log writable again.
@@ -321,7 +315,7 @@ fn append(
     streams: &mut Streams,
     replays: &Replays,
     (batch, at): (&mut Batch, usize),
-    time_ns: u64,
+    clock: &AppendClock,
 ) -> Option<(usize, AppendResult)> {
     match batch.part(at)? {
         Part::Records(records) => {
@@ -329,14 +323,14 @@ fn append(
             let first = Prefix::parse(records).map_or(records.len(), |prefix| prefix.bytes);
             let log = &mut streams.logs_mut()[stream];
             let whole = batch.buffer().filter(|buffer| buffer.len() == end);
-            let adopted = whole.and_then(|buffer| log.adopt_unplaced(buffer, time_ns));
-            let taken = adopted.map_or_else(|| log.append_unplaced(&batch.records()[at..at + end], time_ns), Ok);
+            let adopted = whole.and_then(|buffer| log.adopt_unplaced(buffer, clock));
+            let taken = adopted.map_or_else(|| log.append_unplaced(&batch.records()[at..at + end], clock), Ok);
             Some((stream, taken.map_err(|refused| (refused, first))))
         }
         Part::Replayed(record, bytes, number) => {
             let stream = streams.of_topic(topic_of(record.frame));
             let reference = replays.reference(number);
-            let record = Record { reference, ..Record::event(time_ns, record.class, record.frame) };
+            let record = Record { reference, ..Record::event(clock.now_ns, record.class, record.frame) };
             let taken = streams.logs_mut()[stream].append(&record);
             let taken = taken.map(|offset| Appended { offset, records: 1, bytes });
             Some((stream, taken.map_err(|refused| (refused, bytes))))

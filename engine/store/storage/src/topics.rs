@@ -1,10 +1,9 @@
 //! The sets of topics in a segment and in a block, which let a reader skip what its filter cannot match.
 
 use std::fmt;
-use std::hash::BuildHasher as _;
 
+use eventstream_core::memory::crc32c_append;
 pub use eventstream_protocol::TopicFilter;
-use foldhash::fast::FixedState;
 
 /// Size of the Bloom filter, in bytes. It can store 27,000 topics and topic prefixes at a false positive rate of 1%.
 const SET_BYTES: usize = 32 << 10;
@@ -16,40 +15,6 @@ const PROBES: u64 = 4;
 pub struct TopicSet {
     /// Empty in a set that matches every topic.
     bits: Box<[u8]>,
-    recent: RecentTopics,
-}
-
-/// Some of the topics that have been added, because adding one again costs much more than finding it here. It is no part of
-/// the set's value, so a copy starts empty.
-#[derive(Default, Eq)]
-struct RecentTopics(Vec<Vec<u8>>);
-
-impl RecentTopics {
-    const SLOT_COUNT: usize = 512;
-
-    /// Returns `false` if the topic is known.
-    #[inline]
-    fn insert(&mut self, topic: &[u8]) -> bool {
-        self.0.resize_with(Self::SLOT_COUNT, Vec::new);
-        let slot = &mut self.0[FixedState::default().hash_one(topic) as usize % Self::SLOT_COUNT];
-        let is_new = slot != topic || topic.is_empty();
-        if is_new {
-            topic.clone_into(slot);
-        }
-        is_new
-    }
-}
-
-impl Clone for RecentTopics {
-    fn clone(&self) -> Self {
-        Self::default()
-    }
-}
-
-impl PartialEq for RecentTopics {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
 }
 
 impl fmt::Debug for TopicSet {
@@ -60,7 +25,7 @@ impl fmt::Debug for TopicSet {
 
 impl Default for TopicSet {
     fn default() -> Self {
-        Self { bits: vec![0; SET_BYTES].into(), recent: RecentTopics::default() }
+        Self { bits: vec![0; SET_BYTES].into() }
     }
 }
 
@@ -69,11 +34,11 @@ impl TopicSet {
 
     /// Returns a set that matches every topic.
     pub(super) fn of_any() -> Self {
-        Self { bits: Box::default(), recent: RecentTopics::default() }
+        Self { bits: Box::default() }
     }
 
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        (bytes.len() == SET_BYTES).then(|| Self { bits: bytes.into(), recent: RecentTopics::default() })
+        (bytes.len() == SET_BYTES).then(|| Self { bits: bytes.into() })
     }
 
     pub fn as_bytes(&self) -> &[u8] {
@@ -81,8 +46,13 @@ impl TopicSet {
     }
 
     pub fn add(&mut self, topic: &[u8]) {
-        if !self.bits.is_empty() && self.recent.insert(topic) {
-            insert::<SET_BITS>(&mut self.bits, topic);
+        self.add_keys(filter_keys(topic));
+    }
+
+    /// Adds topics by their [keys](filter_keys).
+    pub(crate) fn add_keys(&mut self, keys: impl IntoIterator<Item = u64>) {
+        if !self.bits.is_empty() {
+            insert::<SET_BITS>(&mut self.bits, keys);
         }
     }
 
@@ -106,8 +76,8 @@ impl BlockTopics {
     pub const BYTES: usize = 64;
     const BITS: u64 = Self::BYTES as u64 * 8;
 
-    pub fn add(&mut self, topic: &[u8]) {
-        insert::<{ Self::BITS }>(&mut self.0, topic);
+    pub fn add_keys(&mut self, keys: impl IntoIterator<Item = u64>) {
+        insert::<{ Self::BITS }>(&mut self.0, keys);
     }
 
     pub fn union(&self, other: &Self) -> Self {
@@ -119,16 +89,17 @@ impl BlockTopics {
     }
 }
 
-/// Adds a topic and its prefixes to a Bloom filter of `BITS` bits.
-fn insert<const BITS: u64>(bits: &mut [u8], topic: &[u8]) {
-    let mut set =
-        |prefix: &[u8]| probes::<BITS>(key(prefix)).for_each(|bit| bits[(bit / 8) as usize] |= 1 << (bit % 8));
-    for (end, byte) in topic.iter().enumerate() {
-        if *byte == b'/' {
-            set(&topic[..end]);
-        }
+/// Returns the keys under which both kinds of filter store a topic: one for its prefix at each level, and its own.
+pub(crate) fn filter_keys(topic: &[u8]) -> impl Iterator<Item = u64> {
+    let ends = (0..topic.len()).filter(|end| topic[*end] == b'/').chain([topic.len()]);
+    ends.map(|end| key(&topic[..end]))
+}
+
+/// Adds keys to a Bloom filter of `BITS` bits.
+fn insert<const BITS: u64>(bits: &mut [u8], keys: impl IntoIterator<Item = u64>) {
+    for key in keys {
+        probes::<BITS>(key).for_each(|bit| bits[(bit / 8) as usize] |= 1 << (bit % 8));
     }
-    set(topic);
 }
 
 fn may_contain<const BITS: u64>(bits: &[u8], filter: &TopicFilter) -> bool {
@@ -138,7 +109,7 @@ fn may_contain<const BITS: u64>(bits: &[u8], filter: &TopicFilter) -> bool {
 
 /// Hashes a topic or prefix. The hash must be stable across machines and runs, because the set is stored on disk.
 fn key(bytes: &[u8]) -> u64 {
-    let key = u64::from(crc32c::crc32c(bytes)) | (bytes.len() as u64 + 1) << 32;
+    let key = u64::from(crc32c_append(0, bytes)) | (bytes.len() as u64 + 1) << 32;
     let key = (key ^ (key >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let key = (key ^ (key >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     key ^ (key >> 31)

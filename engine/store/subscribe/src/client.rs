@@ -55,6 +55,8 @@ pub struct Sub {
     /// Number of dropped events that have not been reported yet, and that may or may not have matched this
     /// subscription.
     pub unreported_unknown: u64,
+    /// The streams that are synced promptly for as long as the subscription exists.
+    pub _followers: Vec<eventstream_storage::Follower>,
 }
 
 /// Marks where a batch of frames for one subscription ends in the output stream.

@@ -192,9 +192,9 @@ impl Event {
     }
 }
 
-/// Size of the prefix before each event in pools that store a peer address per event. The prefix contains that address
-/// and the frame's length field.
-pub const BYTES_BEFORE_COPY: usize = Peer::BYTES + LENGTH_BYTES;
+/// Size of the prefix before each event in pools that store a peer address per event. The prefix contains that address,
+/// the wait in the socket, and the frame's length field.
+pub const BYTES_BEFORE_COPY: usize = Peer::BYTES + size_of::<u32>() + LENGTH_BYTES;
 
 /// Creates the events that point into one slot. It checks that each event uses one of the slot's references and lies
 /// within the slot's sealed bytes.

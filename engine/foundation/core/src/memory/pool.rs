@@ -36,6 +36,8 @@ pub(super) struct SlotState {
     arrival_ns: UnsafeCell<Nanos>,
     /// The sender and the input's number, with the same rules.
     origin: UnsafeCell<(Peer, u8)>,
+    /// How long the data waited in a socket, in microseconds. Relaxed, because it has the same rules too.
+    pub(super) queued_us: std::sync::atomic::AtomicU32,
 }
 
 impl SlotState {
@@ -190,7 +192,11 @@ impl FramePool {
         );
         assert!(region.bytes() as u64 <= 1 << 32, "region too large: {} bytes", region.bytes());
         let slots = (region.bytes() / spec.slot_bytes) as u32;
-        let state = || SlotState { arrival_ns: UnsafeCell::new(0), origin: UnsafeCell::new((Peer::NONE, 0)) };
+        let state = || SlotState {
+            arrival_ns: UnsafeCell::new(0),
+            origin: UnsafeCell::new((Peer::NONE, 0)),
+            queued_us: 0.into(),
+        };
         let level = || AtomicU64::new(0);
         let leak_checker = LeakChecker::new(index, slots);
         let gauges = PoolGauges { slots: level(), free: level(), kernel: level(), in_flight: level(), leak_checker };
@@ -371,6 +377,13 @@ impl FramePool {
             self.shared.references[slot.index as usize].store(events, Ordering::Relaxed);
         }
         EventMaker::new(&self.shared, slot.index, events)
+    }
+
+    /// Records how long a slot's datagram waited in its socket. A pool that ever does so must do it before each seal.
+    #[inline]
+    pub fn set_queued_us(&self, slot: &Slot, queued_us: u32) {
+        self.check(slot.pool);
+        self.shared.states[slot.index as usize].queued_us.store(queued_us, Ordering::Relaxed);
     }
 
     /// Opens a slot to be filled and published incrementally.

@@ -99,7 +99,7 @@ impl Intake {
                 return Some(bytes);
             }
         }
-        let arrival = Arrival { consumed_ns: now, waited_ns: 0 };
+        let arrival = Arrival::from(now);
         match batch.content {
             Content::Record => _ = self.accept(slot, 0, arrival, (batch.peer, 0)),
             Content::Rows((input, _), count) => {

@@ -124,13 +124,14 @@ impl Intake {
     /// Like [`accept`](Self::accept), for frames that have `count` events together.
     fn accept_sets(&mut self, split: &Split, slot: Slot, count: usize) {
         let Self { pool, counters, queue, frames, extra_counts, pending, realtime, .. } = self;
-        let Arrival { consumed_ns, waited_ns } = split.arrival;
+        let Arrival { consumed_ns, waited_ns, queued_us } = split.arrival;
         if realtime.is_sampling() {
             realtime.sample(pool.bytes(&slot), frames);
         }
         counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
         queue.add_extra((count - frames.len()) as u64);
         let origin = (split.peer, input_number(split.index));
+        pool.set_queued_us(&slot, queued_us);
         let mut maker = pool.seal_from(slot, frames.len() as u32, consumed_ns.saturating_sub(waited_ns.into()), origin);
         pending.extend(frames.iter().zip(&*extra_counts).rev().map(move |(frame, &extra)| {
             let connection = Route::SET_CONNECTION + u32::from(extra);

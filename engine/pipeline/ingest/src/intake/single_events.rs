@@ -127,7 +127,7 @@ fn parse(
 }
 
 #[inline(always)]
-fn event(frame: ParsedFrame, input: u8, Arrival { consumed_ns, waited_ns }: Arrival, peer: Peer) -> PacketEvent {
+fn event(frame: ParsedFrame, input: u8, Arrival { consumed_ns, waited_ns, .. }: Arrival, peer: Peer) -> PacketEvent {
     let ParsedFrame { offset, length, shape, topic_hash } = frame;
     let route = Route { shape, topic: topic_hash, connection: 0, arrival_delta_ns: waited_ns };
     PacketEvent { offset, length, route, arrival_ns: consumed_ns - u64::from(waited_ns), peer, input }

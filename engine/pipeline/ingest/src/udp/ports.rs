@@ -141,9 +141,9 @@ impl UdpPorts {
         Self { frames, senders: Some(senders), senders_version, ..self }
     }
 
-    /// Measures how long datagrams wait in all sockets.
-    pub fn timed_by(self, clock: Clock) -> Self {
-        let waits = Some(SocketWaits::new(clock));
+    /// Measures how long a sample of the datagrams waits in the sockets, or every datagram if `times_all` is set.
+    pub fn timed_by(self, clock: Clock, times_all: bool) -> Self {
+        let waits = Some(SocketWaits::new(clock, times_all));
         Self { frames: self.frames.map(|frames| frames.with_waits(waits.clone())), waits, ..self }
     }
 

@@ -1,37 +1,62 @@
-//! Measures how long a sample of datagrams waited in a socket, which includes the delay of wakeup coalescing.
+//! Measures how long datagrams waited in a socket, which includes the delay of wakeup coalescing. The latency metrics need
+//! a sample of them, and the event log needs all.
 
-use eventstream_core::runtime::clock::{Clock, Nanos};
+use eventstream_core::runtime::clock::{Clock, Nanos, UnixOffset};
 use eventstream_metrics::StampOrigin;
+
+use crate::Arrival;
+
+/// The kernel's timestamp of a datagram, by the engine's clock.
+#[derive(Clone, Copy)]
+pub(super) struct Stamp {
+    time_ns: Nanos,
+    is_sampled: bool,
+}
+
+impl Stamp {
+    /// Returns the arrival of a datagram that is ingested at `now`.
+    #[inline]
+    pub fn arrival(self, now: Nanos) -> Arrival {
+        let wait_ns = now.saturating_sub(self.time_ns);
+        let waited_ns = if self.is_sampled { StampOrigin::Socket.mark(wait_ns) } else { 0 };
+        Arrival { consumed_ns: now, waited_ns, queued_us: (wait_ns / 1000).try_into().unwrap_or(u32::MAX) }
+    }
+}
 
 #[derive(Clone)]
 pub(super) struct SocketWaits {
-    clock: Clock,
-    /// Offset from the engine's clock to UNIX time, in which the kernel stamps datagrams.
-    to_unix: i64,
+    /// The kernel stamps datagrams in UNIX time.
+    offset: UnixOffset,
+    times_all: bool,
     /// Number of datagrams before the next sample.
     skip_count: u64,
+    /// When the socket was last empty. No datagram is older, even if the wall clock has jumped since its timestamp.
+    pub empty_ns: Nanos,
 }
 
 impl SocketWaits {
-    pub fn new(clock: Clock) -> Self {
-        Self { to_unix: clock.to_unix_at_first(), clock, skip_count: 0 }
+    pub fn new(clock: Clock, times_all: bool) -> Self {
+        Self { offset: UnixOffset::new(clock), times_all, skip_count: 0, empty_ns: 0 }
     }
 
-    /// Returns the number of datagrams before the next one in the sample, and the interval between the later ones.
+    /// Returns the number of datagrams before the next one that needs its timestamp, and the interval between the later
+    /// ones.
     #[inline]
-    pub fn next_samples(&self) -> (usize, usize) {
-        (self.skip_count as usize, StampOrigin::SOCKET_INTERVAL as usize)
+    pub fn next_stamps(&self) -> (usize, usize) {
+        if self.times_all { (0, 1) } else { (self.skip_count as usize, StampOrigin::SOCKET_INTERVAL as usize) }
     }
 
-    /// Returns the next datagram's arrival time by the engine's clock, if it is in the sample.
+    /// Returns the next datagram's timestamp, if it is needed.
     #[inline]
-    pub fn sample(&mut self, unix_ns: impl FnOnce() -> Option<u64>) -> Option<Nanos> {
-        if self.skip_count > 0 {
-            self.skip_count -= 1;
+    pub fn stamp(&mut self, is_first_of_read: bool, unix_ns: impl FnOnce() -> Option<u64>) -> Option<Stamp> {
+        let is_sampled = self.skip_count == 0;
+        self.skip_count = if is_sampled { StampOrigin::SOCKET_INTERVAL } else { self.skip_count } - 1;
+        if !is_sampled && !self.times_all {
             return None;
         }
-        self.skip_count = StampOrigin::SOCKET_INTERVAL - 1;
-        self.to_unix = self.clock.to_unix().unwrap_or(self.to_unix);
-        unix_ns()?.checked_add_signed(-self.to_unix)
+        if is_first_of_read || !self.times_all {
+            self.offset.update();
+        }
+        Some(Stamp { time_ns: self.offset.to_clock(unix_ns()?).max(self.empty_ns), is_sampled })
     }
 }

@@ -35,7 +35,7 @@ impl RxWaits {
     #[inline(always)]
     pub fn arrival<'a>(&mut self, slot: impl FnOnce() -> (&'a [u8], Nanos)) -> Arrival {
         let waited = if self.stamps.is_due() { self.waited(slot()) } else { None };
-        Arrival { consumed_ns: self.consumed_ns, waited_ns: waited.unwrap_or(0) }
+        Arrival { consumed_ns: self.consumed_ns, waited_ns: waited.unwrap_or(0), queued_us: 0 }
     }
 
     /// Returns how long a packet waited, if it has a timestamp. The result is at most `consumed_ns`.

@@ -54,7 +54,8 @@ impl<R: Rings> XdpBackend<R> {
                 Some((locate(packet.bytes, packet.offset, length)?, arrival))
             },
         );
-        waits.declined = (offered > count).then_some(Arrival { consumed_ns: waits.consumed_ns, waited_ns });
+        waits.declined =
+            (offered > count).then_some(Arrival { consumed_ns: waits.consumed_ns, waited_ns, queued_us: 0 });
         if count == 0 {
             // The rest of the burst takes the general path.
             queue.prefetch(&intake.pool, upcoming);

@@ -82,7 +82,7 @@ impl<H: Handler> Worker<H> {
             broadcaster.write(self.spec.frames.bytes(&event), self.spec.frames.arrival_ns(&event), &mut self.counters);
         }
         match &mut self.logged {
-            Some(logged) => logged.append_input(self.spec.frames.bytes(&event), token, request),
+            Some(logged) => logged.append_input(&self.spec.frames, &event, token, request),
             None => {
                 if let Some(outlet) = self.outlet.as_mut().filter(|outlet| outlet.is_wanted()) {
                     outlet.offer(&event, &self.spec.frames);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use eventstream_core::acks::{AckRequest, AckStatus};
 pub(super) use eventstream_core::acks::{FROM_INPUT, FROM_TICK};
 use eventstream_core::dedup::ClaimToken;
-use eventstream_core::memory::Event;
+use eventstream_core::memory::{Event, Frames};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, LostReason};
@@ -46,8 +46,6 @@ pub(super) struct Logged {
     unsettled: VecDeque<Unsettled>,
     /// Total number of events in `unsettled`.
     count: usize,
-    /// Number of events in `unsettled` and `discards` that requested an ack.
-    awaited: usize,
     /// Start time of the last duty cycle.
     now: Nanos,
     /// The ring that reports the ack ordinal of each appended record. Only the replication worker has one, and all of
@@ -65,8 +63,8 @@ pub(super) struct Logged {
 struct Overflow {
     frames: FrameQueue,
     count: usize,
-    /// The claim and the ack request of each input among the frames.
-    inputs: VecDeque<(Option<ClaimToken>, Option<AckRequest>)>,
+    /// The time, the claim and the ack request of each input among the frames.
+    inputs: VecDeque<(Nanos, Option<ClaimToken>, Option<AckRequest>)>,
 }
 
 impl Overflow {
@@ -86,7 +84,6 @@ impl Logged {
             producer,
             unsettled,
             count: 0,
-            awaited: 0,
             now: 0,
             ordinals: None,
             overflow,
@@ -107,14 +104,14 @@ impl Logged {
             // This rewinds the ring, so that only the part that is needed becomes resident.
             self.discards.clear();
         }
-        self.awaited += usize::from(discard.request.is_some());
+        if discard.request.is_some() {
+            self.producer.await_appended();
+        }
         self.discards.push_back((self.progress.settled() + self.len() as u64, discard));
     }
 
     pub(super) fn take_discard(&mut self) -> Option<Discard> {
-        let (_, discard) = self.discards.pop_front_if(|(after, _)| *after <= self.progress.settled())?;
-        self.awaited -= usize::from(discard.request.is_some());
-        Some(discard)
+        self.discards.pop_front_if(|(after, _)| *after <= self.progress.settled()).map(|(_, discard)| discard)
     }
 
     pub(super) fn is_spooled(&self) -> bool {
@@ -155,21 +152,31 @@ impl Logged {
     #[inline]
     pub(super) fn append_emitted(&mut self, body: &[u8], origin: u32) {
         if !self.has_room() {
+            // Only outcomes make space.
+            self.producer.await_appended();
             return self.overflow.push(origin, body);
         }
-        self.producer.append(body, None);
+        self.producer.append(body, Nanos::MAX, None);
         self.report_ordinal(origin);
         self.push(Unsettled { count: 1, token: None, request: None, is_tick: origin == FROM_TICK });
     }
 
     /// Appends an event that may follow emitted ones.
     #[inline]
-    pub(super) fn append_input(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
+    pub(super) fn append_input(
+        &mut self,
+        frames: &Frames,
+        event: &Event,
+        token: Option<ClaimToken>,
+        request: Option<AckRequest>,
+    ) {
+        let body = frames.bytes(event);
+        let received_ns = frames.received_ns(event);
         if !self.has_overflow() {
-            return self.append(body, token, request);
+            return self.append(body, received_ns, token, request);
         }
         self.overflow.push(INPUT, body);
-        self.overflow.inputs.push_back((token, request));
+        self.overflow.inputs.push_back((received_ns, token, request));
     }
 
     /// Moves events from the overflow queue to the feed while they fit, and returns their number.
@@ -178,13 +185,17 @@ impl Logged {
         let (mut overflow, mut count) = (std::mem::take(&mut self.overflow), 0);
         while let Some((tag, body)) = overflow.frames.take_if(|_| self.has_room()) {
             match overflow.inputs.pop_front_if(|_| tag == INPUT) {
-                Some((token, request)) => self.append(body, token, request),
+                Some((received_ns, token, request)) => self.append(body, received_ns, token, request),
                 None => self.append_emitted(body, tag),
             }
             count += 1;
         }
         if overflow.frames.is_empty() {
             overflow.frames.truncate(0);
+        }
+        // A discarded input may wait for these.
+        if count > 0 {
+            self.producer.await_appended();
         }
         self.overflow = Overflow { count: overflow.count - count, ..overflow };
         count
@@ -199,21 +210,23 @@ impl Logged {
         }
     }
 
-    fn append(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
+    fn append(&mut self, body: &[u8], received_ns: Nanos, token: Option<ClaimToken>, request: Option<AckRequest>) {
         if let Some(request) = &request {
             self.report_ordinal(request.ordinal());
-            self.awaited += 1;
             self.progress.set_awaited(self.progress.appended(), true);
         }
-        self.producer.append(body, request.as_ref().and_then(AckRequest::replayed));
+        self.producer.append(body, received_ns, request.as_ref().and_then(AckRequest::replayed));
+        if request.is_some() {
+            self.producer.await_appended();
+        }
         self.push(Unsettled { count: event_count(body) as u32, token, request, is_tick: false });
     }
 
     /// Appends events that have neither a deduplication claim nor an ack request.
     #[inline(never)]
-    fn append_bare<'a>(&mut self, bodies: impl Iterator<Item = &'a [u8]>) {
+    fn append_bare<'a>(&mut self, frames: &Frames, events: impl Iterator<Item = &'a Event>) {
         let before = self.progress.appended();
-        bodies.for_each(|body| self.producer.append(body, None));
+        events.for_each(|event| self.producer.append(frames.bytes(event), frames.received_ns(event), None));
         let count = (self.progress.appended() - before) as u32;
         self.push(Unsettled { count, token: None, request: None, is_tick: false });
     }
@@ -238,7 +251,7 @@ impl Logged {
 
     pub(super) fn publish(&mut self, now: Nanos) {
         self.now = now;
-        self.producer.publish_when_due(now, self.awaited + self.overflow.count > 0);
+        self.producer.publish_when_due(now);
     }
 
     /// Returns the time by which the worker must run again.
@@ -253,7 +266,6 @@ impl Logged {
         self.count -= taken as usize;
         if taken == next.count {
             if next.request.is_some() {
-                self.awaited -= 1;
                 self.progress.set_awaited(self.progress.appended() - self.count as u64 - 1, false);
             }
             return self.unsettled.pop_front();
@@ -363,7 +375,7 @@ impl<H: Handler> Worker<H> {
         burst.tokens.sort_unstable_by_key(|(index, _)| *index);
         let events = spec.rings[ring].peek(0..count);
         if burst.tokens.is_empty() && !burst.may_request_ack && burst.duplicates == 0 && !has_emitted {
-            logged.append_bare(events.map(|event| spec.frames.bytes(event)));
+            logged.append_bare(&spec.frames, events);
         } else {
             let mut tokens = burst.tokens.drain(..).peekable();
             for (index, event) in
@@ -375,7 +387,7 @@ impl<H: Handler> Worker<H> {
                     counters.add(Counter::EVENTS_EMITTED, 1);
                     logged.append_emitted(frame, FROM_INPUT);
                 }
-                logged.append_input(spec.frames.bytes(event), token, request);
+                logged.append_input(&spec.frames, event, token, request);
             }
             emitted.truncate(0);
         }

@@ -1,4 +1,4 @@
-//! Detects results that depend on the order of the log, if its times step back, as they can after an import.
+//! Detects results that depend on the order of the log, if its times step back, as they can after an import or a stall.
 
 use crate::plan::Output;
 
@@ -36,6 +36,6 @@ impl TimeOrder {
             _ if !self.is_broken && self.step_back_ns <= TOLERANCE_NS => return None,
             _ => "the first and last events are those that were stored first and last",
         };
-        Some(format!("the times in the log step back, as after an import of older events, so {effect}"))
+        Some(format!("the times in the log step back, as after a stall or an import of older events, so {effect}"))
     }
 }

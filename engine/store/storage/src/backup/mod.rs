@@ -256,7 +256,7 @@ fn capture_dead_letters(disk: &Arc<dyn Disk>, source: &DataDirectory) -> Result<
 }
 
 fn has_replays_since(queue: &Arc<View>, time_ns: u64) -> Result<bool, StorageError> {
-    let Ok(mut reader) = queue.reader_since(time_ns) else { return Ok(false) };
+    let mut reader = queue.reader_since(time_ns);
     // Records that were dated by a clock that has since been set back are not recent.
     let times = time_ns..=unix_now();
     loop {

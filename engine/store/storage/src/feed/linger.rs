@@ -106,12 +106,12 @@ impl LogProducer {
 
     /// Like [`publish`](Self::publish), but delays a batch unless it is large or a client is waiting for an outcome.
     #[inline]
-    pub fn publish_when_due(&mut self, now: Nanos, is_awaited: bool) {
-        self.current.is_awaited = is_awaited;
+    pub fn publish_when_due(&mut self, now: Nanos) {
         let linger = &mut self.linger;
         if linger.length_ns == 0 || self.current.bytes.is_empty() {
             return self.publish();
         }
+        let is_awaited = self.progress.awaited_count() > self.progress.settled();
         let is_urgent = is_awaited || self.current.bytes.len() >= LINGER_BYTES || self.spare.is_none();
         let since = match linger.state {
             State::Since(since) => since,
@@ -165,17 +165,17 @@ mod tests {
     fn the_time_that_events_waited_in_the_kernel_counts_as_lingering() {
         let (deadline, (producer, mut inlet)) = (LingerDeadline::default(), feed(Class::Batch, 100, None, None));
         let mut producer = producer.with_linger(LINGER_NS).with_linger_deadline(deadline.clone());
-        producer.append(FRAME, None);
+        producer.append(FRAME, Nanos::MAX, None);
         // At time 10, two sources read events that are due at 12 and 14. Without a deadline, they would be due at 15.
         [12, 14].into_iter().for_each(|due| deadline.set(10, due));
-        producer.publish_when_due(10, false);
+        producer.publish_when_due(10);
         assert_eq!(producer.due_ns(10), Some(12), "the second source must not postpone the first one's deadline");
-        producer.publish_when_due(12, false);
+        producer.publish_when_due(12);
         let lingered_ns = inlet.full.take().map(|batch| batch.lingered_ns);
         assert_eq!(lingered_ns, Some(LINGER_NS), "3 ns in the kernel, and 2 ns in the worker");
 
-        producer.append(FRAME, None);
-        producer.publish_when_due(13, false);
+        producer.append(FRAME, Nanos::MAX, None);
+        producer.publish_when_due(13);
         assert_eq!(producer.due_ns(13), Some(13 + LINGER_NS), "a past deadline does not apply to the next batch");
     }
 
@@ -190,8 +190,8 @@ mod tests {
             ("the batch is handed over, and its outcome is polled", 0, 15, 15 + OUTCOME_POLL_NS),
             ("the next event starts a new wait", 0, 17, 17 + LINGER_NS),
         ] {
-            workers[worker].append(FRAME, None);
-            workers[worker].publish_when_due(now, false);
+            workers[worker].append(FRAME, Nanos::MAX, None);
+            workers[worker].publish_when_due(now);
             assert_eq!(workers[worker].due_ns(now), Some(due), "{case}");
         }
     }
@@ -201,16 +201,17 @@ mod tests {
         let (producer, mut inlet) = feed(Class::Batch, 100, None, None);
         let mut producer = producer.with_linger(LINGER_NS);
         for now in [10, 14] {
-            producer.append(FRAME, None);
-            producer.publish_when_due(now, false);
+            producer.append(FRAME, Nanos::MAX, None);
+            producer.publish_when_due(now);
         }
         assert_eq!((taken(&mut inlet).len(), producer.due_ns(14)), (0, Some(15)));
-        producer.publish_when_due(15, false);
+        producer.publish_when_due(15);
         assert_eq!((taken(&mut inlet).len(), producer.due_ns(15)), (2, Some(15 + OUTCOME_POLL_NS)));
         assert!(inlet.polls.load(Ordering::Relaxed));
 
-        producer.append(FRAME, None);
-        producer.publish_when_due(16, true);
+        producer.append(FRAME, Nanos::MAX, None);
+        producer.await_appended();
+        producer.publish_when_due(16);
         assert_eq!(taken(&mut inlet).len(), 1);
         assert!(!inlet.polls.load(Ordering::Relaxed));
     }

@@ -16,6 +16,8 @@ pub struct FeedProgress {
     settled: AtomicU64,
     /// One bit for each outstanding frame, by sequence number. The ring of batches publishes it to the log writer.
     awaited: Box<[AtomicU64]>,
+    /// The number of frames that must have an outcome before every waiting client has its ack.
+    awaited_count: AtomicU64,
     /// Set by the log writer. The ring of outcomes publishes it to the worker.
     is_spooled: AtomicBool,
 }
@@ -23,7 +25,7 @@ pub struct FeedProgress {
 impl Default for FeedProgress {
     fn default() -> Self {
         let awaited = (0..AWAITED_WORDS).map(|_| AtomicU64::new(0)).collect();
-        Self { appended: 0.into(), settled: 0.into(), awaited, is_spooled: false.into() }
+        Self { appended: 0.into(), settled: 0.into(), awaited, awaited_count: 0.into(), is_spooled: false.into() }
     }
 }
 
@@ -50,6 +52,17 @@ impl FeedProgress {
     pub(crate) fn is_awaited(&self, sequence: u64) -> bool {
         let (word, bit) = self.bit_of(sequence);
         word.load(Ordering::Relaxed) & bit != 0
+    }
+
+    /// Returns the number of frames, from the first that was ever appended, that a client waits for.
+    #[inline]
+    pub(crate) fn awaited_count(&self) -> u64 {
+        self.awaited_count.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(super) fn await_appended(&self) {
+        self.awaited_count.store(self.appended(), Ordering::Relaxed);
     }
 
     #[inline]

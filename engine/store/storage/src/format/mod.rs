@@ -56,4 +56,6 @@ pub(crate) use record::{RECORD_ALIGN, RECORD_BYTES_MIN, encoded_bytes};
 pub(super) use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockHeader, TRAILER_MAGIC};
 pub(super) use body::{BLOCK_RECORDS_FULL, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records, is_text};
 pub(super) use header::Form;
-pub(super) use record::{HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, topic_of};
+pub(super) use record::{
+    HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, topic_of, unplaced_time,
+};

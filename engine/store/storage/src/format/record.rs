@@ -1,5 +1,6 @@
 //! Record encoding and zero-copy decoding.
 
+use eventstream_core::clock::Nanos;
 use eventstream_core::frame::{Class, FrameView, LENGTH_BYTES, Shape};
 use eventstream_core::memory::crc32c_append;
 
@@ -10,6 +11,7 @@ pub(crate) const RECORD_ALIGN: usize = 8;
 
 /// Size of the fixed fields after the prefix: offset, time, epoch, class, kind, reason and flags.
 pub(crate) const HEAD_BYTES: usize = 24;
+const TIME_AT: usize = PREFIX_BYTES + 8;
 /// Position of the class byte within a record. The kind, reason and flags follow it.
 pub(super) const CLASS_AT: usize = PREFIX_BYTES + 20;
 const ARRIVAL_BYTES: usize = 8;
@@ -194,12 +196,13 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
 }
 
 /// Appends an event record of [`event_bytes`] bytes without its position or checksum. Call [`checksum_body`] and then
-/// [`place`] to complete it.
+/// [`place`] to complete it. Until then, its time is `received_ns`, by the engine's clock.
 #[inline]
-pub(crate) fn encode_unplaced(out: &mut Vec<u8>, class: Class, body: &[u8]) {
+pub(crate) fn encode_unplaced(out: &mut Vec<u8>, class: Class, body: &[u8], received_ns: Nanos) {
     let (start, bytes) = (out.len(), event_bytes(body.len()));
     let mut head = [0; RECORD_BYTES_MIN + LENGTH_BYTES];
     head[..RECORD_BYTES_MIN].copy_from_slice(&unplaced_head(bytes, [class as u8, Kind::Event as u8, 0, 0]));
+    head[TIME_AT..TIME_AT + 8].copy_from_slice(&received_ns.to_be_bytes());
     head[RECORD_BYTES_MIN..].copy_from_slice(&(body.len() as u32).to_be_bytes());
     out.extend_from_slice(&head);
     out.extend_from_slice(body);
@@ -208,6 +211,12 @@ pub(crate) fn encode_unplaced(out: &mut Vec<u8>, class: Class, body: &[u8]) {
         out.extend_from_slice(&[0; RECORD_ALIGN]);
     }
     out.resize(start + bytes, 0);
+}
+
+/// Returns the time that [`encode_unplaced`] has given to a record.
+#[inline]
+pub(crate) fn unplaced_time(record: &[u8]) -> Nanos {
+    record[TIME_AT..].first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 /// Returns the prefix and head, with zeros for the fields that are not known yet.
@@ -231,7 +240,7 @@ pub(crate) fn checksum_body(record: &mut [u8]) {
 pub(crate) fn place(bytes: &mut [u8], place: &Place) {
     let Some(record) = bytes.first_chunk_mut::<RECORD_BYTES_MIN>() else { return };
     record[8..16].copy_from_slice(&place.offset.to_be_bytes());
-    record[16..24].copy_from_slice(&place.time_ns.to_be_bytes());
+    record[TIME_AT..TIME_AT + 8].copy_from_slice(&place.time_ns.to_be_bytes());
     record[24..28].copy_from_slice(&place.epoch.to_be_bytes());
     let [_, _, _, _, s0, s1, s2, s3, head @ ..] = record;
     let checksum = checksum(u32::from_be_bytes([*s0, *s1, *s2, *s3]), head, place.salt);
@@ -460,7 +469,7 @@ mod tests {
             let frame = frame("a/b", payload);
             let (mut at_once, mut later) = (vec![7; 8], vec![7; 8]);
             encode(&mut at_once, &Record::event(11, Class::Batch, &frame), 12, 13, 14);
-            encode_unplaced(&mut later, Class::Batch, &frame[LENGTH_BYTES..]);
+            encode_unplaced(&mut later, Class::Batch, &frame[LENGTH_BYTES..], Nanos::MAX);
             assert_eq!(later.len(), 8 + event_bytes(frame.len() - LENGTH_BYTES));
             checksum_body(&mut later[8..]);
             place(&mut later[8..], &Place { offset: 12, epoch: 13, time_ns: 11, salt: 14 });

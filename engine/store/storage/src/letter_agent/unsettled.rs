@@ -33,10 +33,15 @@ pub(super) struct Unsettled {
     letters: VecDeque<(u64, PendingAck)>,
     /// Offsets of the dead letters that a restart has left unacknowledged, in ascending order.
     pub returned: Vec<u64>,
+    /// The offset after the last dead letter whose publisher has requested an ack.
+    pub awaited_offset: u64,
 }
 
 impl Unsettled {
     pub fn push(&mut self, offset: u64, waiting: PendingAck) {
+        if waiting.request.is_some() {
+            self.awaited_offset = offset + 1;
+        }
         if waiting.token.is_some() || waiting.request.is_some() {
             self.letters.push_back((offset, waiting));
         }

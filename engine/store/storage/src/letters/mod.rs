@@ -118,7 +118,7 @@ impl HeldLetters {
 
     /// Returns a reader over the dead letters from `since_ns` on. It may skip those that have no id.
     pub fn reader_of_ids(&self, since_ns: u64) -> Result<LetterReader<'_>, StorageError> {
-        let reader = self.view.reader_since(since_ns).unwrap_or_else(|_| reader(&self.view)).needing(Contents::IDS);
+        let reader = self.view.reader_since(since_ns).needing(Contents::IDS);
         Ok(LetterReader { reader, view: &self.view, live: &self.live })
     }
 }

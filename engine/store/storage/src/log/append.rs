@@ -1,16 +1,19 @@
 //! Appends records to the in-memory buffer and assigns their offsets.
 
-use eventstream_core::memory::{CACHE_LINE_BYTES, prefetch};
+use eventstream_record::prefetch::prefetch_start;
 
 use super::super::format::{
     Contents, HEADER_BYTES, Place, Prefix, RECORD_BYTES_MAX, RECORD_BYTES_MIN, Record, encode, encoded_bytes, place,
-    topic_of,
+    unplaced_time,
 };
-use super::super::topics::TopicSet;
 use super::event_log::EventLog;
 use super::index::RecordRange;
 use super::pending::Pending;
+use super::times::AppendClock;
 use crate::format::rows::{has_row, record_count};
+
+/// Distance at which the records of a batch are prefetched. Another core has written them.
+const PREFETCH_BYTES: usize = 2048;
 
 /// The reason why a record could not be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,15 +47,10 @@ impl EventLog {
             return Err(Refused::TooLarge);
         }
         let (offset, epoch, salt) = (self.next_offset, self.view.epoch, self.salt);
-        let appended = self.pending.append(bytes, record.time_ns, |out| {
-            encode(out, record, offset, epoch, salt);
-            1
-        });
+        let mut range = Some(RecordRange { bytes, records: 1, time_ns: record.time_ns });
+        let appended = self.pending.append(bytes, |out| encode(out, record, offset, epoch, salt), |_| range.take());
         appended.ok_or(Refused::Full)?;
         self.contents.add(record.frame, record.reference.is_some());
-        if !record.frame.is_empty() {
-            self.topics.add(topic_of(record.frame));
-        }
         self.next_offset += 1;
         self.counts.records_appended += 1;
         Ok(offset)
@@ -60,86 +58,97 @@ impl EventLog {
 
     /// Appends as many of `records` as fit in the buffer, and assigns their offsets. Their bodies must already be
     /// checksummed.
-    pub(crate) fn append_unplaced(&mut self, records: &[u8], time_ns: u64) -> Result<Appended, Refused> {
-        let largest = self.largest();
-        let mut taken = Appended { offset: self.next_offset, records: 0, bytes: 0 };
-        while let Some(first) = Prefix::parse(&records[taken.bytes..]).filter(|first| first.bytes <= largest) {
-            let rest = &records[taken.bytes..];
-            let most = self.pending.free().min(RecordRange::BYTES_MAX.max(first.bytes));
-            let (pending, mut placer) = self.placer(time_ns);
+    pub(crate) fn append_unplaced(&mut self, records: &[u8], clock: &AppendClock) -> Result<Appended, Refused> {
+        let (offset, mut bytes) = (self.next_offset, 0);
+        let (pending, mut placer) = self.placer(clock);
+        let largest = placer.largest;
+        while let Some(first) = Prefix::parse(&records[bytes..]).filter(|first| first.bytes <= largest) {
+            let rest = &records[bytes..];
+            let most = pending.free().min(RecordRange::BYTES_MAX.max(first.bytes)).min(rest.len());
             // Copy before parsing. Each record's position depends on the previous record, so parsing first would
             // serialize the cache misses.
-            let appended = pending.append(first.bytes, time_ns, |out| {
-                let at = out.len();
-                out.extend_from_slice(&rest[..most.min(out.capacity() - at).min(rest.len())]);
-                let range = placer.place(&mut out[at..]);
-                out.truncate(at + range.bytes);
-                range.records
-            });
-            let Some(range) = appended else { break };
-            taken.records += range.records;
-            taken.bytes += range.bytes;
+            let copy = |out: &mut Vec<u8>| out.extend_from_slice(&rest[..most.min(out.capacity() - out.len())]);
+            let Some(count) = pending.append(first.bytes, copy, |copied| placer.place(copied)) else { break };
+            bytes += count;
         }
-        self.counts.records_appended += u64::from(taken.records);
+        let earliest_ns = placer.earliest_ns;
         match Prefix::parse(records) {
-            Some(prefix) if taken.records == 0 && prefix.bytes <= largest => Err(Refused::Full),
-            _ if taken.records == 0 => Err(Refused::TooLarge),
-            _ => Ok(taken),
+            _ if bytes > 0 => Ok(self.count_placed(offset, bytes, earliest_ns, clock)),
+            Some(prefix) if prefix.bytes <= largest => Err(Refused::Full),
+            _ => Err(Refused::TooLarge),
         }
     }
 
     /// Appends all of `records` like [`append_unplaced`](Self::append_unplaced), but takes the buffer and leaves an
     /// empty one in its place. Returns `None` and does nothing if the records must be copied instead.
-    pub(crate) fn adopt_unplaced(&mut self, records: &mut Vec<u8>, time_ns: u64) -> Option<Appended> {
+    pub(crate) fn adopt_unplaced(&mut self, records: &mut Vec<u8>, clock: &AppendClock) -> Option<Appended> {
         let (offset, bytes) = (self.next_offset, records.len());
         if bytes > self.largest() || !self.pending.should_adopt(records) {
             return None;
         }
-        let (pending, mut placer) = self.placer(time_ns);
+        let (pending, mut placer) = self.placer(clock);
         pending.adopt(records, |rest| {
-            let first_bytes = Prefix::parse(rest).expect("a batch consists of whole records").bytes;
-            let end = RecordRange::BYTES_MAX.max(first_bytes).min(rest.len());
-            rest[..end].iter().step_by(CACHE_LINE_BYTES).for_each(prefetch);
+            let end = RecordRange::BYTES_MAX.max(Prefix::parse(rest)?.bytes).min(rest.len());
             placer.place(&mut rest[..end])
         });
-        self.counts.records_appended += self.next_offset - offset;
-        Some(Appended { offset, records: (self.next_offset - offset) as u32, bytes })
+        let earliest_ns = placer.earliest_ns;
+        Some(self.count_placed(offset, bytes, earliest_ns, clock))
     }
 
-    fn placer(&mut self, time_ns: u64) -> (&mut Pending, Placer<'_>) {
-        let (largest, to) = (self.largest(), Place { offset: 0, epoch: self.view.epoch, time_ns, salt: self.salt });
-        let Self { pending, next_offset, topics, contents, rows_end, .. } = self;
-        (pending, Placer { to, largest, next_offset, topics, contents, rows_end })
+    /// Accounts for the `bytes` of records from `offset` on, the oldest of which has the time `earliest_ns`.
+    fn count_placed(&mut self, offset: u64, bytes: usize, earliest_ns: u64, clock: &AppendClock) -> Appended {
+        if clock.is_late(earliest_ns) && self.contents.0 & Contents::IDS.0 != 0 {
+            self.mark_late(offset, clock);
+        }
+        self.counts.records_appended += self.next_offset - offset;
+        Appended { offset, records: (self.next_offset - offset) as u32, bytes }
+    }
+
+    fn placer<'a>(&'a mut self, clock: &'a AppendClock) -> (&'a mut Pending, Placer<'a>) {
+        let (largest, to) = (self.largest(), Place { offset: 0, epoch: self.view.epoch, time_ns: 0, salt: self.salt });
+        let Self { pending, next_offset, contents, rows_end, .. } = self;
+        (pending, Placer { to, clock, largest, earliest_ns: clock.now_ns, next_offset, contents, rows_end })
     }
 }
 
-/// Assigns offsets to the records of a batch, and adds them to the summaries of the segment.
+/// Assigns offsets and times to the records of a batch, and adds them to the summary of the segment.
 struct Placer<'a> {
     to: Place,
+    clock: &'a AppendClock,
     largest: usize,
+    /// The time of the oldest record so far.
+    earliest_ns: u64,
     next_offset: &'a mut u64,
-    topics: &'a mut TopicSet,
     contents: &'a mut Contents,
     rows_end: &'a mut u64,
 }
 
 impl Placer<'_> {
-    /// Places the leading records of `bytes`, up to the first that is incomplete or too large.
-    fn place(&mut self, bytes: &mut [u8]) -> RecordRange {
-        let mut range = RecordRange { bytes: 0, records: 0, time_ns: self.to.time_ns };
+    /// Places the leading records of `bytes`, up to the first that is incomplete, is too large or has another time.
+    /// Returns `None` if there are none.
+    fn place(&mut self, bytes: &mut [u8]) -> Option<RecordRange> {
+        let mut range = RecordRange { bytes: 0, records: 0, time_ns: 0 };
         while let Some(prefix) = Prefix::parse(&bytes[range.bytes..]).filter(|prefix| prefix.bytes <= self.largest) {
+            // Each record's position depends on the previous one, so the CPU cannot overlap their cache misses by itself.
+            let ahead = bytes.get(range.bytes + PREFETCH_BYTES..).unwrap_or_default();
+            prefetch_start(ahead, prefix.bytes.min(PREFETCH_BYTES));
             let Some(record) = bytes.get_mut(range.bytes..range.bytes + prefix.bytes) else { break };
-            place(record, &Place { offset: *self.next_offset + u64::from(range.records), ..self.to });
-            self.topics.add(topic_of(&record[RECORD_BYTES_MIN..]));
+            let time_ns = self.clock.time_of(unplaced_time(record));
+            if range.records > 0 && time_ns != range.time_ns {
+                break;
+            }
+            place(record, &Place { offset: *self.next_offset + u64::from(range.records), time_ns, ..self.to });
             self.contents.add(&record[RECORD_BYTES_MIN..], false);
-            range.bytes += prefix.bytes;
-            range.records += 1;
+            range = RecordRange { bytes: range.bytes + prefix.bytes, records: range.records + 1, time_ns };
             if has_row(record) {
                 range.records += record_count(record) as u32 - 1;
                 *self.rows_end = *self.next_offset + u64::from(range.records);
             }
         }
-        *self.next_offset += u64::from(range.records);
-        range
+        (range.records > 0).then(|| {
+            *self.next_offset += u64::from(range.records);
+            self.earliest_ns = self.earliest_ns.min(range.time_ns);
+            range
+        })
     }
 }

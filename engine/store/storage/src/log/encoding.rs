@@ -11,6 +11,7 @@
 //! - **Invariant**: only a segment that was created as [`Form::Mixed`] gets blocks.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -75,8 +76,9 @@ struct Job {
     has_rows: bool,
     /// False while the disk is behind.
     allows_frames: bool,
-    /// The header of each block, and the size of its records.
-    blocks: Vec<(BlockHeader, usize)>,
+    /// The header of each block, the size of its records, and its part of `filter_keys`.
+    blocks: Vec<(BlockHeader, usize, Range<usize>)>,
+    filter_keys: Vec<u64>,
     bytes: Vec<u8>,
     /// Whether the blocks have all records. They end before one that is not an event.
     is_complete: bool,
@@ -111,6 +113,7 @@ impl Encoder {
             (self.encoder.take().map_or_else(BlockEncoder::new, Ok)?, all().peekable(), 0);
         job.blocks.clear();
         job.bytes.clear();
+        job.filter_keys.clear();
         loop {
             let (start, mut record_bytes) = (job.bytes.len(), 0);
             let mut count = 0;
@@ -123,10 +126,12 @@ impl Encoder {
             if job.allows_frames && encoder.is_final() {
                 encoder.use_frames();
             }
+            let first_key = job.filter_keys.len();
+            job.filter_keys.extend_from_slice(encoder.filter_keys());
             job.bytes.resize(start + BLOCK_HEADER_BYTES, 0);
             let Some(header) = encoder.finish(Packing::Quick, &mut job.bytes)? else { break };
             job.bytes[start..][..BLOCK_HEADER_BYTES].copy_from_slice(&header.encode(BLOCK_MAGIC, self.salt));
-            job.blocks.push((header, record_bytes));
+            job.blocks.push((header, record_bytes, first_key..job.filter_keys.len()));
             self.view.recent_blocks.offer(&header, self.buffer_bytes, |copy| {
                 for record in all().skip(done_count).take(count) {
                     match job.has_rows {
@@ -212,7 +217,7 @@ impl EventLog {
             .take()
             .map_or(Ok(()), |error| Err(StorageError::new(&self.files.directory, "encode a block", error)))?;
         let (mut rest, segment_bytes) = (&job.bytes[..], self.options.segment_bytes);
-        for (header, record_bytes) in &job.blocks {
+        for (header, record_bytes, keys) in &job.blocks {
             let block;
             (block, rest) = rest.split_at(header.block_bytes() as usize);
             let fits_at = |position: u64| position + header.block_bytes() <= segment_bytes;
@@ -229,6 +234,7 @@ impl EventLog {
             let Some(active) = &mut self.active else { return Ok(false) };
             active.append(block, &self.files.directory)?;
             active.index.add_block(header, block.len());
+            active.index.topics.add_keys(job.filter_keys[keys.clone()].iter().copied());
             self.view.count_saved(record_bytes.saturating_sub(block.len()) as u64);
             self.counts.bytes_written += block.len() as u64;
             self.pending.wrote(*record_bytes, |_| {});

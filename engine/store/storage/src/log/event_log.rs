@@ -11,7 +11,6 @@ use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
 use super::super::format::{Contents, HEADER_BYTES, Prefix, SegmentHeader, SegmentName, topic_of};
 use super::super::inventory::BoundsFile;
-use super::super::topics::TopicSet;
 use super::encoding::Encoding;
 use super::files::Files;
 use super::index::Index;
@@ -22,6 +21,7 @@ use super::retention::SegmentDates;
 use super::survey::{Findings, Survey};
 use super::syncer::Syncer;
 use super::syncing::Written;
+use super::times::LateMarks;
 use super::unwritten::records_in;
 use super::view::{Position, Segment, View};
 use super::{Fsync, LogOptions};
@@ -60,9 +60,7 @@ pub struct EventLog {
     pub(super) view: Arc<View>,
     pub(super) counts: LogCounts,
     pub(super) pending: Pending,
-    /// Topics of the records that are in the active segment or not yet written.
-    pub(super) topics: TopicSet,
-    /// Optional fields of the same records.
+    /// Optional fields of the records that are in the active segment or not yet written.
     pub(super) contents: Contents,
     pub(super) active: Option<Active>,
     pub(super) salt: u32,
@@ -87,6 +85,7 @@ pub struct EventLog {
     /// Segments that are no longer visible to readers, but whose files have not been deleted yet.
     pub(super) pending_removals: VecDeque<SegmentName>,
     pub(super) dates: SegmentDates,
+    pub(super) late_marks: LateMarks,
     /// Set until the current epoch has been stored on disk. No records are written before then.
     pub(super) pending_epoch: Option<PendingEpoch>,
 }
@@ -155,7 +154,6 @@ impl EventLog {
             bounds: BoundsFile::open(directory, bounds),
             counts: LogCounts::default(),
             pending: Pending::new(options.buffer_bytes),
-            topics: TopicSet::default(),
             contents: Contents::default(),
             options,
             active: None,
@@ -173,6 +171,7 @@ impl EventLog {
             retry_at: 0,
             pending_removals: VecDeque::new(),
             dates: SegmentDates::default(),
+            late_marks: LateMarks::default(),
             pending_epoch,
         };
         log.view.set_recovering(log.pending_epoch.is_some());
@@ -297,6 +296,13 @@ impl EventLog {
         let bytes = whole_records(part, room);
         if bytes > 0 {
             active.append(&part[..bytes], &self.files.directory)?;
+            let mut previous = None;
+            for record in records_in(&part[..bytes]).filter(|record| !record.frame.is_empty()) {
+                let topic = topic_of(record.frame);
+                if previous.replace(topic) != Some(topic) {
+                    active.index.topics.add(topic);
+                }
+            }
             self.pending.wrote(bytes, |range| active.index.add_range(range));
             self.counts.bytes_written += bytes as u64;
         }
@@ -331,10 +337,8 @@ impl EventLog {
         }
         let is_present = self.check_presence().is_ok();
         let Some(Active { file, segment, mut index, .. }) = self.active.take() else { return Ok(()) };
-        std::mem::swap(&mut index.topics, &mut self.topics);
         index.contents = std::mem::take(&mut self.contents);
         for record in self.pending.unwritten().flat_map(records_in).filter(|record| !record.frame.is_empty()) {
-            self.topics.add(topic_of(record.frame));
             self.contents.add(record.frame, record.reference.is_some());
         }
         if !is_present {
@@ -385,7 +389,7 @@ impl EventLog {
         index.next_offset = confirmed.next_offset;
         index.records = confirmed.records;
         index.last_time_ns = confirmed.last_time_ns;
-        (index.topics, index.contents) = (self.topics.clone(), self.contents);
+        index.contents = self.contents;
         // An index file would vouch for records that the segment may have lost.
         if self.options.fsync != Fsync::Never && is_present {
             let _ = self.files.write_index(&index);

@@ -82,7 +82,8 @@ pub struct Index {
     pub entries: Vec<Entry>,
     pub quarantined: Vec<Quarantined>,
     pub topics: TopicSet,
-    /// The largest amount by which a record's timestamp is earlier than that of a preceding record.
+    /// The largest amount by which a record's timestamp is earlier than that of a preceding record. Of the
+    /// records in the same block, only the first counts.
     pub step_back_ns: u64,
     pub contents: Contents,
     /// Whether the segment is compressed. Its entries and topics are then in the file's table of blocks instead.
@@ -156,9 +157,9 @@ impl Index {
         }
         self.next_offset = block.first_offset;
         self.add_range(&RecordRange { bytes: 0, records: block.record_count() as u32, time_ns: block.first_time_ns });
-        // The order of the times within the block is unknown, so assume the worst.
+        // Readers seek to the start of a block, so the order within it does not matter.
+        self.step_back_ns = self.step_back_ns.max(self.last_time_ns.saturating_sub(block.earliest_ns));
         self.last_time_ns = self.last_time_ns.max(block.latest_ns);
-        self.step_back_ns = self.step_back_ns.max(self.last_time_ns - block.earliest_ns.min(self.last_time_ns));
         self.contents.0 |= block.contents.0;
         self.end += bytes as u64;
     }

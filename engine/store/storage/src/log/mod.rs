@@ -46,6 +46,7 @@ mod syncer;
 mod syncing;
 #[cfg(test)]
 mod tests;
+mod times;
 mod unwritten;
 mod view;
 
@@ -67,6 +68,8 @@ pub(crate) use retention::{Limit, OldestSegment};
 pub use search::{Query, Search, SearchProgress, Searched};
 pub(crate) use start_marker::remove_start_markers;
 pub use survey::{Cut, Damaged, Findings, Missing, Survey, Surveyed, Trust};
+pub(crate) use syncing::PROMPT_SYNC_NS;
+pub(crate) use times::AppendClock;
 pub(crate) use unwritten::{encoded_records, records_in};
 pub use view::{Segment, View};
 

@@ -82,15 +82,15 @@ impl Pending {
         self.bound - self.len()
     }
 
-    /// Appends records to a chunk by calling `encode`, which must return the number of records that it added. `first`
-    /// is the size of the first record, and the chunk has at least that much space. Returns `None` if the first record
-    /// would exceed the buffer's limit.
+    /// Lets `fill` append to a chunk that has space for at least `first` bytes, the size of the first record. `place` is
+    /// then called with the new bytes that remain, and returns the range of those that it has completed. The rest is
+    /// dropped. Returns the size of the records, or `None` if the first one would exceed the buffer's limit.
     pub fn append(
         &mut self,
         first: usize,
-        time_ns: u64,
-        encode: impl FnOnce(&mut Vec<u8>) -> u32,
-    ) -> Option<RecordRange> {
+        fill: impl FnOnce(&mut Vec<u8>),
+        place: impl FnMut(&mut [u8]) -> Option<RecordRange>,
+    ) -> Option<usize> {
         if first > self.free() {
             return None;
         }
@@ -98,13 +98,30 @@ impl Pending {
         if is_new {
             self.open_chunk(first);
         }
-        let chunk = Arc::make_mut(self.chunks.back_mut()?);
+        let mut shared = self.chunks.pop_back()?;
+        let chunk = Arc::make_mut(&mut shared);
         let before = chunk.len();
-        let records = encode(chunk);
-        let range = RecordRange { bytes: chunk.len() - before, records, time_ns };
-        self.end += range.bytes;
-        self.note(range, is_new);
-        Some(range)
+        fill(chunk);
+        let bytes = self.note_all(&mut chunk[before..], is_new, place);
+        chunk.truncate(before + bytes);
+        self.chunks.push_back(shared);
+        Some(bytes)
+    }
+
+    /// Notes the ranges that `place` finds in `bytes`, and returns their size. `is_apart` is set for a new chunk.
+    fn note_all(
+        &mut self,
+        bytes: &mut [u8],
+        is_apart: bool,
+        mut place: impl FnMut(&mut [u8]) -> Option<RecordRange>,
+    ) -> usize {
+        let mut at = 0;
+        while let Some(range) = place(&mut bytes[at..]) {
+            self.note(range, is_apart && at == 0);
+            at += range.bytes;
+        }
+        self.end += at;
+        at
     }
 
     /// Returns whether [`adopt`](Self::adopt) may take `records`, and is cheaper than a copy. Counting the capacity of
@@ -114,16 +131,10 @@ impl Pending {
         records.len() >= ADOPTED_BYTES_MIN && capacity() <= self.bound
     }
 
-    /// Appends all of `records` by exchanging it for an empty chunk of the same capacity. `place` is called with the
-    /// remaining records until there are none, and must return the range of those that it has completed.
-    pub fn adopt(&mut self, records: &mut Vec<u8>, mut place: impl FnMut(&mut [u8]) -> RecordRange) {
-        let mut at = 0;
-        while at < records.len() {
-            let range = place(&mut records[at..]);
-            self.note(range, at == 0);
-            at += range.bytes;
-        }
-        self.end += at;
+    /// Appends all of `records` by exchanging it for an empty chunk of the same capacity. `place` works as in
+    /// [`append`](Self::append), and must complete every record.
+    pub fn adopt(&mut self, records: &mut Vec<u8>, place: impl FnMut(&mut [u8]) -> Option<RecordRange>) {
+        let at = self.note_all(records, true, place);
         let capacity = records.capacity();
         let resident_bytes = if self.paging == Paging::Prefault { capacity } else { at };
         let mut chunk = self.take_spare(|spare| spare == capacity).unwrap_or_else(|| {
@@ -306,6 +317,11 @@ mod tests {
         bytes
     }
 
+    /// Returns a function that places all bytes as one record.
+    fn one_record(time_ns: u64) -> impl FnMut(&mut [u8]) -> Option<RecordRange> {
+        move |rest| (!rest.is_empty()).then_some(RecordRange { bytes: rest.len(), records: 1, time_ns })
+    }
+
     fn total(records: &[Vec<u8>]) -> (usize, u32) {
         (records.iter().map(Vec::len).sum(), records.len() as u32)
     }
@@ -326,7 +342,7 @@ mod tests {
         let (mut pending, mut batch) = (Pending::new(4 * CHUNK_BYTES), record(0, ADOPTED_BYTES_MIN));
         let (address, capacity) = (batch.as_ptr(), batch.capacity());
         assert!(pending.should_adopt(&batch) && !pending.should_adopt(&record(0, 100)));
-        pending.adopt(&mut batch, |rest| RecordRange { bytes: rest.len(), records: 1, time_ns: 0 });
+        pending.adopt(&mut batch, one_record(0));
         assert_eq!(pending.unwritten().next().map(<[u8]>::as_ptr), Some(address));
         assert_eq!((batch.len(), batch.capacity()), (0, capacity));
     }
@@ -346,10 +362,7 @@ mod tests {
                 match step {
                     0 | 1 => for _ in 0..count {
                         let record = record(number as u64, size);
-                        match pending.append(record.len(), number as u64 / 2, |chunk| {
-                            chunk.extend(&record);
-                            1
-                        }) {
+                        match pending.append(record.len(), |chunk| chunk.extend(&record), one_record(number as u64 / 2)) {
                             Some(_) => unwritten.push(record),
                             None => {
                                 let held = total(&unconfirmed).0 + total(&unwritten).0;

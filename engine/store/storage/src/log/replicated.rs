@@ -333,7 +333,12 @@ mod tests {
             let (mut records, count) = (Vec::new(), offsets.end - offsets.start);
             for offset in offsets {
                 let start = records.len();
-                encode_unplaced(&mut records, Class::Transactional, &frame("a", &offset.to_be_bytes())[LENGTH_BYTES..]);
+                encode_unplaced(
+                    &mut records,
+                    Class::Transactional,
+                    &frame("a", &offset.to_be_bytes())[LENGTH_BYTES..],
+                    0,
+                );
                 checksum_body(&mut records[start..]);
             }
             self.node.propose(self.ticks * TICK_NS, self.node.term(), records, count as u32).unwrap();

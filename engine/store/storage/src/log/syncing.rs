@@ -10,6 +10,9 @@ use super::event_log::{Confirmed, EventLog};
 use super::pending::Unconfirmed;
 use super::syncer::{Syncer, sync};
 
+/// The longest delay of a sync that a subscriber waits for. Each sync takes about 0.5 ms of CPU time.
+pub(crate) const PROMPT_SYNC_NS: Nanos = 5_000_000;
+
 /// The position up to which a segment has been written.
 #[derive(Clone, Copy)]
 pub(super) struct Written {
@@ -45,17 +48,15 @@ impl EventLog {
         self.sync_due = self.sync_due.map(|due| due.min(now));
     }
 
-    /// Returns the longest time for which a written record waits before its sync starts.
-    pub(crate) fn sync_interval_ns(&self) -> Nanos {
-        match self.options.fsync {
-            Fsync::Every(interval) => interval,
-            Fsync::Always | Fsync::Never => 0,
-        }
+    /// Returns the offset of the first record that is neither durable nor part of the current sync.
+    pub(crate) fn unsynced_offset(&self) -> u64 {
+        self.syncing.map_or_else(|| self.durable_offset(), |written| written.confirmed.next_offset)
     }
 
-    /// Moves the sync deadline for written records to at most one interval after `start`.
+    /// Moves the sync deadline for written records to at most one interval after `start`, or less for a subscriber.
     pub(crate) fn start_sync_interval_at(&mut self, start: Nanos) {
         if let Fsync::Every(interval) = self.options.fsync {
+            let interval = if self.view.is_followed() { interval.min(PROMPT_SYNC_NS) } else { interval };
             self.expedite_sync(start.saturating_add(interval));
         }
     }

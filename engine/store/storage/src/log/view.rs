@@ -4,7 +4,7 @@
 //! the fsync policy, so a reader never sees a record that may still be rewritten to another segment.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -20,6 +20,7 @@ use super::outline::Outline;
 use super::recent::RecentBlocks;
 use super::survey::{Findings, Missing};
 pub(super) use crate::format::Position;
+use crate::log_readers::{Follower, LogReaders};
 
 /// The readers' view of a segment.
 #[derive(Debug)]
@@ -101,6 +102,14 @@ impl Segment {
         // Release: pairs with the Acquire in `end`. A reader that sees this end also sees the offset and can read the
         // bytes.
         self.end.store(end, Ordering::Release);
+    }
+
+    /// Returns the time of the first record, and a lower bound for all times.
+    pub(super) fn first_and_earliest_ns(&self) -> (u64, u64) {
+        let open = || (self.header.created_ns, self.step_back_ns.load(Ordering::Relaxed));
+        let (first_ns, step_back_ns) =
+            self.index().map_or_else(open, |index| (index.first_time_ns, index.step_back_ns));
+        (first_ns, first_ns.saturating_sub(step_back_ns))
     }
 
     /// Publishes the largest backward step of the timestamps. Call this before publishing the records.
@@ -230,6 +239,8 @@ pub struct View {
     pub(super) recent_blocks: RecentBlocks,
     /// Disk space that compression has saved since the stream was opened.
     saved_bytes: AtomicU64,
+    /// Number of [followers](Follower).
+    follower_count: Arc<AtomicUsize>,
 }
 
 impl std::fmt::Debug for View {
@@ -266,6 +277,7 @@ impl View {
             is_detached: false,
             recent_blocks: RecentBlocks::default(),
             saved_bytes: AtomicU64::new(0),
+            follower_count: Arc::default(),
         }
     }
 
@@ -279,6 +291,16 @@ impl View {
         // Relaxed: the store of the list orders these updates too.
         self.last_deleted_ns.store(bounds.expired_ns, Ordering::Relaxed);
         self.start_offset.store(bounds.start, Ordering::Relaxed);
+    }
+
+    /// Has the stream synced promptly, including the records that are already waiting.
+    pub fn follow(&self, readers: &LogReaders) -> Follower {
+        readers.follow(self.follower_count.clone())
+    }
+
+    pub(super) fn is_followed(&self) -> bool {
+        // Relaxed: a new follower wakes the writer, which orders its count.
+        self.follower_count.load(Ordering::Relaxed) > 0
     }
 
     /// Returns the offset from which retention has deleted nothing. The replicated stream does not record it.

@@ -2,8 +2,6 @@
 
 use std::collections::VecDeque;
 
-use eventstream_core::clock::Nanos;
-
 use super::super::feed::{Batch, LogConsumer, LogOutcome, OUTSTANDING_MAX, Settled};
 use super::super::log::{Appended, EventLog};
 
@@ -38,25 +36,12 @@ pub(super) struct Source {
     settled_count: u64,
     /// The offset after the worker's last record, indexed by stream.
     ends: Vec<u64>,
-    /// The shortest sync interval among the streams of the awaited batches received in this duty cycle.
-    pub awaited_interval_ns: Option<Nanos>,
-    /// Whether a client was waiting for an outcome when the worker handed over its latest batch.
-    pub is_awaited: bool,
 }
 
 impl Source {
     pub fn new(feed: LogConsumer, stream_count: usize) -> Self {
         let (unsettled, ends) = (VecDeque::new(), vec![0; stream_count]);
-        Self {
-            feed,
-            batch: None,
-            unsettled,
-            frames: 0,
-            settled_count: 0,
-            ends,
-            awaited_interval_ns: None,
-            is_awaited: false,
-        }
+        Self { feed, batch: None, unsettled, frames: 0, settled_count: 0, ends }
     }
 
     /// Returns whether the worker's outstanding frames have reached half of the limit, which means that the worker may
@@ -67,13 +52,21 @@ impl Source {
 
     /// Returns whether a client or the worker itself needs the next outcome without delay.
     pub fn is_waiting(&self) -> bool {
-        (self.is_awaited && self.frames > 0) || self.batch.is_some()
+        self.feed.progress.awaited_count() > self.settled_count || self.batch.is_some()
     }
 
-    /// Returns how soon `stream` must be synced for this worker's sake. Outcomes are reported in order, so its unsynced
-    /// records would otherwise delay the acks of a stream with a shorter interval.
-    pub fn sync_within_ns(&self, stream: usize, log: &EventLog) -> Option<Nanos> {
-        self.awaited_interval_ns.filter(|_| self.ends[stream] > log.durable_offset())
+    /// Returns whether a client waits for a sync of `stream` that has not begun. Outcomes are reported in order, so a
+    /// client also waits for the worker's earlier records in other streams.
+    pub fn awaits_sync(&self, stream: usize, log: &EventLog) -> bool {
+        let unsynced_offset = log.unsynced_offset();
+        let mut left = self.feed.progress.awaited_count().saturating_sub(self.settled_count);
+        let mut awaited = self.unsettled.iter().map_while(|records| {
+            let count = left.min(records.count.into());
+            left -= count;
+            (count > 0).then_some((records.destination, records.next_offset + count))
+        });
+        self.ends[stream] > unsynced_offset
+            && awaited.any(|(destination, end)| destination == Destination::Stream(stream) && end > unsynced_offset)
     }
 
     pub fn note(&mut self, destination: Destination, taken: &Appended) {

@@ -54,6 +54,7 @@ impl Fixture {
             inlets: vec![consumer],
             replays: Replays::default(),
             state: StateCell::new(State::Running),
+            clock: Clock::manual(Arc::default()),
             drain_wait_ns: 0,
         });
         let producer = producer.with_linger(LINGER_NS);
@@ -65,12 +66,15 @@ impl Fixture {
         for number in self.appended..self.appended + count {
             let frame = frame("t", &payload(number));
             assert_eq!(self.producer.fits([frame.len() as u32].into_iter()), 1);
-            self.producer.append(&frame[LENGTH_BYTES..], None);
+            self.producer.append(&frame[LENGTH_BYTES..], Nanos::MAX, None);
         }
         self.appended += count;
-        self.producer.publish_when_due(self.now, false);
+        self.producer.publish_when_due(self.now);
         self.now += LINGER_NS;
-        self.producer.publish_when_due(self.now, is_awaited);
+        if is_awaited {
+            self.producer.await_appended();
+        }
+        self.producer.publish_when_due(self.now);
         self.step();
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use eventstream_core::tcp_info::since_last_ack;
 use eventstream_metrics::Counter;
 use eventstream_record::PayloadFilter;
+use eventstream_storage::Follower;
 use rustix::event::epoll;
 use rustix::net::sockopt;
 
@@ -217,7 +218,21 @@ impl DeliveryAgent {
         Ok(())
     }
 
+    /// Follows the streams of this node's own log in which new events for a subscription can appear. A bridge follows
+    /// none, because it batches its writes anyway.
+    fn follow(&self, asked: &Subscribe) -> Vec<Follower> {
+        let is_bridge = asked.kept.as_ref().is_some_and(|options| options.bridge.is_some());
+        let Some(readers) = self.spec.readers.as_ref().filter(|_| !is_bridge) else { return Vec::new() };
+        let streams = &self.spec.streams;
+        let is_followed = |name: &&str| {
+            asked.stream.as_deref().is_none_or(|only| only == *name) && streams.replicated_name() != Some(name)
+        };
+        let names = streams.of_filter(&asked.filter).into_iter().filter(is_followed);
+        names.filter_map(|name| streams.named(name)).map(|view| view.follow(readers)).collect()
+    }
+
     pub(super) fn opened(&mut self, connection: ConnectionKey, asked: &Subscribe, fan_out: Place, feed: LogFeed) {
+        let _followers = if feed == LogFeed::None { Vec::new() } else { self.follow(asked) };
         if let Some(client) = self.clients.get_mut(&connection) {
             self.serial += 1;
             let (serial, sub, slow, is_filtered) = (self.serial, asked.sub, asked.slow, asked.payload_filter.is_some());
@@ -233,6 +248,7 @@ impl DeliveryAgent {
                 waiting,
                 unreported,
                 unreported_unknown,
+                _followers,
             };
             client.subs.insert(sub, new);
         }

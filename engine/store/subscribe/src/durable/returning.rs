@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use eventstream_core::frame::{LENGTH_BYTES, Shape};
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_storage::log::{Item, Start, View};
+use eventstream_storage::log::{Item, Query, Start, View};
 use eventstream_storage::{ConsumerLetters, Returned, ReturnedLetter, StorageError, TopicFilter};
 
 use super::{DurableConsumers, NameKind};
@@ -30,7 +30,7 @@ impl DurableConsumers {
                 self.save_due = Some(now);
             } else if let Some(view) = streams.replicated_view(topic(&letter)) {
                 // Never replay this as a new event, because every group would then receive it.
-                let offsets = find(&letter, view, None, view.end_offset()).unwrap_or_else(|error| {
+                let offsets = find(&letter, (view, true), None, view.end_offset()).unwrap_or_else(|error| {
                     tracing::warn!(target: LOG_TARGET, %error, group = %letter.group, "cannot find a dead letter's log record");
                     Vec::new()
                 });
@@ -55,7 +55,7 @@ impl DurableConsumers {
             let Some(consumer) = self.consumers.get_mut(&id) else { return false };
             let Some(view) = streams.find(&consumer.stream).and_then(|index| streams.view(index)) else { return false };
             let end = consumer.pending.next().min(view.end_offset());
-            let found = find(letter, view, (consumer.selections.boundary == 0).then(|| consumer.filter.clone()), end);
+            let found = find(letter, (view, consumer.is_shared), (consumer.selections.boundary == 0).then(|| consumer.filter.clone()), end);
             match found.map(|offsets| offsets.into_iter().find(|offset| !consumer.pending.is_open(*offset))) {
                 Ok(Some(offset)) => {
                     consumer.pending.reopen(offset);
@@ -97,20 +97,23 @@ fn topic(letter: &ReturnedLetter) -> &[u8] {
 /// without ids can be identical.
 fn find(
     letter: &ReturnedLetter,
-    view: &Arc<View>,
+    (view, is_replicated): (&Arc<View>, bool),
     filter: Option<TopicFilter>,
     end: u64,
 ) -> Result<Vec<u64>, StorageError> {
+    // The replicated stream's times are in order, but its index has none.
+    let offset_at = |time_ns| {
+        let mut reader = view.reader(Start::Time(time_ns), None).ok()?;
+        if let Ok(Some(Item::Record(record))) = reader.read() { Some(record.offset) } else { None }
+    };
+    let times = letter.arrival_ns..letter.arrival_ns + 1;
+    let [from, until] = [times.start, times.end].map(|time_ns| is_replicated.then(|| offset_at(time_ns)).flatten());
+    let query = Query { times, topics: Vec::from_iter(filter), ..Query::default() };
+    let mut search = view.search_within(query, from.unwrap_or(0)..until.unwrap_or(end).min(end));
     let mut offsets = Vec::new();
-    let Ok(mut reader) = view.reader(Start::Time(letter.arrival_ns), filter) else { return Ok(offsets) };
-    while let Some(item) = reader.read_before(end)? {
-        let Item::Record(record) = item else { continue };
-        if record.time_ns > letter.arrival_ns {
-            break;
-        }
-        if record.time_ns == letter.arrival_ns && record.class == letter.class && record.frame == letter.frame {
-            offsets.push(record.offset);
-        }
+    while search.advance()?.is_some() {
+        let alike = search.records().filter(|record| record.class == letter.class && record.frame == letter.frame);
+        offsets.extend(alike.map(|record| record.offset));
     }
     Ok(offsets)
 }

@@ -84,11 +84,28 @@ impl Frames {
         unsafe { self.0.starts[bank].slice(position, length) }
     }
 
-    /// Returns the event's arrival time.
+    /// Returns when the engine read the event.
     #[inline]
     pub fn arrival_ns(&self, event: &Event) -> Nanos {
         let pool = self.pool(event.bank());
         pool.states[pool.slot_at(event.position()) as usize].arrival_ns() + u64::from(event.arrival_delta_ns)
+    }
+
+    /// Returns when the event reached the host: by the kernel's timestamp if it has one, or else when it was read.
+    #[inline]
+    pub fn received_ns(&self, event: &Event) -> Nanos {
+        self.arrival_ns(event).saturating_sub(u64::from(self.queued_us(event)) * 1000)
+    }
+
+    #[inline]
+    fn queued_us(&self, event: &Event) -> u32 {
+        let pool = self.pool(event.bank());
+        // Relaxed: the flag is set before the pool creates its first event, and the wait before the slot's.
+        if pool.peer_per_event.load(Ordering::Relaxed) {
+            let prefix = self.prefix::<{ BYTES_BEFORE_COPY - Peer::BYTES }>(event);
+            return prefix.and_then(|bytes| bytes.first_chunk()).map_or(0, |bytes| u32::from_be_bytes(*bytes));
+        }
+        pool.states[pool.slot_at(event.position()) as usize].queued_us.load(Ordering::Relaxed)
     }
 
     /// Returns a function that is a faster [`bytes`](Self::bytes) for the events that have the slot, the arrival time and
@@ -156,7 +173,7 @@ impl Frames {
         pool.states[pool.slot_at(event.position()) as usize].origin().1
     }
 
-    /// Copies an event to `target`, after a [prefix](BYTES_BEFORE_COPY) with its sender and ordinal.
+    /// Copies an event to `target`, after a [prefix](BYTES_BEFORE_COPY) with its sender, wait and ordinal.
     ///
     /// # Panics
     ///
@@ -165,7 +182,8 @@ impl Frames {
     pub fn copy_with_prefix(&self, event: &Event, target: &mut [u8]) {
         let (prefix, frame) = target.split_at_mut(BYTES_BEFORE_COPY);
         prefix[..Peer::BYTES].copy_from_slice(&self.sender(event).to_bytes());
-        prefix[Peer::BYTES..].copy_from_slice(&self.ordinal(event).to_be_bytes());
+        prefix[Peer::BYTES..]
+            .copy_from_slice([self.queued_us(event), self.ordinal(event)].map(u32::to_be_bytes).as_flattened());
         frame.copy_from_slice(self.bytes(event));
     }
 

@@ -1,6 +1,7 @@
 //! The inputs that every step of the build can read. They are complete before the first step, and never change.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use eventstream_config::{Config, Window};
 use eventstream_core::frame::{Limits, Parser, Priority, Transport};
@@ -70,6 +71,8 @@ pub(super) struct Context<'a> {
     pub config: &'a Config,
     pub run: &'a Run,
     pub topics: Arc<TopicTableCell>,
+    /// Number of claims that subscribers have to prompt syncs.
+    pub follower_count: Arc<AtomicUsize>,
     pub shutdown: Shutdown,
     agents: Vec<PlacedAgent>,
     pub data_runners: Vec<Runner>,
@@ -103,6 +106,7 @@ impl<'a> Context<'a> {
             config,
             run,
             topics: TopicTableCell::new(&topic_entries(config), default_window, parser),
+            follower_count: Arc::default(),
             shutdown: Shutdown::default(),
             agents,
             data_runners,

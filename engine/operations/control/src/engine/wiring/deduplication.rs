@@ -98,8 +98,7 @@ fn load_ids(context: &Context<'_>, log: &Logging, claimer: &mut Claimer) -> Resu
                  give the stream more space"
             );
         }
-        let truncated = |_| EngineError("the event log has no readable record".to_owned());
-        processed += loader.insert_all(view.reader_since(since_ns).map_err(truncated)?.needing(Contents::IDS))?;
+        processed += loader.insert_all(view.reader_of_appended(since_ns)?.needing(Contents::IDS))?;
     }
     // Skip the `shed` queue, because shed events never claimed their ids.
     let mut reader = log.failed.letters().reader_of_ids(since_ns)?;

@@ -48,6 +48,7 @@ pub(super) fn log_wait(context: &Context<'_>, source: &PlacedAgent) -> Option<Lo
         linger_ns: length_ns(&context.config.storage, source.coalescing_ns),
         long_ns: long_wait_ns(context.config, source.coalescing_ns),
         deadline: source.linger_deadline.clone(),
+        follower_count: context.follower_count.clone(),
         has_realtime_topics: context.topics.has_realtime(),
     })
 }

@@ -269,6 +269,7 @@ impl Logging {
             inlets,
             replays,
             state: context.run.state.clone(),
+            clock: context.run.clock.clone(),
             // Shorter than the TCP agents' `drain_wait_ns`, so that publishers still receive their acks.
             drain_wait_ns: context.config.drain.timeout.as_nanos() as Nanos / 3,
         })
@@ -335,8 +336,7 @@ fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, St
         oldest_ns = oldest_ns.min(queues.of(queue).oldest_held_ns().unwrap_or(u64::MAX));
     }
     for log in streams.logs().iter().filter(|_| oldest_ns < u64::MAX) {
-        let Ok(reader) = log.view().reader_since(oldest_ns.saturating_sub(CLOCK_STEP_NS)) else { continue };
-        let mut reader = reader.needing(Contents::REFERENCES);
+        let mut reader = log.view().reader_since(oldest_ns.saturating_sub(CLOCK_STEP_NS)).needing(Contents::REFERENCES);
         while let Some(item) = reader.read()? {
             if let Item::Record(record) = item {
                 gone.extend(record.reference);

@@ -177,7 +177,8 @@ fn bind_udp(context: &Context<'_>, count: usize, senders: &Arc<SenderRules>) -> 
         if context.run.is_restart {
             backend.restart_steps().push(UdpRestartStep::Hold(true));
         }
-        Ok(backend.with_senders(senders.clone()).timed_by(context.run.clock.clone()))
+        let has_log = context.config.storage.directory.is_some();
+        Ok(backend.with_senders(senders.clone()).timed_by(context.run.clock.clone(), has_log))
     };
     (0..count).map(backend).collect()
 }

@@ -53,7 +53,8 @@ impl Subscribing {
         clustering: Option<&Clustering>,
     ) -> Result<Self, EngineError> {
         let (waker, streams) = (&context.delivery_runner.waker, streams(context, log.as_deref(), clustering));
-        let readers = log.is_some().then(|| LogReaders::new(waker.clone()));
+        let writer = context.log_runner.waker.clone();
+        let readers = log.is_some().then(|| LogReaders::new(waker.clone(), writer, context.follower_count.clone()));
         let mut durable = DurableSpec {
             names_max: context.config.subscriptions.names as usize,
             cluster: clustering.map(|clustering| Box::new(clustering.node.clone()) as Box<dyn SharedPositions>),

@@ -2,12 +2,12 @@
 
 use std::io;
 
-use eventstream_core::frame::{FLAG_ROW, HEADER_BYTES, LENGTH_BYTES, Shape};
+use eventstream_core::frame::{FLAG_ROW, LENGTH_BYTES, Shape};
 use eventstream_record::columns::{ColumnWriter, Cursor, Digest, Packing, TypedSet, put_number};
 use eventstream_record::scan::runs;
-use foldhash::HashMap;
 
-use super::{BLOCK_RECORDS_FULL, BlockDecoder, CODES_BYTES, ENVELOPE_BYTES_FULL, Extras, Lists, whole};
+use super::templates::Templates;
+use super::{BLOCK_RECORDS_FULL, BlockDecoder, ENVELOPE_BYTES_FULL, Extras, Lists, whole};
 use crate::format::block::BlockHeader;
 use crate::format::record::{CLASS_AT, RECORD_ALIGN, RECORD_BYTES_MIN, RecordView};
 use crate::format::rows::{FramePrinter, has_row};
@@ -21,6 +21,7 @@ const FINAL_BYTES_MIN: usize = 64 << 10;
 pub(crate) struct BlockEncoder {
     columns: ColumnWriter,
     envelopes: Envelopes,
+    templates: Templates,
     header: Option<BlockHeader>,
     printer: FramePrinter,
     /// The template of the previous record, and its key.
@@ -31,7 +32,6 @@ pub(crate) struct BlockEncoder {
 #[derive(Default)]
 struct Envelopes {
     lists: Lists,
-    keys: HashMap<Vec<u8>, u64>,
     /// A bound on the size of the records without their payloads in columns.
     bytes: usize,
     last_time_ns: u64,
@@ -43,16 +43,6 @@ struct Envelopes {
 }
 
 impl Envelopes {
-    fn key(&mut self, template: &[u8], header: &mut BlockHeader) -> u64 {
-        self.keys.get(template).copied().unwrap_or_else(|| {
-            let key = self.keys.len() as u64;
-            self.keys.insert(template.to_vec(), key);
-            self.lists.templates.extend_from_slice(template);
-            header.topics.add(&template[CODES_BYTES + HEADER_BYTES..]);
-            key
-        })
-    }
-
     /// Adds one or more records that have no extras, and whose payloads are in the columns.
     #[inline(always)]
     fn push_run(&mut self, template: (u64, usize), time_ns: u64, count: usize) {
@@ -106,8 +96,8 @@ impl Envelopes {
 
 impl BlockEncoder {
     pub fn new() -> io::Result<Self> {
-        let (envelopes, header, printer, template) = Default::default();
-        Ok(Self { columns: ColumnWriter::new()?, envelopes, header, printer, template })
+        let (envelopes, templates, header, printer, template) = Default::default();
+        Ok(Self { columns: ColumnWriter::new()?, envelopes, templates, header, printer, template })
     }
 
     /// Adds an encoded record to a block that is not full. Returns `None`, and adds nothing, if the record does not
@@ -150,7 +140,7 @@ impl BlockEncoder {
         if !matches!(template.strip_prefix(codes), Some([first, _, _, rest @ ..]) if *first == head && rest == topic) {
             template.clear();
             [codes, &[head, high, low], topic].into_iter().for_each(|part| template.extend_from_slice(part));
-            *key = self.envelopes.key(template, header);
+            *key = self.templates.key(template, &mut self.envelopes.lists.templates);
             header.contents.add(record.frame, record.reference.is_some());
         }
         let (optional, id) =
@@ -184,9 +174,10 @@ impl BlockEncoder {
             return Some(false);
         }
         source.add_lists_to_digest(digest);
-        let header = self.header.insert(header);
+        self.header = Some(header);
+        let list = &mut self.envelopes.lists.templates;
         let keys =
-            Vec::from_iter(source.templates().map(|template| (self.envelopes.key(template, header), template.len())));
+            Vec::from_iter(source.templates().map(|template| (self.templates.key(template, list), template.len())));
         if source.has_only_columns() {
             match keys[..] {
                 [key] => self.envelopes.push_keys(key, row_count),
@@ -203,6 +194,11 @@ impl BlockEncoder {
         Some(true)
     }
 
+    /// Returns the [filter keys](crate::topics::filter_keys) of the block's topics.
+    pub fn filter_keys(&self) -> &[u64] {
+        &self.templates.filter_keys
+    }
+
     pub fn is_full(&self) -> bool {
         self.header.as_ref().is_some_and(|header| header.record_count() >= BLOCK_RECORDS_FULL)
             || self.envelopes.lists.payloads.len() >= PAYLOAD_BYTES_FULL
@@ -217,16 +213,17 @@ impl BlockEncoder {
 
     /// Makes [`finish`](Self::finish) divide large texts into frames. No record may be added before that.
     pub fn use_frames(&mut self) {
-        let Envelopes { lists, keys: templates, frames, .. } = &mut self.envelopes;
+        let Envelopes { lists, frames, .. } = &mut self.envelopes;
+        let topics = &self.templates.topics;
         let keys = || {
             let mut cursor = Cursor::new(&lists.keys);
             Vec::from_iter(std::iter::from_fn(|| cursor.number()))
         };
         self.columns.use_frames(keys);
-        if whole::suits_frames(&lists.payloads, templates.len()) {
+        if whole::suits_frames(&lists.payloads, topics.len()) {
             let keys = keys();
             let keys = Vec::from_iter(self.columns.whole_rows().map(|row| keys[row]));
-            let mut order = Vec::from_iter(templates.iter().map(|(it, key)| (&it[CODES_BYTES + HEADER_BYTES..], *key)));
+            let mut order = Vec::from_iter(topics.iter().map(|at| &lists.templates[at.clone()]).zip(0..));
             order.sort_unstable();
             let order = Vec::from_iter(order.into_iter().map(|(_, key)| key));
             if let Some(divided) = whole::divide(lists, &keys, &order) {
@@ -239,20 +236,21 @@ impl BlockEncoder {
     /// Appends the body of the block to `out`, returns its header, and starts a new block. Returns `None` if there are
     /// no records.
     pub fn finish(&mut self, packing: Packing, out: &mut Vec<u8>) -> io::Result<Option<BlockHeader>> {
-        let Some(header) = self.header.take() else { return Ok(None) };
+        let Some(mut header) = self.header.take() else { return Ok(None) };
+        header.topics.add_keys(self.filter_keys().iter().copied());
         let packing = if self.is_final() { Packing::Compressed } else { packing };
         let start = out.len();
-        let Envelopes { mut lists, mut keys, run_length, frames, .. } = std::mem::take(&mut self.envelopes);
+        let Envelopes { mut lists, run_length, frames, .. } = std::mem::take(&mut self.envelopes);
         put_number(&mut lists.times, run_length);
-        if keys.len() == 1 {
+        if self.templates.topics.len() == 1 {
             lists.keys.clear();
         }
         let all = lists.all().map(|list| &list[..]).into_iter().chain(frames.iter().map(Vec::as_slice));
         self.columns.finish(&Vec::from_iter(all), packing, out)?;
         out.resize(start + (out.len() - start).next_multiple_of(RECORD_ALIGN), 0);
         lists.all().into_iter().chain([&mut self.template.0]).for_each(Vec::clear);
-        keys.clear();
-        (self.envelopes.lists, self.envelopes.keys) = (lists, keys);
+        self.envelopes.lists = lists;
+        self.templates.finish();
         Ok(Some(header.with_body(&out[start..])))
     }
 }

@@ -21,6 +21,7 @@
 
 mod decoder;
 mod encoder;
+mod templates;
 mod whole;
 
 use std::ops::Range;

@@ -118,47 +118,39 @@ pub(crate) enum Located {
 impl View {
     /// Creates a reader that starts at `start`.
     pub fn reader(self: &Arc<Self>, start: Start, filter: Option<TopicFilter>) -> Result<Reader, Truncated> {
-        let latest_ns = unix_now().saturating_add(CLOCK_STEP_NS);
-        self.reader_trusting_until(start, filter, latest_ns)
+        let at = |offset| Reader::at(self.clone(), offset);
+        let reader = match start {
+            Start::Earliest => at(self.earliest().offset),
+            Start::Latest => at(self.end_offset()),
+            Start::At(position) => at(self.check(position)?),
+            Start::Time(time_ns) => self.reader_at_time(time_ns, unix_now().saturating_add(CLOCK_STEP_NS)),
+        };
+        Ok(Reader { filter, ..reader })
     }
 
     /// Creates a reader that starts at the first record at or after `time_ns`. Records with future timestamps are not
     /// ignored, because the clock may have been set back.
-    pub fn reader_since(self: &Arc<Self>, time_ns: u64) -> Result<Reader, Truncated> {
-        self.reader_trusting_until(Start::Time(time_ns), None, u64::MAX)
+    pub fn reader_since(self: &Arc<Self>, time_ns: u64) -> Reader {
+        self.reader_at_time(time_ns, u64::MAX)
     }
 
     /// Creates a reader that ignores timestamps after `latest_ns` when seeking by time.
-    fn reader_trusting_until(
-        self: &Arc<Self>,
-        start: Start,
-        filter: Option<TopicFilter>,
-        latest_ns: u64,
-    ) -> Result<Reader, Truncated> {
-        let mut begins_in = None;
-        let offset = match start {
-            Start::Earliest => self.earliest().offset,
-            Start::Latest => self.end_offset(),
-            Start::At(position) => self.check(position)?,
-            Start::Time(time_ns) => {
-                // Starting at a record dated in the future would return all the older records that follow it.
-                let times = time_ns..=if time_ns <= latest_ns { latest_ns } else { u64::MAX };
-                let outline = self.outline();
-                let segments = &outline.segments;
-                let is_older = |(at, segment): (usize, &Arc<Segment>)| {
-                    let Some(index) = segment.index() else { return false };
-                    // If a future timestamp masks the segment's real end time, use the next segment's creation time
-                    // instead.
-                    let next = segments.get(at + 1).map(|next| next.header.created_ns);
-                    let is_hidden = index.last_time_ns > *times.end() && next.is_some_and(|next| next <= time_ns);
-                    index.records == 0 || index.last_time_ns < time_ns || is_hidden
-                };
-                let first = (outline.count_before(time_ns)..segments.len()).find(|at| !is_older((*at, &segments[*at])));
-                begins_in = Some(times);
-                first.map_or_else(|| self.end_offset(), |first| segments[first].base_offset())
-            }
+    fn reader_at_time(self: &Arc<Self>, time_ns: u64, latest_ns: u64) -> Reader {
+        // Starting at a record dated in the future would return all the older records that follow it.
+        let times = time_ns..=if time_ns <= latest_ns { latest_ns } else { u64::MAX };
+        let outline = self.outline();
+        let segments = &outline.segments;
+        let is_older = |(at, segment): (usize, &Arc<Segment>)| {
+            let Some(index) = segment.index() else { return false };
+            // If a future timestamp masks the segment's real end time, use the next segment's creation time
+            // instead.
+            let next = segments.get(at + 1).map(|next| next.header.created_ns);
+            let is_hidden = index.last_time_ns > *times.end() && next.is_some_and(|next| next <= time_ns);
+            index.records == 0 || index.last_time_ns < time_ns || is_hidden
         };
-        Ok(Reader { filter, begins_in, ..Reader::at(self.clone(), offset) })
+        let first = (outline.count_before(time_ns)..segments.len()).find(|at| !is_older((*at, &segments[*at])));
+        let offset = first.map_or_else(|| self.end_offset(), |first| segments[first].base_offset());
+        Reader { begins_in: Some(times), ..Reader::at(self.clone(), offset) }
     }
 
     /// Validates `position` and returns its offset. Fails if the position is beyond the end of its epoch or the end of

@@ -166,11 +166,11 @@ impl View {
                 total_records += next_offset - base;
                 tasks.push(Pending::Segment(segment.clone(), next_offset));
                 // The bounds of a replicated segment include a margin for the leaders' clocks.
-                let has_exact_times = earliest_ns > 0 && latest_ns < u64::MAX && segment.entries.is_none();
-                if let Some(index) = segment.index().filter(|_| has_exact_times) {
-                    let before_ns = index.first_time_ns.max(newest_ns).min(query.times.end);
+                if segment.entries.is_none() && (segment.index().is_none() || earliest_ns > 0 && latest_ns < u64::MAX) {
+                    let (first_ns, earliest_ns) = segment.first_and_earliest_ns();
+                    let before_ns = first_ns.max(newest_ns).min(query.times.end);
                     step_back_ns = before_ns.saturating_sub(earliest_ns.max(query.times.start)).max(step_back_ns);
-                    newest_ns = newest_ns.max(latest_ns);
+                    newest_ns = newest_ns.max(segment.index().map_or(0, |index| index.last_time_ns));
                 }
             }
             previous = Some((segment.next_offset(), latest_ns));
@@ -256,7 +256,8 @@ impl Search {
         &self.current.matches.matched
     }
 
-    /// Returns how far the times of the searched segments step back, as far as their indexes show that.
+    /// Returns how far the times of the searched segments step back. It can grow when the search reaches a compressed
+    /// segment, before any of its matches are returned.
     pub const fn step_back_ns(&self) -> u64 {
         self.step_back_ns
     }
@@ -310,7 +311,7 @@ impl Search {
     }
 
     /// Returns the tasks for a segment, oldest first.
-    fn plan(&self, segment: &Arc<Segment>, next_offset: u64) -> Result<Vec<Task>, StorageError> {
+    fn plan(&mut self, segment: &Arc<Segment>, next_offset: u64) -> Result<Vec<Task>, StorageError> {
         let (path, mut offset) = (self.view.directory.join(segment.file()), segment.base_offset());
         let file = match self.view.disk.open_to_read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -323,16 +324,22 @@ impl Search {
         }
         let table = BlockTable::read(&*file, segment.header.name.salt).map_err(StorageError::at(&path, "read"))?;
         let (open, mut tasks) = (Arc::new(OpenFile { path, file }), Vec::new());
+        let mut newest_ns: u64 = 0;
         for block in table.blocks.into_iter().take_while(|block| block.header.first_offset < next_offset) {
             if offset < block.header.first_offset {
                 tasks.push(Task::Report(Gap { from: offset, until: block.header.first_offset }));
             }
             // The segment may have grown, and been compressed, since the search started.
             offset = block.header.next_offset.min(next_offset);
-            tasks.push(match self.query.may_match(&block.header) {
-                true => Task::Compressed(open.clone(), Box::new(block), offset),
-                false => Task::Skip(offset - block.header.first_offset),
-            });
+            if !self.query.may_match(&block.header) {
+                tasks.push(Task::Skip(offset - block.header.first_offset));
+                continue;
+            }
+            // The trailer has only the bounds of the whole segment.
+            let step_ns = newest_ns.saturating_sub(block.header.earliest_ns.max(self.query.times.start));
+            self.step_back_ns = self.step_back_ns.max(step_ns);
+            newest_ns = newest_ns.max(block.header.latest_ns.min(self.query.times.end));
+            tasks.push(Task::Compressed(open.clone(), Box::new(block), offset));
         }
         if offset < next_offset {
             tasks.push(Task::Report(Gap { from: offset, until: next_offset }));

@@ -12,6 +12,7 @@ use eventstream_record::{PayloadQuery, WordFilter};
 use super::*;
 use crate::disk::{Disk as _, RealDisk};
 use crate::format::{Form, HEADER_BYTES, SegmentHeader, checksum_body, encode_unplaced};
+use crate::log::AppendClock;
 
 /// Number of records in a batch that becomes a block.
 const LARGE: u64 = 800;
@@ -59,10 +60,10 @@ fn write_rows(log: &mut EventLog, count: u64) -> Result<(), StorageError> {
         let start = records.len();
         let (flags, payload) =
             if numbers[0] % 100 == 99 { (0, payload(numbers[0])) } else { (FLAG_ROW, buffer[..length].to_vec()) };
-        encode_unplaced(&mut records, Class::Transactional, &[&[flags, 0, 1, b't'], &payload[..]].concat());
+        encode_unplaced(&mut records, Class::Transactional, &[&[flags, 0, 1, b't'], &payload[..]].concat(), u64::MAX);
         checksum_body(&mut records[start..]);
     }
-    assert_eq!(log.append_unplaced(&records, 1000).unwrap().bytes, records.len());
+    assert_eq!(log.append_unplaced(&records, &AppendClock::at(1000)).unwrap().bytes, records.len());
     log.write(log.next_offset() << 30)
 }
 

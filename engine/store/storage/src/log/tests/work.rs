@@ -215,6 +215,6 @@ fn startup_reads_neither_closed_segments_nor_records_without_ids() {
     segments.iter().for_each(|segment| view.seal(segment, &false.into()).unwrap());
     drop(log);
     let (log, _) = EventLog::open(Arc::new(CountingDisk(read.clone())), &fixture.directory(), options).unwrap();
-    assert_eq!(drain(&mut log.view().reader_since(0).unwrap().needing(Contents::IDS)), []);
+    assert_eq!(drain(&mut log.view().reader_since(0).needing(Contents::IDS)), []);
     assert!(segments.len() == 5 && read.load(Ordering::Relaxed) < 3 << 19, "{read:?}");
 }
