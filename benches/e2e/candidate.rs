@@ -151,7 +151,7 @@ impl Candidate {
         parts.extend((!self.config.is_empty()).then(|| format!("`{}`", self.config.replace('\n', "`, `"))));
         parts.extend((!self.traffic.is_empty()).then(|| format!("`blast {}`", self.traffic)));
         parts.extend(match (self.receiver, self.persistence) {
-            (Receiver::Engine(_), Persistence::Log) => Some("event log, synced every 5 ms and compressed".to_owned()),
+            (Receiver::Engine(_), Persistence::Log) => Some("event log, synced every 200 ms and compressed".to_owned()),
             (Receiver::Engine(_), Persistence::Uncompressed) => Some("event log with `compression: none`".to_owned()),
             (Receiver::Engine(_), Persistence::Synced) => Some("event log with `fsync: always`".to_owned()),
             _ => None,

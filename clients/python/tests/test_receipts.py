@@ -21,15 +21,21 @@ ANSWER = Acknowledgement(bytes(16), Status.DURABLE, None, False)
 class Receipts(unittest.TestCase):
     def test_one_that_is_asked_late_needs_no_condition(self) -> None:
         with mock.patch("threading.Condition") as condition:
-            receipt = Receipt()
+            receipt = Receipt(mock.Mock())
             self.assertFalse(receipt.done())
             settle([(receipt, ANSWER)])
             self.assertTrue(receipt.done())
             self.assertIs(receipt.result(), ANSWER)
         condition.assert_not_called()
 
+    def test_only_a_wait_hurries_the_client(self) -> None:
+        hurry = mock.Mock(side_effect=lambda: settle([(receipt, ANSWER)]))
+        receipt = Receipt(hurry)
+        self.assertEqual([receipt.result(PATIENCE), receipt.result(PATIENCE)], [ANSWER, ANSWER])
+        hurry.assert_called_once()
+
     def test_it_is_running_until_it_is_settled_and_cannot_be_cancelled(self) -> None:
-        receipt = Receipt()
+        receipt = Receipt(mock.Mock())
         self.assertFalse(receipt.cancel())
         self.assertEqual((receipt.running(), receipt.done(), receipt.cancelled()), (True, False, False))
         with self.assertRaises(concurrent.futures.TimeoutError):
@@ -40,7 +46,7 @@ class Receipts(unittest.TestCase):
         self.assertFalse(hasattr(receipt, "no_such_attribute"))
 
     def test_an_error_is_raised_before_and_after(self) -> None:
-        early, late, error = Receipt(), Receipt(), Closed("closed")
+        early, late, error = Receipt(mock.Mock()), Receipt(mock.Mock()), Closed("closed")
         self.assertTrue(early.running())
         settle([(early, error), (late, error)])
         for receipt in (early, late):
@@ -49,7 +55,7 @@ class Receipts(unittest.TestCase):
                 receipt.result()
 
     def test_threads_that_wait_are_woken(self) -> None:
-        receipts = [Receipt() for _ in range(20)]
+        receipts = [Receipt(mock.Mock()) for _ in range(20)]
         with concurrent.futures.ThreadPoolExecutor(len(receipts)) as threads:
             results = [threads.submit(receipt.result, PATIENCE) for receipt in receipts]
             settle([(receipt, ANSWER) for receipt in receipts])
@@ -57,13 +63,13 @@ class Receipts(unittest.TestCase):
 
     def test_functions_for_futures_take_it(self) -> None:
         async def wrapped() -> Acknowledgement:
-            receipt = Receipt()
+            receipt = Receipt(mock.Mock())
             future = asyncio.wrap_future(receipt)
             threading.Thread(target=settle, args=([(receipt, ANSWER)],)).start()
             return await asyncio.wait_for(future, PATIENCE)
 
         self.assertIs(asyncio.run(wrapped()), ANSWER)
-        settled, waiting = Receipt(), Receipt()
+        settled, waiting = Receipt(mock.Mock()), Receipt(mock.Mock())
         settle([(settled, ANSWER)])
         done, not_done = concurrent.futures.wait([settled, waiting], 0)
         self.assertEqual((done, not_done), ({settled}, {waiting}))
@@ -71,7 +77,7 @@ class Receipts(unittest.TestCase):
         self.assertEqual(set(concurrent.futures.as_completed([settled, waiting], PATIENCE)), {settled, waiting})
 
     def test_callbacks_run_once_and_find_the_whole_batch_settled(self) -> None:
-        receipts = [Receipt() for _ in range(3)]
+        receipts = [Receipt(mock.Mock()) for _ in range(3)]
         seen: list[list[bool]] = []
 
         def look(_: Future[Acknowledgement]) -> None:

@@ -1,7 +1,8 @@
 //! The TCP publisher.
 //!
 //! One thread connects on demand and writes frames. A second thread reads responses while the connection is open.
-//! Callers queue frames under a lock that is never held during socket I/O.
+//! Callers queue frames under a lock that is never held during socket I/O. A caller that publishes one event at a time
+//! writes it itself, which saves a thread switch.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
@@ -23,6 +24,8 @@ use crate::signal::Signal;
 use crate::wire::FLAG_ACK;
 
 const READ_BYTES: usize = 1 << 16;
+/// Size of a write that never blocks on an idle connection.
+const DIRECT_BYTES_MAX: usize = 4096;
 
 /// Options for a [`Publisher`].
 #[derive(Clone, Debug)]
@@ -90,6 +93,12 @@ struct State {
     failure: Option<Failure>,
     /// Whether the current connection was closed because the engine did not reply to the greeting.
     is_unanswered: bool,
+    /// Whether a thread is writing to the connection.
+    is_writing: bool,
+    /// Whether no other event was outstanding when the latest one was published.
+    was_alone: bool,
+    /// The output of the latest write, kept for reuse.
+    written: Vec<u8>,
 }
 
 impl Publisher {
@@ -131,6 +140,9 @@ impl Publisher {
             stream: None,
             failure: None,
             is_unanswered: false,
+            is_writing: false,
+            was_alone: false,
+            written: Vec::new(),
         };
         let shared = Arc::new(PublisherInner {
             target,
@@ -160,8 +172,17 @@ impl Publisher {
         let mut frame = state.publishing.spare_buffer();
         let id = message.encode(&mut frame, &mut state.ids, FLAG_ACK)?;
         let (settler, receipt) = state.receipts.issue(id);
+        let is_alone = state.publishing.outstanding() == 0;
+        // The first event of a batch is alone too, but must share a write, and thus a sync, with the others.
+        let is_direct =
+            std::mem::replace(&mut state.was_alone, is_alone) && is_alone && frame.len() <= DIRECT_BYTES_MAX;
         state.publishing.publish(id, frame, settler);
-        has_work.wake(state);
+        if let Some(stream) = (is_direct && !state.is_writing).then(|| state.stream.clone()).flatten() {
+            (state, _) = self.shared.write_output(state, &stream);
+        }
+        if state.publishing.has_output() || state.stream.is_none() {
+            has_work.wake(state);
+        }
         Ok(receipt)
     }
 
@@ -263,25 +284,38 @@ impl PublisherInner {
         served
     }
 
-    fn write(&self, mut stream: &Connection) -> Result<(), Failure> {
-        let mut output = Vec::new();
-        let mut can_write = true;
+    fn write(&self, stream: &Connection) -> Result<(), Failure> {
+        let (mut state, mut can_write) = (self.lock(), true);
         loop {
-            let waits = |state: &State| {
-                !state.is_closed && state.failure.is_none() && !(can_write && state.publishing.has_output())
-            };
-            let mut state = self.has_work.wait_while(self.lock(), waits);
+            state = self.has_work.wait_while(state, |state| {
+                let has_turn = can_write && !state.is_writing && state.publishing.has_output();
+                !state.is_closed && state.failure.is_none() && !has_turn
+            });
             if let Some(failure) = state.failure.take() {
                 return Err(failure);
             }
             if state.is_closed {
                 return Ok(());
             }
-            state.publishing.take_output(&mut output);
-            drop(state);
-            // If the write fails, the reader thread detects the broken connection and reports the cause.
-            can_write = stream.write_all(&output).is_ok();
+            (state, can_write) = self.write_output(state, stream);
         }
+    }
+
+    /// Writes the queued frames, and releases the lock meanwhile. Also returns whether that succeeded. If not, the reader
+    /// thread detects the broken connection and reports the cause.
+    fn write_output<'a>(
+        &'a self,
+        mut state: MutexGuard<'a, State>,
+        mut stream: &Connection,
+    ) -> (MutexGuard<'a, State>, bool) {
+        let mut output = std::mem::take(&mut state.written);
+        state.publishing.take_output(&mut output);
+        state.is_writing = true;
+        drop(state);
+        let has_written = stream.write_all(&output).is_ok();
+        state = self.lock();
+        (state.is_writing, state.written) = (false, output);
+        (state, has_written)
     }
 
     fn read(&self, stream: &Connection) {

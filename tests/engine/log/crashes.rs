@@ -131,10 +131,10 @@ fn acknowledged_events_survive_every_power_cut() {
     acknowledged_events_survive("fsync: always", 12);
 }
 
-/// With periodic syncing, a separate thread syncs the file while writes to it continue.
+/// Under load, a separate thread syncs the file while writes to it continue.
 #[test]
-fn acknowledged_events_survive_power_cuts_with_periodic_sync() {
-    acknowledged_events_survive("fsync: every, fsync_every_ms: 2", 6);
+fn acknowledged_events_survive_power_cuts_with_the_default_policy() {
+    acknowledged_events_survive("fsync: every", 6);
 }
 
 /// Control test: without syncing, the same power cuts do lose events that were acknowledged as written.

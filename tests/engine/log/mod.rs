@@ -14,17 +14,18 @@ mod full_disk;
 mod late_mount;
 mod replays;
 mod restart;
-mod streams;
+mod syncs;
+mod times;
 
 use std::collections::HashMap;
 use std::io::Write as _;
 use std::net::TcpStream;
 
-use eventstream_core::frame::Priority;
-use eventstream_tests::acks::{Reader, frame_with_ack};
+use eventstream_core::frame::{FrameHeader, Priority, encode};
+use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
 use eventstream_tests::data_directory::{DataDir, Logged};
-use eventstream_tests::publisher::{PROCESSED, Publisher};
+use eventstream_tests::publisher::{PROCESSED, Publisher, payload_of};
 
 /// One topic for each logged class, and one windowed topic.
 const TOPICS: [&str; 3] = ["log/transactional", "log/windows", "log/batch"];
@@ -39,6 +40,12 @@ topics:
   - {name: log/batch, class: batch, dedup: true}
 ";
     dir.storage(&format!("segment_bytes: 1048576, {policy}")) + REST
+}
+
+fn frame_without_ack(id: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(&mut bytes, &FrameHeader { id: Some(wire_id(id)), ..FrameHeader::new(Priority::Medium) }, b"t", &payload_of(id));
+    bytes
 }
 
 /// Counts the copies of each ID in the log.

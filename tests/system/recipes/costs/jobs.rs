@@ -101,7 +101,7 @@ impl<'a> Case<'a> {
                     recipe.path("/var/lib/eventstream").display()
                 );
                 fs::write(recipe.file(ENGINE_FILE), config).unwrap();
-                description = format!("input `{{{input}}}`; event log, synced every 5 ms");
+                description = format!("input `{{{input}}}`");
             }
             Change::FourShards => {
                 recipe.replace("udp: {", "layout: {shards: 4}\nudp: {sockets: 4, ");
@@ -119,7 +119,7 @@ impl<'a> Case<'a> {
         if let Some((from, to)) = edits.into_iter().find(|(from, _)| config.contains(from)) {
             recipe.replace(from, to);
         }
-        if config.contains("fsync_every_ms: 200") {
+        if config.contains("storage:") {
             description += "; event log, synced every 200 ms";
         }
         if self.recipe.ends_with("kafka") {

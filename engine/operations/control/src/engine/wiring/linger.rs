@@ -8,7 +8,7 @@ use eventstream_storage::is_logged;
 use super::{Context, PlacedAgent};
 use crate::topology::Role;
 
-/// The longest wait in the kernel. A crash can lose these messages, and their stored times are this late.
+/// The longest wait in the kernel. A crash can lose these messages.
 const LONG_WAIT_MAX_NS: Nanos = 100_000_000;
 
 /// Returns how long a worker may buffer records that no client is waiting for.

@@ -10,6 +10,7 @@ mod power;
 mod prewriting;
 mod reading;
 mod searching;
+mod times;
 mod work;
 
 use std::path::{Path, PathBuf};
