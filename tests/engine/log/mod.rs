@@ -44,7 +44,12 @@ topics:
 
 fn frame_without_ack(id: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode(&mut bytes, &FrameHeader { id: Some(wire_id(id)), ..FrameHeader::new(Priority::Medium) }, b"t", &payload_of(id));
+    encode(
+        &mut bytes,
+        &FrameHeader { id: Some(wire_id(id)), ..FrameHeader::new(Priority::Medium) },
+        b"t",
+        &payload_of(id),
+    );
     bytes
 }
 

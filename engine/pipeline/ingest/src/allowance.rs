@@ -105,21 +105,15 @@ impl WaitRule {
         if let Some(log) = &self.log {
             log.deadline.set(now, due_ns);
         }
-        self.hold(0, waited_ns);
+        self.note_wait(waited_ns);
     }
 
-    /// Like [`deduct`](Self::deduct), but lets the events stay in their worker until `until_ns`.
+    /// Like [`deduct`](Self::deduct), but lets the events linger in their worker.
     #[inline]
-    pub(super) fn hold(&self, until_ns: Nanos, waited_ns: Nanos) {
+    pub(super) fn note_wait(&self, waited_ns: Nanos) {
         if let Some(log) = &self.log {
-            log.deadline.hold(until_ns);
             log.deadline.note_wait(waited_ns.saturating_sub(self.coalesce_ns));
         }
-    }
-
-    /// Ends a [`hold`](Self::hold) early.
-    pub(super) fn release(&self) {
-        self.hold(0, 0);
     }
 }
 

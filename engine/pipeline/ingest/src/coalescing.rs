@@ -25,9 +25,6 @@ const SOCKET_BATCH_MAX: u64 = 256;
 const RING_BATCH_MAX: u64 = 1024;
 /// If a batch takes this long to arrive, the caches are cold by then, so its size no longer limits the delay.
 const COLD_NS: Nanos = 5_000_000;
-/// Maximum time that a ring's events then stay in their worker, if their inputs allow more than the ring does. Waking the
-/// log's writer at every read would add a tenth to the cost of flows.
-const RING_HOLD_NS: Nanos = 25_000_000;
 /// Minimum time over which the arrival rate is measured.
 const WINDOW_NS: Nanos = 4_000_000;
 /// How long a source is expected to deliver more realtime events after it has delivered one.
@@ -68,7 +65,8 @@ pub(super) struct Coalescer {
     fill_ns: Nanos,
     /// The limit for a wait that a long sync interval allows. A socket keeps half of its buffer for a late read.
     long_wait_max_ns: Nanos,
-    /// See [`RING_HOLD_NS`]. A socket can outlive a crash, so its datagrams wait there or not at all.
+    /// How long a ring's events may stay in their worker, if their inputs allow more than the ring does. A socket can
+    /// outlive a crash, so its datagrams wait there or not at all.
     hold_max_ns: Nanos,
     /// The time by which the held events must reach the log writer.
     held_until_ns: Option<Nanos>,
@@ -111,7 +109,7 @@ impl Coalescer {
             batch_max: RING_BATCH_MAX.min(capacity / 4),
             fill_ns,
             long_wait_max_ns: fill_ns,
-            hold_max_ns: RING_HOLD_NS,
+            hold_max_ns: eventstream_storage::LONG_LINGER_NS,
             ..Self::default()
         }
     }
@@ -177,7 +175,7 @@ impl Coalescer {
         // The last read within the limit hands the events over, which saves a wakeup.
         if hold_ns > 0 && self.deadline().is_some_and(|next_ns| next_ns <= until_ns) {
             self.held_until_ns = Some(until_ns);
-            rule.hold(until_ns, waited_ns);
+            rule.note_wait(waited_ns);
         } else {
             rule.deduct(now, due_ns.min(until_ns), waited_ns);
         }
@@ -346,7 +344,8 @@ mod tests {
         let rule = recipe_rule(false);
         let LogWait { linger_ns, deadline, .. } = rule.log.as_ref().unwrap();
         let (producer, mut inlet) = eventstream_storage::feed(Class::Batch, 100, None, None);
-        let mut producer = producer.with_linger(*linger_ns).with_linger_deadline(deadline.clone());
+        let producer = producer.with_linger(*linger_ns).with_linger_deadline(deadline.clone());
+        let mut producer = producer.with_long_linger(eventstream_storage::LONG_LINGER_NS, Default::default());
         let mut coalescer = Coalescer { allowance: rule.allowance(Traffic::Input), ..Coalescer::for_ring(32_768) };
         let budget_ns = coalescer.budget_ns();
         coalescer.schedule(&mut RealtimeSampler::default(), &rule, budget_ns, 40, true);

@@ -341,8 +341,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
         !self.batch.is_empty() || self.queue.has_packets(&intake.pool)
     }
 
-    fn state_changed(&mut self, intake: &mut Intake, state: State) {
-        intake.wait_rule.release();
+    fn state_changed(&mut self, _intake: &mut Intake, state: State) {
         self.drain = Drain::Open;
         self.drop_checks.request();
         self.coalescer.stop();

@@ -38,6 +38,7 @@ use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::{Class, FLAG_TIME};
 use eventstream_core::memory::{Event, Frames, Releaser};
 use eventstream_core::queue::spsc;
+use eventstream_core::runtime::State;
 use eventstream_core::runtime::StateCell;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
@@ -359,7 +360,7 @@ impl<H: Handler> Agent for Worker<H> {
         self.add_busy(spent);
         work += taken;
         if let Some(logged) = &mut self.logged {
-            logged.publish(cycle.now);
+            logged.publish(cycle.now, self.spec.state.get() == State::Draining);
         }
         // Also without work: a batch that was held back must not wait for the next event or for housekeeping.
         self.outlet.iter_mut().for_each(LiveProducer::publish);
@@ -400,6 +401,10 @@ impl<H: Handler> Agent for Worker<H> {
         }
         self.waits.compare_clocks(&self.spec.clock);
         self.counters.flush();
+    }
+
+    fn has_waiting_clients(&self) -> bool {
+        self.logged.as_ref().is_some_and(Logged::has_waiting_clients)
     }
 
     fn blocking(&self) -> Blocking {

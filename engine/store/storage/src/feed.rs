@@ -24,7 +24,7 @@ use eventstream_core::runtime::waker::Waker;
 use eventstream_record::prefetch::prefetch_start;
 
 use self::linger::Linger;
-pub use self::linger::LingerDeadline;
+pub use self::linger::{LONG_LINGER_NS, LingerDeadline};
 pub use self::progress::FeedProgress;
 use super::format::{self, Prefix, RecordView, event_bytes};
 use super::replay::REPLAYED_MAX;

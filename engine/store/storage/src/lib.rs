@@ -62,8 +62,8 @@ pub use consumer_letters::{
 };
 pub use error::StorageError;
 pub use feed::{
-    BATCHES, FeedProgress, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX, Settled, feed,
-    feed_bytes,
+    BATCHES, FeedProgress, LONG_LINGER_NS, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX,
+    Settled, feed, feed_bytes,
 };
 pub use letter_agent::{LetterAgent, LetterAgentSpec};
 pub use letter_control::{HeldFor, LetterCommands, LetterControl, letter_control};

@@ -75,6 +75,11 @@ pub trait Agent: Send {
         None
     }
 
+    /// Returns whether the next work probably comes from clients that wait for each response.
+    fn has_waiting_clients(&self) -> bool {
+        false
+    }
+
     /// Returns the file descriptors that become readable when the agent has work. Called at startup, and whenever the
     /// [descriptors change](Self::has_new_descriptors).
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {

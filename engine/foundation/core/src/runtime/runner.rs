@@ -380,7 +380,14 @@ impl Runner {
         if self.has_spin_deadlines && self.spec.agents.iter().any(|agent| agent.spin_deadline() > Some(now)) {
             return std::thread::yield_now();
         }
-        if self.spin.continues(now) { std::hint::spin_loop() } else { self.block() }
+        if !self.spin.continues(now) {
+            self.block();
+        } else if self.spec.agents.iter().any(|agent| agent.has_waiting_clients()) {
+            // The kernel tends to wake a local client on this CPU, where a spin would only delay its next request.
+            std::thread::yield_now();
+        } else {
+            std::hint::spin_loop();
+        }
     }
 
     /// Spins until a ring has input, for at most [`RING_CHECKS`] iterations.

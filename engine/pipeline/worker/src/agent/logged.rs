@@ -48,6 +48,8 @@ pub(super) struct Logged {
     count: usize,
     /// Start time of the last duty cycle.
     now: Nanos,
+    /// Time at which the last event that requested an ack was appended.
+    requested_ns: Nanos,
     /// The ring that reports the ack ordinal of each appended record. Only the replication worker has one, and all of
     /// its inputs request an ack. For an emitted event, it reports the origin.
     pub(super) ordinals: Option<spsc::Producer<u32>>,
@@ -85,6 +87,7 @@ impl Logged {
             unsettled,
             count: 0,
             now: 0,
+            requested_ns: 0,
             ordinals: None,
             overflow,
             discards: VecDeque::new(),
@@ -217,6 +220,7 @@ impl Logged {
         }
         self.producer.append(body, received_ns, request.as_ref().and_then(AckRequest::replayed));
         if request.is_some() {
+            self.requested_ns = self.now;
             self.producer.await_appended();
         }
         self.push(Unsettled { count: event_count(body) as u32, token, request, is_tick: false });
@@ -249,9 +253,17 @@ impl Logged {
         self.producer.checksum_bodies();
     }
 
-    pub(super) fn publish(&mut self, now: Nanos) {
+    pub(super) fn publish(&mut self, now: Nanos, is_draining: bool) {
         self.now = now;
+        if is_draining && self.count > 0 {
+            self.producer.await_appended();
+        }
         self.producer.publish_when_due(now);
+    }
+
+    /// Returns whether a client has asked for an ack in the last millisecond.
+    pub(super) fn has_waiting_clients(&self) -> bool {
+        self.now < self.requested_ns + 1_000_000
     }
 
     /// Returns the time by which the worker must run again.

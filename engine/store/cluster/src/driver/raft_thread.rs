@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use crossbeam_channel::{Receiver, Select, TryRecvError};
+use crossbeam_channel::{Receiver, TryRecvError, never, select};
 
 use super::disk_thread::DiskThread;
 use super::outage::{Opener, Outage};
@@ -99,21 +99,18 @@ impl<R: Records> RaftThread<R> {
     fn participate(&mut self) -> Result<(), Stopped> {
         let mut ends_at = None;
         loop {
-            self.wait(ends_at.is_some());
+            self.wait(ends_at.is_some())?;
             if ends_at.is_none() && self.stop.try_recv() == Err(TryRecvError::Disconnected) {
                 self.node.hand_over()?;
                 ends_at = Some(Instant::now() + self.hand_over_time);
             }
-            self.finish_job()?;
+            self.finish_job(self.disk.done.try_recv())?;
             if self.clock.ticks() {
                 self.tick()?;
             }
             for _ in 0..BURST {
                 let Ok(incoming) = self.inbox.try_recv() else { break };
-                if let Some(message) = self.peers.accept_message(incoming) {
-                    self.node.step(message)?;
-                    self.collect();
-                }
+                self.step(incoming)?;
             }
             for _ in 0..BURST {
                 let Ok(request) = self.requests.try_recv() else { break };
@@ -128,16 +125,27 @@ impl<R: Records> RaftThread<R> {
         }
     }
 
-    /// Waits until there is something to do.
-    fn wait(&self, is_stopping: bool) {
-        let mut select = Select::new();
-        select.recv(&self.disk.done);
-        select.recv(&self.inbox);
-        select.recv(&self.requests);
-        if !is_stopping {
-            select.recv(&self.stop);
+    /// Waits for the next tick, or handles the first input. A wait for mere readiness would spin first, which takes CPU
+    /// time from the threads that produce the input.
+    fn wait(&mut self, is_stopping: bool) -> Result<(), Stopped> {
+        let stop = if is_stopping { &never() } else { &self.stop };
+        select! {
+            recv(self.disk.done) -> done => self.finish_job(done.map_err(TryRecvError::from)),
+            recv(self.inbox) -> incoming => incoming.map_or(Ok(()), |incoming| self.step(incoming)),
+            recv(self.requests) -> request => {
+                request.map_or(Ok(()), |request| self.serve(request)).map(|()| self.collect())
+            }
+            recv(stop) -> _ => Ok(()),
+            default(self.clock.next.saturating_duration_since(Instant::now())) => Ok(()),
         }
-        let _ = select.ready_timeout(self.clock.next.saturating_duration_since(Instant::now()));
+    }
+
+    fn step(&mut self, incoming: Incoming) -> Result<(), Stopped> {
+        if let Some(message) = self.peers.accept_message(incoming) {
+            self.node.step(message)?;
+            self.collect();
+        }
+        Ok(())
     }
 
     fn report_applied(&mut self) {
@@ -172,8 +180,8 @@ impl<R: Records> RaftThread<R> {
     }
 
     /// Handles the result of a disk job, if one is available.
-    fn finish_job(&mut self) -> Result<(), Stopped> {
-        match self.disk.done.try_recv() {
+    fn finish_job(&mut self, done: Result<(u64, io::Result<()>), TryRecvError>) -> Result<(), Stopped> {
+        match done {
             Ok((number, result)) => self.node.job_done(number, result)?,
             Err(TryRecvError::Empty) => return Ok(()),
             Err(TryRecvError::Disconnected) => {

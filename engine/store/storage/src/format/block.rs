@@ -13,6 +13,7 @@
 //!                                                     u32 CRC32C of the body
 //!                                                     u32 epoch
 //!                                                     u32 contents     whether there are event ids or references
+//!                                                                      and whether the body is opaque
 //!                                                     64  Bloom filter of the topics
 //!                                                     u32 checksum     CRC32C of the above, seeded with the salt
 //! ```
@@ -38,6 +39,9 @@ pub(crate) const TRAILER_MAGIC: [u8; 8] = *b"esc-end\n";
 /// The optional fields that occur in a set of records. Startup skips the records that lack the field it needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Contents(pub(crate) u32);
+
+/// The bit for [`BlockHeader::is_opaque`], which is stored with the contents.
+const OPAQUE: u32 = 2;
 
 impl Contents {
     /// Event ids.
@@ -70,6 +74,8 @@ pub(crate) struct BlockHeader {
     pub body_checksum: u32,
     pub epoch: u32,
     pub contents: Contents,
+    /// Whether the body is compressed, and has only binary payloads. Closing its segment need not even decode it.
+    pub is_opaque: bool,
     pub topics: BlockTopics,
 }
 
@@ -90,6 +96,7 @@ impl BlockHeader {
             earliest_ns: self.earliest_ns.min(next.earliest_ns),
             latest_ns: self.latest_ns.max(next.latest_ns),
             contents: Contents(self.contents.0 | next.contents.0),
+            is_opaque: false,
             topics: self.topics.union(&next.topics),
             ..self
         }
@@ -115,7 +122,8 @@ impl BlockHeader {
             u64::from(self.filter_bytes) << 32 | body_bytes,
         ];
         bytes.extend(words.into_iter().flat_map(u64::to_be_bytes));
-        bytes.extend([self.body_checksum, self.epoch, self.contents.0].into_iter().flat_map(u32::to_be_bytes));
+        let contents = self.contents.0 | if self.is_opaque { OPAQUE } else { 0 };
+        bytes.extend([self.body_checksum, self.epoch, contents].into_iter().flat_map(u32::to_be_bytes));
         bytes.extend(self.topics.0);
         bytes.extend(crc32c::crc32c_append(salt, &bytes).to_be_bytes());
         bytes
@@ -152,7 +160,8 @@ impl BlockHeader {
                 body_bytes,
                 body_checksum,
                 epoch,
-                contents: Contents(contents),
+                contents: Contents(contents & !OPAQUE),
+                is_opaque: contents & OPAQUE != 0,
                 topics: BlockTopics(*topics),
             })
     }

@@ -1,7 +1,8 @@
 //! Turns the plain records and small blocks of a closed segment into full, compressed blocks with filters.
 //!
 //! - **Threads**: the compression thread, or those of a [`Pool`](super::pool::Pool) that it has started.
-//! - **Invariant**: each new block has been decoded again, and compared with what it was made from.
+//! - **Invariant**: each new block has been decoded again, and compared with what it was made from. A block that is
+//!   only copied keeps its checksum.
 
 use std::io::{self, ErrorKind};
 
@@ -44,6 +45,17 @@ pub(super) struct Blocks {
     pub spare: Vec<u8>,
     /// That of a source that has been merged, which is much smaller under a light load.
     spare_source: Vec<u8>,
+}
+
+impl Blocks {
+    /// Returns the bytes of a block, with space for its header and its filter.
+    fn start_block(&mut self, body: &[u8]) -> Vec<u8> {
+        let mut bytes = take_cleared(&mut self.spare);
+        bytes.reserve(BLOCK_HEADER_BYTES + body.len() + body.len() / FILTER_DIVISOR);
+        bytes.resize(BLOCK_HEADER_BYTES, 0);
+        bytes.extend_from_slice(body);
+        bytes
+    }
 }
 
 fn take_cleared(buffer: &mut Vec<u8>) -> Vec<u8> {
@@ -143,6 +155,13 @@ impl Buffers {
     fn add(&mut self, source: Source, out: &mut Blocks) -> io::Result<()> {
         match source {
             Source::Records(records) => self.add_records(&records, out),
+            Source::Block(header, body) if header.is_opaque => {
+                self.finish(out)?;
+                let bytes = out.start_block(&body);
+                out.finished.push((header, bytes));
+                out.spare_source = body;
+                Ok(())
+            }
             Source::Block(header, body) => {
                 out.spare_source = std::mem::replace(&mut self.source.body, body);
                 self.source.open_verified(&header, None).ok_or_else(|| malformed(&header))?;
@@ -222,10 +241,7 @@ fn with_filter(
     out: &mut Blocks,
 ) -> io::Result<()> {
     let body_bytes = block.body.len();
-    let mut bytes = take_cleared(&mut out.spare);
-    bytes.reserve(BLOCK_HEADER_BYTES + body_bytes + body_bytes / FILTER_DIVISOR);
-    bytes.resize(BLOCK_HEADER_BYTES, 0);
-    bytes.extend_from_slice(&block.body);
+    let mut bytes = out.start_block(&block.body);
     if is_text(block.whole_payloads().ok_or_else(|| malformed(&header))?) {
         block.add_to_filter(filter).ok_or_else(|| malformed(&header))?;
         filter.finish(header.body_checksum, body_bytes / FILTER_DIVISOR, &mut bytes);

@@ -20,6 +20,11 @@ pub(super) fn length_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
     sync_interval_ns(storage, coalescing_ns).min(LINGER_MAX_NS)
 }
 
+/// Returns the same while no subscriber follows the log.
+pub(super) fn long_length_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
+    eventstream_storage::LONG_LINGER_NS.min(sync_interval_ns(storage, coalescing_ns) / 2)
+}
+
 /// Returns the shortest sync interval, or 0 if any records must not wait.
 fn sync_interval_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
     let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::SystemTime;
 
 use eventstream_config::storage_options::letter_options;
-use eventstream_config::{Compression, Config, FsyncPolicy};
+use eventstream_config::{Compression, FsyncPolicy};
 use eventstream_core::acks::AckStatus;
 use eventstream_core::dedup::DedupTable;
 use eventstream_core::frame::{Class, Priority, Transport};
@@ -169,12 +169,17 @@ impl Logging {
     }
 
     /// Creates the link on which `worker` passes events to the log.
-    pub fn feed(&mut self, config: &Config, worker: &PlacedAgent, class: Class) -> LogProducer {
+    pub fn feed(&mut self, context: &Context<'_>, worker: &PlacedAgent, class: Class) -> LogProducer {
+        let config = context.config;
         let frame_bytes = config.limits.frame_bytes as usize;
         let (producer, inlet) = feed(class, frame_bytes, Some(self.waker.clone()), Some(worker.waker()));
         self.inlets.push(inlet);
         producer
             .with_linger(linger::length_ns(&config.storage, worker.coalescing_ns))
+            .with_long_linger(
+                linger::long_length_ns(&config.storage, worker.coalescing_ns),
+                context.follower_count.clone(),
+            )
             .with_linger_start(self.linger_start.clone())
             .with_linger_deadline(worker.linger_deadline.clone())
     }

@@ -51,7 +51,7 @@ pub(super) fn build(
     let mut links: Vec<Vec<Link>> = dispatchers.iter().map(|_| Vec::new()).collect();
     for (agent, class, acks) in agents {
         let mut log = log.as_deref_mut().filter(|_| is_logged(class));
-        let feed = log.as_mut().map(|log| log.feed(config, agent, class));
+        let feed = log.as_mut().map(|log| log.feed(context, agent, class));
         assembly.observers.feeds.extend(feed.as_ref().map(LogProducer::progress));
         let (mut rings, mut marks) = (Vec::new(), Vec::new());
         for (dispatcher, links) in dispatchers.iter().zip(&mut links).filter(|(from, _)| context.has_link(from, agent))

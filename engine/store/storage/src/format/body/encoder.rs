@@ -24,8 +24,6 @@ pub(crate) struct BlockEncoder {
     templates: Templates,
     header: Option<BlockHeader>,
     printer: FramePrinter,
-    /// The template of the previous record, and its key.
-    template: (Vec<u8>, u64),
 }
 
 /// Everything about the records that is not in the columns.
@@ -96,8 +94,8 @@ impl Envelopes {
 
 impl BlockEncoder {
     pub fn new() -> io::Result<Self> {
-        let (envelopes, templates, header, printer, template) = Default::default();
-        Ok(Self { columns: ColumnWriter::new()?, envelopes, templates, header, printer, template })
+        let (envelopes, templates, header, printer) = Default::default();
+        Ok(Self { columns: ColumnWriter::new()?, envelopes, templates, header, printer })
     }
 
     /// Adds an encoded record to a block that is not full. Returns `None`, and adds nothing, if the record does not
@@ -134,21 +132,16 @@ impl BlockEncoder {
         });
         header.next_offset = record.offset + count as u64;
         (header.earliest_ns, header.latest_ns) = (header.earliest_ns.min(time_ns), header.latest_ns.max(time_ns));
-        let (codes, topic, (template, key)) =
-            (&bytes[CLASS_AT..RECORD_BYTES_MIN], event.topic_bytes(), &mut self.template);
-        // The rest of the frame's header is the length of its topic.
-        if !matches!(template.strip_prefix(codes), Some([first, _, _, rest @ ..]) if *first == head && rest == topic) {
-            template.clear();
-            [codes, &[head, high, low], topic].into_iter().for_each(|part| template.extend_from_slice(part));
-            *key = self.templates.key(template, &mut self.envelopes.lists.templates);
-            header.contents.add(record.frame, record.reference.is_some());
-        }
+        let [class, kind, reason, flags] = *bytes[CLASS_AT..].first_chunk()?;
+        let fixed = [class, kind, reason, flags, head, high, low];
+        let template = self.templates.key(fixed, event.topic_bytes(), &mut self.envelopes.lists.templates);
+        header.contents.add(record.frame, record.reference.is_some());
         let (optional, id) =
             (&bytes[RECORD_BYTES_MIN..bytes.len() - record.frame.len().next_multiple_of(RECORD_ALIGN)], event.id());
         let extras = Extras { optional, id: id.as_ref().map_or(&[], |id| id), sent_ns: event.sent_time_ns() };
-        self.envelopes.push((*key, template.len()), time_ns, extras, whole);
+        self.envelopes.push(template, time_ns, extras, whole);
         if count > 1 {
-            self.envelopes.push_run((*key, template.len()), time_ns, count - 1);
+            self.envelopes.push_run(template, time_ns, count - 1);
         }
         Some(())
     }
@@ -176,8 +169,8 @@ impl BlockEncoder {
         source.add_lists_to_digest(digest);
         self.header = Some(header);
         let list = &mut self.envelopes.lists.templates;
-        let keys =
-            Vec::from_iter(source.templates().map(|template| (self.templates.key(template, list), template.len())));
+        let templates = source.templates().filter_map(<[u8]>::split_first_chunk);
+        let keys = Vec::from_iter(templates.map(|(fixed, topic)| self.templates.key(*fixed, topic, list)));
         if source.has_only_columns() {
             match keys[..] {
                 [key] => self.envelopes.push_keys(key, row_count),
@@ -238,6 +231,7 @@ impl BlockEncoder {
     pub fn finish(&mut self, packing: Packing, out: &mut Vec<u8>) -> io::Result<Option<BlockHeader>> {
         let Some(mut header) = self.header.take() else { return Ok(None) };
         header.topics.add_keys(self.filter_keys().iter().copied());
+        header.is_opaque = self.is_final() && !whole::is_text(&self.envelopes.lists.payloads);
         let packing = if self.is_final() { Packing::Compressed } else { packing };
         let start = out.len();
         let Envelopes { mut lists, run_length, frames, .. } = std::mem::take(&mut self.envelopes);
@@ -248,7 +242,7 @@ impl BlockEncoder {
         let all = lists.all().map(|list| &list[..]).into_iter().chain(frames.iter().map(Vec::as_slice));
         self.columns.finish(&Vec::from_iter(all), packing, out)?;
         out.resize(start + (out.len() - start).next_multiple_of(RECORD_ALIGN), 0);
-        lists.all().into_iter().chain([&mut self.template.0]).for_each(Vec::clear);
+        lists.all().into_iter().for_each(Vec::clear);
         self.envelopes.lists = lists;
         self.templates.finish();
         Ok(Some(header.with_body(&out[start..])))
