@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use eventstream_storage::log::Trust;
 use eventstream_packaging::{ENGINE, GATEWAY};
+use eventstream_storage::log::Trust;
 use eventstream_support::wait;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::{DataDir, map_records};

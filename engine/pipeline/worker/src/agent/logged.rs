@@ -165,7 +165,7 @@ impl Logged {
     }
 
     /// Appends an event that may follow emitted ones.
-    #[inline]
+    #[inline(always)]
     pub(super) fn append_input(
         &mut self,
         frames: &Frames,
@@ -213,6 +213,7 @@ impl Logged {
         }
     }
 
+    #[inline(always)]
     fn append(&mut self, body: &[u8], received_ns: Nanos, token: Option<ClaimToken>, request: Option<AckRequest>) {
         if let Some(request) = &request {
             self.report_ordinal(request.ordinal());
@@ -235,7 +236,7 @@ impl Logged {
         self.push(Unsettled { count, token: None, request: None, is_tick: false });
     }
 
-    #[inline]
+    #[inline(always)]
     fn push(&mut self, new: Unsettled) {
         self.count += new.count as usize;
         if self.unsettled.is_empty() {
@@ -272,6 +273,7 @@ impl Logged {
     }
 
     /// Removes up to `count` events from the oldest entry.
+    #[inline(always)]
     fn take(&mut self, count: u32) -> Option<Unsettled> {
         let next = self.unsettled.front_mut()?;
         let taken = next.count.min(count);
@@ -384,7 +386,8 @@ impl<H: Handler> Worker<H> {
         let emitted = &mut outbox.get_mut().frames;
         let has_emitted = !emitted.is_empty();
         let Some(logged) = logged else { return };
-        burst.tokens.sort_unstable_by_key(|(index, _)| *index);
+        // The few claims that were deferred form a second sorted run, which a stable sort only merges.
+        burst.tokens.sort_by_key(|(index, _)| *index);
         let events = spec.rings[ring].peek(0..count);
         if burst.tokens.is_empty() && !burst.may_request_ack && burst.duplicates == 0 && !has_emitted {
             logged.append_bare(&spec.frames, events);

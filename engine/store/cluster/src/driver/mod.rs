@@ -11,6 +11,7 @@
 //!   read at any time. Committed events are read from the log files, up to the position reported through [`Applied`].
 //! - **Overload**: if the queue is full, the request is returned to the caller.
 
+mod commit_notices;
 mod disk_thread;
 mod operate;
 mod outage;
@@ -55,6 +56,7 @@ use crate::transport::{
     Arrival, ForwardedEvents, Forwarder, Notify, Operated, Operator, PeerTls, Started, Transport, TransportOptions,
     out_of_service,
 };
+use commit_notices::CommitNotices;
 use disk_thread::DiskThread;
 use outage::{Opener, Outage};
 use raft_thread::{Clock, RaftThread};
@@ -376,6 +378,7 @@ fn open_and_run<R: Records + Clone>(
         clock: Clock::new(tick),
         hand_over_time,
         open: VecDeque::new(),
+        notices: CommitNotices::default(),
     };
     run(thread);
     Ok(())

@@ -12,8 +12,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use crossbeam_channel::{Receiver, TryRecvError, never, select};
+use crossbeam_channel::{Receiver, Select, TryRecvError};
 
+use super::commit_notices::CommitNotices;
 use super::disk_thread::DiskThread;
 use super::outage::{Opener, Outage};
 use super::repair::Repairer;
@@ -47,6 +48,7 @@ pub(crate) struct RaftThread<R> {
     pub hand_over_time: Duration,
     /// Proposed entries that are not yet committed, in log order.
     pub open: VecDeque<(Place, Answer<Proposed>)>,
+    pub notices: CommitNotices,
 }
 
 /// Tracks the time since startup and when the next tick is due.
@@ -99,18 +101,21 @@ impl<R: Records> RaftThread<R> {
     fn participate(&mut self) -> Result<(), Stopped> {
         let mut ends_at = None;
         loop {
-            self.wait(ends_at.is_some())?;
+            self.wait(ends_at.is_some());
             if ends_at.is_none() && self.stop.try_recv() == Err(TryRecvError::Disconnected) {
                 self.node.hand_over()?;
                 ends_at = Some(Instant::now() + self.hand_over_time);
             }
-            self.finish_job(self.disk.done.try_recv())?;
+            self.finish_job()?;
             if self.clock.ticks() {
                 self.tick()?;
             }
             for _ in 0..BURST {
                 let Ok(incoming) = self.inbox.try_recv() else { break };
-                self.step(incoming)?;
+                if let Some(message) = self.peers.accept_message(incoming) {
+                    self.node.step(message)?;
+                    self.collect();
+                }
             }
             for _ in 0..BURST {
                 let Ok(request) = self.requests.try_recv() else { break };
@@ -118,6 +123,8 @@ impl<R: Records> RaftThread<R> {
                 self.collect();
             }
             self.report_applied();
+            // A node that is stopping may have no later chance to send its notices.
+            self.notices.take_due(ends_at.is_none().then(Instant::now)).for_each(|notice| self.peers.send(notice));
             let is_over = |ends_at: Instant| !self.node.must_finish_leading() || Instant::now() >= ends_at;
             if ends_at.is_some_and(is_over) {
                 return Ok(());
@@ -125,27 +132,16 @@ impl<R: Records> RaftThread<R> {
         }
     }
 
-    /// Waits for the next tick, or handles the first input. A wait for mere readiness would spin first, which takes CPU
-    /// time from the threads that produce the input.
-    fn wait(&mut self, is_stopping: bool) -> Result<(), Stopped> {
-        let stop = if is_stopping { &never() } else { &self.stop };
-        select! {
-            recv(self.disk.done) -> done => self.finish_job(done.map_err(TryRecvError::from)),
-            recv(self.inbox) -> incoming => incoming.map_or(Ok(()), |incoming| self.step(incoming)),
-            recv(self.requests) -> request => {
-                request.map_or(Ok(()), |request| self.serve(request)).map(|()| self.collect())
-            }
-            recv(stop) -> _ => Ok(()),
-            default(self.clock.next.saturating_duration_since(Instant::now())) => Ok(()),
+    /// Waits until there is something to do.
+    fn wait(&self, is_stopping: bool) {
+        let mut select = Select::new();
+        select.recv(&self.disk.done);
+        select.recv(&self.inbox);
+        select.recv(&self.requests);
+        if !is_stopping {
+            select.recv(&self.stop);
         }
-    }
-
-    fn step(&mut self, incoming: Incoming) -> Result<(), Stopped> {
-        if let Some(message) = self.peers.accept_message(incoming) {
-            self.node.step(message)?;
-            self.collect();
-        }
-        Ok(())
+        let _ = select.ready_deadline(self.notices.next_due().map_or(self.clock.next, |due| due.min(self.clock.next)));
     }
 
     fn report_applied(&mut self) {
@@ -180,8 +176,8 @@ impl<R: Records> RaftThread<R> {
     }
 
     /// Handles the result of a disk job, if one is available.
-    fn finish_job(&mut self, done: Result<(u64, io::Result<()>), TryRecvError>) -> Result<(), Stopped> {
-        match done {
+    fn finish_job(&mut self) -> Result<(), Stopped> {
+        match self.disk.done.try_recv() {
             Ok((number, result)) => self.node.job_done(number, result)?,
             Err(TryRecvError::Empty) => return Ok(()),
             Err(TryRecvError::Disconnected) => {
@@ -252,7 +248,8 @@ impl<R: Records> RaftThread<R> {
     /// Acts on the output that the node has produced since the last call.
     fn collect(&mut self) {
         let output = self.node.take_output();
-        output.messages.into_iter().for_each(|message| self.peers.send(message));
+        let messages = output.messages.into_iter().filter_map(|message| self.notices.filter(message, Instant::now()));
+        messages.for_each(|message| self.peers.send(message));
         if let Some(job) = output.job {
             self.disk.perform(job);
         }
