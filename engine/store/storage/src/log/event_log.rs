@@ -26,6 +26,7 @@ use super::unwritten::records_in;
 use super::view::{Position, Segment, View};
 use super::{Fsync, LogOptions};
 
+const WRITE: &str = "write to its last segment";
 /// Backoff after the second consecutive failure. The first failure is retried immediately.
 const BACKOFF_FIRST: Nanos = 10_000_000;
 const BACKOFF_MAX: Nanos = 1_000_000_000;
@@ -108,7 +109,7 @@ impl Active {
     /// Writes at the end of the segment. The caller must then add the records to the index.
     pub(super) fn append(&self, bytes: &[u8], directory: &Path) -> Result<(), StorageError> {
         self.check_before_write(self.index.end + bytes.len() as u64)?;
-        self.file.pwrite_all(bytes, self.index.end).map_err(StorageError::at(directory, "write to its last segment"))
+        self.file.pwrite_all(bytes, self.index.end).map_err(StorageError::at(directory, WRITE))
     }
 }
 
@@ -247,7 +248,13 @@ impl EventLog {
         if self.failures > 0 && now < self.retry_at {
             return Ok(());
         }
-        self.write_all(now).inspect_err(|_| self.abandon_segment(now))
+        self.write_all(now).inspect_err(|error| {
+            // Keep the records that did fit. A whole interval's records may never fit at once.
+            if error.doing == WRITE && error.is_disk_full() {
+                let _ = self.sync_all();
+            }
+            self.abandon_segment(now);
+        })
     }
 
     fn write_all(&mut self, now: Nanos) -> Result<(), StorageError> {
