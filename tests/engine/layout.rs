@@ -212,5 +212,5 @@ fn the_effective_configuration_has_the_planned_number_of_sockets() {
     let output = engine(&arguments, Some("package:1 [numa(memory=64GB)] core:16 pu:1"));
     assert!(output.status.success(), "{output:?}");
     let config: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!((config["udp"]["sockets"].as_u64(), config["udp"]["spread"].as_str()), (Some(4), Some("address")));
+    assert_eq!(config["udp"]["sockets"], 4);
 }

@@ -53,9 +53,7 @@ pub struct Event {
     pub epoch: u32,
     /// The event's offset within its epoch of the log. `None` if the event is not logged.
     pub offset: Option<u64>,
-    /// Time at which the engine received the event, in nanoseconds. The engine reads its clock once per batch, so the
-    /// value is slightly early for the last events in a batch. A logged event has the time at which it was appended to
-    /// the log.
+    /// Time at which the engine received the event, in nanoseconds. A logged event has it to the millisecond.
     pub received_time_ns: u64,
     /// The subscription number. For a durable or group subscription, the number changes when the client reconnects to a
     /// different log, so that a late ack cannot apply to the wrong event.

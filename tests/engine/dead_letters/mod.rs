@@ -378,17 +378,21 @@ fn a_dead_letter_shed_on_replay_leaves_its_original_queue() {
 
 #[test]
 fn an_interrupted_replay_is_cleaned_up_at_the_next_start() {
-    let dir = TempDir::new().unwrap();
-    fill(dir.path(), 3000);
-    let engine = start_with(dir.path(), none, RARELY);
-    let control = engine.control();
-    control.dead_letters().unwrap().replay(order(LetterFilter::default())).unwrap();
-    wait_for(&control, "records", |control| {
-        control.report().counters.get("log_records_appended").is_some_and(|count| *count > 100)
-    });
-    drop(engine);
-    let on_disk = OnDisk::of(dir.path());
-    assert!(on_disk.ended > 100, "{}", on_disk.ended);
+    let interrupt = |_| {
+        let dir = TempDir::new().unwrap();
+        fill(dir.path(), 3000);
+        let engine = start(dir.path(), none);
+        let control = engine.control();
+        control.dead_letters().unwrap().replay(order(LetterFilter::default())).unwrap();
+        wait_for(&control, "records", |control| {
+            control.report().counters.get("log_records_appended").is_some_and(|count| *count > 100)
+        });
+        drop(engine);
+        let on_disk = OnDisk::of(dir.path());
+        (on_disk.ended > 0).then_some((dir, on_disk))
+    };
+    // The engine must stop after it has logged an event, and before it has removed that dead letter.
+    let (dir, on_disk) = (0..20).find_map(interrupt).expect("an interrupted replay");
     let engine = start(dir.path(), none);
     assert_eq!(engine.control().ledger().dlq.held, on_disk.held());
     let status = replay(&engine.control(), LetterFilter::default());

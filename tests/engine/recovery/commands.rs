@@ -82,7 +82,10 @@ fn frames_go_in_and_out_as_they_are() {
 #[test]
 fn corruption_is_reported_and_sets_the_exit_code() {
     let scratch = TempDir::new().unwrap();
-    assert_eq!(feed("log import", scratch.path(), lines(20).as_bytes()).code, 0);
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "storage: {compression: none}").unwrap();
+    let import = format!("log import --config {}", config.path().display());
+    assert_eq!(feed(&import, scratch.path(), lines(20).as_bytes()).code, 0);
     let verified = run("log verify", scratch.path());
     assert_eq!((verified.code, verified.err.as_str()), (0, ""), "{}", verified.out);
     assert!(verified.out.contains("20 records in 1 segments"), "{}", verified.out);

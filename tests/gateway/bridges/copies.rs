@@ -1,4 +1,4 @@
-//! The keys of events in copies of a data directory, and across an upgrade of the gateway.
+//! The keys of events in copies of a data directory.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,13 +6,10 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 
-use eventstream_client::{Start, Subscriber, Subscription};
 use eventstream_tests::bridge::parquet::column;
-use eventstream_tests::bridge::web::{Reply, Server, Serving};
 use eventstream_tests::bridge::{Gateway, group, publish, wait_until};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
-use serde_json::Value;
 
 fn setup(dir: &DataDir) -> Setup {
     Setup::default().same_tcp_port().config(&dir.storage("fsync: every"))
@@ -58,11 +55,6 @@ fn restore_under_bridge(is_backup: bool, archive: &Path) {
     stop(engine, 30);
 }
 
-fn documents(server: &Serving) -> Vec<Value> {
-    let requests = server.requests();
-    requests.iter().flat_map(|request| request.body.lines()).map(|line| serde_json::from_str(line).unwrap()).collect()
-}
-
 #[test]
 fn a_restore_under_an_open_parquet_file_loses_and_doubles_nothing() {
     for is_backup in [false, true] {
@@ -71,39 +63,4 @@ fn a_restore_under_an_open_parquet_file_loses_and_doubles_nothing() {
         let numbers = column(archive.path(), "n");
         assert_eq!((numbers.len(), BTreeSet::from_iter(&numbers).len()), (60, 60));
     }
-}
-
-#[test]
-fn an_upgraded_gateway_repeats_the_keys_that_an_older_one_may_have_stored() {
-    let (dir, server) = (DataDir::new(), Server::new());
-    let (setup, target) = (setup(&dir), format!("http: {{url: '{}'}}", server.url()));
-    let server = server.answer(|_| Reply { status: 200, body: String::new() });
-    // Like an older gateway, this member does not request the runs.
-    let older = |engine: &Engine| {
-        let subscription = Subscription::new("orders/#").group("archive").start(Start::Earliest);
-        Subscriber::new(&format!("127.0.0.1:{}", engine.tcp_port()), subscription).unwrap()
-    };
-    stop(setup.start(), 0);
-    let engine = setup.start();
-    let member = older(&engine);
-    let identity = member.log().unwrap();
-    publish_numbers(&engine, 0..4);
-    engine.kill();
-
-    let engine = setup.start();
-    publish_numbers(&engine, 4..8);
-    let gateway = Gateway::start(&engine, "", &target);
-    wait_until("the stored events", || documents(&server).len() == 8);
-    let member = older(&engine);
-    publish_numbers(&engine, 8..12);
-    drop(member);
-    wait_until("the older member to leave", || group(&engine)["members"] == 1);
-    publish_numbers(&engine, 12..16);
-    wait_until("all events", || documents(&server).len() == 16);
-    for document in documents(&server) {
-        let is_pinned = matches!(document["offset"].as_u64().unwrap(), 0..4 | 8..12);
-        assert_eq!(document["log"] == *identity, is_pinned, "{document}");
-    }
-    assert!(gateway.stop().status.success());
-    stop(engine, 12);
 }

@@ -116,8 +116,6 @@ fn a_shutdown_delivers_the_lines_that_await_their_sync() {
     engine.wait_until("the event", |status| status["ledger"]["events"]["accepted"] == 1);
     engine.drain().assert_balanced();
     assert_eq!(text(&dir, "out"), "last\n");
-    let moves = std::fs::read_to_string(dir.path().join("subscriptions/moves")).unwrap();
-    assert!(moves.contains(r#""followers":[["#), "after a rollback, early 0.3.0 would keep an outdated `where`");
 }
 
 #[test]

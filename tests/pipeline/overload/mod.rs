@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use eventstream_config::Config;
 use eventstream_core::frame::{Class, FrameHeader, Priority};
+use eventstream_core::memory::BYTES_BEFORE_COPY;
 use eventstream_metrics::Counter;
 use eventstream_tests::local;
 use eventstream_tests::pipeline::{FnHandler, Pipeline, PipelineSpec, datagram};
@@ -44,9 +45,8 @@ fn spec() -> PipelineSpec {
 
 /// Maximum number of a source's frames that one class may pin.
 const PIN_LIMIT: u64 = 64 / 4;
-/// Number of copies that fit in the spill pool. Each needs 3 + 1 + 100 bytes for the frame and 18 for the source
-/// address.
-const COPIES: u64 = 4 * (1024 / (3 + 1 + 100 + 18));
+/// Number of copies that fit in the spill pool. Each frame has 3 + 1 + 100 bytes.
+const COPIES: u64 = 4 * (1024 / (BYTES_BEFORE_COPY as u64 + 3 + 1 + 100));
 
 fn from(number: u64) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, 1], 1000 + number as u16))

@@ -78,8 +78,6 @@ fn handwritten_lines_keep_their_meaning_in_each_reader() {
         (r#"{"topic":"a","payload":"eA==","class":"batch"}"#, Base64, "x", Priority::Batch),
         (r#"{"topic":"a","payload":null,"payload_base64":"eB=="}"#, Text, "x", Priority::Low),
         (r#"{"topic":"a","payload":"x","payload_base64":null}"#, Text, "x", Priority::Low),
-        (r#"["a","x"]"#, Http, "x", Priority::Low),
-        (r#"[null,"a","x",null,"other","high"]"#, Text, "x", Priority::High),
     ] {
         let event = read(line, dialect).unwrap();
         assert_eq!((&*event.payload, event.priority), (payload.as_bytes(), priority), "{line}");
@@ -95,6 +93,7 @@ fn notices_are_skipped_and_errors_name_the_field_or_the_column() {
         (r#"{"topic":"a""#, "EOF while parsing an object at column 12; each line must be a JSON object"),
         (r#"{"topic":"a","colour":1}"#, "unknown field `colour`"),
         (r#"{"topic":"a","topic":"b"}"#, "duplicate field `topic`"),
+        (r#"["a","x"]"#, "expected a JSON object"),
         (r#"{"payload":"a"}"#, "missing field `topic`"),
         (r#"{"topic":"a","payload":"","id":7}"#, "id: invalid type: integer `7`, expected a string"),
         (r#"{"topic":"a","payload":"","payload_base64":""}"#, "either payload or payload_base64"),

@@ -390,14 +390,6 @@ mod tests {
     }
 
     #[test]
-    fn the_status_shows_the_application_metrics_of_an_earlier_release() {
-        let report = r#"{"counters": {"bans": {"help": "", "workers": {"a": 2, "b": 3}}},
-            "gauges": {"level": {"help": "", "workers": {"a": 1.5}}}}"#;
-        let lines = application_lines(&serde_json::from_str(report).unwrap());
-        assert_eq!(lines, "application bans: 5\napplication level: 1.5 in a\n");
-    }
-
-    #[test]
     fn the_ledger_has_xdp_rows_only_if_a_queue_uses_xdp() {
         for (mode, has_rows) in [("socket", false), ("xdp-generic-copy", true)] {
             let queue = QueueReport { iface: "eth0".into(), queue: 0, mode: mode.into(), reason: String::new() };

@@ -17,6 +17,10 @@ fn restarted(before: &Input, unknown: &[&str]) -> Input {
     for list in &mut saved {
         list[0].as_object_mut().unwrap().retain(|key, _| !unknown.contains(&key.as_str()));
     }
+    if unknown.contains(&"ports") {
+        // Such a file has the next sequence number, which is 10, with a flag in the highest bit.
+        saved[1][0]["state"] = json!([1u64 << 63 | 10, false]);
+    }
     let (after, [list, sequences]) = (Input { now_ns: before.now_ns, ..Input::of(Decoder::Flow) }, saved);
     after.exporters.restore_sequences(&serde_json::from_value::<Vec<_>>(sequences).unwrap(), after.now_ns);
     after.exporters.restore(&serde_json::from_value::<Vec<_>>(list).unwrap(), after.now_ns);

@@ -164,7 +164,7 @@ mod tests {
         let program = (program, Arc::new(|| {}) as Notify);
         runtime.spawn(take(program, ReceiverStream::new(incoming).map(Ok), answers));
         for number in numbers {
-            let batch = Batch { number: *number, ..Batch::default() };
+            let batch = Batch { number: *number, waited: Some(Default::default()), ..Batch::default() };
             frames.blocking_send(ForwardFrame { content: Some(Frame::Batch(batch)) }).unwrap();
         }
         let mut events = ForwardedEvents(events);

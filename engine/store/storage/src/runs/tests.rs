@@ -93,7 +93,7 @@ fn runs_without_events_and_deleted_consumers_are_forgotten() {
     Engine::start(dir.path()).stop(false);
     let engine = Engine::start(dir.path());
     assert_eq!(engine.runs().ids_for("s", "c"), [(3, last), (4, engine.id())]);
-    (0..=DELETED_CONSUMERS_MAX).for_each(|name| drop(engine.ids(&name.to_string())));
+    (0..=DELETED_CONSUMERS_MAX).for_each(|name| drop(engine.runs().ids_for("s", &name.to_string())));
     engine.runs().forget_deleted("s", ["7".to_owned()].into_iter());
     assert!(engine.runs().lock().file.streams["s"].consumers.keys().eq(["7"]));
 }

@@ -237,8 +237,8 @@ fn inputs_get_sockets_as_far_as_cores_shards_and_memory_allow() {
         let case = format!("{core_count} cores, {limit_mib} MiB, {inputs} {keys}");
         assert_eq!([plan.count(Role::Udp), readers.count()], [expected; 2], "{case}");
         let layout = chosen.socket_layout();
-        let rules = if keys.contains("sockets") { (false, expected) } else { (true, 1) };
-        assert_eq!((layout.is_by_address, layout.native_count()), rules, "{case}");
+        let native_count = if keys.contains("sockets") { expected } else { 1 };
+        assert_eq!((layout.is_by_address, layout.native_count()), (true, native_count), "{case}");
         assert!(eventstream_config::diff_reload(&chosen, &written).is_empty(), "{case}");
         for count in [1, expected].into_iter().filter(|_| keys.is_empty() && limit_mib == 0 && expected > 1) {
             let set = config(&format!("{inputs}\nudp: {{sockets: {count}}}"));

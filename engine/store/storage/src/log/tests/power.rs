@@ -68,7 +68,7 @@ fn a_power_failure_at_any_step_of_compression_leaves_one_complete_copy() {
         }
         log.close(0).unwrap();
         fixture.disk.faults().halt_after(steps);
-        let is_complete = log.view().compress_closed().is_ok() && fixture.files(".index").len() == 1;
+        let is_complete = log.view().compress_closed().is_ok() && fixture.files(".index").is_empty();
         drop(log);
         power_cut(&fixture.scratch.path().join("journal"), &fixture.directory(), seed).unwrap();
         let disk = Arc::new(super::super::super::disk::RealDisk);
@@ -77,7 +77,7 @@ fn a_power_failure_at_any_step_of_compression_leaves_one_complete_copy() {
         log.view().compress_closed().unwrap();
         assert_eq!(
             (all(&log.view()), fixture.files("").len() - fixture.files(".start").len()),
-            (numbered(0..100), 3),
+            (numbered(0..100), 2),
             "step {steps}"
         );
         if is_complete {

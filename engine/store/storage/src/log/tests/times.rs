@@ -8,7 +8,7 @@ use crate::format::{checksum_body, encode_unplaced};
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// Appends and syncs, at `now_ns`, an event with an id that arrived when the engine's clock showed `received_ns`.
+/// Appends and syncs, at `now_ns`, an event with an id that arrived at `received_ns`.
 fn put_received(log: &mut EventLog, received_ns: u64, now_ns: u64) {
     let (mut frame, mut record) = (Vec::new(), Vec::new());
     encode(&mut frame, &FrameHeader { id: Some([1; 16]), ..FrameHeader::new(Priority::Medium) }, b"t", b"");
@@ -23,10 +23,9 @@ fn put_received(log: &mut EventLog, received_ns: u64, now_ns: u64) {
 fn late_records_are_found_by_when_they_were_appended_also_after_a_power_cut() {
     let fixture = Fixture::new();
     let (mut log, _) = fixture.open(&options(Fsync::Always));
-    // The engine's clock shows 0 at this time.
     let start_ns = unix_now();
     for (received, appended) in [(100, 100), (200, 200), (201, 900), (202, 900), (1000, 1000)] {
-        put_received(&mut log, received * SECOND_NS, start_ns + appended * SECOND_NS);
+        put_received(&mut log, start_ns + received * SECOND_NS, start_ns + appended * SECOND_NS);
     }
     drop(log);
     power_cut(&fixture.scratch.path().join("journal"), &fixture.directory(), 1).unwrap();
