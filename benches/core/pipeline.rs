@@ -103,7 +103,7 @@ impl Pipeline {
             frames: Frames::new(&Vec::from_iter(pools.as_flattened())),
             state: StateCell::new(State::Running),
             inputs: InputCell::new(&Config::parse(&inputs, "inputs").expect("a valid input").inputs),
-            topics: TopicTableCell::new(&entries(&traffic), None, parser(Transport::Udp)),
+            topics: TopicTableCell::new(&entries(&traffic), Default::default(), parser(Transport::Udp)),
             clock,
             time,
         };

@@ -176,10 +176,6 @@ impl Engine<'_> {
             text += "topics:\n";
             text.extend((0..topics).map(|number| format!("- {{name: load/{number:06}, class: realtime}}\n")));
         }
-        if persistence != Persistence::Nothing && self.backend() == Backend::Tcp {
-            // The generator cycles through all priorities, and realtime events are not logged.
-            text += "topics: [{name: load/000000, class: transactional}]\n";
-        }
         if persistence != Persistence::Nothing || !self.cluster.is_empty() {
             let keys = match persistence {
                 Persistence::Nothing | Persistence::Log => "",

@@ -23,7 +23,7 @@ use eventstream_core::runtime::invoker::Invoker;
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_dispatch::{
     BacklogSpec, Dispatcher, DispatcherSpec, Link, LinkSpec, SharedBacklog, SourceAccount, SpillPool, TopicEntry,
-    TopicTableCell, WindowLimits,
+    TopicTableCell, UnlistedTopics, WindowLimits,
 };
 use eventstream_ingest::memory::{MemoryBackend, MemorySender};
 use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
@@ -77,6 +77,8 @@ pub struct PipelineSpec {
     pub windows: usize,
     /// Window limits for batch topics that are not configured.
     pub unnamed_window: Option<WindowLimits>,
+    /// Whether high and critical events are transactional, as with a data directory.
+    pub stores_priorities: bool,
     pub gaps: bool,
     pub shed_bytes_per_s: u64,
     pub failed_bytes: usize,
@@ -113,6 +115,7 @@ impl Default for PipelineSpec {
             window_events: 256,
             windows: 16,
             unnamed_window: None,
+            stores_priorities: false,
             gaps: false,
             shed_bytes_per_s: 1 << 30,
             failed_bytes: 1 << 20,
@@ -357,7 +360,8 @@ impl Pipeline {
         let (producers, consumer) = mpsc::queue(spec.mpsc_depth, sources.len());
         let ingest_depth = consumer.depth();
         let senders = maker.sources(sources, producers);
-        let topics = TopicTableCell::new(&spec.topics, spec.unnamed_window, parser(Priority::Critical));
+        let unlisted = UnlistedTopics { window: spec.unnamed_window, are_stored: spec.stores_priorities };
+        let topics = TopicTableCell::new(&spec.topics, unlisted, parser(Priority::Critical));
         let windowed = |pool| {
             Windows::new(WindowsSpec {
                 spill: SpillPool::new(pool),

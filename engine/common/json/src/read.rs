@@ -75,7 +75,7 @@ impl<'a> ParsedLine<'a> {
     pub fn record(&self) -> Result<RecordLine<'a>, String> {
         let fields = &self.fields;
         let (topic, priority) = (fields.required_text(Key::Topic)?, self.priority()?);
-        let default_class = (!self.is_record()).then(|| priority.unwrap_or(Priority::Medium).class());
+        let default_class = (!self.is_record()).then(|| priority.unwrap_or(Priority::Medium).stored_class());
         let id = |text: Cow<'_, str>| Id::parse(&text);
         Ok(RecordLine {
             stream: fields.text(Key::Stream)?,

@@ -13,9 +13,9 @@ pub enum Priority {
     Low = 1,
     /// Uses the transactional class by default. Shed in the `emergency` state.
     Medium = 2,
-    /// Uses the realtime class by default. Shed in the `emergency` state.
+    /// Transactional by default, or realtime without a data directory. Shed in the `emergency` state.
     High = 3,
-    /// Uses the realtime class by default. Not shed in any overload state.
+    /// Transactional by default, or realtime without a data directory. Not shed in any overload state.
     Critical = 4,
 }
 
@@ -46,7 +46,13 @@ impl Priority {
         }
     }
 
-    /// Returns the class that this priority selects for a topic that is not configured.
+    /// Returns the class that this priority selects for an unlisted topic on an engine with a data directory.
+    #[inline]
+    pub const fn stored_class(self) -> Class {
+        if matches!(self, Self::Batch) { Class::Batch } else { Class::Transactional }
+    }
+
+    /// Returns the same for an engine without a data directory.
     #[inline]
     pub const fn class(self) -> Class {
         match self {

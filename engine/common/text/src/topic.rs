@@ -14,7 +14,7 @@ pub fn star_warning(topic: &str) -> Option<String> {
 }
 
 /// Returns the first placeholder in `topic`, such as `{key}`.
-pub fn placeholder_in(topic: &str) -> Option<&str> {
+fn placeholder_in(topic: &str) -> Option<&str> {
     let from_brace = &topic[topic.find('{')?..];
     let end = from_brace.find('}')?;
     // A topic can also have a GUID in braces.

@@ -66,8 +66,9 @@ pub(super) fn check(config: &Config, findings: &Findings) {
                 let levels =
                     Vec::from_iter(topic.split('/').map(|level| if level.contains('{') { "+" } else { level }));
                 let Ok(topics) = TopicFilter::parse(&levels.join("/")) else { continue };
-                let mut realtime = config.topics.iter().filter(|topic| topic.class == Class::Realtime);
-                if let Some(topic) = realtime.find(|topic| topics.matches(topic.name.as_bytes())) {
+                let mut entries = config.topics.iter().filter(|topic| topic.overlaps(&topics));
+                let first = entries.find(|topic| topic.class == Class::Realtime || topic.covers(topics.as_str()));
+                if let Some(topic) = first.filter(|topic| topic.class == Class::Realtime) {
                     let message =
                         format!("the events of alert {name} must be stored, but topic `{}` is realtime", topic.name);
                     findings.conflict(&[&key], message);

@@ -21,7 +21,7 @@ settings! {
     /// Replication settings: the replicated topics and the nodes that store them.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Cluster: Default, Serialize {
-        /// Filters for the topics to replicate. Their events are logged and deduplicated regardless of priority.
+        /// Filters for the topics to replicate. Their events are always logged and deduplicated.
         pub topics: Vec<TopicFilter> => topic_filters();
         /// This host's id in `nodes`.
         pub node: Option<u64> => nullable(NODE);
@@ -154,7 +154,7 @@ pub(super) fn check(config: &Config, findings: &Findings) {
         findings.conflict(&["cluster.buffer_bytes", "limits.frame_bytes", "cluster.topics"], message);
     }
     for topic in topics {
-        let is_replicated = || cluster.topics.iter().any(|filter| filter.matches(topic.name.as_bytes()));
+        let is_replicated = || cluster.topics.iter().any(|filter| topic.overlaps(filter));
         let unsupported = match (topic.order, topic.window) {
             (TopicOrder::Strict, _) => "order: strict",
             (_, Some(window)) if window.is_on() => "windows",

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use eventstream_protocol::TopicFilter;
+use eventstream_text::topic::filter_warning;
 use eventstream_settings::{Kind, Text, Written, brackets, custom, list, scalar, text, text_with, word_or};
 
 use super::document::{Value, shown};
@@ -51,7 +52,14 @@ pub(super) fn ip_address(text: &str) -> Result<IpAddr, String> {
 }
 
 pub(super) fn topic_filter(text: &str) -> Result<TopicFilter, String> {
+    check_pattern(text)?;
     TopicFilter::parse(text).map_err(|why| format!("filter `{}`: {why}", shown(text)))
+}
+
+/// Rejects a topic or a filter that would not match the topics that it seems to.
+pub(super) fn check_pattern(text: &str) -> Result<(), String> {
+    let reserved = || text.starts_with("$esc/").then(|| format!("`{}` can never match an event", shown(text)));
+    filter_warning(text).or_else(reserved).map_or(Ok(()), Err)
 }
 
 pub(super) fn topic_filters() -> impl Kind<Vec<TopicFilter>> {

@@ -91,10 +91,9 @@ settings! {
         /// the window. The defaults cover about 17,000 ids per second.
         pub capacity: u32 = 1 << 20 => power_of_two(1024, 1 << 28, "ids");
         /// Classes whose events are deduplicated. A topic's own `dedup` setting takes precedence.
-        pub classes: Vec<Class> = vec![Class::Transactional] => list(3, "classes", CLASS).unique("");
-        /// Scope in which a client's event ids must be unique. global: across all topics. topic: within each topic, so
-        /// that a user cannot suppress events on topics that it may not publish to. null: global, with a warning if
-        /// there are users. Inputs have their own scope.
+        pub classes: Vec<Class> = vec![Class::Transactional, Class::Batch] => list(3, "classes", CLASS).unique("");
+        /// Scope in which a client's event ids must be unique. topic, or null: within each topic. global: across all
+        /// topics, so that one user can suppress another's events. Inputs have their own scope.
         pub scope: Option<DedupScope> => nullable(DedupScope::WORDS);
     }
 }
@@ -108,8 +107,8 @@ impl Dedup {
     /// Returns the scope in effect.
     pub fn id_scope(&self) -> Scope {
         match self.scope {
-            None | Some(DedupScope::Global) => Scope::Global,
-            Some(DedupScope::Topic) => Scope::Topic,
+            Some(DedupScope::Global) => Scope::Global,
+            None | Some(DedupScope::Topic) => Scope::Topic,
         }
     }
 }

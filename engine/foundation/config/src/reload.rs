@@ -81,7 +81,7 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
 fn new_id_scopes(old: &Config, new: &Config) -> Vec<String> {
     let is_known = |input: &Input| old.inputs.iter().any(|old| old.id.is_some() && old.topic == input.topic);
     let is_new = |input: &Input| input.id.is_some() && input.topic.as_str().contains('{') && !is_known(input);
-    let inputs = new.inputs.iter().enumerate().filter(|_| old.dedup.scope == Some(DedupScope::Topic));
+    let inputs = new.inputs.iter().enumerate().filter(|_| old.dedup.scope != Some(DedupScope::Global));
     let inputs = inputs.filter(|(_, input)| is_new(input) && old.cluster.replicates(input));
     inputs.map(|(index, _)| format!("inputs[{index}].id")).collect()
 }
@@ -95,10 +95,17 @@ pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
     let waits = |topic: &&Topic| topic.order == TopicOrder::Strict || old.window_of(topic).is_some();
     let mut waiting = old.topics.iter().filter(waits).peekable();
     waiting.peek()?;
-    let classes: HashMap<&str, Class> = new.topics.iter().map(|topic| (&*topic.name, topic.class)).collect();
+    let [old_classes, classes] =
+        [old, new].map(|it| HashMap::<_, Class>::from_iter(it.topics.iter().map(|topic| (&*topic.name, topic.class))));
+    let changed = Vec::from_iter(new.topics.iter().filter(|it| old_classes.get(&*it.name) != Some(&it.class)));
+    let filters = Vec::from_iter(new.topics.iter().filter(|topic| topic.is_filter()));
     waiting.find_map(|topic| {
         let Topic { name, class: from, order, .. } = topic;
-        let to = classes.get(&**name).filter(|to| *to != from)?;
+        let covering = classes.get(&**name).or_else(|| filters.iter().find(|it| it.covers(name)).map(|it| &it.class));
+        let to = covering.filter(|to| *to != from).or_else(|| {
+            let filter = topic.filter()?;
+            changed.iter().find(|it| it.class != *from && it.overlaps(&filter) && !it.covers(name)).map(|it| &it.class)
+        })?;
         let (has, without) = match order {
             TopicOrder::Strict => ("uses strict order", "order: relaxed"),
             TopicOrder::Relaxed => ("has windows", "window: {max_events: 1}"),

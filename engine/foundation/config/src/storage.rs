@@ -115,6 +115,11 @@ fn streams(policy: &StreamPolicy) -> impl Kind<Vec<Stream>> {
         if item.key("topics").items().next().is_none() {
             item.key("topics").error(NO_TOPICS);
         }
+        for (filter, item) in stream.topics.iter().zip(item.key("topics").items()) {
+            if let Some(Stream { name, .. }) = earlier.iter().find(|it| it.topics.iter().any(|it| it.covers(filter))) {
+                item.error(format!("`{filter}` can never match, because the earlier stream {name} takes all its topics"));
+            }
+        }
         if earlier.iter().any(|other| other.name == stream.name) {
             item.error(format!("stream {} is listed twice", stream.name));
         }

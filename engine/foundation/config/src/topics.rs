@@ -2,12 +2,15 @@
 
 use std::collections::{HashMap, HashSet};
 
+use eventstream_protocol::TopicFilter;
 use eventstream_settings::{
     Boolean, Item, Kind, Limit, Settings, Shape, Written, convert, list, optional, range, section, settings, string,
 };
 
+use super::Config;
 use super::batch::{Batch, Window};
 use super::document::{Value, shown};
+use super::kinds::{check_pattern, topic_filter};
 use super::words::{CLASS, Class, PRIORITY, Priority, TopicOrder};
 
 /// Maximum number of distinct window settings, including the defaults in `batch`. The limit exists because the
@@ -16,13 +19,15 @@ pub const WINDOWS_MAX: usize = 31;
 
 /// Maximum number of entries in the topic table.
 pub(crate) const TOPICS_MAX: usize = 1_000_000;
+/// Maximum number of filters among them. A new topic is compared with each.
+const FILTERS_MAX: usize = 256;
 
 settings! {
     /// Per-topic settings: a fixed class, and optional overrides for deduplication, ordering and windows.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Topic: Serialize {
-        /// Exact name of the topic, without wildcards.
-        pub name: Box<str> => string("the name of a topic"), if_missing("is missing; each entry needs a topic name");
+        /// A topic, or a filter such as `sensor/#`. The first entry that matches applies. Up to 256 can be filters.
+        pub name: Box<str> => string("a topic or a filter"), if_missing("is missing; each entry needs a topic name");
         /// The topic's class, either set directly or derived from its priority.
         pub class: Class = Class::Batch => convert(section(), ClassKeys::class, ClassKeys::of), flat;
         /// Whether to deduplicate the topic's events.
@@ -36,13 +41,58 @@ settings! {
     }
 }
 
+fn has_wildcard(name: &str) -> bool {
+    name.split('/').any(|level| level == "+" || level == "#")
+}
+
+impl Topic {
+    /// Returns whether the entry's name has a wildcard.
+    pub fn is_filter(&self) -> bool {
+        has_wildcard(&self.name)
+    }
+
+    /// Returns `None` if the entry names a single topic.
+    pub fn filter(&self) -> Option<TopicFilter> {
+        self.is_filter().then(|| TopicFilter::parse(&self.name).ok()).flatten()
+    }
+
+    /// Returns whether the entry matches a topic, or all topics of a filter.
+    pub fn covers(&self, pattern: &str) -> bool {
+        *self.name == *pattern || self.filter().is_some_and(|filter| covers(&filter, pattern))
+    }
+
+    /// Returns whether the entry matches any topic of `filter`.
+    pub fn overlaps(&self, filter: &TopicFilter) -> bool {
+        self.filter().map_or_else(|| filter.matches(self.name.as_bytes()), |own| own.intersection(filter).is_some())
+    }
+}
+
+fn covers(filter: &TopicFilter, pattern: &str) -> bool {
+    match has_wildcard(pattern) {
+        true => TopicFilter::parse(pattern).is_ok_and(|other| filter.covers(&other)),
+        false => filter.matches(pattern.as_bytes()),
+    }
+}
+
+impl Config {
+    /// Returns the class of an unlisted topic's event.
+    pub fn class_by(&self, priority: Priority) -> Class {
+        if self.storage.directory.is_some() { priority.stored_class() } else { priority.class() }
+    }
+
+    /// Returns the class of an event on a topic, or on most topics of a filter.
+    pub fn class_of(&self, pattern: &str, priority: Priority) -> Class {
+        self.topics.iter().find(|entry| entry.covers(pattern)).map_or(self.class_by(priority), |entry| entry.class)
+    }
+}
+
 settings! {
     /// The two ways to set a topic's class.
     #[derive(Clone)]
     struct ClassKeys {
         /// The topic's class. Exactly one of `class` and `priority` must be set.
         class: Option<Class> => optional(CLASS);
-        /// Selects the class that events of this priority have by default.
+        /// Selects a class by a priority: high and critical mean realtime, and low and medium transactional.
         priority: Option<Priority> => optional(PriorityKind);
     }
     then Self::check;
@@ -66,16 +116,28 @@ impl ClassKeys {
     }
 }
 
-/// Returns the kind of the `topics` list. Names longer than `topic_bytes` are rejected, because no valid event could
-/// match them.
+/// Returns the kind of the `topics` list. An entry that no valid event can reach is an error.
 pub(super) fn kind(topic_bytes: u16, batch: &Batch) -> impl Kind<Vec<Topic>> {
     let (mut lines, mut windows) = (HashMap::new(), HashSet::from([batch.window]));
+    let mut filters: Vec<TopicFilter> = Vec::new();
     let topic = section().with_defaults(Topic { window: Some(batch.window), ..Topic::initial() });
     list(TOPICS_MAX, "topics", topic).each(move |Topic { name, class, window, .. }, item, _| {
-        if let Err(message) = check_name(name, topic_bytes) {
-            item.key("name").error(message);
-        } else if let Some(first) = lines.insert(name.clone(), item.at.line) {
-            item.error(format!("topic `{}` is already listed on line {first}", shown(name)));
+        let filter = match has_wildcard(name) {
+            true => topic_filter(name).map(Some),
+            false => check_name(name, topic_bytes).and_then(|()| check_pattern(name)).map(|()| None),
+        };
+        match (filter, lines.insert(name.clone(), item.at.line), filters.iter().find(|it| covers(it, name))) {
+            (Err(message), ..) => item.key("name").error(message),
+            (_, Some(first), _) => item.error(format!("topic `{}` is already listed on line {first}", shown(name))),
+            (_, _, Some(earlier)) => item.error(format!(
+                "`{}` can never match, because `{}` comes before it and the first match wins; swap them",
+                shown(name),
+                shown(earlier.as_str())
+            )),
+            (Ok(Some(_)), ..) if filters.len() == FILTERS_MAX => {
+                item.error(format!("too many filters; {FILTERS_MAX} are allowed"));
+            }
+            (Ok(filter), ..) => filters.extend(filter),
         }
         window.take_if(|_| !item.has("window"));
         let Some(window) = *window else { return };
@@ -125,8 +187,8 @@ pub fn check_name(name: &str, topic_bytes: u16) -> Result<(), String> {
         ))
     } else if name.contains('\0') {
         Err(format!("topic `{shown}` contains a NUL byte"))
-    } else if name.split('/').any(|level| level == "+" || level == "#") {
-        Err(format!("topic `{shown}` contains a wildcard; each entry must name a single topic"))
+    } else if has_wildcard(name) {
+        Err(format!("topic `{shown}` contains a wildcard, but this key names a single topic"))
     } else if name.starts_with("$esc/") {
         Err(format!("topic `{shown}` starts with `$esc/`, which is reserved for the protocol"))
     } else {

@@ -4,29 +4,15 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use eventstream_decode::Plan;
-use eventstream_text::topic::{filter_warning, placeholder_in, star_warning};
+use eventstream_text::topic::star_warning;
 use eventstream_text::yaml;
 
 use super::access::OpenPort;
-use super::{Class, Config, Input, Keep, Position, Storage, Stream};
-
-/// Maximum number of warnings about patterns in topics and filters. Without a limit, a large topic table could produce a
-/// million warnings.
-const PATTERN_WARNINGS_MAX: usize = 10;
+use super::{Config, Input, Position, Storage};
 
 /// Formats a warning from the YAML reader, with its location.
 pub(super) fn located(file: &str, yaml::Error { at: Position { line, column }, message, .. }: &yaml::Error) -> String {
     format!("{file}:{line}:{column}: {message}")
-}
-
-fn exact_topic_warning(name: &str) -> Option<String> {
-    star_warning(name).map(|it| it + ", but this key takes one exact topic").or_else(|| {
-        let placeholder = yaml::shown(placeholder_in(name)?);
-        Some(format!(
-            "`{placeholder}` is not expanded here, so this entry's class, `order`, `dedup` and `window` apply to no \
-             topic of an input. List each topic by its exact name. For only a class, set the input's `priority`"
-        ))
-    })
 }
 
 impl Config {
@@ -36,7 +22,6 @@ impl Config {
         let mut warnings = self.ineffective_settings();
         warnings.extend(self.id_warnings());
         warnings.extend(self.shard_order_warning(self.layout.shards as usize));
-        warnings.extend(self.unstored_inputs());
         warnings.extend(self.filter_warnings());
         warnings.extend(self.unmatchable_elements());
         warnings.extend(self.table_warnings());
@@ -46,14 +31,6 @@ impl Config {
         warnings.extend(self.readable_tokens().into_iter().chain(self.broadcast_access_warnings()));
         warnings.extend(self.socket_buffer_warning());
         warnings.extend(self.unrestricted_udp_port().into_iter().chain(self.anonymous_admin_port()));
-        if self.access.is_on() && self.dedup.scope.is_none() {
-            warnings.push(format!(
-                "{} is set and dedup.scope is not, so a user can cause other users' events to be treated as \
-                 duplicates by publishing their ids first. Set `dedup.scope: topic`, or `dedup.scope: global` if \
-                 users trust each other",
-                self.places.of("access.users_file")
-            ));
-        }
         if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
             let place = self.places.of("cluster.nodes");
             warnings.push(format!(
@@ -80,27 +57,6 @@ impl Config {
             )
         };
         self.open_ports().into_iter().filter(|_| self.access.allow_anonymous.is_none()).map(warning).collect()
-    }
-
-    /// Warns about inputs whose priority keeps their events out of the log, unless their topics have an explicit class.
-    fn unstored_inputs(&self) -> Vec<String> {
-        let is_unstored = |input: &Input| {
-            let has_records = input.decoding.as_ref().is_none_or(|decoding| decoding.keep != Keep::None);
-            let records = has_records.then(|| input.topic.around_source(input.port(), &input.name).join("{source}"));
-            let rows = input.decoding.iter().flat_map(|decoding| &decoding.summaries).map(|it| it.topic.clone());
-            let is_listed = |name: String| !name.contains('{') && self.topics.iter().any(|topic| *topic.name == name);
-            input.priority.class() == Class::Realtime && !rows.chain(records).all(is_listed)
-        };
-        let warning = |(index, Input { name, priority, .. }): (usize, &Input)| {
-            format!(
-                "{}: the events of input {name} are not stored, and reach no bridge, because `{priority}` makes them \
-                 realtime. Use `medium` here and `low` for other inputs, or give a topic without placeholders a \
-                 class under `topics`",
-                self.places.of(&format!("inputs[{index}].priority"))
-            )
-        };
-        let inputs = self.inputs.iter().enumerate().filter(|_| self.storage.directory.is_some());
-        inputs.filter(|(_, input)| is_unstored(input)).map(warning).collect()
     }
 
     /// Returns warnings about the conditions of inputs that can never be true.
@@ -134,37 +90,12 @@ impl Config {
         warnings
     }
 
-    /// Returns warnings about a `*` or a placeholder that matches only itself.
-    fn false_patterns(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let mut add = |key: std::fmt::Arguments<'_>, warning: Option<String>| {
-            if let Some(warning) = warning.filter(|_| warnings.len() < PATTERN_WARNINGS_MAX) {
-                warnings.push(format!("{}: {warning}", self.places.of(&key.to_string())));
-            }
-        };
-        for (stream, Stream { topics, .. }) in self.storage.streams.iter().enumerate() {
-            for (index, filter) in topics.iter().enumerate() {
-                add(format_args!("storage.streams[{stream}].topics[{index}]"), filter_warning(filter.as_str()));
-            }
-        }
-        for (key, filters) in [("cluster.topics", &self.cluster.topics), ("dlq.omit_payloads", &self.dlq.omit_payloads)]
-        {
-            for (index, filter) in filters.iter().enumerate() {
-                add(format_args!("{key}[{index}]"), filter_warning(filter.as_str()));
-            }
-        }
-        for (index, buffer) in self.broadcast.iter().enumerate() {
-            add(format_args!("broadcast[{index}].filter"), filter_warning(buffer.filter.as_str()));
-        }
-        for (index, input) in self.inputs.iter().enumerate() {
-            let warning = star_warning(input.topic.as_str());
-            let warning = warning.map(|it| it + ", but this key takes placeholders such as {source}");
-            add(format_args!("inputs[{index}].topic"), warning);
-        }
-        for (index, topic) in self.topics.iter().enumerate() {
-            add(format_args!("topics[{index}].name"), exact_topic_warning(&topic.name));
-        }
-        warnings
+    /// Returns warnings about a `*` in an input's topic.
+    fn false_patterns(&self) -> impl Iterator<Item = String> {
+        self.inputs.iter().enumerate().filter_map(|(index, input)| {
+            let (warning, place) = (star_warning(input.topic.as_str())?, self.places.of(&format!("inputs[{index}].topic")));
+            Some(format!("{place}: {warning}, but this key takes placeholders such as {{source}}"))
+        })
     }
 
     /// Warns if the configuration restricts its clients or inputs, but any host can bypass that with native frames.

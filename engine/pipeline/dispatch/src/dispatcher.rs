@@ -137,12 +137,13 @@ impl Dispatcher {
             accounts,
             clock,
         } = spec;
-        let routes = Routes::new(&links, frames.clone(), dedup, topics.unnamed_window());
+        let mut routes = Routes::new(&links, frames.clone(), dedup, &topics);
         let pin_limits = Class::ALL.map(|class| {
             let parts = (Class::ALL.len() + 1) * routes.workers[class as usize].1.max(1);
             (0..frames.pool_count()).map(|pool| (frames.slots(pool as u8) / parts).max(1) as u32).collect()
         });
         let (table_version, table) = topics.load();
+        routes.matched.reset(&table);
         let router = Router {
             routes,
             table_version,

@@ -7,6 +7,7 @@ mod dead_letters;
 mod dispatcher;
 pub mod id_loader;
 mod link;
+mod matched_topics;
 mod pins;
 mod replicated;
 mod routes;
@@ -25,15 +26,16 @@ pub use dispatcher::{Dispatcher, DispatcherSpec};
 pub use link::{Link, LinkSpec};
 pub use replicated::ReplicatedRoute;
 pub use sampler::{Sampler, TrafficSample};
+pub use matched_topics::MATCHED_TOPICS_BYTES;
 pub use spill::SpillPool;
-pub use topic_table::{TopicEntry, TopicTable, TopicTableCell};
+pub use topic_table::{TopicEntry, TopicTable, TopicTableCell, UnlistedTopics};
 pub use windows::{WindowLimits, WindowProfiles};
 
 /// The bit layout of the *topic word*, a 32-bit value that contains a topic's number and flags. The dispatcher replaces
 /// an event's topic hash with this value before passing the event to a worker.
 ///
 /// Bits 0 to 23 contain the topic number. Configured topics keep their numbers across reloads. Other topics are hashed
-/// into [`UNNAMED_TOPICS`] shared numbers.
+/// into [`UNNAMED_TOPICS`] shared numbers, and so are those of each filter.
 pub mod topic_word {
     /// Deduplication is enabled for the topic or its class.
     pub const DEDUP: u32 = 1 << 31;
@@ -44,6 +46,8 @@ pub mod topic_word {
     /// Mask of the topic's [window profile](super::WindowProfiles) number. Zero means no window.
     pub const WINDOW: u32 = 0x1f << 24;
     pub const NUMBER: u32 = (1 << 24) - 1;
+    /// The bit of the number that keeps the topics of filters apart from others.
+    pub(crate) const FILTERED: u32 = 1 << 23;
 
     /// Returns the ordering key of a strictly ordered topic, or `None` for other topics.
     #[inline]

@@ -12,7 +12,8 @@ use eventstream_core::queue::picks::Picks;
 use eventstream_core::queue::spsc::Peek;
 
 use super::link::Link;
-use super::topic_table::{Record, TopicTable};
+use super::matched_topics::MatchedTopics;
+use super::topic_table::{Record, TopicMatch, TopicTable, TopicTableCell};
 use super::topic_word;
 
 /// Maximum number of events that are routed in one batch.
@@ -77,28 +78,35 @@ pub(super) struct Routes {
     unnamed: [Unnamed; 8],
     /// The index of each class's first link, and its number of links.
     pub workers: [(usize, usize); 3],
+    pub matched: MatchedTopics,
 }
 
 impl Routes {
-    /// Creates the routes. `dedup` (indexed by class) and `window` apply to unconfigured topics.
-    pub fn new(links: &[Link], frames: Frames, dedup: [bool; 3], window: u32) -> Self {
+    /// Creates the routes. `dedup` is indexed by class, and applies to unconfigured topics.
+    pub fn new(links: &[Link], frames: Frames, dedup: [bool; 3], topics: &TopicTableCell) -> Self {
+        let window = topics.unnamed_window();
         let workers = Class::ALL.map(|class| {
             let first = links.iter().position(|link| link.class() == class).unwrap_or(0);
             (first, links.iter().filter(|link| link.class() == class).count())
         });
         let unnamed = std::array::from_fn(|wire| {
-            let class = Priority::from_wire(wire as u8).class();
+            let class = topics.class_by(Priority::from_wire(wire as u8));
             let dedup = if dedup[class as usize] { topic_word::DEDUP } else { 0 };
             Unnamed { workers: workers[class as usize], flags: dedup | if class == Class::Batch { window } else { 0 } }
         });
-        Self { frames, unnamed, workers }
+        Self { frames, unnamed, workers, matched: MatchedTopics::default() }
     }
 
     /// Returns the destination of a single event.
     #[cold]
     #[inline(never)]
     pub fn of(&self, table: &TopicTable, event: &Event) -> Destination {
-        match table.find(event.topic(), || self.frames.view(event).topic_bytes()) {
+        self.by_match(event, table.find(event.topic(), || self.frames.view(event).topic_bytes()))
+    }
+
+    #[inline(always)]
+    fn by_match(&self, event: &Event, found: Option<TopicMatch>) -> Destination {
+        match found {
             Some(found) => self.in_class(event, found.class, found.word),
             None => self.by_priority(event),
         }
@@ -136,6 +144,9 @@ impl Routes {
             table.first_with(event.topic())
         };
         match record {
+            None if table.has_filters() => {
+                self.by_match(event, self.matched.find(table, event.topic(), self.frames.view(event).topic_bytes()))
+            }
             None => self.by_priority(event),
             Some(record) if table.has_name(record, self.frames.view(event).topic_bytes()) => {
                 self.in_class(event, record.class, record.word)
@@ -171,7 +182,7 @@ mod tests {
     use eventstream_core::memory::{FramePool, Peer, PoolSpec, Region, Releaser, Route};
 
     use super::*;
-    use crate::{TopicEntry, TopicTableCell};
+    use crate::{TopicEntry, UnlistedTopics};
 
     proptest::proptest! {
         #[test]
@@ -200,9 +211,9 @@ mod tests {
         let route = Route { shape: frame.shape, topic: frame.topic_hash, ..Route::default() };
         let event = pool.seal(slot, 1, 0, Peer::NONE).make(frame.offset, frame.length, route);
 
-        let routes = Routes::new(&[], frames.clone(), [false; 3], 0);
         let word = |entries| {
-            let (_, table) = TopicTableCell::new(entries, None, parser.clone()).load();
+            let topics = TopicTableCell::new(entries, UnlistedTopics::default(), parser.clone());
+            let (routes, (_, table)) = (Routes::new(&[], frames.clone(), [false; 3], &topics), topics.load());
             routes.look_up(&table, table.likely(event.topic()), &event).word
         };
         assert_eq!((word(&entries[..1]) & topic_word::NAMED, word(&entries)), (0, topic_word::NAMED | 1));

@@ -7,19 +7,32 @@
 //!
 //! With 100,000 topics, each lookup waits for one line from the L3 cache, so the dispatcher prefetches buckets.
 //! Separate hash and record arrays (two lines per event), a higher load factor and huge pages are no faster.
+//!
+//! Filters are tried in order if no name matches. That is the configuration's order, because it rejects a name that
+//! follows a filter for it. Each dispatcher [remembers](super::matched_topics) their results.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use eventstream_core::frame::{Class, ClassOf, Parser, Shape};
+use eventstream_core::frame::{Class, ClassOf, Parser, Priority, Shape, UNNAMED_TOPICS};
 use eventstream_core::memory::{CACHE_LINE_BYTES, Slab, prefetch};
+use eventstream_storage::TopicFilter;
 
 use super::topic_word;
 use super::windows::{WindowLimits, WindowProfiles};
 
-/// A configured topic.
+/// The rules for topics that match no entry.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct UnlistedTopics {
+    /// The window limits for batch events.
+    pub window: Option<WindowLimits>,
+    /// Whether the engine has a log, which then gets the events of every priority.
+    pub are_stored: bool,
+}
+
+/// A configured topic or filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicEntry {
     pub name: String,
@@ -94,6 +107,8 @@ pub struct TopicTable {
     len: usize,
     /// The remainders of names that are too long to store inline.
     tails: Box<[u8]>,
+    /// The filters. Their words lack the topic's part of the number.
+    filters: Vec<(TopicFilter, TopicMatch)>,
 }
 
 impl TopicTable {
@@ -106,7 +121,7 @@ impl TopicTable {
         windows: &HashMap<WindowLimits, u32>,
     ) -> Self {
         let buckets = Slab::from_fn(Self::bucket_count(entries.len()), |_| Bucket([Record::NONE; BUCKET]));
-        let mut table = Self { buckets, len: 0, tails: Box::default() };
+        let mut table = Self { buckets, len: 0, tails: Box::default(), filters: Vec::new() };
         let mut tails = Vec::new();
         for entry in entries {
             let next = numbers.len() as u32 & topic_word::NUMBER;
@@ -115,6 +130,13 @@ impl TopicTable {
             let window = entry.window.filter(|_| entry.class == Class::Batch);
             let window = window.and_then(|limits| windows.get(&limits)).copied().unwrap_or(0);
             let flags = window | flag(entry.dedup, topic_word::DEDUP) | flag(entry.strict, topic_word::STRICT);
+            if let Ok(filter) = TopicFilter::parse(&entry.name)
+                && filter.literal_prefix() != Some(&entry.name)
+            {
+                let word = flags | topic_word::FILTERED | (number.wrapping_mul(UNNAMED_TOPICS) & topic_word::NUMBER);
+                table.filters.push((filter, TopicMatch { class: entry.class, word }));
+                continue;
+            }
             let bytes = entry.name.as_bytes();
             let mut name = [0; NAME_BYTES];
             match name.get_mut(..bytes.len()) {
@@ -156,11 +178,16 @@ impl TopicTable {
     }
 
     pub fn len(&self) -> usize {
-        self.len
+        self.len + self.filters.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.len() == 0
+    }
+
+    #[inline]
+    pub(super) fn has_filters(&self) -> bool {
+        !self.filters.is_empty()
     }
 
     /// Returns whether the table is large enough to benefit from [`fetch`](Self::fetch).
@@ -187,14 +214,17 @@ impl TopicTable {
         }
     }
 
-    /// Looks up a topic. `topic` is only called if a record's hash matches.
+    /// Looks up a topic. `topic` is only called if a record's hash matches, or for the filters.
     #[inline]
     pub fn find<'a>(&self, hash: u32, topic: impl Fn() -> &'a [u8]) -> Option<TopicMatch> {
         let (before, after) = self.buckets.split_at(self.place(hash));
         let mut records =
             after.iter().chain(before).flat_map(|bucket| &bucket.0).take_while(|record| !record.is_empty());
-        let record = records.find(|record| record.hash == hash && self.has_name(record, topic()))?;
-        Some(TopicMatch { class: record.class, word: record.word })
+        if let Some(record) = records.find(|record| record.hash == hash && self.has_name(record, topic())) {
+            return Some(TopicMatch { class: record.class, word: record.word });
+        }
+        let (_, found) = self.filters.iter().find(|(filter, _)| filter.matches(topic()))?;
+        Some(TopicMatch { word: found.word | hash & (UNNAMED_TOPICS - 1), ..*found })
     }
 
     /// Returns the record that most likely matches this hash. This is branchless, so that many loads can be in flight
@@ -259,8 +289,7 @@ fn have_same_ends<const N: usize>(one: &[u8], other: &[u8]) -> bool {
 pub struct TopicTableCell {
     version: AtomicU64,
     windows: Arc<WindowProfiles>,
-    /// Window limits for unconfigured batch topics.
-    unnamed_window: Option<WindowLimits>,
+    unlisted: UnlistedTopics,
     has_realtime: Arc<AtomicBool>,
     current: ArcSwap<TopicTable>,
     control: std::sync::Mutex<ControlState>,
@@ -278,16 +307,16 @@ struct ControlState {
 }
 
 impl TopicTableCell {
-    /// Creates the first table. `unnamed_window` has the window limits for unconfigured batch topics.
-    pub fn new(entries: &[TopicEntry], unnamed_window: Option<WindowLimits>, parser: Parser) -> Arc<Self> {
+    /// Creates the first table.
+    pub fn new(entries: &[TopicEntry], unlisted: UnlistedTopics, parser: Parser) -> Arc<Self> {
         let (mut numbers, windows) = (HashMap::new(), WindowProfiles::default());
-        let assigned = windows.assign(wanted(unnamed_window, entries));
+        let assigned = windows.assign(wanted(unlisted.window, entries));
         let table = Arc::new(TopicTable::build(entries, &parser, &mut numbers, &assigned));
         let control = ControlState { parser, numbers, entries: entries.to_vec(), snapshots: vec![table.clone()] };
         Arc::new(Self {
             version: AtomicU64::new(0),
             windows: Arc::new(windows),
-            unnamed_window,
+            unlisted,
             has_realtime: Arc::new(has_realtime(entries).into()),
             current: ArcSwap::new(table),
             control: std::sync::Mutex::new(control),
@@ -303,7 +332,7 @@ impl TopicTableCell {
             return self.current.load().len();
         }
         *current = entries.to_vec();
-        let assigned = self.windows.assign(wanted(self.unnamed_window, entries));
+        let assigned = self.windows.assign(wanted(self.unlisted.window, entries));
         let table = Arc::new(TopicTable::build(entries, parser, numbers, &assigned));
         let count = table.len();
         snapshots.push(table.clone());
@@ -321,7 +350,7 @@ impl TopicTableCell {
 
     /// Returns the window profile for unconfigured batch topics, encoded as bits of a [`topic_word`].
     pub(super) fn unnamed_window(&self) -> u32 {
-        let wanted = self.unnamed_window;
+        let wanted = self.unlisted.window;
         // These limits are requested on every reload, so they always have a profile.
         wanted.and_then(|limits| self.windows.place_of(limits)).unwrap_or(0)
     }
@@ -344,7 +373,12 @@ impl TopicTableCell {
     /// Returns the class that a dispatcher would assign to an event with this topic and frame shape. Do not call this
     /// on the hot path, because the first call on each thread allocates memory.
     pub fn class_of(&self, hash: u32, shape: Shape, topic: &[u8]) -> Class {
-        self.current.load().find(hash, || topic).map_or_else(|| shape.priority().class(), |found| found.class)
+        self.current.load().find(hash, || topic).map_or_else(|| self.class_by(shape.priority()), |found| found.class)
+    }
+
+    /// Returns the class of an unlisted topic's event.
+    pub(super) fn class_by(&self, priority: Priority) -> Class {
+        if self.unlisted.are_stored { priority.stored_class() } else { priority.class() }
     }
 
     /// Returns [`class_of`](Self::class_of) as a callback for an ingest agent, compiled in this crate.
@@ -377,121 +411,4 @@ fn wanted(unnamed: Option<WindowLimits>, entries: &[TopicEntry]) -> impl Iterato
 }
 
 #[cfg(test)]
-mod tests {
-    use eventstream_core::frame::{Limits, Priority, Transport};
-
-    use super::*;
-
-    fn parser() -> Parser {
-        Parser::new(Limits { frame_bytes: 1 << 20, topic_bytes: 255 }, Transport::Tcp, Priority::Critical, 42)
-    }
-
-    fn entry(name: &str, class: Class) -> TopicEntry {
-        TopicEntry { name: name.into(), class, dedup: false, strict: false, window: None }
-    }
-
-    fn word_of(table: &TopicTable, name: &str) -> u32 {
-        table.find(parser().topic_hash(name.as_bytes()), || name.as_bytes()).expect("the topic is in the table").word
-    }
-
-    #[test]
-    fn finds_each_topic_and_no_other() {
-        let entries: Vec<_> = (0..10_000).map(|i| entry(&format!("t/{i}"), Class::ALL[i % 3])).collect();
-        let cell = TopicTableCell::new(&entries, None, parser());
-        let (_, table) = cell.load();
-        for (i, wanted) in entries.iter().enumerate() {
-            let name = wanted.name.as_bytes();
-            let found = table.find(parser().topic_hash(name), || name).unwrap();
-            assert_eq!((found.word & topic_word::NUMBER, found.class), (i as u32, wanted.class));
-            assert_eq!(table.first_with(parser().topic_hash(name)).map(|record| record.word), Some(found.word));
-        }
-        assert_eq!(table.find(parser().topic_hash(b"t/x"), || b"t/x"), None);
-        assert!(table.is_large() && table.first_with(parser().topic_hash(b"t/x")).is_none());
-        table.fetch([0, u32::MAX, parser().topic_hash(b"t/x")].into_iter());
-    }
-
-    #[test]
-    fn names_of_every_length_are_compared_to_their_end() {
-        let long: String = ('a'..='z').cycle().take(255).collect();
-        let entries: Vec<_> = (1..=255).map(|length| entry(&long[..length], Class::Batch)).collect();
-        let cell = TopicTableCell::new(&entries, None, parser());
-        let (_, table) = cell.load();
-        for (index, entry) in entries.iter().enumerate() {
-            let (name, hash) = (entry.name.as_bytes(), parser().topic_hash(entry.name.as_bytes()));
-            assert_eq!(table.find(hash, || name).map(|found| found.word & topic_word::NUMBER), Some(index as u32));
-            for differs in 0..name.len() {
-                let mut other = name.to_vec();
-                other[differs] ^= 1;
-                assert_eq!(table.find(hash, || &other), None, "byte {differs} of {}", name.len());
-            }
-        }
-    }
-
-    #[test]
-    fn equal_hashes_are_not_equal_topics() {
-        let cell = TopicTableCell::new(&[entry("a", Class::Batch)], None, parser());
-        let (_, table) = cell.load();
-        assert_eq!(table.find(parser().topic_hash(b"a"), || b"b"), None);
-    }
-
-    #[test]
-    fn colliding_topics_are_found_across_buckets_and_wraparound() {
-        let mut table = TopicTable::build(&[], &parser(), &mut HashMap::new(), &HashMap::new());
-        let names = *b"abcde";
-        for (number, first) in (1..).zip(names) {
-            let mut name = [0; NAME_BYTES];
-            name[0] = first;
-            let word = topic_word::NAMED | number;
-            table.insert(Record { hash: u32::MAX, word, length: 1, class: Class::Batch, name });
-        }
-        for (number, name) in (1..).zip(&names) {
-            let found = table.find(u32::MAX, || std::slice::from_ref(name));
-            assert_eq!(found.map(|found| found.word & topic_word::NUMBER), Some(number));
-        }
-        assert_eq!(table.find(u32::MAX, || b"f"), None);
-        assert_eq!(table.find(0, || b"a"), None, "hash zero must not match an empty record");
-    }
-
-    #[test]
-    fn a_topic_word_has_the_options_of_its_entry() {
-        let entries = [(false, false), (true, false), (false, true), (true, true)];
-        let entries = entries.map(|(dedup, strict)| TopicEntry { dedup, strict, ..entry("t", Class::Batch) });
-        let named = entries.map(|entry| TopicEntry { name: format!("{entry:?}"), ..entry });
-        let (_, table) = TopicTableCell::new(&named, None, parser()).load();
-        for (index, entry) in named.iter().enumerate() {
-            let word = word_of(&table, &entry.name);
-            let actual = [topic_word::DEDUP, topic_word::STRICT, topic_word::NAMED].map(|flag| word & flag != 0);
-            assert_eq!(actual, [entry.dedup, entry.strict, true]);
-            assert_eq!(topic_word::strict_key(word), entry.strict.then_some(index as u32));
-        }
-    }
-
-    #[test]
-    fn batch_topics_keep_their_window_numbers_over_reloads() {
-        let limits = |max_events| Some(WindowLimits { max_events, max_bytes: 1 << 20, max_ns: 1 });
-        let windowed = |name, class, max_events| TopicEntry { window: limits(max_events), ..entry(name, class) };
-        let entries =
-            [windowed("a", Class::Batch, 10), windowed("b", Class::Transactional, 10), entry("c", Class::Batch)];
-        let cell = TopicTableCell::new(&entries, limits(20), parser());
-        let actual = |cell: &TopicTableCell, name| cell.windows().limits(word_of(&cell.load().1, name));
-        assert_eq!(["a", "b", "c"].map(|name| actual(&cell, name)), [limits(10), None, None]);
-        assert_eq!(cell.windows().limits(cell.unnamed_window()), limits(20));
-        cell.publish(&[windowed("d", Class::Batch, 30), windowed("a", Class::Batch, 20)]);
-        assert_eq!(["d", "a"].map(|name| actual(&cell, name)), [limits(30), limits(20)]);
-        assert_eq!(cell.windows().limits(cell.unnamed_window()), limits(20));
-    }
-
-    #[test]
-    fn numbers_outlive_a_reload_and_old_tables_do_not() {
-        let cell = TopicTableCell::new(&[entry("a", Class::Batch), entry("b", Class::Batch)], None, parser());
-        let (version, old) = cell.load();
-        cell.publish(&[entry("b", Class::Realtime)]);
-        assert!(cell.newer_than(version));
-        let (_, new) = cell.load();
-        let found = new.find(parser().topic_hash(b"b"), || b"b").unwrap();
-        assert_eq!((found.word & topic_word::NUMBER, found.class), (1, Class::Realtime));
-        assert_eq!(cell.retire(), 2, "a dispatcher still holds the old table");
-        drop(old);
-        assert_eq!(cell.retire(), 1);
-    }
-}
+mod tests;

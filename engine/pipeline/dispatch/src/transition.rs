@@ -28,6 +28,7 @@ impl Router {
         self.backlog.iter_mut().for_each(|backlog| backlog.mark_outdated(&self.links));
         let (version, table) = self.topics.load();
         self.table_version = version;
+        self.routes.matched.reset(&table);
         self.transition = Some(Transition { previous: std::mem::replace(current, table), barriers });
     }
 

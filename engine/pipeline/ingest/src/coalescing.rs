@@ -212,6 +212,8 @@ pub(super) struct RealtimeSampler {
     class_of: Option<ClassOf>,
     /// Whether any configured topic is realtime, if that is known.
     has_realtime_topics: Option<Arc<AtomicBool>>,
+    /// Whether the engine stores the events of unlisted topics.
+    is_stored: bool,
     samples_left: usize,
     has_found: bool,
 }
@@ -233,6 +235,12 @@ impl RealtimeSampler {
         self.samples_left > 0
     }
 
+    /// Returns the class of an unlisted topic's event.
+    #[inline]
+    pub fn class_by(&self, priority: Priority) -> Class {
+        if self.is_stored { priority.stored_class() } else { priority.class() }
+    }
+
     /// Returns the class of a frame, whose offset is relative to `bytes`.
     pub fn class_of(&self, bytes: &[u8], frame: &ParsedFrame) -> Option<Class> {
         let body = bytes.get(frame.offset as usize..(frame.offset + frame.length) as usize)?;
@@ -246,8 +254,9 @@ impl RealtimeSampler {
         let sampled = &frames[..frames.len().min(self.samples_left)];
         let has_topics = self.has_topics();
         let mut candidates =
-            sampled.iter().filter(|frame| has_topics || frame.shape.priority().class() == Class::Realtime);
-        self.has_found |= candidates.any(|frame| self.class_of(bytes, frame) == Some(Class::Realtime));
+            sampled.iter().filter(|frame| has_topics || self.class_by(frame.shape.priority()) == Class::Realtime);
+        let has_realtime = candidates.any(|frame| self.class_of(bytes, frame) == Some(Class::Realtime));
+        self.has_found |= has_realtime;
         self.samples_left = if self.has_found { 0 } else { self.samples_left - sampled.len() };
     }
 }
@@ -262,12 +271,13 @@ impl Intake {
 
     /// Returns whether an event with this priority can be realtime.
     pub fn may_be_realtime(&self, priority: Priority) -> bool {
-        priority.class() == Class::Realtime || self.realtime.has_topics()
+        self.realtime.class_by(priority) == Class::Realtime || self.realtime.has_topics()
     }
 
     /// Saves most class lookups while no configured topic is realtime. Call this after [`Self::with_coalescing`].
-    pub fn with_realtime_topics(mut self, has_any: Arc<AtomicBool>) -> Self {
-        self.realtime.has_realtime_topics = Some(has_any);
+    /// If the engine `is_stored`, no other topic is realtime either.
+    pub fn with_realtime_topics(mut self, has_any: Arc<AtomicBool>, is_stored: bool) -> Self {
+        (self.realtime.has_realtime_topics, self.realtime.is_stored) = (Some(has_any), is_stored);
         self
     }
 }

@@ -203,8 +203,13 @@ impl Catalog {
 
 /// Returns filters for the topics that the configuration keeps out of the log, each with the cause.
 fn unstored_topics(config: &Config) -> Vec<(TopicFilter, &'static str)> {
-    let realtime = config.topics.iter().filter(|topic| !is_logged(topic.class));
-    let mut patterns: Vec<_> = realtime.map(|topic| (topic.name.to_string(), Unstored::Realtime)).collect();
+    let has_exception = |index: usize, filter: TopicFilter| {
+        config.topics[..index].iter().any(|earlier| is_logged(earlier.class) && earlier.overlaps(&filter))
+    };
+    let realtime = config.topics.iter().enumerate().filter(|(index, topic)| {
+        !is_logged(topic.class) && !topic.filter().is_some_and(|filter| has_exception(*index, filter))
+    });
+    let mut patterns: Vec<_> = realtime.map(|(_, topic)| (topic.name.to_string(), Unstored::Realtime)).collect();
     for input in &config.inputs {
         let expand = |template: &str| filter_of(input, template);
         let decoding = input.decoding.as_ref();
@@ -212,15 +217,6 @@ fn unstored_topics(config: &Config) -> Vec<(TopicFilter, &'static str)> {
         // `{input}` is the default topic with `keep: none`, so the operator does not expect events on it.
         if keeps_none && input.topic.as_str() != "{input}" {
             patterns.push((expand(input.topic.as_str()), Unstored::KeepsNone));
-        }
-        if !is_logged(input.priority.class()) {
-            let summaries = decoding.into_iter().flat_map(|decoding| &decoding.summaries);
-            let topics = summaries.map(|summary| &*summary.topic).chain((!keeps_none).then(|| input.topic.as_str()));
-            // An entry in `topics` overrides the input's priority.
-            let is_listed = |pattern: &String| config.topics.iter().any(|topic| *topic.name == **pattern);
-            patterns.extend(
-                topics.map(expand).filter(|pattern| !is_listed(pattern)).map(|pattern| (pattern, Unstored::Realtime)),
-            );
         }
     }
     let filters = patterns.into_iter().filter_map(|(pattern, cause)| Some((TopicFilter::parse(&pattern).ok()?, cause)));

@@ -20,7 +20,7 @@ mod sending;
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -124,6 +124,8 @@ pub struct DeliveryAgent {
     memory: MemoryUse,
     /// Replaces [`CLOSE_TIMEOUT_NS`] once it is set.
     close_timeout: Arc<OnceLock<Duration>>,
+    /// Whether any topic is listed as realtime. `None` if other topics can be realtime too.
+    has_realtime_topics: Option<Arc<AtomicBool>>,
 }
 
 impl DeliveryAgent {
@@ -156,6 +158,7 @@ impl DeliveryAgent {
             scratch: Rendered::default(),
             memory: MemoryUse::default(),
             close_timeout: Arc::default(),
+            has_realtime_topics: None,
         })
     }
 
@@ -163,6 +166,11 @@ impl DeliveryAgent {
     pub fn with_close_timeout_of(mut self, link: Option<&super::SubscriptionLink>) -> Self {
         self.close_timeout = link.map(|link| link.close_timeout.clone()).unwrap_or_default();
         self
+    }
+
+    /// Refuses subscriptions to only the realtime class while no topic has it.
+    pub fn with_realtime_topics(self, has_realtime_topics: Option<Arc<AtomicBool>>) -> Self {
+        Self { has_realtime_topics, ..self }
     }
 
     /// Makes the thread poll while it delivers live events, which saves each of them a wakeup.

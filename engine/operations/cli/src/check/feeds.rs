@@ -65,7 +65,7 @@ impl<'a> Feed<'a> {
     pub fn of_input(config: &Config, input: &'a Input) -> Vec<Self> {
         let feed = |description: String, topic: &str, priority: Priority, schema| {
             let pattern = pattern(topic, input);
-            let class = config.topics.iter().find(|it| *it.name == pattern).map_or(priority.class(), |it| it.class);
+            let class = config.class_of(&pattern, priority);
             let is_stored = config.storage.directory.is_some() && class != Class::Realtime;
             Self {
                 input,

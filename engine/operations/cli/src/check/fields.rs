@@ -31,7 +31,7 @@ pub(crate) fn feeds_of<'a>(
 ) -> Result<Vec<&'a Feed<'a>>, String> {
     let Ok(parsed) = TopicFilter::parse(filter) else { return Ok(Vec::new()) };
     let mut listed =
-        config.topics.iter().filter(|it| it.class != Class::Realtime && parsed.matches(it.name.as_bytes()));
+        config.topics.iter().filter(|it| it.class != Class::Realtime && it.overlaps(&parsed));
     if listed.any(|topic| !all.iter().any(|feed| feed.is_stored && feed.reaches(&topic.name))) {
         return Ok(Vec::new());
     }

@@ -51,17 +51,17 @@ struct Load {
 impl Load {
     fn of(config: &Config, nic: &Nic) -> Self {
         let inputs = || config.inputs.iter().filter(|input| input.udp_port.is_some());
-        inputs().filter_map(Self::decoded).max_by_key(|load| load.ingest_ns).unwrap_or_else(|| Self {
+        inputs().filter_map(|input| Self::decoded(config, input)).max_by_key(|load| load.ingest_ns).unwrap_or_else(|| Self {
             description: "one small event per datagram".into(),
             kernel_ns: KERNEL_NS,
             ingest_ns: if nic.queues.is_empty() { SOCKET_NS } else { XDP_NS },
             log_ns: LOG_NS,
             kept: 1.0,
-            class: inputs().next().map_or(Priority::Medium, |input| input.priority).class(),
+            class: config.class_by(inputs().next().map_or(Priority::Medium, |input| input.priority)),
         })
     }
 
-    fn decoded(input: &Input) -> Option<Self> {
+    fn decoded(config: &Config, input: &Input) -> Option<Self> {
         let decoding = input.decoding.as_ref()?;
         let kept = match decoding.keep {
             keep if decoding.decode.only_aggregates(keep) => 0.0,
@@ -82,7 +82,7 @@ impl Load {
             ingest_ns,
             log_ns,
             kept,
-            class: input.priority.class(),
+            class: config.class_by(input.priority),
         })
     }
 

@@ -42,10 +42,10 @@ impl<'a> Events<'a> {
         }
         self.note(|| format!("  topic {topic}"))?;
         self.note(|| format!("  payload {}", escaped(payload)))?;
-        let class = self.config.topics.iter().find(|it| *it.name == *topic).map_or(priority.class(), |it| it.class);
+        let class = self.config.class_of(&topic, priority);
         if class == Class::Realtime || self.config.storage.directory.is_none() {
-            let reason =
-                if class == Class::Realtime { "its class is realtime" } else { "storage.directory is not set" };
+            let has_log = self.config.storage.directory.is_some();
+            let reason = if has_log { "its class is realtime" } else { "storage.directory is not set" };
             return self.note(|| format!("  not stored, and sent to no bridge: {reason}"));
         }
         let (time_ns, priority, is_batch) = (time_ns as u64, priority as u8, class == Class::Batch);

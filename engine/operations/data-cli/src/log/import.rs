@@ -334,7 +334,7 @@ fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sinks: &mut Sinks
                 Ok(StreamStep::Incomplete(_)) => break,
                 Ok(StreamStep::Frame(frame)) => {
                     let (whole, after) = rest.split_at(LENGTH_BYTES + frame.length as usize);
-                    let class = class.unwrap_or_else(|| frame.shape.priority().class());
+                    let class = class.unwrap_or_else(|| frame.shape.priority().stored_class());
                     sinks.take(None, &Record::event(unix_now(), class, whole), false)?;
                     rest = after;
                 }

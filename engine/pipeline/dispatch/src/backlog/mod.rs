@@ -5,8 +5,8 @@
 //! - **In**: events whose link is full. **Out**: the same events, as the link drains.
 //! - **Overload**: links that compete for the event log or for a thread form one [`Bottleneck`], which selects the
 //!   events to shed. The memory limit, the log and the cluster are [shared](SharedBacklog) with other dispatchers.
-//! - **Invariant**: a link's datagram events stay in order, except that a critical event overtakes those of other topics
-//!   and senders. Events from TCP never enter the backlog.
+//! - **Invariant**: a link's datagram events stay in order, except that a critical or high event overtakes less urgent
+//!   ones of other topics and senders. Events from TCP never enter the backlog.
 
 mod bottleneck;
 mod pages;
@@ -39,9 +39,11 @@ const TICK_NS: Nanos = 1_000_000;
 const LOG_WAIT_NS: Nanos = 2_000_000_000;
 /// Time for which a stall is still reported, so that the thresholds ignore the backlog that it leaves.
 const STALL_AFTERMATH_NS: Nanos = 1_000_000_000;
+/// Number of queues of each link: for critical events, for high ones, and for the rest.
+const LANES: usize = 3;
 
 /// Returns a hash that is equal for events whose order must be kept: those on one link with the same topic, input and
-/// sender, or only the same topic if it is strictly ordered. A collision makes a critical event wait, so each input has
+/// sender, or only the same topic if it is strictly ordered. A collision makes an urgent event wait, so each input has
 /// its own range of keys, and the native port has the upper half.
 #[inline]
 fn order_key(event: &Event, to: Destination, origin: (Peer, u8)) -> u16 {
@@ -85,11 +87,11 @@ struct LinkBacklog {
 
 pub(super) struct Backlog {
     spec: BacklogSpec,
-    /// Two queues for each link, the first for critical events. The last queue has the events of topics that a reload
+    /// The [`LANES`] of each link, most urgent first. The last queue has the events of topics that a reload
     /// has moved to another link, until their earlier events have completed.
     queues: Box<[Queue]>,
-    /// Number of events in the queues for non-critical events, by order key.
-    key_counts: Box<[u32]>,
+    /// Number of events in each lane after the first, by order key.
+    key_counts: Box<[[u32; LANES - 1]]>,
     links: Box<[LinkBacklog]>,
     /// One for each link, of which only the first of each thread is used, and a last one for the event log.
     bottlenecks: Box<[Bottleneck]>,
@@ -127,8 +129,8 @@ impl Backlog {
             _ => Arc::default(),
         };
         Self {
-            queues: (0..=2 * links.len()).map(|_| Queue::new(&spec.pool)).collect(),
-            key_counts: vec![0; 1 << u16::BITS].into(),
+            queues: (0..=LANES * links.len()).map(|_| Queue::new(&spec.pool)).collect(),
+            key_counts: vec![[0; LANES - 1]; 1 << u16::BITS].into(),
             links: (0..links.len()).map(of_link).collect(),
             bottlenecks: (0..=links.len()).map(|index| Bottleneck::new(spec.burst_ns, totals(index))).collect(),
             len: 0,
@@ -143,18 +145,27 @@ impl Backlog {
 
     #[inline]
     fn queue_of(&self, event: &Event, target: Target) -> usize {
-        let overtakes = event.shape().priority() == Priority::Critical && self.key_counts[usize::from(target.key)] == 0;
-        if target.has_moved() { self.moved_queue() } else { 2 * target.to.link as usize + usize::from(!overtakes) }
+        let lane = match (event.shape().priority(), self.key_counts[usize::from(target.key)]) {
+            (Priority::Critical, [0, 0]) => 0,
+            (Priority::Critical | Priority::High, [_, 0]) => 1,
+            _ => 2,
+        };
+        if target.has_moved() { self.moved_queue() } else { LANES * target.to.link as usize + lane }
+    }
+
+    #[inline]
+    fn key_count(&mut self, queue: usize, target: Target) -> Option<&mut u32> {
+        Some(&mut self.key_counts[usize::from(target.key)][(queue % LANES).checked_sub(1)?])
     }
 
     fn moved_queue(&self) -> usize {
         self.queues.len() - 1
     }
 
-    /// Returns whether `queue` is a link's second one, and the first has events that must go before it.
+    /// Returns whether a more urgent lane of the same link has events that must go before those of `queue`.
     #[inline]
-    fn yields_to_critical(&self, queue: usize) -> bool {
-        queue % 2 == 1 && self.queues[queue - 1].len > 0
+    fn yields_to_urgent(&self, queue: usize) -> bool {
+        self.queues[queue - queue % LANES..queue].iter().any(|queue| queue.len > 0)
     }
 
     #[inline]
@@ -182,7 +193,7 @@ impl Backlog {
     #[inline]
     fn may_bypass(&mut self, queue: usize, link_index: u32, link: &Link) -> bool {
         self.queues[queue].len == 0
-            && !self.yields_to_critical(queue)
+            && !self.yields_to_urgent(queue)
             && !(self.bottleneck(link_index).is_standing() && link.pins(self.spec.pool.index()) > 0)
     }
 
@@ -194,7 +205,7 @@ impl Backlog {
         }
         let (priority, bytes) = (event.shape().priority() as usize, record_bytes(event));
         self.len += event.count();
-        self.key_counts[usize::from(target.key)] += queue as u32 % 2;
+        self.key_count(queue, target).into_iter().for_each(|count| *count += 1);
         self.links[target.previous_link as usize].moved_count += u64::from(target.has_moved()) * event.count();
         self.links[target.previous_link as usize].levels[priority] += bytes;
         let bottleneck = self.bottleneck(target.previous_link);
@@ -209,7 +220,7 @@ impl Backlog {
         let event = self.queues[queue].pop(&mut self.spec.pool)?;
         let (priority, bytes) = (event.shape().priority() as usize, record_bytes(&event));
         self.len -= event.count();
-        self.key_counts[usize::from(target.key)] -= queue as u32 % 2;
+        self.key_count(queue, target).into_iter().for_each(|count| *count -= 1);
         self.links[target.previous_link as usize].moved_count -= u64::from(target.has_moved()) * event.count();
         self.links[target.previous_link as usize].levels[priority] -= bytes;
         self.bottleneck(target.previous_link).levels[priority] -= bytes;
@@ -225,7 +236,7 @@ impl Backlog {
     /// Returns whether a link has yet to complete datagram events that were routed with the previous topic table.
     fn has_outdated(&self, index: usize, link: &Link) -> bool {
         link.completed() < self.links[index].barrier
-            || self.queues[2 * index..][..2].iter().any(|queue| queue.outdated > 0)
+            || self.queues[LANES * index..][..LANES].iter().any(|queue| queue.outdated > 0)
     }
 
     /// Returns whether the events of topics that have moved away from a link must wait.

@@ -11,7 +11,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason, LostReason};
 
 use super::queue::{Target, record_bytes};
-use super::{Backlog, BacklogSpec, SharedBacklog, TICK_NS, order_key};
+use super::{Backlog, BacklogSpec, LANES, SharedBacklog, TICK_NS, order_key};
 use crate::dispatcher::{Dispatcher, Router};
 use crate::link::AdmissionPriority;
 use crate::routes::Destination;
@@ -134,12 +134,12 @@ impl Router {
     fn drain_one(&mut self, backlog: &mut Backlog, queue: usize) -> Option<()> {
         let target = backlog.queues[queue].target(&backlog.spec.pool)?;
         let (to, index, previous) = (target.to, target.to.link as usize, target.previous_link as usize);
-        if backlog.yields_to_critical(queue)
+        if backlog.yields_to_urgent(queue)
             || (target.has_moved() && backlog.has_outdated(previous, &self.links[previous]))
         {
             return None;
         }
-        let is_critical = queue == 2 * index;
+        let is_critical = queue == LANES * index;
         let priority = if is_critical { AdmissionPriority::Critical } else { AdmissionPriority::Lossy };
         let link = &mut self.links[index];
         let pin_limit = backlog.pin_limit + u32::from(is_critical) * backlog.pin_limit.div_ceil(4);

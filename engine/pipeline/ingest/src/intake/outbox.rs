@@ -120,7 +120,7 @@ impl Intake {
                 let route = Route { shape: frame.shape, topic: frame.topic_hash, connection: 0, arrival_delta_ns: 0 };
                 let event = self.pool.seal(slot, 1, now, batch.peer).make(frame.offset, frame.length, route);
                 dead_letters.explain(reason.name());
-                let details = (frame.shape.priority().class(), DeadLetterReason::Rejected, None);
+                let details = (self.realtime.class_by(frame.shape.priority()), DeadLetterReason::Rejected, None);
                 let is_lost =
                     matches!(dead_letters.send(event, details, now, sample_counters, releaser), Sent::Lost(..));
                 input.dead_lettered.fetch_add(u64::from(!is_lost), Ordering::Relaxed);

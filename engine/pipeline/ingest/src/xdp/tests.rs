@@ -335,7 +335,7 @@ fn a_realtime_event_on_the_fast_path_stops_the_coalescing() {
         bench.backend = bench.backend.coalescing();
         bench.backend.coalescer = Coalescer::for_ring(4096);
         let has_any = Arc::new(has_realtime_topics.into());
-        bench.intake = bench.intake.with_coalescing(1_000_000, class_of, None).with_realtime_topics(has_any);
+        bench.intake = bench.intake.with_coalescing(1_000_000, class_of, None).with_realtime_topics(has_any, false);
         bench.backend.housekeeping(&mut bench.intake, 0);
         bench.step();
         // Returns whether the next read is delayed, after 20 packets in one measurement window.

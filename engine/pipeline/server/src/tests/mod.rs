@@ -130,7 +130,7 @@ impl Setup {
         let parser = Parser::new(limits, Transport::Tcp, Priority::Critical, 7);
         let intake = Intake::new(IntakeSpec { pool, queue: queues.remove(0), parser, waker: None })
             .with_coalescing(self.coalesce_ns, Box::new(class_of), None)
-            .with_realtime_topics(Arc::default());
+            .with_realtime_topics(Arc::default(), false);
         (backend, intake, events, frames, acks)
     }
 

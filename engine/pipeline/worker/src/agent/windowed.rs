@@ -227,7 +227,7 @@ mod tests {
         let window = Some(WindowLimits { max_events: 3, max_bytes: 1000, max_ns: 1000 });
         let entry = TopicEntry { name: "t".into(), class: Class::Batch, dedup: false, strict: false, window };
         let hash = parser.topic_hash(b"t");
-        let table = TopicTableCell::new(&[entry], None, parser);
+        let table = TopicTableCell::new(&[entry], Default::default(), parser);
         let word = table.load().1.find(hash, || b"t").unwrap().word;
         (table, word)
     }

@@ -2,6 +2,7 @@
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use eventstream_core::tcp_info::since_last_ack;
@@ -181,6 +182,12 @@ impl DeliveryAgent {
             let message = "this engine has no event log (storage.directory is not set), so subscriptions \
                 can only receive live events and cannot specify a stream";
             return Err(Refusal::new("no_log", message));
+        }
+        let lacks_realtime = self.has_realtime_topics.as_ref().is_some_and(|has_any| !has_any.load(Ordering::Relaxed));
+        if lacks_realtime && !wants_logged(classes) {
+            let message = "no topic is realtime, so this subscription would receive nothing; remove its class, or list \
+                the topics with `class: realtime` under `topics`";
+            return Err(Refusal::new("no_realtime_topics", message));
         }
         let follows = has_log && wants_logged(classes);
         let (payload_filter, tags_streams) = (asked.payload_filter.clone(), asked.resume.is_some());

@@ -9,7 +9,7 @@ use eventstream_core::runtime::agent::Agent;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{IdleStrategy, RunnerHandle, RunnerSpec, Shutdown};
-use eventstream_dispatch::TopicTableCell;
+use eventstream_dispatch::{TopicTableCell, UnlistedTopics};
 use eventstream_storage::LingerDeadline;
 
 use super::topics::{limits, topic_entries};
@@ -100,12 +100,13 @@ impl<'a> Context<'a> {
             data_runners.push(runner);
         }
         agents.sort_by_key(|agent| (agent.role, agent.index));
-        let default_window = Some(config.batch.window).filter(Window::is_on).map(limits);
+        let window = Some(config.batch.window).filter(Window::is_on).map(limits);
+        let unlisted = UnlistedTopics { window, are_stored: config.storage.directory.is_some() };
         let parser = Parser::new(frame_limits(config), Transport::Tcp, Priority::Critical, run.hash_seed);
         Ok(Self {
             config,
             run,
-            topics: TopicTableCell::new(&topic_entries(config), default_window, parser),
+            topics: TopicTableCell::new(&topic_entries(config), unlisted, parser),
             follower_count: Arc::default(),
             shutdown: Shutdown::default(),
             agents,

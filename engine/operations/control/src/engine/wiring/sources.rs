@@ -242,7 +242,7 @@ impl Sources<'_> {
             let log = linger::log_wait(context, agent).filter(|_| is_only_logged);
             intake = intake
                 .with_coalescing(agent.coalescing_ns, context.topics.classifier(), log)
-                .with_realtime_topics(context.topics.has_realtime());
+                .with_realtime_topics(context.topics.has_realtime(), config.storage.directory.is_some());
             if agent.role != Role::Tcp {
                 intake = for_datagrams(context, assembly, agent, intake);
             }

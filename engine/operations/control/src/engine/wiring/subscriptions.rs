@@ -109,6 +109,7 @@ impl Subscribing {
         })
         .map_err(EngineError)?
         .with_close_timeout_of(link)
+        .with_realtime_topics(context.config.storage.directory.as_ref().map(|_| context.topics.has_realtime()))
         .spinning(context.run.plan.has_spinning_delivery())
         .with_searches(searches, context.delivery_runner.waker.clone());
         assembly.observers.blocks.push(sender.counters().block());

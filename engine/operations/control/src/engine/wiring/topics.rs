@@ -62,8 +62,10 @@ pub(crate) fn claiming(config: &Config) -> [bool; 3] {
     // An input with ids is always deduplicated, regardless of the class of its topics.
     for input in config.inputs.iter().filter(|input| input.id.is_some()) {
         let topics = input.topics();
-        claiming[input.priority.class() as usize] = true;
-        let named = config.topics.iter().filter(|topic| topics.may_have(topic.name.as_bytes()));
+        claiming[config.class_by(input.priority) as usize] = true;
+        let named = config.topics.iter().filter(|topic| {
+            topic.filter().map_or_else(|| topics.may_have(topic.name.as_bytes()), |filter| topics.may_match(&filter))
+        });
         named.for_each(|topic| claiming[topic.class as usize] = true);
     }
     claiming
