@@ -86,7 +86,7 @@ pub struct ConnectionCounts {
 #[serde(default)]
 pub struct SavedDedup {
     /// The key of the topic hash, if ids were scoped to their topic.
-    pub secret: Option<[u64; 2]>,
+    pub topic_secret: Option<[u64; 2]>,
     /// The settings that determine which ids the table holds, in a form that is only compared.
     pub settings: String,
 }

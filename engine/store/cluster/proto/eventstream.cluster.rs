@@ -273,6 +273,9 @@ pub struct Hello {
     /// Always set. A leader of 0.5.0 writes receipts only if every member sets it; see format/receipts.rs.
     #[prost(bool, tag = "8")]
     pub supports_receipts: bool,
+    /// The scope of event ids. Between nodes that both send it, it replaces `dedup.scope` in `settings`.
+    #[prost(string, tag = "9")]
+    pub id_scope: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 pub mod peer_client {

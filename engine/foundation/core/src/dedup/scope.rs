@@ -3,14 +3,40 @@
 //! With [`Scope::Topic`], an id is combined with a keyed hash of its topic before it is inserted into a table. The key
 //! is a secret, so a client cannot choose an id on its own topic that collides with an id on another topic. The secret
 //! and the combined ids leave the process only when it hands over to a successor.
+//!
+//! The frame parser's topic hash cannot serve here. It has 32 bits, and two sensors whose topics collide would drop each
+//! other's events.
 #![forbid(unsafe_code)]
 
-use std::hash::{BuildHasher as _, DefaultHasher, Hasher as _, RandomState};
+use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::sync::OnceLock;
+
+use foldhash::SharedSeed;
+use foldhash::fast::FoldHasher;
 
 use super::id::EventId;
 
-static SECRET: OnceLock<[u64; 2]> = OnceLock::new();
+static SECRET: OnceLock<Secret> = OnceLock::new();
+
+struct Secret([u64; 2], SharedSeed);
+
+impl Secret {
+    fn new(words: [u64; 2]) -> Self {
+        Self(words, SharedSeed::from_u64(words[1]))
+    }
+
+    #[inline]
+    fn get() -> &'static Self {
+        SECRET.get_or_init(|| Self::new([0u8, 1].map(|half| RandomState::new().hash_one(half))))
+    }
+
+    #[inline]
+    fn hash(&self, topic: &[u8]) -> u64 {
+        let mut hasher = FoldHasher::with_seed(self.0[0], &self.1);
+        hasher.write(topic);
+        hasher.finish()
+    }
+}
 
 /// The set of events among which a client's id must be unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,12 +56,12 @@ impl Scope {
 
     /// Returns the secret of the topic hash.
     pub fn secret() -> [u64; 2] {
-        *SECRET.get_or_init(|| [0u8, 1].map(|half| RandomState::new().hash_one(half)))
+        Secret::get().0
     }
 
     /// Uses a predecessor's secret, unless this process already has one. Returns whether the two are now equal.
     pub fn inherit_secret(secret: [u64; 2]) -> bool {
-        *SECRET.get_or_init(|| secret) == secret
+        SECRET.get_or_init(|| Secret::new(secret)).0 == secret
     }
 
     /// Returns the table key for `id` in this scope.
@@ -54,24 +80,17 @@ impl Scope {
     }
 }
 
-#[inline(never)]
+#[inline]
 fn in_topic(id: [u8; 16], topic: &[u8]) -> EventId {
     let (producer, sequence) = EventId(id).parts();
-    EventId::from_parts(producer ^ topic_hash(Scope::secret(), topic), sequence)
-}
-
-fn topic_hash(secret: [u64; 2], topic: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    secret.into_iter().for_each(|half| hasher.write_u64(half));
-    hasher.write(topic);
-    hasher.finish()
+    EventId::from_parts(producer ^ Secret::get().hash(topic), sequence)
 }
 
 #[cfg(test)]
 mod tests {
-    /// A successor inherits ids that contain this hash, but the standard library may change its algorithm.
+    /// A successor inherits ids that contain this hash, but the library may change its algorithm.
     #[test]
     fn the_topic_hash_is_the_same_in_every_release() {
-        assert_eq!(super::topic_hash([1, 2], b"orders/new"), 0x2d96_9bcd_00c0_e17f);
+        assert_eq!(super::Secret::new([1, 2]).hash(b"orders/new"), 0x2d96_9bcd_00c0_e17f);
     }
 }

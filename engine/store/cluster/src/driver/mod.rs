@@ -82,6 +82,8 @@ pub struct DriverOptions {
     /// Cluster-wide settings in addition to those in [`NodeOptions`], keyed by the name shown to operators. Nodes with
     /// different settings reject each other's connections.
     pub settings: BTreeMap<String, String>,
+    /// The scope of the keys of [`Records`], which must be identical too.
+    pub id_scope: String,
     /// The protocol version. Always [`PROTOCOL`](crate::transport::PROTOCOL), except in tests of version mismatches.
     pub protocol: u32,
     pub applied: Applied,
@@ -291,7 +293,7 @@ fn open_and_run<R: Records + Clone>(
     stop: Receiver<()>,
     on_start: impl FnOnce((Arc<ArcSwap<Status>>, Forwarder, Operator, ForwardedEvents)),
 ) -> Result<(), StartError> {
-    let DriverOptions { directory, node: node_options, tick, listener, address, tls, settings, protocol, .. } = options;
+    let DriverOptions { directory, node: node_options, tick, listener, address, tls, settings, id_scope, protocol, .. } = options;
     let (mut applied, notify, maintenance) = (options.applied, options.forwarded, options.maintenance);
     let disk = FileDisk::new(&directory)?;
     // Declared before the threads so that the lock outlives them: they can write until they are dropped.
@@ -325,6 +327,7 @@ fn open_and_run<R: Records + Clone>(
         address,
         settings,
         supports_receipts: true,
+        id_scope,
     };
     let (inbox, incoming) = bounded(INBOX_MESSAGES);
     let founded = Membership::read(&disk)?.filter(|founded| founded.cluster != 0);

@@ -55,15 +55,22 @@ pub(crate) fn rejection_reason(ours: &Hello, theirs: &Hello, members: &Members) 
 
 /// Returns a message that lists the differing settings, if there are any.
 fn differences(ours: &Hello, theirs: &Hello) -> Option<String> {
+    // A node of 0.5.0 sends no scope, and may have another. That is safe, because only the leader drops duplicates, and
+    // each node derives its table from the ids and topics in the log.
+    let has_scopes = !ours.id_scope.is_empty() && !theirs.id_scope.is_empty();
+    let [our_settings, their_settings] = [ours, theirs].map(|hello| {
+        let mut settings = hello.settings.clone();
+        settings.extend(has_scopes.then(|| ("dedup.scope".to_owned(), hello.id_scope.clone())));
+        settings
+    });
     let names: BTreeSet<&String> =
-        ours.settings.keys().chain(theirs.settings.keys()).filter(|name| *name != CAPACITY_SETTING).collect();
+        our_settings.keys().chain(their_settings.keys()).filter(|name| *name != CAPACITY_SETTING).collect();
     let differing: Vec<_> =
-        names.into_iter().filter(|name| ours.settings.get(*name) != theirs.settings.get(*name)).collect();
+        names.into_iter().filter(|name| our_settings.get(*name) != their_settings.get(*name)).collect();
     let mut text = String::from("cluster settings differ");
     for (at, name) in differing.iter().take(SETTINGS_NAMED).enumerate() {
-        let value = |hello: &Hello| hello.settings.get(*name).map_or("not set", String::as_str).to_owned();
         let separator = if at == 0 { ":" } else { ";" };
-        let (their_value, our_value) = (value(theirs), value(ours));
+        let [their_value, our_value] = [&their_settings, &our_settings].map(|it| it.get(*name).map_or("not set", |it| it));
         let _ = write!(
             text,
             "{separator} {name} is {their_value} on node {} and {our_value} on node {}",
@@ -92,6 +99,7 @@ mod tests {
             address: String::new(),
             settings: settings.into(),
             supports_receipts: true,
+            id_scope: "topic".into(),
         }
     }
 
@@ -112,6 +120,11 @@ mod tests {
         let mut limited = hello(2);
         limited.settings.insert(CAPACITY_SETTING.into(), "131072 ids".into());
         assert_eq!(rejection_reason(&hello(1), &limited, &members()), None);
+        let mut explicit = hello(2);
+        explicit.settings.insert("dedup.scope".into(), "topic".into());
+        for other in [explicit, Hello { id_scope: String::new(), ..hello(2) }] {
+            assert_eq!(rejection_reason(&hello(1), &other, &members()), None);
+        }
         // Node 3 may have been added by an entry that this node has not received yet.
         assert_eq!(rejection_reason(&hello(1), &hello(3), &members()), None);
     }
@@ -123,6 +136,7 @@ mod tests {
         assert!(refusal(|theirs| theirs.epoch = 2).contains("epoch 2 and"));
         assert!(refusal(|theirs| theirs.directory = 21).contains("is not using the data directory"));
         assert!(refusal(|theirs| theirs.node = 1).contains("two nodes have the same id"));
+        assert!(refusal(|theirs| theirs.id_scope = "global".into()).contains("dedup.scope is global on node 2"));
         let settings = refusal(|theirs| {
             theirs.settings.insert("window".into(), "30 s".into());
             theirs.settings.remove("topics");

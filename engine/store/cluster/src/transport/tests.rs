@@ -34,6 +34,7 @@ fn hello(node: u64, address: String) -> Hello {
         address,
         settings: BTreeMap::new(),
         supports_receipts: true,
+        id_scope: String::new(),
     }
 }
 

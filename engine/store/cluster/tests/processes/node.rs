@@ -45,6 +45,7 @@ fn options(setup: &str, applied: Applied) -> DriverOptions {
         address: format!("{host}:{PEER_PORT}"),
         tls: None,
         settings: [("topics".into(), topics.into())].into(),
+        id_scope: String::new(),
         protocol: protocol.parse().unwrap(),
         applied,
         maintenance: Arc::default(),

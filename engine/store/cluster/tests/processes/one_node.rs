@@ -160,6 +160,7 @@ fn start(directory: &Path) -> Result<(Driver, Receiver<(u64, u8)>), StartError> 
         address: "127.0.0.1:7000".into(),
         tls: None,
         settings: BTreeMap::new(),
+        id_scope: String::new(),
         protocol: transport::PROTOCOL,
         applied: Box::new(move |log, tip| {
             follower.follow(log, tip, |offset, records| {

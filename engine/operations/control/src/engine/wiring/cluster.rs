@@ -238,6 +238,7 @@ impl Clustering {
             address: config.cluster.own_address().unwrap_or_default().to_owned(),
             tls,
             settings: settings(config),
+            id_scope: id_scope(config).to_string(),
             protocol: PROTOCOL,
             applied: Box::new(move |log, tip| view.follow(log, tip)),
             maintenance: node.maintenance(),
@@ -288,7 +289,7 @@ fn settings(config: &Config) -> BTreeMap<String, String> {
         ("limits.topic_bytes", limits.topic_bytes.to_string()),
     ]
     .into_iter()
-    // Omit the key if the scope is global, so that the settings still match those of older versions that lack it.
+    // Only nodes of 0.5.0 compare this key, which they have if it is set to `topic`.
     .chain(
         config.dedup.scope.filter(|scope| *scope != DedupScope::Global).map(|scope| ("dedup.scope", scope.to_string())),
     )
@@ -296,17 +297,25 @@ fn settings(config: &Config) -> BTreeMap<String, String> {
     .collect()
 }
 
-/// Like [`settings`], with the deduplication window, which the driver adds in its own format.
+fn id_scope(config: &Config) -> DedupScope {
+    config.dedup.scope.unwrap_or(DedupScope::Topic)
+}
+
+/// Like [`settings`], with those of deduplication, which the driver adds in its own format.
 pub(crate) fn shared_settings(config: &Config) -> BTreeMap<String, String> {
     let mut all = settings(config);
-    all.insert("dedup.scope".into(), config.dedup.scope.unwrap_or(DedupScope::Global).to_string());
+    all.remove("dedup.scope");
+    all.insert("dedup".into(), format!("scope: {}", id_scope(config)));
     all.insert("dedup.window_ms".into(), config.dedup.window.as_millis().to_string());
     all
 }
 
 /// Fails if the nodes that accept the `running` settings would refuse a node with `config`.
 pub(crate) fn check_shared_settings(config: &Config, running: &BTreeMap<String, String>) -> Result<(), EngineError> {
-    for (key, new) in shared_settings(config).iter().filter(|_| config.cluster.is_on()) {
+    let mut wanted = shared_settings(config);
+    // Only 0.5.0 runs with this key, and with this default.
+    wanted.insert("dedup.scope".into(), config.dedup.scope.unwrap_or(DedupScope::Global).to_string());
+    for (key, new) in wanted.iter().filter(|_| config.cluster.is_on()) {
         if let Some(old) = running.get(key).filter(|old| *old != new) {
             return Err(EngineError(format!(
                 "{} is `{new}`, but the cluster runs with `{old}` and would refuse this node. Stop all nodes first",

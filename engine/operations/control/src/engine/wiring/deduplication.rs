@@ -41,11 +41,11 @@ pub(super) fn claimers(
     let config = context.config;
     let mut claimers = reserved.map_or_else(|| allocate(config, &context.run.plan), Ok)?;
     let scope = config.dedup.id_scope();
-    let previous = previous.filter(|(saved, _)| match saved.secret {
-        Some(secret) => scope == Scope::Topic && Scope::inherit_secret(secret),
-        None => scope == Scope::Global,
+    // Ids of another scope match no client's event. They are still inserted, because those of inputs stay valid.
+    let is_complete = previous.as_ref().is_some_and(|(saved, _)| {
+        let has_scope = saved.topic_secret.map_or(scope == Scope::Global, Scope::inherit_secret);
+        has_scope && saved.settings == describe(config).settings
     });
-    let is_complete = previous.as_ref().is_some_and(|(saved, _)| saved.settings == describe(config).settings);
     if let Some((_, ids)) = previous.filter(|_| !claimers.is_empty()) {
         let now = context.run.clock.now();
         for (id, claimed_ns, outcome) in ids.into_sorted() {
@@ -64,7 +64,7 @@ pub(crate) fn describe(config: &Config) -> SavedDedup {
     let inputs: Vec<_> = config.inputs.iter().filter(|input| input.id.is_some()).collect();
     let settings = (&config.dedup, &config.topics, inputs, &config.storage.directory);
     SavedDedup {
-        secret: (config.dedup.id_scope() == Scope::Topic).then(Scope::secret),
+        topic_secret: (config.dedup.id_scope() == Scope::Topic).then(Scope::secret),
         settings: serde_json::to_string(&settings).unwrap_or_default(),
     }
 }
