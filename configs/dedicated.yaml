@@ -18,6 +18,6 @@ layout:
   idle: busy_spin
 
 topics:
-  - {name: sensor/temp, class: realtime}
-  - {name: orders/new, class: transactional, dedup: true}
+  - {name: 'sensor/#', class: realtime}
+  - {name: orders/new, class: transactional}
   - {name: audit/trail, priority: batch}

@@ -4,6 +4,7 @@ mod afxdp;
 mod busy_poll;
 mod coalesced;
 mod drivers;
+mod fleet;
 mod host_traffic;
 mod interface;
 mod jumbo;

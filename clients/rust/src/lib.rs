@@ -95,5 +95,5 @@ pub use subscriber::{Handle, Subscriber};
 pub use subscription::{Start, Subscription};
 #[cfg(feature = "tls")]
 pub use tls::Tls;
-pub use types::{Acknowledgement, Class, Delivery, Event, Gap, Position, Priority, Status};
+pub use types::{Acknowledgement, Class, Delivery, Event, Gap, Position, Priority, Status, StreamStart};
 pub use udp::{UdpOptions, UdpPublisher};

@@ -27,6 +27,7 @@ impl<'a> Message<'a> {
     }
 
     /// Sets the event id. Use the same id for each attempt to publish the same event, so that the engine processes it once.
+    /// Ids are compared within a topic. If you count events, add a producer number that is new at each boot.
     pub fn id(self, id: [u8; 16]) -> Self {
         Self { id: Some(id), ..self }
     }

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::borrowed::EventMetadata;
 use crate::error::Error;
 use crate::subscription::{Start, Subscription};
-use crate::types::Gap;
+use crate::types::{Gap, StreamStart};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Stream {
@@ -39,6 +39,10 @@ pub(crate) struct Positions {
     is_resumed: bool,
     /// Whether events were read from a log that the current engine does not have.
     has_left_log: bool,
+    /// The streams as the engine has last listed them.
+    pub starts: Vec<StreamStart>,
+    /// Whether events keep the index of their stream.
+    pub keeps_tags: bool,
 }
 
 impl Positions {
@@ -63,7 +67,9 @@ impl Positions {
             // The requested start position belongs to another log.
             (payload["start"], payload["stream"]) = ("earliest".into(), at.stream.clone().into());
         }
-        payload["resume"] = known.map(|(stream, next)| (stream.name.clone(), json!(next))).collect();
+        if self.is_resumed || !self.parked.is_empty() || payload["resume"].is_null() {
+            payload["resume"] = known.map(|(stream, next)| (stream.name.clone(), json!(next))).collect();
+        }
         payload
     }
 
@@ -71,15 +77,17 @@ impl Positions {
     /// in which case events may have been missed. The returned flag is `true` if the log was truncated.
     pub fn granted(&mut self, response: &Map<String, Value>) -> Option<bool> {
         let before = std::mem::take(&mut self.current);
-        let mut is_truncated = false;
+        self.starts.clear();
         for listed in response.get("streams").and_then(Value::as_array).into_iter().flatten() {
             let log = self.log.clone().filter(|_| listed["replicated"] != true);
             let stream = Stream { log, name: listed["name"].as_str().unwrap_or_default().to_owned() };
             let has_delivered = before.iter().any(|(known, progress)| *known == stream && progress.has_delivered);
             let next = serde_json::from_value(listed["position"].clone()).ok();
-            is_truncated |= listed["truncated"] == true;
+            let (is_replicated, is_truncated) = (listed["replicated"] == true, listed["truncated"] == true);
+            self.starts.push(StreamStart { name: stream.name.clone(), next, is_replicated, is_truncated });
             self.current.push((stream, Progress { next, has_delivered }));
         }
+        let is_truncated = self.starts.iter().any(|stream| stream.is_truncated);
         let has_left_log = std::mem::take(&mut self.has_left_log);
         (has_left_log || is_truncated).then_some(is_truncated)
     }
@@ -90,7 +98,7 @@ impl Positions {
 
     /// Advances the position past an event, and clears the event's stream tag.
     pub fn advance(&mut self, event: &mut EventMetadata, offset: u64) {
-        let index = std::mem::take(&mut event.node);
+        let index = if self.keeps_tags { event.node } else { std::mem::take(&mut event.node) };
         if let Some((_, progress)) = self.current.get_mut(usize::from(index)) {
             *progress = Progress { next: Some((event.epoch, offset + 1)), has_delivered: true };
         }

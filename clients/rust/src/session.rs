@@ -8,7 +8,7 @@ use crate::error::{Error, Failure};
 use crate::heartbeat::Watch;
 use crate::subscribing::Subscribing;
 use crate::subscription::Subscription;
-use crate::types::Delivery;
+use crate::types::{Delivery, StreamStart};
 
 /// The subscription protocol without any socket, thread or clock. Use it instead of [`Subscriber`](crate::Subscriber)
 /// to serve many subscriptions from one thread.
@@ -37,6 +37,7 @@ impl Session {
 
     fn start(subscription: Subscription, token: Option<&str>, watch: Watch) -> Result<Self, Error> {
         let mut state = Subscribing::new(subscription)?.with_watch(watch);
+        state.positions.keeps_tags = true;
         state.connection_made(token.map(|token| Secret(token.to_owned())))?;
         Ok(Self(state))
     }
@@ -64,7 +65,12 @@ impl Session {
         self.0.next_delivery()
     }
 
-    /// Returns the stream that a durable or group subscription reads, if the engine reported it.
+    /// Returns the streams of a subscription that reads the log without a name. An event's `node` is an index into them.
+    pub fn starts(&self) -> &[StreamStart] {
+        &self.0.positions.starts
+    }
+
+    /// Returns the first stream of a durable or group subscription, if the engine reported it.
     pub fn stream(&self) -> Option<&str> {
         self.0.streams().0.as_deref()
     }

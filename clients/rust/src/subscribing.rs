@@ -73,11 +73,11 @@ pub(crate) struct Subscribing {
     request: Subscription,
     deliveries: VecDeque<Delivery>,
     watch: Watch,
-    positions: Positions,
+    pub positions: Positions,
     done: DoneEvents,
     /// Recent rejections, kept in case the engine did not receive them.
     rejected: VecDeque<Rejected>,
-    /// The stream that a durable or group subscription reads, and the other streams that match its filter.
+    /// The first stream of a durable or group subscription, and the matching streams that it does not read.
     streams: (Option<String>, Vec<String>),
     /// The selections from before a bridge's edits.
     pub selections: Value,

@@ -67,6 +67,12 @@ impl Subscription {
         }
     }
 
+    /// Continues at these positions, each of which is the next event in its stream. Other streams begin at the start,
+    /// which must not be [`Start::Live`] unless a stream is set.
+    pub fn resume(self, positions: &[Position]) -> Self {
+        self.with("resume", positions.iter().map(|at| (at.stream.clone(), json!([at.epoch, at.offset]))).collect())
+    }
+
     /// Receives only events whose JSON payload matches `filter`, such as `severity <= err`. The engine evaluates the
     /// filter. Subscribing fails with the code `bad_where` if it is invalid.
     pub fn where_(self, filter: &str) -> Self {

@@ -60,6 +60,19 @@ pub struct Event {
     pub sub: u32,
 }
 
+/// Where a [`Session`](crate::Session) has started in one stream of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StreamStart {
+    pub name: String,
+    /// The epoch and offset of the first event, unless the subscription's start always leads to the same one.
+    pub next: Option<(u32, u64)>,
+    /// Whether the stream's positions are valid on all nodes of a cluster.
+    pub is_replicated: bool,
+    /// Whether recovery has removed the record at the requested position.
+    pub is_truncated: bool,
+}
+
 /// A range of offsets (`start..end`) that is no longer in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {

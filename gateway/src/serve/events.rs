@@ -21,9 +21,10 @@ use tokio::time::Instant;
 use super::Gateway;
 use super::caller::Caller;
 use super::engine::upstream::Upstream;
+use super::event_ids::{self, EventIds};
 use super::parameters::Parameters;
 use super::problem::Problem;
-use super::source::{Source, SubscriptionOptions, position};
+use super::source::{Source, SubscriptionOptions};
 use super::text;
 
 /// Interval between keepalive comments. Proxies often close a connection after a minute of inactivity.
@@ -66,12 +67,14 @@ pub async fn subscribe(
     let mut first = b": subscribed\n\n".to_vec();
     let source = match wanted.is_logged() {
         true => {
-            let upstream = logged(&gateway, &caller, &wanted, last_event_id(&headers)?, &mut first).await?;
+            let upstream =
+                logged(&gateway, &caller, &wanted, last_event_id(&headers, wanted.stream())?, &mut first).await?;
             let left_out = upstream.session().left_out();
             if wanted.stream.is_none() && !left_out.is_empty() {
                 text::append_left_out(&mut first, left_out);
             }
-            Source::own(upstream, true)
+            let ids = EventIds::new(upstream.session(), wanted.stream());
+            Source::own(upstream, Some(ids))
         }
         false => Source::Shared(gateway.engine.listen(&caller, wanted.topics()?).await?),
     };
@@ -85,23 +88,17 @@ pub async fn subscribe(
     Ok((head, Body::from_stream(body)).into_response())
 }
 
-/// The last event that a reconnecting caller has received.
-struct LastEvent<'a> {
-    position: (u32, u64),
-    /// ID of the event's log. If `None`, the position is used without checking that the log is the same.
-    log: Option<&'a str>,
-}
+/// The positions of a reconnecting caller, and their log. Without a log, they are used unchecked.
+type LastEvent<'a> = (Vec<Position>, Option<&'a str>);
 
-fn last_event_id(headers: &HeaderMap) -> Result<Option<LastEvent<'_>>, Problem> {
+fn last_event_id<'a>(headers: &'a HeaderMap, main_stream: &str) -> Result<Option<LastEvent<'a>>, Problem> {
     let Some(value) = headers.get(LAST_EVENT_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
-    let id = value.to_str().unwrap_or_default();
-    let (id, log) = id.split_once('@').map_or((id, None), |(id, log)| (id, Some(log)));
-    let position = position(id)
-        .ok_or_else(|| Problem::invalid("Last-Event-ID is not a valid event id; expected a value such as 3:17"))?;
-    Ok(Some(LastEvent { position, log }))
+    let last = event_ids::parse(value.to_str().unwrap_or_default(), main_stream);
+    last.map(Some)
+        .ok_or_else(|| Problem::invalid("Last-Event-ID is not a valid event id; expected a value such as 3:17"))
 }
 
-/// Subscribes to one stream of the log, resuming after `last` if there is one. Appends any notices to `first`.
+/// Subscribes to the log, resuming after `last` if there is one. Appends any notices to `first`.
 async fn logged(
     gateway: &Gateway,
     caller: &Caller,
@@ -109,17 +106,22 @@ async fn logged(
     last: Option<LastEvent<'_>>,
     first: &mut Vec<u8>,
 ) -> Result<Upstream, Problem> {
-    let (stream, start) = (wanted.stream(), wanted.start()?);
-    let subscription = wanted.subscription()?.stream(stream);
-    let subscribe = |start| gateway.engine.subscribe(caller, subscription.clone().start(start));
-    let at = |(epoch, offset)| Start::At(Position { stream: stream.to_owned(), epoch, offset });
-    let Some(LastEvent { position: (epoch, offset), log }) = last else { return subscribe(start).await };
-    let resumed = subscribe(at((epoch, offset.saturating_add(1)))).await;
+    let (start, subscription) = (wanted.start()?, wanted.subscription()?);
+    let subscribe = |start, positions: &[Position]| {
+        gateway.engine.subscribe(caller, subscription.clone().start(start).resume(positions))
+    };
+    let (mut positions, log) = last.unwrap_or_default();
+    let resumed = subscribe(start.clone(), &positions).await;
     // The engine reports the stream's log only when it accepts a subscription.
     let is_same_log = |upstream: &Upstream| upstream.session().log().as_deref() == log;
     if log.is_some() && !resumed.as_ref().is_ok_and(is_same_log) {
+        // Another node of a cluster has its own log, but the same replicated stream.
+        let starts = resumed.as_ref().map_or(&[][..], |upstream| upstream.session().starts());
+        let is_shared = |name: &str| starts.iter().any(|stream| stream.name == name && stream.is_replicated);
+        positions.retain(|at| wanted.stream.is_none() && is_shared(&at.stream));
         // A position in `start` belongs to the old log too.
-        let restarted = subscribe(if matches!(start, Start::At(_)) { Start::Earliest } else { start }).await?;
+        let restarted =
+            subscribe(if matches!(start, Start::At(_)) { Start::Earliest } else { start }, &positions).await?;
         if !is_same_log(&restarted) {
             text::append_log_changed(first);
             return Ok(restarted);
@@ -130,13 +132,10 @@ async fn logged(
             ));
         }
     }
-    match resumed {
-        Err(Problem { first_valid: Some(valid), .. }) => {
-            text::append_truncated(first);
-            subscribe(at(valid)).await
-        }
-        resumed => resumed,
+    if resumed.as_ref().is_ok_and(|upstream| upstream.session().starts().iter().any(|stream| stream.is_truncated)) {
+        text::append_truncated(first);
     }
+    resumed
 }
 
 impl Events {

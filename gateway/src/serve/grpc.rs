@@ -328,9 +328,6 @@ async fn subscribe(engine: &Engine, caller: &Caller, wanted: Subscription) -> Re
         Some(Keeper::Group(name)) => subscription.group(name),
         None => subscription,
     };
-    if place.stream.is_some() || (keeper.is_none() && place.is_logged()) {
-        subscription = subscription.stream(place.stream());
-    }
     if take_over {
         subscription = subscription.take_over();
     }

@@ -36,6 +36,7 @@ mod body;
 mod caller;
 mod connection;
 mod engine;
+mod event_ids;
 mod events;
 mod grpc;
 mod lines;

@@ -119,9 +119,12 @@ fn status_of_refusal(code: &str) -> StatusCode {
         "not_allowed" => StatusCode::FORBIDDEN,
         // The stream or position does not exist in the log.
         "no_such_stream" | "truncated" => StatusCode::NOT_FOUND,
-        "durable_in_use" | "durable_mismatch" | "group_mismatch" | "realtime_not_logged" | "no_realtime_topics" | "taken_over" => {
-            StatusCode::CONFLICT
-        }
+        "durable_in_use"
+        | "durable_mismatch"
+        | "group_mismatch"
+        | "realtime_not_logged"
+        | "no_realtime_topics"
+        | "taken_over" => StatusCode::CONFLICT,
         "not_kept" | "log_unreadable" | "too_many_names" => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::BAD_REQUEST,
     }

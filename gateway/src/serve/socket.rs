@@ -98,11 +98,8 @@ async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters
         (Some(_), Some(_)) => return Err(Problem::invalid("durable and group are mutually exclusive")),
         (Some(name), None) => subscription.durable(&name),
         (None, Some(name)) => subscription.group(&name),
-        (None, None) => subscription.stream(wanted.stream()),
+        (None, None) => subscription,
     };
-    if let Some(stream) = wanted.stream.as_deref().filter(|_| is_kept) {
-        subscription = subscription.stream(stream);
-    }
     if parameters.take_over {
         subscription = subscription.take_over();
     }
@@ -120,7 +117,7 @@ async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters
     let stream = session.stream().map_or_else(|| wanted.stream().to_owned(), str::to_owned);
     let greeting =
         json!({"subscribed": {"log": session.log().as_deref(), "stream": stream, "left_out": session.left_out()}});
-    Ok((Source::own(upstream, false), greeting.to_string()))
+    Ok((Source::own(upstream, None), greeting.to_string()))
 }
 
 struct Subscriber {

@@ -2,10 +2,11 @@
 
 use axum::body::Bytes;
 use axum::http::StatusCode;
-use eventstream_client::{Class, Position, Start, Subscription};
+use eventstream_client::{Class, Delivery, Position, Start, Subscription};
 
 use super::engine::feeds::{Listener, Topics};
 use super::engine::upstream::Upstream;
+use super::event_ids::EventIds;
 use super::parameters::check_text;
 use super::problem::Problem;
 use super::text;
@@ -21,16 +22,16 @@ pub enum Source {
     Shared(Listener),
     Own {
         upstream: Box<Upstream>,
-        /// Whether to generate the ids of server-sent events.
-        has_positions: bool,
+        /// Set to generate the ids of server-sent events.
+        ids: Option<EventIds>,
         /// The status of the error that closed the subscription.
         ending: Option<StatusCode>,
     },
 }
 
 impl Source {
-    pub fn own(upstream: Upstream, has_positions: bool) -> Self {
-        Self::Own { upstream: Box::new(upstream), has_positions, ending: None }
+    pub fn own(upstream: Upstream, ids: Option<EventIds>) -> Self {
+        Self::Own { upstream: Box::new(upstream), ids, ending: None }
     }
 
     /// Returns the status of the error that closed the subscription.
@@ -44,15 +45,19 @@ impl Source {
     /// Returns the next blocks of text, or `None` once the subscription has closed. Any error is reported in the last
     /// block. This method is cancel safe.
     pub async fn next(&mut self) -> Option<Bytes> {
-        let (upstream, has_positions, ending) = match self {
+        let (upstream, ids, ending) = match self {
             Self::Shared(listener) => return listener.next().await,
             Self::Own { ending: Some(_), .. } => return None,
-            Self::Own { upstream, has_positions, ending } => (upstream, *has_positions, ending),
+            Self::Own { upstream, ids, ending } => (upstream, ids, ending),
         };
-        let (mut blocks, log) = (Vec::new(), upstream.session().log().filter(|_| has_positions));
-        let append = |blocks: &mut Vec<u8>, delivery| {
-            text::append(blocks, &delivery, has_positions);
-            log.iter().for_each(|log| text::append_resume_id(blocks, &delivery, log));
+        let mut blocks = Vec::new();
+        let mut append = |blocks: &mut Vec<u8>, delivery| match (&delivery, &mut *ids) {
+            (Delivery::Event(event), Some(ids)) => {
+                let id = ids.advance(event);
+                text::append_event(blocks, event, id.as_deref());
+                id.zip(ids.log.as_deref()).iter().for_each(|(id, log)| text::append_resume_id(blocks, id, log));
+            }
+            _ => text::append(blocks, &delivery),
         };
         match upstream.next().await {
             Ok(delivery) => append(&mut blocks, delivery),
@@ -82,12 +87,12 @@ pub struct SubscriptionOptions {
 }
 
 impl SubscriptionOptions {
-    /// Returns whether the subscription reads from the log. Such a subscription covers a single stream, so that its
-    /// events are ordered.
+    /// Returns whether the subscription reads from the log.
     pub fn is_logged(&self) -> bool {
         self.stream.is_some() || self.start.as_deref().is_some_and(|start| start != "live")
     }
 
+    /// Returns the stream that a position refers to.
     pub fn stream(&self) -> &str {
         self.stream.as_deref().unwrap_or(STREAM)
     }
@@ -130,11 +135,14 @@ impl SubscriptionOptions {
     }
 
     pub fn subscription(&self) -> Result<Subscription, Problem> {
-        Ok(self.topics()?.subscription().start(self.start()?))
+        let start = self.start()?;
+        let has_one_stream = self.stream.is_some() || matches!(start, Start::At(_));
+        let subscription = self.topics()?.subscription().start(start);
+        Ok(if has_one_stream { subscription.stream(self.stream()) } else { subscription })
     }
 }
 
-/// Parses `epoch:offset`, the format of server-sent event ids.
+/// Parses `epoch:offset`.
 pub fn position(text: &str) -> Option<(u32, u64)> {
     let is_number = |text: &str| text.bytes().all(|digit| digit.is_ascii_digit());
     let (epoch, offset) = text.split_once(':').filter(|(epoch, offset)| is_number(epoch) && is_number(offset))?;

@@ -1,7 +1,7 @@
 //! Serializes events and notices as server-sent events. The data is in the format of `eventstream tail --json`.
 //!
 //! ```text
-//! id: 3:17                                 epoch and offset, if the caller can resume from them
+//! id: 3:17                                 the position, if the caller can resume from it
 //! data: {"topic":"sensor/temp",...}
 //!
 //! id: 3:17@5f0c...                         the same id with its log, which a browser stores as its last event id
@@ -23,9 +23,10 @@ use super::problem::{Body, Problem};
 const END: &[u8] = b"\n\n";
 const DATA: &[u8] = b"data: ";
 
-pub fn append_event(out: &mut Vec<u8>, event: &Event, has_position: bool) {
-    if let Some(offset) = event.offset.filter(|_| has_position) {
-        out.extend_from_slice(format!("id: {}:{offset}\n", event.epoch).as_bytes());
+pub fn append_event(out: &mut Vec<u8>, event: &Event, id: Option<&str>) {
+    if let Some(id) = id {
+        // Writing to a `Vec` cannot fail.
+        let _ = writeln!(out, "id: {id}");
     }
     append_data(out, &EventLine::from(event));
 }
@@ -61,20 +62,18 @@ pub fn append_left_out(out: &mut Vec<u8>, streams: &[String]) {
 /// Appends a block that sets the last event id to the event's position and log ID. The block has no data, so it
 /// dispatches no event, but the client sends this id when it reconnects. See the [HTML
 /// standard](https://html.spec.whatwg.org/multipage/server-sent-events.html#dispatchMessage).
-pub fn append_resume_id(out: &mut Vec<u8>, delivery: &Delivery, log: &str) {
-    if let Delivery::Event(Event { epoch, offset: Some(offset), .. }) = delivery {
-        // Writing to a `Vec` cannot fail.
-        let _ = write!(out, "id: {epoch}:{offset}@{log}\n\n");
-    }
+pub fn append_resume_id(out: &mut Vec<u8>, id: &str, log: &str) {
+    // Writing to a `Vec` cannot fail.
+    let _ = write!(out, "id: {id}@{log}\n\n");
 }
 
 pub fn append_problem(out: &mut Vec<u8>, problem: &Problem) {
     append_notice(out, &Body { error: problem });
 }
 
-pub fn append(out: &mut Vec<u8>, delivery: &Delivery, has_position: bool) {
+pub fn append(out: &mut Vec<u8>, delivery: &Delivery) {
     match delivery {
-        Delivery::Event(event) => append_event(out, event, has_position),
+        Delivery::Event(event) => append_event(out, event, None),
         notice => append_notice(out, &delivery_json(notice)),
     }
 }
@@ -111,9 +110,9 @@ mod tests {
     #[test]
     fn each_block_has_one_json_line_for_any_payload() {
         let mut out = Vec::new();
-        append(&mut out, &Delivery::Event(event(b"data: x\n\ndata: y\r")), true);
-        append(&mut out, &Delivery::Event(event(b"\xff")), false);
-        append(&mut out, &Delivery::Dropped(5), true);
+        append_event(&mut out, &event(b"data: x\n\ndata: y\r"), Some("3:17"));
+        append(&mut out, &Delivery::Event(event(b"\xff")));
+        append(&mut out, &Delivery::Dropped(5));
         let text = std::str::from_utf8(&out).unwrap();
         assert!(text.starts_with("id: 3:17\ndata: {") && text.ends_with("event: notice\ndata: {\"dropped\":5}\n\n"));
         let read: Vec<serde_json::Value> = lines(&out).map(|line| serde_json::from_str(line).unwrap()).collect();

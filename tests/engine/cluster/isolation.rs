@@ -10,7 +10,7 @@ use super::nodes::Cluster;
 fn a_new_leader_knows_the_ids_of_each_topic_and_the_owner_of_each_name() {
     let users = Users::new();
     let token = users.add("shop", &["--publish", "orders/#", "--subscribe", "orders/#", "--max-durable-names", "1"]);
-    let cluster = Cluster::with(3, (users.section("") + "dedup: {scope: topic}\n").leak());
+    let cluster = Cluster::with(3, users.section("").leak());
     let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.engine(node).tcp_port()));
     let endpoint = Endpoint::new(addresses.join(",")).token(&token);
     let publisher = Publisher::connect(&endpoint, Options::default()).unwrap();

@@ -6,6 +6,7 @@ mod disks;
 mod failovers;
 mod hosts;
 mod isolation;
+mod leases;
 mod members;
 mod moves;
 mod names;

@@ -1,6 +1,10 @@
 //! Stream selection for durable subscriptions.
 
+use std::collections::BTreeSet;
+use std::process::Command;
+
 use eventstream_support::process::capture;
+use eventstream_tests::binaries;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::subscriber::Subscriber;
@@ -8,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::{LIMITS, publish};
 
-const STREAMS: &str = "segment_bytes: 1048576, streams: [{name: orders, topics: ['orders/#']}, {name: pay, topics: ['pay/#', 'orders/paid']}]";
+const STREAMS: &str =
+    "segment_bytes: 1048576, streams: [{name: orders, topics: ['orders/#']}, {name: pay, topics: ['pay/#', '+/paid']}]";
 
 fn start(dir: &DataDir) -> Engine {
     Setup::default().config(&(dir.storage(STREAMS) + LIMITS)).start()
@@ -19,51 +24,44 @@ fn asked(filter: &str, name: &str) -> Value {
 }
 
 #[test]
-fn a_new_subscription_reads_the_stream_that_stores_its_topics() {
+fn a_new_subscription_reads_every_stream_that_stores_its_topics_and_keeps_its_positions() {
     let dir = DataDir::new();
-    let engine = start(&dir);
-    publish(&engine, "orders/new", &[b"order"]);
-    publish(&engine, "other/new", &[b"other"]);
-    for (filter, stream, left_out, first) in [
-        ("orders/#", "orders", json!(null), &b"order"[..]),
-        ("other/#", "default", json!(null), b"other"),
-        ("+/new", "default", json!(["orders", "pay"]), b"other"),
-    ] {
-        let mut consumer = Subscriber::connect(engine.tcp_port());
-        let name = filter.replace(['/', '+', '#'], "-");
-        let answer = consumer.request("$esc/subscribe", asked(filter, &name)).unwrap();
-        assert_eq!((&answer["stream"], &answer["left_out"]), (&json!(stream), &left_out), "{filter}");
-        assert_eq!(consumer.take(1, 1)[0].payload, first, "{filter}");
-        // Unsubscribe explicitly. The engine is slow to notice a closed connection, and the subscription is in use
-        // until then.
-        consumer.unsubscribe(1);
-        drop(consumer);
-        // An existing subscription is found by its name, regardless of the current streams.
-        Subscriber::subscribed(engine.tcp_port(), asked(filter, &name));
+    let cases = [
+        ("orders/#", "orders", &["orders"][..]),
+        ("other/#", "default", &["other"]),
+        ("+/new", "default", &["orders", "other", "pay"]),
+    ];
+    for round in ["1", "2"] {
+        let engine = start(&dir);
+        ["orders/new", "other/new", "pay/new"].iter().for_each(|topic| publish(&engine, topic, &[round.as_bytes()]));
+        for (filter, stream, topics) in cases {
+            let mut consumer = Subscriber::connect(engine.tcp_port());
+            let answer =
+                consumer.request("$esc/subscribe", asked(filter, &filter.replace(['/', '+', '#'], "-"))).unwrap();
+            assert_eq!((&answer["stream"], &answer["left_out"]), (&json!(stream), &Value::Null), "{filter}");
+            let events =
+                BTreeSet::from_iter(consumer.take(1, topics.len()).into_iter().map(|it| (it.topic, it.payload)));
+            assert_eq!(events, topics.iter().map(|topic| (format!("{topic}/new"), round.into())).collect());
+            consumer.unsubscribe(1);
+        }
+        engine.drain().assert_balanced();
     }
-    engine.drain().assert_balanced();
 }
 
 #[test]
-fn tail_reads_a_durable_name_from_its_own_stream_and_names_those_left_out() {
+fn tail_and_export_read_all_streams_unless_one_is_named() {
     let dir = DataDir::new();
     let engine = start(&dir);
-    publish(&engine, "orders/new", &[b"order"]);
-    publish(&engine, "pay/new", &[b"payment"]);
-    publish(&engine, "other/new", &[b"other"]);
+    ["orders", "pay", "other"].iter().for_each(|name| publish(&engine, &format!("{name}/new"), &[name.as_bytes()]));
     let address = format!("127.0.0.1:{}", engine.tcp_port());
-    let tail = |more: &[&str]| {
-        let mut command = std::process::Command::new(eventstream_tests::binaries::engine());
-        command
-            .args(["tail", "--address", &address, "--start", "earliest", "-n", "1", "--timeout", "20", "-p"])
-            .args(more);
-        command
+    let lines = |words: String| {
+        let output = capture(Command::new(binaries::engine()).args(words.split(' '))).unwrap();
+        BTreeSet::from_iter(output.lines().map(str::to_owned))
     };
-    assert_eq!(capture(&mut tail(&["--durable", "d", "orders/#"])).unwrap().trim(), "order");
-    assert_eq!(capture(&mut tail(&["--group", "g", "--stream", "pay", "+/new"])).unwrap().trim(), "payment");
-    let output = tail(&["--durable", "all", "+/new"]).output().unwrap();
-    let reported = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.stdout, b"other\n");
-    assert!(reported.contains("stream default only") && reported.contains("orders, pay"), "{reported}");
+    let tail = |more| lines(format!("tail +/new --address {address} --start earliest --timeout 20 -p {more}"));
+    assert!(tail("--group g --stream pay -n 1").iter().eq(["pay"]));
+    assert!(tail("--durable all -n 3").iter().eq(["orders", "other", "pay"]));
+    let export = |more| lines(format!("log export --directory {}{more}", dir.path().display())).len();
+    assert_eq!(["", " --stream pay"].map(export), [3, 1]);
     engine.drain().assert_balanced();
 }

@@ -18,6 +18,7 @@ fn without_a_log_subscriptions_are_live_only() {
         (r#"{"sub":1,"filter":"a","colour":"red"}"#, "bad_request"),
         (r#"{"sub":1,"filter":"a#"}"#, "bad_filter"),
         (r#"{"sub":1,"filter":"a","start":"earliest"}"#, "no_log"),
+        (r#"{"sub":1,"filter":"a","classes":["realtime"]}"#, "no_realtime_topics"),
         (r#"{"sub":1,"filter":"a","classes":["realtime"],"start":"latest"}"#, "realtime_not_logged"),
     ] {
         assert_eq!(subscriber.refused(payload), code, "{payload}");

@@ -46,13 +46,29 @@ fn an_event_id_resumes_only_in_its_own_log() {
 }
 
 #[test]
-fn streams_that_are_left_out_are_reported() {
+fn a_replay_reads_every_stream_and_resumes_in_each() {
     let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("streams: [{name: audit, topics: ['orders/audit/#']}]")).start();
     let gateway = Gateway::start(&engine, "");
-    assert_eq!(gateway.subscribe(EARLIEST, &[]).next().unwrap().data, json!({"left_out": ["audit"]}));
+    let mut last_id = String::new();
+    for round in ["1", "2"] {
+        for topic in ["orders/audit/new", "orders/new"] {
+            assert_eq!(gateway.post(&format!("/v1/events?topic={topic}"), round).status, 200);
+        }
+        let mut events = gateway.subscribe(EARLIEST, &[("Last-Event-ID", &last_id)]);
+        let [first, second] = [(); 2].map(|()| events.next().unwrap());
+        assert!(
+            first.data["topic"] != second.data["topic"]
+                && [&first, &second].iter().all(|it| it.data["payload"] == round)
+        );
+        last_id = second.id.unwrap();
+    }
+    assert_eq!(
+        gateway.subscribe("/v1/events?filter=orders/%23&start=1:0", &[]).next().unwrap().data,
+        json!({"left_out": ["audit"]})
+    );
     for query in ["filter=orders/%23&start=earliest", "filter=orders/%23&group=billing"] {
-        assert_eq!(super::socket::Socket::open(&gateway, query).next()["subscribed"]["left_out"], json!(["audit"]));
+        assert_eq!(super::socket::Socket::open(&gateway, query).next()["subscribed"]["left_out"], json!([]));
     }
     engine.drain().assert_balanced();
 }

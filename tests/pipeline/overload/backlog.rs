@@ -91,15 +91,16 @@ fn a_trickle_keeps_its_arrival_times_and_wastes_no_memory() {
 }
 
 #[test]
-fn critical_events_overtake_the_backlog_in_their_own_order() {
-    let (mut pipeline, seen) = watched(&PipelineSpec { topics: vec![topic("t", Class::Batch)], ..with_backlog(64) });
-    send(&mut pipeline, Priority::Batch, BURST);
-    send(&mut pipeline, Priority::Critical, 40);
-    settle_without(&mut pipeline, &["batch-0"]);
+fn critical_and_then_high_events_overtake_the_backlog_in_their_own_order() {
+    let (mut pipeline, seen) = watched(&PipelineSpec { stores_priorities: true, ..with_backlog(64) });
+    send(&mut pipeline, Priority::Medium, BURST);
+    send(&mut pipeline, Priority::High, 20);
+    send(&mut pipeline, Priority::Critical, 20);
+    settle_without(&mut pipeline, &["transactional-0"]);
     pipeline.finish();
-    let order = (0..RING).chain(BURST..BURST + 40).chain(RING..BURST);
+    let order = (0..RING).chain(BURST + 20..BURST + 40).chain(BURST..BURST + 20).chain(RING..BURST);
     assert_eq!(
-        seen.lock().unwrap()[Class::Batch as usize],
+        seen.lock().unwrap()[Class::Transactional as usize],
         order.map(|number| from(number).port()).collect::<Vec<_>>()
     );
 }
@@ -107,7 +108,7 @@ fn critical_events_overtake_the_backlog_in_their_own_order() {
 #[test]
 fn a_senders_events_on_one_topic_stay_in_order_whatever_their_priorities() {
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let mut pipeline = Pipeline::new(&with_backlog(64), |_, _| {
+    let mut pipeline = Pipeline::new(&PipelineSpec { stores_priorities: true, ..with_backlog(64) }, |_, _| {
         let seen = seen.clone();
         FnHandler::new(move |event, _| {
             seen.lock().unwrap().push(event.payload()[0]);
@@ -115,10 +116,10 @@ fn a_senders_events_on_one_topic_stay_in_order_whatever_their_priorities() {
         })
     });
     for number in 0..200 {
-        let priority = if number % 50 < 25 { Priority::Critical } else { Priority::High };
+        let priority = [Priority::Critical, Priority::High, Priority::Medium][usize::from(number / 25 % 3)];
         pipeline.send(0, &datagram(&FrameHeader::new(priority), "t", &[number]), 1, Some(host(1)));
     }
-    settle_without(&mut pipeline, &["realtime-0"]);
+    settle_without(&mut pipeline, &["transactional-0"]);
     pipeline.finish();
     assert!(seen.lock().unwrap().iter().copied().eq(0..200));
 }

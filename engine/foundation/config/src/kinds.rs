@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use eventstream_protocol::TopicFilter;
-use eventstream_text::topic::filter_warning;
 use eventstream_settings::{Kind, Text, Written, brackets, custom, list, scalar, text, text_with, word_or};
+use eventstream_text::topic::filter_warning;
 
 use super::document::{Value, shown};
 

@@ -117,7 +117,9 @@ fn streams(policy: &StreamPolicy) -> impl Kind<Vec<Stream>> {
         }
         for (filter, item) in stream.topics.iter().zip(item.key("topics").items()) {
             if let Some(Stream { name, .. }) = earlier.iter().find(|it| it.topics.iter().any(|it| it.covers(filter))) {
-                item.error(format!("`{filter}` can never match, because the earlier stream {name} takes all its topics"));
+                item.error(format!(
+                    "`{filter}` can never match, because the earlier stream {name} takes all its topics"
+                ));
             }
         }
         if earlier.iter().any(|other| other.name == stream.name) {

@@ -195,3 +195,35 @@ pub fn check_name(name: &str, topic_bytes: u16) -> Result<(), String> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_match_wins_and_priority_decides_only_without_a_data_directory() {
+        let topics = "topics: [{name: a/b, class: batch}, {name: 'a/#', class: realtime}]\n";
+        for (more, unlisted) in [("", Class::Realtime), ("storage: {directory: /d}", Class::Transactional)] {
+            let config = Config::parse(&format!("{topics}{more}"), "").unwrap();
+            let classes = ["a/b", "a/c", "a/+/d", "b"].map(|topic| config.class_of(topic, Priority::Critical));
+            assert_eq!(classes, [Class::Batch, Class::Realtime, Class::Realtime, unlisted]);
+        }
+    }
+
+    #[test]
+    fn a_pattern_that_can_never_match_is_an_error() {
+        for (text, words) in [
+            ("topics: [{name: 'a/*', class: batch}]", "`*` in `a/*` is not a wildcard"),
+            ("topics: [{name: 'a/{source}', class: batch}]", "Use + for that level"),
+            ("topics: [{name: 'a/#/b', class: batch}]", "must be the last level"),
+            ("topics: [{name: 'a/#', class: batch}, {name: a/b, class: realtime}]", "`a/#` comes before it"),
+            ("topics: [{name: '#', class: batch}, {name: a/+, class: realtime}]", "`#` comes before it"),
+            ("cluster: {topics: ['a/*']}", "cluster.topics[0]: `*`"),
+            ("storage: {streams: [{name: a, topics: ['$esc/#']}]}", "can never match"),
+            ("storage: {streams: [{name: a, topics: ['a/#']}, {name: b, topics: [a/b]}]}", "earlier stream a"),
+        ] {
+            let error = Config::parse(text, "c.yaml").unwrap_err().to_string();
+            assert!(error.starts_with("c.yaml:1:") && error.contains(words), "{text}: {error}");
+        }
+    }
+}

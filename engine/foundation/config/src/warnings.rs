@@ -93,7 +93,8 @@ impl Config {
     /// Returns warnings about a `*` in an input's topic.
     fn false_patterns(&self) -> impl Iterator<Item = String> {
         self.inputs.iter().enumerate().filter_map(|(index, input)| {
-            let (warning, place) = (star_warning(input.topic.as_str())?, self.places.of(&format!("inputs[{index}].topic")));
+            let (warning, place) =
+                (star_warning(input.topic.as_str())?, self.places.of(&format!("inputs[{index}].topic")));
             Some(format!("{place}: {warning}, but this key takes placeholders such as {{source}}"))
         })
     }

@@ -67,8 +67,7 @@ pub struct TailOptions {
     /// Join this consumer group. Like --durable, but each event is delivered to only one of the group's members.
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
-    /// Print only events from this stream of the event log. A new durable subscription or consumer group reads a single
-    /// stream: the one given here, or else the one that stores the filter's topics, or else `default`.
+    /// Print only events from this stream of the event log. Default: all streams that store matching topics.
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
     /// Disconnect any client that is currently using the durable subscription.
@@ -348,8 +347,7 @@ impl From<io::Error> for StopReason {
     }
 }
 
-/// Warns if the filter matches topics in other streams, because a durable subscription or consumer group only reads one
-/// stream.
+/// Warns if the filter matches topics in other streams, which a name that was created for one stream does not read.
 fn warn_of_streams(filter: &str, subscriber: &Subscriber) {
     let left_out = subscriber.left_out();
     if let Some(stream) = subscriber.stream().filter(|_| !left_out.is_empty()) {

@@ -81,11 +81,13 @@ mod tests {
         let long = format!("a/{}", "x".repeat(NAME_BYTES));
         let mut matched = MatchedTopics::default();
         for filter in ["a/+", "+/1"] {
-            let entry = TopicEntry { name: filter.into(), class: Class::Batch, dedup: true, strict: false, window: None };
+            let entry =
+                TopicEntry { name: filter.into(), class: Class::Batch, dedup: true, strict: false, window: None };
             let (_, table) = TopicTableCell::new(&[entry], UnlistedTopics::default(), parser.clone()).load();
             matched.reset(&table);
             // All have the same hash, and there are more than fit in their slots.
-            for topic in ["a/1", "b/1", "a/1", "b/2", "b/1", &long, &long, "a/2", "c", "a/1", "b/2"].map(str::as_bytes) {
+            for topic in ["a/1", "b/1", "a/1", "b/2", "b/1", &long, &long, "a/2", "c", "a/1", "b/2"].map(str::as_bytes)
+            {
                 assert_eq!(matched.find(&table, 7, topic), table.find(7, || topic));
             }
         }

@@ -319,7 +319,7 @@ impl Agent for DeliveryAgent {
         self.poll_readiness();
         let connections: Vec<ConnectionKey> = self.clients.keys().copied().collect();
         connections.into_iter().for_each(|connection| self.close(connection));
-        self.durable.close();
+        self.durable.close(self.now);
         self.publish_waiting();
         self.counters.flush();
     }

@@ -151,7 +151,7 @@ impl Feed {
                         self.lock().send(std::mem::take(&mut blocks), std::mem::take(&mut count));
                         self.lock().skip(*missing);
                     }
-                    one => text::append(&mut blocks, one, false),
+                    one => text::append(&mut blocks, one),
                 }
                 count += u64::from(matches!(one, Delivery::Event(_)));
                 delivery = Ok(if blocks.len() < TEXT_BYTES { upstream.ready() } else { None });

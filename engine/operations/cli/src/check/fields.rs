@@ -30,8 +30,7 @@ pub(crate) fn feeds_of<'a>(
     filter: &str,
 ) -> Result<Vec<&'a Feed<'a>>, String> {
     let Ok(parsed) = TopicFilter::parse(filter) else { return Ok(Vec::new()) };
-    let mut listed =
-        config.topics.iter().filter(|it| it.class != Class::Realtime && it.overlaps(&parsed));
+    let mut listed = config.topics.iter().filter(|it| it.class != Class::Realtime && it.overlaps(&parsed));
     if listed.any(|topic| !all.iter().any(|feed| feed.is_stored && feed.reaches(&topic.name))) {
         return Ok(Vec::new());
     }

@@ -1,13 +1,13 @@
 //! Plans the memory that is allocated at startup. Each frame pool is placed on the NUMA node of the thread that reads
 //! it.
 
-use eventstream_config::{storage_options::fitted_letter_buffer_bytes, Topic};
 use eventstream_config::{Config, SOCKET_SLOT_BYTES, UmemHost};
+use eventstream_config::{Topic, storage_options::fitted_letter_buffer_bytes};
 use eventstream_core::acks::Ack;
 use eventstream_core::dedup::DedupTable;
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, Slab};
-use eventstream_dispatch::{TopicTable, MATCHED_TOPICS_BYTES};
+use eventstream_dispatch::{MATCHED_TOPICS_BYTES, TopicTable};
 use eventstream_nic::PACKET_HEADROOM_BYTES;
 use eventstream_replication::BATCH_BYTES;
 use eventstream_steer::maps::JUMBO_PACKET_BYTES_MAX;
@@ -215,7 +215,10 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan], shards: usize)
     let mpsc = ingest_agents * queue_bytes(config.queues.mpsc_depth);
     let spsc = shards * u64::from(config.dispatchers) * workers * 2 * queue_bytes(config.queues.spsc_depth);
     let topics = TopicTable::bytes(config.topics.len()) as u64
-        + u64::from(config.topics.iter().any(Topic::is_filter)) * shards * u64::from(config.dispatchers) * MATCHED_TOPICS_BYTES;
+        + u64::from(config.topics.iter().any(Topic::is_filter))
+            * shards
+            * u64::from(config.dispatchers)
+            * MATCHED_TOPICS_BYTES;
     let dedup = DedupTable::bytes(config.dedup.capacity as usize) as u64;
     let ack_senders = u64::from(config.dispatchers) + workers + u64::from(config.storage.directory.is_some());
     let ack_bytes = Slab::<Ack>::bytes(ack_link_depth(config) as usize) as u64;

@@ -9,7 +9,6 @@ use eventstream_admin::json_for_stdout;
 use eventstream_admin::record_line::line_of;
 use eventstream_json::{EventLine, RecordLine};
 use eventstream_search::time;
-use eventstream_storage::DEFAULT_STREAM;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::log::{Gap, Item, Position, Start, View};
 use eventstream_storage::topics::TopicFilter;
@@ -33,11 +32,11 @@ pub struct Export {
     /// The data directory.
     #[arg(long)]
     directory: PathBuf,
-    /// The stream to read. Default: the stream `default`.
+    /// Read only this stream. Default: all streams, in turn.
     #[arg(long)]
     stream: Option<String>,
-    /// Read all streams in turn. Each JSON line gets a `stream` key, which `import` uses to restore the record to its
-    /// stream.
+    /// Give each JSON line a `stream` key, which `import` uses to restore the record to its stream. This is the default
+    /// if several streams are read.
     #[arg(long, conflicts_with_all = ["stream", "from"])]
     all_streams: bool,
     /// Output format.
@@ -74,42 +73,37 @@ impl Export {
         // Hide the progress line if the records are going to the terminal too.
         let progress = Progress::shown_unless(std::io::stdout().is_terminal(), "records written");
         let (mut written, mut gaps) = (0, 0);
-        for stream in self.streams(&directory)? {
-            gaps += self.write_stream(&directory, &stream, &mut written, &progress, &mut out)?;
+        let streams = self.streams(&directory)?;
+        let names_streams = self.all_streams || streams.len() > 1;
+        for stream in streams {
+            gaps += self.write_stream(&directory, (&stream, names_streams), &mut written, &progress, &mut out)?;
         }
         printed(out.flush())?;
         Ok(Verdict::of(gaps > 0))
     }
 
-    /// Returns the streams to export. If the user did not select a stream, warns about the streams that are skipped.
     fn streams(&self, directory: &DataDirectory) -> Result<Vec<String>, String> {
         let mut streams = super::local_streams(directory)?;
         streams.extend(replicated::stream_name(directory).filter(|name| !streams.contains(name)));
-        if self.all_streams {
-            return Ok(streams);
+        let all = streams.join(", ");
+        match &self.stream {
+            Some(wanted) if streams.contains(wanted) => Ok(vec![wanted.clone()]),
+            Some(wanted) => {
+                let hint = if streams.is_empty() { String::new() } else { format!("; available streams: {all}") };
+                Err(format!("{}: there is no stream {wanted}{hint}", self.directory.display()))
+            }
+            None if self.from.is_some() && streams.len() > 1 => {
+                Err(format!("each stream has its own offsets, so --from needs --stream with one of: {all}"))
+            }
+            None => Ok(streams),
         }
-        let wanted = self.stream.as_deref().unwrap_or(DEFAULT_STREAM);
-        let exists = streams.iter().any(|stream| stream == wanted);
-        streams.retain(|stream| stream != wanted);
-        let others = streams.join(", ");
-        if !exists {
-            let hint = if streams.is_empty() { String::new() } else { format!("; available streams: {others}") };
-            return Err(format!("{}: there is no stream {wanted}{hint}", self.directory.display()));
-        }
-        if self.stream.is_none() && !streams.is_empty() {
-            eprintln!(
-                "eventstream: exporting only the stream {wanted}; skipping: {others}. To export other streams, \
-                 use --all-streams or --stream NAME"
-            );
-        }
-        Ok(vec![wanted.to_owned()])
     }
 
     /// Writes the records of one stream and adds their count to `written`. Returns the number of gaps.
     fn write_stream(
         &self,
         directory: &DataDirectory,
-        stream: &str,
+        (stream, is_named): (&str, bool),
         written: &mut u64,
         progress: &Progress,
         out: &mut impl Write,
@@ -148,7 +142,7 @@ impl Export {
                     printed(match self.format {
                         Format::Frames if is_terminal => writeln!(out, "{}", escaped(record.frame)),
                         Format::Frames => out.write_all(record.frame),
-                        Format::Json => writeln!(out, "{}", self.line(stream, line_of(&record))?),
+                        Format::Json => writeln!(out, "{}", self.line(is_named.then_some(stream), line_of(&record))?),
                     })?;
                     progress.set(*written);
                 }
@@ -157,8 +151,8 @@ impl Export {
         Ok(gaps)
     }
 
-    fn line(&self, stream: &str, line: RecordLine<'_>) -> Result<String, String> {
-        let line = RecordLine { stream: self.all_streams.then(|| stream.into()), ..line };
+    fn line(&self, stream: Option<&str>, line: RecordLine<'_>) -> Result<String, String> {
+        let line = RecordLine { stream: stream.map(|stream| stream.to_owned().into()), ..line };
         let line =
             if self.text { serde_json::to_string(&EventLine::from(&line)) } else { serde_json::to_string(&line) };
         line.map(json_for_stdout).map_err(|error| error.to_string())

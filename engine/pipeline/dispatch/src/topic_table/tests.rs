@@ -90,8 +90,7 @@ fn a_topic_word_has_the_options_of_its_entry() {
 fn batch_topics_keep_their_window_numbers_over_reloads() {
     let limits = |max_events| Some(WindowLimits { max_events, max_bytes: 1 << 20, max_ns: 1 });
     let windowed = |name, class, max_events| TopicEntry { window: limits(max_events), ..entry(name, class) };
-    let entries =
-        [windowed("a", Class::Batch, 10), windowed("b", Class::Transactional, 10), entry("c", Class::Batch)];
+    let entries = [windowed("a", Class::Batch, 10), windowed("b", Class::Transactional, 10), entry("c", Class::Batch)];
     let cell = TopicTableCell::new(&entries, UnlistedTopics { window: limits(20), are_stored: false }, parser());
     let actual = |cell: &TopicTableCell, name| cell.windows().limits(word_of(&cell.load().1, name));
     assert_eq!(["a", "b", "c"].map(|name| actual(&cell, name)), [limits(10), None, None]);
@@ -103,7 +102,8 @@ fn batch_topics_keep_their_window_numbers_over_reloads() {
 
 #[test]
 fn numbers_outlive_a_reload_and_old_tables_do_not() {
-    let cell = TopicTableCell::new(&[entry("a", Class::Batch), entry("b", Class::Batch)], UnlistedTopics::default(), parser());
+    let cell =
+        TopicTableCell::new(&[entry("a", Class::Batch), entry("b", Class::Batch)], UnlistedTopics::default(), parser());
     let (version, old) = cell.load();
     cell.publish(&[entry("b", Class::Realtime)]);
     assert!(cell.newer_than(version));
@@ -121,5 +121,8 @@ fn the_first_matching_entry_wins_and_other_topics_are_stored_at_any_priority() {
     let cell = TopicTableCell::new(&entries, UnlistedTopics { window: None, are_stored: true }, parser());
     let critical = Shape::new(Priority::Critical as u8, 1);
     let class = |topic: &str| cell.class_of(parser().topic_hash(topic.as_bytes()), critical, topic.as_bytes());
-    assert_eq!(["a/b", "a/c", "a/b/c", "b"].map(class), [Class::Batch, Class::Realtime, Class::Batch, Class::Transactional]);
+    assert_eq!(
+        ["a/b", "a/c", "a/b/c", "b"].map(class),
+        [Class::Batch, Class::Realtime, Class::Batch, Class::Transactional]
+    );
 }

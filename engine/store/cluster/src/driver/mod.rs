@@ -293,7 +293,9 @@ fn open_and_run<R: Records + Clone>(
     stop: Receiver<()>,
     on_start: impl FnOnce((Arc<ArcSwap<Status>>, Forwarder, Operator, ForwardedEvents)),
 ) -> Result<(), StartError> {
-    let DriverOptions { directory, node: node_options, tick, listener, address, tls, settings, id_scope, protocol, .. } = options;
+    let DriverOptions {
+        directory, node: node_options, tick, listener, address, tls, settings, id_scope, protocol, ..
+    } = options;
     let (mut applied, notify, maintenance) = (options.applied, options.forwarded, options.maintenance);
     let disk = FileDisk::new(&directory)?;
     // Declared before the threads so that the lock outlives them: they can write until they are dropped.

@@ -70,7 +70,8 @@ fn differences(ours: &Hello, theirs: &Hello) -> Option<String> {
     let mut text = String::from("cluster settings differ");
     for (at, name) in differing.iter().take(SETTINGS_NAMED).enumerate() {
         let separator = if at == 0 { ":" } else { ";" };
-        let [their_value, our_value] = [&their_settings, &our_settings].map(|it| it.get(*name).map_or("not set", |it| it));
+        let [their_value, our_value] =
+            [&their_settings, &our_settings].map(|it| it.get(*name).map_or("not set", |it| it));
         let _ = write!(
             text,
             "{separator} {name} is {their_value} on node {} and {our_value} on node {}",

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, Counters};
+use eventstream_storage::DEFAULT_STREAM;
 
 use super::consumer::Consumer;
 use super::pending::{Key, Member};
@@ -31,7 +32,7 @@ pub struct Joining<'a> {
 /// The result of a successful join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
-    /// The name of the stream that the consumer reads.
+    /// The name of the consumer's first stream.
     pub stream: String,
     /// Other streams that also store topics matching the filter. The consumer does not read them.
     pub left_out: Vec<String>,
@@ -54,12 +55,12 @@ impl Joining<'_> {
         index.map(|index| self.streams.is_replicated(index)).or_else(|| self.options.bridge.as_ref()?.replicated)
     }
 
-    /// Returns the stream for a new consumer that does not specify one. If the request has a start position, this is
+    /// Returns the first stream of a new consumer that does not specify one. If the request has a start position, this is
     /// that position's stream. Otherwise, the stream is chosen from the topic filter.
     fn stream_of_filter(&self) -> &str {
         match &self.asked.from {
             StartFrom::At { stream, .. } => stream,
-            _ => self.streams.main_stream(&self.asked.filter),
+            _ => self.first_streams().pop().unwrap_or(DEFAULT_STREAM),
         }
     }
 
@@ -184,6 +185,10 @@ impl DurableConsumers {
                 }
                 self.check_remote_backlog(id, now)?;
                 id
+            }
+            None if joining.first_streams().len() > 1 && !matches!(asked.from, StartFrom::At { .. }) => {
+                let id = self.create_for_streams(joining, now, counters)?;
+                self.apply_periods(id, joining).map(|()| id)?
             }
             None => {
                 self.check_limits(joining, counters)?;

@@ -340,6 +340,9 @@ impl DurableConsumers {
         // Save synchronously if there are replayed dead letters, because they leave their queue only once the position
         // is durable.
         let shared = if self.returned.is_empty() { self.begin_save_shared() } else { self.save_shared() };
+        if !self.returned.is_empty() && self.report_leases(false, now).is_err() {
+            self.keep_returned();
+        }
         match self.save_moves().and(self.save_own()).and(shared) {
             Ok(()) => {
                 let is_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
@@ -380,7 +383,10 @@ impl DurableConsumers {
     }
 
     /// Saves any changed positions at shutdown.
-    pub fn close(&mut self) {
+    pub fn close(&mut self, now: Nanos) {
+        if let Err(error) = self.report_leases(true, now) {
+            tracing::warn!(target: LOG_TARGET, %error, "cannot report subscription positions to the cluster's leader; the most recently acknowledged events will be redelivered");
+        }
         self.note_stream_ends();
         self.shared_readers.note_positions(&mut self.consumers);
         if self.save_due.is_some()
@@ -429,6 +435,7 @@ impl DurableConsumers {
         if members > 0 {
             return Err(format!("{name} is in use by {members} connections; disconnect them first"));
         }
+        self.delete_lease(id).map_err(|error| format!("deleting {name} needs the cluster's leader: {error}"))?;
         ids.rev().try_for_each(|id| self.delete_by_id(id)).map(|()| kind)
     }
 

@@ -137,14 +137,19 @@ fn key(kind: NameKind, name: &str) -> String {
     format!("{} {name}", kind.as_str())
 }
 
-fn kept(consumer: &Consumer) -> Vec<u8> {
+/// Returns a position of bounded size.
+pub(super) fn compact(consumer: &Consumer) -> Saved {
     let mut saved = saved(consumer);
     if saved.undone.len() > UNDONE_MAX {
         saved.next = saved.undone.iter().map(|(offset, _)| *offset).min().unwrap_or(saved.next);
         saved.undone.clear();
     }
+    saved
+}
+
+fn kept(consumer: &Consumer) -> Vec<u8> {
     let mut line = Vec::new();
-    store::encode(&mut line, &saved);
+    store::encode(&mut line, &compact(consumer));
     line
 }
 

@@ -96,7 +96,7 @@ impl DurableConsumers {
                     if is_open {
                         letters.answer(Returned::Taken(number));
                     } else {
-                        tracing::warn!(target: LOG_TARGET, %group, "cannot replay a dead letter because its group or its log record no longer exists; the \
+                        tracing::warn!(target: LOG_TARGET, %group, "cannot replay a dead letter because its group or its log record no longer exists, or another node serves the group; the \
                          dead letter stays in the queue");
                         letters.keep(number);
                     }
@@ -115,16 +115,17 @@ impl DurableConsumers {
     pub(super) fn serve_other_nodes(&mut self, streams: &Streams, now: Nanos) {
         if let Some((request, respond)) = self.cluster.as_ref().and_then(|cluster| cluster.positions.take_call()) {
             let response = self.serve_adoptions(&request, streams, now).or_else(|| self.serve_take_back(&request));
-            respond(response.unwrap_or_else(|| self.reopen_all(&request)));
+            let response = response.or_else(|| self.serve_leases(&request, now));
+            respond(response.unwrap_or_else(|| self.reopen_all(&request, streams, now)));
         }
     }
 
-    fn reopen_all(&mut self, request: &[u8]) -> Result<Vec<u8>, String> {
+    fn reopen_all(&mut self, request: &[u8], streams: &Streams, now: Nanos) -> Result<Vec<u8>, String> {
         if !self.is_leader() {
             return Err("the node is not the leader".to_owned());
         }
         let request: Vec<Reopen> = serde_json::from_slice(request).map_err(|error| error.to_string())?;
-        let outcomes: Vec<bool> = request.iter().map(|reopen| self.reopen_shared(reopen)).collect();
+        let outcomes: Vec<bool> = request.iter().map(|reopen| self.reopen_shared(reopen, streams, now)).collect();
         self.shared_readers.note_positions(&mut self.consumers);
         self.save_shared().map_err(|error| error.to_string())?;
         serde_json::to_vec(&outcomes).map_err(|error| error.to_string())
@@ -132,8 +133,10 @@ impl DurableConsumers {
 
     /// Queues a record for redelivery to a replicated group. Returns whether the group will receive it. The record may
     /// already be queued if the response to an earlier request was lost.
-    fn reopen_shared(&mut self, Reopen { group, offsets }: &Reopen) -> bool {
-        let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied();
+    fn reopen_shared(&mut self, Reopen { group, offsets }: &Reopen, streams: &Streams, now: Nanos) -> bool {
+        let leased =
+            |kind| self.leased_id(kind, group, streams.replicated_name()?).filter(|id| !self.is_held(*id, now));
+        let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied().or_else(|| leased(kind));
         let Some(id) = name(NameKind::Group).or_else(|| name(NameKind::Durable)) else { return false };
         let Some(consumer) = self.consumers.get_mut(&id) else { return false };
         self.shared_readers.detach(id, consumer);

@@ -1,10 +1,11 @@
-//! Gives a bridge in the engine's file one consumer for each log: the node's own streams, and the replicated one.
+//! Creates a consumer for all streams that its request covers.
 //!
-//! Every node can then run the same bridge. Topics that move between the logs need no handoff, because the gateway
-//! always requests both consumers.
+//! A bridge in the engine's file gets one for each log: the node's own streams, and the replicated one. Every node can
+//! then run the same bridge. Topics that move between the logs need no handoff, because the gateway always requests
+//! both consumers.
 //!
 //! - **Thread**: the delivery agent's runner.
-//! - **Invariant**: the local consumer delivers no replicated record.
+//! - **Invariant**: such a bridge's local consumer delivers no replicated record.
 
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::Counters;
@@ -45,7 +46,7 @@ impl DurableConsumers {
         let id = match self.known(joining, joining.kind()) {
             Some(id) => id,
             None => {
-                let id = self.create_for_log(joining, now, counters)?;
+                let id = self.create_for_streams(joining, now, counters)?;
                 self.apply_periods(id, joining).map(|()| id)?
             }
         };
@@ -72,18 +73,25 @@ impl DurableConsumers {
         }
     }
 
-    fn create_for_log(&mut self, joining: &Joining<'_>, now: Nanos, counters: &mut Counters) -> Result<u32, Refusal> {
+    pub(in super::super) fn create_for_streams(
+        &mut self,
+        joining: &Joining<'_>,
+        now: Nanos,
+        counters: &mut Counters,
+    ) -> Result<u32, Refusal> {
         let Joining { asked, streams, .. } = joining;
         if let Some(consumer) = self.followed_replica(joining) {
             let id = self.create(consumer, now)?;
             return joining.options.bridge.iter().try_for_each(|it| self.apply_edits(joining, it, now)).map(|()| id);
         }
-        let current = joining.wanted_streams();
+        let current = joining.first_streams();
+        let leased_stream = streams.replicated_name().filter(|name| current.len() > 1 && current.contains(name));
         let earlier = streams.of_filter(&asked.filter).into_iter().flat_map(|name| self.earlier(asked, name, streams));
         let earlier = earlier.map(|(view, _)| (view.stream.clone(), view.end_offset()));
         let follower = Follower {
             left_at: earlier.filter(|(name, _)| joining.reads(name) && !current.contains(&&**name)).collect(),
             barriers: self.barriers(&asked.filter, streams),
+            leased_stream: leased_stream.map(str::to_owned),
             ..Follower::default()
         };
         // Reversed, so that the default stream is the first part, as it is for other consumers.
@@ -99,6 +107,13 @@ impl DurableConsumers {
             for (view, next) in others {
                 self.set_part(id, self.starting_at(id, &view.stream, *next, streams), streams);
             }
+        }
+        if let Some(part) = leased_stream.and_then(|stream| self.part_in(id, stream)) {
+            self.following.followers.entry(id).and_modify(|follower| follower.leader_part = Some(part));
+            self.register_lease(id, now).inspect_err(|_| {
+                self.remove(id);
+                self.remove_follower(id);
+            })?;
         }
         self.save_new(id)
     }
@@ -136,6 +151,16 @@ impl Joining<'_> {
     pub(in super::super) fn reads(&self, stream: &str) -> bool {
         self.asked.stream.as_ref().is_none_or(|only| only == stream)
             && self.wants_replicated().is_none_or(|wanted| wanted == (self.streams.replicated_name() == Some(stream)))
+    }
+
+    /// Returns the streams that a new consumer starts with. A separate gateway's keys for replicated events would differ
+    /// between the nodes, so it reads that stream only by itself.
+    pub(in super::super) fn first_streams(&self) -> Vec<&str> {
+        let mut streams = self.wanted_streams();
+        if self.options.wants_runs && streams.len() > 1 {
+            streams.retain(|stream| self.streams.replicated_name() != Some(stream));
+        }
+        streams
     }
 
     /// Returns those of the requested streams that store matching topics now.

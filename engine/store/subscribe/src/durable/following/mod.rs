@@ -1,8 +1,8 @@
 //! Lets consumers follow their topics to other streams.
 //!
-//! A consumer's topics are those that match its filter and were stored in its stream when it was created. Once any of
-//! them move, it becomes a [`Follower`], with one *part* for each stream. A part is a [`Consumer`] with its own
-//! position. The first part keeps the name, and stays in the positions file, where older versions find it.
+//! A consumer's topics are those that match its filter and were stored in its streams when it was created. If they span
+//! several streams, or once any of them move, it is a [`Follower`], with one *part* for each stream. A part is a
+//! [`Consumer`] with its own position. The first part keeps the name, and stays in the positions file.
 //!
 //! ```text
 //!   moves       detects moves at startup, and saves the followers
@@ -10,7 +10,8 @@
 //!   serving     delivers the parts' records in the order of the moves
 //!   replicated  hands consumers to the cluster's leader
 //!   take_back   takes them back when their topics are no longer replicated
-//!   logs        gives a bridge in the engine's file one consumer for each log instead
+//!   logs        creates consumers for several streams, and gives a bridge in the engine's file one for each log
+//!   leases      shares the replicated part of other such consumers among the nodes
 //!   edits       adapts a bridge's consumer to its changed settings
 //!   boundaries  records the offsets at which those settings have changed
 //! ```
@@ -21,6 +22,7 @@
 mod boundaries;
 mod edits;
 mod history;
+mod leases;
 mod logs;
 mod moves;
 mod replicated;
@@ -34,6 +36,7 @@ use serde::{Deserialize, Serialize};
 
 use self::boundaries::Timeline;
 pub use self::boundaries::{BridgeEdit, BridgeSelection, Offsets};
+use self::leases::Leases;
 pub(crate) use self::logs::{NO_TOPICS, STANDBY};
 use self::moves::Layout;
 pub use self::moves::SavedLayouts;
@@ -63,13 +66,14 @@ pub(super) struct Following {
     views: Vec<Arc<eventstream_storage::log::View>>,
     is_dirty: bool,
     handoffs: Handoffs,
+    leases: Leases,
     /// The streams whose plain subscribers have been reported in the log.
     reported: BTreeSet<String>,
     /// The replicated names that have been reported because they lack this node's earlier records.
     reported_names: BTreeSet<String>,
 }
 
-/// A consumer whose topics have moved.
+/// A consumer whose topics have moved, or span several streams.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Follower {
     selection: Selection,
@@ -93,7 +97,10 @@ struct Follower {
     /// Whether a bridge has changed the filter or the kind, so that a crash may have left others in the first part.
     #[serde(default)]
     is_edited: bool,
-    /// The ID of the replicated part, if the leader serves it.
+    /// The replicated stream, if its part needs one of the [`leases`].
+    #[serde(default)]
+    leased_stream: Option<String>,
+    /// The ID of the replicated part, if the leader serves it or this node lacks its lease.
     #[serde(skip)]
     leader_part: Option<u32>,
     #[serde(skip)]
@@ -203,7 +210,8 @@ impl DurableConsumers {
             return all;
         };
         let is_listed = |part: &&u32| {
-            Some(**part) != follower.leader_part || !(follower.is_per_log || self.is_handed_off(id, streams))
+            let is_listed_by_leader = follower.is_per_log || follower.leased_stream.is_some();
+            Some(**part) != follower.leader_part || !(is_listed_by_leader || self.is_handed_off(id, streams))
         };
         let parts: Vec<_> = follower.parts.iter().filter(is_listed).map(|part| &self.consumers[part]).collect();
         let is_open =

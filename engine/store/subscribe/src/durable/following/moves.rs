@@ -270,6 +270,8 @@ impl DurableConsumers {
         let mut current = streams.routing().streams_of(filter, &follower.selection);
         current.retain(|stream| !follower.is_per_log || replicated != Some(stream));
         let all_replicated = replicated.filter(|name| follower.is_per_log || streams.of_filter(filter) == [*name]);
+        let leased =
+            replicated.filter(|name| all_replicated.is_none() && follower.leased_stream.as_deref() == Some(name));
         let has_moved = previous.routing != *streams.routing() || follower.parts.len() == 1;
         // The leader has delivered the replicated records since it adopted the consumer.
         let outdated = replicated.filter(|_| follower.is_adopted && all_replicated.is_none());
@@ -283,7 +285,7 @@ impl DurableConsumers {
                 );
             }
         }
-        if has_moved && all_replicated.is_none() && replicated.is_some_and(|name| current.contains(&name)) {
+        if has_moved && all_replicated.or(leased).is_none() && replicated.is_some_and(|name| current.contains(&name)) {
             tracing::warn!(
                 target: LOG_TARGET,
                 name = %self.consumers[&id].name,
@@ -293,9 +295,9 @@ impl DurableConsumers {
         }
         let awaits_edit = self.periods(&self.consumers[&id].name).iter().any(|period| !period.is_applied);
         let is_reunited = streams.of_filter(&self.consumers[&id].filter) == [&self.consumers[&id].stream];
-        let leader_part = all_replicated.and_then(|stream| self.part_in(id, stream));
+        let leader_part = all_replicated.or(leased).and_then(|stream| self.part_in(id, stream));
         let Some(follower) = self.following.followers.get_mut(&id) else { return };
-        follower.leader_part = leader_part;
+        (follower.leader_part, follower.leased_stream) = (leader_part, leased.map(str::to_owned));
         if is_reunited {
             // Like a consumer whose topics never moved, it reads all that its own stream has.
             follower.selection = Selection::default();

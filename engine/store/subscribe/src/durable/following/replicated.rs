@@ -92,6 +92,7 @@ impl DurableConsumers {
         if self.cluster.is_some() && now >= self.following.handoffs.next_request {
             self.following.handoffs.next_request = now + REQUEST_INTERVAL_NS;
             self.request_adoptions(streams, now);
+            self.exchange_claims(streams, now);
             let finished = self.following.followers.keys().filter(|id| self.is_handed_off(**id, streams));
             let members: Vec<Key> = finished.flat_map(|id| self.member_keys(*id)).collect();
             self.following.handoffs.evicted.extend(members);
@@ -110,9 +111,10 @@ impl DurableConsumers {
             }
         }
         let adoption = |(id, follower): (&u32, &Follower)| {
-            let first = &self.consumers[id];
+            let (first, is_handed_over) =
+                (&self.consumers[id], !follower.is_per_log && follower.leased_stream.is_none());
             let adoption = Adoption {
-                consumer: saved(&self.consumers[&follower.leader_part.filter(|_| !follower.is_per_log)?]),
+                consumer: saved(&self.consumers[&follower.leader_part.filter(|_| is_handed_over)?]),
                 payload_filter: first.payload_filter.clone(),
                 owner: first.owner.clone(),
                 is_confirmed: follower.is_adopted,
@@ -174,6 +176,13 @@ impl DurableConsumers {
 
     fn adopt(&mut self, adoption: Adoption, streams: &Streams, now: Nanos) {
         let Adoption { consumer, payload_filter, owner, is_confirmed, has_backlog, has_members } = adoption;
+        // A node's copy of a leased position can be old.
+        let leased = self.leased_id(consumer.kind, &consumer.name, &consumer.stream).filter(|_| !is_confirmed);
+        let consumer = match leased {
+            Some(id) => Saved { name: consumer.name, ..saved(&self.consumers[&id]) },
+            None => consumer,
+        };
+        leased.into_iter().for_each(|id| _ = self.delete_by_id(id));
         let epoch = streams.named(&consumer.stream).map_or(0, |view| view.last_epoch());
         let Ok(new) = restored(Saved { epoch, payload_filter, ..consumer }, streams) else { return };
         let name = (new.kind, true, new.name.clone());

@@ -91,8 +91,7 @@ impl DurableConsumers {
         }
         let Some(shared) = shared else { return Ok(()) };
         self.continue_locally(&shared, local, starts, streams, now)?;
-        let deleted = self.request_take_back(&TakeBack { deletes: true, ..request });
-        deleted.map(drop).map_err(|message| Refusal::new(NOT_LEADER, message))
+        self.delete_replicated(request.kind, request.name).map_err(|message| Refusal::new(NOT_LEADER, message))
     }
 
     /// Saves a follower that delivers the backlog of `shared`, and then the local streams from `starts`.
@@ -123,6 +122,11 @@ impl DurableConsumers {
         self.save_moves().map_err(|error| Refusal::new(NOT_LEADER, error.to_string()))
     }
 
+    /// Deletes a replicated consumer that has no members, from any node.
+    pub(super) fn delete_replicated(&mut self, kind: NameKind, name: String) -> Result<(), String> {
+        self.request_take_back(&TakeBack { kind, name, deletes: true }).map(drop)
+    }
+
     fn request_take_back(&mut self, request: &TakeBack) -> Result<Option<ReplicatedConsumer>, String> {
         if self.is_leader() {
             return self.run_take_back(request);
@@ -135,7 +139,7 @@ impl DurableConsumers {
         self.call_leader(&NameQuery { is_unused: (joining.kind(), joining.options.name.clone()) }).ok()
     }
 
-    fn call_leader<T: DeserializeOwned + Default>(&self, request: &impl Serialize) -> Result<T, String> {
+    pub(super) fn call_leader<T: DeserializeOwned + Default>(&self, request: &impl Serialize) -> Result<T, String> {
         let Some(cluster) = &self.cluster else { return Ok(T::default()) };
         let call = cluster.positions.call_leader(serde_json::to_vec(request).unwrap_or_default());
         let response = call.recv_timeout(LEADER_TIMEOUT).map_err(|_| "no leader responds".to_owned())??;

@@ -46,6 +46,15 @@ pub struct Member {
 }
 
 impl Member {
+    /// Returns a member with the same settings, for another stream of the consumer.
+    pub fn for_stream(&self, tag: StreamTag) -> Self {
+        Self {
+            tag,
+            hold_ms: self.hold_ms,
+            ..Self::new(self.key, self.max_in_flight, self.ack_wait, self.max_deliveries)
+        }
+    }
+
     pub fn new(key: Key, max_in_flight: u32, ack_wait: Option<Nanos>, max_deliveries: Option<u8>) -> Self {
         Self {
             key,
