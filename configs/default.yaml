@@ -428,11 +428,10 @@ dedup:
 
   # Classes whose events are deduplicated. A topic's own `dedup` setting takes precedence.
   # a list of up to 3 classes, each realtime | transactional | batch
-  classes: [transactional]
+  classes: [transactional, batch]
 
-  # Scope in which a client's event ids must be unique. global: across all topics. topic: within each topic, so that a
-  # user cannot suppress events on topics that it may not publish to. null: global, with a warning if there are users.
-  # Inputs have their own scope.
+  # Scope in which a client's event ids must be unique. topic, or null: within each topic. global: across all topics, so
+  # that one user can suppress another's events. Inputs have their own scope.
   # null | global | topic
   scope: null
 
@@ -554,7 +553,7 @@ storage:
 # Replicates topics across several engines, so that events acknowledged as replicated survive the loss of a host. See
 # docs/cluster.md. Nodes refuse to connect to each other if their topics, stream, `dedup` or `limits` differ.
 cluster:
-  # Filters for the topics to replicate. Their events are logged and deduplicated regardless of priority.
+  # Filters for the topics to replicate. Their events are always logged and deduplicated.
   # a list of up to 256 topic filters, each a string
   topics: []
 

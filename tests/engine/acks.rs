@@ -121,7 +121,7 @@ fn each_outcome_has_its_status_and_reason() {
     assert_eq!(acked(Priority::High, &[b'.'; 100_000]), (PROCESSED, 0), "an event that needs a large slot");
     control.set_state(State::Dropping).unwrap();
     // TCP clients get backpressure instead of load shedding.
-    assert_eq!(acked(Priority::Batch, b"shed"), (PROCESSED, 0));
+    assert_eq!(acked(Priority::Batch, b"not shed"), (PROCESSED, 0));
     assert_eq!(acked(Priority::Low, &[b's'; 2000]), (PROCESSED, 0));
     control.set_state(State::Emergency).unwrap();
     assert_eq!(acked(Priority::High, b"shed"), (PROCESSED, 0));

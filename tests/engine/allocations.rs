@@ -69,7 +69,7 @@ fn config(setup: &Setup, named_topics: std::ops::Range<u32>) -> Config {
         };
         text += &format!("  - {{name: topic/{number}, class: {class}, order: {order}{window}}}\n");
     }
-    parse(&text)
+    parse(&(text + "  - {name: '+/999', class: realtime}\n"))
 }
 
 fn start(setup: &Setup) -> Engine {
@@ -87,6 +87,7 @@ fn start(setup: &Setup) -> Engine {
 struct Mix {
     random: Rng,
     next_id: u64,
+    topic: usize,
     made: u64,
     /// If set to `n`, one event in `n` requests an ack. TCP only.
     ack_one_in: Option<usize>,
@@ -95,12 +96,12 @@ struct Mix {
 
 impl Mix {
     fn new(seed: u64) -> Self {
-        Self { random: Rng::with_seed(seed), next_id: 0, made: 0, ack_one_in: None, asked: 0 }
+        Self { random: Rng::with_seed(seed), next_id: 0, topic: 0, made: 0, ack_one_in: None, asked: 0 }
     }
 
     fn event(&mut self, out: &mut Vec<u8>) {
         if self.random.usize(..100) != 0 {
-            self.next_id += 1;
+            (self.next_id, self.topic) = (self.next_id + 1, self.random.usize(..1000));
         }
         let mut id = [7; 16];
         id[8..].copy_from_slice(&self.next_id.to_be_bytes());
@@ -114,7 +115,7 @@ impl Mix {
             1 => b'x',
             _ => b'.',
         };
-        let topic = format!("topic/{}", self.random.usize(..1000));
+        let topic = format!("topic/{}", self.topic);
         encode(out, &header, topic.as_bytes(), &[first; 20]);
         self.made += 1;
     }

@@ -38,15 +38,15 @@ def payload(number: int) -> bytes:
 
 @needs_engine
 class Publishing(unittest.TestCase):
-    def test_each_class_has_its_status(self) -> None:
+    def test_each_priority_is_stored(self) -> None:
         with Engine() as engine:
             with Client(port=engine.port) as client:
                 by_priority = {priority: client.publish("t", b"x", priority=priority) for priority in Priority}
                 again = client.publish("t", b"x", event_id=by_priority[Priority.LOW].result(PATIENCE).event_id)
             told = {priority: future.result(PATIENCE) for priority, future in by_priority.items()}
             engine.drain()
-        for priority, answer in told.items():
-            expected = Status.PROCESSED if priority >= Priority.HIGH else Status.DURABLE
+        for answer in told.values():
+            expected = Status.DURABLE
             self.assertEqual((answer.status, answer.reason, answer.duplicate, answer.ok), (expected, None, False, True))
         self.assertTrue(again.result().duplicate)
 
@@ -207,12 +207,13 @@ def taken(subscription: Subscription, count: int) -> list[Item]:
 @needs_engine
 class Subscriptions(unittest.TestCase):
     def test_a_live_one_gets_each_class(self) -> None:
-        with Engine() as engine, Client(port=engine.port) as client, client.subscribe("s/#") as subscription:
+        config = "topics: [{name: s/HIGH, class: realtime}]\n"
+        with Engine(config) as engine, Client(port=engine.port) as client, client.subscribe("s/#") as subscription:
             sent = {client.publish(f"s/{p.name}", b"x", priority=p).result(PATIENCE).event_id: p for p in Priority}
             for item in taken(subscription, len(Priority)):
                 assert isinstance(item, Event) and item.id is not None
                 priority = sent.pop(item.id)
-                expected = "REALTIME" if priority >= Priority.HIGH else "TRANSACTIONAL" if priority else "BATCH"
+                expected = "REALTIME" if priority == Priority.HIGH else "TRANSACTIONAL" if priority else "BATCH"
                 self.assertEqual((item.event_class.name, item.priority), (expected, priority))
                 self.assertEqual((item.topic, item.payload, item.delivery), (f"s/{priority.name}", b"x", 1))
                 self.assertEqual(item.offset is None, expected == "REALTIME")

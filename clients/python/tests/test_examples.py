@@ -35,9 +35,8 @@ class Examples(unittest.TestCase):
             self.assertEqual(said("publish.py", str(engine.port)), "Counter({'DURABLE': 10000})\n")
             self.assertIn("sent", said("udp.py", str(engine.udp_port)))
             ledger = engine.drain()
-        self.assertEqual(ledger["events"]["processed"]["transactional"], 10_000)
         # Of datagrams some may be lost to a full socket, and are counted.
-        self.assertGreater(ledger["events"]["processed"]["realtime"], 0)
+        self.assertGreater(ledger["events"]["processed"]["transactional"], 10_000)
 
     def test_subscribe(self) -> None:
         def script(peer: Peer) -> None:

@@ -12,10 +12,8 @@ use eventstream_tests::{http, ports};
 
 use super::{code, endpoint, publisher, subscriber};
 
-const WARNING: &str = "dedup.scope is not";
-
 #[test]
-fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
+fn by_default_an_id_counts_only_in_its_topic_also_after_a_restart() {
     let users = Users::new();
     let (shop, viewer) = (users.add("shop", &["--publish", "orders/#"]), users.add("viewer", &["--publish", "mine"]));
     let is_duplicate = |engine: &Engine, token: &str, topic: &str, id: u8| {
@@ -23,7 +21,7 @@ fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
         let receipt = publisher.publish(Message::new(topic, "").id([id; 16])).unwrap();
         receipt.wait_for(WAIT_TIMEOUT).unwrap().unwrap().is_duplicate
     };
-    for (scope, is_shared) in [("null", true), ("global", true), ("topic", false)] {
+    for (scope, is_shared) in [("null", false), ("global", true)] {
         let dir = DataDir::new();
         let config = users.section("") + &dir.storage("") + &format!("dedup: {{scope: {scope}}}\n");
         let setup = Setup::default().config(&config);
@@ -31,10 +29,6 @@ fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
         assert!(!is_duplicate(&engine, &viewer, "mine", 1) && !is_duplicate(&engine, &viewer, "mine", 2));
         assert_eq!(is_duplicate(&engine, &shop, "orders/new", 1), is_shared, "{scope}");
         assert!(is_duplicate(&engine, &shop, "orders/new", 1), "{scope}");
-        match scope {
-            "null" => assert!(engine.wait_for_log(WARNING, WAIT_TIMEOUT).is_some()),
-            _ => assert!(!engine.log().concat().contains(WARNING)),
-        }
         engine.drain().assert_balanced();
         if !is_shared {
             let engine = setup.start();
@@ -45,10 +39,10 @@ fn with_topic_scope_an_id_counts_only_in_its_topic_also_after_a_restart() {
 }
 
 #[test]
-fn with_topic_scope_the_senders_of_an_input_still_share_its_ids() {
+fn the_senders_of_an_input_still_share_its_ids() {
     let (dir, port) = (DataDir::new(), ports::reserved());
     let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: 'feed/{{source}}', id: payload}}]\n");
-    let setup = Setup::default().config(&(dir.storage("") + "dedup: {scope: topic}\n" + &input));
+    let setup = Setup::default().config(&(dir.storage("") + &input));
     for sources in [&["127.0.0.1:0", "127.0.0.2:0"][..], &["127.0.0.3:0"]] {
         let engine = setup.start();
         for source in sources {

@@ -69,7 +69,7 @@ fn log_commands_do_not_import_into_the_replicated_stream() {
     for (arguments, code, words) in [
         (&["import", "--stream", "replicated"][..], 2, "stream replicated is replicated and does not support imports"),
         (&["import", "--stream", "other"], 0, "is not replicated"),
-        (&["export"], 0, "skipping: other, replicated"),
+        (&["export", "--from", "0"], 2, "other, replicated"),
     ] {
         let (ended, text) = outcome(cluster.log_command(0, arguments));
         assert!(ended == Some(code) && text.contains(words), "{arguments:?}: {ended:?}, {text}");
@@ -121,8 +121,7 @@ fn a_node_without_a_majority_keeps_replicated_events_and_serves_all_others() {
     let mut reader = Reader::new(&others);
     for priority in [Priority::High, Priority::Medium, Priority::Batch] {
         others.write_all(&frame_with_ack(priority, None, "local", b".")).unwrap();
-        let status = reader.read(1).acks[0].status;
-        assert_eq!(status, if priority == Priority::High { PROCESSED } else { DURABLE });
+        assert_eq!(reader.read(1).acks[0].status, DURABLE);
     }
     let ended = cluster.drain_one(0);
     ended.assert_balanced();

@@ -77,7 +77,8 @@ fn a_host_that_is_cut_off_serves_its_own_topics_and_loses_no_replicated_event() 
         Err(Error::NotPermitted(why)) => return skipped(TEST, &why),
         network => network.unwrap_or_else(|error| panic!("{error}")),
     };
-    let cluster = Cluster::on_hosts(&network, 3, MANY_IDS);
+    let cluster =
+        Cluster::on_hosts(&network, 3, [MANY_IDS, "topics: [{name: realtime, class: realtime}]\n"].concat().leak());
     let (host, count) = (cluster.leader(), chosen("CLUSTER_CUT_SECONDS", 2) * DATAGRAMS);
     let engine = cluster.engine(host);
     let on_host = || {

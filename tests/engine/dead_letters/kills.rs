@@ -41,7 +41,7 @@ const fn is_resent_during(number: u64, run: u64) -> bool {
     number % 20 == 13 && number / 20 % (KILLS + 1) == run
 }
 
-fn topic(number: u64) -> String {
+pub(super) fn topic(number: u64) -> String {
     format!("t/{}", number % 3)
 }
 

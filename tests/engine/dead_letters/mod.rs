@@ -263,7 +263,7 @@ fn while_failing(_: u64) -> bool {
 fn acked(engine: &Engine, number: u64) -> (u8, u8) {
     let mut stream = connect(engine.control().ports().tcp.unwrap());
     let payload = number.to_be_bytes();
-    stream.write_all(&frame_with_ack(Priority::Low, Some(number), "t", &payload)).unwrap();
+    stream.write_all(&frame_with_ack(Priority::Low, Some(number), &kills::topic(number), &payload)).unwrap();
     let acks = Reader::new(&stream).read(1).acks;
     (acks[0].status, acks[0].reason)
 }

@@ -22,7 +22,7 @@ fn matches(filter: &str, topic: &str) -> bool {
 
 struct Reader {
     request: Value,
-    /// The rounds whose events are due, by topic. The engine has reported any other topic as left out.
+    /// The rounds whose events are due, by topic.
     due: BTreeMap<&'static str, VecDeque<u8>>,
 }
 
@@ -50,7 +50,13 @@ fn run(mut random: Rng, round_count: usize) {
     for round in 0..round_count {
         let mut streams = ["x", "y", "z"].map(|name| (name, FILTERS[random.usize(..4)]));
         random.shuffle(&mut streams);
-        let streams = &streams[..random.usize(..=3)];
+        let mut streams = streams[..random.usize(..=3)].to_vec();
+        // A filter that an earlier one covers is an error.
+        let mut earlier = Vec::new();
+        streams.retain(|(_, filter)| {
+            earlier.push(*filter);
+            earlier.iter().filter(|other| matches(other, filter)).count() == 1
+        });
         println!("round {round}: {streams:?}");
         let config =
             Vec::from_iter(streams.iter().map(|(name, filter)| format!("{{name: {name}, topics: ['{filter}']}}")));
@@ -63,7 +69,7 @@ fn run(mut random: Rng, round_count: usize) {
         let from = if first == 0 { json!("earliest") } else { json!({"time_ns": times_ns[first]}) };
         let mut request = json!({"sub": 1, "filter": filter, "start": from});
         let topics = TOPICS.into_iter().filter(|topic| matches(filter, topic));
-        let mut due: BTreeMap<_, _> = topics.map(|topic| (topic, (first as u8..=round as u8).collect())).collect();
+        let due: BTreeMap<_, _> = topics.map(|topic| (topic, (first as u8..=round as u8).collect())).collect();
         Reader { request: request.clone(), due: due.clone() }.read(&engine, usize::MAX);
 
         request["max_in_flight"] = random.u32(1..20).into();
@@ -74,12 +80,9 @@ fn run(mut random: Rng, round_count: usize) {
             request["key"] = random.bool().then_some("topic").into();
         }
         let mut consumer = Subscriber::connect(engine.tcp_port());
-        let left_out = consumer.request("$esc/subscribe", &request).unwrap()["left_out"].take();
+        assert_eq!(consumer.request("$esc/subscribe", &request).unwrap()["left_out"], Value::Null);
         consumer.unsubscribe(1);
         drop(consumer);
-        for stream in left_out.as_array().into_iter().flatten() {
-            due.retain(|topic, _| streams.iter().find(|one| matches(one.1, topic)).is_none_or(|one| stream != one.0));
-        }
         names.push(Reader { request, due });
 
         if round + 1 == round_count {

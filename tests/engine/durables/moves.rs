@@ -64,7 +64,7 @@ fn an_absent_group_receives_the_events_of_several_moves_in_order() {
 fn a_split_group_shares_its_limit_and_keeps_its_topics_and_positions() {
     let (dir, both) = (DataDir::new(), "{name: far, topics: [orders/asia, orders/eu]}");
     let engine = start(&dir, "{name: far, topics: [orders/asia]}");
-    join(&engine, None).unsubscribe(1);
+    join(&engine, Some("default")).unsubscribe(1);
     let engine = restart(engine, &dir, both);
     publish(&engine, "orders/asia", &[b"left out"]);
     publish(&engine, "orders/eu", &[b"a", b"b"]);

@@ -149,10 +149,9 @@ fn a_dead_data_thread_ends_the_process() {
 }
 
 #[test]
-fn strict_order_holds_for_an_exact_topic_and_a_placeholder_warns() {
+fn strict_order_holds_for_the_topics_of_a_filter() {
     let topics = |name| format!("topics: [{{name: '{name}', class: transactional, order: strict}}]\n");
-    wait_for_log(&Application::new(|_| topics("md/{key}")).setup.start(), "`{key}` is not expanded");
-    let application = Application::new(|_| topics("md/a"));
+    let application = Application::new(|_| topics("md/+"));
     let engine = application.setup.start();
     ["a retry", "a next"].into_iter().for_each(|payload| application.send(payload));
     let handled = || Vec::from_iter(engine.log().into_iter().filter(|line| line.starts_with("handled")));

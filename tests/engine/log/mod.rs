@@ -37,7 +37,8 @@ limits: {frame_bytes: 65536}
 topics:
   - {name: log/transactional, class: transactional}
   - {name: log/windows, class: batch, dedup: true, window: {max_events: 50, max_ms: 5}}
-  - {name: log/batch, class: batch, dedup: true}
+  - {name: log/batch, class: batch}
+  - {name: realtime, class: realtime}
 ";
     dir.storage(&format!("segment_bytes: 1048576, {policy}")) + REST
 }

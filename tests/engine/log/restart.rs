@@ -31,7 +31,7 @@ pub(super) fn statuses(engine: &Engine, priority: Priority, topic: &str, ids: st
 #[test]
 fn ids_in_the_log_are_duplicates_after_a_restart_and_others_are_not() {
     let dir = DataDir::new();
-    let config = config(&dir, "fsync: always") + "dedup: {classes: [realtime, transactional]}\n";
+    let config = config(&dir, "fsync: always") + "dedup: {classes: [realtime, transactional, batch]}\n";
     let setup = Setup::default().config(&config);
     let logged = [(Priority::Medium, "log/transactional"), (Priority::Batch, "log/windows"), (Priority::Low, "else")];
     let ids_of = |index: usize| index as u64 * EVENTS..(index as u64 + 1) * EVENTS;

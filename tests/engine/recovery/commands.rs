@@ -18,13 +18,13 @@ fn stream(directory: &Path) -> std::path::PathBuf {
 }
 
 #[test]
-fn an_export_names_the_streams_that_it_leaves_out_or_has_them_all() {
+fn an_export_has_all_streams_unless_one_is_named() {
     let scratch = TempDir::new().unwrap();
     let [first, second, third, merged] = ["1", "2", "3", "4"].map(|name| scratch.path().join(name));
     assert_eq!(feed("log import", &first, lines(3).as_bytes()).code, 0);
     assert_eq!(feed("log import --stream orders", &first, lines(2).as_bytes()).code, 0);
-    let default = run("log export", &first);
-    assert!(default.out.lines().count() == 3 && default.err.contains("skipping: orders"), "{}", default.err);
+    assert_eq!(run("log export", &first).out, run("log export --all-streams", &first).out);
+    assert!(run("log export --from 1", &first).err.contains("--from needs --stream with one of: default, orders"));
     assert_eq!(run("log export --stream default", &first).err, "");
     assert_eq!(run("log export --all-streams --limit 4", &first).out.lines().count(), 4);
     assert!(run("log export --stream orders --topic a/*", &first).err.contains("not a wildcard"));

@@ -27,12 +27,14 @@ fn wait_for_datagrams(engine: &Engine, wanted: u64) {
 fn ids_are_remembered_even_if_their_events_are_not_logged() {
     for (scope, runs) in [("global", 2), ("topic", 3)] {
         let dir = DataDir::new();
-        let setup = setup(&dir).config(&format!("dedup: {{scope: {scope}, classes: [realtime, batch]}}\n"));
+        let setup = setup(&dir).config(&format!(
+            "dedup: {{scope: {scope}, classes: [realtime, batch]}}\ntopics: [{{name: a, class: realtime}}]\n"
+        ));
         let (mut engine, mut reports) = (setup.start(), Vec::new());
         for _ in 0..runs {
-            for (id, priority) in [(1, Priority::Critical), (2, Priority::Batch)] {
+            for (id, priority, topic) in [(1, Priority::Critical, b"a"), (2, Priority::Batch, b"b")] {
                 let mut frame = Vec::new();
-                encode(&mut frame, &FrameHeader { id: Some([id; 16]), ..FrameHeader::new(priority) }, b"a", b"x");
+                encode(&mut frame, &FrameHeader { id: Some([id; 16]), ..FrameHeader::new(priority) }, topic, b"x");
                 send(engine.udp_port(), &frame);
             }
             wait_for_datagrams(&engine, 2);
@@ -100,9 +102,10 @@ fn state_follows_inputs_whose_settings_change() {
     // The port changes in the reload, the name in the takeover and after the stop, and the topic every time.
     let inputs = |ports: &[u16], name: &str, topic: &str| {
         format!(
-            "inputs: [{{udp_port: {}, name: {name}1, format: datagram, topic: 'f/{topic}', priority: critical, id: {{bytes: 1, sequence: big_endian}}}}, \
+            "inputs: [{{udp_port: {}, name: {name}1, format: datagram, topic: 'f/{topic}', id: {{bytes: 1, sequence: big_endian}}}}, \
              {{udp_port: {}, name: {name}2, decode: statsd, topic: 's/{topic}', flush: 24h}}, \
-             {{udp_port: {}, name: {name}3, decode: flow, topic: '{topic}', keep: none}}]\n",
+             {{udp_port: {}, name: {name}3, decode: flow, topic: '{topic}', keep: none}}]\n\
+             topics: [{{name: 'f/#', class: realtime}}]\n",
             ports[0], ports[1], ports[2]
         )
     };

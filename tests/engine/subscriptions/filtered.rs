@@ -17,12 +17,13 @@ const SUBSCRIBE: &str = "$esc/subscribe";
 /// Publishes `{"n": N}` for each number, and then a payload that is not JSON.
 fn publish(engine: &Engine, priority: Priority, numbers: std::ops::Range<u64>) {
     let payloads = numbers.map(|number| json!({"n": number}).to_string()).chain(["n".to_owned()]);
-    let frames: Vec<u8> = payloads.flat_map(|payload| event(priority, "a", payload.as_bytes())).collect();
+    let topic = if priority == Priority::Critical { "a/realtime" } else { "a" };
+    let frames: Vec<u8> = payloads.flat_map(|payload| event(priority, topic, payload.as_bytes())).collect();
     connect(engine.tcp_port()).write_all(&frames).unwrap();
 }
 
 fn request(filter: &str, mut keys: Value) -> Value {
-    (keys["sub"], keys["filter"], keys["where"]) = (1.into(), "a".into(), filter.into());
+    (keys["sub"], keys["filter"], keys["where"]) = (1.into(), "a/#".into(), filter.into());
     keys
 }
 
@@ -38,7 +39,7 @@ fn numbers<const N: usize>(consumer: &mut Subscriber) -> [u64; N] {
 fn every_kind_of_subscription_receives_only_matching_events() {
     const FILTER: &str = "n in {3, 13, 23} or text matches 'x+'";
     let dir = DataDir::new();
-    let engine = engine(&dir);
+    let engine = Setup::default().config(&(dir.storage("") + "topics: [{name: a/realtime, class: realtime}]")).start();
     let subscribe = |keys| Subscriber::subscribed(engine.tcp_port(), request(FILTER, keys));
     publish(&engine, Priority::Low, 0..10);
     let mut replay = subscribe(json!({"start": "earliest"}));

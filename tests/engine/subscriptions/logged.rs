@@ -11,8 +11,10 @@ use eventstream_tests::subscriber::{Incoming, NO_OFFSET, Subscriber};
 
 use super::publish;
 
+const REALTIME: &str = "topics: [{name: realtime, class: realtime}]\n";
+
 fn start(dir: &DataDir, storage: &str) -> Engine {
-    Setup::default().config(&format!("limits: {{frame_bytes: 65536}}\n{}", dir.storage(storage))).start()
+    Setup::default().config(&format!("limits: {{frame_bytes: 65536}}\n{REALTIME}{}", dir.storage(storage))).start()
 }
 
 /// Returns the number of events to publish while switching from the log to live delivery. Set `LIVE_EVENTS` for a

@@ -18,7 +18,6 @@ fn without_a_log_subscriptions_are_live_only() {
         (r#"{"sub":1,"filter":"a","colour":"red"}"#, "bad_request"),
         (r#"{"sub":1,"filter":"a#"}"#, "bad_filter"),
         (r#"{"sub":1,"filter":"a","start":"earliest"}"#, "no_log"),
-        (r#"{"sub":1,"filter":"a","classes":["realtime"]}"#, "no_realtime_topics"),
         (r#"{"sub":1,"filter":"a","classes":["realtime"],"start":"latest"}"#, "realtime_not_logged"),
     ] {
         assert_eq!(subscriber.refused(payload), code, "{payload}");
@@ -66,6 +65,7 @@ fn nonexistent_positions_are_rejected() {
     ] {
         assert_eq!(subscriber.refused(&format!(r#"{{"sub":1,"filter":"a","start":{start}}}"#)), code, "{start}");
     }
+    assert_eq!(subscriber.refused(r#"{"sub":1,"filter":"a","classes":["realtime"]}"#), "no_realtime_topics");
     drop(subscriber);
     engine.drain().assert_balanced();
 }

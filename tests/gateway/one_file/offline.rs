@@ -81,7 +81,6 @@ fn check_describes_a_file_and_reports_its_mistakes() {
         ("syslog.severity", "severity", 1, "bridge files: where: `severity` cannot exist in the undecoded messages"),
         ("{message}", "{mesage}", 1, "input parsed; did you mean `message`?"),
         ("logs/#", "log/#", 1, "bridge loki: filter: no input feeds `log/#`"),
-        ("name: raw", "name: raw, priority: high", 1, "the events of input raw are not stored"),
         ("{syslog.host}", "%HOSTNAME%", 1, "placeholders are in braces"),
         ("logs/#", "logs/#\n  stream: old", 1, "stream: no input stores these topics in `old`; they are in: default"),
         ("\"SSHd\"", "5", 1, "rules[0].where: `syslog.program` is text in the undecoded messages"),
@@ -113,15 +112,14 @@ fn check_describes_a_file_and_reports_its_mistakes() {
             &[message],
         );
     }
-    let streams = "30d, streams: [{name: own, topics: [counts]}]";
-    let (separate, bridges) =
-        (Directory::with(&INPUTS.replace("30d", streams)), BRIDGES.replace("{message}", "{mesage}"));
+    let cluster = "cluster: {topics: [counts], node: 1, nodes: [{id: 1, address: '127.0.0.1:7400'}]}\n";
+    let (separate, bridges) = (Directory::with(&[cluster, INPUTS].concat()), BRIDGES.replace("{message}", "{mesage}"));
     let bridges = bridges.replace("syslog/#", "'#'");
     separate.write("gateway.yaml", &format!("engine: {{address: '127.0.0.1:1'}}\n{bridges}"));
     separate.expect(
         &["check", "--config", ENGINE_FILE, "--gateway", "gateway.yaml"],
         0,
-        &["`mesage` cannot exist", "and counts are in different streams"],
+        &["`mesage` cannot exist", "and counts is replicated"],
     );
 }
 

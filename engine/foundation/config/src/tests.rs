@@ -275,8 +275,8 @@ fn validate_reports_the_same_errors_as_parsing() {
         "configuration: udp.batch: value 0 is outside 1..=1024 (datagrams)"
     );
     assert!(
-        changed(|config| config.topics[0].name = "a/#".into())
-            .contains("topics[0].name: topic `a/#` contains a wildcard")
+        changed(|config| config.topics[0].name = "a/*".into())
+            .contains("topics[0].name: `*` in `a/*` is not a wildcard")
     );
     assert!(
         changed(|config| config.retry.backoff_initial = Duration::from_secs(60))

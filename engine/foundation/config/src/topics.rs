@@ -218,6 +218,8 @@ mod tests {
             ("topics: [{name: 'a/#/b', class: batch}]", "must be the last level"),
             ("topics: [{name: 'a/#', class: batch}, {name: a/b, class: realtime}]", "`a/#` comes before it"),
             ("topics: [{name: '#', class: batch}, {name: a/+, class: realtime}]", "`#` comes before it"),
+            ("dlq: {omit_payloads: ['md/{key}']}", "dlq.omit_payloads[0]: `{key}` in `md/{key}`"),
+            ("broadcast: [{name: a, filter: 'md/{key}'}]", "broadcast[0].filter: `{key}`"),
             ("cluster: {topics: ['a/*']}", "cluster.topics[0]: `*`"),
             ("storage: {streams: [{name: a, topics: ['$esc/#']}]}", "can never match"),
             ("storage: {streams: [{name: a, topics: ['a/#']}, {name: b, topics: [a/b]}]}", "earlier stream a"),

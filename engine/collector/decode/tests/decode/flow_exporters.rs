@@ -18,8 +18,8 @@ fn restarted(before: &Input, unknown: &[&str]) -> Input {
         list[0].as_object_mut().unwrap().retain(|key, _| !unknown.contains(&key.as_str()));
     }
     if unknown.contains(&"ports") {
-        // Such a file has the next sequence number, which is 10, with a flag in the highest bit.
-        saved[1][0]["state"] = json!([1u64 << 63 | 10, false]);
+        // Such a file has the next sequence number, which is 11, with a flag in the highest bit.
+        saved[1][0]["state"] = json!([1u64 << 63 | 11, false]);
     }
     let (after, [list, sequences]) = (Input { now_ns: before.now_ns, ..Input::of(Decoder::Flow) }, saved);
     after.exporters.restore_sequences(&serde_json::from_value::<Vec<_>>(sequences).unwrap(), after.now_ns);

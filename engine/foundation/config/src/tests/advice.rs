@@ -13,27 +13,13 @@ fn assert_cured(text: &str, warning: &str, [wrong, right]: [&str; 2]) {
 fn unreachable_inputs_and_outputs() {
     let statsd = "udp_port: 1, decode: statsd, topic: a, prometheus: {ttl: 0}";
     let open = "admin: {address: '::'}\naccess: {allow_anonymous: true}";
-    let listed = "storage: {directory: /d}\ntopics: [{name: a, class: batch}]";
     for (input, sections, warning, edit) in [
         (statsd, open, "only users can read", ["'::'", "'::1'"]),
         (statsd, "admin: {enabled: false}", "`admin.enabled: true`", ["false", "true"]),
         (&format!("{statsd}, keep: none"), "", "remove `keep`", [", keep: none", ""]),
         ("tcp_port: 1, format: lines, topic: a, allow: [10.0.0.0/8]", "", "other hosts", ["8]", "8], address: '::'"]),
-        ("udp_port: 1, format: lines, topic: 'a/{source}', priority: high", listed, "not stored", ["/{source}", ""]),
     ] {
         assert_cured(&format!("inputs: [{{{input}}}]\n{sections}"), warning, edit);
-    }
-}
-
-#[test]
-fn placeholders_outside_an_inputs_topic() {
-    for (text, warning, cure) in [
-        ("topics: [{name: 'md/{key}', class: batch, order: strict}]", "topics[0].name: `{key}` is not expanded", "A"),
-        ("dlq: {omit_payloads: ['md/{key}']}", "dlq.omit_payloads[0]: `{key}` in `md/{key}`", "+"),
-        ("broadcast: [{name: a, filter: 'md/{key}'}]", "broadcast[0].filter: `{key}`", "+"),
-        ("storage: {directory: /d, streams: [{name: a, topics: ['md/{key}']}]}", "topics[0]: `{key}`", "+"),
-    ] {
-        assert_cured(text, warning, ["{key}", cure]);
     }
 }
 

@@ -54,9 +54,7 @@ fn an_unset_variable_is_one_error_with_its_name() {
 fn patterns_that_are_taken_literally_give_a_warning() {
     for (text, warning) in [
         ("storage: {directory: '/d/${NODE:-a}'}", "c.yaml:1:22: `${` is taken literally"),
-        ("storage: {directory: /d, streams: [{name: a, topics: [b, c/*]}]}", "1:58: storage.streams[0].topics[1]: `*`"),
         ("topics: [{name: !a b, class: batch}]", "is a YAML tag"),
-        ("topics: [{name: a*, class: batch}]", "topics[0].name: `*` in `a*` is not a wildcard"),
         ("inputs: [{udp_port: 514, format: lines, topic: a/*}]", "inputs[0].topic: `*`"),
     ] {
         let warnings = parse(text).unwrap().warnings();

@@ -78,9 +78,10 @@ fn stream_problem(config: &Config, feeds: &[&Feed<'_>], bridge: &BridgeOutline) 
         let problem = format!("no input stores these topics in `{stream}`; they are in: {}", streams.join(", "));
         return (!streams.contains(&stream)).then_some(("stream", problem));
     }
-    let other = feeds.iter().find(|feed| feed.streams(config)[0] != feeds[0].streams(config)[0])?;
+    let is_replicated = |feed: &Feed<'_>| config.cluster.is_on() && *feed.streams(config)[0] == *config.cluster.stream;
+    let other = feeds.iter().find(|feed| is_replicated(feed) != is_replicated(feeds[0]))?;
     let (first, other) = (&feeds[0].topic, &other.topic);
-    let problem = format!("{first} and {other} are in different streams; use one bridge with `stream` for each");
+    let problem = format!("only one of {first} and {other} is replicated; use one bridge with `stream` for each");
     (!bridge.reads_all_streams).then_some(("filter", problem))
 }
 
