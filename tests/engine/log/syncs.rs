@@ -2,14 +2,17 @@
 
 use std::collections::HashSet;
 use std::io::{self, Write as _};
+use std::process::Command;
 use std::time::Duration;
 
 use eventstream_core::frame::Priority;
+use eventstream_support::process::capture;
 use eventstream_tests::acks::{Reader, Responses, frame_with_ack};
+use eventstream_tests::binaries;
 use eventstream_tests::client::{connect, event, try_connect};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
-use eventstream_tests::publisher::{DURABLE, payload_of};
+use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
 use eventstream_tests::subscriber::Subscriber;
 use serde_json::json;
 
@@ -127,4 +130,25 @@ fn what_a_client_has_seen_survives_while_clients_come_and_go() {
             assert!(!ids.is_empty() && ids.iter().all(|id| survivors.contains(id)), "{ids:?}");
         }
     }
+}
+
+#[test]
+fn searches_and_duplicates_wait_for_no_sync_interval() {
+    let mut dir = DataDir::new();
+    let engine = start(&mut dir, RARELY);
+    let mut client = connect(engine.tcp_port());
+    let mut send = |id| {
+        client.write_all(&frame_without_ack(id)).unwrap();
+        engine.wait_until("the write", |status| status["counters"]["log_records_appended"] == id + 1);
+    };
+    send(0);
+    assert_eq!(statuses(&engine, Priority::Medium, "t", 0..1), [DUPLICATE | DURABLE]);
+    send(1);
+    // A busy disk can outlast one search's wait, but without any search, nothing syncs.
+    let address = format!("127.0.0.1:{}", engine.tcp_port());
+    engine.wait_until("the search", |_| {
+        let mut search = Command::new(binaries::engine());
+        capture(search.args(["search", "t", "--count", "--address", &address])).unwrap().trim() == "2"
+    });
+    engine.drain().assert_balanced();
 }

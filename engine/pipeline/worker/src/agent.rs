@@ -360,7 +360,8 @@ impl<H: Handler> Agent for Worker<H> {
         self.add_busy(spent);
         work += taken;
         if let Some(logged) = &mut self.logged {
-            logged.publish(cycle.now, self.spec.state.get() == State::Draining);
+            // The client of a duplicate waits for its original, which may have asked for no ack.
+            logged.publish(cycle.now, self.spec.state.get() == State::Draining || self.acks.due_ns().is_some());
         }
         // Also without work: a batch that was held back must not wait for the next event or for housekeeping.
         self.outlet.iter_mut().for_each(LiveProducer::publish);

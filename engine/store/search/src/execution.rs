@@ -96,6 +96,7 @@ impl Plan {
             text: self.literal.clone(),
             newest_first: matches!(self.output, Output::Last(_)),
         };
+        catalog.streams.iter().for_each(|stream| stream.view.await_written());
         let page = self.boundary.as_ref().map(|boundary| Page::new(boundary, &catalog.streams, query.newest_first));
         let range = |stream: usize| {
             page.as_ref().map_or_else(|| 0..catalog.streams[stream].view.end_offset(), |page| page.range(stream))

@@ -133,6 +133,9 @@ impl LogWriter {
 
     /// Sets the readers to wake up whenever new records are available.
     pub fn with_readers(self, readers: Option<LogReaders>) -> Self {
+        for (log, readers) in self.streams.logs().iter().zip(readers.iter().cycle()) {
+            log.view().set_readers(readers.clone());
+        }
         Self { readers, ..self }
     }
 

@@ -254,9 +254,9 @@ impl Logged {
         self.producer.checksum_bodies();
     }
 
-    pub(super) fn publish(&mut self, now: Nanos, is_draining: bool) {
+    pub(super) fn publish(&mut self, now: Nanos, is_awaited: bool) {
         self.now = now;
-        if is_draining && self.count > 0 {
+        if is_awaited && self.count > 0 {
             self.producer.await_appended();
         }
         self.producer.publish_when_due(now);

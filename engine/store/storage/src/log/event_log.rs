@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use eventstream_core::clock::Nanos;
 use eventstream_core::counters::Histogram;
@@ -290,6 +291,7 @@ impl EventLog {
         active.plain_bytes += plain_bytes as u64;
         active.write_times = Some((active.write_times.map_or(now, |(first, _)| first), now));
         self.written_offset = active.index.next_offset;
+        self.view.written_offset.store(self.written_offset, Ordering::Relaxed);
         if self.options.fsync == Fsync::Never {
             self.confirm_all()?;
         }
@@ -371,6 +373,7 @@ impl EventLog {
         self.counts.failures += 1;
         self.pending.rewind();
         self.written_offset = self.view.end_offset();
+        self.view.written_offset.store(self.written_offset, Ordering::Relaxed);
         self.sync_due = None;
         let pause = (BACKOFF_FIRST << self.failures.saturating_sub(1).min(16)).min(BACKOFF_MAX);
         self.retry_at = now + if self.failures == 0 { 0 } else { pause };

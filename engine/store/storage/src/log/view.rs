@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use eventstream_replica::maintenance::Maintenance;
@@ -241,7 +242,15 @@ pub struct View {
     saved_bytes: AtomicU64,
     /// Number of [followers](Follower).
     follower_count: Arc<AtomicUsize>,
+    /// Set if a log writer serves the stream.
+    readers: OnceLock<LogReaders>,
+    /// The offset after the last written record. Relaxed, because it only decides whether to wait.
+    pub(super) written_offset: AtomicU64,
 }
+
+/// The longest wait of a new reader for a sync, and its polling interval.
+const SYNC_WAIT: Duration = Duration::from_millis(50);
+const SYNC_POLL: Duration = Duration::from_micros(200);
 
 impl std::fmt::Debug for View {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -278,6 +287,8 @@ impl View {
             recent_blocks: RecentBlocks::default(),
             saved_bytes: AtomicU64::new(0),
             follower_count: Arc::default(),
+            readers: OnceLock::new(),
+            written_offset: AtomicU64::new(0),
         }
     }
 
@@ -293,9 +304,25 @@ impl View {
         self.start_offset.store(bounds.start, Ordering::Relaxed);
     }
 
-    /// Has the stream synced promptly, including the records that are already waiting.
-    pub fn follow(&self, readers: &LogReaders) -> Follower {
-        readers.follow(self.follower_count.clone())
+    pub(crate) fn set_readers(&self, readers: LogReaders) {
+        let _ = self.readers.set(readers);
+    }
+
+    /// Has the stream synced promptly, including the records that are already waiting. Returns `None` if this process
+    /// does not sync it.
+    pub fn follow(&self) -> Option<Follower> {
+        Some(self.readers.get()?.follow(self.follower_count.clone()))
+    }
+
+    /// Waits briefly until the written records are readable, unless they get prompt syncs anyway. A new reader would
+    /// otherwise find the end of the stream up to a whole sync interval in the past.
+    pub fn await_written(&self) {
+        let written_offset = self.written_offset.load(Ordering::Relaxed);
+        let follower = (self.end_offset() < written_offset && !self.is_followed()).then(|| self.follow()).flatten();
+        let start = Instant::now();
+        while follower.is_some() && self.end_offset() < written_offset && start.elapsed() < SYNC_WAIT {
+            std::thread::sleep(SYNC_POLL);
+        }
     }
 
     pub(super) fn is_followed(&self) -> bool {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use eventstream_core::tcp_info::since_last_ack;
 use eventstream_metrics::Counter;
 use eventstream_record::PayloadFilter;
-use eventstream_storage::Follower;
+use eventstream_storage::log::View;
 use rustix::event::epoll;
 use rustix::net::sockopt;
 
@@ -140,6 +140,9 @@ impl DeliveryAgent {
         asked: &Subscribe,
         filter: Option<PayloadFilter>,
     ) -> Result<(), Refusal> {
+        if matches!(asked.from, StartFrom::Live | StartFrom::Latest) {
+            self.followed_streams(asked).for_each(|view| view.await_written());
+        }
         let has_memory = self.check_memory();
         let Some(client) = self.clients.get_mut(&connection) else { return Ok(()) };
         check_permissions(client, &asked.filter, asked.kept.as_ref().map(|options| options.name.as_str()))?;
@@ -225,21 +228,18 @@ impl DeliveryAgent {
         Ok(())
     }
 
-    /// Follows the streams of this node's own log in which new events for a subscription can appear. A bridge follows
-    /// none, because it batches its writes anyway.
-    fn follow(&self, asked: &Subscribe) -> Vec<Follower> {
+    /// Returns the streams in which new events for a subscription can appear. A bridge follows none, because it batches
+    /// its writes anyway.
+    fn followed_streams(&self, asked: &Subscribe) -> impl Iterator<Item = &Arc<View>> {
         let is_bridge = asked.kept.as_ref().is_some_and(|options| options.bridge.is_some());
-        let Some(readers) = self.spec.readers.as_ref().filter(|_| !is_bridge) else { return Vec::new() };
-        let streams = &self.spec.streams;
-        let is_followed = |name: &&str| {
-            asked.stream.as_deref().is_none_or(|only| only == *name) && streams.replicated_name() != Some(name)
-        };
-        let names = streams.of_filter(&asked.filter).into_iter().filter(is_followed);
-        names.filter_map(|name| streams.named(name)).map(|view| view.follow(readers)).collect()
+        let mut names = self.spec.streams.of_filter(&asked.filter);
+        names.retain(|name| !is_bridge && asked.stream.as_deref().is_none_or(|only| only == *name));
+        names.into_iter().filter_map(|name| self.spec.streams.named(name))
     }
 
     pub(super) fn opened(&mut self, connection: ConnectionKey, asked: &Subscribe, fan_out: Place, feed: LogFeed) {
-        let _followers = if feed == LogFeed::None { Vec::new() } else { self.follow(asked) };
+        let followed = self.followed_streams(asked).filter(|_| feed != LogFeed::None);
+        let _followers = followed.filter_map(|view| view.follow()).collect();
         if let Some(client) = self.clients.get_mut(&connection) {
             self.serial += 1;
             let (serial, sub, slow, is_filtered) = (self.serial, asked.sub, asked.slow, asked.payload_filter.is_some());
@@ -391,7 +391,7 @@ impl DeliveryAgent {
             }
             NameCommand::UndoEdits => self.durable.undo_edits(),
             NameCommand::EndOverlaps => self.durable.end_overlaps(&self.spec.streams.ends(false)),
-            NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name)),
+            NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name, self.now)),
         }
     }
 
