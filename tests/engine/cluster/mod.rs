@@ -28,7 +28,7 @@ use eventstream_client::Status;
 use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
-use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, Publisher, payload_of};
+use eventstream_tests::publisher::{DUPLICATE, DURABLE, Publisher, payload_of};
 
 use nodes::{Cluster, outcome};
 

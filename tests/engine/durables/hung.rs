@@ -98,8 +98,8 @@ fn a_member_rejects_one_event_and_completes_another() {
     let [bad, good] = [(); 2].map(|()| member.next_event().unwrap());
     member.ask("$esc/reject", &json!({"sub": 1, "offset": bad.offset, "reason": "no such card"}).to_string());
     member.ack(1, &[good.offset]).unwrap();
-    let listed = engine.wait_until("a dead letter", |status| count(status, "/dlq/held") == 1);
-    assert_eq!(count(&listed, "/subscriptions/dead_lettered"), 1);
+    let counts = |status: &Value| ["/dlq/held", "/subscriptions/dead_lettered"].map(|path| count(status, path));
+    engine.wait_until("a dead letter", |status| counts(status) == [1, 1]);
     let letter = engine.ask(&["dlq", "list", "--json"]);
     let letter: Value = serde_json::from_str(&letter).unwrap();
     assert_eq!((&letter["reason"], &letter["rejection"]), (&json!("consumer:workers"), &json!("no such card")));

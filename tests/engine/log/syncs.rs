@@ -148,7 +148,7 @@ fn searches_and_duplicates_wait_for_no_sync_interval() {
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     engine.wait_until("the search", |_| {
         let mut search = Command::new(binaries::engine());
-        capture(search.args(["search", "t", "--count", "--address", &address])).unwrap().trim() == "2"
+        capture(search.args(["search", "t", "--count", "--address", &address])).unwrap().trim_end().ends_with(" 2")
     });
     engine.drain().assert_balanced();
 }

@@ -46,7 +46,7 @@ fn every_kind_of_subscription_receives_only_matching_events() {
     assert_eq!(numbers(&mut replay), [3]);
     engine.wait_until("the first events", |report| count(report, "/subscriptions/filtered") == 10);
     let mut live = [subscribe(json!({})), subscribe(json!({}))];
-    let mut unfiltered = Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "a"}));
+    let mut unfiltered = Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "a/#"}));
     // Without a filter, this many consumers would share a reader.
     let named = [("durable", "a"), ("durable", "b"), ("group", "c"), ("group", "d")];
     let mut named = named.map(|(kind, name)| subscribe(json!({kind: name, "start": "earliest"})));
@@ -80,9 +80,9 @@ fn a_group_keeps_its_filter_and_its_position_advances_without_matches() {
 
     let second = engine(&dir);
     assert_eq!([&group(&second)["where"], &group(&second)["lag"]], [&json!("n == 0"), &json!(0)]);
-    assert!(second.ask(&["subscriptions", "list"]).contains("a where n == 0"));
+    assert!(second.ask(&["subscriptions", "list"]).contains("a/# where n == 0"));
     let mut consumer = Subscriber::connect(second.tcp_port());
-    for other in [member("n == 1"), json!({"sub": 1, "filter": "a", "group": "g"})] {
+    for other in [member("n == 1"), json!({"sub": 1, "filter": "a/#", "group": "g"})] {
         let refusal = consumer.request(SUBSCRIBE, &other).unwrap_err();
         assert!(refusal["code"] == "group_mismatch" && refusal.to_string().contains("n == 0"), "{refusal}");
     }

@@ -160,7 +160,7 @@ enum Command {
     ///
     /// Exit codes: 0 if the backup is complete, 1 if corrupt data was found, 2 if the backup failed.
     Backup(BackupOptions),
-    /// Reads, verifies, exports, imports or decompresses the event log in a data directory.
+    /// Reads, verifies, exports or imports the event log in a data directory.
     Log {
         #[command(subcommand)]
         command: eventstream_data_cli::LogCommand,

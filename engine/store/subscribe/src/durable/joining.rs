@@ -198,6 +198,9 @@ impl DurableConsumers {
                 self.apply_periods(id, joining).map(|()| id)?
             }
         };
+        if asked.stream.is_none() {
+            self.claim_backlog(id, streams, now);
+        }
         let mut joined = self.describe(streams, &self.consumers[&id].stream, asked);
         for part in self.parts_to_join(id, asked, streams) {
             self.select_earlier(part, joining, &mut joined);

@@ -184,8 +184,8 @@ impl DurableConsumers {
             }
         }
         this.load_owners();
-        this.follow_moves(streams);
         this.load_keys();
+        this.follow_moves(streams);
         this
     }
 
@@ -408,7 +408,7 @@ impl DurableConsumers {
 
     /// Deletes a consumer that has no members. `kind` is required if a durable subscription and a group have the same
     /// name.
-    pub fn delete(&mut self, kind: Option<NameKind>, name: &str) -> Result<NameKind, String> {
+    pub fn delete(&mut self, kind: Option<NameKind>, name: &str, now: Nanos) -> Result<NameKind, String> {
         let find = |kind| [false, true].into_iter().find_map(|is_shared| self.ids.get(&(kind, is_shared, name.into())));
         let is_it = |kind: &NameKind| find(*kind).is_some();
         let kinds = [NameKind::Durable, NameKind::Group].into_iter();
@@ -435,7 +435,7 @@ impl DurableConsumers {
         if members > 0 {
             return Err(format!("{name} is in use by {members} connections; disconnect them first"));
         }
-        self.delete_lease(id).map_err(|error| format!("deleting {name} needs the cluster's leader: {error}"))?;
+        self.delete_lease(id, now)?;
         ids.rev().try_for_each(|id| self.delete_by_id(id)).map(|()| kind)
     }
 

@@ -163,7 +163,7 @@ fn a_consumer_is_not_created_if_it_cannot_be_saved() {
     // Likewise, a consumer stays if its deletion cannot be saved.
     fixture.names.leave((1, 1), fixture.now);
     fixture.disk.faults().fail_syncs(1);
-    assert!(fixture.names.delete(None, "d").is_err());
+    assert!(fixture.names.delete(None, "d", 0).is_err());
     assert_eq!((fixture.on_disk().len(), fixture.offset()), (1, 1));
     // Changes made during a disk failure are saved once the disk recovers.
     fixture.now = fixture.names.due().unwrap();
@@ -173,7 +173,7 @@ fn a_consumer_is_not_created_if_it_cannot_be_saved() {
     fixture.now = fixture.names.due().unwrap();
     fixture.step();
     assert_eq!(fixture.on_disk()[0].undone, [(1, 1)]);
-    assert_eq!(fixture.names.delete(None, "d"), Ok(NameKind::Durable));
+    assert_eq!(fixture.names.delete(None, "d", 0), Ok(NameKind::Durable));
     assert_eq!(fixture.on_disk(), []);
 }
 
@@ -187,8 +187,8 @@ fn a_name_can_be_joined_only_with_its_own_options() {
     fixture.join(3, r#"{"sub":1,"filter":"a","group":"d"}"#).unwrap();
     assert_eq!(fixture.join(3, r#"{"sub":2,"filter":"a","group":"d","key":"topic"}"#), Err("group_mismatch"));
     assert_eq!(fixture.join(4, r#"{"sub":1,"filter":"a","durable":"s","stream":"s"}"#), Err("no_such_stream"));
-    assert!(fixture.names.delete(None, "d").unwrap_err().contains("--kind"));
-    assert!(fixture.names.delete(Some(NameKind::Group), "d").unwrap_err().contains("in use"));
+    assert!(fixture.names.delete(None, "d", 0).unwrap_err().contains("--kind"));
+    assert!(fixture.names.delete(Some(NameKind::Group), "d", 0).unwrap_err().contains("in use"));
 }
 
 /// An in-memory stand-in for the cluster's position store.
@@ -261,7 +261,7 @@ fn only_the_leader_serves_names_of_the_replicated_stream() {
     fixture.now += SAVE_AFTER_NS;
     fixture.names.follow_cluster(&fixture.streams, fixture.now);
     assert_eq!(fixture.offset(), 1);
-    fixture.names.delete(None, "d").unwrap();
+    fixture.names.delete(None, "d", 0).unwrap();
     assert!(kept.0.lock().unwrap().positions.is_empty());
 }
 

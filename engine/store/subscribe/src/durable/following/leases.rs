@@ -22,6 +22,8 @@ use crate::reading::Streams;
 
 /// Time after its last renewal at which another node can get a lease.
 const LEASE_NS: Nanos = 3_000_000_000;
+/// Time within which every node repeats its claims.
+const CLAIM_NS: Nanos = 1_000_000_000;
 /// Maximum number of claims in one request.
 const CLAIMS_MAX: usize = 64;
 
@@ -38,14 +40,49 @@ struct Claim {
     payload_filter: Option<String>,
     was_held: bool,
     is_wanted: bool,
+    /// Whether all members have timed out.
+    is_stalled: bool,
 }
 
 #[derive(Serialize, Deserialize)]
 enum Answer {
     Granted(Saved),
+    Released,
+    /// Another node has, or may have, the lease.
     Withheld,
     /// The name has other settings on another node.
     Differs,
+}
+
+/// The leader's knowledge of one position.
+struct Lease {
+    /// The node that has delivered last. `None` if that was under another leader.
+    node: Option<u64>,
+    held_until: Nanos,
+    /// Another node that wants the lease, and when it last said so.
+    rival: Option<(u64, Nanos)>,
+}
+
+impl Lease {
+    /// Applies a claim. Returns whether its position counts, and whether the node now holds the lease, unless another does.
+    fn decide(&mut self, node: u64, claim: &Claim, now: Nanos) -> (bool, Option<bool>) {
+        // A node that has lost the lease must not move the position back.
+        let is_current = self.node.map_or(claim.was_held, |last| last == node);
+        if !is_current && (claim.was_held || now < self.held_until) {
+            self.rival = claim.is_wanted.then_some((node, now)).or(self.rival);
+            return (false, None);
+        }
+        let counts = is_current && claim.was_held;
+        if let Some((rival, _)) =
+            self.rival.take_if(|(rival, at)| claim.is_stalled && *rival != node && now < *at + CLAIM_NS)
+        {
+            (self.node, self.held_until) = (Some(rival), now + CLAIM_NS);
+            return (counts, None);
+        }
+        self.node = Some(node);
+        self.held_until = if claim.is_wanted { now + LEASE_NS } else { 0 };
+        (counts, Some(claim.is_wanted))
+    }
 }
 
 /// The followers of a request, and the channel for its response.
@@ -57,8 +94,8 @@ pub(super) struct Leases {
     call: Option<Call>,
     /// The follower from which the next request starts.
     turn: u32,
-    /// On the leader, the node that holds each position, and its last renewal.
-    holders: HashMap<u32, (u64, Nanos)>,
+    /// On the leader, the lease of each position.
+    holders: HashMap<u32, Lease>,
 }
 
 impl Default for Leases {
@@ -81,7 +118,7 @@ impl DurableConsumers {
 
     /// Returns whether a node may be delivering from a position, which its next renewal would overwrite.
     pub(in super::super) fn is_held(&self, id: u32, now: Nanos) -> bool {
-        self.following.leases.holders.get(&id).is_some_and(|(_, renewed_at)| now < renewed_at + LEASE_NS)
+        self.following.leases.holders.get(&id).is_some_and(|lease| now < lease.held_until)
     }
 
     /// Returns a follower's part in the replicated stream, if that needs a lease, and whether this node holds it.
@@ -93,7 +130,10 @@ impl DurableConsumers {
     fn claim(&self, id: u32) -> Option<Claim> {
         let ((part, was_held), first) = (self.leased_part(id)?, &self.consumers[&id]);
         let (position, payload_filter) = (compact(&self.consumers[&part]), first.payload_filter.clone());
-        Some(Claim { position, payload_filter, was_held, is_wanted: !first.pending.members().is_empty() })
+        let member_count = first.pending.members().len();
+        let is_wanted = member_count > 0 && !self.following.followers[&id].is_pinned;
+        let is_stalled = is_wanted && self.consumers[&part].pending.late_members() == member_count;
+        Some(Claim { position, payload_filter, was_held, is_wanted, is_stalled })
     }
 
     /// Sends claims to the leader, and waits until a majority has their positions.
@@ -102,8 +142,13 @@ impl DurableConsumers {
         if self.is_leader() { self.answer_claims(request, now) } else { self.call_leader(&request) }
     }
 
-    /// Stores the start of a new follower with the leader, unless another node has done so.
-    pub(super) fn register_lease(&mut self, id: u32, now: Nanos) -> Result<(), Refusal> {
+    /// Makes a follower's part in the replicated stream need a lease. Stores its position with the leader, unless another
+    /// node has done so.
+    pub(super) fn lease_part(&mut self, id: u32, stream: &str, now: Nanos) -> Result<(), Refusal> {
+        let part = self.part_in(id, stream);
+        if let Some(follower) = self.following.followers.get_mut(&id) {
+            (follower.leased_stream, follower.leader_part) = (Some(stream.to_owned()), part);
+        }
         let Some(claim) = self.claim(id) else { return Ok(()) };
         let Saved { kind, name, stream, .. } = claim.position.clone();
         match self.claim_now(vec![claim], now).as_deref() {
@@ -121,6 +166,17 @@ impl DurableConsumers {
         }
     }
 
+    /// Requests a lease before the first member joins, if the part's records must come before those of other parts.
+    /// Otherwise, the next exchange is soon enough.
+    pub(in super::super) fn claim_backlog(&mut self, id: u32, streams: &Streams, now: Nanos) {
+        let has_barriers = self.following.followers.get(&id).is_some_and(|follower| !follower.barriers.is_empty());
+        if let Some(claim) = self.claim(id).filter(|claim| has_barriers && !claim.was_held && !claim.is_wanted)
+            && let Ok(answers) = self.claim_now(vec![Claim { is_wanted: true, ..claim }], now)
+        {
+            self.apply_answers(&[id], answers, streams, now);
+        }
+    }
+
     /// Reports the positions of the leases that this node holds, and waits for the response. At `is_final`, releases them.
     pub(in super::super) fn report_leases(&mut self, is_final: bool, now: Nanos) -> Result<(), String> {
         let held = self.following.followers.keys().filter_map(|id| self.claim(*id)).filter(|claim| claim.was_held);
@@ -132,11 +188,16 @@ impl DurableConsumers {
         Ok(())
     }
 
-    /// Deletes a follower's position on the leader. Another node that has the name stores its own again.
-    pub(in super::super) fn delete_lease(&mut self, id: u32) -> Result<(), String> {
-        let Some((part, _)) = self.leased_part(id) else { return Ok(()) };
-        let Consumer { kind, name, stream, .. } = &self.consumers[&part];
-        self.delete_replicated(*kind, leased_name(name, stream))
+    /// Deletes a follower's position on the leader. Another node that still has the name stores its own again.
+    pub(in super::super) fn delete_lease(&mut self, id: u32, now: Nanos) -> Result<(), String> {
+        let Some(claim) = self.claim(id) else { return Ok(()) };
+        let Saved { kind, name, stream, .. } = claim.position.clone();
+        let needs_leader = |error| format!("deleting {name} needs the cluster's leader: {error}");
+        match self.claim_now(vec![claim], now).map_err(needs_leader)?[..] {
+            [Answer::Withheld] => Err(format!("{name} is in use on another node; disconnect its clients first")),
+            [Answer::Differs] => Ok(()),
+            _ => self.delete_replicated(kind, leased_name(&name, &stream)).map_err(needs_leader),
+        }
     }
 
     /// Requests, renews and releases this node's leases.
@@ -181,7 +242,7 @@ impl DurableConsumers {
                     self.copy_members(id, part);
                     None
                 }
-                Answer::Withheld | Answer::Differs => {
+                Answer::Released | Answer::Withheld | Answer::Differs => {
                     self.member_keys(part).into_iter().for_each(|key| self.leave_part(part, key, now));
                     Some(part)
                 }
@@ -212,7 +273,7 @@ impl DurableConsumers {
         self.following.leases.holders.retain(|id, _| self.consumers.contains_key(id));
         // A new name and a released position must survive this leader. Renewals can wait for the next save.
         let must_save = claims.iter().any(|claim| !claim.is_wanted);
-        let answers = Vec::from_iter(claims.into_iter().map(|claim| self.answer_claim(node, claim, now)));
+        let answers = Vec::from_iter(claims.iter().map(|claim| self.answer_claim(node, claim, now)));
         self.save_due.get_or_insert(now + SAVE_AFTER_NS);
         if must_save {
             self.save_shared().map_err(|error| error.to_string())?;
@@ -220,36 +281,61 @@ impl DurableConsumers {
         Ok(answers)
     }
 
-    fn answer_claim(&mut self, node: u64, claim: Claim, now: Nanos) -> Answer {
-        let Claim { position, payload_filter, was_held, is_wanted } = claim;
+    fn answer_claim(&mut self, node: u64, claim: &Claim, now: Nanos) -> Answer {
+        let Claim { position, payload_filter, .. } = claim;
         let known = self.leased_id(position.kind, &position.name, &position.stream);
-        let position = Saved { name: leased_name(&position.name, &position.stream), payload_filter, ..position };
+        let (name, payload_filter) = (leased_name(&position.name, &position.stream), payload_filter.clone());
         // The node's copy of the stream can be ahead of what this one has applied.
-        let Ok(new) = restored(position, &Streams::default()) else { return Answer::Differs };
-        let new = Consumer { is_shared: true, ..new };
-        let id = match known {
-            None => self.insert(new, now),
-            Some(id) => {
-                let old = &self.consumers[&id];
-                if (&old.filter, &old.payload_filter, old.classes, old.by_topic)
-                    != (&new.filter, &new.payload_filter, new.classes, new.by_topic)
-                {
-                    return Answer::Differs;
-                }
-                if self.is_held(id, now) && self.following.leases.holders[&id].0 != node {
-                    return Answer::Withheld;
-                }
-                if was_held && compact(old) != compact(&new) {
-                    self.consumers.insert(id, new);
-                }
-                id
-            }
+        let Ok(new) = restored(Saved { name, payload_filter, ..position.clone() }, &Streams::default()) else {
+            return Answer::Differs;
         };
-        if !is_wanted {
-            self.following.leases.holders.remove(&id);
-            return Answer::Withheld;
+        let new = Consumer { is_shared: true, ..new };
+        let (id, new) = match known {
+            Some(id) => (id, Some(new)),
+            None => (self.insert(new, now), None),
+        };
+        let settings = |it: &Consumer| (it.filter.clone(), it.payload_filter.clone(), it.classes, it.by_topic);
+        if new.as_ref().is_some_and(|new| settings(new) != settings(&self.consumers[&id])) {
+            return Answer::Differs;
         }
-        self.following.leases.holders.insert(id, (node, now));
-        Answer::Granted(compact(&self.consumers[&id]))
+        // After a change of leader, the node that is delivering gets time to say so.
+        let held_until = if known.is_some() { now + CLAIM_NS } else { 0 };
+        let lease = self.following.leases.holders.entry(id).or_insert(Lease { node: None, held_until, rival: None });
+        let (counts, is_held) = lease.decide(node, claim, now);
+        if let Some(new) = new.filter(|new| counts && compact(new) != compact(&self.consumers[&id])) {
+            self.consumers.insert(id, new);
+        }
+        match is_held {
+            Some(true) => Answer::Granted(compact(&self.consumers[&id])),
+            Some(false) => Answer::Released,
+            None => Answer::Withheld,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_moves_only_from_a_node_that_is_gone_or_stalled_and_never_back_in_time() {
+        let position = r#"{"kind": "group", "name": "g", "filter": "a", "classes": [false, true, true], "stream": "s",
+            "by_topic": false, "epoch": 1, "next": 0, "undone": []}"#;
+        let mut lease = Lease { node: None, held_until: CLAIM_NS, rival: None };
+        for (case, seconds, node, [was_held, is_wanted, is_stalled], expected) in [
+            ("a new leader waits for the holder", 0, 2, [false, true, false], (false, None)),
+            ("the holder continues", 0, 1, [true, true, false], (true, Some(true))),
+            ("the other node waits", 2, 2, [false, true, false], (false, None)),
+            ("a stalled holder gives way", 2, 1, [true, true, true], (true, None)),
+            ("it cannot take the lease back", 2, 1, [false, true, false], (false, None)),
+            ("the other node takes over", 2, 2, [false, true, false], (false, Some(true))),
+            ("the lease expires", 6, 1, [false, true, false], (false, Some(true))),
+            ("and is released", 6, 1, [true, false, false], (true, Some(false))),
+            ("the former holder's position is old", 9, 2, [true, true, false], (false, None)),
+        ] {
+            let position = serde_json::from_str(position).unwrap();
+            let claim = Claim { position, payload_filter: None, was_held, is_wanted, is_stalled };
+            assert_eq!(lease.decide(node, &claim, seconds * 1_000_000_000), expected, "{case}");
+        }
     }
 }

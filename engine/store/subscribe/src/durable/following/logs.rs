@@ -91,7 +91,6 @@ impl DurableConsumers {
         let follower = Follower {
             left_at: earlier.filter(|(name, _)| joining.reads(name) && !current.contains(&&**name)).collect(),
             barriers: self.barriers(&asked.filter, streams),
-            leased_stream: leased_stream.map(str::to_owned),
             ..Follower::default()
         };
         // Reversed, so that the default stream is the first part, as it is for other consumers.
@@ -108,9 +107,8 @@ impl DurableConsumers {
                 self.set_part(id, self.starting_at(id, &view.stream, *next, streams), streams);
             }
         }
-        if let Some(part) = leased_stream.and_then(|stream| self.part_in(id, stream)) {
-            self.following.followers.entry(id).and_modify(|follower| follower.leader_part = Some(part));
-            self.register_lease(id, now).inspect_err(|_| {
+        if let Some(stream) = leased_stream {
+            self.lease_part(id, stream, now).inspect_err(|_| {
                 self.remove(id);
                 self.remove_follower(id);
             })?;

@@ -98,7 +98,7 @@ struct Follower {
     #[serde(default)]
     is_edited: bool,
     /// The replicated stream, if its part needs one of the [`leases`].
-    #[serde(default)]
+    #[serde(skip)]
     leased_stream: Option<String>,
     /// The ID of the replicated part, if the leader serves it or this node lacks its lease.
     #[serde(skip)]

@@ -270,8 +270,7 @@ impl DurableConsumers {
         let mut current = streams.routing().streams_of(filter, &follower.selection);
         current.retain(|stream| !follower.is_per_log || replicated != Some(stream));
         let all_replicated = replicated.filter(|name| follower.is_per_log || streams.of_filter(filter) == [*name]);
-        let leased =
-            replicated.filter(|name| all_replicated.is_none() && follower.leased_stream.as_deref() == Some(name));
+        let spans_logs = all_replicated.is_none() && !self.is_of_bridge(&self.consumers[&id]);
         let has_moved = previous.routing != *streams.routing() || follower.parts.len() == 1;
         // The leader has delivered the replicated records since it adopted the consumer.
         let outdated = replicated.filter(|_| follower.is_adopted && all_replicated.is_none());
@@ -285,12 +284,13 @@ impl DurableConsumers {
                 );
             }
         }
+        let leased = replicated.filter(|name| spans_logs && self.part_in(id, name).is_some());
         if has_moved && all_replicated.or(leased).is_none() && replicated.is_some_and(|name| current.contains(&name)) {
             tracing::warn!(
                 target: LOG_TARGET,
                 name = %self.consumers[&id].name,
-                "only some topics of a subscription are replicated, so it stays on this node; a subscription with the \
-                 same name on another node receives the replicated events too"
+                "only some topics of a bridge are replicated, so it stays on this node; a bridge with the same group \
+                 on another node receives the replicated events too"
             );
         }
         let awaits_edit = self.periods(&self.consumers[&id].name).iter().any(|period| !period.is_applied);

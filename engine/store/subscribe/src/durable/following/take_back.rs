@@ -90,14 +90,14 @@ impl DurableConsumers {
             self.following.is_dirty |= std::mem::take(&mut follower.awaits_take_back);
         }
         let Some(shared) = shared else { return Ok(()) };
-        self.continue_locally(&shared, local, starts, streams, now)?;
+        self.continue_locally((&shared, !options.wants_runs), local, starts, streams, now)?;
         self.delete_replicated(request.kind, request.name).map_err(|message| Refusal::new(NOT_LEADER, message))
     }
 
     /// Saves a follower that delivers the backlog of `shared`, and then the local streams from `starts`.
     fn continue_locally(
         &mut self,
-        shared: &Consumer,
+        (shared, is_leased): (&Consumer, bool),
         local: Option<u32>,
         starts: Vec<(String, u64)>,
         streams: &Streams,
@@ -119,6 +119,9 @@ impl DurableConsumers {
         self.set_part(id, saved(shared), streams);
         let barrier = starts.into_iter().chain(end).collect();
         self.following.followers.entry(id).and_modify(|follower| follower.barriers.push_back(barrier));
+        if is_leased {
+            self.lease_part(id, &shared.stream, now)?;
+        }
         self.save_moves().map_err(|error| Refusal::new(NOT_LEADER, error.to_string()))
     }
 
