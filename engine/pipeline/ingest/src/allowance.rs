@@ -33,9 +33,9 @@ pub struct LogWait {
 /// The kind of messages that a port receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// Frames, and payloads that have ids or are copied.
+    /// Frames in an rx ring, which has no arrival times, and payloads that have ids or are copied.
     Prompt,
-    /// Payloads that become events.
+    /// Frames in a socket, and payloads that become events.
     Input,
     /// The same without the long wait, which would distort short windows.
     TimedInput,

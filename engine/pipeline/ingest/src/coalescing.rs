@@ -65,9 +65,9 @@ pub(super) struct Coalescer {
     fill_ns: Nanos,
     /// The limit for a wait that a long sync interval allows. A socket keeps half of its buffer for a late read.
     long_wait_max_ns: Nanos,
-    /// How long a ring's events may stay in their worker, if their inputs allow more than the ring does. A socket can
+    /// How long events may stay in their worker, if their traffic allows more than the buffer does. An input's socket can
     /// outlive a crash, so its datagrams wait there or not at all.
-    hold_max_ns: Nanos,
+    pub(super) hold_max_ns: Nanos,
     /// The time by which the held events must reach the log writer.
     held_until_ns: Option<Nanos>,
     window_start_ns: Nanos,

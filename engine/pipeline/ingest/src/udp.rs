@@ -30,6 +30,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::Counter;
 use eventstream_nic::{Messages, PREFETCHED_BYTES, UdpSocket};
+use eventstream_storage::LONG_LINGER_NS;
 
 use self::drops::Drops;
 pub use self::ports::{GroupChange, UdpChange, UdpPorts, UdpRestartStep};
@@ -359,12 +360,13 @@ impl Backend for UdpBackend {
         let mut done = 0;
         let reads = self.pending.is_empty() && self.is_due(state, cycle);
         if reads {
-            let traffic = match self.input().map_or(Traffic::Prompt, |to| intake.traffic_of(to)) {
+            let traffic = match self.input().map_or(Traffic::Input, |to| intake.traffic_of(to)) {
                 // The events of a long wait would overflow the link to the dead letter queue.
                 Traffic::Input if state != State::Running => Traffic::TimedInput,
                 traffic => traffic,
             };
             self.coalescer.allowance = intake.wait_rule.allowance(traffic);
+            self.coalescer.hold_max_ns = if self.input().is_none() { LONG_LINGER_NS } else { 0 };
             if !self.has_hop_limits && self.input().is_some_and(|to| intake.copies_for(to)) {
                 self.has_hop_limits = self.socket.report_hop_limits().is_ok();
             }
