@@ -321,8 +321,10 @@ impl<'a> ReadAhead<'a> {
                 let wide = lock(&self.progress.selections).covering_filter(offset);
                 pass.is_wide |= wide.is_some();
                 let selection = wide.map_or(selection, |filter| Subscription::new(&filter));
+                // Like the bridge's own subscription, this one must not make the engine sync more often.
+                let selection = selection.start(start).hold_ms(1);
                 // A failure affects only its own stream, which may have been deleted.
-                result = result.and(self.connect(pass, Some(index), selection.start(start)));
+                result = result.and(self.connect(pass, Some(index), selection));
             }
         }
         result

@@ -93,6 +93,8 @@ pub struct Subscribe {
     pub take_over: bool,
     /// The positions that the client has stored, one per stream.
     pub resume: Option<ResumePositions>,
+    /// Whether this is a bridge, or reads ahead of one. A bridge batches its writes, so it needs no prompt syncs.
+    pub is_batching: bool,
 }
 
 /// The error for an invalid request, with its subscription number if that could be parsed.
@@ -238,10 +240,11 @@ pub fn subscribe(payload: &[u8]) -> Result<Subscribe, Refused> {
             "`resume` requires `start` or `stream`, and cannot be combined with `durable` or `group`".into(),
         ));
     }
+    let is_batching = kept.as_ref().map_or(wire.hold_ms > 0, |options| options.wants_runs);
     let Wire { stream, take_over, resume, .. } = wire;
     let slow = wire.slow.unwrap_or_default();
     let payload_filter = wire.payload_filter.map(Arc::from);
-    Ok(Subscribe { sub, filter, payload_filter, classes, from, stream, kept, slow, take_over, resume })
+    Ok(Subscribe { sub, filter, payload_filter, classes, from, stream, kept, slow, take_over, resume, is_batching })
 }
 
 /// Validates and returns the options of a durable subscription or group, if the request specifies one.
@@ -321,6 +324,7 @@ mod tests {
             slow: Slow::Drop,
             take_over: false,
             resume: None,
+            is_batching: false,
         };
         assert_eq!(ask(r#"{"sub":7,"filter":"a/+"}"#), Ok(wanted));
         let kept = ask(r#"{"sub":7,"filter":"a","group":"g"}"#).unwrap().kept.unwrap();

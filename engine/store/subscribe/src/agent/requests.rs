@@ -228,12 +228,10 @@ impl DeliveryAgent {
         Ok(())
     }
 
-    /// Returns the streams in which new events for a subscription can appear. A bridge follows none, because it batches
-    /// its writes anyway.
+    /// Returns the streams in which new events for a subscription can appear. A bridge follows none.
     fn followed_streams(&self, asked: &Subscribe) -> impl Iterator<Item = &Arc<View>> {
-        let is_bridge = asked.kept.as_ref().is_some_and(|options| options.bridge.is_some());
         let mut names = self.spec.streams.of_filter(&asked.filter);
-        names.retain(|name| !is_bridge && asked.stream.as_deref().is_none_or(|only| only == *name));
+        names.retain(|name| !asked.is_batching && asked.stream.as_deref().is_none_or(|only| only == *name));
         names.into_iter().filter_map(|name| self.spec.streams.named(name))
     }
 
