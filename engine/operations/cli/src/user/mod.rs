@@ -143,8 +143,13 @@ impl UserCommand {
             Self::Add(new) => new.add().map(|()| true),
             Self::List { json, file } => {
                 let users = file.open(false)?.users;
-                let as_json = || serde_json::to_string_pretty(&users).map_err(|error| error.to_string());
-                print(&if *json { as_json()? + "\n" } else { users.iter().map(described).collect() })?;
+                let as_json = |user: &User| {
+                    let mut fields = serde_json::json!(user);
+                    fields["may_control"] = user.admin.contains(&AdminAction::Control).into();
+                    fields
+                };
+                let all = serde_json::Value::from_iter(users.iter().map(as_json));
+                print(&if *json { format!("{all:#}\n") } else { users.iter().map(described).collect() })?;
                 Ok(true)
             }
             Self::Remove { name, file } => {
