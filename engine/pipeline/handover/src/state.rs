@@ -87,6 +87,8 @@ pub struct ConnectionCounts {
 pub struct SavedDedup {
     /// The key of the topic hash, if ids were scoped to their topic.
     pub topic_secret: Option<[u64; 2]>,
+    /// The same for SipHash, which a run uses if it has inherited that key from 0.5.0.
+    pub secret: Option<[u64; 2]>,
     /// The settings that determine which ids the table holds, in a form that is only compared.
     pub settings: String,
 }

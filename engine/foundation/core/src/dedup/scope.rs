@@ -8,7 +8,7 @@
 //! other's events.
 #![forbid(unsafe_code)]
 
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
+use std::hash::{BuildHasher as _, DefaultHasher, Hasher as _, RandomState};
 use std::sync::OnceLock;
 
 use foldhash::SharedSeed;
@@ -18,11 +18,12 @@ use super::id::EventId;
 
 static SECRET: OnceLock<Secret> = OnceLock::new();
 
-struct Secret([u64; 2], SharedSeed);
+/// The key of the topic hash. There is no seed if the key is inherited from 0.5.0, whose ids were hashed with SipHash.
+struct Secret([u64; 2], Option<SharedSeed>);
 
 impl Secret {
     fn new(words: [u64; 2]) -> Self {
-        Self(words, SharedSeed::from_u64(words[1]))
+        Self(words, Some(SharedSeed::from_u64(words[1])))
     }
 
     #[inline]
@@ -32,7 +33,16 @@ impl Secret {
 
     #[inline]
     fn hash(&self, topic: &[u8]) -> u64 {
-        let mut hasher = FoldHasher::with_seed(self.0[0], &self.1);
+        let Some(seed) = &self.1 else { return self.sip_hash(topic) };
+        let mut hasher = FoldHasher::with_seed(self.0[0], seed);
+        hasher.write(topic);
+        hasher.finish()
+    }
+
+    #[cold]
+    fn sip_hash(&self, topic: &[u8]) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.0.into_iter().for_each(|half| hasher.write_u64(half));
         hasher.write(topic);
         hasher.finish()
     }
@@ -54,14 +64,14 @@ impl Scope {
         Self::secret();
     }
 
-    /// Returns the secret of the topic hash.
-    pub fn secret() -> [u64; 2] {
-        Secret::get().0
+    /// Returns the secret of the topic hash, and whether that hash is SipHash.
+    pub fn secret() -> ([u64; 2], bool) {
+        (Secret::get().0, Secret::get().1.is_none())
     }
 
     /// Uses a predecessor's secret, unless this process already has one. Returns whether the two are now equal.
-    pub fn inherit_secret(secret: [u64; 2]) -> bool {
-        SECRET.get_or_init(|| Secret::new(secret)).0 == secret
+    pub fn inherit_secret(secret: [u64; 2], is_sip: bool) -> bool {
+        SECRET.get_or_init(|| if is_sip { Secret(secret, None) } else { Secret::new(secret) }).0 == secret
     }
 
     /// Returns the table key for `id` in this scope.
@@ -91,6 +101,7 @@ mod tests {
     /// A successor inherits ids that contain this hash, but the library may change its algorithm.
     #[test]
     fn the_topic_hash_is_the_same_in_every_release() {
+        assert_eq!(super::Secret([1, 2], None).hash(b"orders/new"), 0x2d96_9bcd_00c0_e17f);
         assert_eq!(super::Secret::new([1, 2]).hash(b"orders/new"), 0x475d_0096_228c_d147);
     }
 }

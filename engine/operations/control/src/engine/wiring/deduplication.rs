@@ -43,7 +43,8 @@ pub(super) fn claimers(
     let scope = config.dedup.id_scope();
     // Ids of another scope match no client's event. They are still inserted, because those of inputs stay valid.
     let is_complete = previous.as_ref().is_some_and(|(saved, _)| {
-        let has_scope = saved.topic_secret.map_or(scope == Scope::Global, Scope::inherit_secret);
+        let inherit = |secret| Scope::inherit_secret(secret, saved.secret.is_some());
+        let has_scope = saved.topic_secret.or(saved.secret).map_or(scope == Scope::Global, inherit);
         has_scope && saved.settings == describe(config).settings
     });
     if let Some((_, ids)) = previous.filter(|_| !claimers.is_empty()) {
@@ -63,8 +64,10 @@ pub(super) fn claimers(
 pub(crate) fn describe(config: &Config) -> SavedDedup {
     let inputs: Vec<_> = config.inputs.iter().filter(|input| input.id.is_some()).collect();
     let settings = (&config.dedup, &config.topics, inputs, &config.storage.directory);
+    let ((secret, is_sip), has_secret) = (Scope::secret(), config.dedup.id_scope() == Scope::Topic);
     SavedDedup {
-        topic_secret: (config.dedup.id_scope() == Scope::Topic).then(Scope::secret),
+        topic_secret: (has_secret && !is_sip).then_some(secret),
+        secret: (has_secret && is_sip).then_some(secret),
         settings: serde_json::to_string(&settings).unwrap_or_default(),
     }
 }
