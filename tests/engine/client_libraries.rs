@@ -221,9 +221,9 @@ fn python(test: &str) -> Option<Command> {
         skipped(test, "there is no python3 here");
         return None;
     };
-    let version = Command::new(&program).args(["-c", "import sys; sys.exit(sys.version_info < (3, 9))"]).status();
+    let version = Command::new(&program).args(["-c", "import sys; sys.exit(sys.version_info < (3, 15))"]).status();
     if !version.is_ok_and(|status| status.success()) {
-        skipped(test, "python3 is older than 3.9");
+        skipped(test, "python3 is older than 3.15");
         return None;
     }
     let mut command = Command::new(program);

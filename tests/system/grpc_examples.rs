@@ -30,7 +30,7 @@ fn example(compiler: &mut Command, code: &Path, example: &mut Command) {
 
 #[test]
 fn the_python_example_publishes_and_reads() {
-    let tools = match Package::install("grpcio-tools==1.86.0") {
+    let tools = match Package::install("grpcio-tools==1.86.1") {
         Ok(package) => package,
         Err(error) => return skipped("the_python_example_publishes_and_reads", &error.to_string()),
     };

@@ -3,8 +3,6 @@
 Invariant: an engine that passes the check here has every feature that this client uses.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clients with several addresses, against engines that go silent, have no leader, or keep other logs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import unittest
@@ -135,7 +133,7 @@ class Positions(unittest.TestCase):
         for log in "ab":
             self.reconnect(greeting(log), fake.control("$esc/ok", sub=1), fake.delivered(0))
             events.append(self.state.items.pop())
-        for event, frame_count in zip(events, (0, 3)):
+        for event, frame_count in zip(events, (0, 3), strict=True):
             self.state.working([event])
             self.state.reject(event, "late")
             self.state.done([event])

@@ -1,11 +1,9 @@
 """Searches against the real engine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import unittest
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta
 
 from eventstream import (
     AsyncClient,
@@ -32,7 +30,7 @@ class SearchTest(unittest.TestCase):
             hosts = f"127.0.0.1:{reserved_port()}, 127.0.0.1:{engine.port}"
             client = Client(hosts)
 
-            since = datetime(2020, 1, 1, tzinfo=timezone.utc)
+            since = datetime(2020, 1, 1, tzinfo=UTC)
             search = client.search(Query("orders/#", since=since, where="n < 50", text="Zürich", last=2))
             self.assertEqual([json.loads(event.payload)["n"] for event in search], [48, 49])
             self.assertTrue(search.end.complete)

@@ -5,8 +5,6 @@ Each directory in the archive has the data, and `expected.json` for mod.rs. Its 
 Only what the engine adds, such as times and the text of decoded rows, is taken from the release's own export.
 """
 
-from __future__ import annotations
-
 import atexit
 import base64
 import json
@@ -19,8 +17,9 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 Json = dict[str, Any]
 BINARIES = Path(sys.argv[1]).resolve()
@@ -139,7 +138,8 @@ class Node:
         client = Client(self.ports["tcp"])
         flags = [2] * (len(events) - 1) + [2 | 0x20]
         parts = ((it["topic"], it["payload"].encode(), bytes.fromhex(it.get("id", ""))) for it in events)
-        client.socket.sendall(b"".join(frame(topic, text, flag, id) for (topic, text, id), flag in zip(parts, flags)))
+        frames = (frame(topic, text, flag, id) for (topic, text, id), flag in zip(parts, flags, strict=True))
+        client.socket.sendall(b"".join(frames))
         client.read()
         self.sent.setdefault(stream, []).extend(events)
 
@@ -182,7 +182,7 @@ class Node:
         streams = {stream: self.export(stream, directory) for stream in self.sent}
         for stream, events in streams.items():
             assert len(events) == len(self.sent[stream]), f"{stream} has {len(events)} events"
-            for event, sent in zip(events, self.sent[stream]):
+            for event, sent in zip(events, self.sent[stream], strict=True):
                 found = json.loads(event["payload"]) if "fields" in sent else event
                 assert sent.get("fields", sent).items() <= found.items(), (sent, event)
         expected = {"written_s": int(time.time()), "config": self.config, "routes": self.streams, "streams": streams}

@@ -28,7 +28,7 @@ impl ClickHouse {
     /// Starts a server on which the gateway has only the grants that the manual lists. It is both shards of the
     /// cluster `twice`.
     pub fn current() -> Result<Self> {
-        let (package, dir, port) = (Package::install("chdb-core==26.11.1")?, TempDir::new().unwrap(), reserved());
+        let (package, dir, port) = (Package::install("chdb-core==26.12.0")?, TempDir::new().unwrap(), reserved());
         let grants = include_str!("../../../docs/databases.md").lines().filter_map(|it| it.strip_suffix(" TO writer;"));
         let (grants, path) = (Vec::from_iter(grants).join("</query><query>"), dir.path().join("config.xml"));
         let shard = "<shard><replica><host>127.0.0.1</host><port>9000</port></replica></shard>";

@@ -9,7 +9,7 @@ use super::python::package;
 use crate::outcome::Outcome;
 use crate::setup::Installer;
 
-const DENO: &str = "deno==2.9.8";
+const DENO: &str = "deno==2.9.10";
 /// The directory of the modules, and of the settings in `deno.json`.
 const PAGE: &str = "engine/operations/admin/src/page";
 

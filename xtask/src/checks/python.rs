@@ -10,7 +10,7 @@ use crate::outcome::Outcome;
 use crate::setup::{Installer, Purpose};
 use crate::tidy;
 
-const RUFF: &str = "ruff==0.17.8";
+const RUFF: &str = "ruff==0.17.9";
 const MYPY: &str = "mypy==2.5.0";
 /// Path of the list of Python files that predate these checks and are exempt from them.
 const EXEMPT: &str = ".ci/python-exempt.txt";
