@@ -28,12 +28,19 @@ jobs:
     timeout-minutes: 90
     container:
       # The BPF toolchain and the third-party servers come from Debian 12.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create network namespaces and load XDP programs. They also need an init process that reaps orphans.
       options: --privileged --init
     steps:
       - uses: actions/checkout@v6
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Debian 12's Python and GCC are too old.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          environment-name: ci
+          create-args: python=3.15 pip gcc=16 gxx=16
+          init-shell: none
+      - run: echo "$MAMBA_ROOT_PREFIX/envs/ci/bin" >> "$GITHUB_PATH"
       - run: bash .ci/run
 
   full:
@@ -41,7 +48,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 360
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v6
@@ -49,7 +56,10 @@ jobs:
       - run: apt-get update && apt-get install -y --no-install-recommends npm
       - uses: mamba-org/setup-micromamba@v2
         with:
+          environment-name: ci
+          create-args: python=3.15 pip gcc=16 gxx=16
           init-shell: none
+      - run: echo "$MAMBA_ROOT_PREFIX/envs/ci/bin" >> "$GITHUB_PATH"
       - run: cargo xtask verify --full
 
   dependencies:

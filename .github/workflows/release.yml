@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 90
     container:
       # The binaries run on this release of Debian and on later ones.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # buildah creates mount namespaces.
       options: --privileged
     steps:

@@ -102,7 +102,7 @@ impl Plain {
     fn with_slots(traffic: Traffic, slots: usize) -> Self {
         let mut memory = vec![0; slots * SLOT_BYTES];
         let mut random = Rng::with_seed(SEED);
-        memory.chunks_exact_mut(SLOT_BYTES).for_each(|slot| traffic.write_packet(slot, &mut random));
+        memory.as_chunks_mut::<SLOT_BYTES>().0.iter_mut().for_each(|slot| traffic.write_packet(slot, &mut random));
         let hasher = FixedState::with_seed(7);
         let mut topics = vec![0; (traffic.topics * 2).next_power_of_two().max(64)];
         for number in 0..traffic.topics {
@@ -297,7 +297,7 @@ fn place(hash: u64, places: usize) -> usize {
 
 impl Candidate for Plain {
     fn lap(&mut self) -> Cost {
-        for slot in self.memory.chunks_exact_mut(SLOT_BYTES) {
+        for slot in self.memory.as_chunks_mut::<SLOT_BYTES>().0 {
             self.traffic.renew_packet(slot, &mut self.next_number);
         }
         let (handled, released) = (self.counts.iter().sum::<u64>(), self.released);

@@ -257,7 +257,7 @@ impl BlastConfig {
             self.malformed,
             self.reserved,
         ];
-        for (chunk, field) in bytes[8..].chunks_exact_mut(4).zip(fields) {
+        for (chunk, field) in bytes[8..].as_chunks_mut::<4>().0.iter_mut().zip(fields) {
             chunk.copy_from_slice(&field.to_ne_bytes());
         }
         bytes
@@ -311,7 +311,7 @@ fn write_headers(headers: &mut [u8], endpoints: &Endpoints, payload_bytes: u16) 
     ip[4..12].copy_from_slice(&[0, 0, 0x40, 0, 64, 17, 0, 0]);
     ip[12..16].copy_from_slice(&endpoints.source);
     ip[16..20].copy_from_slice(&endpoints.destination);
-    let sum: u32 = ip.chunks_exact(2).map(|word| u32::from(word[0]) << 8 | u32::from(word[1])).sum();
+    let sum: u32 = ip.as_chunks::<2>().0.iter().map(|word| u32::from(word[0]) << 8 | u32::from(word[1])).sum();
     let sum = (sum >> 16) + (sum & 0xffff);
     let checksum = !((sum >> 16) + sum) as u16;
     ip[10..12].copy_from_slice(&checksum.to_be_bytes());

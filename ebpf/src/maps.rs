@@ -162,7 +162,7 @@ impl SteerConfig {
     pub fn to_bytes(&self) -> [u8; size_of::<Self>()] {
         let mut bytes = [0; size_of::<Self>()];
         let fields = [self.mode, self.verify_checksum, self.frame_room, self.check_networks];
-        for (chunk, field) in bytes.chunks_exact_mut(4).zip(fields) {
+        for (chunk, field) in bytes.as_chunks_mut::<4>().0.iter_mut().zip(fields) {
             chunk.copy_from_slice(&field.to_ne_bytes());
         }
         bytes

@@ -109,9 +109,9 @@ impl Reader {
             return Ok(true);
         }
         self.count.fetch_add((payload.len() / ACK_BYTES) as u64, Ordering::Relaxed);
-        let acks = payload.chunks_exact(ACK_BYTES);
-        assert!(acks.remainder().is_empty() && !payload.is_empty());
-        acked.acks.extend(acks.map(|ack| Ack {
+        let (acks, rest) = payload.as_chunks::<ACK_BYTES>();
+        assert!(rest.is_empty() && !payload.is_empty());
+        acked.acks.extend(acks.iter().map(|ack| Ack {
             status: ack[0],
             reason: ack[1],
             ordinal: u64::from_be_bytes(ack[2..10].try_into().expect("eight bytes")),

@@ -64,8 +64,8 @@ fn build(kind: &str, name: &str) -> PathBuf {
     directory
 }
 
-/// Returns the running test's `<target>/<profile>` directory. The test executable is in its `deps` subdirectory.
+/// Returns the running test's `<target>/<profile>` directory. The executable is in its `build/<package>/<hash>/out`.
 fn profile_directory() -> PathBuf {
     let test = std::env::current_exe().expect("the test binary has a path");
-    test.parent().and_then(Path::parent).expect("an executable in target/profile/deps").to_path_buf()
+    test.ancestors().nth(5).expect("the test binary is in a target directory").to_path_buf()
 }

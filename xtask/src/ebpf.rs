@@ -170,7 +170,8 @@ impl Toolchain {
         cargo
             .current_dir(workspace_root.join("ebpf/program"))
             .args(["build", "--release", "--locked", "--target", TARGET, "--bin", program])
-            .arg("--target-dir")
+            // Debian's compiler for BPF is older than the workspace's.
+            .args(["--ignore-rust-version", "--target-dir"])
             .arg(&target)
             .env("RUSTC", &self.rustc)
             // The target's built-in specification and the inline assembly are unstable.

@@ -87,28 +87,28 @@ impl Steer {
         let mut take = |name: &str| object.take_map(name).ok_or(format!("the object has no map {name}"));
         let mut ports = Array::<_, u64>::try_from(take(maps::PORTS)?)?;
         let (word, bit) = port_bit(PORT);
-        ports.set(word, bit, 0)?;
+        ports.set(word, &bit, 0)?;
         let mut own = HashMap::<_, AddressKey, u32>::try_from(take(maps::ADDRESSES)?)?;
         for address in addresses {
-            own.insert(key(address), 1, 0)?;
+            own.insert(&key(address), &1, 0)?;
         }
         // Older object files lack these maps.
         if let Ok(cache) = take(maps::ADDRESS_CACHE) {
             let mut cache = Array::<_, maps::AddressWords>::try_from(cache)?;
             for words in addresses.iter().rev().map(key).map(maps::address_words) {
-                cache.set(maps::cache_index(words), words, 0)?;
+                cache.set(maps::cache_index(words), &words, 0)?;
             }
         }
         if let (Ok(own_mac), Ok(links)) = (take(maps::OWN_MAC), take(maps::LINKS)) {
-            Array::<_, u64>::try_from(own_mac)?.set(0, mac(OWN_MAC), 0)?;
-            HashMap::<_, LinkKey, u32>::try_from(links)?.insert(link_key(0, Some(mac(BRIDGE_MAC))), 1, 0)?;
+            Array::<_, u64>::try_from(own_mac)?.set(0, &mac(OWN_MAC), 0)?;
+            HashMap::<_, LinkKey, u32>::try_from(links)?.insert(&link_key(0, Some(mac(BRIDGE_MAC))), &1, 0)?;
         }
         if rules.networks > 0 {
             let mut networks = LpmTrie::<_, NetworkKey, u32>::try_from(take(maps::NETWORKS)?)?;
             // The first network contains all test sources, and the others are adjacent to it.
             for network in 0..rules.networks as u8 {
                 let first = v4_mapped([10 + network, 0, 0, 0]);
-                networks.insert(&Key::new(PORT_BITS + 96 + 8, network_key(PORT, &first)), 1, 0)?;
+                networks.insert(&Key::new(PORT_BITS + 96 + 8, network_key(PORT, &first)), &1, 0)?;
             }
         }
         let config = Array::try_from(take(maps::CONFIG)?)?;
@@ -120,11 +120,11 @@ impl Steer {
         let check_networks = u32::from(self.rules.networks > 0);
         let config =
             SteerConfig { mode: MODE_STEER, verify_checksum: verify, frame_room: FRAME_CAPACITY, check_networks };
-        self.config.set(0, config.to_bytes(), 0)?;
+        self.config.set(0, &config.to_bytes(), 0)?;
         if let Some(map) = self.object.map_mut(maps::SHORTCUT) {
             let addresses = &self.addresses;
             let settings = Settings { config, own_mac: mac(OWN_MAC), addresses, ports: &[PORT], ..Settings::default() };
-            Array::<_, [u8; size_of::<Shortcut>()]>::try_from(map)?.set(0, Shortcut::new(&settings).to_bytes(), 0)?;
+            Array::<_, [u8; size_of::<Shortcut>()]>::try_from(map)?.set(0, &Shortcut::new(&settings).to_bytes(), 0)?;
         }
         Ok(())
     }

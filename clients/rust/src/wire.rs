@@ -177,7 +177,7 @@ pub(crate) fn decode_acks(payload: &[u8]) -> Result<Vec<(u64, Acknowledgement)>,
     if payload.is_empty() || !payload.len().is_multiple_of(ACK_BYTES) {
         return Err(wrong());
     }
-    let decode = |ack: &[u8]| {
+    let decode = |ack: &[u8; ACK_BYTES]| {
         let mut fields = Fields(ack);
         let [head, reason] = fields.take().ok_or_else(wrong)?;
         let ordinal = u64::from_be_bytes(fields.take().ok_or_else(wrong)?);
@@ -188,7 +188,7 @@ pub(crate) fn decode_acks(payload: &[u8]) -> Result<Vec<(u64, Acknowledgement)>,
         let is_duplicate = head & STATUS_DUPLICATE != 0;
         Ok((ordinal, Acknowledgement { id, status, reason: status.reason(reason), is_duplicate }))
     };
-    payload.chunks_exact(ACK_BYTES).map(decode).collect()
+    payload.as_chunks::<ACK_BYTES>().0.iter().map(decode).collect()
 }
 
 /// Parses a control frame's JSON payload.

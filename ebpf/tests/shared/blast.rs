@@ -45,8 +45,12 @@ fn template_is_a_valid_datagram() {
         let packet = &buffer[..byte_count];
         let datagram = Datagram::locate(packet).unwrap();
         assert_eq!(datagram.payload_bytes, (events * frame_bytes) as usize);
-        let sum: u32 =
-            packet[14..34].chunks_exact(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
+        let sum: u32 = packet[14..34]
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])))
+            .sum();
         assert_eq!((sum >> 16) + (sum & 0xffff), 0xffff, "IPv4 header checksum");
         for frame in packet[datagram.payload_at..].chunks(frame_bytes as usize) {
             assert_eq!(frame[..4], (frame_bytes - 4).to_be_bytes());
@@ -79,7 +83,7 @@ fn invalid_templates_are_rejected() {
 #[test]
 fn map_values_are_read_and_written_field_by_field() {
     let mut bytes = [0; size_of::<BlastState>()];
-    for (index, word) in bytes.chunks_exact_mut(8).enumerate() {
+    for (index, word) in bytes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         word.copy_from_slice(&(index as u64 + 1).to_ne_bytes());
     }
     let state = BlastState::from_bytes(&bytes).unwrap();

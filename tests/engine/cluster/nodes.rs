@@ -241,7 +241,8 @@ impl Cluster {
         let attempt = || {
             let node = self.leader();
             let term = self.leader_term(node)?;
-            Some(action(self.engine(node))).filter(|_| self.leader_term(node) == Some(term))
+            let result = action(self.engine(node));
+            (self.leader_term(node) == Some(term)).then_some(result)
         };
         wait::poll(WAIT_TIMEOUT, 0, || attempt().ok_or(())).expect("no node stays the leader for long enough")
     }

@@ -62,7 +62,7 @@ fn stored(dir: &DataDir, hosts: &[&str]) -> Vec<String> {
     let events = Vec::from_iter(events.into_iter().flatten().filter(|event| event["alert"] == "busy"));
     let of_host = |host: &&str| {
         let own = Vec::from_iter(events.iter().filter(|event| event["host"] == *host));
-        assert!(own.chunks_exact(2).all(|pair| pair[0]["alert_id"] == pair[1]["alert_id"]), "{own:#?}");
+        assert!(own.as_chunks::<2>().0.iter().all(|pair| pair[0]["alert_id"] == pair[1]["alert_id"]), "{own:#?}");
         Vec::from_iter(own.iter().map(|event| event["alert_reason"].as_str().unwrap_or("started"))).join(" ")
     };
     hosts.iter().map(of_host).collect()

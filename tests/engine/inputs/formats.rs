@@ -92,7 +92,7 @@ fn any_length_and_a_hundred_thousand_senders() {
     let mut events = 0;
     for length in (1..2_000).step_by(13).chain((2_000..=65_507).step_by(9_001)).chain([65_248, 65_249, 65_507]) {
         let text = (length / 3) * 3;
-        bytes[..text].chunks_exact_mut(3).for_each(|line| line.copy_from_slice(b"ab\n"));
+        bytes[..text].as_chunks_mut::<3>().0.iter_mut().for_each(|line| line.copy_from_slice(b"ab\n"));
         for port in [all, lines] {
             socket.send_to(&bytes[..length], (Ipv4Addr::LOCALHOST, port)).unwrap();
         }

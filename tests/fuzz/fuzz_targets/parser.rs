@@ -1,6 +1,6 @@
 //! Checks that the parser never panics and always agrees with the reference parser of the property tests.
 //!
-//! Run from `tests/fuzz`: `cargo +nightly fuzz run parser corpus/parser seeds/parser -- -max_total_time=60`. Each seed
+//! Run from `tests/fuzz`: `RUSTC_BOOTSTRAP=1 cargo fuzz run parser corpus/parser seeds/parser`. Each seed
 //! is a byte that selects the priority cap, followed by frames that cover the limits and every field. The fuzzer saves
 //! new inputs in `corpus`.
 #![no_main]

@@ -9,12 +9,13 @@ const WARNINGS: [&str; 7] = ["-Werror", "-Wall", "-Wextra", "-Wpedantic", "-Wcon
 const EXAMPLE: &str = "clients/c/read_broadcast.c";
 
 pub fn check() -> Result<Outcome> {
-    // The header promises these standards. Optimizing enables the warnings that need an analysis of the data flow.
+    // Users compile the header into their own programs, so it also promises two old standards. Optimizing enables the
+    // warnings that need an analysis of the data flow.
     for (compiler, standard, file) in [
         ("gcc", "-std=c99", EXAMPLE),
         ("g++", "-std=c++11", EXAMPLE),
-        ("gcc", "-std=c99", "clients/broadcast/tests/buffers/driver.c"),
-        ("gcc", "-std=gnu11", "benches/e2e/broadcast.c"),
+        ("gcc", "-std=c23", "clients/broadcast/tests/buffers/driver.c"),
+        ("gcc", "-std=gnu23", "benches/e2e/broadcast.c"),
     ] {
         let mut command = tool(compiler);
         command

@@ -11,7 +11,7 @@ use super::{Context, c, javascript, lints, packages, python};
 use crate::build::{cargo_for_package, cargo_for_tests};
 use crate::libtest::count;
 use crate::outcome::Outcome;
-use crate::setup::{Purpose, nightly};
+use crate::setup::Purpose;
 use crate::verification::{self, Sanitizer};
 use crate::{ebpf, vm};
 
@@ -121,12 +121,7 @@ pub const VERIFY: &[Step] = &[
     step("chaos", "a cluster of real processes under random faults", &[], chaos),
     step("soak", "mixed traffic with pauses, floods, reloads and takeovers", &[], |context| soak(context, &[])),
     step("models", "the lock-free code under loom and shuttle", &[], models),
-    step(
-        "sanitizers",
-        "the lock-free code under ThreadSanitizer and AddressSanitizer",
-        &[Purpose::Nightly],
-        sanitizers,
-    ),
+    step("sanitizers", "the lock-free code under ThreadSanitizer and AddressSanitizer", &[], sanitizers),
     step("benches", "every benchmark, with a small load", &[], benches),
     step("browser", "the web pages in Chromium", &[], |context| system_tests(context, &BROWSER_TESTS, &[])),
     step(
@@ -145,7 +140,7 @@ pub const VERIFY: &[Step] = &[
 /// machine, and `embedding` and `arm64` must build every dependency again.
 pub const FULL: &[Step] = &[
     step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
-    step("fuzz", "the frame parser, decoders, filters and columns", &[Purpose::Nightly, Purpose::Fuzz], fuzz),
+    step("fuzz", "the frame parser, decoders, filters and columns", &[Purpose::Fuzz], fuzz),
     step("slow", "tests that take ten seconds or more each", &[], slow_tests),
     step("overload", "fair shedding, memory limits and shutdowns on a slow disk", &[], overload),
     step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
@@ -313,9 +308,9 @@ fn models(_: &Context) -> Result<Outcome> {
 }
 
 fn sanitizers(_: &Context) -> Result<Outcome> {
-    let version = capture(nightly("rustc").arg("-vV"))?;
+    let version = capture(cargo().arg("-vV"))?;
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    let host = host.ok_or_else(|| Error::failed("cannot find the host triple in the output of `rustc -vV`"))?;
+    let host = host.ok_or_else(|| Error::failed("cannot find the host triple in the output of `cargo -vV`"))?;
     let mut outcome = Outcome::default();
     for sanitizer in [Sanitizer::Thread, Sanitizer::Address] {
         outcome += count(&mut sanitizer.tests(host)?)?;
@@ -328,7 +323,7 @@ fn sanitizers(_: &Context) -> Result<Outcome> {
 fn fuzz(context: &Context) -> Result<Outcome> {
     let directory = workspace_root().join("tests/fuzz");
     let cargo_fuzz = |arguments: &[&str]| {
-        let mut command = nightly("cargo");
+        let mut command = verification::unstable_cargo();
         command.arg("fuzz").args(arguments).current_dir(&directory);
         command
     };

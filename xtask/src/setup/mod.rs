@@ -11,8 +11,8 @@ use eventstream_support::process::{capture, cargo, rustup, shown, tool, visible}
 use eventstream_support::{Error, Result};
 
 use crate::ebpf;
+pub use needs::Purpose;
 use needs::{NEEDS, Need, Tool};
-pub use needs::{Purpose, nightly};
 
 /// With `--no-remove`, apt fails rather than removing an installed package.
 const APT_INSTALL: [&str; 4] = ["install", "-y", "--no-install-recommends", "--no-remove"];

@@ -3,12 +3,11 @@
 //! Detection checks for the files and executables rather than for packages, so any installation method works.
 
 use std::path::Path;
-use std::process::Command;
 
-use eventstream_support::process::{capture, cargo, cargo_home, find_program, rustup, tool, workspace_root};
+use eventstream_support::process::{capture, cargo, cargo_home, find_program, tool};
 
-use self::Probe::{CargoInstalled, File, LibClang, NightlyToolchain, PkgConfig, Postgres, Program, Subcommand};
-use self::Purpose::{Certificate, Ebpf, Fuzz, Gateway, Nightly, Python, Run, Servers, Style, Xdp};
+use self::Probe::{CargoInstalled, File, LibClang, PkgConfig, Postgres, Program, Subcommand};
+use self::Purpose::{Certificate, Ebpf, Fuzz, Gateway, Python, Run, Servers, Style, Xdp};
 use super::Distribution;
 
 /// Debian's install prefix for the LLVM version that bpf-linker is built against.
@@ -35,8 +34,7 @@ pub enum Purpose {
     Profile,
     /// Rebuilding the committed XDP programs.
     Ebpf,
-    /// Sanitizers and fuzzing.
-    Nightly,
+    /// Fuzzing.
     Fuzz,
     /// PostgreSQL, and the Go example for gRPC.
     Servers,
@@ -70,7 +68,6 @@ enum Probe {
     File(&'static str),
     /// A cargo subcommand with this name.
     Subcommand(&'static str),
-    NightlyToolchain,
     Pip,
     Postgres,
     /// A binary on `PATH` or in cargo's `bin` directory.
@@ -102,9 +99,6 @@ const fn check(purpose: Purpose, name: &'static str, tool: Tool, probe: Probe, w
 const BPF_LINKER: &[&str] =
     &["bpf-linker", "--version", "0.13.0", "--locked", "--debug", "--no-default-features", "--features", "llvm-22"];
 const CARGO_FUZZ: &[&str] = &["cargo-fuzz", "--version", "0.13.1", "--locked", "--debug"];
-/// The nightly toolchain to install if none is present. It is pinned because later versions may change the sanitizer
-/// flags.
-const NIGHTLY: &str = "nightly-2026-05-20";
 const GO_EXAMPLE: &str = "builds the gRPC example in Go";
 
 /// All requirements, listed under their Debian names. pkg-config must come before the libraries that are detected with
@@ -231,13 +225,6 @@ pub const NEEDS: &[Need] = &[
         "links the XDP programs; built with cargo install",
     ),
     check(
-        Nightly,
-        "nightly",
-        Tool::Rustup(&["toolchain", "install", NIGHTLY, "--profile", "minimal", "--no-self-update"]),
-        NightlyToolchain,
-        "provides the sanitizers for the lock-free code and the fuzzer",
-    ),
-    check(
         Fuzz,
         "cargo-fuzz",
         Tool::Cargo(CARGO_FUZZ),
@@ -264,7 +251,6 @@ impl Need {
             Probe::LibClang => libclang_present(),
             Probe::File(path) => Path::new(path).exists(),
             Probe::Subcommand(name) => capture(cargo().args([name, "--version"])).is_ok(),
-            Probe::NightlyToolchain => installed_nightly().is_some(),
             Probe::Pip => capture(tool("python3").args(["-m", "pip", "--version"])).is_ok(),
             // Debian installs the server binaries outside `PATH`.
             Probe::Postgres => {
@@ -274,18 +260,6 @@ impl Need {
             Probe::CargoInstalled(name) => find_program(name).is_some() || in_cargo_home(name),
         }
     }
-}
-
-/// Returns the name of an installed nightly toolchain, preferring the pinned version.
-fn installed_nightly() -> Option<&'static str> {
-    [NIGHTLY, "nightly"].into_iter().find(|name| capture(rustup().args(["run", name, "rustc", "--version"])).is_ok())
-}
-
-/// Returns a command that runs `program` from the nightly toolchain.
-pub fn nightly(program: &str) -> Command {
-    let mut command = rustup();
-    command.args(["run", installed_nightly().unwrap_or(NIGHTLY), program]).current_dir(workspace_root());
-    command
 }
 
 /// Returns whether libclang is in `LIBCLANG_PATH` or a standard location. bindgen loads it at run time.

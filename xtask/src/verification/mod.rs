@@ -8,7 +8,6 @@ use eventstream_support::process::{cargo, shown, target_directory, workspace_roo
 use eventstream_support::{Error, Result};
 
 use crate::outcome::Outcome;
-use crate::setup::nightly;
 
 const PACKAGE: &str = "eventstream-core";
 const BROADCAST: &str = "eventstream-broadcast";
@@ -39,7 +38,14 @@ pub fn schedules() -> Command {
     tests(PACKAGE, &["--features", "shuttle", "--test", "schedules", "--", "--show-output"])
 }
 
-/// A sanitizer of the nightly compiler. The standard library is not instrumented, because that would require its
+/// Returns a cargo that accepts the sanitizer flags. The stable compiler ships their runtimes, but the flags are unstable.
+pub fn unstable_cargo() -> Command {
+    let mut command = cargo();
+    command.env("RUSTC_BOOTSTRAP", "1");
+    command
+}
+
+/// A sanitizer of the compiler. The standard library is not instrumented, because that would require its
 /// sources. See `engine/foundation/core/tests/stress.rs` for how this affects the tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sanitizer {
@@ -64,7 +70,7 @@ impl Sanitizer {
     }
 
     fn cargo(self, host: &str, verb: &str, package: &str) -> Result<Command> {
-        let mut command = nightly("cargo");
+        let mut command = unstable_cargo();
         // An explicit `--target` keeps the sanitizer flags away from build scripts and procedural macros.
         command.args([verb, "--package", package, "--profile", PROFILE, "--target", host]);
         let flags = format!("-Zsanitizer={} -Cunsafe-allow-abi-mismatch=sanitizer", self.name());

@@ -38,7 +38,7 @@ impl Content {
         if *self == Self::Pktgen {
             let micros = sent_time_ns / 1_000;
             let fields = [PKTGEN_MAGIC, sequence as u32 + 1, (micros / 1_000_000) as u32, (micros % 1_000_000) as u32];
-            for (place, field) in datagram.chunks_exact_mut(4).zip(fields) {
+            for (place, field) in datagram.as_chunks_mut::<4>().0.iter_mut().zip(fields) {
                 place.copy_from_slice(&field.to_be_bytes());
             }
         }

@@ -1,5 +1,7 @@
 //! Loads the XDP programs of `ebpf/program/src/bin/raw.rs`, before a run. Dropping them detaches them.
 
+use std::ffi::CString;
+
 use aya::maps::DevMap;
 use aya::programs::{Xdp, XdpMode};
 use aya::{Ebpf, include_bytes_aligned};
@@ -37,7 +39,7 @@ impl Programs {
 
     fn attach(name: &str, iface: &str) -> Fallible<Self> {
         let mut programs = Self(Ebpf::load(include_bytes_aligned!("../../../../ebpf/object/raw.bpf.o"))?);
-        programs.load(name)?.attach(iface, XdpMode::Driver)?;
+        programs.load(name)?.attach(&CString::new(iface)?, XdpMode::Driver)?;
         Ok(programs)
     }
 

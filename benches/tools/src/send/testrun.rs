@@ -109,7 +109,7 @@ fn load(endpoints: &packet::Endpoints, link: &Link, mix: &Mix) -> Result<Loaded,
         .map_err(|error| format!("cannot load the stamping program: {}", with_causes(&error)))?;
     let map = object.map_mut(BLAST_CONFIG).ok_or("the stamping program has no configuration map")?;
     let mut configs = Array::<_, ConfigValue>::try_from(map).map_err(|error| with_causes(&error))?;
-    configs.set(0, ConfigValue(config.to_bytes()), 0).map_err(|error| with_causes(&error))?;
+    configs.set(0, &ConfigValue(config.to_bytes()), 0).map_err(|error| with_causes(&error))?;
     let program = program(&mut object)?;
     program.load().map_err(|error| format!("cannot load the stamping program: {}", with_causes(&error)))?;
     Ok(Loaded { object, context: context(packet.len(), link.index()), packet })

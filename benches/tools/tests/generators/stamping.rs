@@ -43,7 +43,7 @@ fn compare(mix: &Mix, priority: u32, datagrams: usize) -> Option<Tally> {
         }
     };
     let mut configs = Array::<_, ConfigValue>::try_from(object.map_mut(BLAST_CONFIG).unwrap()).unwrap();
-    configs.set(0, ConfigValue(config.to_bytes()), 0).unwrap();
+    configs.set(0, &ConfigValue(config.to_bytes()), 0).unwrap();
     let program: &mut Xdp = object.program_mut(BLAST_PROGRAM).unwrap().try_into().unwrap();
     program.load().unwrap();
 

@@ -21,7 +21,7 @@ impl<const INTERVAL_S: u64> Throttle<INTERVAL_S> {
     /// Like [`allows`](Self::allows), on the caller's clock. A throttle must always be used with the same clock.
     pub fn allows_at(&self, now_ns: u64) -> bool {
         let advance = |next_ns| (now_ns >= next_ns).then(|| now_ns.saturating_add(INTERVAL_S * 1_000_000_000));
-        self.next_ns.fetch_update(Relaxed, Relaxed, advance).is_ok()
+        self.next_ns.try_update(Relaxed, Relaxed, advance).is_ok()
     }
 
     /// If a message may be logged now, returns the number of messages suppressed since the previous one.

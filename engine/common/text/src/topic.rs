@@ -18,7 +18,7 @@ fn placeholder_in(topic: &str) -> Option<&str> {
     let from_brace = &topic[topic.find('{')?..];
     let end = from_brace.find('}')?;
     // A topic can also have a GUID in braces.
-    Some(&from_brace[..=end]).filter(|_| !from_brace[..end].contains('-'))
+    (!from_brace[..end].contains('-')).then_some(&from_brace[..=end])
 }
 
 /// Returns a warning if a filter contains a `*`, or a placeholder that was copied from an input's topic.

@@ -39,7 +39,7 @@ impl Config {
             None => Self::default(),
         };
         // The service may have environment variables that the operator's shell lacks, so the file could still be valid.
-        Ok((config, Some(errors).filter(|_| !lacks_variables.get())))
+        Ok((config, (!lacks_variables.get()).then_some(errors)))
     }
 }
 

@@ -200,7 +200,7 @@ fn frames_stay_intact_until_the_last_event_is_released() {
         for round in 0..ROUNDS {
             let mut slot = wait_for(|| pool.acquire());
             let bytes = pool.bytes_mut(&mut slot);
-            for (place, chunk) in bytes.chunks_exact_mut(8).enumerate() {
+            for (place, chunk) in bytes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
                 chunk.copy_from_slice(&mixed(round << 8 | place as u64).to_le_bytes());
             }
             let topics: [u32; WORKERS] = std::array::from_fn(|i| sum(&bytes[i * EVENT_BYTES..][..EVENT_BYTES]));

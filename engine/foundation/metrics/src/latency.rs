@@ -150,7 +150,7 @@ impl Latencies {
     /// timestamps if those represent at least a third of the events. Otherwise, the label says what is left out.
     pub fn headline(&self) -> (&'static str, u64, u64) {
         let all = self.consumed_to_handler.unwrap_or(self.rx_to_handler);
-        let xdp = Some(self.rx_to_handler).filter(|_| self.rx_is == Rx::XdpProgram);
+        let xdp = (self.rx_is == Rx::XdpProgram).then_some(self.rx_to_handler);
         let xdp = xdp.map(|span| (span.count * StampOrigin::XDP_INTERVAL, "rx→handler", span));
         let socket =
             self.socket_to_handler.map(|span| (span.count * StampOrigin::SOCKET_INTERVAL, "socket→handler", span));

@@ -170,7 +170,8 @@ fn install_service(source: &Path, files: &[RecipeFile]) -> Result<(), String> {
             ));
         }
     }
-    CheckOptions { config: source.join(CONFIG_FILE), gateway: None, node: None, strict: false }.run()?;
+    // Only a strict check reports a failure by its exit code.
+    let _ = CheckOptions { config: source.join(CONFIG_FILE), gateway: None, node: None, strict: false }.run()?;
     files.iter().try_for_each(RecipeFile::install)?;
     if Path::new(SEPARATE_GATEWAY_FILE).exists() {
         eprintln!(

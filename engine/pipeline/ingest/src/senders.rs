@@ -269,7 +269,7 @@ impl SourceTimes {
         let limit = now + self.rate.burst_ns;
         let mut admitted = 0;
         // An error only means that no datagram was accepted.
-        let _ = time.used_until_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |until| {
+        let _ = time.used_until_ns.try_update(Ordering::Relaxed, Ordering::Relaxed, |until| {
             let is_clock_set_back = until > limit + CLOCK_STEP_NS;
             let from = if is_clock_set_back { now } else { until.max(now) };
             admitted = (limit.saturating_sub(from) / self.rate.interval_ns).min(wanted as u64);

@@ -53,7 +53,7 @@ impl Bitmap {
         bits.for_each(|(word, bit)| *wanted.entry(word).or_default() |= bit);
         for (word, bits) in wanted {
             if self.words.get(&word) != Some(&bits) {
-                self.map.set(word, bits, 0)?;
+                self.map.set(word, &bits, 0)?;
                 self.words.insert(word, bits);
             }
         }
@@ -131,7 +131,7 @@ impl HostMaps {
             let entries = cache_entries(&self.addresses.installed);
             (0..)
                 .zip(entries)
-                .try_for_each(|(index, entry)| self.address_cache.set(index, entry, 0))
+                .try_for_each(|(index, entry)| self.address_cache.set(index, &entry, 0))
                 .map_err(failed)?;
         }
         Ok(change)
@@ -142,7 +142,7 @@ impl HostMaps {
         let failed = |error: MapError| format!("link map: {}", describe(&error));
         let mac = local_links.mac.unwrap_or_default();
         if self.own_mac != mac {
-            self.own_mac_map.set(0, mac, 0).map_err(failed)?;
+            self.own_mac_map.set(0, &mac, 0).map_err(failed)?;
             self.own_mac = mac;
         }
         self.links.replace(&local_links.links).map_err(failed)
@@ -166,7 +166,7 @@ impl<K: Pod + Ord> Set<K> {
                 change.without_room += 1;
                 continue;
             }
-            self.map.insert(new, 1, 0)?;
+            self.map.insert(&new, &1, 0)?;
             self.installed.insert(new);
             change.added += 1;
         }

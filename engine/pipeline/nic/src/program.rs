@@ -347,7 +347,7 @@ impl SteerProgram {
     fn write_settings(&mut self) -> Result<(), String> {
         let SteerConfig { mode, verify_checksum, frame_room, check_networks } = self.settings;
         let words = [mode, verify_checksum, frame_room, check_networks];
-        self.config.set(0, words, 0).map_err(|error| format!("steering switch: {}", describe(&error)))?;
+        self.config.set(0, &words, 0).map_err(|error| format!("steering switch: {}", describe(&error)))?;
         self.write_shortcut()
     }
 
@@ -377,7 +377,7 @@ impl SteerProgram {
         if let Some(members) = &mut self.members {
             let active = self.devices.map(|device| if watch.receives_from(device) { device } else { 0 });
             if members.get(&0, 0).ok() != Some(active) {
-                members.set(0, active, 0).map_err(|error| format!("member map: {}", describe(&error)))?;
+                members.set(0, &active, 0).map_err(|error| format!("member map: {}", describe(&error)))?;
                 let names = Vec::from_iter(active.into_iter().flat_map(LinkStatus::at).map(|link| link.name)).join(",");
                 if is_attached {
                     tracing::info!(target: LOG_TARGET, active = %names, "the bond's active members have changed");

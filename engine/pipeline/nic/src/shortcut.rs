@@ -36,7 +36,7 @@ impl ShortcutMap {
             local_sources: &host.local_sources(),
         });
         if self.written.as_deref() != Some(&wanted) {
-            self.map.set(0, wanted.to_bytes(), 0).map_err(failed)?;
+            self.map.set(0, &wanted.to_bytes(), 0).map_err(failed)?;
             self.written = Some(Box::new(wanted));
         }
         Ok(())

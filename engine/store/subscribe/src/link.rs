@@ -168,7 +168,7 @@ impl SubscriptionLink {
         let next =
             |last| Some(if second.contains(&last) { last + 1 } else { first }).filter(|next| second.contains(next));
         // Relaxed: the count guards no data.
-        self.large_searches.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.large_searches.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 
     pub fn try_send(&self, mut message: Message) -> Result<(), NotSent> {

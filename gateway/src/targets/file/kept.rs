@@ -64,7 +64,7 @@ impl KeptFiles {
         }
         let (file, metadata) = open()?;
         let file = Arc::new(file);
-        if FREE_DESCRIPTORS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)).is_ok() {
+        if FREE_DESCRIPTORS.try_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)).is_ok() {
             let kept = KeptFile { file: file.clone(), identity: identity(&metadata), used_at: Instant::now() };
             self.by_path.insert(path.to_owned(), kept);
         }

@@ -68,7 +68,9 @@ impl Syntax for Array {
                 };
                 let escaped =
                     text.iter().flat_map(|byte| b"\"\\".contains(byte).then_some(b'\\').into_iter().chain([*byte]));
-                out.extend([b'"'].into_iter().chain(escaped).chain([b'"']));
+                out.push(b'"');
+                out.extend(escaped);
+                out.push(b'"');
                 Some(())
             })?;
             out.push(b',');

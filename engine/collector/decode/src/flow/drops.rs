@@ -21,7 +21,7 @@ pub(super) type DropKey = (u16, usize, u64);
 /// Stores the lower half of a `total` in `last`, and returns its increase. `order` grows from report to report.
 pub(super) fn increase(last: &AtomicU64, order: u32, total: u64) -> u64 {
     let mut increase = 0;
-    let updated = last.fetch_update(Relaxed, Relaxed, |last| {
+    let updated = last.try_update(Relaxed, Relaxed, |last| {
         let growth = (total as u32).wrapping_sub(last as u32);
         let is_late = (1..REORDER_MAX).contains(&((last >> 32) as u32).wrapping_sub(order));
         let has_grown = total as u32 >= last as u32 || growth < 1 << 30;

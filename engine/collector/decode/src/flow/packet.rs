@@ -36,7 +36,7 @@ pub(super) fn ethernet(bytes: &[u8], mut at: usize, spans: &mut Spans) -> Option
 }
 
 pub(super) fn mpls(bytes: &[u8], at: usize, spans: &mut Spans) -> Option<()> {
-    let last = bytes.get(at..)?.chunks_exact(4).take(HEADERS_MAX).position(|label| label[2] & 1 == 1)?;
+    let last = bytes.get(at..)?.as_chunks::<4>().0.iter().take(HEADERS_MAX).position(|label| label[2] & 1 == 1)?;
     let (at, view) = (at + 4 * (last + 1), View { bytes, spans });
     let length_max = view.number(Slot::FrameBytes).or(view.number(Slot::Bytes)).unwrap_or(JUMBO_BYTES);
     let checked = |at: usize| is_ip(bytes.get(at..)?, length_max).then_some(at);

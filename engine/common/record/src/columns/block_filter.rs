@@ -251,7 +251,7 @@ pub struct BlockFilter<'a> {
 
 impl BlockFilter<'_> {
     fn page(&self, index: usize) -> Option<[u8; PAGE_BYTES]> {
-        let mut page = Some([0; PAGE_BYTES]).filter(|_| index < self.bytes / PAGE_BYTES)?;
+        let mut page = (index < self.bytes / PAGE_BYTES).then_some([0; PAGE_BYTES])?;
         (self.read)(index * PAGE_BYTES, &mut page)?;
         let (checked, checksum) = page.split_last_chunk()?;
         (crc32c::crc32c_append(self.seed.wrapping_add(index as u32), checked).to_be_bytes() == *checksum)

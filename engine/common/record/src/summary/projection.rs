@@ -165,7 +165,7 @@ impl<'a> Projection<'a> {
     /// Returns the flows whose only measures are `COUNT` whole sums, and those sums.
     #[inline(always)]
     pub(super) fn only_sums<const COUNT: usize>(&self) -> Option<(RowMask, [&'a Words; COUNT])> {
-        Some((!self.irregular, *self.whole_sums.first_chunk()?)).filter(|_| self.whole_count == COUNT)
+        (self.whole_count == COUNT).then_some((!self.irregular, *self.whole_sums.first_chunk()?))
     }
 
     #[inline(always)]

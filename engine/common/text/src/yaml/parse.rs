@@ -113,6 +113,14 @@ impl<'de> Visitor<'de> for ValueVisitor {
         Ok(u64::try_from(value).map_or(Value::Number(""), Value::Integer))
     }
 
+    fn visit_u128<E>(self, _: u128) -> Result<Self::Value, E> {
+        Ok(Value::Number(""))
+    }
+
+    fn visit_i128<E>(self, _: i128) -> Result<Self::Value, E> {
+        Ok(Value::Number(""))
+    }
+
     fn visit_f64<E>(self, _: f64) -> Result<Self::Value, E> {
         Ok(Value::Number(""))
     }

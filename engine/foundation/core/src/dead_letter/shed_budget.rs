@@ -60,7 +60,7 @@ impl ShedBudget {
     pub(crate) fn take(&self, bytes: u32, now: Nanos) -> bool {
         self.0.iter().any(|bucket| {
             let after = |full_ns| bucket.after(full_ns, bytes, now);
-            bucket.full_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after).is_ok()
+            bucket.full_ns.try_update(Ordering::Relaxed, Ordering::Relaxed, after).is_ok()
         })
     }
 }

@@ -55,7 +55,7 @@ impl SharedBacklog {
 
     /// Borrows one slot. Returns `false` if there is none.
     pub(super) fn borrow_slot(&self) -> bool {
-        self.lendable_slots.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |slots| slots.checked_sub(1)).is_ok()
+        self.lendable_slots.try_update(Ordering::Relaxed, Ordering::Relaxed, |slots| slots.checked_sub(1)).is_ok()
     }
 
     pub(super) fn return_slots(&self, count: usize) {

@@ -38,7 +38,7 @@ impl Rate {
         let ns = u64::try_from(ns).unwrap_or(u64::MAX);
         let later = |full_at: u64| Some(full_at.max(now).saturating_add(ns));
         // This cannot fail, because `later` always returns `Some`.
-        let _ = self.full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+        let _ = self.full_at.try_update(Ordering::Relaxed, Ordering::Relaxed, later);
     }
 }
 

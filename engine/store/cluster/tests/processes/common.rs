@@ -16,14 +16,14 @@ pub struct Plain;
 
 impl Records for Plain {
     fn place(&self, records: &mut [u8], first: u64, time_ns: u64) {
-        for (offset, record) in (first..).zip(records.chunks_exact_mut(RECORD_BYTES)) {
+        for (offset, record) in (first..).zip(records.as_chunks_mut::<RECORD_BYTES>().0) {
             record[..8].copy_from_slice(&offset.to_be_bytes());
             record[8..16].copy_from_slice(&time_ns.to_be_bytes());
         }
     }
 
     fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8])) {
-        records.chunks_exact(RECORD_BYTES).for_each(|record| each(record[16..].try_into().unwrap(), &[]));
+        records.as_chunks::<RECORD_BYTES>().0.iter().for_each(|record| each(record[16..].try_into().unwrap(), &[]));
     }
 }
 

@@ -34,7 +34,7 @@ pub fn read(directory: &Path, after: u64, last: u64) -> Vec<Record> {
         assert_eq!(head.tip.index, next, "an entry is missing");
         next += 1;
         if head.kind == Kind::Events {
-            records.extend(payload.chunks_exact(RECORD_BYTES).map(|record| {
+            records.extend(payload.as_chunks::<RECORD_BYTES>().0.iter().map(|record| {
                 let number = |at: usize| u64::from_be_bytes(record[at..at + 8].try_into().unwrap());
                 Record { offset: number(0), time_ns: number(8), id: number(24) }
             }));

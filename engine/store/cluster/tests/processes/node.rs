@@ -185,7 +185,7 @@ fn ask<T: Send + 'static>(handle: &Handle, request: impl FnOnce(Answer<T>) -> Re
 /// Appends the events forwarded by any node while this node is the leader.
 fn log_forwarded(handle: &Handle, mut forwarded: ForwardedEvents) {
     while let Some(batch) = forwarded.recv() {
-        let ids: Vec<EventId> = batch.events.chunks_exact(16).map(|id| id.try_into().unwrap()).collect();
+        let ids: Vec<EventId> = batch.events.as_chunks().0.to_vec();
         loop {
             let answers = send(handle, ids.clone());
             if answers.len() == ids.len() && !answers.contains('-') {

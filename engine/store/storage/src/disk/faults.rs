@@ -176,7 +176,7 @@ impl Faults {
             return Ok(());
         }
         self.wait();
-        let taken = self.failing_syncs.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1));
+        let taken = self.failing_syncs.try_update(SeqCst, SeqCst, |left| left.checked_sub(1));
         taken.map_or(Ok(()), |_| Err(Errno::IO.into()))
     }
 

@@ -36,7 +36,7 @@ impl RecentBlocks {
 
     /// Keeps the records of a block, which `fill` supplies, if a reader is following.
     pub fn offer(&self, header: &BlockHeader, buffer_bytes: usize, fill: impl FnOnce(&mut Records)) {
-        if self.demand.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |demand| demand.checked_sub(1)).is_err() {
+        if self.demand.try_update(Ordering::Relaxed, Ordering::Relaxed, |demand| demand.checked_sub(1)).is_err() {
             return self.clear();
         }
         let Ok(mut blocks) = self.blocks.try_lock() else { return };
