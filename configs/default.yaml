@@ -708,8 +708,8 @@ layout:
 
   # Maximum latency that a backoff thread adds to a busy source, so that one wakeup reads several messages. It applies
   # to UDP sockets, NIC queues, and TCP and TLS inputs, but not to realtime events or the native TCP port. Inputs that
-  # are only logged or aggregated wait longer: see docs/internals/tuning.md. Events that need no ack are also passed to
-  # the log once per sync interval, or every 5 ms if that is shorter. 0 turns both off.
+  # are only logged or aggregated wait longer: see docs/internals/tuning.md. Events that need no ack are also collected
+  # for up to 25 ms before they are passed to the log. 0 turns both off.
   # 0..=10000 (us, 0: off)
   coalesce_us: 1000
 

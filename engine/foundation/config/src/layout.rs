@@ -61,8 +61,7 @@ settings! {
         /// Maximum latency that a backoff thread adds to a busy source, so that one wakeup reads several messages. It
         /// applies to UDP sockets, NIC queues, and TCP and TLS inputs, but not to realtime events or the native TCP
         /// port. Inputs that are only logged or aggregated wait longer: see docs/internals/tuning.md. Events that need
-        /// no ack are also passed to the log once per sync interval, or every 5 ms if that is shorter. 0 turns both
-        /// off.
+        /// no ack are also collected for up to 25 ms before they are passed to the log. 0 turns both off.
         pub coalesce as "coalesce_us": Duration = Duration::from_millis(1) => range(0, 10_000, "us, 0: off");
         /// Threads for explicit mode, such as `{name: rx0, cpu: 2, idle: busy_spin, agents: [xdp-0]}`.
         pub runners using(cpus): Vec<Runner> => runners(cpus);
