@@ -153,6 +153,14 @@ pub(super) fn check(config: &Config, findings: &Findings) {
         let message = "buffer_bytes must be large enough for at least two frames of the maximum size";
         findings.conflict(&["cluster.buffer_bytes", "limits.frame_bytes", "cluster.topics"], message);
     }
+    for (index, stream) in storage.streams.iter().enumerate() {
+        for filter in stream.topics.iter().filter(|filter| cluster.topics.iter().any(|it| it.covers(filter))) {
+            let message = format!(
+                "`{filter}` can never match, because its topics are replicated; remove it. Stored events stay readable"
+            );
+            findings.conflict(&[&format!("storage.streams[{index}].topics"), "cluster.topics"], message);
+        }
+    }
     for topic in topics {
         let is_replicated = || cluster.topics.iter().any(|filter| topic.overlaps(filter));
         let unsupported = match (topic.order, topic.window) {

@@ -223,6 +223,11 @@ mod tests {
             ("cluster: {topics: ['a/*']}", "cluster.topics[0]: `*`"),
             ("storage: {streams: [{name: a, topics: ['$esc/#']}]}", "can never match"),
             ("storage: {streams: [{name: a, topics: ['a/#']}, {name: b, topics: [a/b]}]}", "earlier stream a"),
+            (
+                "{storage: {directory: /d, streams: [{name: b, topics: [a/b]}]}, \
+                 cluster: {topics: ['a/#'], node: 1, nodes: [{id: 1, address: 'a:1'}]}}",
+                "its topics are replicated",
+            ),
         ] {
             let error = Config::parse(text, "c.yaml").unwrap_err().to_string();
             assert!(error.starts_with("c.yaml:1:") && error.contains(words), "{text}: {error}");
