@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use eventstream_tests::engine_process::count;
 use eventstream_tests::subscriber::Subscriber;
+use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::nodes::Cluster;
@@ -32,8 +34,10 @@ fn members_on_several_nodes_get_each_replicated_event_once_and_their_own_nodes_e
     assert_eq!(payloads(&mut holder, 2), ["click 1", "order 1"]);
     let mut other = join(&cluster, second);
     assert_eq!(payloads(&mut other, 1), ["click 2"]);
-    let refused = Subscriber::connect(cluster.engine(leader).tcp_port()).refused(&request("+/new").to_string());
-    assert_eq!(refused, "group_mismatch");
+    for filter in ["+/new", "orders/new"] {
+        let refused = Subscriber::connect(cluster.engine(leader).tcp_port()).refused(&request(filter).to_string());
+        assert_eq!(refused, "group_mismatch", "{filter}");
+    }
 
     holder.unsubscribe(1);
     publish(cluster.engine(first), "clicks", &[b"click 3"]);
@@ -43,5 +47,58 @@ fn members_on_several_nodes_get_each_replicated_event_once_and_their_own_nodes_e
     cluster.kill(second);
     publish(cluster.engine(leader), "orders/new", &[b"order 3"]);
     assert_eq!(payloads(&mut join(&cluster, first), 2), ["click 3", "order 3"]);
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_takeover_on_another_node_gets_exactly_the_unacknowledged_events() {
+    let cluster = Cluster::of(3);
+    let leader = cluster.leader();
+    let join = |step: usize| {
+        let request = json!({"sub": 1, "filter": "#", "durable": "audit", "start": "earliest", "take_over": true});
+        Subscriber::subscribed(cluster.engine((leader + step) % 3).tcp_port(), request)
+    };
+    let mut hung = join(1);
+    publish(cluster.engine(leader), "orders/new", &[[b"held".as_slice(); 150], [b"done".as_slice(); 150]].concat());
+    hung.events(150);
+    hung.take(1, 150);
+    // The node reports the acks with its next renewal.
+    assert!(hung.is_silent(Duration::from_secs(1)));
+    assert_eq!(payloads(&mut join(2), 150), ["held"; 150]);
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_paused_node_repeats_nothing_that_its_successor_has_delivered() {
+    let cluster = Cluster::of(3);
+    let join = |node| Subscriber::subscribed(cluster.engine(node).tcp_port(), request("#"));
+    // First a follower is paused, and then the leader.
+    for step in [1, 0] {
+        let paused = (cluster.leader() + step) % 3;
+        let running = (paused + 1) % 3;
+        let mut holder = join(paused);
+        publish(cluster.engine(paused), "orders/new", &[b"before"]);
+        assert_eq!(payloads(&mut holder, 1), ["before"]);
+        let mut successor = join(running);
+        kill_process(cluster.engine(paused).pid(), Signal::STOP).unwrap();
+        std::thread::sleep(Duration::from_secs(4));
+        publish(cluster.engine(running), "orders/new", &[b"meanwhile"]);
+        assert_eq!(payloads(&mut successor, 1), ["meanwhile"]);
+        kill_process(cluster.engine(paused).pid(), Signal::CONT).unwrap();
+        assert!(holder.is_silent(Duration::from_secs(2)));
+    }
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn an_event_that_no_node_can_process_becomes_one_dead_letter() {
+    let cluster = Cluster::of(3);
+    let letter_count = || (0..3).map(|node| count(&cluster.engine(node).status(), "/dlq/held")).sum::<u64>();
+    let request = json!({"sub": 1, "filter": "#", "group": "g", "ack_wait_ms": 300, "max_deliveries": 2});
+    let _members = [0, 1].map(|node| Subscriber::subscribed(cluster.engine(node).tcp_port(), &request));
+    publish(cluster.engine(0), "orders/new", &[b"poison"]);
+    cluster.engine(0).wait_until("a dead letter", |_| letter_count() > 0);
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!(letter_count(), 1);
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

@@ -191,6 +191,7 @@ impl DurableConsumers {
                 self.apply_periods(id, joining).map(|()| id)?
             }
             None => {
+                self.check_leased_name(joining, stream)?;
                 self.check_limits(joining, counters)?;
                 let (index, view) = found.ok_or(missing)?;
                 let next = self.first_offset(joining, index)?;
@@ -199,7 +200,7 @@ impl DurableConsumers {
             }
         };
         if asked.stream.is_none() {
-            self.claim_backlog(id, streams, now);
+            self.claim_early(id, asked.take_over, streams, now);
         }
         let mut joined = self.describe(streams, &self.consumers[&id].stream, asked);
         for part in self.parts_to_join(id, asked, streams) {

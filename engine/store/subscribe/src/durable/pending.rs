@@ -465,6 +465,11 @@ impl PendingDeliveries {
         self.to_dead_letter.first().copied()
     }
 
+    /// Returns whether any record is on its way to the dead letter queue.
+    pub fn is_dead_lettering(&self) -> bool {
+        self.open.values().any(|open| matches!(open.state, State::ToDeadLetter | State::DeadLettering))
+    }
+
     /// Marks a record as sent to the dead letter queue. Call [`end`](Self::end) once it is durable there.
     pub fn mark_dead_lettering(&mut self, offset: u64) {
         if let Some(open) = self.open.get_mut(&offset).filter(|_| self.to_dead_letter.remove(&offset)) {

@@ -28,7 +28,7 @@ const LOG_TARGET: &str = "eventstream::subscribe::durable::shared";
 const LEADER_CHECK_NS: Nanos = 100_000_000;
 /// Maximum number of unacknowledged records that are saved individually. Above this limit, only the lowest offset is
 /// saved, and a new leader redelivers all records from that offset.
-const UNDONE_MAX: usize = 100;
+pub(super) const UNDONE_MAX: usize = 100;
 /// The error code for a member that is connected to a node that is not the leader.
 pub(crate) const NOT_LEADER: &str = "not_leader";
 
@@ -137,19 +137,17 @@ fn key(kind: NameKind, name: &str) -> String {
     format!("{} {name}", kind.as_str())
 }
 
-/// Returns a position of bounded size.
-pub(super) fn compact(consumer: &Consumer) -> Saved {
-    let mut saved = saved(consumer);
-    if saved.undone.len() > UNDONE_MAX {
-        saved.next = saved.undone.iter().map(|(offset, _)| *offset).min().unwrap_or(saved.next);
-        saved.undone.clear();
+/// Moves a position back to its first unacknowledged record, if it has more than `undone_max` of them.
+pub(super) fn compact(saved: &mut Saved, undone_max: usize) {
+    if saved.undone.len() > undone_max {
+        saved.next = saved.undone.drain(..).map(|(offset, _)| offset).min().unwrap_or(saved.next);
     }
-    saved
 }
 
 fn kept(consumer: &Consumer) -> Vec<u8> {
-    let mut line = Vec::new();
-    store::encode(&mut line, &compact(consumer));
+    let (mut saved, mut line) = (saved(consumer), Vec::new());
+    compact(&mut saved, UNDONE_MAX);
+    store::encode(&mut line, &saved);
     line
 }
 

@@ -5,7 +5,10 @@
 //! from its copy of the stream, and reports its position with every renewal.
 //!
 //! - **Thread**: the delivery agent's runner, which polls for the leader's response.
-//! - **Faults**: a node that cannot reach the leader keeps delivering. Its successor repeats the unreported records.
+//! - **Invariant**: a node stops delivering before its lease can pass to another. The successor repeats only the
+//!   records whose acks had not been reported.
+
+mod holder;
 
 use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, TryRecvError};
@@ -13,8 +16,10 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use eventstream_core::runtime::clock::Nanos;
 use serde::{Deserialize, Serialize};
 
-use super::super::consumer::{Consumer, restored};
-use super::super::shared::compact;
+use self::holder::Lease;
+use super::super::consumer::{Consumer, restored, saved};
+use super::super::joining::Joining;
+use super::super::shared::{UNDONE_MAX, compact};
 use super::super::{DurableConsumers, NOT_LEADER, NameKind, SAVE_AFTER_NS, Saved};
 use super::LOG_TARGET;
 use crate::frames::Refusal;
@@ -24,8 +29,12 @@ use crate::reading::Streams;
 const LEASE_NS: Nanos = 3_000_000_000;
 /// Time within which every node repeats its claims.
 const CLAIM_NS: Nanos = 1_000_000_000;
+/// Time after a successful claim for which a node delivers.
+const VALID_NS: Nanos = LEASE_NS - CLAIM_NS;
 /// Maximum number of claims in one request.
 const CLAIMS_MAX: usize = 64;
+/// Number of unacknowledged records that one message lists, beyond [`UNDONE_MAX`] for each position.
+const MESSAGE_UNDONE_MAX: usize = 16_384;
 
 #[derive(Serialize, Deserialize)]
 struct Request {
@@ -42,6 +51,10 @@ struct Claim {
     is_wanted: bool,
     /// Whether all members have timed out.
     is_stalled: bool,
+    /// Whether a durable subscription's new client takes the name over.
+    takes_over: bool,
+    /// The end of the node's copy of the stream.
+    end_offset: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,39 +67,14 @@ enum Answer {
     Differs,
 }
 
-/// The leader's knowledge of one position.
-struct Lease {
-    /// The node that has delivered last. `None` if that was under another leader.
-    node: Option<u64>,
-    held_until: Nanos,
-    /// Another node that wants the lease, and when it last said so.
-    rival: Option<(u64, Nanos)>,
+/// Shrinks a position, unless its unacknowledged records fit in a message's remaining `room`.
+fn fit(position: &mut Saved, room: &mut usize) {
+    compact(position, UNDONE_MAX + *room);
+    *room -= position.undone.len().saturating_sub(UNDONE_MAX);
 }
 
-impl Lease {
-    /// Applies a claim. Returns whether its position counts, and whether the node now holds the lease, unless another does.
-    fn decide(&mut self, node: u64, claim: &Claim, now: Nanos) -> (bool, Option<bool>) {
-        // A node that has lost the lease must not move the position back.
-        let is_current = self.node.map_or(claim.was_held, |last| last == node);
-        if !is_current && (claim.was_held || now < self.held_until) {
-            self.rival = claim.is_wanted.then_some((node, now)).or(self.rival);
-            return (false, None);
-        }
-        let counts = is_current && claim.was_held;
-        if let Some((rival, _)) =
-            self.rival.take_if(|(rival, at)| claim.is_stalled && *rival != node && now < *at + CLAIM_NS)
-        {
-            (self.node, self.held_until) = (Some(rival), now + CLAIM_NS);
-            return (counts, None);
-        }
-        self.node = Some(node);
-        self.held_until = if claim.is_wanted { now + LEASE_NS } else { 0 };
-        (counts, Some(claim.is_wanted))
-    }
-}
-
-/// The followers of a request, and the channel for its response.
-type Call = (Vec<u32>, Receiver<Result<Vec<u8>, String>>);
+/// The followers of a request, its time, and the channel for its response.
+type Call = (Vec<u32>, Nanos, Receiver<Result<Vec<u8>, String>>);
 
 pub(super) struct Leases {
     /// Identifies this run to the leader.
@@ -96,12 +84,32 @@ pub(super) struct Leases {
     turn: u32,
     /// On the leader, the lease of each position.
     holders: HashMap<u32, Lease>,
+    /// When this agent last ran, and when it last resumed after a pause.
+    ran_at: Option<Nanos>,
+    resumed_at: Option<Nanos>,
+}
+
+impl Leases {
+    /// Returns whether this node has just resumed after a pause. It has missed the renewals, and may have been deposed.
+    fn note_time(&mut self, now: Nanos) -> bool {
+        if self.ran_at.replace(now).is_some_and(|before| now > before + VALID_NS) {
+            self.resumed_at = Some(now);
+            self.holders.values_mut().for_each(|lease| lease.extend(now + LEASE_NS));
+        }
+        self.resumed_at.is_some_and(|at| now < at + CLAIM_NS)
+    }
+
+    fn request(&self, mut claims: Vec<Claim>) -> Request {
+        let mut room = MESSAGE_UNDONE_MAX;
+        claims.iter_mut().for_each(|claim| fit(&mut claim.position, &mut room));
+        Request { node: self.node, claims }
+    }
 }
 
 impl Default for Leases {
     fn default() -> Self {
         let node = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0u8);
-        Self { node, call: None, turn: 0, holders: HashMap::new() }
+        Self { node, call: None, turn: 0, holders: HashMap::new(), ran_at: None, resumed_at: None }
     }
 }
 
@@ -116,9 +124,16 @@ impl DurableConsumers {
         self.ids.get(&(kind, true, leased_name(name, stream).into())).copied()
     }
 
+    /// Refuses a new consumer of the replicated stream alone, if its name also reads the nodes' own streams.
+    pub(in super::super) fn check_leased_name(&self, joining: &Joining<'_>, stream: &str) -> Result<(), Refusal> {
+        let id = self.leased_id(joining.kind(), &joining.options.name, stream);
+        let leased = id.filter(|_| joining.options.bridge.is_none());
+        leased.map_or(Ok(()), |id| joining.check(&self.consumers[&id], joining.asked.stream.is_none()))
+    }
+
     /// Returns whether a node may be delivering from a position, which its next renewal would overwrite.
     pub(in super::super) fn is_held(&self, id: u32, now: Nanos) -> bool {
-        self.following.leases.holders.get(&id).is_some_and(|lease| now < lease.held_until)
+        self.following.leases.holders.get(&id).is_some_and(|lease| lease.is_held(now))
     }
 
     /// Returns a follower's part in the replicated stream, if that needs a lease, and whether this node holds it.
@@ -127,18 +142,34 @@ impl DurableConsumers {
         Some((self.part_in(id, follower.leased_stream.as_ref()?)?, follower.leader_part.is_none()))
     }
 
+    /// Returns the end of this node's copy of a stream.
+    fn end_offset(&self, stream: &str) -> u64 {
+        self.following.views.iter().find(|view| view.stream == stream).map_or(0, |view| view.end_offset())
+    }
+
     fn claim(&self, id: u32) -> Option<Claim> {
-        let ((part, was_held), first) = (self.leased_part(id)?, &self.consumers[&id]);
-        let (position, payload_filter) = (compact(&self.consumers[&part]), first.payload_filter.clone());
+        let ((part, was_held), follower) = (self.leased_part(id)?, &self.following.followers[&id]);
+        let (first, part) = (&self.consumers[&id], &self.consumers[&part]);
         let member_count = first.pending.members().len();
-        let is_wanted = member_count > 0 && !self.following.followers[&id].is_pinned;
-        let is_stalled = is_wanted && self.consumers[&part].pending.late_members() == member_count;
-        Some(Claim { position, payload_filter, was_held, is_wanted, is_stalled })
+        // The next holder would deliver these records again, and then dead-letter them a second time.
+        let is_dead_lettering = was_held && part.pending.is_dead_lettering();
+        let is_wanted = (member_count > 0 && !follower.is_pinned) || is_dead_lettering;
+        // Members that hang on the records of another part have no room for a replicated one.
+        let is_late = |part: &u32| self.consumers[part].pending.late_members() == member_count;
+        Some(Claim {
+            position: saved(part),
+            payload_filter: first.payload_filter.clone(),
+            was_held,
+            is_wanted,
+            is_stalled: member_count > 0 && !is_dead_lettering && follower.parts.iter().any(is_late),
+            takes_over: false,
+            end_offset: self.end_offset(&part.stream),
+        })
     }
 
     /// Sends claims to the leader, and waits until a majority has their positions.
     fn claim_now(&mut self, claims: Vec<Claim>, now: Nanos) -> Result<Vec<Answer>, String> {
-        let request = Request { node: self.following.leases.node, claims };
+        let request = self.following.leases.request(claims);
         if self.is_leader() { self.answer_claims(request, now) } else { self.call_leader(&request) }
     }
 
@@ -166,14 +197,15 @@ impl DurableConsumers {
         }
     }
 
-    /// Requests a lease before the first member joins, if the part's records must come before those of other parts.
-    /// Otherwise, the next exchange is soon enough.
-    pub(in super::super) fn claim_backlog(&mut self, id: u32, streams: &Streams, now: Nanos) {
+    /// Requests a lease before the first member joins, if it `takes_over`, or if the part's records must come before those
+    /// of other parts. Otherwise, the next exchange is soon enough.
+    pub(in super::super) fn claim_early(&mut self, id: u32, takes_over: bool, streams: &Streams, now: Nanos) {
         let has_barriers = self.following.followers.get(&id).is_some_and(|follower| !follower.barriers.is_empty());
-        if let Some(claim) = self.claim(id).filter(|claim| has_barriers && !claim.was_held && !claim.is_wanted)
-            && let Ok(answers) = self.claim_now(vec![Claim { is_wanted: true, ..claim }], now)
+        let is_urgent = has_barriers || takes_over;
+        if let Some(claim) = self.claim(id).filter(|claim| is_urgent && !claim.was_held && !claim.is_wanted)
+            && let Ok(answers) = self.claim_now(vec![Claim { is_wanted: true, takes_over, ..claim }], now)
         {
-            self.apply_answers(&[id], answers, streams, now);
+            self.apply_answers(&[id], answers, now, streams, now);
         }
     }
 
@@ -202,13 +234,17 @@ impl DurableConsumers {
 
     /// Requests, renews and releases this node's leases.
     pub(super) fn exchange_claims(&mut self, streams: &Streams, now: Nanos) {
-        if let Some((ids, response)) = self.following.leases.call.take() {
+        self.following.leases.note_time(now);
+        if let Some((ids, asked_at, response)) = self.following.leases.call.take() {
             match response.try_recv() {
-                Err(TryRecvError::Empty) => return self.following.leases.call = Some((ids, response)),
+                Err(TryRecvError::Empty) => return self.following.leases.call = Some((ids, asked_at, response)),
                 Ok(Ok(bytes)) => {
-                    self.apply_answers(&ids, serde_json::from_slice(&bytes).unwrap_or_default(), streams, now)
+                    self.apply_answers(&ids, serde_json::from_slice(&bytes).unwrap_or_default(), asked_at, streams, now)
                 }
-                Ok(Err(_)) | Err(TryRecvError::Disconnected) => {}
+                // The next holder would repeat whatever this node delivers without reporting it.
+                Ok(Err(_)) | Err(TryRecvError::Disconnected) => ids
+                    .iter()
+                    .for_each(|id| _ = self.following.followers.entry(*id).and_modify(|it| it.leased_until = 0)),
             }
         }
         let (followers, turn) = (&self.following.followers, self.following.leases.turn);
@@ -218,16 +254,16 @@ impl DurableConsumers {
             all.filter(|(_, it)| it.was_held || it.is_wanted).take(CLAIMS_MAX).unzip();
         let Some((last, cluster)) = ids.last().zip(self.cluster.as_ref()) else { return };
         self.following.leases.turn = last + 1;
-        let request = Request { node: self.following.leases.node, claims };
+        let request = self.following.leases.request(claims);
         if !self.is_leader() {
             let response = cluster.positions.call_leader(serde_json::to_vec(&request).unwrap_or_default());
-            self.following.leases.call = Some((ids, response));
+            self.following.leases.call = Some((ids, now, response));
         } else if let Ok(answers) = self.answer_claims(request, now) {
-            self.apply_answers(&ids, answers, streams, now);
+            self.apply_answers(&ids, answers, now, streams, now);
         }
     }
 
-    fn apply_answers(&mut self, ids: &[u32], answers: Vec<Answer>, streams: &Streams, now: Nanos) {
+    fn apply_answers(&mut self, ids: &[u32], answers: Vec<Answer>, asked_at: Nanos, streams: &Streams, now: Nanos) {
         for (&id, answer) in ids.iter().zip(answers) {
             let Some((part, is_held)) = self.leased_part(id) else { continue };
             let name = self.consumers[&id].name.to_string();
@@ -236,7 +272,7 @@ impl DurableConsumers {
                     node has its name with other settings; delete it on one of them");
             }
             let leader_part = match answer {
-                Answer::Granted(_) if is_held => continue,
+                Answer::Granted(_) if is_held => None,
                 Answer::Granted(position) => {
                     self.set_part(id, Saved { name, ..position }, streams);
                     self.copy_members(id, part);
@@ -244,10 +280,17 @@ impl DurableConsumers {
                 }
                 Answer::Released | Answer::Withheld | Answer::Differs => {
                     self.member_keys(part).into_iter().for_each(|key| self.leave_part(part, key, now));
+                    if self.consumers[&part].pending.is_dead_lettering() {
+                        // These records are now up to the next holder.
+                        self.set_part(id, saved(&self.consumers[&part]), streams);
+                    }
                     Some(part)
                 }
             };
-            self.following.followers.entry(id).and_modify(|follower| follower.leader_part = leader_part);
+            if let Some(follower) = self.following.followers.get_mut(&id) {
+                self.has_more |= follower.leased_until <= now;
+                (follower.leader_part, follower.leased_until) = (leader_part, asked_at + VALID_NS);
+            }
         }
     }
 
@@ -270,10 +313,14 @@ impl DurableConsumers {
     }
 
     fn answer_claims(&mut self, Request { node, claims }: Request, now: Nanos) -> Result<Vec<Answer>, String> {
+        if self.following.leases.note_time(now) {
+            return Err("the leader has just resumed after a pause".to_owned());
+        }
         self.following.leases.holders.retain(|id, _| self.consumers.contains_key(id));
         // A new name and a released position must survive this leader. Renewals can wait for the next save.
         let must_save = claims.iter().any(|claim| !claim.is_wanted);
-        let answers = Vec::from_iter(claims.iter().map(|claim| self.answer_claim(node, claim, now)));
+        let mut room = MESSAGE_UNDONE_MAX;
+        let answers = Vec::from_iter(claims.iter().map(|claim| self.answer_claim(node, claim, &mut room, now)));
         self.save_due.get_or_insert(now + SAVE_AFTER_NS);
         if must_save {
             self.save_shared().map_err(|error| error.to_string())?;
@@ -281,7 +328,7 @@ impl DurableConsumers {
         Ok(answers)
     }
 
-    fn answer_claim(&mut self, node: u64, claim: &Claim, now: Nanos) -> Answer {
+    fn answer_claim(&mut self, node: u64, claim: &Claim, room: &mut usize, now: Nanos) -> Answer {
         let Claim { position, payload_filter, .. } = claim;
         let known = self.leased_id(position.kind, &position.name, &position.stream);
         let (name, payload_filter) = (leased_name(&position.name, &position.stream), payload_filter.clone());
@@ -290,6 +337,10 @@ impl DurableConsumers {
             return Answer::Differs;
         };
         let new = Consumer { is_shared: true, ..new };
+        let plain = self.ids.get(&(position.kind, true, position.name.as_str().into()));
+        if known.is_none() && plain.is_some_and(|id| self.consumers[id].filter != new.filter) {
+            return Answer::Differs;
+        }
         let (id, new) = match known {
             Some(id) => (id, Some(new)),
             None => (self.insert(new, now), None),
@@ -298,44 +349,20 @@ impl DurableConsumers {
         if new.as_ref().is_some_and(|new| settings(new) != settings(&self.consumers[&id])) {
             return Answer::Differs;
         }
-        // After a change of leader, the node that is delivering gets time to say so.
-        let held_until = if known.is_some() { now + CLAIM_NS } else { 0 };
-        let lease = self.following.leases.holders.entry(id).or_insert(Lease { node: None, held_until, rival: None });
-        let (counts, is_held) = lease.decide(node, claim, now);
-        if let Some(new) = new.filter(|new| counts && compact(new) != compact(&self.consumers[&id])) {
+        let (stored, end_offset) = (saved(&self.consumers[&id]), self.end_offset(&position.stream));
+        let lease = self.following.leases.holders.entry(id).or_insert_with(|| Lease::new(known.is_some(), now));
+        let (counts, is_held) = lease.decide(node, claim, (stored.next, end_offset), now);
+        if let Some(new) = new.filter(|new| counts && saved(new) != stored) {
             self.consumers.insert(id, new);
         }
         match is_held {
-            Some(true) => Answer::Granted(compact(&self.consumers[&id])),
+            Some(true) => {
+                let mut position = saved(&self.consumers[&id]);
+                fit(&mut position, room);
+                Answer::Granted(position)
+            }
             Some(false) => Answer::Released,
             None => Answer::Withheld,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_lease_moves_only_from_a_node_that_is_gone_or_stalled_and_never_back_in_time() {
-        let position = r#"{"kind": "group", "name": "g", "filter": "a", "classes": [false, true, true], "stream": "s",
-            "by_topic": false, "epoch": 1, "next": 0, "undone": []}"#;
-        let mut lease = Lease { node: None, held_until: CLAIM_NS, rival: None };
-        for (case, seconds, node, [was_held, is_wanted, is_stalled], expected) in [
-            ("a new leader waits for the holder", 0, 2, [false, true, false], (false, None)),
-            ("the holder continues", 0, 1, [true, true, false], (true, Some(true))),
-            ("the other node waits", 2, 2, [false, true, false], (false, None)),
-            ("a stalled holder gives way", 2, 1, [true, true, true], (true, None)),
-            ("it cannot take the lease back", 2, 1, [false, true, false], (false, None)),
-            ("the other node takes over", 2, 2, [false, true, false], (false, Some(true))),
-            ("the lease expires", 6, 1, [false, true, false], (false, Some(true))),
-            ("and is released", 6, 1, [true, false, false], (true, Some(false))),
-            ("the former holder's position is old", 9, 2, [true, true, false], (false, None)),
-        ] {
-            let position = serde_json::from_str(position).unwrap();
-            let claim = Claim { position, payload_filter: None, was_held, is_wanted, is_stalled };
-            assert_eq!(lease.decide(node, &claim, seconds * 1_000_000_000), expected, "{case}");
         }
     }
 }

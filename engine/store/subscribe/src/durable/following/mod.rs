@@ -32,6 +32,7 @@ mod take_back;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use eventstream_core::runtime::clock::Nanos;
 use serde::{Deserialize, Serialize};
 
 use self::boundaries::Timeline;
@@ -100,6 +101,9 @@ struct Follower {
     /// The replicated stream, if its part needs one of the [`leases`].
     #[serde(skip)]
     leased_stream: Option<String>,
+    /// The time until which this node may deliver that part, if it holds the lease.
+    #[serde(skip)]
+    leased_until: Nanos,
     /// The ID of the replicated part, if the leader serves it or this node lacks its lease.
     #[serde(skip)]
     leader_part: Option<u32>,

@@ -37,8 +37,10 @@ impl DurableConsumers {
                 follower.share_capacity(id, parts);
                 let Some(part) = parts.get_mut(&id).filter(|part| !part.pending.members().is_empty()) else { continue };
                 self.schedule.wake(id, part);
-                let served =
-                    serve(part, follower.limit(part, follower.barriers.get(passed), streams), streams, context);
+                let is_expired =
+                    follower.leased_stream.as_ref() == Some(&part.stream) && follower.leased_until <= context.now;
+                let end = if is_expired { 0 } else { follower.limit(part, follower.barriers.get(passed), streams) };
+                let served = serve(part, end, streams, context);
                 if served.as_ref().is_ok_and(|served| served.records > 0) {
                     next_turn.get_or_insert(index + 1);
                 }
