@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use eventstream_support::process::{capture, find_program, tool, workspace_root};
 use eventstream_support::{Error, Result};
 
+use super::libraries;
 use super::product::{ENGINE, GATEWAY, source};
 use super::tree::Tree;
 
@@ -24,9 +24,9 @@ pub fn fill(engine: &Path, gateway: &Path, out: PathBuf) -> Result<PathBuf> {
     for (name, program) in [(ENGINE.name, engine), (GATEWAY.name, gateway)] {
         let installed = tree.program(&format!("usr/bin/{name}"), program)?;
         capture(tool("strip").arg(&installed))?;
-        for library in libraries(program)? {
-            tree.program(library.trim_start_matches('/'), Path::new(&library))?;
-            copy_license(&tree, &library)?;
+        for (library, path) in libraries::place(&libraries::list(program)?) {
+            tree.program(path.trim_start_matches('/'), Path::new(library))?;
+            copy_license(&tree, library)?;
         }
     }
     tree.copy_all("usr/share/eventstream/recipes", &eventstream_support::recipe::directory())?;
@@ -60,16 +60,6 @@ pub fn archive(directory: &Path, out: &Path) -> Result<()> {
     command.args(["build", "--isolation=chroot", "--format=docker", "--file"]);
     command.arg(workspace_root().join("configs/kubernetes/Containerfile"));
     capture(command.arg(format!("--tag=docker-archive:{}:eventstream:latest", out.display())).arg(directory)).map(drop)
-}
-
-/// Returns the paths of the binary's shared libraries, including the dynamic loader.
-fn libraries(program: &Path) -> Result<Vec<String>> {
-    let output = capture(Command::new("ldd").arg(program))?;
-    if let Some(missing) = output.lines().find(|line| line.contains("not found")) {
-        return Err(Error::failed(format!("{}: {}", program.display(), missing.trim())));
-    }
-    let path = |line: &str| line.split_whitespace().find(|word| word.starts_with('/')).map(ToOwned::to_owned);
-    Ok(output.lines().filter_map(path).collect())
 }
 
 /// Copies the license of the Debian package that provides a library.

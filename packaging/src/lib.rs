@@ -9,6 +9,7 @@
 
 pub mod container;
 mod documents;
+pub mod libraries;
 mod product;
 mod tree;
 
@@ -45,7 +46,7 @@ pub fn build(contents: &Contents, out: &Path) -> Result<PathBuf> {
         contents.version,
         maintainer(),
         tree.kibibytes()?,
-        libraries(&tree, product)?,
+        dependencies(&tree, product)?,
         // `recipe install` creates certificates with it.
         if product.has_recipes { "Recommends: openssl\n" } else { "" },
         product.description,
@@ -121,13 +122,15 @@ fn fill(tree: &Tree, contents: &Contents) -> Result<()> {
 }
 
 /// Returns the package dependencies for the binary's shared libraries, with their minimum versions.
-fn libraries(tree: &Tree, product: &Product) -> Result<String> {
+fn dependencies(tree: &Tree, product: &Product) -> Result<String> {
     // dpkg-shlibdeps must run inside a source package, so create a minimal one.
     let (sources, name) = (Tree::new(tree.root().with_extension("sources"))?, product.name);
     let control = format!("Source: {name}\n\nPackage: {name}\nArchitecture: any\n");
     sources.file("debian/control", control.as_bytes())?;
     let program = absolute(&tree.root().join("usr/bin").join(name));
-    let output = capture(tool("dpkg-shlibdeps").arg("-O").arg(program).current_dir(sources.root()))?;
+    // The package must depend on the distribution's libraries, even if a newer compiler has installed its own.
+    let first = format!("-l{}", libraries::system_directory(&libraries::list(&program)?));
+    let output = capture(tool("dpkg-shlibdeps").args(["-O", &first]).arg(program).current_dir(sources.root()))?;
     let found = output.lines().find_map(|line| line.strip_prefix("shlibs:Depends="));
     found
         .map(ToOwned::to_owned)

@@ -5,6 +5,7 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 
+use eventstream_packaging::libraries;
 use eventstream_support::process::{capture, tool};
 use eventstream_support::{Error, Result};
 
@@ -45,14 +46,14 @@ impl Image {
         Ok(())
     }
 
-    /// Adds a binary at `path`, and its shared libraries at their original paths. With `cross`, it is an arm64 binary.
+    /// Adds a binary at `path`, and its shared libraries. With `cross`, it is an arm64 binary.
     pub fn add_program(&mut self, path: &str, program: &Path, cross: Option<&Cross>) -> Result<()> {
         self.copy(path, program)?;
         let (mut ldd, root) = cross.map_or((tool("ldd"), Path::new("/")), |cross| (cross.ldd(), &cross.root));
         // This fails for a static binary.
         let listing = capture(ldd.arg(program)).unwrap_or_default();
-        for library in listing.split_whitespace().filter_map(|word| word.strip_prefix('/')) {
-            self.copy(library, &root.join(library))?;
+        for (library, path) in libraries::place(&listing) {
+            self.copy(&path, &root.join(library.trim_start_matches('/')))?;
         }
         Ok(())
     }
