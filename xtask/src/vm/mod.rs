@@ -220,6 +220,9 @@ impl Host {
             }
             println!("    QEMU ran a stale breakpoint in scenario {name}, which is repeated; see {console}");
         }
+        if outcome == Outcome::default() {
+            outcome = Outcome::failure(format!("the guest ran no test; see the consoles in {}", self.cache.display()));
+        }
         outcome.failures.iter_mut().for_each(|failure| *failure = format!("Linux {}: {failure}", hardware.name));
         println!("    {:.0} s", started.elapsed().as_secs_f64());
         Ok(outcome)
