@@ -9,13 +9,15 @@ import unittest
 
 from eventstream import Client
 
-from .engine import PATIENCE, Engine, needs_engine, reserved_port
+from .engine import Engine, needs_engine, reserved_port
+
+TIMEOUT = 60
 
 
 def run(program, port):
     prelude = f"import asyncio, multiprocessing, sys\nfrom eventstream import *\nPORT = {port}\n"
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", prelude + textwrap.dedent(program)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
 
 
 def stored(engine):
@@ -73,7 +75,7 @@ def work(name):
         with Engine() as engine:
             self.assertEqual(run(program + FORK, engine.udp_port).stderr, "")
             with Client(port=engine.port).subscribe("t", start="earliest") as events:
-                deadline, received = time.monotonic() + PATIENCE, 0
+                deadline, received = time.monotonic() + TIMEOUT, 0
                 while received <= len(FORKED) and time.monotonic() < deadline:
                     received += hasattr(events.next(1), "payload")
             self.assertEqual(stored(engine), sorted([*FORKED, b"early"]))
