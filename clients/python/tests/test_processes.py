@@ -53,6 +53,24 @@ def work(name):
         ended = self.check(program + FORK, sorted(FORKED + [b"early"] * 20))
         self.assertEqual((ended.returncode, ended.stderr), (0, ""))
 
+    def test_a_fork_waits_for_a_lookup_that_holds_a_lock(self):
+        program = """
+import socket, threading, time
+lookup, lock, has_begun = socket.getaddrinfo, threading.Lock(), threading.Event()
+def slow_lookup(*arguments, **options):
+    with lock:
+        has_begun.set()
+        time.sleep(0.1)
+        return lookup(*arguments, **options)
+socket.getaddrinfo = slow_lookup
+client = Client(port=PORT)
+client.publish("t", b"early")
+has_begun.wait()
+def work(name):
+    [client.publish("t", f"{name}{index}".encode()) for index in range(10)]
+"""
+        self.check(program + FORK, sorted([*FORKED, b"early"]))
+
     def test_forked_workers_share_an_async_client(self):
         program = """
 client = AsyncClient(port=PORT)
