@@ -10,7 +10,17 @@ import unittest
 from pathlib import Path
 from typing import Any, Optional
 
-from eventstream import AccessRefused, AsyncClient, Client, Event, Status, SubscriptionRefused, UsageError
+from eventstream import (
+    AccessRefused,
+    AsyncClient,
+    Client,
+    Closed,
+    Event,
+    PublishRefused,
+    Status,
+    SubscriptionRefused,
+    UsageError,
+)
 
 from . import fake
 from .engine import BINARY, PATIENCE, Engine, needs_engine
@@ -77,8 +87,8 @@ class Tokens(unittest.TestCase):
             file.write_bytes(b"\xef\xbb\xbfsecret\r\n\r\n")
             with FakeEngine(lambda peer: authenticated(peer, asks=True)) as engine:
                 client = Client(port=engine.port, token=file)
-                self.addCleanup(client.close)
                 client.publish("a", b"")
+            self.assertRaises(Closed, client.close, 0)
             for wrong in (Path(folder) / "none", " "):
                 with self.assertRaises(UsageError):
                     Client(token=wrong)
@@ -112,8 +122,7 @@ class WithAnEngine(unittest.TestCase):
         with client.subscribe("own/+") as events:
             allowed, refused = client.publish("own/a", b"1"), client.publish("other", b"2")
             self.assertEqual(allowed.result(PATIENCE).status, Status.DURABLE)
-            answer = refused.result(PATIENCE)
-            self.assertEqual((answer.status, answer.reason), (Status.LOST, "not_allowed"))
+            self.assertRaisesRegex(PublishRefused, "not_allowed", refused.result, PATIENCE)
             event: Any = next(events)
             self.assertEqual(event.topic, "own/a")
         with self.assertRaisesRegex(SubscriptionRefused, "not_allowed.*own/#"):

@@ -164,7 +164,7 @@ class WithoutEngine(unittest.TestCase):
 
         waiting = threading.Thread(target=publish)
         waiting.start()
-        client.close()
+        self.assertRaises(Closed, client.close, 0)
         waiting.join(PATIENCE)
         self.assertEqual(len(blocked), 1)
         self.assertIsInstance(future.exception(PATIENCE), Closed)
@@ -177,7 +177,8 @@ class WithoutEngine(unittest.TestCase):
             future = await client.publish("t", b"x")
             cancelled = await client.publish("t", b"x")
             cancelled.cancel()
-            await client.close()
+            with self.assertRaises(Closed):
+                await client.close(0)
             with self.assertRaises(Closed):
                 await future
             with self.assertRaises(Closed):
@@ -268,18 +269,18 @@ class Subscriptions(unittest.TestCase):
         with Engine() as engine, Client(port=engine.port) as client:
             for data in (b"bad", b"good"):
                 client.publish("t", data).result(PATIENCE)
-            with client.subscribe("t", durable="d", start="earliest", take_over=True) as first:
-                bad, good = taken(first, 2)
-                assert isinstance(bad, Event) and isinstance(good, Event)
-                first.done(good)
+            with client.subscribe("t", durable="d", start="earliest", take_over=True, max_in_flight=1) as first:
+                (bad,) = taken(first, 1)
+                assert isinstance(bad, Event)
                 first.working(bad)
                 first.reject(bad, "no card")
+                taken(first, 1)  # proves that the engine has the rejection
                 with client.subscribe("t", durable="d", take_over=True) as second:
                     with self.assertRaises(SubscriptionRefused) as caught:
                         first.next(PATIENCE)
                     self.assertEqual(caught.exception.code, "taken_over")
                     self.assertEqual((second.stream, second.left_out), ("default", ()))
-                    self.assertIsNone(second.next(0.2))
+                    self.assertEqual(getattr(second.next(PATIENCE), "payload", None), b"good")
             ledger = engine.drain()
             self.assertEqual(ledger["dlq"]["received"], 1)
 

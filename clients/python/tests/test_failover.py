@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import threading
 import unittest
 from typing import Any
 from unittest import mock
@@ -43,15 +44,29 @@ def gets_no_event(peer: Peer) -> None:
         pass
 
 
-@mock.patch.multiple(heartbeat, _FAILOVER_SECONDS=0.4, ATTEMPT_SECONDS=0.4)
 class Sockets(unittest.TestCase):
+    def setUp(self) -> None:
+        """A connection counts as silent only once `self.silence` is set, so that a stall causes no failover."""
+        self.silence = threading.Event()
+        check = heartbeat.Heartbeats.check
+
+        def check_if_silent(heartbeats: heartbeat.Heartbeats, _: float) -> None:
+            if self.silence.is_set():
+                self.silence.clear()
+                check(heartbeats, 6.0)
+
+        self.enterContext(mock.patch.object(heartbeat.Heartbeats, "check", check_if_silent))
+
     def publishing(self) -> list[Script]:
         def freezes(peer: Peer) -> None:
             negotiate(peer)
+            peer.read()
+            self.silence.set()
             peer.wait_for_end()
 
         def is_paused(peer: Peer) -> None:
             peer.read()
+            self.silence.set()
             gets_no_event(peer)
 
         def loses_its_leader(peer: Peer) -> None:
@@ -92,7 +107,9 @@ class Sockets(unittest.TestCase):
 
     def test_a_reader_leaves_a_silent_node(self) -> None:
         with FakeEngine(*self.subscribing()) as engine, Client(twice(engine)).subscribe("#", start="earliest") as items:
-            self.assertEqual([getattr(items.next(PATIENCE), "offset", None) for _ in range(2)], [0, 1])
+            first = items.next(PATIENCE)
+            self.silence.set()
+            self.assertEqual([getattr(item, "offset", None) for item in (first, items.next(PATIENCE))], [0, 1])
 
     def test_asyncio_does_the_same(self) -> None:
         async def publish(addresses: str) -> None:
@@ -101,13 +118,13 @@ class Sockets(unittest.TestCase):
 
         async def read(addresses: str) -> None:
             async with await AsyncClient(addresses).subscribe("#", start="earliest") as items:
-                self.assertEqual([getattr(await items.__anext__(), "offset", None) for _ in range(2)], [0, 1])
+                first = await anext(items)
+                self.silence.set()
+                self.assertEqual([getattr(item, "offset", None) for item in (first, await anext(items))], [0, 1])
 
-        async def both(first: str, second: str) -> None:
-            await asyncio.wait_for(asyncio.gather(publish(first), read(second)), PATIENCE)
-
-        with FakeEngine(*self.publishing()) as first, FakeEngine(*self.subscribing()) as second:
-            asyncio.run(both(twice(first), twice(second)))
+        for scripts, work in (self.publishing(), publish), (self.subscribing(), read):
+            with FakeEngine(*scripts) as engine:
+                asyncio.run(asyncio.wait_for(work(twice(engine)), PATIENCE))
 
 
 class Positions(unittest.TestCase):

@@ -15,7 +15,7 @@ TIMEOUT = 60
 
 
 def run(program, port):
-    prelude = f"import asyncio, multiprocessing, sys\nfrom eventstream import *\nPORT = {port}\n"
+    prelude = f"import asyncio, atexit, gc, multiprocessing, sys, threading\nfrom eventstream import *\nPORT = {port}\n"
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", prelude + textwrap.dedent(program)]
     return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
 
@@ -55,7 +55,7 @@ def work(name):
 
     def test_a_fork_waits_for_a_lookup_that_holds_a_lock(self):
         program = """
-import socket, threading, time
+import socket, time
 lookup, lock, has_begun = socket.getaddrinfo, threading.Lock(), threading.Event()
 def slow_lookup(*arguments, **options):
     with lock:
@@ -107,9 +107,104 @@ def work(name):
             """
             self.assertEqual(self.check(program, [b"x"] * 100).returncode, code)
 
-    def test_events_that_fail_at_exit_are_reported(self):
-        ended = run('Client(port=PORT, give_up_after=0.1).publish("t", b"x")', reserved_port())
-        self.assertIn("unacknowledged events (1): no acknowledgement within", ended.stderr)
+    def test_every_way_of_stopping_stores_the_events(self):
+        program = """
+            def publish(name, client=None):
+                client = client or Client(port=PORT)
+                [client.publish("t", name) for _ in range(50)]
+                return client
+            async def publish_async(name, client):
+                [await client.publish("t", name) for _ in range(50)]
+            async def cancelled():
+                async with AsyncClient(port=PORT) as client:
+                    await publish_async(b"cancelled", client)
+                    asyncio.current_task().cancel()
+                    await asyncio.sleep(60)
+            async def main():
+                client = AsyncClient(port=PORT)
+                await publish_async(b"awaited close", client)
+                await client.close()
+                await asyncio.gather(cancelled(), return_exceptions=True)
+                await publish_async(b"loop ends", AsyncClient(port=PORT))
+            def after_main_thread():
+                threading.main_thread().join()
+                publish(b"thread")
+            shared = Client(port=PORT)
+            atexit.register(publish, b"handler", shared)
+            atexit.register(publish, b"handler's own client")
+            publish(b"close").close()
+            publish(b"shared", shared)
+            publish(b"collected")
+            gc.collect()
+            threading.Thread(target=after_main_thread).start()
+            asyncio.run(main())
+        """
+        names = b"cancelled,awaited close,loop ends,thread,handler,handler's own client,close,shared,collected"
+        ended = self.check(program, sorted(names.split(b",") * 50))
+        self.assertEqual((ended.returncode, ended.stderr), (0, ""))
+
+    def test_a_first_event_in_an_exit_handler_is_stored(self):
+        self.check('atexit.register(lambda: Client(port=PORT).publish("t", b"x"))', [b"x"])
+
+    def test_a_daemon_thread_does_not_hold_up_the_exit(self):
+        program = """
+            client, has_begun = Client(port=PORT), threading.Event()
+            def publish():
+                while True:
+                    client.publish("t", b"x")
+                    has_begun.set()
+            threading.Thread(target=publish, daemon=True).start()
+            has_begun.wait()
+        """
+        with Engine() as engine:
+            ended = run(program, engine.port)
+        self.assertEqual((ended.returncode, ended.stderr), (0, ""))
+
+    def test_unseen_failures_fail_the_exit(self):
+        program = """
+            def work():
+                Client(port=PORT, give_up_after=0).publish("t", b"x")
+            async def main():
+                await AsyncClient(port=PORT, give_up_after=0).publish("t", b"x")
+            child = multiprocessing.get_context("fork").Process(target=work)
+            child.start()
+            child.join()
+            asyncio.run(main())
+            unflushed = open(1, "w", closefd=False)
+            print(child.exitcode, file=unflushed)
+        """
+        ended = run(program, reserved_port())
+        self.assertEqual((ended.returncode, ended.stdout), (120, "120\n"), ended.stderr)
+        self.assertEqual(ended.stderr.count("events may not be stored: no acknowledgement within"), 2)
+
+    def test_a_seen_failure_leaves_the_exit_status_alone(self):
+        ended = run('Client(port=PORT, give_up_after=0).publish("t", b"x").exception()', reserved_port())
+        self.assertEqual(ended.returncode, 0, ended.stderr)
+
+    def test_done_reaches_the_engine_without_a_close(self):
+        program = """
+            OPTIONS = {"start": "earliest", "max_in_flight": 2000}
+            with Client(port=PORT) as client:
+                [client.publish("t", bytes(500)) for _ in range(1000)]
+            def take(name):
+                events = client.subscribe("t", durable=name, **OPTIONS)
+                [events.done(next(events)) for _ in range(50)]
+                return events
+            async def take_async(name):
+                events = await AsyncClient(port=PORT).subscribe("t", durable=name, **OPTIONS)
+                [events.done(await anext(events)) for _ in range(50)]
+                return events
+            take("dropped")
+            asyncio.run(take_async("async-dropped"))
+            kept = take("kept"), asyncio.run(take_async("async-kept"))
+        """
+        # The engine may need longer than the default on a stalled machine.
+        patient = f"import eventstream.sockets\neventstream.sockets.FINISH_SECONDS = {TIMEOUT}\n"
+        with Engine() as engine:
+            self.assertEqual(run(patient + textwrap.dedent(program), engine.port).stderr, "")
+            for name in "dropped", "async-dropped", "kept", "async-kept":
+                with Client(port=engine.port).subscribe("t", durable=name, take_over=True) as events:
+                    self.assertEqual(events.next(TIMEOUT).offset, 50, name)
 
     def test_any_buffer_is_stored_whole(self):
         numbers = array.array("d", range(8))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import sys
 import threading
 import unittest
 from concurrent.futures import Future
@@ -84,6 +85,7 @@ class Receipts(unittest.TestCase):
             seen.append([receipt.done() for receipt in receipts])
 
         receipts[0].add_done_callback(look)
+        receipts[2].add_done_callback(lambda _: sys.exit())
         settle([(receipt, ANSWER) for receipt in receipts])
         self.assertEqual(seen, [[True] * 3])
         receipts[1].add_done_callback(look)

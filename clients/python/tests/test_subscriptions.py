@@ -166,7 +166,12 @@ class Blocking(unittest.TestCase):
         with FakeEngine(refuse) as engine, self.assertRaises(SubscriptionRefused) as caught:
             Client(port=engine.port).subscribe("a", start="earliest")
         self.assertIn("storage.directory", str(caught.exception))
-        with FakeEngine(lambda peer: peer.send(b"HTTP/1.1 400 Bad Request\r\n")) as engine:
+
+        def speak_http(peer: Peer) -> None:
+            peer.send(b"HTTP/1.1 400 Bad Request\r\n")
+            peer.wait_for_end()
+
+        with FakeEngine(speak_http) as engine:
             with self.assertRaises(ProtocolError):
                 Client(port=engine.port).subscribe("a")
 
@@ -180,7 +185,7 @@ class Asyncio(unittest.TestCase):
 
     def run_with(self, engine: FakeEngine, work: Callable[[AsyncClient], Awaitable[None]]) -> None:
         async def run() -> None:
-            async with AsyncClient(port=engine.port, give_up_after=5.0) as client:
+            async with AsyncClient(port=engine.port, give_up_after=fake.PATIENCE) as client:
                 await work(client)
 
         asyncio.run(asyncio.wait_for(run(), fake.PATIENCE))
