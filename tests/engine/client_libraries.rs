@@ -161,6 +161,51 @@ fn a_refused_event_fails_alone() {
 }
 
 #[test]
+fn a_publisher_stores_or_reports_events_whose_receipts_are_dropped() {
+    let engine = Setup::default().start();
+    let publish = |topics: &[&str]| {
+        let publisher = Publisher::new(&address(engine.tcp_port())).unwrap();
+        topics.iter().for_each(|topic| drop(publisher.publish(Message::new(topic, "x")).unwrap()));
+        publisher
+    };
+    drop(publish(&["t"; 500]));
+    let too_long = "t".repeat(300);
+    let publisher = publish(&[&too_long, "t"]);
+    assert!(matches!(publisher.flush(), Err(Error::PublishRefused { .. })));
+    assert_eq!(publisher.close(), Ok(()), "a failure is returned once");
+    assert!(matches!(publish(&[&too_long]).close(), Err(Error::PublishRefused { .. })));
+    assert_eq!(engine.drain().processed(), 501);
+}
+
+#[test]
+fn an_event_comes_again_after_a_retry_a_replay_and_a_move() {
+    let dir = DataDir::new();
+    let engine = Setup::default().config(&dir.storage("fsync: always")).start();
+    Publisher::new(&address(engine.tcp_port())).unwrap().publish(Message::new("t", "x")).unwrap().wait().unwrap();
+    let mut subscriber = subscribe(&engine, Subscription::new("t").group("g").start(Start::Earliest));
+    let handle = subscriber.handle();
+    let mut next = || match subscriber.next_within(WAIT_TIMEOUT) {
+        Ok(Some(Delivery::Event(event))) => event,
+        other => panic!("{other:?}"),
+    };
+    handle.retry(&next(), Duration::from_millis(10)).unwrap();
+    let retried = next();
+    assert_eq!(retried.delivery_count, 2);
+    handle.reject(&retried, "no card").unwrap();
+    engine.wait_until("the dead letter", |_| engine.ask(&["dlq", "list"]).contains("no card"));
+    std::thread::scope(|scope| {
+        // The command may wait for the event's outcome.
+        let mut replay = engine.command(&["dlq", "replay"]);
+        scope.spawn(move || capture(&mut replay).unwrap());
+        handle.done(&[&next()]).unwrap();
+    });
+    engine.ask(&["subscriptions", "move", "g", "--to", "earliest"]);
+    assert_eq!(next().delivery_count, 1);
+    drop(subscriber);
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn datagrams_are_parsed_whole() {
     let engine = Setup::default().start();
     let options = UdpOptions { linger: Duration::from_secs(3600), ..UdpOptions::default() };
@@ -263,7 +308,9 @@ fn the_python_client_passes_its_tests() {
     command.env("EVENTSTREAM_BIN", binaries::engine());
     let output = command.output().unwrap();
     let reported = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{reported}");
+    // CI shows only the start of a message, so leave out the list of tests that precedes the tracebacks.
+    let failures = reported.find("\n======").map_or(&*reported, |start| &reported[start..]);
+    assert!(output.status.success(), "{}:{failures}", output.status);
     let reasons: BTreeSet<&str> =
         reported.lines().filter_map(|line| Some(line.split_once(" ... skipped ")?.1)).collect();
     for reason in reasons {

@@ -1,6 +1,6 @@
 //! The engine's response to `$esc/hello`.
 //!
-//! Invariant: an engine that passes the check here has every feature that this client uses.
+//! Invariant: an engine that passes the check here has every feature that this client uses, except for [`RETRY`].
 
 use serde_json::{Map, Value};
 
@@ -23,6 +23,8 @@ const REQUIRED_FEATURES: [&str; 13] = [
     "hold_ms",
     "bridge",
 ];
+/// The feature that 0.5.0 lacks.
+pub(crate) const RETRY: &str = "retry";
 /// The feature that an engine lists only if it has users.
 const AUTH: &str = "auth";
 

@@ -30,7 +30,7 @@
 //! signal       a condition variable that is cheap when no thread is waiting
 //! ordinals     a map keyed by frame ordinal
 //! message      messages to publish, and their event ids
-//! receipt      the pending result of a published event
+//! receipt      the pending result of a published event, and failures that the program has not seen
 //! publishing   the publisher's state machine (no I/O)
 //! subscription subscription options
 //! done         recently acked events, for filtering redeliveries

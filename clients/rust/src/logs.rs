@@ -2,7 +2,8 @@
 //!
 //! After a reconnect, the subscription may be reading a different log or a restored copy, where the same offsets refer
 //! to different events. Log ids are therefore numbered from 1 in the order in which they were seen, and each event
-//! carries its number in `sub`.
+//! carries its number in `sub`. They get new numbers when an operator moves the name, because the outcomes of earlier
+//! deliveries must not apply to the repeated events.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,6 +29,8 @@ pub struct LogIds {
     process: Option<String>,
     is_replicated: bool,
     ranges: Vec<IdRange>,
+    /// Time of the last known move of the durable name.
+    moved_ns: Option<u64>,
 }
 
 impl LogIds {
@@ -50,21 +53,32 @@ impl LogIds {
         self.is_replicated
     }
 
-    /// Returns whether this is the same log as `earlier`, with the same ids up to and including the offset `last`.
+    /// Returns whether an operator has moved the name since `earlier`. A restarted engine does not know of older moves.
+    #[doc(hidden)]
+    pub fn has_moved_since(&self, earlier: &Self) -> bool {
+        self.moved_ns.is_some() && self.moved_ns != earlier.moved_ns
+    }
+
+    /// Returns whether this is the same log as `earlier`, with the same ids up to and including the offset `last`, and
+    /// the name has not been moved.
     pub fn continues(&self, earlier: &Self, last: Option<u64>) -> bool {
         // The engine omits the runs that retention has deleted.
         let oldest = self.ranges.first().max(earlier.ranges.first()).map(|(first, _)| *first);
         let starts = self.ranges.iter().chain(&earlier.ranges).map(|(first, _)| *first);
         let mut shared = starts.filter(|first| (oldest..=last).contains(&Some(*first)));
         (&self.log, &self.stream) == (&earlier.log, &earlier.stream)
+            && !self.has_moved_since(earlier)
             && shared.all(|first| self.at(first) == earlier.at(first))
     }
 
-    /// Returns whether `offset` refers to the same event under both.
+    /// Returns whether `offset` refers to the same event under both, and the name has not been moved.
     #[doc(hidden)]
     #[inline]
-    pub fn has_same_event(&self, other: &Self, offset: u64) -> bool {
-        std::ptr::eq(self, other) || (self.stream == other.stream && self.at(offset) == other.at(offset))
+    pub fn has_same_event(&self, earlier: &Self, offset: u64) -> bool {
+        std::ptr::eq(self, earlier)
+            || (self.stream == earlier.stream
+                && self.at(offset) == earlier.at(offset)
+                && !self.has_moved_since(earlier))
     }
 
     /// Returns whether two subscriptions read from the same engine process or the same replicated stream. Only then do
@@ -76,8 +90,10 @@ impl LogIds {
 
 #[derive(Debug, Default)]
 pub(crate) struct Logs {
-    /// The numbers, by stream and log id.
+    /// The numbers since the last move, by stream and log id.
     seen: HashMap<(Option<String>, Option<Arc<str>>), u32>,
+    last_number: u32,
+    moved_ns: Option<u64>,
     /// The ids of the last accepted subscription, and the number of each range.
     ids: Arc<LogIds>,
     numbers: Vec<u32>,
@@ -105,9 +121,28 @@ impl Logs {
             .map_err(|error| Error::protocol(format!("received an invalid $esc/runs frame: {error}")))?;
         self.announced = runs.into_iter().map(|(first, id)| (first, Some(id.into()))).collect();
         if is_granted {
-            self.switch_to(self.ids.log.clone(), self.ids.stream.clone(), self.ids.is_replicated);
+            self.renumber();
         }
         Ok(())
+    }
+
+    /// Handles the time of the name's last move, and returns whether it is a new one. Without `is_granted`, the
+    /// acceptance of the subscription must follow.
+    pub fn note_move(&mut self, moved_ns: Option<u64>, is_granted: bool) -> bool {
+        if moved_ns.is_none() || moved_ns == self.moved_ns {
+            return false;
+        }
+        self.moved_ns = moved_ns;
+        self.seen.clear();
+        if is_granted {
+            self.announced = self.ids.ranges.clone();
+            self.renumber();
+        }
+        true
+    }
+
+    fn renumber(&mut self) {
+        self.switch_to(self.ids.log.clone(), self.ids.stream.clone(), self.ids.is_replicated);
     }
 
     /// Handles the engine's acceptance of the subscription.
@@ -117,12 +152,14 @@ impl Logs {
             ranges.push((0, log.clone()));
         }
         let number = |(_, id): &IdRange| {
-            let next = self.seen.len() as u32 + 1;
-            *self.seen.entry((stream.clone(), id.clone())).or_insert(next)
+            *self.seen.entry((stream.clone(), id.clone())).or_insert_with(|| {
+                self.last_number += 1;
+                self.last_number
+            })
         };
         self.numbers = ranges.iter().map(number).collect();
         let process = self.process.clone().filter(|_| !is_replicated);
-        self.ids = Arc::new(LogIds { log, stream, process, is_replicated, ranges });
+        self.ids = Arc::new(LogIds { log, stream, process, is_replicated, ranges, moved_ns: self.moved_ns });
     }
 
     /// Returns the number of the current id at `offset`, or 0 before the first subscription is accepted.
@@ -130,10 +167,9 @@ impl Logs {
         self.numbers.get(self.ids.index(offset)).copied().unwrap_or_default()
     }
 
-    /// Returns `false` if the event's offset now refers to another event. An unknown number counts as the current one,
-    /// because the caller may have constructed the event.
+    /// Returns `false` if the event's offset now refers to another event, or the name has been moved. An unknown number
+    /// counts as the current one, because the caller may have constructed the event.
     pub fn has(&self, event: &EventMetadata) -> bool {
-        event.sub == self.number(event.offset.unwrap_or_default())
-            || !(1..=self.seen.len()).contains(&(event.sub as usize))
+        event.sub == self.number(event.offset.unwrap_or_default()) || !(1..=self.last_number).contains(&event.sub)
     }
 }

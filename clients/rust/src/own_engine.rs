@@ -63,6 +63,11 @@ impl StallWatch {
         Ok(guard)
     }
 
+    /// Returns how long this thread may wait for an ack, if it runs handlers of the publisher's engine.
+    pub fn own_thread_timeout(&self) -> Option<Duration> {
+        OWN_ENGINE.get().filter(|engine| self.leads_to(*engine)).map(|_| STALL_TIMEOUT)
+    }
+
     fn leads_to(&self, engine: SocketAddr) -> bool {
         let is_local = |to: SocketAddr| engine.ip().is_unspecified() && UdpSocket::bind((to.ip(), 0)).is_ok();
         let is_engine = |to: SocketAddr| to.port() == engine.port() && (to.ip() == engine.ip() || is_local(to));

@@ -26,13 +26,16 @@ use crate::wire::FLAG_ACK;
 const READ_BYTES: usize = 1 << 16;
 /// Size of a write that never blocks on an idle connection.
 const DIRECT_BYTES_MAX: usize = 4096;
+/// How long a dropped publisher waits without any ack, unless `give_up_after` is longer.
+const DROP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Options for a [`Publisher`].
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Maximum number of unacknowledged events. [`Publisher::publish`] blocks when the limit is reached.
     pub max_outstanding: usize,
-    /// How long to retry connecting before pending events fail with [`Error::Unreachable`]. `None` retries forever.
+    /// How long to retry connecting before pending events fail with [`Error::Unreachable`], and to resend a lost event
+    /// before it fails with [`Error::Lost`]. `None` retries forever.
     pub give_up_after: Option<Duration>,
 }
 
@@ -45,8 +48,12 @@ impl Default for Options {
 /// Publishes events and receives an acknowledgement for each. A publisher can be shared between threads.
 ///
 /// If the connection is lost, the publisher reconnects and resends unacknowledged events with the same ids, so an
-/// engine with deduplication enabled processes each event once. Dropping the publisher closes the connection
-/// immediately. Call [`flush`](Self::flush) first to wait for acknowledgements.
+/// engine with deduplication enabled processes each event once. It also resends the events that the engine reports
+/// as lost.
+///
+/// A failed event's receipt returns the error. If the program does not look at it, [`flush`](Self::flush) or
+/// [`close`](Self::close) returns the error. Dropping the publisher blocks while acknowledgements arrive, and prints
+/// the remaining failures to stderr.
 ///
 /// ```no_run
 /// use eventstream_client::{Message, Publisher, Status};
@@ -133,7 +140,7 @@ impl Publisher {
         }
         let watch = Arc::new(StallWatch::new(target.addresses().cloned()));
         let state = State {
-            publishing: Publishing::new(target.watch()),
+            publishing: Publishing::new(target.watch(), options.give_up_after),
             ids: EventIds::new(),
             receipts: Receipts::new(watch.clone()),
             is_closed: false,
@@ -163,6 +170,14 @@ impl Publisher {
         Ok(Self { shared, thread: Some(thread) })
     }
 
+    /// Leaves all failures to a caller that passes each result on. A lost or forbidden event is then an acknowledgement
+    /// with the status `Lost`, only receipts return errors, and dropping the publisher does not wait.
+    #[doc(hidden)]
+    pub fn relaying(self) -> Self {
+        self.shared.lock().publishing.is_relaying = true;
+        self
+    }
+
     /// Publishes an event and returns a receipt for its acknowledgement. Blocks only if `max_outstanding` events are
     /// unacknowledged.
     pub fn publish(&self, message: Message<'_>) -> Result<Receipt, Error> {
@@ -186,26 +201,27 @@ impl Publisher {
         Ok(receipt)
     }
 
-    /// Blocks until every event has been acknowledged or has failed. Check the receipts for the individual results.
+    /// Blocks until every event has been acknowledged or has failed. Returns the first failure since the last call
+    /// that no receipt has returned.
     pub fn flush(&self) -> Result<(), Error> {
-        self.shared.wait(&self.shared.is_settled, |state| state.publishing.outstanding() > 0).map(|_| ())
+        let mut state = self.shared.wait(&self.shared.is_settled, |state| state.publishing.outstanding() > 0)?;
+        state.publishing.unseen.take().map_or(Ok(()), |(error, _)| Err(error))
     }
 
-    /// Returns the number of events that have been neither acknowledged nor failed.
-    pub fn outstanding(&self) -> usize {
-        self.shared.lock().publishing.outstanding()
+    /// Like [`flush`](Self::flush), but also closes the connection.
+    pub fn close(self) -> Result<(), Error> {
+        self.flush()
     }
 
-    /// Returns the number of events that may have been processed twice despite deduplication. An event is counted if it
-    /// was resent on a new connection and the engine acknowledged it as new after the deduplication window
-    /// (`dedup.window_ms`) had expired.
-    pub fn late_resends(&self) -> u64 {
-        self.shared.lock().publishing.late_resends()
+    /// Like [`close`](Self::close), but events that are unacknowledged after `timeout` fail with [`Error::Closed`].
+    pub fn close_within(mut self, timeout: Duration) -> Result<(), Error> {
+        let is_busy = |state: &State| state.publishing.outstanding() > 0;
+        drop(self.shared.is_settled.wait_while_for(self.shared.lock(), timeout, is_busy));
+        self.stop().map_or(Ok(()), |(error, _)| Err(error))
     }
-}
 
-impl Drop for Publisher {
-    fn drop(&mut self) {
+    /// Closes the connection at once. Returns the first unseen failure, and their number.
+    fn stop(&mut self) -> Option<(Error, u64)> {
         let mut state = self.shared.lock();
         state.is_closed = true;
         let stream = state.stream.take();
@@ -215,6 +231,28 @@ impl Drop for Publisher {
         }
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
+        }
+        self.shared.lock().publishing.unseen.take()
+    }
+
+    /// Returns the number of events that have been neither acknowledged nor failed.
+    pub fn outstanding(&self) -> usize {
+        self.shared.lock().publishing.outstanding()
+    }
+
+    /// Returns the number of events that may have been processed twice despite deduplication. An event is counted if it
+    /// was resent on a new connection and the engine acknowledged it as new after the deduplication window
+    /// (`dedup.window_ms`) had expired, or if it was resent because the engine had forgotten its outcome.
+    pub fn late_resends(&self) -> u64 {
+        self.shared.lock().publishing.late_resends()
+    }
+}
+
+impl Drop for Publisher {
+    fn drop(&mut self) {
+        self.shared.wait_while_acks_arrive();
+        if let Some((error, count)) = self.stop() {
+            error.report_unseen(format_args!("{count} of the published events"));
         }
     }
 }
@@ -228,6 +266,18 @@ impl PublisherInner {
     fn wait(&self, signal: &Signal, condition: impl Fn(&State) -> bool) -> Result<MutexGuard<'_, State>, Error> {
         let state = self.watch.wait_while(signal, self.lock(), |state| condition(state) && !state.is_closed)?;
         if state.is_closed { Err(Error::Closed) } else { Ok(state) }
+    }
+
+    /// Waits for the outstanding events, but not forever, because a destructor cannot be given a timeout.
+    fn wait_while_acks_arrive(&self) {
+        let mut state = self.lock();
+        let mut previous_count = usize::MAX;
+        while !state.publishing.is_relaying && (1..previous_count).contains(&state.publishing.outstanding()) {
+            previous_count = state.publishing.outstanding();
+            let longest = self.options.give_up_after.unwrap_or_default().max(DROP_TIMEOUT);
+            let timeout = self.watch.own_thread_timeout().unwrap_or(longest);
+            state = self.is_settled.wait_while_for(state, timeout, |state| state.publishing.outstanding() > 0);
+        }
     }
 
     fn run(&self) {
@@ -287,17 +337,30 @@ impl PublisherInner {
     fn write(&self, stream: &Connection) -> Result<(), Failure> {
         let (mut state, mut can_write) = (self.lock(), true);
         loop {
-            state = self.has_work.wait_while(state, |state| {
-                let has_turn = can_write && !state.is_writing && state.publishing.has_output();
-                !state.is_closed && state.failure.is_none() && !has_turn
-            });
+            let resend_at = state.publishing.resend_at();
+            let has_turn = |state: &State| can_write && !state.is_writing && state.publishing.has_output();
+            let is_idle = |state: &State| {
+                !state.is_closed
+                    && state.failure.is_none()
+                    && !has_turn(state)
+                    && state.publishing.resend_at() == resend_at
+            };
+            state = match resend_at {
+                Some(at) => self.has_work.wait_while_for(state, at.saturating_duration_since(Instant::now()), is_idle),
+                None => self.has_work.wait_while(state, is_idle),
+            };
             if let Some(failure) = state.failure.take() {
                 return Err(failure);
             }
             if state.is_closed {
                 return Ok(());
             }
-            (state, can_write) = self.write_output(state, stream);
+            if state.publishing.resend_at().is_some_and(|at| at <= Instant::now()) {
+                state.publishing.resend_lost();
+            }
+            if has_turn(&state) {
+                (state, can_write) = self.write_output(state, stream);
+            }
         }
     }
 
@@ -350,10 +413,10 @@ impl PublisherInner {
             let outstanding = state.publishing.outstanding();
             let received = state.publishing.receive(&buffer[..count]);
             self.watch.count_acknowledged(outstanding.saturating_sub(state.publishing.outstanding()));
-            let can_write = !had_output && state.publishing.has_output();
+            let has_work = (!had_output && state.publishing.has_output()) || state.publishing.resend_at().is_some();
             let is_searching = state.publishing.is_searching();
             self.wake_waiters(state);
-            if can_write {
+            if has_work {
                 self.has_work.wake(self.lock());
             }
             if let Err(error) = received {

@@ -1,8 +1,9 @@
 //! The publisher's state machine, which tracks unacknowledged events and pending output. It does no I/O, and reads the
-//! clock only to detect late resends.
+//! clock only for resends.
 //!
 //! Invariants: each publication is settled exactly once, by an acknowledgement or an error. Until then, every new
-//! connection resends it in publish order, with the same bytes and therefore the same id.
+//! connection resends it in publish order, with the same bytes and therefore the same id. An event that the
+//! engine reports as lost is resent after a delay, and so after later events.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +14,16 @@ use crate::error::{Error, Failure};
 use crate::greeting::{self, Auth};
 use crate::heartbeat::{self, Heartbeats, Watch};
 use crate::ordinals::ByOrdinal;
-use crate::receipt::Settler;
+use crate::receipt::{Settler, UnseenFailures};
+use crate::reconnect::{Attempts, random};
+use crate::types::{Acknowledgement, Status};
 use crate::wire::{self, Decoder};
 
 /// Maximum capacity of a frame buffer that is kept for reuse. The number of buffers is bounded by the number of
 /// outstanding events.
 const SPARE_BYTES_MAX: usize = 1024;
+/// Maximum delay before lost events are resent.
+const RESEND_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct Publication {
@@ -30,6 +35,7 @@ struct Publication {
     /// The time at which the frame was first queued for sending, or slightly earlier.
     first_sent_at: Option<Instant>,
     is_resent: bool,
+    first_lost_at: Option<Instant>,
 }
 
 /// State of one connection.
@@ -70,12 +76,20 @@ pub(crate) struct Publishing {
     /// the search, because each node would keep its own copy of them.
     is_searching: bool,
     late_resends: u64,
+    /// Lost events, which are resent at `resend_at`.
+    lost: Vec<Publication>,
+    resend_at: Option<Instant>,
+    resend_backoff: Option<Attempts>,
+    give_up_after: Option<Duration>,
+    /// See [`Publisher::relaying`](crate::Publisher::relaying).
+    pub is_relaying: bool,
+    pub unseen: UnseenFailures,
     connection: Connection,
 }
 
 impl Publishing {
-    pub fn new(watch: Watch) -> Self {
-        Self { watch, ..Self::default() }
+    pub fn new(watch: Watch, give_up_after: Option<Duration>) -> Self {
+        Self { watch, give_up_after, ..Self::default() }
     }
 
     pub fn heartbeats(&self) -> &Heartbeats {
@@ -89,7 +103,7 @@ impl Publishing {
 
     /// Returns the number of events that have been neither acknowledged nor failed.
     pub fn outstanding(&self) -> usize {
-        self.waiting.len()
+        self.waiting.len() + self.lost.len()
     }
 
     /// See [`Publisher::late_resends`](crate::Publisher::late_resends).
@@ -113,11 +127,32 @@ impl Publishing {
 
     /// Queues an event's frame for the current connection, or for the next one if there is none.
     pub fn publish(&mut self, id: [u8; 16], frame: Vec<u8>, settler: Settler) {
-        let mut publication = Publication { id, frame, settler, start: 0, first_sent_at: None, is_resent: false };
+        self.enqueue(Publication {
+            id,
+            frame,
+            settler,
+            start: 0,
+            first_sent_at: None,
+            is_resent: false,
+            first_lost_at: None,
+        });
+    }
+
+    fn enqueue(&mut self, mut publication: Publication) {
         if self.connection.is_writing {
             self.connection.send(&mut publication);
         }
         self.waiting.push(publication);
+    }
+
+    /// Returns when to call [`resend_lost`](Self::resend_lost), if any event is lost.
+    pub fn resend_at(&self) -> Option<Instant> {
+        self.resend_at
+    }
+
+    pub fn resend_lost(&mut self) {
+        self.resend_at = None;
+        std::mem::take(&mut self.lost).into_iter().for_each(|publication| self.enqueue(publication));
     }
 
     /// Starts a new connection.
@@ -142,10 +177,9 @@ impl Publishing {
             return;
         }
         (self.connection.is_writing, self.is_searching) = (true, false);
-        for mut publication in self.waiting.take_all() {
-            self.connection.send(&mut publication);
-            self.waiting.push(publication);
-        }
+        let unacknowledged = self.waiting.take_all();
+        self.resend_lost();
+        unacknowledged.for_each(|publication| self.enqueue(publication));
     }
 
     fn greeted(&mut self, payload: &[u8]) -> Result<(), Error> {
@@ -223,8 +257,9 @@ impl Publishing {
 
     /// Fails all unacknowledged events and resets the connection state.
     pub fn fail_all(&mut self, error: &Error) {
-        for publication in self.waiting.take_all() {
-            publication.settler.settle(Err(error.clone()));
+        self.resend_at = None;
+        for publication in std::mem::take(&mut self.lost).into_iter().chain(self.waiting.take_all()) {
+            self.settle(publication, Err(error.clone()));
         }
         self.connection_lost();
     }
@@ -236,6 +271,10 @@ impl Publishing {
                 let message = format!("unexpected acknowledgement for frame {ordinal}, which did not request one");
                 return Err(Error::protocol(message));
             };
+            if answer.status == Status::Lost && !self.is_relaying {
+                self.handle_lost(publication, answer.reason.as_deref().unwrap_or("no reason given"));
+                continue;
+            }
             // The engine checks the id before it acks, so the time until the ack is an upper bound.
             if publication.is_resent
                 && answer.is_ok()
@@ -249,9 +288,36 @@ impl Publishing {
         Ok(())
     }
 
-    fn settle(&mut self, publication: Publication, outcome: Result<crate::Acknowledgement, Error>) {
+    #[cold]
+    fn handle_lost(&mut self, mut publication: Publication, reason: &str) {
+        if reason == "not_allowed" {
+            let message = "this user may not publish to its topic".to_owned();
+            return self.settle(publication, Err(Error::PublishRefused { code: reason.to_owned(), message }));
+        }
+        let now = Instant::now();
+        if publication.first_lost_at.is_none() && self.lost.is_empty() {
+            self.resend_backoff = None;
+        }
+        let lost_for = now - *publication.first_lost_at.get_or_insert(now);
+        if self.give_up_after.is_some_and(|limit| lost_for >= limit) {
+            return self.settle(publication, Err(Error::Lost(reason.to_owned())));
+        }
+        // The first copy may be stored, but a double is better than a loss.
+        self.late_resends += u64::from(reason == "forgotten");
+        publication.first_sent_at = None;
+        if self.resend_at.is_none() {
+            let backoff = self.resend_backoff.get_or_insert_with(|| Attempts::new(None, RESEND_BACKOFF_MAX));
+            self.resend_at = Some(now + backoff.next_delay(now, random()).unwrap_or_default());
+        }
+        self.lost.push(publication);
+    }
+
+    fn settle(&mut self, publication: Publication, outcome: Result<Acknowledgement, Error>) {
         let Publication { mut frame, settler, .. } = publication;
-        settler.settle(outcome);
+        match outcome {
+            Err(error) if !self.is_relaying => self.unseen.fail(settler, error),
+            outcome => settler.settle(outcome),
+        }
         if frame.capacity() <= SPARE_BYTES_MAX {
             frame.clear();
             self.spare.push(frame);

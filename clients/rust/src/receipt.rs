@@ -6,6 +6,7 @@
 //! Invariant: a [`Settler`] sets its receipt's result exactly once. Dropping an unused settler yields
 //! [`Error::Closed`].
 
+use std::collections::HashSet;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -37,13 +38,24 @@ struct Results {
     distinct: Vec<Outcome>,
     /// Bitmap of the receipts that a thread has waited on.
     awaited: u64,
+    /// Bitmap of the receipts that have failed.
+    failed: u64,
+    /// Bitmap of the receipts whose outcome the program has got, or is blocked on.
+    seen: u64,
     /// Wakers of waiting tasks, each with the index of its receipt.
     wakers: Vec<(usize, Waker)>,
 }
 
 impl Default for Results {
     fn default() -> Self {
-        Self { outcome_indexes: [None; BLOCK], distinct: Vec::new(), awaited: 0, wakers: Vec::new() }
+        Self {
+            outcome_indexes: [None; BLOCK],
+            distinct: Vec::new(),
+            awaited: 0,
+            failed: 0,
+            seen: 0,
+            wakers: Vec::new(),
+        }
     }
 }
 
@@ -55,6 +67,7 @@ impl Block {
     fn settle(&self, index: usize, outcome: Outcome) {
         let outcome = with_id(outcome, [0; 16]);
         let mut results = self.lock();
+        results.failed |= u64::from(outcome.is_err()) << index;
         let outcome_index = results.distinct.iter().position(|known| *known == outcome).unwrap_or_else(|| {
             results.distinct.push(outcome);
             results.distinct.len() - 1
@@ -73,8 +86,8 @@ fn with_id(outcome: Outcome, id: [u8; 16]) -> Outcome {
     outcome.map(|acknowledgement| Acknowledgement { id, ..acknowledgement })
 }
 
-/// A handle to the result of one published event, which can also be awaited as a future. Drop it if you do not need the
-/// result.
+/// A handle to the result of one published event, which can also be awaited as a future. If you drop it, the publisher
+/// reports a failure instead.
 #[derive(Clone)]
 pub struct Receipt {
     id: [u8; 16],
@@ -91,16 +104,25 @@ impl Receipt {
     /// Waits for the acknowledgement.
     pub fn wait(&self) -> Outcome {
         let Block { watch, is_known, .. } = &*self.block;
-        let results = watch.wait_while(is_known, self.awaited(), |results| self.is_open(results))?;
+        let mut results = self.awaited();
+        // Set in advance, because a `flush` in another thread may wake before this one does.
+        results.seen |= 1 << self.index;
+        let waited = watch.wait_while(is_known, results, |results| self.is_open(results));
+        let results = waited.inspect_err(|_| self.block.lock().seen &= !(1 << self.index))?;
         self.outcome(&results).unwrap_or(Err(Error::Closed))
     }
 
     /// Waits for the acknowledgement for at most `timeout`. Returns `None` if the timeout expires.
     pub fn wait_for(&self, timeout: Duration) -> Option<Outcome> {
         if timeout.is_zero() {
-            return self.outcome(&self.block.lock());
+            return self.see(&mut self.block.lock());
         }
-        self.outcome(&self.block.is_known.wait_while_for(self.awaited(), timeout, |results| self.is_open(results)))
+        self.see(&mut self.block.is_known.wait_while_for(self.awaited(), timeout, |results| self.is_open(results)))
+    }
+
+    /// Returns the outcome for the program.
+    fn see(&self, results: &mut Results) -> Option<Outcome> {
+        self.outcome(results).inspect(|_| results.seen |= 1 << self.index)
     }
 
     /// Locks the results and records that a thread is waiting on this receipt.
@@ -124,7 +146,7 @@ impl Future for Receipt {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
         let mut results = self.block.lock();
-        if let Some(outcome) = self.outcome(&results) {
+        if let Some(outcome) = self.see(&mut results) {
             return Poll::Ready(outcome);
         }
         if !results.wakers.iter().any(|(of, waker)| *of == self.index && waker.will_wake(context.waker())) {
@@ -136,7 +158,8 @@ impl Future for Receipt {
 
 impl fmt::Debug for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Receipt").field("id", &self.id).field("outcome", &self.wait_for(Duration::ZERO)).finish()
+        let outcome = self.outcome(&self.block.lock());
+        f.debug_struct("Receipt").field("id", &self.id).field("outcome", &outcome).finish()
     }
 }
 
@@ -163,6 +186,53 @@ impl Settler {
 impl Drop for Settler {
     fn drop(&mut self) {
         self.set(Err(Error::Closed));
+    }
+}
+
+/// The failures that the program has not got from their receipts.
+#[derive(Debug, Default)]
+pub(crate) struct UnseenFailures {
+    /// Blocks with failures. One can appear several times.
+    blocks: Vec<Arc<Block>>,
+    /// The first error and the number of failures from blocks that were removed.
+    collected: Option<(Error, u64)>,
+}
+
+impl UnseenFailures {
+    /// Fails a receipt, and watches whether the program looks at it.
+    pub fn fail(&mut self, settler: Settler, error: Error) {
+        let is_listed = |block: &&Arc<Block>| self.blocks.iter().rev().take(4).any(|it| Arc::ptr_eq(it, block));
+        if let Some(block) = settler.block.as_ref().filter(|block| !is_listed(block)).cloned() {
+            if self.blocks.len() == self.blocks.capacity() {
+                self.compact();
+            }
+            self.blocks.push(block);
+        }
+        settler.settle(Err(error));
+    }
+
+    /// Returns the first error and the number of failures, and forgets them.
+    pub fn take(&mut self) -> Option<(Error, u64)> {
+        std::mem::take(&mut self.blocks).iter().for_each(|block| self.collect(block));
+        self.collected.take()
+    }
+
+    /// Frees the blocks whose receipts are all gone, so that memory is bounded in a program that never flushes.
+    fn compact(&mut self) {
+        let mut listed = HashSet::new();
+        self.blocks.retain(|block| listed.insert(Arc::as_ptr(block)));
+        let unused: Vec<_> = self.blocks.extract_if(.., |block| Arc::strong_count(block) == 1).collect();
+        unused.iter().for_each(|block| self.collect(block));
+        self.blocks.reserve(self.blocks.len());
+    }
+
+    fn collect(&mut self, block: &Block) {
+        let mut results = block.lock();
+        let unseen = std::mem::take(&mut results.failed) & !results.seen;
+        let first = results.outcome_indexes.get(unseen.trailing_zeros() as usize).copied().flatten();
+        if let Some(Err(error)) = first.map(|index| &results.distinct[usize::from(index)]) {
+            self.collected.get_or_insert_with(|| (error.clone(), 0)).1 += u64::from(unseen.count_ones());
+        }
     }
 }
 
@@ -223,6 +293,22 @@ mod tests {
         settler.settle(Ok(answer.clone()));
         assert_eq!(tasks.each_ref().map(|task| task.0.load(Ordering::Relaxed)), [1, 1]);
         assert_eq!((poll(&tasks[0]), receipt.wait()), (Poll::Ready(Ok(answer.clone())), Ok(answer)));
+    }
+
+    #[test]
+    fn unseen_failures_are_counted_once_in_bounded_memory() {
+        let mut receipts = Receipts::default();
+        let mut unseen = UnseenFailures::default();
+        for number in 0..100 * BLOCK {
+            let (settler, receipt) = receipts.issue([0; 16]);
+            unseen.fail(settler, Error::Lost(number.to_string()));
+            if number.is_multiple_of(2) {
+                receipt.wait().unwrap_err();
+            }
+            assert!(unseen.blocks.len() < 10);
+        }
+        assert_eq!(unseen.take(), Some((Error::Lost("1".into()), 50 * BLOCK as u64)));
+        assert_eq!(unseen.take(), None);
     }
 
     fn outcome_of(number: usize) -> Outcome {

@@ -11,7 +11,7 @@ use std::net::Shutdown;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::borrowed::{Delivered as _, EventRef, EventSink};
+use crate::borrowed::{Delivered as _, EventMetadata, EventRef, EventSink};
 use crate::connection::{Connection, Target};
 use crate::endpoint::{Endpoint, Token};
 use crate::error::{Error, Failure};
@@ -136,6 +136,12 @@ impl Subscriber {
         self.handle.reject(event, reason)
     }
 
+    /// Has the engine deliver an event again after `delay`, which is at most a day. In a group, this uses up one of
+    /// `max_deliveries`, and the last one makes the event a dead letter.
+    pub fn retry(&self, event: &Event, delay: Duration) -> Result<(), Error> {
+        self.handle.retry(event, delay)
+    }
+
     /// Restarts the `ack_wait_ms` timer for events that need more time.
     pub fn working(&self, events: &[&Event]) -> Result<(), Error> {
         self.handle.working(events)
@@ -169,6 +175,12 @@ impl Subscriber {
     /// or the ids change.
     pub fn log_ids(&self) -> Arc<LogIds> {
         self.handle.lock().state.log_ids().clone()
+    }
+
+    /// Returns `false` for an event from another log, or from before a move.
+    #[doc(hidden)]
+    pub fn is_current(&self, event: &EventMetadata) -> bool {
+        self.handle.lock().state.is_current(event)
     }
 
     /// Returns the next delivery, or `None` if `timeout` expires or the subscription is closed.

@@ -7,7 +7,7 @@
 //! live             the current time, after a `Reconnected` notice; there is no position
 //! logged           after the last event received from each stream (see `positions`); no event is delivered twice
 //! durable, group   the position stored by the engine; unacknowledged events are redelivered, but the client
-//!                  filters out events whose acks were lost
+//!                  filters out events whose acks were lost, unless an operator has moved the name
 //! ```
 //!
 //! Invariant: a logged subscription delivers each stream's events exactly once and in order from its start position,
@@ -86,6 +86,8 @@ pub(crate) struct Subscribing {
     /// The log of the last accepted subscription.
     granted_log: Logs,
     was_granted: bool,
+    /// Whether the engine of the latest connection supports retries.
+    can_retry: bool,
     connection: Connection,
 }
 
@@ -104,6 +106,7 @@ impl Subscribing {
             log: None,
             granted_log: Logs::default(),
             was_granted: false,
+            can_retry: false,
             connection: Connection::default(),
         })
     }
@@ -290,6 +293,8 @@ impl Subscribing {
             return wire::encode_auth(&mut self.connection.output, &token);
         }
         self.connection.is_greeted = true;
+        self.can_retry =
+            auth == Auth::Required || wire::texts(payload, "features").iter().any(|it| it == greeting::RETRY);
         self.granted_log.greeted(payload.get("run_id").and_then(Value::as_str));
         self.log = payload.get("log").and_then(Value::as_str).map(Arc::from);
         let max_frame = payload.get("max_frame").and_then(Value::as_u64).and_then(|bytes| usize::try_from(bytes).ok());
@@ -318,6 +323,7 @@ impl Subscribing {
             // For a replicated stream, every node reports the same log identity.
             self.log = Some(log.into());
         }
+        self.note_move(payload);
         self.granted_log.switch_to(self.log.clone(), self.streams.0.clone(), payload.contains_key("log"));
         let is_live =
             !self.request.is_kept_by_engine() && self.request.start == Start::Live && !self.positions.is_resumed();
@@ -362,6 +368,7 @@ impl Subscribing {
                 return Err(Error::SubscriptionRefused { code: "taken_over".to_owned(), message, first_valid: None });
             }
             wire::RUNS => return self.granted_log.receive_runs(&frame.payload, self.connection.is_granted),
+            wire::MOVED => return wire::decode_json(&frame.payload).map(|notice| self.note_move(&notice)),
             wire::POSITION => return self.positions.skip_filtered(&frame.payload),
             wire::GAP | wire::DROPPED | wire::ACK => {}
             _ if wire::is_notice(frame) => return Ok(()), // Ignore unknown notices from a newer engine.

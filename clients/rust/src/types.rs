@@ -56,7 +56,7 @@ pub struct Event {
     /// Time at which the engine received the event, in nanoseconds. A logged event has it to the millisecond.
     pub received_time_ns: u64,
     /// The subscription number. For a durable or group subscription, the number changes when the client reconnects to a
-    /// different log, so that a late ack cannot apply to the wrong event.
+    /// different log or the name is moved, so that a late ack cannot apply to the wrong delivery.
     pub sub: u32,
 }
 

@@ -145,15 +145,17 @@ impl UdpPublisher {
     /// Sends the current datagram.
     pub fn flush(&self) -> Result<(), Error> {
         let mut packed = self.shared.lock();
-        packed.failure.take().map_or(Ok(()), Err)?;
-        self.shared.send(&mut packed)
+        let sent = self.shared.send(&mut packed);
+        packed.failure.take().map_or(sent, Err)
     }
 }
 
 impl Drop for UdpPublisher {
-    /// Sends the current datagram.
+    /// Sends the current datagram, and prints an error that no call has returned.
     fn drop(&mut self) {
-        let _ = self.flush();
+        if let Err(error) = self.flush() {
+            error.report_unseen("the events of a datagram");
+        }
         self.shared.lock().is_closed = true;
         self.shared.changed.notify_one();
         if let Some(thread) = self.thread.take() {
@@ -181,8 +183,10 @@ impl UdpInner {
         let mut packed = self.lock();
         while !packed.is_closed {
             let now = Instant::now();
-            if packed.due.is_some_and(|due| due <= now) {
-                packed.failure = self.send(&mut packed).err();
+            if packed.due.is_some_and(|due| due <= now)
+                && let Err(error) = self.send(&mut packed)
+            {
+                packed.failure = Some(error);
             }
             packed = match packed.due {
                 None => self.changed.wait(packed).unwrap_or_else(PoisonError::into_inner),

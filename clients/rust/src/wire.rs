@@ -3,8 +3,12 @@
 //! Invariants: the engine's parser accepts everything that [`encode`] writes, and [`Decoder`] yields the same frames
 //! however the input is split.
 
+use std::time::Duration;
+
 use eventstream_protocol::control::{self, DONE};
-pub(crate) use eventstream_protocol::control::{ACK, DROPPED, ERROR, GAP, HEARTBEAT, OK, POSITION, RUNS, TAKEN_OVER};
+pub(crate) use eventstream_protocol::control::{
+    ACK, DROPPED, ERROR, GAP, HEARTBEAT, MOVED, OK, POSITION, RUNS, TAKEN_OVER,
+};
 use eventstream_protocol::{FLAG_DELIVERY, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, STATUS_DUPLICATE, VERSION};
 use serde_json::{Map, Value, json};
 
@@ -148,6 +152,12 @@ pub(crate) fn is_notice(frame: &Frame) -> bool {
 pub(crate) fn encode_reject(out: &mut Vec<u8>, sub: u32, offset: u64, reason: &str) -> Result<(), Error> {
     let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
     encode_control(out, control::REJECT, json!({"sub": sub, "offset": offset, "reason": reason}).to_string().as_bytes())
+}
+
+/// Appends a frame that requests another delivery of one record.
+pub(crate) fn encode_retry(out: &mut Vec<u8>, sub: u32, offset: u64, delay: Duration) -> Result<(), Error> {
+    let request = json!({"sub": sub, "offset": offset, "delay_ms": delay.as_millis() as u64});
+    encode_control(out, control::RETRY, request.to_string().as_bytes())
 }
 
 /// Appends a frame that requests more time for one record.

@@ -4,6 +4,7 @@
 pub(crate) mod tls;
 
 use std::fmt;
+use std::io::Write as _;
 
 /// The error type of this crate. It implements `Clone` because several callers may be waiting on the same failed
 /// connection.
@@ -18,12 +19,16 @@ pub enum Error {
     Unreachable(String),
     /// The server does not speak this version of the protocol.
     Protocol(String),
-    /// The engine is too old for this client. Contains a feature that it lacks.
+    /// The engine is too old for this client, or for this call. Contains a feature that it lacks.
     Unsupported(String),
     /// The engine could not authenticate this client, or denied it access.
     AccessRefused { code: String, message: String },
-    /// The engine refused this event's frame as malformed, and did not process it.
+    /// The engine did not process this event, and sending it again would not help. The code is `malformed` or
+    /// `not_allowed`.
     PublishRefused { code: String, message: String },
+    /// The engine reported this event as lost each time that it was sent within `give_up_after`. Contains the last
+    /// reason.
+    Lost(String),
     /// The engine refused a subscription. If the start position was invalid, `first_valid` holds the first valid epoch
     /// and offset.
     SubscriptionRefused { code: String, message: String, first_valid: Option<(u32, u64)> },
@@ -48,10 +53,18 @@ impl fmt::Display for Error {
             Self::AccessRefused { code, message } => {
                 write!(f, "the engine refused this client ({code}): {message}; {}", advice(code))
             }
-            Self::PublishRefused { code, message } => write!(
+            Self::PublishRefused { code, message } => {
+                let setting = if code == "not_allowed" { "the user's permissions" } else { "the engine's `limits`" };
+                write!(
+                    f,
+                    "the engine refused this event ({code}): {message}. Change the event or {setting}; do not resend \
+                     it unchanged"
+                )
+            }
+            Self::Lost(reason) => write!(
                 f,
-                "the engine refused this event ({code}): {message}. Change the event or the engine's `limits`; do \
-                 not resend it unchanged"
+                "the engine could not store this event within `give_up_after` ({reason}); see the engine's log, and \
+                 publish it again"
             ),
             Self::SubscriptionRefused { code, message, .. } => {
                 write!(f, "subscription refused ({code}): {message}; {}", advice(code))
@@ -67,6 +80,11 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 impl Error {
+    /// Prints a failure that a destructor cannot return.
+    pub(crate) fn report_unseen(&self, events: impl fmt::Display) {
+        let _ = writeln!(std::io::stderr(), "eventstream: {events} may not be stored: {self}");
+    }
+
     /// Returns the error for a server that has violated the protocol.
     pub(crate) fn protocol(what: impl fmt::Display) -> Self {
         Self::Protocol(format!(

@@ -23,7 +23,7 @@ impl Handle {
     /// returned when the events were delivered, or that of [`LogIds::at`](crate::LogIds::at) if the subscription has
     /// requested the runs.
     ///
-    /// The handle's `done`, `reject` and `working` methods do nothing while the subscription is reading a different
+    /// The handle's `done`, `reject`, `retry` and `working` do nothing while the subscription is reading a different
     /// log, where the same offsets refer to different events. You need this only for events that you construct
     /// yourself. Events delivered by the subscriber get the same protection with any handle.
     pub fn for_log(&self, log: Arc<str>) -> Self {
@@ -71,6 +71,14 @@ impl Handle {
     pub fn reject(&self, event: &Event, reason: &str) -> Result<(), Error> {
         let Some((mut shared, _)) = self.lock_in_log(&[event]) else { return Ok(()) };
         shared.state.reject(event, reason)?;
+        shared.send();
+        Ok(())
+    }
+
+    /// See [`Subscriber::retry`](super::Subscriber::retry).
+    pub fn retry(&self, event: &Event, delay: Duration) -> Result<(), Error> {
+        let Some((mut shared, _)) = self.lock_in_log(&[event]) else { return Ok(()) };
+        shared.state.retry(event, delay)?;
         shared.send();
         Ok(())
     }

@@ -1,14 +1,20 @@
 //! Reports the outcomes of events, and remembers them in case the engine misses a report.
 
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
 use super::{Connection, Rejected, Subscribing};
-use crate::borrowed::{Delivered, EventRef};
+use crate::borrowed::{Delivered, EventMetadata, EventRef};
+use crate::done::DoneEvents;
 use crate::error::Error;
 use crate::subscription::SUB;
 use crate::types::Event;
-use crate::wire;
+use crate::{greeting, wire};
 
 /// The engine's default for `max_in_flight`.
 const MAX_IN_FLIGHT: u32 = 1024;
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(86_400);
 
 impl Subscribing {
     /// Acks events.
@@ -34,7 +40,7 @@ impl Subscribing {
         if self.request.is_kept_by_engine() { Ok(()) } else { Err(Error::Usage(message.into())) }
     }
 
-    /// Returns the offsets of the events, except for those from another log.
+    /// Returns the offsets of the events, except for those from another log or from before a move.
     fn offsets(&self, events: &[&Event]) -> Result<Vec<u64>, Error> {
         self.check_acks()?;
         let current = events.iter().map(Delivered::metadata).filter(|event| self.granted_log.has(event));
@@ -72,6 +78,45 @@ impl Subscribing {
         Ok(())
     }
 
+    /// Requests a later delivery of an event.
+    pub fn retry(&mut self, event: &Event, delay: Duration) -> Result<(), Error> {
+        let offsets = self.offsets(&[event])?;
+        self.retry_at(offsets.first().copied(), delay)
+    }
+
+    /// Sends nothing without an offset, or while disconnected, because the engine has then taken the event back.
+    pub fn retry_at(&mut self, offset: Option<u64>, delay: Duration) -> Result<(), Error> {
+        self.check_acks()?;
+        if delay > RETRY_DELAY_MAX {
+            let limit_ms = RETRY_DELAY_MAX.as_millis();
+            let message = format!("the delay of a retry must be at most {limit_ms} ms, not {} ms", delay.as_millis());
+            return Err(Error::Usage(message));
+        }
+        if !self.can_retry {
+            return Err(Error::Unsupported(greeting::RETRY.to_owned()));
+        }
+        let Some(offset) = offset.filter(|_| self.connection.is_granted) else { return Ok(()) };
+        self.connection.unacked_count = self.connection.unacked_count.saturating_sub(1);
+        wire::encode_retry(&mut self.connection.output, SUB, offset, delay)
+    }
+
+    /// Forgets all events and outcomes if a notice or response reports a new move of the name.
+    pub(super) fn note_move(&mut self, payload: &Map<String, Value>) {
+        let moved_ns = payload.get("moved_ns").and_then(Value::as_u64);
+        if self.granted_log.note_move(moved_ns, self.connection.is_granted) {
+            self.done = DoneEvents::default();
+            self.rejected.clear();
+            self.deliveries.clear();
+            self.connection.done.clear();
+            self.connection.unacked_count = 0;
+        }
+    }
+
+    /// Returns `false` for an event from another log, or from before a move.
+    pub fn is_current(&self, event: &EventMetadata) -> bool {
+        self.granted_log.has(event)
+    }
+
     /// Requests more time for events. Does nothing while disconnected, because the events will be redelivered.
     pub fn working(&mut self, events: &[&Event]) -> Result<(), Error> {
         let offsets = self.offsets(events)?;
@@ -92,7 +137,9 @@ impl Subscribing {
             return None;
         }
         let name = self.done.name(&self.granted_log, event, offset);
-        let rejected = self.rejected.iter_mut().find(|rejected| rejected.name == name && !rejected.is_sent)?;
+        // A replayed dead letter must not be rejected again after a reconnect.
+        self.rejected.retain(|rejected| rejected.name != name || !rejected.is_sent);
+        let rejected = self.rejected.iter_mut().find(|rejected| rejected.name == name)?;
         rejected.is_sent = true;
         Some(rejected.reason.clone())
     }

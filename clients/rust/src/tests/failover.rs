@@ -21,7 +21,7 @@ fn heartbeat(unavailable: bool) -> Vec<u8> {
 
 /// Returns a publisher with one unacknowledged event, on a new connection.
 fn publisher(watch: Watch) -> Publishing {
-    let (mut state, mut frame) = (Publishing::new(watch), Vec::new());
+    let (mut state, mut frame) = (Publishing::new(watch, None), Vec::new());
     let id = Message::new("t", "x").encode(&mut frame, &mut EventIds::new(), FLAG_ACK).unwrap();
     state.publish(id, frame, Receipts::default().issue(id).0);
     state.connection_made(None).unwrap();

@@ -6,6 +6,7 @@ mod logs;
 mod ordinals;
 mod publishing;
 mod reconnect;
+mod redelivery;
 mod signal;
 mod subscriber;
 mod subscribing;

@@ -7,7 +7,9 @@ use serde_json::json;
 use super::fake::{self, ack};
 use crate::endpoint::Secret;
 use crate::error::Error;
+use crate::heartbeat::Watch;
 use crate::message::{EventIds, Message};
+use crate::publisher::Publisher;
 use crate::publishing::Publishing;
 use crate::receipt::{Receipt, Receipts};
 use crate::types::{Acknowledgement, Priority, Status};
@@ -234,4 +236,43 @@ fn auth_errors_are_final_unless_the_client_was_authenticated() {
         core.state.receive(&refusal(code)).unwrap();
         assert!(core.state.close_reason().is_some_and(|reason| reason.contains(code)));
     }
+}
+
+/// Status 5 is `lost`. Its reasons 3, 6 and 7 are `forgotten`, `log_disk` and `not_allowed`.
+#[test]
+fn a_lost_event_is_resent_unless_it_is_forbidden_or_overdue() {
+    let mut core = Core::new();
+    let [lost, forbidden, later] = [b"1", b"2", b"3"].map(|payload| core.publish(payload));
+    core.connect();
+    core.state.receive(&ack(&[(5, 6, 0, lost.receipt.id()), (5, 7, 1, forbidden.receipt.id())])).unwrap();
+    assert!(matches!(forbidden.outcome(), Some(Err(Error::PublishRefused { code, .. })) if code == "not_allowed"));
+    assert_eq!((lost.outcome(), core.state.outstanding(), core.output()), (None, 2, Vec::new()));
+    core.state.resend_lost();
+    assert_eq!(core.output(), lost.frame);
+    core.state.receive(&ack(&[(5, 3, 3, lost.receipt.id())])).unwrap();
+    core.state.connection_lost();
+    assert_eq!(core.connect(), [lost.frame, later.frame].concat());
+    assert_eq!((core.state.late_resends(), core.state.unseen.take()), (1, None));
+
+    let mut core = Core { state: Publishing::new(Watch::Off, Some(Duration::ZERO)), ..Core::new() };
+    let overdue = core.publish(b"");
+    core.connect();
+    core.state.receive(&ack(&[(5, 6, 0, overdue.receipt.id())])).unwrap();
+    assert_eq!(core.state.unseen.take(), Some((Error::Lost("log_disk".into()), 1)));
+}
+
+#[test]
+fn a_dropped_publisher_resends_until_its_event_is_stored() {
+    const ID: [u8; 16] = [7; 16];
+    let engine = fake::FakeEngine::start(vec![Box::new(|peer| {
+        peer.send(&fake::greeting());
+        for (ordinal, (status, reason)) in (0..).zip([(5, 6), (5, 1), (1, 0)]) {
+            while peer.read().unwrap().0 != "t" {}
+            peer.send(&ack(&[(status, reason, ordinal, ID)]));
+        }
+        peer.wait_for_end();
+    })]);
+    let receipt = Publisher::new(&engine.address).unwrap().publish(Message::new("t", "x").id(ID)).unwrap();
+    assert_eq!(receipt.wait().map(|ack| ack.status), Ok(Status::Durable));
+    engine.end();
 }

@@ -190,14 +190,14 @@ fn closing_a_publisher_fails_waiting_events() {
     let publisher = Publisher::with_options(&unused_address(), options).unwrap();
     let receipt = publisher.publish(Message::new("t", "x")).unwrap();
     assert_eq!((receipt.wait_for(Duration::from_millis(100)), publisher.outstanding()), (None, 1));
-    drop(publisher);
+    assert_eq!(publisher.close_within(Duration::ZERO), Err(Error::Closed));
     assert_eq!(receipt.wait(), Err(Error::Closed));
     // Pending events also fail if the connection is open but the engine never replies.
     let engine = FakeEngine::start(vec![script(Peer::wait_for_end)]);
     let publisher = Publisher::new(&engine.address).unwrap();
     let receipt = publisher.publish(Message::new("t", &vec![0; 8 << 20])).unwrap();
     assert_eq!(receipt.wait_for(Duration::from_millis(100)), None);
-    drop(publisher);
+    assert_eq!(publisher.close_within(Duration::ZERO), Err(Error::Closed));
     assert_eq!(receipt.wait(), Err(Error::Closed));
     engine.end();
 }

@@ -111,7 +111,7 @@ impl Publishers {
         let endpoint = self.engine.endpoint(token.as_ref().map(Token::as_str));
         let options = Options { max_outstanding: 2 * Limits::OUTSTANDING, give_up_after: Some(GIVE_UP_AFTER) };
         let shared = Arc::new(PooledPublisher {
-            publisher: Some(Publisher::connect(&endpoint, options)?),
+            publisher: Some(Publisher::connect(&endpoint, options)?.relaying()),
             permits: Arc::new(Semaphore::new(Limits::OUTSTANDING)),
             used: Mutex::new(Instant::now()),
             late_resends: AtomicU64::new(0),

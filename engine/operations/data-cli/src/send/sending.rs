@@ -54,7 +54,7 @@ impl<'o> Sending<'o> {
             let engine = options.token.endpoint(address, &options.tls);
             let options = Options { max_outstanding: OUTSTANDING_MAX, ..Options::default() };
             let publisher = Publisher::connect(&engine, options).map_err(|error| failed(address, &error))?;
-            Transport::Tcp { publisher, receipts: VecDeque::new() }
+            Transport::Tcp { publisher: publisher.relaying(), receipts: VecDeque::new() }
         };
         Ok(Self { options, transport, waiting, sent: 0, failed: 0, skipped: 0, has_given_up: false })
     }
