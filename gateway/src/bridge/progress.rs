@@ -18,7 +18,7 @@ use foldhash::HashMap;
 
 use super::selection::Selections;
 use crate::config::Bridge;
-use crate::item::Item;
+use crate::item::{Item, READ_AHEAD_SUB};
 use crate::policy::Outcomes;
 use crate::positions::{LogPosition, PositionSet, position};
 use crate::status::{Status, lock};
@@ -130,12 +130,17 @@ impl Progress {
 
     fn report_rejection(&self, state: &mut State, position: LogPosition) {
         state.unacked.remove(position);
-        if let Some(((event, reason), engine)) = state.rejections.remove(&position).zip(state.engine.as_ref()) {
-            self.status.log_report_error(engine.reject(&event, &reason));
+        if let Some(((event, reason), engine)) = state.rejections.remove(&position).zip(state.engine.as_ref())
+            && let Some(log) = state.ids.at(position.1)
+        {
+            // The target may have rejected a copy from before a move, whose number the subscription would ignore.
+            let event = Event { sub: READ_AHEAD_SUB, ..event };
+            self.status.log_report_error(engine.for_log(log.clone()).reject(&event, &reason));
         }
     }
 
-    /// Starts to track a new connection, and forgets the positions that now refer to other events.
+    /// Starts to track a new connection, and forgets the positions that now refer to other events, or all of them
+    /// after a move.
     pub fn switch_to(&self, ids: Arc<LogIds>, engine: Handle) {
         let state = &mut *lock(&self.state);
         let earlier = std::mem::replace(&mut state.ids, ids.clone());

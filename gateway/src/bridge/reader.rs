@@ -256,6 +256,7 @@ impl<'a> Reader<'a> {
         let (mut idle_since, mut reporter) = (None::<Instant>, Reporter::default());
         let mut received_at = Instant::now();
         while !self.is_stopping() {
+            let has_moved = subscriber.log_ids().has_moved_since(&ids);
             if !Arc::ptr_eq(&ids, &subscriber.log_ids()) {
                 ids = subscriber.log_ids();
                 stream = subscriber.stream().unwrap_or_else(|| DEFAULT_STREAM.to_owned());
@@ -295,6 +296,10 @@ impl<'a> Reader<'a> {
                 return Ok(None);
             }
             let mut accepted = Vec::from_iter(events.iter());
+            if has_moved {
+                // The read that brought the notice may have brought earlier events too.
+                accepted.retain(|event| subscriber.is_current(event));
+            }
             ahead.note_delivered(&accepted);
             self.progress.accept(&mut accepted, false);
             router.push(accepted, &ids, &stream).map_err(Error::Protocol)?;

@@ -426,6 +426,9 @@ impl Subscriber {
             Some(RequestKind::Done(done)) => session.done(&done.offsets),
             Some(RequestKind::Working(working)) => session.working(&working.offsets),
             Some(RequestKind::Reject(rejection)) => session.reject(rejection.offset, &rejection.reason),
+            Some(RequestKind::Retry(retry)) => {
+                session.retry(retry.offset, Duration::from_millis(retry.delay_ms.into()))
+            }
             Some(RequestKind::Subscription(_)) => Err(Error::Usage("a call can have only one subscription".to_owned())),
             None => Err(Error::Usage("the request is empty; set one of its fields".to_owned())),
         });

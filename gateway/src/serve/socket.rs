@@ -51,13 +51,21 @@ pub struct SocketParameters {
     max_deliveries: Option<u32>,
 }
 
-/// A client message that acks, extends or rejects events on a durable or group subscription.
+/// A client message that acks, extends, retries or rejects events on a durable or group subscription.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 enum Request {
     Done(Vec<u64>),
     Working(Vec<u64>),
-    Reject { offset: u64, reason: String },
+    Reject {
+        offset: u64,
+        reason: String,
+    },
+    Retry {
+        offset: u64,
+        #[serde(default)]
+        delay_ms: u64,
+    },
 }
 
 pub async fn subscribe(
@@ -261,7 +269,7 @@ impl Subscriber {
 
 async fn apply_request(source: &mut Source, request: &[u8]) -> Result<(), Problem> {
     let request: Request = serde_json::from_slice(request).map_err(|error| {
-        let expected = r#"expected {"done": [OFFSET, ...]}, {"working": [OFFSET, ...]} or {"reject": {"offset": OFFSET, "reason": TEXT}}"#;
+        let expected = r#"expected {"done": [OFFSET, ...]}, {"working": [OFFSET, ...]}, {"reject": {"offset": OFFSET, "reason": TEXT}} or {"retry": {"offset": OFFSET, "delay_ms": DELAY}}"#;
         Problem::invalid(format!("{error}; {expected}"))
     })?;
     let Source::Own { upstream, .. } = source else {
@@ -271,6 +279,7 @@ async fn apply_request(source: &mut Source, request: &[u8]) -> Result<(), Proble
         Request::Done(offsets) => session.done(&offsets),
         Request::Working(offsets) => session.working(&offsets),
         Request::Reject { offset, reason } => session.reject(offset, &reason),
+        Request::Retry { offset, delay_ms } => session.retry(offset, Duration::from_millis(delay_ms)),
     });
     acknowledged.await
 }

@@ -60,6 +60,21 @@ fn kills_neither_lose_nor_double_nor_reorder_lines() {
 }
 
 #[test]
+fn a_running_bridge_follows_a_move_of_its_group() {
+    let (dir, root) = (DataDir::new(), TempDir::new().unwrap());
+    let engine = engine(&dir);
+    publish(&engine, payloads(0..100, 1));
+    let gateway = Gateway::start(&engine, "batch: {wait_ms: 1}", &target(root.path()));
+    wait_until("the lines", || gateway.metric("events_delivered_total") == 100 && group(&engine)["lag"] == 0);
+    fs::remove_file(root.path().join("logs/0/log")).unwrap();
+    engine.ask(&["subscriptions", "move", group(&engine)["name"].as_str().unwrap(), "--to", "earliest"]);
+    wait_until("the lines again", || gateway.metric("events_delivered_total") == 200 && group(&engine)["lag"] == 0);
+    assert!(gateway.stop().status.success());
+    assert_files(root.path(), 0..100, 1);
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn files_can_be_renamed_truncated_and_deleted() {
     let (dir, root) = (DataDir::new(), TempDir::new().unwrap());
     let engine = engine(&dir);

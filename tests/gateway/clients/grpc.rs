@@ -69,6 +69,16 @@ struct SubscribeRequest {
     subscription: Option<Subscription>,
     #[prost(message, optional, tag = "2")]
     done: Option<Offsets>,
+    #[prost(message, optional, tag = "5")]
+    retry: Option<Retry>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Retry {
+    #[prost(uint64, tag = "1")]
+    offset: u64,
+    #[prost(uint32, tag = "2")]
+    delay_ms: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -118,7 +128,7 @@ impl Client {
     /// Starts a durable subscription that never acknowledges, and returns what keeps it open.
     pub async fn subscribe(mut self, filter: &str, durable: &str) -> impl Sized + use<> {
         let wanted = Subscription { filter: filter.into(), durable: durable.into(), ..Subscription::default() };
-        let requests = stream::iter([SubscribeRequest { subscription: Some(wanted), done: None }]);
+        let requests = stream::iter([SubscribeRequest { subscription: Some(wanted), ..Default::default() }]);
         let call = self.call("eventstream.v1.EventStream/Subscribe", requests.chain(stream::pending()));
         let answers: Streaming<SubscribeResponse> = call.await.unwrap();
         (self, answers)
@@ -140,7 +150,7 @@ fn unacknowledged_events_are_redelivered_over_grpc() {
         };
         for first in [0, 6] {
             let (say, reported) = tokio::sync::mpsc::unbounded_channel();
-            say.send(SubscribeRequest { subscription: Some(wanted.clone()), done: None }).unwrap();
+            say.send(SubscribeRequest { subscription: Some(wanted.clone()), ..Default::default() }).unwrap();
             let requests =
                 stream::unfold(reported, |mut reported| async move { Some((reported.recv().await?, reported)) });
             let mut client = Client::connect(&gateway).await;
@@ -153,8 +163,11 @@ fn unacknowledged_events_are_redelivered_over_grpc() {
             let payloads: Vec<String> =
                 events.iter().map(|event| String::from_utf8_lossy(&event.payload).into()).collect();
             assert_eq!(payloads, (first..10).map(|number| number.to_string()).collect::<Vec<_>>());
+            let retry = Retry { offset: events[1].offset.unwrap(), delay_ms: 10 };
+            say.send(SubscribeRequest { retry: Some(retry), ..Default::default() }).unwrap();
+            assert_eq!(answers.message().await.unwrap().unwrap().events, events[1..2]);
             let done = events.iter().take(6).filter_map(|event| event.offset).collect();
-            say.send(SubscribeRequest { subscription: None, done: Some(Offsets { offsets: done }) }).unwrap();
+            say.send(SubscribeRequest { done: Some(Offsets { offsets: done }), ..Default::default() }).unwrap();
             let left = if first == 0 { "4" } else { "0" };
             engine.wait_until("the engine to record the acks", |_| {
                 let names = engine.ask(&["subscriptions", "list"]);
@@ -190,7 +203,8 @@ fn where_filters_events_over_grpc_sse_and_websocket() {
         let mut subscribe = async |filter: &str| {
             let (r#where, start) = (filter.to_owned(), "earliest".to_owned());
             let subscription = Some(Subscription { filter: "orders/#".into(), start, durable: "d".into(), r#where });
-            let requests = stream::iter([SubscribeRequest { subscription, done: None }]).chain(stream::pending());
+            let requests =
+                stream::iter([SubscribeRequest { subscription, ..Default::default() }]).chain(stream::pending());
             client.call::<_, SubscribeResponse>("eventstream.v1.EventStream/Subscribe", requests).await
         };
         let status = subscribe("n = 4").await.unwrap_err();
@@ -261,7 +275,7 @@ fn messages_have_the_limits_of_bodies() {
         let mut calls: Vec<Result<Streaming<SubscribeResponse>, Status>> = Vec::new();
         for _ in 0..9 {
             let subscription = Some(Subscription { filter: "b".into(), ..Subscription::default() });
-            let requests = stream::iter([SubscribeRequest { subscription, done: None }]);
+            let requests = stream::iter([SubscribeRequest { subscription, ..Default::default() }]);
             calls.push(client.call("eventstream.v1.EventStream/Subscribe", requests).await);
         }
         assert_eq!(calls.pop().unwrap().unwrap_err().code(), Code::Unavailable);

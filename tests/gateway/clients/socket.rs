@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 
-use eventstream_tests::bridge::engine;
+use eventstream_tests::bridge::{engine, group};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
@@ -194,4 +194,23 @@ fn messages_count_against_the_limits_while_they_arrive() {
     assert_eq!(ending(begin(60_000, 50_000)), json!(["busy", 1013]));
     drop(unfinished);
     wait_for_buffered(&gateway, |bytes| bytes == 0);
+}
+
+#[test]
+fn an_event_comes_again_after_a_retry_and_a_move() {
+    let dir = DataDir::new();
+    let engine = engine(&dir);
+    let gateway = Gateway::start(&engine, "");
+    assert_eq!(gateway.post("/v1/events?topic=orders/new", "x").status, 200);
+    let mut socket = Socket::open(&gateway, "filter=orders/%23&group=billing&start=earliest");
+    assert!(socket.next()["subscribed"].is_object());
+    let offset = socket.next()["offset"].clone();
+    socket.say(&json!({"retry": {"offset": offset, "delay_ms": 10}}));
+    assert_eq!(socket.next()["delivery"], 2);
+    engine.ask(&["subscriptions", "move", "billing", "--to", "earliest"]);
+    assert_eq!(socket.next()["delivery"], 1);
+    socket.say(&json!({"done": [offset]}));
+    engine.wait_until("the ack", |_| group(&engine)["lag"] == 0);
+    socket.say(&json!({"retry": {"offset": offset, "delay_ms": 86_400_001}}));
+    assert_eq!(socket.next()["error"]["code"], "invalid");
 }
