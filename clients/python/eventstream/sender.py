@@ -22,7 +22,7 @@ from .reconnect import Addresses, Attempts, Policy
 from .sockets import Link, Waker, connect_seconds
 from .tls import Security
 from .tokens import Token, read
-from .types import Priority
+from .types import Acknowledgement, Priority
 from .wire import as_bytes
 
 _GATHER_SECONDS = 0.001
@@ -99,7 +99,7 @@ class Sender[Receiver]:
             self.unsettled += 1
             if self._state.publish(event_id, frame, receiver) >= BURST:
                 self._send()
-            elif will_hurry or (self.unsettled == 1 and self._send()):
+            elif will_hurry or (self._state.outstanding == 1 and self._send()):
                 return  # the caller probably waits for it, so it skips the switch to the thread
             is_waiting, self._is_waiting = self._is_waiting, False
         if is_waiting:
@@ -325,7 +325,7 @@ class Sender[Receiver]:
         failed = [
             failures.Failure(result, functools.partial(self._is_seen, receiver))
             for receiver, result in settlements
-            if isinstance(result, EventStreamError)
+            if not isinstance(result, Acknowledgement)
         ]
         if not failed:
             return
