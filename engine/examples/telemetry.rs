@@ -113,8 +113,8 @@ fn generate(address: &str, devices: u32, rounds: u32) -> Result<ExitCode, Box<dy
     for round in 1..=rounds {
         let publish = |device| publisher.publish(Message::new(&format!("device/{device}"), &round.to_string()));
         for receipt in (0..devices).map(publish).collect::<Vec<_>>() {
-            if let status @ (Status::Lost | Status::DeadLettered) = receipt?.wait()?.status {
-                return Err(format!("a reading was not accepted: {status:?}").into());
+            if receipt?.wait()?.status == Status::DeadLettered {
+                return Err("a reading became a dead letter".into());
             }
         }
     }

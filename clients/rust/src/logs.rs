@@ -53,7 +53,7 @@ impl LogIds {
         self.is_replicated
     }
 
-    /// Returns whether an operator has moved the name since `earlier`. A restarted engine does not know of older moves.
+    /// Returns whether an operator has moved the name since `earlier`.
     #[doc(hidden)]
     pub fn has_moved_since(&self, earlier: &Self) -> bool {
         self.moved_ns.is_some() && self.moved_ns != earlier.moved_ns

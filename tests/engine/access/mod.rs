@@ -26,8 +26,9 @@ fn endpoint(engine: &Engine, token: &str) -> Endpoint {
     Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port())).token(token)
 }
 
+/// Returns a publisher that reports a refusal as the engine acknowledges it.
 fn publisher(engine: &Endpoint) -> Publisher {
-    Publisher::connect(engine, Options { give_up_after: Some(WAIT_TIMEOUT), ..Options::default() }).unwrap()
+    Publisher::connect(engine, Options { give_up_after: Some(WAIT_TIMEOUT), ..Options::default() }).unwrap().relaying()
 }
 
 fn publish(publisher: &Publisher, topic: &str) -> Result<Acknowledgement, Error> {
