@@ -7,7 +7,7 @@ use eventstream_tests::subscriber::{self, Incoming};
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
 
-use super::nodes::Cluster;
+use super::nodes::{Cluster, outcome};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -126,7 +126,8 @@ fn a_dead_letter_returns_only_to_its_group_after_a_leader_change() {
     let holders: Vec<usize> = (0..3).filter(|node| held(*node) > 0).collect();
     cluster.transfer_leadership_to((holders[0] + 1) % 3);
 
-    holders.iter().for_each(|node| drop(cluster.engine(*node).ask(&["dlq", "replay"])));
+    let codes = Vec::from_iter(holders.iter().map(|node| outcome(cluster.engine(*node).command(&["dlq", "replay"])).0));
+    assert!(codes.contains(&Some(1)), "a dead letter that stays must fail the replay: {codes:?}");
     assert_eq!(expect(&mut join("billing"), "order").offset, Some(0));
     assert_eq!((0..3).map(held).sum::<usize>(), 1, "the dead letter of the deleted group stays");
     let ended = cluster.drain();

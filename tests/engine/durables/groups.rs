@@ -152,8 +152,9 @@ fn a_deleted_groups_dead_letter_is_kept_if_it_would_be_a_duplicate() {
     drop(idle);
     engine.wait_until("no member", |_| engine.ask(&["subscriptions", "list", "--json"]).contains("\"members\": 0"));
     engine.ask(&["subscriptions", "delete", "workers"]);
-    let replayed = engine.ask(&["dlq", "replay", "--reason", "consumer:workers"]);
-    assert_eq!(replayed.trim(), "1 letters replayed: 0 processed, 0 duplicates, 0 failed again; 1 kept");
+    let replayed = engine.command(&["dlq", "replay", "--reason", "consumer:workers"]).output().unwrap();
+    assert_eq!(replayed.stdout, b"1 letters replayed: 0 processed, 0 duplicates, 0 failed again; 1 kept\n");
+    assert_eq!(replayed.status.code(), Some(1));
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!((ended.count("/dlq/received"), ended.count("/dlq/held")), (1, 1));

@@ -13,6 +13,7 @@ mod progress;
 mod search;
 mod send;
 mod tail;
+mod time_argument;
 
 use std::path::Path;
 
@@ -28,6 +29,7 @@ pub use progress::Progress;
 pub use search::SearchOptions;
 pub use send::SendOptions;
 pub use tail::TailOptions;
+pub use time_argument::TimeArgument;
 
 /// Exit code when a command fails.
 pub const FAILED: u8 = 2;

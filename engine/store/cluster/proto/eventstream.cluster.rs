@@ -109,6 +109,9 @@ pub struct NodeState {
     /// Index of the first retained entry.
     #[prost(uint64, tag = "21")]
     pub first: u64,
+    /// Number of dead letters that the node holds, if it knows.
+    #[prost(uint64, optional, tag = "22")]
+    pub dead_letters: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Founding {

@@ -7,6 +7,7 @@ use eventstream_cluster::Retention;
 use eventstream_cluster::driver::{Handle, Maintenance};
 use eventstream_cluster::format::{Member, Sequence};
 use eventstream_config::Config;
+use eventstream_core::dead_letter::DeadLetterGauges;
 use eventstream_metrics::{ClusterMember, ClusterReport};
 pub use eventstream_protocol::Topics;
 
@@ -28,12 +29,20 @@ struct NodeLinkState {
     has_unconfirmed: AtomicBool,
     /// Whether a restart has already waited for a quorum without success.
     is_cut_off: AtomicBool,
+    dead_letters: Arc<OnceLock<Arc<DeadLetterGauges>>>,
     health: Health,
 }
 
 impl NodeLink {
     pub fn connect(&self, handle: Handle) {
+        let gauges = self.0.dead_letters.clone();
+        handle.operator().count_dead_letters_with(Box::new(move || Some(gauges.get()?.held())));
         let _ = self.0.handle.set(handle);
+    }
+
+    /// Lets other nodes query the number of this node's dead letters.
+    pub fn report_dead_letters(&self, gauges: Arc<DeadLetterGauges>) {
+        let _ = self.0.dead_letters.set(gauges);
     }
 
     pub fn get(&self) -> Option<&Handle> {

@@ -43,12 +43,29 @@ pub struct ClusterNodeReport {
     pub write_p99_us: u64,
     /// Whether the node has reported that its log is closed.
     pub out_of_service: bool,
+    /// Number of dead letters that the node holds, if it has reported that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letters: Option<u64>,
+}
+
+impl ClusterNodeReport {
+    /// Describes the node's dead letters, unless it is known to have none.
+    pub fn dead_letter_notice(&self) -> Option<String> {
+        let ClusterMember { node, address, .. } = &self.member;
+        match self.dead_letters {
+            Some(0) => None,
+            Some(count) => Some(format!("node {node} ({address}) has {count} dead letters")),
+            None => Some(format!("node {node} ({address}) has not reported its state, and may have dead letters")),
+        }
+    }
 }
 
 /// The state of all cluster members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterOverview {
+    /// The id of the queried node.
+    pub node: u64,
     pub leader: Option<u64>,
     /// The reason why events cannot currently be written, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,7 +88,7 @@ impl NodeLink {
             }
             _ => trouble.message.clone(),
         });
-        ClusterOverview { leader, trouble, nodes }
+        ClusterOverview { node: report.node, leader, trouble, nodes }
     }
 
     /// Commits an empty entry and returns how long that took.
@@ -212,6 +229,7 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
             next_offset: state.next_offset,
             write_p99_us: state.write_p99_us,
             out_of_service: false,
+            dead_letters: state.dead_letters,
         },
         Err(objection) => ClusterNodeReport {
             member: ClusterMember { trouble: Some(objection.to_string()), ..member },

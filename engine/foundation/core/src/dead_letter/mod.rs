@@ -235,6 +235,14 @@ pub struct DeadLetterGauges {
     pub held_shed: AtomicU64,
 }
 
+impl DeadLetterGauges {
+    /// Returns the number of dead letters in both queues.
+    pub fn held(&self) -> u64 {
+        // Relaxed: the counts guard no data.
+        self.held_failed.load(Ordering::Relaxed) + self.held_shed.load(Ordering::Relaxed)
+    }
+}
+
 /// The agent that stores dead letters in memory.
 pub struct DeadLetterAgent {
     name: String,

@@ -155,10 +155,17 @@ fn add(new: &NewNode, ask: Ask<'_>) -> Result<(), String> {
 }
 
 fn remove(node: u64, force: bool, ask: Ask<'_>) -> Result<(), String> {
+    let before = overview(ask(ClusterRequest::Overview)?)?;
     if !force {
-        check_majority_without(node, &overview(ask(ClusterRequest::Overview)?)?)?;
+        check_majority_without(node, &before)?;
     }
     ask(ClusterRequest::Remove { node })?;
+    if let Some(notice) = before.nodes.iter().find(|it| it.member.node == node).and_then(|it| it.dead_letter_notice()) {
+        eprintln!(
+            "eventstream: warning: {notice}, which no other node has and which it can no longer replay; keep its data \
+             directory, or save them there with `eventstream dlq list --text`"
+        );
+    }
     print(&format!("node {node} was removed and can now be stopped\n"))
 }
 

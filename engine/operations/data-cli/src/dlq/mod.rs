@@ -1,7 +1,6 @@
 //! `eventstream dlq`: manages dead letters in a running engine or in a data directory.
 
 mod running;
-mod time_argument;
 
 use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
@@ -22,9 +21,8 @@ use eventstream_storage::log::{Position, Refused};
 use eventstream_storage::topics::TopicFilter;
 use serde_json::Value;
 
-use self::time_argument::TimeArgument;
 use crate::progress::Progress;
-use crate::{Verdict, locked, parse_filter, printed};
+use crate::{TimeArgument, Verdict, locked, parse_filter, printed};
 
 #[derive(Subcommand)]
 pub enum DlqCommand {
@@ -71,7 +69,8 @@ pub enum DlqCommand {
         #[arg(long)]
         all: bool,
     },
-    /// Resubmits dead letters to the running engine as new events, and waits for the result.
+    /// Resubmits dead letters to the running engine as new events, and waits for the result. Exits with 1 if any
+    /// fail again or stay in the queue.
     Replay {
         #[command(flatten)]
         of: OfEngine,
@@ -181,6 +180,20 @@ impl DlqCommand {
         if let Self::Purge { which, .. } | Self::Replay { which, .. } = self {
             which.check_unambiguous()?;
         }
+        let verdict = self.run_on_node(&ask)?;
+        let engine = match self {
+            Self::List { of, .. } | Self::Purge { of, .. } | Self::Stats { of, .. } => of.engine().map(|it| it.config),
+            Self::Replay { of, .. } => Some(of.config.clone()),
+            Self::Show { .. } => None,
+        };
+        engine.iter().for_each(|config| running::name_other_nodes(config.as_deref(), &ask));
+        Ok(verdict)
+    }
+
+    fn run_on_node(
+        &self,
+        ask: impl Fn(&Request, Option<&Path>, running::OnLetter<'_>) -> Result<Value, String>,
+    ) -> Result<Verdict, String> {
         match self {
             Self::List { of, which, json, text, limit } => {
                 let form = Form::of(*json, *text);

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use eventstream_admin::record_line::Row;
-use eventstream_admin::{Listing, Request};
+use eventstream_admin::{ClusterRequest, Listing, Request};
+use eventstream_replication::{ClusterNodeReport, ClusterOverview};
 use eventstream_search::time;
 use eventstream_storage::ReplayStatus;
 use eventstream_storage::format::LetterQueue;
@@ -20,7 +21,7 @@ fn no_letters(_: Value) -> Result<(), String> {
 }
 
 /// Interval between polls of a replay's progress.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn which(of: &OfEngine, which: &Which) -> eventstream_admin::Which {
     let queue = of.queue.map(|queue| LetterQueue::from(queue).as_str().to_owned());
@@ -37,21 +38,37 @@ fn which(of: &OfEngine, which: &Which) -> eventstream_admin::Which {
 /// A callback that receives each dead letter in a response.
 pub(super) type OnLetter<'h> = &'h mut dyn FnMut(Value) -> Result<(), String>;
 
-/// Warns about matching dead letters that a command has left out because they are not on disk yet.
+/// Warns about matching dead letters that a command has left out because they are not on disk yet. Returns their
+/// number.
 fn warn_of_unwritten(
     of: &OfEngine,
     matching: &Which,
     ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
-) {
+) -> u64 {
     let query = |request: Request| ask(&request, of.config.as_deref(), &mut no_letters).unwrap_or_default();
     // Counting reads every dead letter, so skip it while the disk works.
     if query(Request::Status)["disk_troubles"].is_null() {
-        return;
+        return 0;
     }
     let stats = query(Request::DlqStats(which(of, matching)));
     let count: u64 = stats.as_array().into_iter().flatten().filter_map(|held| held["waiting_for_disk"].as_u64()).sum();
     if count > 0 {
         eprintln!("{count} matching dead letters were left out: they are only in memory until the disk can be written");
+    }
+    count
+}
+
+/// Names the other nodes of a cluster that may have dead letters, because those are not replicated.
+pub(super) fn name_other_nodes(
+    config: Option<&Path>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+) {
+    // An engine that is in no cluster refuses the request.
+    let overview = ask(&Request::Cluster(ClusterRequest::Overview), config, &mut no_letters).unwrap_or_default();
+    let overview: ClusterOverview = serde_json::from_value(overview).unwrap_or_default();
+    let others = overview.nodes.iter().filter(|other| other.member.node != overview.node);
+    for notice in others.filter_map(ClusterNodeReport::dead_letter_notice) {
+        eprintln!("eventstream: {notice}; run this command there too");
     }
 }
 
@@ -136,14 +153,18 @@ pub(super) fn replay(
     if status.is_interrupted {
         return Err(interrupted("the engine is shutting down, or cannot read a queue (see its log)"));
     }
-    warn_of_unwritten(of, matching, ask);
+    let unwritten = warn_of_unwritten(of, matching, ask);
     if let count @ 1.. = status.without_payload {
         return Err(format!(
             "cannot replay {count} dead letters, because dlq.omit_payloads removed their payloads; delete them with \
              `eventstream dlq purge`, and send the events again"
         ));
     }
-    Ok(Verdict::Whole)
+    let left = dead_lettered + kept + unwritten;
+    if left > 0 {
+        eprintln!("eventstream: {left} events are still dead letters; see `eventstream dlq list` and the engine's log");
+    }
+    Ok(Verdict::of(left > 0))
 }
 
 pub(super) fn stats(

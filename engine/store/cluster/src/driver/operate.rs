@@ -65,6 +65,7 @@ impl<R: Records> RaftThread<R> {
             write_p99_us: self.disk.times.p99_us(),
             read: None,
             first: node.log().first(),
+            dead_letters: None,
         }
     }
 }

@@ -141,7 +141,8 @@ impl TransportState {
             }
             what => (self.operate)(what, answer),
         }
-        answered.await.unwrap_or_else(|_| Err(Status::unavailable("the node is overloaded or shutting down")))
+        let state = answered.await.map_err(|_| Status::unavailable("the node is overloaded or shutting down"))??;
+        Ok(NodeState { dead_letters: self.count_dead_letters.get().and_then(|count| count()), ..state })
     }
 
     async fn ask_newcomer(&self, node: u64, address: &str) -> Result<u64, String> {

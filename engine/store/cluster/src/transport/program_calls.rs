@@ -15,6 +15,9 @@ use super::{Operated, Operator};
 /// Queue capacity. Each node has at most one request in flight.
 const QUEUE_DEPTH: usize = 16;
 
+/// Returns the number of dead letters that the application holds, if it knows.
+pub(super) type CountDeadLetters = Box<dyn Fn() -> Option<u64> + Send + Sync>;
+
 /// A request from the application on this or another node.
 pub struct ProgramCall {
     pub request: Bytes,
@@ -65,6 +68,11 @@ impl Operator {
         self.shared.program_note.store(Bytes::from(own).into());
         let responses = self.ask(nodes, Some(What::ProgramNote(true))).into_iter();
         responses.map(|(node, state)| (node, state.ok().map(|state| state.program_response.into()))).collect()
+    }
+
+    /// Sets the function that completes this node's state for operators. Only the first call has an effect.
+    pub fn count_dead_letters_with(&self, count: CountDeadLetters) {
+        let _ = self.shared.count_dead_letters.set(count);
     }
 
     /// Returns the next request for this node's application, if any.

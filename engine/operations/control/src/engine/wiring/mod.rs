@@ -249,6 +249,9 @@ pub(crate) fn build(
         letters.store_in_memory(config, assembly, frames);
         (None, None)
     };
+    if let Some((cluster, gauges)) = cluster.as_ref().zip(assembly.observers.dead_letters.clone()) {
+        cluster.report_dead_letters(gauges);
+    }
     let mut runners = assembly.spawn(context)?;
     runners.extend(cluster_runner);
     let delivery = subscribing.map(|parts| parts.spawn(context, assembly, link.as_ref(), searches.clone()));

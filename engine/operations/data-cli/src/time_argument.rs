@@ -1,4 +1,4 @@
-//! The value of `--since` and `--until`.
+//! A time on the command line, for commands that must not misread it.
 
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_search::time;
@@ -9,7 +9,7 @@ const PLAUSIBLE_SECONDS_MIN: u64 = 1_000_000_000;
 const PLAUSIBLE_AHEAD_SECONDS: u64 = 86_400;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TimeArgument {
+pub struct TimeArgument {
     pub time_ns: u64,
     /// The argument, if it is a plain number that was more likely meant as a duration, a date or an offset.
     ambiguous: Option<u64>,
@@ -43,7 +43,7 @@ impl TimeArgument {
 mod tests {
     use clap::{FromArgMatches as _, Subcommand as _};
 
-    use super::super::DlqCommand;
+    use crate::DlqCommand;
 
     fn reaches_the_engine(line: &str) -> bool {
         let parser = DlqCommand::augment_subcommands(clap::Command::new("dlq").no_binary_name(true));
