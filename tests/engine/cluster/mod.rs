@@ -13,6 +13,7 @@ mod names;
 mod nodes;
 mod operators;
 mod partition;
+mod positions;
 mod recovery;
 mod searches;
 mod senders;

@@ -8,6 +8,7 @@ mod many;
 mod move_model;
 mod moves;
 mod names;
+pub mod redelivery;
 mod streams;
 mod taking_over;
 

@@ -17,6 +17,8 @@ pub const COUNT: &str = "$esc/count";
 pub const DONE: &str = "$esc/done";
 /// Request that dead-letters a delivered event.
 pub const REJECT: &str = "$esc/reject";
+/// Request that redelivers an event after a delay.
+pub const RETRY: &str = "$esc/retry";
 /// Request that restarts a delivered event's ack timeout.
 pub const WORKING: &str = "$esc/working";
 /// Request that searches the event log.
@@ -43,3 +45,5 @@ pub const RUNS: &str = "$esc/runs";
 pub const HEARTBEAT: &str = "$esc/heartbeat";
 /// Notification that another client has taken over the durable subscription.
 pub const TAKEN_OVER: &str = "$esc/taken_over";
+/// Notification that an operator has moved the durable name to another position.
+pub const MOVED: &str = "$esc/moved";

@@ -16,7 +16,7 @@ use eventstream_storage::ReplayOrder;
 use eventstream_storage::format::{LetterQueue, parse_reason};
 use eventstream_storage::letters::LetterFilter;
 use eventstream_storage::topics::TopicFilter;
-use eventstream_subscribe::NameKind;
+use eventstream_subscribe::{Destination, NameKind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -71,6 +71,13 @@ pub enum Request {
         name: String,
         #[serde(default)]
         kind: Option<NameKind>,
+    },
+    /// Moves a durable subscription or consumer group to another position.
+    SubscriptionMove {
+        name: String,
+        #[serde(default)]
+        kind: Option<NameKind>,
+        to: Destination,
     },
     /// Inspects or changes the cluster.
     Cluster(ClusterRequest),
@@ -327,7 +334,9 @@ fn execute_blocking(request: Request, control: &Control) -> Result<RawReply, Con
     match request {
         Request::Senders => RawReply::of(Viewer::Unrestricted.list(control)),
         Request::SendersForget(which) => RawReply::of(Viewer::Unrestricted.forget(control, &which)?),
-        Request::Subscriptions | Request::SubscriptionDelete { .. } => execute_subscription_request(request, control),
+        Request::Subscriptions | Request::SubscriptionDelete { .. } | Request::SubscriptionMove { .. } => {
+            execute_subscription_request(request, control)
+        }
         Request::Cluster(request) => {
             RawReply::of(request.answer(control.cluster().map_err(|why| ReplyCode::Disabled.error(why))?)?)
         }
@@ -345,12 +354,14 @@ fn execute_subscription_request(request: Request, control: &Control) -> Result<R
     if let Ok(node) = control.cluster() {
         node.wait_for_names().map_err(unavailable)?;
     }
-    match request {
-        Request::SubscriptionDelete { name, kind } => match names.delete(kind, name) {
-            Err(why) if control.cluster().is_ok_and(|node| node.report().leader.is_none()) => Err(unavailable(why)),
-            deleted => RawReply::of(deleted?),
-        },
-        _ => RawReply::of(names.list().map_err(unavailable)?),
+    let changed = match request {
+        Request::SubscriptionDelete { name, kind } => names.delete(kind, name),
+        Request::SubscriptionMove { name, kind, to } => names.move_to(kind, name, to),
+        _ => return RawReply::of(names.list().map_err(unavailable)?),
+    };
+    match changed {
+        Err(why) if control.cluster().is_ok_and(|node| node.report().leader.is_none()) => Err(unavailable(why)),
+        changed => RawReply::of(changed?),
     }
 }
 

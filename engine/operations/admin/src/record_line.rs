@@ -122,6 +122,7 @@ pub fn record_of<'f>(line: &'f RecordLine<'_>, frame: &'f [u8], now_ns: u64) -> 
         reason,
         arrival_ns: line.arrival_ns,
         reference: line.reference.as_ref().map(parse_letter).transpose()?,
+        origin: None,
         consumer,
         rejection: line.rejection.as_deref().filter(|text| (1..=REJECTION_BYTES_MAX).contains(&text.len())),
         frame,
@@ -185,7 +186,7 @@ mod tests {
             eventstream_core::frame::encode(&mut frame, &header, topic.as_bytes(), &payload);
             frame[4] = frame[4] & !PRIORITY_MASK | head & PRIORITY_MASK;
             let view = RecordView {
-                offset: 5, epoch: 6, time_ns: 7, class: Class::Batch, kind: Kind::DeadLetter, reason: 8, arrival_ns: Some(3), consumer: Some("g.1"),
+                offset: 5, epoch: 6, time_ns: 7, class: Class::Batch, kind: Kind::DeadLetter, reason: 8, arrival_ns: Some(3), origin: None, consumer: Some("g.1"),
                 rejection: Some("no card"),
                 reference: Some(Reference { queue: LetterQueue::Shed, epoch: 1, offset: 9 }), frame: &frame,
             };

@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
 use eventstream_admin::{Request, json_for_stdout};
-use eventstream_subscribe::{Listed, NameKind};
+use eventstream_core::runtime::clock::unix_now;
+use eventstream_data_cli::TimeArgument;
+use eventstream_search::time;
+use eventstream_subscribe::{Destination, Listed, NameKind};
 use serde_json::Value;
 
 use super::columns::columns;
@@ -17,6 +20,21 @@ pub(crate) enum SubscriptionsCommand {
         /// Print all fields as JSON.
         #[arg(long)]
         json: bool,
+        /// The running engine's configuration file. Required if it sets control.socket.
+        #[arg(long)]
+        config: Option<PathBuf>,
+    },
+    /// Moves a durable subscription or consumer group to the beginning, a time or the end. Its members stay connected,
+    /// and its unacknowledged events are forgotten.
+    Move {
+        /// Name of the subscription or group.
+        name: String,
+        /// The new position: earliest, end, or a time such as 1h (ago), 2026-11-24 or 2026-11-24T10:30:00+01:00.
+        #[arg(long, value_parser = parse_destination)]
+        to: Destination,
+        /// The kind to move, if a durable subscription and a consumer group have the same name.
+        #[arg(long)]
+        kind: Option<Kind>,
         /// The running engine's configuration file. Required if it sets control.socket.
         #[arg(long)]
         config: Option<PathBuf>,
@@ -67,12 +85,41 @@ impl SubscriptionsCommand {
                     _ => Ok(()),
                 }
             }
+            Self::Move { name, to, kind, config } => {
+                let request = Request::SubscriptionMove { name: name.clone(), kind: kind.map(NameKind::from), to: *to };
+                let moved = ask(&request, config.as_deref())?;
+                let place = match to {
+                    Destination::Earliest => "the beginning".to_owned(),
+                    Destination::End => "the end".to_owned(),
+                    Destination::TimeNs(time_ns) => time::shown(*time_ns),
+                };
+                println!("{} {name} moved to {place}", moved.as_str().unwrap_or_default());
+                Ok(())
+            }
             Self::Delete { name, kind, config } => {
                 let kind = kind.map(NameKind::from);
                 let deleted = ask(&Request::SubscriptionDelete { name: name.clone(), kind }, config.as_deref())?;
                 println!("{} {name} deleted", deleted.as_str().unwrap_or_default());
                 Ok(())
             }
+        }
+    }
+}
+
+fn parse_destination(text: &str) -> Result<Destination, String> {
+    match text {
+        "earliest" => Ok(Destination::Earliest),
+        "end" => Ok(Destination::End),
+        _ => {
+            let time = TimeArgument::parse(text).map_err(|why| format!("use earliest, end or a time: {why}"))?;
+            time.check_unambiguous("--to")?;
+            if time.time_ns > unix_now() {
+                return Err(format!(
+                    "{} is in the future; to skip all stored events, use end",
+                    time::shown(time.time_ns)
+                ));
+            }
+            Ok(Destination::TimeNs(time.time_ns))
         }
     }
 }

@@ -13,7 +13,7 @@ use eventstream_core::memory::off_data_path;
 use eventstream_metrics::MalformedReason;
 use eventstream_protocol::{VERSION as PROTOCOL_VERSION, control};
 use eventstream_subscribe::client_request::{
-    self, COUNT, ClientRequest, DONE, Notices, REJECT, SEARCH, SEARCH_BYTES_MAX, SUBSCRIBE, UNSUBSCRIBE, WORKING,
+    self, COUNT, ClientRequest, DONE, Notices, REJECT, RETRY, SEARCH, SEARCH_BYTES_MAX, SUBSCRIBE, UNSUBSCRIBE, WORKING,
 };
 use eventstream_subscribe::request::Refused;
 use serde::{Deserialize, Serialize};
@@ -36,11 +36,11 @@ const SUBSCRIBE_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 /// The protocol features that the engine advertises.
 ///
 /// - `announce`: a client may send a second `$esc/hello` to list the optional notices that it supports.
-/// - `reject`, `working`: the `$esc/reject` and `$esc/working` requests are supported.
+/// - `reject`, `working`, `retry`: the requests with these names are supported.
 /// - `take_over`, `resume`, `where`, `runs`, `hold_ms`, `bridge`: `$esc/subscribe` accepts these keys.
 /// - `heartbeat`: a client may opt in to heartbeats.
 /// - `search`: the `$esc/search` request is supported.
-const FEATURES: [&str; 13] = [
+const FEATURES: [&str; 14] = [
     "ack",
     "subscribe",
     "announce",
@@ -54,6 +54,7 @@ const FEATURES: [&str; 13] = [
     "runs",
     "hold_ms",
     "bridge",
+    "retry",
 ];
 /// The feature name for `$esc/auth`. Advertised only if access control is enabled.
 const AUTH_FEATURE: &str = "auth";
@@ -63,7 +64,7 @@ pub(super) const HELLO: &[u8] = control::HELLO.as_bytes();
 /// `$esc/auth` first.
 const UNSUPPORTED: [&[u8]; 2] = [AUTH, control::ACK.as_bytes()];
 /// The subscription requests that have a JSON payload.
-const SUBSCRIPTION: [&[u8]; 6] = [SUBSCRIBE, UNSUBSCRIBE, COUNT, REJECT, WORKING, SEARCH];
+const SUBSCRIPTION: [&[u8]; 7] = [SUBSCRIBE, UNSUBSCRIBE, COUNT, REJECT, RETRY, WORKING, SEARCH];
 
 /// An error response to a malformed stream or a refused request.
 #[derive(Debug)]

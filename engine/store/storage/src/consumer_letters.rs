@@ -12,13 +12,14 @@ use eventstream_core::counters::DeadLetterReason;
 use eventstream_core::frame::Class;
 use eventstream_core::runtime::waker::Waker;
 
-use super::letters::{Letter, Letters};
+use super::format::Reference;
+use super::letters::{FailedIn, Letter, Letters};
 use super::log::Refused;
 
 /// Maximum number of records that have been sent but are not yet durable.
 const TRANSIT_MAX: usize = 256;
 
-/// An opaque id that the delivery agent uses to identify a record.
+/// The delivery agent's id of a consumer, and the offset of a record.
 pub type Ticket = (u32, u64);
 
 /// A record that no member of a consumer group processed successfully.
@@ -28,18 +29,39 @@ pub struct ConsumerLetter {
     pub group: Arc<str>,
     /// Arrival time, in nanoseconds since the UNIX epoch.
     pub arrival_ns: u64,
+    /// The record's offset in its stream.
+    pub offset: u64,
     /// The event's frame, including its length prefix.
     pub frame: Vec<u8>,
     /// The reason given by the member that rejected the record, if any.
     pub rejection: Option<String>,
-    pub ticket: Ticket,
+    /// The delivery agent's id of the group.
+    pub consumer: u32,
+}
+
+/// Identifies a dead letter that is being replayed to its consumer group.
+#[derive(Clone, Copy, Debug)]
+pub struct Receipt {
+    pub(super) letter: Reference,
+    /// The dead letter's share of the replay's memory limit.
+    pub(super) bytes: usize,
+}
+
+/// The place of a dead letter's record in the event log.
+#[derive(Clone, Copy, Debug)]
+pub enum Origin {
+    Offset(u64),
+    /// The dead letter was written without an offset. The count tells equal ones apart, and is the same in each replay.
+    Unknown {
+        later_equal_count: usize,
+    },
 }
 
 /// A dead letter that is being replayed to its consumer group.
 #[derive(Debug)]
 pub struct ReturnedLetter {
-    /// The number that identifies this dead letter within the replay.
-    pub number: u32,
+    pub receipt: Receipt,
+    pub origin: Origin,
     pub class: Class,
     pub group: String,
     /// The timestamp of the original record in the event log, in nanoseconds since the UNIX epoch.
@@ -52,16 +74,11 @@ pub struct ReturnedLetter {
 #[derive(Debug)]
 pub enum Returned {
     /// The group has accepted the record and durably marked it as unacknowledged.
-    Taken(u32),
+    Taken(Receipt),
+    /// The dead letter stays in the queue, instead of being replayed as a new event.
+    Kept(Receipt),
     /// The group does not exist, or the record is no longer in the event log.
     Refused(ReturnedLetter),
-}
-
-/// The delivery agent's response to a replayed dead letter.
-pub(super) enum Answer {
-    Returned(Returned),
-    /// The dead letter with this number stays in the queue.
-    Kept(u32),
 }
 
 /// The delivery agent's end of the channel to the dead letter writer.
@@ -71,7 +88,7 @@ pub struct ConsumerLetters {
     queued: Arc<AtomicU64>,
     in_transit: usize,
     returned: Receiver<ReturnedLetter>,
-    answers: Sender<Answer>,
+    answers: Sender<Returned>,
     waker: Waker,
 }
 
@@ -81,7 +98,7 @@ pub struct ConsumerLetterReceiver {
     ended: Sender<Ticket>,
     queued: Arc<AtomicU64>,
     returned: Sender<ReturnedLetter>,
-    answers: Receiver<Answer>,
+    answers: Receiver<Returned>,
     waker: Waker,
     /// A dead letter that did not fit in the queue and must be retried.
     next: Option<ConsumerLetter>,
@@ -148,13 +165,7 @@ impl ConsumerLetters {
 
     pub fn answer(&self, returned: Returned) {
         // If the replay has already stopped, the dead letter stays in the queue and the group also keeps the record.
-        let _ = self.answers.send(Answer::Returned(returned));
-        self.waker.wake();
-    }
-
-    /// Leaves a dead letter in the queue, instead of replaying it as a new event.
-    pub fn keep(&self, number: u32) {
-        let _ = self.answers.send(Answer::Kept(number));
+        let _ = self.answers.send(returned);
         self.waker.wake();
     }
 }
@@ -165,14 +176,20 @@ impl ConsumerLetterReceiver {
     pub(super) fn receive(&mut self, failed: &mut Letters, time_ns: u64) -> (usize, u64) {
         let (mut count, mut refused) = (0, 0);
         while let Some(letter) = self.next.take().or_else(|| self.letters.try_recv().ok()) {
-            let ConsumerLetter { class, group, arrival_ns, frame, rejection, ticket } = &letter;
+            let ConsumerLetter { class, group, arrival_ns, offset, frame, rejection, consumer } = &letter;
+            let ticket = (*consumer, *offset);
             let reason = DeadLetterReason::Consumer;
             let record = Letter { class: *class, reason, arrival_ns: *arrival_ns, frame };
-            match failed.append_rejected(&record, (Some(group), rejection.as_deref()), time_ns, None) {
-                Ok(position) => self.unsynced.push_back((position.offset, *ticket)),
+            match failed.append_rejected(
+                &record,
+                (Some(FailedIn { group, offset: *offset }), rejection.as_deref()),
+                time_ns,
+                None,
+            ) {
+                Ok(position) => self.unsynced.push_back((position.offset, ticket)),
                 Err(Refused::TooLarge) => {
                     refused += 1;
-                    let _ = self.ended.send(*ticket);
+                    let _ = self.ended.send(ticket);
                 }
                 Err(Refused::Full) => {
                     self.next = Some(letter);
@@ -193,7 +210,7 @@ impl ConsumerLetterReceiver {
     }
 
     /// Returns the next response to a replayed dead letter.
-    pub(super) fn take_answer(&self) -> Option<Answer> {
+    pub(super) fn take_answer(&self) -> Option<Returned> {
         self.answers.try_recv().ok()
     }
 

@@ -58,7 +58,8 @@ pub mod version;
 use eventstream_core::frame::Class;
 
 pub use consumer_letters::{
-    ConsumerLetter, ConsumerLetterReceiver, ConsumerLetters, Returned, ReturnedLetter, Ticket, consumer_letters,
+    ConsumerLetter, ConsumerLetterReceiver, ConsumerLetters, Origin, Receipt, Returned, ReturnedLetter, Ticket,
+    consumer_letters,
 };
 pub use error::StorageError;
 pub use feed::{

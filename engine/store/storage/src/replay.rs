@@ -9,12 +9,11 @@
 //! - **Invariant**: a dead letter is held until its event is durable elsewhere: either in an event log record that
 //!   references it, or in a new dead letter that replaces it.
 
+mod numbers;
 mod order;
 mod to_groups;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use eventstream_core::acks::{Ack, AckStatus, AcksWanted, Ended, REPLAY, REPLAY_UNCLAIMED};
 use eventstream_core::clock::{Nanos, unix_now};
@@ -25,8 +24,9 @@ use eventstream_core::queue::{mpsc, spsc};
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{DrainStatus, State, StateCell};
 
+pub use self::numbers::Replays;
 pub use self::order::{ReplayOrder, ReplayStatus};
-use self::to_groups::ToGroup;
+use self::to_groups::ToGroups;
 use super::consumer_letters::ConsumerLetterReceiver;
 use super::error::StorageError;
 use super::format::{LetterQueue, Reference, is_without_payload};
@@ -39,56 +39,8 @@ const LOG_TARGET: &str = "eventstream::storage::replay";
 pub const REPLAYED_MAX: usize = 1024;
 /// Maximum number of events packed into one slot and sent to the dispatcher at a time.
 const BURST: usize = 64;
-
-/// The dead letters being replayed, indexed by replay number. Shared by the replayer and the log writer, which run on
-/// the same thread.
-#[derive(Clone)]
-pub struct Replays {
-    entries: Arc<[Entry]>,
-    /// Whether shutdown interrupted a replay. If so, the queue may still contain dead letters whose replayed events
-    /// have completed.
-    cut_short: Arc<AtomicBool>,
-}
-
-#[derive(Default)]
-struct Entry {
-    offset: AtomicU64,
-    /// The epoch in the low 32 bits, and the queue in the high bits.
-    epoch: AtomicU64,
-}
-
-impl Default for Replays {
-    fn default() -> Self {
-        Self { entries: (0..REPLAYED_MAX).map(|_| Entry::default()).collect(), cut_short: Arc::default() }
-    }
-}
-
-impl Replays {
-    // Relaxed, here and below: all accesses are on the same thread.
-    fn set(&self, number: u32, Reference { queue, epoch, offset }: Reference) {
-        let entry = &self.entries[number as usize];
-        entry.offset.store(offset, Ordering::Relaxed);
-        entry.epoch.store((queue as u64) << 32 | u64::from(epoch), Ordering::Relaxed);
-    }
-
-    pub fn reference(&self, number: u32) -> Option<Reference> {
-        let entry = self.entries.get(number as usize)?;
-        let epoch = entry.epoch.load(Ordering::Relaxed);
-        let queue = LetterQueue::ALL.into_iter().find(|queue| *queue as u64 == epoch >> 32)?;
-        Some(Reference { queue, epoch: epoch as u32, offset: entry.offset.load(Ordering::Relaxed) })
-    }
-}
-
-impl Replays {
-    /// Marks a replay as interrupted by shutdown, so that the next run checks which dead letters reached the log.
-    pub(super) fn cut_short(&self) {
-        self.cut_short.store(true, Ordering::Relaxed);
-    }
-
-    pub(super) fn were_cut_short(&self) -> bool {
-        self.cut_short.load(Ordering::Relaxed)
-    }
-}
+/// Maximum number of dead letters sent to their groups per duty cycle, so that the log writer does not wait.
+const CYCLE_GROUP_LETTERS: usize = 1024;
 
 /// The resources used to inject replayed events into the engine.
 pub struct ReplaySource {
@@ -130,8 +82,6 @@ struct PreparedLetter {
     number: u32,
     connection: u32,
     frame: Vec<u8>,
-    /// The consumer group to return the dead letter to, if it belongs to one.
-    group: Option<ToGroup>,
 }
 
 /// A dead letter to remove. If `after` is set, it identifies a replacement dead letter that must be durable first.
@@ -150,8 +100,7 @@ pub(super) struct Replayer {
     filled: Option<(Slot, Vec<(ParsedFrame, u32)>)>,
     /// A dead letter that did not fit in the previous slot.
     carry: Option<PreparedLetter>,
-    /// Dead letters that their consumer groups did not accept.
-    refused: VecDeque<PreparedLetter>,
+    to_groups: ToGroups,
     removals: VecDeque<Removal>,
     status: ReplayStatus,
     drain: DrainStatus,
@@ -190,7 +139,7 @@ impl Replayer {
             running: None,
             filled: None,
             carry: None,
-            refused: VecDeque::new(),
+            to_groups: ToGroups::default(),
             removals: VecDeque::new(),
             status: ReplayStatus::default(),
             drain,
@@ -219,6 +168,7 @@ impl Replayer {
         let interval_ns = order.per_s.map_or(0, |per_s| 1_000_000_000 / per_s.max(1));
         self.running = Some(ActiveReplay { readers, filter: order.filter, interval_ns, next_ns: now });
         self.status = ReplayStatus { running: true, began_ns: unix_now(), ..ReplayStatus::default() };
+        self.to_groups = ToGroups::default();
         self.source.wanted.begin();
         Ok(())
     }
@@ -254,8 +204,8 @@ impl Replayer {
         self.status.running || !self.removals.is_empty()
     }
 
-    fn under_way(&self) -> usize {
-        REPLAYED_MAX - self.free.len()
+    fn has_none_in_flight(&self) -> bool {
+        self.free.len() == REPLAYED_MAX && self.to_groups.is_idle()
     }
 
     /// Runs one duty cycle and returns the amount of work done.
@@ -270,15 +220,15 @@ impl Replayer {
         work += self.remove(queues, time_ns);
         self.source.pool.reclaim();
         if self.source.state.get() == State::Draining {
-            let unsent: Vec<PreparedLetter> = self.carry.take().into_iter().chain(self.refused.drain(..)).collect();
-            self.status.is_interrupted |= self.running.take().is_some() || !unsent.is_empty();
-            unsent.into_iter().for_each(|next| self.end(next.number));
+            let refused_count = std::iter::from_fn(|| self.to_groups.take_refused()).count();
+            self.status.is_interrupted |= self.running.take().is_some() || self.carry.is_some() || refused_count > 0;
+            self.carry.take().into_iter().for_each(|next| self.end(next.number));
         }
         if self.filled.is_none() {
             work += self.fill(queues, consumers, now);
         }
         self.push(counters, now);
-        if self.status.running && self.running.is_none() && self.under_way() == 0 {
+        if self.status.running && self.running.is_none() && self.has_none_in_flight() {
             self.status.running = false;
             self.source.wanted.end();
             let ReplayStatus { replayed, processed, duplicate, dead_lettered, kept, returned, .. } = self.status;
@@ -350,21 +300,17 @@ impl Replayer {
 
     /// Copies the next dead letters into a slot.
     fn fill(&mut self, queues: &mut Queues<'_>, consumers: Option<&ConsumerLetterReceiver>, now: Nanos) -> usize {
-        let has_next = self.running.is_some() || self.carry.is_some() || !self.refused.is_empty();
+        let has_next = self.running.is_some() || self.carry.is_some() || self.to_groups.has_refused();
         if !self.source.state.get().takes_in() || !has_next {
             return 0;
         }
         let Some(mut slot) = self.source.pool.acquire() else { return 0 };
         let (mut frames, mut at) = (Vec::new(), 0);
         while frames.len() < BURST {
-            let next = self.carry.take().or_else(|| self.refused.pop_front()).or_else(|| self.next(queues, now));
-            let Some(next) = next else { break };
-            let Some(PreparedLetter { parsed, number, connection, frame, .. }) = self.give_to_group(next, consumers)
-            else {
-                continue;
-            };
+            let next = self.carry.take().or_else(|| self.next_refused()).or_else(|| self.next(queues, consumers, now));
+            let Some(PreparedLetter { parsed, number, connection, frame }) = next else { break };
             let Some(bytes) = self.source.pool.bytes_mut(&mut slot).get_mut(at..at + frame.len()) else {
-                self.carry = Some(PreparedLetter { parsed, number, connection, frame, group: None });
+                self.carry = Some(PreparedLetter { parsed, number, connection, frame });
                 break;
             };
             bytes.copy_from_slice(&frame);
@@ -381,11 +327,42 @@ impl Replayer {
         1
     }
 
-    /// Returns the next dead letter to replay, if the rate limit allows one.
-    fn next(&mut self, queues: &mut Queues<'_>, now: Nanos) -> Option<PreparedLetter> {
-        let running = self.running.as_mut().filter(|running| now >= running.next_ns)?;
-        let number = self.free.last().copied()?;
+    /// Assigns a replay number to a dead letter, if one is free.
+    fn prepare(&mut self, was: Reference, arrival_ns: u64, frame: Vec<u8>, of_group: bool) -> Option<PreparedLetter> {
+        // This cannot fail, because the frame has been parsed before.
+        self.source.parser.datagram(&frame, &mut self.parsed).ok()?;
+        let parsed = self.parsed.first().copied()?;
+        let number = self.free.pop()?;
+        self.underway[number as usize] = Some(InFlight { arrival_ns, stored_again: false, told: false, of_group });
+        self.replays.set(number, was);
+        let connection = match was.queue {
+            LetterQueue::Failed => REPLAY,
+            LetterQueue::Shed => REPLAY_UNCLAIMED,
+        };
+        Some(PreparedLetter { parsed, number, connection, frame })
+    }
+
+    /// Returns the next dead letter that its group has not accepted.
+    fn next_refused(&mut self) -> Option<PreparedLetter> {
+        self.free.last()?;
+        let letter = self.to_groups.take_refused()?;
+        self.prepare(letter.receipt.letter, letter.arrival_ns, letter.frame, true)
+    }
+
+    /// Returns the next dead letter to replay as an event, if the rate limit allows one. Sends those before it to their
+    /// groups.
+    fn next(
+        &mut self,
+        queues: &mut Queues<'_>,
+        consumers: Option<&ConsumerLetterReceiver>,
+        now: Nanos,
+    ) -> Option<PreparedLetter> {
+        let running = self.running.as_mut().filter(|_| !self.free.is_empty())?;
+        let mut sent_count = 0;
         while let Some((queue, reader, end)) = running.readers.front_mut() {
+            if now < running.next_ns || sent_count == CYCLE_GROUP_LETTERS || !self.to_groups.has_room() {
+                return None;
+            }
             let letter = match queues.of(*queue).read_next(reader) {
                 Ok(Some(letter)) if letter.offset < *end => letter,
                 ended => {
@@ -400,25 +377,25 @@ impl Replayer {
             }
             let is_whole = self.source.parser.datagram(letter.frame, &mut self.parsed).is_ok();
             let fits = is_whole && letter.frame.len() <= self.source.pool.slot_bytes();
-            let Some(parsed) = self.parsed.first().copied().filter(|_| fits && !is_without_payload(&letter)) else {
+            if !fits || self.parsed.is_empty() || is_without_payload(&letter) {
                 self.status.without_payload += u64::from(is_without_payload(&letter));
                 self.status.kept += 1;
                 continue;
-            };
-            self.free.pop();
-            let arrival_ns = letter.arrival_ns.unwrap_or(letter.time_ns);
-            let group =
-                letter.consumer.map(|group| ToGroup { name: group.to_owned(), class: letter.class, arrival_ns });
-            let of_group = group.is_some();
-            self.underway[number as usize] = Some(InFlight { arrival_ns, stored_again: false, told: false, of_group });
-            self.replays.set(number, Reference { queue: *queue, epoch: letter.epoch, offset: letter.offset });
+            }
             // Unused rate accumulates only briefly, which limits bursts.
             running.next_ns = running.next_ns.max(now.saturating_sub(BEHIND_MAX_NS)) + running.interval_ns;
-            let connection = match queue {
-                LetterQueue::Failed => REPLAY,
-                LetterQueue::Shed => REPLAY_UNCLAIMED,
+            let was = Reference { queue: *queue, epoch: letter.epoch, offset: letter.offset };
+            let Some(group) = letter.consumer else {
+                let arrival_ns = letter.arrival_ns.unwrap_or(letter.time_ns);
+                let frame = letter.frame.to_vec();
+                return self.prepare(was, arrival_ns, frame, false);
             };
-            return Some(PreparedLetter { parsed, number, connection, frame: letter.frame.to_vec(), group });
+            sent_count += 1;
+            if let Err(error) = self.to_groups.send((was, &letter), group, queues.of(was.queue), consumers) {
+                self.status.is_interrupted = true;
+                log_failure(was.queue, Some(error));
+                break;
+            }
         }
         self.running = None;
         None
@@ -447,8 +424,12 @@ impl Replayer {
 
     /// Returns the time at which the replayer next has work, if known.
     pub fn due_ns(&self, now: Nanos) -> Option<Nanos> {
-        let waits = self.filled.is_some() || !self.removals.is_empty() || !self.refused.is_empty();
-        let next = self.running.as_ref().filter(|_| !self.free.is_empty()).map(|running| running.next_ns);
+        let waits = self.filled.is_some() || !self.removals.is_empty() || self.to_groups.has_refused();
+        let next = self
+            .running
+            .as_ref()
+            .filter(|_| !self.free.is_empty() && self.to_groups.has_room())
+            .map(|running| running.next_ns);
         next.map(|next| next.max(now)).into_iter().chain(waits.then_some(now + RETRY_NS)).min()
     }
 
@@ -468,7 +449,7 @@ impl Replayer {
         if let Some((slot, _)) = self.filled.take() {
             self.source.pool.give_back(slot);
         }
-        self.removals.is_empty() && self.under_way() == 0
+        self.removals.is_empty() && self.has_none_in_flight()
     }
 }
 

@@ -13,9 +13,12 @@ pub const UNSUBSCRIBE: &[u8] = control::UNSUBSCRIBE.as_bytes();
 pub const COUNT: &[u8] = control::COUNT.as_bytes();
 pub const DONE: &[u8] = control::DONE.as_bytes();
 pub const REJECT: &[u8] = control::REJECT.as_bytes();
+pub const RETRY: &[u8] = control::RETRY.as_bytes();
 pub const WORKING: &[u8] = control::WORKING.as_bytes();
 pub const SEARCH: &[u8] = control::SEARCH.as_bytes();
 pub const SEARCH_BYTES_MAX: usize = eventstream_client::Search::BYTES_MAX;
+/// Maximum delay of a retry: one day.
+const DELAY_MS_MAX: u32 = 86_400_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientRequest {
@@ -32,6 +35,12 @@ pub enum ClientRequest {
         sub: u32,
         offset: u64,
         reason: String,
+    },
+    /// Fails a record, and redelivers it after a delay.
+    Retry {
+        sub: u32,
+        offset: u64,
+        delay_ms: u32,
     },
     /// Restarts the ack timeout of a record.
     Working {
@@ -64,6 +73,7 @@ impl ClientRequest {
             | Self::Count(sub)
             | Self::Done { sub, .. }
             | Self::Reject { sub, .. }
+            | Self::Retry { sub, .. }
             | Self::Bridge { sub, .. }
             | Self::Working { sub, .. } => *sub,
             Self::Search(_) => control::SEARCH_SUB,
@@ -108,6 +118,7 @@ pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refuse
             offset,
             reason: rejection_text(&reason),
         }),
+        RETRY => retry(payload),
         WORKING => parse(topic, payload).map(|Working { sub, offset }| ClientRequest::Working { sub, offset }).or_else(
             |error| {
                 let request = |WorkingBridge { sub, bridge }| ClientRequest::Bridge { sub, report: bridge };
@@ -134,6 +145,14 @@ fn done(payload: &[u8]) -> Result<ClientRequest, Refused> {
     Ok(ClientRequest::Done { sub, offsets: offsets.iter().map(|offset| u64::from_be_bytes(*offset)).collect() })
 }
 
+fn retry(payload: &[u8]) -> Result<ClientRequest, Refused> {
+    let Retry { sub, offset, delay_ms } = parse(RETRY, payload)?;
+    if delay_ms > DELAY_MS_MAX {
+        return Err(bad(Some(sub), format!("$esc/retry: delay_ms is {delay_ms}, but may be at most {DELAY_MS_MAX}")));
+    }
+    Ok(ClientRequest::Retry { sub, offset, delay_ms })
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Sub {
@@ -147,6 +166,15 @@ struct Reject {
     offset: u64,
     #[serde(default)]
     reason: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Retry {
+    sub: u32,
+    offset: u64,
+    #[serde(default)]
+    delay_ms: u32,
 }
 
 #[derive(Deserialize)]

@@ -158,18 +158,25 @@ pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined, brid
         bridge_reports: bool,
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
         selections: &'a [super::durable::EarlierSelection],
+        #[serde(skip_serializing_if = "super::durable::is_zero")]
+        moved_ns: u64,
     }
-    let super::durable::Joined { stream, left_out, log, selections } = joined;
+    let super::durable::Joined { stream, left_out, log, selections, moved_ns } = joined;
     control(
         out,
         control::OK.as_bytes(),
-        &Joined { sub, stream, left_out, log: log.as_deref(), bridge_reports, selections },
+        &Joined { sub, stream, left_out, log: log.as_deref(), bridge_reports, selections, moved_ns: *moved_ns },
     );
 }
 
 /// Appends the first offset and the log id of each range of a subscription's stream.
 pub fn runs(out: &mut Vec<u8>, sub: u32, runs: &[(u64, String)]) {
     control(out, control::RUNS.as_bytes(), &serde_json::json!({"sub": sub, "runs": runs}));
+}
+
+/// Appends the notice that an operator has moved a durable name.
+pub fn moved(out: &mut Vec<u8>, sub: u32, moved_ns: u64) {
+    control(out, control::MOVED.as_bytes(), &serde_json::json!({"sub": sub, "moved_ns": moved_ns}));
 }
 
 /// Appends the final notice for a connection whose durable subscription another client has taken over.

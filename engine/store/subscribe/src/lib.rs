@@ -39,7 +39,7 @@ mod routing;
 mod write_lock;
 
 pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
-pub use durable::{DurableSpec, LeaderCall, Listed, NameKind, Positions, Saving, SharedPositions, Store};
+pub use durable::{Destination, DurableSpec, LeaderCall, Listed, NameKind, Positions, Saving, SharedPositions, Store};
 pub use frames::Refusal;
 pub use interest::Interest;
 pub use link::NotSent;

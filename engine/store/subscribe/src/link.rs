@@ -15,7 +15,7 @@ use eventstream_core::runtime::waker::Waker;
 use eventstream_protocol::control::SEARCH_SUB;
 
 use super::client_request::{ClientRequest, Notices};
-use super::durable::{BridgeEdit, Listed, NameKind, Offsets};
+use super::durable::{BridgeEdit, Destination, Listed, NameKind, Offsets};
 use super::frames::Refusal;
 use super::request::Refused;
 use super::write_lock::WriteLock;
@@ -61,9 +61,10 @@ pub enum NameCommand {
     UndoEdits,
     EndOverlaps,
     Delete { kind: Option<NameKind>, name: String, answer: Sender<Result<NameKind, String>> },
+    Move { kind: Option<NameKind>, name: String, to: Destination, answer: Sender<Result<NameKind, String>> },
 }
 
-/// A handle for listing and deleting durable subscriptions and consumer groups.
+/// A handle for listing, moving and deleting durable subscriptions and consumer groups.
 #[derive(Clone, Debug)]
 pub struct NameControl(SubscriptionLink);
 
@@ -111,6 +112,10 @@ impl NameControl {
 
     pub fn delete(&self, kind: Option<NameKind>, name: String) -> Result<NameKind, String> {
         self.ask(|answer| NameCommand::Delete { kind, name, answer })?
+    }
+
+    pub fn move_to(&self, kind: Option<NameKind>, name: String, to: Destination) -> Result<NameKind, String> {
+        self.ask(|answer| NameCommand::Move { kind, name, to, answer })?
     }
 }
 

@@ -197,6 +197,8 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         lag: Some(300),
         members: 2,
         in_flight: 50,
+        delayed: 0,
+        responded_at: 0,
         late_members: 0,
         hold_ms: 0,
         unread_streams: Vec::new(),
@@ -217,6 +219,11 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         run.after(60.0, |_| {});
         (run.names[0].lag, run.names[0].in_flight) = (Some(300), 50);
         assert!(run.after(60.0, |_| {}).findings.is_empty(), "the time before a delivery does not count");
+    }
+    run.names[0].delayed = 1;
+    for responded_at in 1..=3 {
+        run.names[0].responded_at = responded_at;
+        assert!(run.after(6.0, |_| {}).findings.is_empty(), "the position waits for a retry");
     }
     run.names[0].hold_ms = 60_000;
     assert!(run.after(64.0, |_| {}).findings.is_empty(), "the consumer holds its events");

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use eventstream_storage::disk;
-use eventstream_storage::format::{Record, RecordView, Reference};
+use eventstream_storage::format::{Record, Reference};
 use eventstream_storage::log::{Item, Position, Start, Survey, Trust};
 use eventstream_text::state_file::{self, Access};
 use serde::{Deserialize, Serialize};
@@ -106,7 +106,7 @@ impl Stored {
                     && end.is_none_or(|end| record.offset < end)
             };
             if attempts.iter().any(is_of) {
-                let record = content_of(&record);
+                let record = record.to_record();
                 for has_time in [true, false] {
                     *self.counts.entry(self.sum(&record, has_time)).or_default() += 1;
                 }
@@ -138,14 +138,9 @@ impl Stored {
     }
 
     fn sum(&self, record: &Record<'_>, has_time: bool) -> u64 {
-        let Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame } = record;
+        let Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame, .. } = record;
         let reference = reference.map(|Reference { queue, epoch, offset }| (queue, epoch, offset));
         let time = has_time.then_some(time_ns);
         self.hasher.hash_one((time, class, kind, reason, arrival_ns, reference, consumer, rejection, frame))
     }
-}
-
-fn content_of<'a>(record: &RecordView<'a>) -> Record<'a> {
-    let RecordView { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame, .. } = *record;
-    Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame }
 }

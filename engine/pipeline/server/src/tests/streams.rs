@@ -151,7 +151,7 @@ fn requests_are_answered_between_events() {
     let hello = serde_json::json!({
         "version": 1, "max_frame": MAX_FRAME, "dedup_window_ms": 60_000, "run_id": "run-7",
         "features": ["ack", "subscribe", "announce", "reject", "working", "take_over", "resume", "heartbeat", "where",
-            "search", "runs", "hold_ms", "bridge"],
+            "search", "runs", "hold_ms", "bridge", "retry"],
     });
     assert!(answers[..2].iter().all(|(topic, payload)| topic == "$esc/ok" && *payload == hello), "{answers:?}");
     assert_eq!((answers[2].0.as_str(), answers[2].1["code"].as_str()), ("$esc/error", Some("unsupported")));

@@ -13,6 +13,7 @@
 //!     79  the stream's name                           u8  flags      which optional fields are present
 //!     u32 checksum       CRC32C of the above          [u64 arrival]
 //!                                                     [16 reference: u64 offset, u32 epoch, u8 queue, 3 zeros]
+//!                                                     [u64 origin: the log offset of a consumer group's dead letter]
 //!                                                     [u8 length and consumer group name, zero-padded to align]
 //!                                                     [u8 length and rejection message, zero-padded to align]
 //!                                                     frame as received, including its length prefix
@@ -49,13 +50,11 @@ pub(crate) use reason::{PAYLOAD_OMITTED, is_without_payload};
 pub use reason::{parse_reason, reason_of_letter, rejection_text};
 pub use record::{
     Kind, LetterQueue, PREFIX_BYTES, RECORD_BYTES_MAX, REJECTION_BYTES_MAX, Record, RecordView, Reference, encode,
-    event_bytes,
+    event_bytes, topic_of,
 };
 pub(crate) use record::{RECORD_ALIGN, RECORD_BYTES_MIN, encoded_bytes};
 
 pub(super) use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockHeader, TRAILER_MAGIC};
 pub(super) use body::{BLOCK_RECORDS_FULL, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records, is_text};
 pub(super) use header::Form;
-pub(super) use record::{
-    HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, topic_of, unplaced_time,
-};
+pub(super) use record::{HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, unplaced_time};

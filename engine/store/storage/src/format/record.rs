@@ -16,6 +16,7 @@ const TIME_AT: usize = PREFIX_BYTES + 8;
 pub(super) const CLASS_AT: usize = PREFIX_BYTES + 20;
 const ARRIVAL_BYTES: usize = 8;
 const REFERENCE_BYTES: usize = 16;
+const ORIGIN_BYTES: usize = 8;
 /// Maximum length of a consumer group name, in bytes.
 pub(crate) const CONSUMER_BYTES_MAX: usize = 64;
 /// Maximum length of a rejection message, in bytes.
@@ -23,7 +24,8 @@ pub const REJECTION_BYTES_MAX: usize = 199;
 const _: () = assert!(8 + 8 + 4 + 1 + 1 + 1 + 1 == HEAD_BYTES);
 const _: () = assert!(8 + 4 + 1 + 3 == REFERENCE_BYTES);
 // These parts need no padding, so a record without a frame is already aligned.
-const _: () = assert!((PREFIX_BYTES | HEAD_BYTES | ARRIVAL_BYTES | REFERENCE_BYTES).is_multiple_of(RECORD_ALIGN));
+const _: () =
+    assert!((PREFIX_BYTES | HEAD_BYTES | ARRIVAL_BYTES | REFERENCE_BYTES | ORIGIN_BYTES).is_multiple_of(RECORD_ALIGN));
 
 /// Minimum record size: a record without a frame or optional fields.
 pub(crate) const RECORD_BYTES_MIN: usize = PREFIX_BYTES + HEAD_BYTES;
@@ -31,6 +33,7 @@ pub(crate) const RECORD_BYTES_MIN: usize = PREFIX_BYTES + HEAD_BYTES;
 pub const RECORD_BYTES_MAX: usize = (RECORD_BYTES_MIN
     + ARRIVAL_BYTES
     + REFERENCE_BYTES
+    + ORIGIN_BYTES
     + text_bytes(CONSUMER_BYTES_MAX)
     + text_bytes(REJECTION_BYTES_MAX)
     + LENGTH_BYTES
@@ -41,7 +44,8 @@ const FLAG_ARRIVAL: u8 = 1;
 const FLAG_REFERENCE: u8 = 2;
 const FLAG_CONSUMER: u8 = 4;
 const FLAG_REJECTION: u8 = 8;
-const FLAGS_KNOWN: u8 = FLAG_ARRIVAL | FLAG_REFERENCE | FLAG_CONSUMER | FLAG_REJECTION;
+const FLAG_ORIGIN: u8 = 16;
+const FLAGS_KNOWN: u8 = FLAG_ARRIVAL | FLAG_REFERENCE | FLAG_CONSUMER | FLAG_REJECTION | FLAG_ORIGIN;
 
 /// Returns the encoded size of a string: a length byte, the text, and padding to the record alignment.
 const fn text_bytes(length: usize) -> usize {
@@ -126,6 +130,8 @@ pub struct Record<'a> {
     pub arrival_ns: Option<u64>,
     /// For a replayed event, the dead letter that it came from. For a removal record, the dead letter to remove.
     pub reference: Option<Reference>,
+    /// For a consumer group's dead letter, the offset of its event in the log.
+    pub origin: Option<u64>,
     /// The consumer group that failed to process this dead letter.
     pub consumer: Option<&'a str>,
     /// The message with which this dead letter was rejected.
@@ -137,7 +143,18 @@ pub struct Record<'a> {
 impl<'a> Record<'a> {
     pub const fn event(time_ns: u64, class: Class, frame: &'a [u8]) -> Self {
         let (kind, reason, arrival_ns, reference) = (Kind::Event, 0, None, None);
-        Self { time_ns, class, kind, reason, arrival_ns, reference, consumer: None, rejection: None, frame }
+        Self {
+            time_ns,
+            class,
+            kind,
+            reason,
+            arrival_ns,
+            reference,
+            origin: None,
+            consumer: None,
+            rejection: None,
+            frame,
+        }
     }
 }
 
@@ -145,9 +162,11 @@ impl<'a> Record<'a> {
 pub(crate) const fn encoded_bytes(record: &Record<'_>) -> usize {
     let arrival = if record.arrival_ns.is_some() { ARRIVAL_BYTES } else { 0 };
     let reference = if record.reference.is_some() { REFERENCE_BYTES } else { 0 };
+    let origin = if record.origin.is_some() { ORIGIN_BYTES } else { 0 };
     let consumer = if let Some(name) = record.consumer { text_bytes(name.len()) } else { 0 };
     let rejection = if let Some(text) = record.rejection { text_bytes(text.len()) } else { 0 };
-    (RECORD_BYTES_MIN + arrival + reference + consumer + rejection + record.frame.len()).next_multiple_of(RECORD_ALIGN)
+    (RECORD_BYTES_MIN + arrival + reference + origin + consumer + rejection + record.frame.len())
+        .next_multiple_of(RECORD_ALIGN)
 }
 
 /// Returns the encoded size of an event record without a reference. `length` is the frame size excluding its length
@@ -173,7 +192,8 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
     let reference_flag = record.reference.map_or(0, |_| FLAG_REFERENCE);
     let consumer_flag = record.consumer.map_or(0, |_| FLAG_CONSUMER);
     let rejection_flag = record.rejection.map_or(0, |_| FLAG_REJECTION);
-    let flags = arrival_flag | reference_flag | consumer_flag | rejection_flag;
+    let origin_flag = record.origin.map_or(0, |_| FLAG_ORIGIN);
+    let flags = arrival_flag | reference_flag | origin_flag | consumer_flag | rejection_flag;
     out.extend_from_slice(&unplaced_head(bytes, [record.class as u8, record.kind as u8, record.reason, flags]));
     if let Some(arrival) = record.arrival_ns {
         out.extend_from_slice(&arrival.to_be_bytes());
@@ -182,6 +202,9 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
         out.extend_from_slice(&offset.to_be_bytes());
         out.extend_from_slice(&epoch.to_be_bytes());
         out.extend_from_slice(&[queue as u8, 0, 0, 0]);
+    }
+    if let Some(origin) = record.origin {
+        out.extend_from_slice(&origin.to_be_bytes());
     }
     for text in record.consumer.iter().chain(&record.rejection) {
         // Both lengths fit in one byte.
@@ -289,6 +312,8 @@ pub struct RecordView<'a> {
     pub reason: u8,
     pub arrival_ns: Option<u64>,
     pub reference: Option<Reference>,
+    /// For a consumer group's dead letter, the offset of its event in the log.
+    pub origin: Option<u64>,
     /// The consumer group that failed to process this dead letter.
     pub consumer: Option<&'a str>,
     /// The message with which this dead letter was rejected.
@@ -332,6 +357,11 @@ impl<'a> RecordView<'a> {
             let (bytes, after) = rest.split_first_chunk()?;
             (reference, rest) = (Some(decode_reference(bytes)?), after);
         }
+        let mut origin = None;
+        if flags & FLAG_ORIGIN != 0 {
+            let (offset, after) = rest.split_first_chunk()?;
+            (origin, rest) = (Some(u64::from_be_bytes(*offset)), after);
+        }
         let mut consumer = None;
         if flags & FLAG_CONSUMER != 0 {
             let (name, after) = decode_text(rest, CONSUMER_BYTES_MAX)?;
@@ -351,15 +381,16 @@ impl<'a> RecordView<'a> {
             reason: *reason,
             arrival_ns,
             reference,
+            origin,
             consumer,
             rejection,
             frame: unpadded(rest)?,
         })
     }
 
-    pub(crate) const fn to_record(self) -> Record<'a> {
-        let Self { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame, .. } = self;
-        Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame }
+    pub const fn to_record(self) -> Record<'a> {
+        let Self { time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, frame, .. } = self;
+        Record { time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, frame }
     }
 
     /// Returns the record's event. All its parts are empty if the record has no frame.
@@ -371,7 +402,7 @@ impl<'a> RecordView<'a> {
 }
 
 /// Returns the topic of a received frame, given with its length prefix.
-pub(crate) fn topic_of(frame: &[u8]) -> &[u8] {
+pub fn topic_of(frame: &[u8]) -> &[u8] {
     let body = frame.get(LENGTH_BYTES..).unwrap_or_default();
     let shape = body.first_chunk().map_or_else(Shape::default, |header| Shape::from_header(*header));
     FrameView::new(body, shape).topic_bytes()
@@ -409,84 +440,4 @@ fn unpadded(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use eventstream_core::frame::{FrameHeader, Priority};
-    use proptest::prelude::*;
-
-    fn frame(topic: &str, payload: &[u8]) -> Vec<u8> {
-        let mut frame = Vec::new();
-        let header = FrameHeader { id: Some([7; 16]), ..FrameHeader::new(Priority::Low) };
-        eventstream_core::frame::encode(&mut frame, &header, topic.as_bytes(), payload);
-        frame
-    }
-
-    proptest! {
-        #[test]
-        fn record_round_trips(
-            (payload, offset, epoch, salt) in (prop::collection::vec(any::<u8>(), 0..70), any::<u64>(), any::<u32>(), any::<u32>()),
-            (time_ns, kind, reason, class) in (any::<u64>(), 0..4usize, any::<u8>(), 0..3usize),
-            arrival_ns in any::<Option<u64>>(),
-            reference in any::<Option<(u32, u64)>>(),
-            (consumer, rejection) in (prop::option::of("[a-z.]{1,64}"), prop::option::of("[a-zä ]{1,90}")),
-            bare in any::<bool>(),
-        ) {
-            let frame = if bare { Vec::new() } else { frame("a/b", &payload) };
-            let reference = reference.map(|(epoch, offset)| Reference { queue: LetterQueue::Shed, epoch, offset });
-            let (class, kind) = (Class::ALL[class], Kind::ALL[kind]);
-            let (consumer, rejection) = (consumer.as_deref(), rejection.as_deref());
-            let record = Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame: &frame };
-            let mut bytes = vec![9; 3];
-            encode(&mut bytes, &record, offset, epoch, salt);
-            let bytes = &bytes[3..];
-            prop_assert_eq!(bytes.len(), encoded_bytes(&record));
-            let view = RecordView {
-                offset, epoch, time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame: &frame,
-            };
-            prop_assert_eq!(RecordView::decode(bytes, salt), Some(view));
-            prop_assert_eq!(RecordView::decode(bytes, salt.wrapping_add(1)), None);
-            prop_assert_eq!(view.event().topic(), if bare { "" } else { "a/b" });
-            prop_assert_eq!(view.event().payload(), if bare { &[] } else { payload.as_slice() });
-        }
-
-        #[test]
-        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), salt in any::<u32>()) {
-            let mut bytes = bytes;
-            let _ = RecordView::decode(&bytes, salt);
-            // Fix the length and checksum, so that the remaining fields are parsed too.
-            bytes.resize(bytes.len().next_multiple_of(RECORD_ALIGN).max(RECORD_BYTES_MIN), 0);
-            let length = (bytes.len() - PREFIX_BYTES) as u32;
-            bytes[..4].copy_from_slice(&length.to_be_bytes());
-            let sum = checksum(crc32c::crc32c(&bytes[RECORD_BYTES_MIN..]), bytes[8..].first_chunk().unwrap(), salt);
-            bytes[4..8].copy_from_slice(&sum.to_be_bytes());
-            let _ = RecordView::decode(&bytes, salt);
-        }
-    }
-
-    #[test]
-    fn two_step_encoding_matches_direct_encoding() {
-        for payload in [&b""[..], b"p", b"1234567", &[3; 500]] {
-            let frame = frame("a/b", payload);
-            let (mut at_once, mut later) = (vec![7; 8], vec![7; 8]);
-            encode(&mut at_once, &Record::event(11, Class::Batch, &frame), 12, 13, 14);
-            encode_unplaced(&mut later, Class::Batch, &frame[LENGTH_BYTES..], Nanos::MAX);
-            assert_eq!(later.len(), 8 + event_bytes(frame.len() - LENGTH_BYTES));
-            checksum_body(&mut later[8..]);
-            place(&mut later[8..], &Place { offset: 12, epoch: 13, time_ns: 11, salt: 14 });
-            assert_eq!(at_once, later);
-        }
-    }
-
-    #[test]
-    fn record_checksum_detects_bit_flips() {
-        let frame = frame("t", b"payload");
-        let mut bytes = Vec::new();
-        encode(&mut bytes, &Record::event(1, Class::Batch, &frame), 2, 3, 4);
-        for bit in 0..bytes.len() * 8 {
-            bytes[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(RecordView::decode(&bytes, 4), None, "bit {bit}");
-            bytes[bit / 8] ^= 1 << (bit % 8);
-        }
-        assert!(RecordView::decode(&bytes, 4).is_some());
-    }
-}
+mod tests;

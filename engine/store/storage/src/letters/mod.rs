@@ -53,6 +53,13 @@ pub struct Letter<'a> {
     pub frame: &'a [u8],
 }
 
+/// The consumer group that failed to process an event, and the event's offset in the log.
+#[derive(Clone, Copy, Debug)]
+pub struct FailedIn<'a> {
+    pub group: &'a str,
+    pub offset: u64,
+}
+
 /// Counts of dead letters by outcome, since the queue was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct LetterCounts {
@@ -176,7 +183,7 @@ impl Letters {
     pub fn append_rejected(
         &mut self,
         letter: &Letter<'_>,
-        (consumer, rejection): (Option<&str>, Option<&str>),
+        (failed_in, rejection): (Option<FailedIn<'_>>, Option<&str>),
         time_ns: u64,
         was: Option<Reference>,
     ) -> Result<Position, Refused> {
@@ -187,7 +194,8 @@ impl Letters {
             reason: letter.reason.code(),
             arrival_ns: Some(letter.arrival_ns),
             reference: was,
-            consumer,
+            origin: failed_in.map(|it| it.offset),
+            consumer: failed_in.map(|it| it.group),
             rejection,
             frame: letter.frame,
         };
@@ -216,6 +224,7 @@ impl Letters {
             reason: 0,
             arrival_ns: None,
             reference: Some(Reference { queue: self.queue, epoch, offset }),
+            origin: None,
             consumer: None,
             rejection: None,
             frame: &[],

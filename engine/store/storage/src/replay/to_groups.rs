@@ -6,67 +6,117 @@
 //! letter from a replicated topic also stays in the queue, because replaying it as an event would deliver it to every
 //! group again.
 
-use eventstream_core::acks::REPLAY;
-use eventstream_core::frame::Class;
+use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
 
-use super::super::consumer_letters::{Answer, ConsumerLetterReceiver, Returned, ReturnedLetter};
-use super::{PreparedLetter, Removal, Replayer};
+use super::super::consumer_letters::{ConsumerLetterReceiver, Origin, Receipt, Returned, ReturnedLetter};
+use super::super::error::StorageError;
+use super::super::format::{Kind, RecordView, Reference};
+use super::super::letters::Letters;
+use super::super::log::Item;
+use super::{Removal, Replayer};
 
-/// A dead letter's consumer group, and the fields that locate its record in the event log.
-pub(super) struct ToGroup {
-    pub name: String,
-    pub class: Class,
-    pub arrival_ns: u64,
+/// Maximum memory of the dead letters that wait for their groups. Each save of the positions confirms this many, and
+/// its cost grows with the records that the groups have not processed yet.
+const WAITING_BYTES_MAX: usize = 16 << 20;
+
+/// The dead letters that are on their way to their groups.
+#[derive(Default)]
+pub(super) struct ToGroups {
+    /// The memory of those that the groups have neither accepted nor refused, and of `refused`.
+    waiting_bytes: usize,
+    refused: VecDeque<ReturnedLetter>,
+    /// For each dead letter without an origin, the number of equal ones after it, unless that is 0.
+    later_equal_counts: Option<HashMap<u64, usize>>,
+}
+
+impl ToGroups {
+    pub const fn has_room(&self) -> bool {
+        self.waiting_bytes < WAITING_BYTES_MAX
+    }
+
+    pub const fn is_idle(&self) -> bool {
+        self.waiting_bytes == 0
+    }
+
+    pub fn has_refused(&self) -> bool {
+        !self.refused.is_empty()
+    }
+
+    /// Returns a dead letter that must be replayed as an event.
+    pub fn take_refused(&mut self) -> Option<ReturnedLetter> {
+        self.refused.pop_front().inspect(|letter| self.waiting_bytes -= letter.receipt.bytes)
+    }
+
+    /// Sends the dead letter `was`, which `queue` holds, back to its `group`.
+    pub fn send(
+        &mut self,
+        (was, letter): (Reference, &RecordView<'_>),
+        group: &str,
+        queue: &Letters,
+        consumers: Option<&ConsumerLetterReceiver>,
+    ) -> Result<(), StorageError> {
+        if letter.origin.is_none() && self.later_equal_counts.is_none() {
+            self.later_equal_counts = Some(count_later_equals(queue)?);
+        }
+        let later_equal_count = || self.later_equal_counts.as_ref()?.get(&letter.offset).copied();
+        let unknown = || Origin::Unknown { later_equal_count: later_equal_count().unwrap_or(0) };
+        let returned = ReturnedLetter {
+            receipt: Receipt { letter: was, bytes: size_of::<ReturnedLetter>() + letter.frame.len() },
+            origin: letter.origin.map_or_else(unknown, Origin::Offset),
+            class: letter.class,
+            group: group.to_owned(),
+            arrival_ns: letter.arrival_ns.unwrap_or(letter.time_ns),
+            frame: letter.frame.to_vec(),
+        };
+        self.waiting_bytes += returned.receipt.bytes;
+        self.refused.extend(match consumers {
+            Some(consumers) => consumers.give_back(returned).err(),
+            None => Some(returned),
+        });
+        Ok(())
+    }
+}
+
+/// Counts removed dead letters too. Segments are deleted from the front, so the counts never change.
+fn count_later_equals(queue: &Letters) -> Result<HashMap<u64, usize>, StorageError> {
+    let hasher = RandomState::new();
+    let mut letters = Vec::new();
+    let mut reader = queue.reader()?;
+    while let Some(item) = reader.read()? {
+        match item {
+            Item::Record(record) if record.origin.is_some() => break,
+            Item::Record(record) if record.kind == Kind::DeadLetter && record.consumer.is_some() => {
+                letters.push((hasher.hash_one((record.consumer, record.arrival_ns, record.frame)), record.offset));
+            }
+            _ => {}
+        }
+    }
+    letters.sort_unstable();
+    let equals = letters.chunk_by(|one, other| one.0 == other.0);
+    Ok(equals.flat_map(|equals| equals.iter().rev().map(|(_, offset)| *offset).zip(0..).skip(1)).collect())
 }
 
 impl Replayer {
-    /// Sends a dead letter back to its consumer group, if it has one. Otherwise returns it to be replayed as an event.
-    pub(super) fn give_to_group(
-        &mut self,
-        mut next: PreparedLetter,
-        consumers: Option<&ConsumerLetterReceiver>,
-    ) -> Option<PreparedLetter> {
-        let (Some(ToGroup { name, class, arrival_ns }), Some(consumers)) = (next.group.take(), consumers) else {
-            return Some(next);
-        };
-        let letter = ReturnedLetter { number: next.number, class, group: name, arrival_ns, frame: next.frame };
-        match consumers.give_back(letter) {
-            Ok(()) => None,
-            Err(letter) => self.event_of(letter),
-        }
-    }
-
     /// Processes the consumer groups' responses. Returns the number of responses processed.
     pub(super) fn process_group_responses(&mut self, consumers: Option<&ConsumerLetterReceiver>) -> usize {
         let mut count = 0;
         while let Some(answer) = consumers.and_then(ConsumerLetterReceiver::take_answer) {
             count += 1;
             match answer {
-                Answer::Returned(Returned::Taken(number)) => {
-                    let Some((was, _)) = self.was(number) else { continue };
-                    self.removals.push_back(Removal { was, after: None });
+                Returned::Taken(receipt) => {
+                    self.removals.push_back(Removal { was: receipt.letter, after: None });
                     self.status.replayed += 1;
                     self.status.returned += 1;
-                    self.end(number);
+                    self.to_groups.waiting_bytes -= receipt.bytes;
                 }
-                Answer::Kept(number) => {
+                Returned::Kept(receipt) => {
                     self.status.kept += 1;
-                    self.end(number);
+                    self.to_groups.waiting_bytes -= receipt.bytes;
                 }
-                Answer::Returned(Returned::Refused(letter)) => {
-                    let next = self.event_of(letter);
-                    self.refused.extend(next);
-                }
+                Returned::Refused(letter) => self.to_groups.refused.push_back(letter),
             }
         }
         count
-    }
-
-    fn event_of(&mut self, letter: ReturnedLetter) -> Option<PreparedLetter> {
-        let ReturnedLetter { number, frame, .. } = letter;
-        // This cannot fail, because the frame has been parsed before.
-        let _ = self.source.parser.datagram(&frame, &mut self.parsed);
-        let parsed = self.parsed.first().copied()?;
-        Some(PreparedLetter { parsed, number, connection: REPLAY, frame, group: None })
     }
 }

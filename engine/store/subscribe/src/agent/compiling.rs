@@ -149,5 +149,11 @@ fn is_quick(text: &str) -> bool {
 }
 
 fn is_ack(request: &ClientRequest) -> bool {
-    matches!(request, ClientRequest::Done { .. } | ClientRequest::Reject { .. } | ClientRequest::Working { .. })
+    matches!(
+        request,
+        ClientRequest::Done { .. }
+            | ClientRequest::Reject { .. }
+            | ClientRequest::Retry { .. }
+            | ClientRequest::Working { .. }
+    )
 }

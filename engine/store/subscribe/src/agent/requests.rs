@@ -104,6 +104,10 @@ impl DeliveryAgent {
                 let is_durable = self.durable.reject((connection, sub), offset, reason, self.now);
                 self.consumer_result(connection, sub, is_durable)
             }
+            Ok(ClientRequest::Retry { sub, offset, delay_ms }) => {
+                let is_durable = self.durable.retry((connection, sub), offset, delay_ms, self.now);
+                self.consumer_result(connection, sub, is_durable)
+            }
             Ok(ClientRequest::Working { sub, offset }) => {
                 let is_durable = self.durable.working((connection, sub), offset, self.now);
                 self.consumer_result(connection, sub, is_durable)
@@ -361,7 +365,7 @@ impl DeliveryAgent {
         }
     }
 
-    /// Returns the result of a `done`, `reject` or `working` request. These requests are valid only for durable
+    /// Returns the result of a `done`, `reject`, `retry` or `working` request. These are valid only for durable
     /// subscriptions and consumer groups.
     fn consumer_result(&self, connection: ConnectionKey, sub: u32, is_durable: bool) -> Result<(), Refusal> {
         let is_known = || self.clients.get(&connection).is_some_and(|client| client.subs.contains_key(&sub));
@@ -390,6 +394,9 @@ impl DeliveryAgent {
             NameCommand::UndoEdits => self.durable.undo_edits(),
             NameCommand::EndOverlaps => self.durable.end_overlaps(&self.spec.streams.ends(false)),
             NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name, self.now)),
+            NameCommand::Move { kind, name, to, answer } => {
+                _ = answer.send(self.durable.seek(kind, &name, to, &self.spec.streams, self.now))
+            }
         }
     }
 

@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::clock::{Nanos, unix_now};
 use eventstream_storage::TopicFilter;
 use eventstream_storage::log::{Gap, Item, Position, Reader, Start, Truncated, View};
 
 use super::joining::Joining;
 use super::pending::PendingDeliveries;
+use super::seeking::Destination;
 use super::selecting::Selections;
 use super::store::{NameKind, Saved, encode_with};
 use super::{Listed, truncated, unreadable};
@@ -18,6 +19,8 @@ use crate::reader_budget::Lease;
 use crate::reading::Streams;
 use crate::request::{StartFrom, Subscribe};
 use crate::routing::{MovedTopics, StreamTag};
+
+pub(super) const MS_NS: Nanos = 1_000_000;
 
 /// A durable subscription or a consumer group.
 pub(super) struct Consumer {
@@ -65,6 +68,8 @@ pub(super) struct Consumer {
     pub selections: Selections,
     /// The boundary of an edit that the current members do not know.
     pub paused_at: Option<u64>,
+    /// The UNIX time at which an operator last [moved](super::seeking) the consumer, or 0.
+    pub moved_ns: u64,
 }
 
 impl Consumer {
@@ -76,6 +81,12 @@ impl Consumer {
     pub fn open_reader(&self, view: &Arc<View>) -> Result<Reader, Truncated> {
         let filter = (!self.is_before_boundary()).then(|| self.filter.clone());
         view.reader(Start::At(view.position(self.pending.next())), filter)
+    }
+
+    /// Returns the time of the consumer's next timeout or retry.
+    pub fn next_alarm(&self, now: Nanos) -> Option<Nanos> {
+        let retry = self.pending.next_retry_ms().map(|until_ms| now + (until_ms * MS_NS).saturating_sub(unix_now()));
+        retry.into_iter().chain(self.pending.next_due()).min()
     }
 
     pub fn tag(&self) -> StreamTag {
@@ -97,17 +108,24 @@ impl Consumer {
 /// Returns the offset at which a new consumer starts.
 pub(super) fn start(asked: &Subscribe, classes: [bool; 3], streams: &Streams, index: usize) -> Result<u64, Refusal> {
     let Some(view) = streams.view(index) else { return Ok(0) };
-    let at = |start| view.reader(start, None).map(|reader| reader.offset()).map_err(truncated);
     match &asked.from {
-        StartFrom::Live => Ok(view.end_offset()),
-        StartFrom::Earliest => at(Start::Earliest),
+        StartFrom::Live => offset_at(view, Destination::End),
+        StartFrom::Earliest => offset_at(view, Destination::Earliest),
+        StartFrom::Time(time_ns) => offset_at(view, Destination::TimeNs(*time_ns)),
         StartFrom::Latest => {
             let last = streams.last_that_matches(index, &asked.filter, classes).map_err(|error| unreadable(&error))?;
             Ok(last.map_or_else(|| view.end_offset(), |position| position.offset))
         }
-        StartFrom::At { position, .. } => at(Start::At(*position)),
-        StartFrom::Time(time_ns) => {
-            let mut reader = view.reader(Start::Time(*time_ns), None).map_err(truncated)?;
+        StartFrom::At { position, .. } => Ok(view.reader(Start::At(*position), None).map_err(truncated)?.offset()),
+    }
+}
+
+pub(super) fn offset_at(view: &Arc<View>, destination: Destination) -> Result<u64, Refusal> {
+    match destination {
+        Destination::Earliest => Ok(view.earliest().offset),
+        Destination::End => Ok(view.end_offset()),
+        Destination::TimeNs(time_ns) => {
+            let mut reader = view.reader(Start::Time(time_ns), None).map_err(truncated)?;
             let first = reader.read_before(view.end_offset()).map_err(|error| unreadable(&error))?;
             Ok(match first {
                 Some(Item::Record(record)) => record.offset,
@@ -146,6 +164,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         line: Vec::new(),
         moved: None,
         created_at: Some(next),
+        moved_ns: 0,
         selections: Selections::default(),
         paused_at: None,
         is_dirty: true,
@@ -165,11 +184,12 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         }
         epoch = view.last_epoch();
     }
-    let (pending, name) = (PendingDeliveries::new(by_topic, next, undone), name.into());
+    let mut pending = PendingDeliveries::new(by_topic, next, undone);
+    saved.delayed.into_iter().for_each(|(offset, until_ms)| pending.restore_delay(offset, until_ms));
     let (reader, again, line) = (None, None, Vec::new());
     Ok(Consumer {
         kind,
-        name,
+        name: name.into(),
         owner: None,
         filter,
         payload_filter,
@@ -191,6 +211,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         line,
         moved: None,
         created_at: None,
+        moved_ns: saved.moved_ns,
         selections: Selections::default(),
         paused_at: None,
         is_dirty: true,
@@ -221,6 +242,8 @@ fn saved_with(consumer: &Consumer, undone: Vec<(u64, u8)>) -> Saved {
         by_topic: consumer.by_topic,
         epoch: consumer.epoch,
         next: consumer.pending.next(),
+        moved_ns: consumer.moved_ns,
+        delayed: consumer.pending.delays().collect(),
         undone,
     }
 }
@@ -242,6 +265,8 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
         lag: view.map(|view| view.end_offset().saturating_sub(offset)),
         members: consumer.pending.members().len(),
         in_flight: consumer.pending.in_flight(),
+        delayed: consumer.pending.delays().len() as u64,
+        responded_at: consumer.pending.responded_at(),
         late_members: consumer.pending.late_members(),
         hold_ms: consumer.pending.members().iter().map(|member| member.hold_ms).max().unwrap_or(0),
         unread_streams: Vec::new(),

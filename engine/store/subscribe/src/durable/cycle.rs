@@ -53,12 +53,13 @@ impl DurableConsumers {
         self.take_returned(streams, context.now);
         self.return_to_leader(context.now);
         self.serve_other_nodes(streams, context.now);
+        self.send_move_notices(context);
         self.schedule.ring(&mut self.consumers, context.now);
         let requests = self.redeliver(streams, context, &mut tally);
         self.read(requests, streams, context, &mut tally);
         self.serve_followers(streams, context, &mut tally);
         self.send(streams, context, &mut tally);
-        self.schedule.settle(&mut self.consumers);
+        self.schedule.settle(&mut self.consumers, context.now);
         self.has_more |= tally.has_more;
         (tally.records, tally.failed)
     }
@@ -170,7 +171,7 @@ impl DurableConsumers {
     fn take_dead_lettered(&mut self, now: Nanos) {
         while let Some((id, offset)) = self.letters.as_mut().and_then(ConsumerLetters::take_ended) {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
-            consumer.is_dirty |= consumer.pending.end(offset);
+            consumer.is_dirty |= consumer.pending.end_dead_lettered(offset);
             self.schedule.wake(id, consumer);
             self.save_due.get_or_insert(now + SAVE_AFTER_NS);
         }

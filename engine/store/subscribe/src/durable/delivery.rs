@@ -133,11 +133,14 @@ impl Consumer {
         context: &mut DeliveryContext<'_>,
     ) -> Result<Stepped, StorageError> {
         let (mut from, mut records) = (0, 0);
-        while let Some(offset) = self.pending.next_ready(from).filter(|offset| *offset < end) {
+        let unread = |pending: &PendingDeliveries| pending.next_unread().filter(|offset| *offset < end);
+        while let Some(offset) = unread(&self.pending).or_else(|| self.pending.next_ready(from).filter(|it| *it < end))
+        {
             if records == CYCLE_REDELIVERIES {
                 return Ok(Stepped { records, has_more: true });
             }
-            (from, records) = (offset + 1, records + 1);
+            from = if unread(&self.pending).is_some() { 0 } else { offset + 1 };
+            records += 1;
             self.is_dirty = true;
             match fetch(&mut self.again, view, offset)? {
                 // A bridge's filters can change while its records wait.
@@ -227,9 +230,10 @@ impl Consumer {
                         class: record.class,
                         group: self.name.clone(),
                         arrival_ns: record.arrival_ns.unwrap_or(record.time_ns),
+                        offset,
                         frame: record.frame.to_vec(),
                         rejection: self.rejections.get(&offset).filter(|reason| !reason.is_empty()).cloned(),
-                        ticket: (id, offset),
+                        consumer: id,
                     };
                     if !letters.send(letter) {
                         return Ok(());

@@ -39,6 +39,8 @@ pub struct Joined {
     /// The ID of the cluster's log, if the stream is replicated.
     pub log: Option<String>,
     pub selections: Vec<EarlierSelection>,
+    /// The UNIX time at which an operator last moved the consumer, or 0.
+    pub moved_ns: u64,
 }
 
 /// Offsets from before a bridge's last edit, with their filter, if they have one, and their `where`, if it is known.
@@ -122,7 +124,7 @@ impl DurableConsumers {
         }
         let is_replicated = streams.find(stream).is_some_and(|index| streams.is_replicated(index));
         let log = self.cluster.as_ref().filter(|_| is_replicated).and_then(Cluster::identity);
-        Joined { stream: stream.to_owned(), left_out, log, selections: Vec::new() }
+        Joined { stream: stream.to_owned(), left_out, log, selections: Vec::new(), moved_ns: 0 }
     }
 
     /// Returns the ID of the requested consumer, if it exists.
@@ -217,6 +219,7 @@ impl DurableConsumers {
             joined.left_out.retain(|stream| *stream != self.consumers[&part].stream);
         }
         joined.left_out.retain(|stream| asked.stream.is_some() || joining.reads(stream));
+        joined.moved_ns = self.moved_ns(id);
         self.members.insert(key, id);
         self.holders.join(key, joining);
         Ok(joined)

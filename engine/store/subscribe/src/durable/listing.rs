@@ -1,5 +1,6 @@
 //! Describes the consumers to operators.
 
+use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::BridgeReport;
 use eventstream_storage::log::Position;
 
@@ -26,7 +27,13 @@ pub struct Listed {
     pub members: usize,
     /// Number of records that were delivered but not yet acknowledged.
     pub in_flight: u64,
-    /// Number of members that have timed out and acknowledged nothing since. They receive no new records while other
+    /// Number of records that wait for a retry. The position does not pass them.
+    #[serde(default)]
+    pub delayed: u64,
+    /// The time of the members' last response, by the engine's clock.
+    #[serde(skip)]
+    pub responded_at: Nanos,
+    /// Number of members that have stalled and made no progress since. They receive no new records while other
     /// members are healthy.
     #[serde(default)]
     pub late_members: usize,
@@ -65,6 +72,7 @@ impl Listed {
         self.lag = self.lag.map(|lag| lag + other.lag.unwrap_or(0));
         self.excluded = self.excluded.max(other.excluded);
         self.in_flight += other.in_flight;
+        self.delayed += other.delayed;
         self.late_members = self.late_members.max(other.late_members);
         self.offsets.append(&mut other.offsets);
         self.bridges.append(&mut other.bridges);

@@ -9,16 +9,19 @@
 //!   keys           provides the log ids by which members key their events
 //!   owners         records which user created each consumer, for quotas
 //!   pending        tracks unacknowledged records and assigns them to members; uses no clock or disk
+//!   responses      applies the members' acks, rejections and retries
 //!   schedule       tracks which consumers have work to do
 //!   cycle          serves those consumers once per duty cycle
 //!   delivery       reads the log and delivers records to members
 //!   selecting      applies a bridge's earlier filters to the records from before its edits
 //!   shared_reader  reads the log once for all consumers at the same offset
 //!   following      extends consumers to the streams that their topics have moved to
+//!   seeking        moves a consumer to another position, for an operator
 //!   returning      replays dead letters to their groups
 //!   to_leader      forwards such replays if another node serves the group
 //!   store          stores positions on disk
 //!   shared         stores positions in the cluster's log
+//!   packed         makes large positions small enough for that
 //! ```
 //!
 //! - **Thread**: the delivery agent's runner, which may block on the disk.
@@ -38,16 +41,19 @@ mod joining;
 mod keys;
 mod listing;
 mod owners;
+mod packed;
 mod pending;
+mod responses;
 mod returning;
 mod schedule;
+mod seeking;
 mod selecting;
 mod shared;
 mod shared_reader;
 mod store;
 mod to_leader;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use consumer::{Consumer, restored, saved};
@@ -55,7 +61,7 @@ pub(super) use delivery::DeliveryContext;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::BridgeReport;
 use eventstream_storage::log::{Position, Truncated};
-use eventstream_storage::{ConsumerLetters, StorageError, TopicFilter};
+use eventstream_storage::{ConsumerLetters, Receipt, StorageError, TopicFilter};
 use following::Following;
 pub use following::{BridgeEdit, BridgeSelection, Offsets, SavedLayouts};
 pub(super) use following::{NO_TOPICS, STANDBY};
@@ -64,17 +70,19 @@ pub(super) use joining::{EarlierSelection, IN_USE, Joined, Joining};
 use keys::EventKeys;
 pub use listing::Listed;
 pub use pending::Key;
+use returning::Locator;
 use schedule::Schedule;
+pub use seeking::Destination;
 use shared::Cluster;
 pub(crate) use shared::NOT_LEADER;
 pub use shared::{LeaderCall, Positions, Saving, SharedPositions};
 use shared_reader::SharedReaders;
+pub(crate) use store::is_zero;
 pub use store::{NameKind, Saved, Store};
 use to_leader::ToLeader;
 
 use super::frames::Refusal;
 use super::reading::Streams;
-use super::routing::StreamTag;
 
 const LOG_TARGET: &str = "eventstream::subscribe::durable";
 
@@ -116,9 +124,11 @@ pub(crate) struct DurableConsumers {
     /// Whether the positions file may still contain a consumer that was deleted or could not be created.
     is_stale: bool,
     have_owners_changed: bool,
-    /// The replay numbers of the dead letters whose records have been queued for redelivery. These replays are
-    /// confirmed after the next save.
-    returned: Vec<u32>,
+    /// The dead letters whose records have been queued for redelivery. Their replays are confirmed after the next save.
+    returned: Vec<Receipt>,
+    locator: Locator,
+    /// The consumers whose members are due a notice that an operator has moved them.
+    unannounced_moves: BTreeSet<u32>,
     to_leader: ToLeader,
     following: Following,
     /// Whether a failed save has been logged and saving has not succeeded since.
@@ -140,6 +150,10 @@ pub(super) fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
         "this position is no longer in the event log; the first valid position is epoch {epoch}, offset {offset}"
     );
     Refusal { code: "truncated", message, first_valid: Some(first_valid) }
+}
+
+fn no_such_name(name: &str) -> String {
+    format!("there is no durable subscription or group named {name}")
 }
 
 pub(super) fn unreadable(error: &StorageError) -> Refusal {
@@ -169,6 +183,8 @@ impl DurableConsumers {
             is_stale: false,
             have_owners_changed: false,
             returned: Vec::new(),
+            locator: Locator::default(),
+            unannounced_moves: BTreeSet::new(),
             to_leader: ToLeader::default(),
             following: Following::default(),
             is_failing: false,
@@ -268,14 +284,6 @@ impl DurableConsumers {
         self.has_more = true;
     }
 
-    /// Returns the part of a member's consumer that delivered `offset`, and the tag's share of the offset. Wakes the part.
-    fn part_of(&mut self, key: Key, offset: u64) -> Option<(&mut Consumer, u64)> {
-        let (id, untagged) = self.locate(*self.members.get(&key)?, offset);
-        let consumer = self.consumers.get_mut(&id)?;
-        self.schedule.wake(id, consumer);
-        Some((consumer, offset - untagged))
-    }
-
     /// Returns the filter of a member's consumer.
     pub fn filter_of(&self, key: Key) -> Option<&TopicFilter> {
         self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &consumer.filter)
@@ -284,50 +292,6 @@ impl DurableConsumers {
     /// Returns the name of a member's consumer.
     pub fn joined_name(&self, key: Key) -> Option<&str> {
         self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &*consumer.name)
-    }
-
-    /// Acknowledges the records at `offsets`. Returns `false` if the subscription is not a member of any consumer.
-    pub fn done(&mut self, key: Key, offsets: &[u64], now: Nanos) -> bool {
-        for alike in offsets.chunk_by(|one, other| StreamTag::split_offset(*one).0 == StreamTag::split_offset(*other).0)
-        {
-            let Some((consumer, base)) = self.part_of(key, alike[0]) else { return false };
-            for offset in alike {
-                consumer.is_dirty |= consumer.pending.done(key, offset.wrapping_sub(base));
-            }
-        }
-        self.answered(key, now);
-        self.members.contains_key(&key)
-    }
-
-    /// Rejects a record, so that it is dead-lettered with `reason`. Returns `false` if the subscription is not a member
-    /// of any consumer.
-    pub fn reject(&mut self, key: Key, offset: u64, reason: String, now: Nanos) -> bool {
-        let Some((consumer, base)) = self.part_of(key, offset) else { return false };
-        let offset = offset - base;
-        if consumer.pending.reject(key, offset) {
-            consumer.rejections.insert(offset, reason);
-            consumer.is_dirty = true;
-        }
-        self.answered(key, now);
-        true
-    }
-
-    /// Restarts a record's ack timeout. Returns `false` if the subscription is not a member of any consumer.
-    pub fn working(&mut self, key: Key, offset: u64, now: Nanos) -> bool {
-        self.part_of(key, offset).map(|(consumer, base)| consumer.pending.working(key, offset - base, now)).is_some()
-    }
-
-    /// Marks a member as responsive, so that it can receive records again. Schedules a save if the consumer has
-    /// changed.
-    fn answered(&mut self, key: Key, now: Nanos) {
-        for id in self.members.get(&key).map(|id| self.parts(*id)).unwrap_or_default() {
-            let Some(consumer) = self.consumers.get_mut(&id) else { continue };
-            self.schedule.wake(id, consumer);
-            consumer.pending.acknowledged(key, now);
-            if consumer.is_dirty {
-                self.save_due.get_or_insert(now + SAVE_AFTER_NS);
-            }
-        }
     }
 
     /// Saves the changed positions if a save is due.
@@ -406,29 +370,33 @@ impl DurableConsumers {
         [self.schedule.due(), self.save_due, self.cluster.as_ref().map(Cluster::due)].into_iter().flatten().min()
     }
 
+    /// Returns the consumer that an operator means. `homes` lists the values of `is_shared` to try.
+    fn find(&self, kind: Option<NameKind>, name: &str, homes: &[bool]) -> Result<Option<u32>, String> {
+        let of_kind = |one| {
+            let mut ids = homes.iter().filter_map(|is_shared| self.ids.get(&(one, *is_shared, name.into())));
+            ids.next().copied().filter(|_| kind.is_none_or(|kind| kind == one))
+        };
+        match [NameKind::Durable, NameKind::Group].map(of_kind) {
+            [Some(_), Some(_)] => {
+                Err(format!("both a durable subscription and a group are named {name}; choose one with --kind"))
+            }
+            [durable, group] => Ok(durable.or(group)),
+        }
+    }
+
     /// Deletes a consumer that has no members. `kind` is required if a durable subscription and a group have the same
     /// name.
     pub fn delete(&mut self, kind: Option<NameKind>, name: &str, now: Nanos) -> Result<NameKind, String> {
-        let find = |kind| [false, true].into_iter().find_map(|is_shared| self.ids.get(&(kind, is_shared, name.into())));
-        let is_it = |kind: &NameKind| find(*kind).is_some();
-        let kinds = [NameKind::Durable, NameKind::Group].into_iter();
-        let found: Vec<NameKind> = kinds.filter(|found| kind.is_none_or(|kind| kind == *found)).filter(is_it).collect();
-        let kind = match found[..] {
-            [] if self.cluster.as_ref().is_some_and(|cluster| !cluster.serves()) => {
-                return Err(format!(
+        let Some(id) = self.find(kind, name, &[false, true])? else {
+            return Err(match self.cluster.as_ref().is_none_or(Cluster::serves) {
+                true => no_such_name(name),
+                false => format!(
                     "this node has no durable subscription or group named {name}, and is not the cluster's \
                      leader: subscriptions to replicated topics must be deleted on the leader"
-                ));
-            }
-            [] => return Err(format!("there is no durable subscription or group named {name}")),
-            [kind] => kind,
-            _ => {
-                return Err(format!(
-                    "both a durable subscription and a group are named {name}; choose one with --kind"
-                ));
-            }
+                ),
+            });
         };
-        let id = find(kind).copied().ok_or_else(|| format!("{name} has already been deleted"))?;
+        let kind = self.consumers[&id].kind;
         let twin = self.twins().find(|(local, _)| *local == id).map(|(_, shared)| shared);
         let ids = [Some(id), twin].into_iter().flatten();
         let members: usize = ids.clone().map(|id| self.consumers[&id].pending.members().len()).sum();

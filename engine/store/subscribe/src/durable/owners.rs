@@ -28,6 +28,11 @@ pub(super) fn filter_key(kind: NameKind, name: &str) -> String {
     format!("{KEY_PREFIX}where {} {name}", kind.as_str())
 }
 
+/// Returns the key of a consumer's packed position in the cluster's log. It has the same prefix for the same reason.
+pub(super) fn packed_key(kind: NameKind, name: &str) -> String {
+    format!("{KEY_PREFIX}packed {} {name}", kind.as_str())
+}
+
 /// Splits the cluster's entries into owners and positions.
 pub(super) fn split_owners(entries: Positions) -> (Vec<(String, String)>, Positions) {
     let (owners, positions): (Positions, _) = entries.into_iter().partition(|(key, _)| key.starts_with(KEY_PREFIX));

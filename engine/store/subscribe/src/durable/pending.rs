@@ -4,6 +4,12 @@
 //! timeout or a rejection, the record is *itemized*: it gets an entry of its own. So does every record that is ordered
 //! by topic.
 //!
+//! ```text
+//!   assigning  chooses the member that receives a record
+//!   timeouts   finds the members that have stalled, and the records that they have passed over
+//!   attempts   takes records back, and counts their failures
+//! ```
+//!
 //! - **Thread**: the delivery agent's runner. This module uses no clock or disk; the caller supplies times and offsets.
 //! - **Input**: the offsets of records as they are read, members joining and leaving, and their acks.
 //! - **Output**: the member that receives each record.
@@ -11,20 +17,19 @@
 //! - **Invariant**: every record before `next` is either acknowledged or open. At most one member holds an open record,
 //!   from its delivery until it is acknowledged, it times out, or the member leaves.
 
+mod assigning;
+mod attempts;
 mod member;
+mod progress;
 mod ranges;
 mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::{BuildHasher, Hasher};
 
+pub(crate) use assigning::Given;
 use eventstream_core::runtime::clock::Nanos;
-pub use member::{Key, Member};
+pub use member::{Key, Load, Member};
 use ranges::Delivery;
-
-/// Maximum number of records that may be read ahead and held back. A record is held back while an earlier record with
-/// the same topic is still being processed.
-const HELD_MAX: usize = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -38,6 +43,8 @@ enum State {
         turn: u64,
         due: Option<Nanos>,
     },
+    /// The record is waiting for the UNIX time at which a member wants to retry it.
+    Delayed { until_ms: u64 },
     /// The record is waiting to be dead-lettered.
     ToDeadLetter,
     /// The record was sent to the dead letter queue, but is not durable there yet.
@@ -49,66 +56,61 @@ struct OpenRecord {
     state: State,
     /// Number of times that the record was sent.
     deliveries: u8,
-    /// Number of delivery attempts, including the one in progress.
-    attempts: u8,
-    /// The member that last held the record.
+    /// Number of attempts that the record has used up.
+    failures: u8,
+    /// Whether the record must be sent alone. See [`attempts`].
+    is_suspect: bool,
+    /// The member that last received the record.
     last: Option<Key>,
     /// The hash of the record's topic, used for ordering by topic. `None` until the record has been read in this run.
     topic: Option<u64>,
 }
 
-const NEW_RECORD: OpenRecord = OpenRecord { state: State::Ready, deliveries: 0, attempts: 0, last: None, topic: None };
+const NEW_RECORD: OpenRecord =
+    OpenRecord { state: State::Ready, deliveries: 0, failures: 0, is_suspect: false, last: None, topic: None };
 
-/// An assignment of a record to the member at index `member`. `delivery` counts the record's deliveries, starting at 1.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
-    pub member: usize,
-    pub delivery: u8,
-}
-
+#[derive(Default)]
 pub(crate) struct PendingDeliveries {
     by_topic: bool,
     /// The offset of the next record to read.
     next: u64,
-    /// The itemized records.
+    /// The itemized records. The following sets index them by state.
     open: BTreeMap<u64, OpenRecord>,
     ready: BTreeSet<u64>,
-    to_dead_letter: BTreeSet<u64>,
+    /// The ready records that are suspects.
+    suspects: BTreeSet<u64>,
     timers: BTreeSet<(Nanos, u64)>,
+    delayed: BTreeSet<(u64, u64)>,
+    /// The delayed records whose topic is needed, but not known yet.
+    unread_delayed: BTreeSet<u64>,
+    to_dead_letter: BTreeSet<u64>,
     /// The unacknowledged records of each topic, in order. Only the first record of a topic may be delivered.
     chains: HashMap<u64, BTreeSet<u64>>,
     /// Number of unacknowledged records whose topic is not known yet.
     unread: usize,
     members: Vec<Member>,
-    /// Number of members that have sent an ack since they joined or last timed out.
-    acknowledging: usize,
     /// Index of the next member in round-robin order.
     next_member: usize,
     hasher: std::hash::RandomState,
 }
 
 impl PendingDeliveries {
-    /// Creates the state for a consumer that reads next at offset `next`. `undone` lists the earlier unacknowledged
-    /// records, each with its number of failed attempts.
+    /// Creates the state for a consumer that reads next at offset `next`. `undone` is the result of
+    /// [`undone`](Self::undone).
     pub fn new(by_topic: bool, next: u64, undone: impl IntoIterator<Item = (u64, u8)>) -> Self {
-        let mut open = BTreeMap::new();
-        for (offset, attempts) in undone {
-            open.insert(offset, OpenRecord { deliveries: attempts, attempts, ..NEW_RECORD });
+        let mut this = Self { by_topic, next, ..Self::default() };
+        for (offset, count) in undone {
+            // A count of 1 shows only that the record was sent.
+            let failures = if count > 1 { count } else { 0 };
+            this.insert(offset, OpenRecord { deliveries: count, failures, ..NEW_RECORD });
         }
-        Self {
-            by_topic,
-            next,
-            ready: open.keys().copied().collect(),
-            to_dead_letter: BTreeSet::new(),
-            timers: BTreeSet::new(),
-            chains: HashMap::new(),
-            unread: open.len(),
-            open,
-            members: Vec::new(),
-            acknowledging: 0,
-            next_member: 0,
-            hasher: std::hash::RandomState::new(),
-        }
+        this
+    }
+
+    /// Takes over the members of another state, without their records.
+    pub fn adopt_members(&mut self, mut other: Self) {
+        other.recall();
+        self.members = other.members;
     }
 
     pub fn next(&self) -> u64 {
@@ -131,10 +133,10 @@ impl PendingDeliveries {
         self.ready.first().copied().unwrap_or(self.next)
     }
 
-    /// Returns the unacknowledged records before `next` in any order, each with its attempt count. The count is 0 only if
-    /// the record was never sent.
+    /// Returns the unacknowledged records before `next` in any order, each with its number of failures. A record that was
+    /// sent counts at least 1.
     pub fn undone(&self) -> impl Iterator<Item = (u64, u8)> {
-        let itemized = self.open.iter().map(|(offset, open)| (*offset, open.attempts.max(open.deliveries.min(1))));
+        let itemized = self.open.iter().map(|(offset, open)| (*offset, open.failures.max(open.deliveries.min(1))));
         itemized.chain(self.members.iter().flat_map(|member| member.ranges.deliveries()).map(|it| (it.offset, 1)))
     }
 
@@ -150,7 +152,7 @@ impl PendingDeliveries {
         &mut self.members
     }
 
-    /// Returns the number of members that have timed out and acknowledged nothing since.
+    /// Returns the number of members that have stalled and made no progress since.
     pub fn late_members(&self) -> usize {
         self.members.iter().filter(|member| member.is_late).count()
     }
@@ -161,6 +163,76 @@ impl PendingDeliveries {
 
     pub fn join(&mut self, member: Member) {
         self.members.push(member);
+        self.relieve_late_members();
+    }
+
+    fn insert(&mut self, offset: u64, open: OpenRecord) {
+        self.end(offset);
+        self.unread += usize::from(open.topic.is_none());
+        self.index(offset, &open);
+        self.open.insert(offset, open);
+    }
+
+    fn set_state(&mut self, offset: u64, state: State) {
+        let Some(open) = self.open.get_mut(&offset) else { return };
+        let old = *open;
+        open.state = state;
+        self.unindex(offset, &old);
+        self.index(offset, &OpenRecord { state, ..old });
+    }
+
+    fn index(&mut self, offset: u64, open: &OpenRecord) {
+        match open.state {
+            State::Ready => {
+                self.ready.insert(offset);
+                self.suspects.extend(open.is_suspect.then_some(offset));
+            }
+            State::Given { to, turn, due } => {
+                self.timers.extend(due.map(|due| (due, offset)));
+                if let Some(index) = self.index_of(to) {
+                    self.members[index].held.insert(turn, offset);
+                }
+            }
+            State::Delayed { until_ms } => {
+                self.delayed.insert((until_ms, offset));
+                self.unread_delayed.extend((self.by_topic && open.topic.is_none()).then_some(offset));
+            }
+            State::ToDeadLetter => _ = self.to_dead_letter.insert(offset),
+            State::Held | State::DeadLettering => {}
+        }
+    }
+
+    fn unindex(&mut self, offset: u64, open: &OpenRecord) {
+        match open.state {
+            State::Ready => {
+                self.ready.remove(&offset);
+                self.suspects.remove(&offset);
+            }
+            State::Given { to, turn, due } => {
+                due.map(|due| self.timers.remove(&(due, offset)));
+                if let Some(index) = self.index_of(to) {
+                    self.members[index].release(turn);
+                }
+            }
+            State::Delayed { until_ms } => {
+                self.delayed.remove(&(until_ms, offset));
+                self.unread_delayed.remove(&offset);
+            }
+            State::ToDeadLetter => _ = self.to_dead_letter.remove(&offset),
+            State::Held | State::DeadLettering => {}
+        }
+    }
+
+    /// Enters a delivery to the member at `index` in a record's entry. Returns the record's number of deliveries.
+    fn hold(&mut self, index: usize, Delivery { offset, turn, due }: Delivery) -> u8 {
+        let to = self.members[index].key;
+        // Records in ranges are not ordered by topic, so they need no hash.
+        let open = self.open.entry(offset).or_insert(OpenRecord { topic: Some(0), ..NEW_RECORD });
+        open.deliveries = open.deliveries.saturating_add(1);
+        open.last = Some(to);
+        let deliveries = open.deliveries;
+        self.set_state(offset, State::Given { to, turn, due });
+        deliveries
     }
 
     /// Gives a record an entry of its own, if it is in a range.
@@ -168,7 +240,7 @@ impl PendingDeliveries {
         let found =
             self.members.iter_mut().enumerate().find_map(|(index, it)| Some((index, it.ranges.remove(offset)?)));
         if let Some((index, delivery)) = found {
-            self.hold(index, delivery, OpenRecord { topic: Some(0), ..NEW_RECORD });
+            self.hold(index, delivery);
         }
     }
 
@@ -176,40 +248,7 @@ impl PendingDeliveries {
     fn itemize_while(&mut self, index: usize, is_wanted: impl Fn(&Delivery) -> bool) {
         while let Some(delivery) = self.members[index].ranges.oldest().filter(&is_wanted) {
             self.members[index].ranges.remove(delivery.offset);
-            self.hold(index, delivery, OpenRecord { topic: Some(0), ..NEW_RECORD });
-        }
-    }
-
-    /// Removes a member and makes its unacknowledged records available to the others. Records that the member had not
-    /// started processing do not count as failed attempts. The same rule applies to [timeouts](timeouts).
-    pub fn leave(&mut self, key: Key) {
-        let Some(index) = self.index_of(key) else { return };
-        self.itemize_while(index, |_| true);
-        let member = &self.members[index];
-        let has_healthy_member = member.acknowledges || self.others_acknowledge(index);
-        let working_on = member.working_on().filter(|_| has_healthy_member).unwrap_or(u64::MAX);
-        member.held.clone().into_iter().for_each(|(turn, offset)| self.take_back(offset, turn <= working_on));
-        self.acknowledging -= usize::from(self.members.remove(index).acknowledges);
-    }
-
-    /// Takes a record back from its member for redelivery. `is_attempt` is whether the delivery counts as a failed
-    /// attempt.
-    fn take_back(&mut self, offset: u64, is_attempt: bool) {
-        let Some(open) = self.open.get_mut(&offset) else { return };
-        let State::Given { to, turn, due } = open.state else { return };
-        (open.state, open.last) = (State::Ready, Some(to));
-        if !is_attempt {
-            open.attempts = open.attempts.saturating_sub(1);
-        }
-        let attempts = open.attempts;
-        due.map(|due| self.timers.remove(&(due, offset)));
-        let Some(member) = self.members.iter_mut().find(|member| member.key == to) else { return };
-        member.held.remove(&turn);
-        if is_attempt && member.max_deliveries.is_some_and(|most| attempts >= most) {
-            open.state = State::ToDeadLetter;
-            self.to_dead_letter.insert(offset);
-        } else {
-            self.ready.insert(offset);
+            self.hold(index, delivery);
         }
     }
 
@@ -219,46 +258,22 @@ impl PendingDeliveries {
         if let Some(member) = self.members.iter_mut().find(|member| member.key == key)
             && let Some(Delivery { turn, .. }) = member.ranges.remove(offset)
         {
-            member.seen = member.seen.max(turn + 1);
+            member.progress.finish(turn);
             return true;
         }
         self.itemize(offset);
         let Some(open) = self.open.get(&offset).copied().filter(|open| open.deliveries > 0) else { return false };
-        self.open.remove(&offset);
-        self.note_seen(key, open.state);
-        self.ended(offset, &open);
-        true
+        self.note_finished(key, open.state);
+        self.end(offset)
     }
 
-    /// Records that a member has responded to a delivery. The member is then assumed to have seen all earlier
-    /// deliveries too.
-    fn note_seen(&mut self, key: Key, state: State) {
+    /// Records that a member has finished a record, if it holds it.
+    fn note_finished(&mut self, key: Key, state: State) {
         if let State::Given { to, turn, .. } = state
-            && let Some(member) = self.members.iter_mut().find(|member| member.key == key && key == to)
+            && let Some(index) = self.index_of(key).filter(|_| key == to)
         {
-            member.seen = member.seen.max(turn + 1);
+            self.members[index].progress.finish(turn);
         }
-    }
-
-    /// Marks a record for dead-lettering, regardless of its attempts. Returns `false` if another member holds it or it
-    /// has already completed.
-    pub fn reject(&mut self, key: Key, offset: u64) -> bool {
-        self.itemize(offset);
-        let Some(OpenRecord { state, last, .. }) = self.open.get(&offset).copied() else { return false };
-        match state {
-            State::Given { to, .. } if to == key => {
-                self.note_seen(key, state);
-                self.take_back(offset, false);
-            }
-            State::Ready if last == Some(key) => {}
-            _ => return false,
-        }
-        self.ready.remove(&offset);
-        self.to_dead_letter.insert(offset);
-        if let Some(open) = self.open.get_mut(&offset) {
-            open.state = State::ToDeadLetter;
-        }
-        true
     }
 
     pub fn is_open(&self, offset: u64) -> bool {
@@ -268,38 +283,20 @@ impl PendingDeliveries {
     /// Marks a dead-lettered record as unacknowledged, so that it is delivered again.
     pub fn reopen(&mut self, offset: u64) {
         if offset < self.next && !self.is_open(offset) {
-            self.open.insert(offset, OpenRecord { deliveries: 1, ..NEW_RECORD });
-            self.unread += 1;
-            self.ready.insert(offset);
+            self.insert(offset, OpenRecord { deliveries: 1, ..NEW_RECORD });
         }
     }
 
-    /// Stops tracking a record without acknowledging it. Returns whether the record was being tracked.
+    /// Stops tracking an itemized record. Returns whether the record was being tracked.
     pub fn end(&mut self, offset: u64) -> bool {
-        self.itemize(offset);
-        let ended = self.open.remove(&offset);
-        ended.inspect(|open| self.ended(offset, open)).is_some()
-    }
-
-    /// Updates the indexes and timers after a record was removed from `open`.
-    fn ended(&mut self, offset: u64, open: &OpenRecord) {
-        self.unread -= usize::from(open.topic.is_none());
-        match open.state {
-            State::Ready => _ = self.ready.remove(&offset),
-            State::ToDeadLetter => _ = self.to_dead_letter.remove(&offset),
-            State::Given { to, turn, due } => {
-                due.map(|due| self.timers.remove(&(due, offset)));
-                if let Some(member) = self.members.iter_mut().find(|member| member.key == to) {
-                    member.held.remove(&turn);
-                }
-            }
-            State::Held | State::DeadLettering => {}
+        let Some(open) = self.open.remove(&offset) else { return false };
+        self.unindex(offset, &open);
+        match open.topic {
+            Some(topic) if self.by_topic => self.unchain(topic, offset),
+            Some(_) => {}
+            None => self.unread -= 1,
         }
-        if self.by_topic
-            && let Some(topic) = open.topic
-        {
-            self.unchain(topic, offset);
-        }
+        true
     }
 
     fn unchain(&mut self, topic: u64, offset: u64) {
@@ -309,9 +306,8 @@ impl PendingDeliveries {
             self.chains.remove(&topic);
             return;
         };
-        if let Some(open) = self.open.get_mut(&first).filter(|open| open.state == State::Held) {
-            open.state = State::Ready;
-            self.ready.insert(first);
+        if self.open.get(&first).is_some_and(|open| open.state == State::Held) {
+            self.set_state(first, State::Ready);
         }
     }
 
@@ -325,141 +321,6 @@ impl PendingDeliveries {
         lost.into_iter().for_each(|offset| _ = self.end(offset));
     }
 
-    /// Returns whether a member may receive records. A member that has timed out is skipped until it sends an ack,
-    /// unless no other member is healthy.
-    fn may_get(&self, index: usize) -> bool {
-        !self.members[index].is_late || !self.others_acknowledge(index)
-    }
-
-    fn takes_one(&self, index: usize) -> bool {
-        self.members[index].has_room() && self.may_get(index)
-    }
-
-    pub fn has_room(&self) -> bool {
-        (0..self.members.len()).any(|index| self.takes_one(index))
-    }
-
-    /// Returns whether another new record should be read.
-    pub fn may_read(&self) -> bool {
-        let is_next =
-            if self.by_topic { self.unread == 0 && self.open.len() < self.most() } else { self.ready.is_empty() };
-        is_next && self.has_room()
-    }
-
-    fn most(&self) -> usize {
-        let given: usize = self.members.iter().map(|member| member.max_in_flight as usize).sum();
-        given.min(self.in_flight() as usize + HELD_MAX)
-    }
-
-    /// Returns whether any records are waiting to be delivered.
-    pub fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
-    }
-
-    /// Returns the first waiting record at or after `from` that can be delivered now.
-    pub fn next_ready(&self, from: u64) -> Option<u64> {
-        if !self.has_room() {
-            return None;
-        }
-        let fits = |offset: &&u64| match self.open.get(*offset).and_then(|open| open.topic) {
-            Some(topic) if self.by_topic => self.takes_one(self.member_of(topic)),
-            _ => true,
-        };
-        self.ready.range(from..).find(fits).copied()
-    }
-
-    /// Returns the member that a topic is assigned to. Members that may not receive records are skipped.
-    ///
-    /// This uses rendezvous hashing (highest random weight, Thaler and Ravishankar 1998). When a member joins or
-    /// leaves, only that member's topics are reassigned.
-    fn member_of(&self, topic: u64) -> usize {
-        let weight = |index: &usize| {
-            let key = self.members[*index].key;
-            let mut hasher = self.hasher.build_hasher();
-            hasher.write_u64(topic);
-            hasher.write_u64(key.0);
-            hasher.write_u32(key.1);
-            (self.may_get(*index), hasher.finish(), key)
-        };
-        (0..self.members.len()).max_by_key(weight).unwrap_or_default()
-    }
-
-    /// Returns the next member with capacity, in round-robin order. The record's previous holder, `last`, is chosen
-    /// only if no other member has capacity.
-    fn member_in_turn(&self, last: Option<Key>) -> Option<usize> {
-        let count = self.members.len();
-        let in_turn = (0..count).map(|step| (self.next_member + step) % count);
-        let mut with_room = in_turn.filter(|index| self.takes_one(*index));
-        let is_another = |index: &usize| Some(self.members[*index].key) != last;
-        let first = with_room.next()?;
-        Some(if is_another(&first) { first } else { with_room.find(is_another).unwrap_or(first) })
-    }
-
-    /// Returns the hash of a topic, or 0 if this consumer does not order by topic.
-    pub fn number_of(&self, topic: &[u8]) -> u64 {
-        if self.by_topic { self.hasher.hash_one(topic) } else { 0 }
-    }
-
-    /// Adds a newly read record whose topic hash is `topic`, and assigns it to a member. Returns `None` if it has to
-    /// wait.
-    pub fn add_record(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
-        self.set_next(offset + 1);
-        if !self.by_topic
-            && let Some(index) = self.member_in_turn(None)
-        {
-            self.next_member = index + 1;
-            let Member { ranges, ack_wait, next_turn, .. } = &mut self.members[index];
-            ranges.push(offset, ack_wait.map(|wait| now + wait), next_turn);
-            return Some(Given { member: index, delivery: 1 });
-        }
-        self.open.insert(offset, NEW_RECORD);
-        self.unread += 1;
-        self.ready.insert(offset);
-        self.give(offset, topic, now)
-    }
-
-    /// Assigns a ready record to a member, if one has capacity for it.
-    pub fn give(&mut self, offset: u64, topic: u64, now: Nanos) -> Option<Given> {
-        let open = self.open.get_mut(&offset).filter(|open| open.state == State::Ready)?;
-        let last = open.last;
-        if open.topic.is_none() {
-            open.topic = Some(topic);
-            self.unread -= 1;
-            if self.by_topic {
-                let chain = self.chains.entry(topic).or_default();
-                chain.insert(offset);
-                if chain.first() != Some(&offset) {
-                    open.state = State::Held;
-                    self.ready.remove(&offset);
-                    return None;
-                }
-            }
-        }
-        let index = if self.by_topic {
-            Some(self.member_of(topic)).filter(|index| *index < self.members.len() && self.takes_one(*index))
-        } else {
-            self.member_in_turn(last)
-        }?;
-        let open = *self.open.get(&offset)?;
-        self.ready.remove(&offset);
-        self.next_member = index + 1;
-        let member = &mut self.members[index];
-        let delivery = Delivery { offset, turn: member.next_turn, due: member.ack_wait.map(|wait| now + wait) };
-        member.next_turn += 1;
-        Some(Given { member: index, delivery: self.hold(index, delivery, open) })
-    }
-
-    /// Enters a delivery to the member at `index` in a record's entry. Returns the record's number of deliveries.
-    fn hold(&mut self, index: usize, Delivery { offset, turn, due }: Delivery, open: OpenRecord) -> u8 {
-        let member = &mut self.members[index];
-        member.held.insert(turn, offset);
-        let state = State::Given { to: member.key, turn, due };
-        let (deliveries, attempts) = (open.deliveries.saturating_add(1), open.attempts.saturating_add(1));
-        self.open.insert(offset, OpenRecord { state, deliveries, attempts, ..open });
-        self.timers.extend(due.map(|due| (due, offset)));
-        deliveries
-    }
-
     /// Returns the next record to dead-letter.
     pub fn next_to_dead_letter(&self) -> Option<u64> {
         self.to_dead_letter.first().copied()
@@ -470,11 +331,14 @@ impl PendingDeliveries {
         self.open.values().any(|open| matches!(open.state, State::ToDeadLetter | State::DeadLettering))
     }
 
-    /// Marks a record as sent to the dead letter queue. Call [`end`](Self::end) once it is durable there.
+    /// Marks a record as sent to the dead letter queue.
     pub fn mark_dead_lettering(&mut self, offset: u64) {
-        if let Some(open) = self.open.get_mut(&offset).filter(|_| self.to_dead_letter.remove(&offset)) {
-            open.state = State::DeadLettering;
-        }
+        self.set_state(offset, State::DeadLettering);
+    }
+
+    /// Completes a record once its dead letter is durable, unless the consumer was moved meanwhile. Returns whether it has.
+    pub fn end_dead_lettered(&mut self, offset: u64) -> bool {
+        self.open.get(&offset).is_some_and(|open| open.state == State::DeadLettering) && self.end(offset)
     }
 }
 

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::clock::{Nanos, unix_now};
 
-use super::consumer::Consumer;
+use super::consumer::{Consumer, MS_NS};
 
 #[derive(Default)]
 pub(super) struct Schedule {
@@ -32,15 +32,16 @@ impl Schedule {
         {
             let Some(consumer) = consumers.get_mut(&id) else { continue };
             consumer.alarm = None;
+            consumer.pending.release_delayed(unix_now() / MS_NS);
             self.wake(id, consumer);
         }
     }
 
     /// Finishes a cycle: updates the timers of the visited consumers, and puts the idle ones to sleep.
-    pub fn settle(&mut self, consumers: &mut HashMap<u32, Consumer>) {
+    pub fn settle(&mut self, consumers: &mut HashMap<u32, Consumer>, now: Nanos) {
         self.awake.retain(|&id| {
             let Some(consumer) = consumers.get_mut(&id) else { return false };
-            let alarm = consumer.pending.next_due();
+            let alarm = consumer.next_alarm(now);
             if alarm != consumer.alarm {
                 std::mem::replace(&mut consumer.alarm, alarm).map(|former| self.alarms.remove(&(former, id)));
                 self.alarms.extend(alarm.map(|due| (due, id)));

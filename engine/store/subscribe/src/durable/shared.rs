@@ -1,6 +1,9 @@
 //! Consumers of the replicated stream. The cluster's leader serves them, and stores their positions in the cluster's
 //! log.
 //!
+//! Each position is one line, which a leader of 0.5.0 can read too. If that cannot hold all of it, the line has only the
+//! first unacknowledged offset, and a second entry has the whole position, [packed](super::packed).
+//!
 //! - **Invariant**: a node serves these consumers only after it has loaded the positions that all earlier leaders
 //!   saved. A node that loses leadership disconnects the members and saves nothing more.
 
@@ -11,14 +14,14 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_replica::format::{FORMER_IDS_KEY, log_ids};
-use eventstream_storage::StorageError;
+use eventstream_replica::format::{FORMER_IDS_KEY, POSITIONS_BYTES_MAX, log_ids};
+use eventstream_storage::{StorageError, checked_line};
 
 use super::consumer::{Consumer, restored, saved};
-use super::owners::{filter_key, owner_key, split_owners};
+use super::owners::{filter_key, owner_key, packed_key, split_owners};
 use super::pending::Key;
 use super::store::{self, Saved};
-use super::{DurableConsumers, NameKind};
+use super::{DurableConsumers, NameKind, packed};
 use crate::frames::Refusal;
 use crate::reading::Streams;
 
@@ -26,9 +29,11 @@ const LOG_TARGET: &str = "eventstream::subscribe::durable::shared";
 
 /// Interval between checks of whether this node is the leader.
 const LEADER_CHECK_NS: Nanos = 100_000_000;
-/// Maximum number of unacknowledged records that are saved individually. Above this limit, only the lowest offset is
-/// saved, and a new leader redelivers all records from that offset.
-pub(super) const UNDONE_MAX: usize = 100;
+/// Maximum number of unacknowledged records in a position's line.
+const LINE_UNDONE_MAX: usize = 100;
+/// Space for all packed positions and the usual size of all lines. The rest is for longer lines and for new names.
+const PACKED_BYTES_MAX: usize = POSITIONS_BYTES_MAX / 4 * 3;
+const LINE_BYTES: usize = 256;
 /// The error code for a member that is connected to a node that is not the leader.
 pub(crate) const NOT_LEADER: &str = "not_leader";
 
@@ -76,7 +81,7 @@ pub(super) struct Cluster {
     next_check: Nanos,
     /// The keys of deleted consumers whose deletion has not been saved yet.
     deleted: Vec<String>,
-    /// The owners and `where` filters that may be in the log, by key. They can outlive their consumers.
+    /// The owners, `where` filters and packed positions that may be in the log, by key. They can outlive their consumers.
     attributes: HashMap<String, String>,
     /// The pending periodic save. Cleared once its result has been checked.
     saving: Option<Saving>,
@@ -113,13 +118,21 @@ impl Cluster {
         self.next_check
     }
 
+    /// Adds an attribute to the changes. An empty one removes a leftover.
+    fn set_attribute(&mut self, key: String, text: String, changed: &mut Positions) {
+        if !text.is_empty() || self.attributes.contains_key(&key) {
+            self.attributes.insert(key.clone(), text.clone());
+            changed.push((key, text.into()));
+        }
+    }
+
     pub fn delete(&mut self, kind: NameKind, name: &str) {
-        self.deleted.extend([key(kind, name), owner_key(kind, name), filter_key(kind, name)]);
+        self.deleted.extend(all_keys(kind, name));
     }
 
     /// Cancels a pending deletion, because it could not be saved.
     pub fn keep(&mut self, kind: NameKind, name: &str) {
-        let kept = [key(kind, name), owner_key(kind, name), filter_key(kind, name)];
+        let kept = all_keys(kind, name);
         self.deleted.retain(|deleted| !kept.contains(deleted));
     }
 }
@@ -137,18 +150,26 @@ fn key(kind: NameKind, name: &str) -> String {
     format!("{} {name}", kind.as_str())
 }
 
-/// Moves a position back to its first unacknowledged record, if it has more than `undone_max` of them.
-pub(super) fn compact(saved: &mut Saved, undone_max: usize) {
-    if saved.undone.len() > undone_max {
-        saved.next = saved.undone.drain(..).map(|(offset, _)| offset).min().unwrap_or(saved.next);
-    }
+fn all_keys(kind: NameKind, name: &str) -> [String; 4] {
+    [key, owner_key, filter_key, packed_key].map(|key| key(kind, name))
 }
 
-fn kept(consumer: &Consumer) -> Vec<u8> {
-    let (mut saved, mut line) = (saved(consumer), Vec::new());
-    compact(&mut saved, UNDONE_MAX);
-    store::encode(&mut line, &saved);
+fn fits_in_line(saved: &Saved) -> bool {
+    saved.undone.len() <= LINE_UNDONE_MAX && saved.delayed.is_empty() && saved.moved_ns == 0
+}
+
+/// Returns the line of a position that is packed.
+fn outline(saved: &Saved) -> Saved {
+    let mut line = Saved { moved_ns: 0, ..saved.clone() };
+    line.shorten(0);
     line
+}
+
+/// Returns the packed position that belongs to a line, or else the line. They can differ after a crash, and if a leader
+/// of 0.5.0 has changed the line.
+fn refined(line: Saved, attributes: &HashMap<String, String>) -> Saved {
+    let whole = attributes.get(&packed_key(line.kind, &line.name)).and_then(|text| packed::unpack(text));
+    whole.filter(|whole| outline(whole) == line).unwrap_or(line)
 }
 
 impl DurableConsumers {
@@ -184,6 +205,7 @@ impl DurableConsumers {
             let attributes: HashMap<_, _> = owners.iter().cloned().collect();
             for (name, line) in positions {
                 let saved: Option<Saved> = line.strip_suffix(b"\n").and_then(store::decode);
+                let saved = saved.map(|line| refined(line, &attributes));
                 match saved.ok_or(name).and_then(|saved| restored(saved, streams)) {
                     Ok(consumer) => {
                         let payload_filter = attributes.get(&filter_key(consumer.kind, &consumer.name)).cloned();
@@ -241,16 +263,23 @@ impl DurableConsumers {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         let Some(term) = cluster.term else { return Ok(()) };
         let dirty = || self.consumers.values().filter(|consumer| consumer.is_shared && consumer.is_dirty);
-        // Filters come first, so that no position exists without its filter. An empty one removes a leftover filter.
+        let shared_count = self.consumers.values().filter(|consumer| consumer.is_shared).count();
+        let mut used_bytes = shared_count * LINE_BYTES + cluster.attributes.values().map(String::len).sum::<usize>();
         let mut changed = Positions::new();
         for one in dirty() {
-            let (key, text) = (filter_key(one.kind, &one.name), one.payload_filter.clone().unwrap_or_default());
-            if !text.is_empty() || cluster.attributes.contains_key(&key) {
-                cluster.attributes.insert(key.clone(), text.clone());
-                changed.push((key, text.into()));
-            }
+            // The attributes come first, so that no line exists without its filter.
+            let filter = one.payload_filter.clone().unwrap_or_default();
+            cluster.set_attribute(filter_key(one.kind, &one.name), filter, &mut changed);
+            let packed_key = packed_key(one.kind, &one.name);
+            used_bytes -= cluster.attributes.get(&packed_key).map_or(0, String::len);
+            let (line, text) = match saved(one) {
+                whole if fits_in_line(&whole) => (whole, String::new()),
+                whole => (outline(&whole), packed::pack_within(whole, PACKED_BYTES_MAX.saturating_sub(used_bytes))),
+            };
+            used_bytes += text.len();
+            cluster.set_attribute(packed_key, text, &mut changed);
+            changed.push((key(one.kind, &one.name), checked_line::encode(&line).into()));
         }
-        changed.extend(dirty().map(|one| (key(one.kind, &one.name), kept(one))));
         // Owners can be included every time, because the cluster does not log unchanged entries again.
         changed.extend(dirty().filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.clone()?.into()))));
         changed.extend(cluster.deleted.iter().map(|name| (name.clone(), Vec::new())));

@@ -30,7 +30,7 @@ struct Fixture {
 
 const CLASSES: [bool; 3] = [false, true, true];
 
-fn saved(next: u64, undone: Vec<(u64, u8)>, epoch: u32) -> Saved {
+pub(super) fn saved(next: u64, undone: Vec<(u64, u8)>, epoch: u32) -> Saved {
     let (kind, by_topic, classes) = (NameKind::Durable, false, CLASSES);
     Saved {
         kind,
@@ -42,6 +42,8 @@ fn saved(next: u64, undone: Vec<(u64, u8)>, epoch: u32) -> Saved {
         by_topic,
         epoch,
         next,
+        moved_ns: 0,
+        delayed: Vec::new(),
         undone,
     }
 }

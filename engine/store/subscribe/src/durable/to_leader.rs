@@ -10,7 +10,7 @@
 use std::sync::mpsc::{Receiver, TryRecvError};
 
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_storage::{Returned, ReturnedLetter};
+use eventstream_storage::{Receipt, Returned, ReturnedLetter};
 use serde::{Deserialize, Serialize};
 
 use super::{DurableConsumers, NameKind};
@@ -21,11 +21,11 @@ const LOG_TARGET: &str = "eventstream::subscribe::durable::to_leader";
 /// How long to keep trying to reach a leader before the dead letters are left in the queue.
 const TIMEOUT_NS: Nanos = 10_000_000_000;
 const RETRY_NS: Nanos = 100_000_000;
-/// Maximum number of offsets per request. This keeps a request far below the size limit for messages between nodes.
-const REQUEST_OFFSETS_MAX: usize = 16_384;
+/// Maximum number of dead letters per request. This keeps it below the size limit for messages between nodes.
+const REQUEST_LETTERS_MAX: usize = 4_096;
 
-/// A request for the leader to redeliver a record to a group. If several records are identical, only one is
-/// redelivered.
+/// A request for the leader to redeliver a record to a group. It has no offset if the record is gone. A node of 0.5.0
+/// lists all identical records, of which one is redelivered.
 #[derive(Serialize, Deserialize)]
 struct Reopen {
     group: String,
@@ -35,8 +35,8 @@ struct Reopen {
 /// The replayed dead letters that are waiting for the leader.
 #[derive(Default)]
 pub(super) struct ToLeader {
-    /// The replay number and request of each dead letter, oldest first.
-    waiting: Vec<(u32, Reopen)>,
+    /// The receipt and request of each dead letter, oldest first.
+    waiting: Vec<(Receipt, Reopen)>,
     call: Option<Call>,
     retry_at: Nanos,
     deadline: Nanos,
@@ -49,22 +49,16 @@ struct Call {
 }
 
 impl ToLeader {
-    pub fn push(&mut self, letter: ReturnedLetter, mut offsets: Vec<u64>, now: Nanos) {
+    pub fn push(&mut self, letter: &ReturnedLetter, offset: Option<u64>, now: Nanos) {
         if self.waiting.is_empty() {
             self.deadline = now + TIMEOUT_NS;
         }
-        offsets.truncate(REQUEST_OFFSETS_MAX);
-        self.waiting.push((letter.number, Reopen { group: letter.group, offsets }));
+        self.waiting.push((letter.receipt, Reopen { group: letter.group.clone(), offsets: Vec::from_iter(offset) }));
     }
 
     /// Returns the number of dead letters in the next request, and its payload.
     fn request(&self) -> (usize, Vec<u8>) {
-        let mut offsets = 0;
-        let fits = |reopen: &&Reopen| {
-            offsets += reopen.offsets.len();
-            offsets <= REQUEST_OFFSETS_MAX
-        };
-        let batch: Vec<&Reopen> = self.waiting.iter().map(|(_, reopen)| reopen).take_while(fits).collect();
+        let batch = Vec::from_iter(self.waiting.iter().map(|(_, reopen)| reopen).take(REQUEST_LETTERS_MAX));
         (batch.len(), serde_json::to_vec(&batch).unwrap_or_default())
     }
 }
@@ -92,13 +86,13 @@ impl DurableConsumers {
         match response.and_then(decode) {
             Ok(outcomes) => {
                 state.deadline = now + TIMEOUT_NS;
-                for ((number, Reopen { group, .. }), is_open) in state.waiting.drain(..count).zip(outcomes) {
+                for ((receipt, Reopen { group, .. }), is_open) in state.waiting.drain(..count).zip(outcomes) {
                     if is_open {
-                        letters.answer(Returned::Taken(number));
+                        letters.answer(Returned::Taken(receipt));
                     } else {
                         tracing::warn!(target: LOG_TARGET, %group, "cannot replay a dead letter because its group or its log record no longer exists, or another node serves the group; the \
                          dead letter stays in the queue");
-                        letters.keep(number);
+                        letters.answer(Returned::Kept(receipt));
                     }
                 }
             }
@@ -106,16 +100,18 @@ impl DurableConsumers {
             Err(error) => {
                 tracing::warn!(target: LOG_TARGET, %error, "cannot replay dead letters to their groups through the cluster's leader; the dead letters stay \
                  in the queue");
-                state.waiting.drain(..).for_each(|(number, _)| letters.keep(number));
+                state.waiting.drain(..).for_each(|(receipt, _)| letters.answer(Returned::Kept(receipt)));
             }
         }
     }
 
-    /// Handles the next request from a node that is replaying dead letters or handing off consumers.
+    /// Handles the next request from another node's delivery agent.
     pub(super) fn serve_other_nodes(&mut self, streams: &Streams, now: Nanos) {
         if let Some((request, respond)) = self.cluster.as_ref().and_then(|cluster| cluster.positions.take_call()) {
             let response = self.serve_adoptions(&request, streams, now).or_else(|| self.serve_take_back(&request));
-            let response = response.or_else(|| self.serve_leases(&request, now));
+            let response = response
+                .or_else(|| self.serve_leases(&request, now))
+                .or_else(|| self.serve_seek(&request, streams, now));
             respond(response.unwrap_or_else(|| self.reopen_all(&request, streams, now)));
         }
     }

@@ -119,8 +119,9 @@ pub struct Watcher {
     bridge_failures: HashMap<String, f64>,
 }
 
-/// A consumer's position, and whether it has events waiting and in flight.
-type Progress = (Position, bool, bool);
+/// A consumer's position, and whether it has events waiting and in flight. While a retry holds the position back, the
+/// time of the last response shows progress instead.
+type Progress = (Position, bool, bool, Option<u64>);
 
 impl Watcher {
     /// Returns the overview for the interval since the previous call. The first call reports rates since the engine
@@ -174,7 +175,7 @@ impl Watcher {
             let kind = if name.kind == NameKind::Group { "group" } else { "durable" };
             let key = (kind, name.name);
             let waits = name.lag.is_some_and(|lag| lag > 0);
-            let progress = (name.position, waits, name.in_flight > 0);
+            let progress = (name.position, waits, name.in_flight > 0, (name.delayed > 0).then_some(name.responded_at));
             let seen = self.positions.remove(&key).filter(|(before, _)| *before == progress);
             let since = seen.map_or(seconds, |(_, since)| since);
             positions.insert(key.clone(), (progress, since));

@@ -19,8 +19,7 @@ use serde::{Deserialize, Serialize};
 use self::holder::Lease;
 use super::super::consumer::{Consumer, restored, saved};
 use super::super::joining::Joining;
-use super::super::shared::{UNDONE_MAX, compact};
-use super::super::{DurableConsumers, NOT_LEADER, NameKind, SAVE_AFTER_NS, Saved};
+use super::super::{DurableConsumers, NOT_LEADER, NameKind, SAVE_AFTER_NS, Saved, packed};
 use super::LOG_TARGET;
 use crate::frames::Refusal;
 use crate::reading::Streams;
@@ -33,8 +32,9 @@ const CLAIM_NS: Nanos = 1_000_000_000;
 const VALID_NS: Nanos = LEASE_NS - CLAIM_NS;
 /// Maximum number of claims in one request.
 const CLAIMS_MAX: usize = 64;
-/// Number of unacknowledged records that one message lists, beyond [`UNDONE_MAX`] for each position.
-const MESSAGE_UNDONE_MAX: usize = 16_384;
+/// Maximum number of unacknowledged records in one message, which is limited to 1 MiB. Even a delayed record, far from
+/// the others, packs into 10 bytes.
+const MESSAGE_UNDONE_MAX: usize = 100_000;
 
 #[derive(Serialize, Deserialize)]
 struct Request {
@@ -45,6 +45,7 @@ struct Request {
 #[derive(Serialize, Deserialize)]
 struct Claim {
     /// The node's position. It counts if the node has held the lease, or if the leader has none.
+    #[serde(with = "packed")]
     position: Saved,
     payload_filter: Option<String>,
     was_held: bool,
@@ -59,7 +60,7 @@ struct Claim {
 
 #[derive(Serialize, Deserialize)]
 enum Answer {
-    Granted(Saved),
+    Granted(#[serde(with = "packed")] Saved),
     Released,
     /// Another node has, or may have, the lease.
     Withheld,
@@ -69,8 +70,8 @@ enum Answer {
 
 /// Shrinks a position, unless its unacknowledged records fit in a message's remaining `room`.
 fn fit(position: &mut Saved, room: &mut usize) {
-    compact(position, UNDONE_MAX + *room);
-    *room -= position.undone.len().saturating_sub(UNDONE_MAX);
+    position.shorten(*room);
+    *room -= position.undone.len();
 }
 
 /// The followers of a request, its time, and the channel for its response.
@@ -114,7 +115,7 @@ impl Default for Leases {
 }
 
 /// Returns the name under which the leader stores the position. No client can use it.
-fn leased_name(name: &str, stream: &str) -> String {
+pub(in super::super) fn leased_name(name: &str, stream: &str) -> String {
     format!("{name}@{stream}")
 }
 
@@ -137,7 +138,7 @@ impl DurableConsumers {
     }
 
     /// Returns a follower's part in the replicated stream, if that needs a lease, and whether this node holds it.
-    fn leased_part(&self, id: u32) -> Option<(u32, bool)> {
+    pub(super) fn leased_part(&self, id: u32) -> Option<(u32, bool)> {
         let follower = self.following.followers.get(&id)?;
         Some((self.part_in(id, follower.leased_stream.as_ref()?)?, follower.leader_part.is_none()))
     }
@@ -266,16 +267,21 @@ impl DurableConsumers {
     fn apply_answers(&mut self, ids: &[u32], answers: Vec<Answer>, asked_at: Nanos, streams: &Streams, now: Nanos) {
         for (&id, answer) in ids.iter().zip(answers) {
             let Some((part, is_held)) = self.leased_part(id) else { continue };
-            let name = self.consumers[&id].name.to_string();
-            if matches!(answer, Answer::Differs) && self.following.reported_names.insert(name.clone()) {
+            let name = &*self.consumers[&id].name;
+            if matches!(answer, Answer::Differs) && self.following.reported_names.insert(name.to_owned()) {
                 tracing::warn!(target: LOG_TARGET, name, "a subscription receives no replicated events, because another \
                     node has its name with other settings; delete it on one of them");
             }
             let leader_part = match answer {
-                Answer::Granted(_) if is_held => None,
                 Answer::Granted(position) => {
-                    self.set_part(id, Saved { name, ..position }, streams);
-                    self.copy_members(id, part);
+                    let is_moved = position.moved_ns > self.consumers[&part].moved_ns;
+                    if is_moved || !is_held {
+                        self.following.followers.entry(id).and_modify(|follower| follower.leader_part = None);
+                        self.set_leased_part(id, position, streams);
+                    }
+                    if is_moved {
+                        self.announce_move(id);
+                    }
                     None
                 }
                 Answer::Released | Answer::Withheld | Answer::Differs => {
@@ -291,6 +297,18 @@ impl DurableConsumers {
                 self.has_more |= follower.leased_until <= now;
                 (follower.leader_part, follower.leased_until) = (leader_part, asked_at + VALID_NS);
             }
+        }
+    }
+
+    /// Replaces a follower's copy of the leader's position. If this node holds the lease, its members continue there.
+    pub(super) fn set_leased_part(&mut self, id: u32, position: Saved, streams: &Streams) {
+        let Some((part, is_held)) = self.leased_part(id) else { return };
+        if !self.member_keys(part).is_empty() {
+            self.shared_readers.matcher.remove(&self.consumers[&part].filter, part);
+        }
+        self.set_part(id, Saved { name: self.consumers[&id].name.to_string(), ..position }, streams);
+        if is_held {
+            self.copy_members(id, part);
         }
     }
 
@@ -352,7 +370,7 @@ impl DurableConsumers {
         let (stored, end_offset) = (saved(&self.consumers[&id]), self.end_offset(&position.stream));
         let lease = self.following.leases.holders.entry(id).or_insert_with(|| Lease::new(known.is_some(), now));
         let (counts, is_held) = lease.decide(node, claim, (stored.next, end_offset), now);
-        if let Some(new) = new.filter(|new| counts && saved(new) != stored) {
+        if let Some(new) = new.filter(|new| counts && new.moved_ns >= stored.moved_ns && saved(new) != stored) {
             self.consumers.insert(id, new);
         }
         match is_held {

@@ -38,12 +38,13 @@ use serde::{Deserialize, Serialize};
 use self::boundaries::Timeline;
 pub use self::boundaries::{BridgeEdit, BridgeSelection, Offsets};
 use self::leases::Leases;
+pub(super) use self::leases::leased_name;
 pub(crate) use self::logs::{NO_TOPICS, STANDBY};
 use self::moves::Layout;
 pub use self::moves::SavedLayouts;
 use self::replicated::Handoffs;
 use super::consumer::{Consumer, listed};
-use super::{DurableConsumers, Key, Listed};
+use super::{DurableConsumers, Key, Listed, Saved};
 use crate::reading::Streams;
 use crate::request::{StartFrom, Subscribe};
 use crate::routing::{MovedTopics, Selection, StreamTag};
@@ -152,6 +153,31 @@ impl DurableConsumers {
         self.following.followers.get(&id).is_some_and(|follower| follower.is_per_log)
     }
 
+    /// Returns the parts whose positions only this node has.
+    pub(super) fn own_parts(&self, id: u32) -> Vec<u32> {
+        let leased = self.leased_part(id).map(|(part, _)| part);
+        self.local_parts(id).into_iter().filter(|part| Some(*part) != leased).collect()
+    }
+
+    /// Returns whether the cluster's leader may have a local consumer's position in the replicated stream.
+    pub(super) fn has_position_on_leader(&self, id: u32, streams: &Streams) -> bool {
+        let is_replicated = |name| streams.of_filter(&self.consumers[&id].filter).contains(&name);
+        self.following.followers.get(&id).is_some_and(|follower| {
+            follower.leased_stream.is_some()
+                || follower.leader_part.is_some()
+                || (follower.is_per_log && streams.replicated_name().is_some_and(is_replicated))
+        })
+    }
+
+    /// Restores the order of a follower's parts after an operator has moved them. `replicated` is the leader's position.
+    pub(super) fn restart_follower(&mut self, id: u32, replicated: Option<Saved>, streams: &Streams) {
+        let barriers = self.barriers(&self.consumers[&id].filter, streams);
+        let Some(follower) = self.following.followers.get_mut(&id) else { return };
+        follower.barriers = barriers;
+        self.following.is_dirty = true;
+        replicated.into_iter().for_each(|position| self.set_leased_part(id, position, streams));
+    }
+
     /// Returns the part that delivered `offset` to a member, and the record's offset in its stream.
     pub(super) fn locate(&self, id: u32, offset: u64) -> (u32, u64) {
         let (tag, untagged) = StreamTag::split_offset(offset);
@@ -227,6 +253,7 @@ impl DurableConsumers {
         all.offsets = parts.iter().filter(is_open).flat_map(|part| list(part).offsets).collect();
         all.lag = Some(parts.iter().map(|part| follower.lag(part, streams)).sum());
         all.in_flight = parts.iter().map(|part| part.pending.in_flight()).sum();
+        all.delayed = parts.iter().map(|part| part.pending.delays().len() as u64).sum();
         all.late_members = parts.iter().map(|part| part.pending.late_members()).max().unwrap_or(0);
         if follower.is_pinned {
             all.unread_streams = parts[1..].iter().filter(is_open).map(|part| part.stream.clone()).collect();

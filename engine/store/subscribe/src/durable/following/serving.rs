@@ -5,12 +5,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::StorageError;
 
 use super::super::DurableConsumers;
 use super::super::consumer::Consumer;
 use super::super::cycle::CycleResult;
 use super::super::delivery::{DeliveryContext, Stepped};
+use super::super::pending::Load;
 use super::Follower;
 use crate::reading::Streams;
 
@@ -24,6 +26,7 @@ impl DurableConsumers {
         tally: &mut CycleResult,
     ) {
         let parts = &mut self.consumers;
+        let now = context.now;
         for (first, follower) in &mut self.following.followers {
             if parts[first].pending.members().is_empty() {
                 continue;
@@ -34,13 +37,11 @@ impl DurableConsumers {
             let (count, mut next_turn) = (follower.parts.len(), None);
             for index in (0..count).map(|step| (follower.turn + step) % count) {
                 let id = follower.parts[index];
-                follower.share_capacity(id, parts);
+                let end = |part: &Consumer| follower.deliverable_end(part, passed, streams, now);
+                follower.share_capacity(id, parts, end);
                 let Some(part) = parts.get_mut(&id).filter(|part| !part.pending.members().is_empty()) else { continue };
                 self.schedule.wake(id, part);
-                let is_expired =
-                    follower.leased_stream.as_ref() == Some(&part.stream) && follower.leased_until <= context.now;
-                let end = if is_expired { 0 } else { follower.limit(part, follower.barriers.get(passed), streams) };
-                let served = serve(part, end, streams, context);
+                let served = serve(part, end(part), streams, context);
                 if served.as_ref().is_ok_and(|served| served.records > 0) {
                     next_turn.get_or_insert(index + 1);
                 }
@@ -73,15 +74,25 @@ impl Follower {
         self.barriers.iter().take_while(|ends| self.local_parts().all(|id| has_reached(&parts[&id], *ends))).count()
     }
 
-    /// Charges the members of part `id` for the records that they hold in the other parts.
-    fn share_capacity(&self, id: u32, parts: &mut Parts) {
-        let mut held = HashMap::new();
-        for member in self.parts.iter().filter(|other| **other != id).flat_map(|id| parts[id].pending.members()) {
-            *held.entry(member.key).or_default() += member.held_count();
+    /// Returns the offset before which a part may deliver now.
+    fn deliverable_end(&self, part: &Consumer, passed: usize, streams: &Streams, now: Nanos) -> u64 {
+        let is_expired = self.leased_stream.as_ref() == Some(&part.stream) && self.leased_until <= now;
+        if is_expired { 0 } else { self.limit(part, self.barriers.get(passed), streams) }
+    }
+
+    /// Charges the members of part `id` for their load in the other parts.
+    fn share_capacity(&self, id: u32, parts: &mut Parts, end: impl Fn(&Consumer) -> u64) {
+        let mut loads: HashMap<_, Load> = HashMap::new();
+        for other in self.parts.iter().filter(|other| **other != id).map(|other| &parts[other]) {
+            for (key, load) in other.pending.loads(end(other)) {
+                let total = loads.entry(key).or_default();
+                total.held_count += load.held_count;
+                total.is_reserved |= load.is_reserved;
+            }
         }
         for member in parts.get_mut(&id).into_iter().flat_map(|part| part.pending.members_mut()) {
-            member.held_elsewhere =
-                held.get(&member.key).copied().filter(|_| !member.has_limit_per_stream).unwrap_or(0);
+            member.elsewhere =
+                loads.get(&member.key).copied().filter(|_| !member.has_limit_per_stream).unwrap_or_default();
         }
     }
 }

@@ -105,7 +105,7 @@ impl DurableConsumers {
     ) -> Result<(), Refusal> {
         let Some((stream, next)) = starts.last().cloned() else { return Ok(()) };
         let epoch = streams.named(&stream).map_or(0, |view| view.last_epoch());
-        let first = Saved { stream, epoch, next, undone: Vec::new(), ..saved(shared) };
+        let first = Saved { stream, epoch, next, undone: Vec::new(), delayed: Vec::new(), ..saved(shared) };
         let Ok(first) = restored(first, streams) else { return Ok(()) };
         let owner = shared.owner.clone();
         let id = local.map_or_else(|| self.create(Consumer { owner, ..first }, now), Ok)?;
@@ -142,7 +142,10 @@ impl DurableConsumers {
         self.call_leader(&NameQuery { is_unused: (joining.kind(), joining.options.name.clone()) }).ok()
     }
 
-    pub(super) fn call_leader<T: DeserializeOwned + Default>(&self, request: &impl Serialize) -> Result<T, String> {
+    pub(in super::super) fn call_leader<T: DeserializeOwned + Default>(
+        &self,
+        request: &impl Serialize,
+    ) -> Result<T, String> {
         let Some(cluster) = &self.cluster else { return Ok(T::default()) };
         let call = cluster.positions.call_leader(serde_json::to_vec(request).unwrap_or_default());
         let response = call.recv_timeout(LEADER_TIMEOUT).map_err(|_| "no leader responds".to_owned())??;

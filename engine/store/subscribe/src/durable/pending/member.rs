@@ -1,9 +1,10 @@
-//! One member of a consumer, with the state that shows whether it is making progress.
+//! One member of a consumer, with the records that it holds.
 
 use std::collections::BTreeMap;
 
 use eventstream_core::runtime::clock::Nanos;
 
+use super::progress::Progress;
 use super::ranges::Ranges;
 use crate::fan_out::Rendered;
 use crate::link::ConnectionKey;
@@ -16,12 +17,12 @@ pub type Key = (ConnectionKey, u32);
 pub struct Member {
     pub key: Key,
     pub max_in_flight: u32,
-    /// Number of records that the member holds in the consumer's other streams.
-    pub held_elsewhere: usize,
+    /// The member's state in the consumer's other streams.
+    pub elsewhere: Load,
     pub has_limit_per_stream: bool,
     /// The tag for the positions that the member receives.
     pub tag: StreamTag,
-    /// The time after which an unacknowledged record is redelivered. Set only for groups.
+    /// The time without progress after which records are redelivered. Set only for groups.
     pub ack_wait: Option<Nanos>,
     /// The time for which the member has announced that it holds records.
     pub hold_ms: u64,
@@ -37,12 +38,19 @@ pub struct Member {
     pub(super) held: BTreeMap<u64, u64>,
     /// The first delivery sequence number that is not in use.
     pub(super) next_turn: u64,
-    /// The member's acks show that it has seen every delivery with a sequence number below this value.
-    pub(super) seen: u64,
-    /// Whether the member has acknowledged anything since it joined or last timed out.
-    pub(super) acknowledges: bool,
-    /// Whether the member has timed out and acknowledged nothing since.
+    pub(super) progress: Progress,
+    /// The suspect that the member holds. It receives nothing else meanwhile.
+    pub(super) isolated: Option<u64>,
+    /// Whether the member has stalled and made no progress since.
     pub(super) is_late: bool,
+}
+
+/// A member's share of one or more streams.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Load {
+    pub held_count: usize,
+    /// Whether the member holds a suspect, or must finish its records to receive one.
+    pub is_reserved: bool,
 }
 
 impl Member {
@@ -59,7 +67,7 @@ impl Member {
         Self {
             key,
             max_in_flight,
-            held_elsewhere: 0,
+            elsewhere: Load::default(),
             has_limit_per_stream: false,
             tag: StreamTag(0),
             ack_wait,
@@ -70,8 +78,8 @@ impl Member {
             ranges: Ranges::default(),
             held: BTreeMap::new(),
             next_turn: 0,
-            seen: 0,
-            acknowledges: false,
+            progress: Progress::default(),
+            isolated: None,
             is_late: false,
         }
     }
@@ -80,13 +88,28 @@ impl Member {
         self.held.len() + self.ranges.record_count()
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.is_open && self.held_count() + self.held_elsewhere < self.max_in_flight as usize
+    /// Returns the number of records that the member holds in all streams.
+    pub(super) fn total_held_count(&self) -> usize {
+        self.held_count() + self.elsewhere.held_count
     }
 
-    /// Returns the sequence number of the record that the member is presumably processing. This is the oldest record
-    /// delivered after the most recently acknowledged one. Its ranges must have been itemized.
-    pub(super) fn working_on(&self) -> Option<u64> {
-        self.held.range(self.seen..).next().map(|(turn, _)| *turn)
+    /// Returns whether the member receives suspects alone. One that batches would wait for further records.
+    pub(super) fn isolates(&self) -> bool {
+        self.max_deliveries.is_some() && self.hold_ms == 0
+    }
+
+    /// Returns whether the member can take another record, which may be a suspect.
+    pub(super) fn has_room(&self, is_suspect: bool) -> bool {
+        let fits = match is_suspect && self.isolates() {
+            true => self.total_held_count() == 0,
+            false => self.isolated.is_none() && !self.elsewhere.is_reserved,
+        };
+        fits && self.is_open && self.total_held_count() < self.max_in_flight as usize
+    }
+
+    /// Removes an itemized record.
+    pub(super) fn release(&mut self, turn: u64) {
+        let offset = self.held.remove(&turn);
+        self.isolated.take_if(|isolated| Some(*isolated) == offset);
     }
 }

@@ -1,33 +1,31 @@
-//! Handles ack timeouts, and reassigns the records of members that time out.
+//! Handles ack timeouts.
 //!
-//! A member is assumed to process its records in delivery order. When one record times out, the records after it have
-//! only been waiting in line. The timeout therefore counts as a failed attempt for that record only. The others are
-//! reassigned to healthy members without counting an attempt.
+//! A member fetches ahead, so most of its records are only waiting. A record therefore times out in just two cases:
 //!
 //! ```text
-//!   holds:    7 done   8 timed out   9   10   11
-//!                      │             └────┴────┴─► other members, not counted
-//!                      └─► another member, counted
+//!   the member passes it over:   7 timed out   8 done   9 done   10   11
+//!
+//!   the member stalls:           7 done   8 timed out   9   10   11
+//!                                                       └────┴────┴─► other members, without using up an attempt
 //! ```
 //!
-//! This requires a healthy member. If no member has acknowledged anything since its last timeout, each record times out
-//! separately, and every timeout counts as a failed attempt.
+//! A record's timer is not updated when its member makes progress. The deadline is checked again when the timer fires.
 
 use eventstream_core::runtime::clock::Nanos;
 
-use super::{Key, OpenRecord, PendingDeliveries, State};
+use super::attempts::Cause;
+use super::{Key, PendingDeliveries, State};
 
 impl PendingDeliveries {
-    /// Takes back the records whose ack timeout has expired. Returns whether there were any.
+    /// Takes back the records that have timed out. Returns whether there were any.
     pub fn expire(&mut self, now: Nanos) -> bool {
         for index in 0..self.members.len() {
             self.itemize_while(index, |delivery| delivery.due.is_some_and(|due| due <= now));
         }
         let mut any = false;
-        while let Some((due, offset)) = self.timers.first().copied().filter(|(due, _)| *due <= now) {
-            any = true;
-            self.timers.remove(&(due, offset));
-            self.time_out(offset, now);
+        while let Some((_, offset)) = self.timers.first().copied().filter(|(due, _)| *due <= now) {
+            self.timers.pop_first();
+            any |= self.check_timeout(offset, now);
         }
         any
     }
@@ -37,95 +35,77 @@ impl PendingDeliveries {
         in_ranges.chain(self.timers.first().map(|(due, _)| *due)).min()
     }
 
-    fn time_out(&mut self, offset: u64, now: Nanos) {
-        let Some(OpenRecord { state: State::Given { to, turn, .. }, .. }) = self.open.get(&offset).copied() else {
-            return;
-        };
-        let Some(index) = self.index_of(to) else { return };
-        let others_work = self.others_acknowledge(index);
-        let member = &mut self.members[index];
-        if turn < member.seen {
-            // The member has acknowledged later records and skipped this one.
-            return self.take_back(offset, true);
-        }
-        if !others_work && !member.acknowledges {
-            member.is_late = true;
-            return self.take_back(offset, true);
-        }
-        self.itemize_while(index, |_| true);
-        let member = &mut self.members[index];
-        let working_on = member.working_on();
-        if working_on == Some(turn) {
-            member.is_late = true;
-            self.acknowledging -= usize::from(std::mem::take(&mut member.acknowledges));
-            self.take_back(offset, true);
+    /// Handles a record whose timer has fired. Returns whether anything has timed out.
+    fn check_timeout(&mut self, offset: u64, now: Nanos) -> bool {
+        let Some(State::Given { to, turn, .. }) = self.open.get(&offset).map(|open| open.state) else { return false };
+        let Some(index) = self.index_of(to) else { return false };
+        let member = &self.members[index];
+        let Some(ack_wait) = member.ack_wait else { return false };
+        let passed_over_since = member.progress.passed_over_since(turn);
+        let due = passed_over_since.unwrap_or(member.progress.last_at) + ack_wait;
+        if due > now {
+            self.set_timer(offset, due);
+        } else if passed_over_since.is_none() {
+            self.set_timer(offset, now + ack_wait);
+            self.stall(index, now);
         } else {
-            // The member has requested more time for an earlier record.
-            member.is_late |= others_work;
+            // A member that works on several records at once may have hung on another one.
+            let is_active = now < member.progress.last_at + ack_wait / 2;
+            self.fail(offset, if is_active { Cause::Own } else { Cause::Presumed });
         }
-        let behind = working_on.map_or(turn, |working_on| working_on + 1);
-        self.reassign(index, behind, now);
+        due <= now
     }
 
-    /// Reassigns a member's deliveries from sequence number `from` onwards, without counting an attempt. If no other
-    /// member is healthy, the member keeps them and their timeouts restart.
-    fn reassign(&mut self, index: usize, from: u64, now: Nanos) {
-        let others_work = self.others_acknowledge(index);
-        self.itemize_while(index, |_| true);
-        let waiting: Vec<u64> = self.members[index].held.range(from..).map(|(_, offset)| *offset).collect();
-        for offset in waiting {
-            if others_work { self.take_back(offset, false) } else { self.restart_wait(offset, now) }
-        }
-    }
-
-    fn restart_wait(&mut self, offset: u64, now: Nanos) {
-        let Some(State::Given { to, due: Some(due), .. }) = self.open.get(&offset).map(|open| open.state) else {
-            return;
-        };
-        let wait = self.index_of(to).and_then(|index| self.members[index].ack_wait);
-        let Some(next) = wait.map(|wait| now + wait) else { return };
-        self.timers.remove(&(due, offset));
-        self.timers.insert((next, offset));
-        if let Some(OpenRecord { state: State::Given { due, .. }, .. }) = self.open.get_mut(&offset) {
-            *due = Some(next);
-        }
-    }
-
-    /// Marks a member as healthy after any ack, even a late one, so that it receives new records. The records that
-    /// timed-out members still hold are then reassigned.
-    pub fn acknowledged(&mut self, key: Key, now: Nanos) {
-        let Some(index) = self.index_of(key) else { return };
+    fn stall(&mut self, index: usize, now: Nanos) {
         let member = &mut self.members[index];
-        member.is_late = false;
-        if std::mem::replace(&mut member.acknowledges, true) {
-            return;
+        member.is_late = true;
+        member.progress.last_at = now;
+        // A suspect needs a member that holds nothing, and this may be the only one.
+        if self.blame_oldest(index) {
+            self.take_back_all(index);
         }
-        self.acknowledging += 1;
-        for other in 0..self.members.len() {
-            let is_stuck = self.members[other].is_late && !self.members[other].acknowledges;
-            if is_stuck {
-                self.reassign(other, self.members[other].seen, now);
+        self.relieve_late_members();
+    }
+
+    /// Takes back the records of the members that have stalled, if another one can process them.
+    pub(super) fn relieve_late_members(&mut self) {
+        if self.late_members() < self.members.len() {
+            for index in 0..self.members.len() {
+                if self.members[index].is_late {
+                    self.take_back_all(index);
+                }
             }
         }
     }
 
-    /// Restarts the ack timeout of a record that the member holds. Returns `false` if it does not hold the record, or
-    /// the record has no timeout.
-    pub fn working(&mut self, key: Key, offset: u64, now: Nanos) -> bool {
-        self.itemize(offset);
-        let Some(State::Given { to, turn, due: Some(_) }) = self.open.get(&offset).map(|open| open.state) else {
-            return false;
-        };
-        let Some(index) = self.index_of(key).filter(|_| to == key) else { return false };
-        let member = &mut self.members[index];
-        member.seen = member.seen.max(turn);
-        self.restart_wait(offset, now);
-        true
+    fn set_timer(&mut self, offset: u64, new: Nanos) {
+        if let Some(State::Given { due: Some(due), .. }) = self.open.get_mut(&offset).map(|open| &mut open.state) {
+            self.timers.remove(&(std::mem::replace(due, new), offset));
+            self.timers.insert((new, offset));
+        }
     }
 
-    /// Returns whether any member other than the one at `index` is healthy. A member is healthy if it has sent an ack
-    /// since it joined or last timed out.
-    pub(super) fn others_acknowledge(&self, index: usize) -> bool {
-        self.acknowledging > usize::from(self.members[index].acknowledges)
+    /// Restarts a member's timer. Call this after each of its responses, even one that is too late.
+    pub fn note_progress(&mut self, key: Key, now: Nanos) {
+        let Some(member) = self.members.iter_mut().find(|member| member.key == key) else { return };
+        member.progress.respond(member.ack_wait, now);
+        if std::mem::take(&mut member.is_late) {
+            self.relieve_late_members();
+        }
+    }
+
+    /// Returns the last time at which a member responded or stalled.
+    pub fn responded_at(&self) -> Nanos {
+        self.members.iter().map(|member| member.progress.last_at).max().unwrap_or(0)
+    }
+
+    /// Restarts the timer of one record, if the member holds it.
+    pub fn working(&mut self, key: Key, offset: u64, now: Nanos) {
+        self.itemize(offset);
+        if let Some(State::Given { to, .. }) = self.open.get(&offset).map(|open| open.state)
+            && let Some(ack_wait) = self.index_of(key).filter(|_| to == key).and_then(|it| self.members[it].ack_wait)
+        {
+            self.set_timer(offset, now + ack_wait);
+        }
     }
 }

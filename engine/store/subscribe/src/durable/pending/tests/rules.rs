@@ -1,7 +1,6 @@
 //! Tests each delivery rule separately.
 
 use super::super::*;
-use super::sorted_undone as attempts;
 use crate::link::ConnectionKey;
 
 fn key(number: ConnectionKey) -> Key {
@@ -18,6 +17,11 @@ fn group(members: ConnectionKey, most: u32) -> PendingDeliveries {
     pending
 }
 
+/// Returns the records that have used up any attempts, each with their number.
+fn failures(pending: &PendingDeliveries) -> Vec<(u64, u8)> {
+    pending.open.iter().map(|(offset, open)| (*offset, open.failures)).filter(|(_, count)| *count > 0).collect()
+}
+
 /// Delivers the first `count` records, all at time 0.
 fn add_record(pending: &mut PendingDeliveries, count: u64) {
     (0..count).for_each(|offset| assert!(pending.add_record(offset, offset, 0).is_some()));
@@ -26,7 +30,7 @@ fn add_record(pending: &mut PendingDeliveries, count: u64) {
 /// Acknowledges `offsets` on behalf of a member.
 fn done(pending: &mut PendingDeliveries, number: ConnectionKey, offsets: &[u64], now: Nanos) {
     offsets.iter().for_each(|offset| _ = pending.done(key(number), *offset));
-    pending.acknowledged(key(number), now);
+    pending.note_progress(key(number), now);
 }
 
 /// Delivers all waiting records. Returns the offset, member index and delivery count of each.
@@ -45,8 +49,9 @@ fn delivery_is_round_robin_and_redelivery_prefers_another_member() {
     let to: Vec<usize> = (0..6).map(|offset| pending.add_record(offset, offset, 0).unwrap().member).collect();
     assert_eq!(to, [0, 1, 2, 0, 1, 2]);
     assert!(!pending.may_read(), "no member has capacity");
-    (0..3).for_each(|offset| assert!(pending.done(key(offset), offset)));
-    assert!(pending.expire(100));
+    (0..3).for_each(|offset| done(&mut pending, offset, &[offset], 0));
+    (0..3).for_each(|number| assert!(pending.retry(key(number), number + 3, 0)));
+    pending.release_delayed(0);
     // Records 3, 4 and 5 were held by members 0, 1 and 2.
     let given = give(&mut pending, 100);
     assert!(given.iter().all(|(offset, member, delivery)| *member as u64 != offset - 3 && *delivery == 2), "{given:?}");
@@ -61,6 +66,8 @@ fn a_lone_member_gets_redeliveries_until_the_limit() {
     pending.expire(100);
     assert_eq!(pending.give(3, 0, 100), Some(Given { member: 0, delivery: 3 }));
     pending.expire(200);
+    assert_eq!(pending.give(3, 0, 200), Some(Given { member: 0, delivery: 4 }), "the restart has used up no attempt");
+    pending.expire(300);
     assert_eq!((pending.next_ready(0), pending.next_to_dead_letter()), (None, Some(3)));
     // A late ack still completes the record.
     assert!(pending.done(key(1), 3));
@@ -72,11 +79,10 @@ fn a_timeout_counts_for_the_oldest_record_and_reassigns_the_rest() {
     let mut pending = group(2, 10);
     (0..8).for_each(|offset| assert!(pending.add_record(offset, offset, offset).is_some()));
     done(&mut pending, 1, &[1, 3, 5, 7], 10);
-    assert_eq!(attempts(&pending), [(0, 1), (2, 1), (4, 1), (6, 1)]);
     // Member 0 hangs. Record 6 would not time out until 106.
     pending.expire(100);
     assert_eq!(give(&mut pending, 100), [(0, 1, 2), (2, 1, 2), (4, 1, 2), (6, 1, 2)]);
-    assert_eq!(attempts(&pending), [(0, 2), (2, 1), (4, 1), (6, 1)]);
+    assert_eq!(failures(&pending), [(0, 1)]);
 }
 
 #[test]
@@ -95,58 +101,82 @@ fn a_member_that_timed_out_gets_nothing_new_until_it_acknowledges() {
 }
 
 #[test]
-fn without_a_member_that_acknowledges_each_record_has_its_own_timeouts() {
+fn a_backlog_does_not_time_out_while_its_member_makes_progress() {
     let mut pending = group(2, 10);
-    (0..4).for_each(|offset| assert!(pending.add_record(offset, offset, offset).is_some()));
-    for round in 1..=3 {
-        pending.expire(round * 100 + 2);
-        let again = give(&mut pending, round * 100 + 2);
-        assert_eq!(again.len(), if round == 3 { 0 } else { 3 }, "round {round}: {again:?}");
-        pending.expire(round * 100 + 3);
-        give(&mut pending, round * 100 + 3);
+    add_record(&mut pending, 20);
+    for offset in 0..10 {
+        let now = 99 * (offset + 1);
+        assert!(!pending.expire(now), "at {now}");
+        done(&mut pending, 0, &[2 * offset], now);
+        pending.working(key(1), 1, now);
+        pending.note_progress(key(1), now);
     }
-    assert_eq!(pending.to_dead_letter.len(), 4);
+    assert!(!pending.expire(1089) && pending.expire(1090));
+    assert_eq!((failures(&pending), pending.late_members()), (vec![(1, 1)], 1));
 }
 
 #[test]
-fn the_first_ack_reassigns_the_records_of_hung_members() {
+fn a_lone_member_that_stalls_keeps_its_backlog_until_another_joins() {
     let mut pending = group(1, 10);
-    add_record(&mut pending, 4);
-    done(&mut pending, 0, &[0], 10);
+    add_record(&mut pending, 3);
+    pending.expire(100);
+    assert_eq!(give(&mut pending, 100), [(0, 0, 2)]);
     pending.join(member(1, 10));
-    // The new member has not acknowledged anything yet, so only the first record is reassigned.
-    pending.expire(100);
-    assert_eq!(give(&mut pending, 100), [(1, 1, 2)]);
-    done(&mut pending, 1, &[1], 101);
-    assert_eq!(give(&mut pending, 101), [(2, 1, 2), (3, 1, 2)]);
-    assert_eq!(attempts(&pending), [(2, 1), (3, 1)]);
+    assert_eq!(give(&mut pending, 101), [(0, 1, 3), (1, 1, 2), (2, 1, 2)]);
+    assert_eq!(failures(&pending), [(0, 1)]);
 }
 
 #[test]
-fn a_skipped_record_times_out_alone() {
-    let mut pending = group(2, 10);
+fn a_record_times_out_alone_once_only_later_ones_were_finished_for_the_timeout() {
+    let mut pending = group(1, 10);
     add_record(&mut pending, 8);
-    done(&mut pending, 1, &[1, 3, 5, 7], 10);
-    done(&mut pending, 0, &[0, 4, 6], 10);
-    assert!(pending.add_record(8, 8, 90).is_some_and(|to| to.member == 0));
-    pending.expire(100);
-    assert_eq!((pending.late_members(), give(&mut pending, 100)), (0, vec![(2, 1, 2)]));
-    assert_eq!(attempts(&pending), [(2, 2), (8, 1)]);
+    for (offset, now) in [(2, 10), (0, 90), (3, 120), (4, 200)] {
+        assert!(!pending.expire(now), "at {now}");
+        done(&mut pending, 0, &[offset], now);
+    }
+    assert!(!pending.expire(219) && pending.expire(220));
+    assert_eq!((pending.late_members(), give(&mut pending, 220)), (0, vec![(1, 0, 2)]));
+    assert_eq!(failures(&pending), [(1, 1)]);
 }
 
 #[test]
-fn working_extends_one_record_and_later_ones_are_reassigned() {
-    let mut pending = group(2, 10);
-    add_record(&mut pending, 6);
-    done(&mut pending, 1, &[1, 3, 5], 10);
-    assert!(pending.working(key(0), 0, 90) && !pending.working(key(1), 0, 90) && !pending.working(key(0), 1, 90));
-    pending.expire(100);
-    assert_eq!(give(&mut pending, 100), [(2, 1, 2), (4, 1, 2)]);
-    assert_eq!((attempts(&pending), pending.late_members()), (vec![(0, 1), (2, 1), (4, 1)], 1));
-    pending.expire(189);
-    assert_eq!(give(&mut pending, 189), []);
-    pending.expire(190);
-    assert_eq!(give(&mut pending, 190), [(0, 1, 2)]);
+fn a_record_that_was_blamed_twice_is_sent_alone_except_to_a_member_that_batches() {
+    let mut pending = group(1, 10);
+    add_record(&mut pending, 3);
+    for number in 1..=2 {
+        pending.leave(key(number - 1));
+        pending.join(member(number, 10));
+        assert_eq!(give(&mut pending, 0).len(), if number == 1 { 3 } else { 1 });
+    }
+    assert!(!pending.may_read());
+    pending.recall();
+    pending.leave(key(2));
+    pending.join(Member { hold_ms: 1, ..member(3, 10) });
+    assert_eq!(give(&mut pending, 0).len(), 3);
+}
+
+#[test]
+fn a_retry_uses_up_an_attempt_and_holds_up_only_its_own_topic_even_after_a_restart() {
+    let mut pending = PendingDeliveries::new(true, 0, []);
+    pending.join(member(0, 8));
+    assert!(pending.add_record(0, 7, 0).is_some() && pending.add_record(1, 7, 0).is_none());
+    assert!(!pending.retry(key(1), 0, 50) && pending.retry(key(0), 0, 50) && !pending.retry(key(0), 0, 60));
+    assert_eq!((failures(&pending), Vec::from_iter(pending.delays())), (vec![(0, 1)], vec![(0, 50)]));
+
+    let mut pending = PendingDeliveries::new(true, 2, [(0, 2), (1, 0)]);
+    pending.restore_delay(0, 50);
+    pending.join(member(0, 8));
+    assert_eq!((pending.next_unread(), pending.give(0, 7, 0), pending.give(1, 7, 0)), (Some(0), None, None));
+    assert!(pending.may_read() && pending.add_record(2, 8, 0).is_some());
+    pending.release_delayed(49);
+    assert_eq!(pending.next_ready(0), None);
+    pending.release_delayed(50);
+    assert!(pending.give(0, 7, 0).is_some() && pending.retry(key(0), 0, 99));
+    assert_eq!(
+        (pending.next_to_dead_letter(), pending.next_retry_ms()),
+        (Some(0), None),
+        "the third attempt has failed"
+    );
 }
 
 #[test]
@@ -157,13 +187,13 @@ fn reject_immediately_dead_letters_only_that_record() {
     assert!(pending.reject(key(0), 0) && !pending.reject(key(0), 0) && !pending.reject(key(0), 9));
     assert_eq!((pending.next_to_dead_letter(), pending.in_flight(), pending.next_ready(0)), (Some(0), 3, None));
     pending.mark_dead_lettering(0);
-    assert!(pending.end(0));
+    assert!(pending.end_dead_lettered(0));
     // A replayed dead letter starts with a fresh attempt count.
     pending.reopen(0);
     pending.reopen(0);
     assert_eq!(pending.position(), 0);
     assert_eq!(give(&mut pending, 5), [(0, 0, 2)]);
-    assert_eq!(attempts(&pending)[0], (0, 1));
+    assert_eq!(failures(&pending), []);
 }
 
 #[test]
@@ -173,7 +203,7 @@ fn leaving_counts_an_attempt_only_for_the_current_record() {
     done(&mut pending, 1, &[1], 10);
     pending.leave(key(0));
     assert_eq!(give(&mut pending, 20), [(0, 0, 2), (2, 0, 2), (4, 0, 2)]);
-    assert_eq!(attempts(&pending), [(0, 2), (2, 1), (3, 1), (4, 1), (5, 1)]);
+    assert_eq!(failures(&pending), [(0, 1)]);
 }
 
 #[test]
@@ -223,7 +253,8 @@ fn records_in_a_gap_are_closed() {
 fn only_an_exception_gets_an_entry_of_its_own() {
     let mut pending = group(2, 10_000);
     (0..10_000).for_each(|half| assert!(pending.add_record(2 * half, 0, 0).is_some()));
-    assert!(pending.reject(key(0), 400) && pending.working(key(1), 402, 50));
+    assert!(pending.reject(key(0), 400));
+    pending.working(key(1), 402, 50);
     done(&mut pending, 0, &[0, 8, 19_996], 60);
     assert_eq!((Vec::from_iter(pending.open.keys().copied()), pending.in_flight()), (vec![400, 402], 9_996));
     pending.lose(0, 1000);

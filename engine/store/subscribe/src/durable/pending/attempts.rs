@@ -1,0 +1,115 @@
+//! Takes records back from members, and decides which of them use up an attempt.
+//!
+//! If a member leaves or stalls, its oldest record is blamed. That record may be innocent, because a member can work on
+//! several at once. After two failures it becomes a *suspect*, which is sent alone, to a member that holds nothing else.
+//!
+//! **Invariant**: unless a member batches or allows only one attempt, blame alone never dead-letters a record.
+
+use super::{Key, OpenRecord, PendingDeliveries, State};
+
+/// Number of failed attempts from which blame makes a record a suspect.
+const SUSPECT_FAILURES: u8 = 2;
+
+/// The evidence that a record has caused a failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// The member has singled out this record.
+    Own,
+    /// The member has failed while it held this record, and perhaps others.
+    Presumed,
+}
+
+impl PendingDeliveries {
+    /// Removes a member, and makes its records available to the others.
+    pub fn leave(&mut self, key: Key) {
+        let Some(index) = self.index_of(key) else { return };
+        self.blame_oldest(index);
+        self.take_back_all(index);
+        self.members.remove(index);
+    }
+
+    /// Takes back the records of all members, without using up any attempts.
+    pub fn recall(&mut self) {
+        (0..self.members.len()).for_each(|index| self.take_back_all(index));
+    }
+
+    /// Fails the record that the member has held for the longest time. Returns whether that is now a suspect.
+    pub(super) fn blame_oldest(&mut self, index: usize) -> bool {
+        self.itemize_while(index, |_| true);
+        let oldest = self.members[index].held.values().next().copied();
+        oldest.is_some_and(|offset| self.fail(offset, Cause::Presumed))
+    }
+
+    pub(super) fn take_back_all(&mut self, index: usize) {
+        self.itemize_while(index, |_| true);
+        while let Some(offset) = self.members[index].held.values().next().copied() {
+            self.set_state(offset, State::Ready);
+        }
+    }
+
+    /// Takes a record back from its member, which uses up an attempt. Returns whether the record is now a suspect.
+    pub(super) fn fail(&mut self, offset: u64, cause: Cause) -> bool {
+        let Some(open) = self.open.get_mut(&offset) else { return false };
+        let State::Given { to, .. } = open.state else { return false };
+        let Some(member) = self.members.iter().find(|member| member.key == to) else { return false };
+        open.failures = open.failures.saturating_add(1);
+        let is_presumed = cause == Cause::Presumed && member.isolates();
+        open.is_suspect = is_presumed && open.failures >= SUSPECT_FAILURES;
+        if let Some(most @ 2..) = member.max_deliveries.filter(|_| is_presumed && member.isolated.is_none()) {
+            open.failures = open.failures.min(most - 1);
+            open.is_suspect |= open.failures == most - 1;
+        }
+        let is_exhausted = member.max_deliveries.is_some_and(|most| open.failures >= most);
+        let is_suspect = open.is_suspect && !is_exhausted;
+        self.set_state(offset, if is_exhausted { State::ToDeadLetter } else { State::Ready });
+        is_suspect
+    }
+
+    /// Returns the state of a record on which a member may still decide, because no other has received it since.
+    fn respond(&mut self, key: Key, offset: u64) -> Option<State> {
+        self.itemize(offset);
+        let OpenRecord { state, last, .. } = *self.open.get(&offset)?;
+        self.note_finished(key, state);
+        (last == Some(key) && matches!(state, State::Given { .. } | State::Ready)).then_some(state)
+    }
+
+    /// Marks a record for dead-lettering, regardless of its attempts. Returns `false` if another member holds it or it
+    /// has already completed.
+    pub fn reject(&mut self, key: Key, offset: u64) -> bool {
+        self.respond(key, offset).inspect(|_| self.set_state(offset, State::ToDeadLetter)).is_some()
+    }
+
+    /// Fails a record, and delays its next attempt until a UNIX time. Returns the same as [`reject`](Self::reject).
+    pub fn retry(&mut self, key: Key, offset: u64, until_ms: u64) -> bool {
+        if self.respond(key, offset).is_none() {
+            return false;
+        }
+        self.fail(offset, Cause::Own);
+        if !self.to_dead_letter.contains(&offset) {
+            self.set_state(offset, State::Delayed { until_ms });
+        }
+        true
+    }
+
+    /// Returns the UNIX time at which the next delay is over.
+    pub fn next_retry_ms(&self) -> Option<u64> {
+        self.delayed.first().map(|(until_ms, _)| *until_ms)
+    }
+
+    /// Makes the records ready whose delays are over.
+    pub fn release_delayed(&mut self, now_ms: u64) {
+        while let Some((_, offset)) = self.delayed.first().copied().filter(|(until_ms, _)| *until_ms <= now_ms) {
+            self.set_state(offset, State::Ready);
+        }
+    }
+
+    /// Returns the offset of each delayed record, with the UNIX time of its next attempt.
+    pub fn delays(&self) -> impl ExactSizeIterator<Item = (u64, u64)> {
+        self.delayed.iter().map(|(until_ms, offset)| (*offset, *until_ms))
+    }
+
+    /// Delays a restored record.
+    pub fn restore_delay(&mut self, offset: u64, until_ms: u64) {
+        self.set_state(offset, State::Delayed { until_ms });
+    }
+}

@@ -1,0 +1,54 @@
+//! Tracks when a member has made progress, and which deliveries it has passed over.
+
+use std::collections::VecDeque;
+
+use eventstream_core::runtime::clock::Nanos;
+
+/// Number of periods per ack timeout. A record that is passed over can time out early by the length of one.
+const PERIODS: usize = 32;
+
+#[derive(Clone, Copy, Debug)]
+struct Period {
+    start: Nanos,
+    /// The earliest delivery that the member has finished in this period.
+    first_turn: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The time of the member's last response, or of its last stall.
+    pub last_at: Nanos,
+    /// The sequence number after the latest delivery that the member has finished.
+    end_turn: u64,
+    /// The earliest delivery that the member has finished in the current response.
+    first_turn: Option<u64>,
+    /// The recent periods in which the member has finished anything, oldest first.
+    periods: VecDeque<Period>,
+}
+
+impl Progress {
+    pub fn finish(&mut self, turn: u64) {
+        self.end_turn = self.end_turn.max(turn + 1);
+        self.first_turn = Some(self.first_turn.map_or(turn, |first| first.min(turn)));
+    }
+
+    /// Completes a response, which has finished any number of deliveries.
+    pub fn respond(&mut self, ack_wait: Option<Nanos>, now: Nanos) {
+        self.last_at = now;
+        let Some((first_turn, ack_wait)) = self.first_turn.take().zip(ack_wait) else { return };
+        match self.periods.back_mut().filter(|last| now <= last.start + ack_wait / PERIODS as Nanos) {
+            Some(last) => last.first_turn = last.first_turn.min(first_turn),
+            None => self.periods.push_back(Period { start: now, first_turn }),
+        }
+        if self.periods.len() > PERIODS + 1 {
+            self.periods.pop_front();
+        }
+    }
+
+    /// Returns the time since which the member has finished only later deliveries than `turn`, if it has finished any.
+    pub fn passed_over_since(&self, turn: u64) -> Option<Nanos> {
+        let only_later = self.periods.iter().rev().take_while(|period| period.first_turn > turn);
+        let since = only_later.last().or(self.periods.back());
+        since.filter(|_| turn < self.end_turn).map(|period| period.start)
+    }
+}

@@ -1,0 +1,72 @@
+//! Applies the responses of members to their records: `done`, `reject`, `working` and `retry`.
+
+use eventstream_core::runtime::clock::{Nanos, unix_now};
+
+use super::consumer::{Consumer, MS_NS};
+use super::{DurableConsumers, Key, SAVE_AFTER_NS};
+use crate::routing::StreamTag;
+
+impl DurableConsumers {
+    /// Returns the part of a member's consumer that delivered `offset`, and the tag's share of the offset. Wakes the part.
+    fn part_of(&mut self, key: Key, offset: u64) -> Option<(&mut Consumer, u64)> {
+        let (id, untagged) = self.locate(*self.members.get(&key)?, offset);
+        let consumer = self.consumers.get_mut(&id)?;
+        self.schedule.wake(id, consumer);
+        Some((consumer, offset - untagged))
+    }
+
+    /// Acknowledges the records at `offsets`. Returns `false` if the subscription is not a member of any consumer.
+    pub fn done(&mut self, key: Key, offsets: &[u64], now: Nanos) -> bool {
+        for alike in offsets.chunk_by(|one, other| StreamTag::split_offset(*one).0 == StreamTag::split_offset(*other).0)
+        {
+            let Some((consumer, base)) = self.part_of(key, alike[0]) else { return false };
+            for offset in alike {
+                consumer.is_dirty |= consumer.pending.done(key, offset.wrapping_sub(base));
+            }
+        }
+        self.answered(key, now);
+        self.members.contains_key(&key)
+    }
+
+    /// Rejects a record, so that it is dead-lettered with `reason`. Returns `false` if the subscription is not a member
+    /// of any consumer.
+    pub fn reject(&mut self, key: Key, offset: u64, reason: String, now: Nanos) -> bool {
+        let Some((consumer, base)) = self.part_of(key, offset) else { return false };
+        let offset = offset - base;
+        if consumer.pending.reject(key, offset) {
+            consumer.rejections.insert(offset, reason);
+            consumer.is_dirty = true;
+        }
+        self.answered(key, now);
+        true
+    }
+
+    /// Restarts a record's ack timeout. Returns `false` if the subscription is not a member of any consumer.
+    pub fn working(&mut self, key: Key, offset: u64, now: Nanos) -> bool {
+        let Some((consumer, base)) = self.part_of(key, offset) else { return false };
+        consumer.pending.working(key, offset - base, now);
+        self.answered(key, now);
+        true
+    }
+
+    /// Redelivers a record after `delay_ms`. Returns `false` if the subscription is not a member of any consumer.
+    pub fn retry(&mut self, key: Key, offset: u64, delay_ms: u32, now: Nanos) -> bool {
+        let Some((consumer, base)) = self.part_of(key, offset) else { return false };
+        let until_ms = unix_now().div_ceil(MS_NS) + u64::from(delay_ms);
+        consumer.is_dirty |= consumer.pending.retry(key, offset - base, until_ms);
+        self.answered(key, now);
+        true
+    }
+
+    /// Restarts a member's timer in all its streams. Schedules a save if the consumer has changed.
+    fn answered(&mut self, key: Key, now: Nanos) {
+        for id in self.members.get(&key).map(|id| self.parts(*id)).unwrap_or_default() {
+            let Some(consumer) = self.consumers.get_mut(&id) else { continue };
+            self.schedule.wake(id, consumer);
+            consumer.pending.note_progress(key, now);
+            if consumer.is_dirty {
+                self.save_due.get_or_insert(now + SAVE_AFTER_NS);
+            }
+        }
+    }
+}
