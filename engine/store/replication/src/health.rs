@@ -108,6 +108,12 @@ fn trouble(report: &ClusterReport, waits_for: Option<String>, is_stalled: bool) 
     } else if report.role == "waiting" {
         let cause = waits_for.unwrap_or_else(|| "it is starting".to_owned());
         ("waiting", format!("this node is not a member of a cluster yet: {cause}"))
+    } else if !is_member {
+        // A removed node keeps entries that no leader will commit for it, and so seems stalled too.
+        (
+            "not_member",
+            "this node was removed from the cluster, or was recently added and is still receiving the log".to_owned(),
+        )
     } else if is_stalled {
         let (applied, last) = (report.applied_entry, report.last_entry);
         let seconds = STALLED_AFTER.as_secs();
@@ -117,11 +123,6 @@ fn trouble(report: &ClusterReport, waits_for: Option<String>, is_stalled: bool) 
                 "the log has been stuck at entry {applied} of {last} for over {seconds} s: a disk or the network is \
              not responding"
             ),
-        )
-    } else if !is_member {
-        (
-            "not_member",
-            "this node was removed from the cluster, or was recently added and is still receiving the log".to_owned(),
         )
     } else if report.leader.is_none() {
         let unreachable = report.members.iter().filter(|member| !member.connected).map(|member| {
@@ -176,7 +177,11 @@ mod tests {
                 failure: None,
                 is_catching_up: false,
             });
-            health.complete(ClusterReport::default()).trouble.is_some_and(|trouble| trouble.reason == "stalled")
+            let reason = |members| {
+                health.complete(ClusterReport { members, ..ClusterReport::default() }).trouble.map(|it| it.reason)
+            };
+            assert_eq!(reason(Vec::new()).as_deref(), Some("not_member"));
+            reason(vec![eventstream_metrics::ClusterMember::default()]).as_deref() == Some("stalled")
         };
         assert!(is_stalled(0, Instant::now()));
         assert!(!is_stalled(1, Instant::now()));
