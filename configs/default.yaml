@@ -532,7 +532,9 @@ storage:
   # 1..=60000 (ms)
   fsync_every_ms: 200
 
-  # Maximum size of each stream, at least two segments. Above this size, the engine deletes the oldest segments.
+  # Maximum size of each stream, at least two segments. Above this size, the engine deletes the oldest segments. On a
+  # disk that is too small for all default limits, this default is lower, and so can be those of the segments, the
+  # buffer, the dead letters and the replicated stream.
   # Can be reloaded.
   # 2097152..=1125899906842624 (bytes)
   retention_bytes: 10737418240

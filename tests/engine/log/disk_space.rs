@@ -5,8 +5,9 @@ use std::io::Write as _;
 use std::process::Command;
 
 use eventstream_core::frame::Priority;
+use eventstream_storage::log::Trust;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, event};
-use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::data_directory::{DataDir, map_records};
 use eventstream_tests::engine_process::{Engine, Exited, Setup, count};
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::{binaries, skipped};
@@ -111,7 +112,9 @@ fn assert_no_write_failed(ended: &Exited) {
 #[test]
 fn the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it() {
     const NAME: &str = "the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it";
-    let Some(mut disk) = SmallDisk::new(NAME, json!({"segment_bytes": 1 << 20})) else { return };
+    let Some(mut disk) = SmallDisk::new(NAME, json!({"segment_bytes": 1 << 20, "retention_bytes": 1 << 30})) else {
+        return;
+    };
     disk.fill(disk.start());
     // Refill the space that the first start frees, so that the next start cannot free any.
     disk.start().kill();
@@ -128,9 +131,28 @@ fn the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it() {
 }
 
 #[test]
+fn the_default_limits_fit_a_small_disk_whatever_else_it_holds() {
+    const NAME: &str = "the_default_limits_fit_a_small_disk_whatever_else_it_holds";
+    let Some(disk) = SmallDisk::new(NAME, json!({})) else { return };
+    let engine = disk.start();
+    assert_eq!(engine.ask(&["reload"]).trim(), "configuration reloaded");
+    assert_no_write_failed(&finish(engine, 2 * DISK_MIB));
+    assert_eq!(disk.doctor("disk space")["level"], "ok");
+    let count_records = || map_records(&disk.dir.path().join("log/default"), Trust::Indexes, |_| ()).0.len();
+    let kept_count = count_records();
+    assert!(
+        kept_count as u64 > 4 * EVENTS_PER_MIB && disk.free_bytes() > (DISK_MIB << 20) / 4,
+        "{kept_count} are kept"
+    );
+    fs::write(disk.dir.path().join("other"), vec![1; disk.free_bytes() as usize / 2]).unwrap();
+    disk.start().drain().assert_balanced();
+    assert_eq!(count_records(), kept_count);
+}
+
+#[test]
 fn a_disk_that_is_smaller_than_a_segment_works_and_doctors_limits_free_it() {
     const NAME: &str = "a_disk_that_is_smaller_than_a_segment_works_and_doctors_limits_free_it";
-    let Some(mut disk) = SmallDisk::new(NAME, json!({})) else { return };
+    let Some(mut disk) = SmallDisk::new(NAME, json!({"retention_bytes": 1 << 30})) else { return };
     let engine = disk.start();
     assert!(engine.wait_for_log("the disk can fill up", WAIT_TIMEOUT).is_some());
     assert!(engine.wait_for_log("to reserve a segment for dead letters", WAIT_TIMEOUT).is_some());
@@ -145,7 +167,8 @@ fn a_disk_that_is_smaller_than_a_segment_works_and_doctors_limits_free_it() {
 #[test]
 fn retention_follows_free_space_across_streams() {
     let streams = json!([{"name": "old", "topics": ["old"]}]);
-    let storage = json!({"segment_bytes": 1 << 20, "buffer_bytes": 1 << 20, "streams": streams});
+    let storage =
+        json!({"segment_bytes": 1 << 20, "buffer_bytes": 1 << 20, "retention_bytes": 1 << 30, "streams": streams});
     let Some(mut disk) = SmallDisk::new("retention_follows_free_space_across_streams", storage) else { return };
     disk.config["dlq"] = json!({"failed_disk_bytes": 1 << 20, "shed_disk_bytes": 1 << 20});
     disk.config["storage"]["streams"][0]["topics"] = json!(["a"]);

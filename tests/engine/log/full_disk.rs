@@ -28,7 +28,7 @@ fn publishers_wait_on_a_full_disk_and_resume_when_space_is_freed() {
         Err(why) => return skipped("publishers_wait_on_a_full_disk_and_resume_when_space_is_freed", &why),
     };
     let ballast = mounted.fill(FREE_BYTES);
-    let config = config(&dir, "fsync: always, compression: none");
+    let config = config(&dir, "fsync: always, compression: none, retention_bytes: 1GiB");
     let engine = Setup::default().config(&config).start();
     let (port, never) = (engine.tcp_port(), AtomicBool::new(false));
     let mut publishers: Vec<_> = (1..5).map(|number| Publisher::new(number, 0, &TOPICS).limited(EVENTS_EACH)).collect();

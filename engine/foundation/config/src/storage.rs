@@ -60,6 +60,8 @@ settings! {
         /// Sync interval for `fsync: every`.
         pub fsync_every as "fsync_every_ms": Duration = Duration::from_millis(200) => range(1, 60_000, "ms");
         /// Maximum size of each stream, at least two segments. Above this size, the engine deletes the oldest segments.
+        /// On a disk that is too small for all default limits, this default is lower, and so can be those of the
+        /// segments, the buffer, the dead letters and the replicated stream.
         pub retention_bytes: u64 = 10 << 30 => range(2 << 20, 1 << 50, "bytes"), live;
         /// The engine deletes a segment when its last record is older than this. Changes to the system clock do not
         /// affect the age. Must be at least dedup.window_ms. Applies to the replicated stream only if you set it

@@ -52,7 +52,7 @@ impl Host {
              inputs:\n- {{udp_port: {FEED_PORT}, format: datagram, topic: orders/feed, id: {feed_id}}}\n\
              - {{udp_port: {DATAGRAM_PORT}, decode: json, topic: orders/records}}\n\
              - {{tcp_port: {LINES_PORT}, format: lines, topic: orders/lines}}\n",
-            directory.storage("segment_bytes: 1048576"),
+            directory.storage("segment_bytes: 1048576, retention_bytes: 1GiB"),
             index + 1,
             ELECTION_TIMEOUT.as_millis(),
             (0..NODES).map(node).collect::<Vec<_>>().join(", "),

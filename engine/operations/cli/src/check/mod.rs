@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use eventstream_bridging::{BridgeOutline, Request};
 use eventstream_config::Config;
 use eventstream_control::topology::Plan;
+use eventstream_control::topology::disk_budget::fit_defaults;
 use eventstream_text::escape::escaped;
 
 use crate::options::{LayoutOptions, configured, machine_of, planned};
@@ -42,6 +43,7 @@ impl CheckOptions {
         let layout = LayoutOptions { config: Some(self.config.clone()), iface: None, cpus: None, node: self.node };
         let mut config = configured(&layout)?;
         config.load_tables()?;
+        fit_defaults(&mut config);
         let plan = planned(&config, &machine_of(&config))?;
         let (bridges, warnings) = examine(&config, Some(&self.config), self.gateway.as_deref())?;
         summary::lines(&config, &bridges).iter().try_for_each(|line| print(escaped(line.as_bytes())))?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_config::Config;
 use eventstream_control::topology::disk_budget::{
-    DiskSpace, fitted, headroom_bytes, max_min_free_bytes, needed_bytes, suggested_min_free_bytes,
+    DiskSpace, fit_defaults, fitted, headroom_bytes, max_min_free_bytes, needed_bytes, suggested_min_free_bytes,
 };
 use rustix::fs::{Mode, OFlags};
 
@@ -100,14 +100,16 @@ fn size(bytes: u64) -> String {
 /// If the limits do not fit, suggests lower ones. `storage.min_free_bytes` is then checked against the suggested limits
 /// if no value would work with the current ones.
 fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
-    let needed_bytes = needed_bytes(config);
+    let mut effective = config.clone();
+    fit_defaults(&mut effective);
+    let needed_bytes = needed_bytes(&effective);
     let found = format!(
         "events, dead letters and reserved space need up to {}; available disk space is {}",
         size(needed_bytes),
         size(disk.available_bytes)
     );
     if needed_bytes <= disk.available_bytes {
-        return [Check::ok("disk space", found)].into_iter().chain(free_space(config, disk)).collect();
+        return [Check::ok("disk space", found)].into_iter().chain(free_space(&effective, disk)).collect();
     }
     let problem = Check::problem(
         "disk space",

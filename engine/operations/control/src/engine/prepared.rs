@@ -33,7 +33,7 @@ use super::wiring::nic::{open_nic, prepare_nic};
 use super::wiring::reserved::Reserved;
 use super::wiring::{self, BeforeLogging, Credentials, Resources, sources};
 use super::{Engine, EngineBuilder, EngineError, Run, check_multicast, hash_seed, wait_until};
-use crate::topology::{Machine, Nic, Plan, PlanError};
+use crate::topology::{Machine, Nic, Plan, PlanError, disk_budget};
 
 const LOG_TARGET: &str = "eventstream::engine";
 
@@ -72,6 +72,12 @@ impl<F: Handlers> EngineBuilder<F> {
         config.places.has_custom_handlers = self.handlers.as_ref().is_some_and(F::are_custom);
         config.validate().map_err(|errors| EngineError(errors.to_string()))?;
         config.load_tables().map_err(EngineError)?;
+        if disk_budget::fit_defaults(config) {
+            tracing::info!(
+                target: LOG_TARGET, retention_bytes = config.storage.policy.retention_bytes,
+                "the default size limits were lowered to fit the disk"
+            );
+        }
         for warning in config.warnings() {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         }

@@ -1,8 +1,8 @@
-//! Calculates a configuration's peak disk usage, and suggests limits that fit a given disk. Used by both the engine and
-//! `eventstream doctor`.
+//! Calculates a configuration's peak disk usage, and finds limits that fit a given disk. The engine applies them where
+//! the file sets none, and `eventstream doctor` suggests them.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use eventstream_config::{Config, FsyncPolicy, Storage, StreamPolicy};
 use eventstream_storage::disk::{Disk as _, RealDisk};
@@ -14,6 +14,9 @@ const METADATA_BYTES: u64 = MIB;
 /// Divisor for the share of the disk that suggested limits leave free. One eighth is safely above the 10% threshold of
 /// the bundled disk space alert.
 const FREE_DIVISOR: u64 = 8;
+/// The same for the default limits, which do not know how much other files need.
+const DEFAULT_FREE_DIVISOR: u64 = 4;
+const ZFS_MAGIC: u64 = 0x2fc1_2fc1;
 
 /// Size and available space of the data directory's file system.
 #[derive(Clone, Copy, Debug)]
@@ -107,30 +110,95 @@ pub fn suggested_min_free_bytes(config: &Config, space: DiskSpace) -> Option<u64
     Some(wanted.max(headroom_bytes(&config.storage))).filter(|bytes| *bytes <= max_min_free_bytes(config, space))
 }
 
-/// Returns a valid configuration that fits in `available_bytes`, if there is one. Retention is lowered first. Dead
-/// letter queues, segments and buffers are shrunk only if the disk is too small for them.
+/// Returns a valid configuration that fits in `available_bytes`, if there is one.
 pub fn fitted(config: &Config, available_bytes: u64) -> Option<Config> {
-    let target_bytes = available_bytes - available_bytes / FREE_DIVISOR;
+    lowered(config, available_bytes - available_bytes / FREE_DIVISOR, &|_| true)
+}
+
+/// Lowers the limits that the file does not set, if the data directory's file system is too small for them. Returns
+/// whether it has. Only the total size counts, so that other programs' files never make the engine delete events.
+pub fn fit_defaults(config: &mut Config) -> bool {
+    let smaller = total_bytes(config).and_then(|size_bytes| with_defaults_for(config, size_bytes));
+    smaller.map(|smaller| *config = smaller).is_some()
+}
+
+/// Returns the size of the file system that holds the whole data directory, if there is one with a fixed size.
+fn total_bytes(config: &Config) -> Option<u64> {
+    let directory = config.storage.directory.as_deref()?;
+    let existing = directory.ancestors().find(|path| path.is_dir())?;
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    let streams = config.storage.policies().map(|(stream, _)| Path::new("log").join(stream));
+    let parts = streams.chain(["log", "dlq", "cluster"].map(PathBuf::from));
+    let is_whole = parts.filter_map(|part| device(&directory.join(part))).all(|part| Some(part) == device(existing));
+    // ZFS reports a size that shrinks when other datasets grow.
+    let disk = rustix::fs::statfs(existing).ok().filter(|disk| is_whole && disk.f_type as u64 != ZFS_MAGIC)?;
+    Some(disk.f_blocks.saturating_mul(disk.f_frsize as u64))
+}
+
+/// Like [`fit_defaults`], for a reload. The sizes that need a restart stay as they are, even if the disk has grown.
+pub(crate) fn refit_defaults(config: &mut Config, running: &Config) {
+    fit_defaults(config);
+    let places = config.places.clone();
+    for ((key, bytes), (_, old)) in sizes(config).into_iter().zip(sizes(&mut running.clone())) {
+        if !places.has(key) && !running.places.has(key) {
+            *bytes = *old;
+        }
+    }
+}
+
+fn with_defaults_for(config: &Config, size_bytes: u64) -> Option<Config> {
+    let is_unset = |key: &str| !config.places.has(key);
+    let set_bytes = reserved_bytes(config, &is_unset);
+    // If the file's own limits take up the disk, smaller defaults would only delete more.
+    if needed_bytes(config) <= size_bytes || set_bytes >= size_bytes - size_bytes / FREE_DIVISOR {
+        return None;
+    }
+    lowered(config, size_bytes - (size_bytes - set_bytes) / DEFAULT_FREE_DIVISOR, &is_unset)
+}
+
+/// Returns whether the limit with a key may be changed.
+type MayLower<'a> = &'a dyn Fn(&str) -> bool;
+
+/// Returns the sizes that a running engine cannot change: first those of the dead letter queues, and then the others.
+fn sizes(Config { storage, dlq, .. }: &mut Config) -> [(&'static str, &mut u64); 4] {
+    [
+        ("dlq.failed_disk_bytes", &mut dlq.failed_disk_bytes),
+        ("dlq.shed_disk_bytes", &mut dlq.shed_disk_bytes),
+        ("storage.segment_bytes", &mut storage.segment_bytes),
+        ("storage.buffer_bytes", &mut storage.buffer_bytes),
+    ]
+}
+
+/// Returns the sum of the retention and dead letter limits that must stay.
+fn reserved_bytes(config: &Config, may_lower: MayLower<'_>) -> u64 {
+    let mut config = capped(config, 0, may_lower);
+    let streams: u64 = config.storage.policies().map(|(_, policy)| policy.retention_bytes).sum();
+    let replicated = if config.cluster.is_on() { config.cluster.retention_bytes } else { 0 };
+    let letters = sizes(&mut config).into_iter().take(2).filter(|(key, _)| !may_lower(key)).map(|(_, bytes)| *bytes);
+    streams + replicated + letters.sum::<u64>()
+}
+
+/// Returns a valid configuration that fits in `target_bytes`, if there is one. Retention is lowered first. Dead letter
+/// queues, segments and buffers are shrunk only if the disk is too small for them.
+fn lowered(config: &Config, target_bytes: u64, may_lower: MayLower<'_>) -> Option<Config> {
     let frame_bytes = u64::from(config.limits.frame_bytes);
+    let shared_bytes = target_bytes.saturating_sub(reserved_bytes(config, may_lower));
     let mut config = config.clone();
-    let dlq = &mut config.dlq;
-    if dlq.failed_disk_bytes + dlq.shed_disk_bytes > target_bytes / 2 {
-        let each_bytes = (target_bytes / 8 / MIB * MIB).max(8 * frame_bytes).max(MIB);
-        dlq.failed_disk_bytes = dlq.failed_disk_bytes.min(each_bytes);
-        dlq.shed_disk_bytes = dlq.shed_disk_bytes.min(each_bytes);
+    let letters = Vec::from_iter(sizes(&mut config).into_iter().take(2).filter(|(key, _)| may_lower(key)));
+    if letters.iter().map(|(_, bytes)| **bytes).sum::<u64>() > shared_bytes / 2 {
+        let each_bytes = (shared_bytes / 8 / MIB * MIB).max(8 * frame_bytes).max(MIB);
+        letters.into_iter().for_each(|(_, bytes)| *bytes = each_bytes.min(*bytes));
     }
     let peak_bytes = |config: &Config| retained_bytes(config) + headroom_bytes(&config.storage);
-    let fits = |config: &Config, cap_bytes| peak_bytes(&capped(config, cap_bytes)) <= target_bytes;
+    let fits = |config: &Config, cap_bytes| peak_bytes(&capped(config, cap_bytes, may_lower)) <= target_bytes;
     // Retention deletes whole segments, so the retention limit should span several of them.
     let smallest_bytes = (2 * frame_bytes).max(MIB);
     while !fits(&config, 4 * config.storage.segment_bytes) {
-        let Storage { segment_bytes, buffer_bytes, .. } = &mut config.storage;
-        let larger_bytes = (*segment_bytes).max(*buffer_bytes);
-        if larger_bytes <= smallest_bytes {
+        let units = Vec::from_iter(sizes(&mut config).into_iter().skip(2).filter(|(key, _)| may_lower(key)));
+        let Some(larger_bytes) = units.iter().map(|(_, bytes)| **bytes).max().filter(|it| *it > smallest_bytes) else {
             break;
-        }
-        let halved_bytes = (larger_bytes / 2).max(smallest_bytes);
-        (*segment_bytes, *buffer_bytes) = (halved_bytes.min(*segment_bytes), halved_bytes.min(*buffer_bytes));
+        };
+        units.into_iter().for_each(|(_, bytes)| *bytes = (larger_bytes / 2).max(smallest_bytes).min(*bytes));
     }
     // Binary search for the largest limit that fits, in MiB.
     let (mut low, mut high) = (0, target_bytes / MIB + 1);
@@ -138,16 +206,19 @@ pub fn fitted(config: &Config, available_bytes: u64) -> Option<Config> {
         let middle = u64::midpoint(low, high);
         if fits(&config, middle * MIB) { low = middle } else { high = middle }
     }
-    Some(capped(&config, low * MIB)).filter(|config| config.validate().is_ok())
+    Some(capped(&config, low * MIB, may_lower)).filter(|config| config.validate().is_ok())
 }
 
 /// Returns a copy of the configuration with each stream's `retention_bytes` capped at `cap_bytes`.
-fn capped(config: &Config, cap_bytes: u64) -> Config {
+fn capped(config: &Config, cap_bytes: u64, may_lower: MayLower<'_>) -> Config {
     let mut config = config.clone();
-    let is_replicated = config.cluster.is_on();
+    let is_replicated = config.cluster.is_on() && may_lower("cluster.retention_bytes");
     let Config { storage, cluster, .. } = &mut config;
-    let policies = storage.streams.iter_mut().map(|stream| &mut stream.policy).chain([&mut storage.policy]);
-    let limits = policies.map(|policy| &mut policy.retention_bytes);
+    let named = storage.streams.iter_mut().enumerate();
+    let named = named.filter(|(index, _)| may_lower(&format!("storage.streams[{index}].retention_bytes")));
+    // A stream without its own limit inherits that of the section.
+    let policies = named.map(|(_, stream)| &mut stream.policy).chain([&mut storage.policy]);
+    let limits = policies.filter(|_| may_lower("storage.retention_bytes")).map(|policy| &mut policy.retention_bytes);
     for bytes in limits.chain(is_replicated.then_some(&mut cluster.retention_bytes)) {
         *bytes = cap_bytes.min(*bytes);
     }
@@ -193,6 +264,27 @@ mod tests {
                 fitted.storage.policy.retention_bytes = 1 << 40;
                 assert!(needed_bytes(&fitted) <= available_bytes, "{text} on {available_bytes}, by free space");
             }
+        }
+    }
+
+    #[test]
+    fn only_unset_limits_fit_a_small_disk() {
+        const GIB: u64 = 1 << 30;
+        let streams = "streams: [{name: a, topics: [a]}, {name: b, topics: [b], retention_bytes: 300MiB}]";
+        let two_streams = config(&format!("storage: {{directory: /a, {streams}}}\ndlq: {{shed_disk_bytes: 100MiB}}"));
+        for size_bytes in [GIB, 4 * GIB, 20 * GIB] {
+            let small = with_defaults_for(&two_streams, size_bytes).unwrap();
+            let [a, b, default] = [0, 1, 2].map(|index| small.storage.policies().nth(index).unwrap().1.retention_bytes);
+            assert_eq!((a, b, small.dlq.shed_disk_bytes), (default, 300 * MIB, 100 * MIB), "{size_bytes}");
+            assert!((size_bytes / 4 * 3 - MIB..size_bytes / 8 * 7).contains(&needed_bytes(&small)), "{size_bytes}");
+        }
+        for (text, size_bytes, why) in [
+            ("storage: {directory: /a}", 13 * GIB, "the defaults fit"),
+            ("storage: {directory: /a, min_free_bytes: 1GiB}", 8 * GIB, "retention follows the free space"),
+            ("storage: {directory: /a, retention_bytes: 8GiB}", 8 * GIB, "no default can help"),
+            ("storage: {directory: /a}", 0, "the file system has no size"),
+        ] {
+            assert!(with_defaults_for(&config(text), size_bytes).is_none(), "{why}");
         }
     }
 

@@ -1,6 +1,9 @@
 //! Predicts which records retention will delete after an import.
 
-use eventstream_config::{Storage, StreamPolicy};
+use std::path::Path;
+
+use eventstream_config::{Config, Storage, StreamPolicy};
+use eventstream_control::topology::disk_budget::fit_defaults;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::last_limits;
@@ -16,6 +19,13 @@ pub(crate) struct Expiry {
     old_count: u64,
 }
 
+/// Returns the settings that an engine with this configuration would apply to `directory`.
+pub(super) fn storage_at(mut config: Config, directory: &Path) -> Storage {
+    config.storage.directory = std::path::absolute(directory).ok();
+    fit_defaults(&mut config);
+    config.storage
+}
+
 impl Expiry {
     pub fn new(directory: &DataDirectory, stream: &str, storage: Option<&Storage>) -> Self {
         let limits = |policy: &StreamPolicy| (policy.retention_bytes, policy.retention_age);
@@ -23,7 +33,7 @@ impl Expiry {
         let (source, (bytes_max, age)) = match (configured, last_limits(directory, stream)) {
             (Some((_, policy)), _) => ("the configured", limits(policy)),
             (None, Some(last)) => ("the last engine's", last),
-            (None, None) => ("the default", limits(&Storage::default().policy)),
+            (None, None) => ("the default", limits(&storage_at(Config::default(), directory.path()).policy)),
         };
         let oldest_ns = age.map_or(0, |age| unix_now().saturating_sub(age.as_nanos() as u64));
         Self { source, bytes_max, oldest_ns, old_count: 0 }

@@ -17,7 +17,7 @@ use eventstream_storage::runs::Runs;
 use eventstream_storage::{DEFAULT_STREAM, disk, run_loader};
 use eventstream_text::{Encoding, Lines};
 
-use super::expiry::Expiry;
+use super::expiry::{Expiry, storage_at};
 use super::export::Format;
 use super::unfinished::{Stored, Unfinished};
 use crate::progress::Progress;
@@ -66,7 +66,7 @@ impl Import {
             return Err("--text and --encoding cannot be combined with --format frames".to_owned());
         }
         let config = self.config.as_ref().map(Config::load).transpose().map_err(|error| error.to_string())?;
-        let storage = config.map(|config| config.storage);
+        let storage = config.map(|config| storage_at(config, &self.directory));
         let owner = Owner::this("eventstream log import", "");
         let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
         let input: Box<dyn Read> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {

@@ -17,6 +17,7 @@ use crate::engine::wiring::dead_letters::omit_payloads;
 use crate::engine::wiring::disk_space::warn_if_disk_is_too_small;
 use crate::engine::wiring::inputs::Occasion;
 use crate::engine::wiring::topics::topic_entries;
+use crate::topology::disk_budget::refit_defaults;
 
 const LOG_TARGET: &str = "eventstream::engine::shared::reload";
 
@@ -56,6 +57,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         // Port 0 means any free port, so keep the current one.
         config.listen.udp_port = guarded.config.listen.udp_port;
     }
+    refit_defaults(&mut config, &guarded.config);
     let mut diff = diff_reload(&guarded.config, &config);
     if let Some(warning) = config.shard_order_warning(plane.run.plan.shards)
         && [&guarded.config, &config].iter().all(|config| config.layout.shards == eventstream_config::Layout::AUTO)
