@@ -140,6 +140,47 @@ fn an_event_that_crashes_its_member_is_the_only_dead_letter_in_any_stream() {
     assert_eq!((done_count, ended.count("/dlq/held")), (4, 1));
 }
 
+#[test]
+fn an_event_that_is_passed_over_times_out_while_another_stream_is_busy() {
+    let dir = DataDir::new();
+    let engine = with_two_streams(&dir);
+    let request = json!({"sub": 1, "filter": "#", "group": "g", "ack_wait_ms": 200, "max_deliveries": 0});
+    let mut member = Subscriber::subscribed(engine.tcp_port(), request);
+    publish(&engine, "b/1", &[b"skipped"]);
+    member.event();
+    assert!(wait::until(WAIT_TIMEOUT, 10, || {
+        publish(&engine, "a/1", &[b"done"]);
+        member.take(1, 1)[0].payload == b"skipped"
+    }));
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_replay_fails_if_the_subscription_that_rejected_an_event_does_so_again() {
+    let dir = DataDir::new();
+    let engine = start(&dir, "");
+    let mut group = join(&engine, "billing");
+    let mut durable = Subscriber::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "durable": "billing"}));
+    publish(&engine, "a", &[b"order"]);
+    group.take(1, 1);
+    let mut reject = || {
+        durable.event();
+        durable.ask("$esc/reject", r#"{"sub": 1, "offset": 0}"#);
+    };
+    reject();
+    // The replay waits only briefly for the rejection, so a stall can make it miss one.
+    assert!((1..=5).any(|count_so_far| {
+        engine.wait_until("the dead letter", |status| count(status, "/dlq/received") == count_so_far);
+        let mut replay = engine.command(&["dlq", "replay"]);
+        std::thread::scope(|scope| {
+            scope.spawn(&mut reject);
+            replay.output().unwrap().status.code() == Some(1)
+        })
+    }));
+    settle(&mut group);
+    engine.drain().assert_balanced();
+}
+
 /// Appends dead letters as 0.5.0 wrote them, without the offsets of their records.
 fn append_old_letters(dir: &DataDir, frame: &[u8], events: &[Delivered]) {
     let path = dir.path().join("dlq/failed");

@@ -12,7 +12,7 @@ use eventstream_core::counters::DeadLetterReason;
 use eventstream_core::frame::Class;
 use eventstream_core::runtime::waker::Waker;
 
-use super::format::Reference;
+use super::format::{LetterOrigin, Reference};
 use super::letters::{FailedIn, Letter, Letters};
 use super::log::Refused;
 
@@ -29,8 +29,9 @@ pub struct ConsumerLetter {
     pub group: Arc<str>,
     /// Arrival time, in nanoseconds since the UNIX epoch.
     pub arrival_ns: u64,
-    /// The record's offset in its stream.
-    pub offset: u64,
+    pub origin: LetterOrigin,
+    /// Whether the record has failed again after a replay.
+    pub is_replayed: bool,
     /// The event's frame, including its length prefix.
     pub frame: Vec<u8>,
     /// The reason given by the member that rejected the record, if any.
@@ -62,6 +63,8 @@ pub enum Origin {
 pub struct ReturnedLetter {
     pub receipt: Receipt,
     pub origin: Origin,
+    /// Whether the consumer is a group, which an older dead letter is assumed to be from.
+    pub is_of_group: bool,
     pub class: Class,
     pub group: String,
     /// The timestamp of the original record in the event log, in nanoseconds since the UNIX epoch.
@@ -104,6 +107,8 @@ pub struct ConsumerLetterReceiver {
     next: Option<ConsumerLetter>,
     /// Queue offsets and tickets of the dead letters that are not yet durable.
     unsynced: VecDeque<(u64, Ticket)>,
+    /// Number of replayed records that have failed again, since the replayer last took it.
+    pub(super) failed_again_count: u64,
 }
 
 /// Creates both ends of the channel. `writer` wakes the dead letter writer, and `sender` wakes the delivery agent.
@@ -122,6 +127,7 @@ pub fn consumer_letters(writer: Waker, sender: Waker) -> (ConsumerLetters, Consu
         waker: sender,
         next: None,
         unsynced: VecDeque::new(),
+        failed_again_count: 0,
     };
     let letters =
         ConsumerLetters { letters, ended: durable, queued, in_transit: 0, returned: to_groups, answers, waker: writer };
@@ -176,13 +182,13 @@ impl ConsumerLetterReceiver {
     pub(super) fn receive(&mut self, failed: &mut Letters, time_ns: u64) -> (usize, u64) {
         let (mut count, mut refused) = (0, 0);
         while let Some(letter) = self.next.take().or_else(|| self.letters.try_recv().ok()) {
-            let ConsumerLetter { class, group, arrival_ns, offset, frame, rejection, consumer } = &letter;
-            let ticket = (*consumer, *offset);
+            let ConsumerLetter { class, group, arrival_ns, origin, is_replayed, frame, rejection, consumer } = &letter;
+            let ticket = (*consumer, origin.offset);
             let reason = DeadLetterReason::Consumer;
             let record = Letter { class: *class, reason, arrival_ns: *arrival_ns, frame };
             match failed.append_rejected(
                 &record,
-                (Some(FailedIn { group, offset: *offset }), rejection.as_deref()),
+                (Some(FailedIn { group, origin: *origin }), rejection.as_deref()),
                 time_ns,
                 None,
             ) {
@@ -197,6 +203,7 @@ impl ConsumerLetterReceiver {
                 }
             }
             self.queued.fetch_sub(1, Ordering::Release);
+            self.failed_again_count += u64::from(*is_replayed);
             count += 1;
         }
         (count, refused)

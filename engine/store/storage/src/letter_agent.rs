@@ -184,6 +184,7 @@ impl LetterAgent {
             let (taken, refused) = consumers.receive(&mut self.spec.failed, time_ns);
             self.refused += refused;
             count += taken;
+            self.replayer.iter_mut().for_each(|replayer| replayer.count_failed_again(consumers));
         }
         count
     }

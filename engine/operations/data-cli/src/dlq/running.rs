@@ -2,7 +2,7 @@
 
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use eventstream_admin::record_line::Row;
 use eventstream_admin::{ClusterRequest, Listing, Request};
@@ -22,6 +22,8 @@ fn no_letters(_: Value) -> Result<(), String> {
 
 /// Interval between polls of a replay's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a replay waits for connected consumers, to count the events that fail there again.
+const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn which(of: &OfEngine, which: &Which) -> eventstream_admin::Which {
     let queue = of.queue.map(|queue| LetterQueue::from(queue).as_str().to_owned());
@@ -118,6 +120,15 @@ pub(super) fn purge(
     Ok(Verdict::Whole)
 }
 
+/// Returns whether any consumer has both members and unacknowledged events.
+fn has_busy_consumer(
+    config: Option<&Path>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+) -> bool {
+    let listed = ask(&Request::Subscriptions, config, &mut no_letters).unwrap_or_default();
+    listed.as_array().into_iter().flatten().any(|it| it["members"].as_u64() > Some(0) && it["lag"].as_u64() > Some(0))
+}
+
 /// Starts a replay, waits for all of its events to complete, and prints the outcomes.
 pub(super) fn replay(
     of: &OfEngine,
@@ -131,17 +142,26 @@ pub(super) fn replay(
     let interrupted =
         |why: &str| format!("the replay was interrupted: {why}; run it again for the remaining dead letters");
     let mut began_ns = None;
+    let mut finished_at = None;
+    let mut is_settled = false;
     let status = loop {
         let status = ask(&Request::DlqReplayStatus, config, &mut no_letters).map_err(|error| interrupted(&error))?;
         let status: ReplayStatus = serde_json::from_value(status).map_err(|error| error.to_string())?;
         if status.began_ns == 0 || *began_ns.get_or_insert(status.began_ns) != status.began_ns {
             return Err(interrupted("the engine has restarted, or has begun another replay"));
         }
-        if !status.running {
+        if is_settled {
             break status;
         }
+        if !status.running {
+            let is_waiting =
+                status.returned > 0 && finished_at.get_or_insert_with(Instant::now).elapsed() < GROUPS_TIMEOUT;
+            is_settled = !is_waiting || !has_busy_consumer(config, &ask);
+        }
         progress.set(status.replayed);
-        std::thread::sleep(POLL_INTERVAL);
+        if !is_settled {
+            std::thread::sleep(POLL_INTERVAL);
+        }
     };
     drop(progress);
     let ReplayStatus { replayed, processed, duplicate, dead_lettered, kept, returned, .. } = status;

@@ -49,8 +49,8 @@ pub(crate) use reason::reason_of;
 pub(crate) use reason::{PAYLOAD_OMITTED, is_without_payload};
 pub use reason::{parse_reason, reason_of_letter, rejection_text};
 pub use record::{
-    Kind, LetterQueue, PREFIX_BYTES, RECORD_BYTES_MAX, REJECTION_BYTES_MAX, Record, RecordView, Reference, encode,
-    event_bytes, topic_of,
+    Kind, LetterOrigin, LetterQueue, PREFIX_BYTES, RECORD_BYTES_MAX, REJECTION_BYTES_MAX, Record, RecordView,
+    Reference, encode, event_bytes, topic_of,
 };
 pub(crate) use record::{RECORD_ALIGN, RECORD_BYTES_MIN, encoded_bytes};
 

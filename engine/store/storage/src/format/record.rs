@@ -45,7 +45,9 @@ const FLAG_REFERENCE: u8 = 2;
 const FLAG_CONSUMER: u8 = 4;
 const FLAG_REJECTION: u8 = 8;
 const FLAG_ORIGIN: u8 = 16;
-const FLAGS_KNOWN: u8 = FLAG_ARRIVAL | FLAG_REFERENCE | FLAG_CONSUMER | FLAG_REJECTION | FLAG_ORIGIN;
+/// Set together with [`FLAG_ORIGIN`], for a group.
+const FLAG_GROUP: u8 = 32;
+const FLAGS_KNOWN: u8 = FLAG_ARRIVAL | FLAG_REFERENCE | FLAG_CONSUMER | FLAG_REJECTION | FLAG_ORIGIN | FLAG_GROUP;
 
 /// Returns the encoded size of a string: a length byte, the text, and padding to the record alignment.
 const fn text_bytes(length: usize) -> usize {
@@ -116,6 +118,14 @@ impl Reference {
     }
 }
 
+/// The event in the log that a consumer has failed to process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LetterOrigin {
+    pub offset: u64,
+    /// Whether the consumer is a group. A durable subscription can have the same name.
+    pub is_of_group: bool,
+}
+
 /// A record to be written.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
@@ -130,8 +140,8 @@ pub struct Record<'a> {
     pub arrival_ns: Option<u64>,
     /// For a replayed event, the dead letter that it came from. For a removal record, the dead letter to remove.
     pub reference: Option<Reference>,
-    /// For a consumer group's dead letter, the offset of its event in the log.
-    pub origin: Option<u64>,
+    /// Set in the dead letters of consumers, unless 0.5.0 or an earlier version wrote them.
+    pub origin: Option<LetterOrigin>,
     /// The consumer group that failed to process this dead letter.
     pub consumer: Option<&'a str>,
     /// The message with which this dead letter was rejected.
@@ -192,7 +202,7 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
     let reference_flag = record.reference.map_or(0, |_| FLAG_REFERENCE);
     let consumer_flag = record.consumer.map_or(0, |_| FLAG_CONSUMER);
     let rejection_flag = record.rejection.map_or(0, |_| FLAG_REJECTION);
-    let origin_flag = record.origin.map_or(0, |_| FLAG_ORIGIN);
+    let origin_flag = record.origin.map_or(0, |origin| FLAG_ORIGIN | if origin.is_of_group { FLAG_GROUP } else { 0 });
     let flags = arrival_flag | reference_flag | origin_flag | consumer_flag | rejection_flag;
     out.extend_from_slice(&unplaced_head(bytes, [record.class as u8, record.kind as u8, record.reason, flags]));
     if let Some(arrival) = record.arrival_ns {
@@ -204,7 +214,7 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
         out.extend_from_slice(&[queue as u8, 0, 0, 0]);
     }
     if let Some(origin) = record.origin {
-        out.extend_from_slice(&origin.to_be_bytes());
+        out.extend_from_slice(&origin.offset.to_be_bytes());
     }
     for text in record.consumer.iter().chain(&record.rejection) {
         // Both lengths fit in one byte.
@@ -312,8 +322,8 @@ pub struct RecordView<'a> {
     pub reason: u8,
     pub arrival_ns: Option<u64>,
     pub reference: Option<Reference>,
-    /// For a consumer group's dead letter, the offset of its event in the log.
-    pub origin: Option<u64>,
+    /// Set in the dead letters of consumers, unless 0.5.0 or an earlier version wrote them.
+    pub origin: Option<LetterOrigin>,
     /// The consumer group that failed to process this dead letter.
     pub consumer: Option<&'a str>,
     /// The message with which this dead letter was rejected.
@@ -360,7 +370,8 @@ impl<'a> RecordView<'a> {
         let mut origin = None;
         if flags & FLAG_ORIGIN != 0 {
             let (offset, after) = rest.split_first_chunk()?;
-            (origin, rest) = (Some(u64::from_be_bytes(*offset)), after);
+            origin = Some(LetterOrigin { offset: u64::from_be_bytes(*offset), is_of_group: flags & FLAG_GROUP != 0 });
+            rest = after;
         }
         let mut consumer = None;
         if flags & FLAG_CONSUMER != 0 {

@@ -28,7 +28,8 @@ use eventstream_core::letter_options::LetterOptions;
 use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{
-    Contents, Kind, LetterQueue, RECORD_BYTES_MIN, Record, RecordView, Reference, encoded_bytes, is_without_quorum,
+    Contents, Kind, LetterOrigin, LetterQueue, RECORD_BYTES_MIN, Record, RecordView, Reference, encoded_bytes,
+    is_without_quorum,
 };
 use super::inventory::AcceptedOffsets;
 use super::log::{EventLog, Findings, Item, Position, Reader, Recovery, Refused, Segment, Start, Survey, Trust, View};
@@ -53,11 +54,11 @@ pub struct Letter<'a> {
     pub frame: &'a [u8],
 }
 
-/// The consumer group that failed to process an event, and the event's offset in the log.
+/// The consumer group that failed to process an event, and the event's place in the log.
 #[derive(Clone, Copy, Debug)]
 pub struct FailedIn<'a> {
     pub group: &'a str,
-    pub offset: u64,
+    pub origin: LetterOrigin,
 }
 
 /// Counts of dead letters by outcome, since the queue was opened.
@@ -194,7 +195,7 @@ impl Letters {
             reason: letter.reason.code(),
             arrival_ns: Some(letter.arrival_ns),
             reference: was,
-            origin: failed_in.map(|it| it.offset),
+            origin: failed_in.map(|it| it.origin),
             consumer: failed_in.map(|it| it.group),
             rejection,
             frame: letter.frame,

@@ -63,7 +63,8 @@ impl ToGroups {
         let unknown = || Origin::Unknown { later_equal_count: later_equal_count().unwrap_or(0) };
         let returned = ReturnedLetter {
             receipt: Receipt { letter: was, bytes: size_of::<ReturnedLetter>() + letter.frame.len() },
-            origin: letter.origin.map_or_else(unknown, Origin::Offset),
+            origin: letter.origin.map_or_else(unknown, |origin| Origin::Offset(origin.offset)),
+            is_of_group: letter.origin.is_none_or(|origin| origin.is_of_group),
             class: letter.class,
             group: group.to_owned(),
             arrival_ns: letter.arrival_ns.unwrap_or(letter.time_ns),
@@ -98,6 +99,11 @@ fn count_later_equals(queue: &Letters) -> Result<HashMap<u64, usize>, StorageErr
 }
 
 impl Replayer {
+    /// Counts the returned dead letters that their groups have failed to process again, even after the replay's end.
+    pub(crate) fn count_failed_again(&mut self, consumers: &mut ConsumerLetterReceiver) {
+        self.status.dead_lettered += std::mem::take(&mut consumers.failed_again_count);
+    }
+
     /// Processes the consumer groups' responses. Returns the number of responses processed.
     pub(super) fn process_group_responses(&mut self, consumers: Option<&ConsumerLetterReceiver>) -> usize {
         let mut count = 0;

@@ -185,7 +185,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         epoch = view.last_epoch();
     }
     let mut pending = PendingDeliveries::new(by_topic, next, undone);
-    saved.delayed.into_iter().for_each(|(offset, until_ms)| pending.restore_delay(offset, until_ms));
+    pending.restore(&saved.delayed, &saved.suspects);
     let (reader, again, line) = (None, None, Vec::new());
     Ok(Consumer {
         kind,
@@ -244,6 +244,7 @@ fn saved_with(consumer: &Consumer, undone: Vec<(u64, u8)>) -> Saved {
         next: consumer.pending.next(),
         moved_ns: consumer.moved_ns,
         delayed: consumer.pending.delays().collect(),
+        suspects: consumer.pending.all_suspects().collect(),
         undone,
     }
 }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, Counters};
-use eventstream_storage::format::RecordView;
+use eventstream_storage::format::{LetterOrigin, RecordView};
 use eventstream_storage::log::{Gap, Item, Reader, Start, View};
 use eventstream_storage::{ConsumerLetter, ConsumerLetters, StorageError};
 
+use super::NameKind;
 use super::consumer::Consumer;
 use super::pending::{Given, PendingDeliveries};
 use crate::client::Client;
@@ -230,7 +231,8 @@ impl Consumer {
                         class: record.class,
                         group: self.name.clone(),
                         arrival_ns: record.arrival_ns.unwrap_or(record.time_ns),
-                        offset,
+                        origin: LetterOrigin { offset, is_of_group: self.kind == NameKind::Group },
+                        is_replayed: self.pending.is_replayed(offset),
                         frame: record.frame.to_vec(),
                         rejection: self.rejections.get(&offset).filter(|reason| !reason.is_empty()).cloned(),
                         consumer: id,

@@ -86,6 +86,7 @@ impl DurableConsumers {
             bridges: self.bridges.range((id, (0, 0))..(id + 1, (0, 0))).map(|(_, it)| it.clone()).collect(),
             is_of_bridge: self.is_of_bridge(&self.consumers[&id]),
             has_rival: self.holders.has_rival(&self.consumers[&id].name),
+            members: self.consumers[&id].pending.members().len().max(self.was_held(id).into()),
             ..self.list_one(id, streams)
         };
         let twins = Vec::from_iter(self.twins());

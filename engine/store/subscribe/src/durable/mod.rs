@@ -256,7 +256,13 @@ impl DurableConsumers {
     /// Removes a member. Its unacknowledged records are redelivered.
     pub fn leave(&mut self, key: Key, now: Nanos) {
         let Some(id) = self.members.remove(&key) else { return };
-        self.parts(id).into_iter().for_each(|part| self.leave_part(part, key, now));
+        let parts = self.parts(id);
+        let oldest =
+            parts.iter().filter_map(|part| Some((self.consumers.get(part)?.pending.oldest_turn(key)?, part))).min();
+        if let Some(part) = oldest.and_then(|(_, part)| self.consumers.get_mut(part)) {
+            part.pending.blame(key);
+        }
+        parts.into_iter().for_each(|part| self.leave_part(part, key, now));
         self.keys.members.remove(&key);
         self.holders.leave(key);
         self.bridges.remove(&(id, key));
@@ -273,7 +279,7 @@ impl DurableConsumers {
         };
         self.shared_readers.detach(id, consumer);
         self.schedule.wake(id, consumer);
-        consumer.pending.leave(key);
+        consumer.pending.remove_member(key);
         consumer.is_dirty = true;
         if consumer.pending.members().is_empty() {
             (consumer.reader, consumer.again, consumer.compiled_filter) = (None, None, None);

@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 pub(crate) use assigning::Given;
 use eventstream_core::runtime::clock::Nanos;
 pub use member::{Key, Load, Member};
+pub(crate) use progress::Finished;
 use ranges::Delivery;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,14 +61,23 @@ struct OpenRecord {
     failures: u8,
     /// Whether the record must be sent alone. See [`attempts`].
     is_suspect: bool,
+    /// Whether the record has returned from the dead letter queue in this run.
+    is_replayed: bool,
     /// The member that last received the record.
     last: Option<Key>,
     /// The hash of the record's topic, used for ordering by topic. `None` until the record has been read in this run.
     topic: Option<u64>,
 }
 
-const NEW_RECORD: OpenRecord =
-    OpenRecord { state: State::Ready, deliveries: 0, failures: 0, is_suspect: false, last: None, topic: None };
+const NEW_RECORD: OpenRecord = OpenRecord {
+    state: State::Ready,
+    deliveries: 0,
+    failures: 0,
+    is_suspect: false,
+    is_replayed: false,
+    last: None,
+    topic: None,
+};
 
 #[derive(Default)]
 pub(crate) struct PendingDeliveries {
@@ -100,9 +110,8 @@ impl PendingDeliveries {
     pub fn new(by_topic: bool, next: u64, undone: impl IntoIterator<Item = (u64, u8)>) -> Self {
         let mut this = Self { by_topic, next, ..Self::default() };
         for (offset, count) in undone {
-            // A count of 1 shows only that the record was sent.
-            let failures = if count > 1 { count } else { 0 };
-            this.insert(offset, OpenRecord { deliveries: count, failures, ..NEW_RECORD });
+            let failures = count.saturating_sub(1);
+            this.insert(offset, OpenRecord { deliveries: failures.max(count.min(1)), failures, ..NEW_RECORD });
         }
         this
     }
@@ -133,10 +142,11 @@ impl PendingDeliveries {
         self.ready.first().copied().unwrap_or(self.next)
     }
 
-    /// Returns the unacknowledged records before `next` in any order, each with its number of failures. A record that was
-    /// sent counts at least 1.
+    /// Returns the unacknowledged records before `next` in any order, each with the number of its current attempt, or 0
+    /// if it was never sent.
     pub fn undone(&self) -> impl Iterator<Item = (u64, u8)> {
-        let itemized = self.open.iter().map(|(offset, open)| (*offset, open.failures.max(open.deliveries.min(1))));
+        let itemized =
+            self.open.iter().map(|(offset, open)| (*offset, open.failures.saturating_add(open.deliveries.min(1))));
         itemized.chain(self.members.iter().flat_map(|member| member.ranges.deliveries()).map(|it| (it.offset, 1)))
     }
 
@@ -258,21 +268,23 @@ impl PendingDeliveries {
         if let Some(member) = self.members.iter_mut().find(|member| member.key == key)
             && let Some(Delivery { turn, .. }) = member.ranges.remove(offset)
         {
-            member.progress.finish(turn);
+            member.progress.finish(Finished::of(turn));
             return true;
         }
         self.itemize(offset);
         let Some(open) = self.open.get(&offset).copied().filter(|open| open.deliveries > 0) else { return false };
-        self.note_finished(key, open.state);
+        self.note_finished(key, &open);
         self.end(offset)
     }
 
     /// Records that a member has finished a record, if it holds it.
-    fn note_finished(&mut self, key: Key, state: State) {
-        if let State::Given { to, turn, .. } = state
+    fn note_finished(&mut self, key: Key, open: &OpenRecord) {
+        if let State::Given { to, turn, .. } = open.state
             && let Some(index) = self.index_of(key).filter(|_| key == to)
         {
-            self.members[index].progress.finish(turn);
+            // The response may be a late one, to an earlier delivery. It then passes nothing over.
+            let end_turn = if open.deliveries > 1 { 0 } else { turn + 1 };
+            self.members[index].progress.finish(Finished { first_turn: turn, end_turn });
         }
     }
 
@@ -283,7 +295,7 @@ impl PendingDeliveries {
     /// Marks a dead-lettered record as unacknowledged, so that it is delivered again.
     pub fn reopen(&mut self, offset: u64) {
         if offset < self.next && !self.is_open(offset) {
-            self.insert(offset, OpenRecord { deliveries: 1, ..NEW_RECORD });
+            self.insert(offset, OpenRecord { deliveries: 1, is_replayed: true, ..NEW_RECORD });
         }
     }
 
@@ -329,6 +341,10 @@ impl PendingDeliveries {
     /// Returns whether any record is on its way to the dead letter queue.
     pub fn is_dead_lettering(&self) -> bool {
         self.open.values().any(|open| matches!(open.state, State::ToDeadLetter | State::DeadLettering))
+    }
+
+    pub fn is_replayed(&self, offset: u64) -> bool {
+        self.open.get(&offset).is_some_and(|open| open.is_replayed)
     }
 
     /// Marks a record as sent to the dead letter queue.

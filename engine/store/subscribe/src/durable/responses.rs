@@ -3,6 +3,7 @@
 use eventstream_core::runtime::clock::{Nanos, unix_now};
 
 use super::consumer::{Consumer, MS_NS};
+use super::pending::Finished;
 use super::{DurableConsumers, Key, SAVE_AFTER_NS};
 use crate::routing::StreamTag;
 
@@ -60,10 +61,13 @@ impl DurableConsumers {
 
     /// Restarts a member's timer in all its streams. Schedules a save if the consumer has changed.
     fn answered(&mut self, key: Key, now: Nanos) {
-        for id in self.members.get(&key).map(|id| self.parts(*id)).unwrap_or_default() {
+        let parts = self.members.get(&key).map(|id| self.parts(*id)).unwrap_or_default();
+        let finished =
+            parts.iter().filter_map(|id| self.consumers.get(id)?.pending.finished(key)).reduce(Finished::and);
+        for id in parts {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
             self.schedule.wake(id, consumer);
-            consumer.pending.note_progress(key, now);
+            consumer.pending.note_progress(key, finished, now);
             if consumer.is_dirty {
                 self.save_due.get_or_insert(now + SAVE_AFTER_NS);
             }

@@ -59,7 +59,7 @@ impl DurableConsumers {
 
     /// Returns `false` if the dead letter should be replayed as a new event instead.
     fn take_letter(&mut self, letter: &ReturnedLetter, streams: &Streams, now: Nanos) -> Result<bool, StorageError> {
-        if self.reopen(letter, streams)? {
+        if self.reopen(letter, streams, now)? {
             self.returned.push(letter.receipt);
             self.save_due.get_or_insert(now + SAVE_AFTER_NS);
             return Ok(true);
@@ -71,15 +71,16 @@ impl DurableConsumers {
         Ok(true)
     }
 
-    fn reopen(&mut self, letter: &ReturnedLetter, streams: &Streams) -> Result<bool, StorageError> {
-        // Try groups first, because a durable subscription has dead letters only if it has rejected records.
-        let kinds = [NameKind::Group, NameKind::Durable].into_iter();
+    fn reopen(&mut self, letter: &ReturnedLetter, streams: &Streams, now: Nanos) -> Result<bool, StorageError> {
         // A former leader keeps its replicated consumers until its next leadership check, but cannot save changes to
         // them.
-        let leads = self.is_leader();
-        let names = kinds.flat_map(|kind| [(kind, false), (kind, true)]).filter(|(_, is_shared)| leads || !is_shared);
-        let ids = names.filter_map(|(kind, is_shared)| self.ids.get(&(kind, is_shared, letter.group.as_str().into())));
-        for id in Vec::from_iter(ids.flat_map(|id| self.local_parts(*id))) {
+        let homes: &[bool] = if self.is_leader() { &[false, true] } else { &[false] };
+        let id_of = |kind, is_shared| self.ids.get(&(kind, is_shared, letter.group.as_str().into())).copied();
+        let ids_of = |kind| Vec::from_iter(homes.iter().filter_map(|is_shared| id_of(kind, *is_shared)));
+        let ids = kinds(letter.is_of_group).into_iter().map(ids_of).find(|ids| !ids.is_empty()).unwrap_or_default();
+        let parts =
+            ids.into_iter().flat_map(|first| self.local_parts(first).into_iter().map(move |part| (first, part)));
+        for (first, id) in Vec::from_iter(parts) {
             let Some(part) = self.consumers.get_mut(&id) else { continue };
             let filter = (part.selections.boundary == 0).then(|| part.filter.clone());
             let may_match = filter.as_ref().is_none_or(|filter| filter.matches(topic_of(&letter.frame)));
@@ -97,6 +98,7 @@ impl DurableConsumers {
                 part.is_dirty = true;
             }
             self.schedule.wake(id, part);
+            self.return_to_backlog(first, streams, now);
             return Ok(true);
         }
         Ok(false)
@@ -118,6 +120,11 @@ impl DurableConsumers {
     pub(super) fn keep_returned(&mut self) {
         std::mem::take(&mut self.returned).into_iter().for_each(|receipt| self.answer(Returned::Kept(receipt)));
     }
+}
+
+/// Returns the kinds of consumer that may take a dead letter, the best one first. A bridge can change its kind.
+pub(super) const fn kinds(is_of_group: bool) -> [NameKind; 2] {
+    if is_of_group { [NameKind::Group, NameKind::Durable] } else { [NameKind::Durable, NameKind::Group] }
 }
 
 impl Locator {

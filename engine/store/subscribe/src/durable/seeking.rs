@@ -55,12 +55,15 @@ impl DurableConsumers {
         let replicated = match self.cluster.is_some() && local.is_none_or(|id| self.has_position_on_leader(id, streams))
         {
             true if self.is_leader() => self.seek_replicated(&request, streams, now)?,
-            true => self.call_leader(&request).map_err(|error| format!("the leader has not moved {name}: {error}"))?,
+            true => self
+                .call_leader(&request)
+                .map_err(|error| format!("moving {name} needs a cluster leader of version 0.6.0 or later: {error}"))?,
             false => None,
         };
         let Some(id) = local else { return replicated.map(|it| it.kind).ok_or_else(|| super::no_such_name(name)) };
         parts.into_iter().zip(offsets).for_each(|(part, next)| self.restart_part(part, next, moved_ns, streams));
         self.restart_follower(id, replicated, streams);
+        self.return_to_backlog(id, streams, now);
         self.announce_move(id);
         self.save_due = Some(now);
         tracing::info!(target: LOG_TARGET, name, ?to, "an operator has moved a subscription");

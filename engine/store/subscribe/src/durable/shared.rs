@@ -155,7 +155,10 @@ fn all_keys(kind: NameKind, name: &str) -> [String; 4] {
 }
 
 fn fits_in_line(saved: &Saved) -> bool {
-    saved.undone.len() <= LINE_UNDONE_MAX && saved.delayed.is_empty() && saved.moved_ns == 0
+    saved.undone.len() <= LINE_UNDONE_MAX
+        && saved.delayed.is_empty()
+        && saved.suspects.is_empty()
+        && saved.moved_ns == 0
 }
 
 /// Returns the line of a position that is packed.

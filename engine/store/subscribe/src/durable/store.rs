@@ -83,12 +83,20 @@ pub struct Saved {
     /// The records in `undone` that wait for a retry, each with its UNIX time in milliseconds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub delayed: Vec<(u64, u64)>,
-    /// The offsets of the unacknowledged records before `next`, each with its number of failed attempts. A record that
-    /// was sent counts at least 1.
+    /// The records in `undone` that must be sent alone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub suspects: Vec<u64>,
+    /// The offsets of the unacknowledged records before `next`, each with the number of its current attempt, or 0 if it
+    /// was never sent.
     pub undone: Vec<(u64, u8)>,
 }
 
 impl Saved {
+    /// Returns the same consumer at a position without unacknowledged records.
+    pub(super) fn at(self, stream: String, epoch: u32, next: u64) -> Self {
+        Self { stream, epoch, next, delayed: Vec::new(), suspects: Vec::new(), undone: Vec::new(), ..self }
+    }
+
     /// Keeps the oldest `count` unacknowledged records, and moves the position back to the next one.
     pub(super) fn shorten(&mut self, count: usize) {
         if self.undone.len() > count {
@@ -96,6 +104,7 @@ impl Saved {
             self.next = self.undone[count].0;
             self.undone.truncate(count);
             self.delayed.retain(|(offset, _)| *offset < self.next);
+            self.suspects.retain(|offset| *offset < self.next);
         }
     }
 }

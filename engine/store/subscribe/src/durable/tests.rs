@@ -43,6 +43,7 @@ pub(super) fn saved(next: u64, undone: Vec<(u64, u8)>, epoch: u32) -> Saved {
         epoch,
         next,
         moved_ns: 0,
+        suspects: Vec::new(),
         delayed: Vec::new(),
         undone,
     }
@@ -174,7 +175,7 @@ fn a_consumer_is_not_created_if_it_cannot_be_saved() {
     assert_eq!(fixture.on_disk()[0].undone, []);
     fixture.now = fixture.names.due().unwrap();
     fixture.step();
-    assert_eq!(fixture.on_disk()[0].undone, [(1, 1)]);
+    assert_eq!(fixture.on_disk()[0].undone, [(1, 2)]);
     assert_eq!(fixture.names.delete(None, "d", 0), Ok(NameKind::Durable));
     assert_eq!(fixture.on_disk(), []);
 }

@@ -13,7 +13,8 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::{Receipt, Returned, ReturnedLetter};
 use serde::{Deserialize, Serialize};
 
-use super::{DurableConsumers, NameKind};
+use super::DurableConsumers;
+use super::returning::kinds;
 use crate::reading::Streams;
 
 const LOG_TARGET: &str = "eventstream::subscribe::durable::to_leader";
@@ -29,6 +30,8 @@ const REQUEST_LETTERS_MAX: usize = 4_096;
 #[derive(Serialize, Deserialize)]
 struct Reopen {
     group: String,
+    #[serde(default)]
+    is_durable: bool,
     offsets: Vec<u64>,
 }
 
@@ -53,7 +56,10 @@ impl ToLeader {
         if self.waiting.is_empty() {
             self.deadline = now + TIMEOUT_NS;
         }
-        self.waiting.push((letter.receipt, Reopen { group: letter.group.clone(), offsets: Vec::from_iter(offset) }));
+        self.waiting.push((
+            letter.receipt,
+            Reopen { group: letter.group.clone(), is_durable: !letter.is_of_group, offsets: Vec::from_iter(offset) },
+        ));
     }
 
     /// Returns the number of dead letters in the next request, and its payload.
@@ -129,11 +135,11 @@ impl DurableConsumers {
 
     /// Queues a record for redelivery to a replicated group. Returns whether the group will receive it. The record may
     /// already be queued if the response to an earlier request was lost.
-    fn reopen_shared(&mut self, Reopen { group, offsets }: &Reopen, streams: &Streams, now: Nanos) -> bool {
+    fn reopen_shared(&mut self, Reopen { group, is_durable, offsets }: &Reopen, streams: &Streams, now: Nanos) -> bool {
         let leased =
             |kind| self.leased_id(kind, group, streams.replicated_name()?).filter(|id| !self.is_held(*id, now));
         let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied().or_else(|| leased(kind));
-        let Some(id) = name(NameKind::Group).or_else(|| name(NameKind::Durable)) else { return false };
+        let Some(id) = kinds(!is_durable).into_iter().find_map(name) else { return false };
         let Some(consumer) = self.consumers.get_mut(&id) else { return false };
         self.shared_readers.detach(id, consumer);
         if let Some(offset) = offsets.iter().find(|offset| !consumer.pending.is_open(**offset)) {

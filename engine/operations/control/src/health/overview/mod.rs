@@ -119,8 +119,8 @@ pub struct Watcher {
     bridge_failures: HashMap<String, f64>,
 }
 
-/// A consumer's position, and whether it has events waiting and in flight. While a retry holds the position back, the
-/// time of the last response shows progress instead.
+/// A consumer's position, and whether it has events waiting and in flight. The time of its last response shows progress
+/// too, if a retry holds the position back, or in a group. A bridge, however, keeps responding while its target hangs.
 type Progress = (Position, bool, bool, Option<u64>);
 
 impl Watcher {
@@ -175,7 +175,8 @@ impl Watcher {
             let kind = if name.kind == NameKind::Group { "group" } else { "durable" };
             let key = (kind, name.name);
             let waits = name.lag.is_some_and(|lag| lag > 0);
-            let progress = (name.position, waits, name.in_flight > 0, (name.delayed > 0).then_some(name.responded_at));
+            let is_responsive = name.delayed > 0 || (kind == "group" && name.bridges.is_empty() && !name.is_of_bridge);
+            let progress = (name.position, waits, name.in_flight > 0, is_responsive.then_some(name.responded_at));
             let seen = self.positions.remove(&key).filter(|(before, _)| *before == progress);
             let since = seen.map_or(seconds, |(_, since)| since);
             positions.insert(key.clone(), (progress, since));

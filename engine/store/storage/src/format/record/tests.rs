@@ -14,13 +14,14 @@ proptest! {
     fn record_round_trips(
         (payload, offset, epoch, salt) in (prop::collection::vec(any::<u8>(), 0..70), any::<u64>(), any::<u32>(), any::<u32>()),
         (time_ns, kind, reason, class) in (any::<u64>(), 0..4usize, any::<u8>(), 0..3usize),
-        (arrival_ns, origin) in any::<(Option<u64>, Option<u64>)>(),
+        (arrival_ns, origin) in any::<(Option<u64>, Option<(u64, bool)>)>(),
         reference in any::<Option<(u32, u64)>>(),
         (consumer, rejection) in (prop::option::of("[a-z.]{1,64}"), prop::option::of("[a-zä ]{1,90}")),
         bare in any::<bool>(),
     ) {
         let frame = if bare { Vec::new() } else { frame("a/b", &payload) };
         let reference = reference.map(|(epoch, offset)| Reference { queue: LetterQueue::Shed, epoch, offset });
+        let origin = origin.map(|(offset, is_of_group)| LetterOrigin { offset, is_of_group });
         let (class, kind) = (Class::ALL[class], Kind::ALL[kind]);
         let (consumer, rejection) = (consumer.as_deref(), rejection.as_deref());
         let record = Record { time_ns, class, kind, reason, arrival_ns, reference, origin, consumer, rejection, frame: &frame };

@@ -137,6 +137,11 @@ impl DurableConsumers {
         self.following.leases.holders.get(&id).is_some_and(|lease| lease.is_held(now))
     }
 
+    /// Like [`is_held`](Self::is_held), as of the last exchange. The holder's node then has members.
+    pub(in super::super) fn was_held(&self, id: u32) -> bool {
+        self.following.leases.ran_at.is_some_and(|ran_at| self.is_held(id, ran_at))
+    }
+
     /// Returns a follower's part in the replicated stream, if that needs a lease, and whether this node holds it.
     pub(super) fn leased_part(&self, id: u32) -> Option<(u32, bool)> {
         let follower = self.following.followers.get(&id)?;

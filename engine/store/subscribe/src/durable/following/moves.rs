@@ -261,14 +261,7 @@ impl DurableConsumers {
     /// Returns the saved form of a consumer like `id` that starts at `next` in `stream`.
     pub(super) fn starting_at(&self, id: u32, stream: &str, next: u64, streams: &Streams) -> Saved {
         let epoch = streams.named(stream).map_or(0, |view| view.last_epoch());
-        Saved {
-            stream: stream.to_owned(),
-            epoch,
-            next,
-            undone: Vec::new(),
-            delayed: Vec::new(),
-            ..saved(&self.consumers[&id])
-        }
+        saved(&self.consumers[&id]).at(stream.to_owned(), epoch, next)
     }
 
     fn extend_follower(&mut self, id: u32, previous: &Layout, uncertain: &[&str], streams: &Streams) {

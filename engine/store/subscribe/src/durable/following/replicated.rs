@@ -87,6 +87,16 @@ impl DurableConsumers {
         })
     }
 
+    /// Makes the members of an adopted consumer reconnect if this node has a backlog for them again. Another node
+    /// reports its backlog to the leader instead.
+    pub(in super::super) fn return_to_backlog(&mut self, id: u32, streams: &Streams, now: Nanos) {
+        let follower = self.following.followers.get(&id).filter(|follower| follower.is_adopted);
+        if follower.is_some_and(|follower| self.has_backlog(follower, streams)) {
+            let twin = self.twins().find(|(local, _)| *local == id);
+            twin.into_iter().for_each(|(_, shared)| self.evict(shared, now));
+        }
+    }
+
     /// Advances the handoffs. Returns the members that must be disconnected.
     pub(crate) fn hand_off(&mut self, streams: &Streams, now: Nanos) -> Vec<Key> {
         if self.cluster.is_some() && now >= self.following.handoffs.next_request {

@@ -88,11 +88,11 @@ impl Follower {
                 let total = loads.entry(key).or_default();
                 total.held_count += load.held_count;
                 total.is_reserved |= load.is_reserved;
+                total.next_turn = total.next_turn.max(load.next_turn);
             }
         }
         for member in parts.get_mut(&id).into_iter().flat_map(|part| part.pending.members_mut()) {
-            member.elsewhere =
-                loads.get(&member.key).copied().filter(|_| !member.has_limit_per_stream).unwrap_or_default();
+            member.set_elsewhere(loads.get(&member.key).copied().unwrap_or_default());
         }
     }
 }

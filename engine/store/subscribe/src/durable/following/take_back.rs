@@ -105,7 +105,7 @@ impl DurableConsumers {
     ) -> Result<(), Refusal> {
         let Some((stream, next)) = starts.last().cloned() else { return Ok(()) };
         let epoch = streams.named(&stream).map_or(0, |view| view.last_epoch());
-        let first = Saved { stream, epoch, next, undone: Vec::new(), delayed: Vec::new(), ..saved(shared) };
+        let first = saved(shared).at(stream, epoch, next);
         let Ok(first) = restored(first, streams) else { return Ok(()) };
         let owner = shared.owner.clone();
         let id = local.map_or_else(|| self.create(Consumer { owner, ..first }, now), Ok)?;

@@ -41,7 +41,7 @@ impl PendingDeliveries {
     /// Returns whether another new record should be read.
     pub fn may_read(&self) -> bool {
         let is_next = match self.by_topic {
-            true => self.unread == 0 && self.suspects.is_empty() && self.open.len() - self.delayed.len() < self.most(),
+            true => self.unread == 0 && self.suspects.is_empty() && self.open.len() < self.most(),
             false => self.ready.is_empty(),
         };
         is_next && self.delayed.len() < DELAYED_MAX && self.has_room()
@@ -49,7 +49,8 @@ impl PendingDeliveries {
 
     fn most(&self) -> usize {
         let given: usize = self.members.iter().map(|member| member.max_in_flight as usize).sum();
-        given.min(self.in_flight() as usize + HELD_MAX)
+        // The records after a delayed one must not keep other topics waiting.
+        given.min(self.in_flight() as usize + HELD_MAX) + if self.delayed.is_empty() { 0 } else { DELAYED_MAX }
     }
 
     /// Returns whether any records are waiting to be delivered.
@@ -62,7 +63,7 @@ impl PendingDeliveries {
         let has_suspect = self.suspects.first().is_some_and(|offset| *offset < end);
         self.members.iter().map(move |member| {
             let is_reserved = member.isolated.is_some() || (has_suspect && member.isolates());
-            (member.key, Load { held_count: member.held_count(), is_reserved })
+            (member.key, Load { held_count: member.held_count(), is_reserved, next_turn: member.next_turn })
         })
     }
 

@@ -20,10 +20,22 @@ pub(super) enum Cause {
 }
 
 impl PendingDeliveries {
+    /// Returns the sequence number of the oldest delivery that a member holds.
+    pub fn oldest_turn(&self, key: Key) -> Option<u64> {
+        let member = &self.members[self.index_of(key)?];
+        member.held.keys().next().copied().into_iter().chain(member.ranges.oldest().map(|it| it.turn)).min()
+    }
+
+    /// Blames the oldest record of a member that is about to leave.
+    pub fn blame(&mut self, key: Key) {
+        if let Some(index) = self.index_of(key) {
+            self.blame_oldest(index);
+        }
+    }
+
     /// Removes a member, and makes its records available to the others.
-    pub fn leave(&mut self, key: Key) {
+    pub fn remove_member(&mut self, key: Key) {
         let Some(index) = self.index_of(key) else { return };
-        self.blame_oldest(index);
         self.take_back_all(index);
         self.members.remove(index);
     }
@@ -68,8 +80,8 @@ impl PendingDeliveries {
     /// Returns the state of a record on which a member may still decide, because no other has received it since.
     fn respond(&mut self, key: Key, offset: u64) -> Option<State> {
         self.itemize(offset);
-        let OpenRecord { state, last, .. } = *self.open.get(&offset)?;
-        self.note_finished(key, state);
+        let open @ OpenRecord { state, last, .. } = *self.open.get(&offset)?;
+        self.note_finished(key, &open);
         (last == Some(key) && matches!(state, State::Given { .. } | State::Ready)).then_some(state)
     }
 
@@ -108,8 +120,16 @@ impl PendingDeliveries {
         self.delayed.iter().map(|(until_ms, offset)| (*offset, *until_ms))
     }
 
-    /// Delays a restored record.
-    pub fn restore_delay(&mut self, offset: u64, until_ms: u64) {
-        self.set_state(offset, State::Delayed { until_ms });
+    pub fn all_suspects(&self) -> impl Iterator<Item = u64> {
+        self.open.iter().filter(|(_, open)| open.is_suspect).map(|(offset, _)| *offset)
+    }
+
+    /// Applies the results of [`delays`](Self::delays) and [`all_suspects`](Self::all_suspects) to a new state.
+    pub fn restore(&mut self, delays: &[(u64, u64)], suspects: &[u64]) {
+        for &offset in suspects {
+            self.open.entry(offset).and_modify(|open| open.is_suspect = true);
+            self.set_state(offset, State::Ready);
+        }
+        delays.iter().for_each(|&(offset, until_ms)| self.set_state(offset, State::Delayed { until_ms }));
     }
 }

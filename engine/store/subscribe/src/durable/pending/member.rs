@@ -18,7 +18,7 @@ pub struct Member {
     pub key: Key,
     pub max_in_flight: u32,
     /// The member's state in the consumer's other streams.
-    pub elsewhere: Load,
+    pub(super) elsewhere: Load,
     pub has_limit_per_stream: bool,
     /// The tag for the positions that the member receives.
     pub tag: StreamTag,
@@ -51,6 +51,8 @@ pub struct Load {
     pub held_count: usize,
     /// Whether the member holds a suspect, or must finish its records to receive one.
     pub is_reserved: bool,
+    /// The first delivery sequence number that is not in use.
+    pub next_turn: u64,
 }
 
 impl Member {
@@ -82,6 +84,12 @@ impl Member {
             isolated: None,
             is_late: false,
         }
+    }
+
+    /// Sets the member's load in the other streams. Its deliveries continue their sequence numbers.
+    pub fn set_elsewhere(&mut self, load: Load) {
+        self.next_turn = self.next_turn.max(load.next_turn);
+        self.elsewhere = if self.has_limit_per_stream { Load::default() } else { load };
     }
 
     pub fn held_count(&self) -> usize {

@@ -14,28 +14,47 @@ struct Period {
     first_turn: u64,
 }
 
+/// The deliveries that a member has finished in one response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Finished {
+    pub(super) first_turn: u64,
+    /// The sequence number before which the member has finished or passed over all deliveries.
+    pub(super) end_turn: u64,
+}
+
+impl Finished {
+    pub(super) const fn of(turn: u64) -> Self {
+        Self { first_turn: turn, end_turn: turn + 1 }
+    }
+
+    pub fn and(self, other: Self) -> Self {
+        Self { first_turn: self.first_turn.min(other.first_turn), end_turn: self.end_turn.max(other.end_turn) }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The time of the member's last response, or of its last stall.
     pub last_at: Nanos,
     /// The sequence number after the latest delivery that the member has finished.
     end_turn: u64,
-    /// The earliest delivery that the member has finished in the current response.
-    first_turn: Option<u64>,
+    /// The deliveries of the current response.
+    pub finished: Option<Finished>,
     /// The recent periods in which the member has finished anything, oldest first.
     periods: VecDeque<Period>,
 }
 
 impl Progress {
-    pub fn finish(&mut self, turn: u64) {
-        self.end_turn = self.end_turn.max(turn + 1);
-        self.first_turn = Some(self.first_turn.map_or(turn, |first| first.min(turn)));
+    pub fn finish(&mut self, finished: Finished) {
+        self.finished = Some(self.finished.map_or(finished, |earlier| earlier.and(finished)));
     }
 
-    /// Completes a response, which has finished any number of deliveries.
-    pub fn respond(&mut self, ack_wait: Option<Nanos>, now: Nanos) {
+    /// Completes a response, with the deliveries that it has finished in all streams.
+    pub fn respond(&mut self, finished: Option<Finished>, ack_wait: Option<Nanos>, now: Nanos) {
         self.last_at = now;
-        let Some((first_turn, ack_wait)) = self.first_turn.take().zip(ack_wait) else { return };
+        self.finished = None;
+        let Some((Finished { first_turn, end_turn }, ack_wait)) = finished.zip(ack_wait) else { return };
+        self.end_turn = self.end_turn.max(end_turn);
         match self.periods.back_mut().filter(|last| now <= last.start + ack_wait / PERIODS as Nanos) {
             Some(last) => last.first_turn = last.first_turn.min(first_turn),
             None => self.periods.push_back(Period { start: now, first_turn }),

@@ -21,6 +21,15 @@ fn sorted_undone(pending: &PendingDeliveries) -> Vec<(u64, u8)> {
     undone
 }
 
+fn note_progress(pending: &mut PendingDeliveries, key: Key, now: Nanos) {
+    pending.note_progress(key, pending.finished(key), now);
+}
+
+fn leave(pending: &mut PendingDeliveries, key: Key) {
+    pending.blame(key);
+    pending.remove_member(key);
+}
+
 /// Returns the offsets of the records that a member holds.
 fn held_by(member: &Member) -> Vec<u64> {
     member.ranges.deliveries().map(|it| it.offset).chain(member.held.values().copied()).collect()
@@ -78,7 +87,7 @@ impl Observed {
         let was_sent = self.open.get(&offset).is_some_and(|count| *count > 0);
         assert_eq!(self.pending.done(key, offset), was_sent, "record {offset}");
         self.open.retain(|other, _| *other != offset || !was_sent);
-        self.pending.note_progress(key, now);
+        note_progress(&mut self.pending, key, now);
     }
 
     fn dead_letter(&mut self) {
@@ -93,9 +102,12 @@ impl Observed {
     /// Simulates a restart from the saved state.
     fn restart(&mut self) {
         let delays = Vec::from_iter(self.pending.delays());
-        self.open = self.pending.undone().collect();
-        self.pending = PendingDeliveries::new(self.pending.by_topic, self.pending.next(), self.open.clone());
-        delays.into_iter().for_each(|(offset, until_ms)| self.pending.restore_delay(offset, until_ms));
+        let suspects = Vec::from_iter(self.pending.all_suspects());
+        let undone = sorted_undone(&self.pending);
+        self.pending = PendingDeliveries::new(self.pending.by_topic, self.pending.next(), undone.clone());
+        self.pending.restore(&delays, &suspects);
+        assert_eq!((sorted_undone(&self.pending), Vec::from_iter(self.pending.all_suspects())), (undone, suspects));
+        self.open = self.pending.open.iter().map(|(offset, open)| (*offset, open.deliveries)).collect();
     }
 
     fn check(&self) {
@@ -136,7 +148,7 @@ fn run(seed: u64, is_group: bool, by_topic: bool) -> usize {
                 let max_deliveries = Some(random.u8(..5)).filter(|most| is_group && *most > 0);
                 consumer.pending.join(Member::new((now, 1), random.u32(1..=in_flight_max), ack_wait, max_deliveries));
             }
-            2 => consumer.pending.leave(key),
+            2 => leave(&mut consumer.pending, key),
             3 if random.u8(..4) == 0 => consumer.restart(),
             3 => consumer.pending.recall(),
             4..7 => _ = consumer.pending.expire(now),
@@ -151,7 +163,7 @@ fn run(seed: u64, is_group: bool, by_topic: bool) -> usize {
     }
     Vec::from_iter(consumer.pending.members().iter().map(|it| it.key))
         .into_iter()
-        .for_each(|it| consumer.pending.leave(it));
+        .for_each(|it| leave(&mut consumer.pending, it));
     consumer.dead_letter();
     consumer.pending.release_delayed(u64::MAX);
     let key = (1_000, 1);

@@ -14,7 +14,7 @@
 use eventstream_core::runtime::clock::Nanos;
 
 use super::attempts::Cause;
-use super::{Key, PendingDeliveries, State};
+use super::{Finished, Key, PendingDeliveries, State};
 
 impl PendingDeliveries {
     /// Takes back the records that have timed out. Returns whether there were any.
@@ -85,10 +85,15 @@ impl PendingDeliveries {
         }
     }
 
+    /// Returns the deliveries that a member has finished since its last [progress](Self::note_progress).
+    pub fn finished(&self, key: Key) -> Option<Finished> {
+        self.members[self.index_of(key)?].progress.finished
+    }
+
     /// Restarts a member's timer. Call this after each of its responses, even one that is too late.
-    pub fn note_progress(&mut self, key: Key, now: Nanos) {
+    pub fn note_progress(&mut self, key: Key, finished: Option<Finished>, now: Nanos) {
         let Some(member) = self.members.iter_mut().find(|member| member.key == key) else { return };
-        member.progress.respond(member.ack_wait, now);
+        member.progress.respond(finished, member.ack_wait, now);
         if std::mem::take(&mut member.is_late) {
             self.relieve_late_members();
         }

@@ -16,6 +16,7 @@ fn saved(name: &str, next: u64) -> Saved {
         epoch: 3,
         next,
         moved_ns: 0,
+        suspects: vec![1],
         delayed: vec![(1, 1_800_000_000_000)],
         undone: vec![(1, 2), (5, 0)],
     }

@@ -1,6 +1,7 @@
 //! Tests each delivery rule separately.
 
 use super::super::*;
+use super::{leave, note_progress};
 use crate::link::ConnectionKey;
 
 fn key(number: ConnectionKey) -> Key {
@@ -30,7 +31,7 @@ fn add_record(pending: &mut PendingDeliveries, count: u64) {
 /// Acknowledges `offsets` on behalf of a member.
 fn done(pending: &mut PendingDeliveries, number: ConnectionKey, offsets: &[u64], now: Nanos) {
     offsets.iter().for_each(|offset| _ = pending.done(key(number), *offset));
-    pending.note_progress(key(number), now);
+    note_progress(pending, key(number), now);
 }
 
 /// Delivers all waiting records. Returns the offset, member index and delivery count of each.
@@ -109,7 +110,7 @@ fn a_backlog_does_not_time_out_while_its_member_makes_progress() {
         assert!(!pending.expire(now), "at {now}");
         done(&mut pending, 0, &[2 * offset], now);
         pending.working(key(1), 1, now);
-        pending.note_progress(key(1), now);
+        note_progress(&mut pending, key(1), now);
     }
     assert!(!pending.expire(1089) && pending.expire(1090));
     assert_eq!((failures(&pending), pending.late_members()), (vec![(1, 1)], 1));
@@ -144,13 +145,13 @@ fn a_record_that_was_blamed_twice_is_sent_alone_except_to_a_member_that_batches(
     let mut pending = group(1, 10);
     add_record(&mut pending, 3);
     for number in 1..=2 {
-        pending.leave(key(number - 1));
+        leave(&mut pending, key(number - 1));
         pending.join(member(number, 10));
         assert_eq!(give(&mut pending, 0).len(), if number == 1 { 3 } else { 1 });
     }
     assert!(!pending.may_read());
     pending.recall();
-    pending.leave(key(2));
+    leave(&mut pending, key(2));
     pending.join(Member { hold_ms: 1, ..member(3, 10) });
     assert_eq!(give(&mut pending, 0).len(), 3);
 }
@@ -163,8 +164,8 @@ fn a_retry_uses_up_an_attempt_and_holds_up_only_its_own_topic_even_after_a_resta
     assert!(!pending.retry(key(1), 0, 50) && pending.retry(key(0), 0, 50) && !pending.retry(key(0), 0, 60));
     assert_eq!((failures(&pending), Vec::from_iter(pending.delays())), (vec![(0, 1)], vec![(0, 50)]));
 
-    let mut pending = PendingDeliveries::new(true, 2, [(0, 2), (1, 0)]);
-    pending.restore_delay(0, 50);
+    let mut pending = PendingDeliveries::new(true, 2, [(0, 3), (1, 0)]);
+    pending.restore(&[(0, 50)], &[]);
     pending.join(member(0, 8));
     assert_eq!((pending.next_unread(), pending.give(0, 7, 0), pending.give(1, 7, 0)), (Some(0), None, None));
     assert!(pending.may_read() && pending.add_record(2, 8, 0).is_some());
@@ -177,6 +178,29 @@ fn a_retry_uses_up_an_attempt_and_holds_up_only_its_own_topic_even_after_a_resta
         (Some(0), None),
         "the third attempt has failed"
     );
+}
+
+#[test]
+fn a_late_ack_passes_nothing_over() {
+    let mut pending = group(1, 10);
+    add_record(&mut pending, 3);
+    pending.expire(100);
+    assert_eq!(give(&mut pending, 100), [(0, 0, 2)]);
+    done(&mut pending, 0, &[0], 110);
+    for now in [200, 290] {
+        pending.working(key(0), 1, now);
+        note_progress(&mut pending, key(0), now);
+        assert!(!pending.expire(now + 90), "at {now}");
+    }
+}
+
+#[test]
+fn other_topics_overtake_more_records_behind_a_retry_than_a_member_may_hold() {
+    let mut pending = PendingDeliveries::new(true, 0, []);
+    pending.join(member(0, 2));
+    assert!(pending.add_record(0, 7, 0).is_some() && pending.retry(key(0), 0, 50));
+    assert!((1..10).all(|offset| pending.may_read() && pending.add_record(offset, 7, 0).is_none()));
+    assert!(pending.may_read() && pending.add_record(10, 8, 0).is_some());
 }
 
 #[test]
@@ -201,7 +225,7 @@ fn leaving_counts_an_attempt_only_for_the_current_record() {
     let mut pending = group(2, 10);
     add_record(&mut pending, 6);
     done(&mut pending, 1, &[1], 10);
-    pending.leave(key(0));
+    leave(&mut pending, key(0));
     assert_eq!(give(&mut pending, 20), [(0, 0, 2), (2, 0, 2), (4, 0, 2)]);
     assert_eq!(failures(&pending), [(0, 1)]);
 }

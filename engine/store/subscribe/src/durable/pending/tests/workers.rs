@@ -50,7 +50,7 @@ impl Group {
     fn step(&mut self, worker: &mut Worker) {
         let now = self.now;
         if worker.starts_at.take_if(|at| *at <= now).is_some() {
-            self.consumer.pending.leave(worker.key);
+            leave(&mut self.consumer.pending, worker.key);
             worker.key.0 += 1;
             (worker.received, worker.jobs) = Default::default();
             let max_deliveries = (!worker.batches).then_some(self.max_deliveries);
@@ -84,14 +84,14 @@ impl Group {
             Fault::None | Fault::Ignore => return,
             Fault::Crash | Fault::Hang => {
                 if self.fault == Fault::Crash {
-                    pending.leave(worker.key);
+                    leave(pending, worker.key);
                 }
                 worker.starts_at = Some(self.now + self.random.u64(1..ACK_WAIT * 3 / 2));
                 self.failed.insert(worker.key);
                 return;
             }
         }
-        pending.note_progress(worker.key, self.now);
+        note_progress(pending, worker.key, self.now);
     }
 }
 
