@@ -109,8 +109,8 @@ spec:
         app.kubernetes.io/name: eventstream
     spec:
       automountServiceAccountToken: false
-      # Covers drain.timeout_ms, plus up to 40 s for the event log's final sync.
-      terminationGracePeriodSeconds: 60
+      # A stop waits for a slow disk, and cannot extend this limit. It normally takes under a second.
+      terminationGracePeriodSeconds: 300
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:

@@ -68,8 +68,8 @@ spec:
       automountServiceAccountToken: false
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      # Covers drain.timeout_ms, plus up to 40 s for the event log's final sync.
-      terminationGracePeriodSeconds: 60
+      # A stop waits for a slow disk, and cannot extend this limit. It normally takes under a second.
+      terminationGracePeriodSeconds: 300
       securityContext:
         seccompProfile:
           type: RuntimeDefault

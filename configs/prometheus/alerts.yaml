@@ -47,7 +47,7 @@ groups:
           description: The interface's driver does not work with native XDP. The engine falls back to generic XDP automatically.
 
       - alert: EventStreamSocketBufferFull
-        # Excludes datagrams that the socket filter refuses while the engine is paused.
+        # Excludes datagrams that the socket filter refuses while the engine is draining.
         expr: increase(eventstream_datagrams_socket_dropped_total[5m]) - increase(eventstream_datagrams_socket_refused_total[5m]) > 0
         labels: {severity: warning}
         annotations:

@@ -269,31 +269,21 @@ fn a_detached_xdp_program_is_reattached_under_load() {
 }
 
 #[test]
-fn a_paused_engine_refuses_datagrams_until_resumed() {
-    const TEST: &str = "a_paused_engine_refuses_datagrams_until_resumed";
+fn a_paused_engine_holds_datagrams_until_resumed() {
+    const TEST: &str = "a_paused_engine_holds_datagrams_until_resumed";
     let Some(link) = Veth::create(TEST) else { return };
     let Some(engine) = start(TEST, &link, "") else { return };
     let before = Before::nothing(&link);
     let load = load(&engine, &link, 1);
     wait_for_datagrams(&engine, 1_000);
     engine.set_state("paused");
-    // Datagrams that were steered before the pause are still handled.
-    let paused = engine.wait_until("an empty pipe", |report| {
-        let steered = count(report, "/datagrams/steered") - lost_by_kernel(report);
-        steered == count(report, "/datagrams/consumed") && count(report, "/events/in_flight") == 0
-    });
-    let refused = count(&paused, "/datagrams/refused");
-    let later = engine.wait_until("refusals", |report| count(report, "/datagrams/refused") >= refused + 1_000);
-    for path in ["/datagrams/steered", "/datagrams/consumed", "/events/accepted"] {
-        assert_eq!(count(&later, path), count(&paused, path), "{path} while paused");
-    }
+    engine.wait_until("a backlog", |report| count(report, "/stages/backlog") >= 1_000);
     engine.set_state("running");
     wait_for_datagrams(&engine, 1_000);
     let sent = load.stop();
     let ended = engine.drain();
     assert_handled(&ended);
     before.assert_arrived(&ended, sent, &link);
-    assert!(ended.count("/datagrams/refused") >= refused + 1_000);
 }
 
 fn lost_by_kernel(report: &Value) -> u64 {

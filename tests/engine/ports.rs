@@ -6,13 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use eventstream_core::frame::Priority;
 use eventstream_tests::client::event;
 use eventstream_tests::data_directory::DataDir;
-use eventstream_tests::engine_process::{Engine, Setup, count, finding};
+use eventstream_tests::engine_process::{Setup, finding};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::veth::Veth;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
-use serde_json::Value;
 
-/// Number of datagrams per address and engine state.
+/// Number of datagrams per address.
 const DATAGRAMS: u64 = 100;
 
 #[test]
@@ -50,23 +49,6 @@ fn a_start_that_finds_an_input_port_in_use_is_not_taken_for_a_crash() {
     engine.drain().assert_balanced();
 }
 
-/// Sends datagrams one at a time until one is refused, because the data thread may not notice the pause immediately.
-/// Returns the number of datagrams accepted.
-fn until_refused(engine: &Engine, send: &dyn Fn()) -> u64 {
-    let mut early = 0;
-    loop {
-        send();
-        let counts =
-            |report: &Value| ["received", "refused"].map(|what| count(report, &format!("/datagrams/socket_{what}")));
-        let seen = 2 * DATAGRAMS + early + 1;
-        let report = engine.wait_until("the datagram", |report| counts(report).iter().sum::<u64>() == seen);
-        if counts(&report)[1] > 0 {
-            return early;
-        }
-        early += 1;
-    }
-}
-
 #[test]
 fn a_broadcast_datagram_is_one_event_however_many_sockets_there_are() {
     let Some(link) = Veth::create("a_broadcast_datagram_is_one_event_however_many_sockets_there_are") else { return };
@@ -80,22 +62,11 @@ fn a_broadcast_datagram_is_one_event_however_many_sockets_there_are() {
         socket.send_to(&event(Priority::High, "t", b""), (to, engine.udp_port())).unwrap();
     };
     let send = |to: Ipv4Addr| (0..DATAGRAMS).for_each(|_| send_one(to));
-    let mut early = 0;
-    for state in ["running", "paused"] {
-        engine.set_state(state);
-        if state == "paused" {
-            early = until_refused(&engine, &|| link.in_namespace(|| send_one(link.engine_ip)).unwrap());
-        }
-        link.in_namespace(|| [link.engine_ip, everybody].map(send)).unwrap();
-        let copies = if state == "running" { 3 * DATAGRAMS } else { 6 * DATAGRAMS };
-        engine
-            .wait_until("all copies", |report| report["counters"]["datagrams_socket_copies"].as_u64() >= Some(copies));
-    }
-    engine.wait_until("refusals", |report| count(report, "/datagrams/socket_refused") == 2 * DATAGRAMS + 1);
+    link.in_namespace(|| [link.engine_ip, everybody].map(send)).unwrap();
+    engine.wait_until("all copies", |report| report["counters"]["datagrams_socket_copies"] == 3 * DATAGRAMS);
     let ended = engine.drain();
     ended.assert_balanced();
-    assert_eq!(ended.count("/datagrams/socket_received"), 2 * DATAGRAMS + early);
-    assert_eq!(ended.count("/datagrams/socket_dropped"), 2 * DATAGRAMS + 1);
-    assert_eq!(ended.processed(), 2 * DATAGRAMS + early);
-    assert_eq!(ended.report["counters"]["datagrams_socket_copies"], 6 * DATAGRAMS);
+    assert_eq!([ended.count("/datagrams/socket_received"), ended.processed()], [2 * DATAGRAMS; 2]);
+    assert_eq!(ended.count("/datagrams/socket_dropped"), 0);
+    assert_eq!(ended.report["counters"]["datagrams_socket_copies"], 3 * DATAGRAMS);
 }

@@ -1,5 +1,5 @@
 //! Tests the report fields other than the ledger, using an in-process engine. Covers the effective deduplication
-//! window, latencies, and datagrams refused during a pause.
+//! window, and latencies.
 
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};
@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use eventstream_admin::{ledger_table, prometheus, time_table};
 use eventstream_control::engine::Engine;
 use eventstream_core::frame::{Class, FrameHeader, Priority, encode};
-use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_tests::client::wait_for;
 use eventstream_tests::local;
@@ -145,31 +144,4 @@ fn the_report_omits_deduplication_when_it_is_off() {
     assert!(report.dedup.is_none());
     assert_eq!((serde_json::to_value(&report).unwrap()["dedup"].is_null(), report.stalled_links), (true, 0));
     assert!(!prometheus(&report).contains("eventstream_dedup_"));
-}
-
-#[test]
-fn datagrams_refused_by_a_pause_have_their_own_counter() {
-    let engine = start("");
-    let control = engine.control();
-    let client = UdpSocket::bind("127.0.0.1:0").unwrap();
-    client.connect(("127.0.0.1", control.ports().udp)).unwrap();
-    let mut bytes = Vec::new();
-    encode(&mut bytes, &FrameHeader::new(Priority::High), b"t", b"");
-    client.send(&bytes).unwrap();
-    wait_for(&control, "the first datagram", |control| control.ledger().datagrams.socket_received == 1);
-    control.set_state(State::Paused).unwrap();
-    let mut sent = 1;
-    // The agent sees the pause in its next duty cycle, so it may still accept the first of these.
-    wait_for(&control, "a refusal", |control| {
-        client.send(&bytes).unwrap();
-        sent += 1;
-        control.ledger().datagrams.socket_refused >= 3
-    });
-    control.set_state(State::Running).unwrap();
-    let report = engine.drain();
-    assert!(report.ledger.balanced, "{:?}", report.ledger.imbalances);
-    let datagrams = &report.ledger.datagrams;
-    assert_eq!(datagrams.socket_received + datagrams.socket_dropped, sent);
-    assert_eq!(datagrams.socket_refused, datagrams.socket_dropped, "nothing was dropped for another reason");
-    assert!(ledger_table(&report).contains("of these, while paused or draining"));
 }

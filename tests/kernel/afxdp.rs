@@ -236,21 +236,19 @@ fn overload_drops_are_counted_and_ingest_recovers() {
 }
 
 #[test]
-fn pause_refuses_packets_and_drain_loses_none() {
-    const TEST: &str = "pause_refuses_packets_and_drain_loses_none";
+fn the_switch_refuses_packets_and_a_drain_loses_none() {
+    const TEST: &str = "the_switch_refuses_packets_and_a_drain_loses_none";
     with_link(TEST, 2, |link| {
         let options = XdpOptions::new(ENGINE, PORT);
         let Some(mut receiver) = receiver(TEST, &options) else { return };
         link.at_sender(|| send("198.18.0.1:8082", 0, 100));
         receiver.program.set_switch(Switch::Refuse).unwrap();
-        receiver.state.set(State::Paused);
         link.at_sender(|| send("198.18.0.1:8082", 0, 70));
-        receiver.step_until("the events steered before the pause", |r| r.received.len() == 300);
+        receiver.step_until("the events steered before the switch", |r| r.received.len() == 300);
         receiver.check_balance();
         let refused: u64 = receiver.verdicts().iter().map(|(_, verdicts)| verdicts.refused()).sum();
         assert_eq!(refused, 70);
         receiver.program.set_switch(Switch::Steer).unwrap();
-        receiver.state.set(State::Running);
         link.at_sender(|| send("198.18.0.1:8082", 0, 100));
         receiver.program.set_switch(Switch::Refuse).unwrap();
         receiver.program.wait_for_runs();

@@ -248,13 +248,12 @@ fn a_takeover_during_a_stall_is_refused_and_loses_nothing() {
 }
 
 #[test]
-fn a_shutdown_with_a_backlog_on_a_slow_disk_leaves_a_balanced_ledger() {
+fn a_shutdown_with_a_backlog_on_a_slow_disk_loses_nothing() {
     run_or_skip(|| {
         let Some(rig) = Rig::create(Path::Socket)? else { return Ok(()) };
         let cgroup = Cgroup::for_disk(&rig.disk)?;
         let engine = rig.setup("flow").config("drain: {timeout_ms: 1000}\n").wrapped_by(&cgroup.wrapper()).start();
-        // At this rate, the backlog takes several times as long as `drain.timeout_ms`. On a much slower disk, one
-        // write would take so long that the shutdown treats the log as stalled.
+        // At this rate, the backlog takes several times as long as `drain.timeout_ms`.
         cgroup.throttle(&rig.disk, Some(3 << 19)).unwrap();
         let burst = rig.burst();
         burst.wait_for(3 * BACKLOG_FLOWS);
@@ -268,13 +267,10 @@ fn a_shutdown_with_a_backlog_on_a_slow_disk_leaves_a_balanced_ledger() {
         println!("{}", summary(&report));
         let ledger = &report["ledger"];
         assert!(ledger["balanced"] == true && ledger["imbalances"] == serde_json::json!([]), "{ledger:#}\n{log:#?}");
-        assert_eq!(status.code(), Some(3), "the exit code reports the loss: {log:#?}");
+        assert_eq!(status.code(), Some(0), "the stop waits for the disk: {log:#?}");
         assert!(!log.iter().any(|line| line.contains("summary windows")), "the input has no summaries: {log:#?}");
         rig.assert_accounted(&report, &[("flooded", sent)]);
-        // A record that was written but not synced in time counts as lost, and may still be there.
-        let possible = stored(&report)..=stored(&report) + count(&report, "/events/lost/log_disk");
-        let found = read_back(&rig.disk, &["#"]);
-        assert!(possible.contains(&found), "{found} events are in the log, instead of {possible:?}");
+        assert_eq!(read_back(&rig.disk, &["#"]), stored(&report));
         Ok(())
     });
 }

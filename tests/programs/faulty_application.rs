@@ -1,5 +1,5 @@
 //! An application that fails on request. Its factory fails while the file in `FAIL_FILE` exists, and its handler obeys
-//! the end of each payload.
+//! the end of each payload. With `DELAY_MS`, it instead takes that long for every event.
 
 use std::time::Duration;
 
@@ -17,10 +17,15 @@ impl Drop for SecondPanic {
 struct Faulty {
     is_poisoned: bool,
     events: Counter,
+    delay: Option<Duration>,
 }
 
 impl Handler for Faulty {
     fn handle(&mut self, event: &EventView<'_>, _end_of_batch: bool) -> Outcome {
+        if let Some(delay) = self.delay {
+            std::thread::sleep(delay);
+            return Outcome::Done;
+        }
         let payload = String::from_utf8_lossy(event.payload());
         match payload.rsplit(' ').next() {
             Some("poison") => self.is_poisoned = true,
@@ -59,6 +64,7 @@ fn main() -> std::process::ExitCode {
             worker.gauge_with_labels("best_price", "Not finite while the book is empty.", &[("side", side)]).set(value);
         }
         let events = worker.counter_with_labels("events", "Handled events.", &[("feed", "a")]);
-        Ok(Faulty { is_poisoned: std::env::var_os("POISONED").is_some(), events })
+        let delay = std::env::var("DELAY_MS").ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);
+        Ok(Faulty { is_poisoned: std::env::var_os("POISONED").is_some(), events, delay })
     })
 }

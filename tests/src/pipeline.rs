@@ -36,8 +36,6 @@ pub use crate::handler::FnHandler;
 pub const START_NS: Nanos = 1_000_000_000_000;
 
 pub const BACKLOG_SLOT_BYTES: usize = 4096;
-/// Time limit of a graceful shutdown.
-pub const DRAIN_NS: Nanos = 1_000_000_000;
 
 /// Pipeline settings. The defaults are small, so that tests can reach every limit.
 pub struct PipelineSpec {
@@ -287,8 +285,7 @@ impl Maker<'_> {
             self.observed.shed_notes = Some(noted);
             let burst_ns = self.spec.burst_ns;
             let shared = SharedBacklog::new(pool.slots(), 1);
-            agent =
-                agent.with_backlog(BacklogSpec { pool, burst_ns, drain_ns: DRAIN_NS, threads, gauges, notes }, shared);
+            agent = agent.with_backlog(BacklogSpec { pool, burst_ns, threads, gauges, notes }, shared);
         }
         self.observed.blocks.push(agent.counters().block());
         self.observed.stalled_links = agent.stalled_links_gauge();

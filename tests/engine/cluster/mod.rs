@@ -10,7 +10,7 @@ mod leases;
 mod members;
 mod moves;
 mod names;
-mod nodes;
+pub mod nodes;
 mod operators;
 mod partition;
 mod positions;

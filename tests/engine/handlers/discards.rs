@@ -154,7 +154,7 @@ fn a_discarded_input_is_acknowledged_only_once_its_output_is_stored() {
     let _receipt = send("2 password=secret");
     engine.wait_until("a full disk", |report| report["disk_troubles"].is_array());
     let exited = engine.drain();
-    // The second input is lost with its output.
-    assert_eq!([exited.count("/events/discarded"), exited.count("/events/lost/log_disk")], [1, 2]);
+    // The second input goes back to its publisher, and the disk cannot save its output.
+    assert_eq!(["discarded", "returned", "lost/log_disk"].map(|it| exited.count(&format!("/events/{it}"))), [1; 3]);
     assert_eq!(stored(&dir, ""), [("masked/a".into(), "1 password=***".into())]);
 }

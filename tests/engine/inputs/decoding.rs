@@ -1,9 +1,8 @@
 //! Inputs with a decoder: records are filtered, summarized and all counted, across reloads and at shutdown.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
-use std::os::unix::net::UnixStream;
 use std::time::{Duration, SystemTime};
 
 use eventstream_support::wait;
@@ -203,41 +202,20 @@ fn summaries_stay_exact_across_sockets_windows_reloads_and_shutdown() {
     assert_eq!(records["rows"]["published"], of("short").chain(of("long")).chain(of("held")).count());
 }
 
-/// Sends a request to the control socket. On a busy machine, starting the CLI can take longer than a window.
-fn control(engine: &Engine, request: &Value) -> Value {
-    let stream = UnixStream::connect(engine.socket()).unwrap();
-    writeln!(&stream, "{request}").unwrap();
-    let line = BufReader::new(stream).lines().map(Result::unwrap).find(|line| line != "{}").unwrap();
-    serde_json::from_str::<Value>(&line).unwrap().get_mut("ok").expect(&line).take()
-}
-
 #[test]
-fn rows_are_not_shed_and_a_pause_makes_them_partial() {
+fn rows_are_shed_neither_in_a_pause_nor_in_an_emergency() {
     let ([port], dir) = (free_ports(), DataDir::new());
     let input = format!("{{udp_port: {port}, decode: flow, topic: flows, summaries: [{{topic: rows, every: 500ms}}]}}");
     let engine = Setup::default().config(&format!("{}inputs: [{input}]\n", dir.storage(""))).start();
-    // There are several rounds, because a window can end between the pause and the datagram.
-    for round in 1..=4 {
-        engine.set_state("paused");
-        let mut report = engine.status();
-        control(&engine, &json!({"command": "set_state", "state": "emergency"}));
-        let is_published = |report: &Value| records(report, 0)["rows"]["published"] == round;
-        let drops = |report: &Value| report["ledger"]["datagrams"]["socket_dropped"].as_u64();
-        // The socket refuses datagrams until its agent has noticed the end of the pause.
-        while !is_published(&report) {
-            let before = drops(&report);
-            send(port, &netflow5(round * 10, 0..10));
-            let is_counted = wait::until(WAIT_TIMEOUT, 20, || {
-                report = control(&engine, &json!({"command": "status"}));
-                is_published(&report) || drops(&report) > before
-            });
-            assert!(is_counted, "no window closed: {}", report["ledger"]);
-        }
+    for (round, state) in (1..).zip(["paused", "emergency"]) {
+        engine.set_state(state);
+        send(port, &netflow5(round * 10, 0..10));
+        engine.wait_until("the row", |report| records(report, 0)["rows"]["published"] == round);
     }
     engine.drain().assert_balanced();
-    let events = logged(&dir);
-    assert!(events.len() == 4 && events.iter().all(|(topic, row)| topic == "rows" && row["count"] == 10), "{events:?}");
-    assert!(events[1..].iter().any(|(_, row)| row["partial"] == true), "{events:?}");
+    let (rows, flows): (Vec<_>, Vec<_>) = logged(&dir).into_iter().partition(|(topic, _)| topic == "rows");
+    assert!(rows.len() == 2 && rows.iter().all(|(_, row)| row["count"] == 10), "{rows:?}");
+    assert_eq!(flows.len(), 10, "only the pause keeps its flows");
 }
 
 #[test]

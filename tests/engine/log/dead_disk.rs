@@ -1,4 +1,4 @@
-//! Shutdown with a failed disk reports the lost events. Also covers failures that affect only some streams.
+//! A stop with a failed disk leaves unacknowledged events to their publishers. Also covers failures that affect only some streams.
 
 use std::collections::HashSet;
 use std::io::Write as _;
@@ -14,9 +14,6 @@ use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
 
 use super::{TOPICS, config, times_logged};
 
-const LOST: u8 = 5;
-/// Ack reason code for an event that was lost because the log could not store it.
-const LOG_DISK: u8 = 6;
 /// An event count small enough that the engine can accept all events without writing, and ack them all at once.
 const EVENTS: u64 = 600;
 
@@ -46,7 +43,7 @@ fn counter(engine: &Engine, name: &str) -> u64 {
 }
 
 #[test]
-fn a_drain_with_a_failed_disk_reports_losses_and_resends_are_accepted() {
+fn a_drain_with_a_failed_disk_acknowledges_nothing_and_resends_are_accepted() {
     let mut dir = DataDir::new();
     let engine = set_up(&mut dir, "").start();
     let mut client = connect(engine.tcp_port());
@@ -63,50 +60,22 @@ fn a_drain_with_a_failed_disk_reports_losses_and_resends_are_accepted() {
     let ended = engine.drain();
     let after = reading.join().unwrap();
 
-    let lost = ids_of(&after, LOST);
-    assert_eq!((after.len() as u64, lost.len() as u64), (EVENTS, EVENTS), "{:#}", ended.report);
-    assert!(after.iter().all(|ack| ack.reason == LOG_DISK), "{after:?}");
-    assert_eq!((ended.count("/events/lost/log_disk"), sum(&ended.report, "/events/lost")), (EVENTS, EVENTS));
-    assert_eq!(ended.report["ledger"]["imbalances"], serde_json::json!([]), "{:#}", ended.report);
-    assert_eq!((ended.status.code(), ended.count("/acks/undeliverable")), (Some(3), 0), "{:#?}", ended.log);
-    assert_eq!(reported(&ended.log, &["events were lost", &format!("events={EVENTS}")]), 1, "{:#?}", ended.log);
-    assert_eq!(
-        reported(&ended.log, &["event log writes were still failing at the end of the drain"]),
-        1,
-        "{:#?}",
-        ended.log
-    );
+    ended.assert_balanced();
+    assert!(after.is_empty(), "{after:?}");
+    assert_eq!((ended.count("/events/returned"), sum(&ended.report, "/events/lost")), (EVENTS, 0));
     let logged = times_logged(&dir.read().0);
     assert!((0..EVENTS).all(|id| logged.contains_key(&id)) && logged.len() as u64 == EVENTS, "{}", logged.len());
 
-    // With a working disk, lost events count as new and stored events count as duplicates.
+    // With a working disk, returned events count as new and stored events count as duplicates.
     let engine = set_up(&mut dir, "").start();
     let mut client = connect(engine.tcp_port());
     client.write_all(&frames(0..2 * EVENTS)).unwrap();
     let acked = Reader::new(&client).read(2 * EVENTS as usize).acks;
     assert_eq!(ids_of(&acked, DUPLICATE | DURABLE), (0..EVENTS).collect());
-    assert_eq!(ids_of(&acked, DURABLE), lost);
+    assert_eq!(ids_of(&acked, DURABLE), (EVENTS..2 * EVENTS).collect());
     engine.drain().assert_balanced();
     let (records, findings) = dir.read();
     assert!(records.len() as u64 == 2 * EVENTS && !findings.is_damage(), "{findings:?}");
-}
-
-#[test]
-fn a_drain_waits_for_a_disk_that_comes_back() {
-    let mut dir = DataDir::new();
-    let engine = set_up(&mut dir, "drain: {timeout_ms: 600000}\n").start();
-    let mut client = connect(engine.tcp_port());
-    dir.fault("write=EIO");
-    client.write_all(&frames(0..EVENTS)).unwrap();
-    engine.wait_until("a dead disk", |report| report["counters"]["log_failures"].as_u64() >= Some(2));
-    engine.wait_until("all events to arrive", |report| report["ledger"]["acks"]["asked"] == EVENTS);
-    let reading = std::thread::spawn(move || Reader::new(&client).read_to_end().acks);
-    let draining = std::thread::spawn(move || engine.drain());
-    std::thread::sleep(std::time::Duration::from_millis(300));
-    dir.fault("");
-    let ended = draining.join().unwrap();
-    ended.assert_balanced();
-    assert_eq!(ids_of(&reading.join().unwrap(), DURABLE).len() as u64, EVENTS);
 }
 
 #[test]
@@ -124,7 +93,7 @@ fn send_reports_why_it_is_waiting() {
     engine.drain().assert_balanced();
 }
 
-/// Only the failed stream loses events, and each stream logs its own state.
+/// Only the failed stream returns events, and each stream logs its own state.
 #[test]
 fn streams_fail_independently() {
     let mut dir = DataDir::new();
@@ -173,8 +142,7 @@ fn streams_fail_independently() {
     let acked = reading.join().unwrap();
     let expected =
         |on_right: bool| (120..120 + EVENTS).filter(move |id| (TOPICS[*id as usize % 3] == "log/batch") == on_right);
-    assert_eq!(ids_of(&acked, LOST), expected(true).collect());
     assert_eq!(ids_of(&acked, DURABLE), expected(false).collect());
-    assert_eq!((ended.status.code(), ended.count("/events/lost/log_disk")), (Some(3), EVENTS / 3));
+    assert_eq!((ended.status.code(), ended.count("/events/returned")), (Some(0), EVENTS / 3));
     assert_eq!(ended.report["ledger"]["balanced"], true, "{:#}", ended.report);
 }

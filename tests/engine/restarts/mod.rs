@@ -7,6 +7,7 @@ mod handlers;
 mod service;
 mod sockets;
 mod state;
+mod stops;
 
 use eventstream_support::process::{capture, tool};
 use eventstream_tests::data_directory::DataDir;

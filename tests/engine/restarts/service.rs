@@ -26,7 +26,7 @@ fn start(dir: &mut DataDir, config: &str) -> Engine {
 }
 
 /// Restarts the service, calls `meanwhile`, and waits for the next run.
-fn restart(engine: &Engine, meanwhile: impl FnOnce()) {
+pub(super) fn restart(engine: &Engine, meanwhile: impl FnOnce()) {
     let run_id = engine.status()["run_id"].as_str().unwrap().to_owned();
     kill_process(engine.pid(), Signal::INT).unwrap();
     meanwhile();

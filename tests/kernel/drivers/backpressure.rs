@@ -51,12 +51,12 @@ fn a_slow_disk_loses_no_ping_and_every_datagram_is_counted() {
     engine.set_state("running");
 
     let sent = flood.stop();
-    let outcomes = ["consumed", "refused", "kernel/rx_ring_full"].map(|name| format!("/datagrams/{name}"));
+    let outcomes = ["consumed", "kernel/rx_ring_full"].map(|name| format!("/datagrams/{name}"));
     engine.wait_until(&format!("{sent} outcomes"), |report| {
         outcomes.iter().map(|path| count(report, path)).sum::<u64>() == sent
     });
     let ended = finish(engine);
     let (counts, drops) = (outcomes.map(|path| ended.count(&path)), &ended.report["nic_drops"][0]);
-    println!("{sent} sent; consumed, refused and dropped at a full ring: {counts:?}; {drops}");
+    println!("{sent} sent; consumed, and dropped at a full ring: {counts:?}; {drops}");
     assert!(!counts.contains(&0) && drops["is_loss_unknown"] == false, "{}", ended.report["ledger"]["datagrams"]);
 }

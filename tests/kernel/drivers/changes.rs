@@ -157,15 +157,7 @@ fn packets_in_the_rings_outlast_a_pause_and_a_drain() {
     wait_for_packets();
     engine.set_state("paused");
     drop(held);
-    engine.wait_until("empty rings while paused", |report| in_the_rings(report) == 0);
-    engine.wait_until("all frames free or in the fill rings while paused", |report| {
-        let pools = report["frames"]["pools"].as_array().expect("a list of pools");
-        let mut umems =
-            pools.iter().filter(|pool| pool["owner"].as_str().is_some_and(|owner| owner.starts_with("xdp-")));
-        umems.all(|pool| {
-            pool["free"].as_u64().zip(pool["kernel"].as_u64()).map(|(a, b)| a + b) == pool["slots"].as_u64()
-        })
-    });
+    engine.wait_until("a backlog while paused", |report| count(report, "/stages/backlog") > 100);
     engine.set_state("running");
     wait_for_every_frame(&engine, "after the pause");
 

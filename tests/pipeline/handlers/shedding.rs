@@ -43,16 +43,17 @@ fn the_wire_priority_decides_shedding_whatever_the_topics_class() {
 }
 
 #[test]
-fn pausing_stops_ingest_and_loses_nothing() {
+fn a_pause_holds_datagrams_in_the_backlog() {
     let log = Log::default();
-    let mut pipeline = Pipeline::new(&PipelineSpec::default(), |_, _| recorder(&log));
+    let mut pipeline =
+        Pipeline::new(&PipelineSpec { backlog_slots: 8, ..PipelineSpec::default() }, |_, _| recorder(&log));
     send(&mut pipeline, &FrameHeader::new(Priority::High), "t", b"before");
-    pipeline.step_one("source-0");
+    pipeline.settle();
     pipeline.state.set(State::Paused);
     send(&mut pipeline, &FrameHeader::new(Priority::High), "t", b"while");
     pipeline.settle();
-    assert_eq!(payloads(&log), ["before"], "events in flight still complete");
-    assert_eq!(pipeline.ledger().events.accepted, 1);
+    assert_eq!(payloads(&log), ["before"]);
+    assert_eq!(pipeline.ledger().stages.backlog, 1);
     pipeline.state.set(State::Running);
     pipeline.settle();
     assert_eq!(payloads(&log), ["before", "while"]);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use eventstream_core::frame::{Class, FrameHeader, Priority};
 use eventstream_core::memory::Peer;
 use eventstream_core::runtime::State;
-use eventstream_tests::pipeline::{BACKLOG_SLOT_BYTES, DRAIN_NS, FnHandler, Pipeline, PipelineSpec, datagram, topic};
+use eventstream_tests::pipeline::{BACKLOG_SLOT_BYTES, FnHandler, Pipeline, PipelineSpec, datagram, topic};
 use eventstream_worker::Outcome;
 
 use super::{from, send, settle_without, spec, watched};
@@ -239,15 +239,15 @@ fn events_never_wait_if_the_burst_time_is_zero() {
 }
 
 #[test]
-fn a_graceful_shutdown_dead_letters_what_cannot_complete_in_time() {
+fn a_graceful_shutdown_dead_letters_the_backlog_of_a_stalled_worker_once_it_is_overdue() {
     let (mut pipeline, _) = watched(&with_backlog(64));
     send(&mut pipeline, Priority::Batch, BURST);
     pipeline.state.set(State::Draining);
     settle_without(&mut pipeline, &["batch-0"]);
-    pipeline.advance(DRAIN_NS * 7 / 10);
+    pipeline.advance(60_000_000_000);
     settle_without(&mut pipeline, &["batch-0"]);
     assert_eq!(shed(&pipeline), 0);
-    pipeline.advance(DRAIN_NS / 10);
+    pipeline.state.set_overdue();
     settle_without(&mut pipeline, &["batch-0"]);
     assert_eq!(pipeline.finish().events.dead_lettered["link_full"], BURST - RING);
 }

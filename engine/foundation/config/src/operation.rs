@@ -197,8 +197,8 @@ settings! {
     /// Graceful shutdown settings. During a drain, the engine accepts no new events and completes those in flight.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Drain: Default, Serialize {
-        /// Time limit for a graceful shutdown. Events that have not completed by then are reported as in flight. If the
-        /// event log cannot be written, the engine stops waiting for it after a third of this time.
+        /// Time that a graceful shutdown gives to handlers and to busy TCP senders. Events that a handler has not reached
+        /// by then become dead letters. Waiting for the disk does not count, and has no limit.
         pub timeout as "timeout_ms": Duration = Duration::from_millis(5000) => range(100, 600_000, "ms");
     }
 }

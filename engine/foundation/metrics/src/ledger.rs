@@ -63,7 +63,7 @@ pub struct Datagrams {
     pub passed: u64,
     /// Breakdown of `passed` by reason.
     pub passed_reasons: BTreeMap<String, u64>,
-    /// Packets that the XDP program dropped while the engine was paused or draining.
+    /// Packets that the XDP program dropped while the engine was draining.
     pub refused: u64,
     /// Packets that the XDP program dropped because of a wrong UDP checksum.
     pub filtered: u64,
@@ -77,7 +77,7 @@ pub struct Datagrams {
     pub socket_received: u64,
     /// Datagrams that the kernel dropped because a socket's buffer was full or its filter rejected them.
     pub socket_dropped: u64,
-    /// The subset of `socket_dropped` that occurred while the engine was paused or draining. It is informational, and
+    /// The subset of `socket_dropped` that occurred while the engine was draining. It is informational, and
     /// is not added to any total.
     pub socket_refused: u64,
     /// The subset of `socket_dropped` that was lost between the previous run and this one, because a buffer was full or
@@ -139,7 +139,7 @@ pub struct Events {
     pub replayed: u64,
     /// Events on replicated topics that this node received as the leader, from other nodes or from itself.
     pub from_nodes: u64,
-    /// Events that the previous run could not write, and passed to this one.
+    /// Events that the previous run could not complete, and passed to this one.
     pub inherited: u64,
     /// Events that handlers emitted. They reach no handler, but have the same outcomes as the others.
     pub emitted: u64,
@@ -149,9 +149,9 @@ pub struct Events {
     pub discarded: u64,
     /// Events on replicated topics that the leader has acknowledged. Their outcomes are in the leader's ledger.
     pub forwarded: u64,
-    /// Events that their sender sends again, because this node lost leadership or its disk failed during a restart.
+    /// Events that their sender sends again, because this node lost leadership or could not complete them in a drain.
     pub returned: u64,
-    /// Events that could not be written before a restart. Their outcomes are in the next run's ledger.
+    /// Events that a stop or a restart could not complete. Their outcomes are in the next run's ledger.
     pub handed_over: u64,
     /// Events whose id had been seen before.
     pub duplicate: u64,
@@ -229,6 +229,8 @@ pub struct Stages {
     pub waiting_at_ingest: u64,
     pub ingest_queue: u64,
     pub dispatcher_taken: u64,
+    /// The part of `dispatcher_taken` that came from the previous run.
+    pub dispatcher_inherited: u64,
     /// Datagram events that are waiting in the backlog.
     pub backlog: u64,
     pub dispatched: Processed,
@@ -330,6 +332,7 @@ impl Totals<'_> {
             dispatched: self.by_class(Counter::dispatched),
             dispatcher_dead_lettered: self.sum(Counter::DISPATCHER_DEAD_LETTERED),
             dispatcher_lost: self.sum(Counter::DISPATCHER_LOST),
+            dispatcher_inherited: self.sum(Counter::DISPATCHER_INHERITED),
             dispatcher_taken: self.sum(Counter::DISPATCHER_TAKEN),
             node_events_ended: self.sum(Counter::NODE_EVENTS_ENDED),
             node_events_admitted: self.sum(Counter::NODE_EVENTS_ADMITTED),
@@ -485,7 +488,7 @@ impl Ledger {
             ),
             (
                 "accepted = waiting at ingest + ingest queue + taken by dispatchers",
-                e.accepted + e.replayed,
+                e.accepted + e.replayed + s.dispatcher_inherited,
                 s.waiting_at_ingest + s.ingest_queue + s.dispatcher_taken,
             ),
             (
@@ -505,7 +508,7 @@ impl Ledger {
             ),
             (
                 "taken by workers + inherited + emitted = outcomes in workers + waiting for retry or in windows",
-                s.taken.total() + e.inherited + e.emitted,
+                (s.taken.total() + e.inherited + e.emitted).saturating_sub(s.dispatcher_inherited),
                 (outcomes + s.waiting_for_retry).saturating_sub(before_workers),
             ),
             (

@@ -298,6 +298,8 @@ pub struct Report {
     pub seconds: f64,
     /// Name of the engine's current [`State`](eventstream_core::runtime::State).
     pub state: String,
+    /// Time since the engine entered its state.
+    pub state_seconds: f64,
     /// Number of state transitions since startup.
     pub state_transitions: u64,
     /// The active health conditions, most severe first. `None` if the engine is too old to report them.
@@ -377,6 +379,9 @@ pub struct Report {
     /// Also lists the workers whose last tick failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfinished_threads: Vec<String>,
+    /// Descriptions of the data that the shutdown has lost. Only a final report has any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shutdown_losses: Vec<String>,
     /// Number of worker queues that hold events but have made no progress for `workers.stall_ms`.
     pub stalled_links: u64,
     /// Components that currently cannot write to disk, with their errors.

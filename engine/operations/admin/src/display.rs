@@ -205,7 +205,7 @@ pub fn ledger_table(report: &Report) -> String {
     }
     table.row("steered into AF_XDP", d.steered);
     table.rows("passed to the kernel: ", d.passed_reasons.iter().map(|(k, v)| (k.as_str(), *v)));
-    table.row("refused (paused or draining)", d.refused);
+    table.row("refused (draining)", d.refused);
     table.row("filtered (wrong checksum)", d.filtered);
     table.row("refused (source not allowed)", d.source_refused);
     table.row("refused (source over rate limit)", d.source_over_rate);
@@ -219,7 +219,7 @@ pub fn ledger_table(report: &Report) -> String {
     table.note("of these, fill ring empty", d.kernel.fill_ring_empty);
     table.head("datagrams from the kernel socket", d.socket_received);
     table.note("dropped before that: socket_dropped", d.socket_dropped);
-    table.note("of these, while paused or draining", d.socket_refused);
+    table.note("of these, while draining", d.socket_refused);
     table.note("of these, between two runs", d.socket_restart_dropped);
     table.note("refused: source not allowed", d.socket_source_refused);
     table.note("refused: source over rate limit", d.socket_source_over_rate);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use eventstream_core::frame::Class;
-use eventstream_core::queue::{ClassSet, Feedback, Lane, Progress};
+use eventstream_core::queue::{Feedback, Lane, Progress};
 
 use super::dispatcher::Router;
 use super::link::Link;
@@ -22,7 +22,7 @@ pub struct SourceAccount {
 impl SourceAccount {
     /// Sums `count` over the source's pools.
     #[inline]
-    fn sum(&self, count: impl Fn(u8) -> u64) -> u64 {
+    pub(super) fn sum(&self, count: impl Fn(u8) -> u64) -> u64 {
         count(self.pool) + self.large.map_or(0, count)
     }
 }
@@ -32,7 +32,7 @@ impl Router {
     /// the source's slots or credits, and whether the replicated route has done so.
     pub(super) fn progress(&self, account: &SourceAccount) -> Progress {
         let settled = account.sum(|pool| self.settled[usize::from(pool)]);
-        let mut progress = Progress { dispatched: settled, settled, full: ClassSet::default() };
+        let mut progress = Progress { dispatched: settled, settled, full: self.held_lanes };
         // Fast path for an idle source. This function runs in every duty cycle, so it delays other sources' events.
         if self.links.iter().all(|link| account.sum(|pool| link.pins(pool).into()) == 0) {
             return progress;

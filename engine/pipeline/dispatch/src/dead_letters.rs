@@ -3,7 +3,6 @@
 use eventstream_collect::senders::{RecentSenders, SenderRun};
 use eventstream_core::acks::AckStatus;
 use eventstream_core::dead_letter::{Sent, ShedBudget};
-use eventstream_core::frame::Class;
 use eventstream_core::memory::Event;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason, LostReason};
@@ -40,9 +39,9 @@ impl Dispatcher {
 }
 
 impl Router {
-    fn count_for_sender(&mut self, event: &Event, now: Nanos) {
+    pub(super) fn count_for_sender(&mut self, event: &Event, input: u8, now: Nanos) {
         // The native port and summary rows have the input number 0.
-        if let Some((senders, input)) = self.shed_senders.as_mut().zip(self.frames.input(event).checked_sub(1)) {
+        if let Some((senders, input)) = self.shed_senders.as_mut().zip(input.checked_sub(1)) {
             let address = u128::from_le_bytes(self.frames.sender(event).address);
             senders.recent.count(input.into(), address, event.count() as u32, now, &mut senders.publish);
         }
@@ -51,15 +50,11 @@ impl Router {
     /// Dead-letters an event for which a link has no capacity.
     #[cold]
     pub(super) fn overflow(&mut self, event: Event, link: u32, now: Nanos) {
-        if self.lacks_quorum(link) {
-            self.dead_letters.explain_no_quorum();
-        }
-        self.dead_letter(event, self.links[link as usize].class(), DeadLetterReason::LinkFull, now);
+        self.shed(event, link, DeadLetterReason::LinkFull, now);
     }
 
-    pub(super) fn dead_letter(&mut self, mut event: Event, class: Class, reason: DeadLetterReason, now: Nanos) {
-        self.count_for_sender(&event, now);
-        let count = event.count();
+    pub(super) fn dead_letter(&mut self, mut event: Event, link: u32, reason: DeadLetterReason, now: Nanos) {
+        self.count_for_sender(&event, self.frames.input(&event), now);
         let source_pool = usize::from(event.pool());
         if let Some(pool) = &mut self.letter_pool
             && pool.can_hold(&event)
@@ -67,12 +62,21 @@ impl Router {
             && self.dead_letters.would_keep(ShedBudget::cost_of(&event), now)
         {
             let Some(copy) = pool.copy(&event, &self.frames) else {
-                self.dead_letters.forget_explanation();
                 return self.count_lost(event, LostReason::DeadLetterLinkFull);
             };
             self.releaser.release(std::mem::replace(&mut event, copy));
         }
         self.settled[source_pool] += 1;
+        self.send_dead_letter(event, link, reason, now);
+    }
+
+    /// Passes an event that holds no credit to the dead letter writer.
+    pub(super) fn send_dead_letter(&mut self, event: Event, link: u32, reason: DeadLetterReason, now: Nanos) {
+        if self.lacks_quorum(link) {
+            self.dead_letters.explain_no_quorum();
+        }
+        let count = event.count();
+        let class = self.links[link as usize].class();
         let request = self.acks.request(&event, &self.frames);
         let Self { dead_letters, counters, releaser, .. } = self;
         // The dispatcher claims no ids, so there is no claim to settle.
@@ -89,7 +93,7 @@ impl Router {
 
     /// Counts an event as lost, without trying to dead-letter it.
     pub(super) fn lose(&mut self, event: Event, reason: LostReason, now: Nanos) {
-        self.count_for_sender(&event, now);
+        self.count_for_sender(&event, self.frames.input(&event), now);
         self.count_lost(event, reason);
     }
 

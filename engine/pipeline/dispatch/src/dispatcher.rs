@@ -20,15 +20,15 @@ use eventstream_core::dedup::{EventId, GapTable};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::{Class, FLAG_DEDUP};
 use eventstream_core::memory::{Event, Frames, Releaser};
-use eventstream_core::queue::mpsc;
 use eventstream_core::queue::picks::Picks;
+use eventstream_core::queue::{ClassSet, mpsc};
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, Spans};
 
 use super::account::SourceAccount;
-use super::backlog::Backlog;
+use super::backlog::{Backlog, InheritedEvents};
 use super::dead_letters::ShedSenders;
 use super::link::{AdmissionPriority, Link};
 use super::replicated::Replicated;
@@ -96,7 +96,7 @@ pub(super) struct Router {
     pub(super) dead_letters: DeadLetterSender,
     pub(super) acks: AckSender,
     gaps: Option<GapTable>,
-    accounts: Vec<SourceAccount>,
+    pub(super) accounts: Vec<SourceAccount>,
     pub(super) state: StateCell,
     pub(super) routes: Routes,
     pub(super) table_version: u64,
@@ -112,6 +112,9 @@ pub(super) struct Router {
     /// The route for events on replicated topics.
     pub(super) replicated: Option<Replicated>,
     pub(super) backlog: Option<Box<Backlog>>,
+    pub(super) inherited: Option<Box<InheritedEvents>>,
+    /// The lanes whose TCP senders wait for inherited events.
+    pub(super) held_lanes: ClassSet,
     /// The pool for dead letters that wait for the disk.
     pub(super) letter_pool: Option<SpillPool>,
     pub(super) shed_senders: Option<Box<ShedSenders>>,
@@ -154,6 +157,8 @@ impl Dispatcher {
             settled: vec![0; frames.pool_count()].into(),
             replicated: None,
             backlog: None,
+            inherited: None,
+            held_lanes: ClassSet::default(),
             letter_pool: None,
             shed_senders: None,
             counters: Counters::default(),
@@ -250,13 +255,12 @@ impl Router {
         {
             gaps.observe(EventId(id));
         }
-        let replicated = self.replicated.as_ref();
-        let replicated = replicated.filter(|route| route.topics.have(self.frames.view(&event).topic_bytes()));
-        let to = replicated.map_or(to, |route| Destination { link: route.link as u32, word: 0 });
+        let replicated = self.replicated_destination(&event);
+        let to = replicated.unwrap_or(to);
         match shedding {
             // Events from sources with credit-based flow control are never shed.
             Some(shedding) if shedding.hits(&event) && !self.frames.slot(&event).is_reliable() => {
-                self.dead_letter(event, self.links[to.link as usize].class(), shedding.reason, now);
+                self.shed(event, to.link, shedding.reason, now);
             }
             _ if self.transition.is_some() && replicated.is_none() => self.route_in_transition(event, to, now),
             _ => self.deliver(event, to, now),
@@ -267,7 +271,7 @@ impl Router {
     #[inline(never)]
     pub(super) fn deliver(&mut self, event: Event, to: Destination, now: Nanos) {
         let backlog = self.backlog.as_ref().filter(|_| !self.frames.slot(&event).is_reliable());
-        let is_watched = backlog.map(|backlog| backlog.watches(to.link));
+        let is_watched = backlog.map(|backlog| backlog.watches(to.link) || self.state.get() == State::Paused);
         let forwarded = if is_watched == Some(true) { Err(event) } else { self.forward(event, to, now) };
         match forwarded {
             Ok(()) => {}
@@ -381,8 +385,16 @@ impl Agent for Dispatcher {
             router.change_table(table);
         }
         let table = &**table;
-        let shedding = Shedding::of(router.state.get());
+        if !router.held_lanes.is_empty() {
+            router.follow_inherited(table, cycle.now);
+        }
+        let state = router.state.get();
+        if state == State::Draining || router.state.is_overdue() {
+            router.dead_letters.lift_budget();
+        }
+        let shedding = Shedding::of(state);
         let needs_slow_path = shedding.is_some()
+            || state == State::Paused
             || router.gaps.is_some()
             || router.transition.is_some()
             || router.replicated.is_some()

@@ -10,6 +10,7 @@ mod link;
 mod matched_topics;
 mod pins;
 mod replicated;
+mod ring_limit;
 mod routes;
 mod sampler;
 mod shedding;
@@ -17,11 +18,12 @@ mod spill;
 mod topic_table;
 pub mod trace;
 mod transition;
+mod unhandled;
 mod waits;
 mod windows;
 
 pub use account::SourceAccount;
-pub use backlog::{BacklogSpec, SharedBacklog};
+pub use backlog::{BacklogSpec, InheritedEvents, SharedBacklog};
 pub use dispatcher::{Dispatcher, DispatcherSpec};
 pub use link::{Link, LinkSpec};
 pub use matched_topics::MATCHED_TOPICS_BYTES;
@@ -29,6 +31,7 @@ pub use replicated::ReplicatedRoute;
 pub use sampler::{Sampler, TrafficSample};
 pub use spill::SpillPool;
 pub use topic_table::{TopicEntry, TopicTable, TopicTableCell, UnlistedTopics};
+pub use unhandled::UnhandledEvents;
 pub use windows::{WindowLimits, WindowProfiles};
 
 /// The bit layout of the *topic word*, a 32-bit value that contains a topic's number and flags. The dispatcher replaces

@@ -12,6 +12,7 @@ use eventstream_core::runtime::waker::Waker;
 use eventstream_storage::FeedProgress;
 
 use super::pins::Pins;
+use super::ring_limit::{self, RingLimit};
 use super::routes::RUN;
 use crate::trace::Marker;
 
@@ -67,6 +68,8 @@ pub struct Link {
     spec: LinkSpec,
     /// Ring occupancy at which events are refused, indexed by [`AdmissionPriority`].
     limits: [u64; 3],
+    /// Present for an application's handler.
+    ring_limit: Option<RingLimit>,
     pins: Pins,
     last_consumed: u64,
     last_progress_ns: Nanos,
@@ -92,6 +95,7 @@ impl Link {
         Self {
             limits: [capacity - spec.reserved - spec.reserved_critical, capacity - spec.reserved, capacity],
             pins: Pins::new(capacity as usize, frames.pool_count()),
+            ring_limit: None,
             last_consumed: 0,
             last_progress_ns: 0,
             stalled: false,
@@ -112,6 +116,32 @@ impl Link {
 
     pub fn with_feed(self, feed: Option<Arc<FeedProgress>>) -> Self {
         Self { feed, ..self }
+    }
+
+    /// Makes the ring hold only as many datagram events as its handler completes in a short time.
+    pub fn paced(mut self, is_paced: bool) -> Self {
+        if is_paced {
+            self.ring_limit = Some(RingLimit::new());
+            self.limit_lossy(ring_limit::INITIAL_EVENTS);
+        }
+        self
+    }
+
+    pub(super) fn is_paced(&self) -> bool {
+        self.ring_limit.is_some()
+    }
+
+    /// Adjusts that limit. The `reliable_count` events from TCP in the ring must not use up the datagrams' part.
+    pub(super) fn pace(&mut self, reliable_count: u64, now: Nanos) {
+        let is_idle = self.spec.producer.occupied() == 0 || self.waits();
+        let Some(limit) = &mut self.ring_limit else { return };
+        let events = limit.update(self.last_consumed, is_idle, now);
+        self.limit_lossy(events + reliable_count);
+    }
+
+    fn limit_lossy(&mut self, events: u64) {
+        let most = self.limits[AdmissionPriority::Critical as usize] - self.spec.reserved_critical;
+        self.limits[AdmissionPriority::Lossy as usize] = events.min(most);
     }
 
     pub fn class(&self) -> Class {

@@ -1,9 +1,11 @@
 //! Dispatches events on replicated topics to the cluster, regardless of their class.
 
+use eventstream_core::memory::Event;
 use eventstream_protocol::Topics;
 
 use super::dispatcher::{Dispatcher, Router};
 use super::link::Link;
+use super::routes::Destination;
 use super::spill::SpillPool;
 
 /// The route for events on replicated topics. Like each class, it has its own link and spill pool, so that a stalled
@@ -38,6 +40,13 @@ impl Dispatcher {
 }
 
 impl Router {
+    /// Returns the destination of an event on a replicated topic.
+    pub(super) fn replicated_destination(&self, event: &Event) -> Option<Destination> {
+        let route =
+            self.replicated.as_ref().filter(|route| route.topics.have(self.frames.view(event).topic_bytes()))?;
+        Some(Destination { link: route.link as u32, word: 0 })
+    }
+
     /// Returns whether `link` leads to a cluster that has no leader.
     pub(super) fn lacks_quorum(&self, link: u32) -> bool {
         self.replicated.as_ref().is_some_and(|route| route.link == link as usize && !(route.has_leader)())

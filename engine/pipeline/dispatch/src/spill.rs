@@ -2,6 +2,7 @@
 //! classes.
 
 use eventstream_core::memory::{BYTES_BEFORE_COPY, Event, FramePool, Frames, OpenSlot, Peer, Route, Slot};
+use eventstream_core::runtime::clock::Nanos;
 
 /// A bounded pool in which copies of events are packed densely. It is owned by the agent that makes the copies.
 pub struct SpillPool {
@@ -28,9 +29,22 @@ impl SpillPool {
     /// Copies `event`, or returns `None` if the pool is full or the event is larger than a slot. The caller keeps the
     /// original.
     pub fn copy(&mut self, event: &Event, frames: &Frames) -> Option<Event> {
-        let length = BYTES_BEFORE_COPY + event.length() as usize;
-        let arrival = frames.arrival_ns(event);
-        if !self.can_hold(event) {
+        let route =
+            Route { shape: event.shape(), topic: event.topic(), connection: event.connection(), arrival_delta_ns: 0 };
+        let write = |target: &mut [u8]| frames.copy_with_prefix(event, target);
+        self.make(BYTES_BEFORE_COPY + event.length() as usize, frames.arrival_ns(event), route, write)
+    }
+
+    /// Creates an event from the `length` bytes that `write` provides, which start with the prefix of a copy.
+    #[inline]
+    pub(crate) fn make(
+        &mut self,
+        length: usize,
+        arrival: Nanos,
+        route: Route,
+        write: impl FnOnce(&mut [u8]),
+    ) -> Option<Event> {
+        if length > self.pool.slot_bytes() {
             return None;
         }
         let too_small = |open: &OpenSlot, pool: &FramePool| open.sealed() + length > pool.slot_bytes();
@@ -48,15 +62,10 @@ impl SpillPool {
         }
         let open = self.open.as_mut()?;
         let offset = (open.sealed() + BYTES_BEFORE_COPY) as u32;
-        frames.copy_with_prefix(event, &mut self.pool.spare_mut(open)[..length]);
-        let route = Route {
-            shape: event.shape(),
-            topic: event.topic(),
-            connection: event.connection(),
-            arrival_delta_ns: arrival.saturating_sub(self.pool.arrival_ns(open)) as u32,
-        };
+        write(&mut self.pool.spare_mut(open)[..length]);
+        let route = Route { arrival_delta_ns: arrival.saturating_sub(self.pool.arrival_ns(open)) as u32, ..route };
         let mut maker = self.pool.seal_part(open, length, 1);
-        Some(maker.make(offset, event.length(), route))
+        Some(maker.make(offset, (length - BYTES_BEFORE_COPY) as u32, route))
     }
 
     /// Closes the current slot, which returns to the pool once its events have been released.

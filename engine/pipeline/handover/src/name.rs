@@ -19,11 +19,12 @@ pub enum Role {
     Control,
     EventSpool,
     LetterSpool,
+    Unhandled,
     XdpLink,
     State,
 }
 
-const ROLES: [(Role, &str); 13] = [
+const ROLES: [(Role, &str); 14] = [
     (Role::Udp, "udp"),
     (Role::UdpInput, "udp-input"),
     (Role::Multicast, "multicast"),
@@ -35,6 +36,7 @@ const ROLES: [(Role, &str); 13] = [
     (Role::Control, "control"),
     (Role::EventSpool, "event-spool"),
     (Role::LetterSpool, "letter-spool"),
+    (Role::Unhandled, "unhandled"),
     (Role::XdpLink, "xdp-link"),
     (Role::State, "state"),
 ];

@@ -34,6 +34,8 @@ pub struct State {
     pub lost_events: u64,
     /// The part of `lost_events` that is in the spool, and is lost only if the next release does not know spools.
     pub spooled_events: u64,
+    /// Another such part, which no handler has seen. It has its own file.
+    pub unhandled_events: u64,
     /// Whether the run had an application's handlers.
     pub has_custom_handlers: bool,
     /// Whether a handler may not have saved its state.

@@ -35,9 +35,9 @@ pub trait Backend: Send {
     /// Passes a bounded batch to `intake`, and returns the number of datagrams or reads. If [`Intake::is_blocked`]
     /// reports a full queue, returns early and resumes on the next call.
     ///
-    /// In a state that [does not accept events](State::takes_in), the AF_XDP backend keeps emptying its rx ring and
+    /// In a state that [receives no datagrams](State::receives_datagrams), the AF_XDP backend keeps emptying its rx ring and
     /// refilling its fill ring. No new packets arrive, because the XDP program has stopped steering. Socket backends
-    /// only read in the `Draining` state, and stop once their sockets are empty.
+    /// stop once their sockets are empty.
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize;
 
     /// Called once on the agent's thread before anything else.
@@ -142,8 +142,8 @@ impl<B: Backend> Agent for IngestAgent<B> {
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         let state = self.state.get();
         if state != self.last_state {
-            if state.takes_in() != self.last_state.takes_in() {
-                self.intake.note_accepting(state.takes_in());
+            if state.receives_datagrams() != self.last_state.receives_datagrams() {
+                self.intake.note_accepting(state.receives_datagrams());
             }
             self.last_state = state;
             self.backend.state_changed(&mut self.intake, state);
@@ -185,7 +185,7 @@ impl<B: Backend> Agent for IngestAgent<B> {
         self.intake.note_progress(now);
         self.intake.publish_senders(now);
         self.intake.flush_counters();
-        let is_reading = self.last_state.takes_in() && !self.intake.is_blocked();
+        let is_reading = self.last_state.receives_datagrams() && !self.intake.is_blocked();
         self.intake.pktgen.iter_mut().for_each(|recorder| recorder.housekeeping(now, is_reading));
         if self.last_state == State::Draining {
             self.drain.set(self.backend.drained() && !self.intake.is_blocked());

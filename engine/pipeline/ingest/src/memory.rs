@@ -7,7 +7,7 @@
 //! - **Invariant**: datagrams are processed once each, in the order sent, and counted as parsed, malformed or (if
 //!   larger than a slot) truncated.
 //!
-//! The backend receives in every state except paused. A drain is complete when the queue is empty.
+//! The backend receives in every state. A drain is complete when the queue is empty.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -61,9 +61,9 @@ impl MemoryBackend {
 }
 
 impl Backend for MemoryBackend {
-    fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
+    fn receive(&mut self, intake: &mut Intake, _: State, cycle: &Cycle) -> usize {
         let mut taken = 0;
-        while taken < BATCH && state != State::Paused && !intake.is_blocked() {
+        while taken < BATCH && !intake.is_blocked() {
             let mut queue = self.0.queue();
             let Some(length) = queue.front().map(|datagram| datagram.bytes.len()) else { break };
             if length > intake.pool.slot_bytes() {
@@ -151,7 +151,6 @@ mod tests {
         sender.send(&[0; 257], None);
         sender.send(&[], None);
         let cycle = Cycle { now: 1, busy: false };
-        assert_eq!(backend.receive(&mut intake, State::Paused, &cycle), 0);
         let mut releaser = Releaser::new(frames.clone());
         let mut numbers = Vec::new();
         while backend.receive(&mut intake, State::Draining, &cycle) > 0 {

@@ -10,7 +10,7 @@
 //!   malformed` holds between duty cycles. Truncated datagrams, broadcast copies and datagrams from refused senders
 //!   only appear in their own counters. A 64 KiB slot fits any UDP datagram or coalesced message.
 //!
-//! While the engine is paused or draining, a socket filter rejects all new datagrams, but those already buffered are
+//! While the engine is draining, a socket filter rejects all new datagrams, but those already buffered are
 //! still read. The kernel counts filtered datagrams as socket drops, so `datagrams_socket_dropped` includes them.
 //! `datagrams_socket_refused` counts that subset. Around a restart, a socket is *held* instead: it accepts datagrams
 //! and is not read.
@@ -333,16 +333,8 @@ impl UdpBackend {
 
     /// Returns whether the socket should be polled now.
     #[inline]
-    fn is_due(&self, state: State, cycle: &Cycle) -> bool {
-        !self.is_suspended(state)
-            && !self.coalescer.holds_back(cycle.now)
-            && (!cycle.busy || cycle.now >= self.next_poll)
-    }
-
-    /// Returns whether all datagrams stay in the buffer. That includes a pause if the filter could not be attached.
-    #[inline]
-    fn is_suspended(&self, state: State) -> bool {
-        self.is_held || (state == State::Paused && !self.refuses)
+    fn is_due(&self, cycle: &Cycle) -> bool {
+        !self.is_held && !self.coalescer.holds_back(cycle.now) && (!cycle.busy || cycle.now >= self.next_poll)
     }
 
     /// Stops or starts reading the socket.
@@ -358,7 +350,7 @@ impl Backend for UdpBackend {
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
         let mut done = 0;
-        let reads = self.pending.is_empty() && self.is_due(state, cycle);
+        let reads = self.pending.is_empty() && self.is_due(cycle);
         if reads {
             let traffic = match self.input().map_or(Traffic::Input, |to| intake.traffic_of(to)) {
                 // The events of a long wait would overflow the link to the dead letter queue.
@@ -404,7 +396,7 @@ impl Backend for UdpBackend {
         if self.pending.is_empty() && self.next_poll != 0 {
             self.coalescer.after_burst(&intake.wait_rule, cycle.now);
         }
-        let waits = self.starving || self.is_suspended(state);
+        let waits = self.starving || self.is_held;
         self.needs_wakeups = !waits && self.coalescer.deadline().is_none();
         // On a busy runner, a wait for slots is too brief to be worth two system calls.
         if !(cycle.busy && waits) {
@@ -414,7 +406,7 @@ impl Backend for UdpBackend {
     }
 
     fn state_changed(&mut self, intake: &mut Intake, state: State) {
-        self.should_refuse = !state.takes_in() && !self.is_held;
+        self.should_refuse = !state.receives_datagrams() && !self.is_held;
         self.apply_refusal(intake);
         self.drain = Drain::Open;
         self.next_poll = 0;

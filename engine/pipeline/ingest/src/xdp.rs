@@ -8,8 +8,8 @@
 //! - **Invariant**: each packet taken from the rx ring is counted as consumed, and then as parsed or malformed. Between
 //!   duty cycles, `steered = consumed + kernel drops`. Once no packets are waiting, `consumed = parsed + malformed`.
 //!
-//! The backend keeps running while the engine is paused or draining. The XDP program drops new packets, and the backend
-//! ingests those already steered, so the rx ring is empty and the fill ring is full when steering resumes.
+//! The backend keeps running while the engine is draining. The XDP program drops new packets, and the backend
+//! ingests those already steered, until the rx ring is empty.
 
 mod reassembly;
 mod rx_waits;
@@ -313,12 +313,12 @@ impl<R: Rings> Backend for XdpBackend<R> {
         if ingested > 0 {
             intake.wake();
             // A lack of frames causes drops too, and a drain needs the final counts.
-            if self.starving || !state.takes_in() {
+            if self.starving || !state.receives_datagrams() {
                 self.drop_checks.request();
             }
         }
         if self.may_coalesce {
-            if reads && state.takes_in() {
+            if reads && state.receives_datagrams() {
                 let is_empty = !self.queue.had_fragments()
                     && self.batch.is_empty()
                     && ingested < BURST
@@ -345,7 +345,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
         self.drain = Drain::Open;
         self.drop_checks.request();
         self.coalescer.stop();
-        if state.takes_in() {
+        if state.receives_datagrams() {
             // A driver that went idle while steering was off needs a wakeup to see the available frames.
             self.queue.wake_if_asked();
         }

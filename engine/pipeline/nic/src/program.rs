@@ -42,7 +42,7 @@ const LOG_TARGET: &str = "eventstream::nic::program";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Switch {
     Steer,
-    /// Drops and counts the packets. Used in the PAUSED and DRAINING states.
+    /// Drops and counts the packets. Used in the DRAINING state.
     Refuse,
 }
 

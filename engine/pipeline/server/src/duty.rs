@@ -355,12 +355,13 @@ impl Backend for TcpBackend {
         }
         self.send_heartbeats(intake);
         let mut work = self.acknowledge(intake);
-        if state == State::Paused && self.restart.wanted.is_none() {
-            return work;
+        self.reader.is_paused = state == State::Paused && self.restart.wanted.is_none();
+        self.resume_retries();
+        if self.reader.is_paused {
+            return work + self.serve_ready(intake);
         }
         work += self.accept(intake) + self.empty_inbox(intake);
         self.resume_classes();
-        self.resume_retries();
         self.resume_waiting();
         work += self.serve_waiting(intake);
         work += self.serve_ready(intake);
@@ -431,7 +432,12 @@ impl Backend for TcpBackend {
             return Blocking::Forbidden;
         }
         if self.state == State::Paused {
-            return if self.now < self.watch_until { until(SWEEP_RETRY_NS) } else { Blocking::Allowed };
+            let is_polling = [List::Room, List::Retry].iter().any(|list| !self.lists.is_empty(*list));
+            return match self.lists.is_empty(List::Ready) {
+                false => Blocking::Forbidden,
+                true if is_polling || self.now < self.watch_until => until(SWEEP_RETRY_NS),
+                true => Blocking::Allowed,
+            };
         }
         if !self.lists.is_empty(List::Ready)
             || !self.lists.is_empty(List::Room)

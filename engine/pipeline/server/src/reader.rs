@@ -126,6 +126,8 @@ pub(super) struct Reader {
     pub(super) room_is_queued: bool,
     /// The classes for which another connection is already waiting for a large slot.
     pub(super) large_queued: ClassSet,
+    /// Whether only subscribers are read, and only up to their next event, so that their acks still count.
+    pub(super) is_paused: bool,
     /// The start time of the current duty cycle.
     now: Nanos,
 }
@@ -168,6 +170,7 @@ impl Reader {
             large_fill_ns: options.large_fill_ns,
             room_is_queued: false,
             large_queued: ClassSet::default(),
+            is_paused: false,
             now: 0,
         })
     }
@@ -188,6 +191,9 @@ impl Reader {
     /// Reads the dispatcher's latest progress report.
     pub(super) fn refresh_progress(&mut self) {
         self.progress = self.credits.feedback.read();
+        if self.is_paused {
+            self.progress.full = ClassSet::ALL_LANES;
+        }
         while self.ahead.front().is_some_and(|accepted| *accepted <= self.progress.dispatched) {
             self.ahead.pop_front();
         }
@@ -289,6 +295,10 @@ impl Reader {
         }
         if !c.can_respond() {
             return Step::Done(Outcome::Idle);
+        }
+        if self.is_paused && (c.write_lock.is_none() || c.large.is_some() || c.needed > intake.pool.slot_bytes()) {
+            // Any lane will do, because the end of the pause resumes them all.
+            return Step::Done(Outcome::LaneFull(Lane::Replicated));
         }
         if let Some(lane) = c.waits_for {
             if self.is_full(lane) {

@@ -1,5 +1,5 @@
-//! The TCP agent's part in a restart: it [passes on](super::passing) or closes its connections, and leaves the
-//! listeners' backlogs to the next run.
+//! The TCP agent's part in a stop or a restart: it reads what senders have written, and [passes on](super::passing) or
+//! closes its connections. A restart leaves the listeners' backlogs to the next run.
 //!
 //! - **Thread**: the TCP agent's runner, during housekeeping. The control plane requests each step.
 //! - **Invariant**: an input's connection that is not passed on is read until its sender closes it, or until the
@@ -31,6 +31,8 @@ const CHECK_INTERVAL_NS: Nanos = 10_000_000;
 /// Number of checks that must find a connection empty. One is not enough, because more data may be in the TLS relay, or
 /// wait at the sender for the window to open.
 const EMPTY_CHECKS: u8 = 3;
+/// Time without data after which a stop regards a sender as finished. Many notice a half-close only when they next send.
+const QUIET_NS: Nanos = 100_000_000;
 
 /// A request from the control plane during a restart, reload or shutdown. It comes with a flag, which the agent sets
 /// once it is complete. Each step ends the connections' [waits](super::waiting).
@@ -38,6 +40,9 @@ pub enum TcpRestartStep {
     /// Stops accepting senders on the inputs, and half-closes the connections that the next run does not want. Complete
     /// once those have closed.
     CloseInputs(WantedConnections),
+    /// Like `CloseInputs` without a next run, so it first accepts the waiting connections. Complete once each sender has
+    /// closed or is quiet.
+    Stop,
     /// Complete once each sender, apart from those in `except`, is empty or has advanced by `bytes`.
     CatchUp { except: WantedConnections, bytes: u64 },
     /// Stops accepting plain clients, and moves the wanted connections to the queue.
@@ -66,6 +71,7 @@ pub(super) struct RestartProgress {
     /// The connections that the next run wants. Present once the inputs are closing.
     pub(super) wanted: Option<WantedConnections>,
     half_closed_at: Nanos,
+    is_stopping: bool,
     pub(super) passed_bytes: Vec<PassedBytes>,
 }
 
@@ -99,6 +105,12 @@ impl Connection {
             || rustix::io::ioctl_fionread(self.tcp_socket()).is_ok_and(|count| count > 0)
     }
 
+    fn is_busy_sender(&self, now: Nanos) -> bool {
+        self.is_sender()
+            && self.out.is_empty()
+            && (self.has_published && now < self.last_active + QUIET_NS || self.has_unread_data())
+    }
+
     /// Sends a FIN, which makes a sender reconnect. A TLS sender gets no alert, because one that closes its socket with
     /// unread data resets the connection and discards its unsent messages.
     pub(super) fn half_close(&self) {
@@ -122,6 +134,7 @@ impl TcpBackend {
                     None => status.set(true),
                 }
             }
+            self.now = self.now.max(now);
             let is_due = now >= self.restart.check_at;
             if let Some((mut completion, status)) = self.restart.current.take_if(|_| is_due) {
                 self.restart.check_at = now + CHECK_INTERVAL_NS;
@@ -142,11 +155,17 @@ impl TcpBackend {
             // A step that is in progress must not be replaced.
             TcpRestartStep::ReadWaiting if self.restart.current.is_some() => {}
             TcpRestartStep::ReadWaiting => return Some(self.catch_up(waiting, MARK_BYTES_MAX.into())),
+            TcpRestartStep::Stop => {
+                self.restart.is_stopping = true;
+                return self.start_step(TcpRestartStep::CloseInputs(WantedConnections::default()), intake);
+            }
             TcpRestartStep::CloseInputs(wanted) => {
+                let is_stopping = self.restart.is_stopping;
                 // The next run would discard the backlog of a plain input that it does not have.
                 let is_removed = |known: &LineListener| {
                     let input = &known.entry.input;
-                    wanted.count_max > 0 && input.stream.tls.is_none() && !wanted.includes(input.tcp_port)
+                    is_stopping
+                        || wanted.count_max > 0 && input.stream.tls.is_none() && !wanted.includes(input.tcp_port)
                 };
                 self.restart.wanted = Some(wanted.clone());
                 self.close_listeners(is_removed, intake);
@@ -158,7 +177,9 @@ impl TcpBackend {
                 self.restart.half_closed_at = self.now;
                 self.state_changed(intake, self.state);
                 // TLS clients that connected during a pause have finished their handshakes, and may have sent events.
-                while self.listener.as_ref().is_some_and(Listener::is_relayed) && self.accept(intake) > 0 {}
+                while self.listener.as_ref().is_some_and(|it| is_stopping || it.is_relayed()) && self.accept(intake) > 0
+                {
+                }
                 return Some(Completion::InputsClosed);
             }
             TcpRestartStep::CatchUp { except, bytes } => {
@@ -168,6 +189,10 @@ impl TcpBackend {
             TcpRestartStep::Detach(wanted, detached) => {
                 drop(self.listener.take_if(|listener| !listener.is_relayed()));
                 self.detach(&wanted, &detached, intake);
+            }
+            TcpRestartStep::CountSenders(count) if self.restart.is_stopping => {
+                let now = self.now;
+                count.fetch_add(self.find_all(|c| c.is_busy_sender(now)).len() as u64, Relaxed);
             }
             TcpRestartStep::CountSenders(count) => {
                 // rsyslog notices a half-close only before its next message, and loses nothing.
@@ -215,6 +240,11 @@ impl TcpBackend {
                 let is_handshaking = self.inbox.as_ref().is_some_and(|inbox| inbox.has_tickets());
                 self.is_inbox_ready = true;
                 self.empty_inbox(intake);
+                if self.restart.is_stopping {
+                    // The drain waits briefly for handshakes.
+                    let now = self.now;
+                    return self.find_all(|c| c.is_busy_sender(now)).is_empty();
+                }
                 let wanted = self.restart.wanted.clone().unwrap_or_default();
                 !is_handshaking && self.find_all(|c| c.lines.is_some() && !c.is_wanted(&wanted)).is_empty()
             }

@@ -3,6 +3,7 @@
 //! - **Thread**: the TCP agent's runner.
 
 use eventstream_core::memory::off_data_path;
+use eventstream_core::queue::Lane;
 use eventstream_ingest::Intake;
 
 use super::TcpBackend;
@@ -48,9 +49,14 @@ impl TcpBackend {
         }
     }
 
-    /// Extends all deadlines by the duration of the pause.
+    /// Continues the connections that the pause has held up, and extends all deadlines by its duration.
     pub(super) fn resume(&mut self) {
         let now = self.now;
+        for lane in Lane::all() {
+            while let Some(index) = self.lists.pop(List::Full(lane)) {
+                self.lists.push(List::Ready, index);
+            }
+        }
         for index in 0..self.connections.capacity() as u32 {
             let Some(connection) = self.connections.get_mut(index) else { continue };
             let waited_from = connection.last_active.max(self.paused_at);

@@ -17,6 +17,7 @@ mod emitting;
 #[cfg(test)]
 mod fixture;
 mod logged;
+mod overdue;
 mod replicated;
 mod retrying;
 mod setup;
@@ -50,6 +51,7 @@ use eventstream_subscribe::LiveProducer;
 
 use self::broadcasting::Broadcaster;
 use self::logged::{FROM_INPUT, Logged};
+use self::overdue::Passing;
 use self::replicated::Replicated;
 pub use self::setup::{Application, QueueGauge};
 pub(crate) use self::ticking::next_tick_ns;
@@ -112,6 +114,7 @@ pub struct Worker<H> {
     probe: Option<Box<Probe>>,
     /// Present if this worker writes to the cluster's replicated log.
     replicated: Option<Replicated>,
+    passing: Option<Box<Passing>>,
     /// In a cell, because the events of a window share it.
     outbox: RefCell<Outbox>,
     /// Time of the handler's next tick.
@@ -347,9 +350,11 @@ impl<H: Handler> Agent for Worker<H> {
         }
         work += self.acks.poll(self.spec.claimer.as_ref().map(|claimer| &**claimer.table()), cycle.now);
         let mut taken = 0;
+        let is_overdue = self.spec.state.is_overdue();
         for ring in 0..self.spec.rings.len() {
             for _ in 0..BURSTS {
-                let count = self.burst(ring, cycle.now);
+                let skipped = if is_overdue { self.skip_handler(ring, cycle.now) } else { None };
+                let count = skipped.unwrap_or_else(|| self.burst(ring, cycle.now));
                 taken += count;
                 if count < self.pace.burst() {
                     break;

@@ -289,6 +289,10 @@ impl Forwarding {
     /// abandoned.
     fn drain(&mut self) {
         if self.spec.state.get() != State::Draining {
+            // TCP senders that wait for a quorum can only be read once the earlier events are out of the way.
+            if self.spec.state.is_overdue() && !self.spec.node.has_leader() {
+                self.abandon_all();
+            }
             return;
         }
         self.spec.pipeline.set_closed(self.held_events == 0);
@@ -303,10 +307,15 @@ impl Forwarding {
             }
         };
         if self.now >= give_up_at || self.spec.node.is_cut_off() {
-            self.close_batch();
-            let sent = self.sent.iter_mut().filter_map(Option::take);
-            self.abandoned.extend(sent.chain(self.queued.drain(..)).map(|batch| (batch, 0)));
+            self.abandon_all();
         }
+    }
+
+    fn abandon_all(&mut self) {
+        self.spec.dead_letters.lift_budget();
+        self.close_batch();
+        let sent = self.sent.iter_mut().filter_map(Option::take);
+        self.abandoned.extend(sent.chain(self.queued.drain(..)).map(|batch| (batch, 0)));
     }
 
     /// Dead-letters the events for which no response from a leader is expected any more.

@@ -11,6 +11,7 @@
 //!   templates       the templates and options of flow exporters
 //!   senders         the senders of each input, with their totals and rhythms
 //!   topic-seed      the secret that assigns topics to workers
+//!   unstored-N      events that a stop could not write to the log, until the next run has
 //!   subscriptions/  positions of durable subscriptions and consumer groups
 //!   inventory/      the offsets and files that should exist
 //! ```

@@ -8,9 +8,8 @@
 //! - **In**: batches of records from each worker of a logged class.
 //! - **Out**: records in the streams' segments, and an outcome for each worker's frames, in order.
 //! - **Overload**: while a stream's buffer is full or its disk is failing, batches with records for that stream wait,
-//!   which applies backpressure to their workers. The writer normally retries until the disk recovers. During a drain,
-//!   it retries for up to one third of the drain timeout and then abandons the stream. The stream's events that are not
-//!   yet durable are counted as lost, as are any that arrive later. A [`restart`] hands them over instead.
+//!   which applies backpressure to their workers. The writer retries until the disk recovers. A stop or a [`restart`]
+//!   instead hands the stream's events over to the next run.
 //! - **Invariant**: each frame gets exactly one outcome, and success is reported only once its stream's fsync policy is
 //!   satisfied.
 
@@ -57,7 +56,7 @@ enum Health {
     Works,
     Fails,
     GivenUp,
-    /// The stream failed during a restart, and its records go to the next run.
+    /// The stream failed during a stop or a restart, and its records go to the next run.
     Spooled,
 }
 
@@ -71,8 +70,6 @@ pub struct LogWriterSpec {
     pub state: StateCell,
     /// The clock by which the workers give the arrival of events.
     pub clock: Clock,
-    /// How long a drain waits for a stream that cannot be written.
-    pub drain_wait_ns: Nanos,
 }
 
 /// The agent that writes the event log.
@@ -93,10 +90,6 @@ pub struct LogWriter {
     health: Vec<Health>,
     disk_errors: DiskTroubles,
     state: StateCell,
-    /// How long a drain waits for a stream that cannot be written.
-    drain_wait_ns: Nanos,
-    /// The deadline at which a drain abandons streams that cannot be written.
-    give_up_at: Option<Nanos>,
     readers: Option<LogReaders>,
     /// The longest time for which a worker delayed any record received in this duty cycle.
     lingered_ns: Nanos,
@@ -107,7 +100,7 @@ pub struct LogWriter {
 
 impl LogWriter {
     pub fn new(spec: LogWriterSpec) -> Self {
-        let LogWriterSpec { streams, directory, inlets, replays, state, clock, drain_wait_ns } = spec;
+        let LogWriterSpec { streams, directory, inlets, replays, state, clock } = spec;
         Self {
             maintenance: None,
             sources: inlets.into_iter().map(|feed| Source::new(feed, streams.logs().len())).collect(),
@@ -118,8 +111,6 @@ impl LogWriter {
             directory,
             replays,
             state,
-            drain_wait_ns,
-            give_up_at: None,
             counters: Counters::default(),
             trims: (Paging::current() == Paging::OnDemand).then(TrimTimer::default),
             now: 0,
@@ -259,14 +250,9 @@ impl LogWriter {
         }
     }
 
-    /// Abandons streams that still cannot be written once the drain's deadline has passed. Returns the number of lost
-    /// frames.
+    /// Abandons the streams that cannot be written in a drain without a spool. Returns the number of lost frames.
     fn abandon_if_due(&mut self) -> usize {
-        if self.state.get() != State::Draining {
-            return 0;
-        }
-        let give_up_at = *self.give_up_at.get_or_insert(self.now + self.drain_wait_ns);
-        if self.now < give_up_at { 0 } else { self.abandon_failing() }
+        if self.state.get() == State::Draining { self.abandon_failing() } else { 0 }
     }
 
     #[cold]
@@ -382,9 +368,7 @@ impl Agent for LogWriter {
 
     fn blocking(&self) -> Blocking {
         let stuck = self.sources.iter().any(|source| source.batch.is_some());
-        let failing = self.health.contains(&Health::Fails);
-        let give_up = self.give_up_at.filter(|_| failing).map(|at| at.max(self.now));
-        match self.next_due().into_iter().chain(give_up).chain(self.sync_poll_at).min() {
+        match self.next_due().into_iter().chain(self.sync_poll_at).min() {
             Some(due) => Blocking::Until(due),
             // Only a sync frees buffer space. If none is due, space is already available.
             None if stuck => Blocking::Forbidden,
@@ -394,6 +378,7 @@ impl Agent for LogWriter {
 
     fn close(&mut self) {
         self.maintenance = None;
+        self.save_spool();
         self.retainer.close(self.streams.retained_logs(), &self.directory, self.now);
         let mut is_clean = !self.replays.were_cut_short();
         for log in self.streams.logs_mut() {

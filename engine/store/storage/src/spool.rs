@@ -1,4 +1,5 @@
 //! A queue of records in a memory file, which carries them to the next run if the disk fails during a restart.
+//! A stop [saves](saved) the events to the disk.
 //!
 //! ```text
 //!   u64 version, u64 start, u64 end, u64 count │ hole │ inherited records │ records for the next run
@@ -8,6 +9,8 @@
 //!
 //! - **Thread**: the log writer's. The control thread decides through a [`SpoolControl`] when it is read and written.
 //! - **Invariant**: a record leaves the file before it is written to disk, so a crash cannot store it twice.
+
+mod saved;
 
 use std::fs::File;
 use std::io;
@@ -31,7 +34,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub struct SpoolControl {
     is_serving: AtomicBool,
     limit_bytes: AtomicU64,
+    is_stopping: AtomicBool,
     lost_count: AtomicU64,
+    lost_letter_count: AtomicU64,
     /// Whether any inherited event has no outcome yet.
     is_inheriting: AtomicBool,
     /// Whether the run has spooled events or abandoned inherited ones. The ring of outcomes publishes it to workers.
@@ -48,8 +53,23 @@ impl SpoolControl {
         self.is_serving.load(Ordering::Relaxed)
     }
 
-    /// Announces a restart. Events that cannot be written go to their spool while it is smaller than `limit_bytes`.
-    pub fn start_restart(&self, limit_bytes: u64) {
+    /// Announces that no process will inherit the spools.
+    pub fn set_stopping(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of dead letter records that a stop could not write.
+    pub fn lost_letter_count(&self) -> u64 {
+        self.lost_letter_count.load(Ordering::Relaxed)
+    }
+
+    /// Announces a stop or a restart. Events that cannot be written go to their spool while it is smaller than
+    /// `limit_bytes`.
+    pub fn start_spooling(&self, limit_bytes: u64) {
         self.limit_bytes.store(limit_bytes, Ordering::Relaxed);
     }
 
@@ -61,7 +81,7 @@ impl SpoolControl {
         if self.has_unstored.load(Ordering::Relaxed) { Some(false) } else { (!is_inheriting).then_some(true) }
     }
 
-    /// Returns the number of records that could not be written to a spool.
+    /// Returns the number of records that could not be written to a spool, or saved from it.
     pub fn lost_count(&self) -> u64 {
         self.lost_count.load(Ordering::Relaxed)
     }
@@ -78,6 +98,7 @@ pub struct Spool {
     inherited_count: u64,
     /// A copy of the file's bytes from `start` on.
     chunk: Vec<u8>,
+    saved: Option<saved::SavedFiles>,
 }
 
 impl Spool {
@@ -96,7 +117,7 @@ impl Spool {
             [VERSION, start, end, count] if start <= end => (start, end, count),
             [version, ..] => return Err(io::Error::other(format!("this release cannot read their format {version}"))),
         };
-        Ok(Self { file, control, start, end, count, inherited_count: count, chunk: Vec::new() })
+        Ok(Self { file, control, start, end, count, inherited_count: count, chunk: Vec::new(), saved: None })
     }
 
     /// Returns the number of records from earlier runs that have not been taken.
@@ -117,7 +138,15 @@ impl Spool {
         self.end - self.start
     }
 
-    pub(crate) fn is_restarting(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.control.is_stopping()
+    }
+
+    pub(crate) fn count_lost_letters(&self, count: u64) {
+        self.control.lost_letter_count.fetch_add(count, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_spooling(&self) -> bool {
         self.control.limit_bytes.load(Ordering::Relaxed) > 0
     }
 

@@ -12,7 +12,7 @@ named! {
         DatagramsSocketReceived = "datagrams_socket_received",
         /// Datagrams dropped by the kernel because a socket's receive buffer was full or its filter rejected them.
         DatagramsSocketDropped = "datagrams_socket_dropped",
-        /// Datagrams dropped by the socket filter while the engine was paused or draining. Included in
+        /// Datagrams dropped by the socket filter while the engine was draining. Included in
         /// `datagrams_socket_dropped`.
         // The kernel uses one counter for both filter drops and buffer overflows. The filter runs first, so all drops
         // are attributed to it while it is attached. This also includes any overflows between the last poll and
@@ -154,12 +154,14 @@ named! {
         /// returned to the sender.
         NodeEventsEnded = "node_events_ended",
         /// Events left to their sender to send again: to a node because this one lost leadership, or to a publisher
-        /// because the disk failed during a restart.
+        /// because a stop or a restart could not complete them.
         EventsReturned = "events_returned",
-        /// Events that could not be written before a restart, and were passed to the next run.
+        /// Events that a stop or a restart could not complete, and passed to the next run.
         EventsHandedOver = "events_handed_over",
-        /// Events that the previous run could not write, and passed to this one.
+        /// Events that the previous run could not complete, and passed to this one.
         EventsInherited = "events_inherited",
+        /// Inherited events that no handler had seen, and that a dispatcher has put in its backlog.
+        DispatcherInherited = "dispatcher_inherited",
         /// Events that a handler emitted in a tick, or for an event that it completed.
         EventsEmitted = "events_emitted",
         /// Events that a realtime worker emitted to a logged topic, and so did not store. Included in `events_emitted`.
@@ -336,6 +338,7 @@ scalars! {
     EVENTS_RETURNED = EventsReturned;
     EVENTS_HANDED_OVER = EventsHandedOver;
     EVENTS_INHERITED = EventsInherited;
+    DISPATCHER_INHERITED = DispatcherInherited;
     EVENTS_EMITTED = EventsEmitted;
     EVENTS_EMITTED_UNSTORED = EventsEmittedUnstored;
     EVENTS_DISCARDED = EventsDiscarded;

@@ -118,7 +118,7 @@ named! {
         DeadLetterDisk = "dead_letter_disk",
         /// A tick emitted the event while its node stopped leading, or it is larger than an event log segment.
         LogRefused = "log_refused",
-        /// The event log was still unwritable or too far behind when the drain finished.
+        /// The event log was unwritable at a stop, and the dead letters' reserve could not hold the event either.
         LogDisk = "log_disk",
     }
 }

@@ -72,7 +72,8 @@ impl Refusing {
 /// One agent's sender for dead letters.
 pub struct DeadLetterSender {
     link: spsc::Producer<DeadLetter>,
-    budget: ShedBudget,
+    /// `None` during a shutdown.
+    budget: Option<ShedBudget>,
     /// Wakes the dead letter agent's runner. `None` if the sender is on the same runner.
     waker: Option<Waker>,
     /// Set if dead letters are written to disk, in which case the disk's speed limits how fast the link drains. The
@@ -89,11 +90,22 @@ const RETRY_NS: Nanos = 500_000;
 
 impl DeadLetterSender {
     pub fn new(link: spsc::Producer<DeadLetter>, budget: ShedBudget, waker: Option<Waker>) -> Self {
-        Self { link, budget, waker, disk: None, rejection: None, due_ns: None }
+        Self { link, budget: Some(budget), waker, disk: None, rejection: None, due_ns: None }
     }
 
     pub fn with_budget(self, budget: ShedBudget) -> Self {
-        Self { budget, ..self }
+        Self { budget: Some(budget), ..self }
+    }
+
+    /// Keeps shed events at any rate from now on. A shutdown has only a bounded number left, and must not lose them.
+    pub fn lift_budget(&mut self) {
+        // Other senders may have no clone of the budget, and the data path must not free memory.
+        crate::memory::off_data_path(|| self.budget = None);
+    }
+
+    /// Returns whether the budget allows a shed event of `length` bytes.
+    pub fn has_budget(&self, length: u32, now: Nanos) -> bool {
+        self.budget.as_ref().is_none_or(|budget| budget.has(length, now))
     }
 
     /// Marks this sender as feeding a `LetterAgent`, which writes to disk.
@@ -135,14 +147,9 @@ impl DeadLetterSender {
         self.rejection = Some(NO_QUORUM);
     }
 
-    /// Discards the message for an event that will not be passed to [`send`](Self::send) after all.
-    pub fn forget_explanation(&mut self) {
-        self.rejection = None;
-    }
-
     /// Returns whether [`send`](Self::send) would now keep a shed event of `length` bytes.
     pub fn would_keep(&mut self, length: u32, now: Nanos) -> bool {
-        self.budget.has(length, now) && !self.is_refused() && self.link_has_room()
+        self.has_budget(length, now) && !self.is_refused() && self.link_has_room()
     }
 
     /// Counts the flows of a set too, so that the writer's buffer can absorb a full link. It has 2 KiB for each slot, which is
@@ -177,7 +184,8 @@ impl DeadLetterSender {
             releaser.release(event);
             Sent::Lost(reason, token)
         };
-        if reason.is_shed() && !self.budget.take(ShedBudget::cost_of(&event), now) {
+        if reason.is_shed() && self.budget.as_ref().is_some_and(|budget| !budget.take(ShedBudget::cost_of(&event), now))
+        {
             return lose(event, LostReason::ShedOverBudget, token);
         }
         if self.is_refused() {

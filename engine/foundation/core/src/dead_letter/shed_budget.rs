@@ -53,6 +53,11 @@ impl ShedBudget {
         event.length() + SHARED_BYTES * event.extra_count()
     }
 
+    /// Returns the highest cost of an event of `length` bytes, which may be a set of 32 flows.
+    pub const fn cost_of_any(length: u32) -> u32 {
+        length + SHARED_BYTES * 31
+    }
+
     pub(crate) fn has(&self, bytes: u32, now: Nanos) -> bool {
         self.0.iter().any(|bucket| bucket.after(bucket.full_ns.load(Ordering::Relaxed), bytes, now).is_some())
     }

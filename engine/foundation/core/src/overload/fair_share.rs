@@ -92,6 +92,11 @@ impl Default for SharedDemand {
     }
 }
 
+#[inline]
+fn group_of(input: u8, priority: Priority) -> u16 {
+    (priority as usize * INPUTS + usize::from(input) % INPUTS) as u16
+}
+
 /// Returns the demands of this dispatcher's senders in the group at `index`.
 fn own_demands(senders: &[Sender], index: usize, group: Group) -> impl Iterator<Item = Demand> {
     let candidates = if group.bytes >= 1.0 { senders } else { &[] };
@@ -164,7 +169,7 @@ impl FairShare {
     /// Records `bytes` of traffic, whether or not it will be shed.
     #[inline]
     pub fn offer(&mut self, Origin { address, input, priority }: Origin, bytes: u64) -> SenderSlot {
-        let group = (priority as usize * INPUTS + usize::from(input) % INPUTS) as u16;
+        let group = group_of(input, priority);
         let last = &self.senders[self.last.0];
         if (last.address, last.group) != (address, group) {
             self.last = self.find_or_insert(address, group);
@@ -174,8 +179,12 @@ impl FairShare {
         self.last
     }
 
+    fn first_way(&self, address: [u8; 16], group: u16) -> usize {
+        self.hasher.hash_one((u128::from_ne_bytes(address), group)) as usize % SETS * WAYS
+    }
+
     fn find_or_insert(&mut self, address: [u8; 16], group: u16) -> SenderSlot {
-        let first = self.hasher.hash_one((u128::from_ne_bytes(address), group)) as usize % SETS * WAYS;
+        let first = self.first_way(address, group);
         let mut lightest = first;
         for index in first..first + WAYS {
             let sender = &self.senders[index];
@@ -272,6 +281,17 @@ impl FairShare {
         let share_bytes = self.groups[usize::from(sender.group)].share_bytes;
         let bytes = sender.bytes + sender.other_bytes;
         bytes <= share_bytes || self.random.f64() * bytes < fraction * share_bytes
+    }
+
+    /// Returns the sender's position if its recent traffic exceeds its share. Records nothing.
+    pub fn find_excessive(&self, Origin { address, input, priority }: Origin) -> Option<SenderSlot> {
+        let group = group_of(input, priority);
+        let first = self.first_way(address, group);
+        let share_bytes = self.groups[usize::from(group)].share_bytes;
+        let is_excessive = |sender: &Sender| {
+            (sender.address, sender.group) == (address, group) && sender.bytes + sender.other_bytes > share_bytes
+        };
+        self.senders[first..first + WAYS].iter().position(is_excessive).map(|way| SenderSlot(first + way))
     }
 
     /// Returns how many senders of the same input wanted more than half of their share at the last division.

@@ -38,6 +38,8 @@ impl Lane {
 pub struct ClassSet(pub(super) u8);
 
 impl ClassSet {
+    pub const ALL_LANES: Self = Self((1 << Lane::COUNT) - 1);
+
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }

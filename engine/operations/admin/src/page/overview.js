@@ -13,7 +13,7 @@ import { traffic } from './traffic.js';
  * The response of `/overview`.
  * @typedef {object} Overview
  * @property {string} state
- * @property {number} seconds
+ * @property {number} state_seconds
  * @property {number} bits_per_s
  * @property {number} in_flight
  * @property {number} dead_letters_held
@@ -27,7 +27,7 @@ import { traffic } from './traffic.js';
 const POLL_INTERVAL_MS = 1000;
 
 /** @param {Overview} now */
-const stateText = (now) => `${now.state} for ${duration(now.seconds)}`;
+const stateText = (now) => `${now.state} for ${duration(now.state_seconds)}`;
 
 /** @param {Overview} now */
 function activityText(now) {

@@ -176,7 +176,7 @@ const METRICS: &[Metric] = &[
     counter(
         "datagrams_refused",
         &[],
-        "Packets that the XDP program dropped while the engine was paused or draining.",
+        "Packets that the XDP program dropped while the engine was draining.",
         |all, out| {
             out.add(&[], all.report.ledger.datagrams.refused);
         },

@@ -66,7 +66,7 @@ pub(crate) fn assume(config: &Config, config_file: Option<&Path>, service: Optio
         let fix = "correct process.user or the path's permissions, and start the engine as root or as that user";
         checks.extend(refused.map(|reason| Check::problem("user", reason, NO_START).with_fix(fix)));
     } else if !capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::DAC_OVERRIDE)) {
-        let denied = files::needing_capabilities(files::of_run(&config, config_file, None));
+        let denied = files::needing_capabilities(files::of_run(&config, config_file, None)).unwrap_or_default();
         checks.extend(denied.first().map(|first| {
             Check::problem("files", format!("the engine's user cannot {first}"), NO_START)
                 .with_fix("create the configured path if it is missing, and change its owner or permissions")
@@ -76,6 +76,7 @@ pub(crate) fn assume(config: &Config, config_file: Option<&Path>, service: Optio
     // Without the service, the gateway is a child of the engine, and has no capabilities.
     let table = config.gateway.snmp_file.as_deref().and_then(Path::parent).filter(|_| service.is_none());
     for denied in files::needing_capabilities(Vec::from_iter(table.map(|it| files::to_write("gateway.snmp.file", it))))
+        .unwrap_or_default()
     {
         let problem = Check::problem("files", format!("the gateway cannot {denied}"), "interfaces have no names");
         checks.push(problem.with_fix("choose a directory that the engine's user owns"));

@@ -2,6 +2,7 @@
 
 mod admin_port;
 mod announcement;
+mod blocking;
 mod bridges;
 pub mod failed_start;
 mod process;
@@ -22,7 +23,6 @@ use eventstream_admin::{ledger_table, time_table};
 use eventstream_config::{Config, LogFormat};
 use eventstream_control::topology::Plan;
 use eventstream_core::runtime::descriptors;
-use eventstream_metrics::LostReason;
 use eventstream_worker::SharedHandlers;
 use process::Process;
 
@@ -37,8 +37,7 @@ const LOG_TARGET: &str = "eventstream::run";
 
 /// Exit code of `eventstream run` when the ledger does not balance.
 const UNBALANCED: u8 = 1;
-/// Exit code of `eventstream run` when events were lost because event log writes were still failing at shutdown,
-/// or when a thread or a handler did not finish in time.
+/// Exit code of `eventstream run` when the shutdown has lost data.
 const LOST_AT_SHUTDOWN: u8 = 3;
 
 /// How long to wait at shutdown for the ledger to be read from standard output. This allows for a pager, without
@@ -185,8 +184,7 @@ fn run_engine(
     saved?;
     Ok(match &report.ledger {
         ledger if !ledger.balanced => UNBALANCED,
-        ledger if ledger.events.lost.contains_key(LostReason::LogDisk.name()) => LOST_AT_SHUTDOWN,
-        _ if !report.unfinished_threads.is_empty() => LOST_AT_SHUTDOWN,
+        _ if !report.shutdown_losses.is_empty() => LOST_AT_SHUTDOWN,
         _ => 0,
     })
 }

@@ -20,6 +20,7 @@ use eventstream_worker::SharedHandlers;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
+use super::blocking::on_new_thread;
 use super::bridges::Bridges;
 use super::retried_factory::{IdleSocket, retried};
 use super::serving::Outcome;
@@ -51,9 +52,11 @@ pub struct Process<'a> {
     pub ready_at: Option<Instant>,
     /// Whether SIGHUP arrived while no run was serving.
     pub is_reload_pending: bool,
+    /// Whether SIGTERM or SIGINT arrived during a handover.
+    pub is_stop_pending: bool,
     /// The error that makes the process exit after its last run has drained.
     pub failure: Option<String>,
-    /// The file in which the next start finds the losses of such a failure.
+    /// The file in which the next start finds the losses of such a failure, or of a stop.
     pub stop_losses_path: Option<PathBuf>,
     /// Whether the run has stopped because `storage.directory` has come to name another directory.
     pub has_lost_directory: bool,
@@ -81,6 +84,7 @@ impl<'a> Process<'a> {
             predecessor,
             ready_at,
             is_reload_pending: false,
+            is_stop_pending: false,
             failure: None,
             stop_losses_path: None,
             has_lost_directory: false,
@@ -130,7 +134,7 @@ impl<'a> Process<'a> {
                     }
                     Release::Failed(reason, new_sockets) => break (reason, new_sockets),
                     Release::Hung(successor) => {
-                        let waiting = runtime.spawn_blocking(|| successor.wait());
+                        let waiting = on_new_thread(|| successor.wait());
                         let Some(Ok(release)) = runtime.block_on(self.unless_stopped(waiting)) else {
                             runtime.shutdown_background();
                             return Ok(report);
@@ -157,10 +161,10 @@ impl<'a> Process<'a> {
 
     /// Runs `work`, unless SIGTERM or SIGINT arrives first. A SIGHUP is kept for the next run.
     pub(crate) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let Self { signals, is_reload_pending, .. } = self;
+        let Self { signals, is_reload_pending, is_stop_pending, .. } = self;
         let stopped = async {
             let Some(signals) = signals else { return std::future::pending().await };
-            while signals.next().await == Signal::Reload {
+            while !*is_stop_pending && signals.next().await == Signal::Reload {
                 *is_reload_pending = true;
             }
         };

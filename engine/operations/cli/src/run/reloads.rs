@@ -8,6 +8,7 @@ use eventstream_control::engine::Control;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{Instant, timeout};
 
+use super::blocking::on_new_thread;
 use super::bridges::Bridges;
 use super::quick_build;
 use crate::check::retention;
@@ -29,19 +30,19 @@ pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layo
             Ok(None) => return,
             Err(_) => {
                 let (control, started) = (control.clone(), Instant::now());
-                let is_needed = tokio::task::spawn_blocking(move || control.retry_parts()).await.unwrap_or(true);
+                let is_needed = on_new_thread(move || control.retry_parts()).await.unwrap_or(true);
                 let longer = |pause: Duration| RETRY_PAUSE_MAX.min(2 * pause).max(RETRY_SHARE * started.elapsed());
                 pause = pause.filter(|_| is_needed).map(longer);
                 continue;
             }
         };
         let (control, layout, bridges) = (control.clone(), layout.clone(), bridges.clone());
-        let reloaded = tokio::task::spawn_blocking(move || {
+        let reloaded = on_new_thread(move || {
             let mut warnings = Vec::new();
             (reload(&control, &layout, &bridges, &mut warnings), warnings)
         });
         let reloaded = reloaded.await;
-        let (reloaded, warnings) = reloaded.unwrap_or_else(|error| (Err(error.to_string()), Vec::new()));
+        let (reloaded, warnings) = reloaded.unwrap_or_else(|error| (Err(error), Vec::new()));
         request.answer(reloaded, &warnings);
     }
 }

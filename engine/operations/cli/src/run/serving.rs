@@ -5,7 +5,7 @@
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use eventstream_admin::{ControlSocket, ReloadRequest, Signal, StatusLine};
+use eventstream_admin::{ControlSocket, ReloadRequest, Signal, Signals, StatusLine};
 use eventstream_control::engine::{Control, Engine, RetiredEngine};
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_handover::takeover::{Predecessor, Successor};
@@ -16,6 +16,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, Interval};
 
 use super::announcement::{announcement, layout};
+use super::blocking::{ShutdownThread, on_new_thread};
 use super::process::Process;
 use super::supervisor::{self, Supervisor};
 use super::{LOG_FLUSH_TIMEOUT, admin_port, reloads, stop_losses};
@@ -51,11 +52,16 @@ struct Interfaces {
     http: Option<JoinHandle<()>>,
 }
 
-/// The supervisor, if there is one, and the timer for its notifications.
+/// The supervisor, if there is one, the timer for its notifications, and the means to continue them in a shutdown.
 struct Notifier {
     supervisor: Option<Supervisor>,
     tick: Interval,
     control: Control,
+    thread: ShutdownThread,
+    /// Whether SIGTERM or SIGINT has arrived.
+    has_signal: bool,
+    /// Whether SIGHUP has arrived during the shutdown.
+    is_reload_pending: bool,
 }
 
 impl Process<'_> {
@@ -68,11 +74,19 @@ impl Process<'_> {
             return Err("the takeover was cancelled by a signal; the old engine resumes".to_owned());
         }
         let (control, has_store) = (engine.control(), self.store.is_some());
+        let thread = ShutdownThread::start(&control)?;
         let mut interfaces = self.open(&control).await;
         let supervisor = Supervisor::from_env();
         // The first tick fires immediately.
         let tick = tokio::time::interval(supervisor.as_ref().map_or(supervisor::INTERVAL, Supervisor::interval));
-        let mut notifier = Notifier { supervisor, tick, control: control.clone() };
+        let mut notifier = Notifier {
+            supervisor,
+            tick,
+            control: control.clone(),
+            thread,
+            has_signal: false,
+            is_reload_pending: false,
+        };
         let ending = self.wait_for_ending(&control, &mut interfaces, &mut notifier, has_store).await;
         let Interfaces { reloads, control_socket, http, takeovers, .. } = interfaces;
         reloads.abort();
@@ -80,7 +94,7 @@ impl Process<'_> {
         // The engine still receives meanwhile. A successor starts its gateway only after the handover.
         let (bridges, serving) = (self.bridges.clone(), control.clone());
         let is_end_of_log = matches!(ending, Ending::Shutdown) || self.has_lost_directory;
-        notifier.during(move || bridges.stop(&serving, is_end_of_log)).await?;
+        notifier.during(&mut self.signals, move || bridges.stop(&serving, is_end_of_log)).await?;
         let timeout = control.config().drain.timeout;
         let successor = match ending {
             Ending::Shutdown => {
@@ -88,7 +102,11 @@ impl Process<'_> {
                 stop(control_socket).await;
                 // The handlers have another timeout to save their state.
                 notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(2 * timeout));
-                return Ok(Outcome::Stopped(Box::new(notifier.during(|| engine.drain()).await?)));
+                let report = notifier.during(&mut self.signals, || engine.drain()).await?;
+                if let Some(path) = self.stop_losses_path.as_ref().filter(|_| !report.shutdown_losses.is_empty()) {
+                    stop_losses::save(path, &report.run_id, &format!("Lost: {}.", report.shutdown_losses.join("; ")));
+                }
+                return Ok(Outcome::Stopped(Box::new(report)));
             }
             Ending::Restart => {
                 // systemd starts the next process only once this one has exited.
@@ -100,7 +118,7 @@ impl Process<'_> {
         tracing::info!(target: LOG_TARGET, "handing the sockets over to the next process");
         // The inputs, the clients, the cluster, the drain and the handlers each have their own timeout.
         notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(5 * timeout));
-        let closing = notifier.during(|| {
+        let closing = notifier.during(&mut self.signals, || {
             let wanted = successor.as_ref().map_or_else(WantedConnections::all, Successor::wanted_connections);
             engine.keep_connections(wanted);
             let descriptors = engine.commit_to_restart();
@@ -112,7 +130,9 @@ impl Process<'_> {
         // From now on, operators and probes wait in the backlog for the next run.
         stop(control_socket).await;
         stop(http).await;
-        let retired = notifier.during(|| engine.retire()).await?;
+        let retired = notifier.during(&mut self.signals, || engine.retire()).await?;
+        self.is_reload_pending |= notifier.is_reload_pending;
+        self.is_stop_pending = notifier.has_signal;
         Ok(match successor {
             Some(successor) => Outcome::HandedOver(Box::new(retired), descriptors, successor),
             None => Outcome::Stopped(Box::new(retired.report())),
@@ -184,7 +204,7 @@ impl Process<'_> {
         notifier: &mut Notifier,
         has_store: bool,
     ) -> Ending {
-        let Some(signals) = &mut self.signals else { return Ending::Shutdown };
+        let Some(signals) = self.signals.as_mut().filter(|_| !self.is_stop_pending) else { return Ending::Shutdown };
         let mut status = Status { screen: self.screen, line: StatusLine::default(), is_missing: false };
         let mut tick = tokio::time::interval(Duration::from_secs(1));
         tick.tick().await;
@@ -196,9 +216,11 @@ impl Process<'_> {
         let ending = loop {
             tokio::select! {
                 signal = signals.next() => match signal {
-                    // The packaged unit sends SIGINT for a restart, and SIGTERM for a stop.
-                    Signal::End if has_store && signals.was_interrupt() => break Ending::Restart,
-                    Signal::End => break Ending::Shutdown,
+                    Signal::End => {
+                        notifier.has_signal = true;
+                        // The packaged unit sends SIGINT for a restart, and SIGTERM for a stop.
+                        break if has_store && signals.was_interrupt() { Ending::Restart } else { Ending::Shutdown };
+                    }
                     // If a request is already queued, it will read the current file, so this one can be dropped.
                     Signal::Reload => drop(interfaces.reload.try_send(ReloadRequest::by_signal())),
                 },
@@ -209,7 +231,7 @@ impl Process<'_> {
                 } else {
                     negotiating = stream.try_clone().ok();
                     let control = control.clone();
-                    negotiation.spawn_blocking(move || negotiate(stream, &control));
+                    negotiation.spawn(async { on_new_thread(move || negotiate(stream, &control)).await? });
                 },
                 Some(result) = negotiation.join_next() => {
                     match result.unwrap_or_else(|error| Err(error.to_string())) {
@@ -275,23 +297,32 @@ async fn stop(task: Option<JoinHandle<()>>) {
 }
 
 impl Notifier {
-    /// Runs a step of the shutdown on another thread, so that this one can serve HTTP and feed the watchdog.
-    async fn during<T: Send + 'static>(&mut self, step: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
-        let mut running = tokio::task::spawn_blocking(step);
-        let result = loop {
+    /// Runs a step of the shutdown, while this thread serves HTTP, feeds the watchdog and awaits a second signal.
+    async fn during<T: Send + 'static>(
+        &mut self,
+        signals: &mut Option<Signals>,
+        step: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, String> {
+        let mut running = std::pin::pin!(self.thread.run(step));
+        loop {
             tokio::select! {
-                result = &mut running => break result,
+                result = &mut running => return result,
+                Some(signal) = async { Some(signals.as_mut()?.next().await) } => match signal {
+                    Signal::Reload => self.is_reload_pending = true,
+                    // The shutdown may have had another cause than a signal.
+                    Signal::End if !std::mem::replace(&mut self.has_signal, true) => {}
+                    Signal::End => {
+                        tracing::warn!(target: LOG_TARGET, "received another signal; no longer waiting for senders, handlers or the disk");
+                        self.control.cut_drain_short();
+                    }
+                },
                 _ = self.tick.tick() => match &mut self.supervisor {
-                    Some(supervisor) if self.control.is_waiting_for_disk() => supervisor.notify_waiting_for_disk(),
+                    Some(supervisor) if self.control.needs_more_time() => supervisor.extend_timeout(),
                     Some(supervisor) => supervisor.notify_draining(),
                     None => {}
                 },
             }
-        };
-        result.map_err(|error| match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            Err(error) => error.to_string(),
-        })
+        }
     }
 }
 

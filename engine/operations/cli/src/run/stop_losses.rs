@@ -1,4 +1,4 @@
-//! Tells the next start about the losses of a run that failed, because that run's own findings end with it.
+//! Tells the next start about the losses of a stop or a failure, because that run's own findings end with it.
 //!
 //! The file has the run's id on its first line, and then a description. It is in the data directory, or else beside the
 //! control socket.

@@ -89,10 +89,10 @@ impl Supervisor {
         self.send([Stopping, Status("draining"), Custom(&extend), Watchdog]);
     }
 
-    /// Extends the supervisor's timeout for as long as a restart waits for the disk.
-    pub(crate) fn notify_waiting_for_disk(&mut self) {
+    /// Extends the supervisor's timeout while the shutdown waits for the disk or makes progress.
+    pub(crate) fn extend_timeout(&mut self) {
         let extend = format!("EXTEND_TIMEOUT_USEC={}", self.stop_timeout.as_micros());
-        self.send([Status("waiting for the disk before restarting"), Custom(&extend), Watchdog]);
+        self.send([Custom(&extend), Watchdog]);
     }
 
     /// Shows the reason for a failed start as the service's status.

@@ -100,7 +100,7 @@ fn contents(dir: &Path, named: &mut Vec<RequiredPath>) {
 ///
 /// When running as root, this includes output paths owned by another user, because the engine changes the owner of each
 /// new file to match its directory.
-pub(crate) fn needing_capabilities(named: Vec<RequiredPath>) -> Vec<RequiredPath> {
+pub(crate) fn needing_capabilities(named: Vec<RequiredPath>) -> Result<Vec<RequiredPath>, String> {
     let is_root = rustix::process::geteuid().is_root();
     let is_beyond = move |named: &RequiredPath| {
         let is_others = || fs::metadata(&named.path).is_ok_and(|metadata| metadata.uid() != 0);
@@ -117,7 +117,9 @@ pub(crate) fn needing_capabilities(named: Vec<RequiredPath>) -> Vec<RequiredPath
         named.into_iter().filter(is_beyond).collect()
     };
     // Use a separate thread, because dropping capabilities is irreversible.
-    std::thread::spawn(check).join().unwrap_or_default()
+    let thread = std::thread::Builder::new().spawn(check);
+    let thread = thread.map_err(|error| format!("cannot start a thread to check the file permissions: {error}"))?;
+    Ok(thread.join().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -142,7 +144,7 @@ mod tests {
         fs::write(&closed, "").unwrap();
         fs::set_permissions(&closed, fs::Permissions::from_mode(0o000)).unwrap();
         let named = |path: &Path| RequiredPath { key: "tls.key_file", path: path.into(), access: Access::READ_OK };
-        let found = needing_capabilities(vec![named(&open), named(&closed)]);
+        let found = needing_capabilities(vec![named(&open), named(&closed)]).unwrap();
         let messages: Vec<String> = found.iter().map(ToString::to_string).collect();
         assert_eq!(messages, [format!("read {} (tls.key_file)", closed.display())]);
     }

@@ -76,7 +76,7 @@ impl Privileges {
     pub fn take(config: &Config, config_file: Option<&Path>, report: Option<&Path>) -> Result<Arc<Self>, String> {
         let user = config.process.user.as_deref();
         user.map_or(Ok(()), |user| user::change_to(user, FOR_SET_UP))?;
-        let beyond = files::needing_capabilities(files::of_run(config, config_file, report));
+        let beyond = files::needing_capabilities(files::of_run(config, config_file, report))?;
         let is_unattended = config.places.is_unattended;
         let denied =
             user.zip(beyond.iter().find(|path| !is_unattended || !path.is_for_a_part())).map(|(user, path)| {

@@ -48,8 +48,8 @@ pub(crate) fn draw(frame: &mut Frame<'_>, Snapshot { overview, panels }: &Snapsh
 }
 
 fn headline(overview: &Overview) -> Line<'static> {
-    let time = match overview.seconds as u64 / 60 {
-        0 => format!("{:.0} s", overview.seconds),
+    let time = match overview.state_seconds as u64 / 60 {
+        0 => format!("{:.0} s", overview.state_seconds),
         minutes @ 1..60 => format!("{minutes} min"),
         minutes => format!("{} h {} min", minutes / 60, minutes % 60),
     };

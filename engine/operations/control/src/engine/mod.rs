@@ -83,6 +83,9 @@ impl Engine {
     /// Shuts down gracefully: stops accepting events, waits for those in flight to complete, and returns the final
     /// report.
     ///
+    /// It waits for a slow disk without a time limit. Events that the handlers have not reached within the drain timeout
+    /// become dead letters. The report's `shutdown_losses` lists any loss.
+    ///
     /// If a handler does not return within the drain timeout, the remaining events appear as `in flight` in the report,
     /// and `balanced` is false.
     ///
@@ -91,7 +94,8 @@ impl Engine {
     /// In debug builds, panics if all events completed but a frame slot was not returned to its pool. This indicates a
     /// bug. The log identifies the slot.
     pub fn drain(mut self) -> Report {
-        let drained = self.shared.on_control_thread(ControlPlane::drain);
+        self.shared.prepare_to_stop();
+        let drained = self.shared.on_control_thread(ControlPlane::stop);
         self.stop_control();
         debug_assert!(drained.lost_slots == 0, "{} frame slots leaked", drained.lost_slots);
         drained.report

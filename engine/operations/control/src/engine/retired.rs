@@ -3,7 +3,7 @@
 use eventstream_handover::{Bundle, WantedConnections};
 use eventstream_metrics::{Counter, Counters, Report};
 
-use super::plane::restart::{connections, disk, leave};
+use super::plane::restart::{connections, leave};
 use super::prepared::inherit;
 use super::wiring::down_inputs::discard;
 use super::{Engine, EngineError};
@@ -23,7 +23,7 @@ impl Engine {
 
     /// Commits to a restart. Returns the descriptors for the next run, which stay open while the result exists.
     pub fn commit_to_restart(&self) -> Bundle {
-        disk::wait_for_disk(&self.shared);
+        self.shared.wait_for_disk();
         self.shared.on_control_thread(leave::commit_to_restart)
     }
 
@@ -36,7 +36,7 @@ impl Engine {
     /// after [`commit_to_restart`](Self::commit_to_restart).
     pub fn retire(self) -> RetiredEngine {
         // The disk may have stalled while the connections were closing. Datagrams are still read during this wait.
-        disk::wait_for_disk(&self.shared);
+        self.shared.wait_for_disk();
         let drained = self.shared.on_control_thread(leave::retire);
         debug_assert!(drained.lost_slots == 0, "{} frame slots leaked", drained.lost_slots);
         RetiredEngine { engine: self, report: drained.report }

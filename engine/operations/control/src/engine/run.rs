@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -30,6 +31,8 @@ pub(crate) struct Run {
     pub is_restart: bool,
     pub hash_seed: u64,
     pub has_custom_handlers: bool,
+    /// Whether a stop has begun. The data path continues until the TCP senders have been read.
+    is_stopping: AtomicBool,
 }
 
 impl Run {
@@ -60,6 +63,7 @@ impl Run {
             is_restart,
             hash_seed,
             has_custom_handlers: config.places.has_custom_handlers,
+            is_stopping: AtomicBool::new(false),
         }
     }
 
@@ -68,9 +72,14 @@ impl Run {
         self.pinned_directory.get().map(|pinned| pinned.path()).or(self.data_directory.as_deref())
     }
 
+    pub fn set_stopping(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
     /// Returns the more severe of the state that was set and the one that describes the shedding.
     pub fn reported_state(&self) -> State {
         match (self.state.get(), self.shedding.get()) {
+            _ if self.is_stopping.load(Ordering::Relaxed) => State::Draining,
             (State::Running, shedding) | (State::Dropping, shedding @ State::Emergency) => shedding,
             (set, _) => set,
         }

@@ -131,6 +131,14 @@ impl Bottleneck {
         (sender, is_kept)
     }
 
+    /// Returns the sender of a waiting event that should be shed. Admission alone would keep all that the queue has
+    /// gathered before it was standing, which can be minutes of work.
+    pub fn excess(&self, origin: Origin) -> Option<SenderSlot> {
+        // Admission keeps the level below twice the limit, so a standing queue is trimmed only once.
+        let is_long = self.level_from(origin.priority) as f64 > 2.0 * self.trend.capacity * STANDING_S;
+        self.shares.find_excessive(origin).filter(|_| self.trend.is_standing && is_long)
+    }
+
     /// Records an event that is never shed.
     #[inline]
     pub fn offer_unshed(&mut self, bytes: u64) {

@@ -2,17 +2,19 @@
 //! up neither the NIC's frames nor other workers.
 //!
 //! - **Thread**: the dispatcher thread.
-//! - **In**: events whose link is full. **Out**: the same events, as the link drains.
+//! - **In**: events whose link is full, or that arrive in a pause. **Out**: the same events, as the link drains.
 //! - **Overload**: links that compete for the event log or for a thread form one [`Bottleneck`], which selects the
 //!   events to shed. The memory limit, the log and the cluster are [shared](SharedBacklog) with other dispatchers.
 //! - **Invariant**: a link's datagram events stay in order, except that a critical or high event overtakes less urgent
-//!   ones of other topics and senders. Events from TCP never enter the backlog.
+//!   ones of other topics and senders. Events from TCP never wait in it for a worker.
 
 mod bottleneck;
+mod inheriting;
 mod pages;
 mod queue;
 mod routing;
 mod shared;
+mod shedding;
 mod trend;
 
 use std::sync::Arc;
@@ -25,6 +27,7 @@ use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 
 use self::bottleneck::{Bottleneck, Levels};
+pub use self::inheriting::InheritedEvents;
 use self::pages::Pages;
 use self::queue::{Queue, Target, record_bytes};
 pub use self::shared::SharedBacklog;
@@ -60,8 +63,6 @@ pub struct BacklogSpec {
     pub pool: FramePool,
     /// Time for which a queue may grow before its excess is shed. If zero, only summary rows wait.
     pub burst_ns: Nanos,
-    /// Time limit of a graceful shutdown.
-    pub drain_ns: Nanos,
     /// The thread of each link's worker, as a number that is only compared.
     pub threads: Vec<usize>,
     pub gauges: Arc<BacklogGauges>,
@@ -90,19 +91,20 @@ pub(super) struct Backlog {
     /// The [`LANES`] of each link, most urgent first. The last queue has the events of topics that a reload
     /// has moved to another link, until their earlier events have completed.
     queues: Box<[Queue]>,
+    /// Shed events that wait for the dead letter writer. A target's key is the reason.
+    letters: Queue,
     /// Number of events in each lane after the first, by order key.
     key_counts: Box<[[u32; LANES - 1]]>,
     links: Box<[LinkBacklog]>,
     /// One for each link, of which only the first of each thread is used, and a last one for the event log.
     bottlenecks: Box<[Bottleneck]>,
-    /// Number of waiting events.
+    /// Number of waiting events, including `letters`.
     len: u64,
     pages: Pages,
     /// Maximum number of slots that the events in one worker's ring may hold.
     pin_limit: u32,
     ticked_ns: Nanos,
     stalled_until: Nanos,
-    draining_since: Option<Nanos>,
 }
 
 impl Backlog {
@@ -138,7 +140,7 @@ impl Backlog {
             pin_limit: (spec.pool.slots() / 4 / links.len()).clamp(2, 32) as u32,
             ticked_ns: 0,
             stalled_until: 0,
-            draining_since: None,
+            letters: Queue::new(&spec.pool),
             spec,
         }
     }
@@ -250,9 +252,9 @@ impl Backlog {
     }
 
     #[cold]
-    fn tick(&mut self, links: &[Link], now: Nanos) {
+    fn tick(&mut self, links: &[Link], is_paused: bool, now: Nanos) {
         self.ticked_ns = now;
-        if links.iter().any(Link::is_stuck) {
+        if is_paused || links.iter().any(Link::is_stuck) {
             self.stalled_until = now + STALL_AFTERMATH_NS;
         }
         let log_awaited_until = &self.pages.shared.log_awaited_until;

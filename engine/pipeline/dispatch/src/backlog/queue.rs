@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use eventstream_core::frame::Shape;
 use eventstream_core::memory::{BYTES_BEFORE_COPY, Event, FramePool, Frames, OpenSlot, Peer, Route};
+use eventstream_core::overload::Origin;
 use eventstream_core::runtime::clock::Nanos;
 
 use super::pages::Pages;
@@ -43,8 +44,17 @@ impl Target {
 struct Header {
     length: u32,
     route: Route,
+    input: u8,
     arrival_ns: Nanos,
     target: Target,
+}
+
+/// The oldest event of a queue, before it is removed.
+pub(super) struct Head {
+    pub length: u32,
+    pub route: Route,
+    pub origin: Origin,
+    pub target: Target,
 }
 
 struct Chunk {
@@ -58,11 +68,13 @@ pub(super) struct Queue {
     pub len: u64,
     /// Number of events at the front that were routed with the previous topic table.
     pub outdated: u64,
+    /// Number of events at the front that came from the previous run.
+    pub inherited: u64,
 }
 
 impl Queue {
     pub fn new(pool: &FramePool) -> Self {
-        Self { chunks: VecDeque::with_capacity(pool.slots()), len: 0, outdated: 0 }
+        Self { chunks: VecDeque::with_capacity(pool.slots()), len: 0, outdated: 0, inherited: 0 }
     }
 
     /// Appends a copy of `event`. Returns `false` if the pool has no space for it.
@@ -84,7 +96,7 @@ impl Queue {
         let Some(chunk) = self.chunks.back_mut() else { return false };
         let words = [
             event.length(),
-            event.shape().bits(),
+            event.shape().bits() | u32::from(frames.input(event)) << Shape::BITS,
             event.connection(),
             (arrival_ns >> 32) as u32,
             arrival_ns as u32,
@@ -109,6 +121,7 @@ impl Queue {
         Some(Header {
             length,
             route: Route { shape: Shape::from_bits(shape), topic: word, connection, arrival_delta_ns: 0 },
+            input: (shape >> Shape::BITS) as u8,
             arrival_ns: u64::from(arrival_high) << 32 | u64::from(arrival_low),
             target: Target { to, previous_link: links & 0xff, key: (links >> 16) as u16 },
         })
@@ -118,6 +131,13 @@ impl Queue {
     #[inline]
     pub fn target(&mut self, pool: &FramePool) -> Option<Target> {
         self.header(pool).map(|header| header.target)
+    }
+
+    pub fn head(&mut self, pool: &FramePool) -> Option<Head> {
+        let Header { length, route, input, target, .. } = self.header(pool)?;
+        let peer = Peer::from_bytes(pool.spare_mut(&mut self.chunks.front_mut()?.slot)[HEADER_BYTES..].first_chunk()?);
+        let origin = Origin { address: peer.address, input, priority: route.shape.priority() };
+        Some(Head { length, route, origin, target })
     }
 
     /// Returns the oldest event's arrival time.
@@ -147,6 +167,7 @@ impl Queue {
             pool.close(chunk.slot);
         }
         (self.len, self.outdated) = (self.len - 1, self.outdated.saturating_sub(1));
+        self.inherited = self.inherited.saturating_sub(1);
         Some(event)
     }
 }

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use eventstream_core::acks::is_replay;
-use eventstream_core::frame::{FLAG_SUMMARY, Priority};
+use eventstream_core::frame::FLAG_SUMMARY;
 use eventstream_core::memory::Event;
 use eventstream_core::overload::Origin;
 use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason, LostReason};
 
+use super::bottleneck::Bottleneck;
 use super::queue::{Target, record_bytes};
 use super::{Backlog, BacklogSpec, LANES, SharedBacklog, TICK_NS, order_key};
 use crate::dispatcher::{Dispatcher, Router};
@@ -19,11 +20,6 @@ use crate::routes::Destination;
 /// Number of events by which a queue may shrink in one duty cycle. Catching up any faster would starve an ingest agent
 /// on the same thread, and the kernel would drop packets.
 const CATCH_UP_EVENTS: usize = 128;
-/// Level to which a ring is filled during a graceful shutdown. Unlike the backlog, a ring cannot be discarded, so even a
-/// slow handler must be able to empty it.
-const DRAINING_RING_EVENTS: u64 = 512;
-/// Maximum number of events that one duty cycle discards at the end of a graceful shutdown.
-const DISCARD_EVENTS: usize = 4096;
 
 impl Dispatcher {
     /// Lets datagram events wait when their link is full. Call this after all links have been added.
@@ -50,8 +46,10 @@ impl Router {
         let (bytes, free_bytes) = (record_bytes(&event), backlog.free_bytes());
         // Rows stand for many records, and replays limit their own pace.
         let is_exempt = event.shape().has(FLAG_SUMMARY) || is_replay(event.connection());
-        let may_wait = is_exempt || backlog.spec.burst_ns > 0 || target.has_moved();
-        let (sender, is_kept) = if is_exempt || !may_wait {
+        let state = self.state.get();
+        let may_wait = is_exempt || backlog.spec.burst_ns > 0 || target.has_moved() || state == State::Paused;
+        // A drain has only the sockets' contents left to receive.
+        let (sender, is_kept) = if is_exempt || !may_wait || state == State::Draining {
             backlog.bottleneck(previous_link).offer_unshed(bytes);
             (None, true)
         } else {
@@ -60,7 +58,11 @@ impl Router {
             (Some(sender), is_kept)
         };
         'routed: {
-            if is_kept && !target.has_moved() && backlog.may_bypass(queue, link, &self.links[link as usize]) {
+            if is_kept
+                && state != State::Paused
+                && !target.has_moved()
+                && backlog.may_bypass(queue, link, &self.links[link as usize])
+            {
                 let Err(refused) = self.forward(event, to, now) else {
                     break 'routed backlog.bottleneck(previous_link).serve(bytes);
                 };
@@ -73,27 +75,19 @@ impl Router {
                 self.releaser.release(event);
             } else if let Some(sender) = sender {
                 backlog.bottleneck(previous_link).count_shed(sender, event.count(), now);
-                let competes =
-                    backlog.waits_for_log(previous_link) && !backlog.bottleneck(previous_link).has_stopped(now);
-                self.shed(event, link, competes, now);
+                // A dead letter would compete with the event log for the disk. A log that has stopped does not compete,
+                // and dead letters have their own disk space.
+                if backlog.waits_for_log(previous_link) && !backlog.bottleneck(previous_link).has_stopped(now) {
+                    self.lose(event, LostReason::ShedOverBudget, now);
+                } else {
+                    let reason = self.shed_reason(&event, link);
+                    self.shed_with(&mut backlog, event, link, reason, now);
+                }
             } else {
-                self.overflow(event, link, now);
+                self.shed_with(&mut backlog, event, link, DeadLetterReason::LinkFull, now);
             }
         }
         self.backlog = Some(backlog);
-    }
-
-    /// Sheds an event. It is lost if writing its dead letter would compete with the event log for the disk. A log that
-    /// has stopped does not compete, and dead letters have their own disk space.
-    fn shed(&mut self, event: Event, link: u32, competes_with_log: bool, now: Nanos) {
-        let reason = match event.shape().priority() {
-            _ if competes_with_log => return self.lose(event, LostReason::ShedOverBudget, now),
-            _ if self.lacks_quorum(link) => return self.overflow(event, link, now),
-            Priority::Critical => return self.overflow(event, link, now),
-            Priority::Medium | Priority::High => DeadLetterReason::ShedEmergency,
-            Priority::Batch | Priority::Low => DeadLetterReason::ShedDropping,
-        };
-        self.dead_letter(event, self.links[link as usize].class(), reason, now);
     }
 
     /// Does the backlog's periodic work, and passes waiting events to their workers. `arrived` is the number of events
@@ -102,7 +96,10 @@ impl Router {
     pub(crate) fn drain_backlog(&mut self, arrived: usize, now: Nanos) -> usize {
         let Some(backlog) = &mut self.backlog else { return 0 };
         if now >= backlog.ticked_ns + TICK_NS {
-            backlog.tick(&self.links, now);
+            backlog.tick(&self.links, self.state.get() == State::Paused, now);
+            for link in self.links.iter_mut().filter(|link| link.is_paced()) {
+                link.pace(self.accounts.iter().map(|account| account.sum(|pool| link.held(pool))).sum(), now);
+            }
         }
         if backlog.len == 0 { 0 } else { self.drain_queues(arrived + CATCH_UP_EVENTS, now) }
     }
@@ -114,15 +111,18 @@ impl Router {
         let before = backlog.len;
         // Moved topics go first, because the transition to a new topic table lasts until they have left.
         let moved = backlog.moved_queue();
+        let limit = if self.state.get() == State::Paused { 0 } else { limit };
+        let may_trim = self.state.is_overdue() || backlog.bottlenecks.iter().any(Bottleneck::is_standing);
+        self.drain_letters(&mut backlog, now);
         for queue in std::iter::once(moved).chain(0..moved) {
+            if may_trim {
+                self.trim(&mut backlog, queue, now);
+            }
             for _ in 0..limit {
                 if self.drain_one(&mut backlog, queue).is_none() {
                     break;
                 }
             }
-        }
-        if self.state.get() == State::Draining {
-            self.discard_if_due(&mut backlog, now);
         }
         let count = before - backlog.len;
         self.backlog = Some(backlog);
@@ -143,14 +143,13 @@ impl Router {
         let priority = if is_critical { AdmissionPriority::Critical } else { AdmissionPriority::Lossy };
         let link = &mut self.links[index];
         let pin_limit = backlog.pin_limit + u32::from(is_critical) * backlog.pin_limit.div_ceil(4);
-        let is_closing = backlog.draining_since.is_some() && link.sequence() - link.consumed() >= DRAINING_RING_EVENTS;
         // Spilled events count too. Otherwise, nothing would be served until the worker had finished all of them.
         let spill = match &self.replicated {
             Some(lane) if lane.link == index => lane.spill.pool(),
             _ => self.spill[link.class() as usize].pool(),
         };
         let spilled = link.pins(spill.index()).min(spill.slots() as u32) * backlog.pin_limit / spill.slots() as u32;
-        if is_closing || !link.has_room(priority) || link.pins(backlog.spec.pool.index()) + spilled > pin_limit {
+        if !link.has_room(priority) || link.pins(backlog.spec.pool.index()) + spilled > pin_limit {
             return None;
         }
         backlog.queues[queue].prepare_pop(&mut backlog.spec.pool)?;
@@ -167,29 +166,5 @@ impl Router {
             backlog.links[index].barrier = link.sequence();
         }
         Some(())
-    }
-
-    /// Discards the waiting events late in a graceful shutdown, so that they are counted, and the workers have time to
-    /// complete the events in their rings.
-    #[cold]
-    fn discard_if_due(&mut self, backlog: &mut Backlog, now: Nanos) {
-        let elapsed_ns = now - *backlog.draining_since.get_or_insert(now);
-        let tenths = elapsed_ns * 10 / backlog.spec.drain_ns.max(1);
-        for queue in (0..backlog.queues.len()).filter(|_| tenths >= 8) {
-            for _ in 0..DISCARD_EVENTS {
-                let Some(target @ Target { to, .. }) = backlog.queues[queue].target(&backlog.spec.pool) else { break };
-                let waits_for_log = backlog.waits_for_log(target.previous_link);
-                if !(waits_for_log || tenths >= 9 || self.dead_letters.has_room()) {
-                    break;
-                }
-                // An inexact arrival time is better than an event without an outcome.
-                backlog.queues[queue].prepare_pop(&mut backlog.spec.pool);
-                match backlog.pop(queue, target) {
-                    Some(event) if waits_for_log => self.lose(event, LostReason::LogDisk, now),
-                    Some(event) => self.overflow(event, to.link, now),
-                    None => break,
-                }
-            }
-        }
     }
 }

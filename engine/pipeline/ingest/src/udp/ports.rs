@@ -340,7 +340,7 @@ impl UdpPorts {
         };
         match watch(socket) {
             Ok(mut backend) => {
-                if !self.state.takes_in() {
+                if !self.state.receives_datagrams() {
                     backend.state_changed(intake, self.state);
                 }
                 self.inputs[index] = Some(InputSocket { backend, is_closing: false, is_ready: false, waiter: None });
@@ -398,9 +398,9 @@ impl Backend for UdpPorts {
         if self.count == 0 {
             return;
         }
-        // Each socket costs a system call, so check one at a time. While paused or draining, check all, as this may be
+        // Each socket costs a system call, so check one at a time. While draining, check all, as this may be
         // the last chance.
-        let all = !self.state.takes_in();
+        let all = !self.state.receives_datagrams();
         for _ in 0..self.inputs.len() {
             self.counted = (self.counted + 1) % self.inputs.len();
             if let Some(input) = &mut self.inputs[self.counted] {

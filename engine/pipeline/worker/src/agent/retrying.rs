@@ -101,7 +101,10 @@ impl<H: Handler> Worker<H> {
 
     fn attempt(&mut self, place: BacklogSlot, mut waiting: RetryEntry, now: Nanos) {
         waiting.attempts += 1;
-        let mut verdict = self.call(&waiting.event, waiting.attempts, now);
+        let mut verdict = match self.is_out_of_time() && self.spec.state.get() == State::Draining {
+            true => Verdict::Dead(DeadLetterReason::RetriesExhausted),
+            false => self.call(&waiting.event, waiting.attempts, now),
+        };
         let Some(retries) = &mut self.spec.retries else { return };
         if let Verdict::Retry = verdict {
             self.counters.add(Counter::HANDLER_RETRIES, 1);

@@ -66,6 +66,7 @@ impl<H> Worker<H> {
             broadcaster: None,
             probe: None,
             replicated: None,
+            passing: None,
             outbox: Outbox::closed().into(),
             tick_ns: Nanos::MAX,
             tick_interval: Some(super::ticking::FALLBACK_INTERVAL),
@@ -93,6 +94,11 @@ impl<H> Worker<H> {
     pub fn with_spools(mut self, spools: Option<Arc<eventstream_storage::SpoolControl>>) -> Self {
         self.acks.set_spools(spools);
         self
+    }
+
+    /// Lets a restart pass the waiting events to the next run.
+    pub fn with_unhandled(self, events: Option<Arc<eventstream_dispatch::UnhandledEvents>>) -> Self {
+        Self { passing: events.map(super::overdue::Passing::new), ..self }
     }
 
     /// Sets the outlet that offers successful events to live subscribers.
@@ -231,6 +237,7 @@ impl Worker<()> {
             broadcaster: self.broadcaster,
             probe: self.probe,
             replicated: self.replicated,
+            passing: self.passing,
             outbox: self.outbox,
             tick_ns: self.tick_ns,
             tick_interval: self.tick_interval,

@@ -37,12 +37,12 @@ impl LetterAgent {
         count as usize
     }
 
-    /// Completes the events whose dead letters have become durable. A restart does not wait for a failing queue.
+    /// Completes the events whose dead letters have become durable. A shutdown does not wait for a failing queue.
     pub(super) fn settle(&mut self) {
         let LetterAgentSpec { acks, failed, shed, claims, .. } = &mut self.spec;
         for (unsettled, letters) in self.unsettled.iter_mut().zip([&*failed, &*shed]) {
             unsettled.settle(letters.log().durable_offset(), claims.as_deref(), acks);
-            if !letters.log().writable() && self.spool.as_ref().is_some_and(Spool::is_restarting) {
+            if !letters.log().writable() && self.spool.as_ref().is_some_and(Spool::is_spooling) {
                 unsettled.settle_for_restart(claims.as_deref(), acks);
             }
         }
@@ -54,12 +54,17 @@ impl LetterAgent {
         let mut is_clean = true;
         for (letters, unsettled) in [&mut self.spec.failed, &mut self.spec.shed].into_iter().zip(&self.unsettled) {
             let waiting = letters.log().next_offset() - letters.log().durable_offset();
-            let (closed, outcome) = match self.spool.as_mut().filter(|spool| spool.is_restarting()) {
-                Some(spool) => (letters.close_into(spool, &unsettled.returned, self.now), "go to the next process"),
-                None => (letters.close(self.now), "are lost"),
-            };
+            let (closed, outcome) =
+                match self.spool.as_mut().filter(|spool| spool.is_spooling() && !spool.is_stopping()) {
+                    Some(spool) => (letters.close_into(spool, &unsettled.returned, self.now), "go to the next process"),
+                    None => (letters.close(self.now), "are lost"),
+                };
             if let Err(error) = closed {
                 is_clean = false;
+                self.spool
+                    .iter()
+                    .filter(|spool| spool.is_stopping())
+                    .for_each(|spool| spool.count_lost_letters(waiting));
                 tracing::error!(
                     target: LOG_TARGET, %error, records = waiting,
                     "cannot close the dead letter queue cleanly; records that are not on disk {outcome}"

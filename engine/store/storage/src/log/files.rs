@@ -15,7 +15,7 @@ use super::prewrite::{self, Prewriter};
 use super::view::{Segment, View};
 
 /// Name of the reserve file, which holds space for one segment in case the disk fills up.
-const RESERVE: &str = "reserve";
+pub(crate) const RESERVE: &str = "reserve";
 
 /// Name of the temporary file that replaces a segment once it is complete.
 pub(super) const REPLACEMENT: &str = "replacement";

@@ -57,6 +57,7 @@ pub(crate) use compressed::trailer;
 pub use event_log::{EventLog, LogCounts, Recovery};
 use eventstream_core::log_options::{Fsync, LogOptions};
 pub(crate) use expected::expected_start;
+pub(crate) use files::RESERVE;
 pub(crate) use files::write_index;
 pub use index::{Index, Quarantined};
 pub(crate) use inspect::{inspect_segment, summarize_segment, verify_segment};

@@ -1,4 +1,4 @@
-//! The log writer's part in a restart: it moves the records of failing streams to a [`Spool`], and stores those that
+//! The log writer's part in a stop or a restart: it moves the records of failing streams to a [`Spool`], and stores those that
 //! the previous run left there.
 //!
 //! A spooled stream accepts records at the speed of memory, so the queues and the backlog before it drain as usual.
@@ -96,7 +96,7 @@ impl LogWriter {
         if before == 0 {
             return 0;
         }
-        let is_spooled = restart.spool.is_restarting();
+        let is_spooled = restart.spool.is_spooling();
         let discarded = if is_spooled { Counter::EVENTS_HANDED_OVER } else { Counter::lost(LostReason::LogDisk) };
         for (unsettled, log) in restart.unsettled.iter_mut().zip(self.streams.logs()) {
             while let Some((_, class)) = unsettled.pop_front_if(|(offset, _)| *offset < log.durable_offset()) {
@@ -110,16 +110,25 @@ impl LogWriter {
         if self.health.contains(&Health::GivenUp) {
             restart.spool.set_unstored();
         }
+        if restart.held_count() == 0 && !self.health.iter().any(|it| matches!(it, Health::GivenUp | Health::Spooled)) {
+            restart.spool.remove_saved();
+        }
         restart.spool.set_inheriting(restart.held_count() > 0);
         // Release: pairs with the Acquire load by the ledger's reader.
         restart.held.store(restart.held_count(), Ordering::Release);
         (before - restart.held_count()) as usize
     }
 
+    /// Saves the spool if no process will inherit it.
+    pub(super) fn save_spool(&mut self) {
+        let spool = self.restart.as_mut().map(|restart| &mut restart.spool);
+        spool.filter(|spool| spool.is_stopping()).into_iter().for_each(Spool::save_to_disk);
+    }
+
     /// Moves the records of failing streams to the spool, and returns their number. Returns `None` unless the engine
-    /// is restarting.
+    /// is stopping or restarting.
     pub(super) fn spool_failing(&mut self) -> Option<usize> {
-        let spool = self.restart.as_mut().map(|restart| &mut restart.spool).filter(|spool| spool.is_restarting())?;
+        let spool = self.restart.as_mut().map(|restart| &mut restart.spool).filter(|spool| spool.is_spooling())?;
         let mut count = 0;
         for (index, (log, health)) in self.streams.logs_mut().iter_mut().zip(&mut self.health).enumerate() {
             if *health != Health::Spooled && log.fails_again(self.now) {
@@ -127,7 +136,7 @@ impl LogWriter {
                 spool.set_unstored();
                 tracing::warn!(
                     target: LOG_TARGET, stream = %log.stream(),
-                    "the event log cannot be written; handing its waiting events over to the next process"
+                    "the event log cannot be written; handing its waiting events over to the next run"
                 );
             }
             if *health != Health::Spooled || log.pending_bytes() == 0 || !spool.has_capacity() {

@@ -55,7 +55,6 @@ impl Fixture {
             replays: Replays::default(),
             state: StateCell::new(State::Running),
             clock: Clock::manual(Arc::default()),
-            drain_wait_ns: 0,
         });
         let producer = producer.with_linger(LINGER_NS);
         Self { producer, writer, waker, disk, now: 1, appended: 0, settled: 0, _scratch: scratch }

@@ -35,6 +35,7 @@ use eventstream_control::engine::{Control, LogBarrier, Reloaded};
 use eventstream_control::health::OwnBridge;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_core::runtime::lock;
+use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_metrics::{BridgeReport, filled};
 use eventstream_server::publish::own_address;
 use eventstream_subscribe::{NameCommand, NameControl};
@@ -138,7 +139,8 @@ impl Bridges {
             return;
         }
         let this = self.clone();
-        tokio::task::spawn_blocking(move || {
+        let step = move || {
+            threads::begin(ThreadWork::Files);
             let mut elapsed = Duration::ZERO;
             loop {
                 let mut supervisor = lock(&this.0);
@@ -155,7 +157,16 @@ impl Bridges {
                 drop((control, supervisor));
                 elapsed = wait_for_step(link);
             }
-        });
+        };
+        let spawn = move || std::thread::Builder::new().name("bridges".into()).spawn(step.clone());
+        if let Err(error) = spawn() {
+            tracing::error!(target: LOG_TARGET, %error, "cannot start the thread that supervises the bridges; retrying");
+            tokio::spawn(async move {
+                while spawn().is_err() {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+            });
+        }
     }
 
     /// Applies a configuration to the engine and the bridges, or to neither.

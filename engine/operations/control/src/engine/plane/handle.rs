@@ -102,6 +102,7 @@ impl Control {
 
     /// Starts accepting TCP clients, if the engine was built with [`hold_clients`](super::EngineBuilder::hold_clients).
     pub fn admit_clients(&self) {
+        self.0.observers.spools.control.start_serving();
         self.0.services.admission.open();
     }
 

@@ -5,13 +5,14 @@
 //! | [`pipeline`] | the running threads and the interface |
 //! | [`states`] | the overload state |
 //! | [`watches`] | observations for the log and the report |
-//! | [`reporting`], [`reload`], [`parts`], [`restart`], [`socket_moves`] | procedures that involve several parts |
+//! | [`reporting`], [`reload`], [`parts`], [`stop`], [`restart`], [`socket_moves`] | procedures that involve several parts |
 //!
 //! - **Threads**: the control thread, the admin interface and applications that embed the engine. Data threads never
 //!   run this code, so its lock cannot delay an event.
 
 mod barrier;
 pub(super) mod control_loop;
+mod drain_wait;
 mod handle;
 mod liveness;
 mod log_settings;
@@ -23,16 +24,19 @@ mod reporting;
 pub(super) mod restart;
 mod socket_moves;
 pub(crate) mod states;
+mod stop;
 mod tasks;
 mod watches;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use eventstream_config::Config;
+use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{NapiReport, Report};
 
 pub use self::barrier::LogBarrier;
+use self::drain_wait::DrainWait;
 pub use self::handle::{Control, ReloadError};
 use self::liveness::Liveness;
 use self::parts::Parts;
@@ -41,7 +45,6 @@ pub(super) use self::pipeline::interface::Interface;
 use self::pipeline::runners::Runners;
 pub use self::reload::Reloaded;
 use self::restart::Restarts;
-use self::restart::disk::DiskWait;
 use self::states::States;
 pub(super) use self::tasks::Tasks;
 use self::watches::Watches;
@@ -58,7 +61,7 @@ pub(super) struct ControlPlane {
     services: Services,
     observers: Observers,
     liveness: Liveness,
-    disk_wait: DiskWait,
+    drain_wait: DrainWait,
     log: log_settings::LogSettings,
     napi_reports: Vec<NapiReport>,
     pub tasks: Tasks,
@@ -74,11 +77,14 @@ struct ControlState {
     watches: Watches,
     restarts: Restarts,
     parts: Parts,
+    losses_before: stop::LossCounts,
 }
 
 /// The result of a drain.
 pub(super) struct Drained {
     pub report: Report,
+    /// The number of events that the shutdown has counted as lost.
+    pub lost_count: u64,
     /// The number of leaked frame slots. Always zero in release builds, which do not track them.
     pub lost_slots: usize,
 }
@@ -97,7 +103,7 @@ impl ControlPlane {
         let parts = Parts::new(&config, &run, &inputs, &mut interface);
         Self {
             liveness: Liveness::new(&run, &runners),
-            disk_wait: DiskWait::default(),
+            drain_wait: DrainWait::default(),
             log: log_settings::LogSettings::default(),
             napi_reports: interface.napi.reports(),
             guarded: Mutex::new(ControlState {
@@ -113,6 +119,7 @@ impl ControlPlane {
                 topics,
                 restarts,
                 parts,
+                losses_before: stop::LossCounts::default(),
             }),
             run,
             services,
@@ -148,7 +155,7 @@ impl ControlPlane {
             return;
         }
         restarts.checkpoint_if_needed(&self.run, &pipeline.interface);
-        if !self.run.descriptors.is_handed_over() {
+        if !self.run.descriptors.is_handed_over() && self.run.reported_state() != State::Draining {
             if pipeline.inputs.groups.keep(config) {
                 pipeline.runners.wake();
             }
@@ -164,24 +171,6 @@ impl ControlPlane {
         if watches.health.is_due() {
             reporting::check_health(self, guarded);
         }
-    }
-
-    /// Refuses new traffic, and drains.
-    pub fn drain(&self) -> Drained {
-        let guarded = &mut *self.lock();
-        restart::connections::read_waiting(guarded);
-        self.run.descriptors.close();
-        guarded.pipeline.interface.refuse();
-        pipeline::save_replicated_positions(&self.services);
-        self.drain_stages(guarded)
-    }
-
-    fn drain_stages(&self, guarded: &mut ControlState) -> Drained {
-        guarded.pipeline.inputs.down.discard_unkept(&self.run.descriptors);
-        let is_complete = guarded.pipeline.drain(self, guarded.config.drain.timeout);
-        guarded.watches.senders.close(self, &guarded.config, &mut guarded.pipeline);
-        guarded.watches.feeds.review(&guarded.pipeline.inputs.table(), self.run.clock.now(), true);
-        Drained { report: reporting::report(self, guarded), lost_slots: self.observers.log_lost_slots(is_complete) }
     }
 
     /// Stops without draining.

@@ -64,6 +64,7 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         run_id: plane.run.id.clone(),
         seconds,
         state: plane.run.reported_state().name().into(),
+        state_seconds: guarded.states.entered_at.elapsed().as_secs_f64(),
         state_transitions: guarded.states.transitions,
         queues: guarded.pipeline.interface.queue_reports(&guarded.config),
         queues_below_require: super::readiness::queues_below_require(guarded),

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use eventstream_config::Config;
 use eventstream_core::acks::AckSender;
 use eventstream_core::dedup::GapTable;
-use eventstream_core::frame::Class;
+use eventstream_core::frame::{Class, Priority, Transport};
 use eventstream_core::memory::{Event, FramePool, Frames};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::queue::mpsc;
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_dispatch::{BacklogSpec, Dispatcher, DispatcherSpec, Link, Sampler, SharedBacklog, SpillPool};
+use eventstream_dispatch::{
+    BacklogSpec, Dispatcher, DispatcherSpec, InheritedEvents, Link, Sampler, SharedBacklog, SpillPool,
+};
 use eventstream_ingest::inputs::InputCell;
 
 use super::cluster::Clustering;
@@ -106,6 +108,7 @@ pub(super) fn build<'c>(
             clock: context.run.clock.clone(),
         })
         .with_sampler(sampler)
+        .with_inherited(inherited_events(context, assembly).filter(|_| agent.index == 0))
         .with_shed_senders(move |run| inputs.count_shed(run))
         .with_replicated(route.transpose()?)
         .with_umems(context.agents(|role| matches!(role, Role::Xdp { .. })).len(), config.xdp.frames)
@@ -122,6 +125,12 @@ pub(super) fn build<'c>(
     Ok(Dispatchers { ingest, replay, backlogs: assembly.observers.backlogs.clone() })
 }
 
+fn inherited_events(context: &Context<'_>, assembly: &Assembly) -> Option<InheritedEvents> {
+    let spools = &assembly.observers.spools;
+    let parser = context.parser(Transport::Udp, Priority::Critical);
+    Some(InheritedEvents { events: spools.unhandled.clone()?, control: spools.control.clone(), parser })
+}
+
 fn overflow_pool(assembly: &mut Assembly, agent: &PlacedAgent, kind: &str) -> Result<FramePool, EngineError> {
     let owner = format!("{} {kind}", agent.name);
     assembly.take_pool(&owner).inspect(|pool| assembly.observers.overflow_pool(&owner, pool))
@@ -135,7 +144,6 @@ fn backlog(context: &Context<'_>, assembly: &mut Assembly, agent: &PlacedAgent) 
     Ok(BacklogSpec {
         pool,
         burst_ns: context.config.control.burst.as_nanos() as Nanos,
-        drain_ns: context.config.drain.timeout.as_nanos() as Nanos,
         threads: workers
             .iter()
             .filter(|worker| context.has_link(agent, worker))

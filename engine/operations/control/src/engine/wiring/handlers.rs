@@ -34,6 +34,11 @@ impl HandlerGauges {
         self.statuses.values().any(|status| status.reads_fields.load(Ordering::Relaxed))
     }
 
+    /// Returns whether any handler is running.
+    pub fn are_called(&self) -> bool {
+        self.statuses.values().any(|status| status.is_called.load(Ordering::Relaxed))
+    }
+
     pub fn are_custom(&self) -> bool {
         !self.queues.is_empty()
     }

@@ -13,7 +13,7 @@ use eventstream_core::frame::{Class, Priority, Transport};
 use eventstream_core::memory::Frames;
 use eventstream_core::runtime::DrainStatus;
 use eventstream_core::runtime::agent::Agent;
-use eventstream_core::runtime::clock::{Nanos, unix_now};
+use eventstream_core::runtime::clock::unix_now;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_metrics::Span;
 use eventstream_storage::directory::{DataDirectory, LastEnd, Owner};
@@ -275,8 +275,6 @@ impl Logging {
             replays,
             state: context.run.state.clone(),
             clock: context.run.clock.clone(),
-            // Shorter than the TCP agents' `drain_wait_ns`, so that publishers still receive their acks.
-            drain_wait_ns: context.config.drain.timeout.as_nanos() as Nanos / 3,
         })
         .with_readers(readers)
         .with_maintenance(maintenance)

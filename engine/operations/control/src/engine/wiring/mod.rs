@@ -169,7 +169,7 @@ pub(crate) fn build(
     let (directory, log_id) = Logging::lock(context)?.unzip();
     let (mut finished, ref frames) = Assembly::new(context, &xsk, &mut reserved)?;
     let assembly = &mut finished;
-    let spools = spools::open(run, &mut assembly.observers.spools)?;
+    let spools = spools::open(run, directory.as_ref(), &mut assembly.observers.spools)?;
 
     // A port that is in use, or a factory, must fail the start before the log records that a run has begun.
     let mut clustering = Clustering::open(context)?;

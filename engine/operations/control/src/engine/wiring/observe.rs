@@ -17,7 +17,7 @@ use eventstream_metrics::{
     BacklogReport, Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, Histogram, IngestReport,
     Latencies, Ledger, LostReason, MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
 };
-use eventstream_storage::{DiskTroubles, FeedProgress};
+use eventstream_storage::DiskTroubles;
 
 use crate::engine::plane::states::controller::Inputs;
 
@@ -108,7 +108,6 @@ pub(crate) struct Observers {
     pub udp_buffer_bytes: u64,
     pub pending: Vec<Arc<AtomicU64>>,
     pub held: Vec<Arc<AtomicU64>>,
-    pub feeds: Vec<Arc<FeedProgress>>,
     /// Number of events forwarded by cluster nodes that have not yet reached a worker.
     pub from_nodes: Option<Arc<AtomicU64>>,
     pub acks: Vec<Arc<AtomicU64>>,
@@ -241,6 +240,11 @@ impl Observers {
         stages.ingest_queue = self.depth_of(Edge::Ingest);
         stages.waiting_at_ingest = sum(&self.pending);
         stages.dead_letter_queues = self.depth_of(Edge::DeadLetter);
+        // Only the end of a stop shows whether the disk can keep the spooled events.
+        if let count @ 1.. = self.spools.unsaved_count().min(ledger.events.handed_over) {
+            ledger.events.handed_over -= count;
+            *ledger.events.lost.entry(LostReason::LogDisk.name()).or_default() += count;
+        }
         ledger.acks.outstanding = sum(&self.acks);
         ledger.subscriptions.waiting = sum(&self.waiting);
         if let Some(held) = &self.dead_letters {
@@ -253,11 +257,6 @@ impl Observers {
     /// Returns whether any worker is blocked on the event log.
     pub fn is_log_awaited(&self) -> bool {
         self.depths.iter().any(DepthProbe::waits)
-    }
-
-    /// Returns whether the event log has any worker's events that it has not completed.
-    pub fn is_log_busy(&self) -> bool {
-        self.feeds.iter().any(|feed| feed.settled() < feed.appended())
     }
 
     /// Returns the level of all backlogs together.
@@ -387,11 +386,6 @@ impl Observers {
         let full = self.sum(Counter::dead_lettered(DeadLetterReason::LinkFull));
         let accepted = self.sum(Counter::EVENTS_ACCEPTED);
         Progress { now, accepted, overflowed: lost + full, shed: self.shed(), busy_ns }
-    }
-
-    /// Returns the number of events that were lost because log writes were still failing at shutdown.
-    pub fn lost_to_disk(&self) -> u64 {
-        self.sum(Counter::lost(LostReason::LogDisk))
     }
 
     /// Returns the number of events shed under overload, whether or not they reached the dead letter queue.

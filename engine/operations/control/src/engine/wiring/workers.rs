@@ -49,10 +49,10 @@ pub(super) fn build(
     let (mut claimers, claiming) = (claimers.into_iter(), claiming(config));
     let dispatchers = context.agents(|role| role == Role::Dispatcher);
     let mut links: Vec<Vec<Link>> = dispatchers.iter().map(|_| Vec::new()).collect();
+    let is_paced = handlers.are_custom() && !config.control.burst.is_zero();
     for (agent, class, acks) in agents {
         let mut log = log.as_deref_mut().filter(|_| is_logged(class));
         let feed = log.as_mut().map(|log| log.feed(context, agent, class));
-        assembly.observers.feeds.extend(feed.as_ref().map(LogProducer::progress));
         let (mut rings, mut marks) = (Vec::new(), Vec::new());
         for (dispatcher, links) in dispatchers.iter().zip(&mut links).filter(|(from, _)| context.has_link(from, agent))
         {
@@ -60,7 +60,12 @@ pub(super) fn build(
             let (spec, ring) = ring(config, assembly, name, class, waker, feed.as_ref().map(LogProducer::waits));
             let marker = |_| Marker::new(clock.clone(), config.tracing.events_per_s);
             let (marker, mark_ring) = config.tracing.endpoint.as_ref().map(marker).unzip();
-            links.push(Link::new(spec, frames).with_marker(marker).with_feed(feed.as_ref().map(LogProducer::progress)));
+            links.push(
+                Link::new(spec, frames)
+                    .paced(is_paced)
+                    .with_marker(marker)
+                    .with_feed(feed.as_ref().map(LogProducer::progress)),
+            );
             rings.push(ring);
             marks.extend(mark_ring);
         }
@@ -89,6 +94,7 @@ pub(super) fn build(
         .with_broadcast(buffers.next_rings())
         .with_answers(log.map(|_| StreamAnswers::new(&config.storage)))
         .with_probe(probe)
+        .with_unhandled(assembly.observers.spools.unhandled.clone())
         .with_spools(is_logged(class).then(|| assembly.observers.spools.control.clone()));
         let observers = &mut assembly.observers;
         observers.blocks.push(worker.counters().block());

@@ -15,14 +15,18 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Run `eventstream state set running` to resume.",
         level: Level::INFO,
         alert: Alert::AfterMinutes(15),
-        detect: |all, out| out.add_some((all.report.state == "paused").then_some("No new events are accepted.")),
+        detect: |all, out| {
+            out.add_some(
+                (all.report.state == "paused").then_some("TCP senders wait, and datagrams wait in the backlog."),
+            )
+        },
         ..WARNING
     },
     Condition {
         name: "draining",
         unready_reason: Some("draining"),
         title: "The engine is shutting down",
-        remedy: "If this takes longer than drain.timeout_ms, check the disk.",
+        remedy: "If this takes longer than drain.timeout_ms, check the disk. A second signal ends the wait.",
         alert: Alert::Rules(&["Unreachable"]),
         detect: |all, out| {
             out.add_some((all.report.state == "draining").then_some("Accepted events are being processed."))
@@ -46,7 +50,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "stop_lost_data",
-        title: "The previous run failed, and lost data when it stopped",
+        title: "The previous run lost data when it stopped",
         remedy: "The previous run's log has the cause.",
         alert: Alert::AfterMinutes(1),
         detect: |all, out| out.add_some(recent_restart(all.report).and_then(|restart| restart.stop_losses.as_deref())),

@@ -21,6 +21,8 @@ pub struct Overview {
     /// Time since the engine started, in seconds.
     pub seconds: f64,
     pub state: String,
+    /// Time since the engine entered that state, in seconds.
+    pub state_seconds: f64,
     /// Current problems, most severe first. Empty if the engine is healthy.
     pub findings: Vec<Finding>,
     /// The pipeline stages, in processing order.
@@ -144,6 +146,7 @@ impl Watcher {
         Overview {
             seconds: now.seconds,
             state: now.state.clone(),
+            state_seconds: now.state_seconds,
             findings: Vec::new(),
             stages: stages::between(step),
             bits_per_s: step.rate(|report| report.counters.get("bytes_received").copied().unwrap_or(0)) * 8.0,

@@ -73,7 +73,7 @@ pub(super) fn between(step: &Step<'_>) -> Vec<Stage> {
                     ("rx_dropped", |report| report.ledger.datagrams.kernel.rx_dropped),
                     ("rx_ring_full", |report| report.ledger.datagrams.kernel.rx_ring_full),
                     ("redirect_failed", |report| report.ledger.datagrams.kernel.redirect_failed),
-                    // Datagrams refused while paused do not count as overload losses.
+                    // Datagrams refused in a drain do not count as overload losses.
                     ("socket_dropped", |report| {
                         let datagrams = &report.ledger.datagrams;
                         datagrams.socket_dropped.saturating_sub(datagrams.socket_refused)

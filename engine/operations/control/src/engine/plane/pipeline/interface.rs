@@ -79,7 +79,7 @@ impl Interface {
         stopped_ns
     }
 
-    pub fn switch(&mut self, switch: Switch) {
+    fn switch(&mut self, switch: Switch) {
         if let Some(program) = self.program()
             && let Err(error) = program.set_switch(switch)
         {

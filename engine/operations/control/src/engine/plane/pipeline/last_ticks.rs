@@ -7,7 +7,8 @@ use eventstream_metrics::{Counter, LostReason};
 use eventstream_worker::HandlerStatus;
 
 use super::runners::Runners;
-use super::{ControlPlane, LOG_TARGET, Observers, wait_until};
+use super::{ControlPlane, LOG_TARGET, Observers};
+use crate::engine::wait_until;
 
 /// Returns the count that includes the output of ticks that a former leader could not commit.
 fn refused_count(observers: &Observers) -> u64 {

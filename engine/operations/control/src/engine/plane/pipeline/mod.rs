@@ -5,24 +5,23 @@ mod last_ticks;
 mod links;
 pub(super) mod runners;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use eventstream_core::runtime::State;
-use eventstream_metrics::Counter;
+use eventstream_metrics::{Counter, Ledger};
 use eventstream_server::tls::TlsThreads;
 use eventstream_subscribe::{NameControl, SharedPositions as _};
 
-use self::runners::{LOG_CLOSE_TIMEOUT, Runners};
+use self::runners::Runners;
 use super::{ControlPlane, Interface};
-use crate::engine::wait_until;
 use crate::engine::wiring::inputs::InputPorts;
 use crate::engine::wiring::observe::Observers;
 use crate::engine::wiring::{Background, Services};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
-/// Time without progress after which a shutdown stops waiting for a slow log.
-const LOG_PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum time without progress after which a drain gives up, unless a handler or a dead thread is the cause.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time allowed for TLS clients to read pending output at shutdown. For plaintext clients, the kernel buffers it.
 const TLS_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,11 +31,15 @@ const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// enough to move pending output to the kernel.
 const GAP_FLUSH_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Minimum time allowed for publishing the open summary windows at shutdown.
-const SUMMARY_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Minimum time allowed for any step that depends on a handler.
+const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// Minimum time allowed for the handlers' last ticks, and again for storing their output.
-const LAST_TICK_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) struct DrainOutcome {
+    /// Whether all events have completed.
+    pub is_complete: bool,
+    /// Descriptions of the losses that the ledger cannot count.
+    pub losses: Vec<String>,
+}
 
 pub(super) struct Pipeline {
     pub interface: Interface,
@@ -46,33 +49,30 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    /// Drains the stages in data path order, then stops the threads. Returns whether all events have completed.
-    pub fn drain(&mut self, plane: &ControlPlane, timeout: Duration) -> bool {
+    /// Drains the stages in data path order, then stops the threads.
+    pub fn drain(&mut self, plane: &ControlPlane, timeout: Duration) -> DrainOutcome {
         let ControlPlane { run, services, observers, .. } = plane;
         self.runners.tick_before_transfer(plane, timeout);
-        let started = Instant::now();
-        let left = || timeout.saturating_sub(started.elapsed());
         self.background.tls.iter().for_each(TlsThreads::drain);
         run.state.set(State::Draining);
+        let mut losses = Vec::new();
         // Each backend reports when it is drained: its rx ring was empty before and after a NAPI pass, or its sockets
         // returned EAGAIN.
-        let is_ingest_drained = wait_until(left(), || {
-            self.runners.wake();
-            observers.drains.iter().all(|(_, drain)| drain.is_drained())
-        });
-        if !is_ingest_drained {
-            for (agent, _) in observers.drains.iter().filter(|(_, drain)| !drain.is_drained()) {
-                tracing::warn!(
-                    target: LOG_TARGET, %agent,
-                    "the agent did not drain within the timeout (drain.timeout_ms); its unread datagrams and \
-                     stream data are lost"
-                );
-            }
+        let is_ingest_drained =
+            self.wait(plane, timeout, || observers.drains.iter().all(|(_, drain)| drain.is_drained()));
+        for (agent, _) in observers.drains.iter().filter(|(_, drain)| !is_ingest_drained && !drain.is_drained()) {
+            tracing::warn!(
+                target: LOG_TARGET, %agent,
+                "the agent did not drain within the timeout (drain.timeout_ms); its unread datagrams and stream data \
+                 are lost"
+            );
+            losses.push(format!("the data that {agent} had not read"));
         }
         if let Some(summaries) = self.background.summaries.take() {
             summaries.close();
-            if !wait_until(left().max(SUMMARY_FLUSH_TIMEOUT), || summaries.is_flushed()) {
+            if !self.wait(plane, timeout, || summaries.is_flushed()) {
                 let problem = if summaries.holds_rows() {
+                    losses.push("the open summary windows".to_owned());
                     "the open summary windows were not published within drain.timeout_ms; their rows are lost"
                 } else {
                     "the inputs' state was not saved within drain.timeout_ms; the next run may lack the latest flow \
@@ -81,61 +81,60 @@ impl Pipeline {
                 tracing::warn!(target: LOG_TARGET, "{problem}");
             }
         }
-        let mut ended = self.wait_for_events(plane, left());
-        if self.runners.run_last_ticks(observers, left().max(LAST_TICK_TIMEOUT)) {
-            ended = self.wait_for_events(plane, left().max(LAST_TICK_TIMEOUT));
+        let mut ended = self.wait_for_events(plane, timeout);
+        if self.runners.run_last_ticks(observers, if ended { timeout.max(STEP_TIMEOUT_MIN) } else { STEP_TIMEOUT_MIN })
+        {
+            ended = self.wait_for_events(plane, timeout);
         }
         self.interface.read_steering();
         self.interface.detach();
         let gap_timeout = run.descriptors.is_handed_over().then_some(GAP_FLUSH_TIMEOUT);
         services.subscriptions.iter().zip(gap_timeout).for_each(|(link, timeout)| link.set_close_timeout(timeout));
-        self.stop_runners(observers, timeout);
+        self.stop_runners(plane, timeout);
         self.background.tls.iter_mut().for_each(|tls| tls.end(gap_timeout.unwrap_or(TLS_FLUSH_TIMEOUT)));
         self.inputs.handshakes.stop();
         if let Some(exporter) = self.background.exporter.take() {
             exporter.end(gap_timeout.unwrap_or(TRACE_FLUSH_TIMEOUT));
         }
         self.runners.check_last_commit(observers);
-        let all_ended = is_ingest_drained && ended && is_quiescent(observers);
-        let lost = observers.lost_to_disk();
-        if lost > 0 {
-            tracing::error!(
-                target: LOG_TARGET, events = lost,
-                "events were lost because the event log was still failing or too far behind at shutdown"
-            );
-        }
-        all_ended
+        DrainOutcome { is_complete: is_ingest_drained && ended && is_quiescent(observers), losses }
     }
 
-    /// Waits until no event is in flight, and returns whether that happened in time.
-    fn wait_for_events(&self, ControlPlane { run, observers, .. }: &ControlPlane, timeout: Duration) -> bool {
-        let started = Instant::now();
-        let left = || timeout.saturating_sub(started.elapsed());
+    /// Waits for as long as events complete or the disk holds them up. Returns whether `is_done`.
+    fn wait(&self, plane: &ControlPlane, timeout: Duration, mut is_done: impl FnMut() -> bool) -> bool {
+        let observers = &plane.observers;
+        let mut is_done = || {
+            self.runners.wake();
+            is_done()
+        };
+        let is_only_slow = || !observers.handlers.are_called() && self.runners.dead_thread().is_none();
+        let mut wait = |timeout| plane.wait_for_stage(timeout, || progress(observers), &mut is_done);
+        wait(timeout.max(STEP_TIMEOUT_MIN)) || timeout < PROGRESS_TIMEOUT && is_only_slow() && wait(PROGRESS_TIMEOUT)
+    }
+
+    /// Waits until no event is in flight, and returns whether that happened.
+    fn wait_for_events(&self, plane: &ControlPlane, timeout: Duration) -> bool {
         // The stages drain in order. An agent's gauges lag behind its rings, so check again after every agent has
         // published its counters.
-        let mut is_extended = run.descriptors.is_handed_over() && observers.handlers.are_custom();
-        loop {
-            let seemed_empty = wait_until(left(), || {
-                is_extended |= observers.is_log_awaited();
-                is_quiescent(observers)
-            }) || ((is_extended || observers.is_log_busy()) && wait_for_progress(observers));
-            let are_fresh = self.runners.wait_for_counters(left().max(Duration::from_millis(250)));
-            if is_quiescent(observers) || left().is_zero() {
-                if seemed_empty && !are_fresh {
+        while self.wait(plane, timeout, || is_quiescent(&plane.observers)) {
+            let are_fresh = self.runners.wait_for_counters(timeout.max(STEP_TIMEOUT_MIN));
+            if is_quiescent(&plane.observers) {
+                if !are_fresh {
                     tracing::warn!(
                         target: LOG_TARGET,
                         "a data thread did not respond within drain.timeout_ms, and may still hold events"
                     );
                 }
-                break seemed_empty;
+                return true;
             }
         }
+        false
     }
 
-    fn stop_runners(&mut self, observers: &Observers, timeout: Duration) {
+    fn stop_runners(&mut self, ControlPlane { observers, drain_wait, .. }: &ControlPlane, timeout: Duration) {
         // If the drain timed out, the events that the threads still hold are not leaks.
         observers.defer_leak_check();
-        self.runners.stop(&observers.handlers, timeout);
+        self.runners.stop(&observers.handlers, drain_wait, timeout);
         self.background.broadcast_locks.clear();
         self.inputs.copies.stop();
         // Stop the cluster node last, because it had to complete the events that were in flight.
@@ -145,7 +144,7 @@ impl Pipeline {
     }
 
     /// Stops without draining.
-    pub fn abandon(&mut self, ControlPlane { run, observers, .. }: &ControlPlane, timeout: Duration) {
+    pub fn abandon(&mut self, plane @ ControlPlane { run, .. }: &ControlPlane, timeout: Duration) {
         if self.runners.are_stopped() {
             return;
         }
@@ -153,7 +152,7 @@ impl Pipeline {
         run.descriptors.set_handed_over();
         run.descriptors.close();
         self.interface.detach();
-        self.stop_runners(observers, timeout);
+        self.stop_runners(plane, timeout);
         self.background.tls = None;
         self.background.summaries = None;
         self.background.senders.take().into_iter().for_each(|file| file.abandon());
@@ -173,20 +172,11 @@ pub(super) fn save_replicated_positions(services: &Services) {
     }
 }
 
-/// Waits beyond the drain's timeout for a slow log to complete the events that the workers hold. Closing the log
-/// would write most of them anyway, but leave them uncounted. A restart also waits for slow handlers. Returns whether
-/// all events have completed.
-fn wait_for_progress(observers: &Observers) -> bool {
-    let mut progress = ([0; 3], Instant::now());
-    wait_until(LOG_CLOSE_TIMEOUT, || {
-        let appended = observers.sum(Counter::LOG_RECORDS_APPENDED);
-        let stages = observers.ledger().stages;
-        // A sum would hide progress, because each appended record stops waiting.
-        let counts = [appended, stages.waiting_for_retry, stages.taken.total()];
-        progress = if counts == progress.0 { progress } else { (counts, Instant::now()) };
-        is_quiescent(observers) || progress.1.elapsed() > LOG_PROGRESS_TIMEOUT
-    });
-    is_quiescent(observers)
+/// Returns counts that change while events complete. A sum would hide progress, because they move between the counts.
+fn progress(observers: &Observers) -> [u64; 5] {
+    let Ledger { stages, dlq, .. } = observers.ledger();
+    let appended = observers.sum(Counter::LOG_RECORDS_APPENDED);
+    [appended, stages.waiting_for_retry, stages.taken.total(), stages.dispatcher_taken, dlq.received]
 }
 
 fn is_quiescent(observers: &Observers) -> bool {

@@ -8,16 +8,14 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{RunnerHandle, RunnerLoad, Shutdown};
 use eventstream_metrics::RunnerReport;
 
+use super::super::drain_wait::DrainWait;
 use crate::engine::wait_until;
 use crate::engine::wiring::handlers::HandlerGauges;
 use crate::topology::{LOG, Plan, RunnerPlan};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
-/// Time allowed for writing and syncing the last records at shutdown.
-pub(crate) const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Minimum time allowed for any other thread to stop. A busy host can starve a thread for seconds.
+/// Minimum time allowed for a thread to stop. A busy host can starve a thread for seconds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Minimum time allowed for a handler to return and to save its state.
@@ -109,20 +107,26 @@ impl Runners {
 
     /// Stops the threads. `handlers` have `save_timeout` to return and be dropped. A thread that is stuck is logged and
     /// left running.
-    pub fn stop(&mut self, handlers: &HandlerGauges, save_timeout: Duration) {
+    pub fn stop(&mut self, handlers: &HandlerGauges, drain_wait: &DrainWait, save_timeout: Duration) {
         let started = Instant::now();
         self.shutdown.request();
         self.wake();
         for runner in self.handles.drain(..) {
             let name = runner.name.clone();
-            let handler_deadline = (started + save_timeout).max(Instant::now() + HANDLER_TIMEOUT);
+            let handler_deadline = Instant::now() + HANDLER_TIMEOUT;
             let is_handler_late = || {
                 let mut statuses = runner.agent_names.iter().filter_map(|agent| handlers.statuses.get(agent));
-                Instant::now() >= handler_deadline && statuses.any(|status| status.is_called.load(Ordering::Relaxed))
+                let is_over = started.elapsed() >= save_timeout || drain_wait.is_cut_short();
+                is_over
+                    && Instant::now() >= handler_deadline
+                    && statuses.any(|status| status.is_called.load(Ordering::Relaxed))
             };
-            // The log writer needs longer, because it writes and syncs the last records and the index.
-            let timeout = if name == LOG { LOG_CLOSE_TIMEOUT } else { STOP_TIMEOUT.max(save_timeout) };
-            wait_until(timeout, || runner.is_finished() || is_handler_late());
+            // Even after a second signal, the log writer gets a moment to write and sync the last records.
+            if name == LOG && !wait_until(HANDLER_TIMEOUT, || runner.is_finished()) {
+                drain_wait.for_disk(|| runner.is_finished());
+            } else {
+                wait_until(STOP_TIMEOUT.max(save_timeout), || runner.is_finished() || is_handler_late());
+            }
             let failure = if runner.is_finished() {
                 if runner.join() {
                     continue;

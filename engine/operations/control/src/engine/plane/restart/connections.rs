@@ -1,4 +1,5 @@
-//! Passes on or closes the TCP connections before a restart's gap, and continues the inherited ones after it.
+//! Reads what TCP senders have written before a stop or a restart. A restart also passes on or closes the connections
+//! before its gap, and continues the inherited ones after it.
 //!
 //! - **Thread**: the caller's when leaving, so that the control thread keeps working, and otherwise control.
 //! - **Invariant**: datagrams are read throughout, and no connection is left for the drain to wait for.
@@ -33,6 +34,8 @@ const BUFFERED_BYTES_MAX: u64 = 64 << 20;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Like [`CATCH_UP_TIMEOUT`], for senders that the next run will probably continue.
 const PRECAUTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for senders to fall quiet once their buffered data has been read.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for reading the bytes that were waiting for a timer.
 const READ_WAITING_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -84,19 +87,47 @@ pub(in crate::engine) fn close_connections(plane: &ControlPlane) {
         }
         close_inputs(plane, &wanted, timeout);
         if wanted.is_assumed {
-            catch_up(plane, &WantedConnections::default(), PRECAUTION_TIMEOUT);
+            run_tcp_step(plane, PRECAUTION_TIMEOUT, || catch_up_step(&WantedConnections::default()));
         }
         pass_on(plane, &queue, &wanted, &mut passed)
     });
     if !is_complete {
         close_inputs(plane, &WantedConnections::default(), timeout);
     }
-    let interrupted = Arc::new(AtomicU64::new(0));
-    run_tcp_step(plane, STEP_TIMEOUT, || TcpRestartStep::CountSenders(interrupted.clone()));
+    count_interrupted(plane, passed);
     plane.lock().pipeline.background.tls.iter().for_each(TlsThreads::drain);
     if !run_tcp_step(plane, timeout, || TcpRestartStep::CloseClients) {
         run_tcp_step(plane, STEP_TIMEOUT, || TcpRestartStep::CloseAll);
     }
+    let drain_timeout = plane.lock().config.drain.timeout;
+    plane.lock().pipeline.runners.tick_before_transfer(plane, drain_timeout);
+    pipeline::save_replicated_positions(&plane.services);
+    plane.services.cluster.iter().for_each(NodeLink::prepare_for_gap);
+}
+
+/// Makes the senders disconnect before a stop, and reads their data. The drain then closes the connections.
+pub(in crate::engine::plane) fn finish_senders(plane: &ControlPlane) {
+    let timeout = plane.lock().config.drain.timeout;
+    // The drain reports the data that a dead thread, or one that hangs in a handler, has not read.
+    let is_hopeless = || {
+        let runners = &plane.lock().pipeline.runners;
+        let handlers = &plane.observers.handlers;
+        runners.dead_thread().is_some()
+            || handlers.are_called() && runners.wait_for_ingest(timeout, "their senders' data may be lost").is_some()
+    };
+    if !run_tcp_step(plane, timeout, || TcpRestartStep::Stop) && !is_hopeless() {
+        catch_up(plane, &WantedConnections::default());
+        // A sender that was only waiting for the engine has just been active.
+        if !run_tcp_step(plane, QUIET_TIMEOUT, || TcpRestartStep::Stop) {
+            count_interrupted(plane, 0);
+        }
+    }
+}
+
+fn count_interrupted(plane: &ControlPlane, passed: usize) {
+    let interrupted = Arc::new(AtomicU64::new(0));
+    let statuses = request_tcp_step(&plane.lock(), || TcpRestartStep::CountSenders(interrupted.clone()));
+    wait_until(STEP_TIMEOUT, || are_complete(&plane.lock(), &statuses));
     let interrupted = interrupted.load(Relaxed);
     if interrupted > 0 {
         tracing::warn!(
@@ -106,10 +137,6 @@ pub(in crate::engine) fn close_connections(plane: &ControlPlane) {
         );
     }
     plane.lock().restarts.connections.counts = ConnectionCounts { passed: passed as u64, interrupted };
-    let drain_timeout = plane.lock().config.drain.timeout;
-    plane.lock().pipeline.runners.tick_before_transfer(plane, drain_timeout);
-    pipeline::save_replicated_positions(&plane.services);
-    plane.services.cluster.iter().for_each(NodeLink::prepare_for_gap);
 }
 
 fn close_inputs(plane: &ControlPlane, except: &WantedConnections, timeout: Duration) {
@@ -120,11 +147,17 @@ fn close_inputs(plane: &ControlPlane, except: &WantedConnections, timeout: Durat
              that they send before they reconnect may be lost"
         );
     }
-    catch_up(plane, except, CATCH_UP_TIMEOUT);
+    catch_up(plane, except);
 }
 
-fn catch_up(plane: &ControlPlane, except: &WantedConnections, timeout: Duration) {
-    run_tcp_step(plane, timeout, || TcpRestartStep::CatchUp { except: except.clone(), bytes: BUFFERED_BYTES_MAX });
+fn catch_up_step(except: &WantedConnections) -> TcpRestartStep {
+    TcpRestartStep::CatchUp { except: except.clone(), bytes: BUFFERED_BYTES_MAX }
+}
+
+fn catch_up(plane: &ControlPlane, except: &WantedConnections) {
+    let statuses = request_tcp_step(&plane.lock(), || catch_up_step(except));
+    // The amount is limited, so this can wait for a slow disk.
+    plane.wait_for_stage(CATCH_UP_TIMEOUT, || (), || are_complete(&plane.lock(), &statuses));
 }
 
 /// Moves the wanted connections to the queue. Returns `false` if some did not fit, and are back with the agents.
@@ -136,7 +169,8 @@ fn pass_on(
 ) -> bool {
     let detached = Changes::default();
     // An agent that responded after the wait would drop its connections, so wait as long as for their data.
-    run_tcp_step(plane, CATCH_UP_TIMEOUT, || TcpRestartStep::Detach(wanted.clone(), detached.clone()));
+    let statuses = request_tcp_step(&plane.lock(), || TcpRestartStep::Detach(wanted.clone(), detached.clone()));
+    wait_until(CATCH_UP_TIMEOUT, || are_complete(&plane.lock(), &statuses));
     let mut connections = detached.take();
     let count = connections.len().min(wanted.count_max - *passed_count);
     let mut remaining = connections.split_off(count);
@@ -200,7 +234,7 @@ fn adopt(guarded: &ControlState, connections: Vec<PassedConnection>) -> u64 {
     count as u64 - closed.load(Relaxed)
 }
 
-/// Lets the TCP inputs read what they have held back, before a reload or a drain applies to it. That includes what a
+/// Lets the TCP inputs read what they have held back, before a reload applies to it. That includes what a
 /// sender holds until its earlier bytes are acknowledged.
 pub(in crate::engine::plane) fn read_waiting(guarded: &ControlState) {
     if guarded.config.inputs.iter().any(|input| input.tcp_port.is_some()) {
@@ -212,7 +246,7 @@ pub(in crate::engine::plane) fn read_waiting(guarded: &ControlState) {
 /// Requests a step from every TCP agent. Returns whether all completed it in time.
 fn run_tcp_step(plane: &ControlPlane, timeout: Duration, step: impl FnMut() -> TcpRestartStep) -> bool {
     let statuses = request_tcp_step(&plane.lock(), step);
-    wait_until(timeout, || are_complete(&plane.lock(), &statuses))
+    plane.wait_for_peers(timeout, || are_complete(&plane.lock(), &statuses))
 }
 
 fn are_complete(guarded: &ControlState, statuses: &[DrainStatus]) -> bool {

@@ -13,7 +13,7 @@ use crate::engine::wait_until;
 const OBSERVATION_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the part of the drain's timeout that the handlers may use. The drain waits as long for a cluster's leader.
-fn allowance(drain_timeout: Duration) -> Duration {
+pub(super) fn allowance(drain_timeout: Duration) -> Duration {
     drain_timeout / 3
 }
 
@@ -27,7 +27,11 @@ pub(super) fn takeover_obstacle(plane: &ControlPlane) -> Option<String> {
     let observation = allowance(timeout).min(OBSERVATION_MAX);
     let share = observation.div_duration_f64(allowance(timeout));
     let goal = |queue: &QueueGauge| queue.completed() + ((queue.waiting)() as f64 * share).ceil() as u64;
-    let mut slow: Vec<_> = gauges.queues.iter().chain(&plane.observers.forwarding).map(|it| (it, goal(it))).collect();
+    let mut slow: Vec<_> = plane.observers.forwarding.iter().map(|it| (it, goal(it))).collect();
+    // The successor gets the waiting events of unreplicated topics, so their handlers only have to return.
+    let is_replicated =
+        |queue: &QueueGauge| plane.observers.replicated_worker.is_some_and(|it| queue.name.ends_with(it));
+    slow.extend(gauges.queues.iter().map(|it| (it, if is_replicated(it) { goal(it) } else { it.completed() + 1 })));
     // The time that a window takes is known only once it has been handled.
     for times in &gauges.retries {
         times.closes_windows.store(times.has_windows.load(Ordering::Relaxed), Ordering::Relaxed);

@@ -66,8 +66,8 @@ pub(super) fn initial_report(inheritance: Option<&Inheritance>, crashed_run: Opt
         );
     }
     let previous = inheritance.and_then(|inheritance| inheritance.previous.as_ref());
-    let previous_run_lost_events =
-        previous.map_or(0, |previous| previous.lost_events.saturating_sub(previous.spooled_events));
+    let previous_run_lost_events = previous
+        .map_or(0, |previous| previous.lost_events.saturating_sub(previous.spooled_events + previous.unhandled_events));
     if previous_run_lost_events > 0 {
         tracing::error!(
             target: LOG_TARGET, run = %previous_run_id, events = previous_run_lost_events,
@@ -109,6 +109,7 @@ fn start_serving(plane: &ControlPlane, store: Option<Store>) {
         tracing::warn!(target: LOG_TARGET, "the engine is still paused; run `eventstream state set running`");
     }
     plane.observers.spools.control.start_serving();
+    guarded.pipeline.runners.wake();
     if inheritance.is_some() || store.is_some() {
         // The inherited state becomes stale with the first event.
         guarded.restarts.takes_checkpoints =

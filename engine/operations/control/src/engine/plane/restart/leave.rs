@@ -1,5 +1,7 @@
 //! Stops a run so that the next one can continue with its sockets.
 
+use std::time::Duration;
+
 use eventstream_config::Config;
 use eventstream_core::runtime::clock::{Nanos, kernel_now};
 use eventstream_handover::state::{SavedIds, State};
@@ -9,12 +11,12 @@ use eventstream_metrics::Counter;
 use eventstream_nic::{NicSetup, PreparedNic};
 
 use super::super::{ControlPlane, ControlState, Drained};
-use super::{checkpoint, disk, handlers};
+use super::{checkpoint, handlers};
 use crate::engine::wiring::deduplication;
 use crate::topology::Machine;
 
-/// Allowance in the spool for the events in the queues between the backlog and the log.
-const QUEUED_BYTES: u64 = 64 << 20;
+/// Time for which the handlers may continue while no socket is read. The next run gets the events that still wait.
+const GAP_HANDLER_TIME: Duration = Duration::from_millis(500);
 
 /// Returns the descriptors for the next run. From now on, a reload cannot change them.
 pub(in crate::engine) fn commit_to_restart(plane: &ControlPlane) -> Bundle {
@@ -24,10 +26,9 @@ pub(in crate::engine) fn commit_to_restart(plane: &ControlPlane) -> Bundle {
         guarded.restarts.register(plane, &guarded.pipeline.interface);
     }
     plane.run.descriptors.set_handed_over();
-    // A failing disk must not block the connections while they drain. Datagrams still arrive, hence the limit.
-    let waiting_bytes = plane.observers.backlog_bytes + guarded.config.storage.buffer_bytes + QUEUED_BYTES;
-    plane.observers.spools.control.start_restart(waiting_bytes);
-    guarded.pipeline.runners.wake();
+    let waiting_bytes = plane.begin_shutdown(guarded);
+    plane.observers.spools.unhandled.iter().for_each(|events| events.start_restart(2 * waiting_bytes));
+    plane.limit_handlers(handlers::allowance(guarded.config.drain.timeout));
     let mut bundle = plane.run.descriptors.bundle();
     if guarded.pipeline.inputs.layout.is_by_address {
         // `stop_reading` closes these.
@@ -87,19 +88,20 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
     let backlogs = plane.services.decoding.backlogs();
     plane.services.decoding.keep_held_data();
     let spools = &plane.observers.spools.control;
-    spools.start_restart(u64::MAX);
-    disk::flush_backlog(plane);
+    plane.limit_handlers(if is_paused { Duration::ZERO } else { GAP_HANDLER_TIME });
     handlers::keep_backoff(plane, guarded.config.drain.timeout);
     let drained = plane.drain_stages(guarded);
     let ledger = &drained.report.ledger;
-    let lost_events = ledger.events.in_flight + plane.observers.lost_to_disk() + spools.lost_count();
-    let spooled_events = plane.observers.sum(Counter::EVENTS_HANDED_OVER);
+    let lost_events = ledger.events.in_flight + drained.lost_count + spools.lost_count();
+    let passed_events = plane.observers.sum(Counter::EVENTS_HANDED_OVER);
+    let unhandled_events = plane.observers.spools.unhandled.as_ref().map_or(0, |events| events.passed_count());
     // After a failed drain, the table may hold ids of events that are not in the log.
     let table = plane.observers.dedup.as_ref().filter(|_| lost_events == 0);
     let state = State {
         is_final: true,
-        lost_events: lost_events + spooled_events,
-        spooled_events,
+        lost_events: lost_events + passed_events,
+        spooled_events: passed_events.saturating_sub(unhandled_events),
+        unhandled_events,
         carrier_losses,
         backlogs,
         is_directory_replaced: plane.observers.maintenance.as_ref().is_some_and(|it| it.is_directory_replaced()),

@@ -3,7 +3,6 @@
 //! - **Thread**: control, except where noted.
 
 pub(crate) mod connections;
-pub(crate) mod disk;
 mod handlers;
 mod inherit;
 pub(crate) mod leave;
@@ -13,7 +12,6 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
-use std::time::Duration;
 
 use eventstream_config::Config;
 use eventstream_core::runtime::clock::kernel_now;
@@ -24,16 +22,11 @@ use eventstream_metrics::{CounterBlock, Counters, Report, RestartReport};
 
 pub(crate) use self::inherit::Inheritance;
 use super::{Control, ControlPlane, Interface};
+use crate::engine::Run;
 use crate::engine::wiring::cluster::shared_settings;
-use crate::engine::{Run, wait_until};
 use crate::topology::Machine;
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
-
-/// Age up to which a backlog drains quickly enough for a handover, during which no socket is read.
-const SMALL_BACKLOG: Duration = Duration::from_millis(500);
-/// Time for which a takeover waits for the backlog to shrink.
-const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This run's relation to the runs before and after it.
 pub(crate) struct Restarts {
@@ -78,6 +71,11 @@ impl Restarts {
 
     pub fn counters(&self) -> Arc<CounterBlock> {
         self.counters.block()
+    }
+
+    /// Returns the number of senders that were still sending when the shutdown closed their connections.
+    pub(super) fn interrupted_count(&self) -> u64 {
+        self.connections.counts.interrupted
     }
 
     /// Saves a checkpoint if the next run would inherit it after a crash.
@@ -135,43 +133,27 @@ impl Control {
         }
     }
 
-    /// Returns the reason why a takeover must be refused now, if there is one.
-    fn takeover_obstacle(&self) -> Option<String> {
-        if disk::is_disk_stalled(&self.0) {
+    fn disk_obstacle(&self) -> Option<String> {
+        if self.0.is_disk_stalled() {
             return Some("the running engine's disk is stalled; try again when it responds".to_owned());
         }
-        if let Some(fault) = self.0.observers.disk.list().into_iter().next() {
-            return Some(format!(
+        self.0.observers.disk.list().into_iter().next().map(|fault| {
+            format!(
                 "the running engine cannot write to its disk ({}: {}); fix the disk, then try again",
                 fault.what, fault.error
-            ));
-        }
-        let backlog = self.0.observers.backlog();
-        self.is_behind().then(|| {
-            format!(
-                "the running engine has a backlog of {} events, the oldest from {:.1} s ago, and could lose them; \
-                 try again when `eventstream status` shows no backlog",
-                backlog.events,
-                backlog.age_ns as f64 / 1e9
             )
         })
     }
 
-    fn is_behind(&self) -> bool {
-        self.0.observers.backlog().age_ns > SMALL_BACKLOG.as_nanos() as u64
-    }
-
-    /// Waits for a few seconds until the backlog is small enough for a handover. Returns the reason why a handover
-    /// would still lose events, if there is one.
+    /// Returns the reason why a handover would lose events, if there is one. May block for seconds.
     pub fn wait_for_takeover(&self) -> Option<String> {
-        wait_until(BACKLOG_TIMEOUT, || !self.is_behind());
-        self.takeover_obstacle()
+        self.disk_obstacle()
             .or_else(|| self.0.services.cluster.as_ref()?.takeover_obstacle())
             .or_else(|| handlers::takeover_obstacle(&self.0))
             .or_else(|| connections::stalled_senders(&self.0))
     }
 
-    /// Reports the losses of the previous run, which stopped because it had failed.
+    /// Reports the losses of the previous run's stop.
     pub fn report_stop_losses(&self, run_id: &str, losses: &str) {
         tracing::warn!(target: LOG_TARGET, run = run_id, "the previous run lost data when it stopped: {losses}");
         let mut guarded = self.0.lock();

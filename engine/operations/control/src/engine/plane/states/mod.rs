@@ -6,23 +6,19 @@
 pub(crate) mod controller;
 mod overload;
 
-use std::time::Duration;
+use std::time::Instant;
 
 use eventstream_config::Config;
 use eventstream_core::overload::ShedNote;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_nic::Switch;
 
 use self::controller::{Controller, Transition, Urgency};
 use self::overload::OverloadWatch;
 use super::pipeline::Pipeline;
 use super::{ControlPlane, LOG_TARGET};
 use crate::engine::wiring::observe::Progress;
-
-/// Time for which the end of a pause waits for the agents. One of them may be stalled.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct States {
     pub controller: Controller,
@@ -31,6 +27,7 @@ pub(super) struct States {
     /// The state that was last logged, and the number of changes to it.
     logged_state: State,
     pub transitions: u64,
+    pub entered_at: Instant,
     /// Total number of shed events at the time the current state was entered.
     shed_at_entry: u64,
 }
@@ -43,6 +40,7 @@ impl States {
             progress: Progress::default(),
             logged_state: State::Running,
             transitions: 0,
+            entered_at: Instant::now(),
             shed_at_entry: 0,
         }
     }
@@ -56,15 +54,11 @@ impl States {
         if !crate::engine::is_operator_state(state) {
             return Err("the state cannot be set to `draining`; shut down the engine to drain it".into());
         }
-        if plane.run.state.get() == State::Draining {
+        if plane.run.reported_state() == State::Draining {
             return Err("the engine is draining; its state cannot be changed".into());
         }
         if let Some(transition) = self.controller.set_by_operator(state, plane.run.clock.now()) {
             self.apply(plane, pipeline, &transition);
-            if transition.from == State::Paused {
-                // The sockets refuse datagrams until their agents have seen the new state.
-                pipeline.runners.wait_for_ingest(RESUME_TIMEOUT, "they refuse datagrams until they do");
-            }
         }
         Ok(())
     }
@@ -91,20 +85,10 @@ impl States {
         }
     }
 
-    /// Applies a state transition to the XDP program and the data path, and logs it.
+    /// Applies a state transition to the data path, and logs it.
     fn apply(&mut self, plane: &ControlPlane, pipeline: &mut Pipeline, transition: &Transition) {
-        let steer = if transition.to.takes_in() { Switch::Steer } else { Switch::Refuse };
-        // Stop steering before the agents pause, and resume it after they resume. Every packet is then either counted
-        // as refused or read.
-        let before = !transition.to.takes_in();
-        if before {
-            pipeline.interface.switch(steer);
-        }
         plane.run.state.set(transition.to);
         pipeline.runners.wake();
-        if !before {
-            pipeline.interface.switch(steer);
-        }
         self.log_state(plane, &transition.cause);
     }
 
@@ -114,6 +98,7 @@ impl States {
         let from = std::mem::replace(&mut self.logged_state, to);
         if from != to {
             self.transitions += 1;
+            self.entered_at = Instant::now();
             let shed = plane.observers.shed() + plane.services.decoding.shed_records();
             let shed_in_from = shed.saturating_sub(std::mem::replace(&mut self.shed_at_entry, shed));
             tracing::info!(target: LOG_TARGET, from = from.name(), to = to.name(), %cause, shed_in_from, "state");
