@@ -158,7 +158,7 @@ impl Spool {
             bytes += end as u64;
             count += record_count;
         }
-        file.truncate(HEADER_BYTES + bytes)?;
+        // The file keeps its unused space, in case the disk is still full at the next stop.
         file.fdatasync()?;
         file.pwrite_all([VERSION, bytes, count].map(u64::to_be_bytes).as_flattened(), 0)?;
         file.fdatasync()?;
