@@ -898,8 +898,8 @@ admin:
 
 # Graceful shutdown: the engine stops accepting events, and completes the events in flight.
 drain:
-  # Time limit for a graceful shutdown. Events that have not completed by then are reported as in flight. If the event
-  # log cannot be written, the engine stops waiting for it after a third of this time.
+  # Time that a graceful shutdown gives to handlers and to busy TCP senders. Events that a handler has not reached by
+  # then become dead letters. Waiting for the disk does not count, and has no limit.
   # 100..=600000 (ms)
   timeout_ms: 5000
 

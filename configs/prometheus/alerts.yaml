@@ -725,7 +725,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The previous run failed, and lost data when it stopped."
+          summary: "The previous run lost data when it stopped."
           description: "The previous run's log has the cause. `eventstream status` shows the details."
 
       - alert: EventStreamRestartResetQueues

@@ -281,17 +281,17 @@ fn the_largest_datagram_fits_and_truncation_is_counted() {
 }
 
 #[test]
-fn a_paused_socket_refuses_new_datagrams_and_reads_old_ones() {
+fn a_draining_socket_refuses_new_datagrams_and_reads_old_ones() {
     let mut bench = bench(&PLAIN);
     let sender = bench.sender("127.0.0.1");
     sender.send(&frame(1)).unwrap();
-    bench.enter(State::Paused);
+    bench.enter(State::Draining);
     send_each(&sender, 0..3, |_| frame(2));
     assert_eq!(bench.all_numbers(), [1]);
-    assert!(!bench.is_ready(), "nothing keeps a paused runner awake");
+    assert!(!bench.is_ready(), "nothing keeps a draining runner awake");
     assert_eq!(bench.dropped(), 3, "the kernel counts each filtered datagram once");
     assert_eq!((bench.dropped(), bench.count(Counter::DATAGRAMS_SOCKET_REFUSED)), (3, 3));
-    bench.enter(State::Running);
+    bench.enter(State::Paused);
     sender.send(&frame(4)).unwrap();
     assert_eq!(bench.all_numbers(), [4]);
     let refused = bench.count(Counter::DATAGRAMS_SOCKET_REFUSED);
@@ -404,7 +404,7 @@ fn a_dropped_coalesced_message_counts_once() {
     let mut bench = bench(&Setup { gro: Gro::On, ..PLAIN });
     let sender = bench.sender("127.0.0.1");
     send_in_segments(&sender, frame(0).len() as u16).unwrap();
-    bench.enter(State::Paused);
+    bench.enter(State::Draining);
     sender.send(&datagram(0..10)).unwrap();
     assert_eq!(bench.dropped(), 1, "if a newer kernel reports 10, update the docs of the udp_socket module");
 }
