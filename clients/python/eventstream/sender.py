@@ -1,12 +1,16 @@
 """The thread that publishes for a blocking or an asyncio client, so that neither depends on its caller staying alive.
 
-The thread owns the connection, and runs while there is one or an event needs one. Callers hand it events under a lock,
-and send them themselves if they are about to wait. The thread resolves their futures without that lock. At
-`max_outstanding` events, `publish` blocks.
+The thread owns the connection and the protocol's state, and runs while there is a connection or an event needs one.
+Callers append events to a list, and write them to the socket themselves if they are about to wait. The thread resolves
+their futures without a lock. At `max_outstanding` events, `publish` blocks.
+
+A signal handler can interrupt a caller at any step (see `waiting`). The append is atomic, and if a write is
+interrupted, the thread replaces the connection.
 
 Invariant: each event gets exactly one result, at the latest when the program exits. `failures` gets each error.
 """
 
+import _thread
 import functools
 import logging
 import threading
@@ -23,6 +27,7 @@ from .sockets import Link, Waker, connect_seconds
 from .tls import Security
 from .tokens import Token, read
 from .types import Acknowledgement, Priority
+from .waiting import Waiters, is_held
 from .wire import as_bytes
 
 _GATHER_SECONDS = 0.001
@@ -30,7 +35,6 @@ _GATHER_SECONDS = 0.001
 threads."""
 _LOG_SECONDS = 10.0
 """Minimum time between two log messages about failed events."""
-_LOG = logging.getLogger("eventstream")
 
 
 class Sender[Receiver]:
@@ -65,17 +69,26 @@ class Sender[Receiver]:
 
     def _reset(self) -> None:
         self._ids = EventIds()
-        self._lock = threading.Lock()
-        """Protects the fields below; never held while waiting or settling."""
-        self._room = threading.Condition(self._lock)
-        self._watchers: list[tuple[int, Callable[[], None]]] = []
-        self._state: Publishing[Receiver] = Publishing(self._addresses.is_cluster, self._policy.give_up_after)
-        self.unsettled = 0
-        self._thread: threading.Thread | None = None
+        self._events: list[tuple[bytes, bytes, Receiver]] = []
+        """One entry for each event without a result. Callers append without the lock. Of the entries that `_state`
+        already has, only the number matters."""
+        self._progress = Waiters()
+        self._is_aborted = False
         self._is_waiting = False
         """The thread waits for its connection, and has to be woken for what is published."""
-        self._aborting = threading.Event()
+        self._lock = threading.RLock()
+        """Protects the fields below; never held while waiting or settling."""
+        self._admitted_count = 0
+        """Number of leading `_events` that `_state` has."""
+        self._written_count = 0
+        """The same, plus those that callers have written since."""
+        self._is_mid_write = False
+        """A caller is writing, or was interrupted while it did."""
+        self._watchers: list[tuple[int, Callable[[], None]]] = []
+        self._state: Publishing[Receiver] = Publishing(self._addresses.is_cluster, self._policy.give_up_after)
+        self._thread_id: int | None = None
         self._waker: Waker | None = None
+        """Exists while the thread runs."""
         self._link: Link | None = None
         self._log_at = 0.0
 
@@ -89,21 +102,25 @@ class Sender[Receiver]:
         will_hurry: bool = False,
     ) -> None:
         """Adds an event. If the caller `will_hurry` soon, the thread is left asleep."""
-        with self._lock:
-            if self.unsettled >= self.max_outstanding or self.is_closed:
-                self._wait_for_room()
-            event_id = (event_id is not None and as_bytes(event_id)) or self._ids.next()
-            frame = encode(topic, payload, priority, event_id)
-            if self._thread is None:
-                self._start()
-            self.unsettled += 1
-            if self._state.publish(event_id, frame, receiver) >= BURST:
-                self._send()
-            elif will_hurry or (self._state.outstanding == 1 and self._send()):
-                return  # the caller probably waits for it, so it skips the switch to the thread
-            is_waiting, self._is_waiting = self._is_waiting, False
-        if is_waiting:
-            self._wake()
+        event_id = (event_id is not None and as_bytes(event_id)) or self._ids.next()
+        events = self._events
+        if len(events) >= self.max_outstanding or self.is_closed:
+            self._wait_for_room()
+        frame = encode(topic, payload, priority, event_id)
+        if self._waker is None:
+            self._start()  # before the event is accepted, because this can fail
+        events.append((event_id, frame, receiver))
+        count = len(events)
+        if count - self._written_count >= BURST or (count == 1 and not will_hurry):
+            self.hurry()  # the caller probably waits for a lone event, so it skips the switch to the thread
+        elif self._waker is None or (self._is_waiting and not will_hurry):
+            self._alert()
+        if self.is_closed and not self._is_callback():
+            exiting.suspend_daemon_thread()  # the exit may have missed this event
+
+    @property
+    def unsettled(self) -> int:
+        return len(self._events)
 
     @property
     def late_resends(self) -> int:
@@ -112,20 +129,32 @@ class Sender[Receiver]:
     def hurry(self) -> None:
         """Sends the events that are being gathered, because a caller is about to wait for one."""
         with self._lock:
-            self._send()
+            if self._written_count == len(self._events):
+                return
+            link = self._link
+            if link is None or link.has_unsent or self._is_mid_write or not self._state.is_caught_up:
+                self._alert()
+                return
+            self._is_mid_write = True
+            frames = [frame for _, frame, _ in self._events[self._written_count :]]
+            link.send(b"".join(frames))
+            self._written_count += len(frames)
+            self._is_mid_write = False
+            if link.has_unsent:
+                self._wake()  # the thread sends the rest
 
     def wait(self, timeout: float | None) -> bool:
-        """Waits until every event has its result. Returns False after the timeout."""
-        with self._lock:
-            self._not_from_callback()
-            self._send()
-            return self._room.wait_for(lambda: self.unsettled == 0, timeout)
+        """Waits until every event has its result. Returns False after the timeout. A signal handler that blocks the
+        thread leaves the wait to the exit."""
+        self._not_from_callback()
+        self.hurry()
+        return self._blocks_thread() or self._progress.wait_for(lambda: not self._events, timeout)
 
     def call_below(self, count: int, callback: Callable[[], None]) -> None:
         """Calls `callback` once, in any thread, as soon as fewer than `count` events lack their result."""
         with self._lock:
             if self.unsettled >= count:
-                self._send()
+                self.hurry()
                 self._watchers.append((count, callback))
                 return
         callback()
@@ -147,45 +176,62 @@ class Sender[Receiver]:
 
     def begin_close(self) -> None:
         """Refuses further events, and finishes the others in the background."""
-        with self._lock:
-            self.is_closed = True
-            self._room.notify_all()
+        self.is_closed = True
+        self._progress.notify()
         self.release()
 
     def abort(self) -> None:
         """Makes the thread fail the events that have no result."""
-        self._aborting.set()
+        self._is_aborted = True
+        self._progress.notify()
         self._wake()
 
     def close(self, timeout: float | None) -> None:
-        """Waits for the events, and fails those that are left after the timeout. A callback does not wait."""
+        """Waits for the events, and fails those that are left after the timeout. If the caller cannot wait or is
+        interrupted, they are finished in the background."""
         self.begin_close()
-        thread = self._thread
-        if thread is None or thread is threading.current_thread():
+        if self._is_callback() or self._blocks_thread():
             return
-        try:
-            self.wait(timeout)
-        finally:
+        if not self.wait(timeout):
             self.abort()
-            thread.join()
+        self._progress.wait_for(lambda: self._waker is None)
 
     def _finish_at_exit(self) -> None:
         self.close(exiting.wait_seconds())
 
     def _wait_for_room(self) -> None:
-        is_callback = threading.current_thread() is self._thread and not self._aborting.is_set()
-        while self.unsettled >= self.max_outstanding and (is_callback or not self.is_closed):
-            self._not_from_callback()
-            self._send()
-            self._room.wait()
-        if self.is_closed and not is_callback:
-            if threading.current_thread() is not self._thread:
-                exiting.suspend_daemon_thread(self._room)
+        if self._is_callback():
+            if not self._is_aborted:
+                if self.unsettled >= self.max_outstanding:
+                    self._not_from_callback()
+                return
+        else:
+            while self.unsettled >= self.max_outstanding and not self.is_closed and not self._blocks_thread():
+                self.hurry()
+                self._progress.wait_for(lambda: self.unsettled < self.max_outstanding or self.is_closed)
+            if self.is_closed:
+                exiting.suspend_daemon_thread()
+        if self.is_closed:
             raise Closed("the client is closed; create a new one to publish")
 
+    def _is_callback(self) -> bool:
+        return threading.get_ident() == self._thread_id
+
+    def _blocks_thread(self) -> bool:
+        """Returns whether the caller is a signal handler, and the interrupted code holds a lock of the thread."""
+        return is_held(self._lock) or failures.is_locked_here()
+
     def _not_from_callback(self) -> None:
-        if threading.current_thread() is self._thread:
+        if self._is_callback():
             raise UsageError("a future's callback cannot wait for other events; wait in another thread")
+
+    def _alert(self) -> None:
+        """Makes the thread look for new events."""
+        if self._waker is None:
+            self._start()
+        elif self._is_waiting:
+            self._is_waiting = False
+            self._wake()
 
     def _wake(self) -> None:
         if (waker := self._waker) is not None:
@@ -193,18 +239,23 @@ class Sender[Receiver]:
 
     def _start(self) -> None:
         exiting.finish_at_exit(self, Sender._finish_at_exit, is_early=True)
-        waker = Waker()
-        thread = threading.Thread(target=self._run, args=(waker,), name="eventstream-publisher", daemon=True)
-        thread.start()
-        self._thread = thread
-        self._waker = waker
+        with self._lock:
+            if self._waker is None:
+                waker = Waker()
+                _thread.start_new_thread(self._run, (waker,))
+                self._waker = waker
 
     def _run(self, waker: Waker) -> None:
+        with self._lock:
+            if self._waker is not waker:  # `_start` was interrupted
+                waker.close()
+                return
+            self._thread_id = threading.get_ident()
         attempts = Attempts(self._policy)
-        while self._has_work():
+        while self._has_work(waker):
             attempts.begin(time.monotonic())
             try:
-                if self._aborting.is_set():
+                if self._is_aborted:
                     raise _closed()
                 self._serve(attempts, waker)
             except ConnectionBroken as error:
@@ -218,12 +269,18 @@ class Sender[Receiver]:
                 self._fail(failure)
                 attempts.succeeded()
         waker.close()
+        self._progress.notify()
 
-    def _has_work(self) -> bool:
+    def _has_work(self, waker: Waker) -> bool:
         with self._lock:
-            if self._state.outstanding == 0:
-                self._thread = self._waker = None
-            return self._thread is not None
+            if not self._events:
+                self._waker = None
+            # A caller that appends after this second check finds no waker, and starts a new thread.
+            if self._events:
+                self._waker = waker
+                return True
+            self._waker = self._thread_id = None
+            return False
 
     def _serve(self, attempts: Attempts, waker: Waker) -> None:
         """Runs one connection, until it breaks or is no longer needed."""
@@ -242,21 +299,25 @@ class Sender[Receiver]:
         finally:
             with self._lock:
                 self._is_waiting = False
+                self._admit()
                 self._link = None
                 self._state.connection_lost()
             link.close()
 
     def _exchange(self, link: Link) -> bool:
         with self._lock:
-            if self._aborting.is_set() or (self._is_released and self.unsettled == 0):
+            if self._is_aborted or (self._is_released and self.unsettled == 0):
                 return False
+            self._is_waiting = True  # before `_admit`, so that no event is missed
+            self._admit()
             resend_seconds = self._state.resend_lost(time.monotonic())
-            has_sent = self._send()
-            self._is_waiting = not has_sent
+            if has_sent := self._send(link):
+                self._is_waiting = False
         link.wait(_GATHER_SECONDS if has_sent else min(CHECK_SECONDS, resend_seconds))
         try:
             with self._lock:
                 self._is_waiting = False
+                self._admit()
                 data = self._transfer(link)
                 self._state.receive(data)
                 if not data:
@@ -265,14 +326,29 @@ class Sender[Receiver]:
             self._settle()
         return True
 
-    def _send(self) -> bool:
-        """Sends what has been published, as far as possible without waiting. Returns whether there was anything."""
-        if self._link is None or self._link.has_unsent:
+    def _admit(self) -> None:
+        """Passes the new events to `_state`. The thread calls this before it uses the state or the link."""
+        if self._written_count > self._admitted_count:
+            self._admit_up_to(self._written_count)
+            self._state.take_output()
+        self._admit_up_to(len(self._events))
+        if self._is_mid_write and self._link is not None:
+            # The engine acknowledges the events that it has received, and closes. The others are resent.
+            self._state.end("a write was interrupted")
+            self._link.stop_sending()
+        self._is_mid_write = False
+
+    def _admit_up_to(self, count: int) -> None:
+        for event_id, frame, receiver in self._events[self._admitted_count : count]:
+            self._state.publish(event_id, frame, receiver)
+        self._admitted_count = self._written_count = count
+
+    def _send(self, link: Link) -> bool:
+        """Sends what has been admitted, as far as possible without waiting. Returns whether there was anything."""
+        if link.has_unsent:
             return False
         output = self._state.take_output()
-        self._link.send(output)
-        if self._link.has_unsent:
-            self._wake()  # the thread sends the rest
+        link.send(output)
         return len(output) > 0
 
     def _transfer(self, link: Link) -> bytes:
@@ -282,16 +358,14 @@ class Sender[Receiver]:
             raise ConnectionBroken(self._state.ended_by or str(error)) from error
 
     def _retry(self, attempts: Attempts, error: ConnectionBroken) -> None:
-        with self._lock:
-            is_needed = self._state.outstanding > 0
-        if not is_needed:
+        if not self._events:
             attempts.succeeded()
             return
         if isinstance(error, NotServing):
             attempts.postpone()
         delay = attempts.next_delay(time.monotonic())
         if delay is not None:
-            self._aborting.wait(delay)
+            self._progress.wait_for(lambda: self._is_aborted, delay)
             return
         failure = Unreachable(f"no acknowledgement within `give_up_after`: {error}. Is the engine running?")
         failure.__cause__ = error
@@ -300,6 +374,7 @@ class Sender[Receiver]:
 
     def _fail(self, error: EventStreamError) -> None:
         with self._lock:
+            self._admit()
             self._state.fail_all(error)
         self._settle()
 
@@ -312,8 +387,10 @@ class Sender[Receiver]:
         self._note_failures(settlements)
         self._give_results(settlements)
         with self._lock:
-            self.unsettled -= len(settlements)
-            self._room.notify_all()
+            del self._events[: len(settlements)]
+            self._admitted_count -= len(settlements)
+            self._written_count -= len(settlements)
+            self._progress.notify()
             if not (watchers := self._watchers):
                 return
             self._watchers = [watcher for watcher in watchers if self.unsettled >= watcher[0]]
@@ -332,7 +409,7 @@ class Sender[Receiver]:
         failures.add(self._owner, failed)
         if (now := time.monotonic()) >= self._log_at:
             self._log_at = now + _LOG_SECONDS
-            _LOG.error("gave up on events (%d): %s", len(failed), failed[0].error)
+            failures.log(logging.ERROR, "gave up on events (%d): %s", len(failed), failed[0].error)
 
 
 def _closed() -> Closed:

@@ -101,3 +101,37 @@ class WithEngine(unittest.TestCase):
 
         with Engine() as engine:
             self.assertEqual(asyncio.run(asyncio.wait_for(run(engine.port), PATIENCE)).payload, b"x")
+
+    def test_a_slow_member_notices_a_move_before_its_backlog_is_done(self):
+        def move():
+            moved = operate(engine, "subscriptions", "move", "g", "--to", "end")
+            self.assertEqual(moved.returncode, 0, moved.stderr)
+            client.publish("t", b"new").result(PATIENCE)
+
+        def work(event, number):
+            """Returns whether to continue. The jobs get slower, so the backlog outlasts any stall of the engine."""
+            time.sleep(0.02 * number)
+            return event.payload == b"old"
+
+        async def count_async():
+            async with await AsyncClient(port=engine.port).subscribe("t", **options) as events:
+                await anext(events)
+                move()
+                number = 1
+                while work(await anext(events), number):
+                    number += 1
+                return number
+
+        def count():
+            with client.subscribe("t", **options) as events:
+                next(events)
+                move()
+                return next(number for number, event in enumerate(events, 1) if not work(event, number))
+
+        options = {"group": "g", "start": "earliest", "hold_ms": 600_000, "ack_wait_ms": 600_000}
+        with Engine() as engine, Client(port=engine.port) as client:
+            for count_jobs in count, lambda: asyncio.run(count_async()):
+                for _ in range(100):
+                    client.publish("t", b"old")
+                client.flush()
+                self.assertLess(count_jobs(), 99)

@@ -127,7 +127,7 @@ class Blocking(unittest.TestCase):
         with FakeEngine(script) as engine, Client(port=engine.port) as client:
             with client.subscribe("a/#", durable="d") as subscription:
                 events = [item for item in self.take(subscription, 20) if isinstance(item, Event)]
-                with mock.patch("threading.Thread.start", side_effect=RuntimeError("can't start new thread")):
+                with mock.patch("_thread.start_new_thread", side_effect=RuntimeError("can't start new thread")):
                     for event in events:
                         subscription.done(event)
 

@@ -58,7 +58,7 @@ class Datagrams(unittest.TestCase):
         with self.publisher(linger=0.02) as publisher:
             begun = time.monotonic()
             # The lock keeps the timer from sending the first event alone if this thread stalls between the two.
-            with publisher._changed:
+            with publisher._lock:
                 publisher.publish("t", b"1")
                 publisher.publish("t", b"2")
             self.assertEqual([frame.payload for frame in self.receive()[1]], [b"1", b"2"])
