@@ -4,10 +4,14 @@
 use std::fmt;
 use std::io;
 use std::net::{Shutdown, TcpStream};
+use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::net::RecvFlags;
 
 use crate::error::Failure;
 use crate::heartbeat::{ATTEMPT_TIMEOUT, Watch};
@@ -131,6 +135,19 @@ impl Connection {
             Self::Local(_) => return,
         };
         let _ = rustix::net::sockopt::set_socket_linger(socket, Some(Duration::ZERO));
+    }
+
+    /// Returns whether a read would find data, an error or the end of the stream. Does not block.
+    pub fn is_readable(&self) -> bool {
+        let socket = match self {
+            Self::Tcp(stream) => stream.as_fd(),
+            #[cfg(feature = "tls")]
+            Self::Tls(stream) if stream.has_buffered_input() => return true,
+            #[cfg(feature = "tls")]
+            Self::Tls(stream) => stream.socket().as_fd(),
+            Self::Local(stream) => stream.as_fd(),
+        };
+        rustix::net::recv(socket, &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT) != Err(Errno::AGAIN)
     }
 
     pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {

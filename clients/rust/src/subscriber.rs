@@ -1,7 +1,8 @@
 //! The TCP subscriber.
 //!
-//! Each subscription has its own connection, which is read by the thread that consumes the deliveries. There is no
-//! read-ahead, so a slow subscriber applies backpressure to the engine. Other threads use a [`Handle`].
+//! Each subscription has its own connection, which is read by the thread that consumes the deliveries. So a slow
+//! subscriber applies backpressure to the engine. Only a durable or group subscription reads ahead, up to
+//! `max_in_flight`. Other threads use a [`Handle`].
 
 mod handle;
 
@@ -10,6 +11,8 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::borrowed::{Delivered as _, EventMetadata, EventRef, EventSink};
 use crate::connection::{Connection, Target};
@@ -27,6 +30,13 @@ use crate::types::{Delivery, Event};
 /// Read buffer size, in bytes. A large buffer matters because acks are flushed before each read. With 64 KiB, a durable
 /// subscriber is about one sixth slower.
 const READ_BYTES: usize = 256 << 10;
+/// Interval at which a durable or group subscriber reads although it has buffered events, in nanoseconds.
+const POLL_INTERVAL_NS: i64 = 10_000_000;
+/// The clock is read for each delivery, and the coarse one is several times faster.
+#[cfg(target_os = "linux")]
+const POLL_CLOCK: ClockId = ClockId::MonotonicCoarse;
+#[cfg(not(target_os = "linux"))]
+const POLL_CLOCK: ClockId = ClockId::Monotonic;
 
 /// An iterator over the deliveries of a subscription. It reconnects automatically, and stops after an error or when it
 /// is closed.
@@ -54,6 +64,8 @@ pub struct Subscriber {
     retry_at: Instant,
     /// When the connection was opened or last received data.
     last_read_at: Instant,
+    /// Time on [`POLL_CLOCK`] of the next poll. `None` unless the engine can take events back.
+    poll_at_ns: Option<i64>,
     buffer: Vec<u8>,
 }
 
@@ -105,6 +117,7 @@ impl Subscriber {
     ) -> Result<Self, Error> {
         let (target, token) = engine.checked()?;
         let state = Subscribing::new(subscription)?.with_watch(target.watch());
+        let poll_at_ns = state.is_kept_by_engine().then_some(0);
         let shared = Mutex::new(SubscriberState { state, stream: None, is_closed: false, has_sender: false });
         let mut subscriber = Self {
             attempts: Attempts::new(give_up_after, target.backoff_max()),
@@ -114,6 +127,7 @@ impl Subscriber {
             stream: None,
             retry_at: Instant::now(),
             last_read_at: Instant::now(),
+            poll_at_ns,
             buffer: vec![0; READ_BYTES],
         };
         while !subscriber.handle.lock().state.is_granted() {
@@ -222,6 +236,7 @@ impl Subscriber {
     }
 
     fn wait_for_next(&mut self, timeout: Option<Duration>) -> Result<Option<Delivery>, Error> {
+        self.poll().inspect_err(|_| self.handle.close())?;
         // Read the clock lazily, because most deliveries are already buffered.
         let mut began = None;
         loop {
@@ -243,6 +258,24 @@ impl Subscriber {
                 return Err(error);
             }
         }
+    }
+
+    /// Reads the data that has arrived, if a poll is due. Otherwise, a slow consumer would process all buffered events
+    /// before it noticed that the engine had taken them back.
+    fn poll(&mut self) -> Result<(), Error> {
+        if self.poll_at_ns.is_none_or(|poll_at_ns| poll_clock_ns() < poll_at_ns) {
+            return Ok(());
+        }
+        while self.handle.lock().state.has_deliveries() && self.stream.as_ref().is_some_and(|it| it.is_readable()) {
+            // The timeout applies only to an incomplete TLS record.
+            self.step(Some(Duration::from_millis(1)), &mut None)?;
+        }
+        self.postpone_poll();
+        Ok(())
+    }
+
+    fn postpone_poll(&mut self) {
+        self.poll_at_ns = self.poll_at_ns.map(|_| poll_clock_ns() + POLL_INTERVAL_NS);
     }
 
     /// Waits for data on the connection, or makes a new connection.
@@ -302,6 +335,7 @@ impl Subscriber {
             Err(error) => return Err(error.into()),
         };
         self.last_read_at = Instant::now();
+        self.postpone_poll();
         let mut shared = self.handle.lock();
         shared.state.receive_into(&self.buffer[..count], sink)?;
         shared.send();
@@ -334,6 +368,11 @@ impl Subscriber {
         self.retry_at = now + delay;
         Ok(())
     }
+}
+
+fn poll_clock_ns() -> i64 {
+    let now = clock_gettime(POLL_CLOCK);
+    now.tv_sec * 1_000_000_000 + now.tv_nsec
 }
 
 impl Iterator for Subscriber {

@@ -205,6 +205,10 @@ impl Subscribing {
         self.request.is_kept_by_engine()
     }
 
+    pub fn has_deliveries(&self) -> bool {
+        !self.deliveries.is_empty()
+    }
+
     pub fn next_delivery(&mut self) -> Option<Delivery> {
         self.deliveries.pop_front()
     }

@@ -161,6 +161,12 @@ impl TlsStream {
         &self.socket
     }
 
+    /// Returns whether bytes have been received from the socket, but not yet read.
+    pub fn has_buffered_input(&self) -> bool {
+        self.received.try_lock().is_ok_and(|received| received.taken < received.end)
+            || !lock(&self.session).wants_read()
+    }
+
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut received = match self.received.try_lock() {
             Ok(received) => received,

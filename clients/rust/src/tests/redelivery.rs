@@ -1,13 +1,14 @@
 //! Tests for retries, and for moves of a durable name.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::fake::{all_delivered, control, delivered, features, grant, greeting};
+use super::fake::{FakeEngine, Peer, TIMEOUT, all_delivered, control, delivered, features, grant, greeting};
 use crate::subscribing::Subscribing;
 use crate::wire::Decoder;
-use crate::{Delivery, Error, Event, Session, Subscription};
+use crate::{Delivery, Error, Event, Session, Subscriber, Subscription};
 
 fn greeting_with_retry() -> Vec<u8> {
     let features = [features(), vec!["retry"]].concat();
@@ -89,4 +90,29 @@ fn a_session_ignores_offsets_that_it_has_not_returned_since_a_move() {
     assert!(session.take_output().is_empty());
     session.done(&[0]).unwrap();
     assert!(!session.take_output().is_empty());
+}
+
+#[test]
+fn a_slow_member_notices_a_move_before_its_backlog_is_done() {
+    const BACKLOG_COUNT: u64 = 100;
+    let (begin_move, has_begun) = mpsc::channel();
+    let engine = FakeEngine::start(vec![Box::new(move |peer: &mut Peer| {
+        peer.grant();
+        peer.send(&all_delivered(0..BACKLOG_COUNT));
+        has_begun.recv().unwrap();
+        peer.send(&[moved(), delivered(BACKLOG_COUNT)].concat());
+        peer.wait_for_end();
+    })]);
+    let mut subscriber = Subscriber::new(&engine.address, Subscription::new("#").group("g")).unwrap();
+    subscriber.next_within(TIMEOUT).unwrap().unwrap();
+    begin_move.send(()).unwrap();
+    let has_noticed = (1..BACKLOG_COUNT).any(|number| {
+        // The jobs get slower, so the backlog outlasts any stall of the engine.
+        std::thread::sleep(Duration::from_millis(20 * number));
+        let delivery = subscriber.next_within(TIMEOUT).unwrap();
+        matches!(delivery, Some(Delivery::Event(event)) if event.offset == Some(BACKLOG_COUNT))
+    });
+    assert!(has_noticed);
+    drop(subscriber);
+    engine.end();
 }
