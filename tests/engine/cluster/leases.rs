@@ -93,7 +93,6 @@ fn a_paused_node_repeats_nothing_that_its_successor_has_delivered() {
 #[test]
 fn an_event_that_no_node_can_process_becomes_one_dead_letter() {
     let cluster = Cluster::of(3);
-    cluster.leader();
     let letter_count = || (0..3).map(|node| count(&cluster.engine(node).status(), "/dlq/held")).sum::<u64>();
     let request = json!({"sub": 1, "filter": "#", "group": "g", "ack_wait_ms": 300, "max_deliveries": 2});
     let _members = [0, 1].map(|node| Subscriber::subscribed(cluster.engine(node).tcp_port(), &request));

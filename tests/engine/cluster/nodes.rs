@@ -104,6 +104,10 @@ impl Cluster {
         (0..count).for_each(|node| this.set_up(node, setup(node)));
         (0..count).for_each(|node| this.start(node));
         this.leader();
+        // A node refuses subscriptions until it has heard from the leader.
+        for engine in this.engines.iter().flatten() {
+            engine.wait_until("the leader's id", |status| status["cluster"]["leader"].is_u64());
+        }
         this
     }
 

@@ -1,6 +1,6 @@
 //! Turns waiting events into dead letters, at the pace of the dead letter writer.
 //!
-//! - **Overload**: a dead letter that finds its link full waits in the backlog's memory, as long as an eighth of that
+//! - **Overload**: a dead letter that finds its link full waits in the backlog's memory, as long as half of that
 //!   stays free. Beyond that, it is lost.
 
 use eventstream_core::acks::is_replay;
@@ -17,8 +17,6 @@ use crate::routes::Destination;
 
 /// Maximum number of events that one duty cycle sheds from one queue.
 const SHED_EVENTS: usize = 256;
-/// Waiting dead letters leave one part in this many of the memory free.
-const SPARED_DIVISOR: usize = 8;
 
 impl Router {
     /// Returns the reason with which an event for `link` is shed.
@@ -54,7 +52,7 @@ impl Router {
         // If the disk is the bottleneck, the quiet senders need the memory.
         let may_wait = is_congested
             && backlog.links[link as usize].bottleneck != backlog.links.len()
-            && pages.free_slots(&spec.pool) > spec.pool.slots() / SPARED_DIVISOR
+            && pages.free_slots(&spec.pool) > spec.pool.slots() / 2
             && self.dead_letters.has_budget(ShedBudget::cost_of(&event), now);
         let target = Target { to: Destination { link, word: 0 }, previous_link: link, key: reason as u16 };
         if !(may_wait && letters.push(&mut spec.pool, pages, &self.frames, &event, target)) {
