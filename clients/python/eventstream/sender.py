@@ -27,12 +27,14 @@ from .sockets import Link, Waker, connect_seconds
 from .tls import Security
 from .tokens import Token, read
 from .types import Acknowledgement, Priority
-from .waiting import Waiters, is_held
+from .waiting import Waiters, callback_lock, holds_callback_lock, is_held
 from .wire import as_bytes
 
 _GATHER_SECONDS = 0.001
 """How long events wait for further ones when others are on their way. To send each by itself would cost a switch of
 threads."""
+_HANDLER_SECONDS = 1.0
+"""How long a signal handler waits if the interrupted code holds a lock that a future's callback may need."""
 _LOG_SECONDS = 10.0
 """Minimum time between two log messages about failed events."""
 
@@ -61,6 +63,8 @@ class Sender[Receiver]:
         self._is_seen = is_seen
         self.is_closed = False
         """Only the futures' callbacks may still publish."""
+        self._is_closed_by_exit = False
+        """The callbacks of other clients may still publish too."""
         self._is_released = False
         """The connection closes once every event has its result."""
         self._owner = object()
@@ -76,7 +80,7 @@ class Sender[Receiver]:
         self._is_aborted = False
         self._is_waiting = False
         """The thread waits for its connection, and has to be woken for what is published."""
-        self._lock = threading.RLock()
+        self._lock = callback_lock()
         """Protects the fields below; never held while waiting or settling."""
         self._admitted_count = 0
         """Number of leading `_events` that `_state` has."""
@@ -116,7 +120,10 @@ class Sender[Receiver]:
         elif self._waker is None or (self._is_waiting and not will_hurry):
             self._alert()
         if self.is_closed and not self._is_callback():
-            exiting.suspend_daemon_thread()  # the exit may have missed this event
+            # The exit may have missed this event.
+            exiting.suspend_daemon_thread()
+            if exiting.is_callback_thread():
+                exiting.finish_at_exit(self, Sender._finish_at_exit, is_early=True)
 
     @property
     def unsettled(self) -> int:
@@ -143,12 +150,16 @@ class Sender[Receiver]:
             if link.has_unsent:
                 self._wake()  # the thread sends the rest
 
+    def prepare_wait(self) -> bool:
+        """Hurries, and returns whether results can arrive while the caller waits."""
+        self.hurry()
+        return not self._blocks_thread()
+
     def wait(self, timeout: float | None) -> bool:
         """Waits until every event has its result. Returns False after the timeout. A signal handler that blocks the
         thread leaves the wait to the exit."""
         self._not_from_callback()
-        self.hurry()
-        return self._blocks_thread() or self._progress.wait_for(lambda: not self._events, timeout)
+        return not self.prepare_wait() or self._progress.wait_for(lambda: not self._events, timeout)
 
     def call_below(self, count: int, callback: Callable[[], None]) -> None:
         """Calls `callback` once, in any thread, as soon as fewer than `count` events lack their result."""
@@ -197,6 +208,8 @@ class Sender[Receiver]:
         self._progress.wait_for(lambda: self._waker is None)
 
     def _finish_at_exit(self) -> None:
+        if not self.is_closed:
+            self._is_closed_by_exit = True
         self.close(exiting.wait_seconds())
 
     def _wait_for_room(self) -> None:
@@ -209,6 +222,8 @@ class Sender[Receiver]:
             while self.unsettled >= self.max_outstanding and not self.is_closed and not self._blocks_thread():
                 self.hurry()
                 self._progress.wait_for(lambda: self.unsettled < self.max_outstanding or self.is_closed)
+            if self._is_closed_by_exit and exiting.is_callback_thread() and not self._is_aborted:
+                return
             if self.is_closed:
                 exiting.suspend_daemon_thread()
         if self.is_closed:
@@ -218,8 +233,11 @@ class Sender[Receiver]:
         return threading.get_ident() == self._thread_id
 
     def _blocks_thread(self) -> bool:
-        """Returns whether the caller is a signal handler, and the interrupted code holds a lock of the thread."""
-        return is_held(self._lock) or failures.is_locked_here()
+        """Returns whether the caller is a signal handler, and the interrupted code holds a lock that the thread needs.
+        Only waiting shows whether a callback needs the lock of a subscription or another publisher."""
+        if is_held(self._lock) or failures.is_locked_here():
+            return True
+        return holds_callback_lock() and not self._progress.wait_for(lambda: not self._events, _HANDLER_SECONDS)
 
     def _not_from_callback(self) -> None:
         if self._is_callback():
@@ -251,6 +269,7 @@ class Sender[Receiver]:
                 waker.close()
                 return
             self._thread_id = threading.get_ident()
+        exiting.mark_callback_thread()
         attempts = Attempts(self._policy)
         while self._has_work(waker):
             attempts.begin(time.monotonic())

@@ -152,8 +152,8 @@ class Positions(unittest.TestCase):
             events.append(self.state.items.pop())
         for event, frame_count in zip(events, (0, 3), strict=True):
             self.state.working([event])
-            self.state.reject(event, "late")
             self.state.done([event])
+            self.state.reject(event, "late")
             self.assertEqual(len(wire.Decoder().feed(self.state.take_output())), frame_count)
 
     def test_a_position_is_sent_only_to_nodes_that_have_its_stream(self) -> None:

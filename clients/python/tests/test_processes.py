@@ -43,6 +43,21 @@ class Processes(unittest.TestCase):
             self.assertEqual(stored(engine), expected, ended.stderr)
         return ended
 
+    def test_callbacks_publish_through_other_clients_during_the_exit(self):
+        program = """
+orders, audit, unused = Client(port=PORT), Client(port=PORT), Client(port=PORT)
+orders.publish("t", b"first").result()
+audit.publish("t", b"second").result()
+def forward(_):
+    orders._sender._progress.wait_for(lambda: orders._sender.is_closed)  # the exit closes `audit` before `orders`
+    audit.publish("t", b"audit")
+    unused.publish("t", b"unused")
+with orders._sender._lock:  # no ack arrives before the callback is added
+    orders.publish("t", b"order").add_done_callback(forward)
+"""
+        ended = self.check(program, [b"audit", b"first", b"order", b"second", b"unused"])
+        self.assertEqual((ended.returncode, ended.stderr), (0, ""))
+
     def test_forked_workers_store_their_own_events_and_not_their_parents(self):
         program = """
 client = Client(port=PORT)

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from unittest import mock
 
 from eventstream.errors import Closed
-from eventstream.receipts import Receipt, settle
+from eventstream.receipts import Receipt, is_seen, settle
 from eventstream.types import Acknowledgement, Status
 
 from .fake import PATIENCE
@@ -76,6 +76,30 @@ class Receipts(unittest.TestCase):
         self.assertEqual((done, not_done), ({settled}, {waiting}))
         settle([(waiting, ANSWER)])
         self.assertEqual(set(concurrent.futures.as_completed([settled, waiting], PATIENCE)), {settled, waiting})
+
+    def test_functions_that_are_already_waiting_get_the_receipt(self) -> None:
+        def settle_during_wait(outcome) -> Receipt:
+            receipt = Receipt(mock.Mock())
+            event.return_value.wait.side_effect = lambda _: settle([(receipt, outcome)])
+            return receipt
+
+        # Without a thread, `settle` notifies the waiters itself.
+        with mock.patch("threading.Event") as event, mock.patch("_thread.start_new_thread", side_effect=RuntimeError):
+            for outcome in ANSWER, Closed("closed"):
+                receipt = settle_during_wait(outcome)
+                self.assertEqual(concurrent.futures.wait([receipt]), ({receipt}, set()))
+                receipt = settle_during_wait(outcome)
+                self.assertEqual(list(concurrent.futures.as_completed([receipt])), [receipt])
+
+    def test_an_error_that_is_awaited_counts_as_seen(self) -> None:
+        async def wrapped() -> None:
+            future = asyncio.wrap_future(receipt)
+            settle([(receipt, Closed("closed"))])
+            await future
+
+        receipt = Receipt(mock.Mock())
+        self.assertRaises(Closed, asyncio.run, wrapped())
+        self.assertTrue(is_seen(receipt))
 
     def test_callbacks_run_once_and_find_the_whole_batch_settled(self) -> None:
         receipts = [Receipt(mock.Mock()) for _ in range(3)]

@@ -40,6 +40,25 @@ class WithoutSockets(unittest.TestCase):
         self.state.retry(event, 1.5)
         self.assertEqual(self.sent(), [("$esc/retry", b'{"sub": 1, "offset": 7, "delay_ms": 1500}')])
 
+    def test_done_after_reject_or_retry_does_nothing(self):
+        self.connect()
+        rejected, retried = self.deliver(0, 1)
+        self.state.reject(rejected, "")
+        self.state.retry(retried, 0)
+        self.state.done([rejected, retried])
+        self.assertEqual([topic for topic, _ in self.sent()], ["$esc/reject", "$esc/retry"])
+        again = self.deliver(0, 1)
+        self.assertEqual(again, [rejected, retried])
+        self.state.done(again)
+        self.assertEqual([topic for topic, _ in self.sent()], ["$esc/done"])
+
+    def test_an_event_that_is_redelivered_while_it_is_queued_is_handed_out_once(self):
+        self.connect()
+        self.state.receive(fake.delivered(0) + fake.delivered(1) + fake.delivered(1, count=2))
+        self.state.items.popleft()
+        self.state.receive(b"".join(fake.delivered(offset, count=3) for offset in (0, 1, 2, 2, 0)))
+        self.assertEqual([(event.offset, event.delivery) for event in self.state.items], [(1, 3), (0, 3), (2, 3)])
+
     def test_a_move_voids_earlier_events_and_outcomes(self):
         self.connect()
         done, rejected, held = self.deliver(0, 1, 2)

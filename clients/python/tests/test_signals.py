@@ -16,7 +16,7 @@ import warnings
 from collections.abc import Callable
 from unittest import mock
 
-from eventstream import Client, Closed, UdpPublisher, wire
+from eventstream import Client, Closed, UdpPublisher, UsageError, wire
 
 from .engine import PATIENCE, Engine, needs_engine, reserved_port
 from .test_processes import run, stored
@@ -114,6 +114,23 @@ class Signals(unittest.TestCase):
                 step = 0
                 while check(step, should_close):
                     step += 5 if should_close else 1  # a close depends only on the locks that are held
+
+    @needs_engine
+    def test_a_handler_does_not_wait_for_a_thread_that_it_blocks(self) -> None:
+        with Engine() as engine, Client(port=engine.port) as client:
+            with client.subscribe("t", group="g", start="earliest") as jobs:
+                with jobs._lock:  # as if a handler had interrupted `done`
+                    with mock.patch("eventstream.sender._HANDLER_SECONDS", PATIENCE):
+                        self.assertTrue(client.publish("t", b"job").result().ok)
+                job = jobs.next(PATIENCE)
+                with jobs._lock, mock.patch("eventstream.sender._HANDLER_SECONDS", 0.01):
+                    with client._sender._lock:  # as if it had interrupted a write
+                        future = client.publish("u", b"result")
+                        future.add_done_callback(lambda _: jobs.done(job))
+                        self.assertRaisesRegex(UsageError, "signal handler", future.result)
+                    client.flush()
+                client.flush()
+                self.assertTrue(future.result().ok)
 
     def test_a_udp_publisher_sends_each_accepted_event(self) -> None:
         def check(step: int, handle: Callable[[UdpPublisher], object]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 import unittest
 from typing import Awaitable, Callable, Optional
 from unittest import mock
@@ -295,3 +296,46 @@ class Asyncio(unittest.TestCase):
                 await AsyncClient(port=reserved_port(), give_up_after=0.2).subscribe("a")
 
         asyncio.run(run())
+
+
+class Polling(unittest.TestCase):
+    def test_a_timeout_of_0_reads_what_has_arrived(self) -> None:
+        is_subscribed = threading.Event()
+
+        def script(peer: Peer) -> None:
+            peer.grant()
+            is_subscribed.wait(fake.PATIENCE)
+            peer.send(fake.delivered(0))
+            peer.wait_for_end()
+
+        with FakeEngine(script) as engine, Client(port=engine.port).subscribe("#", group="g") as subscription:
+            self.assertIsNone(subscription.next(0))
+            is_subscribed.set()
+            deadline = time.monotonic() + fake.PATIENCE
+            while subscription.next(0) is None:
+                self.assertLess(time.monotonic(), deadline)
+                time.sleep(0.001)
+
+    def test_a_task_may_poll_and_acknowledge_while_another_one_closes(self) -> None:
+        is_checked = threading.Event()
+
+        def script(peer: Peer) -> None:
+            peer.greet()
+            peer.send(fake.grant(peer.asked()), fake.delivered(0), fake.delivered(1))
+            is_checked.wait(fake.PATIENCE)
+            peer.wait_for_end()
+
+        async def run(port: int) -> None:
+            subscription = await AsyncClient(port=port).subscribe("#", group="g")
+            event = await anext(subscription)
+            closing = asyncio.create_task(subscription.close())
+            try:
+                await subscription._poll()
+                subscription.done(event)
+            finally:
+                is_checked.set()
+            await closing
+            self.assertIsNone(await anext(subscription, None))
+
+        with FakeEngine(script) as engine:
+            asyncio.run(run(engine.port))
