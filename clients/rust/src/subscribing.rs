@@ -15,7 +15,7 @@
 
 mod acks;
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
@@ -77,6 +77,8 @@ pub(crate) struct Subscribing {
     done: DoneEvents,
     /// Recent rejections, kept in case the engine did not receive them.
     rejected: VecDeque<Rejected>,
+    /// Events whose last delivery was rejected or retried, so that `done` does nothing.
+    declined: HashSet<Name>,
     /// The first stream of a durable or group subscription, and the matching streams that it does not read.
     streams: (Option<String>, Vec<String>),
     /// The selections from before a bridge's edits.
@@ -101,6 +103,7 @@ impl Subscribing {
             positions: Positions::default(),
             done: DoneEvents::default(),
             rejected: VecDeque::new(),
+            declined: HashSet::new(),
             streams: (None, Vec::new()),
             selections: Value::Null,
             log: None,
@@ -278,6 +281,9 @@ impl Subscribing {
             }
             if let Some(reason) = self.rejection(event, offset) {
                 return wire::encode_reject(&mut self.connection.output, SUB, offset, &reason).map(|()| false);
+            }
+            if !self.declined.is_empty() {
+                self.declined.remove(&self.done.name(&self.granted_log, event, offset));
             }
             self.connection.unacked_count += 1;
             metadata.sub = self.granted_log.number(offset);

@@ -77,6 +77,20 @@ fn a_retry_uses_up_an_attempt_and_its_delay_survives_a_restart() {
 }
 
 #[test]
+fn a_stop_of_the_engine_uses_up_no_attempt() {
+    let dir = DataDir::new();
+    for round in 0..4 {
+        let engine = start(&dir, "");
+        if round == 0 {
+            publish(&engine, "a", &[b"slow"]);
+        }
+        let mut member = join(&engine, "g");
+        assert_eq!(payloads(member.events(1)), ["slow"]);
+        engine.drain().assert_balanced();
+    }
+}
+
+#[test]
 fn a_name_moves_in_all_its_streams_while_its_member_stays_connected() {
     let dir = DataDir::new();
     let engine = with_two_streams(&dir);

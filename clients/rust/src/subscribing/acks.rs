@@ -17,8 +17,14 @@ const MAX_IN_FLIGHT: u32 = 1024;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(86_400);
 
 impl Subscribing {
-    /// Acks events.
+    /// Acks events, except for those that were just rejected or retried.
     pub fn done(&mut self, events: &[&Event]) -> Result<(), Error> {
+        let is_declined = |event: &Event| {
+            event.offset.is_some_and(|offset| self.declined.contains(&self.done.name(&self.granted_log, event, offset)))
+        };
+        let others = (!self.declined.is_empty()).then(|| events.iter().copied().filter(|event| !is_declined(event)));
+        let others = others.map(Vec::from_iter);
+        let events = others.as_deref().unwrap_or(events);
         let (offsets, in_flight_max) = (self.offsets(events)?, self.in_flight_max());
         for (event, offset) in events.iter().filter(|event| self.granted_log.has(&event.metadata())).zip(&offsets) {
             self.done.add(&self.granted_log, *event, *offset, in_flight_max);
@@ -33,6 +39,14 @@ impl Subscribing {
     /// connection fails.
     fn in_flight_max(&self) -> usize {
         self.request.max_in_flight.unwrap_or(MAX_IN_FLIGHT) as usize
+    }
+
+    fn decline(&mut self, event: &Event, offset: u64) {
+        // A rejected event may never return.
+        if self.declined.len() >= 2 * self.in_flight_max() {
+            self.declined.clear();
+        }
+        self.declined.insert(self.done.name(&self.granted_log, event, offset));
     }
 
     fn check_acks(&self) -> Result<(), Error> {
@@ -66,6 +80,7 @@ impl Subscribing {
     pub fn reject(&mut self, event: &Event, reason: &str) -> Result<(), Error> {
         for offset in self.offsets(&[event])? {
             let (name, is_sent) = (self.done.name(&self.granted_log, event, offset), self.connection.is_granted);
+            self.decline(event, offset);
             self.rejected.push_back(Rejected { name, reason: reason.to_owned(), is_sent });
             if self.rejected.len() > self.in_flight_max() {
                 self.rejected.pop_front();
@@ -80,8 +95,10 @@ impl Subscribing {
 
     /// Requests a later delivery of an event.
     pub fn retry(&mut self, event: &Event, delay: Duration) -> Result<(), Error> {
-        let offsets = self.offsets(&[event])?;
-        self.retry_at(offsets.first().copied(), delay)
+        let offset = self.offsets(&[event])?.first().copied();
+        self.retry_at(offset, delay)?;
+        offset.into_iter().for_each(|offset| self.decline(event, offset));
+        Ok(())
     }
 
     /// Sends nothing without an offset, or while disconnected, because the engine has then taken the event back.

@@ -40,6 +40,20 @@ fn session(greeting: Vec<u8>) -> Session {
 }
 
 #[test]
+fn done_after_a_reject_or_a_retry_does_not_hide_the_next_delivery() {
+    let mut state = Subscribing::new(Subscription::new("#").group("g")).unwrap();
+    connect(&mut state, &json!({"sub": 1}));
+    let events = deliver(&mut state, 3);
+    state.reject(&events[0], "no").unwrap();
+    state.retry(&events[1], Duration::ZERO).unwrap();
+    state.done(&Vec::from_iter(&events)).unwrap();
+    let again = deliver(&mut state, 3);
+    assert_eq!(Vec::from_iter(again.iter().map(|event| event.offset)), [Some(0), Some(1)]);
+    state.done(&Vec::from_iter(&again)).unwrap();
+    assert!(deliver(&mut state, 3).is_empty());
+}
+
+#[test]
 fn a_retry_needs_the_feature_and_a_valid_delay() {
     let mut old = session(greeting());
     assert_eq!(old.retry(7, Duration::ZERO), Err(Error::Unsupported("retry".into())));

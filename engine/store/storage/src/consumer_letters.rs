@@ -3,7 +3,7 @@
 //! This is not on the hot path, so records are copied. The delivery agent releases a record only once it is durable in
 //! the dead letter queue. If the engine crashes before then, the group still has the record.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -107,8 +107,8 @@ pub struct ConsumerLetterReceiver {
     next: Option<ConsumerLetter>,
     /// Queue offsets and tickets of the dead letters that are not yet durable.
     unsynced: VecDeque<(u64, Ticket)>,
-    /// Number of replayed records that have failed again, since the replayer last took it.
-    pub(super) failed_again_count: u64,
+    /// The number of replayed records that have failed again in each group, since the replayer last took it.
+    pub(super) failed_again: HashMap<Arc<str>, u64>,
 }
 
 /// Creates both ends of the channel. `writer` wakes the dead letter writer, and `sender` wakes the delivery agent.
@@ -127,7 +127,7 @@ pub fn consumer_letters(writer: Waker, sender: Waker) -> (ConsumerLetters, Consu
         waker: sender,
         next: None,
         unsynced: VecDeque::new(),
-        failed_again_count: 0,
+        failed_again: HashMap::new(),
     };
     let letters =
         ConsumerLetters { letters, ended: durable, queued, in_transit: 0, returned: to_groups, answers, waker: writer };
@@ -203,7 +203,9 @@ impl ConsumerLetterReceiver {
                 }
             }
             self.queued.fetch_sub(1, Ordering::Release);
-            self.failed_again_count += u64::from(*is_replayed);
+            if *is_replayed {
+                *self.failed_again.entry(group.clone()).or_default() += 1;
+            }
             count += 1;
         }
         (count, refused)

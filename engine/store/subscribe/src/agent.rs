@@ -126,6 +126,7 @@ pub struct DeliveryAgent {
     close_timeout: Arc<OnceLock<Duration>>,
     /// Whether any topic is listed as realtime. `None` if other topics can be realtime too.
     has_realtime_topics: Option<Arc<AtomicBool>>,
+    is_shutting_down: bool,
 }
 
 impl DeliveryAgent {
@@ -159,6 +160,7 @@ impl DeliveryAgent {
             memory: MemoryUse::default(),
             close_timeout: Arc::default(),
             has_realtime_topics: None,
+            is_shutting_down: false,
         })
     }
 

@@ -47,6 +47,8 @@ pub enum Message {
     /// The TCP agent has closed the connection. `stays` is set during a drain, when pending events should still be
     /// sent.
     Closed { connection: ConnectionKey, stays: bool },
+    /// A stop or a restart has begun, which disconnects all clients.
+    ShuttingDown,
     /// An operator's command.
     Names(NameCommand),
 }

@@ -6,7 +6,7 @@
 //! letter from a replicated topic also stays in the queue, because replaying it as an event would deliver it to every
 //! group again.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 
 use super::super::consumer_letters::{ConsumerLetterReceiver, Origin, Receipt, Returned, ReturnedLetter};
@@ -26,6 +26,8 @@ pub(super) struct ToGroups {
     /// The memory of those that the groups have neither accepted nor refused, and of `refused`.
     waiting_bytes: usize,
     refused: VecDeque<ReturnedLetter>,
+    /// The groups that this replay has sent any to.
+    groups: HashSet<String>,
     /// For each dead letter without an origin, the number of equal ones after it, unless that is 0.
     later_equal_counts: Option<HashMap<u64, usize>>,
 }
@@ -71,6 +73,9 @@ impl ToGroups {
             frame: letter.frame.to_vec(),
         };
         self.waiting_bytes += returned.receipt.bytes;
+        if !self.groups.contains(group) {
+            self.groups.insert(group.to_owned());
+        }
         self.refused.extend(match consumers {
             Some(consumers) => consumers.give_back(returned).err(),
             None => Some(returned),
@@ -101,7 +106,8 @@ fn count_later_equals(queue: &Letters) -> Result<HashMap<u64, usize>, StorageErr
 impl Replayer {
     /// Counts the returned dead letters that their groups have failed to process again, even after the replay's end.
     pub(crate) fn count_failed_again(&mut self, consumers: &mut ConsumerLetterReceiver) {
-        self.status.dead_lettered += std::mem::take(&mut consumers.failed_again_count);
+        let failed = consumers.failed_again.drain().filter(|(group, _)| self.to_groups.groups.contains(&**group));
+        self.status.dead_lettered += failed.map(|(_, count)| count).sum::<u64>();
     }
 
     /// Processes the consumer groups' responses. Returns the number of responses processed.

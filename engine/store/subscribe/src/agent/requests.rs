@@ -70,6 +70,7 @@ impl DeliveryAgent {
                 }
                 Message::Identified { connection, identity } => self.identify(connection, identity),
                 Message::Names(command) => self.run_command(command),
+                Message::ShuttingDown => self.is_shutting_down = true,
                 Message::Closed { stays: true, .. } => {}
                 Message::Closed { connection, .. } => self.close(connection),
             }
@@ -433,7 +434,11 @@ impl DeliveryAgent {
             return false;
         };
         self.cursors.remove(&(connection, sub));
-        self.durable.leave((connection, sub), self.now);
+        if self.is_shutting_down {
+            self.durable.dismiss((connection, sub), self.now);
+        } else {
+            self.durable.leave((connection, sub), self.now);
+        }
         if let Some(fan_out) = self.fan_outs.get_mut(gone.fan_out) {
             let (filter, classes) = (fan_out.kind.filter.clone(), fan_out.kind.classes);
             self.spec.interest.remove(&filter, self.live_classes(classes));

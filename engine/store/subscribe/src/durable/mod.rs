@@ -253,16 +253,22 @@ impl DurableConsumers {
         Ok(id)
     }
 
-    /// Removes a member. Its unacknowledged records are redelivered.
+    /// Removes a member. Its unacknowledged records are redelivered, and the oldest uses up an attempt.
     pub fn leave(&mut self, key: Key, now: Nanos) {
-        let Some(id) = self.members.remove(&key) else { return };
+        let Some(&id) = self.members.get(&key) else { return };
         let parts = self.parts(id);
         let oldest =
             parts.iter().filter_map(|part| Some((self.consumers.get(part)?.pending.oldest_turn(key)?, part))).min();
         if let Some(part) = oldest.and_then(|(_, part)| self.consumers.get_mut(part)) {
             part.pending.blame(key);
         }
-        parts.into_iter().for_each(|part| self.leave_part(part, key, now));
+        self.dismiss(key, now);
+    }
+
+    /// Removes a member that the engine disconnects for reasons of its own, which uses up no attempt.
+    pub fn dismiss(&mut self, key: Key, now: Nanos) {
+        let Some(id) = self.members.remove(&key) else { return };
+        self.parts(id).into_iter().for_each(|part| self.leave_part(part, key, now));
         self.keys.members.remove(&key);
         self.holders.leave(key);
         self.bridges.remove(&(id, key));

@@ -63,6 +63,8 @@ struct OpenRecord {
     is_suspect: bool,
     /// Whether the record has returned from the dead letter queue in this run.
     is_replayed: bool,
+    /// Whether the member has rejected the last delivery, or asked for a retry.
+    is_declined: bool,
     /// The member that last received the record.
     last: Option<Key>,
     /// The hash of the record's topic, used for ordering by topic. `None` until the record has been read in this run.
@@ -75,6 +77,7 @@ const NEW_RECORD: OpenRecord = OpenRecord {
     failures: 0,
     is_suspect: false,
     is_replayed: false,
+    is_declined: false,
     last: None,
     topic: None,
 };
@@ -240,6 +243,7 @@ impl PendingDeliveries {
         let open = self.open.entry(offset).or_insert(OpenRecord { topic: Some(0), ..NEW_RECORD });
         open.deliveries = open.deliveries.saturating_add(1);
         open.last = Some(to);
+        open.is_declined = false;
         let deliveries = open.deliveries;
         self.set_state(offset, State::Given { to, turn, due });
         deliveries
@@ -263,7 +267,7 @@ impl PendingDeliveries {
     }
 
     /// Acknowledges a delivered record. The ack may come from any member. Returns `false` if the record has already
-    /// completed or was never delivered.
+    /// completed or was never delivered, or if the member has just declined it.
     pub fn done(&mut self, key: Key, offset: u64) -> bool {
         if let Some(member) = self.members.iter_mut().find(|member| member.key == key)
             && let Some(Delivery { turn, .. }) = member.ranges.remove(offset)
@@ -274,7 +278,7 @@ impl PendingDeliveries {
         self.itemize(offset);
         let Some(open) = self.open.get(&offset).copied().filter(|open| open.deliveries > 0) else { return false };
         self.note_finished(key, &open);
-        self.end(offset)
+        !(open.is_declined && open.last == Some(key)) && self.end(offset)
     }
 
     /// Records that a member has finished a record, if it holds it.

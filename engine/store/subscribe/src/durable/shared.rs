@@ -232,7 +232,7 @@ impl DurableConsumers {
         let shared: Vec<u32> = self.consumers.iter().filter(|(_, one)| one.is_shared).map(|(id, _)| *id).collect();
         let members = |id: &u32| self.consumers.get(id).into_iter().flat_map(|one| one.pending.members());
         let gone: Vec<Key> = shared.iter().flat_map(members).map(|member| member.key).collect();
-        gone.iter().for_each(|key| self.leave(*key, now));
+        gone.iter().for_each(|key| self.dismiss(*key, now));
         shared.into_iter().for_each(|id| self.remove(id));
         gone
     }

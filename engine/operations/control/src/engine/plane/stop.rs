@@ -3,6 +3,7 @@
 //! - **Thread**: control, except where noted.
 
 use eventstream_metrics::{DeadLetterReason, Ledger, LostReason, Report};
+use eventstream_subscribe::Message;
 
 use super::restart::connections;
 use super::{ControlPlane, ControlState, Drained, pipeline, reporting};
@@ -34,6 +35,7 @@ impl ControlPlane {
     /// Begins a stop or a restart. Returns the size up to which a spool may grow while datagrams still arrive.
     pub(super) fn begin_shutdown(&self, guarded: &mut ControlState) -> u64 {
         guarded.losses_before = LossCounts::of(&self.observers.ledger());
+        self.services.subscriptions.iter().for_each(|link| _ = link.send(Message::ShuttingDown));
         // A failing disk must not block the connections while they drain.
         let waiting_bytes = self.observers.backlog_bytes + guarded.config.storage.buffer_bytes + QUEUED_BYTES;
         self.observers.spools.control.start_spooling(waiting_bytes);

@@ -217,7 +217,7 @@ impl DurableConsumers {
 
     pub(super) fn evict(&mut self, id: u32, now: Nanos) {
         for key in self.member_keys(id) {
-            self.leave(key, now);
+            self.dismiss(key, now);
             self.following.handoffs.evicted.push(key);
         }
     }

@@ -77,23 +77,25 @@ impl PendingDeliveries {
         is_suspect
     }
 
-    /// Returns the state of a record on which a member may still decide, because no other has received it since.
-    fn respond(&mut self, key: Key, offset: u64) -> Option<State> {
+    /// Returns whether a member may still decide on a record, because no other has received it since.
+    fn decline(&mut self, key: Key, offset: u64) -> bool {
         self.itemize(offset);
-        let open @ OpenRecord { state, last, .. } = *self.open.get(&offset)?;
+        let Some(&open @ OpenRecord { state, last, .. }) = self.open.get(&offset) else { return false };
         self.note_finished(key, &open);
-        (last == Some(key) && matches!(state, State::Given { .. } | State::Ready)).then_some(state)
+        let may_decide = last == Some(key) && matches!(state, State::Given { .. } | State::Ready);
+        self.open.entry(offset).and_modify(|open| open.is_declined |= may_decide);
+        may_decide
     }
 
     /// Marks a record for dead-lettering, regardless of its attempts. Returns `false` if another member holds it or it
     /// has already completed.
     pub fn reject(&mut self, key: Key, offset: u64) -> bool {
-        self.respond(key, offset).inspect(|_| self.set_state(offset, State::ToDeadLetter)).is_some()
+        self.decline(key, offset).then(|| self.set_state(offset, State::ToDeadLetter)).is_some()
     }
 
     /// Fails a record, and delays its next attempt until a UNIX time. Returns the same as [`reject`](Self::reject).
     pub fn retry(&mut self, key: Key, offset: u64, until_ms: u64) -> bool {
-        if self.respond(key, offset).is_none() {
+        if !self.decline(key, offset) {
             return false;
         }
         self.fail(offset, Cause::Own);

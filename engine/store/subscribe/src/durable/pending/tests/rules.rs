@@ -209,6 +209,7 @@ fn reject_immediately_dead_letters_only_that_record() {
     add_record(&mut pending, 4);
     assert!(!pending.reject(key(1), 0), "another member holds the record");
     assert!(pending.reject(key(0), 0) && !pending.reject(key(0), 0) && !pending.reject(key(0), 9));
+    assert!(!pending.done(key(0), 0), "the first decision stands");
     assert_eq!((pending.next_to_dead_letter(), pending.in_flight(), pending.next_ready(0)), (Some(0), 3, None));
     pending.mark_dead_lettering(0);
     assert!(pending.end_dead_lettered(0));
