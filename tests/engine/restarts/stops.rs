@@ -239,6 +239,60 @@ fn a_takeover_passes_the_backlog_of_a_slow_handler_on_in_order() {
 }
 
 #[test]
+fn a_stop_after_a_paused_takeover_reads_the_tcp_senders() {
+    let dir = DataDir::new();
+    let inputs = Inputs::new();
+    let setup = super::setup(&dir).config(&inputs.config());
+    let mut engine = setup.clone().start();
+    engine.set_state("paused");
+    inputs.send(&engine, 0..10);
+    take_over(&mut engine, &setup);
+    let _sender = inputs.write(10..5000);
+    engine.drain().assert_balanced();
+    assert_eq!(missing_from(logged(&dir.path()), 5000), [0; 0]);
+}
+
+#[test]
+fn a_stop_keeps_its_handler_running_rather_than_overflow_the_dead_letter_queue() {
+    let dir = DataDir::new();
+    let inputs = Inputs::new();
+    let limits = "drain: {timeout_ms: 1000}\ndlq: {shed_disk_bytes: 8MiB}\nlimits: {frame_bytes: 128KiB}\n";
+    let config = format!("{}{}{limits}", dir.storage(""), inputs.config());
+    let engine = with_slow_handler(Setup::default(), 1).control("burst_ms: 60000").config(&config).start();
+    engine.set_state("paused");
+    let padding = " ".repeat(900);
+    for number in 0..12_000 {
+        inputs.socket.send_to(format!("{padding}{number:0100}").as_bytes(), ("127.0.0.1", inputs.ports[0])).unwrap();
+        if number % 50 == 49 {
+            engine.wait_until("the datagrams", |report| count(report, "/datagrams/socket_received") > number);
+        }
+    }
+    let exited = engine.drain();
+    exited.assert_balanced();
+    assert_eq!((exited.count("/dlq/evicted"), exited.count("/dlq/held") > 0), (0, true));
+    assert_eq!(missing_from(logged(&dir.path()).into_iter().chain(dead_letters(&dir.path())), 12_000), [0; 0]);
+}
+
+#[test]
+fn a_stop_of_one_node_waits_for_a_slow_leader_instead_of_storing_events_twice() {
+    let inputs = Inputs::new();
+    let mut cluster = Cluster::of(3);
+    for node in 0..3 {
+        cluster.drain_one(node).assert_balanced();
+    }
+    let mut engines = Vec::from_iter((0..3).map(|node| {
+        let config = fs::read_to_string(cluster.directory(node).with_extension("yaml")).unwrap();
+        let config = if node == 0 { config + &inputs.config() } else { config };
+        with_slow_handler(Setup::default(), 1).config(&config).start()
+    }));
+    engines[0].wait_until("a leader", |status| status["cluster"]["leader"].is_u64());
+    let _sender = inputs.write(0..3000);
+    let exited = engines.remove(0).drain();
+    exited.assert_balanced();
+    assert_eq!(exited.count("/dlq/held"), 0);
+}
+
+#[test]
 fn the_backlog_of_a_slow_handler_shrinks_to_dead_letters_in_a_lasting_overload() {
     let dir = DataDir::new();
     let inputs = Inputs::new();

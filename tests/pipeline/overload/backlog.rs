@@ -247,7 +247,7 @@ fn a_graceful_shutdown_dead_letters_the_backlog_of_a_stalled_worker_once_it_is_o
     pipeline.advance(60_000_000_000);
     settle_without(&mut pipeline, &["batch-0"]);
     assert_eq!(shed(&pipeline), 0);
-    pipeline.state.set_overdue();
+    pipeline.state.set_overdue(true);
     settle_without(&mut pipeline, &["batch-0"]);
     assert_eq!(pipeline.finish().events.dead_lettered["link_full"], BURST - RING);
 }

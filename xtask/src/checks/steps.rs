@@ -28,7 +28,7 @@ const FOUR_SHARDS: (&str, &str) = ("EVENTSTREAM_TEST_SHARDS", "4");
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
 /// Tests that take ten seconds or more each.
-const SLOW_TESTS: [&str; 16] = [
+const SLOW_TESTS: [&str; 18] = [
     "a_cluster_grows_restarts_and_shrinks",
     "a_dead_clients_subscription_is_released",
     "a_fault_in_any_file_is_repaired",
@@ -36,6 +36,8 @@ const SLOW_TESTS: [&str; 16] = [
     "a_paused_node_repeats_nothing",
     "a_stalled_receiver_is_waited_for",
     "a_stop_a_pause_and_a_restart",
+    "a_stop_keeps_its_handler_running",
+    "a_stop_of_one_node_waits",
     "an_exporter_whose_clock_stays_wrong",
     "critical_events_get_through_and_the_state_is_stable",
     "dead_clients_lose_their_subscriptions",

@@ -64,7 +64,7 @@ pub struct ForwardingSpec {
     pub waits: Arc<AtomicBool>,
     pub buffer_bytes: usize,
     pub state: StateCell,
-    /// How long to wait for the leader's responses during a drain.
+    /// How long a drain waits for a leader. It waits 2.5 times as long for each response of a known one.
     pub drain_wait_ns: Nanos,
     /// The waker of this agent's runner.
     pub waker: Waker,
@@ -125,7 +125,9 @@ pub struct Forwarding {
     held_bytes: usize,
     held_events: u64,
     held: Arc<AtomicU64>,
-    give_up_at: Option<Nanos>,
+    drain_began_at: Option<Nanos>,
+    /// The last time at which a leader responded, or nothing waited for one.
+    progress_at: Nanos,
     counters: Counters,
     now: Nanos,
 }
@@ -148,7 +150,8 @@ impl Forwarding {
             printer: FramePrinter::default(),
             held_events: 0,
             held: Arc::default(),
-            give_up_at: None,
+            drain_began_at: None,
+            progress_at: 0,
             counters: Counters::default(),
             now: 0,
         }
@@ -285,37 +288,40 @@ impl Forwarding {
         self.held_events -= events as u64;
     }
 
-    /// During a drain, requests a leadership transfer. Events that have no response after `drain_wait_ns` are
-    /// abandoned.
+    /// During a drain, requests a leadership transfer, and abandons the events that no leader will take in time.
     fn drain(&mut self) {
-        if self.spec.state.get() != State::Draining {
+        let ForwardingSpec { state, node, drain_wait_ns, .. } = &self.spec;
+        if state.get() != State::Draining {
             // TCP senders that wait for a quorum can only be read once the earlier events are out of the way.
-            if self.spec.state.is_overdue() && !self.spec.node.has_leader() {
+            if state.is_overdue() && !node.has_leader() {
                 self.abandon_all();
             }
             return;
         }
         self.spec.pipeline.set_closed(self.held_events == 0);
-        let give_up_at = match self.give_up_at {
-            Some(at) => at,
-            None => {
-                if let Some(handle) = self.spec.node.get() {
-                    // If the node's queue is full, it transfers leadership when it stops instead.
-                    let _ = handle.ask(Request::HandOver);
-                }
-                *self.give_up_at.insert(self.now + self.spec.drain_wait_ns)
-            }
-        };
-        if self.now >= give_up_at || self.spec.node.is_cut_off() {
+        let began_at = *self.drain_began_at.get_or_insert_with(|| {
+            // If the node's queue is full, it transfers leadership when it stops instead.
+            let _ = node.get().map(|handle| handle.ask(Request::HandOver));
+            self.now
+        });
+        // A leader may still commit what it has received, which a replay of the dead letters would then repeat.
+        let patience_ns = if node.has_leader() { drain_wait_ns * 5 / 2 } else { *drain_wait_ns };
+        if self.now >= began_at.max(self.progress_at) + patience_ns || node.is_cut_off() {
             self.abandon_all();
+        } else if state.is_overdue() && self.now >= began_at + drain_wait_ns {
+            self.abandon_unsent();
         }
     }
 
     fn abandon_all(&mut self) {
+        self.abandoned.extend(self.sent.iter_mut().filter_map(Option::take).map(|batch| (batch, 0)));
+        self.abandon_unsent();
+    }
+
+    fn abandon_unsent(&mut self) {
         self.spec.dead_letters.lift_budget();
         self.close_batch();
-        let sent = self.sent.iter_mut().filter_map(Option::take);
-        self.abandoned.extend(sent.chain(self.queued.drain(..)).map(|batch| (batch, 0)));
+        self.abandoned.extend(self.queued.drain(..).map(|batch| (batch, 0)));
     }
 
     /// Dead-letters the events for which no response from a leader is expected any more.
@@ -398,6 +404,9 @@ impl Agent for Forwarding {
         self.now = cycle.now;
         off_data_path(|| {
             let mut work = self.process_responses();
+            if work > 0 || self.held_events == 0 {
+                self.progress_at = self.now;
+            }
             let now = Date { clock_ns: self.now, log_time_ns: self.log_time_ns };
             let date = self.input_clock.cycle(now, self.spec.waits.load(Ordering::Relaxed), work > 0);
             work += self.read_rings(date);
@@ -406,8 +415,8 @@ impl Agent for Forwarding {
             if outstanding + self.queued.len() < SMALL_BATCHES || self.now >= self.close_at {
                 self.close_batch();
             }
-            self.submit();
             self.drain();
+            self.submit();
             work += self.dead_letter_abandoned();
             self.spec.acks.publish();
             work
@@ -427,8 +436,7 @@ impl Agent for Forwarding {
     fn blocking(&self) -> Blocking {
         let waits = !self.queued.is_empty() || !self.abandoned.is_empty();
         let retry = waits.then_some(self.now + RETRY_NS);
-        let give_up = self.give_up_at.filter(|at| self.held_events > 0 && *at > self.now);
         // The input clock would take a rest for a stall.
-        Blocking::Until(retry.into_iter().chain(give_up).fold(self.now + BLOCK_MAX_NS, Nanos::min))
+        Blocking::Until(retry.unwrap_or(self.now + BLOCK_MAX_NS))
     }
 }

@@ -179,6 +179,7 @@ impl LetterAgent {
             // returned.
             self.releaser.flush();
             self.spec.links[link].release();
+            self.gauges.shed_received_percent.store(self.spec.shed.received_percent(), Ordering::Relaxed);
         }
         if let Some(consumers) = &mut self.spec.consumers {
             let (taken, refused) = consumers.receive(&mut self.spec.failed, time_ns);

@@ -241,6 +241,8 @@ pub struct DeadLetterGauges {
     pub held_at_start: AtomicU64,
     pub held_failed: AtomicU64,
     pub held_shed: AtomicU64,
+    /// The amount that this run has written to the shed queue on disk, in percent of its capacity.
+    pub shed_received_percent: AtomicU64,
 }
 
 impl DeadLetterGauges {

@@ -82,7 +82,7 @@ impl StateCell {
         self.0.is_overdue.load(Ordering::Relaxed)
     }
 
-    pub fn set_overdue(&self) {
-        self.0.is_overdue.store(true, Ordering::Relaxed);
+    pub fn set_overdue(&self, is_overdue: bool) {
+        self.0.is_overdue.store(is_overdue, Ordering::Relaxed);
     }
 }

@@ -111,7 +111,8 @@ impl Router {
         let before = backlog.len;
         // Moved topics go first, because the transition to a new topic table lasts until they have left.
         let moved = backlog.moved_queue();
-        let limit = if self.state.get() == State::Paused { 0 } else { limit };
+        // The workers of an overdue restart only pass the events on.
+        let limit = if self.state.get() == State::Paused && !self.state.is_overdue() { 0 } else { limit };
         let may_trim = self.state.is_overdue() || backlog.bottlenecks.iter().any(Bottleneck::is_standing);
         self.drain_letters(&mut backlog, now);
         for queue in std::iter::once(moved).chain(0..moved) {

@@ -79,6 +79,8 @@ pub struct Letters {
     summaries: SummaryWriter,
     counts: LetterCounts,
     buffer_bytes: usize,
+    retention_bytes: u64,
+    received_bytes: u64,
     /// Whether records are missing. Only the size limit then deletes segments, so that the loss stays visible.
     has_loss: bool,
     omitted: OmittedPayloads,
@@ -144,6 +146,7 @@ impl Letters {
         options: &LetterOptions,
     ) -> Result<(Self, Recovery), StorageError> {
         let log_options = log_options(queue, options);
+        let retention_bytes = log_options.retention_bytes;
         let (log, recovery) = EventLog::open(disk, directory, log_options)?;
         let (held, gaps) = HeldLetters::in_view(log.view(), queue, true)?;
         let summaries = SummaryWriter::new(queue, log.next_offset());
@@ -152,7 +155,21 @@ impl Letters {
         let has_loss = gaps.iter().chain(&recovery.findings.lost_offsets()).any(|lost| !accepted.covers(lost));
         let omitted = OmittedPayloads::default();
         let buffer_bytes = options.buffer_bytes;
-        Ok((Self { queue, log, has_loss, held, summaries, counts, buffer_bytes, omitted }, recovery))
+        Ok((
+            Self {
+                queue,
+                log,
+                has_loss,
+                held,
+                summaries,
+                counts,
+                buffer_bytes,
+                retention_bytes,
+                received_bytes: 0,
+                omitted,
+            },
+            recovery,
+        ))
     }
 
     pub fn omitting(self, omitted: OmittedPayloads) -> Self {
@@ -165,6 +182,11 @@ impl Letters {
 
     pub fn counts(&self) -> LetterCounts {
         self.counts
+    }
+
+    /// Returns the amount that this run has appended, in percent of what the queue retains.
+    pub fn received_percent(&self) -> u64 {
+        self.received_bytes * 100 / self.retention_bytes
     }
 
     pub fn held(&self) -> u64 {
@@ -205,6 +227,7 @@ impl Letters {
         self.append_record(&record)?;
         self.held.live.add(position.offset);
         self.counts.received += 1;
+        self.received_bytes += encoded_bytes(&record) as u64;
         if replaced.is_some_and(|was| self.held.live.remove(was.offset)) {
             self.counts.replayed += 1;
         }

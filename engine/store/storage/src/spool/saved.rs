@@ -1,7 +1,7 @@
 //! Saves the spool of events at a stop, in the space that the dead letter queues have reserved, and loads it at a start.
 //!
 //! ```text
-//!   unstored-N:  u64 version, u64 bytes, u64 count │ records, as in the spool
+//!   unstored-N:  u64 version, u64 bytes, u64 count, padding to 4096 bytes │ records, as in the spool
 //! ```
 //!
 //! Each file is one queue's former reserve, so the records may be divided among several. The header is written last.
@@ -22,7 +22,8 @@ use crate::format::{LetterQueue, Prefix};
 use crate::log::RESERVE;
 use crate::pinned::shown;
 
-const HEADER_BYTES: u64 = 24;
+/// The header has its own block, because a copy-on-write file system needs free space to write a block twice.
+const HEADER_BYTES: u64 = 4096;
 /// One file for each reserve, and one for what an earlier stop has left.
 const FILE_COUNT: usize = LetterQueue::ALL.len() + 1;
 /// Amount that is written at once, unless a record is larger. A file may waste this much.
@@ -85,7 +86,7 @@ impl Spool {
         }
         let (bytes, count) = match header.map(u64::from_be_bytes) {
             [0, ..] => return Ok(()),
-            [VERSION, bytes, count] => (bytes.min(file.metadata()?.len() - HEADER_BYTES), count),
+            [VERSION, bytes, count] => (bytes.min(file.metadata()?.len().saturating_sub(HEADER_BYTES)), count),
             [version, ..] => return Err(io::Error::other(format!("this release cannot read the format {version}"))),
         };
         let mut chunk = Vec::new();

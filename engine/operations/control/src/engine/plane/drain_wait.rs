@@ -24,12 +24,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const STEP_MAX: Duration = Duration::from_millis(50);
 /// Time that remains for writing the dead letters and closing the log once the wait has been cut short.
 const LAST_CHANCE: Duration = Duration::from_secs(3);
+/// The part of the shed queue that a stop fills. The rest is for the dead letters that are still on their way.
+const LETTERS_PERCENT_MAX: u64 = 50;
 
 #[derive(Default)]
 pub(crate) struct DrainWait {
     /// The time that the handlers have left. `None` before the shutdown.
     allowance: Mutex<Option<Duration>>,
     cut_short_at: OnceLock<Instant>,
+    letters_before_percent: OnceLock<u64>,
     needs_more_time: AtomicBool,
 }
 
@@ -42,7 +45,7 @@ impl Control {
     /// Makes a shutdown stop waiting for senders, handlers and the disk. Does not block.
     pub fn cut_drain_short(&self) {
         self.0.drain_wait.cut_short_at.get_or_init(Instant::now);
-        self.0.run.state.set_overdue();
+        self.0.run.state.set_overdue(true);
     }
 }
 
@@ -88,9 +91,19 @@ impl ControlPlane {
         if let Some(left) = &mut *lock(&self.drain_wait.allowance) {
             *left = left.saturating_sub(time);
             if left.is_zero() {
-                self.run.state.set_overdue();
+                self.run.state.set_overdue(self.drain_wait.is_cut_short() || !self.are_letters_crowded());
             }
         }
+    }
+
+    /// Returns whether a stop's further dead letters could evict its first ones. The handlers must then continue.
+    fn are_letters_crowded(&self) -> bool {
+        let Some(gauges) = &self.observers.dead_letters else { return false };
+        let percent = gauges.shed_received_percent.load(Ordering::Relaxed);
+        let own_percent = percent - self.drain_wait.letters_before_percent.get_or_init(|| percent);
+        own_percent >= LETTERS_PERCENT_MAX
+            && self.observers.spools.control.is_stopping()
+            && self.observers.handlers.are_custom()
     }
 
     fn probe_disk(&self) -> impl Fn() -> bool {

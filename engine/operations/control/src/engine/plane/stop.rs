@@ -2,6 +2,7 @@
 //!
 //! - **Thread**: control, except where noted.
 
+use eventstream_core::runtime::State;
 use eventstream_metrics::{DeadLetterReason, Ledger, LostReason, Report};
 use eventstream_subscribe::Message;
 
@@ -18,15 +19,17 @@ const QUEUED_BYTES: u64 = 64 << 20;
 pub(super) struct LossCounts {
     lost: u64,
     unhandled: u64,
+    evicted: u64,
 }
 
 impl LossCounts {
     /// Leaves out the events that an overload sheds until the drain, and those that are only lost in a shutdown.
-    fn of(Ledger { events, .. }: &Ledger) -> Self {
+    fn of(Ledger { events, dlq, .. }: &Ledger) -> Self {
         let others = [LostReason::ShedOverBudget, LostReason::LogDisk].map(LostReason::name);
         Self {
             lost: events.lost.iter().filter(|(reason, _)| !others.contains(reason)).map(|(_, count)| count).sum(),
             unhandled: events.dead_lettered.get(DeadLetterReason::LinkFull.name()).copied().unwrap_or(0),
+            evicted: dlq.evicted,
         }
     }
 }
@@ -51,6 +54,10 @@ impl ControlPlane {
         {
             let guarded = &mut *self.lock();
             self.run.descriptors.close();
+            // TCP events may have to follow the backlog, which a pause holds up.
+            if self.run.state.get() == State::Paused {
+                self.run.state.set(State::Running);
+            }
             self.begin_shutdown(guarded);
             self.limit_handlers(guarded.config.drain.timeout);
         }
@@ -77,7 +84,7 @@ impl ControlPlane {
         guarded.watches.feeds.review(&guarded.pipeline.inputs.table(), self.run.clock.now(), true);
         let mut report = reporting::report(self, guarded);
         let lost_count = self.lost_count(&guarded.losses_before);
-        report.shutdown_losses = self.describe_losses(&report, lost_count, outcome.losses);
+        report.shutdown_losses = self.describe_losses(&report, &guarded.losses_before, lost_count, outcome.losses);
         Drained { report, lost_count, lost_slots: self.observers.log_lost_slots(outcome.is_complete) }
     }
 
@@ -98,12 +105,22 @@ impl ControlPlane {
         count
     }
 
-    fn describe_losses(&self, report: &Report, lost_count: u64, mut losses: Vec<String>) -> Vec<String> {
-        let letter_count = self.observers.spools.control.lost_letter_count() + report.ledger.stages.dead_letter_queues;
+    fn describe_losses(
+        &self,
+        report: &Report,
+        before: &LossCounts,
+        lost_count: u64,
+        mut losses: Vec<String>,
+    ) -> Vec<String> {
+        let unwritten_count = self.observers.spools.control.lost_letter_count();
+        // The ledger counts the unwritten ones as evicted. Evictions by an overload are not the shutdown's.
+        let evicted_count = (report.ledger.dlq.evicted - before.evicted).saturating_sub(unwritten_count);
+        let evicted_count = if LossCounts::of(&report.ledger).unhandled > before.unhandled { evicted_count } else { 0 };
         let counts = [
             (lost_count, "events that could not be stored"),
             (report.ledger.events.in_flight, "events that were still in flight"),
-            (letter_count, "dead letters that could not be written"),
+            (unwritten_count + report.ledger.stages.dead_letter_queues, "dead letters that could not be written"),
+            (evicted_count, "dead letters that did not fit in their queue"),
         ];
         losses.extend(counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")));
         if !report.unfinished_threads.is_empty() {

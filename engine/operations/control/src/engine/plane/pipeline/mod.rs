@@ -173,10 +173,11 @@ pub(super) fn save_replicated_positions(services: &Services) {
 }
 
 /// Returns counts that change while events complete. A sum would hide progress, because they move between the counts.
-fn progress(observers: &Observers) -> [u64; 5] {
+fn progress(observers: &Observers) -> [u64; 6] {
     let Ledger { stages, dlq, .. } = observers.ledger();
     let appended = observers.sum(Counter::LOG_RECORDS_APPENDED);
-    [appended, stages.waiting_for_retry, stages.taken.total(), stages.dispatcher_taken, dlq.received]
+    let forwarded = observers.sum(Counter::EVENTS_FORWARDED);
+    [appended, forwarded, stages.waiting_for_retry, stages.taken.total(), stages.dispatcher_taken, dlq.received]
 }
 
 fn is_quiescent(observers: &Observers) -> bool {
