@@ -40,12 +40,19 @@ struct Observed {
     pending: PendingDeliveries,
     /// The records that were read and have not completed, each with its number of deliveries.
     open: BTreeMap<u64, u8>,
+    /// The records whose last delivery ended in a retry, each with its member.
+    retried: BTreeMap<u64, Key>,
     dead: Vec<u64>,
 }
 
 impl Observed {
     fn new(by_topic: bool) -> Self {
-        Self { pending: PendingDeliveries::new(by_topic, 0, []), open: BTreeMap::new(), dead: Vec::new() }
+        Self {
+            pending: PendingDeliveries::new(by_topic, 0, []),
+            open: BTreeMap::new(),
+            retried: BTreeMap::new(),
+            dead: Vec::new(),
+        }
     }
 
     /// Delivers records as the delivery agent does: first those that wait, and then the new ones that `match_filter`.
@@ -76,6 +83,7 @@ impl Observed {
         let members = self.pending.members();
         let count = self.open.get_mut(&offset).expect("a completed record is not delivered");
         *count += 1;
+        self.retried.remove(&offset);
         assert_eq!(delivery, *count);
         assert!(!members[member].is_late || members.iter().all(|it| it.is_late), "a healthy member was skipped");
         let overtakes = self.open.range(..offset).any(|(other, _)| topic(*other) == topic(offset));
@@ -84,9 +92,9 @@ impl Observed {
     }
 
     fn done(&mut self, key: Key, offset: u64, now: Nanos) {
-        let was_sent = self.open.get(&offset).is_some_and(|count| *count > 0);
-        assert_eq!(self.pending.done(key, offset), was_sent, "record {offset}");
-        self.open.retain(|other, _| *other != offset || !was_sent);
+        let counts = self.open.get(&offset).is_some_and(|count| *count > 0) && self.retried.get(&offset) != Some(&key);
+        assert_eq!(self.pending.done(key, offset), counts, "record {offset}");
+        self.open.retain(|other, _| *other != offset || !counts);
         note_progress(&mut self.pending, key, now);
     }
 
@@ -106,6 +114,7 @@ impl Observed {
         let undone = sorted_undone(&self.pending);
         self.pending = PendingDeliveries::new(self.pending.by_topic, self.pending.next(), undone.clone());
         self.pending.restore(&delays, &suspects);
+        self.retried.clear();
         assert_eq!((sorted_undone(&self.pending), Vec::from_iter(self.pending.all_suspects())), (undone, suspects));
         self.open = self.pending.open.iter().map(|(offset, open)| (*offset, open.deliveries)).collect();
     }
@@ -154,7 +163,10 @@ fn run(seed: u64, is_group: bool, by_topic: bool) -> usize {
             4..7 => _ = consumer.pending.expire(now),
             7..13 => consumer.done(key, offset, now),
             13 => consumer.pending.working(key, offset, now),
-            14 => _ = consumer.pending.retry(key, offset, now + random.u64(..50)),
+            14 => {
+                let is_retried = consumer.pending.retry(key, offset, now + random.u64(..50));
+                consumer.retried.extend(is_retried.then_some((offset, key)));
+            }
             15 => consumer.pending.release_delayed(now),
             16 => consumer.dead_letter(),
             _ => _ = consumer.deliver(now, || random.u8(..4) > 0),
