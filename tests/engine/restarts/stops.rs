@@ -283,10 +283,11 @@ fn a_stop_of_one_node_waits_for_a_slow_leader_instead_of_storing_events_twice() 
     let mut engines = Vec::from_iter((0..3).map(|node| {
         let config = fs::read_to_string(cluster.directory(node).with_extension("yaml")).unwrap();
         let config = if node == 0 { config + &inputs.config() } else { config };
-        with_slow_handler(Setup::default(), 1).config(&config).start()
+        with_slow_handler(Setup::default(), 10).config(&config).start()
     }));
     engines[0].wait_until("a leader", |status| status["cluster"]["leader"].is_u64());
-    let _sender = inputs.write(0..3000);
+    // One batch, which takes longer than `drain.timeout_ms`.
+    let _sender = inputs.write(0..800);
     let exited = engines.remove(0).drain();
     exited.assert_balanced();
     assert_eq!(exited.count("/dlq/held"), 0);

@@ -64,7 +64,7 @@ pub struct ForwardingSpec {
     pub waits: Arc<AtomicBool>,
     pub buffer_bytes: usize,
     pub state: StateCell,
-    /// How long a drain waits for a leader. It waits 2.5 times as long for each response of a known one.
+    /// How long a drain waits for a leader. It waits 2.5 times as long for a known one to make progress.
     pub drain_wait_ns: Nanos,
     /// The waker of this agent's runner.
     pub waker: Waker,
@@ -126,8 +126,9 @@ pub struct Forwarding {
     held_events: u64,
     held: Arc<AtomicU64>,
     drain_began_at: Option<Nanos>,
-    /// The last time at which a leader responded, or nothing waited for one.
+    /// The last time at which a leader responded or committed, or nothing waited for one.
     progress_at: Nanos,
+    committed: Option<u64>,
     counters: Counters,
     now: Nanos,
 }
@@ -152,6 +153,7 @@ impl Forwarding {
             held: Arc::default(),
             drain_began_at: None,
             progress_at: 0,
+            committed: None,
             counters: Counters::default(),
             now: 0,
         }
@@ -426,6 +428,12 @@ impl Agent for Forwarding {
     fn housekeeping(&mut self, _now: Nanos) {
         self.spec.node.look();
         self.spec.node.set_unconfirmed(self.held_events > 0);
+        if self.drain_began_at.is_some() {
+            let committed = self.spec.node.progress();
+            if std::mem::replace(&mut self.committed, committed) != committed {
+                self.progress_at = self.now;
+            }
+        }
         self.log_time_ns = self.spec.node.get().map_or(0, |handle| handle.status().applied.time_ns);
         self.spec.pool.reclaim();
         self.spec.pool.publish_gauges();

@@ -29,6 +29,8 @@ struct NodeLinkState {
     has_unconfirmed: AtomicBool,
     /// Whether a restart has already waited for a quorum without success.
     is_cut_off: AtomicBool,
+    /// Whether the operator has ended the wait of a shutdown.
+    is_cut_short: AtomicBool,
     dead_letters: Arc<OnceLock<Arc<DeadLetterGauges>>>,
     health: Health,
 }
@@ -76,9 +78,19 @@ impl NodeLink {
         self.0.is_cut_off.store(true, Ordering::Relaxed);
     }
 
+    /// Makes a shutdown dead-letter the events that no leader has confirmed, without further waiting.
+    pub fn cut_drain_short(&self) {
+        self.0.is_cut_short.store(true, Ordering::Relaxed);
+    }
+
     /// Returns whether a drain should stop waiting for responses from a leader.
     pub(super) fn is_cut_off(&self) -> bool {
-        self.0.is_cut_off.load(Ordering::Relaxed) && !self.has_leader()
+        self.0.is_cut_off.load(Ordering::Relaxed) && !self.has_leader() || self.0.is_cut_short.load(Ordering::Relaxed)
+    }
+
+    /// Returns the commit index while this node's events wait. It shows that a leader is working on a large batch.
+    pub fn progress(&self) -> Option<u64> {
+        self.get().filter(|_| self.0.has_unconfirmed.load(Ordering::Relaxed)).map(|handle| handle.status().committed)
     }
 
     pub(super) fn health(&self) -> &Health {

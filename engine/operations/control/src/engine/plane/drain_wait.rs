@@ -12,6 +12,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use eventstream_core::runtime::lock;
+use eventstream_replication::NodeLink;
 
 use super::{Control, ControlPlane};
 use crate::engine::wait_until;
@@ -46,6 +47,7 @@ impl Control {
     pub fn cut_drain_short(&self) {
         self.0.drain_wait.cut_short_at.get_or_init(Instant::now);
         self.0.run.state.set_overdue(true);
+        self.0.services.cluster.iter().for_each(NodeLink::cut_drain_short);
     }
 }
 

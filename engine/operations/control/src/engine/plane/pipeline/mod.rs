@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use eventstream_core::runtime::State;
 use eventstream_metrics::{Counter, Ledger};
+use eventstream_replication::NodeLink;
 use eventstream_server::tls::TlsThreads;
 use eventstream_subscribe::{NameControl, SharedPositions as _};
 
@@ -108,7 +109,8 @@ impl Pipeline {
             is_done()
         };
         let is_only_slow = || !observers.handlers.are_called() && self.runners.dead_thread().is_none();
-        let mut wait = |timeout| plane.wait_for_stage(timeout, || progress(observers), &mut is_done);
+        let progress = || (progress(observers), plane.services.cluster.as_ref().and_then(NodeLink::progress));
+        let mut wait = |timeout| plane.wait_for_stage(timeout, progress, &mut is_done);
         wait(timeout.max(STEP_TIMEOUT_MIN)) || timeout < PROGRESS_TIMEOUT && is_only_slow() && wait(PROGRESS_TIMEOUT)
     }
 
