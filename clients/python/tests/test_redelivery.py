@@ -1,4 +1,4 @@
-"""Events come again after a retry, a replay of their dead letter, or a move of their name."""
+"""Events are redelivered after a retry, a replay of their dead letter, or a move of their name."""
 
 import asyncio
 import subprocess

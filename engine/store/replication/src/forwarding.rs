@@ -290,7 +290,7 @@ impl Forwarding {
         self.held_events -= events as u64;
     }
 
-    /// During a drain, requests a leadership transfer, and abandons the events that no leader will take in time.
+    /// During a drain, requests a leadership transfer, and abandons the events that no leader confirms in time.
     fn drain(&mut self) {
         let ForwardingSpec { state, node, drain_wait_ns, .. } = &self.spec;
         if state.get() != State::Draining {
@@ -307,8 +307,8 @@ impl Forwarding {
             self.now
         });
         // A leader may still commit what it has received, which a replay of the dead letters would then repeat.
-        let patience_ns = if node.has_leader() { drain_wait_ns * 5 / 2 } else { *drain_wait_ns };
-        if self.now >= began_at.max(self.progress_at) + patience_ns || node.is_cut_off() {
+        let timeout_ns = if node.has_leader() { drain_wait_ns * 5 / 2 } else { *drain_wait_ns };
+        if self.now >= began_at.max(self.progress_at) + timeout_ns || node.is_cut_off() {
             self.abandon_all();
         } else if state.is_overdue() && self.now >= began_at + drain_wait_ns {
             self.abandon_unsent();
