@@ -29,8 +29,9 @@ use super::cluster::ClusterRequest;
 use super::letter_lines::{Query, send};
 use super::reload_request::{Reloads, reload};
 use super::reply::{self, ControlError, RawReply, Reply, ReplyCode, invalid_response, lacks_command};
-use super::senders::{Forget, Viewer};
+use super::senders::Forget;
 use super::summary_tables;
+use super::viewer::Viewer;
 
 /// Maximum length of a request line, in bytes. Real requests are much shorter.
 pub(super) const REQUEST_BYTES_MAX: u64 = 4096;

@@ -19,6 +19,7 @@ mod senders;
 mod signals;
 mod socket_paths;
 mod summary_tables;
+mod viewer;
 
 pub use cluster::ClusterRequest;
 pub use control_socket::{ControlSocket, Listing, Replay, Request, Which, call};

@@ -12,7 +12,7 @@ use axum::{Json, Router};
 use eventstream_control::engine::Control;
 use eventstream_control::health::overview::{Overview, Watcher};
 
-use super::senders::Viewer;
+use super::viewer::Viewer;
 
 /// Minimum interval over which rates are computed, regardless of how many browsers are polling.
 const STEP: Duration = Duration::from_millis(900);

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use eventstream_collect::decoding::unix_now_ns;
 use eventstream_config::{Decoder, Input, Keep};
@@ -13,11 +12,11 @@ use eventstream_control::health::{hide_largest_sender, named_sender};
 use eventstream_ingest::inputs::InputEntry;
 use eventstream_metrics::{Finding, SenderCounts, SenderListing, SenderState, filled};
 use eventstream_protocol::TopicFilter;
-use eventstream_server::access::Identity;
 use eventstream_subscribe::Permissions as _;
 use serde::{Deserialize, Serialize};
 
 use super::reply::{ControlError, ReplyCode};
+use super::viewer::Viewer;
 
 const SOURCE: &str = "{source}";
 
@@ -31,15 +30,6 @@ pub struct Forget {
     pub address: Option<IpAddr>,
     /// Whether only silent senders match.
     pub silent: bool,
-}
-
-/// The senders that a client may know.
-#[derive(Clone)]
-pub(super) enum Viewer {
-    Unrestricted,
-    User(Arc<Identity>),
-    /// An unauthenticated client of an admin port that is open to a network.
-    Excluded,
 }
 
 /// Returns a filter for the topics of `pattern`, with [`SOURCE`] left in place.
@@ -58,14 +48,6 @@ fn filters_of(input: &Input) -> Vec<String> {
 }
 
 impl Viewer {
-    pub fn of(user: Option<Arc<Identity>>, is_loopback: bool) -> Self {
-        match user {
-            Some(user) if !user.is_unlimited() => Self::User(user),
-            None if !is_loopback => Self::Excluded,
-            _ => Self::Unrestricted,
-        }
-    }
-
     /// Returns whether the client may read `filters`, with `source` in place of the sender's address.
     fn may_read(&self, filters: &[String], source: impl std::fmt::Display) -> bool {
         let Self::User(user) = self else { return matches!(self, Self::Unrestricted) };

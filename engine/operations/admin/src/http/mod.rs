@@ -39,7 +39,7 @@ use tokio::task::JoinHandle;
 
 use super::page;
 use super::prometheus::{self, Readings, SlowReadings};
-use super::senders::Viewer;
+use super::viewer::Viewer;
 
 /// The response header that identifies an error.
 const CODE_HEADER: &str = "eventstream-code";
@@ -57,10 +57,7 @@ pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinH
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
     let is_loopback = bound.ip().to_canonical().is_loopback();
     let mut router = Router::new()
-        .route(
-            "/metrics",
-            get(move |control, viewer, user| metrics(control, viewer, readable_topics(user, is_loopback))),
-        )
+        .route("/metrics", get(metrics))
         .route("/metrics/summaries", get(move |control, user| summaries(control, user, is_loopback)))
         .route("/metrics/statsd", get(move |control, user| statsd::page(control, user, is_loopback)))
         .route("/summaries", get(move |control, user| summary_tables(control, user, is_loopback)))
@@ -133,11 +130,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(read).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
-async fn metrics(
-    Extract(control): Extract<Control>,
-    viewer: Viewer,
-    may_read: Option<impl Fn(&str) -> bool + Send + 'static>,
-) -> Result<impl IntoResponse, StatusCode> {
+async fn metrics(Extract(control): Extract<Control>, viewer: Viewer) -> Result<impl IntoResponse, StatusCode> {
     let asked = control.clone();
     let disk_read = async {
         let turn = DISK.acquire().await;
@@ -151,7 +144,7 @@ async fn metrics(
     let slow = slow.ok().and_then(Result::ok).unwrap_or_default();
     let text = run_blocking(move || {
         let (mut alerts, report) = (control.decoding().alerts.active(), control.report());
-        alerts.retain(|alert| may_read.as_ref().is_some_and(|may_read| may_read(&alert.topic)));
+        alerts.retain(|alert| viewer.may_read_topic(&alert.topic));
         prometheus::text(&Readings { alerts, ..Readings::with(&report, slow).with_senders(viewer.list(&control)) })
     })
     .await?;

@@ -14,7 +14,8 @@ use serde_json::json;
 
 use super::{NEEDS_CONTROL, run_blocking};
 use crate::reply::ReplyCode;
-use crate::senders::{Forget, Viewer};
+use crate::senders::Forget;
+use crate::viewer::Viewer;
 
 /// Whether the admin port listens on a loopback address.
 #[derive(Clone, Copy)]
