@@ -18,8 +18,11 @@ pub trait Permissions: Debug + Send + Sync {
     /// Returns whether the user was removed while the client was connected.
     fn is_removed(&self) -> bool;
 
-    /// Returns whether the user may use a durable subscription or group of this name.
+    /// Returns `false` if this name of a durable subscription or group is given only to other users.
     fn may_use_name(&self, name: &str) -> bool;
+
+    /// Returns whether the user is given this name, and so may use it whoever created it.
+    fn is_given_name(&self, name: &str) -> bool;
 
     /// Returns how many durable subscriptions and groups the user may create, or `None` if the user has no explicit
     /// quota. Without a quota, a user may create another one only while the engine has room for more than that user

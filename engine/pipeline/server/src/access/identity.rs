@@ -165,6 +165,10 @@ impl Permissions for Identity {
         !self.reserved_names.contains(name) || self.durable_names.contains(name)
     }
 
+    fn is_given_name(&self, name: &str) -> bool {
+        self.durable_names.contains(name)
+    }
+
     fn max_durable_names(&self) -> Option<u32> {
         self.max_durable_names
     }
