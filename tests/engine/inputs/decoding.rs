@@ -28,7 +28,9 @@ pub(super) fn records(report: &Value, index: usize) -> &Value {
 }
 
 pub(super) fn wait_for_messages(engine: &Engine, index: usize, count: u64) -> Value {
-    engine.wait_until(&format!("{count} messages"), |report| records(report, index)["messages"] == count)
+    engine.wait_until(&format!("{count} messages"), |report| records(report, index)["messages"] == count);
+    // A report can count a message before its outcome.
+    engine.status()
 }
 
 /// Builds a NetFlow v5 datagram with one flow of 100 bytes from 10.0.0.N for each N in `hosts`.

@@ -212,20 +212,26 @@ impl Default for Totals {
 }
 
 impl Totals {
+    /// Returns the counters in the order of their updates: lookups, inflows, outcomes. A reader goes the other way, so
+    /// it sees the inflow of every outcome, and the lookups of every record.
+    fn update_order() -> impl DoubleEndedIterator<Item = usize> {
+        (LOOKUPS..COUNTERS).chain(0..LOOKUPS)
+    }
+
     /// Adds one agent's counts.
     pub fn add(&self, counts: &Counts) {
-        // Inflows come before their outcomes in the array. Release: pairs with the Acquire in `read`.
-        for (total, &count) in self.0.iter().zip(&counts.0).filter(|(_, count)| **count > 0) {
-            total.fetch_add(count, Ordering::Release);
+        // Release: pairs with the Acquire in `read`.
+        for index in Self::update_order().filter(|&index| counts.0[index] > 0) {
+            self.0[index].fetch_add(counts.0[index], Ordering::Release);
         }
     }
 
     /// Returns the current totals.
     pub fn read(&self) -> Counts {
         let mut counts = Counts::default();
-        // Outcomes are read before inflows. Acquire: pairs with the Release in `add`.
-        for (total, count) in self.0.iter().zip(&mut counts.0).rev() {
-            *count = total.load(Ordering::Acquire);
+        // Acquire: pairs with the Release in `add`.
+        for index in Self::update_order().rev() {
+            counts.0[index] = self.0[index].load(Ordering::Acquire);
         }
         counts
     }
