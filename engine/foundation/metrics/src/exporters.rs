@@ -15,7 +15,7 @@ const EXPORTERS_MAX: usize = 256;
 pub struct ExporterReport {
     /// Name of the input.
     pub input: String,
-    /// Address of the sender.
+    /// Address of the sender. Empty in the total of the exporters that a client may not know.
     pub source: String,
     /// The agent address for sFlow, and otherwise the same as `source`.
     pub agent: String,

@@ -33,7 +33,7 @@ pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram}
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
 pub use eventstream_core::storage_report::{DiskTrouble, StorageReport};
 pub use exporters::ExporterReport;
-pub use finding::{Finding, Severity};
+pub use finding::{EventData, Finding, HIDDEN, Redaction, Severity};
 pub use inputs::{InputDatagrams, InputFlow, InputSequence, InputStream};
 pub use latency::{Latencies, Rx, Span, StampOrigin};
 pub use ledger::{

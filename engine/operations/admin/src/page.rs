@@ -12,7 +12,7 @@ use axum::{Json, Router};
 use eventstream_control::engine::Control;
 use eventstream_control::health::overview::{Overview, Watcher};
 
-use super::viewer::Viewer;
+use super::viewer::{Redactor, Viewer};
 
 /// Minimum interval over which rates are computed, regardless of how many browsers are polling.
 const STEP: Duration = Duration::from_millis(900);
@@ -86,7 +86,7 @@ const FILES: &[(&str, &str)] = files![
     "uplot/uPlot.min.css",
 ];
 
-/// Caches the overview, so that all browsers share one sample per second.
+/// Caches the overview, so that all browsers share one sample per second. Each response redacts its own copy.
 struct OverviewCache {
     control: Control,
     seen: Mutex<(Watcher, Option<(Instant, Overview)>)>,
@@ -142,10 +142,10 @@ async fn overview(
 ) -> Result<impl IntoResponse, StatusCode> {
     let read = move || {
         let mut overview = cache.overview();
-        viewer.redact(&cache.control, &mut overview.findings);
+        Redactor::new(&viewer, &cache.control).redact_overview(&mut overview);
         overview
     };
-    super::http::run_blocking(read).await.map(Json)
+    Ok(([(CACHE_CONTROL, "no-store")], Json(super::http::run_blocking(read).await?)))
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub use dispatcher::{Dispatcher, DispatcherSpec};
 pub use link::{Link, LinkSpec};
 pub use matched_topics::MATCHED_TOPICS_BYTES;
 pub use replicated::ReplicatedRoute;
-pub use sampler::{Sampler, TrafficSample};
+pub use sampler::{SAMPLED_TOPIC_BYTES, Sampler, TrafficSample};
 pub use spill::SpillPool;
 pub use topic_table::{TopicEntry, TopicTable, TopicTableCell, UnlistedTopics};
 pub use unhandled::UnhandledEvents;

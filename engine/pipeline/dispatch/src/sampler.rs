@@ -20,7 +20,7 @@ const SAMPLES: u64 = 100;
 /// `control.evaluate_ms`.
 const RING: usize = 1024;
 /// Maximum number of topic bytes stored in a sample.
-const TOPIC_BYTES: usize = 64;
+pub const SAMPLED_TOPIC_BYTES: usize = 64;
 
 /// A sampled event. The `events` field is the number of events that the sample represents.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub struct TrafficSample {
     pub events: u64,
     pub peer: Peer,
     topic_length: u8,
-    topic: [u8; TOPIC_BYTES],
+    topic: [u8; SAMPLED_TOPIC_BYTES],
 }
 
 impl TrafficSample {
@@ -90,8 +90,8 @@ impl Sampler {
             self.interval *= 2;
         }
         let name = self.frames.view(event).topic_bytes();
-        let length = name.len().min(TOPIC_BYTES);
-        let mut topic = [0; TOPIC_BYTES];
+        let length = name.len().min(SAMPLED_TOPIC_BYTES);
+        let mut topic = [0; SAMPLED_TOPIC_BYTES];
         topic[..length].copy_from_slice(&name[..length]);
         let peer = self.frames.peer(event).into();
         let events = self.interval * event.count();

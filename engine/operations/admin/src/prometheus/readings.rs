@@ -4,8 +4,10 @@ use std::path::Path;
 
 use eventstream_collect::decoding::alerts::ActiveAlert;
 use eventstream_control::engine::Control;
-use eventstream_metrics::{Report, SenderListing};
+use eventstream_metrics::{Report, SenderListing, SenderReport};
 use eventstream_subscribe::Listed;
+
+use crate::viewer::Viewer;
 
 /// Size and free space of the file system that holds `storage.directory`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +32,8 @@ pub struct Readings<'a> {
     pub disk: Option<DiskSpace>,
     /// The senders that have their own series.
     pub senders: Vec<SenderListing>,
+    /// The total losses of the senders that the client may not know, by input.
+    pub hidden_losses: Vec<(String, SenderReport)>,
     /// The active alerts that the client may read.
     pub alerts: Vec<ActiveAlert>,
 }
@@ -48,12 +52,15 @@ impl<'a> Readings<'a> {
     }
 
     pub fn with(report: &'a Report, SlowReadings { names, disk }: SlowReadings) -> Self {
-        Self { report, names, disk, senders: Vec::new(), alerts: Vec::new() }
+        Self { report, names, disk, senders: Vec::new(), hidden_losses: Vec::new(), alerts: Vec::new() }
     }
 
-    /// Adds the senders that the client may know.
-    pub fn with_senders(self, inputs: Vec<SenderListing>) -> Self {
-        Self { senders: super::senders::bounded(inputs), ..self }
+    /// Adds the senders and the active alerts, as `viewer` may see them.
+    pub fn with_event_data(self, viewer: &Viewer, control: &Control) -> Self {
+        let mut alerts = control.decoding().alerts.active();
+        alerts.retain(|alert| viewer.may_read_topic(&alert.topic));
+        let senders = super::senders::bounded(viewer.list(control));
+        Self { senders, hidden_losses: viewer.hidden_losses(control), alerts, ..self }
     }
 }
 

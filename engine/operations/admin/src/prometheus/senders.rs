@@ -50,7 +50,8 @@ pub(super) const METRICS: &[Metric] = &[
         &["input", "source", "kind"],
         "A sender's losses: `sequence_records`, `sequence_datagrams`, `shed` or `rate_limited`. Late flows lower it.",
         |all, out| {
-            for (input, one) in senders(all) {
+            let hidden = all.hidden_losses.iter().map(|(input, total)| (input.as_str(), total));
+            for (input, one) in senders(all).chain(hidden) {
                 out.add(&[input, &one.address, "sequence_records"], one.lost_records);
                 out.add(&[input, &one.address, "sequence_datagrams"], one.lost_datagrams);
                 out.add(&[input, &one.address, "shed"], one.shed);

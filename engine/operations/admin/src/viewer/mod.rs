@@ -1,8 +1,21 @@
 //! Decides which topics and senders a client of the admin port may see.
+//!
+//! A client may know a sender if it may subscribe to all topics that the sender's events can have. [`Redactor`] applies
+//! these rules to reports, overviews and findings.
 
+mod redactor;
+
+use std::fmt::Display;
 use std::sync::Arc;
 
+use eventstream_config::{Input, Keep};
+use eventstream_protocol::TopicFilter;
 use eventstream_server::access::Identity;
+use eventstream_subscribe::Permissions as _;
+pub(crate) use redactor::Redactor;
+
+/// The placeholder for the sender's address in a topic pattern.
+pub(crate) const SOURCE: &str = "{source}";
 
 /// A client's permission to see event data, which includes topics and senders.
 #[derive(Clone)]
@@ -14,14 +27,6 @@ pub(crate) enum Viewer {
 }
 
 impl Viewer {
-    pub fn of(user: Option<Arc<Identity>>, is_loopback: bool) -> Self {
-        match user {
-            Some(user) if !user.is_unlimited() => Self::User(user),
-            None if !is_loopback => Self::Excluded,
-            _ => Self::Unrestricted,
-        }
-    }
-
     /// Returns whether the client may read the events of `topic`.
     pub fn may_read_topic(&self, topic: &str) -> bool {
         match self {
@@ -29,5 +34,37 @@ impl Viewer {
             Self::User(user) => user.may_read(topic.as_bytes()),
             Self::Excluded => false,
         }
+    }
+
+    /// Returns whether the client may read all topics that match `filter`. A level with a placeholder can have any value.
+    fn may_read_all(&self, filter: &str) -> bool {
+        let Self::User(user) = self else { return matches!(self, Self::Unrestricted) };
+        let levels = Vec::from_iter(filter.split('/').map(|level| if level.contains('{') { "+" } else { level }));
+        TopicFilter::parse(&levels.join("/")).is_ok_and(|filter| user.may_subscribe(&filter))
+    }
+
+    /// Returns whether the client may know the sender at `address` of an input that has these `filters`.
+    pub fn may_know_sender(&self, filters: &[String], address: impl Display) -> bool {
+        filters.iter().all(|filter| self.may_read_all(&filter.replace(SOURCE, &address.to_string())))
+    }
+
+    /// Returns whether the client may know every sender of an input that has these `filters`.
+    pub fn may_know_all_senders(&self, filters: &[String]) -> bool {
+        filters.iter().all(|filter| self.may_read_all(filter))
+    }
+}
+
+/// Returns a filter for the topics of `pattern`, with [`SOURCE`] left in place.
+fn filter_of(pattern: &str, input: &Input) -> String {
+    let pattern = pattern.replace("{port}", &input.port().to_string()).replace("{input}", &input.name);
+    let levels = pattern.split('/').map(|level| if level.replace(SOURCE, "").contains('{') { "+" } else { level });
+    levels.collect::<Vec<_>>().join("/")
+}
+
+/// Returns the filters for an input's events, or for its summaries if it keeps no events.
+pub(crate) fn filters_of(input: &Input) -> Vec<String> {
+    match input.decoding.as_ref().filter(|own| own.keep == Keep::None && !own.summaries.is_empty()) {
+        Some(decoding) => decoding.summaries.iter().map(|summary| filter_of(&summary.topic, input)).collect(),
+        None => vec![filter_of(input.topic.as_str(), input)],
     }
 }

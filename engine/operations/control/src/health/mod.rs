@@ -20,7 +20,6 @@ pub mod overview;
 mod tests;
 
 pub use bridges::OwnBridge;
-pub use conditions::{hide_largest_sender, named_sender};
 use eventstream_metrics::{Finding, Report};
 pub(crate) use monitor::Monitor;
 

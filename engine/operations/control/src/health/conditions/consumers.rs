@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use eventstream_metrics::{BridgeReport, Subscriptions};
+use eventstream_metrics::{BridgeReport, EventData, Subscriptions};
 
 use super::{Alert, Condition, Evidence, PROBLEM, WARNING, at_least_one};
 use crate::health::bridges::is_failing;
@@ -81,10 +81,10 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Correct the error, which the gateway also logs. Events wait for as long as retention allows.",
         detect: |all, out| {
             for bridge in all.report.bridges.iter().filter(|bridge| is_failing(bridge)) {
-                out.add(
-                    &bridge.name,
-                    bridge.last_error.as_deref().unwrap_or("It is not connected; see the gateway's log."),
-                );
+                match &bridge.last_error {
+                    Some(error) => _ = out.add(&bridge.name, error).reveals([EventData::Any]),
+                    None => _ = out.add(&bridge.name, "It is not connected; see the gateway's log."),
+                }
             }
         },
         ..PROBLEM
@@ -154,10 +154,15 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "A condition tests a field that no event has had: {}",
         remedy: "Check the name and the input's `decode`. `eventstream decode` shows the fields of a message.",
         detect: |all, out| {
-            let bridges = all.report.bridges.iter().map(|one| ("bridge", &one.name, &one.unseen_fields));
-            let consumers = all.overview.consumers.iter().map(|one| (one.kind, &one.name, &one.unseen_fields));
-            for (kind, name, fields) in bridges.chain(consumers).filter(|(.., fields)| !fields.is_empty()) {
-                out.add(&format!("{kind} {name}"), format!("Every test of `{}` has been false.", fields.join("`, `")));
+            let mut add = |kind: &str, name: &str, fields: &[String], data| {
+                let detail = format!("Every test of `{}` has been false.", fields.join("`, `"));
+                out.add(&format!("{kind} {name}"), detail).reveals([data]);
+            };
+            for one in all.report.bridges.iter().filter(|one| !one.unseen_fields.is_empty()) {
+                add("bridge", &one.name, &one.unseen_fields, EventData::Any);
+            }
+            for one in all.overview.consumers.iter().filter(|one| !one.unseen_fields.is_empty()) {
+                add(one.kind, &one.name, &one.unseen_fields, EventData::Topics(one.filter.clone()));
             }
         },
         ..WARNING

@@ -1,13 +1,9 @@
 //! Conditions of the inputs that have a decoder, and of flow exporters.
 
-use std::net::IpAddr;
-
-use eventstream_metrics::Finding;
+use eventstream_metrics::{EventData, Finding};
 
 use super::{Alert, Condition, Evidence, Findings, PROBLEM, Severity, WARNING, at_least_one};
 use crate::health::overview::ExporterLoss;
-
-const LARGEST_SENDER: &str = " The sender with the most entries is ";
 
 /// The drop and refusal reasons that are caused by a limit, each with its fix.
 const LIMITS: [(&str, &str); 10] = [
@@ -57,7 +53,10 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Raise its max_keys, or group by fewer fields. If only the largest keys matter, set `top`.",
         detect: |all, out| {
             for summary in &all.report.overflowing_summaries {
-                out.add(summary, "In its last window, some keys have no row of their own, and count only in `other`.");
+                let detail = "In its last window, some keys have no row of their own, and count only in `other`.";
+                let (topics, input) = EventData::of_summary(summary);
+                let redaction = out.add(summary, detail).reveals([topics]);
+                redaction.rename(input, format!("A summary of input {input} has more keys than max_keys"));
             }
         },
         ..WARNING
@@ -125,7 +124,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Check that the gateway is running, and that each router responds to SNMP. It retries automatically.",
         detect: |all, out| {
             for table in &all.report.lookup_tables {
-                table.stale.iter().for_each(|reason| _ = out.add(&table.file, reason));
+                table.stale.iter().for_each(|reason| _ = out.add(&table.file, reason).reveals([EventData::Any]));
             }
         },
         ..WARNING
@@ -134,7 +133,9 @@ pub(super) const CONDITIONS: &[Condition] = &[
         name: "reverse_dns_failing",
         title: "Reverse DNS queries are failing, so new senders have no names",
         remedy: "Check the servers in /etc/resolv.conf with `getent hosts ADDRESS`. The engine retries automatically.",
-        detect: |all, out| out.add_some(all.report.reverse_dns_error.clone()),
+        detect: |all, out| {
+            all.report.reverse_dns_error.iter().for_each(|error| _ = out.add("", error).reveals([EventData::Any]));
+        },
         ..WARNING
     },
     Condition {
@@ -165,7 +166,7 @@ fn undecodable(all: &Evidence<'_>, out: &mut Findings) {
 
 fn unread_tables(all: &Evidence<'_>, out: &mut Findings, was_loaded: bool) {
     for table in all.report.lookup_tables.iter().filter(|table| table.entries.is_some() == was_loaded) {
-        table.error.iter().for_each(|error| _ = out.add(&table.file, error));
+        table.error.iter().for_each(|error| _ = out.add(&table.file, error).reveals([EventData::Any]));
     }
 }
 
@@ -188,9 +189,10 @@ fn omitted_series(all: &Evidence<'_>, out: &mut Findings) {
             input.now.prometheus.iter().filter(|page| page.is_scraped).flat_map(|page| &page.last_omitted);
         let parts: Vec<String> = omitted.clone().map(|(reason, count)| format!("{count} {reason}")).collect();
         if !parts.is_empty() {
-            let is_full = omitted.any(|(reason, _)| reason == "limit");
-            let sender = if is_full { name_largest_sender(all, input.name, "limit") } else { String::new() };
-            out.add(input.name, format!("In the last flush: {}.{sender}", parts.join(", ")));
+            let finding = out.add(input.name, format!("In the last flush: {}.", parts.join(", ")));
+            if omitted.any(|(reason, _)| reason == "limit") {
+                name_largest_sender(all, finding, input.name, "limit");
+            }
         }
     }
 }
@@ -220,34 +222,30 @@ fn reached_limits(all: &Evidence<'_>, out: &mut Findings) {
         let rates = [input.growing(|counts| &counts.refused), input.growing(|counts| &counts.dropped), rows].concat();
         for (limit, remedy) in LIMITS {
             if let Some((_, rate)) = rates.iter().find(|(reason, rate)| *reason == limit && *rate > 0.0) {
-                let sender = name_largest_sender(all, input.name, limit);
-                let detail = format!("{}/s are being refused or dropped.{sender}", at_least_one(*rate));
+                let detail = format!("{}/s are being refused or dropped.", at_least_one(*rate));
                 let finding = out.add(&format!("{}: {limit}", input.name), detail);
                 finding.title = format!("Input {} has reached a limit: {limit}", input.name);
                 finding.remedy = remedy.into();
+                name_largest_sender(all, finding, input.name, limit);
             }
         }
     }
 }
 
-fn name_largest_sender(all: &Evidence<'_>, input: &str, limit: &str) -> String {
+fn name_largest_sender(all: &Evidence<'_>, finding: &mut Finding, input: &str, limit: &str) {
     let counts = all.report.senders.iter().find(|counts| counts.input == input);
-    counts.and_then(|counts| counts.largest.get(limit)).map(|it| format!("{LARGEST_SENDER}{it}.")).unwrap_or_default()
-}
-
-/// Removes the sender from a finding about a full table, unless `may_know` accepts its address and its input.
-pub fn hide_largest_sender(finding: &mut Finding, may_know: impl Fn(IpAddr, &str) -> bool) {
-    let Some((rest, address)) = finding.detail.split_once(LARGEST_SENDER) else { return };
-    let input = finding.subject.rsplit_once(": ").map_or(&*finding.subject, |(input, _)| input);
-    if !address.trim_end_matches('.').parse().is_ok_and(|address| may_know(address, input)) {
-        finding.detail.truncate(rest.len());
-    }
+    let Some(address) = counts.and_then(|counts| counts.largest.get(limit)) else { return };
+    finding.reveals([EventData::input_sender(input, address)]).detail = finding.detail.clone();
+    finding.detail += &format!(" The sender with the most entries is {address}.");
 }
 
 fn sequence_gaps(all: &Evidence<'_>, out: &mut Findings) {
     let losing = || all.overview.exporter_losses.iter().filter(|exporter| exporter.lost_per_s > 0.0);
     let worst = losing().max_by(|one, other| one.lost_per_s.total_cmp(&other.lost_per_s));
-    let Some(ExporterLoss { name, lost_per_s, unit, .. }) = worst else { return };
+    let Some(ExporterLoss { name, input, source, lost_per_s, unit, .. }) = worst else { return };
     let (rate, count) = (at_least_one(*lost_per_s), losing().count());
-    out.add("", format!("{rate} {unit}/s are missing from the sequence of {name}. Exporters with gaps: {count}."));
+    let detail =
+        |name: &str| format!("{rate} {unit}/s are missing from the sequence of {name}. Exporters with gaps: {count}.");
+    let redaction = out.add("", detail(name)).reveals([EventData::input_sender(input, source)]);
+    redaction.detail = detail(&format!("an exporter on input {input}"));
 }

@@ -1,6 +1,6 @@
 //! Conditions of pauses, shutdowns and restarts.
 
-use eventstream_metrics::{Report, RestartReport};
+use eventstream_metrics::{EventData, Report, RestartReport};
 
 use super::{Alert, Condition, Level, WARNING};
 
@@ -37,7 +37,9 @@ pub(super) const CONDITIONS: &[Condition] = &[
         name: "reload_failed",
         title: "The last reload failed",
         remedy: "Correct the file, and reload it. Until then, the earlier settings apply, and a restart may fail.",
-        detect: |all, out| out.add_some(all.report.reload_error.as_deref()),
+        detect: |all, out| {
+            all.report.reload_error.iter().for_each(|error| _ = out.add("", error).reveals([EventData::Any]));
+        },
         ..WARNING
     },
     Condition {

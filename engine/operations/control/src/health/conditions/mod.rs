@@ -1,4 +1,6 @@
 //! Declares every health condition, in one table for each area.
+//!
+//! A finding that names a topic or a sender, or that quotes text which can, must declare that with [`Finding::reveals`].
 
 mod alerts;
 mod cluster;
@@ -15,8 +17,6 @@ mod storage;
 use eventstream_metrics::{Finding, Report, Severity};
 use tracing::Level;
 
-pub use self::decoders::hide_largest_sender;
-pub use self::senders::named_sender;
 use super::overview::{Loss, Overview, Step};
 
 /// Share of the total load above which a single queue or sender is reported as dominant.
@@ -132,6 +132,7 @@ impl Findings {
             title: title.replace("{}", subject),
             detail: detail.into(),
             remedy: remedy.to_owned(),
+            redaction: None,
         });
         self.list.last_mut().expect("a finding was just added")
     }

@@ -1,6 +1,6 @@
 //! Conditions of network interfaces, NIC queues, sockets and multicast groups.
 
-use eventstream_metrics::{NicDrops, QueueReport};
+use eventstream_metrics::{EventData, NicDrops, QueueReport};
 
 use super::{
     Alert, Condition, Evidence, Findings, LARGE_SHARE, MIN_RATE_PER_S, PROBLEM, Severity, WARNING, at_least_one,
@@ -88,8 +88,10 @@ pub(super) const CONDITIONS: &[Condition] = &[
             let failures = &all.report.multicast_failures;
             // The subject changes with the cause, so that each cause is logged.
             for failure in failures {
-                out.add(failure, failure).title =
-                    format!("Multicast groups that could not be joined: {}", failures.len());
+                let finding = out.add(failure, failure);
+                finding.title = format!("Multicast groups that could not be joined: {}", failures.len());
+                // A source-specific channel names its sender.
+                finding.reveals([EventData::Any]).subject.clear();
             }
         },
         ..PROBLEM

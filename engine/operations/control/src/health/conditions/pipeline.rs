@@ -1,5 +1,7 @@
 //! Conditions of the data threads, the backlog and the handlers.
 
+use eventstream_metrics::{EventData, HIDDEN};
+
 use super::{Alert, Condition, Evidence, Level, PROBLEM, WARNING};
 use crate::health::overview::short;
 
@@ -32,8 +34,12 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Check what these hosts are sending. To store more, use a faster disk or handler, or raise \
                  udp.sockets if a thread is saturated and other cores are idle.",
         detect: |all, out| {
-            if all.report.backlog.shed_events_per_s > 0.0 {
-                out.add("", format!("Losing events: {}.", all.report.backlog.describe_senders(NAMED_SENDERS)));
+            let backlog = &all.report.backlog;
+            if backlog.shed_events_per_s > 0.0 {
+                let finding = out.add("", format!("Losing events: {}.", backlog.describe_senders(NAMED_SENDERS)));
+                let named = backlog.shed_senders.iter().take(NAMED_SENDERS);
+                let redaction = finding.reveals(named.map(|sender| EventData::Sender(sender.name.clone())));
+                redaction.detail = format!("Losing {:.0} events/s. {HIDDEN}", backlog.shed_events_per_s);
             }
         },
         ..PROBLEM
@@ -132,10 +138,12 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Give the handler's input the class transactional or batch, or its output the class realtime.",
         alert: Alert::Rules(&["EmittedNotStored"]),
         detect: |all, out| {
-            out.add_some(all.report.workers.iter().find_map(|worker| {
-                let cause = format!("{} emits to the logged topic {}", worker.agent, worker.unstored_topic.as_ref()?);
-                Some(format!("Worker {cause}, but a realtime worker reaches only live subscribers."))
-            }));
+            let mut workers = all.report.workers.iter();
+            let emitting = workers.find_map(|worker| Some((&worker.agent, worker.unstored_topic.as_ref()?)));
+            let Some((worker, topic)) = emitting else { return };
+            let cause = format!("Worker {worker} emits to the logged topic {topic}");
+            let finding = out.add("", format!("{cause}, but a realtime worker reaches only live subscribers."));
+            finding.reveals([EventData::Topics(topic.clone())]);
         },
         ..PROBLEM
     },

@@ -1,8 +1,6 @@
 //! Conditions of senders whose traffic is refused, malformed, excessive, misdated or missing.
 
-use std::net::IpAddr;
-
-use eventstream_metrics::{Finding, SenderCounts, rate_text, seconds_text};
+use eventstream_metrics::{EventData, SenderCounts, rate_text, seconds_text};
 
 use super::{Alert, Condition, Evidence, Findings, LARGE_SHARE, MIN_RATE_PER_S, WARNING};
 use crate::health::overview::short;
@@ -10,14 +8,12 @@ use crate::health::overview::stages::{
     CONNECTIONS_REFUSED, LINES_REFUSED, NOT_ALLOWED, RECORDS_SHED, SOURCE_OVER_RATE, SOURCE_REFUSED,
 };
 
-const SENDER_SILENT: &str = "sender_silent";
-const EXPORTER_CLOCK: &str = "exporter_clock_wrong";
 /// Number of exporters per input that get their own finding about their clock.
 const CLOCKS_NAMED_MAX: usize = 10;
 
 pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
-        name: SENDER_SILENT,
+        name: "sender_silent",
         title: "Sender {} has gone silent",
         remedy: "Check the device and its network path. If it is retired, run `eventstream senders forget ADDRESS`.",
         alert: Alert::AfterMinutes(1),
@@ -25,7 +21,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..WARNING
     },
     Condition {
-        name: EXPORTER_CLOCK,
+        name: "exporter_clock_wrong",
         title: "Exporter {} has a wrong clock, or its datagrams are late",
         remedy: "Synchronize the clocks of the exporter and this host, and check any relay between them. \
                  `correct_clocks` corrects only a steady offset of over a minute, or a step back.",
@@ -58,7 +54,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "source_refused",
         title: "Datagrams are arriving from networks that are not allowed",
-        remedy: "If the senders are legitimate, add their networks to udp.allow or to the input's `allow` list.",
+        remedy: "If the senders are legitimate, add their networks to the input's `allow` list, or to udp.allow for \
+                 listen.udp_port, which by default accepts only loopback.",
         detect: |all, out| out.add_some(refused_datagrams(all, SOURCE_REFUSED)),
         ..WARNING
     },
@@ -124,7 +121,8 @@ fn flood(all: &Evidence<'_>, out: &mut Findings) {
     if traffic.sender_count >= 3 && largest.events_per_s >= MIN_RATE_PER_S && share >= LARGE_SHARE {
         let (rate, percent, others) = (short(largest.events_per_s), share * 100.0, traffic.sender_count - 1);
         let detail = format!("This sender accounts for {rate} events/s, or {percent:.0} % of the total");
-        out.add(&largest.name, format!("{detail}; {others} other senders share the rest."));
+        let finding = out.add(&largest.name, format!("{detail}; {others} other senders share the rest."));
+        finding.reveals([EventData::Sender(largest.name.clone())]).rename("", "One sender is flooding the engine");
     }
 }
 
@@ -141,6 +139,8 @@ fn silence(all: &Evidence<'_>, out: &mut Findings) {
             let detail = format!("Its last message on input {input} arrived {quiet} ago.{before}");
             let finding = out.add(&format!("{} on {input}", sender.address), detail);
             finding.title = format!("Sender {} has gone silent", sender.label());
+            let redaction = finding.reveals([EventData::input_sender(input, &sender.address)]);
+            redaction.rename(input, format!("A sender on input {input} has gone silent"));
         }
         if counts.silent > counts.first_silent.len() as u64 {
             let detail = format!("{} are silent in all. `eventstream senders --silent` lists them.", counts.silent);
@@ -158,22 +158,14 @@ fn wrong_clocks(all: &Evidence<'_>, out: &mut Findings) {
                  keep these times, so rates and alerts can be wrong.",
                 seconds_text(seconds.unsigned_abs().into())
             );
-            out.add(&format!("{address} on {input}"), detail);
+            let finding = out.add(&format!("{address} on {input}"), detail);
+            let redaction = finding.reveals([EventData::input_sender(input, address)]);
+            redaction
+                .rename(input, format!("An exporter on input {input} has a wrong clock, or its datagrams are late"));
         }
         if skewed.len() > CLOCKS_NAMED_MAX {
             let detail = format!("{} are affected in all. `eventstream senders` lists their clocks.", skewed.len());
             out.add(input, detail).title = format!("More exporters on input {input} have a wrong clock, or are late");
         }
     }
-}
-
-/// Returns the address and the input of the sender that `finding` is about, if it names one, and a title that does not.
-pub fn named_sender(finding: &Finding) -> Option<(IpAddr, &str, String)> {
-    let (address, input) = finding.subject.split_once(" on ")?;
-    let title = match finding.condition.as_str() {
-        SENDER_SILENT => format!("A sender on input {input} has gone silent"),
-        EXPORTER_CLOCK => format!("An exporter on input {input} has a wrong clock, or its datagrams are late"),
-        _ => return None,
-    };
-    Some((address.parse().ok()?, input, title))
 }

@@ -32,6 +32,9 @@ pub struct ExporterLoss {
     pub name: String,
     /// Name of the input.
     pub input: String,
+    /// Address of the sender, which decides who may see `name`.
+    #[serde(skip)]
+    pub source: String,
     pub lost_per_s: f64,
     pub lost: u64,
     /// The unit of the loss: `records` or `datagrams`.
@@ -96,6 +99,7 @@ impl Step<'_> {
             ExporterLoss {
                 name: format!("{} {} domain {}", now.agent, now.format, now.domain),
                 input: now.input.clone(),
+                source: now.source.clone(),
                 lost_per_s: now.lost.saturating_sub(lost_before) as f64 / self.seconds,
                 lost: now.lost,
                 unit: now.lost_unit.clone(),

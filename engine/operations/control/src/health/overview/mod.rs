@@ -91,6 +91,9 @@ pub struct ThreadLoad {
 pub struct Consumer {
     pub name: String,
     pub kind: &'static str,
+    /// The topic filter, which decides who may see `unseen_fields`.
+    #[serde(skip)]
+    pub filter: String,
     pub stream: String,
     pub members: usize,
     /// Number of members that have timed out.
@@ -187,6 +190,7 @@ impl Watcher {
                 since_bridge_failure_s: self.bridge_failures.get(&key.1).map(|failed_s| seconds - failed_s),
                 name: key.1,
                 kind,
+                filter: name.filter,
                 stream: name.stream,
                 members: name.members,
                 late_members: name.late_members,
