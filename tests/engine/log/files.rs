@@ -1,4 +1,4 @@
-//! Ownership and backups of the files in a data directory.
+//! Ownership, modes and backups of the files in a data directory.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -38,6 +38,32 @@ fn files_created_by_root_belong_to_the_directory_owner() {
     let files = files_below(&dir.path());
     let of_others: Vec<_> = files.iter().filter(|path| fs::metadata(path).unwrap().uid() != NOBODY).collect();
     assert!(files.len() > 4 && of_others.is_empty(), "{of_others:#?} of {files:#?}");
+}
+
+#[test]
+fn other_users_cannot_read_a_log_its_export_or_its_copies_whatever_the_umask() {
+    const COPY: &str = r#"umask 0 && cd "$0" && mkdir copies copies/backup copies/imported &&
+        "$1" log export --directory "$2" > copies/lines && "$1" log import --directory copies/imported < copies/lines &&
+        "$1" backup --directory "$2" copies/backup && chmod o= copies/backup copies/imported"#;
+    let dir = DataDir::new();
+    let data = dir.path();
+    fs::create_dir(&data).unwrap();
+    let setup = Setup::default().config(&config(&dir, "fsync: always"));
+    let engine = setup.start();
+    assert_eq!(statuses(&engine, Priority::Medium, "log/transactional", 0..10), [DURABLE]);
+    let program = engine.command(&[]).get_program().to_owned();
+    engine.drain().assert_balanced();
+    let parent = data.parent().unwrap();
+    capture(Command::new("sh").args(["-c", COPY]).arg(parent).arg(program).arg(&data)).unwrap();
+    for path in [files_below(&data), files_below(&parent.join("copies"))].concat() {
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o007, 0, "{path:?}");
+    }
+
+    capture(Command::new("chmod").args(["-R", "go+rX"]).arg(&data)).unwrap();
+    setup.start().drain().assert_balanced();
+    for path in files_below(&data) {
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o007, 0, "{path:?} of an open directory");
+    }
 }
 
 #[test]

@@ -8,10 +8,11 @@
 //!
 //! This crate also has helpers that the engine and the gateway share: the [`yaml`] reader, [`units`], a warning about
 //! `*` in a [`topic`], terminal [`escape`] handling, [`csv`] and [`prometheus`] writers, [`http`] helpers, the
-//! [`host`] header check, and the replacement of a [`state_file`].
+//! [`host`] header check, the [`file_mode`] of stored events, and the replacement of a [`state_file`].
 
 pub mod csv;
 pub mod escape;
+pub mod file_mode;
 pub mod host;
 pub mod http;
 pub mod prometheus;

@@ -7,6 +7,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown, lchown};
 use std::path::Path;
 
+use crate::file_mode::file_options;
+
 /// The steps of a replacement. The data directory has its own, which tests can make fail.
 pub trait Steps {
     /// The extension that is added for the temporary file.
@@ -28,7 +30,7 @@ pub fn replace<S: Steps>(steps: &S, path: &Path, bytes: &[u8]) -> io::Result<()>
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Access {
-    /// The umask decides.
+    /// Other users have no access, and the umask decides that of the group.
     Default,
     /// Every user can read the file.
     Public,
@@ -41,8 +43,11 @@ impl Steps for Access {
     const TEMPORARY: &str = "~new~";
 
     fn write(&self, new: &Path, old: &Path, bytes: &[u8]) -> io::Result<()> {
-        let mode = if *self == Self::Default { 0o666 } else { 0o600 };
-        let mut file = File::options().write(true).create_new(true).mode(mode).open(new)?;
+        let mut options = file_options();
+        if *self != Self::Default {
+            options.mode(0o600);
+        }
+        let mut file = options.create_new(true).open(new)?;
         match (self, fs::metadata(old)) {
             (Self::Public, _) => file.set_permissions(Permissions::from_mode(0o644))?,
             (Self::Private, Ok(old)) => {

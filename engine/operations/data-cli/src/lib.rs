@@ -15,6 +15,7 @@ mod send;
 mod tail;
 mod time_argument;
 
+use std::os::fd::AsFd as _;
 use std::path::Path;
 
 pub use backup::back_up;
@@ -23,6 +24,7 @@ pub use dlq::DlqCommand;
 use eventstream_storage::backup::known_differences;
 use eventstream_storage::directory::{DataDirectory, Owner};
 use eventstream_storage::topics::TopicFilter;
+use eventstream_text::file_mode::restrict_output;
 use eventstream_text::topic::filter_warning;
 pub use log::{LogCommand, search_catalog};
 pub use progress::Progress;
@@ -73,6 +75,13 @@ pub fn parse_filter(text: &str) -> Result<TopicFilter, String> {
         eprintln!("eventstream: warning: {warning}");
     }
     TopicFilter::parse(text).map_err(|why| why.to_string())
+}
+
+/// Removes other users' access to the file that receives standard output, if any. Call this before printing events.
+fn restrict_stdout() {
+    if let Err(error) = restrict_output(std::io::stdout().as_fd()) {
+        eprintln!("eventstream: warning: cannot remove other users' access to the output file: {error}");
+    }
 }
 
 /// Handles the result of writing to standard output. On a broken pipe, as with `head`, the process exits successfully.

@@ -161,6 +161,7 @@ impl TailOptions {
         if self.take_over && self.durable.is_none() {
             eprintln!("eventstream: warning: --take-over has no effect without --durable");
         }
+        crate::restrict_stdout();
         if let Some(name) = &self.broadcast {
             return self.print_broadcast(name).or_else(StopReason::into_result);
         }

@@ -17,14 +17,15 @@
 //! ```
 
 use std::fmt;
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::File;
 use std::io::{ErrorKind, Read as _, Seek as _, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use eventstream_core::clock::unix_now;
+use eventstream_text::file_mode::file_options;
+use eventstream_text::state_file::directory_of;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,7 @@ use super::format::LetterQueue;
 use super::inventory;
 use super::log::{View, remove_start_markers};
 use super::pinned::PinnedDirectory;
+use super::restrict::restrict_contents;
 use super::run_file::Run;
 use super::runs::{Runs, random_id};
 
@@ -121,15 +123,11 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Locks a data directory, creating it if necessary. Only its owner and group can access a new directory.
+    /// Locks a data directory, creating it if necessary, and removes other users' access to its contents.
     pub fn lock_or_make(path: &Path, owner: Owner) -> Result<Self, StorageError> {
-        let is_new = !path.is_dir();
+        make_parents(path)?;
         make_directory(&RealDisk, path)?;
-        if is_new && let Ok(metadata) = path.metadata() {
-            // Some file systems have no modes.
-            let _ = std::fs::set_permissions(path, Permissions::from_mode(metadata.permissions().mode() & !0o007));
-        }
-        Self::lock_at(path, owner, true)
+        Self::lock_at(path, owner, true).inspect(|_| restrict_contents(path))
     }
 
     /// Locks an existing data directory.
@@ -165,7 +163,7 @@ impl DataDirectory {
     fn lock_at(path: &Path, owner: Owner, make: bool) -> Result<Self, StorageError> {
         let lock_path = path.join("lock");
         let is_new = make && !lock_path.exists();
-        let opened = OpenOptions::new().read(true).write(true).create(make).truncate(false).open(&lock_path);
+        let opened = file_options().read(true).create(make).truncate(false).open(&lock_path);
         // Fall back to read-only access, because a backup may be mounted read-only or belong to another user.
         let opened = opened.or_else(|error| match error.kind() {
             ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied if !make => File::open(&lock_path),
@@ -281,7 +279,7 @@ impl DataDirectory {
     fn overwrite_run(&self, text: &str) -> Result<(), StorageError> {
         let path = self.path.join("run");
         let written = || {
-            let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
+            let mut file = file_options().create(true).truncate(false).open(&path)?;
             keep_owner(&path);
             // On a copy-on-write file system the write still needs a block. If it fails, leave the file empty.
             let length = file.write_all(text.as_bytes()).map_or(0, |()| text.len());
@@ -360,6 +358,19 @@ impl DataDirectory {
     }
 }
 
+/// Creates the missing parents of a data directory. They get the usual mode, because other services may share them.
+fn make_parents(path: &Path) -> Result<(), StorageError> {
+    let is_missing = |parent: &&Path| !parent.as_os_str().is_empty() && !parent.is_dir();
+    let Some(parent) = path.parent().filter(is_missing) else { return Ok(()) };
+    make_parents(parent)?;
+    std::fs::create_dir_all(parent).map_err(StorageError::at(parent, "create"))?;
+    keep_owner(parent);
+    match RealDisk.sync_directory(directory_of(parent)) {
+        Err(error) if error.kind() != ErrorKind::PermissionDenied => Err(StorageError::new(parent, "sync", error)),
+        _ => Ok(()),
+    }
+}
+
 fn lock_log(directory: &Path) -> Result<File, Errno> {
     let log = rustix::fs::open(directory.join("log"), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     flock(&log, FlockOperation::NonBlockingLockExclusive).map(|()| log.into())
@@ -422,19 +433,6 @@ mod tests {
         assert!(lock().is_err() && lock().is_err());
         drop(first);
         assert!(lock().is_ok());
-    }
-
-    #[test]
-    fn only_a_new_directory_is_closed_to_other_users() {
-        let scratch = TempDir::new().unwrap();
-        let path = scratch.path().join("data");
-        let mode_of_others = || {
-            DataDirectory::lock_or_make(&path, Owner::this("engine", "1")).unwrap();
-            path.metadata().unwrap().permissions().mode() & 0o007
-        };
-        assert_eq!(mode_of_others(), 0);
-        std::fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
-        assert_eq!(mode_of_others(), 5);
     }
 
     #[test]

@@ -15,6 +15,7 @@
 //! replay, letter_control   dead letter replay, and operator commands
 //! spool                    carries unwritten records to the next run
 //! directory, run_file      the data directory: its lock, and how the last run exited
+//! restrict                 removes other users' access to an existing data directory's contents
 //! runs, run_loader         which run wrote each event, for the keys that bridges use
 //! inventory, losses        what the data directory should contain, and the losses that have been accepted
 //! backup                   copies a data directory while an engine runs
@@ -41,6 +42,7 @@ pub mod losses;
 mod maintenance;
 pub mod pinned;
 mod replay;
+mod restrict;
 mod retainer;
 mod retention_file;
 mod run_file;

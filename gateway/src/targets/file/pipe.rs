@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use eventstream_text::file_mode::restrict_output;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -77,6 +78,8 @@ fn open(path: &str) -> io::Result<OwnedFd> {
         None => io::stdout().as_fd().try_clone_to_owned(),
         Some(output) => output.try_clone(),
     }
+    // The stream may be another user's file, whose mode that user has chosen.
+    .inspect(|stream| _ = restrict_output(stream.as_fd()))
 }
 
 impl Pipe {

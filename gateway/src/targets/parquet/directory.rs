@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use eventstream_text::file_mode::{directory_builder, file_options};
 
 use super::Store;
 
@@ -32,7 +33,7 @@ impl Store for Directory {
         let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
         let (path, directory) = (self.0.join(path), self.0.join(directory));
         let temporary = directory.join(format!(".{name}.{:016x}{TEMPORARY}", RandomState::new().hash_one(name)));
-        let created = File::create_new(&temporary).and_then(|mut file| {
+        let created = file_options().create_new(true).open(&temporary).and_then(|mut file| {
             file.write_all(content)?;
             file.sync_all()?;
             // Unlike a rename, a link fails if the name is taken.
@@ -72,7 +73,7 @@ fn create_directory(directory: &Path) -> io::Result<()> {
     if !parent.exists() {
         create_directory(parent)?;
     }
-    fs::create_dir_all(directory).and_then(|()| sync(parent))
+    directory_builder().recursive(true).create(directory).and_then(|()| sync(parent))
 }
 
 fn sync(directory: &Path) -> io::Result<()> {

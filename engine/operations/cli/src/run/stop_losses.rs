@@ -3,12 +3,13 @@
 //! The file has the run's id on its first line, and then a description. It is in the data directory, or else beside the
 //! control socket.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use eventstream_config::Config;
 use eventstream_control::engine::Control;
+use eventstream_text::file_mode::file_options;
 
 use super::LOG_TARGET;
 
@@ -18,7 +19,7 @@ pub(super) fn path(config: &Config, control_socket: Option<&Path>) -> Option<Pat
 }
 
 pub(super) fn save(path: &Path, run_id: &str, losses: &str) {
-    let written = File::create(path).and_then(|mut file| {
+    let written = file_options().create(true).truncate(true).open(path).and_then(|mut file| {
         write!(file, "{run_id}\n{losses}")?;
         file.sync_all()
     });

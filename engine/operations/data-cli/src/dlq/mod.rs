@@ -180,6 +180,9 @@ impl DlqCommand {
         if let Self::Purge { which, .. } | Self::Replay { which, .. } = self {
             which.check_unambiguous()?;
         }
+        if let Self::List { .. } | Self::Show { .. } = self {
+            crate::restrict_stdout();
+        }
         let verdict = self.run_on_node(&ask)?;
         let engine = match self {
             Self::List { of, .. } | Self::Purge { of, .. } | Self::Stats { of, .. } => of.engine().map(|it| it.config),

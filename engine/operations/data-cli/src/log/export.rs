@@ -69,6 +69,7 @@ impl Export {
             return Err("--text cannot be combined with --format frames".to_owned());
         }
         let directory = read_only(&self.directory)?;
+        crate::restrict_stdout();
         let mut out = BufWriter::new(std::io::stdout().lock());
         // Hide the progress line if the records are going to the terminal too.
         let progress = Progress::shown_unless(std::io::stdout().is_terminal(), "records written");

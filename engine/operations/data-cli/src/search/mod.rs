@@ -128,6 +128,7 @@ impl SearchOptions {
         if let Some(warning) = filter_warning(&self.filter) {
             eprintln!("eventstream: warning: {warning}");
         }
+        crate::restrict_stdout();
         let mut printer = Printer::new(self.format(), self.fields.clone(), self.sort.clone(), self.every.is_some());
         let end = match &self.directory {
             Some(directory) => self.search_directory(directory, &mut printer),

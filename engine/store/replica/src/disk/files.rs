@@ -4,11 +4,12 @@
 //!   is acknowledged that a restart would not find.
 
 use std::collections::VecDeque;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use eventstream_text::file_mode::{directory_builder, file_options};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::Disk;
@@ -40,7 +41,7 @@ fn changed_externally(name: &str) -> io::Error {
 impl FileDisk {
     /// Opens `directory`, creating it if necessary.
     pub fn new(directory: &Path) -> io::Result<Self> {
-        fs::create_dir_all(directory)?;
+        directory_builder().recursive(true).create(directory)?;
         Ok(Self { directory: directory.to_owned(), open: VecDeque::new() })
     }
 
@@ -54,7 +55,7 @@ impl FileDisk {
             Some(entry) => entry,
             None => {
                 let path = self.directory.join(name);
-                let file = OpenOptions::new().write(true).create(may_create).truncate(false).open(path)?;
+                let file = file_options().create(may_create).truncate(false).open(path)?;
                 (name.to_owned(), OpenFile { inode: file.metadata()?.ino(), file, written_bytes: 0 })
             }
         };

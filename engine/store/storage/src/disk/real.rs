@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use eventstream_core::runtime::descriptors;
+use eventstream_text::file_mode::{directory_builder, file_options};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
@@ -19,7 +20,7 @@ pub struct RealDisk;
 impl Disk for RealDisk {
     fn create_directory(&self, directory: &Path) -> io::Result<()> {
         let is_new = !directory.exists();
-        fs::create_dir_all(directory)?;
+        directory_builder().recursive(true).create(directory)?;
         if is_new {
             keep_owner(directory);
         }
@@ -41,7 +42,7 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
+        let file = file_options().read(true).create_new(true).open(path)?;
         keep_owner(path);
         Ok(Box::new(file))
     }

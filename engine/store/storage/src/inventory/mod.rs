@@ -19,6 +19,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use eventstream_text::file_mode::{directory_builder, file_options};
+
 use super::disk::{Disk, RealDisk, keep_owner, make_directory};
 use super::error::StorageError;
 use super::run_file::last_run;
@@ -62,8 +64,8 @@ fn entry_in(root: &Path, name: &str) -> PathBuf {
 
 /// Opens an entry for writing, and creates it if necessary.
 fn open_entry(entry: &Path) -> io::Result<File> {
-    entry.parent().filter(|parent| fs::create_dir(parent).is_ok()).into_iter().for_each(keep_owner);
-    File::options().write(true).create(true).truncate(false).open(entry).inspect(|_| keep_owner(entry))
+    entry.parent().filter(|parent| directory_builder().create(parent).is_ok()).into_iter().for_each(keep_owner);
+    file_options().create(true).truncate(false).open(entry).inspect(|_| keep_owner(entry))
 }
 
 /// Creates a deleted directory again, unless the data directory is gone too: its disk may have been unmounted.

@@ -5,7 +5,7 @@
 //!   subscriptions/positions       one checksum and JSON object per line; the first line has the count
 //!   subscriptions/positions.new   the new file, while it is being written
 //!   subscriptions/added           consumers created since the last save, so that creating one appends only a line
-//!   subscriptions/owners          one line for each consumer that a user has created
+//!   subscriptions/owners          one line for each consumer that belongs to a user
 //!   subscriptions/filters         one line for each consumer that has a `where` filter
 //!   subscriptions/moves           the streams' topics, the positions in followed streams, and the bridges' boundaries
 //!   subscriptions/moves-unsaved   an empty file that exists while `moves` lacks a change of the streams
@@ -31,6 +31,7 @@ use eventstream_storage::inventory::{expect_file, forget_file, restore_directory
 use eventstream_storage::pinned::shown;
 use eventstream_storage::runs::Runs;
 use eventstream_storage::{StorageError, checked_line};
+use eventstream_text::file_mode::file_options;
 use serde::{Deserialize, Serialize};
 
 const LOG_TARGET: &str = "eventstream::subscribe::durable::store";
@@ -333,7 +334,10 @@ impl Store {
 
     /// Records that `moves` is outdated. This needs no free space.
     pub(super) fn mark_moves_unsaved(&self) -> std::io::Result<()> {
-        std::fs::File::create(self.directory.join(MOVES_UNSAVED))
+        file_options()
+            .create(true)
+            .truncate(true)
+            .open(self.directory.join(MOVES_UNSAVED))
             .and_then(|_| self.disk.sync_directory(&self.directory))
     }
 
