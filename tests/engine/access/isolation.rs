@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::net::UdpSocket;
 
-use eventstream_client::{Message, Subscription};
+use eventstream_client::{Endpoint, Message, Subscription};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
@@ -74,7 +74,37 @@ fn a_user_has_a_quota_of_durable_names_that_outlasts_a_restart() {
     assert_eq!([&greedy, &limited].map(|token| code(join(&engine, token, "new"))), ["too_many_names"; 2]);
     engine.ask(&["subscriptions", "delete", "l1"]);
     join(&engine, &limited, "new").unwrap();
-    join(&engine, &limited, "g1").expect("joining creates no name");
+    join(&engine, &greedy, "g1").expect("joining creates no name");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_name_belongs_to_its_first_user_until_it_is_given_to_another() {
+    let (users, dir) = (Users::new(), DataDir::new());
+    let billing = users.add("billing", &["--subscribe", "a"]);
+    let analyst = users.add("analyst", &["--subscribe", "a"]);
+    let subscribe = |engine: &Engine, token: &str, wanted| subscriber(&endpoint(engine, token), wanted);
+    let group = |name: &str| Subscription::new("a").group(name);
+    let durable = |name: &str| Subscription::new("a").durable(name).take_over();
+    let engine = Setup::default().config(&dir.storage("")).start();
+    subscriber(&Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port())), group("old")).unwrap();
+    engine.drain().assert_balanced();
+
+    let setup = Setup::default().config(&(users.section("") + &dir.storage("")));
+    let engine = setup.start();
+    subscribe(&engine, &billing, group("old")).expect("a name from before the users has no owner");
+    subscribe(&engine, &billing, durable("new")).unwrap();
+    engine.kill();
+
+    let engine = setup.start();
+    let mut held = subscribe(&engine, &billing, durable("new")).unwrap();
+    for (case, wanted) in [("old", group("old")), ("a takeover", durable("new")), ("the other kind", group("new"))] {
+        assert_eq!(code(subscribe(&engine, &analyst, wanted)), "not_allowed", "{case}");
+    }
+    let auditor = users.add("auditor", &["--subscribe", "a", "--durable-name", "new"]);
+    engine.ask(&["reload"]);
+    assert_eq!(code(held.next_within(WAIT_TIMEOUT)), "not_allowed");
+    subscribe(&engine, &auditor, durable("new")).unwrap();
     engine.drain().assert_balanced();
 }
 
@@ -90,11 +120,6 @@ fn a_listed_name_is_for_the_users_who_list_it() {
     for wanted in [named("billing-1").take_over(), named("billing-2"), Subscription::new("a").group("billing-")] {
         assert_eq!(code(subscribe(&viewer, wanted)), "not_allowed");
     }
-
-    let mut open = subscribe(&viewer, named("audit")).unwrap();
-    users.add("auditor", &["--subscribe", "a", "--durable-name", "audit"]);
-    engine.ask(&["reload"]);
-    assert_eq!(code(open.next_within(WAIT_TIMEOUT)), "not_allowed");
     engine.drain().assert_balanced();
 }
 

@@ -137,7 +137,7 @@ fn left_out(cluster: &Value) -> Option<String> {
 fn table(response: Value) -> Result<String, String> {
     let all: Vec<Listed> =
         serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))?;
-    let head = ["KIND", "NAME", "STREAM", "EPOCH", "OFFSET", "LAG", "MEMBERS", "IN FLIGHT", "FILTER"];
+    let head = ["KIND", "NAME", "STREAM", "EPOCH", "OFFSET", "LAG", "MEMBERS", "IN FLIGHT", "OWNER", "FILTER"];
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(all.into_iter().map(|name| {
         [
@@ -152,6 +152,7 @@ fn table(response: Value) -> Result<String, String> {
                 late => format!("{}, {late} late", name.members),
             },
             name.in_flight.to_string(),
+            name.owner.unwrap_or_else(|| "-".to_owned()),
             match name.payload_filter {
                 Some(text) => format!(
                     "{} where {}",
@@ -177,11 +178,12 @@ mod tests {
         });
         let mut other = one.clone();
         (other["members"], other["late_members"]) = (3.into(), 1.into());
+        other["owner"] = "shop".into();
         let table = table(serde_json::json!([one, other])).unwrap();
         let wanted = "\
-KIND   NAME     STREAM   EPOCH  OFFSET  LAG        MEMBERS    IN FLIGHT  FILTER
-group  billing  default  2      1234    no stream  0          7          orders/#
-group  billing  default  2      1234    no stream  3, 1 late  7          orders/#
+KIND   NAME     STREAM   EPOCH  OFFSET  LAG        MEMBERS    IN FLIGHT  OWNER  FILTER
+group  billing  default  2      1234    no stream  0          7          -      orders/#
+group  billing  default  2      1234    no stream  3, 1 late  7          shop   orders/#
 ";
         assert_eq!(table, wanted);
     }

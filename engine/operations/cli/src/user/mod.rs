@@ -75,8 +75,8 @@ pub(crate) struct NewUser {
     /// Topics that the user may subscribe to. May be given several times.
     #[arg(long, value_name = "FILTER", value_parser = parse_filter)]
     subscribe: Vec<TopicFilter>,
-    /// Reserve a durable subscription or consumer group name, such as billing or billing-*. Only users that list the
-    /// name can use it. May be given several times.
+    /// Give the user a durable subscription or consumer group name, such as billing or billing-*, whoever created it.
+    /// Only users that list the name can then use it. May be given several times.
     #[arg(long, value_name = "NAME", value_parser = |name: &str| check_durable_name(name).map(|()| name.to_owned()))]
     durable_name: Vec<String>,
     /// Maximum number of durable subscriptions and consumer groups that the user may create. By default, the user may

@@ -188,6 +188,7 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
     run.names = vec![Listed {
         kind: NameKind::Group,
         name: "billing".into(),
+        owner: None,
         filter: "#".into(),
         payload_filter: None,
         classes: Vec::new(),

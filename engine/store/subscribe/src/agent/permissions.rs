@@ -9,6 +9,7 @@ use eventstream_metrics::Counter;
 use eventstream_storage::TopicFilter;
 
 use super::super::client::Client;
+use super::super::durable::name_refusal;
 use super::super::frames::{self, Refusal};
 use super::super::link::ConnectionKey;
 use super::DeliveryAgent;
@@ -31,11 +32,7 @@ pub(super) fn check_permissions(client: &Client, filter: &TopicFilter, name: Opt
         return Err(Refusal::new(NOT_ALLOWED, message));
     }
     if let Some(name) = name.filter(|name| !identity.may_use_name(name)) {
-        let message = format!(
-            "the name `{name}` is reserved for other users; choose another, or add it to the durable_names list \
-             of user `{user}`"
-        );
-        return Err(Refusal::new(NOT_ALLOWED, message));
+        return Err(name_refusal(name, user));
     }
     Ok(())
 }
@@ -45,12 +42,14 @@ impl DeliveryAgent {
     /// client receives the reason when it tries to subscribe again.
     pub(super) fn identify(&mut self, connection: ConnectionKey, identity: Arc<dyn Permissions>) {
         let Some(client) = self.clients.get_mut(&connection) else { return };
-        client.identity = Some(identity);
+        client.identity = Some(identity.clone());
         let Some(client) = self.clients.get(&connection) else { return };
         let refused = client.subs.iter().find_map(|(sub, of)| {
             let of_fan_out = self.fan_outs.get(of.fan_out).map(|fan_out| &fan_out.kind.filter);
             let filter = of_fan_out.or_else(|| self.durable.filter_of((connection, *sub)))?;
-            Some((*sub, check_permissions(client, filter, self.durable.joined_name((connection, *sub))).err()?))
+            let key = (connection, *sub);
+            let checked = check_permissions(client, filter, self.durable.joined_name(key));
+            Some((*sub, checked.and_then(|()| self.durable.check_member(key, &*identity)).err()?))
         });
         let Some((sub, refusal)) = refused.or_else(|| self.searches.refusal(connection, client)) else { return };
         let subs: Vec<u32> = client.subs.keys().copied().collect();

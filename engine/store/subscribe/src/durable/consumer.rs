@@ -26,7 +26,7 @@ pub(super) const MS_NS: Nanos = 1_000_000;
 pub(super) struct Consumer {
     pub kind: NameKind,
     pub name: Arc<str>,
-    /// The user that created the consumer, if that user is subject to a quota.
+    /// The user that the consumer [belongs to](super::owners).
     pub owner: Option<String>,
     pub filter: TopicFilter,
     /// The text of the `where` filter.
@@ -257,6 +257,7 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
     Listed {
         kind: consumer.kind,
         name: consumer.name.to_string(),
+        owner: consumer.owner.clone(),
         filter: consumer.filter.to_string(),
         payload_filter: consumer.payload_filter.clone(),
         classes: classes.map(|class| class.to_string()).collect(),

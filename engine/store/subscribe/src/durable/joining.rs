@@ -7,6 +7,7 @@ use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::DEFAULT_STREAM;
 
 use super::consumer::Consumer;
+use super::owners::KINDS;
 use super::pending::{Key, Member};
 use super::shared::{Cluster, not_leader};
 use super::store::NameKind;
@@ -25,7 +26,7 @@ pub struct Joining<'a> {
     pub options: &'a ConsumerOptions,
     pub classes: [bool; 3],
     pub streams: &'a Streams,
-    /// The user whose quota a new consumer counts against, or `None` if the client has no limits.
+    /// The client's user, or `None` if the client has full access.
     pub user: Option<&'a dyn Permissions>,
 }
 
@@ -151,7 +152,10 @@ impl DurableConsumers {
             return Err(Refusal::new("no_log", message));
         }
         let Joining { asked, streams, .. } = joining;
+        // This comes first, because a client that is refused with `IN_USE` may displace the member.
+        self.check_owner(joining)?;
         self.check_holder(joining, now)?;
+        self.check_bridge_name(joining)?;
         self.prepare_bridge(joining, now, counters)?;
         self.take_back(joining, now)?;
         let known = self.known(joining, joining.kind());
@@ -194,13 +198,14 @@ impl DurableConsumers {
             }
             None => {
                 self.check_leased_name(joining, stream)?;
-                self.check_limits(joining, counters)?;
+                self.check_creation(joining, counters)?;
                 let (index, view) = found.ok_or(missing)?;
                 let next = self.first_offset(joining, index)?;
                 let id = self.create_with_history(joining, (view, next), &earlier, now)?;
                 self.apply_periods(id, joining).map(|()| id)?
             }
         };
+        self.record_user(id, joining, now);
         if asked.stream.is_none() {
             self.claim_early(id, asked.take_over, streams, now);
         }
@@ -225,8 +230,9 @@ impl DurableConsumers {
         Ok(joined)
     }
 
-    /// Checks that the engine and the user may have another consumer.
-    pub(super) fn check_limits(&self, joining: &Joining<'_>, counters: &mut Counters) -> Result<(), Refusal> {
+    /// Checks that the user may create the requested consumer, and that the engine has capacity for it.
+    pub(super) fn check_creation(&self, joining: &Joining<'_>, counters: &mut Counters) -> Result<(), Refusal> {
+        self.check_namesakes(joining, &KINDS)?;
         if self.ids.len() >= self.names_max {
             counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1);
             let most = self.names_max;

@@ -12,6 +12,9 @@ use crate::reading::Streams;
 pub struct Listed {
     pub kind: NameKind,
     pub name: String,
+    /// The user that the name belongs to, unless the users file gives it to others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     pub filter: String,
     /// The text of the `where` filter.
     #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]

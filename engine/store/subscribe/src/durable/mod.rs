@@ -7,7 +7,7 @@
 //!   listing        describes the consumers to operators
 //!   consumer       creates, restores and saves one consumer
 //!   keys           provides the log ids by which members key their events
-//!   owners         records which user created each consumer, for quotas
+//!   owners         keeps each consumer for the user who created it, and enforces quotas
 //!   pending        tracks unacknowledged records and assigns them to members; uses no clock or disk
 //!   responses      applies the members' acks, rejections and retries
 //!   schedule       tracks which consumers have work to do
@@ -69,6 +69,7 @@ use holders::Holders;
 pub(super) use joining::{EarlierSelection, IN_USE, Joined, Joining};
 use keys::EventKeys;
 pub use listing::Listed;
+pub(super) use owners::name_refusal;
 pub use pending::Key;
 use returning::Locator;
 use schedule::Schedule;
@@ -231,19 +232,22 @@ impl DurableConsumers {
     fn save_new(&mut self, id: u32) -> Result<u32, Refusal> {
         let consumer = &self.consumers[&id];
         let (is_shared, new) = (consumer.is_shared, saved(consumer));
-        self.have_owners_changed |= !is_shared && consumer.owner.is_some();
+        let has_owner = consumer.owner.is_some();
+        self.have_owners_changed |= !is_shared && has_owner;
         let store = self.store.as_mut().filter(|_| !is_shared);
         let filter = store.map_or(Ok(()), |store| store.set_filter(new.kind, &new.name, new.payload_filter.as_deref()));
-        // The saved streams determine which topics the consumer follows later.
-        let kept =
-            filter.and_then(|()| if is_shared { Ok(()) } else { self.save_moves() }).and_then(|()| match &self.store {
-                Some(store) if !is_shared && !self.is_stale => store.add(&new),
-                _ => self.save_of(is_shared),
-            });
+        // The saved streams determine which topics the consumer follows later. A crash must not leave it without its owner.
+        let attributes =
+            filter.and_then(|()| if is_shared { Ok(()) } else { self.save_moves().and_then(|()| self.save_owners()) });
+        let kept = attributes.and_then(|()| match &self.store {
+            Some(store) if !is_shared && !self.is_stale => store.add(&new),
+            _ => self.save_of(is_shared),
+        });
         if let Err(error) = kept {
             self.remove(id);
             self.remove_follower(id);
             self.is_stale |= !is_shared;
+            self.have_owners_changed |= !is_shared && has_owner;
             // Unless it has reached its consumer limit, the cluster fails only during a leader change. Clients retry on
             // `not_leader`.
             let is_transient = is_shared && error.error.kind() != std::io::ErrorKind::QuotaExceeded;

@@ -270,7 +270,8 @@ impl DurableConsumers {
         let mut used_bytes = shared_count * LINE_BYTES + cluster.attributes.values().map(String::len).sum::<usize>();
         let mut changed = Positions::new();
         for one in dirty() {
-            // The attributes come first, so that no line exists without its filter.
+            // The attributes come first, so that no line exists without its owner and filter.
+            cluster.set_attribute(owner_key(one.kind, &one.name), one.owner.clone().unwrap_or_default(), &mut changed);
             let filter = one.payload_filter.clone().unwrap_or_default();
             cluster.set_attribute(filter_key(one.kind, &one.name), filter, &mut changed);
             let packed_key = packed_key(one.kind, &one.name);
@@ -283,8 +284,6 @@ impl DurableConsumers {
             cluster.set_attribute(packed_key, text, &mut changed);
             changed.push((key(one.kind, &one.name), checked_line::encode(&line).into()));
         }
-        // Owners can be included every time, because the cluster does not log unchanged entries again.
-        changed.extend(dirty().filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.clone()?.into()))));
         changed.extend(cluster.deleted.iter().map(|name| (name.clone(), Vec::new())));
         if changed.is_empty() {
             return Ok(());

@@ -117,6 +117,7 @@ impl DurableConsumers {
             let response = self.serve_adoptions(&request, streams, now).or_else(|| self.serve_take_back(&request));
             let response = response
                 .or_else(|| self.serve_leases(&request, now))
+                .or_else(|| self.serve_owner_query(&request))
                 .or_else(|| self.serve_seek(&request, streams, now));
             respond(response.unwrap_or_else(|| self.reopen_all(&request, streams, now)));
         }

@@ -48,6 +48,10 @@ struct Claim {
     #[serde(with = "packed")]
     position: Saved,
     payload_filter: Option<String>,
+    /// The owner of the node's follower, which a position without one gets too.
+    owner: Option<String>,
+    /// If set, the claim is only for a position of this user.
+    required_owner: Option<String>,
     was_held: bool,
     is_wanted: bool,
     /// Whether all members have timed out.
@@ -64,7 +68,7 @@ enum Answer {
     Released,
     /// Another node has, or may have, the lease.
     Withheld,
-    /// The name has other settings on another node.
+    /// The name has other settings, or another owner, on another node.
     Differs,
 }
 
@@ -165,6 +169,8 @@ impl DurableConsumers {
         Some(Claim {
             position: saved(part),
             payload_filter: first.payload_filter.clone(),
+            owner: first.owner.clone(),
+            required_owner: follower.required_owner.clone(),
             was_held,
             is_wanted,
             is_stalled: member_count > 0 && !is_dead_lettering && follower.parts.iter().any(is_late),
@@ -191,7 +197,9 @@ impl DurableConsumers {
         match self.claim_now(vec![claim], now).as_deref() {
             Ok([Answer::Differs]) => Err(Refusal::new(
                 if kind == NameKind::Group { "group_mismatch" } else { "durable_mismatch" },
-                format!("`{name}` exists on another node with a different filter, `where`, key or set of classes"),
+                format!(
+                    "`{name}` exists on another node with a different owner, filter, `where`, key or set of classes"
+                ),
             )),
             Ok(_) => Ok(()),
             Err(error) => Err(Refusal::new(
@@ -275,7 +283,7 @@ impl DurableConsumers {
             let name = &*self.consumers[&id].name;
             if matches!(answer, Answer::Differs) && self.following.reported_names.insert(name.to_owned()) {
                 tracing::warn!(target: LOG_TARGET, name, "a subscription receives no replicated events, because another \
-                    node has its name with other settings; delete it on one of them");
+                    node has its name with other settings or another owner; delete it on one of them");
             }
             let leader_part = match answer {
                 Answer::Granted(position) => {
@@ -372,11 +380,20 @@ impl DurableConsumers {
         if new.as_ref().is_some_and(|new| settings(new) != settings(&self.consumers[&id])) {
             return Answer::Differs;
         }
+        if let Some(position) = self.consumers.get_mut(&id) {
+            if position.owner.as_ref().zip(claim.required_owner.as_ref()).is_some_and(|(owner, user)| owner != user) {
+                return Answer::Differs;
+            }
+            if position.owner.is_none() && claim.owner.is_some() {
+                (position.owner, position.is_dirty) = (claim.owner.clone(), true);
+            }
+        }
         let (stored, end_offset) = (saved(&self.consumers[&id]), self.end_offset(&position.stream));
         let lease = self.following.leases.holders.entry(id).or_insert_with(|| Lease::new(known.is_some(), now));
         let (counts, is_held) = lease.decide(node, claim, (stored.next, end_offset), now);
         if let Some(new) = new.filter(|new| counts && new.moved_ns >= stored.moved_ns && saved(new) != stored) {
-            self.consumers.insert(id, new);
+            let owner = self.consumers[&id].owner.clone();
+            self.consumers.insert(id, Consumer { owner, ..new });
         }
         match is_held {
             Some(true) => {

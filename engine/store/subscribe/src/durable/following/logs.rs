@@ -12,6 +12,7 @@ use eventstream_metrics::Counters;
 use eventstream_storage::TopicFilter;
 
 use super::super::consumer::{Consumer, made, restored, saved, start};
+use super::super::owners::KINDS;
 use super::super::{DurableConsumers, Joining};
 use super::Follower;
 use crate::frames::Refusal;
@@ -81,6 +82,7 @@ impl DurableConsumers {
     ) -> Result<u32, Refusal> {
         let Joining { asked, streams, .. } = joining;
         if let Some(consumer) = self.followed_replica(joining) {
+            self.check_namesakes(joining, &KINDS)?;
             let id = self.create(consumer, now)?;
             return joining.options.bridge.iter().try_for_each(|it| self.apply_edits(joining, it, now)).map(|()| id);
         }
@@ -91,6 +93,7 @@ impl DurableConsumers {
         let follower = Follower {
             left_at: earlier.filter(|(name, _)| joining.reads(name) && !current.contains(&&**name)).collect(),
             barriers: self.barriers(&asked.filter, streams),
+            required_owner: joining.required_owner().map(str::to_owned),
             ..Follower::default()
         };
         // Reversed, so that the default stream is the first part, as it is for other consumers.
@@ -99,7 +102,7 @@ impl DurableConsumers {
         let starts = found.map(|(index, view)| Ok((view, self.first_offset(joining, index)?)));
         let starts = starts.collect::<Result<Vec<_>, Refusal>>()?;
         let ((view, next), others) = starts.split_first().ok_or_else(no_topics)?;
-        self.check_limits(joining, counters)?;
+        self.check_creation(joining, counters)?;
         let id = self.insert(made(joining.kind(), joining, view, *next), now);
         if !self.consumers[&id].is_shared && (current.is_empty() || !others.is_empty()) {
             self.make_follower(id, follower);
@@ -140,7 +143,8 @@ impl DurableConsumers {
         let mut part = saved(&self.consumers[&self.part_in(id, streams.replicated_name()?)?]);
         part.epoch = streams.named(&part.stream)?.last_epoch();
         let is_new = !self.ids.contains_key(&(part.kind, true, options.name.as_str().into()));
-        Some(Consumer { is_shared: true, ..restored(part, streams).ok().filter(|_| is_new)? })
+        let owner = self.consumers[&id].owner.clone();
+        Some(Consumer { is_shared: true, owner, ..restored(part, streams).ok().filter(|_| is_new)? })
     }
 }
 

@@ -102,6 +102,9 @@ struct Follower {
     /// The replicated stream, if its part needs one of the [`leases`].
     #[serde(skip)]
     leased_stream: Option<String>,
+    /// The latest member's user, unless it is given the name. The leader leases only that user's position to this node.
+    #[serde(skip)]
+    required_owner: Option<String>,
     /// The time until which this node may deliver that part, if it holds the lease.
     #[serde(skip)]
     leased_until: Nanos,
@@ -147,6 +150,10 @@ impl DurableConsumers {
     /// Like [`parts`](Self::parts), without the part that the cluster's leader serves.
     pub(super) fn local_parts(&self, id: u32) -> Vec<u32> {
         self.following.followers.get(&id).map_or_else(|| vec![id], |follower| follower.local_parts().collect())
+    }
+
+    pub(super) fn require_owner(&mut self, id: u32, user: Option<&str>) {
+        self.following.followers.entry(id).and_modify(|follower| follower.required_owner = user.map(str::to_owned));
     }
 
     pub(super) fn is_per_log(&self, id: u32) -> bool {

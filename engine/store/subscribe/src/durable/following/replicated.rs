@@ -185,7 +185,7 @@ impl DurableConsumers {
     }
 
     fn adopt(&mut self, adoption: Adoption, streams: &Streams, now: Nanos) {
-        let Adoption { consumer, payload_filter, owner, is_confirmed, has_backlog, has_members } = adoption;
+        let Adoption { consumer, payload_filter, mut owner, is_confirmed, has_backlog, has_members } = adoption;
         // A node's copy of a leased position can be old.
         let leased = self.leased_id(consumer.kind, &consumer.name, &consumer.stream).filter(|_| !is_confirmed);
         let consumer = match leased {
@@ -200,6 +200,7 @@ impl DurableConsumers {
             // A member that reached the leader first has created the consumer at its `start`, which may skip records.
             let is_late = |old: &Consumer| old.filter == new.filter && old.created_at > Some(new.pending.next());
             if let Some(id) = self.ids.get(&name).copied().filter(|id| is_late(&self.consumers[id])) {
+                owner = owner.or_else(|| self.consumers[&id].owner.clone());
                 self.evict(id, now);
                 self.remove(id);
             }

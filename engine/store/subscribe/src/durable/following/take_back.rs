@@ -82,6 +82,7 @@ impl DurableConsumers {
             );
             Refusal::new(NOT_LEADER, message)
         })?;
+        joining.check_owner(found.as_ref().and_then(|found| found.owner.as_deref()))?;
         let shared = found.and_then(|ReplicatedConsumer { consumer, payload_filter, owner }| {
             let shared = restored(Saved { payload_filter, ..consumer }, &Streams::default()).ok()?;
             joining.check(&shared, true).is_ok().then_some(Consumer { owner, ..shared })

@@ -71,6 +71,8 @@ mod tests {
         let mut claim = Claim {
             position: serde_json::from_str(position).unwrap(),
             payload_filter: None,
+            owner: None,
+            required_owner: None,
             was_held: words.contains("held"),
             is_wanted: words.contains("wanted"),
             is_stalled: words.contains("stalled"),
