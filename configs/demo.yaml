@@ -6,6 +6,9 @@ listen:
   tcp_port: 8081
 admin:
   port: 8080
+# The events are simulated, so any local account may see them, also if root runs the demo.
+access:
+  allow_anonymous: true
 
 inputs:
   # Show the top talkers, and keep all flows. The summaries lack `spread`, so that they appear at once.

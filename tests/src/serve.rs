@@ -46,11 +46,22 @@ impl Gateway {
 
     /// Like [`start_with`](Self::start_with), but connects to the given engine addresses.
     pub fn start_at(addresses: &str, engine_keys: &str, listen_keys: &str, config: &str) -> Self {
+        Self::launch(&format!(
+            "engine: {{address: '{addresses}'{engine_keys}}}\nlisten: {{address: '127.0.0.1:0'{listen_keys}}}\n{config}\n"
+        ))
+    }
+
+    /// Starts a gateway on a free port of the IPv4 address `ip`.
+    pub fn listening_on(engine: &Engine, ip: &str) -> Self {
+        Self::launch(&format!(
+            "engine: {{address: '127.0.0.1:{}'}}\nlisten: {{address: '{ip}:0'}}\n",
+            engine.tcp_port()
+        ))
+    }
+
+    fn launch(text: &str) -> Self {
         let dir = TempDir::new().unwrap();
         let file = dir.path().join("serve.yaml");
-        let text = format!(
-            "engine: {{address: '{addresses}'{engine_keys}}}\nlisten: {{address: '127.0.0.1:0'{listen_keys}}}\n{config}\n"
-        );
         std::fs::write(&file, text).unwrap();
         let mut command = child_command(binaries::gateway());
         command.args(["serve", "--config"]).arg(&file).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -1,13 +1,14 @@
 //! Identifies the caller of a request. The caller's token is forwarded to the engine unchanged.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
-use axum::http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
+use axum::http::header::{AUTHORIZATION, HOST, SEC_WEBSOCKET_PROTOCOL};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use eventstream_text::host;
 
 use super::problem::Problem;
 
@@ -22,12 +23,24 @@ pub struct Token(Arc<str>);
 #[derive(Clone, Debug)]
 pub struct Caller {
     pub token: Option<Token>,
-    pub address: IpAddr,
+    pub peer: Peer,
+    /// Whether the request may come from a reverse proxy's client.
+    pub is_proxied: bool,
 }
 
-/// The client's IP address, stored in the extensions of each request.
+/// Both ends of the client's connection, stored in the extensions of each request.
 #[derive(Clone, Copy, Debug)]
-pub struct Peer(pub IpAddr);
+pub struct Peer {
+    pub client: SocketAddr,
+    pub server: SocketAddr,
+}
+
+impl Default for Peer {
+    fn default() -> Self {
+        let unknown = (Ipv4Addr::UNSPECIFIED, 0).into();
+        Self { client: unknown, server: unknown }
+    }
+}
 
 impl Token {
     pub fn as_str(&self) -> &str {
@@ -42,11 +55,21 @@ impl fmt::Debug for Token {
 }
 
 impl Caller {
-    pub fn new(headers: &HeaderMap, peer: Option<Peer>) -> Result<Self, Problem> {
-        let address = peer.map_or(Ipv4Addr::UNSPECIFIED.into(), |Peer(address)| address);
-        let Some(text) = token_of(headers)? else { return Ok(Self { token: None, address }) };
-        Ok(Self { token: Some(Token(text.into())), address })
+    pub fn new(Parts { headers, uri, extensions, .. }: &Parts) -> Result<Self, Problem> {
+        let peer: Peer = extensions.get().copied().unwrap_or_default();
+        let is_proxied = host::is_proxied(host_of(headers, uri), peer.server.ip(), |name| headers.contains_key(name));
+        Ok(Self { token: token_of(headers)?.map(|text| Token(text.into())), peer, is_proxied })
     }
+
+    pub fn address(&self) -> IpAddr {
+        self.peer.client.ip()
+    }
+}
+
+/// Returns the host that a request names, which HTTP/2 sends as part of the URI.
+pub fn host_of<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> &'a str {
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+    host.or_else(|| uri.authority().map(|authority| authority.as_str())).unwrap_or_default()
 }
 
 fn token_of(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
@@ -67,7 +90,7 @@ impl<S: Sync> FromRequestParts<S> for Caller {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        Self::new(&parts.headers, parts.extensions.get().copied())
+        Self::new(parts)
     }
 }
 
@@ -78,9 +101,8 @@ mod tests {
     #[test]
     fn tokens_are_read_from_either_header_and_redacted() {
         let caller = |name: &'static str, value: &str| {
-            let mut headers = HeaderMap::new();
-            headers.insert(name, value.parse().unwrap());
-            Caller::new(&headers, None)
+            let request = axum::http::Request::builder().header(name, value).body(()).unwrap();
+            Caller::new(&request.into_parts().0)
         };
         for (name, value, token) in [
             ("authorization", "Bearer esc_1", Some("esc_1")),

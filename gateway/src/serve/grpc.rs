@@ -94,7 +94,7 @@ async fn admit(
     let (mut parts, body) = request.into_parts();
     let checked = async {
         let encoding = Encoding::of(&parts.headers, &GRPC_ENCODING)?;
-        let caller = Caller::new(&parts.headers, parts.extensions.get().copied())?;
+        let caller = Caller::new(&parts)?;
         gateway.engine.authenticate(&caller).await?;
         Ok::<_, Problem>((caller, encoding))
     };

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,12 +102,13 @@ impl Server {
             tokio::spawn(async move {
                 let connection = Connection::new(slot);
                 let served = async {
+                    let peer = Peer { client: address, server: stream.local_addr()? };
                     let stream = Watched::new(stream)?;
                     let stream: Box<dyn Stream> = match tls {
                         Some(tls) => Box::new(tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream)).await??),
                         None => Box::new(stream),
                     };
-                    serve_connection(&builder, stream, (address.ip(), connection), router, is_stopping).await;
+                    serve_connection(&builder, stream, (peer, connection), router, is_stopping).await;
                     Ok::<_, io::Error>(())
                 };
                 if let Err(error) = served.await {
@@ -151,13 +151,13 @@ fn refuse(mut stream: TcpStream, lingering: &Arc<Semaphore>) {
 async fn serve_connection(
     builder: &Builder<TokioExecutor>,
     stream: Box<dyn Stream>,
-    (address, connection): (IpAddr, Arc<Connection>),
+    (peer, connection): (Peer, Arc<Connection>),
     router: Router,
     is_stopping: watch::Receiver<bool>,
 ) {
     let service = service_fn(|mut request: Request<Incoming>| {
         connection.note_request();
-        request.extensions_mut().insert(Peer(address));
+        request.extensions_mut().insert(peer);
         request.extensions_mut().insert(connection.clone());
         let (mut router, connection, has_body) = (router.clone(), connection.clone(), !request.is_end_stream());
         async move {
@@ -194,7 +194,7 @@ async fn serve_connection(
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%address, %error, "a client connection closed with an error");
+        tracing::debug!(address = %peer.client, %error, "a client connection closed with an error");
     }
 }
 
@@ -210,7 +210,7 @@ mod tests {
             client.write_all(sent).await.unwrap();
             let connection = Connection::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
             let (builder, (_stop, is_stopping)) = (builder(), watch::channel(false));
-            let from = (IpAddr::from([127, 0, 0, 1]), connection);
+            let from = (Peer::default(), connection);
             let served = serve_connection(&builder, Box::new(server), from, Router::new(), is_stopping);
             assert!(tokio::time::timeout(HEADER_TIMEOUT + 2 * LINGER, served).await.is_ok(), "{sent:?}");
         }

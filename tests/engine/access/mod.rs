@@ -6,9 +6,11 @@ mod defaults;
 mod host;
 mod isolation;
 mod limits;
+mod ports;
 mod reload;
 mod unauthenticated;
 mod users;
+mod visibility;
 
 use std::time::{Duration, Instant};
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 use eventstream_support::wait;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Setup, count, finding};
-use eventstream_tests::http::{get, get_as};
+use eventstream_tests::http::{get, get_as, get_with};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::repeat::while_sending;
 use eventstream_tests::users::Users;
@@ -51,9 +51,10 @@ fn without_users_rows_are_served_only_on_loopback() {
     engine.drain().assert_balanced();
 
     let engine = Setup::default().with_http().admin("address: 0.0.0.0").config(&input(port)).start();
-    assert_eq!(get(engine.http_port(), PATH).unwrap().status, 403);
-    assert_eq!(get(engine.http_port(), TABLES_PATH).unwrap().status, 403);
-    assert_eq!(get(engine.http_port(), STATSD_PATH).unwrap().status, 403);
+    for path in [PATH, TABLES_PATH, STATSD_PATH] {
+        let status = |host| get_with(engine.http_port(), path, &[("host", host)]).unwrap().status;
+        assert_eq!([status("localhost"), status("other.example")], [200, 403], "{path}");
+    }
     engine.drain().assert_balanced();
 }
 

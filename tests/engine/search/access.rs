@@ -98,8 +98,10 @@ fn the_page_shows_only_the_topics_that_the_user_may_subscribe_to() {
     engine.drain().assert_balanced();
 
     let engine = Setup::default().with_http().admin("address: 0.0.0.0").config(&dir.storage("")).start();
+    // A web page can point its own name at this host, and the port on a network accepts any name.
     for path in [&page_path("#"), "/events/sources"] {
-        assert_eq!(get(engine.http_port(), path).unwrap().status, 403);
+        let status = |host| http::get_with(engine.http_port(), path, &[("host", host)]).unwrap().status;
+        assert_eq!([status("localhost"), status("other.example")], [200, 403]);
     }
     engine.drain().assert_balanced();
 }

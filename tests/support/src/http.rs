@@ -80,7 +80,14 @@ pub fn stream(port: u16, path: &str, headers: &[(&str, &str)]) -> io::Result<Res
     send(config, "GET", &url(port, path), headers, "")
 }
 
-fn send(config: Config, method: &str, url: &str, headers: &[(&str, &str)], body: &str) -> io::Result<Response<Body>> {
+/// Sends a request, and returns the response without reading its body.
+pub fn send(
+    config: Config,
+    method: &str,
+    url: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> io::Result<Response<Body>> {
     let (agent, request) = (config.build().new_agent(), Request::builder().method(method).uri(url));
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let request = request.body(body).map_err(io::Error::other)?;

@@ -65,6 +65,30 @@ impl Host {
         (0..SERVICES.len()).filter(|&index| now[index] != before[index]).map(|index| SERVICES[index]).collect()
     }
 
+    /// Checks that `serve`, which cannot see other users, shows the stored `payload` only to the readers' group.
+    fn assert_serve_admits_only_readers(&self, payload: &str) {
+        let search = || {
+            let script =
+                r"exec 3<>/dev/tcp/127.0.0.1/8090; printf 'GET /v1/search?filter=%%23 HTTP/1.0\r\n\r\n' >&3; cat <&3";
+            self.systemd.run(&[
+                "setpriv",
+                "--reuid",
+                "nobody",
+                "--regid",
+                "nogroup",
+                "--clear-groups",
+                "bash",
+                "-c",
+                script,
+            ])
+        };
+        let refused = search();
+        assert!(refused.contains("usermod -aG eventstream-readers nobody") && !refused.contains(payload), "{refused}");
+        self.systemd.run(&["usermod", "-aG", "eventstream-readers", "nobody"]);
+        let found = search();
+        assert!(found.contains(payload), "{found}");
+    }
+
     /// Returns all that dpkg prints, followed by its exit code.
     fn upgrade(&self, product: &Product) -> String {
         let script = format!("dpkg --force-unsafe-io --install /{}.deb 2>&1; echo exit code $?", product.name);
@@ -117,6 +141,7 @@ fn an_upgrade_restarts_nothing_until_the_files_are_valid() {
     host.assert_refused(&ENGINE, "retired_key");
     host.systemd.run(&["eventstream", "send", "jobs/new", "the old engine still stores events"]);
     host.systemd.run(&["eventstream", "status"]);
+    host.assert_serve_admits_only_readers("still stores events");
     assert!(!host.root.path("var/lib/eventstream/has-stopped").exists());
     // root could read this file, but the service's user cannot.
     host.write(CONFIGURATION, ENGINE_FILE);

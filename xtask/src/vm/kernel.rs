@@ -36,7 +36,7 @@ pub const ARM64_RELEASES: [Release; 2] = [
 ];
 
 /// Kernel modules for the virtio NICs, the virtual network devices on top of them, and communication with the host.
-const MODULES: [&str; 11] = [
+const MODULES: [&str; 12] = [
     "virtio_pci",
     "virtio_net",
     "virtio_console",
@@ -48,6 +48,7 @@ const MODULES: [&str; 11] = [
     "bridge",
     "dummy",
     "xsk_diag",
+    "tcp_diag",
 ];
 
 /// A kernel image, and the [`MODULES`] that are not built into it, in load order.

@@ -7,6 +7,8 @@ pub const PREFIX: &str = "$esc/";
 pub const HELLO: &str = "$esc/hello";
 /// Request that authenticates the connection with a token.
 pub const AUTH: &str = "$esc/auth";
+/// Request with which a gateway asks whether it may serve one of its own clients.
+pub const CALLER: &str = "$esc/caller";
 /// Request that starts a subscription.
 pub const SUBSCRIBE: &str = "$esc/subscribe";
 /// Request that closes a subscription.

@@ -18,9 +18,31 @@ pub fn is_local(host: &str) -> bool {
     host.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
 }
 
+/// Returns whether a request that arrived at `server` may have been relayed: it names another host, or has a header that
+/// reverse proxies add. The local user who connected is then not the one who asks.
+pub fn is_proxied(host: &str, server: IpAddr, has_header: impl Fn(&str) -> bool) -> bool {
+    let is_other_address = name_in(host).parse::<IpAddr>().is_ok_and(|address| {
+        let address = address.to_canonical();
+        !(address.is_loopback() || address.is_unspecified() || address == server.to_canonical())
+    });
+    !is_local(host) || is_other_address || ["forwarded", "x-forwarded-for", "x-real-ip"].into_iter().any(has_header)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_for_another_host_is_proxied() {
+        let server = IpAddr::from([192, 0, 2, 1]);
+        for host in ["", "localhost:8080", "127.0.0.1:8080", "[::1]", "0.0.0.0:8080", "192.0.2.1:8080"] {
+            assert!(!is_proxied(host, server, |_| false), "{host}");
+            assert!(is_proxied(host, server, |name| name == "x-forwarded-for"), "{host}");
+        }
+        for host in ["events.example.org", "192.0.2.2", "[2001:db8::1]:443"] {
+            assert!(is_proxied(host, server, |_| false), "{host}");
+        }
+    }
 
     #[test]
     fn local_names_are_addresses_or_localhost() {

@@ -15,12 +15,13 @@ settings! {
     #[derive(Clone, Debug, PartialEq)]
     pub struct Access: Default, Serialize {
         /// File that lists users with their tokens or certificates and their permissions. Edit it with `eventstream
-        /// user`. null turns authentication off, so that every client has full access.
+        /// user`. null turns authentication off, so that only clients on this host are served.
         pub users_file: Option<PathBuf> => nullable(FILE);
-        /// Whether unauthenticated clients have full access. null: only if there is no users_file, with a warning if
-        /// the TCP port or admin port listens beyond loopback. true: always, but beyond loopback the admin port shows
-        /// event data only with a users_file. false: never; without a users_file, the engine then refuses to listen
-        /// beyond loopback.
+        /// Whether unauthenticated clients have full access. null: without a users_file, any local account may publish,
+        /// but stored events can be read only by root, the engine's user and its bridges, and members of the engine's
+        /// group or of eventstream-readers. Other hosts get only metrics and health. true: any client may publish and
+        /// read, but the admin port shows other hosts event data only with a users_file. false: like null, but without
+        /// a users_file, the engine refuses to listen beyond loopback.
         pub allow_anonymous: Option<bool> => nullable(Boolean);
         /// Time limit for a client to authenticate. Until it does, the engine uses at most about 6 KiB for it.
         // Long enough to survive a few lost packets on a slow link.
@@ -37,6 +38,13 @@ impl Access {
     pub const fn is_on(&self) -> bool {
         self.users_file.is_some()
     }
+
+    /// Returns whether a reload can apply `new`. Without users, the engine checks each client only once, so it cannot
+    /// withdraw anonymous access.
+    pub(super) fn can_become(&self, new: &Self) -> bool {
+        let closes = self.allow_anonymous == Some(true) && new.allow_anonymous != Some(true);
+        self.is_on() == new.is_on() && (self.is_on() || !closes)
+    }
 }
 
 pub(super) fn host_name(name: &str) -> Result<String, String> {
@@ -46,36 +54,34 @@ pub(super) fn host_name(name: &str) -> Result<String, String> {
     Err(format!("`{}` is not a host name; write a name such as engine.example, without scheme or port", shown(name)))
 }
 
-/// A port that other hosts can reach without authentication.
-pub(super) struct OpenPort {
-    pub key: &'static str,
-    pub address: IpAddr,
-    /// A description of what the port's clients can do, for use in messages.
-    pub clients_may: &'static str,
-}
-
 impl Config {
-    /// Returns the ports that other hosts can use without authentication. UDP and input ports are excluded, because
-    /// their senders cannot authenticate as users.
-    pub(super) fn open_ports(&self) -> Vec<OpenPort> {
-        if self.access.is_on() {
+    /// Returns the keys of the ports that listen on a network, but refuse its clients: they have no users, require no
+    /// client certificates, and are not open to anonymous clients.
+    pub fn local_only_ports(&self) -> Vec<&'static str> {
+        let Self { listen, tcp, admin, tls, access, .. } = self;
+        if access.is_on() || access.allow_anonymous == Some(true) {
             return Vec::new();
         }
-        let Self { listen, tcp, admin, tls, .. } = self;
-        // Requiring a client certificate counts as authentication.
-        let asks = |tls: &Tls| tls.client_ca_file.is_some();
         let ports = [
-            (
-                tcp.enabled && !asks(tls),
-                "listen.tcp_address",
-                listen.tcp_address,
-                "publish and subscribe to everything",
-            ),
-            (admin.enabled && !asks(&admin.tls), "admin.address", admin.address, "read metrics and reports"),
+            ("listen.tcp_address", tcp.enabled, listen.tcp_address, tls),
+            ("admin.address", admin.enabled, admin.address, &admin.tls),
         ];
-        let is_open =
-            |(is_served, _, address, _): &(bool, _, IpAddr, _)| *is_served && !address.to_canonical().is_loopback();
-        let open = |(_, key, address, clients_may)| OpenPort { key, address, clients_may };
-        ports.into_iter().filter(is_open).map(open).collect()
+        let is_local_only = |(_, is_enabled, address, tls): &(_, bool, IpAddr, &Tls)| {
+            *is_enabled && !address.to_canonical().is_loopback() && tls.client_ca_file.is_none()
+        };
+        ports.into_iter().filter(is_local_only).map(|(key, ..)| key).collect()
+    }
+
+    /// Returns a message for each of the [`local_only_ports`](Self::local_only_ports).
+    pub fn refused_remote_clients(&self) -> Vec<String> {
+        let message = |key| {
+            format!(
+                "{} is not a loopback address, but without users, other hosts can neither publish nor read events. \
+                 Set access.users_file, or require client certificates. To admit every host, set \
+                 `access.allow_anonymous: true`",
+                self.places.of(key)
+            )
+        };
+        self.local_only_ports().into_iter().map(message).collect()
     }
 }

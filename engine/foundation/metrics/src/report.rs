@@ -317,6 +317,9 @@ pub struct Report {
     /// The parts that could not start.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub down_parts: Vec<super::DownPart>,
+    /// The keys of the ports that listen on a network, but refuse its clients because the engine has no users.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub local_only_ports: Vec<String>,
     /// The certificates and CAs in use.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<super::CertificateReport>,

@@ -51,6 +51,7 @@ mod rings;
 mod senders;
 mod setting;
 mod shortcut;
+mod socket_owner;
 mod stale;
 mod stamps;
 mod udp_messages;
@@ -87,6 +88,7 @@ pub use queue::{BURST, Batch, PREFETCH_AHEAD, PREFETCHED_BYTES, Receipt, Receive
 pub use rings::fake;
 pub use rings::{Descriptor, Rings, XskStatistics};
 pub use senders::SourceRefusal;
+pub use socket_owner::tcp_owner;
 pub use stale::program_in_the_way;
 pub use stamps::StampReader;
 pub use udp_messages::{Message, Messages};

@@ -10,7 +10,7 @@
 //! Integers are in host byte order, lengths include their header, and all items are aligned to four bytes.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
@@ -31,6 +31,9 @@ pub(super) const BUFFER_BYTES: usize = 64 << 10;
 /// Timeout for a response. The kernel responds before `send` returns, so this is only a safeguard against hanging at
 /// startup.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// `SOCK_DIAG_BY_FAMILY` from linux/sock_diag.h.
+pub(super) const SOCKETS_OF_FAMILY: u16 = 20;
 
 /// Size of an error message before its attributes: the error code and the header of the failed request.
 const ERROR_HEADER_BYTES: usize = 4 + MESSAGE_HEADER_BYTES;
@@ -145,6 +148,25 @@ impl Request {
         self.0.extend_from_slice(&u32::MAX.to_ne_bytes()); // in every state
         self.0.extend_from_slice(&port.to_be_bytes());
         self.0.extend_from_slice(&[0; 46]); // any peer, address, interface and cookie
+        self
+    }
+
+    /// Appends a `struct inet_diag_req_v2` that names the TCP socket with these ends. An IPv4 query also finds an IPv6
+    /// socket with mapped addresses.
+    pub fn tcp_socket(mut self, local: SocketAddr, remote: SocketAddr) -> Self {
+        let family = if local.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+        self.0.extend_from_slice(&[family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+        self.0.extend_from_slice(&u32::MAX.to_ne_bytes()); // in every state
+        self.0.extend([local, remote].iter().flat_map(|end| end.port().to_be_bytes()));
+        for end in [local, remote] {
+            match end.ip().to_canonical() {
+                IpAddr::V4(v4) => self.0.extend(v4.octets().into_iter().chain([0; 12])),
+                IpAddr::V6(v6) => self.0.extend(v6.octets()),
+            }
+        }
+        let interface = if let SocketAddr::V6(local) = local { local.scope_id() } else { 0 };
+        self.0.extend_from_slice(&interface.to_ne_bytes());
+        self.0.extend_from_slice(&[0xff; 8]); // any cookie
         self
     }
 

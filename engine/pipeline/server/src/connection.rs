@@ -24,6 +24,7 @@ use rustix::net::{RecvFlags, SendFlags};
 use super::acks::ConnectionAcks;
 use super::control::RESPONSE_BYTES_MAX;
 use super::gate::Gate;
+use super::peer_gate::PeerGate;
 use super::reassembly::ReassemblyBuffer;
 use super::waiting::Wait;
 
@@ -120,6 +121,8 @@ pub(super) struct Connection {
     pub(super) heartbeat_due: Option<Nanos>,
     /// The client's authentication state, if access control is enabled.
     pub(super) gate: Option<Box<Gate>>,
+    /// What is known about the client, if access control is disabled.
+    pub(super) peer_gate: Option<Box<PeerGate>>,
     /// The framing state of a line-based input. Such clients receive no responses.
     pub(super) lines: Option<Box<Lines>>,
     pub(super) wait: Wait,
@@ -160,6 +163,7 @@ impl Connection {
             notices: Notices::default(),
             heartbeat_due: None,
             gate: None,
+            peer_gate: None,
             lines: None,
             wait: Wait::default(),
         }

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TcpOptions;
 use super::gate::AUTH;
+use super::peer_gate::Caller;
 
 /// Maximum size of a response. A message consists of fixed text, numbers, and serde's description of a JSON error. That
 /// description quotes at most an unknown key, and is truncated to [`DETAIL_BYTES_MAX`].
@@ -57,9 +58,12 @@ const FEATURES: [&str; 14] = [
     "retry",
 ];
 /// The feature name for `$esc/auth`. Advertised only if access control is enabled.
-const AUTH_FEATURE: &str = "auth";
+pub(super) const AUTH_FEATURE: &str = "auth";
+/// The feature name for `$esc/caller`. Advertised only if access control is disabled.
+pub(super) const CALLER_FEATURE: &str = "caller";
 
 pub(super) const HELLO: &[u8] = control::HELLO.as_bytes();
+const CALLER: &[u8] = control::CALLER.as_bytes();
 /// Protocol topics that are not supported as requests. If access control is enabled, [`gate`](super::gate) handles
 /// `$esc/auth` first.
 const UNSUPPORTED: [&[u8]; 2] = [AUTH, control::ACK.as_bytes()];
@@ -103,31 +107,37 @@ fn append(out: &mut Vec<u8>, topic: &[u8], payload: &impl Serialize) {
     encode(out, &FrameHeader::new(Priority::Critical), topic, &payload);
 }
 
-/// Encodes the response to `$esc/hello`, which is the same for all connections. `has_auth` is whether access control is
-/// enabled.
-pub(super) fn hello_response(options: &TcpOptions, has_auth: bool) -> Vec<u8> {
-    #[derive(Serialize)]
-    struct Payload<'a> {
-        version: u32,
-        max_frame: u32,
-        dedup_window_ms: u64,
-        features: Vec<&'a str>,
-        run_id: &'a str,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        log: Option<&'a str>,
+pub(super) fn append_ok(out: &mut Vec<u8>, payload: &impl Serialize) {
+    append(out, control::OK.as_bytes(), payload);
+}
+
+/// The response to `$esc/hello`, which is the same for all connections.
+#[derive(Serialize)]
+pub(super) struct HelloResponse {
+    version: u32,
+    max_frame: u32,
+    dedup_window_ms: u64,
+    features: Vec<&'static str>,
+    run_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    log: Option<String>,
+}
+
+impl HelloResponse {
+    pub(super) fn new(options: &TcpOptions) -> Self {
+        Self {
+            version: PROTOCOL_VERSION,
+            max_frame: options.max_frame_bytes,
+            dedup_window_ms: options.dedup_window_ms,
+            features: FEATURES.to_vec(),
+            run_id: options.run_id.to_string(),
+            log: options.log_id.clone(),
+        }
     }
-    let features = FEATURES.into_iter().chain(has_auth.then_some(AUTH_FEATURE)).collect();
-    let payload = Payload {
-        version: PROTOCOL_VERSION,
-        max_frame: options.max_frame_bytes,
-        dedup_window_ms: options.dedup_window_ms,
-        features,
-        run_id: &options.run_id,
-        log: options.log_id.as_deref(),
-    };
-    let mut answer = Vec::new();
-    append(&mut answer, control::OK.as_bytes(), &payload);
-    answer
+
+    pub(super) fn advertise(&mut self, feature: &'static str) {
+        self.features.push(feature);
+    }
 }
 
 /// Appends the `$esc/hello` response for an unauthenticated client. It lists only `auth`, because the full feature list
@@ -138,7 +148,7 @@ pub(super) fn unauthenticated_hello(out: &mut Vec<u8>) {
         version: u32,
         features: [&'static str; 1],
     }
-    append(out, control::OK.as_bytes(), &Payload { version: PROTOCOL_VERSION, features: [AUTH_FEATURE] });
+    append_ok(out, &Payload { version: PROTOCOL_VERSION, features: [AUTH_FEATURE] });
 }
 
 /// A parsed control request.
@@ -146,6 +156,8 @@ pub(super) fn unauthenticated_hello(out: &mut Vec<u8>) {
 pub(super) enum Request {
     /// A `$esc/hello` request, with the notices that the client supports.
     Hello(Notices),
+    /// A `$esc/caller` request.
+    Caller(Caller),
     /// A subscription request, which the delivery agent handles.
     Subscription(Result<ClientRequest, Refused>),
     /// A protocol topic that this engine does not accept as a request.
@@ -159,6 +171,7 @@ pub(super) enum Request {
 pub(super) fn request(topic: &[u8], payload: &[u8]) -> Request {
     match topic {
         HELLO => hello(payload).map_or_else(Request::Bad, Request::Hello),
+        CALLER => parse(CALLER, payload).map_or_else(Request::Bad, Request::Caller),
         topic if UNSUPPORTED.contains(&topic) => Request::Unsupported,
         topic if SUBSCRIPTION.contains(&topic) && payload.len() > payload_bytes_max(topic) => {
             Request::Bad(payload_too_long(topic))
@@ -171,7 +184,7 @@ pub(super) fn request(topic: &[u8], payload: &[u8]) -> Request {
 /// invalid, and `None` otherwise.
 pub(super) fn request_begun(topic: &[u8], payload_bytes: usize) -> Option<Request> {
     match topic {
-        topic if topic == HELLO || SUBSCRIPTION.contains(&topic) => {
+        topic if topic == HELLO || topic == CALLER || SUBSCRIPTION.contains(&topic) => {
             (payload_bytes > payload_bytes_max(topic)).then(|| Request::Bad(payload_too_long(topic)))
         }
         topic if topic == DONE || UNSUPPORTED.contains(&topic) => None,
@@ -192,6 +205,14 @@ fn payload_too_long(topic: &[u8]) -> String {
     format!("the payload of {} exceeds {} bytes", String::from_utf8_lossy(topic), payload_bytes_max(topic))
 }
 
+fn parse<'a, T: Deserialize<'a>>(topic: &[u8], payload: &'a [u8]) -> Result<T, String> {
+    if payload.len() > PAYLOAD_BYTES_MAX {
+        return Err(payload_too_long(topic));
+    }
+    let invalid = |error: serde_json::Error| format!("{}: {}", topic.escape_ascii(), sanitize(&error.to_string()));
+    serde_json::from_slice(payload).map_err(invalid)
+}
+
 /// Parses the payload of `$esc/hello`. Ignores unknown keys, which newer clients may send.
 fn hello(payload: &[u8]) -> Result<Notices, String> {
     #[derive(Deserialize)]
@@ -202,11 +223,7 @@ fn hello(payload: &[u8]) -> Result<Notices, String> {
         #[serde(default, borrow)]
         features: Vec<Cow<'a, str>>,
     }
-    if payload.len() > PAYLOAD_BYTES_MAX {
-        return Err(payload_too_long(HELLO));
-    }
-    let hello: Hello<'_> =
-        serde_json::from_slice(payload).map_err(|error| format!("$esc/hello: {}", sanitize(&error.to_string())))?;
+    let hello: Hello<'_> = parse(HELLO, payload)?;
     if hello.version != PROTOCOL_VERSION {
         return Err(format!("protocol version {} is not supported; use {PROTOCOL_VERSION}", hello.version));
     }

@@ -28,7 +28,9 @@ use serde::Deserialize;
 
 use super::TcpBackend;
 use super::connection::{Connection, Phase};
-use super::control::{Fault, HELLO, PAYLOAD_BYTES_MAX, Request, request, unauthenticated_hello};
+use super::control::{
+    Fault, HELLO, HelloResponse, PAYLOAD_BYTES_MAX, Request, append_ok, request, unauthenticated_hello,
+};
 use super::lists::List;
 use super::reader::Reader;
 use super::scan::{Context, Scan, Stop, find};
@@ -40,7 +42,7 @@ const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 256;
 /// Maximum length of a topic whose permission check is cached.
 const TOPIC_BYTES_KEPT: usize = 1024;
 /// The error code for a request or event from an unauthenticated client.
-const AUTH_REQUIRED: &str = "auth_required";
+pub(super) const AUTH_REQUIRED: &str = "auth_required";
 const AUTH_FAILED: &str = "auth_failed";
 
 /// A refused event that requested an ack.
@@ -183,7 +185,7 @@ pub(super) fn control(
     view: &FrameView<'_>,
     frame_at: u64,
     connection: &mut Connection,
-    hello_response: &[u8],
+    hello_response: &HelloResponse,
     link: Option<&SubscriptionLink>,
 ) -> ControlFlow<Option<Fault>> {
     let Some(gate) = &connection.gate else { return ControlFlow::Continue(()) };
@@ -194,7 +196,7 @@ pub(super) fn control(
                 && let Some(out) = connection.answer()
             {
                 // Send the full hello response, which unauthenticated clients do not get.
-                out.extend_from_slice(hello_response);
+                append_ok(out, hello_response);
             }
             ControlFlow::Break(fault)
         }

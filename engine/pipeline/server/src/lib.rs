@@ -20,8 +20,8 @@
 //!
 //! [`listener`] accepts connections, and [`slab`] and [`connection`] hold their state. [`duty`] schedules connections
 //! using [`lists`] and [`waiting`], [`reader`] serves one connection, and [`scan`] finds the frames in its bytes.
-//! [`reassembly`] buffers partial frames between reads, [`control`] responds to control frames, [`gate`] enforces
-//! permissions, and [`acks`] sends acknowledgements.
+//! [`reassembly`] buffers partial frames between reads, [`control`] responds to control frames, [`gate`] and
+//! [`peer_gate`] enforce permissions, and [`acks`] sends acknowledgements.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -37,6 +37,7 @@ mod large_slots;
 mod listener;
 mod lists;
 mod passing;
+mod peer_gate;
 #[warn(missing_docs)]
 pub mod publish;
 mod reader;
@@ -87,7 +88,7 @@ use self::restart::RestartProgress;
 pub use self::restart::TcpRestartStep;
 use self::slab::{Key, Slab};
 use self::waiting::ReadTimer;
-use crate::access::AccessControl;
+use crate::access::{AccessControl, PeerRule};
 
 const LOG_TARGET: &str = "eventstream::ingest::tcp";
 
@@ -242,6 +243,8 @@ pub struct TcpBackend {
     /// Client authentication and permissions, or `None` if access control is disabled.
     access: Option<Arc<AccessControl>>,
     access_version: u32,
+    /// The rule for clients if access control is disabled.
+    peer_rule: Option<Arc<PeerRule>>,
     /// The connections that were accepted without authentication, oldest first. Each entry is a slab index and a
     /// connection number.
     unauthenticated: VecDeque<(u32, u32)>,
@@ -306,6 +309,7 @@ impl TcpBackend {
             has_short_cycles: false,
             access: None,
             access_version: 0,
+            peer_rule: None,
             unauthenticated: VecDeque::new(),
             retries_due: 0,
             read_timers: Default::default(),
@@ -452,10 +456,11 @@ impl TcpBackend {
             connection.refused = true;
             self.reader.refuse(&mut connection, self.refusal(), self.now);
         }
+        let is_closing = refused || !(is_own || self.admit_peer(&mut connection, intake));
         // Reserve now, so that the lists never allocate on the data path.
         self.lists.reserve(self.connections.capacity());
         if let Some(index) = self.connections.insert(connection) {
-            if refused {
+            if is_closing {
                 self.lists.push(List::Ready, index);
             }
             self.track_unauthenticated(index, intake);

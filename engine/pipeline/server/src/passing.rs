@@ -121,6 +121,7 @@ impl TcpBackend {
                 // Any other client may still authenticate.
                 let was_admitted = has_published || token.is_some();
                 let is_refused = was_admitted && connection.gate.as_ref().is_some_and(|gate| gate.is_unauthenticated());
+                let is_refused = is_refused || !self.admit_peer(&mut connection, intake);
                 (connection, is_refused)
             }
         };

@@ -27,7 +27,7 @@ use rustix::net::RecvFlags;
 
 use super::acks::{AckInlet, Acks};
 use super::connection::{Connection, Phase};
-use super::control::hello_response;
+use super::control::{AUTH_FEATURE, HelloResponse};
 use super::gate::RefusedRequest;
 use super::large_slots::LargeSlots;
 use super::reassembly::ReassemblyPool;
@@ -100,9 +100,7 @@ pub(super) struct Reader {
     frames: Vec<ParsedFrame>,
     /// Buffer for discarding bytes. With `MSG_TRUNC`, the kernel does not write to it.
     discard: Box<[u8]>,
-    hello_response: Vec<u8>,
-    /// The hello response to use if access control is enabled.
-    hello_answer_with_auth: Vec<u8>,
+    pub(super) hello_response: HelloResponse,
     /// The refused frames from the last scan that requested an ack.
     refused: Vec<RefusedRequest>,
     class_of: ClassOf,
@@ -145,7 +143,6 @@ impl Reader {
                 options.carry_bytes
             )
         })?;
-        let hello = |has_auth| hello_response(options, has_auth);
         Ok(Self {
             large: LargeSlots::new(large),
             reassembly,
@@ -153,8 +150,7 @@ impl Reader {
             open: None,
             frames: Vec::with_capacity(FRAMES_MAX),
             discard: vec![0; DISCARD_BYTES].into(),
-            hello_response: hello(false),
-            hello_answer_with_auth: hello(true),
+            hello_response: HelloResponse::new(options),
             refused: Vec::new(),
             class_of,
             replicated: None,
@@ -177,7 +173,7 @@ impl Reader {
 
     /// Enables access control: advertises `auth`, and preallocates the list of refused frames.
     pub(super) fn enable_auth(&mut self) {
-        self.hello_response = std::mem::take(&mut self.hello_answer_with_auth);
+        self.hello_response.advertise(AUTH_FEATURE);
         self.refused.reserve(FRAMES_MAX);
     }
 

@@ -10,6 +10,7 @@
 //!   publishes it), control, refused (by [`gate`]) or malformed.
 
 use std::ops::ControlFlow;
+use std::task::Poll;
 
 use eventstream_core::frame::{FLAG_ACK, FrameView, Incomplete, LENGTH_BYTES, ParsedFrame, Parser, Shape, StreamStep};
 use eventstream_core::memory::off_data_path;
@@ -23,7 +24,7 @@ use eventstream_subscribe::{Message, NotSent, SubscriptionLink, WriteLock};
 
 use super::ClassOf;
 use super::connection::Connection;
-use super::control::{Fault, Request, request, request_begun};
+use super::control::{Fault, HelloResponse, Request, append_ok, request, request_begun};
 use super::gate::{self, RefusedRequest};
 
 #[derive(Debug)]
@@ -40,7 +41,7 @@ pub(super) enum Stop {
     NoAckRoom,
     /// The response buffer is full, so the client must read its responses first.
     OutFull,
-    /// The next frame is a request for the delivery agent, whose queue is full.
+    /// The next frame is a request that must wait: the delivery agent's queue is full, or a user is being looked up.
     NoRequestRoom,
     /// A fatal error that closes the connection.
     Fatal(Fault),
@@ -73,7 +74,7 @@ pub(super) struct Context<'a> {
     pub(super) replicated: Option<(&'a Topics, u64)>,
     /// Size of a regular slot. A bigger frame needs a large slot.
     pub(super) slot_bytes: usize,
-    pub(super) hello_response: &'a [u8],
+    pub(super) hello_response: &'a HelloResponse,
     pub(super) subscriptions: Option<&'a SubscriptionLink>,
     /// Receives the refused frames that request an ack.
     pub(super) refused: &'a mut Vec<RefusedRequest>,
@@ -238,7 +239,7 @@ fn refuse(parsed: Request, view: &FrameView<'_>, frame_at: u64, counters: &mut C
             let at_byte = topic_at + view.topic_bytes().len() as u64;
             Some(Fault { code: "bad_request", message, at_byte })
         }
-        Request::Hello(_) | Request::Subscription(_) | Request::Unsupported => None,
+        Request::Hello(_) | Request::Caller(_) | Request::Subscription(_) | Request::Unsupported => None,
     }
 }
 
@@ -288,7 +289,7 @@ fn control(
     frame_at: u64,
     connection: &mut Connection,
     counters: &mut Counters,
-    hello_response: &[u8],
+    hello_response: &HelloResponse,
     subscriptions: Option<&SubscriptionLink>,
 ) -> Option<Stop> {
     if let ControlFlow::Break(fault) = gate::control(view, frame_at, connection, hello_response, subscriptions) {
@@ -306,10 +307,20 @@ fn control(
                 announce(link, connection);
             }
             if let Some(out) = connection.answer() {
-                out.extend_from_slice(hello_response);
+                append_ok(out, hello_response);
             }
         }
-        Request::Subscription(parsed) => {
+        Request::Caller(caller) if let Some(gate) = &mut connection.peer_gate => {
+            let Poll::Ready(response) = gate.judge(&caller, frame_at) else { return Some(Stop::NoRequestRoom) };
+            if let Some(out) = connection.answer() {
+                out.extend_from_slice(&response);
+            }
+        }
+        Request::Subscription(mut parsed) => {
+            if let Some(gate) = &mut connection.peer_gate {
+                let Poll::Ready(screened) = gate.screen(parsed) else { return Some(Stop::NoRequestRoom) };
+                parsed = screened;
+            }
             match subscriptions.map(|link| forward_request(link, parsed, frame_at, connection)) {
                 Some(Ok(())) => {}
                 Some(Err(NotSent::Full)) => return Some(Stop::NoRequestRoom),
@@ -326,7 +337,7 @@ fn control(
                 ),
             }
         }
-        Request::Unsupported => {
+        Request::Caller(_) | Request::Unsupported => {
             respond_with_error(connection, "unsupported", format!("{} is not supported", view.topic()), frame_at);
         }
     }

@@ -158,7 +158,7 @@ impl Attempts {
         if caller.token.is_none() {
             return Step::Await(self.start(state, None, Budget::None));
         }
-        let own = Budget::First(network_of(caller.address));
+        let own = Budget::First(network_of(caller.address()));
         let limits: [(&dyn Fn(Budget) -> bool, usize); 2] = [
             (&|budget| budget == own, FIRST_FAILURES_MAX_OF_ONE_NETWORK),
             (&|budget| matches!(budget, Budget::First(_)), FIRST_FAILURES_MAX),
@@ -299,7 +299,7 @@ impl State {
 mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-    use axum::http::HeaderMap;
+    use axum::http::Request;
     use futures_util::future::join_all;
 
     use super::*;
@@ -331,9 +331,9 @@ mod tests {
     }
 
     async fn status(attempts: &Arc<Attempts>, token: String, address: String) -> u16 {
-        let mut headers = HeaderMap::new();
-        headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
-        let caller = Caller::new(&headers, Some(Peer(address.parse().unwrap()))).unwrap();
+        let peer = Peer { client: std::net::SocketAddr::new(address.parse().unwrap(), 1), ..Peer::default() };
+        let request = Request::builder().header("authorization", format!("Bearer {token}")).extension(peer);
+        let caller = Caller::new(&request.body(()).unwrap().into_parts().0).unwrap();
         attempts.authenticate(&caller).await.map_or_else(|problem| problem.status.as_u16(), |()| 200)
     }
 

@@ -8,6 +8,7 @@ use eventstream_client::{Error, Priority};
 use eventstream_net::tls::Terms;
 use eventstream_protocol::{HEADER_BYTES, VERSION, control};
 use futures_util::StreamExt as _;
+use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -20,7 +21,7 @@ use crate::serve::caller::Token;
 use crate::serve::watched::Watched;
 
 /// Timeout for checking a token at one address, including the connection.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a readiness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum request size that an engine reads from an unauthenticated client. The engine's responses are smaller.
@@ -36,6 +37,14 @@ pub struct Node {
     pub address: String,
     /// The TLS connector, and the server name expected in the node's certificate.
     tls: Option<(TlsConnector, ServerName<'static>)>,
+}
+
+/// The engine's response to `$esc/caller`.
+pub enum CallerVerdict {
+    /// The engine does not tell callers apart by their connections: it has users, or admits anonymous clients.
+    AnyCaller,
+    Admitted,
+    Refused(String),
 }
 
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -72,6 +81,15 @@ impl Connector {
         Err(last)
     }
 
+    /// Sends `$esc/caller` to all nodes concurrently, and returns the first response.
+    pub async fn judge_caller(&self, question: &str) -> Result<CallerVerdict, Error> {
+        let ask = async |node: &Node| {
+            node.judge_caller(question).await.map_err(|error| Error::Socket(format!("{}: {error}", node.address)))
+        };
+        let first = select_ok(self.nodes.iter().map(|node| Box::pin(ask(node))));
+        first.await.map(|(verdict, _)| verdict)
+    }
+
     /// Sends a greeting to all nodes concurrently, and waits for the first response. A successful connection is not
     /// enough, because the kernel accepts connections even for a frozen process.
     pub async fn probe(&self) -> Result<(), String> {
@@ -104,16 +122,37 @@ impl Node {
         Err(format!("cannot reach the engine at {}: {why}\n", self.address))
     }
 
+    /// Connects, and returns the response to the greeting.
+    async fn greet(&self) -> io::Result<(Box<dyn Stream>, Value)> {
+        let mut stream = self.connect().await?;
+        let hello = json!({"version": VERSION, "client": "eventstream-gateway"}).to_string();
+        // With TLS 1.3, the refusal of a client certificate arrives after the handshake.
+        let response = request(&mut stream, control::HELLO, &hello).await.map_err(explained)?;
+        Ok((stream, response))
+    }
+
+    async fn judge_caller(&self, question: &str) -> io::Result<CallerVerdict> {
+        let (mut stream, mut response) = self.greet().await?;
+        let judges_callers = has_feature(&response, "caller");
+        if judges_callers {
+            response = request(&mut stream, control::CALLER, question).await?;
+        }
+        let message = response["message"].as_str().unwrap_or_default();
+        match response["code"].as_str() {
+            Some("not_allowed" | "auth_required") => Ok(CallerVerdict::Refused(message.to_owned())),
+            Some(code) => Err(refused_connection(code, message)),
+            None if judges_callers && response["any_caller"] != true => Ok(CallerVerdict::Admitted),
+            None => Ok(CallerVerdict::AnyCaller),
+        }
+    }
+
     /// Performs the greeting and authentication described in docs/internals/protocol.md. The inner result is whether
     /// the engine accepted the token.
     async fn check(&self, token: Option<&Token>) -> io::Result<Result<(), Error>> {
         let refused =
             |code: &str, message: &str| Ok(Err(Error::AccessRefused { code: code.into(), message: message.into() }));
-        let mut stream = self.connect().await?;
-        let hello = json!({"version": VERSION, "client": "eventstream-gateway"}).to_string();
-        // With TLS 1.3, the refusal of a client certificate arrives after the handshake.
-        let mut response = request(&mut stream, control::HELLO, &hello).await.map_err(explained)?;
-        let has_users = response["features"].as_array().is_some_and(|features| features.contains(&json!("auth")));
+        let (mut stream, mut response) = self.greet().await?;
+        let has_users = has_feature(&response, "auth");
         if let Some(token) = token.filter(|_| has_users) {
             let auth = json!({"token": token.as_str()}).to_string();
             if auth.len() > CONTROL_BYTES_MAX {
@@ -124,7 +163,7 @@ impl Node {
         let message = response["message"].as_str().unwrap_or_default();
         match response["code"].as_str() {
             Some(code @ ("auth_required" | "auth_failed" | "too_many_attempts")) => refused(code, message),
-            Some(code) => Err(io::Error::other(format!("the engine refused the connection ({code}): {message}"))),
+            Some(code) => Err(refused_connection(code, message)),
             // The engine reports its limits only to clients that it has accepted.
             None if response["max_frame"].is_null() => {
                 refused("auth_required", "this engine needs a token: send the header `Authorization: Bearer TOKEN`")
@@ -132,6 +171,14 @@ impl Node {
             None => Ok(Ok(())),
         }
     }
+}
+
+fn has_feature(greeting: &Value, name: &str) -> bool {
+    greeting["features"].as_array().is_some_and(|features| features.iter().any(|feature| feature == name))
+}
+
+fn refused_connection(code: &str, message: &str) -> io::Error {
+    io::Error::other(format!("the engine refused the connection ({code}): {message}"))
 }
 
 /// Sends a control frame, and returns the payload of the response.

@@ -92,6 +92,7 @@ impl Feeds {
 impl Engine {
     /// Joins the feed for these topics, starting it if necessary.
     pub async fn listen(self: &Arc<Self>, caller: &Caller, topics: Topics) -> Result<Listener, Problem> {
+        self.admit_reader(caller).await?;
         let key = (caller.token.clone(), topics);
         loop {
             let cell = self.feeds.lock().entry(key.clone()).or_default().clone();

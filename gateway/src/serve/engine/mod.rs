@@ -3,6 +3,7 @@
 //! ```text
 //! connector   opens connections and checks tokens
 //! attempts    caches token checks and rate-limits failures
+//! peers       asks an engine without users about each caller
 //! publishers  one publishing connection per token
 //! upstream    a connection for a single subscription
 //! feeds       live subscriptions shared by many callers
@@ -15,6 +16,7 @@
 mod attempts;
 pub mod connector;
 pub mod feeds;
+mod peers;
 mod publishers;
 pub mod searches;
 pub mod upstream;
@@ -26,6 +28,7 @@ use eventstream_client::{Acknowledgement, Error, Message, Subscription};
 use self::attempts::Attempts;
 use self::connector::Connector;
 use self::feeds::Feeds;
+use self::peers::{Intent, Peers};
 use self::publishers::{Publishers, Submitted};
 use self::upstream::Upstream;
 use super::caller::{Caller, Token};
@@ -34,6 +37,7 @@ use crate::config::EngineAddress;
 
 pub struct Engine {
     attempts: Arc<Attempts>,
+    peers: Peers,
     publishers: Publishers,
     connector: Arc<Connector>,
     pub feeds: Feeds,
@@ -49,12 +53,24 @@ impl Engine {
             let connector = checker.clone();
             Box::pin(async move { Ok(connector.check(token.as_ref()).await?) })
         }));
-        Ok(Self { attempts, connector, publishers: Publishers::new(address), feeds: Feeds::default() })
+        Ok(Self {
+            attempts,
+            connector,
+            peers: Peers::default(),
+            publishers: Publishers::new(address),
+            feeds: Feeds::default(),
+        })
     }
 
     /// Checks whether the engine accepts this caller. Only the first request with a given token waits for the engine.
     pub async fn authenticate(&self, caller: &Caller) -> Result<(), Problem> {
-        self.attempts.authenticate(caller).await
+        self.attempts.authenticate(caller).await?;
+        self.peers.admit(&self.connector, caller, Intent::Publish).await
+    }
+
+    /// Checks what only the gateway can check about a reader. The engine enforces the permissions of a token itself.
+    async fn admit_reader(&self, caller: &Caller) -> Result<(), Problem> {
+        self.peers.admit(&self.connector, caller, Intent::Read).await
     }
 
     /// Submits events to the engine, preserving the order of calls.
@@ -68,6 +84,7 @@ impl Engine {
     /// Subscribes over a dedicated connection. Tries each cluster node in turn, because only one node may be able to
     /// serve the subscription.
     pub async fn subscribe(&self, caller: &Caller, subscription: Subscription) -> Result<Upstream, Problem> {
+        self.admit_reader(caller).await?;
         let mut last = Problem::invalid("no engine address is configured");
         let nodes = &self.connector.nodes;
         for node in nodes {

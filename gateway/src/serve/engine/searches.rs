@@ -28,6 +28,7 @@ fn unreachable(reason: impl std::fmt::Display) -> Problem {
 impl Engine {
     /// Starts a search on the first node that responds. Returns it with its first item.
     pub async fn search(&self, caller: &Caller, search: &Search) -> Result<(RunningSearch, SearchItem), Problem> {
+        self.admit_reader(caller).await?;
         let mut last = Err(Problem::invalid("no engine address is configured"));
         for node in &self.connector.nodes {
             match self.search_at(node, &caller.token, search).await {

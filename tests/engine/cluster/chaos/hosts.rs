@@ -48,6 +48,7 @@ impl Host {
         let config = format!(
             "{}limits: {{frame_bytes: 66048}}\ndedup: {{window_ms: {window_ms}}}\n\
              dlq: {{failed_disk_bytes: 16777216, shed_disk_bytes: 16777216}}\n\
+             access: {{allow_anonymous: true}}\n\
              cluster: {{topics: ['orders/#'], node: {}, election_timeout_ms: {}, nodes: [{}]}}\n\
              inputs:\n- {{udp_port: {FEED_PORT}, format: datagram, topic: orders/feed, id: {feed_id}}}\n\
              - {{udp_port: {DATAGRAM_PORT}, decode: json, topic: orders/records}}\n\

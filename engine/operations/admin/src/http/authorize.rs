@@ -37,7 +37,7 @@ pub(super) fn guarded(router: Router, access: Arc<AccessControl>) -> Router {
 
 /// Returns the permission required to access `path`. All other paths expose the same data as the report, so they
 /// require the same permission as the report.
-const fn action_of(path: &str) -> AdminAction {
+pub(super) const fn action_of(path: &str) -> AdminAction {
     match path.as_bytes() {
         b"/metrics" | b"/metrics/summaries" | b"/metrics/statsd" => AdminAction::Metrics,
         b"/health" | b"/readyz" => AdminAction::Health,
@@ -111,12 +111,12 @@ fn identify(access: &AccessControl, peer: &Peer, request: &Request) -> Result<Ar
     let Some(header) = request.headers().get(AUTHORIZATION) else {
         let credential = peer.certificate_names.clone().map_or(Credential::Nothing, Credential::Certificate);
         return access.identify(&credential).ok_or_else(|| {
-            access.refused(peer.address, "the request to the admin port has no token");
+            access.refused(peer.address(), "the request to the admin port has no token");
             Denied::UnknownToken
         });
     };
     let token = token_in(header).unwrap_or_default();
-    access.authenticate(&token, peer.address).map(|(_, identity)| identity)
+    access.authenticate(&token, peer.address()).map(|(_, identity)| identity)
 }
 
 fn refusal(denied: Denied) -> Response {

@@ -4,7 +4,7 @@
 //!   the limit, a new connection evicts the oldest unauthenticated one, or else the oldest, so that probes get through.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,11 +13,11 @@ use std::time::Duration;
 use axum::{Extension, Router};
 use eventstream_core::runtime::descriptors;
 use eventstream_server::Accepted;
+use eventstream_server::access::Route;
 use eventstream_server::tls::{Port, Server, TlsTasks};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use rustix::net::getpeername;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixStream};
 use tokio::sync::mpsc;
@@ -37,11 +37,17 @@ const WAITING_MAX: usize = 64;
 /// The client at the other end of a connection.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
-    pub address: Option<IpAddr>,
+    pub route: Option<Route>,
     /// The names in the client's verified certificate.
     pub certificate_names: Option<Arc<[String]>>,
     /// Whether the client has sent an authenticated request.
     pub is_authenticated: Arc<AtomicBool>,
+}
+
+impl Peer {
+    pub fn address(&self) -> Option<IpAddr> {
+        self.route.map(|route| route.client.ip())
+    }
 }
 
 /// The open connections, oldest first, each with whether it has authenticated.
@@ -75,8 +81,8 @@ pub(super) async fn serve(listener: TcpListener, router: Router) {
         match listener.accept().await {
             // The remaining file descriptors are reserved for the event log.
             Ok((stream, _)) if !descriptors::may_keep(&stream, descriptors::Use::Reader) => {}
-            Ok((stream, address)) => {
-                let peer = Peer { address: Some(address.ip()), ..Peer::default() };
+            Ok((stream, _)) => {
+                let peer = Peer { route: Some(Route::of(&stream)), ..Peer::default() };
                 connections.serve(stream, peer, router.clone()).await;
             }
             Err(_) => tokio::time::sleep(EXHAUSTED_PAUSE).await,
@@ -130,7 +136,5 @@ pub(super) fn serve_tls(listener: TcpListener, tls: &TlsTasks, router: Router) -
 
 fn peer_of(accepted: &Accepted) -> Peer {
     let Some(origin) = &accepted.origin else { return Peer::default() };
-    let address = getpeername(origin).ok().flatten().and_then(|address| SocketAddr::try_from(address).ok());
-    let address = address.map(|address| address.ip());
-    Peer { address, certificate_names: origin.certificate_names(), ..Peer::default() }
+    Peer { route: Some(Route::of(origin)), certificate_names: origin.certificate_names(), ..Peer::default() }
 }

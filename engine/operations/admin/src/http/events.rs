@@ -1,7 +1,6 @@
 //! The event data of the web page: searches, charts and a live tail as lines of JSON, and the list of sources.
 //!
-//! Events follow the rule for summaries: a user sees only the topics that it may subscribe to, and without users they
-//! are served only on loopback. The page is the only client, so these routes are not a stable interface.
+//! A user sees only the topics that it may subscribe to. The page is the only client, so these routes are not a stable interface.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -29,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::authorize::{SEARCH_PATH, UsersVersion};
+use super::viewers::Reader;
 
 /// Interval at which a live tail sends its events.
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,13 +55,9 @@ struct Parameters {
     page: Option<String>,
 }
 
-const REFUSED: (StatusCode, &str) = (
-    StatusCode::FORBIDDEN,
-    "this view shows event data; set access.users_file, or set admin.address to a loopback address\n",
-);
-
-pub(super) fn routes(is_loopback: bool) -> Router<Control> {
+pub(super) fn routes() -> Router<Control> {
     let handler = move |State(control): State<Control>,
+                        _: Reader,
                         user: Option<Extension<Arc<Identity>>>,
                         version: Option<Extension<UsersVersion>>,
                         headers: HeaderMap,
@@ -72,9 +68,6 @@ pub(super) fn routes(is_loopback: bool) -> Router<Control> {
         if is_cross_site {
             return (StatusCode::FORBIDDEN, "other sites may not search events\n").into_response();
         }
-        if user.is_none() && !is_loopback {
-            return REFUSED.into_response();
-        }
         let user = user.zip(version).map(|(Extension(user), Extension(version))| (user, version));
         respond(control, user, &parameters, &lists).unwrap_or_else(|error| {
             let (code, message) = code_and_message(error);
@@ -82,10 +75,7 @@ pub(super) fn routes(is_loopback: bool) -> Router<Control> {
             (status, [(super::CODE_HEADER, code)], message + "\n").into_response()
         })
     };
-    let sources = move |State(control): State<Control>, user: Option<Extension<Arc<Identity>>>| async move {
-        if user.is_none() && !is_loopback {
-            return REFUSED.into_response();
-        }
+    let sources = move |State(control): State<Control>, _: Reader, user: Option<Extension<Arc<Identity>>>| async move {
         let readable = |source| readable_source(source, user.as_ref().map(|Extension(user)| &**user));
         let sources = control.searches().sources().map(|all| Vec::from_iter(all.into_iter().filter_map(readable)));
         // The page takes relative times from the engine's clock, as searches do.

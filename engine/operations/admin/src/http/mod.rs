@@ -9,6 +9,7 @@
 //!   hosts         checks the Host header when authentication is disabled
 //!   senders       lists and forgets the senders of inputs
 //!   statsd        serves `/metrics/statsd`
+//!   viewers       decides which event data a request may see
 //! ```
 
 mod authorize;
@@ -17,9 +18,9 @@ mod events;
 mod hosts;
 mod senders;
 mod statsd;
+mod viewers;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State as Extract;
@@ -28,18 +29,18 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
-use axum::{Extension, Json, Router};
+use axum::{Json, Router};
 use eventstream_control::engine::Control;
 use eventstream_metrics::Finding;
-use eventstream_server::access::Identity;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
+use self::viewers::Reader;
 use super::page;
 use super::prometheus::{self, Readings, SlowReadings};
-use super::viewer::Viewer;
+use super::viewer::{Redactor, Viewer};
 
 /// The response header that identifies an error.
 const CODE_HEADER: &str = "eventstream-code";
@@ -58,22 +59,22 @@ pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinH
     let is_loopback = bound.ip().to_canonical().is_loopback();
     let mut router = Router::new()
         .route("/metrics", get(metrics))
-        .route("/metrics/summaries", get(move |control, user| summaries(control, user, is_loopback)))
-        .route("/metrics/statsd", get(move |control, user| statsd::page(control, user, is_loopback)))
-        .route("/summaries", get(move |control, user| summary_tables(control, user, is_loopback)))
-        .route("/alerts", get(move |control, user| active_alerts(control, user, is_loopback)))
+        .route("/metrics/summaries", get(summaries))
+        .route("/metrics/statsd", get(statsd::page))
+        .route("/summaries", get(summary_tables))
+        .route("/alerts", get(active_alerts))
         .route("/report", get(report))
         .route("/health", get(|Extract(control): Extract<Control>| async move { control.state().name() }))
         .route(authorize::OPEN_PATH, get(liveness))
         .route(authorize::READY_PATH, get(ready))
         .route("/readyz", get(readiness))
-        .merge(events::routes(is_loopback))
+        .merge(events::routes())
         .merge(senders::routes())
         .merge(changes(&control))
         .with_state(control.clone())
         // Merge the page before adding the guard, so that the guard covers it too.
-        .merge(page::routes(control.clone()))
-        .layer(Extension(senders::IsLoopback(is_loopback)));
+        .merge(page::routes(control.clone()));
+    router = viewers::judged(router, control.clone(), is_loopback);
     // With TLS, the browser checks the name against the certificate.
     if is_loopback && control.admin_tls().is_none() {
         router = hosts::guarded(router, control.admin_hosts(), control.access().is_some());
@@ -143,64 +144,34 @@ async fn metrics(Extract(control): Extract<Control>, viewer: Viewer) -> Result<i
     let slow = tokio::time::timeout(DISK_TIMEOUT, disk_read).await;
     let slow = slow.ok().and_then(Result::ok).unwrap_or_default();
     let text = run_blocking(move || {
-        let (mut alerts, report) = (control.decoding().alerts.active(), control.report());
-        alerts.retain(|alert| viewer.may_read_topic(&alert.topic));
-        prometheus::text(&Readings { alerts, ..Readings::with(&report, slow).with_senders(viewer.list(&control)) })
+        let report = Redactor::new(&viewer, &control).report();
+        prometheus::text(&Readings::with(&report, slow).with_event_data(&viewer, &control))
     })
     .await?;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
 }
 
-/// Returns a predicate for the topics whose event data the client may see: those that its user may subscribe to.
-/// Without users, event data is served only on loopback.
-fn readable_topics(user: Option<Extension<Arc<Identity>>>, is_loopback: bool) -> Option<impl Fn(&str) -> bool> {
-    let may_read_any = user.is_some() || is_loopback;
-    may_read_any.then_some(move |topic: &str| user.as_ref().is_none_or(|user| user.may_read(topic.as_bytes())))
-}
-
-const SUMMARIES_REFUSED: (StatusCode, &str) = (
-    StatusCode::FORBIDDEN,
-    "summaries and statsd series are event data; set access.users_file, or set admin.address to a loopback address\n",
-);
-
-async fn summaries(
-    Extract(control): Extract<Control>,
-    user: Option<Extension<Arc<Identity>>>,
-    is_loopback: bool,
-) -> Result<Response, StatusCode> {
-    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
+async fn summaries(Extract(control): Extract<Control>, Reader(viewer): Reader) -> Result<Response, StatusCode> {
+    let may_read = move |topic: &str| viewer.may_read_topic(topic);
     let text = run_blocking(move || prometheus::summaries::text(&control.decoding().last_windows(), may_read)).await?;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
 
-async fn summary_tables(
-    Extract(control): Extract<Control>,
-    user: Option<Extension<Arc<Identity>>>,
-    is_loopback: bool,
-) -> Result<Response, StatusCode> {
-    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
+async fn summary_tables(Extract(control): Extract<Control>, Reader(viewer): Reader) -> Result<Response, StatusCode> {
+    let may_read = move |topic: &str| viewer.may_read_topic(topic);
     let tables = run_blocking(move || super::summary_tables::tables(&control.decoding().last_windows(), may_read));
     Ok(([(CACHE_CONTROL, "no-store")], Json(tables.await?)).into_response())
 }
 
-async fn active_alerts(
-    Extract(control): Extract<Control>,
-    user: Option<Extension<Arc<Identity>>>,
-    is_loopback: bool,
-) -> Result<Response, StatusCode> {
-    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
+async fn active_alerts(Extract(control): Extract<Control>, Reader(viewer): Reader) -> Result<Response, StatusCode> {
     let mut alerts = run_blocking(move || control.decoding().alerts.active()).await?;
-    alerts.retain(|alert| may_read(&alert.topic));
+    alerts.retain(|alert| viewer.may_read_topic(&alert.topic));
     Ok(([(CACHE_CONTROL, "no-store")], Json(alerts)).into_response())
 }
 
 async fn report(Extract(control): Extract<Control>, viewer: Viewer) -> Result<impl IntoResponse, StatusCode> {
-    let read = move || {
-        let mut report = control.report();
-        report.findings.iter_mut().for_each(|findings| viewer.redact(&control, findings));
-        report
-    };
-    run_blocking(read).await.map(Json)
+    let report = run_blocking(move || Redactor::new(&viewer, &control).report()).await?;
+    Ok(([(CACHE_CONTROL, "no-store")], Json(report)))
 }
 
 async fn liveness(Extract(control): Extract<Control>) -> impl IntoResponse {
@@ -209,22 +180,25 @@ async fn liveness(Extract(control): Extract<Control>) -> impl IntoResponse {
 
 /// Returns the findings that fail readiness. The others can name senders and consumers, so they require the `report`
 /// permission.
-fn obstacles(control: &Control) -> Vec<Value> {
+fn obstacles(control: &Control, viewer: &Viewer) -> Vec<Value> {
     let obstacle = |Finding { condition, unready_reason, title, detail, .. }| {
         Some(json!({"reason": unready_reason?, "message": format!("{title}. {detail}"), "condition": condition}))
     };
-    control.findings().into_iter().filter_map(obstacle).collect()
+    let mut findings = control.findings();
+    findings.retain(|finding| finding.unready_reason.is_some());
+    Redactor::new(viewer, control).redact_findings(&mut findings);
+    findings.into_iter().filter_map(obstacle).collect()
 }
 
-async fn readiness(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
-    let obstacles = run_blocking(move || obstacles(&control)).await?;
+async fn readiness(Extract(control): Extract<Control>, viewer: Viewer) -> Result<impl IntoResponse, StatusCode> {
+    let obstacles = run_blocking(move || obstacles(&control, &viewer)).await?;
     let status = if obstacles.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok((status, Json(obstacles)))
 }
 
 /// Responds with the same status as `/readyz`, but omits the reasons.
 async fn ready(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
-    let is_ready = run_blocking(move || obstacles(&control).is_empty()).await?;
+    let is_ready = run_blocking(move || obstacles(&control, &Viewer::Excluded).is_empty()).await?;
     Ok(if is_ready { (StatusCode::OK, "ready") } else { (StatusCode::SERVICE_UNAVAILABLE, "not ready") })
 }
 
@@ -244,7 +218,7 @@ mod tests {
     async fn only_errors_get_a_code_and_a_specific_one_stays() {
         let code = async |response| add_error_code(response).await.headers().get(CODE_HEADER).cloned();
         assert_eq!(code(StatusCode::OK.into_response()).await, None);
-        assert_eq!(code(SUMMARIES_REFUSED.into_response()).await.unwrap(), "not_allowed");
+        assert_eq!(code(NEEDS_CONTROL.into_response()).await.unwrap(), "not_allowed");
         let specific = (StatusCode::BAD_REQUEST, [(CODE_HEADER, "bad_filter")]).into_response();
         assert_eq!(code(specific).await.unwrap(), "bad_filter");
     }

@@ -12,23 +12,11 @@ use eventstream_control::engine::Control;
 use eventstream_server::access::Identity;
 use serde_json::json;
 
+use super::viewers::Reader;
 use super::{NEEDS_CONTROL, run_blocking};
 use crate::reply::ReplyCode;
 use crate::senders::Forget;
 use crate::viewer::Viewer;
-
-/// Whether the admin port listens on a loopback address.
-#[derive(Clone, Copy)]
-pub(crate) struct IsLoopback(pub bool);
-
-impl<S: Sync> axum::extract::FromRequestParts<S> for Viewer {
-    type Rejection = std::convert::Infallible;
-
-    async fn from_request_parts(parts: &mut axum::http::request::Parts, _: &S) -> Result<Self, Self::Rejection> {
-        let is_loopback = parts.extensions.get().is_some_and(|IsLoopback(is_loopback)| *is_loopback);
-        Ok(Self::of(parts.extensions.get().cloned(), is_loopback))
-    }
-}
 
 pub(super) fn routes() -> Router<Control> {
     Router::new().route("/senders/data", get(list).delete(forget))
@@ -36,13 +24,9 @@ pub(super) fn routes() -> Router<Control> {
 
 async fn list(
     State(control): State<Control>,
-    viewer: Viewer,
+    Reader(viewer): Reader,
     user: Option<Extension<Arc<Identity>>>,
 ) -> Result<Response, StatusCode> {
-    if matches!(viewer, Viewer::Excluded) {
-        let text = "senders are event data; set access.users_file, or set admin.address to a loopback address\n";
-        return Ok((StatusCode::FORBIDDEN, text).into_response());
-    }
     #[derive(serde::Serialize)]
     struct Body {
         inputs: Vec<eventstream_metrics::SenderListing>,

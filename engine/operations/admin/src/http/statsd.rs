@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -16,10 +15,10 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use eventstream_control::engine::Control;
 use eventstream_core::runtime::lock;
-use eventstream_server::access::Identity;
 use hyper::body::Frame;
 
-use super::{SUMMARIES_REFUSED, readable_topics, run_blocking};
+use super::run_blocking;
+use super::viewers::Reader;
 
 /// Number of responses that may take any time, and the time that further ones may take.
 const SLOW_PAGES_MAX: usize = 4;
@@ -39,12 +38,8 @@ fn register(parts: &Arc<Parts>) {
     slow.filter_map(|(_, parts)| parts.upgrade()).for_each(|parts| *lock(&parts) = None);
 }
 
-pub(super) async fn page(
-    State(control): State<Control>,
-    user: Option<Extension<Arc<Identity>>>,
-    is_loopback: bool,
-) -> Result<Response, StatusCode> {
-    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
+pub(super) async fn page(State(control): State<Control>, Reader(viewer): Reader) -> Result<Response, StatusCode> {
+    let may_read = move |topic: &str| viewer.may_read_topic(topic);
     let parts = run_blocking(move || control.decoding().statsd_snapshot().parts(&may_read)).await?;
     let parts = Arc::new(Mutex::new(Some(parts)));
     register(&parts);

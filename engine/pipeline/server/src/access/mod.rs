@@ -5,6 +5,8 @@
 //!                                             └─► admin port: one identity per request
 //! ```
 //!
+//! Without a users file, the [`PeerRule`] applies instead.
+//!
 //! - **Threads**: the TCP agents and the admin port look up identities. The control thread replaces the directory on
 //!   reload.
 //! - **Overload**: failed attempts are limited per address; see [`failures`].
@@ -14,7 +16,9 @@
 mod failures;
 mod identity;
 mod names;
+mod peers;
 mod rate;
+mod readers;
 mod token;
 
 use std::collections::HashMap;
@@ -33,6 +37,9 @@ use eventstream_text::throttle::Throttle;
 use failures::Failures;
 pub use identity::Identity;
 use names::NameSet;
+pub(crate) use peers::PendingVerdict;
+pub use peers::{PeerRule, Route, Verdict};
+pub use readers::GATEWAY_USER;
 pub use token::Token;
 pub(crate) use token::hash_of;
 

@@ -8,13 +8,12 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
 use eventstream_bridging::{Link, Notice, Request};
+use eventstream_server::access::GATEWAY_USER;
 use eventstream_text::state_file::{self, Access};
 use nix::unistd::{User, geteuid};
 use rustix::net::sockopt::socket_peercred;
 
 use super::LOG_TARGET;
-
-const SERVICE_USER: &str = "eventstream-gateway";
 
 pub struct ServiceGateway {
     notice: PathBuf,
@@ -67,7 +66,7 @@ impl ServiceGateway {
 
 /// Without the package's user, only the directory's mode restricts who may connect.
 fn is_trusted(stream: &UnixStream) -> bool {
-    let is_service = |uid| User::from_name(SERVICE_USER).is_ok_and(|user| user.is_none_or(|it| it.uid.as_raw() == uid));
+    let is_service = |uid| User::from_name(GATEWAY_USER).is_ok_and(|user| user.is_none_or(|it| it.uid.as_raw() == uid));
     let peer = socket_peercred(stream).map(|peer| peer.uid.as_raw());
     peer.is_ok_and(|uid| uid == 0 || uid == geteuid().as_raw() || is_service(uid))
 }

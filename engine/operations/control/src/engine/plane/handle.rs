@@ -11,7 +11,7 @@ use eventstream_core::runtime::State;
 use eventstream_metrics::{Ledger, MemoryReport, NapiReport, QueueReport, Report};
 use eventstream_replication::NodeLink;
 use eventstream_search::Searches;
-use eventstream_server::access::AccessControl;
+use eventstream_server::access::{AccessControl, PeerRule};
 use eventstream_server::publish;
 use eventstream_server::tls::{TlsTasks, TlsThreads};
 use eventstream_storage::LetterControl;
@@ -143,6 +143,11 @@ impl Control {
     /// Returns the access control state, or `None` if clients do not have to authenticate.
     pub fn access(&self) -> Option<&Arc<AccessControl>> {
         self.0.services.access.as_ref()
+    }
+
+    /// Returns the rule for clients if they do not have to authenticate.
+    pub fn peer_rule(&self) -> &PeerRule {
+        &self.0.services.peer_rule
     }
 
     /// Returns the shared state of the decoders.

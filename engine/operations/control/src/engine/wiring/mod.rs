@@ -51,7 +51,7 @@ use eventstream_nic::XskReady;
 use eventstream_replication::NodeLink;
 use eventstream_search::Searches;
 use eventstream_server::Admission;
-use eventstream_server::access::AccessControl;
+use eventstream_server::access::{AccessControl, PeerRule};
 use eventstream_server::tls::{Prepared, TlsTasks, TlsThreads};
 use eventstream_storage::LetterControl;
 use eventstream_storage::run_rollback::RunRollback;
@@ -109,6 +109,8 @@ pub(crate) struct Services {
     /// Admission control for TCP clients.
     pub admission: Admission,
     pub access: Option<Arc<AccessControl>>,
+    /// Applies only without `access`.
+    pub peer_rule: Arc<PeerRule>,
     pub admin_tls: Option<TlsTasks>,
     pub admin_hosts: Arc<[String]>,
     pub inputs: Arc<InputCell>,
@@ -177,8 +179,10 @@ pub(crate) fn build(
     let acks = AckRings::new(context, cluster.is_some());
     let (link, requests) =
         config.tcp.enabled.then(|| eventstream_subscribe::link(context.delivery_runner.waker.clone())).unzip();
+    let peer_rule = Arc::new(PeerRule::new(config, &run.plan.control_cpus));
     let clients = ClientParts {
         access: access.as_ref(),
+        peer_rule: &peer_rule,
         log_id: log_id.flatten(),
         subscriptions: link.as_ref(),
         clustering: clustering.as_ref(),
@@ -284,6 +288,7 @@ pub(crate) fn build(
         ports,
         admission: inputs.admission.clone(),
         access,
+        peer_rule,
         admin_tls,
         admin_hosts: config.admin.hosts.as_slice().into(),
         inputs: inputs.cell.clone(),

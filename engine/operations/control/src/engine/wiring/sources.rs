@@ -19,7 +19,7 @@ use eventstream_ingest::udp::{UdpOptions, UdpPorts, UdpRestartStep};
 use eventstream_ingest::xdp::XdpBackend;
 use eventstream_ingest::{BoxedBackend, IngestAgent, Intake, IntakeSpec};
 use eventstream_nic::XskReady;
-use eventstream_server::access::AccessControl;
+use eventstream_server::access::{AccessControl, PeerRule};
 use eventstream_server::{
     AckInlet, Admission, Credits, HandshakeThread, Handshakes, RelayedPort, TcpBackend, TcpOptions,
 };
@@ -58,6 +58,7 @@ pub(crate) fn choose_udp_port(config: &mut Config, inherited: &[Name]) -> Result
 /// The parts of the engine that the TCP agents offer to their clients.
 pub(super) struct ClientParts<'a> {
     pub access: Option<&'a Arc<AccessControl>>,
+    pub peer_rule: &'a Arc<PeerRule>,
     pub log_id: Option<String>,
     pub subscriptions: Option<&'a SubscriptionLink>,
     pub clustering: Option<&'a Clustering>,
@@ -144,9 +145,10 @@ pub(super) fn open<'c>(
             .with_handshakes(handshakes.clone())
             .with_short_cycles(run.plan.runners[agent.runner_index].idle == IdleStrategy::BusySpin)
             .with_cluster(clients.clustering.map(|clustering| clustering.node.clone()));
-        if let Some(access) = clients.access {
-            backend = backend.guarded_by(access.clone());
-        }
+        backend = match clients.access {
+            Some(access) => backend.guarded_by(access.clone()),
+            None => backend.restricted_by(clients.peer_rule.clone()),
+        };
         if config.tls.is_on() {
             let port;
             (backend, port) = backend.relayed().map_err(EngineError)?;

@@ -1,4 +1,4 @@
-//! Conditions of the parts that could not start, of the data directory's path, and of the certificates' dates.
+//! Conditions of the parts that could not start or are closed, of the data directory's path, and of the certificates' dates.
 
 use eventstream_core::clock::unix_now;
 use eventstream_metrics::{CertificateReport, Severity};
@@ -21,6 +21,18 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "The port of {} is not open",
         remedy: "Provide the missing address, port or file. The port is retried every few seconds.",
         detect: |all, out| down(all, out, "port"),
+        ..WARNING
+    },
+    Condition {
+        name: "remote_clients_refused",
+        title: "{} is not on loopback, but other hosts get only metrics and health, because there are no users",
+        remedy: "Set access.users_file, or require client certificates. To admit every host, set \
+                 `access.allow_anonymous: true`.",
+        detect: |all, out| {
+            for key in &all.report.local_only_ports {
+                out.add(key, "Clients on other hosts can neither publish nor read events.");
+            }
+        },
         ..WARNING
     },
     Condition {

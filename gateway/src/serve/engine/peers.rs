@@ -1,0 +1,78 @@
+//! Asks an engine without users whether a caller may publish or read.
+//!
+//! Such an engine admits clients by their host and local account. It sees every caller as the gateway's account, so the
+//! gateway passes on the caller's connection, and the engine judges that instead. The gateway needs no privilege for it.
+//!
+//! - **Overload**: only a few questions are in flight. There are none for a publisher on loopback, and about one a
+//!   second if the engine's verdict does not depend on the caller.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use eventstream_client::Error;
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use super::connector::{CHECK_TIMEOUT, CallerVerdict, Connector};
+use crate::serve::caller::{Caller, Peer};
+use crate::serve::problem::Problem;
+
+const QUESTIONS_MAX: usize = 16;
+/// How long the gateway relies on a verdict for any caller. The engine's next run may have other settings.
+const VERDICT_TTL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    Publish,
+    Read,
+}
+
+pub struct Peers {
+    questions: Semaphore,
+    /// The time of the engine's last verdict, if that held for any caller.
+    open_at: Mutex<Option<Instant>>,
+}
+
+impl Default for Peers {
+    fn default() -> Self {
+        Self { questions: Semaphore::new(QUESTIONS_MAX), open_at: Mutex::default() }
+    }
+}
+
+impl Peers {
+    fn open_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.open_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_open(&self) -> bool {
+        self.open_at().is_some_and(|at| at.elapsed() < VERDICT_TTL)
+    }
+
+    pub async fn admit(&self, connector: &Connector, caller: &Caller, intent: Intent) -> Result<(), Problem> {
+        let Peer { client, server } = caller.peer;
+        if (intent == Intent::Publish && client.ip().to_canonical().is_loopback()) || self.is_open() {
+            return Ok(());
+        }
+        let ask = async {
+            let _turn = self.questions.acquire().await;
+            if self.is_open() {
+                return Ok(CallerVerdict::Admitted);
+            }
+            let reads = intent == Intent::Read;
+            let question = json!({"client": client, "server": server, "proxied": caller.is_proxied, "reads": reads});
+            let verdict = connector.judge_caller(&question.to_string()).await?;
+            *self.open_at() = matches!(verdict, CallerVerdict::AnyCaller).then(Instant::now);
+            Ok(verdict)
+        };
+        let late = |_| Err(Error::Socket(format!("no response within {CHECK_TIMEOUT:?}")));
+        match timeout(CHECK_TIMEOUT, ask).await.unwrap_or_else(late) {
+            Ok(CallerVerdict::AnyCaller | CallerVerdict::Admitted) => Ok(()),
+            Ok(CallerVerdict::Refused(why)) => Err(Problem::new(StatusCode::FORBIDDEN, "not_allowed", why)),
+            // A publisher waits for an engine that is restarting.
+            Err(_) if intent == Intent::Publish && self.open_at().is_some() => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
