@@ -12,15 +12,16 @@
 
 # Addresses and ports for events in the engine's own protocol. For syslog and other formats, see `inputs`.
 listen:
-  # Address of the kernel UDP socket. `::` accepts IPv6 and IPv4, and `0.0.0.0` accepts only IPv4. XDP steers the same
-  # addresses, except those on which another socket has bound the port. If this is a loopback address, XDP steers all of
-  # the host's addresses.
-  # an IPv4 or IPv6 address
-  udp_address: "::"
+  # Address of listen.udp_port, and of UDP inputs without their own. `auto` means `::`, which accepts IPv6 and IPv4;
+  # `0.0.0.0` accepts only IPv4. XDP steers the same addresses, except loopback and those on which another socket has
+  # bound the port.
+  # auto | an IPv4 or IPv6 address
+  udp_address: auto
 
-  # UDP port, used by both XDP and the kernel socket.
-  # 0..=65535 (port, 0: any free port)
-  udp_port: 8082
+  # UDP port, used by both XDP and the kernel socket. `auto` means 8082. Without users, a number also opens the port to
+  # other hosts: see udp.allow.
+  # auto | 0..=65535 (port, 0: any free port)
+  udp_port: auto
 
   # Address of the TCP listener. The default is loopback, because TCP clients can read events as well as publish them.
   # an IPv4 or IPv6 address
@@ -107,12 +108,14 @@ xdp:
 # The kernel UDP socket. It is always open, and receives fragments, datagrams on queues that are not steered, and all
 # datagrams if XDP is off.
 udp:
-  # Networks that may send to listen.udp_port, through either XDP or the kernel socket. To allow local senders, include
+  # Networks that may send to listen.udp_port, through either XDP or the kernel socket. They can publish to any topic.
+  # `auto` means loopback only. Without users, it means `all` if you set listen.udp_port, or if the engine starts
+  # without inputs and you set xdp.interface or listen.udp_address. A list admits local senders only if it includes
   # 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as `source_refused`. This list and those under `inputs`
   # can have 1024 entries in total.
   # Can be reloaded.
-  # none | all | a list of up to 1024 networks, each a string
-  allow: all
+  # auto | none | all | a list of up to 1024 networks, each a string
+  allow: auto
 
   # Rate limit for each sender address, across all UDP ports, so that one sender cannot starve the others. Excess
   # datagrams are dropped and counted as `source_over_rate`.

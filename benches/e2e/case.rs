@@ -137,7 +137,7 @@ const LOOPS: &[Candidate] =
     &[XDP, SOCKET_LOOP, GRO_LOOP, SOCKET, Candidate::new("AF_XDP loop", Receiver::Walk("xdp")), DROP];
 
 const FORMATS: &[Candidate] = &[
-    // The recipes close the native port in this way.
+    // The harness names `listen.udp_port`, which opens it. In a recipe, it is closed to the interface.
     Candidate { name: "input", input: "format: datagram, topic: 'load/{source}'", config: "udp: {allow: none}", ..XDP },
     SOCKET_LOOP,
     GRO_LOOP,

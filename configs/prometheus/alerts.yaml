@@ -518,7 +518,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Datagrams are arriving from networks that are not allowed."
-          description: "If the senders are legitimate, add their networks to udp.allow or to the input's `allow` list. `eventstream status` shows the details."
+          description: "If the senders are legitimate, add their networks to the input's `allow` list, or to udp.allow for listen.udp_port, which by default accepts only loopback. `eventstream status` shows the details."
 
       - alert: EventStreamSourceOverRate
         expr: eventstream_condition{condition="source_over_rate"} == 1

@@ -137,9 +137,8 @@ fn another_service_keeps_the_datagrams_to_its_address() {
     const TEST: &str = "another_service_keeps_the_datagrams_to_its_address";
     with_link(TEST, 1, |link| {
         ip(&format!("addr add 198.18.0.5/24 dev {ENGINE}")).unwrap();
-        // Bind the engine to the wildcard, to loopback, and to a specific address, which needs no check for other
-        // sockets.
-        for address in ["::", "127.0.0.1", "198.18.0.1"] {
+        // Bind the engine to the wildcard, and to a specific address, which needs no check for other sockets.
+        for address in ["::", "198.18.0.1"] {
             let udp_address: IpAddr = address.parse().unwrap();
             let options = XdpOptions { udp_address, ..XdpOptions::new(ENGINE, PORT) };
             let service = Service::bind("198.18.0.5:8082");

@@ -147,7 +147,7 @@ impl UdpPacket {
 }
 
 /// Reference implementation of the UDP checksum, which sums one big-endian word at a time.
-fn udp_checksum(addresses: &[u8], udp: &[u8]) -> u16 {
+pub fn udp_checksum(addresses: &[u8], udp: &[u8]) -> u16 {
     let mut sum = 17 + udp.len() as u64;
     for part in [addresses, udp] {
         for word in part.chunks(2) {

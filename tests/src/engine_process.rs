@@ -43,7 +43,7 @@ pub struct Setup {
     socket: Option<PathBuf>,
     environment: Vec<(String, String)>,
     interface: Option<String>,
-    udp_port: u16,
+    udp_port: Option<u16>,
     tcp_port: u16,
     listen: String,
     admin: String,
@@ -80,7 +80,7 @@ impl Default for Setup {
             socket: None,
             environment: Vec::new(),
             interface: None,
-            udp_port: 0,
+            udp_port: Some(0),
             tcp_port: 0,
             listen: String::new(),
             admin: String::new(),
@@ -100,7 +100,7 @@ impl Setup {
     /// The UMEMs are small unless the configuration has an `xdp` section. For the defaults, add `xdp: {}`.
     pub fn interface(mut self, interface: &str) -> Self {
         let socket = std::net::UdpSocket::bind("[::]:0").expect("a free port");
-        self.udp_port = socket.local_addr().expect("bound").port();
+        self.udp_port = Some(socket.local_addr().expect("bound").port());
         self.interface = Some(interface.to_owned());
         self
     }
@@ -112,7 +112,13 @@ impl Setup {
 
     /// Uses a specific UDP port, such as that of another engine.
     pub fn udp_port(mut self, port: u16) -> Self {
-        self.udp_port = port;
+        self.udp_port = Some(port);
+        self
+    }
+
+    /// Leaves `listen.udp_port` at its default, which only a private network namespace is sure to have free.
+    pub fn default_udp_port(mut self) -> Self {
+        self.udp_port = None;
         self
     }
 
@@ -209,7 +215,8 @@ impl Setup {
             socket.display(),
             self.control
         );
-        let listen = format!("listen: {{udp_port: {}, tcp_port: {}{}}}\n", self.udp_port, self.tcp_port, self.listen);
+        let udp_port = self.udp_port.map_or("auto".to_owned(), |port| port.to_string());
+        let listen = format!("listen: {{udp_port: {udp_port}, tcp_port: {}{}}}\n", self.tcp_port, self.listen);
         let xdp = if self.interface.is_some() && !self.config.contains("xdp:") { SMALL_UMEMS } else { "" };
         let config = config + &listen + &sharded(&self.config) + xdp;
         fs::write(dir.path().join("config.yaml"), config).expect("the directory is writable");

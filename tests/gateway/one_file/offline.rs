@@ -9,7 +9,6 @@ use serde_json::json;
 use tempfile::TempDir;
 
 const INPUTS: &str = r#"storage: {directory: '${ROOT}/data', retention_age_ms: 30d}
-udp: {allow: none}
 inputs:
 - {name: raw, udp_port: 5514, format: datagram, topic: 'syslog/{source}'}
 - name: parsed
@@ -95,7 +94,7 @@ fn check_describes_a_file_and_reports_its_mistakes() {
         ("logs/#", "logs/#\n  where: syslog.program != \"CRON\"", 1, "bridge loki: where: input parsed does not keep"),
         ("{http:", "{syslog: {address: '127.0.0.1:1', transport: tcp}} #", 1, "the receiver gets new headers"),
         ("{http:", "{syslog: {address: '127.0.0.1:1', transport: tcp, raw: false}} #", 0, "valid"),
-        ("line:", "lines:", 2, "line 21, column 7"),
+        ("line:", "lines:", 2, "line 20, column 7"),
         ("storage:", "#", 2, "set storage.directory"),
     ] {
         Directory::with(&config.replace(right, wrong)).expect(&check, code, &[message]);

@@ -403,7 +403,7 @@ fn a_bridge_can_narrow_its_filter_to_a_new_users_permission() {
     let token = dir.path().with_file_name("token");
     fs::write(&token, users.add("gateway", &["--subscribe", "orders/#", "--durable-name", "out"])).unwrap();
     let gateway = json!({"engine": {"token_file": token}});
-    let access = users.section("") + &format!("gateway: {gateway}\nudp: {{allow: none}}\n");
+    let access = users.section("") + &format!("gateway: {gateway}\n");
     let engine = setup(&(dir.storage("") + &access + &only_bridge(&dir, "orders/#"))).start();
     wait_until("the second line", || text(&dir, "out") == "a\nb\n");
     engine.drain().assert_balanced();

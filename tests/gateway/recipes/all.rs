@@ -17,7 +17,6 @@ fn every_recipe_is_short_valid_and_in_the_manual() {
         assert_eq!(text(GATEWAY_FILE), "", "{name} has a second configuration file");
         assert!(line_count <= 40, "{name} has {line_count} lines");
         assert!(manual.contains(&format!("`{name}`")), "docs/recipes.md does not list {name}");
-        assert!(text(ENGINE_FILE).contains("\nudp: {allow: "), "{name} lets any host publish over UDP");
         let recipe = Recipe::install(&name);
         let output =
             Command::new(binaries::engine()).args(["check", "--config"]).arg(recipe.file(ENGINE_FILE)).output();

@@ -4,6 +4,7 @@
 //! message.
 
 mod flood;
+mod native_port;
 mod networks;
 mod rate;
 
@@ -35,9 +36,9 @@ fn for_each_path(test: &str, queues: u32, body: impl Fn(ReceivePath, &Link) + Se
 fn start(test: &str, path: ReceivePath, config: &str) -> Option<Engine> {
     let setup = Setup::default().config(config);
     if path == ReceivePath::Socket {
-        return Some(setup.start());
+        return Some(setup.default_udp_port().start());
     }
-    let engine = setup.interface(ENGINE).start();
+    let engine = setup.interface(ENGINE).default_udp_port().start();
     let modes = engine.modes();
     if let Some((_, reason)) = modes.iter().find(|(mode, _)| mode == "socket") {
         skipped(test, reason);

@@ -20,7 +20,7 @@ fn the_rate_limit_affects_only_the_fast_source() {
     for_each_path(TEST, 1, |path, link| {
         link.at_sender(|| ip(&format!("addr add 198.18.0.70/24 dev {SENDER}")).unwrap());
         let config = format!(
-            "udp: {{rate_per_source: {RATE}, burst_per_source: {BURST}}}\n\
+            "udp: {{allow: all, rate_per_source: {RATE}, burst_per_source: {BURST}}}\n\
              inputs: [{{udp_port: {INPUT}, format: datagram, topic: input}}]\n"
         );
         let Some(engine) = start(TEST, path, &config) else { return };

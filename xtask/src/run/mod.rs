@@ -15,6 +15,7 @@ pub mod screen;
 mod verdict;
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -125,6 +126,10 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     let stop = Stop::on_signals()?;
     let network = match &arguments.iface {
         Some(iface) => Network::Interface(iface.clone()),
+        None if !arguments.no_load && arguments.config.as_deref().is_some_and(|it| is_local_only(binaries, it)) => {
+            screen::print("Running on loopback, because this configuration accepts native events only from this host.");
+            Network::Loopback
+        }
         None => testbed_or_loopback(arguments.verbose),
     };
     let work = match &arguments.iface {
@@ -157,6 +162,20 @@ enum Work<'a> {
     One { load: Load, extra: &'a [String] },
     Measure { iface: &'a str },
     Wait,
+}
+
+/// Returns whether load from a veth pair cannot reach `listen.udp_port`. The engine reports an invalid `config` itself.
+fn is_local_only(binaries: &Binaries, config: &Path) -> bool {
+    let mut check = process::child_command(&binaries.eventstream);
+    // Any interface has the same effect on `udp.allow`.
+    check.args(["run", "--check-config", "--json", "--iface", "lo", "--config"]).arg(config);
+    let effective: Value = serde_json::from_str(&process::capture(&mut check).unwrap_or_default()).unwrap_or_default();
+    let is_loopback = |network: &Value| {
+        let address = network.as_str().and_then(|text| text.split('/').next()?.parse::<IpAddr>().ok());
+        address.is_some_and(|address| address.is_loopback())
+    };
+    is_loopback(&effective["listen"]["udp_address"])
+        || effective["udp"]["allow"].as_array().is_some_and(|networks| networks.iter().all(is_loopback))
 }
 
 fn testbed_or_loopback(is_verbose: bool) -> Network {

@@ -37,12 +37,13 @@ settings! {
     /// Addresses and ports on which the engine receives events in its own wire format.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Listen: Default, Serialize {
-        /// Address of the kernel UDP socket. `::` accepts IPv6 and IPv4, and `0.0.0.0` accepts only IPv4. XDP steers
-        /// the same addresses, except those on which another socket has bound the port. If this is a loopback address,
-        /// XDP steers all of the host's addresses.
-        pub udp_address: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED) => ADDRESS;
-        /// UDP port, used by both XDP and the kernel socket.
-        pub udp_port: u16 = 8082 => PORT;
+        /// Address of listen.udp_port, and of UDP inputs without their own. `auto` means `::`, which accepts IPv6 and
+        /// IPv4; `0.0.0.0` accepts only IPv4. XDP steers the same addresses, except loopback and those on which another
+        /// socket has bound the port.
+        pub udp_address: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED) => unset_or("auto", ADDRESS);
+        /// UDP port, used by both XDP and the kernel socket. `auto` means 8082. Without users, a number also opens the
+        /// port to other hosts: see udp.allow.
+        pub udp_port: u16 = 8082 => unset_or("auto", PORT);
         /// Address of the TCP listener. The default is loopback, because TCP clients can read events as well as publish
         /// them.
         pub tcp_address: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST) => ADDRESS;
@@ -58,10 +59,12 @@ settings! {
     /// The sender limits also apply to datagrams that XDP steers.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Udp: Default, Serialize {
-        /// Networks that may send to listen.udp_port, through either XDP or the kernel socket. To allow local senders,
-        /// include 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as `source_refused`. This list and those
-        /// under `inputs` can have 1024 entries in total.
-        pub allow: Senders = Senders::All => Senders::kind(), live;
+        /// Networks that may send to listen.udp_port, through either XDP or the kernel socket. They can publish to any
+        /// topic. `auto` means loopback only. Without users, it means `all` if you set listen.udp_port, or if the engine
+        /// starts without inputs and you set xdp.interface or listen.udp_address. A list admits local senders only if
+        /// it includes 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as `source_refused`. This list and
+        /// those under `inputs` can have 1024 entries in total.
+        pub allow: Option<Senders> = None => Senders::kind_or_auto(), live;
         /// Rate limit for each sender address, across all UDP ports, so that one sender cannot starve the others.
         /// Excess datagrams are dropped and counted as `source_over_rate`.
         pub rate_per_source: u32 = 0 => RATE_PER_SOURCE;

@@ -29,6 +29,7 @@ mod log;
 mod lookup;
 mod memory;
 mod multicast;
+mod native_port;
 mod operation;
 mod partial;
 mod pipeline;
@@ -295,10 +296,10 @@ impl Config {
     }
 
     /// Returns the allowed senders for each port that XDP steers.
-    pub fn senders_of_steered_ports(&self) -> Vec<(u16, &Senders)> {
+    pub fn senders_of_steered_ports(&self) -> Vec<(u16, Senders)> {
         let inputs = self.inputs.iter().filter(|input| input.address.is_none() && input.takes_unicast(&self.inputs));
-        let inputs = inputs.filter_map(|input| Some((input.udp_port?, &input.allow)));
-        std::iter::once((self.listen.udp_port, &self.udp.allow)).chain(inputs).collect()
+        let inputs = inputs.filter_map(|input| Some((input.udp_port?, input.allow.clone())));
+        std::iter::once((self.listen.udp_port, self.native_senders())).chain(inputs).collect()
     }
 
     /// Returns all multicast groups to join, from `xdp.multicast_groups` and from the inputs.

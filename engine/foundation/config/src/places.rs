@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use super::UdpMemory;
 use super::error::Position;
+use super::native_port::Opening;
 
 /// The source of every key: a position in a file, a command-line option, or the default.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +23,8 @@ pub struct Places {
     pub has_custom_handlers: bool,
     /// Whether a supervisor starts the engine, so that a missing address, interface or file costs only its own part.
     pub is_unattended: bool,
+    /// The reasons for which `listen.udp_port` is open, once the engine has started.
+    pub(super) opening: Option<Opening>,
     /// Whether `tcp.agents` has been raised for the host.
     pub(super) has_chosen_tcp_agents: bool,
     /// Whether `udp.sockets` has been chosen for the host.

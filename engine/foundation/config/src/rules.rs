@@ -4,7 +4,6 @@
 use eventstream_core::frame::Class;
 use eventstream_settings::Findings;
 
-use super::access::OpenPort;
 use super::ingest::SOCKET_SLOT_BYTES;
 use super::layout::NUMBERED_KINDS;
 use super::senders::NETWORKS_MAX;
@@ -64,7 +63,7 @@ fn check_ingest(config: &Config, findings: &Findings) {
             ),
         );
     }
-    let networks = config.inputs.iter().map(|input| &input.allow).chain([&udp.allow]);
+    let networks = config.inputs.iter().map(|input| &input.allow).chain(&udp.allow);
     let network_count: usize = networks.map(|senders| senders.networks().len()).sum();
     if network_count > NETWORKS_MAX {
         findings.conflict(
@@ -261,15 +260,15 @@ fn check_tls(section: &str, tls: &Tls, findings: &Findings) {
     }
 }
 
-/// Checks that no port is open to unauthenticated remote clients if `allow_anonymous` is false.
+/// Checks that no port listens on a network without users if `allow_anonymous` is false.
 fn check_access(config: &Config, findings: &Findings) {
     if config.access.allow_anonymous != Some(false) {
         return;
     }
-    for OpenPort { key, address, clients_may } in config.open_ports() {
+    for key in config.local_only_ports() {
         let message = format!(
-            "authentication is disabled and {key} is {address}, so any host that can reach the port could \
-             {clients_may}. Set access.users_file, or listen on a loopback address"
+            "{key} is not a loopback address, but there are no users. Set access.users_file, or listen on a loopback \
+             address"
         );
         findings.conflict(&["access.allow_anonymous", key], message);
     }

@@ -105,6 +105,19 @@ pub enum Senders {
 }
 
 impl Senders {
+    /// Returns the loopback networks of IPv4 and IPv6.
+    pub fn loopback() -> Self {
+        Self::These(vec![
+            Network { address: Ipv4Addr::new(127, 0, 0, 0).into(), prefix_bits: 8 },
+            Network { address: Ipv6Addr::LOCALHOST.into(), prefix_bits: 128 },
+        ])
+    }
+
+    /// Returns whether no address beyond loopback may send.
+    pub fn excludes_other_hosts(&self) -> bool {
+        !self.is_all() && self.networks().iter().all(|network| network.address.is_loopback())
+    }
+
     /// Returns whether any address may send.
     pub const fn is_all(&self) -> bool {
         matches!(self, Self::All)
@@ -135,6 +148,10 @@ impl Senders {
             |senders| (!senders.is_all()).then(|| senders.networks().to_vec()),
         );
         word_or("none", Self::These(Vec::new()), listed)
+    }
+
+    pub(super) fn kind_or_auto() -> impl Kind<Option<Self>> {
+        word_or("auto", None, convert(Self::kind(), Some, |senders| senders.clone().unwrap_or_default()))
     }
 }
 

@@ -230,7 +230,7 @@ fn ineffective_settings_give_a_warning() {
 #[test]
 fn tokens_sent_over_a_network_without_tls_give_a_warning() {
     let warnings = |text: &str| parse(text).expect("valid").warnings();
-    let users = "access: {users_file: /u.yaml}\ndedup: {scope: topic}\nudp: {allow: [10.0.0.0/8]}\n";
+    let users = "access: {users_file: /u.yaml}\ndedup: {scope: topic}\n";
     let tls = "{cert_file: /c.pem, key_file: /k.pem}";
     let open = format!("listen: {{tcp_address: '::'}}\nadmin: {{address: 10.0.0.1}}\n{users}");
     let found = warnings(&open);
@@ -245,21 +245,15 @@ fn tokens_sent_over_a_network_without_tls_give_a_warning() {
 }
 
 #[test]
-fn a_port_that_bypasses_the_restrictions_gives_a_warning() {
-    let (users, input) =
-        ("access: {users_file: /u.yaml}", "inputs: [{udp_port: 514, decode: syslog, topic: a, allow: [10.0.0.1]}]");
-    let (rollout, local) = ("access: {users_file: /u.yaml, allow_anonymous: true}", "listen: {udp_address: 127.0.0.1}");
+fn an_admin_port_that_bypasses_the_users_gives_a_warning() {
+    let rollout = "access: {users_file: /u.yaml, allow_anonymous: true}";
     for (sections, expected) in [
-        (&[users][..], [true, false]),
-        (&[input], [true, false]),
-        (&[input, "udp: {allow: [127.0.0.1]}"], [false, false]),
-        (&[input, local, "xdp: {interface: eth0}"], [true, false]),
-        (&[rollout, local], [false, false]),
-        (&[rollout, local, "admin: {address: '::'}"], [false, true]),
-        (&["access: {allow_anonymous: true}", "admin: {address: '::'}"], [false, false]),
+        (&[rollout][..], false),
+        (&[rollout, "admin: {address: '::'}"], true),
+        (&["access: {allow_anonymous: true}", "admin: {address: '::'}"], false),
     ] {
         let warnings = parse(&sections.join("\n")).expect("valid").warnings().concat();
-        assert_eq!(["udp.allow", "without a token"].map(|text| warnings.contains(text)), expected, "{sections:?}");
+        assert_eq!(warnings.contains("without a token"), expected, "{sections:?}");
     }
 }
 

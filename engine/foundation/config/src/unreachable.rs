@@ -34,6 +34,15 @@ impl Config {
         self.inputs.iter().enumerate().filter_map(warning).collect()
     }
 
+    /// Warns if XDP has nothing to steer, because the engine listens on loopback and joins no group.
+    pub(super) fn unreachable_xdp(&self) -> Option<String> {
+        let is_local = self.listen.udp_address.to_canonical().is_loopback() && self.multicast_groups().is_empty();
+        (is_local && self.xdp.interface.is_some()).then(|| {
+            let place = self.places.of("listen.udp_address");
+            format!("{place} is a loopback address, so XDP receives nothing; remove it, or set the interface's address")
+        })
+    }
+
     /// Warns about TCP inputs that allow only other hosts, but listen on the default address, which is loopback.
     pub(super) fn unreachable_inputs(&self) -> Vec<String> {
         let warning = |(index, Input { tcp_port, address, allow, stream, .. }): (usize, &Input)| {

@@ -30,7 +30,9 @@ impl Config {
         warnings.extend(self.unauthenticated_ports().into_iter().chain(self.refused_pages()));
         warnings.extend(self.readable_tokens().into_iter().chain(self.broadcast_access_warnings()));
         warnings.extend(self.socket_buffer_warning());
-        warnings.extend(self.unrestricted_udp_port().into_iter().chain(self.anonymous_admin_port()));
+        warnings.extend(
+            self.closing_native_port().into_iter().chain(self.unreachable_xdp()).chain(self.anonymous_admin_port()),
+        );
         if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
             let place = self.places.of("cluster.nodes");
             warnings.push(format!(
@@ -96,23 +98,6 @@ impl Config {
             let (warning, place) =
                 (star_warning(input.topic.as_str())?, self.places.of(&format!("inputs[{index}].topic")));
             Some(format!("{place}: {warning}, but this key takes placeholders such as {{source}}"))
-        })
-    }
-
-    /// Warns if the configuration restricts its clients or inputs, but any host can bypass that with native frames.
-    fn unrestricted_udp_port(&self) -> Option<String> {
-        let restricted = self.inputs.iter().position(|input| !input.allow.is_all());
-        let key = restricted.map(|index| format!("inputs[{index}].allow"));
-        let key = key.or_else(|| self.access.is_on().then(|| "access.users_file".to_owned()))?;
-        // XDP steers all of the host's addresses if the socket is on loopback.
-        let is_reachable = self.xdp.interface.is_some() || !self.listen.udp_address.to_canonical().is_loopback();
-        (is_reachable && self.udp.allow.is_all()).then(|| {
-            format!(
-                "{} does not apply to listen.udp_port ({}), where any host can publish to any topic. To close the port, \
-                 set udp.allow to `none`, or else list the networks that may send to it",
-                self.places.of(&key),
-                self.listen.udp_port
-            )
         })
     }
 

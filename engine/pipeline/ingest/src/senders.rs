@@ -128,7 +128,7 @@ impl PortNetworks {
         let channels = ChannelTable::new(config.inputs.iter().map(|input| (input, ranges(&input.allow))));
         let port_groups = config.xdp.multicast_groups.iter().map(|group| Multicast::new(*group, None, None).group);
         Self {
-            frames: ranges(&config.udp.allow),
+            frames: ranges(&config.native_senders()),
             inputs: inputs.collect(),
             channels,
             port_groups: port_groups.collect(),
@@ -209,13 +209,14 @@ impl Gate {
     }
 
     /// Applies the sender limits to a message, which may contain several coalesced datagrams. Returns the number of
-    /// datagrams to accept from the start of the message. The rest are counted as refused.
+    /// datagrams to accept from the start of the message. The rest are counted as refused. No network
+    /// contains a source that `is_forged`.
     // If this is inlined, the caller splits every address into single bytes, even while the gate is open.
     #[inline(never)]
-    pub fn admit(&mut self, message: &Message, arrived_ns: Nanos, counters: &mut Counters) -> usize {
+    pub fn admit(&mut self, message: &Message, is_forged: bool, arrived_ns: Nanos, counters: &mut Counters) -> usize {
         let count = message.datagrams();
         let source = &message.peer.address;
-        if self.networks.as_ref().is_some_and(|networks| !networks.has(source)) {
+        if self.networks.as_ref().is_some_and(|networks| is_forged || !networks.has(source)) {
             counters.add(Counter::DATAGRAMS_SOCKET_SOURCE_REFUSED, count as u64);
             self.refused = Some((SourceRefusal::Network, message.peer));
             return 0;

@@ -275,7 +275,8 @@ impl UdpBackend {
             let (mut bytes, segment_bytes, mut datagrams) = (message.bytes, message.segment_bytes, message.datagrams());
             if !self.gate.is_open() {
                 let arrived_ns = self.messages.arrived_ns(index).unwrap_or(self.now);
-                let admitted = self.gate.admit(&message, arrived_ns, &mut intake.counters);
+                let is_forged = self.messages.has_forged_loopback(index, &message.peer);
+                let admitted = self.gate.admit(&message, is_forged, arrived_ns, &mut intake.counters);
                 if admitted < datagrams {
                     if self.is_input && self.gate.was_over_rate() {
                         let to = Destination { port: self.socket.local_port(), multicast: self.multicast.as_ref() };

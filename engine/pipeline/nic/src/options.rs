@@ -140,7 +140,7 @@ pub struct XdpOptions {
     /// Groups that are steered on one port each.
     pub channels: Vec<SteeredChannel>,
     pub udp_ports: Vec<u16>,
-    /// Address of the engine's UDP socket. Datagrams sent to it are steered. If it is `::`, `0.0.0.0` or loopback, all
+    /// Address of the engine's UDP socket. Datagrams sent to it are steered. If it is `::` or `0.0.0.0`, all
     /// of the host's addresses are steered, except those on which another socket has bound the port.
     pub udp_address: IpAddr,
     /// The allowed source networks for each port. If any port has an allow list, ports without an entry here reject all

@@ -9,11 +9,11 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::error::describe;
-use super::netlink::{self, Message, Request};
+use super::netlink::{self, Message, Request, SOCKETS_OF_FAMILY};
 
 const LOG_TARGET: &str = "eventstream::nic::other_sockets";
 
@@ -21,8 +21,6 @@ const LOG_TARGET: &str = "eventstream::nic::other_sockets";
 /// millisecond.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `SOCK_DIAG_BY_FAMILY` from linux/sock_diag.h.
-const SOCKETS_OF_FAMILY: u16 = 20;
 /// Positions of the local port and address in `struct inet_diag_msg`.
 const PORT_AT: usize = 4;
 const ADDRESS_AT: usize = 8;
@@ -54,7 +52,7 @@ impl OtherSockets {
     /// Returns the host addresses on which the engine may steer datagrams.
     pub fn ours(&mut self, host: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let is_due = self.next_check.is_none_or(|due| due <= Instant::now());
-        if is_due && !is_specific(self.listen) {
+        if is_due && self.listen.is_unspecified() {
             self.next_check = Some(Instant::now() + CHECK_INTERVAL);
             self.refresh(host);
         }
@@ -76,8 +74,7 @@ impl OtherSockets {
             }
             Err(_) => {}
         }
-        let is_left = |address: &&IpAddr| is_bound_by_others(self.listen, &self.bound, **address);
-        let left: BTreeSet<IpAddr> = host.iter().filter(is_left).copied().collect();
+        let left: BTreeSet<IpAddr> = host.intersection(&self.bound).copied().collect();
         if left != self.left {
             let ports = &self.ports;
             tracing::info!(
@@ -90,25 +87,13 @@ impl OtherSockets {
     }
 }
 
-/// Returns whether `listen` is a specific address, rather than a wildcard or loopback.
-fn is_specific(listen: IpAddr) -> bool {
-    !listen.is_unspecified() && !listen.is_loopback()
-}
-
+/// Returns whether the kernel would deliver a datagram for `address` to the engine's socket.
 fn is_ours(listen: IpAddr, bound: &BTreeSet<IpAddr>, address: IpAddr) -> bool {
-    if is_specific(listen) {
+    if !listen.is_unspecified() {
         return address == listen;
     }
-    // 0.0.0.0 covers all of IPv4, and `::` covers both families. Loopback cannot be steered, so it does not restrict
-    // steering.
-    let is_listened_to = listen != Ipv4Addr::UNSPECIFIED || address.is_ipv4();
-    is_listened_to && !is_bound_by_others(listen, bound, address)
-}
-
-fn is_bound_by_others(listen: IpAddr, bound: &BTreeSet<IpAddr>, address: IpAddr) -> bool {
-    let all: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    // A wildcard socket is the engine's own, unless the engine listens on loopback.
-    bound.contains(&address) || (listen.is_loopback() && bound.contains(&all))
+    // 0.0.0.0 covers all of IPv4, and `::` covers both families.
+    (listen.is_ipv6() || address.is_ipv4()) && !bound.contains(&address)
 }
 
 /// Returns the addresses of all UDP sockets bound to `port`.
@@ -138,7 +123,7 @@ fn read(message: &Message<'_>, port: u16) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::UdpSocket;
+    use std::net::{Ipv6Addr, UdpSocket};
 
     use super::*;
 
@@ -156,10 +141,8 @@ mod tests {
             ("198.18.0.5", &["198.18.0.5", "198.18.0.1"], &["198.18.0.5"]),
             ("::ffff:198.18.0.5", &["198.18.0.5"], &["198.18.0.5"]),
             ("198.18.0.9", &[], &[]),
-            ("127.0.0.1", &["127.0.0.1"], &host),
-            ("127.0.0.1", &["127.0.0.1", "198.18.0.1"], &["198.18.0.5", "fd00::1"]),
-            ("127.0.0.1", &["127.0.0.1", "::"], &["198.18.0.1", "198.18.0.5"]),
-            ("::1", &["::1", "0.0.0.0"], &["fd00::1"]),
+            ("127.0.0.1", &["127.0.0.1"], &[]),
+            ("::1", &["::1"], &[]),
         ];
         for (listen, bound, expected) in cases {
             let listen = listen.parse::<IpAddr>().unwrap().to_canonical();

@@ -124,14 +124,6 @@ impl SteerProgram {
             frame_room: options.frame_bytes.saturating_sub(PACKET_HEADROOM_BYTES),
             check_networks: 0,
         };
-        if options.udp_address.is_loopback() {
-            let (interface, address) = (&options.interface, options.udp_address);
-            tracing::info!(
-                target: LOG_TARGET, %interface, %address,
-                "the loopback UDP address only applies to the kernel socket: datagrams to all other addresses are \
-                 still steered to the engine by XDP, but those that XDP passes to the kernel are not received"
-            );
-        }
         let mut program = Self {
             attachments: Default::default(),
             has_borrowed_links: false,

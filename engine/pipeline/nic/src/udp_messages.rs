@@ -6,14 +6,17 @@
 //! - **Invariant**: the kernel writes to a slot only while `receive` borrows it.
 
 use std::io;
+use std::net::Ipv6Addr;
 use std::os::fd::AsRawFd;
 
 use eventstream_core::memory::{FramePool, Peer, Slot};
 
 use super::udp_socket::{UDP_GRO, UdpSocket, check};
 
-/// Buffer size for the `UDP_GRO`, `SO_TIMESTAMPNS_NEW`, `IP_PKTINFO` and hop limit control messages.
-const CONTROL_BYTES: usize = 112;
+/// Buffer size for the `UDP_GRO`, `SO_TIMESTAMPNS_NEW`, `IP_PKTINFO`, `IPV6_PKTINFO` and hop limit control messages.
+const CONTROL_BYTES: usize = 152;
+/// `LOOPBACK_IFINDEX` from net/flow.h, which is the same in every network namespace.
+const LOOPBACK_INDEX: i32 = 1;
 const CONTROL_HEADER_BYTES: usize = size_of::<libc::cmsghdr>();
 
 /// A sender's address as the kernel writes it: `sockaddr_in` or `sockaddr_in6`.
@@ -171,6 +174,22 @@ impl Messages {
         let info = control_data(self.control(index), (libc::SOL_IP, libc::IP_PKTINFO)).unwrap_or_default();
         self.headers[index].msg_len == 0
             || matches!(info.as_chunks::<4>().0, [interface, own, destination] if *interface != [0; 4] && own != destination)
+    }
+
+    /// Returns whether a message from `peer` has a loopback source, but came from a network. Returns `false` unless
+    /// interfaces are [reported](UdpSocket::report_interfaces).
+    ///
+    /// The kernel delivers such a datagram if its IPv6 header has the source `::ffff:127.0.0.1`, or if the interface has
+    /// `route_localnet`, which kube-proxy sets.
+    #[inline]
+    pub fn has_forged_loopback(&self, index: usize, peer: &Peer) -> bool {
+        let data = |level, kind| control_data(self.control(index), (level, kind));
+        let interface = || match data(libc::SOL_IPV6, libc::IPV6_PKTINFO) {
+            Some(info) => i32_at(info, size_of::<libc::in6_addr>()),
+            None => i32_at(data(libc::SOL_IP, libc::IP_PKTINFO)?, 0),
+        };
+        // The index is zero for a datagram that was queued before interfaces were reported.
+        Ipv6Addr::from(peer.address).to_canonical().is_loopback() && interface().is_some_and(|it| it > LOOPBACK_INDEX)
     }
 
     /// Returns the control data of a message.

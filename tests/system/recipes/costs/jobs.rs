@@ -92,23 +92,26 @@ impl<'a> Case<'a> {
     /// Edits the installed recipe, and describes the result.
     fn configure(&self, recipe: &Recipe, port: u16) -> String {
         let mut description = format!("the recipe `{}`", self.recipe);
+        let mut sockets = "auto";
         match self.change {
             Change::None => write_tables(self.recipe, recipe),
             Change::OnlyStore => {
                 let input = "decode: flow, topic: flows";
                 let config = format!(
-                    "udp: {{allow: none}}\ninputs: [{{udp_port: {port}, {input}}}]\nstorage: {{directory: {}}}\n",
+                    "storage: {{directory: {}}}\ninputs: [{{udp_port: {port}, {input}}}]\n",
                     recipe.path("/var/lib/eventstream").display()
                 );
                 fs::write(recipe.file(ENGINE_FILE), config).unwrap();
                 description = format!("input `{{{input}}}`");
             }
             Change::FourShards => {
-                recipe.replace("udp: {", "layout: {shards: 4}\nudp: {sockets: 4, ");
+                recipe.replace("\ninputs:", "\nlayout: {shards: 4}\ninputs:");
+                sockets = "4";
                 description += "; four shards and sockets";
             }
         }
-        recipe.replace("udp: {", &format!("udp: {{receive_buffer_bytes: {BUFFER_BYTES}, "));
+        let udp = format!("udp: {{receive_buffer_bytes: {BUFFER_BYTES}, sockets: {sockets}}}");
+        recipe.replace("\ninputs:", &format!("\n{udp}\ninputs:"));
         let config = fs::read_to_string(recipe.file(ENGINE_FILE)).unwrap();
         // Segments close early, so that the time and the memory for their compression are measured.
         let edits = [

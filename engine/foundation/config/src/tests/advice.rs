@@ -3,7 +3,7 @@
 use super::parse;
 
 fn assert_cured(text: &str, warning: &str, [wrong, right]: [&str; 2]) {
-    let warnings = |text: &str| parse(&format!("udp: {{allow: none}}\n{text}")).unwrap().warnings();
+    let warnings = |text: &str| parse(text).unwrap().warnings();
     let found = warnings(text);
     assert!(matches!(&found[..], [only] if only.contains(warning)), "{text}: {found:?}");
     assert_eq!(warnings(&text.replace(wrong, right)), [""; 0], "{text}");
@@ -67,4 +67,10 @@ fn extracted_text_that_is_used_as_a_number() {
     for (rule, filter) in [("as: json", "n > 5"), ("as: cef", r#"n == "5" or n in 10.0.0.0/8 or n in {1, "a"}"#)] {
         assert_eq!(parse(&input(rule, &format!("], where: '{filter}'"))).unwrap().warnings(), [""; 0]);
     }
+}
+
+#[test]
+fn xdp_with_a_loopback_address() {
+    let text = "xdp: {interface: eth0}\nlisten: {udp_address: 127.0.0.1}";
+    assert_cured(text, "XDP receives nothing", ["127.0.0.1", "192.0.2.1"]);
 }

@@ -31,6 +31,7 @@ fn senders(allow: &Senders) -> String {
     match allow.networks() {
         _ if allow.is_all() => "any host that reaches it may send".to_owned(),
         [] => "no host may send".to_owned(),
+        _ if *allow == Senders::loopback() => "only this host may send".to_owned(),
         networks => format!("only {} may send", list(networks)),
     }
 }
@@ -54,14 +55,14 @@ fn input(config: &Config, input: &Input, bridges: &[BridgeOutline]) -> Vec<Strin
     lines
 }
 
-fn ports(config @ Config { listen, udp, tcp, tls, admin, access, .. }: &Config) -> Vec<String> {
+fn ports(config @ Config { listen, tcp, tls, admin, access, .. }: &Config) -> Vec<String> {
     let has_users = access.is_on() && access.allow_anonymous != Some(true);
     let login = if has_users { "the users file sets the permissions" } else { "no token is needed" };
     let mut lines = Vec::new();
     let mut add = |is_on: bool, what: &str, address, port, who: &str| {
         lines.extend(is_on.then(|| format!("{what} {}; {who}", SocketAddr::new(address, port))));
     };
-    add(true, "native events arrive on udp", listen.udp_address, listen.udp_port, &senders(&udp.allow));
+    add(true, "native events arrive on udp", listen.udp_address, listen.udp_port, &senders(&config.native_senders()));
     let clients = if tls.is_on() { "clients connect to tls" } else { "clients connect to tcp" };
     add(tcp.enabled, clients, listen.tcp_address, listen.tcp_port, login);
     let login = if config.hides_event_data() { "without users, they show no event data" } else { login };

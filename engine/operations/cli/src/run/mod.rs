@@ -90,6 +90,7 @@ fn check_config(config: &mut Config, path: Option<&Path>, json: bool) -> Result<
     crate::check::conclude(config, &plan, path, &crate::check::examine(config, path, None)?.1)?;
     if json {
         Plan::choose_defaults(config, &machine);
+        config.udp.allow = Some(config.native_senders());
         print(serde_json::to_string_pretty(config).map_err(|error| error.to_string())?)?;
     } else {
         print(plan)?;

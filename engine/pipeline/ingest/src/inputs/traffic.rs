@@ -25,7 +25,7 @@ impl InputEntry {
 }
 
 impl InputCell {
-    /// Records whether the native port refuses all senders.
+    /// Records whether the native port refuses all other hosts.
     pub fn set_frame_port_closed(&self, is_closed: bool) {
         // Relaxed: seeing this late only affects the length of one wait.
         self.is_frame_port_closed.store(is_closed, Ordering::Relaxed);

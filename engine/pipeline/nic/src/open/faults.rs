@@ -83,11 +83,9 @@ impl ServedDevice {
         }
     }
 
-    /// Returns the reason why generic XDP must leave all packets to the kernel socket, if there is one. That would lose
-    /// them if the socket has a loopback address.
-    pub fn coalescing_fault(&self, options: &XdpOptions, watch: &NetWatch) -> Option<String> {
-        let applies = self.hook == Some(Hook::Generic) && !options.udp_address.is_loopback();
-        let lower = applies.then(|| watch.below(self.interface.index))?;
+    /// Returns the reason why generic XDP must leave all packets to the kernel socket, if there is one.
+    pub fn coalescing_fault(&self, watch: &NetWatch) -> Option<String> {
+        let lower = (self.hook == Some(Hook::Generic)).then(|| watch.below(self.interface.index))?;
         lower.into_iter().find_map(Interface::chaining_obstacle).map(|obstacle| obstacle.to_string())
     }
 

@@ -312,7 +312,7 @@ impl NicSetup {
         let obstacle = match found {
             None if *has_members => Some(LEFT_BOND.to_owned()),
             None => Some(GONE.to_owned()),
-            Some(_) => device.coalescing_fault(options, &self.watch),
+            Some(_) => device.coalescing_fault(&self.watch),
         };
         let has_changed = found.is_some_and(|found| device.link.follow(found));
         if has_changed {

@@ -160,18 +160,10 @@ impl ServedDevice {
         program.set_device(self.position, self.interface.index)?;
         program.follow(watch)?;
         if self.interface.may_receive_coalesced(hook) {
-            if options.udp_address.is_loopback() && !self.interface.is_loopback {
-                tracing::warn!(
-                    target: LOG_TARGET, interface = %self.interface.name,
-                    "datagrams coalesced by GSO or GRO will be read as one, because only the kernel socket can split \
-                     them, and it listens on a loopback address; set listen.udp_address to `::`"
-                );
-            } else {
-                // Only a wrong checksum reveals `rx-gro-list` on a device that cannot be inspected.
-                let is_hidden = self.interface.may_hide_lower_device();
-                let policy = if is_hidden { ChecksumPolicy::Auto } else { options.verify_udp_checksum };
-                program.pass_coalesced_packets(policy)?;
-            }
+            // Only a wrong checksum reveals `rx-gro-list` on a device that cannot be inspected.
+            let is_hidden = self.interface.may_hide_lower_device();
+            let policy = if is_hidden { ChecksumPolicy::Auto } else { options.verify_udp_checksum };
+            program.pass_coalesced_packets(policy)?;
         }
         self.avoids_zero_copy = without_zero_copy(options, &self.interface).is_some();
         let affected = [self.interface.index].into_iter().chain(watch.below(self.interface.index));
@@ -187,7 +179,7 @@ impl ServedDevice {
         if self.queues.is_empty() {
             self.hook = None;
             self.release(program, "");
-        } else if let Some(fault) = self.coalescing_fault(options, watch) {
+        } else if let Some(fault) = self.coalescing_fault(watch) {
             self.release(program, &fault);
         }
         self.keep_busy_polling(program, options);

@@ -57,6 +57,7 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         // Port 0 means any free port, so keep the current one.
         config.listen.udp_port = guarded.config.listen.udp_port;
     }
+    let has_new_senders = config.continue_native_port(&guarded.config);
     refit_defaults(&mut config, &guarded.config);
     let mut diff = diff_reload(&guarded.config, &config);
     if let Some(warning) = config.shard_order_warning(plane.run.plan.shards)
@@ -77,11 +78,11 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     // A new input can cause dead letters as soon as it opens.
     omit_payloads(&plane.observers.omitted_payloads, &[&guarded.config, &config]);
     let has_down_inputs = !guarded.pipeline.inputs.down.errors.is_empty();
-    if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow || has_down_inputs {
+    if config.inputs != guarded.config.inputs || has_new_senders || has_down_inputs {
         // Keep the other settings that affect inputs as they are, because changing them needs a restart.
-        let udp = eventstream_config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
-        let inputs =
-            Config { inputs: config.inputs.clone(), udp, places: config.places.clone(), ..guarded.config.clone() };
+        let mut inputs =
+            Config { inputs: config.inputs.clone(), places: config.places.clone(), ..guarded.config.clone() };
+        inputs.reload_native_port(&config);
         let (mut warnings, logged) = (config.warnings(), config.table_warnings());
         warnings.retain(|warning| !logged.contains(warning));
         let ControlState { pipeline, config, .. } = &mut *guarded;
@@ -90,8 +91,8 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
             tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
         }
+        config.reload_native_port(&inputs);
         config.inputs = inputs.inputs;
-        config.udp = inputs.udp;
         // The sockets keep their number and size until a restart, but the host's limit may have changed.
         config.places.udp_memory = inputs.places.udp_memory;
         warnings.extend(config.socket_buffer_warning().filter(|warning| !warnings.contains(warning)));

@@ -161,7 +161,7 @@ impl InputPorts {
             self.senders.restore(senders_before);
             return Err(error);
         }
-        self.cell.set_frame_port_closed(!new.udp.allow.is_all() && new.udp.allow.networks().is_empty());
+        self.cell.set_frame_port_closed(new.native_senders().excludes_other_hosts());
         self.groups.commit(groups);
         self.handshakes.apply(certificates);
         let table = self.cell.load();

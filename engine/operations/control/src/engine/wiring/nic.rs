@@ -25,11 +25,13 @@ pub(crate) const fn required(require: eventstream_config::XdpRequire) -> Require
 /// Returns the networks that are allowed to send to each steered port.
 pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
     let networks = |senders: &eventstream_config::Senders| {
-        let networks = senders.networks().iter().map(|network| (network.address(), network.prefix_bits()));
+        // The program leaves packets with a loopback source to the kernel socket.
+        let networks = senders.networks().iter().filter(|network| !network.address().is_loopback());
+        let networks = networks.map(|network| (network.address(), network.prefix_bits()));
         (!senders.is_all()).then(|| networks.collect())
     };
     let of_ports = config.senders_of_steered_ports().into_iter();
-    of_ports.map(|(port, senders)| PortSenders { port, networks: networks(senders) }).collect()
+    of_ports.map(|(port, senders)| PortSenders { port, networks: networks(&senders) }).collect()
 }
 
 /// Loads the XDP program, and allocates the UMEMs on `memory_node`. Returns `None` if no interface is configured.

@@ -40,6 +40,8 @@ pub(crate) fn bind(descriptors: &Descriptors, config: &Config, count: usize) -> 
     let options = options(config);
     let sockets = descriptors.bind_udp(Role::Udp, &options, count).map_err(EngineError)?;
     descriptors.add_udp_port(Role::Udp, options.address, &sockets);
+    let failed = |error| EngineError(format!("cannot tell local senders from others on listen.udp_port: {error}"));
+    sockets.iter().try_for_each(UdpSocket::report_interfaces).map_err(failed)?;
     let Some(first) = sockets.first() else { return Ok(sockets) };
     // The port may have been an input of a run that crashed.
     spread(&first.handle(), Spread::ByPort);

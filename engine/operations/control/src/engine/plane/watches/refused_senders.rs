@@ -1,4 +1,4 @@
-//! Logs the senders whose datagrams are dropped because of `udp.allow` or `udp.rate_per_source`.
+//! Logs the senders whose datagrams are dropped because of an allow list or `udp.rate_per_source`.
 //!
 //! - **Thread**: the control thread.
 //! - **Overload**: logs each sender at most once per minute, and at most ten senders per minute. The ledger still
@@ -26,7 +26,7 @@ impl RefusedSenders {
                     target: LOG_TARGET,
                     %sender,
                     "dropping datagrams because the sender's network is not allowed on this port; to accept them, \
-                     add the network to `allow`"
+                     add the network to the input's `allow`, or to udp.allow if they are for listen.udp_port"
                 ),
                 SourceRefusal::Rate => tracing::warn!(
                     target: LOG_TARGET,
