@@ -596,8 +596,8 @@ cluster:
   # 100..=60000 (ms)
   election_timeout_ms: 1000
 
-  # TLS between nodes. Without it, anyone who can reach the cluster port can modify the stream, so you must restrict the
-  # port to the nodes. A reload rereads the files.
+  # TLS between nodes. Without it, the cluster port serves only the members' addresses and loopback, and any process on
+  # those hosts can modify the stream. A reload rereads the files.
   # Can be reloaded.
   tls:
     # PEM file with this node's certificate, which must be valid for the host in the node's address.

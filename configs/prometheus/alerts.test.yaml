@@ -530,6 +530,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="cluster_refusing", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="cluster_refusing", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamClusterRefusing", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="queue_hot", instance="bad"}', values: '1x30'}
       - {series: 'eventstream_condition{condition="queue_hot", instance="good"}', values: '0 1x30'}
     promql_expr_test:

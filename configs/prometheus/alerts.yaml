@@ -440,6 +440,14 @@ groups:
           summary: "Replicated events were lost to corruption."
           description: "Check the disks. `eventstream cluster verify` lists the gaps, which stay until retention deletes them. `eventstream status` shows the details."
 
+      - alert: EventStreamClusterRefusing
+        expr: eventstream_condition{condition="cluster_refusing"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster port is refusing connections."
+          description: "If the host should be a node, correct the cause that is shown. Otherwise, find out why it connects. `eventstream status` shows the details."
+
       - alert: EventStreamQueueHot
         expr: eventstream_condition{condition="queue_hot"} == 1
         for: 30m

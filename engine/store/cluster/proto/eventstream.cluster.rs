@@ -122,7 +122,7 @@ pub struct Founding {
     /// The id of the node's data directory.
     #[prost(fixed64, tag = "3")]
     pub directory: u64,
-    /// Addresses of the initial members from the node's configuration, keyed by node id.
+    /// Addresses by node id: the current members if the responding node is one, or else the nodes in its configuration.
     #[prost(btree_map = "uint64, string", tag = "4")]
     pub nodes: ::prost::alloc::collections::BTreeMap<
         u64,

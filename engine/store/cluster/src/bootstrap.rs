@@ -10,7 +10,7 @@
 //! - **Invariant**: a node that has lost its directory cannot rejoin as the same member, because the others remember
 //!   its old directory id.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,14 +27,13 @@ use crate::disk::{Disk, FileDisk, read_all};
 use crate::format::{IDENTITY_FILE, Identity, Member, State, Tip, seal, unseal};
 use crate::log::create;
 use crate::random::random_number;
-use crate::transport::call::open;
+use crate::transport::call::ask_founding;
 use crate::transport::connection::{HANDSHAKE_TIMEOUT, listen};
-use crate::transport::wire::peer_client::PeerClient;
 use crate::transport::wire::peer_server::{Peer, PeerServer};
 use crate::transport::wire::{
     ForwardAnswer, ForwardFrame, Founding, Hello, Membership, NodeState, Operation, RaftFrame,
 };
-use crate::transport::{PROTOCOL, PeerTls};
+use crate::transport::{MemberHosts, PROTOCOL, PeerTls};
 
 pub use crate::format::FIRST_EPOCH;
 
@@ -149,7 +148,10 @@ fn agree(
     report: &mut dyn FnMut(&str),
 ) -> Result<Agreement, BootstrapError> {
     let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("cluster-net").enable_all().build()?;
-    let connections = listen(&runtime, listener, tls.clone(), Arc::default())?;
+    let own_address = ours.nodes.get(&ours.node).cloned().unwrap_or_default();
+    let listed = BTreeSet::from_iter(ours.nodes.values().cloned());
+    let hosts = MemberHosts::new(own_address.clone(), move || listed.clone());
+    let connections = listen(&runtime, listener, tls.clone(), hosts, Arc::default())?;
     runtime.spawn(Server::builder().serve_with_incoming(PeerServer::new(BootstrapService(ours.clone())), connections));
     let mut reported = String::new();
     let wait_until = |is_done: &dyn Fn() -> bool| {
@@ -160,7 +162,7 @@ fn agree(
     let agreed = loop {
         let others = ours.nodes.iter().filter(|(node, _)| **node != ours.node);
         let ask = |(node, address): (&u64, &String)| {
-            let asking = ask(address.clone(), tls.clone(), ours.clone());
+            let asking = ask(tls.clone(), own_address.clone(), address.clone(), ours.clone());
             (*node, runtime.spawn(async { timeout(HANDSHAKE_TIMEOUT, asking).await }))
         };
         let asked: Vec<_> = others.map(ask).collect();
@@ -193,9 +195,8 @@ fn agree(
     agreed
 }
 
-async fn ask(address: String, tls: Option<PeerTls>, ours: Founding) -> Result<Founding, String> {
-    let called = PeerClient::new(open(tls, &address).await?).found(ours).await;
-    called.map(Response::into_inner).map_err(|status| status.to_string())
+async fn ask(tls: Option<PeerTls>, own_address: String, address: String, ours: Founding) -> Result<Founding, String> {
+    ask_founding(tls, &own_address, &address, ours).await
 }
 
 #[derive(Debug, PartialEq)]

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use hyper_util::rt::TokioIo;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::connection::{PeerTls, connect};
 use super::hello::rejection_reason;
-use super::wire::Hello;
+use super::wire::peer_client::PeerClient;
+use super::wire::{Founding, Hello};
 use super::{PROBE_INTERVAL, PROBE_TIMEOUT, TransportState};
 
 /// Backoff after the first failure. It doubles with each further failure.
@@ -17,14 +19,14 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Opens a connection for one call. The error is a message for the operator.
-pub async fn open(tls: Option<PeerTls>, address: &str) -> Result<Channel, String> {
+async fn open(tls: Option<PeerTls>, own_address: &str, address: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| format!("{address} is not a valid address"))?
         .http2_keep_alive_interval(PROBE_INTERVAL)
         .keep_alive_timeout(PROBE_TIMEOUT)
         .keep_alive_while_idle(true);
     // Connect outside the channel, which would hide the cause of a failure.
-    let connection = connect(address.to_owned(), tls).await.map_err(|error| error.to_string())?;
+    let connection = connect(tls, own_address, address).await.map_err(|error| error.to_string())?;
     let mut connection = Some(TokioIo::new(connection));
     let connector = tower::service_fn(move |_| {
         let connection = connection.take().ok_or("a connection cannot be reused for a second call");
@@ -33,7 +35,35 @@ pub async fn open(tls: Option<PeerTls>, address: &str) -> Result<Channel, String
     endpoint.connect_with_connector(connector).await.map_err(|error| error.to_string())
 }
 
+/// Asks the node at `address` for its identity and its cluster. The error is a message for the operator.
+pub async fn ask_founding(
+    tls: Option<PeerTls>,
+    own_address: &str,
+    address: &str,
+    ours: Founding,
+) -> Result<Founding, String> {
+    let has_tls = tls.is_some();
+    let called = PeerClient::new(open(tls, own_address, address).await?).found(ours).await;
+    called.map(tonic::Response::into_inner).map_err(|status| explain(&status, has_tls))
+}
+
+/// Describes a call that has failed before its first response.
+pub(super) fn explain(status: &Status, has_tls: bool) -> String {
+    // A status that the peer has sent has no source. A refused host is disconnected without one.
+    if has_tls || std::error::Error::source(status).is_none() {
+        return status.message().to_owned();
+    }
+    "the peer closed the connection. Without cluster.tls, it serves only the addresses in its cluster.nodes, and nodes \
+     that were added with `eventstream cluster add`"
+        .to_owned()
+}
+
 impl TransportState {
+    /// Opens a connection to another node for one call.
+    pub(super) async fn open(&self, address: &str) -> Result<Channel, String> {
+        open(self.tls.clone(), &self.hello.address, address).await
+    }
+
     /// Checks that the responding node is the expected one and belongs to this cluster.
     pub fn check(&self, node: u64, theirs: &Hello) -> Result<(), String> {
         if let Some(rejection_reason) = rejection_reason(&self.hello, theirs, &self.members.load()) {

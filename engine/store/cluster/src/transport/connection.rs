@@ -1,23 +1,23 @@
-//! Connections between nodes, with optional TLS.
+//! Connections between nodes, which TLS or the caller's address authenticates.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use eventstream_net::tls::Terms;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::runtime::Runtime;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
-use super::Refusals;
+use super::{MemberHosts, Refusals};
 
 /// Timeout for establishing a connection, including the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,6 +27,9 @@ const HANDSHAKES_MAX: usize = 64;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The ALPN protocol identifier for HTTP/2.
 const HTTP2: &[u8] = b"h2";
+/// The reason for refusing a host, with the steps that admit it.
+const NOT_A_MEMBER: &str = "no member has this address. To admit a new node, run `eventstream cluster add`. If a member \
+                            has moved, correct cluster.nodes; if it connects through NAT, set cluster.tls";
 /// The words in TLS errors, at either end of a connection.
 const CALLER: Terms<'_> = Terms::client("this node", "the peer", "cluster.tls.ca_file", "cluster.tls.cert_file");
 const CALLED: Terms<'_> = Terms::server("this node", "the peer", "cluster.tls.ca_file", "cluster.tls.cert_file");
@@ -85,32 +88,60 @@ impl Connected for Box<dyn Connection> {
     }
 }
 
-/// Connects to a node.
-pub async fn connect(address: String, tls: Option<PeerTls>) -> io::Result<Box<dyn Connection>> {
-    let socket = TcpStream::connect(&address).await?;
+/// Connects to the node at `address`.
+pub async fn connect(tls: Option<PeerTls>, own_address: &str, address: &str) -> io::Result<Box<dyn Connection>> {
+    let socket = match tls {
+        Some(_) => TcpStream::connect(address).await?,
+        None => connect_from(own_address, address).await?,
+    };
     socket.set_nodelay(true)?;
     let Some(tls) = tls else { return Ok(Box::new(socket)) };
-    let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
     let secured = TlsConnector::from(tls.client.load_full()).connect(name, socket).await;
     let secured = secured.map_err(|error| CALLER.explain_cause(&error).map_or(error, io::Error::other))?;
     Ok(Box::new(TlsStream::from(secured)))
 }
 
+/// Connects from the address by which the peer knows this node. On a host with several, the kernel may choose another.
+async fn connect_from(own_address: &str, address: &str) -> io::Result<TcpStream> {
+    let own = Vec::from_iter(lookup_host(own_address).await.into_iter().flatten().filter(|it| !it.ip().is_loopback()));
+    let mut failure = io::ErrorKind::AddrNotAvailable.into();
+    for peer in lookup_host(address).await? {
+        let attempt = async {
+            let socket = if peer.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            for mut source in own.iter().copied().filter(|own| own.is_ipv4() == peer.is_ipv4()) {
+                source.set_port(0);
+                // Behind NAT, the address is not on this host.
+                if socket.bind(source).is_ok() {
+                    break;
+                }
+            }
+            socket.connect(peer).await
+        };
+        match attempt.await {
+            Ok(socket) => return Ok(socket),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
 /// A stream of incoming connections for the gRPC server.
 pub type Connections = ReceiverStream<io::Result<Box<dyn Connection>>>;
 
-/// Starts accepting connections in the background.
+/// Starts accepting connections in the background. Without `tls`, only those from `members` are served.
 pub fn listen(
     runtime: &Runtime,
     listener: std::net::TcpListener,
     tls: Option<PeerTls>,
+    members: MemberHosts,
     refusals: Arc<Refusals>,
 ) -> io::Result<Connections> {
     listener.set_nonblocking(true)?;
     let _context = runtime.enter();
     let (accepted, connections) = mpsc::channel(1);
-    runtime.spawn(accept(TcpListener::from_std(listener)?, tls, refusals, accepted));
+    runtime.spawn(accept(TcpListener::from_std(listener)?, tls, members.into(), refusals, accepted));
     Ok(ReceiverStream::new(connections))
 }
 
@@ -118,6 +149,7 @@ pub fn listen(
 async fn accept(
     listener: TcpListener,
     tls: Option<PeerTls>,
+    members: Arc<MemberHosts>,
     refusals: Arc<Refusals>,
     accepted: mpsc::Sender<io::Result<Box<dyn Connection>>>,
 ) {
@@ -130,24 +162,48 @@ async fn accept(
                 continue;
             }
         };
-        let (tls, refusals, accepted) = (tls.clone(), refusals.clone(), accepted.clone());
+        let host = remote.ip().to_canonical();
+        let (tls, members, refusals, accepted) = (tls.clone(), members.clone(), refusals.clone(), accepted.clone());
         tokio::spawn(async move {
-            let secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, secure(socket, tls)).await;
-            drop(place);
-            match secured.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                // The receiver is gone only if the node is shutting down.
-                Ok(connection) => drop(accepted.send(Ok(connection)).await),
-                Err(error) => {
-                    let why = CALLED.explain_cause(&error).unwrap_or_else(|| error.to_string());
-                    refusals.note(remote.ip().to_string(), format!("TLS handshake failed: {why}"));
+            let admitted = match tls {
+                Some(tls) => secure(socket, &tls, place).await,
+                None => {
+                    // `members` has its own limit, so that unknown hosts cannot hold up the known ones.
+                    drop(place);
+                    admit(socket, host, &members).await
                 }
+            };
+            match admitted {
+                Ok(connection) => {
+                    refusals.forget(&host.to_string());
+                    // The receiver is gone only if the node is shutting down.
+                    drop(accepted.send(Ok(connection)).await);
+                }
+                Err(why) => refusals.note(host.to_string(), why),
             }
         });
     }
 }
 
-async fn secure(socket: TcpStream, tls: Option<PeerTls>) -> io::Result<Box<dyn Connection>> {
-    socket.set_nodelay(true)?;
-    let Some(tls) = tls else { return Ok(Box::new(socket)) };
-    Ok(Box::new(TlsStream::from(TlsAcceptor::from(tls.server.load_full()).accept(socket).await?)))
+async fn admit(socket: TcpStream, host: IpAddr, members: &MemberHosts) -> Result<Box<dyn Connection>, String> {
+    if !members.admits(host).await {
+        return Err(NOT_A_MEMBER.to_owned());
+    }
+    socket.set_nodelay(true).map_err(|error| error.to_string())?;
+    Ok(Box::new(socket))
+}
+
+async fn secure(
+    socket: TcpStream,
+    tls: &PeerTls,
+    _permit: OwnedSemaphorePermit,
+) -> Result<Box<dyn Connection>, String> {
+    let handshake = async {
+        socket.set_nodelay(true)?;
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls.server.load_full()).accept(socket)).await?
+    };
+    let secured = handshake.await.map_err(|error: io::Error| {
+        format!("TLS handshake failed: {}", CALLED.explain_cause(&error).unwrap_or_else(|| error.to_string()))
+    })?;
+    Ok(Box::new(TlsStream::from(secured)))
 }

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
-use super::call::{open, pause};
+use super::call::pause;
 use super::connection::HANDSHAKE_TIMEOUT;
 use super::take::{FORWARDED_AHEAD, take};
 use super::wire::forward_answer::Content as Answered;
@@ -167,7 +167,7 @@ async fn call(shared: &Arc<TransportState>, node: u64) -> Result<(mpsc::Sender<F
         return Ok((frames, Box::pin(UnboundedReceiverStream::new(answered))));
     }
     let address = shared.members.load().get(&node).map(|member| member.address.clone());
-    let channel = open(shared.tls.clone(), &address.ok_or("the leader is not a known cluster member yet")?).await?;
+    let channel = shared.open(&address.ok_or("the leader is not a known cluster member yet")?).await?;
     // The channel is empty, so this cannot fail.
     let _ = frames.try_send(ForwardFrame { content: Some(Frame::Hello(shared.hello.clone())) });
     let called = PeerClient::new(channel).forward(outgoing).await.map_err(|status| status.to_string())?;

@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::TransportState;
-use super::call::{open, pause};
+use super::call::{explain, pause};
 use super::connection::HANDSHAKE_TIMEOUT;
 use super::wire::peer_client::PeerClient;
 use super::wire::raft_frame::Content;
@@ -136,7 +136,7 @@ impl Caller {
     }
 
     async fn greet(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
-        let channel = open(self.shared.tls.clone(), &self.address).await?;
+        let channel = self.shared.open(&self.address).await?;
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
         // The channel is empty, so this cannot fail.
         let _ = frames.try_send(RaftFrame { content: Some(Content::Hello(self.shared.hello.clone())) });
@@ -151,7 +151,7 @@ impl Caller {
     fn explain(&self, status: &Status) -> String {
         match status.code() {
             Code::FailedPrecondition => format!("the peer refused this node: {}", status.message()),
-            _ => format!("the call failed: {}", status.message()),
+            _ => format!("the call failed: {}", explain(status, self.shared.tls.is_some())),
         }
     }
 

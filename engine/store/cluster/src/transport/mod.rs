@@ -5,10 +5,10 @@
 //! - **In**: raft messages for other nodes, and events for the leader.
 //! - **Out**: [`Incoming`] messages from nodes whose [`Hello`] was accepted and, on the leader, [`Forwarded`] events.
 //! - **Overload**: every queue is bounded. Messages that do not fit are dropped and counted.
-//! - **Trust**: with [`PeerTls`], only peers with a valid certificate are served. Without it, any client that can reach
-//!   the port and presents the right cluster id can modify the log, so the port must be reachable only by cluster
-//!   nodes. A peer's data is decoded as raft messages only after its `Hello` has been accepted. Messages larger than
-//!   needed for the maximum entry size are rejected.
+//! - **Trust**: with [`PeerTls`], only peers with a valid certificate are served. Without it, only the members'
+//!   addresses and loopback are, and any process on those hosts can modify the log.
+//!   A peer's data is decoded as raft messages only after its `Hello` has been accepted. Messages larger than needed
+//!   for the maximum entry size are rejected.
 
 mod arrival;
 pub(crate) mod call;
@@ -16,6 +16,7 @@ pub(crate) mod connection;
 mod forward;
 mod hello;
 mod link;
+mod member_hosts;
 mod operate;
 mod peers;
 mod program_calls;
@@ -29,6 +30,7 @@ pub use arrival::Arrival;
 pub use connection::PeerTls;
 pub use forward::Forwarder;
 pub use hello::PROTOCOL;
+pub(crate) use member_hosts::MemberHosts;
 pub(crate) use operate::out_of_service;
 pub use operate::{Objection, Operate, Operated, Operator};
 pub use peers::{PeerStatus, Peers};
@@ -38,11 +40,11 @@ pub use take::{Forwarded, ForwardedEvents};
 /// Callback that wakes up the application.
 pub type Notify = Arc<dyn Fn() + Send + Sync>;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use crossbeam_channel::Sender;
@@ -62,6 +64,8 @@ use wire::{Hello, Membership};
 const ENVELOPE_BYTES: usize = 64 << 10;
 /// Maximum number of rejected nodes to track. Unauthenticated clients could claim any number of ids.
 const REFUSALS_MAX: usize = 16;
+/// Time after its last attempt for which a rejected node is listed. A node retries at least every two seconds.
+const REFUSAL_LISTED_FOR: Duration = Duration::from_secs(60);
 /// Keepalive interval. A dead connection is detected after this interval plus the keepalive timeout, whereas TCP would
 /// retry for minutes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -120,26 +124,32 @@ struct TransportState {
 }
 
 impl TransportState {
+    /// Returns the addresses of the current members and the configured nodes.
+    fn listed_addresses(&self) -> BTreeSet<String> {
+        let members = self.members.load();
+        members.values().map(|member| &member.address).chain(self.addresses.load().values()).cloned().collect()
+    }
+
     /// Returns the application's queue for forwarded events, and the callback that wakes the application.
     fn program(&self) -> (mpsc::Sender<Forwarded>, Notify) {
         (self.forwarded.clone(), self.notify.clone())
     }
 }
 
-/// Rejected nodes and the reasons. Each rejection is logged once, however often the node retries.
+/// Rejected nodes, with the reason and the last attempt. Each rejection is logged once, however often the node retries.
 #[derive(Debug, Default)]
-pub struct Refusals(Mutex<BTreeMap<String, String>>);
+pub struct Refusals(Mutex<BTreeMap<String, (String, Instant)>>);
 
 impl Refusals {
     fn note(&self, node: String, why: String) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.get(&node) != Some(&why) {
+        if known.get(&node).is_none_or(|(logged, _)| *logged != why) {
             tracing::warn!("refused {node}: {why}");
-            if known.len() == REFUSALS_MAX {
-                known.pop_first();
-            }
-            known.insert(node, why);
         }
+        if known.len() == REFUSALS_MAX && !known.contains_key(&node) {
+            known.pop_first();
+        }
+        known.insert(node, (why, Instant::now()));
     }
 
     fn forget(&self, node: &str) {
@@ -148,7 +158,8 @@ impl Refusals {
 
     fn list(&self) -> Vec<String> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.iter().map(|(node, why)| format!("{node}: {why}")).collect()
+        let recent = known.iter().filter(|(_, (_, at))| at.elapsed() < REFUSAL_LISTED_FOR);
+        recent.map(|(node, (why, _))| format!("{node}: {why}")).collect()
     }
 }
 
@@ -196,7 +207,9 @@ impl Transport {
             founded,
             operate,
         });
-        let connections = connection::listen(&runtime, listener, tls, shared.refusals.clone())?;
+        let state = shared.clone();
+        let hosts = MemberHosts::new(shared.hello.address.clone(), move || state.listed_addresses());
+        let connections = connection::listen(&runtime, listener, tls, hosts, shared.refusals.clone())?;
         // A frame is a little larger than the message in it.
         let frame_bytes_max = shared.message_bytes_max + ENVELOPE_BYTES;
         let service = PeerServer::new(Receiver(shared.clone())).max_decoding_message_size(frame_bytes_max);
@@ -220,7 +233,7 @@ impl Transport {
         Ok(Started { transport, peers, forwarder, operator, forwarded: ForwardedEvents(events) })
     }
 
-    /// Returns the nodes that were rejected and have not been accepted since, with the reasons.
+    /// Returns the nodes that were rejected recently and have not been accepted since, with the reasons.
     pub fn refusals(&self) -> Vec<String> {
         self.shared.refusals.list()
     }

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
 use super::TransportState;
-use super::call::open;
+use super::call::ask_founding;
 use super::connection::HANDSHAKE_TIMEOUT;
 use super::hello::PROTOCOL;
 use super::wire::operation::What;
@@ -120,7 +120,7 @@ impl TransportState {
             }
             let address = self.members.load().get(&node).map(|member| member.address.clone());
             let address = address.ok_or_else(|| Status::failed_precondition(format!("node {node} is not a member")))?;
-            let connecting = timeout(HANDSHAKE_TIMEOUT, open(self.tls.clone(), &address)).await;
+            let connecting = timeout(HANDSHAKE_TIMEOUT, self.open(&address)).await;
             let channel = connecting.map_err(|_| Status::unavailable(format!("{address} is not responding")))?;
             // The entries for a repair may exceed their size limit by one entry.
             let client = PeerClient::new(channel.map_err(Status::unavailable)?);
@@ -146,10 +146,9 @@ impl TransportState {
     }
 
     async fn ask_newcomer(&self, node: u64, address: &str) -> Result<u64, String> {
-        let channel = open(self.tls.clone(), address).await.map_err(|why| format!("{address}: {why}"))?;
         let ours = Founding { protocol: PROTOCOL, node: self.hello.node, ..Founding::default() };
-        let asked = PeerClient::new(channel).found(ours).await;
-        let theirs = asked.map(Response::into_inner).map_err(|status| status.message().to_owned())?;
+        let asked = ask_founding(self.tls.clone(), &self.hello.address, address, ours).await;
+        let theirs = asked.map_err(|why| format!("{address}: {why}"))?;
         if theirs.node != node {
             return Err(format!("{address} belongs to node {}: set cluster.node to {node} on that host", theirs.node));
         }

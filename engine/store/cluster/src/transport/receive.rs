@@ -91,9 +91,11 @@ impl Peer for Receiver {
 
     async fn found(&self, _: Request<Founding>) -> Result<Response<Founding>, Status> {
         let Hello { protocol, node, directory, .. } = self.0.hello;
-        let members = Some(self.0.membership(&self.0.members.load()));
+        let current = self.0.members.load();
+        let nodes = current.iter().map(|(node, member)| (*node, member.address.clone())).collect();
+        let members = Some(self.0.membership(&current));
         let founded = self.0.founded.clone();
-        Ok(Response::new(Founding { protocol, node, directory, founded, members, ..Founding::default() }))
+        Ok(Response::new(Founding { protocol, node, directory, nodes, founded, members }))
     }
 
     async fn operate(&self, request: Request<Operation>) -> Result<Response<NodeState>, Status> {

@@ -138,6 +138,21 @@ fn a_full_inbox_drops_messages_and_counts_them() {
     assert_eq!(second.inbox.len(), 100);
 }
 
+#[test]
+fn the_hosts_of_listed_and_reported_members_are_admitted() {
+    let [_first, second] = pair([None, None], |_| {});
+    // Only this node knows the member, which is never contacted because `Peers` does not follow it.
+    let added = Member { votes: true, address: "192.0.2.4:7400".into(), directory: 4 };
+    second.transport.shared.members.store(Arc::new([(4, added)].into()));
+    let own = "[::ffff:192.0.2.1]:7400".to_owned();
+    let listed = BTreeSet::from([own.clone(), second.transport.shared.hello.address.clone()]);
+    let hosts = MemberHosts::new(own, move || listed.clone());
+    let runtime = second.transport.runtime.as_ref().unwrap();
+    for (host, is_admitted) in [("::1", true), ("192.0.2.1", true), ("192.0.2.4", true), ("192.0.2.9", false)] {
+        assert_eq!(runtime.block_on(hosts.admits(host.parse().unwrap())), is_admitted, "{host}");
+    }
+}
+
 /// Returns the `ring` crypto provider, which the engine also uses. Rustls deprecates it, but the alternative needs more
 /// build tools and takes longer to build.
 #[allow(deprecated)]

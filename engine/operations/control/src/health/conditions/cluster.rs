@@ -94,6 +94,16 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..WARNING
     },
     Condition {
+        name: "cluster_refusing",
+        title: "The cluster port is refusing connections",
+        remedy: "If the host should be a node, correct the cause that is shown. Otherwise, find out why it connects.",
+        detect: |all, out| {
+            let refusals = all.report.cluster.as_ref().map(|cluster| &cluster.refusals).filter(|all| !all.is_empty());
+            out.add_some(refusals.map(|refusals| format!("Refused {}.", refusals.join("; "))));
+        },
+        ..WARNING
+    },
+    Condition {
         name: "cluster_certificate_expires",
         title: "The cluster certificate expires within 14 days",
         remedy: "Replace the files listed in cluster.tls, then run `eventstream reload`.",
