@@ -206,3 +206,16 @@ fn a_failing_disk_prevents_a_takeover_until_it_recovers() {
     balanced(old.exited());
     balanced(new.drain());
 }
+
+#[test]
+fn a_takeover_without_a_predecessor_fails_like_a_supervised_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    // A supervised start tolerates the missing file, but a takeover would not.
+    let setup = Setup::default()
+        .config(&format!("access: {{users_file: {:?}}}\n", dir.path().join("missing.yaml")))
+        .tcp_port(occupied.local_addr().unwrap().port())
+        .environment("EVENTSTREAM_EXIT_TEMPFAIL", "1");
+    let (status, error) = setup.taking_over(&dir.path().join("control.sock")).launch().refused();
+    assert_eq!(status.code(), Some(75), "{error}");
+}

@@ -264,7 +264,7 @@ impl Predecessor {
             let failed = |error| format!("cannot take over from the engine at {}: {error}", path.display());
             match UnixStream::connect(&path) {
                 Ok(stream) => return Self::request(stream).map(Some).map_err(failed),
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
+                Err(error) if Self::is_absent(&error) => {}
                 Err(error) => {
                     let rule = "a successor must run as root or as the running engine's user, even after it has \
                                 switched to process.user. To change the user, stop the engine and start it again";
@@ -273,6 +273,15 @@ impl Predecessor {
             }
         }
         Ok(None)
+    }
+
+    /// Returns `false` if no engine has the control socket at `path`. Does not begin a takeover.
+    pub fn may_listen_at(path: &std::path::Path) -> bool {
+        !UnixStream::connect(path).is_err_and(|error| Self::is_absent(&error))
+    }
+
+    fn is_absent(error: &io::Error) -> bool {
+        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
     }
 
     fn request(mut stream: UnixStream) -> io::Result<Self> {

@@ -23,9 +23,11 @@ use eventstream_admin::{ledger_table, time_table};
 use eventstream_config::{Config, LogFormat};
 use eventstream_control::topology::Plan;
 use eventstream_core::runtime::descriptors;
+use eventstream_handover::takeover::Predecessor;
 use eventstream_worker::SharedHandlers;
 use process::Process;
 
+use crate::control_socket::socket_paths;
 use crate::logging::{Messages, print_error};
 use crate::options::{LayoutOptions, configured, machine_of, planned};
 use crate::output::Output;
@@ -115,13 +117,23 @@ pub(crate) fn run(options: &RunOptions, handlers: MakeHandlers) -> Result<ExitCo
     };
     Ok(match configured(&options.layout) {
         Ok(mut config) => {
-            config.places.is_unattended = failed_start::is_supervised() && options.take_over.is_none();
+            config.places.is_unattended = failed_start::is_supervised() && !has_predecessor(options, &config);
             let handlers = handlers(&config).map_err(|errors| errors.to_string());
             let result = handlers.and_then(|handlers| run_configured(options, &config, handlers));
             result.unwrap_or_else(|message| failed(message, config.log.format))
         }
         Err(message) => failed(message, LogFormat::Text),
     })
+}
+
+/// Returns whether `--take-over` finds an engine. If not, the start is an ordinary one, and fails like one.
+fn has_predecessor(options: &RunOptions, config: &Config) -> bool {
+    match &options.take_over {
+        Some(Some(path)) => Predecessor::may_listen_at(path),
+        Some(None) => socket_paths(config, eventstream_admin::existing_private_folder)
+            .any(|path| Predecessor::may_listen_at(&path)),
+        None => false,
+    }
 }
 
 /// Returns an error only if it occurs before the logging thread has started.
