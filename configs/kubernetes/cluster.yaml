@@ -16,10 +16,12 @@ metadata:
 data:
   # configs/default.yaml explains every key.
   eventstream.yaml: |
+    # These four lines open the ports 8081, 8080 and 8082 to every pod that the NetworkPolicy admits.
+    # Such a pod can publish and read all events. To add authentication and encryption, mount a Secret,
+    # set tls and cluster.tls, and replace allow_anonymous with access.users_file.
     listen: {tcp_address: 0.0.0.0}
     admin: {address: 0.0.0.0}
-    # Only the NetworkPolicy protects the ports. To add authentication and encryption, mount a Secret
-    # and set tls, access.users_file and cluster.tls.
+    udp: {allow: all}
     access: {allow_anonymous: true}
     control: {socket: /run/eventstream/control.sock}
     storage: {directory: /var/lib/eventstream}
@@ -28,6 +30,7 @@ data:
       topics: ['orders/#']
       # Each pod overrides this with --node.
       node: 1
+      # Serves only the pods to which the names below resolve.
       listen: 0.0.0.0:7400
       nodes:
         - {id: 1, address: 'eventstream-1.eventstream.eventstream-cluster.svc:7400'}
@@ -61,7 +64,6 @@ spec:
       app.kubernetes.io/name: eventstream
   policyTypes: [Ingress]
   ingress:
-    # Anything that reaches this port can change the replicated stream.
     - ports: [{port: 7400}]
       from:
         - podSelector:
@@ -132,6 +134,8 @@ spec:
           imagePullPolicy: IfNotPresent
           args: [run, --quiet, --config, /etc/eventstream/eventstream.yaml, --node, $(NODE)]
           env:
+            # A missing file, address or interface costs only its own part, instead of failing the start.
+            - {name: EVENTSTREAM_EXIT_TEMPFAIL, value: "1"}
             - name: NODE
               valueFrom:
                 fieldRef:

@@ -26,14 +26,19 @@ metadata:
 data:
   # configs/default.yaml explains every key.
   eventstream.yaml: |
+    # Without inputs and users, this also opens UDP port 8082: any host that can reach the node
+    # can publish to any topic. To choose the senders, list their networks in udp.allow.
     xdp: {interface: eth0}
     storage: {directory: /var/lib/eventstream}
     log: {format: json}
     # Holds the datagrams that arrive while one pod hands over to the next.
     udp: {receive_buffer_bytes: 67108864}
-    # Lets Prometheus scrape the pods. Until you configure users, any host that can reach the node
-    # can read metrics and reports.
+    # Opens port 8080, so that Prometheus can scrape the pods. Until you configure users, any host
+    # that can reach the node can read metrics and reports, but no events.
     admin: {address: 0.0.0.0}
+    # Also lets any process on the host network read events on 127.0.0.1. To require
+    # tokens, replace this line with the next one.
+    access: {allow_anonymous: true}
     # Create the Secret eventstream-access first: see docs/kubernetes.md.
     # access: {users_file: /etc/eventstream-access/users.yaml}
 ---
@@ -79,6 +84,9 @@ spec:
           imagePullPolicy: IfNotPresent
           # With --linger, a replaced engine waits to be deleted. The kubelet would restart one that exits.
           args: [run, --take-over, --linger, --quiet, --config, /etc/eventstream/eventstream.yaml]
+          env:
+            # A missing file, address or interface costs only its own part, instead of failing the start.
+            - {name: EVENTSTREAM_EXIT_TEMPFAIL, value: "1"}
           # No ports are declared: on the host network, they would keep a second pod from being scheduled on the node.
           securityContext:
             # Kubernetes grants added capabilities only to root.

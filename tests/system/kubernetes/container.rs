@@ -57,6 +57,9 @@ impl Container {
         command.args(["--mount", "--net", "sh", "-c", ENTER, "enter"]).arg(&root).arg(capability_list);
         command.arg(entry_point()).args(list(&manifest["args"]));
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        for variable in manifest["env"].as_array().into_iter().flatten() {
+            command.env(variable["name"].as_str().expect("a name"), variable["value"].as_str().expect("text"));
+        }
         command.env("VOLUMES", volumes.into_iter().map(path).collect::<Vec<_>>().join(" "));
         let process = Process::spawn(command.stdout(Stdio::null()))?;
         Ok(Self { _directory: directory, process })
