@@ -258,17 +258,20 @@ tls:
   max_handshakes: 256
 
 # Authentication and permissions for the TCP port and the admin port. See docs/access.md. A reload rereads the users
-# file and applies it immediately, even to open connections. Turning the users file on or off needs a restart.
+# file and applies it immediately, even to open connections. Turning the users file on or off needs a restart, and so
+# does turning allow_anonymous off without users.
 # Can be reloaded.
 access:
   # File that lists users with their tokens or certificates and their permissions. Edit it with `eventstream user`. null
-  # turns authentication off, so that every client has full access.
+  # turns authentication off, so that only clients on this host are served.
   # null | an absolute path
   users_file: null
 
-  # Whether unauthenticated clients have full access. null: only if there is no users_file, with a warning if the TCP
-  # port or admin port listens beyond loopback. true: always, but beyond loopback the admin port shows event data only
-  # with a users_file. false: never; without a users_file, the engine then refuses to listen beyond loopback.
+  # Whether unauthenticated clients have full access. null: without a users_file, any local account may publish, but
+  # stored events can be read only by root, the engine's user and its bridges, and members of the engine's group or of
+  # eventstream-readers. Other hosts get only metrics and health. true: any client may publish and read, but the admin
+  # port shows other hosts event data only with a users_file. false: like null, but without a users_file, the engine
+  # refuses to listen beyond loopback.
   # null | true | false
   allow_anonymous: null
 

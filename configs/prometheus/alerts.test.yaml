@@ -935,6 +935,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="remote_clients_refused", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="remote_clients_refused", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamRemoteClientsRefused", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="xdp_not_started", instance="bad"}', values: '1x5'}
       - {series: 'eventstream_condition{condition="xdp_not_started", instance="good"}', values: '0 1x5'}
     promql_expr_test:

@@ -800,6 +800,14 @@ groups:
           summary: "The port of NAME is not open."
           description: "Provide the missing address, port or file. The port is retried every few seconds. `eventstream status` shows the details."
 
+      - alert: EventStreamRemoteClientsRefused
+        expr: eventstream_condition{condition="remote_clients_refused"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "NAME is not on loopback, but other hosts get only metrics and health, because there are no users."
+          description: "Set access.users_file, or require client certificates. To admit every host, set `access.allow_anonymous: true`. `eventstream status` shows the details."
+
       - alert: EventStreamXdpNotStarted
         expr: eventstream_condition{condition="xdp_not_started"} == 1
         for: 5m

@@ -131,9 +131,9 @@ settings! {
         pub tls: Tls => Tls::kind(), live;
         /// Authentication and permissions for the TCP port and the admin port. See docs/access.md. A reload rereads the
         /// users file and applies it immediately, even to open connections. Turning the users file on or off needs a
-        /// restart.
+        /// restart, and so does turning allow_anonymous off without users.
         // The restart ensures that deleting a line by accident cannot disable authentication.
-        pub access: Access => section::<Access>().reload_if(|running, new| running.is_on() == new.is_on()), live;
+        pub access: Access => section::<Access>().reload_if(Access::can_become), live;
         /// Ports that turn raw datagrams or lines into events, for syslog, flow records, metrics and feeds. See
         /// docs/inputs.md for examples.
         pub inputs using(limits): Vec<Input> => inputs::kind(limits.topic_bytes), live;

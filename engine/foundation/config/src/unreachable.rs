@@ -3,9 +3,10 @@
 use super::{Config, Input, Keep, StatsdPrometheus};
 
 impl Config {
-    /// Returns whether the admin port refuses all requests for event data, as it does on a network without users.
+    /// Returns whether the admin port listens on a network, but shows other hosts no event data.
     pub fn hides_event_data(&self) -> bool {
-        self.admin.enabled && !self.access.is_on() && !self.admin.address.to_canonical().is_loopback()
+        let identifies_clients = self.access.is_on() || self.admin.tls.client_ca_file.is_some();
+        self.admin.enabled && !identifies_clients && !self.admin.address.to_canonical().is_loopback()
     }
 
     pub(super) fn refused_pages(&self) -> Option<String> {
@@ -14,7 +15,7 @@ impl Config {
             .any(|it| !it.summaries.is_empty() || it.decode.properties().has_series && it.prometheus.max_series > 0);
         (has_pages && self.hides_event_data()).then(|| {
             format!(
-                "{}: beyond loopback, only users can read /metrics/statsd, summaries and the web page's charts. Use a \
+                "{}: from other hosts, only users can read /metrics/statsd, summaries and the web page's charts. Use a \
                  loopback address, or set access.users_file instead of access.allow_anonymous. To need no token, add \
                  the user `anonymous`, with `admin: [metrics, report]` and those topics in `subscribe`",
                 self.places.of("admin.address")

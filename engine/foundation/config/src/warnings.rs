@@ -7,7 +7,6 @@ use eventstream_decode::Plan;
 use eventstream_text::topic::star_warning;
 use eventstream_text::yaml;
 
-use super::access::OpenPort;
 use super::{Config, Input, Position, Storage};
 
 /// Formats a warning from the YAML reader, with its location.
@@ -27,7 +26,7 @@ impl Config {
         warnings.extend(self.table_warnings());
         warnings.extend(self.places.warnings.iter().cloned().chain(self.false_patterns()));
         warnings.extend(self.unreachable_inputs().into_iter().chain(self.unreachable_statsd_pages()));
-        warnings.extend(self.unauthenticated_ports().into_iter().chain(self.refused_pages()));
+        warnings.extend(self.refused_remote_clients().into_iter().chain(self.refused_pages()));
         warnings.extend(self.readable_tokens().into_iter().chain(self.broadcast_access_warnings()));
         warnings.extend(self.socket_buffer_warning());
         warnings.extend(
@@ -43,22 +42,6 @@ impl Config {
         let mut seen = HashSet::new();
         warnings.retain(|warning| seen.insert(warning.clone()));
         warnings
-    }
-
-    fn unauthenticated_ports(&self) -> Vec<String> {
-        let warning = |OpenPort { key, clients_may, .. }| {
-            let alternative = match key {
-                "admin.address" if self.refused_pages().is_some() => "",
-                "admin.address" => ", or set `access.allow_anonymous: true` if the web page need not show events",
-                _ => ", or set `access.allow_anonymous: true` if this is intended",
-            };
-            format!(
-                "{} is not a loopback address and authentication is disabled, so any host that can reach the port may \
-                 {clients_may}. Set access.users_file{alternative}",
-                self.places.of(key)
-            )
-        };
-        self.open_ports().into_iter().filter(|_| self.access.allow_anonymous.is_none()).map(warning).collect()
     }
 
     /// Returns warnings about the conditions of inputs that can never be true.

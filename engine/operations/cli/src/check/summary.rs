@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use eventstream_bridging::BridgeOutline;
-use eventstream_config::{Config, Input, Senders};
+use eventstream_config::{Config, Input, Senders, Tls};
 use eventstream_control::topology::size;
 use eventstream_metrics::seconds_text;
 
@@ -56,16 +56,22 @@ fn input(config: &Config, input: &Input, bridges: &[BridgeOutline]) -> Vec<Strin
 }
 
 fn ports(config @ Config { listen, tcp, tls, admin, access, .. }: &Config) -> Vec<String> {
-    let has_users = access.is_on() && access.allow_anonymous != Some(true);
-    let login = if has_users { "the users file sets the permissions" } else { "no token is needed" };
+    let login = |tls: &Tls| match () {
+        () if access.allow_anonymous == Some(true) => "no token is needed",
+        () if access.is_on() => "the users file sets the permissions",
+        () if tls.client_ca_file.is_some() => "a client certificate is needed",
+        () if config.storage.directory.is_none() => "only for this host",
+        () => "only for this host, and events only for root, the engine's group and eventstream-readers",
+    };
     let mut lines = Vec::new();
     let mut add = |is_on: bool, what: &str, address, port, who: &str| {
         lines.extend(is_on.then(|| format!("{what} {}; {who}", SocketAddr::new(address, port))));
     };
     add(true, "native events arrive on udp", listen.udp_address, listen.udp_port, &senders(&config.native_senders()));
     let clients = if tls.is_on() { "clients connect to tls" } else { "clients connect to tcp" };
-    add(tcp.enabled, clients, listen.tcp_address, listen.tcp_port, login);
-    let login = if config.hides_event_data() { "without users, they show no event data" } else { login };
+    add(tcp.enabled, clients, listen.tcp_address, listen.tcp_port, login(tls));
+    let login =
+        if config.hides_event_data() { "without users, other hosts see no event data" } else { login(&admin.tls) };
     add(admin.enabled, "the web page and metrics are on", admin.address, admin.port, login);
     lines
 }

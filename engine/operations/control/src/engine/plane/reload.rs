@@ -118,6 +118,9 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
     // Keep the old values of settings that need a restart, so that every reload reports them until then.
     let storage = guarded.config.storage.clone();
     guarded.config.apply_live_keys(&config);
+    if guarded.config.access.allow_anonymous == Some(true) {
+        plane.services.peer_rule.open();
+    }
     if storage != guarded.config.storage {
         plane.observers.retention.send((&guarded.config.storage).into());
         warn_if_disk_is_too_small(&guarded.config, None);
