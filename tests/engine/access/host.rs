@@ -66,8 +66,8 @@ fn the_control_socket_is_for_the_engines_own_user_and_root() {
 }
 
 #[test]
-fn only_users_that_may_enter_the_data_directory_read_the_event_log() {
-    const TEST: &str = "only_users_that_may_enter_the_data_directory_read_the_event_log";
+fn only_the_owner_and_group_read_the_event_log_in_an_open_directory() {
+    const TEST: &str = "only_the_owner_and_group_read_the_event_log_in_an_open_directory";
     let dir = DataDir::new();
     let engine = Setup::default().config(&dir.storage("")).start();
     assert!(is_allowed(&publisher(&Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port()))), "a"));
@@ -75,10 +75,10 @@ fn only_users_that_may_enter_the_data_directory_read_the_event_log() {
     export.args(["log", "export", "--directory"]).arg(dir.path());
     engine.drain().assert_balanced();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    let Some(open) = as_nobody(TEST, &export) else { return };
-    assert!(String::from_utf8_lossy(&open.stdout).contains("\"a\""), "{open:?}");
-    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
-    let closed = as_nobody(TEST, &export).unwrap();
-    assert!(!closed.status.success() && closed.stdout.is_empty(), "{closed:?}");
+    let Some(other) = as_nobody(TEST, &export) else { return };
+    assert!(!other.status.success() && other.stdout.is_empty(), "{other:?}");
     assert!(export.output().unwrap().status.success(), "the owner");
+    assert!(Command::new("chgrp").args(["-R", "nogroup"]).arg(dir.path()).status().unwrap().success());
+    let member = as_nobody(TEST, &export).unwrap();
+    assert!(String::from_utf8_lossy(&member.stdout).contains("\"a\""), "{member:?}");
 }

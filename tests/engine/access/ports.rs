@@ -213,11 +213,15 @@ fn a_group_admits_a_local_user_at_once_and_a_proxy_does_not() {
             assert_eq!(site.allowed(Client::LocalUser), allowed, "{group}");
         }
 
-        let searches = [http::url(site.engine.http_port(), SEARCH), site.gateway.url("/v1/search?filter=%23")];
-        for url in searches {
-            assert_eq!(request("GET", &url, &[]), Ok(()));
+        for (method, url) in [
+            ("GET", http::url(site.engine.http_port(), SEARCH)),
+            ("GET", http::url(site.engine.http_port(), "/metrics/statsd")),
+            ("GET", site.gateway.url("/v1/search?filter=%23")),
+            ("POST", site.gateway.url("/v1/events?topic=tcp")),
+        ] {
+            assert_eq!(request(method, &url, &[]), Ok(()));
             for header in [("x-forwarded-for", "192.0.2.7"), ("host", "192.0.2.1")] {
-                let refusal = request("GET", &url, &[header]).unwrap_err();
+                let refusal = request(method, &url, &[header]).unwrap_err();
                 assert!(refusal.starts_with("403") && refusal.contains("proxy"), "{url}, {header:?}: {refusal}");
             }
         }

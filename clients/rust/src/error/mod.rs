@@ -114,7 +114,7 @@ impl Error {
 fn advice(code: &str) -> &'static str {
     match code {
         "auth_failed" => "check the token, or create a new one with `eventstream user add` on the engine's host",
-        "auth_required" => "set a token or a client certificate",
+        "auth_required" => "an engine with users needs a token or a client certificate",
         "bad_filter" => "correct the filter: `+` must be an entire topic level, and `#` must come last",
         "bad_request" => "the engine does not understand the request: use compatible client and engine versions",
         "bad_where" => "correct the `where` filter",
@@ -130,7 +130,7 @@ fn advice(code: &str) -> &'static str {
              or `group`"
         }
         "no_such_stream" => "use `default` or a stream listed in the engine's `storage.streams`",
-        "not_allowed" => "narrow the subscription, or have the permission added to the engine's users file",
+        "not_allowed" => "the engine's operator can grant access",
         "realtime_not_logged" => {
             "realtime events are not logged: remove the `realtime` class, or use a live subscription"
         }

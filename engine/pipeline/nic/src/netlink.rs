@@ -32,6 +32,8 @@ pub(super) const BUFFER_BYTES: usize = 64 << 10;
 /// startup.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// `LOOPBACK_IFINDEX` from net/flow.h, which is the same in every network namespace.
+pub(super) const LOOPBACK_INDEX: u32 = 1;
 /// `SOCK_DIAG_BY_FAMILY` from linux/sock_diag.h.
 pub(super) const SOCKETS_OF_FAMILY: u16 = 20;
 
@@ -164,7 +166,11 @@ impl Request {
                 IpAddr::V6(v6) => self.0.extend(v6.octets()),
             }
         }
-        let interface = if let SocketAddr::V6(local) = local { local.scope_id() } else { 0 };
+        // The query also finds a socket that is bound to no interface.
+        let interface = match local {
+            SocketAddr::V6(local) if local.scope_id() != 0 => local.scope_id(),
+            _ => LOOPBACK_INDEX,
+        };
         self.0.extend_from_slice(&interface.to_ne_bytes());
         self.0.extend_from_slice(&[0xff; 8]); // any cookie
         self

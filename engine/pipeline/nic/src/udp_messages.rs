@@ -11,12 +11,11 @@ use std::os::fd::AsRawFd;
 
 use eventstream_core::memory::{FramePool, Peer, Slot};
 
+use super::netlink::LOOPBACK_INDEX;
 use super::udp_socket::{UDP_GRO, UdpSocket, check};
 
 /// Buffer size for the `UDP_GRO`, `SO_TIMESTAMPNS_NEW`, `IP_PKTINFO`, `IPV6_PKTINFO` and hop limit control messages.
 const CONTROL_BYTES: usize = 152;
-/// `LOOPBACK_IFINDEX` from net/flow.h, which is the same in every network namespace.
-const LOOPBACK_INDEX: i32 = 1;
 const CONTROL_HEADER_BYTES: usize = size_of::<libc::cmsghdr>();
 
 /// A sender's address as the kernel writes it: `sockaddr_in` or `sockaddr_in6`.
@@ -189,7 +188,8 @@ impl Messages {
             None => i32_at(data(libc::SOL_IP, libc::IP_PKTINFO)?, 0),
         };
         // The index is zero for a datagram that was queued before interfaces were reported.
-        Ipv6Addr::from(peer.address).to_canonical().is_loopback() && interface().is_some_and(|it| it > LOOPBACK_INDEX)
+        Ipv6Addr::from(peer.address).to_canonical().is_loopback()
+            && interface().is_some_and(|it| it > LOOPBACK_INDEX as i32)
     }
 
     /// Returns the control data of a message.

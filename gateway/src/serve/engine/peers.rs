@@ -13,15 +13,18 @@ use axum::http::StatusCode;
 use eventstream_client::Error;
 use serde_json::json;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::connector::{CHECK_TIMEOUT, CallerVerdict, Connector};
+use super::publishers::GIVE_UP_AFTER;
 use crate::serve::caller::{Caller, Peer};
 use crate::serve::problem::Problem;
 
 const QUESTIONS_MAX: usize = 16;
 /// How long the gateway relies on a verdict for any caller. The engine's next run may have other settings.
 const VERDICT_TTL: Duration = Duration::from_secs(1);
+/// Interval at which a publisher's question is repeated while the engine restarts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
@@ -52,9 +55,11 @@ impl Peers {
 
     pub async fn admit(&self, connector: &Connector, caller: &Caller, intent: Intent) -> Result<(), Problem> {
         let Peer { client, server } = caller.peer;
-        if (intent == Intent::Publish && client.ip().to_canonical().is_loopback()) || self.is_open() {
+        let is_local = client.ip().to_canonical().is_loopback() && !caller.is_proxied;
+        if (intent == Intent::Publish && is_local) || self.is_open() {
             return Ok(());
         }
+        let started = Instant::now();
         let ask = async {
             let _turn = self.questions.acquire().await;
             if self.is_open() {
@@ -62,7 +67,12 @@ impl Peers {
             }
             let reads = intent == Intent::Read;
             let question = json!({"client": client, "server": server, "proxied": caller.is_proxied, "reads": reads});
-            let verdict = connector.judge_caller(&question.to_string()).await?;
+            let verdict = loop {
+                match connector.judge_caller(&question.to_string()).await {
+                    Err(_) if !reads && started.elapsed() < GIVE_UP_AFTER => sleep(RETRY_INTERVAL).await,
+                    verdict => break verdict?,
+                }
+            };
             *self.open_at() = matches!(verdict, CallerVerdict::AnyCaller).then(Instant::now);
             Ok(verdict)
         };
@@ -70,8 +80,6 @@ impl Peers {
         match timeout(CHECK_TIMEOUT, ask).await.unwrap_or_else(late) {
             Ok(CallerVerdict::AnyCaller | CallerVerdict::Admitted) => Ok(()),
             Ok(CallerVerdict::Refused(why)) => Err(Problem::new(StatusCode::FORBIDDEN, "not_allowed", why)),
-            // A publisher waits for an engine that is restarting.
-            Err(_) if intent == Intent::Publish && self.open_at().is_some() => Ok(()),
             Err(error) => Err(error.into()),
         }
     }

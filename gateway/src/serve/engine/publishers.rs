@@ -17,7 +17,7 @@ use crate::serve::problem::Problem;
 const PUBLISHERS_MAX: usize = 1024;
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// How long the engine may be unreachable before requests fail.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
+pub const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 
 pub struct Publishers {
     engine: EngineAddress,

@@ -1,10 +1,11 @@
 //! Writes the final report to a file. The path is checked at startup, because a run can last for weeks.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
 use eventstream_metrics::Report;
+use eventstream_text::file_mode::file_options;
 use rustix::fs::{Access, access};
 
 /// Checks that the report file is writable, without modifying it.
@@ -26,5 +27,8 @@ pub fn check(path: &Path) -> Result<(), String> {
 pub fn save(report: &Report, path: Option<&Path>) -> Result<(), String> {
     let Some(path) = path else { return Ok(()) };
     let text = serde_json::to_string_pretty(report).map_err(|error| error.to_string())?;
-    std::fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
+    // The report names topics and senders.
+    let file = file_options().create(true).truncate(true).open(path);
+    file.and_then(|mut file| file.write_all(text.as_bytes()))
+        .map_err(|error| format!("cannot write {}: {error}", path.display()))
 }

@@ -59,6 +59,7 @@ impl DecodeOptions {
         let mut config = Config::load(&self.config).map_err(|errors| errors.to_string())?;
         config.load_tables()?;
         let (file, is_text) = self.open()?;
+        crate::restrict_stdout();
         let explains = is_text || self.explain || self.gateway.is_some();
         let fits = |input: &&Input| match &input.decoding {
             _ if self.input.as_deref().is_some_and(|name| name != &*input.name) => false,

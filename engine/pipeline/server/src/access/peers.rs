@@ -1,8 +1,8 @@
 //! Decides what a client may do if the engine has no users.
 //!
 //! Any process on this host may publish. If events are stored, only the [`readers`](super::readers) may subscribe or
-//! search, so that the ports reveal no more than the files do. Other hosts are refused. `access.allow_anonymous` lifts
-//! both restrictions.
+//! search, so that the ports reveal no more than the files do. Other hosts and proxies are refused.
+//! `access.allow_anonymous` lifts both restrictions.
 //!
 //! - **Threads**: the TCP agents and the admin port. The user database can be remote, so the agents leave its queries to
 //!   a thread that starts on first use.
@@ -94,11 +94,14 @@ impl PeerRule {
 
     /// Decides whether the client may connect and publish.
     pub(crate) fn admit(&self, route: &Route) -> Verdict {
-        if self.is_open() || route.is_local() {
-            return Ok(());
-        }
         let client = route.client.ip().to_canonical();
-        Err(format!("the engine has no users, so it serves only its own host. To admit {client}, {REMEDY}"))
+        let refused = match route.is_local() {
+            _ if self.is_open() => return Ok(()),
+            true if !route.proxied => return Ok(()),
+            true => "requests through a proxy, or for another name than localhost".to_owned(),
+            false => client.to_string(),
+        };
+        Err(format!("the engine has no users, so it serves only its own host. To admit {refused}, {REMEDY}"))
     }
 
     /// Decides whether the client may read events. It may wait for the user database.
@@ -119,12 +122,6 @@ impl PeerRule {
         self.admit(route)?;
         if self.is_open() || !self.stores_events {
             return Ok(None);
-        }
-        if route.proxied {
-            return Err(format!(
-                "the engine has no users, so events cannot be read through a proxy or a host name other than \
-                 localhost. To allow that, {REMEDY}"
-            ));
         }
         let uid = tcp_owner(route.client, route.server).map_err(|error| {
             let error = describe(&error);

@@ -28,7 +28,11 @@ pub(super) fn check_permissions(client: &Client, filter: &TopicFilter, name: Opt
     }
     let user = identity.name();
     if !identity.may_subscribe(filter) {
-        let message = format!("user `{user}` may subscribe to {}, not to all of `{filter}`", identity.readable());
+        let message = format!(
+            "user `{user}` may subscribe to {}, not to all of `{filter}`. Narrow the filter, or add it to the user's \
+             `subscribe` in the users file",
+            identity.readable()
+        );
         return Err(Refusal::new(NOT_ALLOWED, message));
     }
     if let Some(name) = name.filter(|name| !identity.may_use_name(name)) {

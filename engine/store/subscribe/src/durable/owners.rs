@@ -39,8 +39,8 @@ struct OwnerQuery {
 /// Returns the error for a name that `user` may not use.
 pub(crate) fn name_refusal(name: &str, user: &str) -> Refusal {
     let message = format!(
-        "the name `{name}` belongs to another user; choose another, or give it to user `{user}` and to all others who \
-         need it (`eventstream user add --durable-name {name}`, or durable_names in the users file)"
+        "the name `{name}` belongs to another user. Choose another, or add it to the durable_names of user `{user}` and \
+         of all others who need it in the users file, and reload"
     );
     Refusal::new("not_allowed", message)
 }
