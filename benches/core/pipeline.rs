@@ -286,7 +286,7 @@ impl Candidate for Shard {
             if let Some(time) = &self.time {
                 time.fetch_add(TURN_NS, Ordering::Relaxed);
             }
-            let cycle = Cycle { now, busy: true };
+            let cycle = Cycle { now, busy: true, is_urgent: false };
             core_ingest(|| self.source.duty_cycle(&cycle));
             let ingested = self.clock.now();
             core_dispatch(|| self.dispatcher.duty_cycle(&cycle));
@@ -312,7 +312,7 @@ impl Candidate for Shard {
 fn work(workers: &mut [Box<dyn Agent>], clock: &Clock, is_over: &AtomicBool) {
     let mut next_housekeeping = 0;
     while !is_over.load(Ordering::Relaxed) {
-        let cycle = Cycle { now: clock.now(), busy: true };
+        let cycle = Cycle { now: clock.now(), busy: true, is_urgent: false };
         if workers.iter_mut().map(|worker| worker.duty_cycle(&cycle)).sum::<usize>() == 0 {
             std::hint::spin_loop();
         }

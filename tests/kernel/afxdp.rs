@@ -87,13 +87,13 @@ fn lookahead_finds_the_next_batch_without_consuming_it() {
             return skipped(TEST, &setup.modes[0].reason);
         };
         queue.fill(pool);
-        assert!(!queue.has_packets(pool));
+        assert!(!queue.has_packets());
         link.at_sender(|| send("198.18.0.1:8082", 0, 2 * nic::BURST as u64));
         let (mut batch, mut predicted, mut hits) = (nic::Batch::new(), 0..0, 0);
         let (mut left, end) = (2 * nic::BURST, Instant::now() + Duration::from_secs(30));
         while left > 0 {
             assert!(Instant::now() < end, "{left} packets are missing");
-            if !queue.has_packets(pool) {
+            if !queue.has_packets() {
                 continue;
             }
             left -= queue.receive(pool, &mut batch).packets;
@@ -106,7 +106,7 @@ fn lookahead_finds_the_next_batch_without_consuming_it() {
             predicted = queue.ahead(pool, &batch, batch.len());
             batch.drain(..).for_each(|received| pool.give_back(received.slot));
         }
-        assert!(predicted.is_empty() && !queue.has_packets(pool));
+        assert!(predicted.is_empty() && !queue.has_packets());
         assert!(hits > 0, "the ring never had more than a batch");
     };
     with_link(TEST, 1, body);

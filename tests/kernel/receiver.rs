@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use eventstream_core::frame::{Limits, Parser, Priority, Transport};
 use eventstream_core::memory::{Event, Frames, Releaser};
 use eventstream_core::queue::mpsc;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::{Clock, kernel_now};
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_ingest::xdp::XdpBackend;
@@ -56,7 +56,7 @@ impl Receiver {
 
     /// Runs one cycle of every agent, and immediately completes all resulting events.
     pub fn step(&mut self) {
-        let cycle = Cycle { now: kernel_now(), busy: true };
+        let cycle = Cycle { now: kernel_now(), busy: true, is_urgent: false };
         for (_, agent) in &mut self.agents {
             agent.duty_cycle(&cycle);
             agent.housekeeping(cycle.now);
@@ -87,7 +87,8 @@ impl Receiver {
     /// Steps until every agent may sleep, then waits on their descriptors as a runner does.
     pub fn sleep(&mut self, limit: Duration) -> bool {
         self.step_until("an idle agent", |r| r.agents.iter().all(|(_, agent)| agent.blocking() == Blocking::Allowed));
-        let descriptors: Vec<_> = self.agents.iter().flat_map(|(_, agent)| agent.descriptors()).collect();
+        let wakeups = self.agents.iter_mut().filter_map(|(_, agent)| agent.wakeups());
+        let descriptors: Vec<_> = wakeups.flat_map(|wakeups| Wakeups::descriptors(wakeups)).collect();
         let mut waiting: Vec<_> = descriptors.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
         let limit = limit.try_into().expect("the timeout fits in a timespec");
         rustix::event::poll(&mut waiting, Some(&limit)).expect("poll") > 0

@@ -54,7 +54,7 @@ fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) 
         let now = if let Work::Age(_) = work { unix_now() } else { 0 };
         tracker.found();
         while let Some(received) = batch.pop_front() {
-            pool.prefetch_positions(queue.ahead(pool, &batch, PREFETCH_AHEAD - 1));
+            pool.prefetcher().lines(queue.ahead(pool, &batch, PREFETCH_AHEAD - 1));
             match payload(pool, &received) {
                 Some(payload) => {
                     seen.datagram(payload);

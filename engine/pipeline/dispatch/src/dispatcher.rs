@@ -371,14 +371,10 @@ impl Agent for Dispatcher {
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
-        self.router.refresh(cycle.now);
-        let work = self.urgent_cycle(cycle);
-        self.router.accounts.iter().for_each(|account| account.feedback.tell(self.router.progress(account)));
-        work
-    }
-
-    fn urgent_cycle(&mut self, cycle: &Cycle) -> usize {
         let Self { queue, table, router, destinations, sampler, arrived, .. } = self;
+        if !cycle.is_urgent {
+            router.refresh(cycle.now);
+        }
         if router.transition.is_some() {
             router.end_transition();
         } else if router.topics.newer_than(router.table_version) {
@@ -426,6 +422,9 @@ impl Agent for Dispatcher {
         }
         router.publish();
         router.waits.publish();
+        if !cycle.is_urgent {
+            router.accounts.iter().for_each(|account| account.feedback.tell(router.progress(account)));
+        }
         count + resumed
     }
 

@@ -19,19 +19,18 @@ pub mod senders;
 pub mod udp;
 pub mod xdp;
 
-use std::os::fd::BorrowedFd;
-
 pub use allowance::{Allowance, LogWait, Traffic, WaitRule};
 pub use changes::Changes;
 use eventstream_core::runtime::DrainStatus;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_core::runtime::{Readiness, State, StateCell};
-use eventstream_metrics::Spans;
+use eventstream_core::runtime::{State, StateCell};
 pub use intake::{Arrival, Intake, IntakeSpec};
 
 /// A source of received bytes, such as a NIC queue or a socket.
-pub trait Backend: Send {
+pub trait Backend: Wakeups + Send {
+    const KIND: AgentKind = AgentKind::Source;
+
     /// Passes a bounded batch to `intake`, and returns the number of datagrams or reads. If [`Intake::is_blocked`]
     /// reports a full queue, returns early and resumes on the next call.
     ///
@@ -46,22 +45,6 @@ pub trait Backend: Send {
     /// Called when the state changes, before the first `receive` in the new state.
     fn state_changed(&mut self, _intake: &mut Intake, _state: State) {}
 
-    /// Returns whether [`receive`](Self::receive) can poll for input without a system call.
-    fn asks_memory(&self) -> bool {
-        false
-    }
-
-    /// Returns whether [`receive`](Self::receive) may find input. Only used if the backend [polls
-    /// memory](Self::asks_memory).
-    fn has_input(&self, _intake: &Intake) -> bool {
-        true
-    }
-
-    /// Like [`receive`](Self::receive), for an [`Agent::urgent_cycle`].
-    fn receive_urgently(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
-        self.receive(intake, state, cycle)
-    }
-
     /// Returns whether the backend has nothing left to receive during a drain.
     fn drained(&self) -> bool;
 
@@ -71,27 +54,7 @@ pub trait Backend: Send {
     /// Returns the backend's slots to the pool. Called once, at shutdown.
     fn end(&mut self, _intake: &mut Intake) {}
 
-    /// Returns the latency histograms that this backend records.
-    fn spans(&self) -> Spans {
-        Spans::new()
-    }
-
-    fn blocking(&self) -> Blocking {
-        Blocking::Allowed
-    }
-
-    fn descriptors(&self) -> Vec<BorrowedFd<'_>>;
-
-    /// See [`Agent::watched_by`].
-    fn watched_by(&mut self, _readiness: Readiness) {}
-
-    /// Returns whether the file descriptors have changed since the last call.
-    fn has_new_descriptors(&mut self) -> bool {
-        false
-    }
-
-    /// See [`Agent::woken`].
-    fn woken(&mut self, _now: Nanos, _ready: u32) {}
+    fn blocking(&self) -> Blocking;
 }
 
 /// A backend whose agent is compiled in the backend's own crate, which is optimized, instead of the caller's.
@@ -119,10 +82,6 @@ impl<B: Backend> IngestAgent<B> {
         self.drain.clone()
     }
 
-    pub fn spans(&self) -> Spans {
-        self.backend.spans()
-    }
-
     pub fn intake(&self) -> &Intake {
         &self.intake
     }
@@ -131,6 +90,10 @@ impl<B: Backend> IngestAgent<B> {
 impl<B: Backend> Agent for IngestAgent<B> {
     fn name(&self) -> &str {
         &self.name
+    }
+
+    fn kind(&self) -> AgentKind {
+        B::KIND
     }
 
     fn start(&mut self) {
@@ -149,31 +112,14 @@ impl<B: Backend> Agent for IngestAgent<B> {
             self.backend.state_changed(&mut self.intake, state);
             self.drain.set(false);
         }
-        self.intake.reuse_memory();
+        if !cycle.is_urgent || self.intake.is_blocked() {
+            self.intake.reuse_memory();
+        }
         let pushed = self.intake.push_pending();
         if self.intake.is_blocked() {
             return pushed;
         }
         pushed + self.backend.receive(&mut self.intake, state, cycle)
-    }
-
-    fn urgent_cycle(&mut self, cycle: &Cycle) -> usize {
-        if self.state.get() != self.last_state || self.intake.is_blocked() {
-            return self.duty_cycle(cycle);
-        }
-        self.backend.receive_urgently(&mut self.intake, self.last_state, cycle)
-    }
-
-    fn is_source(&self) -> bool {
-        true
-    }
-
-    fn asks_memory(&self) -> bool {
-        self.backend.asks_memory()
-    }
-
-    fn has_input(&self) -> bool {
-        self.intake.is_blocked() || self.backend.has_input(&self.intake)
     }
 
     fn housekeeping(&mut self, now: Nanos) {
@@ -196,26 +142,14 @@ impl<B: Backend> Agent for IngestAgent<B> {
         if self.intake.is_blocked() { Blocking::Forbidden } else { self.backend.blocking() }
     }
 
+    fn wakeups(&mut self) -> Option<&mut dyn Wakeups> {
+        Some(&mut self.backend)
+    }
+
     fn close(&mut self) {
         self.backend.end(&mut self.intake);
         self.intake.end();
         self.intake.publish_senders(Nanos::MAX);
         self.intake.pktgen.drain(..).for_each(|recorder| recorder.close());
-    }
-
-    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        self.backend.descriptors()
-    }
-
-    fn watched_by(&mut self, readiness: Readiness) {
-        self.backend.watched_by(readiness);
-    }
-
-    fn has_new_descriptors(&mut self) -> bool {
-        self.backend.has_new_descriptors()
-    }
-
-    fn woken(&mut self, now: Nanos, ready: u32) {
-        self.backend.woken(now, ready);
     }
 }

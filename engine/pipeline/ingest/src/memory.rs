@@ -11,12 +11,11 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use eventstream_core::memory::Peer;
 use eventstream_core::runtime::State;
-use eventstream_core::runtime::agent::{Blocking, Cycle};
+use eventstream_core::runtime::agent::{Blocking, Cycle, Wakeups};
 use eventstream_metrics::Counter;
 
 use super::{Backend, Intake};
@@ -60,6 +59,8 @@ impl MemoryBackend {
     }
 }
 
+impl Wakeups for MemoryBackend {}
+
 impl Backend for MemoryBackend {
     fn receive(&mut self, intake: &mut Intake, _: State, cycle: &Cycle) -> usize {
         let mut taken = 0;
@@ -94,10 +95,6 @@ impl Backend for MemoryBackend {
     fn blocking(&self) -> Blocking {
         Blocking::Forbidden
     }
-
-    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        Vec::new()
-    }
 }
 
 #[cfg(test)]
@@ -129,7 +126,7 @@ mod tests {
         encode(&mut datagram, &FrameHeader::new(Priority::Low), b"t", b"");
         let slots = [(); 3].map(|()| {
             sender.send(&datagram, None);
-            agent.duty_cycle(&Cycle { now: 1, busy: true });
+            agent.duty_cycle(&Cycle { now: 1, busy: true, is_urgent: false });
             let event = events.take().unwrap();
             let slot = frames.slot(&event).key();
             Releaser::new(frames.clone()).release(event);
@@ -150,7 +147,7 @@ mod tests {
         }
         sender.send(&[0; 257], None);
         sender.send(&[], None);
-        let cycle = Cycle { now: 1, busy: false };
+        let cycle = Cycle { now: 1, busy: false, is_urgent: false };
         let mut releaser = Releaser::new(frames.clone());
         let mut numbers = Vec::new();
         while backend.receive(&mut intake, State::Draining, &cycle) > 0 {

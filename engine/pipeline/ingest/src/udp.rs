@@ -25,7 +25,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering;
 
 use eventstream_core::memory::{Peer, Slot};
-use eventstream_core::runtime::agent::{Blocking, Cycle};
+use eventstream_core::runtime::agent::{Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::Counter;
@@ -444,7 +444,9 @@ impl Backend for UdpBackend {
             _ => self.coalescer.deadline().map_or(Blocking::Allowed, Blocking::Until),
         }
     }
+}
 
+impl Wakeups for UdpBackend {
     fn woken(&mut self, now: Nanos, ready: u32) {
         // A drain makes progress through empty reads.
         let is_empty = ready & 1 == 0 && self.readiness.is_watching() && !self.should_refuse;

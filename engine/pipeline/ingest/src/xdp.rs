@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::{Counter, MalformedReason, Span, Spans};
@@ -65,6 +65,8 @@ pub struct XdpBackend<R: Rings = XskRings> {
     last_wake: Nanos,
     now: Nanos,
     starving: bool,
+    /// Whether the last cycle left events in the intake.
+    is_blocked: bool,
     drop_checks: DropChecks,
     /// Whether the queue's socket was replaced since the runner last fetched the descriptors.
     is_renewed: bool,
@@ -91,6 +93,7 @@ impl<R: Rings> XdpBackend<R> {
             last_wake: 0,
             now: 0,
             starving: false,
+            is_blocked: false,
             is_renewed: false,
             interface: InterfaceId::default(),
             expects_single_events: false,
@@ -110,6 +113,11 @@ impl<R: Rings> XdpBackend<R> {
     /// Allows the backend to coalesce wakeups.
     pub fn coalescing(self) -> Self {
         Self { coalescer: Coalescer::for_ring(self.queue.rx_ring()), may_coalesce: true, ..self }
+    }
+
+    /// Returns the histogram of the waits in the rx ring.
+    pub fn spans(&self) -> Spans {
+        vec![(Span::RxToConsumed, self.waits.histogram.clone())]
     }
 
     #[inline]
@@ -192,13 +200,13 @@ impl<R: Rings> XdpBackend<R> {
     ) -> Option<usize> {
         let Received { slot, offset, length } = received;
         let middle = ahead.start + (ahead.len() / 2).next_multiple_of(CACHE_LINE_BYTES);
-        intake.pool.prefetch_positions(ahead.start..middle);
+        intake.pool.prefetcher().lines(ahead.start..middle);
         let Some(found) = datagram_in(&intake.pool, &slot, offset, length) else {
             return self.ingest_incomplete(intake, Received { slot, offset, length }, arrival);
         };
         let LocatedDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 } = found;
         let at = offset + payload_at;
-        let prefetch_next = |pool: &FramePool| pool.prefetch_positions(middle..ahead.end);
+        let prefetch_next = |pool: &FramePool| pool.prefetcher().lines(middle..ahead.end);
         let events = if intake.is_for_frames(port) {
             intake.datagram_with_prefetch(slot, at, payload_bytes, arrival, peer, prefetch_next)
         } else {
@@ -260,17 +268,15 @@ impl BoxedBackend for XdpBackend {
 }
 
 impl<R: Rings> Backend for XdpBackend<R> {
-    fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
-        // Refilling first gives the kernel free frames as early as possible.
-        if self.reads(cycle.now) {
-            self.refill(intake);
-        }
-        self.receive_urgently(intake, state, cycle)
-    }
+    const KIND: AgentKind = AgentKind::Ring;
 
-    fn receive_urgently(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
+    fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
         let reads = self.reads(cycle.now);
+        // Refilling first gives the kernel free frames as early as possible.
+        if reads && !cycle.is_urgent {
+            self.refill(intake);
+        }
         let mut polled = 0..0;
         if reads {
             self.coalescer.before_read(&mut intake.realtime);
@@ -282,7 +288,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
             if self.batch.is_empty() && !polled.is_empty() {
                 if self.expects_single_events {
                     singles = self.ingest_single_events(intake, polled.clone());
-                    self.queue.warm_frames(&intake.pool, singles);
+                    self.queue.warm_frames(singles);
                     polled.start += singles;
                     ingested += singles;
                 }
@@ -297,11 +303,11 @@ impl<R: Rings> Backend for XdpBackend<R> {
             let arrival = self.waits.declined.take().unwrap_or_else(|| self.waits.arrival(before));
             let ahead = self.queue.ahead(&intake.pool, &self.batch, PREFETCH_AHEAD - 1);
             if self.waits.stamps.is_due_within(PREFETCH_AHEAD) {
-                intake.pool.prefetch(ahead.start.saturating_sub(STAMP_BYTES));
+                intake.pool.prefetcher().line(ahead.start.saturating_sub(STAMP_BYTES));
             }
             let Some(events) = self.ingest_packet(intake, received, ahead, arrival) else { break };
             self.expects_single_events = events == 1 || singles > 0;
-            self.queue.warm_frames(&intake.pool, 1);
+            self.queue.warm_frames(1);
             ingested += 1;
             if intake.is_blocked() {
                 break;
@@ -310,6 +316,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
         if !polled.is_empty() {
             self.collect(intake, &mut polled, BURST);
         }
+        self.is_blocked = intake.is_blocked();
         if ingested > 0 {
             intake.wake();
             // A lack of frames causes drops too, and a drain needs the final counts.
@@ -333,14 +340,6 @@ impl<R: Rings> Backend for XdpBackend<R> {
         ingested
     }
 
-    fn asks_memory(&self) -> bool {
-        true
-    }
-
-    fn has_input(&self, intake: &Intake) -> bool {
-        !self.batch.is_empty() || self.queue.has_packets(&intake.pool)
-    }
-
     fn state_changed(&mut self, _intake: &mut Intake, state: State) {
         self.drain = Drain::Open;
         self.drop_checks.request();
@@ -353,10 +352,6 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn drained(&self) -> bool {
         self.batch.is_empty() && self.drain == Drain::Over
-    }
-
-    fn spans(&self) -> Spans {
-        vec![(Span::RxToConsumed, self.waits.histogram.clone())]
     }
 
     fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
@@ -405,6 +400,12 @@ impl<R: Rings> Backend for XdpBackend<R> {
             _ if self.queue.lacks_frames() => Blocking::Until(self.now + REFILL_PAUSE_NS),
             _ => Blocking::Allowed,
         }
+    }
+}
+
+impl<R: Rings> Wakeups for XdpBackend<R> {
+    fn has_input(&self) -> bool {
+        self.is_blocked || !self.batch.is_empty() || self.queue.has_packets()
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {

@@ -24,7 +24,7 @@ pub use self::socket::zero_copy_frames;
 pub(crate) use self::socket::zero_copy_rx_ring;
 use super::renewal::Renewal;
 use super::rings::{Descriptor, Rings, XskStatistics};
-use eventstream_core::memory::{FramePool, Slot};
+use eventstream_core::memory::{FramePool, Prefetcher, Slot};
 
 /// Maximum number of packets received at once. A burst of full-size packets fits in the L1 cache, and other agents on
 /// the core run again within microseconds. With 64, the median latency from rx to handler doubled and throughput did
@@ -74,6 +74,7 @@ pub struct XskQueue<R> {
     /// Number of frames in each UMEM.
     frames: u32,
     region_address: usize,
+    prefetcher: Prefetcher,
     /// Whether the previous descriptor was part of a packet that continues in the next one.
     in_packet: bool,
     fragments: Fragments,
@@ -100,6 +101,7 @@ impl<R: Rings> XskQueue<R> {
             current: 0,
             frames,
             region_address: pool.region_address(),
+            prefetcher: pool.prefetcher(),
             in_packet: false,
             fragments: Fragments::default(),
             lacks_frames: true,
@@ -227,12 +229,12 @@ impl<R: Rings> XskQueue<R> {
             count = if socket.is_throttled() { 0 } else { socket.receive() };
         }
         if count == 0 {
-            self.prefetch_next(pool);
+            self.prefetch_next();
         }
         let warms = count > 0 && self.sockets[self.current].is_filled_here;
         self.warmed_bytes = if warms { pool.slot_bytes().min(self.rings().descriptor(0).length as usize) } else { 0 };
-        self.prefetch(pool, 0..count.min(prefetched));
-        self.addresses(prefetched..count).for_each(|position| pool.prefetch_state_at(position));
+        self.prefetch(0..count.min(prefetched));
+        self.addresses(prefetched..count).for_each(|position| self.prefetcher.slot_state(position));
         0..count
     }
 

@@ -13,7 +13,7 @@ use eventstream_core::frame::Class;
 use eventstream_core::memory::off_data_path;
 use eventstream_core::queue::{ClassSet, Lane};
 use eventstream_core::runtime::State;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::rest::BLOCK_MAX_NS;
 use eventstream_ingest::{Backend, BoxedBackend, IngestAgent, Intake};
@@ -467,7 +467,9 @@ impl Backend for TcpBackend {
         };
         for_deadlines.min(self.next_timed_read().map_or(Blocking::Allowed, Blocking::Until))
     }
+}
 
+impl Wakeups for TcpBackend {
     fn woken(&mut self, now: Nanos, ready: u32) {
         self.last_poll = if ready == 0 { now } else { 0 };
     }

@@ -41,7 +41,7 @@ use eventstream_core::memory::{Event, Frames, Releaser};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::State;
 use eventstream_core::runtime::StateCell;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle, Idling, Wakeups};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_dispatch::trace::Probe;
 use eventstream_metrics::{Counter, Counters};
@@ -318,6 +318,13 @@ fn release(ring: &mut spsc::Consumer<Event>, count: usize, frames: &Frames, wait
     }
 }
 
+impl<H: Handler> Wakeups for Worker<H> {
+    fn idling(&self, _now: Nanos) -> Idling {
+        let has_waiting_clients = self.logged.as_ref().is_some_and(Logged::has_waiting_clients);
+        if has_waiting_clients { Idling::YieldThenBlock } else { Idling::SpinThenBlock }
+    }
+}
+
 impl<H: Handler> Agent for Worker<H> {
     fn name(&self) -> &str {
         &self.spec.name
@@ -409,8 +416,8 @@ impl<H: Handler> Agent for Worker<H> {
         self.counters.flush();
     }
 
-    fn has_waiting_clients(&self) -> bool {
-        self.logged.as_ref().is_some_and(Logged::has_waiting_clients)
+    fn wakeups(&mut self) -> Option<&mut dyn Wakeups> {
+        Some(self)
     }
 
     fn blocking(&self) -> Blocking {
@@ -448,7 +455,7 @@ mod tests {
         drop(maker);
         ring.publish();
         let depth = ring.depth();
-        worker.duty_cycle(&Cycle { now: 1, busy: true });
+        worker.duty_cycle(&Cycle { now: 1, busy: true, is_urgent: false });
         // Counters must be published without housekeeping, because the next handler call might hang.
         let counters = [Counter::taken(Class::Batch), Counter::processed(Class::Batch)];
         assert_eq!((counters.map(|counter| block.get(counter)), depth.len()), ([3, 3], 0));
@@ -473,7 +480,7 @@ mod tests {
             outlet.publish();
         }
         assert_eq!(deliver(), 5, "the sixth batch is held back");
-        assert_eq!(worker.duty_cycle(&Cycle { now: 1, busy: false }), 0);
+        assert_eq!(worker.duty_cycle(&Cycle { now: 1, busy: false, is_urgent: false }), 0);
         assert_eq!(deliver(), 1);
     }
 }

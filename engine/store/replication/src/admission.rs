@@ -27,7 +27,7 @@ use eventstream_core::acks::{Ack, AckStatus, Ended, FORWARDED};
 use eventstream_core::frame::{FLAG_ACK, FLAG_ID, FrameView, LENGTH_BYTES, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
 use eventstream_core::memory::{Event, FramePool, Peer, Route, off_data_path};
 use eventstream_core::queue::spsc;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_metrics::{Counter, Counters};
@@ -449,8 +449,8 @@ impl Agent for Admission {
         "admission"
     }
 
-    fn is_source(&self) -> bool {
-        true
+    fn kind(&self) -> AgentKind {
+        AgentKind::Source
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {

@@ -25,7 +25,7 @@ use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::LENGTH_BYTES;
 use eventstream_core::memory::{Event, Frames, Releaser, off_data_path};
 use eventstream_core::queue::spsc;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle};
 use eventstream_core::runtime::{DrainStatus, State, StateCell};
 
 use self::unsettled::{PendingAck, Unsettled};
@@ -399,8 +399,8 @@ impl Agent for LetterAgent {
         "dead-letter"
     }
 
-    fn opens_files(&self) -> bool {
-        true
+    fn kind(&self) -> AgentKind {
+        AgentKind::FileStage
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {

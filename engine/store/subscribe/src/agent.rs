@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use eventstream_core::memory::off_data_path;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle, Idling, Wakeups};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::LogReaders;
@@ -229,13 +229,23 @@ impl DeliveryAgent {
     }
 }
 
+impl Wakeups for DeliveryAgent {
+    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        vec![self.epoll.as_fd()]
+    }
+
+    fn idling(&self, now: Nanos) -> Idling {
+        if self.spin_deadline > Some(now) { Idling::Yield } else { Idling::SpinThenBlock }
+    }
+}
+
 impl Agent for DeliveryAgent {
     fn name(&self) -> &str {
         &self.spec.name
     }
 
-    fn opens_files(&self) -> bool {
-        true
+    fn kind(&self) -> AgentKind {
+        AgentKind::FileStage
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
@@ -293,12 +303,8 @@ impl Agent for DeliveryAgent {
         }
     }
 
-    fn spin_deadline(&self) -> Option<Nanos> {
-        self.spin_deadline
-    }
-
-    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.epoll.as_fd()]
+    fn wakeups(&mut self) -> Option<&mut dyn Wakeups> {
+        Some(self)
     }
 
     fn close(&mut self) {
@@ -307,7 +313,7 @@ impl Agent for DeliveryAgent {
         let deadline = self.spec.clock.now() + timeout_ns;
         loop {
             let now = self.spec.clock.now();
-            let work = self.duty_cycle(&Cycle { now, busy: true });
+            let work = self.duty_cycle(&Cycle { now, busy: true, is_urgent: false });
             let waits = self.has_more
                 || self.has_paused_reader
                 || self.clients.values().any(|client| client.waiting_bytes() > 0);

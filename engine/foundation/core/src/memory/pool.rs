@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64; // only for gauges and cleanup, which need no model checking
 
 pub use self::gauges::PoolGauges;
+pub use self::hints::Prefetcher;
 pub use self::kernel::{KernelPacket, PacketEvent, PacketSealer};
 use self::returns::ReturnRing;
 use super::addresses::BaseAddress;

@@ -14,9 +14,12 @@ pub struct Cycle {
     /// round.
     ///
     /// While this is set, an agent that polls with a system call should do so only at its own interval. Otherwise, it
-    /// should poll immediately. A busy-spinning runner with a [memory-polled source](Agent::asks_memory) also sets this
+    /// should poll immediately. A busy-spinning runner with a [ring](AgentKind::Ring) also sets this
     /// in most idle rounds, and steps its other sources only once per millisecond while they are quiet.
     pub busy: bool,
+    /// Whether the agent may leave out upkeep, such as reclaiming memory, so that a packet does not wait for it. A
+    /// runner that spins on its rings sets this only between two ordinary cycles.
+    pub is_urgent: bool,
 }
 
 /// Whether a runner may block while an agent is idle. Variants are ordered from most to least restrictive.
@@ -30,36 +33,33 @@ pub enum Blocking {
     Allowed,
 }
 
+/// An agent's position in its runner's rounds. After a source produces events, the runner steps all stages before the
+/// next source, so that the data is still in the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AgentKind {
+    /// A source that can be polled without a system call.
+    Ring,
+    /// Any other source of events.
+    Source,
+    Stage,
+    /// A stage that opens files at run time, so its thread must keep the privileges to do so.
+    FileStage,
+}
+
 /// A non-blocking pipeline stage. Agents get the time from the [`Cycle`], and must never wait, sleep or lock.
 pub trait Agent: Send {
     /// Returns the agent's stable name in the layout, such as `xdp-0`, `dispatcher-0` or `realtime-0`.
     fn name(&self) -> &str;
 
+    fn kind(&self) -> AgentKind {
+        AgentKind::Stage
+    }
+
+    /// Called once on the runner's thread before the first duty cycle.
+    fn start(&mut self) {}
+
     /// Performs a bounded batch of work and returns the amount done. Zero means that the agent is idle.
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize;
-
-    /// Like [`duty_cycle`](Self::duty_cycle), but may leave out upkeep, such as reclaiming memory, so that a packet
-    /// does not wait for it. A runner that spins on its rings calls this only between two ordinary cycles.
-    fn urgent_cycle(&mut self, cycle: &Cycle) -> usize {
-        self.duty_cycle(cycle)
-    }
-
-    /// Returns whether this agent is an event source. After a source produces events, the runner steps all downstream
-    /// agents before the next source, so that the data is still in the cache.
-    fn is_source(&self) -> bool {
-        false
-    }
-
-    /// Returns whether this source can be polled without a system call.
-    fn asks_memory(&self) -> bool {
-        false
-    }
-
-    /// Returns whether a [memory-polled source](Self::asks_memory) may have input. A busy-spinning runner calls this
-    /// many times between idle rounds, so it must be much cheaper than a round.
-    fn has_input(&self) -> bool {
-        true
-    }
 
     /// Publishes counters and gauges. Called about once per millisecond, less often under a light load, before a long
     /// sleep, and at shutdown.
@@ -69,17 +69,27 @@ pub trait Agent: Send {
         Blocking::Allowed
     }
 
-    /// Returns the time until which an idle `Backoff` runner yields its CPU instead of blocking. An agent that returns
-    /// `None` at startup is not called again.
-    fn spin_deadline(&self) -> Option<Nanos> {
+    /// Returns `None` if only other agents give this one work. They use the runner's [`Waker`](super::waker::Waker).
+    fn wakeups(&mut self) -> Option<&mut dyn Wakeups> {
         None
     }
 
-    /// Returns whether the next work probably comes from clients that wait for each response.
-    fn has_waiting_clients(&self) -> bool {
-        false
-    }
+    /// Called once on the runner's thread after the last duty cycle.
+    fn close(&mut self) {}
+}
 
+/// How an idle `Backoff` runner passes the time. The runner follows the last variant that any agent requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Idling {
+    SpinThenBlock,
+    /// The next work probably comes from a client that waits for each response. The kernel tends to wake a local client
+    /// on this CPU, where a spin would only delay its next request.
+    YieldThenBlock,
+    Yield,
+}
+
+/// Tells an idle runner how to wait for work from outside the process.
+pub trait Wakeups {
     /// Returns the file descriptors that become readable when the agent has work. Called at startup, and whenever the
     /// [descriptors change](Self::has_new_descriptors).
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
@@ -90,7 +100,7 @@ pub trait Agent: Send {
     /// One that is watched again counts as the first descriptor.
     fn watched_by(&mut self, _readiness: Readiness) {}
 
-    /// Returns whether the descriptors have changed since the last call. Called after each `housekeeping` call.
+    /// Returns whether the descriptors have changed since the last call. Called after each housekeeping.
     fn has_new_descriptors(&mut self) -> bool {
         false
     }
@@ -99,14 +109,13 @@ pub trait Agent: Send {
     /// each readable [descriptor](Self::descriptors). The source does not need to poll its other descriptors.
     fn woken(&mut self, _now: Nanos, _ready: u32) {}
 
-    /// Returns whether the agent opens files at run time, in which case its thread must keep the privileges to do so.
-    fn opens_files(&self) -> bool {
-        false
+    /// Returns whether a [ring](AgentKind::Ring) may have input. A busy-spinning runner calls this many times between
+    /// idle rounds, so it must be much cheaper than a round.
+    fn has_input(&self) -> bool {
+        true
     }
 
-    /// Called once on the runner's thread before the first duty cycle.
-    fn start(&mut self) {}
-
-    /// Called once on the runner's thread after the last duty cycle.
-    fn close(&mut self) {}
+    fn idling(&self, _now: Nanos) -> Idling {
+        Idling::SpinThenBlock
+    }
 }

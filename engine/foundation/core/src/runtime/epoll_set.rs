@@ -32,8 +32,9 @@ impl EpollSet {
         // Each write to the eventfd is an edge, so the runner never has to read it.
         let edges = epoll::EventFlags::IN | epoll::EventFlags::ET;
         epoll::add(&set, waker.descriptor(), epoll::EventData::new_u64(u64::MAX), edges)?;
-        for (agent, owner) in agents.iter().zip(0_u64..) {
-            for (descriptor, index) in agent.descriptors().into_iter().zip(0..) {
+        for (agent, owner) in agents.iter_mut().zip(0_u64..) {
+            let Some(wakeups) = agent.wakeups() else { continue };
+            for (descriptor, index) in wakeups.descriptors().into_iter().zip(0..) {
                 let bit = 1 << u32::min(index, u32::BITS - 1);
                 epoll::add(
                     &set,
@@ -44,7 +45,9 @@ impl EpollSet {
             }
         }
         for (agent, owner) in agents.iter_mut().zip(0_u64..) {
-            agent.watched_by(Readiness::new(set.clone(), owner << u32::BITS | 1));
+            if let Some(wakeups) = agent.wakeups() {
+                wakeups.watched_by(Readiness::new(set.clone(), owner << u32::BITS | 1));
+            }
         }
         Ok(Self(set))
     }

@@ -15,7 +15,7 @@ impl Invoker {
 
     /// Runs one round at time `now`: every agent's duty cycle, followed by every agent's housekeeping.
     pub fn step(&mut self, now: Nanos) -> usize {
-        let cycle = Cycle { now, busy: true };
+        let cycle = Cycle { now, busy: true, is_urgent: false };
         let work = self.agents.iter_mut().map(|agent| agent.duty_cycle(&cycle)).sum();
         self.agents.iter_mut().for_each(|agent| agent.housekeeping(now));
         work
@@ -28,7 +28,7 @@ impl Invoker {
     /// Panics if no agent has that name.
     pub fn step_one(&mut self, name: &str, now: Nanos) -> usize {
         let agent = self.agents.iter_mut().find(|agent| agent.name() == name).expect("no agent has that name");
-        let work = agent.duty_cycle(&Cycle { now, busy: true });
+        let work = agent.duty_cycle(&Cycle { now, busy: true, is_urgent: false });
         agent.housekeeping(now);
         work
     }

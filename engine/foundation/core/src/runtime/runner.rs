@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::affinity::raise_priority;
-use super::agent::{Agent, Blocking, Cycle};
+use super::agent::{Agent, AgentKind, Blocking, Cycle, Idling, Wakeups};
 use super::epoll_set::EpollSet;
 use super::idle::IdleStrategy;
 use super::polling::{Polling, RING_CHECKS, Sockets};
@@ -130,11 +130,11 @@ impl RunnerSpec {
     /// Spawns the runner's thread, and waits until pinning has succeeded or failed.
     pub fn spawn(mut self) -> io::Result<RunnerHandle> {
         // Put rings first, then other sources. The sort is stable, so each group stays in pipeline order.
-        self.agents.sort_by_key(|agent| (!agent.is_source(), agent.is_source() && !agent.asks_memory()));
-        let sources = self.agents.iter().take_while(|agent| agent.is_source()).count();
-        let rings = self.agents[..sources].iter().take_while(|agent| agent.asks_memory()).count();
+        self.agents.sort_by_key(|agent| agent.kind().min(AgentKind::Stage));
+        let rings = self.agents.partition_point(|agent| agent.kind() == AgentKind::Ring);
+        let sources = self.agents.partition_point(|agent| agent.kind() <= AgentKind::Source);
         let prefers_rings = self.idle == IdleStrategy::BusySpin && rings > 0;
-        let opens_files = self.agents.iter().any(|agent| agent.opens_files());
+        let opens_files = self.agents.iter().any(|agent| agent.kind() == AgentKind::FileStage);
         let work = if opens_files { ThreadWork::Files } else { ThreadWork::Data };
         let (report, pinned) = std::sync::mpsc::channel();
         let rounds = Arc::new(AtomicU64::new(0));
@@ -143,7 +143,6 @@ impl RunnerSpec {
         let first_watched = if prefers_rings { rings } else { 0 };
         let poll = EpollSet::new(&self.waker, &mut self.agents[first_watched..])?;
         let polling = prefers_rings.then(|| SocketWatch::spawn(poll.clone()).map(Polling::new)).transpose()?;
-        let has_spin_deadlines = self.agents.iter().any(|agent| agent.spin_deadline().is_some());
         let started_ns = self.clock.now();
         let load = Arc::new(RunnerLoad {
             started_ns,
@@ -169,7 +168,6 @@ impl RunnerSpec {
             rings,
             polling,
             has_socket_chores: false,
-            has_spin_deadlines,
         };
         // The kernel truncates thread names to 15 bytes.
         let thread = std::thread::Builder::new().name(name.chars().take(15).collect()).spawn(move || {
@@ -196,6 +194,10 @@ fn pin(cpu: Option<u32>) -> Result<Option<u32>, String> {
         .map_err(|error| format!("cannot pin the thread to CPU {cpu}: {error}"))
 }
 
+fn wakeups_of(agents: &mut [Box<dyn Agent>]) -> impl Iterator<Item = &mut dyn Wakeups> {
+    agents.iter_mut().filter_map(|agent| agent.wakeups())
+}
+
 struct Runner {
     spec: RunnerSpec,
     poll: EpollSet,
@@ -219,13 +221,12 @@ struct Runner {
     next_housekeeping_ns: Nanos,
     /// Number of sources at the front of the agent list.
     sources: usize,
-    /// Number of [memory-polled sources](Agent::asks_memory) at the front of the agent list.
+    /// Number of [rings](AgentKind::Ring) at the front of the agent list.
     rings: usize,
     /// Present if the runner spins on rings. `poll` then has only the other descriptors.
     polling: Option<Polling>,
     /// Whether a quiet socket's agent has work left that no descriptor signals.
     has_socket_chores: bool,
-    has_spin_deadlines: bool,
 }
 
 impl Runner {
@@ -277,7 +278,7 @@ impl Runner {
             }
         }
         if sockets == Sockets::Tick {
-            self.spec.agents[self.rings..self.sources].iter_mut().for_each(|agent| agent.woken(now, 0));
+            wakeups_of(&mut self.spec.agents[self.rings..self.sources]).for_each(|wakeups| wakeups.woken(now, 0));
         }
         let work = self.step(now, sockets);
         if sockets != Sockets::Skip && self.polling.as_ref().is_some_and(Polling::are_sockets_quiet) {
@@ -291,7 +292,7 @@ impl Runner {
     /// processed before the next arrives and queues stay short. Downstream agents run at least once per round.
     #[inline]
     fn step(&mut self, now: Nanos, sockets: Sockets) -> usize {
-        let mut cycle = Cycle { now, busy: sockets != Sockets::Poll };
+        let mut cycle = Cycle { now, busy: sockets != Sockets::Poll, is_urgent: false };
         let (sources, stages) = self.spec.agents.split_at_mut(self.sources);
         let sources = if sockets == Sockets::Skip { &mut sources[..self.rings] } else { sources };
         crate::memory::on_data_path(|| {
@@ -321,10 +322,10 @@ impl Runner {
     /// Passes on the rings' input without upkeep. The idle round before has just done that, and so does the next one.
     #[inline]
     fn step_urgently(&mut self, now: Nanos) -> usize {
-        let cycle = Cycle { now, busy: true };
+        let cycle = Cycle { now, busy: true, is_urgent: true };
         let (sources, stages) = self.spec.agents.split_at_mut(self.sources);
         let agents = sources[..self.rings].iter_mut().chain(stages);
-        crate::memory::on_data_path(|| agents.map(|agent| agent.urgent_cycle(&cycle)).sum())
+        crate::memory::on_data_path(|| agents.map(|agent| agent.duty_cycle(&cycle)).sum())
     }
 
     fn housekeeping(&mut self, now: Nanos) {
@@ -336,7 +337,7 @@ impl Runner {
             }
             let agent = &mut self.spec.agents[index];
             agent.housekeeping(now);
-            has_new_descriptors |= agent.has_new_descriptors();
+            has_new_descriptors |= agent.wakeups().is_some_and(|wakeups| wakeups.has_new_descriptors());
         }
         if has_new_descriptors {
             // Even with the old set, the runner finds the work when its timeout expires.
@@ -377,16 +378,11 @@ impl Runner {
             self.worked_ns = now;
             self.spin.start(now, self.busy_ns - std::mem::replace(&mut self.idle_at_busy_ns, self.busy_ns));
         }
-        if self.has_spin_deadlines && self.spec.agents.iter().any(|agent| agent.spin_deadline() > Some(now)) {
-            return std::thread::yield_now();
-        }
-        if !self.spin.continues(now) {
-            self.block();
-        } else if self.spec.agents.iter().any(|agent| agent.has_waiting_clients()) {
-            // The kernel tends to wake a local client on this CPU, where a spin would only delay its next request.
-            std::thread::yield_now();
-        } else {
-            std::hint::spin_loop();
+        match wakeups_of(&mut self.spec.agents).map(|wakeups| wakeups.idling(now)).max() {
+            Some(Idling::Yield) => std::thread::yield_now(),
+            _ if !self.spin.continues(now) => self.block(),
+            Some(Idling::YieldThenBlock) => std::thread::yield_now(),
+            _ => std::hint::spin_loop(),
         }
     }
 
@@ -402,8 +398,8 @@ impl Runner {
     }
 
     #[inline]
-    fn has_ring_input(&self) -> bool {
-        self.spec.agents[..self.rings].iter().any(|ring| ring.has_input())
+    fn has_ring_input(&mut self) -> bool {
+        wakeups_of(&mut self.spec.agents[..self.rings]).any(|ring| ring.has_input())
     }
 
     /// Blocks until there is sustained work. After a wakeup that needs only one round of work, the runner blocks again
@@ -477,7 +473,7 @@ impl Runner {
         let woken = self.spec.clock.now();
         self.spin.note_sleep(woken.saturating_sub(now), ready.is_empty());
         for (index, source) in self.spec.agents[..self.sources].iter_mut().enumerate() {
-            source.woken(woken, ready.of(index));
+            source.wakeups().into_iter().for_each(|wakeups| wakeups.woken(woken, ready.of(index)));
         }
         Some(woken)
     }

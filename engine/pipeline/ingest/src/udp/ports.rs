@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use eventstream_core::memory::off_data_path;
-use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_nic::UdpSocket;
@@ -426,7 +426,9 @@ impl Backend for UdpPorts {
             ready.map(|input| if input.waiter.is_some() { Blocking::Forbidden } else { input.backend.blocking() });
         inputs.fold(self.frames.as_ref().map_or(Blocking::Allowed, UdpBackend::blocking), Blocking::min)
     }
+}
 
+impl Wakeups for UdpPorts {
     fn woken(&mut self, now: Nanos, ready: u32) {
         self.frames.iter_mut().for_each(|frames| frames.woken(now, ready));
         let inputs_bit = 1 << u32::from(self.frames.is_some());

@@ -95,7 +95,7 @@ impl Drop for Bench {
 impl Bench {
     fn step(&mut self, busy: bool) -> usize {
         self.intake.push_pending();
-        let cycle = Cycle { now: self.now, busy };
+        let cycle = Cycle { now: self.now, busy, is_urgent: false };
         let work =
             if self.intake.is_blocked() { 0 } else { self.backend.receive(&mut self.intake, self.state, &cycle) };
         assert_eq!(self.received(), self.parsed() + self.malformed(), "the counters must balance between cycles");

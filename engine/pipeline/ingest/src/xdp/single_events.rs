@@ -39,7 +39,7 @@ impl<R: Rings> XdpBackend<R> {
         let stamped = indices.start + waits.stamps.packets_until_due();
         let checked_count = if waits.is_searching { indices.len() } else { 1 };
         for stamped in queue.whole_packets(stamped..indices.end).take(checked_count) {
-            intake.pool.prefetch((stamped.address as usize).saturating_sub(STAMP_BYTES));
+            intake.pool.prefetcher().line((stamped.address as usize).saturating_sub(STAMP_BYTES));
         }
         let upcoming = indices.start + PREFETCH_DISTANCE..indices.end;
         let (mut offered, mut waited_ns) = (0, 0);
@@ -58,7 +58,7 @@ impl<R: Rings> XdpBackend<R> {
             (offered > count).then_some(Arrival { consumed_ns: waits.consumed_ns, waited_ns, queued_us: 0 });
         if count == 0 {
             // The rest of the burst takes the general path.
-            queue.prefetch(&intake.pool, upcoming);
+            queue.prefetch(upcoming);
         }
         count
     }

@@ -70,7 +70,7 @@ fn events(count: usize) -> Vec<u8> {
 
 impl Bench {
     fn step(&mut self) -> usize {
-        let cycle = Cycle { now: self.now, busy: true };
+        let cycle = Cycle { now: self.now, busy: true, is_urgent: false };
         self.intake.push_pending();
         if self.intake.is_blocked() { 0 } else { self.backend.receive(&mut self.intake, State::Running, &cycle) }
     }

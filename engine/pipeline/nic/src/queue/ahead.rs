@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool};
+use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Prefetcher};
 
 use super::{Batch, XskQueue};
 use crate::Rings;
@@ -38,8 +38,8 @@ impl<R: Rings> XskQueue<R> {
 
     /// Prefetches the start of the [polled](Self::poll) packets with the given indices.
     #[inline]
-    pub fn prefetch(&self, pool: &FramePool, indices: Range<usize>) {
-        self.addresses(indices).for_each(|position| prefetch_packet(pool, position));
+    pub fn prefetch(&self, indices: Range<usize>) {
+        self.addresses(indices).for_each(|position| prefetch_packet(self.prefetcher, position));
     }
 
     /// Notes for which sockets [`warm_frames`](Self::warm_frames) is useful. Call this periodically.
@@ -52,11 +52,11 @@ impl<R: Rings> XskQueue<R> {
     /// A frame leaves the cache while it waits in a deep fill ring, and the kernel's copy would stall on each one. This
     /// does nothing unless that copy runs on our CPU: a NIC or another core would have to take the lines back.
     #[inline(always)]
-    pub fn warm_frames(&mut self, pool: &FramePool, count: usize) {
+    pub fn warm_frames(&mut self, count: usize) {
         if self.warmed_bytes > 0 {
             let rings = &mut self.sockets[self.current].rings;
             for position in (0..count).map_while(|_| rings.next_unfilled()) {
-                pool.warm_positions(position as usize..position as usize + self.warmed_bytes);
+                self.prefetcher.warm(position as usize..position as usize + self.warmed_bytes);
             }
         }
     }
@@ -64,8 +64,8 @@ impl<R: Rings> XskQueue<R> {
     /// Returns whether [`receive`](Self::receive) may find a packet. This is cheaper than calling `receive`, and also
     /// prefetches the next packet.
     #[inline]
-    pub fn has_packets(&self, pool: &FramePool) -> bool {
-        self.prefetch_next(pool);
+    pub fn has_packets(&self) -> bool {
+        self.prefetch_next();
         self.sockets.iter().any(|socket| socket.rings.has_packets())
     }
 
@@ -74,9 +74,9 @@ impl<R: Rings> XskQueue<R> {
     /// The kernel writes a packet and its descriptor well before it advances the ring's index. Without prefetching,
     /// reading the index, the descriptor and the packet would cause three consecutive cache misses.
     #[inline]
-    pub(super) fn prefetch_next(&self, pool: &FramePool) {
+    pub(super) fn prefetch_next(&self) {
         for position in self.rings().likely_next().into_iter().flatten() {
-            prefetch_packet(pool, position as usize);
+            prefetch_packet(self.prefetcher, position as usize);
         }
     }
 }
@@ -84,8 +84,8 @@ impl<R: Rings> XskQueue<R> {
 /// Prefetches a slot's state, and the two cache lines that contain a datagram's headers and first frame. The kernel may
 /// have written them on another core.
 #[inline(always)]
-fn prefetch_packet(pool: &FramePool, position: usize) {
-    pool.prefetch_state_at(position);
-    pool.prefetch(position);
-    pool.prefetch(position.wrapping_add(CACHE_LINE_BYTES));
+fn prefetch_packet(prefetcher: Prefetcher, position: usize) {
+    prefetcher.slot_state(position);
+    prefetcher.line(position);
+    prefetcher.line(position.wrapping_add(CACHE_LINE_BYTES));
 }

@@ -424,7 +424,7 @@ fn a_warm_stream_with_acks_allocates_nothing() {
     for round in 1..=50 {
         reading.client.write_all(&stream).unwrap();
         while reading.answers.len() < 10 * round {
-            let cycle = Cycle { now: bench.now, busy: false };
+            let cycle = Cycle { now: bench.now, busy: false, is_urgent: false };
             bench.now += 1000;
             let before = data_path_allocations().unwrap_or_default();
             on_data_path(|| bench.backend.receive(&mut bench.intake, State::Running, &cycle));

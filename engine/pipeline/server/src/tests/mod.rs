@@ -186,7 +186,7 @@ impl Bench {
 
     /// Runs one duty cycle and one housekeeping round, without consuming events.
     fn step_only(&mut self) -> usize {
-        let cycle = Cycle { now: self.now, busy: false };
+        let cycle = Cycle { now: self.now, busy: false, is_urgent: false };
         let mut work = self.intake.push_pending();
         if !self.intake.is_blocked() {
             work += self.backend.receive(&mut self.intake, self.state, &cycle);

@@ -147,7 +147,7 @@ fn a_warm_stream_allocates_nothing() {
         client.write_all(&stream).unwrap();
         let before = data_path_allocations().unwrap_or_default();
         while bench.count(Counter::TCP_FRAMES_ACCEPTED) < 501 * (round + 1) {
-            let cycle = Cycle { now: bench.now, busy: false };
+            let cycle = Cycle { now: bench.now, busy: false, is_urgent: false };
             bench.now += 1000;
             on_data_path(|| bench.backend.receive(&mut bench.intake, State::Running, &cycle));
             bench.take();

@@ -1,6 +1,6 @@
 //! Tests pausing, resuming and draining, and whether the runner may sleep in each state.
 
-use eventstream_core::runtime::agent::Blocking;
+use eventstream_core::runtime::agent::{Blocking, Wakeups as _};
 
 use super::*;
 use crate::Admission;

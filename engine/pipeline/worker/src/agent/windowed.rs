@@ -253,7 +253,7 @@ mod tests {
         };
         let mut run = |now| {
             time.store(now, Ordering::Relaxed);
-            let work = worker.duty_cycle(&Cycle { now, busy: true });
+            let work = worker.duty_cycle(&Cycle { now, busy: true, is_urgent: false });
             (work, worker.blocking(), block.get(Counter::processed(Class::Batch)), held.load(Ordering::Relaxed))
         };
         assert_eq!(run(1), (0, Blocking::Allowed, 0, 0));

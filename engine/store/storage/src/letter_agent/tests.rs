@@ -131,7 +131,7 @@ impl Stage {
 
     fn step(&mut self) {
         self.now += 1_000_000_000;
-        self.agent.duty_cycle(&Cycle { now: self.now, busy: true });
+        self.agent.duty_cycle(&Cycle { now: self.now, busy: true, is_urgent: false });
         self.agent.housekeeping(self.now);
     }
 

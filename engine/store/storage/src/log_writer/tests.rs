@@ -78,7 +78,7 @@ impl Fixture {
     }
 
     fn step(&mut self) {
-        self.writer.duty_cycle(&Cycle { now: self.now, busy: false });
+        self.writer.duty_cycle(&Cycle { now: self.now, busy: false, is_urgent: false });
         while let Some(settled) = self.producer.take_settled() {
             self.settled += u64::from(settled.count);
         }

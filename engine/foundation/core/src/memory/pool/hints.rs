@@ -2,39 +2,71 @@
 
 use std::ops::Range;
 
-use super::FramePool;
-use crate::memory::prefetch::{prefetch, prefetch_to_l2};
+use super::{FramePool, SlotState};
+use crate::memory::prefetch::{CACHE_LINE_BYTES, prefetch_at, prefetch_to_l2};
 use crate::memory::slot::Slot;
+
+/// Prefetches a pool's memory by its position in the region. Any position is allowed, and the pool may even be gone,
+/// because a prefetch never faults.
+#[derive(Clone, Copy, Debug)]
+pub struct Prefetcher {
+    region_address: usize,
+    states_address: usize,
+    slot_shift: u32,
+}
+
+impl Prefetcher {
+    #[inline(always)]
+    pub fn line(self, position: usize) {
+        prefetch_at(self.address(position));
+    }
+
+    #[inline(always)]
+    pub fn lines(self, positions: Range<usize>) {
+        self.addresses(positions).for_each(prefetch_at);
+    }
+
+    /// Like [`lines`](Self::lines), for bytes that are only needed after the current burst.
+    #[inline(always)]
+    pub fn warm(self, positions: Range<usize>) {
+        self.addresses(positions).for_each(prefetch_to_l2);
+    }
+
+    /// Prefetches the state of the slot that contains `position`.
+    #[inline(always)]
+    pub fn slot_state(self, position: usize) {
+        let offset = (position >> self.slot_shift).wrapping_mul(size_of::<SlotState>());
+        prefetch_at(std::ptr::without_provenance(self.states_address.wrapping_add(offset)));
+    }
+
+    #[inline(always)]
+    fn address(self, position: usize) -> *const u8 {
+        std::ptr::without_provenance(self.region_address.wrapping_add(position))
+    }
+
+    /// Returns an address for each cache line of a range.
+    #[inline(always)]
+    fn addresses(self, positions: Range<usize>) -> impl Iterator<Item = *const u8> {
+        let first = self.address(positions.start);
+        (0..positions.len().div_ceil(CACHE_LINE_BYTES)).map(move |line| first.wrapping_add(line * CACHE_LINE_BYTES))
+    }
+}
 
 impl FramePool {
     #[inline]
-    pub fn prefetch(&self, position: usize) {
-        self.shared.region.prefetch(position);
+    pub fn prefetcher(&self) -> Prefetcher {
+        Prefetcher {
+            region_address: self.region_address(),
+            states_address: self.shared.states.as_ptr().addr(),
+            slot_shift: self.shared.slot_shift,
+        }
     }
 
     /// Prefetches a range of bytes in a slot.
     #[inline]
     pub fn prefetch_range(&self, slot: &Slot, offset: usize, length: usize) {
         let start = self.position(slot) + offset;
-        self.prefetch_positions(start..start + length);
-    }
-
-    /// Prefetches a range of offsets in the region. The range may be out of bounds.
-    #[inline(always)]
-    pub fn prefetch_positions(&self, positions: Range<usize>) {
-        self.shared.region.prefetch_lines(positions);
-    }
-
-    /// Like [`prefetch_positions`](Self::prefetch_positions), for bytes that are only needed after the current burst.
-    #[inline(always)]
-    pub fn warm_positions(&self, positions: Range<usize>) {
-        self.shared.region.lines(positions).for_each(prefetch_to_l2);
-    }
-
-    /// Prefetches the state of the slot that contains `position`, if there is one.
-    #[inline(always)]
-    pub fn prefetch_state_at(&self, position: usize) {
-        self.shared.states.get(position >> self.shared.slot_shift).into_iter().for_each(prefetch);
+        self.prefetcher().lines(start..start + length);
     }
 
     /// Returns the memory of the free slots at `positions` in the free list to the kernel. The list is a stack, and

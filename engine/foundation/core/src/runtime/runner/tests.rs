@@ -13,8 +13,8 @@ impl Agent for Counting {
         "counting"
     }
 
-    fn is_source(&self) -> bool {
-        true
+    fn kind(&self) -> AgentKind {
+        AgentKind::Source
     }
 
     fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
@@ -66,23 +66,29 @@ impl Agent for Scripted {
         usize::from(self.works_at == Some(cycle.now))
     }
 
-    fn is_source(&self) -> bool {
-        self.part != Part::Stage
+    fn kind(&self) -> AgentKind {
+        match self.part {
+            Part::Ring => AgentKind::Ring,
+            Part::Socket => AgentKind::Source,
+            Part::Stage => AgentKind::Stage,
+        }
     }
 
-    fn asks_memory(&self) -> bool {
-        self.part == Part::Ring
-    }
-
-    fn has_input(&self) -> bool {
-        self.tally.ring_checks.fetch_add(1, Ordering::Relaxed);
-        false
+    fn wakeups(&mut self) -> Option<&mut dyn Wakeups> {
+        Some(self)
     }
 
     fn housekeeping(&mut self, now: Nanos) {
         if now > 0 {
             self.shutdown.request();
         }
+    }
+}
+
+impl Wakeups for Scripted {
+    fn has_input(&self) -> bool {
+        self.tally.ring_checks.fetch_add(1, Ordering::Relaxed);
+        false
     }
 }
 
@@ -143,29 +149,30 @@ impl Recording {
     }
 }
 
+impl Wakeups for Recording {}
+
 impl Agent for Recording {
     fn name(&self) -> &str {
         "recording"
     }
 
-    fn duty_cycle(&mut self, _cycle: &Cycle) -> usize {
-        self.record("upkeep");
-        0
-    }
-
-    fn urgent_cycle(&mut self, _cycle: &Cycle) -> usize {
+    fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
+        if !cycle.is_urgent {
+            self.record("upkeep");
+            return 0;
+        }
         self.record("urgent");
         // After the first housekeeping, so that the runner continues until the second.
         self.shutdown.request();
         self.urgent_work
     }
 
-    fn is_source(&self) -> bool {
-        true
+    fn kind(&self) -> AgentKind {
+        AgentKind::Ring
     }
 
-    fn asks_memory(&self) -> bool {
-        true
+    fn wakeups(&mut self) -> Option<&mut dyn Wakeups> {
+        Some(self)
     }
 
     fn housekeeping(&mut self, _now: Nanos) {}

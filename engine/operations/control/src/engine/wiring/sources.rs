@@ -257,7 +257,10 @@ impl Sources<'_> {
                 )
             }));
             match socket {
-                Socket::Xdp(backend) => add_agent(context, assembly, agent, *backend, intake),
+                Socket::Xdp(backend) => {
+                    assembly.observers.spans.extend(backend.spans());
+                    add_agent(context, assembly, agent, *backend, intake);
+                }
                 Socket::Udp(backend) => add_agent(context, assembly, agent, *backend, intake),
                 Socket::Tcp(backend, _) => add_agent(context, assembly, agent, *backend, intake),
             }
@@ -285,7 +288,6 @@ fn add_agent(
     observers.ingest.push((placed.name.clone(), intake.counters.block()));
     observers.pending.push(intake.pending_gauge());
     let agent = IngestAgent::new(placed.name.clone(), backend, intake, context.run.state.clone());
-    observers.spans.extend(agent.spans());
     observers.drains.push((placed.name.clone(), agent.drain_status()));
     assembly.add(placed, BoxedBackend::boxed(agent));
 }
