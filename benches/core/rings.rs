@@ -26,6 +26,7 @@ pub struct MemoryRings {
     given: usize,
     received: usize,
     taken: [u32; TAKEN],
+    taken_count: usize,
     left: Left,
     packet_bytes: u64,
 }
@@ -39,6 +40,7 @@ impl MemoryRings {
             given: 0,
             received: 0,
             taken: [0; TAKEN],
+            taken_count: 0,
             left,
             packet_bytes,
         }
@@ -79,6 +81,7 @@ impl Rings for MemoryRings {
             *taken = self.slots[self.received % DEFAULT_SLOTS];
             self.received += 1;
         }
+        self.taken_count = count;
         self.left.store(left - count, Ordering::Relaxed);
         count
     }
@@ -87,7 +90,8 @@ impl Rings for MemoryRings {
         self.packet_in(self.taken[index])
     }
 
-    fn waiting(&self, index: usize) -> Option<Descriptor> {
+    fn peek(&self, index: usize) -> Option<Descriptor> {
+        let Some(index) = index.checked_sub(self.taken_count) else { return Some(self.descriptor(index)) };
         let count = (self.given - self.received).min(self.left.load(Ordering::Relaxed));
         (index < count).then(|| self.packet_in(self.slots[(self.received + index) % DEFAULT_SLOTS]))
     }

@@ -28,7 +28,7 @@ use eventstream_collect::decoding::{AgentDecoder, AgentDecoders, DecodingHub, De
 use eventstream_collect::senders::{InputSenders, RecentSenders};
 use eventstream_config::{Config, Input, InputFormat};
 use eventstream_core::frame::{FLAG_DEDUP, ParsedFrame, Parser};
-use eventstream_core::memory::{Peer, off_data_path};
+use eventstream_core::memory::{FramePool, Peer, off_data_path};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{InputDatagrams, InputFlow, InputSequence};
 
@@ -42,6 +42,7 @@ use self::head_cache::HeadCache;
 pub use self::senders::CarriedSenders;
 use self::unknown::Sampler;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
+use super::Datagram;
 use super::framing::stream::{Refusal, StreamTotals};
 
 /// Counters of one input, summed over all agents and preserved across reloads.
@@ -176,6 +177,7 @@ pub struct InputTable {
     /// The latter are kept because their datagrams may still be in flight.
     entries: Vec<InputEntry>,
     configured: usize,
+    has_decoders: bool,
     /// UDP port and format of each entry, stored compactly because the list is searched for every datagram. The port is
     /// `None` if unicast traffic on that port goes to a different entry.
     ports: Vec<(Option<u16>, InputFormat)>,
@@ -274,7 +276,8 @@ impl InputCell {
         }
         let indexed = entries.iter().enumerate().map(|(index, entry)| (&*entry.input, (index, entry.input.format)));
         let channels = ChannelTable::new(indexed);
-        self.current.store(Arc::new(InputTable { entries, configured, ports, channels }));
+        let has_decoders = entries.iter().any(|entry| entry.decoder.is_some());
+        self.current.store(Arc::new(InputTable { entries, configured, has_decoders, ports, channels }));
         // Release: pairs with the Acquire loads in `InputReader`.
         self.version.fetch_add(1, Ordering::Release);
     }
@@ -375,22 +378,26 @@ impl InputReader {
         self.unknown.note(peer, bytes, now);
     }
 
-    /// Counts a datagram of `length` bytes, and converts it to a frame by writing a header at the end of `headroom`.
+    /// Counts a unicast datagram, and converts it to a frame by writing a cached header in front of it. Returns the
+    /// frame, with an offset in the slot, and the input's index.
     ///
-    /// This only works for inputs that produce one event per datagram and have neither ids nor a key. Returns `None`
-    /// for any other input. Otherwise, returns the frame and the input's index.
+    /// Returns `None` unless the input produces one event per datagram, and has neither ids nor a key.
     #[inline(always)]
-    pub(super) fn single_event(
+    pub(super) fn add_cached_header(
         &mut self,
-        port: u16,
-        address: u128,
-        headroom: &mut [u8],
-        length: usize,
+        pool: &FramePool,
+        datagram: &mut Datagram,
     ) -> Option<(ParsedFrame, usize)> {
-        if length == 0 {
+        if datagram.payload.is_empty() || datagram.multicast.is_some() {
             return None;
         }
-        self.heads.write((port, address), headroom, length as u32, &mut self.sources, &self.parser)
+        let address = u128::from_le_bytes(datagram.peer.address);
+        let headroom = pool.bytes_mut(&mut datagram.slot).get_mut(..datagram.payload.start)?;
+        let length = datagram.payload.len() as u32;
+        let (frame, index) =
+            self.heads.write((datagram.port, address), headroom, length, &mut self.sources, &self.parser)?;
+        self.count_sender(index, address, datagram.arrival.consumed_ns);
+        Some((frame, index))
     }
 
     pub(super) fn count(&mut self, index: usize) -> &mut InputCounts {
@@ -402,8 +409,9 @@ impl InputReader {
         self.table.entries[index].decoder.is_some()
     }
 
+    #[inline]
     pub(super) fn has_decoders(&self) -> bool {
-        self.table.entries.iter().any(|entry| entry.decoder.is_some())
+        self.table.has_decoders
     }
 
     pub(super) fn note_progress(&self, now: Nanos, is_blocked: bool) {
@@ -417,11 +425,11 @@ impl InputReader {
         decoders.for_each(|decoder| decoder.note_missed(self.cell.decoding.unix_ns(now)));
     }
 
-    /// Returns an input's decoder, with its counts and the parser for its frames.
+    /// Returns an input's decoder, with its counts.
     #[inline]
-    pub(super) fn decoder(&mut self, index: usize) -> Option<(&mut AgentDecoder, &mut InputCounts, &Parser)> {
+    pub(super) fn decoder(&mut self, index: usize) -> Option<(&mut AgentDecoder, &mut InputCounts)> {
         let decoder = self.decoders.get(self.table.entries[index].decoder.as_ref()?)?;
-        Some((decoder, &mut self.counts[index], &self.parser))
+        Some((decoder, &mut self.counts[index]))
     }
 
     /// See [`Head::write`].

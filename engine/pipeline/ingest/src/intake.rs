@@ -1,58 +1,37 @@
-//! Turns the bytes in a slot into events in the dispatcher's queue. All backends use this module.
+//! Turns the bytes in a slot into events in the dispatcher's queue. [`Intake::accept`] is the way in for datagrams, and
+//! [`Intake::stream`] for TCP.
 //!
 //! - **Thread**: the ingest thread. **In**: filled slots. **Out**: events, in the order received.
-//! - **Overload**: if a chunk of events does not fit in the queue, the remaining events wait here and the backend stops
-//!   receiving.
+//! - **Overload**: if a slot's events do not fit in the queue, the rest wait here and the backend stops receiving.
 //! - **Invariant**: a datagram is fully validated, and its events are counted, before the first event is published.
 
-mod jumbo;
+mod datagram;
 mod outbox;
+mod outlet;
 mod payloads;
 mod records;
 mod shedding;
-mod single_events;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::{FLAG_ACK, ParsedFrame, Parser, Shape};
-use eventstream_core::memory::{Event, EventMaker, FramePool, OpenSlot, Peer, Route, Slot};
+use eventstream_core::memory::{Event, FramePool, OpenSlot, Route, Slot};
 use eventstream_core::queue::mpsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
-use eventstream_metrics::{Counter, Counters, MalformedReason};
+use eventstream_metrics::{Counter, Counters};
 
-use self::jumbo::Jumbo;
+use self::datagram::Origin;
+pub use self::datagram::{Arrival, Datagram};
 pub use self::outbox::OutboxReader;
-use self::payloads::Split;
-use self::shedding::Shedder;
-pub(super) use self::single_events::UnicastDatagram;
+use self::outlet::{CLAIM_EVENTS, Outlet};
+use self::payloads::Inputs;
 use super::allowance::WaitRule;
 use super::coalescing::RealtimeSampler;
 use super::inputs::InputReader;
-use super::pktgen::{self, HEAD_BYTES};
-
-/// Maximum number of queue cells claimed at once. It is small enough to be fair to other producers, and large enough to
-/// amortize the cost of a claim.
-const CLAIM_EVENTS: usize = 256;
-
-/// The arrival time of a datagram.
-#[derive(Clone, Copy, Debug)]
-pub struct Arrival {
-    /// Time at which the engine took the datagram from the rx ring or socket.
-    pub consumed_ns: Nanos,
-    /// Time that the packet waited there; zero unless it is in the latency sample.
-    pub waited_ns: u32,
-    /// The wait in a socket that the event log deducts from the time of the read.
-    pub queued_us: u32,
-}
-
-impl From<Nanos> for Arrival {
-    fn from(consumed_ns: Nanos) -> Self {
-        Self { consumed_ns, waited_ns: 0, queued_us: 0 }
-    }
-}
+use super::pktgen;
 
 /// The parts needed to construct an [`Intake`].
 pub struct IntakeSpec {
@@ -66,416 +45,328 @@ pub struct IntakeSpec {
 /// Parses received bytes and publishes their events to the dispatcher. Each ingest agent owns one.
 pub struct Intake {
     pub pool: FramePool,
+    /// The pool for datagrams and decoded records that are too large for the slots of `pool`.
+    pub(crate) jumbo_pool: Option<FramePool>,
     pub counters: Counters,
     pub parser: Parser,
-    queue: mpsc::Producer<Event>,
-    waker: Option<Waker>,
+    /// The frames of the slot that is being published.
     frames: Vec<ParsedFrame>,
-    /// Temporary storage for the frames parsed from one datagram of a coalesced read, before they are appended to
-    /// `frames`.
-    segment: Vec<ParsedFrame>,
-    /// The extra count of each of `frames`, if they include flow sets.
-    extra_counts: Vec<u8>,
-    /// Accepted events that did not fit in the queue, in reverse order.
-    pending: Vec<Event>,
-    pending_gauge: Arc<AtomicU64>,
-    inputs: Option<Box<InputReader>>,
+    outlet: Outlet,
+    pub(crate) inputs: Option<Box<Inputs>>,
     /// A recorder for each of the agent's NIC queues, because only within a queue do packets keep their order.
     pub pktgen: Vec<pktgen::Recorder>,
-    /// The fast path's pattern, while the datagrams come from pktgen.
-    pub(super) pktgen_template: Option<pktgen::Template>,
-    /// Index of the queue that is being read.
-    pub(super) nic_queue: usize,
-    /// The TTL or hop limit of the datagram that is being passed to an input. Only copies use it.
-    pub(super) hop_limit: u8,
-    /// Payloads that still have to be copied, and are waiting for a free slot.
-    split: Option<Split>,
-    /// Temporary storage for the payloads of `split`. Used when their slot must be freed so that the first copies can
-    /// be made.
-    scratch: Box<[u8]>,
-    jumbo: Option<Box<Jumbo>>,
-    shedder: Option<Box<Shedder>>,
-    outbox: Option<Box<OutboxReader>>,
-    pub(super) realtime: RealtimeSampler,
+    pub(crate) realtime: RealtimeSampler,
     pub wait_rule: WaitRule,
 }
 
 impl Intake {
     pub fn new(spec: IntakeSpec) -> Self {
-        // A datagram never exceeds a slot, so these vectors never grow on the data path.
-        let capacity = Parser::max_frames(spec.pool.slot_bytes()).max(CLAIM_EVENTS);
+        let IntakeSpec { pool, queue, parser, waker } = spec;
+        // A datagram never exceeds a slot, so the vectors never grow on the data path.
+        let capacity = Parser::max_frames(pool.slot_bytes()).max(CLAIM_EVENTS);
         Self {
-            scratch: vec![0; spec.pool.slot_bytes()].into(),
-            jumbo: None,
-            shedder: None,
-            outbox: None,
-            realtime: RealtimeSampler::default(),
-            wait_rule: WaitRule::default(),
-            pool: spec.pool,
+            pool,
+            jumbo_pool: None,
             counters: Counters::default(),
-            parser: spec.parser,
-            queue: spec.queue,
-            waker: spec.waker,
+            parser,
             frames: Vec::with_capacity(capacity),
-            segment: Vec::with_capacity(capacity),
-            extra_counts: Vec::with_capacity(capacity),
-            pending: Vec::with_capacity(capacity),
-            pending_gauge: Arc::default(),
+            outlet: Outlet { queue, waker, pending: Vec::with_capacity(capacity), pending_gauge: Arc::default() },
             inputs: None,
             pktgen: Vec::new(),
-            pktgen_template: None,
-            nic_queue: 0,
-            hop_limit: 0,
-            split: None,
+            realtime: RealtimeSampler::default(),
+            wait_rule: WaitRule::default(),
         }
+    }
+
+    /// Adds the pool for jumbo datagrams, and enlarges the buffers that must hold one.
+    pub fn with_jumbo_pool(mut self, pool: FramePool) -> Self {
+        let capacity = Parser::max_frames(pool.slot_bytes());
+        self.frames.reserve(capacity);
+        self.outlet.pending.reserve(capacity);
+        Self { jumbo_pool: Some(pool), ..self }
+    }
+
+    /// Sets the reader for the configured inputs. Call this after [`with_jumbo_pool`](Self::with_jumbo_pool).
+    pub fn with_inputs(self, reader: InputReader) -> Self {
+        let slot_bytes = self.pool.slot_bytes().max(self.jumbo_pool.as_ref().map_or(0, FramePool::slot_bytes));
+        Self { inputs: Some(Box::new(Inputs::new(reader, slot_bytes))), ..self }
     }
 
     /// Returns the gauge of accepted events that are not queued yet. The ledger counts them as `in flight`.
     pub fn pending_gauge(&self) -> Arc<AtomicU64> {
-        self.pending_gauge.clone()
+        self.outlet.pending_gauge.clone()
     }
 
     /// Returns whether the backend must stop receiving.
     #[inline]
     pub fn is_blocked(&self) -> bool {
-        !self.pending.is_empty() || self.split.is_some()
+        !self.outlet.pending.is_empty() || self.inputs.as_ref().is_some_and(|inputs| inputs.is_splitting())
     }
 
-    /// Ingests the datagram at `offset..offset + length` in `slot`, and returns the number of events.
+    /// Turns a burst of datagrams into events, until the burst ends or the intake [is blocked](Self::is_blocked).
     ///
-    /// The caller must have counted the datagram as consumed or received. This method counts it as parsed or malformed.
-    #[inline]
-    pub fn datagram(&mut self, slot: Slot, offset: usize, length: usize, arrival_ns: Nanos, peer: Peer) -> usize {
-        self.datagram_with_prefetch(slot, offset, length, arrival_ns.into(), peer, |_| {})
-    }
-
-    /// Like [`datagram`](Self::datagram), but calls `prefetch_next` between validation and publishing, so that the next
-    /// datagram loads in the meantime.
+    /// `burst` returns the source's next datagram. It is given the pool, and the number of events so far. It is inlined
+    /// here, so a datagram goes from the NIC's ring to the dispatcher's queue in registers.
     #[inline(always)]
-    pub(crate) fn datagram_with_prefetch(
-        &mut self,
-        slot: Slot,
-        offset: usize,
-        length: usize,
-        arrival: Arrival,
-        peer: Peer,
-        prefetch_next: impl FnOnce(&FramePool),
-    ) -> usize {
-        debug_assert!(!self.is_blocked());
-        self.counters.add(Counter::BYTES_RECEIVED, length as u64);
-        let bytes = self.pool.bytes(&slot).get(offset..offset + length).unwrap_or_default();
-        if let Err(malformed) = self.parser.datagram(bytes, &mut self.frames) {
-            return self.handle_unparsed(slot, offset, length, arrival, peer, malformed.reason);
+    pub fn accept(&mut self, mut burst: impl FnMut(&mut FramePool, usize) -> Option<Datagram>) {
+        let mut event_count = 0;
+        while !self.is_blocked()
+            && let Some(datagram) = self.accept_in_place(&mut burst, &mut event_count)
+        {
+            event_count += self.count_events(|intake| intake.accept_unusual(datagram));
         }
-        prefetch_next(&self.pool);
-        self.counters.add(Counter::DATAGRAMS_PARSED, 1);
-        self.accept(slot, offset, arrival, (peer, 0))
+        if event_count > 0 {
+            self.wake();
+        }
     }
 
-    /// Handles a datagram that failed to parse. A pktgen datagram becomes an event, and any other is counted as
-    /// malformed.
-    #[cold]
-    fn handle_unparsed(
-        &mut self,
-        mut slot: Slot,
-        offset: usize,
-        length: usize,
-        arrival: Arrival,
-        peer: Peer,
-        reason: MalformedReason,
-    ) -> usize {
-        let bytes = self.pool.bytes_mut(&mut slot);
-        let head = bytes.get(offset..offset + length).and_then(pktgen::head_for);
-        // The header goes in front of the datagram. A UMEM frame has headroom for it. In other slots, move the
-        // datagram.
-        let start = offset.saturating_sub(HEAD_BYTES);
-        let end = start + HEAD_BYTES + length;
-        if let Some((head, head_bytes)) = head.filter(|_| end <= bytes.len()) {
-            if let Some(recorder) = self.pktgen.get_mut(self.nic_queue) {
-                recorder.note(peer, &bytes[offset..], arrival.consumed_ns);
-            }
-            if start + HEAD_BYTES != offset {
-                bytes.copy_within(offset..offset + length, start + HEAD_BYTES);
-            }
-            bytes[start..start + HEAD_BYTES].copy_from_slice(&head);
-            let start = start + HEAD_BYTES - head_bytes;
-            if self.parser.datagram(&bytes[start..end], &mut self.frames).is_ok() {
-                self.pktgen_template = Some(pktgen::Template { head, payload_bytes: length, frame: self.frames[0] });
-                self.counters.add(Counter::DATAGRAMS_PARSED, 1);
-                return self.accept(slot, start, arrival, (peer, 0));
-            }
-        }
-        if let Some(inputs) = &mut self.inputs {
-            let datagram = self.pool.bytes(&slot).get(offset..offset + length).unwrap_or_default();
-            inputs.note_unknown(peer, datagram, arrival.consumed_ns);
-        }
-        self.counters.add(Counter::datagram_malformed(reason), 1);
-        self.pool.give_back(slot);
-        0
+    /// Like [`accept`](Self::accept), for a burst of one. The intake must not be blocked.
+    pub(crate) fn accept_one(&mut self, datagram: Datagram) {
+        let mut datagram = Some(datagram);
+        self.accept(|_, _| datagram.take());
     }
 
-    /// Ingests the coalesced datagrams at the start of `slot`, and returns the number of events. Each datagram is
-    /// `segment_bytes` long, except that the last may be shorter. They are validated separately, and the events of the
-    /// valid ones share the slot.
-    ///
-    /// `length` must fit in the slot. The caller must have counted `length / segment_bytes` datagrams, rounded up, as
-    /// received.
-    pub fn segments(
+    /// Parses each datagram where it is, and writes its events straight into the queue. Returns the first datagram that
+    /// needs more than that.
+    #[inline(always)]
+    fn accept_in_place(
         &mut self,
-        slot: Slot,
-        length: usize,
-        segment_bytes: usize,
-        arrival: impl Into<Arrival>,
-        peer: Peer,
-    ) -> usize {
-        let arrival = arrival.into();
-        debug_assert!(length <= self.pool.slot_bytes());
-        if segment_bytes == 0 || segment_bytes >= length {
-            return self.datagram_with_prefetch(slot, 0, length, arrival, peer, |_| {});
+        burst: &mut impl FnMut(&mut FramePool, usize) -> Option<Datagram>,
+        event_count: &mut usize,
+    ) -> Option<Datagram> {
+        let Self { pool, counters, parser, frames, outlet, inputs, pktgen, realtime, .. } = self;
+        let mut queue = outlet.queue.writer(CLAIM_EVENTS);
+        let mut byte_count = 0;
+        let mut parsed_count = 0;
+        let unusual = loop {
+            let Some(mut datagram) = burst(pool, *event_count + queue.count()) else { break None };
+            byte_count += datagram.payload.len();
+            if datagram.segment_bytes > 0 || !queue.fits(1) {
+                break Some(datagram);
+            }
+            let inputs = inputs.as_mut().filter(|inputs| inputs.reader.frame_port() != datagram.port);
+            let is_native = inputs.is_none();
+            // A slot with a single event needs neither a list of frames nor a reference count.
+            let single = if let Some(inputs) = inputs {
+                inputs.reader.add_cached_header(pool, &mut datagram).map(|(frame, index)| (frame, Some(index)))
+            } else {
+                let frame = parser.single_frame(pktgen::add_header(pktgen, pool, &mut datagram));
+                let at = datagram.payload.start as u32;
+                let frame = frame.filter(|frame| !frame.shape.has(FLAG_ACK));
+                frame.map(|frame| (ParsedFrame { offset: at + frame.offset, ..frame }, None))
+            };
+            if let Some((frame, input)) = single {
+                if realtime.is_sampling() {
+                    std::hint::cold_path();
+                    realtime.sample(pool.bytes(&datagram.slot), &[frame]);
+                }
+                let origin = datagram.origin(input);
+                let route = origin.route(&frame);
+                queue.write(pool.seal_single(datagram.slot, origin.label(), frame.offset, frame.length, route));
+            } else if is_native && parser.datagram(datagram.bytes(pool), frames).is_ok() && queue.fits(frames.len()) {
+                observe(datagram.bytes(pool), frames, realtime, counters);
+                let origin = datagram.origin(None);
+                let at = datagram.payload.start as u32;
+                let mut maker = pool.seal_labeled(datagram.slot, frames.len() as u32, origin.label());
+                queue.write_all(
+                    frames.iter().map(|frame| maker.make(at + frame.offset, frame.length, origin.route(frame))),
+                );
+            } else {
+                break Some(datagram);
+            }
+            parsed_count += 1;
+        };
+        counters.add(Counter::BYTES_RECEIVED, byte_count as u64);
+        if parsed_count > 0 {
+            counters.add(Counter::DATAGRAMS_PARSED, parsed_count);
+            counters.add(Counter::EVENTS_ACCEPTED, (queue.count() as u64).wrapping_add(miscount()));
+            *event_count += queue.count();
         }
-        debug_assert!(!self.is_blocked());
-        self.counters.add(Counter::BYTES_RECEIVED, length as u64);
+        unusual
+    }
+
+    /// Handles a datagram that an input must copy or decode, that is coalesced or malformed, or whose events may have
+    /// to wait.
+    #[inline(never)]
+    pub(crate) fn accept_unusual(&mut self, mut datagram: Datagram) {
+        if let Some(inputs) = self.inputs.as_mut().filter(|inputs| inputs.reader.frame_port() != datagram.port)
+            && let Some(input) = inputs.reader.find(datagram.destination())
+        {
+            self.in_inputs(|inputs, intake| inputs.accept(intake, input, datagram));
+            return;
+        }
+        let is_coalesced = datagram.segment_bytes > 0;
+        if !is_coalesced {
+            pktgen::add_header(&mut self.pktgen, &self.pool, &mut datagram);
+        }
+        let Datagram { peer, arrival, .. } = datagram;
+        let bytes = datagram.bytes(&self.pool);
+        // Coalesced datagrams are validated separately, and the events of the valid ones share the slot.
+        let step = if is_coalesced { datagram.segment_bytes } else { bytes.len().max(1) };
         self.frames.clear();
-        let bytes = self.pool.bytes(&slot).get(..length).unwrap_or_default();
-        let mut parsed = 0;
-        for (index, segment) in bytes.chunks(segment_bytes).enumerate() {
-            match self.parser.datagram(segment, &mut self.segment) {
-                Ok(()) => {
-                    parsed += 1;
-                    let start = (index * segment_bytes) as u32;
-                    let in_slot = |frame: &ParsedFrame| ParsedFrame { offset: start + frame.offset, ..*frame };
-                    self.frames.extend(self.segment.iter().map(in_slot));
-                }
-                Err(malformed) => {
-                    if let Some(recorder) = self.pktgen.get_mut(self.nic_queue) {
-                        recorder.note(peer, segment, arrival.consumed_ns);
-                    }
-                    self.counters.add(Counter::datagram_malformed(malformed.reason), 1);
-                }
+        for start in (0..bytes.len().max(1)).step_by(step) {
+            let end = bytes.len().min(start + step);
+            let Err(malformed) = self.parser.append_datagram(&bytes[..end], start, &mut self.frames) else {
+                self.counters.add(Counter::DATAGRAMS_PARSED, 1);
+                continue;
+            };
+            self.counters.add(Counter::datagram_malformed(malformed.reason), 1);
+            if !is_coalesced {
+                self.inputs.iter_mut().for_each(|inputs| inputs.reader.note_unknown(peer, bytes, arrival.consumed_ns));
+            } else if let Some(recorder) = self.pktgen.get_mut(datagram.queue) {
+                recorder.note(peer, &bytes[start..end], arrival.consumed_ns);
             }
         }
-        self.counters.add(Counter::DATAGRAMS_PARSED, parsed);
-        if self.frames.is_empty() {
-            self.pool.give_back(slot);
-            return 0;
-        }
-        self.accept(slot, 0, arrival, (peer, 0))
+        let origin = datagram.origin(None);
+        self.publish(datagram.slot, datagram.payload.start, origin, &[]);
     }
 
-    /// Publishes the validated `frames` as events, and returns the number of events. Frame offsets are relative to
-    /// `offset` in the slot. `origin` is the sender and the [`input_number`].
-    #[inline]
-    fn accept(&mut self, slot: Slot, offset: usize, arrival: Arrival, origin: (Peer, u8)) -> usize {
-        let Arrival { consumed_ns, waited_ns, queued_us } = arrival;
-        let Self { pool, counters, queue, frames, pending, realtime, .. } = self;
-        let count = frames.len();
-        if realtime.is_sampling() {
-            realtime.sample(&pool.bytes(&slot)[offset..], frames);
+    /// Publishes the validated `frames` as events, or frees the slot if there are none. Their offsets are relative to
+    /// `at` in the slot. If they include flow sets, `extra_counts` has the extra count of each frame.
+    #[inline(always)]
+    fn publish(&mut self, slot: Slot, at: usize, origin: Origin, extra_counts: &[u8]) {
+        let Self { pool, counters, frames, outlet, realtime, .. } = self;
+        if frames.is_empty() {
+            return pool.give_back(slot);
         }
-        counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
-        pool.set_queued_us(&slot, queued_us);
-        let maker = pool.seal_from(slot, count as u32, consumed_ns.saturating_sub(waited_ns.into()), origin);
-        let origin = FrameOrigin { at: offset as u32, connection: 0, arrival_delta_ns: waited_ns };
-        let flags = origin.publish(frames, maker, queue, counters, pending);
-        if flags.has(FLAG_ACK) {
-            std::hint::cold_path();
-            let ack_requests = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));
-            counters.add(Counter::ACK_FLAG_IGNORED, ack_requests.count() as u64);
+        observe(&pool.bytes(&slot)[at..], frames, realtime, counters);
+        let extra_count: u64 = extra_counts.iter().copied().map(u64::from).sum();
+        if extra_count > 0 {
+            outlet.queue.add_extra(extra_count);
         }
-        count
+        counters.add(Counter::EVENTS_ACCEPTED, (frames.len() as u64 + extra_count).wrapping_add(miscount()));
+        let mut maker = pool.seal_labeled(slot, frames.len() as u32, origin.label());
+        let mut extra_counts = extra_counts.iter();
+        outlet.push(frames, counters, move |frame| {
+            let connection = extra_counts.next().map_or(0, |extra| Route::SET_CONNECTION + u32::from(*extra));
+            maker.make(at as u32 + frame.offset, frame.length, Route { connection, ..origin.route(frame) })
+        });
     }
 
-    /// Publishes the TCP frames contained in the next `bytes` bytes of an open slot.
+    /// Publishes the TCP frames contained in the next `bytes` bytes of an open slot. The slot belongs to `large_pool`,
+    /// if that is given.
     ///
     /// Frame offsets are relative to the end of the data that has already been published from the slot. The caller is
     /// responsible for counting the frames and events.
     #[inline]
-    pub fn stream(&mut self, open: &mut OpenSlot, bytes: usize, frames: &[ParsedFrame], connection: u32, now: Nanos) {
-        debug_assert!(self.pending.is_empty());
-        let Self { pool, queue, counters, pending, .. } = self;
-        publish(pool, queue, counters, pending, Part { open, bytes, frames, connection, now });
-    }
-
-    /// Like [`stream`](Self::stream), but for a slot from a separate pool. Used for frames that exceed the normal slot
-    /// size.
-    pub fn stream_from(
+    pub fn stream(
         &mut self,
-        pool: &mut FramePool,
+        large_pool: Option<&mut FramePool>,
         open: &mut OpenSlot,
         bytes: usize,
         frames: &[ParsedFrame],
         connection: u32,
         now: Nanos,
     ) {
-        debug_assert!(self.pending.is_empty());
-        let Self { queue, counters, pending, .. } = self;
-        publish(pool, queue, counters, pending, Part { open, bytes, frames, connection, now });
+        let pool = large_pool.unwrap_or(&mut self.pool);
+        let at = open.sealed() as u32;
+        // An open slot is closed long before this saturates at 4.3 s.
+        let arrival_delta_ns = now.saturating_sub(pool.arrival_ns(open)).min(u64::from(u32::MAX)) as u32;
+        let mut maker = pool.seal_part(open, bytes, frames.len() as u32);
+        self.outlet.push(frames, &mut self.counters, move |frame| {
+            let route = Route { shape: frame.shape, topic: frame.topic_hash, connection, arrival_delta_ns };
+            maker.make(at + frame.offset, frame.length, route)
+        });
     }
 
-    /// Publishes as many deferred events as fit in the queue, and returns the number published.
+    /// Resumes the work that has blocked the intake, and returns the number of events that it could publish.
     #[inline]
     pub fn push_pending(&mut self) -> usize {
-        if self.is_blocked() { self.push_pending_slow() } else { 0 }
+        if self.is_blocked() { self.resume() } else { 0 }
+    }
+
+    #[cold]
+    fn resume(&mut self) -> usize {
+        let mut count = self.outlet.push_pending();
+        if self.outlet.pending.is_empty() {
+            count += self.count_events(|intake| _ = intake.in_inputs(Inputs::resume));
+        }
+        self.wake();
+        count
+    }
+
+    /// Returns the number of events that `accept` has accepted.
+    #[inline(always)]
+    fn count_events(&mut self, accept: impl FnOnce(&mut Self)) -> usize {
+        let before = self.counters.get(Counter::EVENTS_ACCEPTED);
+        accept(self);
+        self.counters.get(Counter::EVENTS_ACCEPTED).saturating_sub(before) as usize
+    }
+
+    /// Lends the rest of the intake to the inputs, if there are any.
+    #[inline(always)]
+    fn in_inputs<T>(&mut self, work: impl FnOnce(&mut Inputs, &mut Self) -> T) -> Option<T> {
+        let mut inputs = self.inputs.take()?;
+        let result = work(&mut inputs, self);
+        self.inputs = Some(inputs);
+        Some(result)
+    }
+
+    /// Calls `work` with the jumbo pool in place of [`pool`](Self::pool), so that no other code deals with two pools.
+    /// Returns `None` if there is no jumbo pool.
+    pub(crate) fn in_jumbo_pool<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        let own = std::mem::replace(&mut self.pool, self.jumbo_pool.take()?);
+        let result = work(self);
+        self.jumbo_pool = Some(std::mem::replace(&mut self.pool, own));
+        Some(result)
     }
 
     /// Reclaims the slots and queue cells of recently completed events, so that they are reused while still in the CPU
     /// cache. Queue cells are only reclaimed if the dispatcher runs on this thread.
-    ///
-    /// Call this often. Returned slots form a linked list, and walking it only once per millisecond would cost a cache
-    /// miss per slot.
     #[inline]
-    pub(super) fn reuse_memory(&mut self) {
+    pub(crate) fn reuse_memory(&mut self) {
         self.pool.reclaim();
-        if self.waker.is_none() {
-            self.queue.rewind();
-        }
-    }
-
-    #[cold]
-    fn push_pending_slow(&mut self) -> usize {
-        let mut pushed = self.queue_pending();
-        if self.pending.is_empty() {
-            pushed += self.resume_split();
-        }
-        self.wake();
-        pushed
-    }
-
-    fn queue_pending(&mut self) -> usize {
-        let mut pushed = 0;
-        while !self.pending.is_empty() {
-            let count = self.pending.len().min(CLAIM_EVENTS);
-            let Some(mut claim) = self.queue.claim(count) else { break };
-            for event in self.pending.drain(self.pending.len() - count..).rev() {
-                claim.write(event);
-            }
-            pushed += count;
-        }
-        pushed
-    }
-
-    /// Returns any held slot to the pool at shutdown.
-    pub(super) fn end(&mut self) {
-        if self.has_jumbo_split() {
-            self.in_jumbo_pool(Self::end);
-        }
-        if let Some(slot) = self.split.take().and_then(Split::slot) {
-            self.pool.give_back(slot);
+        if self.outlet.waker.is_none() {
+            self.outlet.queue.rewind();
         }
     }
 
     /// Wakes the dispatcher if it is parked. Call this once per batch, after publishing.
     #[inline]
     pub fn wake(&self) {
-        if let Some(waker) = &self.waker {
+        if let Some(waker) = &self.outlet.waker {
             waker.wake();
         }
     }
 
-    /// Lets the decoders' windows detect a stall of this agent.
-    pub(super) fn note_progress(&self, now: Nanos) {
-        self.inputs.iter().for_each(|inputs| inputs.note_progress(now, self.is_blocked()));
-        super::framing::stream::note_decoder_progress(now, self.is_blocked());
+    /// `is_receiving` is whether the engine's state lets the agent receive datagrams.
+    pub(crate) fn housekeeping(&mut self, now: Nanos, is_receiving: bool) {
+        self.pool.reclaim();
+        self.in_inputs(|inputs, intake| inputs.housekeeping(intake, now));
+        self.pool.publish_gauges();
+        if let Some(pool) = &mut self.jumbo_pool {
+            pool.reclaim();
+            pool.publish_gauges();
+        }
+        self.flush_counters();
+        let is_reading = is_receiving && !self.is_blocked();
+        self.pktgen.iter_mut().for_each(|recorder| recorder.housekeeping(now, is_reading));
     }
 
     /// Publishes counters and gauges.
     pub fn flush_counters(&mut self) {
-        self.pending_gauge.store(self.pending.len() as u64, Ordering::Release);
+        self.outlet.pending_gauge.store(self.outlet.pending.len() as u64, Ordering::Release);
         self.counters.flush();
-        match &mut self.inputs {
-            // An unfinished split refers to its input by its index in the current table.
-            Some(inputs) if self.split.is_some() => inputs.publish(),
-            Some(inputs) => inputs.housekeeping(),
-            None => {}
-        }
-        super::framing::stream::decoder_housekeeping();
+        self.inputs.iter_mut().for_each(|inputs| inputs.flush_counters());
+    }
+
+    /// Returns any held slot to its pool, and publishes the last counts. Called once, at shutdown.
+    pub(crate) fn close(&mut self) {
+        self.in_inputs(Inputs::close);
+        self.pktgen.drain(..).for_each(pktgen::Recorder::close);
     }
 }
 
-/// Returns the number that identifies the input at `index` to the dispatcher. The native port has the number 0.
+/// Samples the classes of a slot's frames, and counts their requests for an ack, which a datagram cannot get.
 #[inline(always)]
-const fn input_number(index: usize) -> u8 {
-    index as u8 + 1
-}
-
-/// A newly filled range of an open slot, and the frames that it contains.
-struct Part<'a> {
-    open: &'a mut OpenSlot,
-    bytes: usize,
-    frames: &'a [ParsedFrame],
-    connection: u32,
-    now: Nanos,
-}
-
-#[inline]
-fn publish(
-    pool: &mut FramePool,
-    queue: &mut mpsc::Producer<Event>,
-    counters: &mut Counters,
-    pending: &mut Vec<Event>,
-    part: Part<'_>,
-) {
-    let Part { open, bytes, frames, connection, now } = part;
-    let base = open.sealed() as u32;
-    // An open slot is closed long before this saturates at 4.3 s.
-    let delta = now.saturating_sub(pool.arrival_ns(open)).min(u64::from(u32::MAX)) as u32;
-    let maker = pool.seal_part(open, bytes, frames.len() as u32);
-    FrameOrigin { at: base, connection, arrival_delta_ns: delta }.publish(frames, maker, queue, counters, pending);
-}
-
-/// Metadata shared by the events of frames that arrived together.
-#[derive(Clone, Copy)]
-struct FrameOrigin {
-    /// Position in the slot that the frames' offsets are relative to.
-    at: u32,
-    connection: u32,
-    arrival_delta_ns: u32,
-}
-
-impl FrameOrigin {
-    /// Publishes `frames` as events, in chunks. Events that do not fit in the queue go to `pending`. Returns the union
-    /// of the frames' flags.
-    #[inline(always)]
-    fn publish(
-        self,
-        frames: &[ParsedFrame],
-        mut maker: EventMaker<'_>,
-        queue: &mut mpsc::Producer<Event>,
-        counters: &mut Counters,
-        pending: &mut Vec<Event>,
-    ) -> Shape {
-        let (mut rest, mut flags) = (frames, 0);
-        while !rest.is_empty() {
-            let (chunk, after) = rest.split_at(rest.len().min(CLAIM_EVENTS));
-            let Some(claim) = queue.claim(chunk.len()) else {
-                counters.add(Counter::MPSC_BACKPRESSURED, 1);
-                flags = rest.iter().fold(flags, |flags, frame| flags | frame.shape.bits());
-                self.defer(rest, maker, pending);
-                break;
-            };
-            claim.fill_from(chunk, |frame| {
-                flags |= frame.shape.bits();
-                self.make(frame, &mut maker)
-            });
-            rest = after;
-        }
-        Shape::from_bits(flags)
+fn observe(bytes: &[u8], frames: &[ParsedFrame], realtime: &mut RealtimeSampler, counters: &mut Counters) {
+    if realtime.is_sampling() {
+        realtime.sample(bytes, frames);
     }
-
-    #[inline(always)]
-    fn make(self, frame: &ParsedFrame, maker: &mut EventMaker<'_>) -> Event {
-        let Self { at, connection, arrival_delta_ns } = self;
-        let route = Route { shape: frame.shape, topic: frame.topic_hash, connection, arrival_delta_ns };
-        maker.make(at + frame.offset, frame.length, route)
-    }
-
-    /// Creates the events that do not fit in the queue, and adds them to `pending`.
-    ///
-    /// `maker` is passed by value so that it can stay in registers on the caller's fast path.
-    #[cold]
-    fn defer(self, rest: &[ParsedFrame], mut maker: EventMaker<'_>, pending: &mut Vec<Event>) {
-        pending.extend(rest.iter().map(|frame| self.make(frame, &mut maker)));
-        pending.reverse();
+    if Shape::from_bits(frames.iter().fold(0, |all, frame| all | frame.shape.bits())).has(FLAG_ACK) {
+        std::hint::cold_path();
+        let requests = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));
+        counters.add(Counter::ACK_FLAG_IGNORED, requests.count() as u64);
     }
 }
 

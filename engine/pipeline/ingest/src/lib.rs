@@ -25,7 +25,7 @@ use eventstream_core::runtime::DrainStatus;
 use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{State, StateCell};
-pub use intake::{Arrival, Intake, IntakeSpec};
+pub use intake::{Arrival, Datagram, Intake, IntakeSpec};
 
 /// A source of received bytes, such as a NIC queue or a socket.
 pub trait Backend: Wakeups + Send {
@@ -99,14 +99,14 @@ impl<B: Backend> Agent for IngestAgent<B> {
     fn start(&mut self) {
         self.intake.realtime.start();
         self.backend.start(&mut self.intake);
-        self.intake.note_started();
+        self.intake.inputs.iter().for_each(|inputs| inputs.note_started());
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         let state = self.state.get();
         if state != self.last_state {
             if state.receives_datagrams() != self.last_state.receives_datagrams() {
-                self.intake.note_accepting(state.receives_datagrams());
+                self.intake.inputs.iter().for_each(|inputs| inputs.note_accepting(state.receives_datagrams()));
             }
             self.last_state = state;
             self.backend.state_changed(&mut self.intake, state);
@@ -124,15 +124,7 @@ impl<B: Backend> Agent for IngestAgent<B> {
 
     fn housekeeping(&mut self, now: Nanos) {
         self.backend.housekeeping(&mut self.intake, now);
-        self.intake.pool.reclaim();
-        self.intake.publish_outbox(now);
-        self.intake.tick_shedding(now);
-        self.intake.pool.publish_gauges();
-        self.intake.note_progress(now);
-        self.intake.publish_senders(now);
-        self.intake.flush_counters();
-        let is_reading = self.last_state.receives_datagrams() && !self.intake.is_blocked();
-        self.intake.pktgen.iter_mut().for_each(|recorder| recorder.housekeeping(now, is_reading));
+        self.intake.housekeeping(now, self.last_state.receives_datagrams());
         if self.last_state == State::Draining {
             self.drain.set(self.backend.drained() && !self.intake.is_blocked());
         }
@@ -148,8 +140,6 @@ impl<B: Backend> Agent for IngestAgent<B> {
 
     fn close(&mut self) {
         self.backend.end(&mut self.intake);
-        self.intake.end();
-        self.intake.publish_senders(Nanos::MAX);
-        self.intake.pktgen.drain(..).for_each(|recorder| recorder.close());
+        self.intake.close();
     }
 }

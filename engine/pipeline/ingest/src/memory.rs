@@ -18,24 +18,24 @@ use eventstream_core::runtime::State;
 use eventstream_core::runtime::agent::{Blocking, Cycle, Wakeups};
 use eventstream_metrics::Counter;
 
-use super::{Backend, Intake};
+use super::{Backend, Datagram, Intake};
 
 /// Maximum number of datagrams per duty cycle, the same as for a socket.
 const BATCH: usize = 64;
 
-struct Datagram {
+struct Message {
     bytes: Vec<u8>,
     peer: Peer,
 }
 
 /// Sends datagrams to a [`MemoryBackend`]. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct MemorySender(Arc<Mutex<VecDeque<Datagram>>>);
+pub struct MemorySender(Arc<Mutex<VecDeque<Message>>>);
 
 impl MemorySender {
     pub fn send(&self, datagram: &[u8], from: Option<SocketAddr>) {
         let peer = from.map_or(Peer::NONE, Peer::from);
-        self.queue().push_back(Datagram { bytes: datagram.to_vec(), peer });
+        self.queue().push_back(Message { bytes: datagram.to_vec(), peer });
     }
 
     /// Returns the number of datagrams that the backend has not received yet.
@@ -43,7 +43,7 @@ impl MemorySender {
         self.queue().len()
     }
 
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Datagram>> {
+    fn queue(&self) -> MutexGuard<'_, VecDeque<Message>> {
         // The queue stays consistent even if a sender panics.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -78,11 +78,8 @@ impl Backend for MemoryBackend {
             drop(queue);
             intake.pool.bytes_mut(&mut slot)[..length].copy_from_slice(&datagram.bytes);
             intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, 1);
-            intake.datagram(slot, 0, length, cycle.now, datagram.peer);
+            intake.accept_one(Datagram::new(slot, 0..length, datagram.peer, 0, cycle.now.into()));
             taken += 1;
-        }
-        if taken > 0 {
-            intake.wake();
         }
         taken
     }

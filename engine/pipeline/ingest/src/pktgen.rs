@@ -1,7 +1,7 @@
 //! Turns datagrams from pktgen, the kernel's packet generator, into events.
 //!
-//! - **Thread**: the ingest thread. **In**: a datagram that is not a valid frame. **Out**: the same bytes, with a
-//!   frame header in front.
+//! - **Thread**: the ingest thread. **In**: a datagram for the native port. **Out**: the same bytes, with a frame
+//!   header in front if they are from pktgen. They are then parsed like any other frame.
 //! - **Invariant**: a valid frame cannot be mistaken for pktgen, because the magic number exceeds the maximum frame
 //!   length.
 //!
@@ -17,15 +17,18 @@ mod tests;
 use std::ops::Range;
 
 use eventstream_config::FRAME_BYTES_MAX;
-use eventstream_core::frame::{FLAG_TIME, HEADER_BYTES, LENGTH_BYTES, ParsedFrame, Priority};
+use eventstream_core::frame::{FLAG_TIME, HEADER_BYTES, LENGTH_BYTES, Priority};
+use eventstream_core::memory::{FramePool, Peer};
+use eventstream_core::runtime::clock::Nanos;
 
 pub use self::runs::{Recorder, Runs};
+use crate::Datagram;
 
 const MAGIC: u32 = 0xbe9b_e955;
 const _: () = assert!(MAGIC > FRAME_BYTES_MAX);
 const TOPIC: &[u8; 6] = b"pktgen";
 /// Maximum size of the frame header: the length, flags, topic length, send time and topic.
-pub(crate) const HEAD_BYTES: usize = LENGTH_BYTES + HEADER_BYTES + 8 + TOPIC.len();
+const HEAD_BYTES: usize = LENGTH_BYTES + HEADER_BYTES + 8 + TOPIC.len();
 /// Position of the send time in a header that has one.
 const TIME: Range<usize> = 7..15;
 
@@ -36,16 +39,12 @@ fn fields(payload: &[u8]) -> Option<[u32; 3]> {
     (magic == MAGIC).then_some(fields)
 }
 
-#[inline]
-fn sent_ns(seconds: u32, micros: u32) -> u64 {
-    u64::from(seconds) * 1_000_000_000 + u64::from(micros) * 1_000
-}
-
 /// Returns a buffer that ends with the frame header for a pktgen datagram, and the size of that header. Returns `None`
 /// for any other datagram.
-pub(crate) fn head_for(payload: &[u8]) -> Option<([u8; HEAD_BYTES], usize)> {
+#[inline]
+fn head_for(payload: &[u8]) -> Option<([u8; HEAD_BYTES], usize)> {
     let [_, seconds, micros] = fields(payload)?;
-    let sent_ns = sent_ns(seconds, micros);
+    let sent_ns = u64::from(seconds) * 1_000_000_000 + u64::from(micros) * 1_000;
     let mut head = [0; HEAD_BYTES];
     head[TIME].copy_from_slice(&sent_ns.to_be_bytes());
     head[TIME.end..].copy_from_slice(TOPIC);
@@ -58,30 +57,36 @@ pub(crate) fn head_for(payload: &[u8]) -> Option<([u8; HEAD_BYTES], usize)> {
     Some((head, HEAD_BYTES - start))
 }
 
-/// The header and the parsed frame of one datagram. The others of its run differ only in their numbers and times, so
-/// the fast path does not need to parse them.
-#[derive(Clone, Copy)]
-pub(crate) struct Template {
-    pub head: [u8; HEAD_BYTES],
-    pub payload_bytes: usize,
-    pub frame: ParsedFrame,
+/// If the datagram is from pktgen, records it, and extends it to a frame. Returns the payload in either case.
+#[inline(always)]
+pub(crate) fn add_header<'a>(recorders: &mut [Recorder], pool: &'a FramePool, datagram: &'a mut Datagram) -> &'a [u8] {
+    let slot = pool.bytes_mut(&mut datagram.slot);
+    if slot[datagram.payload.clone()].first_chunk() == Some(&MAGIC.to_be_bytes()) {
+        let recorder = recorders.get_mut(datagram.queue);
+        datagram.payload = frame(slot, datagram.payload.clone(), recorder, datagram.peer, datagram.arrival.consumed_ns);
+    }
+    &slot[datagram.payload.clone()]
 }
 
-impl Template {
-    /// Writes the header in front of the payload at `at` in `slot`, and returns the frame and the sequence number.
-    /// Returns `None`, and writes nothing, if the datagram does not match.
-    #[inline(always)]
-    pub fn apply(&self, slot: &mut [u8], at: usize, length: usize) -> Option<(ParsedFrame, u32)> {
-        let (head, payload) = slot.get_mut(at.checked_sub(HEAD_BYTES)?..)?.split_first_chunk_mut()?;
-        let [number, seconds, micros] = fields(payload).filter(|_| length == self.payload_bytes)?;
-        let has_time = self.frame.shape.has(FLAG_TIME);
-        if has_time != (seconds | micros != 0) {
-            return None;
-        }
-        *head = self.head;
-        if has_time {
-            head[TIME].copy_from_slice(&sent_ns(seconds, micros).to_be_bytes());
-        }
-        Some((ParsedFrame { offset: (at + length) as u32 - self.frame.length, ..self.frame }, number))
+/// Returns the position of the frame in `slot`, or `payload` if that cannot become one.
+#[inline(never)]
+fn frame(
+    slot: &mut [u8],
+    payload: Range<usize>,
+    recorder: Option<&mut Recorder>,
+    peer: Peer,
+    now: Nanos,
+) -> Range<usize> {
+    let at = payload.start.max(HEAD_BYTES);
+    let end = at + payload.len();
+    let Some((head, head_bytes)) = head_for(&slot[payload.clone()]).filter(|_| end <= slot.len()) else {
+        return payload;
+    };
+    recorder.into_iter().for_each(|recorder| recorder.note(peer, &slot[payload.clone()], now));
+    // A UMEM frame has headroom for the header. In other slots, the datagram must move.
+    if at != payload.start {
+        slot.copy_within(payload, at);
     }
+    slot[at - HEAD_BYTES..at].copy_from_slice(&head);
+    at - head_bytes..end
 }

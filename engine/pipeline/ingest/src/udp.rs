@@ -24,7 +24,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering;
 
-use eventstream_core::memory::{Peer, Slot};
+use eventstream_core::memory::Slot;
 use eventstream_core::runtime::agent::{Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{Readiness, State};
@@ -41,7 +41,7 @@ use super::drop_checks::DropChecks;
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
 use super::kernel_queue::KernelQueue;
 use super::senders::Gate;
-use super::{Arrival, Backend, Intake};
+use super::{Backend, Datagram, Intake};
 
 /// How long a filtered socket must stay empty to count as drained. A packet that arrived just before the filter was
 /// attached may still be in a softirq on another core.
@@ -80,17 +80,6 @@ impl Default for UdpOptions {
     }
 }
 
-/// A message that was read and not yet handed to the intake.
-struct Received {
-    slot: Slot,
-    bytes: usize,
-    segment_bytes: usize,
-    datagrams: usize,
-    peer: Peer,
-    hop_limit: u8,
-    stamp: Option<Stamp>,
-}
-
 /// Progress in draining a socket that rejects new datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Drain {
@@ -108,7 +97,8 @@ pub(crate) struct UdpBackend {
     /// Empty slots for the next read. Input and multicast sockets give their unused slots back after each read, because
     /// many such sockets may share the pool.
     slots: Vec<Slot>,
-    pending: VecDeque<Received>,
+    /// Messages that were read and not yet handed to the intake, with their numbers of datagrams.
+    pending: VecDeque<(Datagram, usize, Option<Stamp>)>,
     /// Earliest time at which a busy runner polls the socket again.
     next_poll: Nanos,
     now: Nanos,
@@ -250,18 +240,16 @@ impl UdpBackend {
         // A partial batch means that the socket buffer is now empty.
         self.next_poll = if received < offered { self.now + self.options.poll_interval_ns } else { 0 };
         // The smallest batches often fill up under a light load, which is not worth a system call. Their level stays unknown.
-        if self.is_input && (received < offered || received > BATCH_MIN || received == self.messages.capacity()) {
+        if let Some(inputs) = intake.inputs.as_mut().filter(|_| self.is_input)
+            && (received < offered || received > BATCH_MIN || received == self.messages.capacity())
+        {
             if received < offered {
                 self.level = (0.0, 0);
             } else if self.now >= self.level.1 {
                 self.level = (self.socket.fill_level().unwrap_or(0.0), self.now + LEVEL_INTERVAL_NS);
             }
-            intake.note_pressure(
-                self.kernel_queue.observe(self.level.0, self.now),
-                self.socket.local_port(),
-                received,
-                self.now,
-            );
+            let pressure = self.kernel_queue.observe(self.level.0, self.now);
+            inputs.note_pressure(pressure, self.socket.local_port(), received, self.now);
         }
         let (mut truncated, mut copies) = (0, 0);
         for (index, slot) in self.slots.drain(..received).enumerate() {
@@ -278,9 +266,10 @@ impl UdpBackend {
                 let is_forged = self.messages.has_forged_loopback(index, &message.peer);
                 let admitted = self.gate.admit(&message, is_forged, arrived_ns, &mut intake.counters);
                 if admitted < datagrams {
-                    if self.is_input && self.gate.was_over_rate() {
+                    if let Some(inputs) = intake.inputs.as_mut().filter(|_| self.is_input && self.gate.was_over_rate())
+                    {
                         let to = Destination { port: self.socket.local_port(), multicast: self.multicast.as_ref() };
-                        intake.count_rate_limited(to, &message.peer, datagrams - admitted);
+                        inputs.reader.count_rate_limited(to, &message.peer, (datagrams - admitted) as u64);
                     }
                     (bytes, datagrams) = (admitted * segment_bytes, admitted);
                 }
@@ -293,8 +282,14 @@ impl UdpBackend {
             let hop_limit = if self.has_hop_limits { self.messages.hop_limit(index).unwrap_or(0) } else { 0 };
             let is_first = self.pending.is_empty();
             let stamp = self.waits.as_mut().and_then(|waits| waits.stamp(is_first, || self.messages.arrived_ns(index)));
-            let peer = message.peer;
-            self.pending.push_back(Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit, stamp });
+            let at = if self.is_input { HEADROOM } else { 0 };
+            let datagram = Datagram {
+                segment_bytes: if datagrams > 1 { segment_bytes } else { 0 },
+                multicast: self.multicast,
+                hop_limit,
+                ..Datagram::new(slot, at..at + bytes, message.peer, self.socket.local_port(), self.now.into())
+            };
+            self.pending.push_back((datagram, datagrams, stamp));
         }
         if let Some(waits) = self.waits.as_mut().filter(|_| received < offered) {
             waits.empty_ns = self.now;
@@ -308,6 +303,23 @@ impl UdpBackend {
             self.drain = Drain::Open;
         }
         received
+    }
+
+    /// Passes pending messages to the intake as one burst, and returns the number of their datagrams.
+    fn ingest(&mut self, intake: &mut Intake) -> usize {
+        let event_limit = if self.is_input { INPUT_BURST_EVENTS } else { BURST_EVENTS };
+        let mut count = 0;
+        intake.accept(|pool, event_count| {
+            let (datagram, datagram_count, stamp) = self.pending.pop_front_if(|_| event_count < event_limit)?;
+            // All slots start in the same cache sets, so the kernel's copies can evict each other.
+            if let Some((next, ..)) = self.pending.front().filter(|_| self.is_input) {
+                pool.prefetch_range(&next.slot, 0, next.payload.end.min(HEADROOM + PREFETCHED_BYTES));
+            }
+            count += datagram_count;
+            Some(Datagram { arrival: stamp.map_or(self.now.into(), |stamp| stamp.arrival(self.now)), ..datagram })
+        });
+        intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, count as u64);
+        count
     }
 
     #[cold]
@@ -353,43 +365,24 @@ impl Backend for UdpBackend {
         let mut done = 0;
         let reads = self.pending.is_empty() && self.is_due(cycle);
         if reads {
-            let traffic = match self.input().map_or(Traffic::Input, |to| intake.traffic_of(to)) {
+            let mut reader = intake.inputs.as_mut().map(|inputs| &mut inputs.reader);
+            let traffic_of = |to| reader.as_mut().map_or(Traffic::Prompt, |reader| reader.traffic_of(to));
+            let traffic = match self.input().map_or(Traffic::Input, traffic_of) {
                 // The events of a long wait would overflow the link to the dead letter queue.
                 Traffic::Input if state != State::Running => Traffic::TimedInput,
                 traffic => traffic,
             };
             self.coalescer.allowance = intake.wait_rule.allowance(traffic);
             self.coalescer.hold_max_ns = if self.input().is_none() { LONG_LINGER_NS } else { 0 };
-            if !self.has_hop_limits && self.input().is_some_and(|to| intake.copies_for(to)) {
+            if !self.has_hop_limits && self.input().zip(reader).is_some_and(|(to, reader)| reader.copies_for(to)) {
                 self.has_hop_limits = self.socket.report_hop_limits().is_ok();
             }
             self.coalescer.before_read(&mut intake.realtime);
             let read = self.read(intake);
             done = read - self.pending.len(); // truncated datagrams and copies
         }
-        let mut events = 0;
-        while let Some(message) = self.pending.pop_front() {
-            let Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit, stamp } = message;
-            let arrival = stamp.map_or(Arrival::from(cycle.now), |stamp| stamp.arrival(cycle.now));
-            intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
-            events += if let Some(to) = self.input() {
-                // All slots start in the same cache sets, so the kernel's copies can evict each other.
-                if let Some(next) = self.pending.front() {
-                    intake.pool.prefetch_range(&next.slot, 0, HEADROOM + next.bytes.min(PREFETCHED_BYTES));
-                }
-                let payload = HEADROOM..HEADROOM + bytes;
-                intake.hop_limit = hop_limit;
-                intake.payloads(to, slot, payload, segment_bytes, arrival, peer)
-            } else {
-                intake.segments(slot, bytes, segment_bytes, arrival, peer)
-            };
-            done += datagrams;
-            if intake.is_blocked() || events >= if self.is_input { INPUT_BURST_EVENTS } else { BURST_EVENTS } {
-                break;
-            }
-        }
-        if events > 0 {
-            intake.wake();
+        if !self.pending.is_empty() {
+            done += self.ingest(intake);
         }
         if reads && !self.should_refuse {
             self.coalescer.after_read(intake, cycle.now, done, self.next_poll != 0);
@@ -428,7 +421,7 @@ impl Backend for UdpBackend {
 
     fn end(&mut self, intake: &mut Intake) {
         self.return_slots(intake);
-        self.pending.drain(..).for_each(|received| intake.pool.give_back(received.slot));
+        self.pending.drain(..).for_each(|(datagram, ..)| intake.pool.give_back(datagram.slot));
     }
 
     fn blocking(&self) -> Blocking {

@@ -11,29 +11,26 @@
 //! The backend keeps running while the engine is draining. The XDP program drops new packets, and the backend
 //! ingests those already steered, until the rx ring is empty.
 
+mod headers;
 mod reassembly;
 mod rx_waits;
-mod single_events;
 
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
-use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
 use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle, Wakeups};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::{Counter, MalformedReason, Span, Spans};
-use eventstream_nic::{BURST, Batch, PREFETCH_AHEAD, Received, Rings, XskQueue, XskRings};
-use eventstream_steer::maps::{AddressKey, v4_mapped};
-use eventstream_steer::stamp::STAMP_BYTES;
-use eventstream_steer::{Datagram, Packet};
+use eventstream_nic::{BURST, Batch, Rings, XskQueue, XskRings};
 
+use self::headers::datagram_in;
 use self::rx_waits::RxWaits;
+use super::allowance::Traffic;
 use super::coalescing::Coalescer;
 use super::drop_checks::DropChecks;
-use super::inputs::{Destination, InterfaceId, Multicast};
-use super::kernel_queue::KernelQueue;
-use super::{Arrival, Backend, BoxedBackend, IngestAgent, Intake};
+use super::inputs::InterfaceId;
+use super::{Backend, BoxedBackend, IngestAgent, Intake};
 
 /// How long the rx ring must stay empty to count as drained. This must exceed a NAPI poll, whose packets become visible
 /// only when it finishes. A poll handles at most 64 packets in far less than a millisecond, and the margin allows for
@@ -58,7 +55,7 @@ enum Drain {
 /// The ingest backend for an agent's NIC queues.
 pub struct XdpBackend<R: Rings = XskRings> {
     queue: XskQueue<R>,
-    /// Packets taken from the rx ring but not yet passed to the intake.
+    /// Packets of the last poll that had to wait for the intake, or that followed a multi-buffer packet.
     batch: Batch,
     waits: RxWaits,
     drain: Drain,
@@ -71,12 +68,7 @@ pub struct XdpBackend<R: Rings = XskRings> {
     /// Whether the queue's socket was replaced since the runner last fetched the descriptors.
     is_renewed: bool,
     interface: InterfaceId,
-    /// Whether the last packets produced one event each, which suggests that the fast path is worth trying.
-    expects_single_events: bool,
     coalescer: Coalescer,
-    /// Whether an input has a decoder, which is the only work that the agent can shed.
-    decodes: bool,
-    kernel_queue: KernelQueue,
     may_coalesce: bool,
     readiness: Readiness,
 }
@@ -96,10 +88,7 @@ impl<R: Rings> XdpBackend<R> {
             is_blocked: false,
             is_renewed: false,
             interface: InterfaceId::default(),
-            expects_single_events: false,
             coalescer: Coalescer::default(),
-            decodes: false,
-            kernel_queue: KernelQueue::default(),
             may_coalesce: false,
             readiness: Readiness::default(),
         }
@@ -128,45 +117,67 @@ impl<R: Rings> XdpBackend<R> {
         self.starving = self.queue.is_starving(&intake.pool);
     }
 
-    /// Returns whether a cycle at this time polls the rx ring.
-    #[inline]
-    fn reads(&self, now: Nanos) -> bool {
-        self.batch.is_empty() && !self.coalescer.holds_back(now)
-    }
-
     /// Polls the rx ring, and returns the indices of its descriptors.
     #[inline]
     fn poll(&mut self, intake: &mut Intake, now: Nanos) -> Range<usize> {
-        let polled = self.queue.poll(&mut intake.pool, self.prefetched_by_poll());
+        let polled = self.queue.poll(&mut intake.pool);
         if polled.is_empty() {
             self.found_empty(intake, now);
-        } else {
-            self.drain = Drain::Open;
-            self.drop_checks.read += polled.len();
-            intake.nic_queue = self.queue.polled_index();
-            // The cycle's timestamp may be stale, because other sources and their later stages may have run since.
-            self.waits.consumed_ns = self.waits.stamps.now();
-            if self.decodes {
-                let level = if polled.len() < BURST { 0.0 } else { self.queue.fill_level() };
-                intake.note_pressure(self.kernel_queue.observe(level, now), 0, polled.len(), now);
-            }
+            return polled;
+        }
+        self.drain = Drain::Open;
+        self.drop_checks.read += polled.len();
+        self.waits.start(&intake.pool, polled.len(), |indices| self.queue.addresses(indices));
+        if let Some(inputs) = &mut intake.inputs {
+            let level = || if polled.len() < BURST { 0.0 } else { self.queue.fill_level() };
+            inputs.note_ring_level(level, polled.len(), now);
         }
         polled
     }
 
-    /// Moves the first `count` of the `polled` packets to the batch, for the general path.
-    fn collect(&mut self, intake: &mut Intake, polled: &mut Range<usize>, count: usize) {
-        let first = polled.start;
-        polled.start = polled.end.min(first + count);
-        let receipt = self.queue.collect(&mut intake.pool, &mut self.batch, first..polled.start);
-        // The first packets have not been prefetched, unless they were already in the ring during the last batch.
-        for first in self.batch.iter().take(PREFETCH_AHEAD) {
-            intake.pool.prefetch_range(&first.slot, first.offset, first.length);
+    /// Passes the batch and the `polled` packets to the intake as one burst, and returns the number that it took. The
+    /// others wait in the batch.
+    #[inline(never)]
+    fn ingest(&mut self, intake: &mut Intake, mut polled: Range<usize>) -> usize {
+        let mut count = self.batch.len();
+        // This repeats only after a multi-buffer packet, or one that is unreadable.
+        while !(polled.is_empty() && self.batch.is_empty()) {
+            let first = polled.start;
+            let queue_index = self.queue.polled_index();
+            let mut incomplete = None;
+            let mut packets = self.queue.packets(&mut polled);
+            intake.accept(
+                #[inline(always)]
+                |pool, _| {
+                    let packet = if self.batch.is_empty() { packets(pool) } else { self.batch.pop_front() }?;
+                    let arrival = self.waits.arrival(pool, &packet);
+                    let found = datagram_in(pool, packet, self.interface, queue_index, arrival);
+                    found.map_err(|frame| incomplete = Some((frame, arrival))).ok()
+                },
+            );
+            drop(packets);
+            intake.counters.add(Counter::DATAGRAMS_CONSUMED, (polled.start - first) as u64);
+            count += polled.start - first;
+            if !polled.is_empty() {
+                count += self.collect(intake, std::mem::take(&mut polled));
+            }
+            let can_continue = incomplete.is_none_or(|(frame, arrival)| self.ingest_incomplete(intake, frame, arrival));
+            if !can_continue || intake.is_blocked() {
+                break;
+            }
         }
+        count - self.batch.len()
+    }
+
+    /// Moves the packets of the `polled` descriptors to the batch, and returns their number.
+    #[cold]
+    fn collect(&mut self, intake: &mut Intake, polled: Range<usize>) -> usize {
+        let receipt = self.queue.collect(&mut intake.pool, &mut self.batch, polled);
         let in_pieces = receipt.in_pieces as u64;
         intake.counters.add(Counter::DATAGRAMS_CONSUMED, receipt.packets as u64 + in_pieces);
         intake.counters.add(Counter::RX_DESCRIPTOR_INVALID, receipt.invalid as u64);
         intake.counters.add(Counter::datagram_malformed(MalformedReason::PacketHeaders), in_pieces);
+        receipt.packets
     }
 
     fn found_empty(&mut self, intake: &mut Intake, now: Nanos) {
@@ -181,83 +192,6 @@ impl<R: Rings> XdpBackend<R> {
             intake.counters.add(Counter::NEED_WAKEUP_RX, 1);
         }
     }
-
-    /// Converts a packet to events, and returns the number of events. The XDP program has already checked the headers,
-    /// but they are parsed again to locate the payload, and because frame contents are untrusted.
-    ///
-    /// This also prefetches the packet at `ahead`. Parsing follows a chain of length fields, so without prefetching
-    /// each frame stalls on a cache miss, which costs a third of the pipeline's time. Half of the cache lines are
-    /// requested before parsing and half after, because a core supports only 10 to 16 outstanding requests.
-    ///
-    /// Returns `None` if the packet was put back in the batch to wait for memory.
-    #[inline]
-    fn ingest_packet(
-        &mut self,
-        intake: &mut Intake,
-        received: Received,
-        ahead: Range<usize>,
-        arrival: Arrival,
-    ) -> Option<usize> {
-        let Received { slot, offset, length } = received;
-        let middle = ahead.start + (ahead.len() / 2).next_multiple_of(CACHE_LINE_BYTES);
-        intake.pool.prefetcher().lines(ahead.start..middle);
-        let Some(found) = datagram_in(&intake.pool, &slot, offset, length) else {
-            return self.ingest_incomplete(intake, Received { slot, offset, length }, arrival);
-        };
-        let LocatedDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 } = found;
-        let at = offset + payload_at;
-        let prefetch_next = |pool: &FramePool| pool.prefetcher().lines(middle..ahead.end);
-        let events = if intake.is_for_frames(port) {
-            intake.datagram_with_prefetch(slot, at, payload_bytes, arrival, peer, prefetch_next)
-        } else {
-            let group = group_in(intake.pool.bytes(&slot), offset + source_at, is_v6);
-            let multicast = group.map(|group| Multicast { group, source: peer.address, interface: self.interface });
-            let to = Destination { port, multicast: multicast.as_ref() };
-            intake.hop_limit = hop_limit_in(intake.pool.bytes(&slot), offset + source_at, is_v6);
-            intake.payload(to, slot, at..at + payload_bytes, arrival, peer, prefetch_next)
-        };
-        Some(events)
-    }
-}
-
-/// A UDP payload in a packet.
-struct LocatedDatagram {
-    payload_at: usize,
-    payload_bytes: usize,
-    peer: Peer,
-    /// The destination port.
-    port: u16,
-    /// Position of the source address; the destination address follows it.
-    source_at: usize,
-    is_v6: bool,
-}
-
-/// Returns a packet's destination address if it is a multicast group.
-#[inline]
-fn group_in(bytes: &[u8], source_at: usize, is_v6: bool) -> Option<AddressKey> {
-    if is_v6 {
-        bytes.bytes(source_at + 16).filter(|address: &AddressKey| address[0] == 0xff)
-    } else {
-        bytes.bytes(source_at + 4).filter(|address: &[u8; 4]| address[0] >> 4 == 0xe).map(v4_mapped)
-    }
-}
-
-/// Returns a packet's TTL or hop limit.
-#[inline]
-fn hop_limit_in(bytes: &[u8], source_at: usize, is_v6: bool) -> u8 {
-    bytes.get(source_at.wrapping_sub(if is_v6 { 1 } else { 4 })).copied().unwrap_or(0)
-}
-
-#[inline]
-fn datagram_in(pool: &FramePool, slot: &Slot, offset: usize, length: usize) -> Option<LocatedDatagram> {
-    let packet = pool.bytes(slot).get(offset..)?.get(..length)?;
-    let found = Datagram::locate(packet).ok()?;
-    let address = if found.is_v6 { packet.bytes(found.source_at)? } else { v4_mapped(packet.bytes(found.source_at)?) };
-    let [high, low, to_high, to_low] = packet.bytes(found.udp_at)?;
-    let peer = Peer { address, port: u16::from_be_bytes([high, low]) };
-    let port = u16::from_be_bytes([to_high, to_low]);
-    let Datagram { payload_at, payload_bytes, source_at, is_v6, .. } = found;
-    Some(LocatedDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 })
 }
 
 impl BoxedBackend for XdpBackend {
@@ -272,7 +206,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
-        let reads = self.reads(cycle.now);
+        let reads = self.batch.is_empty() && !self.coalescer.holds_back(cycle.now);
         // Refilling first gives the kernel free frames as early as possible.
         if reads && !cycle.is_urgent {
             self.refill(intake);
@@ -282,47 +216,11 @@ impl<R: Rings> Backend for XdpBackend<R> {
             self.coalescer.before_read(&mut intake.realtime);
             polled = self.poll(intake, cycle.now);
         }
-        let mut ingested = 0;
-        loop {
-            let mut singles = 0;
-            if self.batch.is_empty() && !polled.is_empty() {
-                if self.expects_single_events {
-                    singles = self.ingest_single_events(intake, polled.clone());
-                    self.queue.warm_frames(singles);
-                    polled.start += singles;
-                    ingested += singles;
-                }
-                if !polled.is_empty() {
-                    // If the fast path made progress, try it again after the packet that stopped it.
-                    self.collect(intake, &mut polled, if singles > 0 { 1 } else { BURST });
-                }
-            }
-            let Some(received) = self.batch.pop_front() else { break };
-            let (pool, Received { slot, offset, .. }) = (&intake.pool, &received);
-            let before = || (&pool.bytes(slot)[..*offset], pool.former_arrival_ns(slot));
-            let arrival = self.waits.declined.take().unwrap_or_else(|| self.waits.arrival(before));
-            let ahead = self.queue.ahead(&intake.pool, &self.batch, PREFETCH_AHEAD - 1);
-            if self.waits.stamps.is_due_within(PREFETCH_AHEAD) {
-                intake.pool.prefetcher().line(ahead.start.saturating_sub(STAMP_BYTES));
-            }
-            let Some(events) = self.ingest_packet(intake, received, ahead, arrival) else { break };
-            self.expects_single_events = events == 1 || singles > 0;
-            self.queue.warm_frames(1);
-            ingested += 1;
-            if intake.is_blocked() {
-                break;
-            }
-        }
-        if !polled.is_empty() {
-            self.collect(intake, &mut polled, BURST);
-        }
+        let ingested = if polled.is_empty() && self.batch.is_empty() { 0 } else { self.ingest(intake, polled) };
         self.is_blocked = intake.is_blocked();
-        if ingested > 0 {
-            intake.wake();
-            // A lack of frames causes drops too, and a drain needs the final counts.
-            if self.starving || !state.receives_datagrams() {
-                self.drop_checks.request();
-            }
+        // A lack of frames causes drops too, and a drain needs the final counts.
+        if ingested > 0 && (self.starving || !state.receives_datagrams()) {
+            self.drop_checks.request();
         }
         if self.may_coalesce {
             if reads && state.receives_datagrams() {
@@ -355,15 +253,11 @@ impl<R: Rings> Backend for XdpBackend<R> {
     }
 
     fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
-        self.decodes = intake.has_decoders();
         if self.may_coalesce {
-            self.coalescer.allowance = intake.ring_allowance();
+            let of_ports = intake.inputs.as_ref().and_then(|inputs| inputs.reader.ring_allowance(&intake.wait_rule));
+            self.coalescer.allowance = of_ports.unwrap_or_else(|| intake.wait_rule.allowance(Traffic::Prompt));
         }
         self.waits.stamps.compare_clocks();
-        if let (_, Some(pool)) = intake.pools() {
-            pool.reclaim();
-            pool.publish_gauges();
-        }
         if self.batch.is_empty() && self.queue.renew(&mut intake.pool) {
             self.is_renewed = true;
             self.coalescer.stop();
@@ -377,8 +271,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
             let counted =
                 intake.counters.get(Counter::KERNEL_RX_DROPPED) + intake.counters.get(Counter::KERNEL_RX_RING_FULL);
             if statistics.rx_dropped + statistics.rx_ring_full > counted {
-                self.kernel_queue.has_dropped = true;
-                intake.note_kernel_drops(None, now);
+                intake.inputs.iter_mut().for_each(|inputs| inputs.note_ring_drops(now));
             }
             intake.counters.set(Counter::KERNEL_RX_DROPPED, statistics.rx_dropped);
             intake.counters.set(Counter::KERNEL_RX_RING_FULL, statistics.rx_ring_full);

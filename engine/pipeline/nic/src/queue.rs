@@ -17,6 +17,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
+use self::ahead::{HEADS_AHEAD, Lookahead};
 pub use self::ahead::{PREFETCH_AHEAD, PREFETCHED_BYTES};
 use self::fragments::Fragments;
 use self::socket::Socket;
@@ -71,6 +72,8 @@ pub struct XskQueue<R> {
     sockets: Vec<Socket<R>>,
     /// Index of the socket that was polled last.
     current: usize,
+    /// Number of descriptors that the last poll took.
+    polled_count: usize,
     /// Number of frames in each UMEM.
     frames: u32,
     region_address: usize,
@@ -82,7 +85,7 @@ pub struct XskQueue<R> {
     lacks_frames: bool,
     /// Number of free slots that are withheld from the kernel.
     kept: usize,
-    /// Number of bytes to [warm](Self::warm_frames) in each frame of the socket that was polled last.
+    /// Number of bytes to [warm](Lookahead::warm_frame) in each frame of the socket that was polled last.
     warmed_bytes: usize,
 }
 
@@ -99,6 +102,7 @@ impl<R: Rings> XskQueue<R> {
         Self {
             sockets: Vec::new(),
             current: 0,
+            polled_count: 0,
             frames,
             region_address: pool.region_address(),
             prefetcher: pool.prefetcher(),
@@ -212,15 +216,15 @@ impl<R: Rings> XskQueue<R> {
     /// Takes up to [`BURST`] packets off the rx ring.
     #[inline]
     pub fn receive(&mut self, pool: &mut FramePool, batch: &mut Batch) -> Receipt {
-        let taken = self.poll(pool, BURST);
+        let taken = self.poll(pool);
+        self.prefetch_heads(HEADS_AHEAD..taken.end);
         self.collect(pool, batch, taken)
     }
 
     /// Takes up to [`BURST`] descriptors off the next rx ring that has any, and returns their indices. Before the next
-    /// poll, the caller must take each slot back from the kernel, in order, with [`collect`](Self::collect) or on its own.
-    /// Only the first `prefetched` packets are prefetched.
+    /// poll, the caller must pass each index, in order, to [`packets`](Self::packets) or [`collect`](Self::collect).
     #[inline]
-    pub fn poll(&mut self, pool: &mut FramePool, prefetched: usize) -> Range<usize> {
+    pub fn poll(&mut self, pool: &mut FramePool) -> Range<usize> {
         let mut count = if self.in_packet { self.continue_packet(pool) } else { 0 };
         let mut left = self.sockets.len();
         while count == 0 && left > 0 {
@@ -231,10 +235,10 @@ impl<R: Rings> XskQueue<R> {
         if count == 0 {
             self.prefetch_next();
         }
+        self.polled_count = count;
         let warms = count > 0 && self.sockets[self.current].is_filled_here;
         self.warmed_bytes = if warms { pool.slot_bytes().min(self.rings().descriptor(0).length as usize) } else { 0 };
-        self.prefetch(0..count.min(prefetched));
-        self.addresses(prefetched..count).for_each(|position| self.prefetcher.slot_state(position));
+        self.prefetch_heads(0..count.min(HEADS_AHEAD));
         0..count
     }
 
@@ -255,12 +259,25 @@ impl<R: Rings> XskQueue<R> {
         count
     }
 
-    /// Returns the [polled](Self::poll) descriptors with the given indices, up to the first one that is only part of a
-    /// packet. They have not been validated.
+    /// Returns a function that removes the first of the [polled](Self::poll) `indices`, and returns its packet. It
+    /// prefetches the later packets as it advances.
+    ///
+    /// It stops at a descriptor that is invalid or only part of a packet, which needs [`collect`](Self::collect).
     #[inline(always)]
-    pub fn whole_packets(&self, indices: Range<usize>) -> impl Iterator<Item = Descriptor> {
-        let (rings, indices) = (self.rings(), if self.in_packet { 0..0 } else { indices });
-        indices.map(move |index| rings.descriptor(index)).take_while(|descriptor| !descriptor.continues)
+    pub fn packets(&mut self, indices: &mut Range<usize>) -> impl FnMut(&mut FramePool) -> Option<Received> {
+        let lookahead = Lookahead { prefetcher: self.prefetcher, warmed_bytes: self.warmed_bytes };
+        let end = if self.in_packet { 0 } else { indices.end };
+        let rings = &mut self.sockets[self.current].rings;
+        (indices.start..end).take(PREFETCH_AHEAD).for_each(|index| lookahead.prefetch_tail(rings, index));
+        #[inline(always)]
+        move |pool| {
+            let index = Some(indices.start).filter(|index| *index < end)?;
+            let descriptor = Some(rings.descriptor(index)).filter(|descriptor| !descriptor.continues)?;
+            lookahead.advance(rings, index, descriptor.length as usize);
+            let packet = Self::validate(pool, &descriptor)?;
+            indices.start += 1;
+            Some(packet)
+        }
     }
 
     /// Adds the packets of the [polled](Self::poll) descriptors with the given indices to `batch`.
@@ -287,7 +304,7 @@ impl<R: Rings> XskQueue<R> {
     }
 
     /// Validates a descriptor and returns its packet.
-    #[inline]
+    #[inline(always)]
     fn validate(pool: &mut FramePool, descriptor: &Descriptor) -> Option<Received> {
         let slot = pool.from_kernel(descriptor.address)?;
         let slot_bytes = pool.slot_bytes() as u64;

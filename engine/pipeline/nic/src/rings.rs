@@ -68,9 +68,9 @@ pub trait Rings: Send {
     /// Panics if `index` is not less than the count that `receive` returned.
     fn descriptor(&self, index: usize) -> Descriptor;
 
-    /// Peeks at the descriptor `index` positions after the last [`receive`](Self::receive) batch, if it is known to be
-    /// available.
-    fn waiting(&self, _index: usize) -> Option<Descriptor> {
+    /// Like [`descriptor`](Self::descriptor), as a hint for prefetching. Also returns the descriptors after the last
+    /// [`receive`](Self::receive), as far as they are known to be available.
+    fn peek(&self, _index: usize) -> Option<Descriptor> {
         None
     }
 

@@ -15,7 +15,7 @@ use eventstream_core::memory::{Slot, off_data_path};
 use eventstream_core::queue::Lane;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::tcp_info::TcpOrigin;
-use eventstream_ingest::framing::stream::Lines;
+use eventstream_ingest::framing::stream::{Framer, Lines};
 use eventstream_subscribe::client_request::Notices;
 use eventstream_subscribe::{WriteLock, Writer};
 use rustix::io::Errno;
@@ -175,13 +175,17 @@ impl Connection {
     }
 
     /// Reads from the socket without blocking.
-    pub(super) fn receive(&mut self, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
-        if self.inherited.is_empty() { self.receive_new(into, flags) } else { Ok(self.receive_inherited(into, flags)) }
+    pub(super) fn receive(&mut self, framer: &mut Framer, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
+        if self.inherited.is_empty() {
+            self.receive_new(framer, into, flags)
+        } else {
+            Ok(self.receive_inherited(framer, into, flags))
+        }
     }
 
     /// Reads the inherited bytes, and continues with the socket, because a short read means that it is empty.
     #[cold]
-    fn receive_inherited(&mut self, into: &mut [u8], flags: RecvFlags) -> usize {
+    fn receive_inherited(&mut self, framer: &mut Framer, into: &mut [u8], flags: RecvFlags) -> usize {
         let count = self.inherited.len().min(into.len());
         let (front, rest) = into.split_at_mut(count);
         front.copy_from_slice(&self.inherited[..count]);
@@ -189,13 +193,13 @@ impl Connection {
             off_data_path(|| self.inherited = self.inherited[count..].to_vec());
         }
         // After an error, epoll reports a hangup, and the next read finds the stream closed.
-        count + if rest.is_empty() { 0 } else { self.receive_new(rest, flags).unwrap_or(0) }
+        count + if rest.is_empty() { 0 } else { self.receive_new(framer, rest, flags).unwrap_or(0) }
     }
 
     #[inline]
-    fn receive_new(&mut self, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
+    fn receive_new(&mut self, framer: &mut Framer, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
         if let Some(lines) = &mut self.lines {
-            return lines.receive(&self.socket, into, flags);
+            return lines.receive(framer, &self.socket, into, flags);
         }
         loop {
             match rustix::net::recv(&self.socket, &mut *into, flags | RecvFlags::DONTWAIT) {

@@ -411,6 +411,7 @@ impl Backend for TcpBackend {
         self.follow_access(intake);
         self.reader.housekeeping(intake, now);
         self.sweep(intake, now);
+        self.reader.framer.housekeeping(now, intake.is_blocked());
     }
 
     fn end(&mut self, intake: &mut Intake) {

@@ -19,6 +19,7 @@ use eventstream_core::memory::{FramePool, OpenSlot, Peer};
 use eventstream_core::queue::{ClassSet, Lane, Progress};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_ingest::Intake;
+use eventstream_ingest::framing::stream::Framer;
 use eventstream_metrics::Counter;
 use eventstream_replication::Topics;
 use eventstream_subscribe::SubscriptionLink;
@@ -96,6 +97,7 @@ pub(super) struct Reader {
     pub(super) large: LargeSlots,
     pub(super) reassembly: ReassemblyPool,
     pub(super) acks: Acks,
+    pub(super) framer: Framer,
     open: Option<OpenSlot>,
     frames: Vec<ParsedFrame>,
     /// Buffer for discarding bytes. With `MSG_TRUNC`, the kernel does not write to it.
@@ -147,6 +149,7 @@ impl Reader {
             large: LargeSlots::new(large),
             reassembly,
             acks: Acks::new(inlet, options.ack_wait_ns),
+            framer: Framer::default(),
             open: None,
             frames: Vec::with_capacity(FRAMES_MAX),
             discard: vec![0; DISCARD_BYTES].into(),
@@ -390,7 +393,7 @@ impl Reader {
         // Only peek if the reassembly buffer could not hold everything, since any part of the read may need buffering.
         let peek = !self.reassembly.can_hold(&c.partial, front + want);
         let flags = if peek { RecvFlags::PEEK } else { RecvFlags::empty() };
-        let received = c.receive(&mut intake.pool.spare_mut(open)[front..front + want], flags);
+        let received = c.receive(&mut self.framer, &mut intake.pool.spare_mut(open)[front..front + want], flags);
         let count = match received {
             Ok(0) => return self.ended(c, intake),
             Ok(count) => count,

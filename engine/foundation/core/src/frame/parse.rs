@@ -123,12 +123,20 @@ impl Parser {
     #[inline]
     pub fn datagram(&self, bytes: &[u8], frames: &mut Vec<ParsedFrame>) -> Result<(), Malformed> {
         frames.clear();
-        if bytes.is_empty() {
-            return Err(Malformed { reason: MalformedReason::EmptyDatagram, at_byte: 0 });
+        self.append_datagram(bytes, 0, frames)
+    }
+
+    /// Like [`datagram`](Self::datagram), for the datagram `bytes[start..]`. Appends its frames if it is valid, with
+    /// offsets that are relative to `bytes`.
+    #[inline]
+    pub fn append_datagram(&self, bytes: &[u8], start: usize, frames: &mut Vec<ParsedFrame>) -> Result<(), Malformed> {
+        if start >= bytes.len() {
+            return Err(Malformed { reason: MalformedReason::EmptyDatagram, at_byte: start });
         }
-        let mut at = self.plain_frames(bytes, 0, frames, usize::MAX);
+        let earlier_count = frames.len();
+        let mut at = self.plain_frames(bytes, start, frames, usize::MAX);
         while at < bytes.len() {
-            let after = self.datagram_frame_slow(bytes, at, frames)?;
+            let after = self.datagram_frame_slow(bytes, at, frames).inspect_err(|_| frames.truncate(earlier_count))?;
             at = self.plain_frames(bytes, bytes.len() - after.len(), frames, usize::MAX);
         }
         Ok(())
@@ -280,8 +288,9 @@ impl Parser {
         }
     }
 
+    /// Checks the length of a frame, excluding the length field.
     #[inline]
-    fn check_length(&self, length: u32) -> Result<(), MalformedReason> {
+    pub fn check_length(&self, length: u32) -> Result<(), MalformedReason> {
         if (length as usize) < HEADER_BYTES {
             Err(MalformedReason::LengthShort)
         } else if length > self.limits.frame_bytes {

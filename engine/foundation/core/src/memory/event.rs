@@ -124,15 +124,8 @@ const BANK_SHIFT: u32 = SHAPE_SHIFT + Shape::BITS;
 impl Event {
     /// Returns the [`place`](Self::place) of a pool's first byte.
     #[inline(always)]
-    pub(super) fn first_place(base: BaseAddress) -> u64 {
+    fn first_place(base: BaseAddress) -> u64 {
         u64::from(base.bank) << BANK_SHIFT | u64::from(base.position)
-    }
-
-    #[inline(always)]
-    pub(super) fn new(first_place: u64, position: u32, length: u32, route: Route, reference: SlotReference) -> Self {
-        let Route { shape, topic, connection, arrival_delta_ns } = route;
-        let place = first_place + (u64::from(shape.bits()) << SHAPE_SHIFT | u64::from(position));
-        Self { place, length, topic, connection, arrival_delta_ns, reference }
     }
 
     #[inline(always)]
@@ -228,7 +221,7 @@ impl<'a> EventMaker<'a> {
     /// # Panics
     ///
     /// Panics if all references have been used, or if the range is outside the slot's sealed bytes.
-    #[inline]
+    #[inline(always)]
     pub fn make(&mut self, offset: u32, length: u32, route: Route) -> Event {
         assert!(self.remaining > 0, "more events than references");
         let end = u64::from(offset) + u64::from(length);

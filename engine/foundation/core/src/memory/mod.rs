@@ -42,7 +42,7 @@ pub use leak_checker::LostSlot;
 pub use node::{Placement, Policy};
 pub use paging::Paging;
 pub use peer::Peer;
-pub use pool::{FramePool, KernelPacket, PacketEvent, PacketSealer, PoolGauges, PoolSpec, Prefetcher};
+pub use pool::{FramePool, PoolGauges, PoolSpec, Prefetcher, SlotLabel};
 pub use pool_memory::PoolMemory;
 pub(crate) use prefault::prefault_thread;
 pub use prefault::{THREAD_HEAP_BYTES, prefault_allocations, prefault_code};

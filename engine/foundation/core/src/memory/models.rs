@@ -151,12 +151,11 @@ fn a_slot_round_trips_through_the_queue_and_return_ring() {
     });
 }
 
-/// Returns the only event of a packet that the kernel has received. Its slot has no reference count.
+/// Returns the only event of a packet. Its slot has no reference count.
 fn packet(pool: &mut FramePool, arrival_ns: u64) -> Option<Event> {
     let slot = pool.acquire()?;
-    let position = u64::from(pool.into_kernel(slot)) * SLOT_BYTES as u64;
-    let event = PacketEvent { offset: 0, length: 8, route: Route::default(), arrival_ns, peer: Peer::NONE, input: 0 };
-    pool.packet_sealer().seal(position, |_| Some(event))
+    let label = SlotLabel { arrival_ns, queued_us: 0, peer: Peer::NONE, input: 0 };
+    Some(pool.seal_single(slot, label, 0, 8, Route::default()))
 }
 
 /// A worker returns three packets as one batch, while the owner reuses and returns the fourth slot. The batch may wrap

@@ -13,72 +13,31 @@ mod gauges;
 mod hints;
 mod kernel;
 mod returns;
+mod slot_state;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64; // only for gauges and cleanup, which need no model checking
 
 pub use self::gauges::PoolGauges;
 pub use self::hints::Prefetcher;
-pub use self::kernel::{KernelPacket, PacketEvent, PacketSealer};
 use self::returns::ReturnRing;
+pub use self::slot_state::SlotLabel;
+use self::slot_state::SlotState;
 use super::addresses::BaseAddress;
-use super::event::EventMaker;
+use super::event::{Event, EventMaker, Route};
 use super::leak_checker::LeakChecker;
 use super::peer::Peer;
 use super::region::Region;
 use super::slot::{OpenSlot, PoolId, Slot};
 use crate::clock::Nanos;
-use crate::sync::{AtomicBool, AtomicU32, Ordering, UnsafeCell};
-
-/// Per-slot state, which only the owner writes.
-#[repr(align(32))]
-pub(super) struct SlotState {
-    /// The slot's timestamp. The owner writes it before publishing the slot's first event, and event holders read it.
-    arrival_ns: UnsafeCell<Nanos>,
-    /// The sender and the input's number, with the same rules.
-    origin: UnsafeCell<(Peer, u8)>,
-    /// How long the data waited in a socket, in microseconds. Relaxed, because it has the same rules too.
-    pub(super) queued_us: std::sync::atomic::AtomicU32,
-}
-
-impl SlotState {
-    /// Returns the slot's timestamp. The caller must be the pool's owner, or hold a reference to the slot.
-    #[inline(always)]
-    pub(super) fn arrival_ns(&self) -> Nanos {
-        self.arrival_ns.with(|arrival_ns| {
-            // SAFETY: only the owner writes this. It does so before publishing the slot's first event, and not again
-            // until the last one is released.
-            unsafe { *arrival_ns }
-        })
-    }
-
-    /// Returns the slot's sender and input. The requirements of [`arrival_ns`](Self::arrival_ns) apply.
-    #[inline(always)]
-    pub(super) fn origin(&self) -> (Peer, u8) {
-        // SAFETY: as in `arrival_ns`.
-        self.origin.with(|origin| unsafe { *origin })
-    }
-
-    /// Sets the slot's timestamp and origin. The caller must be the pool's owner, and the slot must have no events.
-    #[inline(always)]
-    fn stamp(&self, arrival_ns: Nanos, origin: (Peer, u8)) {
-        self.arrival_ns.with_mut(|place| {
-            // SAFETY: the owner has exclusive access to the slot until its first event is published.
-            unsafe { *place = arrival_ns };
-        });
-        self.origin.with_mut(|place| {
-            // SAFETY: as above.
-            unsafe { *place = origin };
-        });
-    }
-}
+use crate::sync::{AtomicBool, AtomicU32, Ordering};
 
 /// Pool state shared between the owner and every thread that holds an event.
 pub(super) struct PoolShared {
     pub(super) region: Region,
     pub(super) states: Box<[SlotState]>,
-    /// Number of references to each slot. It stays zero for the only event of a [packet](PacketSealer), so that under
-    /// such a load, every core can keep these cache lines.
+    /// Number of references to each slot. It stays zero for a slot's [only event](FramePool::seal_single), so that
+    /// under such a load, every core can keep these cache lines.
     references: Box<[AtomicU32]>,
     pub(super) slot_shift: u32,
     pub(super) index: u8,
@@ -193,18 +152,13 @@ impl FramePool {
         );
         assert!(region.bytes() as u64 <= 1 << 32, "region too large: {} bytes", region.bytes());
         let slots = (region.bytes() / spec.slot_bytes) as u32;
-        let state = || SlotState {
-            arrival_ns: UnsafeCell::new(0),
-            origin: UnsafeCell::new((Peer::NONE, 0)),
-            queued_us: 0.into(),
-        };
         let level = || AtomicU64::new(0);
         let leak_checker = LeakChecker::new(index, slots);
         let gauges = PoolGauges { slots: level(), free: level(), kernel: level(), in_flight: level(), leak_checker };
         let shared = PoolShared {
             base: BaseAddress::reserve(index, region.bytes(), spec.slot_bytes),
             region,
-            states: (0..slots).map(|_| state()).collect(),
+            states: (0..slots).map(|_| SlotState::new()).collect(),
             references: (0..slots).map(|_| AtomicU32::new(0)).collect(),
             slot_shift: spec.slot_bytes.trailing_zeros(),
             index,
@@ -359,12 +313,12 @@ impl FramePool {
     /// freed immediately.
     #[inline]
     pub fn seal(&mut self, slot: Slot, events: u32, arrival_ns: Nanos, peer: Peer) -> EventMaker<'_> {
-        self.seal_from(slot, events, arrival_ns, (peer, 0))
+        self.seal_labeled(slot, events, SlotLabel { arrival_ns, queued_us: 0, peer, input: 0 })
     }
 
-    /// Like [`seal`](Self::seal), for data from a sender on a numbered [input](super::Frames::input).
+    /// Like [`seal`](Self::seal), with a complete label.
     #[inline]
-    pub fn seal_from(&mut self, slot: Slot, events: u32, arrival_ns: Nanos, origin: (Peer, u8)) -> EventMaker<'_> {
+    pub fn seal_labeled(&mut self, slot: Slot, events: u32, label: SlotLabel) -> EventMaker<'_> {
         self.check(slot.pool);
         slot.reference.end();
         if events == 0 {
@@ -372,19 +326,27 @@ impl FramePool {
             self.shared.leak_checker().freed(slot.index);
             self.free.push(slot.index);
         } else {
-            self.shared.leak_checker().sealed(slot.index, events, arrival_ns);
-            self.shared.states[slot.index as usize].stamp(arrival_ns, origin);
+            self.shared.leak_checker().sealed(slot.index, events, label.arrival_ns);
+            self.shared.states[slot.index as usize].label(label);
             // Relaxed: publishing the events to a queue orders this store before any release.
             self.shared.references[slot.index as usize].store(events, Ordering::Relaxed);
         }
         EventMaker::new(&self.shared, slot.index, events)
     }
 
-    /// Records how long a slot's datagram waited in its socket. A pool that ever does so must do it before each seal.
-    #[inline]
-    pub fn set_queued_us(&self, slot: &Slot, queued_us: u32) {
+    /// Seals a slot that has one event, in the bytes `offset..offset + length`, which needs no reference count.
+    ///
+    /// # Panics
+    ///
+    /// Panics where [`EventMaker::make`] does.
+    #[inline(always)]
+    pub fn seal_single(&mut self, slot: Slot, label: SlotLabel, offset: u32, length: u32, route: Route) -> Event {
         self.check(slot.pool);
-        self.shared.states[slot.index as usize].queued_us.store(queued_us, Ordering::Relaxed);
+        slot.reference.end();
+        self.shared.leak_checker().sealed(slot.index, 1, label.arrival_ns);
+        let event = EventMaker::new(&self.shared, slot.index, 1).make(offset, length, route);
+        self.shared.states[slot.index as usize].label(label);
+        event
     }
 
     /// Opens a slot to be filled and published incrementally.
@@ -445,7 +407,7 @@ impl FramePool {
     }
 
     /// Returns whether the slot is open or has events in flight. The result is meaningless while the owner holds the
-    /// slot's token, and for a slot that a [`PacketSealer`] has sealed.
+    /// slot's token, and after [`seal_single`](Self::seal_single).
     #[inline]
     pub fn is_referenced(&self, index: u32) -> bool {
         // Relaxed: `reclaim` provides the ordering before the slot is reused.

@@ -1,7 +1,6 @@
 //! An anonymous memory mapping, backed by reserved (hugetlb) or transparent huge pages when they are available.
 
 use std::io;
-use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,7 +8,6 @@ use rustix::mm::{Advice, madvise};
 
 use super::node::{Placement, on_node};
 use super::paging::{Access, Paging, RESERVED_PAGE_BYTES};
-use super::prefetch::{CACHE_LINE_BYTES, prefetch_at};
 
 /// The kind of memory that backs a region. Printed at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,25 +143,6 @@ impl Region {
             // SAFETY: the range is within this anonymous mapping, and the caller guarantees that nothing refers to it.
             let _ = unsafe { madvise(self.base.as_ptr().wrapping_add(position).cast(), length, Advice::LinuxDontNeed) };
         }
-    }
-
-    /// Prefetches the cache line at `position`. Any position is allowed, because a prefetch never faults.
-    #[inline]
-    pub(super) fn prefetch(&self, position: usize) {
-        prefetch_at(self.base.as_ptr().wrapping_add(position));
-    }
-
-    /// Prefetches `positions` in steps of one cache line.
-    #[inline(always)]
-    pub(super) fn prefetch_lines(&self, positions: Range<usize>) {
-        self.lines(positions).for_each(prefetch_at);
-    }
-
-    /// Returns an address in each cache line of a range. The addresses may be out of bounds.
-    #[inline(always)]
-    pub(super) fn lines(&self, positions: Range<usize>) -> impl Iterator<Item = *const u8> {
-        let first = self.base.as_ptr().cast_const().wrapping_add(positions.start);
-        (0..positions.len().div_ceil(CACHE_LINE_BYTES)).map(move |line| first.wrapping_add(line * CACHE_LINE_BYTES))
     }
 }
 

@@ -238,6 +238,29 @@ mod many_producers {
     }
 
     #[test]
+    fn a_writer_publishes_its_values_and_reuses_released_cells() {
+        model(|| {
+            let (mut producers, mut consumer) = mpsc::queue(1, 1);
+            let producer = thread::spawn(move || {
+                let mut written = 0;
+                for _ in 0..2 {
+                    let mut writer = producers[0].writer(1);
+                    if writer.fits(1) {
+                        writer.write(Box::new(written));
+                        written += 1;
+                    }
+                }
+                written
+            });
+            let mut next = [0; 2];
+            take(&mut consumer, &mut next);
+            let written = producer.join().unwrap();
+            take(&mut consumer, &mut next);
+            assert_eq!(next, [written, 0]);
+        });
+    }
+
+    #[test]
     fn two_producers_wrap_and_nothing_is_lost() {
         model(|| {
             let (producers, mut consumer) = mpsc::queue(1, 2);

@@ -72,6 +72,12 @@ impl<T: Send> Producer<T> {
         (self.0.room(count) == count).then(|| Claim { ring: &mut self.0, left: count })
     }
 
+    /// Like [`claim`](Self::claim), for a batch of unknown size. See [`spsc::Producer::writer`].
+    #[inline(always)]
+    pub fn writer(&mut self, wanted: usize) -> spsc::Writer<'_, T> {
+        self.0.writer(wanted)
+    }
+
     /// See [`spsc::Producer::add_extra`].
     #[inline]
     pub fn add_extra(&self, count: u64) {
@@ -110,25 +116,10 @@ impl<T: Send> Claim<'_, T> {
         self.ring.push_below(u64::MAX, || value, |_| {});
     }
 
-    /// Shrinks the claim to the cells that have been written.
-    #[inline]
-    pub(crate) fn give_up_rest(&mut self) {
-        self.left = 0;
-    }
-
     /// Fills the claim by calling `make` with each cell's index in the claim.
     #[inline]
     pub fn fill_with(mut self, make: impl FnMut(usize) -> T) {
         self.left -= self.ring.push_each(self.left, make);
-    }
-
-    /// Fills cells until `values` ends or the ring wraps around, and gives up the rest of the claim. Returns the number
-    /// of cells filled.
-    #[inline(always)]
-    pub fn fill_while(mut self, values: impl Iterator<Item = T>) -> usize {
-        let limit = self.ring.occupied() + self.left as u64;
-        self.give_up_rest();
-        self.ring.push_contiguous(limit, values)
     }
 
     /// Fills the claim with one value per element of `sources`, whose length must equal the size of the claim.
@@ -260,6 +251,24 @@ mod tests {
         consumer.release();
         assert!(fill(&mut producers[0], 4..8));
         assert_eq!(consumer.depth().len(), 4);
+    }
+
+    #[test]
+    fn a_writer_ends_at_the_unreleased_cells_or_the_end_of_the_buffer() {
+        let (mut producers, mut consumer) = queue(4, 1);
+        let mut writer = producers[0].writer(4);
+        writer.write(0);
+        writer.write_all([1, 2].into_iter());
+        assert_eq!((writer.count(), consumer.take()), (3, None), "nothing is published yet");
+        drop(writer);
+        assert_eq!(take(&mut consumer, 2), [0, 1]);
+        consumer.release();
+        for (case, values) in [("the last cell", &[3][..]), ("the released cells", &[4, 5]), ("a full ring", &[])] {
+            let mut writer = producers[0].writer(4);
+            writer.write_all(values.iter().copied());
+            assert!(!writer.fits(1), "{case}");
+        }
+        assert_eq!(take(&mut consumer, 8), [2, 3, 4, 5]);
     }
 
     #[test]

@@ -15,12 +15,14 @@
 //! write time.
 
 mod extra;
+mod writer;
 
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
 use crossbeam_utils::CachePadded;
 
+pub use self::writer::Writer;
 pub use super::cells::Taken;
 use super::cells::{Cells, CellsView, Cursor};
 use super::picks::Picks;

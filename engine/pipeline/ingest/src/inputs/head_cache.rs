@@ -124,6 +124,7 @@ impl HeadCache {
         }
         let body_at = start + LENGTH_BYTES;
         let length = length + (HEAD_BYTES - body_at) as u32;
+        parser.check_length(length).ok()?;
         target.get_mut(start..body_at)?.copy_from_slice(&length.to_be_bytes());
         input.written_count += 1;
         let offset = (before.len() + body_at) as u32;

@@ -10,12 +10,12 @@ use std::sync::atomic::Ordering;
 use eventstream_collect::decoding::{Content, DecodingHub};
 use eventstream_core::dead_letter::{DeadLetterSender, Sent};
 use eventstream_core::frame::FLAG_SUMMARY;
-use eventstream_core::memory::{Frames, Releaser, Route, off_data_path};
+use eventstream_core::memory::{Frames, Releaser, off_data_path};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counters, DeadLetterReason};
 
-use super::{Arrival, Intake};
+use super::{Inputs, Intake, Origin};
 
 /// Size after which a call stops publishing, so that a large window does not delay incoming datagrams.
 const CALL_BYTES_MAX: usize = 120 << 10;
@@ -42,10 +42,14 @@ impl OutboxReader {
 }
 
 impl Intake {
-    pub fn with_outbox(self, outbox: Option<OutboxReader>) -> Self {
-        Self { outbox: outbox.map(Box::new), ..self }
+    /// Call this after [`with_inputs`](Self::with_inputs).
+    pub fn with_outbox(mut self, outbox: Option<OutboxReader>) -> Self {
+        self.in_inputs(|inputs, _| inputs.outbox = outbox.map(Box::new));
+        self
     }
+}
 
+impl Inputs {
     /// Records that the engine starts to read the messages that queued up during a restart.
     pub(crate) fn note_started(&self) {
         self.outbox.iter().for_each(|reader| reader.hub.note_started());
@@ -56,17 +60,17 @@ impl Intake {
         self.outbox.iter().for_each(|reader| reader.hub.note_accepting(is_accepting));
     }
 
-    pub(crate) fn publish_outbox(&mut self, now: Nanos) {
+    pub(super) fn publish_outbox(&mut self, intake: &mut Intake, now: Nanos) {
         let Some(mut reader) = self.outbox.take_if(|reader| !reader.hub.outbox.is_empty()) else { return };
         let deferred_classes = reader.backlogs.iter().fold(0, |all, one| all | one.defers_rows.load(Ordering::Relaxed));
         let mut published_bytes = 0;
         while published_bytes < CALL_BYTES_MAX
-            && let Some(bytes) = off_data_path(|| self.publish_batch(&mut reader, deferred_classes, now))
+            && let Some(bytes) = off_data_path(|| self.publish_batch(intake, &mut reader, deferred_classes, now))
         {
             published_bytes += bytes;
         }
         if published_bytes > 0 {
-            self.wake();
+            intake.wake();
             // The later stages may share this runner, which is about to block.
             reader.hub.outbox.wake();
         }
@@ -75,52 +79,63 @@ impl Intake {
 
     /// Publishes or defers the oldest batch, and returns its size.
     #[cold]
-    fn publish_batch(&mut self, reader: &mut OutboxReader, deferred_classes: u8, now: Nanos) -> Option<usize> {
-        let parser = &self.inputs.as_ref().filter(|_| self.pending.is_empty())?.parser;
-        let mut slot = self.pool.acquire()?;
+    fn publish_batch(
+        &self,
+        intake: &mut Intake,
+        reader: &mut OutboxReader,
+        deferred_classes: u8,
+        now: Nanos,
+    ) -> Option<usize> {
+        if intake.is_blocked() {
+            return None;
+        }
+        let mut slot = intake.pool.acquire()?;
         let Some((batch, was_deferred)) = reader.hub.outbox.try_pop(deferred_classes) else {
-            self.pool.give_back(slot);
+            intake.pool.give_back(slot);
             return None;
         };
-        self.pool.bytes_mut(&mut slot)[..batch.frames.len()].copy_from_slice(&batch.frames);
-        let parsed = parser.datagram(&batch.frames, &mut self.frames);
+        intake.pool.bytes_mut(&mut slot)[..batch.frames.len()].copy_from_slice(&batch.frames);
+        let parsed = self.reader.parser.datagram(&batch.frames, &mut intake.frames);
         debug_assert!(parsed.is_ok(), "{parsed:?}");
-        let Some(&frame) = self.frames.first() else {
-            self.pool.give_back(slot);
+        let Some(&frame) = intake.frames.first() else {
+            intake.pool.give_back(slot);
             return None;
         };
         let bytes = batch.frames.len();
         if matches!(batch.content, Content::Rows(..)) && !was_deferred {
-            let classes = self.frames.iter().filter_map(|frame| self.realtime.class_of(&batch.frames, frame));
+            let classes = intake.frames.iter().filter_map(|frame| intake.realtime.class_of(&batch.frames, frame));
             let waits_for = classes.fold(0, |all, class| all | 1 << class as u8) & deferred_classes;
             if waits_for != 0 || reader.hub.outbox.has_deferred_before(&batch) {
-                self.pool.give_back(slot);
+                intake.pool.give_back(slot);
                 reader.hub.outbox.defer(batch, waits_for);
                 return Some(bytes);
             }
         }
-        let arrival = Arrival::from(now);
+        let origin = Origin { peer: batch.peer, input: 0, arrival: now.into() };
+        let frame_count = intake.frames.len() as u64;
+        if matches!(batch.content, Content::Rows(..) | Content::Alert) {
+            intake.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_SUMMARY));
+        }
         match batch.content {
-            Content::Record => _ = self.accept(slot, 0, arrival, (batch.peer, 0)),
+            Content::Record => intake.publish(slot, 0, origin, &[]),
             Content::Rows((input, _), count) => {
-                self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_SUMMARY));
-                input.count_published(count, self.accept(slot, 0, arrival, (batch.peer, 0)) as u64)
+                intake.publish(slot, 0, origin, &[]);
+                input.count_published(count, frame_count);
             }
             Content::Alert => {
-                self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_SUMMARY));
-                let count = self.accept(slot, 0, arrival, (batch.peer, 0));
-                reader.hub.alerts.published_count.fetch_add(count as u64, Ordering::Relaxed);
+                intake.publish(slot, 0, origin, &[]);
+                reader.hub.alerts.published_count.fetch_add(frame_count, Ordering::Relaxed);
             }
             // Each sample holds a slot until the disk accepts it.
-            Content::Undecodable(..) if reader.dead_letters.in_transit() > self.pool.slots() as u64 / 8 => {
-                self.pool.give_back(slot);
+            Content::Undecodable(..) if reader.dead_letters.in_transit() > intake.pool.slots() as u64 / 8 => {
+                intake.pool.give_back(slot);
             }
             Content::Undecodable(input, reason) => {
                 let OutboxReader { dead_letters, releaser, sample_counters, .. } = reader;
-                let route = Route { shape: frame.shape, topic: frame.topic_hash, connection: 0, arrival_delta_ns: 0 };
-                let event = self.pool.seal(slot, 1, now, batch.peer).make(frame.offset, frame.length, route);
+                let event =
+                    intake.pool.seal(slot, 1, now, batch.peer).make(frame.offset, frame.length, origin.route(&frame));
                 dead_letters.explain(reason.name());
-                let details = (self.realtime.class_by(frame.shape.priority()), DeadLetterReason::Rejected, None);
+                let details = (intake.realtime.class_by(frame.shape.priority()), DeadLetterReason::Rejected, None);
                 let is_lost =
                     matches!(dead_letters.send(event, details, now, sample_counters, releaser), Sent::Lost(..));
                 input.dead_lettered.fetch_add(u64::from(!is_lost), Ordering::Relaxed);

@@ -10,258 +10,191 @@
 use std::ops::Range;
 
 use eventstream_config::InputFormat;
-use eventstream_core::frame::FLAG_DEDUP;
-use eventstream_core::memory::{FramePool, Peer, Slot};
+use eventstream_core::frame::{FLAG_DEDUP, Parser};
+use eventstream_core::memory::Slot;
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_metrics::{Counter, MalformedReason};
+use eventstream_metrics::{Counter, Counters, MalformedReason};
 
-use super::records::Progress;
-use super::{Arrival, Intake, input_number};
+use super::shedding::Shedder;
+use super::{Datagram, Intake, Origin, OutboxReader};
 use crate::framing::datagram::{Next, Payloads};
-use crate::inputs::{Destination, InputReader};
+use crate::inputs::{InputCounts, InputReader};
+
+/// The part of an [`Intake`] that only inputs and their decoders need.
+pub(crate) struct Inputs {
+    pub reader: InputReader,
+    /// Payloads that still have to be copied, and are waiting for a free slot.
+    split: Option<Split>,
+    /// Holds the payloads of `split` if their slot must be freed so that the first copies can be made.
+    pub(super) scratch: Box<[u8]>,
+    /// The extra count of each decoded frame.
+    pub(super) extra_counts: Vec<u8>,
+    pub(super) shedder: Option<Shedder>,
+    pub(super) outbox: Option<Box<OutboxReader>>,
+}
 
 /// Progress in splitting one slot's payloads into events.
 pub(super) struct Split {
-    /// The slot that contains the payloads, or `None` once they have moved to the intake's scratch buffer.
+    /// The slot that contains the payloads, or `None` once they have moved to the scratch buffer.
     pub slot: Option<Slot>,
+    /// Size of the slots in the pool that received the payloads, which identifies that pool.
+    slot_bytes: usize,
     /// Position in the slot after the last payload.
     end: usize,
     pub payloads: Payloads,
     /// Index of the input in the input table.
     pub index: usize,
-    pub arrival: Arrival,
-    pub peer: Peer,
+    pub origin: Origin,
     /// Whether the current datagram has produced an event.
     pub is_parsed: bool,
     /// Position of the message that a decoder has started and not finished.
     pub message: Option<Range<usize>>,
 }
 
-impl Split {
-    pub(super) fn slot(self) -> Option<Slot> {
-        self.slot
-    }
+/// The reason why filling a slot stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    Done,
+    SlotFull,
+    /// The next record exceeds a normal slot.
+    NeedsJumboSlot,
+    /// An oversized record is waiting for capacity in the outbox.
+    Blocked,
 }
 
-impl Intake {
-    /// Sets the reader for the configured inputs.
-    pub fn with_inputs(mut self, inputs: InputReader) -> Self {
-        self.inputs = Some(Box::new(inputs));
-        self
+impl Inputs {
+    /// `slot_bytes` is the size of the agent's largest slots.
+    pub(super) fn new(reader: InputReader, slot_bytes: usize) -> Self {
+        Self {
+            reader,
+            split: None,
+            scratch: vec![0; slot_bytes].into(),
+            extra_counts: Vec::with_capacity(Parser::max_frames(slot_bytes)),
+            shedder: None,
+            outbox: None,
+        }
     }
 
-    /// Returns whether `port` receives frames in the engine's native protocol.
     #[inline]
-    pub(crate) fn is_for_frames(&self, port: u16) -> bool {
-        self.inputs.as_ref().is_none_or(|inputs| inputs.frame_port() == port)
+    pub(super) fn is_splitting(&self) -> bool {
+        self.split.is_some()
     }
 
-    /// Ingests a datagram received on an input's port. See [`datagram_with_prefetch`](Self::datagram_with_prefetch).
-    pub fn payload<'a>(
-        &mut self,
-        to: impl Into<Destination<'a>>,
-        slot: Slot,
-        bytes: Range<usize>,
-        arrival: Arrival,
-        peer: Peer,
-        prefetch_next: impl FnOnce(&FramePool),
-    ) -> usize {
-        debug_assert!(!self.is_blocked());
-        let found = self.inputs.as_mut().and_then(|inputs| inputs.find(to.into()));
-        let Some((index, format)) = found else {
-            return self.datagram_with_prefetch(slot, bytes.start, bytes.len(), arrival, peer, prefetch_next);
+    /// Turns a datagram into events of the input with the given index and format.
+    pub(super) fn accept(&mut self, intake: &mut Intake, (index, format): (usize, InputFormat), datagram: Datagram) {
+        let Datagram { ref payload, segment_bytes, .. } = datagram;
+        if self.reader.copies(index) {
+            self.reader.copy(index, datagram.bytes(&intake.pool), segment_bytes, datagram.peer, datagram.hop_limit);
+        }
+        if format == InputFormat::Datagram && segment_bytes == 0 && !payload.is_empty() && !self.reader.decodes(index) {
+            return self.add_header(intake, index, datagram);
+        }
+        let split = Split {
+            slot_bytes: intake.pool.slot_bytes(),
+            end: payload.end,
+            payloads: Payloads::new(format, payload.clone(), segment_bytes),
+            index,
+            origin: datagram.origin(Some(index)),
+            is_parsed: false,
+            message: None,
+            slot: Some(datagram.slot),
         };
-        self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
-        self.copy_to_receivers(index, &slot, &bytes, 0, peer);
-        if format == InputFormat::Datagram && !bytes.is_empty() && !self.decodes(index) {
-            return self.in_place(index, slot, bytes, arrival, peer, prefetch_next);
-        }
-        prefetch_next(&self.pool);
-        self.start_split((index, format), slot, bytes, 0, arrival, peer)
-    }
-
-    /// Ingests coalesced datagrams received on an input's port. See [`segments`](Self::segments).
-    pub fn payloads<'a>(
-        &mut self,
-        to: impl Into<Destination<'a>> + Copy,
-        slot: Slot,
-        bytes: Range<usize>,
-        segment_bytes: usize,
-        arrival: impl Into<Arrival>,
-        peer: Peer,
-    ) -> usize {
-        let arrival = arrival.into();
-        let is_run = segment_bytes > 0 && segment_bytes < bytes.len();
-        match self.inputs.as_mut().filter(|_| is_run).and_then(|inputs| inputs.find(to.into())) {
-            Some((index, format)) => {
-                self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
-                self.copy_to_receivers(index, &slot, &bytes, segment_bytes, peer);
-                self.start_split((index, format), slot, bytes, segment_bytes, arrival, peer)
-            }
-            None => self.payload(to, slot, bytes, arrival, peer, |_| {}),
-        }
-    }
-
-    /// Returns whether the datagrams for `to` are copied to other collectors.
-    #[inline]
-    pub(crate) fn copies_for(&mut self, to: Destination<'_>) -> bool {
-        self.inputs.as_mut().is_some_and(|inputs| inputs.copies_for(to))
-    }
-
-    #[inline]
-    fn copy_to_receivers(&mut self, index: usize, slot: &Slot, bytes: &Range<usize>, segment_bytes: usize, peer: Peer) {
-        if let Some(inputs) = self.inputs.as_mut().filter(|inputs| inputs.copies(index)) {
-            let bytes = self.pool.bytes(slot).get(bytes.clone()).unwrap_or_default();
-            inputs.copy(index, bytes, segment_bytes, peer, self.hop_limit);
-        }
-    }
-
-    /// Counts datagrams for an input that the rate limit has dropped.
-    pub(crate) fn count_rate_limited(&mut self, to: Destination<'_>, peer: &Peer, count: usize) {
-        self.inputs.iter_mut().for_each(|inputs| inputs.count_rate_limited(to, peer, count as u64));
-    }
-
-    /// Publishes the counts of senders, if that is due at `now`.
-    pub(crate) fn publish_senders(&mut self, now: Nanos) {
-        self.inputs.iter_mut().for_each(|inputs| inputs.publish_senders(now));
-    }
-
-    #[inline]
-    fn decodes(&self, index: usize) -> bool {
-        self.inputs.as_ref().is_some_and(|inputs| inputs.decodes(index))
+        self.split_payloads(intake, split);
     }
 
     /// Turns a datagram into an event without copying it.
-    #[inline]
-    fn in_place(
-        &mut self,
-        index: usize,
-        mut slot: Slot,
-        payload: Range<usize>,
-        arrival: Arrival,
-        peer: Peer,
-        prefetch_next: impl FnOnce(&FramePool),
-    ) -> usize {
-        let Some(inputs) = &mut self.inputs else { return 0 };
-        let bytes = self.pool.bytes_mut(&mut slot);
-        let (mut at, length) = (payload.start, payload.len());
-        let mut start = inputs.write_head(index, &peer, bytes, at, length);
+    fn add_header(&mut self, intake: &mut Intake, index: usize, datagram: Datagram) {
+        let origin = datagram.origin(Some(index));
+        let Datagram { mut slot, payload, peer, arrival, .. } = datagram;
+        let reader = &mut self.reader;
+        let bytes = intake.pool.bytes_mut(&mut slot);
+        let length = payload.len();
+        let mut at = payload.start;
+        let mut start = reader.write_head(index, &peer, bytes, at, length);
         if start.is_none() {
             // No known driver leaves this little headroom, but there is no guarantee.
-            at = inputs.head_bytes_max(index, &peer);
+            at = reader.head_bytes_max(index, &peer);
             if at + length <= bytes.len() {
                 bytes.copy_within(payload, at);
-                start = inputs.write_head(index, &peer, bytes, at, length);
+                start = reader.write_head(index, &peer, bytes, at, length);
             }
         }
         let parsed = start.ok_or(MalformedReason::LengthLimit).and_then(|start| {
-            let parsed = inputs.parser.datagram(&bytes[start..at + length], &mut self.frames);
+            let parsed = reader.parser.datagram(&bytes[start..at + length], &mut intake.frames);
             parsed.map(|()| start).map_err(|malformed| malformed.reason)
         });
-        prefetch_next(&self.pool);
-        inputs.count(index).datagrams += 1;
-        match parsed {
-            Ok(start) => {
-                if inputs.has_ids(index) {
-                    self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
-                }
-                inputs.count_sender(index, u128::from_le_bytes(peer.address), arrival.consumed_ns);
-                let counts = inputs.count(index);
-                counts.parsed += 1;
-                counts.events += 1;
-                self.counters.add(Counter::DATAGRAMS_PARSED, 1);
-                self.accept(slot, start, arrival, (peer, input_number(index)))
-            }
-            Err(reason) => {
-                inputs.count(index).malformed += 1;
-                inputs.count_invalid(index, &peer, arrival.consumed_ns);
-                self.counters.add(Counter::datagram_malformed(reason), 1);
-                self.pool.give_back(slot);
-                0
-            }
-        }
+        count_datagram(reader.count(index), &mut intake.counters, parsed.map(drop));
+        let Ok(start) = parsed else {
+            reader.count_invalid(index, &peer, arrival.consumed_ns);
+            return intake.pool.give_back(slot);
+        };
+        reader.count_sender(index, u128::from_le_bytes(peer.address), arrival.consumed_ns);
+        self.publish(intake, index, slot, start, origin);
     }
 
-    /// Starts to turn the payloads in a slot into events, and returns the number of those that it could publish.
-    #[inline]
-    fn start_split(
-        &mut self,
-        (index, format): (usize, InputFormat),
-        slot: Slot,
-        bytes: Range<usize>,
-        segment_bytes: usize,
-        arrival: Arrival,
-        peer: Peer,
-    ) -> usize {
-        self.split_payloads(Split {
-            slot: Some(slot),
-            end: bytes.end,
-            payloads: Payloads::new(format, bytes, segment_bytes),
-            index,
-            arrival,
-            peer,
-            is_parsed: false,
-            message: None,
-        })
+    /// Publishes the intake's frames, which are relative to `at` in the slot, as events of an input.
+    fn publish(&mut self, intake: &mut Intake, index: usize, slot: Slot, at: usize, origin: Origin) {
+        if self.reader.has_ids(index) {
+            intake.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
+        }
+        self.reader.count(index).events += intake.frames.len() as u64;
+        intake.publish(slot, at, origin, &[]);
     }
 
     /// Resumes splitting payloads that were waiting for free slots.
-    #[cold]
-    pub(super) fn resume_split(&mut self) -> usize {
-        if self.has_jumbo_split() {
-            return self.in_jumbo_pool(Self::resume_split).unwrap_or(0);
-        }
-        self.split.take().map_or(0, |split| self.split_payloads(split))
+    pub(super) fn resume(&mut self, intake: &mut Intake) {
+        self.with_split(intake, Self::split_payloads);
     }
 
-    /// Copies payloads into slots and publishes them, until it runs out of slots or queue capacity. Returns the number
-    /// of events.
-    fn split_payloads(&mut self, mut split: Split) -> usize {
-        let mut events = 0;
-        while let Some(target) = self.pool.acquire().or_else(|| self.vacate(&mut split)) {
-            let (used, progress) = if self.decodes(split.index) {
-                self.decode_payloads(&mut split, target)
+    /// Calls `work` with the unfinished split, if there is one, and with its pool as the intake's.
+    fn with_split(&mut self, intake: &mut Intake, work: impl FnOnce(&mut Self, &mut Intake, Split)) {
+        match self.split.take() {
+            Some(split) if split.slot_bytes == intake.pool.slot_bytes() => work(self, intake, split),
+            Some(split) => _ = intake.in_jumbo_pool(|intake| work(self, intake, split)),
+            None => {}
+        }
+    }
+
+    /// Copies or decodes payloads into slots and publishes them, until it runs out of slots or queue capacity.
+    fn split_payloads(&mut self, intake: &mut Intake, mut split: Split) {
+        while let Some(target) = intake.pool.acquire().or_else(|| self.vacate(intake, &mut split)) {
+            let progress = if self.reader.decodes(split.index) {
+                self.decode_payloads(intake, &mut split, target)
             } else {
-                let (used, is_done) = self.copy_payloads(&mut split, target);
-                (used, if is_done { Progress::Done } else { Progress::SlotFull })
+                self.copy_payloads(intake, &mut split, target)
             };
-            events += used;
-            if progress == Progress::Done {
-                split.slot.into_iter().for_each(|slot| self.pool.give_back(slot));
-                return events;
-            }
-            if progress == Progress::NeedsJumboSlot {
-                let Some(count) = self.accept_large_record(&split) else { break };
-                events += count;
-            }
-            if !self.pending.is_empty() || progress == Progress::Blocked {
+            let can_continue = match progress {
+                Progress::Done => return split.slot.into_iter().for_each(|slot| intake.pool.give_back(slot)),
+                Progress::SlotFull => true,
+                Progress::NeedsJumboSlot => self.publish_large_record(intake, &split).is_some(),
+                Progress::Blocked => false,
+            };
+            if !can_continue || intake.is_blocked() {
                 break;
             }
         }
         self.split = Some(split);
-        events
     }
 
-    /// Moves the payloads to the scratch buffer and gives their slot back to the pool. This prevents a deadlock when
-    /// every slot contains a datagram that is waiting to be split.
+    /// Moves the payloads to the scratch buffer, and returns their slot. This prevents a deadlock when every slot
+    /// contains a datagram that is waiting to be split.
     #[cold]
-    fn vacate(&mut self, split: &mut Split) -> Option<Slot> {
+    fn vacate(&mut self, intake: &Intake, split: &mut Split) -> Option<Slot> {
         let slot = split.slot.take()?;
-        self.scratch[..split.end].copy_from_slice(&self.pool.bytes(&slot)[..split.end]);
+        self.scratch[..split.end].copy_from_slice(&intake.pool.bytes(&slot)[..split.end]);
         Some(slot)
     }
 
-    /// Copies payloads into one slot. Returns the number of events, and whether all payloads have been copied.
-    fn copy_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, bool) {
-        let Split { slot, payloads, index, arrival, peer, is_parsed, .. } = split;
-        let Some(inputs) = &mut self.inputs else { return (0, true) };
-        let head_bytes = inputs.head_bytes_max(*index, peer);
-        let source = slot.as_ref().map_or(&*self.scratch, |slot| self.pool.bytes(slot));
-        let buffer = self.pool.bytes_mut(&mut target);
-        let (mut used, mut is_done) = (0, false);
-        // Counts the frames written. A missing id or a short key makes a header shorter, which leaves a gap to close.
-        let mut frame_count = 0;
-        loop {
+    /// Copies payloads into one slot, and publishes them.
+    fn copy_payloads(&mut self, intake: &mut Intake, split: &mut Split, mut target: Slot) -> Progress {
+        let Split { ref slot, ref mut payloads, index, origin, ref mut is_parsed, .. } = *split;
+        let Origin { peer, arrival, .. } = origin;
+        let reader = &mut self.reader;
+        let head_bytes = reader.head_bytes_max(index, &peer);
+        let source = slot.as_ref().map_or(&*self.scratch, |slot| intake.pool.bytes(slot));
+        let buffer = intake.pool.bytes_mut(&mut target);
+        let mut used = 0;
+        let progress = loop {
             let before = payloads.clone();
             match payloads.next(source) {
                 Next::Event(payload) => {
@@ -269,46 +202,64 @@ impl Intake {
                     let end = at + payload.len();
                     if end > buffer.len() {
                         *payloads = before;
-                        break;
+                        break Progress::SlotFull;
                     }
                     buffer[at..end].copy_from_slice(&source[payload.clone()]);
-                    let Some(start) = inputs.write_head(*index, peer, buffer, at, payload.len()) else { break };
+                    let Some(start) = reader.write_head(index, &peer, buffer, at, payload.len()) else {
+                        break Progress::SlotFull;
+                    };
+                    // A missing id or a short key makes a header shorter, which leaves a gap to close.
                     if start > used {
                         buffer.copy_within(start..end, used);
                     }
                     used += end - start;
-                    frame_count += 1;
-                    inputs.count_sender(*index, u128::from_le_bytes(peer.address), arrival.consumed_ns);
+                    reader.count_sender(index, u128::from_le_bytes(peer.address), arrival.consumed_ns);
                     *is_parsed = true;
                 }
                 Next::EndOfDatagram => {
-                    let counts = inputs.count(*index);
-                    counts.datagrams += 1;
-                    if std::mem::take(is_parsed) {
-                        counts.parsed += 1;
-                        self.counters.add(Counter::DATAGRAMS_PARSED, 1);
-                    } else {
-                        counts.malformed += 1;
-                        inputs.count_invalid(*index, peer, arrival.consumed_ns);
-                        self.counters.add(Counter::datagram_malformed(MalformedReason::EmptyDatagram), 1);
+                    if !end_datagram(is_parsed, reader.count(index), &mut intake.counters) {
+                        reader.count_invalid(index, &peer, arrival.consumed_ns);
                     }
                 }
-                Next::End => {
-                    is_done = true;
-                    break;
-                }
+                Next::End => break Progress::Done,
             }
-        }
-        if frame_count == 0 {
-            self.pool.give_back(target);
-            return (0, is_done);
-        }
-        let parsed = inputs.parser.datagram(&buffer[..used], &mut self.frames);
-        debug_assert!(parsed.is_ok() && self.frames.len() == frame_count, "{parsed:?}");
-        if inputs.has_ids(*index) {
-            self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
-        }
-        inputs.count(*index).events += self.frames.len() as u64;
-        (self.accept(target, 0, *arrival, (*peer, input_number(*index))), is_done)
+        };
+        let parsed = reader.parser.datagram(&buffer[..used], &mut intake.frames);
+        debug_assert!(parsed.is_ok() || used == 0, "{parsed:?}");
+        self.publish(intake, index, target, 0, origin);
+        progress
     }
+
+    pub(super) fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
+        self.publish_outbox(intake, now);
+        self.shedder.iter_mut().for_each(|shedder| shedder.tick(now));
+        // This lets the decoders' windows detect a stall of the agent.
+        self.reader.note_progress(now, intake.is_blocked() || self.is_splitting());
+        self.reader.publish_senders(now);
+    }
+
+    pub(super) fn flush_counters(&mut self) {
+        // An unfinished split refers to its input by its index in the current table.
+        if self.is_splitting() { self.reader.publish() } else { self.reader.housekeeping() }
+    }
+
+    pub(super) fn close(&mut self, intake: &mut Intake) {
+        self.with_split(intake, |_, intake, split| split.slot.into_iter().for_each(|slot| intake.pool.give_back(slot)));
+        self.reader.publish_senders(Nanos::MAX);
+    }
+}
+
+/// Counts a datagram whose payloads have all been read, and resets `is_parsed`. Returns `false` if it had none.
+#[inline]
+pub(super) fn end_datagram(is_parsed: &mut bool, counts: &mut InputCounts, counters: &mut Counters) -> bool {
+    count_datagram(counts, counters, if *is_parsed { Ok(()) } else { Err(MalformedReason::EmptyDatagram) });
+    std::mem::take(is_parsed)
+}
+
+#[inline]
+fn count_datagram(counts: &mut InputCounts, counters: &mut Counters, outcome: Result<(), MalformedReason>) {
+    counts.datagrams += 1;
+    counts.parsed += u64::from(outcome.is_ok());
+    counts.malformed += u64::from(outcome.is_err());
+    counters.add(outcome.map_or_else(Counter::datagram_malformed, |()| Counter::DATAGRAMS_PARSED), 1);
 }

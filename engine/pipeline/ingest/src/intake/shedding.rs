@@ -16,8 +16,8 @@ use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_decode::{Counter, Counts, Dropped, Shed};
 
-use super::Intake;
-use crate::kernel_queue::Pressure;
+use super::{Inputs, Intake};
+use crate::kernel_queue::{KernelQueue, Pressure};
 
 /// Approximate costs in units of 25 ns: reading a datagram, and rendering, summarizing or only counting a record.
 const SOCKET_READ_COST: i64 = 32;
@@ -74,6 +74,8 @@ pub(super) struct Shedder {
     shares: FairShare,
     notes: spsc::Producer<ShedNote>,
     reads_sockets: bool,
+    /// The levels of the rx rings, if the agent reads those.
+    ring: KernelQueue,
     /// The highest pressure among the agent's queues, with the port of that queue and the time of its last read.
     pressure: (Pressure, u16, Nanos),
     watched_until: Nanos,
@@ -161,15 +163,27 @@ impl Shedder {
         self.credit = (self.credit + if *shed == Shed::Nothing { cost / 3 } else { -cost }).min(CREDIT_MAX);
         self.shares.count_shed(*sender, after.shed - before.shed);
     }
+
+    pub fn tick(&mut self, now: Nanos) {
+        if now < self.watched_until && self.shares.tick(now, &mut self.notes) {
+            if self.is_pointless.take() == Some(true) {
+                self.rests_until = now + REST_NS;
+                self.credit = self.credit.max(0);
+            }
+            self.is_divided = false;
+            self.undecoded_count *= UNDECODED_DECAY;
+        }
+    }
 }
 
 impl Intake {
-    /// Lets the agent shed records, which it reports to `notes`.
-    pub fn with_shedding(self, notes: spsc::Producer<ShedNote>, reads_sockets: bool) -> Self {
+    /// Lets the agent shed records, which it reports to `notes`. Call this after [`Self::with_inputs`].
+    pub fn with_shedding(mut self, notes: spsc::Producer<ShedNote>, reads_sockets: bool) -> Self {
         let shedder = Shedder {
             shares: FairShare::default(),
             notes,
             reads_sockets,
+            ring: KernelQueue::default(),
             pressure: (Pressure::Calm, 0, 0),
             watched_until: 0,
             is_pointless: None,
@@ -179,7 +193,20 @@ impl Intake {
             credit: CREDIT_MAX,
             message: None,
         };
-        Self { shedder: Some(Box::new(shedder)), ..self }
+        self.in_inputs(|inputs, _| inputs.shedder = Some(shedder));
+        self
+    }
+}
+
+impl Inputs {
+    /// Records that `count` packets were taken from an rx ring. `level` returns how full the ring still is.
+    #[inline]
+    pub(crate) fn note_ring_level(&mut self, level: impl FnOnce() -> f32, count: usize, now: Nanos) {
+        // Only the work of decoders can be shed.
+        if let Some(shedder) = self.shedder.as_mut().filter(|_| self.reader.has_decoders()) {
+            let pressure = shedder.ring.observe(level(), now);
+            self.note_pressure(pressure, 0, count, now);
+        }
     }
 
     /// Records the pressure in the queue of `port`, after `count` datagrams were read from it. All of the agent's inputs
@@ -201,19 +228,6 @@ impl Intake {
         }
     }
 
-    pub(crate) fn tick_shedding(&mut self, now: Nanos) {
-        if let Some(shedder) = self.shedder.as_mut().filter(|shedder| now < shedder.watched_until)
-            && shedder.shares.tick(now, &mut shedder.notes)
-        {
-            if shedder.is_pointless.take() == Some(true) {
-                shedder.rests_until = now + REST_NS;
-                shedder.credit = shedder.credit.max(0);
-            }
-            shedder.is_divided = false;
-            shedder.undecoded_count *= UNDECODED_DECAY;
-        }
-    }
-
     /// Charges the datagrams that a socket has dropped as if they had been shed. The further an overload exceeds what
     /// shedding can absorb, the less is therefore shed.
     #[cold]
@@ -223,11 +237,11 @@ impl Intake {
         }
     }
 
-    /// Records that the kernel has dropped datagrams for `port`, or for any port. Their inputs' open windows become
-    /// partial.
+    /// Records that the kernel has dropped packets from an rx ring, which makes the open windows of all inputs partial.
     #[cold]
-    pub(crate) fn note_kernel_drops(&self, port: Option<u16>, now: Nanos) {
-        self.inputs.iter().for_each(|inputs| inputs.note_missed(port, now));
+    pub(crate) fn note_ring_drops(&mut self, now: Nanos) {
+        self.shedder.iter_mut().for_each(|shedder| shedder.ring.has_dropped = true);
+        self.reader.note_missed(None, now);
     }
 }
 
@@ -238,8 +252,8 @@ mod tests {
     use eventstream_core::queue::mpsc;
 
     use super::*;
-    use crate::IntakeSpec;
     use crate::inputs::{InputCell, InputReader};
+    use crate::{Datagram, IntakeSpec};
 
     const MESSAGE: &[u8] = b"<13>text";
     const PER_MS: u64 = 20;
@@ -262,7 +276,8 @@ mod tests {
             let mut slot = intake.pool.acquire().unwrap();
             intake.pool.bytes_mut(&mut slot)[..MESSAGE.len()].copy_from_slice(MESSAGE);
             let peer = Peer { address: [host as u8 + 1; 16], port: 1 };
-            let count = intake.payload(1, slot, 0..MESSAGE.len(), now.into(), peer, |_| {});
+            let datagram = Datagram::new(slot, 0..MESSAGE.len(), peer, 1, now.into());
+            let count = intake.count_events(|intake| intake.accept_one(datagram));
             std::iter::from_fn(|| events.take()).for_each(|event| releaser.release(event));
             events.release();
             releaser.flush();
@@ -275,11 +290,12 @@ mod tests {
         let mut kept_count = 0;
         for ms in 1000..1600 {
             let now = ms * 1_000_000;
-            intake.note_pressure(Pressure::Critical, 1, PER_MS as usize, now);
-            intake.charge_socket_drops(dropped_per_ms);
+            let inputs = intake.inputs.as_mut().unwrap();
+            inputs.note_pressure(Pressure::Critical, 1, PER_MS as usize, now);
+            inputs.charge_socket_drops(dropped_per_ms);
             let count: u64 = (0..PER_MS).map(|number| receive(&mut intake, number % 4, now)).sum();
             kept_count += if ms >= 1300 { count } else { 0 };
-            intake.tick_shedding(now);
+            intake.inputs.as_mut().unwrap().shedder.as_mut().unwrap().tick(now);
         }
         100 * kept_count / (300 * PER_MS)
     }

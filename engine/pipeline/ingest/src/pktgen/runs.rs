@@ -33,16 +33,10 @@ impl Recorder {
     /// Records `payload` if it is from pktgen.
     #[inline]
     pub fn note(&mut self, peer: Peer, payload: &[u8], now: Nanos) {
-        if let Some([number, ..]) = super::fields(payload) {
-            self.add(u128::from_le_bytes(peer.address), peer.port, number, now);
-        }
-    }
-
-    /// Records a sequence number. The sender's address is a little-endian integer.
-    #[inline(always)]
-    pub(crate) fn add(&mut self, address: u128, port: u16, number: u32, now: Nanos) {
-        let arrival = self.order.check(address, port, number, &mut self.tally.disorder);
-        self.tally.add(Flow::new(address, port), arrival);
+        let Some([number, ..]) = super::fields(payload) else { return };
+        let address = u128::from_le_bytes(peer.address);
+        let arrival = self.order.check(address, peer.port, number, &mut self.tally.disorder);
+        self.tally.add(Flow::new(address, peer.port), arrival);
         self.last_packet_ns = now;
     }
 

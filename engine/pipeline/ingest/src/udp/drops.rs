@@ -48,8 +48,10 @@ impl UdpBackend {
             intake.counters.add(Counter::DATAGRAMS_SOCKET_REFUSED, new);
         } else if new > 0 && self.is_input {
             self.kernel_queue.has_dropped = true;
-            intake.charge_socket_drops(new);
-            intake.note_kernel_drops(Some(self.socket.local_port()), self.now);
+            if let Some(inputs) = &mut intake.inputs {
+                inputs.charge_socket_drops(new);
+                inputs.reader.note_missed(Some(self.socket.local_port()), self.now);
+            }
         }
     }
 }

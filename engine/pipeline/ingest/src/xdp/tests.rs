@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use eventstream_core::frame::{Class, ClassOf, FrameHeader, Limits, Parser, Priority, Transport, encode};
-use eventstream_core::memory::{Event, Frames, PoolSpec, Region, Releaser};
+use eventstream_core::memory::{Event, FramePool, Frames, PoolSpec, Region, Releaser};
 use eventstream_core::queue::mpsc;
 use eventstream_metrics::Histogram;
 use eventstream_nic::fake::FakeRings;
-use eventstream_nic::{Descriptor, XskStatistics};
+use eventstream_nic::{Descriptor, Received, XskStatistics};
 use eventstream_steer::stamp::stamp;
 
 use super::*;
@@ -96,6 +96,22 @@ impl Bench {
         self.rings.kernel.lock().unwrap().rx.push_back(descriptor);
     }
 
+    /// Counts a packet as the backend does, but keeps it from the intake's loop.
+    fn accept_as_unusual(&mut self, packet: &[u8]) {
+        let intake = &mut self.intake;
+        let mut slot = intake.pool.acquire().unwrap();
+        intake.pool.bytes_mut(&mut slot)[HEADROOM..][..packet.len()].copy_from_slice(packet);
+        intake.counters.add(Counter::DATAGRAMS_CONSUMED, 1);
+        let packet = Received { slot, offset: HEADROOM, length: packet.len() };
+        match datagram_in(&intake.pool, packet, InterfaceId::default(), 0, 0.into()) {
+            Ok(datagram) => {
+                intake.counters.add(Counter::BYTES_RECEIVED, datagram.payload.len() as u64);
+                intake.accept_unusual(datagram);
+            }
+            Err(packet) => intake.pool.give_back(packet.slot),
+        }
+    }
+
     fn take(&mut self) -> Vec<Event> {
         let taken = std::iter::from_fn(|| self.events.take()).collect();
         self.events.release();
@@ -168,12 +184,11 @@ fn a_timestamp_measures_the_wait_in_the_rx_ring() {
 }
 
 #[test]
-fn a_timestamp_is_read_once_whether_or_not_the_fast_path_takes_its_packet() {
+fn a_timestamp_applies_to_all_events_of_its_packet() {
     for count in [1, 2] {
         let mut bench = bench(64, 1024);
         bench.time.store(5_000, Ordering::Relaxed);
         bench.step();
-        bench.backend.expects_single_events = true;
         bench.deliver_with_metadata(stamp(4_300).as_flattened(), &packet(&events(count)));
         assert_eq!(bench.step(), 1);
         let taken = bench.take();
@@ -244,6 +259,26 @@ fn fuzzed_packets_to_any_port_are_events_or_malformed() {
     assert_eq!(consumed, bench.count(Counter::DATAGRAMS_PARSED) + malformed);
     bench.intake.pool.publish_gauges();
     assert_eq!(bench.intake.pool.free() + bench.intake.pool.kernel(), 64);
+}
+
+#[test]
+fn a_cached_header_does_not_lift_the_frame_limit() {
+    let config = eventstream_config::Config::parse("inputs: [{udp_port: 514, format: datagram, topic: t}]", "test");
+    let parser = Parser::new(Limits { frame_bytes: 64, topic_bytes: 8 }, Transport::Udp, Priority::Critical, 7);
+    let mut bench = bench(64, 1024);
+    bench.intake = bench.intake.with_inputs(InputReader::new(InputCell::new(&config.unwrap().inputs), 8082, parser));
+    bench.step();
+    // The header and the topic take four bytes of the frame.
+    for length in [60, 61] {
+        let mut packet = packet(&vec![0; length]);
+        packet[36..38].copy_from_slice(&514_u16.to_be_bytes());
+        bench.deliver(&packet);
+    }
+    assert_eq!(bench.step(), 2);
+    let outcomes = [Counter::DATAGRAMS_PARSED, Counter::datagram_malformed(MalformedReason::LengthLimit)];
+    assert_eq!(outcomes.map(|counter| bench.count(counter)), [1, 1]);
+    let taken = bench.take();
+    bench.release(taken);
 }
 
 #[test]
@@ -323,7 +358,7 @@ fn drain_completes_after_the_rx_ring_stays_empty() {
 }
 
 #[test]
-fn a_realtime_event_on_the_fast_path_stops_the_coalescing() {
+fn a_realtime_event_stops_the_coalescing() {
     for (priority, topic, has_realtime_topics, is_delayed) in [
         (Priority::Low, "t", true, true),
         (Priority::Low, "urgent", true, false),
@@ -365,9 +400,9 @@ fn the_kernels_counters_are_totals() {
     assert_eq!(found.map(|counter| bench.count(counter)), [5, 6, 5]);
 }
 
-/// Ingests `packets` in bursts of `burst`. Returns the events and their senders, the counters, and the per-input
-/// totals.
-fn outcome(packets: &[Vec<u8>], burst: usize) -> impl PartialEq + std::fmt::Debug + use<> {
+/// Ingests `packets` in bursts, or else each as an unusual datagram. Returns the events and their senders, the
+/// counters, and the per-input totals.
+fn outcome(packets: &[Vec<u8>], is_in_bursts: bool) -> impl PartialEq + std::fmt::Debug + use<> {
     // The longest header that fits over the packet's headers, the next longer one, and one that is too long to cache.
     let [short, longer, long] = [33, 34, 80].map(|length| "t".repeat(length));
     // The longest header that fits in one cache entry, and the next longer one.
@@ -390,12 +425,14 @@ fn outcome(packets: &[Vec<u8>], burst: usize) -> impl PartialEq + std::fmt::Debu
     let mut runs = crate::pktgen::Runs::default();
     bench.intake.pktgen.push(runs.recorder());
     let mut events = Vec::new();
-    for burst in packets.chunks(burst) {
-        bench.step();
-        // The first packet of a step takes the general path.
-        bench.backend.expects_single_events = false;
-        burst.iter().for_each(|packet| bench.deliver(packet));
-        assert_eq!(bench.step(), burst.len());
+    for burst in packets.chunks(BURST) {
+        if is_in_bursts {
+            bench.step();
+            burst.iter().for_each(|packet| bench.deliver(packet));
+            assert_eq!(bench.step(), burst.len());
+        } else {
+            burst.iter().for_each(|packet| bench.accept_as_unusual(packet));
+        }
         let (taken, frames) = (bench.take(), &bench.frames);
         let describe = |event| (frames.bytes(event).to_vec(), frames.ordinal(event), frames.peer(event));
         events.extend(taken.iter().map(|event| (describe(event), event.shape(), event.topic())));
@@ -416,7 +453,7 @@ fn outcome(packets: &[Vec<u8>], burst: usize) -> impl PartialEq + std::fmt::Debu
 }
 
 #[test]
-fn the_path_for_single_events_agrees_with_the_general_path() {
+fn a_burst_agrees_with_the_handling_of_unusual_datagrams() {
     let mut random = fastrand::Rng::with_seed(1);
     let make = |number: u32| {
         let mut payload = events([0, 1, 1, 1, 1, 1, 2][random.usize(..7)]);
@@ -446,5 +483,5 @@ fn the_path_for_single_events_agrees_with_the_general_path() {
         packet
     };
     let packets: Vec<_> = (0..3_000).map(make).collect();
-    assert_eq!(outcome(&packets, BURST), outcome(&packets, 1));
+    assert_eq!(outcome(&packets, true), outcome(&packets, false));
 }

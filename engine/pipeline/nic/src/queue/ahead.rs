@@ -7,13 +7,68 @@ use std::ops::Range;
 use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Prefetcher};
 
 use super::{Batch, XskQueue};
-use crate::Rings;
+use crate::{Descriptor, Rings};
 
-/// Prefetch distance, in packets. Distances of one and four were each 1 % slower. Eight was 7 % slower, because the
-/// data was evicted from the L1 cache before use.
+/// Prefetch distance for whole packets. Distances of one and four were each 1 % slower. Eight was 7 % slower, because
+/// the data was evicted from the L1 cache before use.
 pub const PREFETCH_AHEAD: usize = 2;
-/// Number of bytes at the start of each packet that [`XskQueue::poll`] prefetches.
+/// Prefetch distance for the heads of packets. Prefetching a whole burst at once stalls the core, and made `bench core`
+/// 6 % slower. Distances from 2 to 8 were within 2 % of each other, and the longest leaves the most time for a load
+/// from DRAM.
+pub(super) const HEADS_AHEAD: usize = 8;
+/// Size of a packet's head, which contains a datagram's headers and its first frame.
 pub const PREFETCHED_BYTES: usize = 2 * CACHE_LINE_BYTES;
+
+/// Prefetches ahead of the packet that the agent is reading.
+#[derive(Clone, Copy)]
+pub(super) struct Lookahead {
+    pub prefetcher: Prefetcher,
+    pub warmed_bytes: usize,
+}
+
+impl Lookahead {
+    /// Does the prefetching that goes with the packet at `index`, which has `length` bytes.
+    #[inline(always)]
+    pub fn advance(self, rings: &mut impl Rings, index: usize, length: usize) {
+        if let Some(descriptor) = rings.peek(index + HEADS_AHEAD) {
+            prefetch_head(self.prefetcher, descriptor.address as usize);
+        }
+        // Neighbors tend to have similar sizes, so a flood of short packets need not read another descriptor.
+        if length > PREFETCHED_BYTES {
+            self.prefetch_tail(rings, index + PREFETCH_AHEAD);
+        }
+        self.warm_frame(rings);
+    }
+
+    /// Prefetches the part of a packet after its head. Parsing follows a chain of length fields, so it would otherwise
+    /// stall on a cache miss for each frame, which costs a third of the pipeline's time.
+    #[inline(always)]
+    pub fn prefetch_tail(self, rings: &impl Rings, index: usize) {
+        if let Some(Descriptor { address, length, .. }) = rings.peek(index) {
+            // The casts bound the work for an invalid descriptor.
+            let start = address as u32 as usize;
+            self.prefetcher.lines(start + PREFETCHED_BYTES..start + usize::from(length as u16));
+        }
+    }
+
+    /// Prefetches a frame that the kernel fills soon, for a packet of the size that was just polled.
+    ///
+    /// A frame leaves the cache while it waits in a deep fill ring, and the kernel's copy would stall on each one. This
+    /// does nothing unless that copy runs on our CPU: a NIC or another core would have to take the lines back.
+    #[inline(always)]
+    fn warm_frame(self, rings: &mut impl Rings) {
+        if self.warmed_bytes > 0
+            && let Some(position) = rings.next_unfilled()
+        {
+            let start = position as usize;
+            // A constant size needs no loop, whose setup would cost a short packet more than its prefetches.
+            self.prefetcher.warm(start..start + PREFETCHED_BYTES);
+            if self.warmed_bytes > PREFETCHED_BYTES {
+                self.prefetcher.warm(start + PREFETCHED_BYTES..start + self.warmed_bytes);
+            }
+        }
+    }
+}
 
 impl<R: Rings> XskQueue<R> {
     /// Returns the byte range in the region of the packet at `index` in the batch. Indices past the batch continue into
@@ -22,7 +77,7 @@ impl<R: Rings> XskQueue<R> {
     pub fn ahead(&self, pool: &FramePool, batch: &Batch, index: usize) -> Range<usize> {
         let (start, length) = match batch.get(index) {
             Some(received) => (pool.position(&received.slot) + received.offset, received.length),
-            None => self.rings().waiting(index - batch.len()).map_or((0, 0), |descriptor| {
+            None => self.rings().peek(self.polled_count + index - batch.len()).map_or((0, 0), |descriptor| {
                 (descriptor.address as u32 as usize, pool.slot_bytes().min(descriptor.length as usize))
             }),
         };
@@ -36,29 +91,15 @@ impl<R: Rings> XskQueue<R> {
         indices.map(move |index| rings.descriptor(index).address as usize)
     }
 
-    /// Prefetches the start of the [polled](Self::poll) packets with the given indices.
+    /// Prefetches the heads of the [polled](Self::poll) packets with the given indices.
     #[inline]
-    pub fn prefetch(&self, indices: Range<usize>) {
-        self.addresses(indices).for_each(|position| prefetch_packet(self.prefetcher, position));
+    pub(super) fn prefetch_heads(&self, indices: Range<usize>) {
+        self.addresses(indices).for_each(|position| prefetch_head(self.prefetcher, position));
     }
 
-    /// Notes for which sockets [`warm_frames`](Self::warm_frames) is useful. Call this periodically.
+    /// Notes for which sockets the kernel copies packets on this CPU. Call this periodically.
     pub fn follow_receiving_cpus(&mut self) {
         self.sockets.iter_mut().for_each(|socket| socket.is_filled_here = socket.rings.is_filled_here());
-    }
-
-    /// Prefetches `count` of the frames that the kernel fills next, for packets of the size that was just polled.
-    ///
-    /// A frame leaves the cache while it waits in a deep fill ring, and the kernel's copy would stall on each one. This
-    /// does nothing unless that copy runs on our CPU: a NIC or another core would have to take the lines back.
-    #[inline(always)]
-    pub fn warm_frames(&mut self, count: usize) {
-        if self.warmed_bytes > 0 {
-            let rings = &mut self.sockets[self.current].rings;
-            for position in (0..count).map_while(|_| rings.next_unfilled()) {
-                self.prefetcher.warm(position as usize..position as usize + self.warmed_bytes);
-            }
-        }
     }
 
     /// Returns whether [`receive`](Self::receive) may find a packet. This is cheaper than calling `receive`, and also
@@ -76,15 +117,14 @@ impl<R: Rings> XskQueue<R> {
     #[inline]
     pub(super) fn prefetch_next(&self) {
         for position in self.rings().likely_next().into_iter().flatten() {
-            prefetch_packet(self.prefetcher, position as usize);
+            prefetch_head(self.prefetcher, position as usize);
         }
     }
 }
 
-/// Prefetches a slot's state, and the two cache lines that contain a datagram's headers and first frame. The kernel may
-/// have written them on another core.
+/// Prefetches a packet's head, which the kernel may have written on another core, and the state of its slot.
 #[inline(always)]
-fn prefetch_packet(prefetcher: Prefetcher, position: usize) {
+fn prefetch_head(prefetcher: Prefetcher, position: usize) {
     prefetcher.slot_state(position);
     prefetcher.line(position);
     prefetcher.line(position.wrapping_add(CACHE_LINE_BYTES));

@@ -173,7 +173,7 @@ impl Reader {
         let outcome = if c.drain_left.is_some() && !c.acks.has_requested() {
             Some(Outcome::Close)
         } else if c.readable {
-            match c.receive(&mut self.discard, RecvFlags::TRUNC) {
+            match c.receive(&mut self.framer, &mut self.discard, RecvFlags::TRUNC) {
                 Ok(0) => Some(Outcome::Close),
                 Ok(count) => {
                     *left -= count.min(*left);

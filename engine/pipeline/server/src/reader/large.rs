@@ -83,7 +83,7 @@ impl Reader {
         let Some(mut large) = c.large.take() else { return Step::Go };
         let want = (large.needed - large.filled).min(*left).min(c.drain_left.unwrap_or(usize::MAX));
         let into = &mut self.large.bytes_mut(&mut large.slot)[large.filled..large.filled + want];
-        let received = c.receive(into, RecvFlags::empty());
+        let received = c.receive(&mut self.framer, into, RecvFlags::empty());
         if let Ok(count) = received {
             large.filled += count;
             let bought = (count as u64).saturating_mul(self.large_fill_ns) / FILL_STEP_BYTES;
@@ -178,7 +178,7 @@ impl Reader {
                 gate.write_priorities(self.large.bytes_mut(&mut large.slot), &self.frames);
             }
             self.large.publish(large.slot, now, |pool, open| {
-                intake.stream_from(pool, open, large.needed, &self.frames, c.number, now);
+                intake.stream(Some(pool), open, large.needed, &self.frames, c.number, now);
             });
             self.count_accepted(c, intake);
         }

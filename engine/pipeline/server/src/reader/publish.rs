@@ -61,7 +61,7 @@ impl Reader {
         if let Some(lines) = &mut c.lines {
             lines.note_events(&mut self.frames);
         }
-        intake.stream(open, consumed, &self.frames, c.number, now);
+        intake.stream(None, open, consumed, &self.frames, c.number, now);
         self.count_accepted(c, intake);
         let typical = (consumed / self.frames.len()) as u32;
         c.frame_bytes = c.frame_bytes - c.frame_bytes / 4 + typical / 4;
@@ -182,7 +182,7 @@ impl Reader {
             let length = from_socket.min(self.discard.len());
             // Discard the bytes that were peeked into the slot. They are the same bytes, because this agent is the
             // socket's only reader.
-            match c.receive(&mut self.discard[..length], RecvFlags::TRUNC) {
+            match c.receive(&mut self.framer, &mut self.discard[..length], RecvFlags::TRUNC) {
                 Ok(taken) if taken > 0 => {
                     count_received(c, intake, taken);
                     from_socket -= taken.min(from_socket);

@@ -36,23 +36,18 @@ fn a_slot_comes_back_with_its_last_event() {
 }
 
 #[test]
-fn a_packet_is_sealed_only_while_the_kernel_owns_its_slot() {
+fn a_slot_is_taken_back_only_while_the_kernel_owns_it() {
     let mut pool = pool(3);
     let (frames, slot_bytes) = (Frames::new(&[&pool]), pool.slot_bytes() as u64);
     let mut indices = [9; 3];
     assert_eq!((pool.free_into_kernel(&mut indices, 1), indices), (2, [0, 1, 9]));
-    let parse = |packet: KernelPacket<'_>| {
-        packet.bytes[packet.offset] = 7;
-        let (offset, route) = (packet.offset as u32, Route::default());
-        Some(PacketEvent { offset, length: 1, route, arrival_ns: 5, peer: Peer::NONE, input: 0 })
-    };
-    let mut sealer = pool.packet_sealer();
-    assert!(sealer.seal(slot_bytes + 8, |_| None).is_none());
-    let event = sealer.seal(slot_bytes + 8, parse).expect("a declined packet stays with the kernel");
+    let mut slot = pool.from_kernel(slot_bytes + 8).expect("the kernel owns the second slot");
+    pool.bytes_mut(&mut slot)[8] = 7;
+    let label = SlotLabel { arrival_ns: 5, queued_us: 0, peer: Peer::NONE, input: 0 };
+    let event = pool.seal_single(slot, label, 8, 1, Route::default());
     for position in [slot_bytes, 2 * slot_bytes, 3 * slot_bytes, u64::MAX] {
-        assert!(sealer.seal(position, parse).is_none(), "{position}");
+        assert!(pool.from_kernel(position).is_none(), "{position}");
     }
-    drop(sealer);
     assert_eq!((frames.bytes(&event), frames.arrival_ns(&event), pool.kernel()), (&[7][..], 5, 1));
     Releaser::new(frames).release(event);
     assert_eq!((pool.reclaim(), pool.leave_kernel(0..3), pool.free()), (1, 1, 3));

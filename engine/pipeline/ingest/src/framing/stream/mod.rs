@@ -15,7 +15,6 @@ mod splitter;
 mod tests;
 mod totals;
 
-use std::cell::RefCell;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,6 +23,7 @@ use eventstream_collect::decoding::{AgentDecoders, unix_now_ns};
 use eventstream_config::Framing;
 use eventstream_core::frame::ParsedFrame;
 use eventstream_core::memory::Peer;
+use eventstream_core::runtime::clock::Nanos;
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
@@ -38,20 +38,20 @@ use crate::inputs::{HEAD_BYTES_MAX, InputEntry, Sources};
 /// Maximum message length in bytes, chosen so that a message and its frame header fit in one slot.
 pub(crate) const LINE_BYTES_MAX: usize = 65_000;
 
-thread_local! {
-    static SOURCES: RefCell<Sources> = RefCell::default();
-    /// The decoders that this thread's connections share. A message is always decoded in one step.
-    static DECODERS: RefCell<AgentDecoders> = const { RefCell::new(AgentDecoders::new()) };
+/// The state that the connections of one agent share, to turn messages into frames.
+#[derive(Default)]
+pub struct Framer {
+    sources: Sources,
+    /// A message is always decoded in one step, so connections cannot interleave in a decoder.
+    decoders: AgentDecoders,
 }
 
-/// Runs the housekeeping of this thread's decoders for TCP inputs.
-pub(crate) fn decoder_housekeeping() {
-    DECODERS.with_borrow_mut(AgentDecoders::housekeeping);
-}
-
-/// See [`AgentDecoders::note_progress`].
-pub(crate) fn note_decoder_progress(now_ns: u64, is_blocked: bool) {
-    DECODERS.with_borrow(|decoders| decoders.note_progress(now_ns, is_blocked));
+impl Framer {
+    /// Publishes the decoders' counts and tables. `is_blocked` is whether the agent has stopped reading.
+    pub fn housekeeping(&mut self, now: Nanos, is_blocked: bool) {
+        self.decoders.note_progress(now, is_blocked);
+        self.decoders.housekeeping();
+    }
 }
 
 /// A handle to a relay thread that decrypts the sender's connection and writes the plaintext to the socket that
@@ -158,7 +158,13 @@ impl Lines {
     ///
     /// Returns `EINTR` if a decoder has consumed a read without keeping a record, so that the caller gets to serve other
     /// connections.
-    pub fn receive(&mut self, socket: &OwnedFd, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
+    pub fn receive(
+        &mut self,
+        framer: &mut Framer,
+        socket: &OwnedFd,
+        into: &mut [u8],
+        flags: RecvFlags,
+    ) -> Result<usize, Errno> {
         // Bytes may have arrived since the last call, and epoll reports them only once.
         self.is_socket_empty = false;
         let mut has_read = false;
@@ -173,7 +179,7 @@ impl Lines {
                 return Ok(count);
             }
             if !self.needs_bytes {
-                self.encode();
+                self.encode(framer);
             } else if self.end != End::Open {
                 return Ok(0);
             } else if has_read && self.entry.decoder.is_some() {
@@ -245,7 +251,7 @@ impl Lines {
     }
 
     /// Encodes buffered messages as frames until the frame buffer is full.
-    fn encode(&mut self) {
+    fn encode(&mut self, framer: &mut Framer) {
         let (mut framing_bytes, pending_before) = (0, self.pending_count);
         let decode_at_ns = self.entry.decoder.is_some().then(unix_now_ns);
         self.needs_bytes = loop {
@@ -258,8 +264,8 @@ impl Lines {
                 Part::Message { payload, next } => {
                     let is_written = payload.is_empty()
                         || match decode_at_ns {
-                            Some(now_ns) => self.decode(payload.clone(), now_ns).is_some(),
-                            None => self.write(payload.clone()),
+                            Some(now_ns) => self.decode(&mut framer.decoders, payload.clone(), now_ns).is_some(),
+                            None => self.write(&mut framer.sources, payload.clone()),
                         };
                     if !is_written {
                         self.splitter = before;
@@ -305,14 +311,12 @@ impl Lines {
     }
 
     /// Decodes a message, and appends its frame if it is kept. Returns `None` if the buffer may be too full for that.
-    fn decode(&mut self, payload: Range<usize>, now_ns: i64) -> Option<()> {
+    fn decode(&mut self, decoders: &mut AgentDecoders, payload: Range<usize>, now_ns: i64) -> Option<()> {
         let Self { entry, peer, read, frames, .. } = self;
         let (message, spare) = (&read.filled()[payload], frames.spare());
-        let used = DECODERS.with_borrow_mut(|decoders| {
-            let decoder = decoders.get(entry.decoder.as_ref()?)?;
-            (spare.len() >= decoder.frame_bytes_max(message.len())).then(|| decoder.start(*peer, now_ns))?;
-            Some(decoder.fill(message, spare).0)
-        })?;
+        let decoder = decoders.get(entry.decoder.as_ref()?)?;
+        (spare.len() >= decoder.frame_bytes_max(message.len())).then(|| decoder.start(*peer, now_ns))?;
+        let (used, _) = decoder.fill(message, spare);
         frames.commit(used);
         if used == 0 {
             entry.totals.stream.event_bytes.fetch_add(message.len() as u64, Relaxed);
@@ -324,14 +328,13 @@ impl Lines {
     }
 
     /// Encodes a message as a frame and appends it to the buffer. Returns false if the buffer is full.
-    fn write(&mut self, payload: Range<usize>) -> bool {
+    fn write(&mut self, sources: &mut Sources, payload: Range<usize>) -> bool {
         let Self { entry, peer, read, frames, .. } = self;
         let (message, spare) = (&read.filled()[payload], frames.spare());
         let (at, end) = (HEAD_BYTES_MAX, HEAD_BYTES_MAX + message.len());
         let Some(target) = spare.get_mut(at..end) else { return false };
         target.copy_from_slice(message);
-        let written = SOURCES.with_borrow_mut(|sources| entry.head.write(sources, peer, spare, at, message.len()));
-        let Some(start) = written else { return false };
+        let Some(start) = entry.head.write(sources, peer, spare, at, message.len()) else { return false };
         spare.copy_within(start..end, 0);
         frames.commit(end - start);
         self.pending_count += 1;

@@ -36,9 +36,9 @@ impl Reader {
     /// Reads until the socket is empty. Returns whether the stream has ended.
     fn read(&mut self) -> bool {
         loop {
-            let peeked = self.lines.receive(&self.socket, &mut self.buffer, RecvFlags::PEEK);
+            let peeked = self.lines.receive(&mut Framer::default(), &self.socket, &mut self.buffer, RecvFlags::PEEK);
             let peeked = peeked.map(|count| self.buffer[..count].to_vec());
-            match self.lines.receive(&self.socket, &mut self.buffer, RecvFlags::empty()) {
+            match self.lines.receive(&mut Framer::default(), &self.socket, &mut self.buffer, RecvFlags::empty()) {
                 Ok(0) => return true,
                 Ok(count) => {
                     assert_eq!(peeked.unwrap(), self.buffer[..count]);
@@ -90,7 +90,7 @@ fn transfer(framing: Framing, pieces: &[&[u8]], ending: Ending, read_bytes: usiz
         client.write_all(piece).unwrap();
         sent += piece.len() as u64;
         if ending == Ending::Abandon && index == pieces.len() - 1 {
-            let _ = reader.lines.receive(&reader.socket, &mut [0], RecvFlags::empty());
+            let _ = reader.lines.receive(&mut Framer::default(), &reader.socket, &mut [0], RecvFlags::empty());
             sent -= rustix::io::ioctl_fionread(&reader.socket).unwrap();
         } else if reader.read() {
             is_refused = true;
@@ -184,7 +184,7 @@ fn a_message_that_auto_framing_has_split_is_reported() {
         let server = OwnedFd::from(server);
         for piece in pieces {
             client.write_all(piece.as_bytes()).unwrap();
-            while lines.receive(&server, &mut [0; 100], RecvFlags::empty()).is_ok() {}
+            while lines.receive(&mut Framer::default(), &server, &mut [0; 100], RecvFlags::empty()).is_ok() {}
         }
         assert_eq!(!lines.totals().split_warning.allows(), is_reported, "{pieces:?}");
     }
@@ -222,9 +222,9 @@ fn bytes_that_arrive_while_frames_are_buffered_are_read() {
     let (mut client, server) = UnixStream::pair().unwrap();
     let server = OwnedFd::from(server);
     client.write_all(b"first\n").unwrap();
-    lines.receive(&server, &mut [0], RecvFlags::empty()).unwrap();
+    lines.receive(&mut Framer::default(), &server, &mut [0], RecvFlags::empty()).unwrap();
     client.write_all(b"second\n").unwrap();
-    lines.receive(&server, &mut [0; 100], RecvFlags::empty()).unwrap();
+    lines.receive(&mut Framer::default(), &server, &mut [0; 100], RecvFlags::empty()).unwrap();
     assert!(lines.has_more());
 }
 

@@ -13,7 +13,7 @@ fn jumbo_bench(jumbo_slots: usize) -> Bench {
     let config = format!("inputs: [{{udp_port: {LINES_PORT}, format: lines, topic: lines}}]");
     let cell = InputCell::new(&eventstream_config::Config::parse(&config, "test").unwrap().inputs);
     let inputs = InputReader::new(cell, 8082, bench.intake.parser.clone());
-    bench.intake = bench.intake.with_inputs(inputs).with_jumbo_pool(pool);
+    bench.intake = bench.intake.with_jumbo_pool(pool).with_inputs(inputs);
     bench.backend = bench.backend.reassembling();
     bench.step();
     bench
@@ -47,8 +47,7 @@ impl Bench {
             payloads.extend(taken.iter().map(|event| self.frames.view(event).payload().to_vec()));
             self.release(taken);
         }
-        let (umem, jumbo) = self.intake.pools();
-        for pool in [umem, jumbo.unwrap()] {
+        for pool in [&mut self.intake.pool, self.intake.jumbo_pool.as_mut().unwrap()] {
             pool.reclaim();
             assert_eq!(pool.free() + pool.kernel(), pool.slots());
         }
