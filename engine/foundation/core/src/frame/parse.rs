@@ -9,7 +9,9 @@
 
 use super::append::append_while;
 use super::topic_hash::TopicHash;
-use super::{FLAG_ROW, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, PRIORITY_MASK, Priority, RESERVED_PREFIX, Shape};
+use super::{
+    FLAG_ROW, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, PRIORITY_MASK, Priority, RESERVED_PREFIX, Shape, word_at,
+};
 use crate::counters::MalformedReason;
 
 /// A parse error, with its reason and position.
@@ -176,12 +178,52 @@ impl Parser {
         frames: &mut Vec<ParsedFrame>,
         most: usize,
     ) -> usize {
+        // A run pays from about four frames on.
+        if let Some(header @ (length, _)) = header_at(bytes, at)
+            && header_at(bytes, at + 3 * (LENGTH_BYTES + length as usize)) == Some(header)
+        {
+            at = self.run_of::<MIN, MAX>(bytes, at, frames, most);
+        }
         append_while(frames, most, || {
             let frame = self.plain::<MIN, MAX>(bytes, at)?;
             at += LENGTH_BYTES + frame.length as usize;
             Some(frame)
         });
         at
+    }
+
+    /// Like [`plain_frames_of`](Self::plain_frames_of), but stops at the first frame whose length or header differs, so
+    /// it covers records of a fixed size.
+    ///
+    /// Only their topics need checks, and the position of each is known without waiting for the previous length field.
+    #[inline(never)]
+    fn run_of<const MIN: u16, const MAX: u16>(
+        &self,
+        bytes: &[u8],
+        at: usize,
+        frames: &mut Vec<ParsedFrame>,
+        most: usize,
+    ) -> usize {
+        let Some(first) = self.plain::<MIN, MAX>(bytes, at) else { return at };
+        let frame_bytes = LENGTH_BYTES + first.length as usize;
+        let topic_start = LENGTH_BYTES + first.shape.topic_start();
+        // `plain` has checked both of these. Repeating them lets the compiler keep all length checks out of the loop.
+        let topic_end = topic_start + usize::from(first.shape.topic_length().clamp(MIN, MAX));
+        if topic_end > frame_bytes {
+            return at;
+        }
+        let header_of = |frame: &[u8]| word_at(frame, 0) << 8;
+        let header = header_of(&bytes[at..]);
+        let mut candidates = bytes[at..].chunks_exact(frame_bytes);
+        let mut offset = first.offset as usize;
+        append_while(frames, most, || {
+            let frame = candidates.next().filter(|frame| header_of(frame) == header)?;
+            let (topic_hash, _) = self.hash.of_end(&frame[..topic_end], topic_start).filter(|(_, found)| !found)?;
+            let parsed = ParsedFrame { offset: offset as u32, topic_hash, ..first };
+            offset += frame_bytes;
+            Some(parsed)
+        });
+        offset - LENGTH_BYTES
     }
 
     /// Slow path for a datagram frame at `start` that [`plain`](Self::plain) did not accept. Validates the frame and

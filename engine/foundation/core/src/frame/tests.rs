@@ -308,6 +308,20 @@ fn frames_whose_topics_differ_in_length_are_all_plain() {
 }
 
 #[test]
+fn frames_of_one_size_parse_as_they_do_one_by_one_whichever_byte_differs() {
+    for topic_bytes in [1, 8, 17, 33] {
+        let valid = frame(&vec![b't'; topic_bytes], b"payload").repeat(5);
+        for (at, byte) in (0..valid.len()).flat_map(|at| [0, 1, b'#', b'u', 0xff].map(|byte| (at, byte))) {
+            let mut bytes = valid.clone();
+            bytes[at] = byte;
+            let (frames, end) = stream(&parser(Transport::Udp), &bytes);
+            let expected = (end == Ok(bytes.len() + LENGTH_BYTES)).then_some(frames);
+            assert_eq!(datagram(&bytes).ok(), expected, "{byte} at {at}, with topics of {topic_bytes} bytes");
+        }
+    }
+}
+
+#[test]
 fn minimal_frames_fit_in_the_reserved_capacity() {
     let bytes = raw(4, 0, 1, b"t").repeat(8);
     let mut frames = Vec::with_capacity(Parser::max_frames(bytes.len()));
