@@ -53,17 +53,20 @@ impl Frames {
             // For an event of another pool, the index is out of bounds, and using it panics.
             let index_of = |event: &Event| base.in_region(event.position()) >> slot_shift;
             let mut delta_ns = first.arrival_delta_ns;
-            let (mut slots, mut counts) = ([index_of(&first); BATCH_SLOTS], [1; BATCH_SLOTS]);
+            let (mut slots, mut counts) = ([index_of(&first); BATCH_SLOTS], [0; BATCH_SLOTS]);
             // The first entry with the current arrival delta, and the newest one.
             let (mut start, mut last) = (0, 0);
+            // The newest entry's count. Incrementing it in memory would make each event wait for the previous store.
+            let mut count = 1;
             first.reference.end();
             for event in events.by_ref() {
                 if slot.has(&event) && event.arrival_delta_ns == delta_ns {
-                    counts[last] += 1;
+                    count += 1;
                 } else if event.bank() != slot.bank() || last >= BATCH_SLOTS - 1 {
                     next = Some(event);
                     break;
                 } else {
+                    counts[last] = std::mem::replace(&mut count, 1);
                     last += 1;
                     (slot, slots[last]) = (slot.in_same_pool(&event), index_of(&event));
                     if event.arrival_delta_ns != delta_ns {
@@ -74,6 +77,7 @@ impl Frames {
                 }
                 event.reference.end();
             }
+            counts[last] = count;
             ArrivalBatch::for_each(pool, &slots[start..=last], &counts[start..], delta_ns, &mut ended);
             pool.release(&mut slots[..=last], &counts);
         }
