@@ -23,7 +23,7 @@ use eventstream_ingest::xdp::XdpBackend;
 use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream_metrics::{Counter, CounterBlock, Totals};
 use eventstream_nic::XskQueue;
-use eventstream_worker::{CountingHandler, Worker, WorkerSpec};
+use eventstream_worker::{Output, Worker, WorkerSpec};
 use fastrand::Rng;
 
 use crate::lap::{Candidate, Cost, SLOTS, core_dispatch, core_ingest, core_work};
@@ -201,7 +201,6 @@ impl Shard {
             let worker = Worker::new(WorkerSpec {
                 name: class.to_string(),
                 class,
-                handler: CountingHandler::default(),
                 rings: vec![ring],
                 frames: frames.clone(),
                 dead_letters: dead_letters(),
@@ -209,7 +208,7 @@ impl Shard {
                 claimer: claimer.take(),
                 retries: None,
                 windows: None,
-                log: None,
+                output: Output::live(None),
                 done: AckStatus::PROCESSED,
                 clock: clock.clone(),
                 state: state.clone(),

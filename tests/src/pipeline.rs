@@ -28,7 +28,7 @@ use eventstream_dispatch::{
 use eventstream_ingest::memory::{MemoryBackend, MemorySender};
 use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream_metrics::{Counter, CounterBlock, Ledger, Processed, Totals};
-use eventstream_worker::{RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
+use eventstream_worker::{Output, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
 
 pub use crate::handler::FnHandler;
 
@@ -296,7 +296,6 @@ impl Maker<'_> {
         let spec = WorkerSpec {
             name,
             class,
-            handler: parts.handler,
             rings: vec![parts.ring],
             frames: self.frames.clone(),
             dead_letters: self.dead_letter_sender(),
@@ -306,14 +305,14 @@ impl Maker<'_> {
                 .retries
                 .map(|pool| RetryQueue::new(self.spec.retry, self.spec.retry_depth, SpillPool::new(pool))),
             windows: parts.windows,
-            log: None,
+            output: Output::live(None),
             done: AckStatus::PROCESSED,
             clock: self.clock.clone(),
             state: self.state.clone(),
         };
-        let agent = Worker::new(spec);
+        let agent = Worker::new(spec).with_handler(|_| parts.handler);
         self.observed.blocks.push(agent.counters().block());
-        self.observed.held.push(agent.held_gauge());
+        self.observed.held.push(agent.gauges().held);
         self.agents.push(Box::new(agent));
     }
 

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use eventstream_core::acks::{AckRequest, AckSender, AckStatus};
-use eventstream_core::dedup::{Claim, DedupTable, PendingClaim, Settled};
+use eventstream_core::dedup::{DedupTable, PendingClaim, Settled};
 use eventstream_core::memory::{Event, Frames};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::LostReason;
@@ -20,7 +20,7 @@ const POLL_BATCH: usize = 64;
 const RETRY_NS: Nanos = 1_000_000;
 
 /// The state of the original event that a duplicate matched.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Original {
     Processed,
     DeadLettered,
@@ -28,17 +28,6 @@ pub(super) enum Original {
 }
 
 impl Original {
-    /// Converts the result of claiming an event's id. Returns `None` if the claim succeeded, which means that the event
-    /// is not a duplicate.
-    pub(super) fn of(claim: &Claim) -> Option<Self> {
-        match claim {
-            Claim::Won(_) => None,
-            Claim::Pending(claim) => Some(Self::InFlight(*claim)),
-            Claim::Done => Some(Self::Processed),
-            Claim::DeadLettered => Some(Self::DeadLettered),
-        }
-    }
-
     /// Returns the duplicate's ack status, or `None` while the original is still in flight.
     fn status(self, table: &DedupTable, done: AckStatus) -> Option<AckStatus> {
         match self {
@@ -54,6 +43,12 @@ impl Original {
     }
 }
 
+/// Returns the status of an event that this run does not complete. A publisher sends the event to the next run, and a
+/// replayed dead letter stays in its queue.
+pub(super) fn returned_status(request: &AckRequest) -> AckStatus {
+    request.replayed().map_or(AckStatus::RETURNED, |_| AckStatus::lost(LostReason::LogDisk))
+}
+
 pub(super) struct Acks {
     sender: AckSender,
     /// Waiting duplicates, each with the status to use if the original succeeds.
@@ -62,9 +57,9 @@ pub(super) struct Acks {
     /// used.
     done: AckStatus,
     /// Per-topic success statuses, if they differ between streams.
-    answers: Option<StreamAnswers>,
+    pub answers: Option<StreamAnswers>,
     /// Present if the worker's events are logged.
-    spools: Option<Arc<SpoolControl>>,
+    pub spools: Option<Arc<SpoolControl>>,
     now: Nanos,
 }
 
@@ -86,27 +81,16 @@ impl Acks {
         self.sender.request(event, frames)
     }
 
-    pub(super) fn acknowledge(&mut self, request: AckRequest, status: AckStatus) {
-        self.sender.acknowledge(request, status);
-    }
-
-    pub(super) fn set_answers(&mut self, answers: StreamAnswers) {
-        self.answers = Some(answers);
-    }
-
-    pub(super) fn set_spools(&mut self, spools: Option<Arc<SpoolControl>>) {
-        self.spools = spools;
+    #[inline]
+    pub(super) fn acknowledge(&mut self, request: Option<AckRequest>, status: AckStatus) {
+        request.into_iter().for_each(|request| self.sender.acknowledge(request, status));
     }
 
     /// Like [`Original::status`], but reports no success while the original may be only in a restart's spool.
     fn status(&self, first: Original, request: &AckRequest, table: &DedupTable, done: AckStatus) -> Option<AckStatus> {
         let status = first.status(table, done)?;
         let Some(spools) = self.spools.as_ref().filter(|_| status == done.of_duplicate()) else { return Some(status) };
-        if spools.are_originals_stored()? {
-            return Some(status);
-        }
-        // A publisher sends the event to the next run, and a replayed dead letter stays in its queue.
-        Some(request.replayed().map_or(AckStatus::RETURNED, |_| AckStatus::lost(LostReason::LogDisk)))
+        Some(if spools.are_originals_stored()? { status } else { returned_status(request) })
     }
 
     /// Returns the status of a successful event on this topic.

@@ -2,65 +2,45 @@
 //!
 //! - **Thread**: its runner's.
 //! - **Input**: one ring from each dispatcher.
-//! - **Output**: outcomes, acknowledgements, emitted events, broadcasts and dead letters.
+//! - **Output**: outcomes, acknowledgements and dead letters, and successful and emitted events in its [`Output`].
 //! - **Overload**: the worker's rings fill up, which the dispatcher detects. Retries are copied to a bounded queue, and
 //!   windows use bounded memory.
 //! - **Invariant**: every dequeued event is processed, discarded, dropped as a duplicate, dead-lettered or lost, or is
 //!   waiting for a retry or in a window. Its frame is released before its ring position.
 
-mod broadcasting;
 mod calling;
 mod claiming;
 mod completion;
-mod discarding;
-mod emitting;
 #[cfg(test)]
 mod fixture;
-mod logged;
 mod overdue;
 mod replicated;
 mod retrying;
 mod setup;
 mod ticking;
-mod traced;
-mod unstored;
 mod windowed;
 
-use std::cell::RefCell;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use eventstream_core::acks::{AckSender, AckStatus};
 use eventstream_core::dead_letter::DeadLetterSender;
-use eventstream_core::dedup::Claimer;
-use eventstream_core::fault::{self, Stage};
-use eventstream_core::frame::{Class, FLAG_TIME};
+use eventstream_core::frame::FLAG_TIME;
 use eventstream_core::memory::{Event, Frames, Releaser};
 use eventstream_core::queue::spsc;
-use eventstream_core::runtime::State;
-use eventstream_core::runtime::StateCell;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle, Idling, Wakeups};
 use eventstream_core::runtime::clock::{Clock, Nanos};
-use eventstream_dispatch::trace::Probe;
-use eventstream_metrics::{Counter, Counters};
-use eventstream_storage::LogProducer;
-use eventstream_storage::format::rows::FramePrinter;
-use eventstream_subscribe::LiveProducer;
+use eventstream_core::runtime::{State, StateCell};
+use eventstream_dispatch::trace::{HandledEvent, Outcome, Probe};
+use eventstream_metrics::{Counter, DeadLetterReason};
 
-use self::broadcasting::Broadcaster;
-use self::logged::{FROM_INPUT, Logged};
+use self::calling::{Caller, Padded, RunHandler};
 use self::overdue::Passing;
-use self::replicated::Replicated;
-pub use self::setup::{Application, QueueGauge};
+pub use self::setup::{Application, QueueGauge, WorkerGauges, WorkerSpec};
 pub(crate) use self::ticking::next_tick_ns;
-pub use self::unstored::LoggedTopics;
-use self::unstored::UnstoredEmits;
-use super::acks::Acks;
 use super::burst::{Burst, Verdict};
-use super::context::Outbox;
-use super::handler::Handler;
+use super::outcomes::Outcomes;
+use super::output::{Log, Output, OutputKind};
 use super::pace::Pace;
 use super::retry::{RetryQueue, RetryTimes};
 use super::status::HandlerStatus;
@@ -71,268 +51,172 @@ use super::windows::Windows;
 /// pushes in one cycle.
 const BURSTS: usize = 8;
 
-/// The inputs for constructing a [`Worker`].
-pub struct WorkerSpec<H> {
-    pub name: String,
-    pub class: Class,
-    pub handler: H,
-    /// Input rings, one per dispatcher.
-    pub rings: Vec<spsc::Consumer<Event>>,
-    pub frames: Frames,
-    pub dead_letters: DeadLetterSender,
-    pub acks: AckSender,
-    /// The handle for claiming ids in the deduplication table. `None` if none of this worker's events can be
-    /// deduplicated.
-    pub claimer: Option<Claimer>,
-    /// The retry queue. `None` for the realtime class, which does not retry.
-    pub retries: Option<RetryQueue>,
-    /// Window storage. `None` if no topic uses windows.
-    pub windows: Option<Windows>,
-    /// The producer for the event log. If `None`, an event completes when its handler returns.
-    pub log: Option<LogProducer>,
-    /// The ack status of a successful event, which is used to acknowledge its duplicates.
-    pub done: AckStatus,
-    pub clock: Clock,
-    pub state: StateCell,
-}
-
 /// The agent that runs a handler on the events of one class.
-pub struct Worker<H> {
-    spec: WorkerSpec<H>,
-    counters: Counters,
-    waits: Waits,
-    releaser: Releaser,
-    burst: Burst,
+pub struct Worker {
+    name: String,
+    handler: Box<Padded<dyn RunHandler>>,
+    rings: Vec<spsc::Consumer<Event>>,
+    frames: Frames,
+    clock: Clock,
+    state: StateCell,
+
+    // The steps of a burst.
     pace: Pace,
-    acks: Acks,
-    logged: Option<Logged>,
-    /// Sends successfully handled events to live subscribers, if the events are not written to the event log.
-    outlet: Option<LiveProducer>,
-    /// Present if the engine has broadcast buffers.
-    broadcaster: Option<Box<Broadcaster>>,
-    /// Records traced events.
-    probe: Option<Box<Probe>>,
-    /// Present if this worker writes to the cluster's replicated log.
-    replicated: Option<Replicated>,
+    burst: Box<Burst>,
+    caller: Caller,
+    output: Output,
+    outcomes: Outcomes,
+    releaser: Releaser,
+
+    // The places for events that do not complete at once.
+    retries: Option<RetryQueue>,
+    windows: Option<Windows>,
+    dead_letters: DeadLetterSender,
     passing: Option<Box<Passing>>,
-    /// In a cell, because the events of a window share it.
-    outbox: RefCell<Outbox>,
+
+    /// `None` for the built-in handler.
+    application: Option<Box<Application>>,
     /// Time of the handler's next tick.
     tick_ns: Nanos,
     /// The interval that the handler returned last.
     tick_interval: Option<Duration>,
     /// Whether the drain's last tick has run. No tick would report an event that is handled after it.
     is_finished: bool,
+
+    // The state that other threads observe.
     status: Arc<HandlerStatus>,
-    /// Prints typed rows for an application's handler.
-    printer: Option<FramePrinter>,
-    /// Present for an application's realtime handler, if the engine has a log.
-    unstored: Option<Box<UnstoredEmits>>,
     retry_times: Arc<RetryTimes>,
-    /// The address at which this engine accepts publishers.
-    own_address: Option<SocketAddr>,
-    /// Whether the engine has completed its startup. Until then, it may still pause, or stop without a drain.
-    is_serving: Arc<AtomicBool>,
-    held: Arc<AtomicU64>,
-    /// Queueing delay of the most recent burst, in nanoseconds. Zero when idle.
-    lag_ns: Arc<AtomicU64>,
-    /// Total time spent processing events, in nanoseconds.
-    busy_ns: Arc<AtomicU64>,
+    gauges: WorkerGauges,
+    waits: Waits,
+    probe: Option<Box<Probe>>,
 }
 
-impl<H: Handler> Worker<H> {
-    fn held(&self) -> usize {
-        let retries = self.spec.retries.as_ref().map_or(0, RetryQueue::len);
-        let windows = self.spec.windows.as_ref().map_or(0, Windows::held);
-        retries + windows + self.logged.as_ref().map_or(0, |logged| logged.len() + logged.discards.len())
-    }
-
-    fn add_busy(&self, spent: Nanos) {
-        // A load and a store are sufficient, because only this thread writes the value.
-        self.busy_ns.store(self.busy_ns.load(Ordering::Relaxed) + spent, Ordering::Relaxed);
-    }
-
-    /// Acknowledges the burst's duplicates. If `all_succeeded` is set, the other events are acknowledged too; otherwise
-    /// they are acknowledged individually as they complete.
-    #[cold]
-    fn acknowledge_burst(&mut self, ring: usize, count: usize, all_succeeded: bool) {
-        let WorkerSpec { rings, frames, claimer, .. } = &self.spec;
-        let Burst { verdicts, originals, .. } = &mut self.burst;
-        originals.sort_unstable_by_key(|(index, _)| *index);
-        let mut originals = originals.drain(..).peekable();
-        for (index, (event, verdict)) in rings[ring].peek(0..count).zip(verdicts).enumerate() {
-            let first = originals.next_if(|(of, _)| *of as usize == index).map(|(_, first)| first);
-            let Some(request) = self.acks.request(event, frames) else { continue };
-            match (verdict, first, claimer) {
-                (Verdict::Done, ..) if all_succeeded => self.acks.acknowledge(request, AckStatus::PROCESSED),
-                (Verdict::Duplicate, Some(first), Some(claimer)) => {
-                    self.acks.duplicate(request, first, frames.view(event).topic_bytes(), claimer.table());
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Completes a burst in the common case, where every event succeeded or was a duplicate.
+impl Worker {
+    /// Handles up to one burst from a ring, unless the duty cycle's time budget is used up. Returns its size.
     #[inline]
-    fn finish(&mut self, ring: usize, count: usize, started: Nanos) {
-        if let Some(claimer) = &self.spec.claimer {
-            claimer.table().finish_all(self.burst.tokens.drain(..).map(|(_, token)| token));
-        }
-        if self.burst.may_request_ack {
-            self.acknowledge_burst(ring, count, true);
-        }
-        self.emit_since(0, FROM_INPUT, started, |_, _| true);
-        if let Some(broadcaster) = &mut self.broadcaster {
-            broadcaster.write_burst(&self.spec.rings[ring], &self.burst, &self.spec.frames, &mut self.counters);
-        }
-        if self.outlet.as_ref().is_some_and(LiveProducer::is_wanted) {
-            self.offer_all(ring, count);
-        }
-        release(&mut self.spec.rings[ring], count, &self.spec.frames, &self.waits, started);
-        self.counters.add(Counter::processed(self.spec.class), self.burst.event_count - self.burst.duplicates);
-        self.counters.add(Counter::DUPLICATE, self.burst.duplicates);
-    }
-
-    /// Dequeues the burst and completes each event according to its verdict.
-    #[cold]
-    fn finish_one_by_one(&mut self, ring: usize, count: usize, started: Nanos, now: Nanos) {
-        let class = self.spec.class;
-        for event in self.spec.rings[ring].peek(0..count) {
-            self.waits.ended(self.spec.frames.run_of_one(event), started);
-        }
-        if self.burst.may_request_ack {
-            self.acknowledge_burst(ring, count, false);
-        }
-        let mut tokens = std::mem::take(&mut self.burst.tokens);
-        tokens.sort_unstable_by_key(|(index, _)| *index);
-        let mut rejections = std::mem::take(&mut self.burst.rejections);
-        {
-            let mut next_token = tokens.drain(..).peekable();
-            let mut next_rejection = rejections.drain(..).peekable();
-            for index in 0..count {
-                let Some(event) = self.spec.rings[ring].take() else { break };
-                let token = next_token.next_if(|(of, _)| *of as usize == index).map(|(_, token)| token);
-                if let Some((_, text)) = next_rejection.next_if(|(of, _)| *of as usize == index) {
-                    self.spec.dead_letters.explain(text);
-                }
-                if !self.outbox.get_mut().frames.is_empty() {
-                    self.emit_for(index, self.burst.verdicts[index].is_success(), now);
-                }
-                if fault::drops(Stage::of(class)) {
-                    self.releaser.release(event);
-                    continue;
-                }
-                match self.burst.verdicts[index] {
-                    Verdict::Done => {
-                        self.counters.add(Counter::processed(class), u64::from(fault::doubles(Stage::of(class))));
-                        self.succeed(event, token);
-                    }
-                    Verdict::Discarded => self.discard(event, token),
-                    Verdict::Duplicate => {
-                        self.counters.add(Counter::DUPLICATE, 1);
-                        self.releaser.release(event);
-                    }
-                    Verdict::Dead(reason) => self.dead_letter(event, token, reason, now),
-                    Verdict::Retry => self.retry(event, token, now),
-                    Verdict::Held => self.hold(event, token, now),
-                    Verdict::Gathered => self.gather(event, token, now),
-                }
-            }
-        }
-        self.outbox.get_mut().frames.truncate(0);
-        self.burst.tokens = tokens;
-        self.burst.rejections = rejections;
-    }
-
-    /// Handles up to one burst from a ring, unless the duty cycle's time budget is used up.
-    #[inline]
-    fn burst(&mut self, ring: usize, now: Nanos) -> usize {
-        let mut count = self.spec.rings[ring].available(self.pace.burst());
+    fn run_burst(&mut self, ring: usize, now: Nanos) -> usize {
+        let count = self.burst_size(ring, now);
         if count == 0 {
             return 0;
         }
-        if self.spec.windows.is_some() && self.logged.is_some() && self.outbox.get_mut().frames.is_allocated() {
-            count = self.make_window_room(ring, count, now);
-        }
-        if !self.can_emit() || self.spec.windows.as_ref().is_some_and(Windows::has_interrupted) {
-            // Further events would only fill the worker's memory, so they wait in the ring.
-            self.logged.iter_mut().for_each(Logged::report_if_full);
+        let started = self.clock.now();
+        if !self.pace.begins(started) {
             return 0;
         }
-        if let Some(logged) = &mut self.logged {
-            count = logged.fits(self.spec.rings[ring].peek(0..count));
+        self.begin_burst(ring, count, started);
+        self.claim(ring, count, now);
+        if self.windows.is_some() || self.retries.as_ref().is_some_and(RetryQueue::holds_back) {
+            self.defer(ring, count);
         }
-        if let Some(probe) = &mut self.probe {
-            count = probe.limit(ring, self.spec.rings[ring].sequence(), count);
-        }
-        count = self.spec.dead_letters.fits(count, now);
-        if count > 0 {
-            let started = self.spec.clock.now();
-            if !self.pace.begins(started) {
-                return 0;
-            }
-            self.burst.begin(count, self.acks.are_wanted());
-            self.count_taken(ring, count, started);
-            if let Some(first) = self.spec.rings[ring].peek(0..1).next() {
-                let arrived = self.spec.frames.arrival_ns(first);
-                self.lag_ns.store(started.saturating_sub(arrived), Ordering::Relaxed);
-                if first.shape().has(FLAG_TIME) {
-                    self.waits.sent(self.spec.rings[ring].peek(0..count), &self.spec.frames, started);
-                }
-            }
-            self.claim(ring, count, now);
-            if self.spec.windows.is_some() || self.spec.retries.as_ref().is_some_and(RetryQueue::holds_back) {
-                self.set_aside(ring, count);
-            }
-            self.outbox.get_mut().begin(started);
-            self.handle(ring, count);
-            if self.probe.is_some() {
-                self.trace(ring, started);
-            }
-            if self.burst.has_failures || fault::is_armed(Stage::of(self.spec.class)) {
-                self.finish_one_by_one(ring, count, started, now);
-            } else if self.logged.is_some() {
-                self.finish_logged(ring, count, started);
-            } else {
-                self.finish(ring, count, started);
-            }
-        }
+        self.handle(ring, count);
+        self.trace(ring, started);
+        self.complete_burst(ring, count, started, now);
         count
     }
-}
 
-/// Dequeues a burst and releases its frames. This is a separate function so that the compiler can assume that its
-/// arguments do not alias.
-#[inline(never)]
-fn release(ring: &mut spsc::Consumer<Event>, count: usize, frames: &Frames, waits: &Waits, started: Nanos) {
-    let mut left = count;
-    // A burst may wrap around the end of the ring.
-    for _ in 0..2 {
-        let events = ring.take_contiguous(left);
-        left -= events.len();
-        frames.release_all(events, |batch| waits.ended(batch, started));
-        if left == 0 {
-            break;
+    /// Returns how many of the ring's events can be completed now, whatever their verdicts.
+    #[inline]
+    fn burst_size(&mut self, ring: usize, now: Nanos) -> usize {
+        let mut count = self.rings[ring].available(self.pace.burst());
+        if count == 0 {
+            return 0;
         }
+        if self.windows.is_some() && self.output.as_log().is_some() && self.application.is_some() {
+            count = self.make_window_room(ring, count, now);
+        }
+        if !self.can_emit() || self.windows.as_ref().is_some_and(Windows::has_interrupted) {
+            // Further events would only fill the worker's memory, so they wait in the ring.
+            self.output.as_log_mut().into_iter().for_each(Log::report_if_full);
+            return 0;
+        }
+        if let Some(log) = self.output.as_log_mut() {
+            count = log.fits(self.rings[ring].peek(0..count));
+        }
+        if let Some(probe) = &mut self.probe {
+            count = probe.limit(ring, self.rings[ring].sequence(), count);
+        }
+        self.dead_letters.fits(count, now)
+    }
+
+    #[inline]
+    fn begin_burst(&mut self, ring: usize, count: usize, started: Nanos) {
+        let event_count = self.count_taken(ring, count, started);
+        self.burst.begin(event_count > count as u64);
+        self.caller.outbox.get_mut().begin(started);
+        if let Some(first) = self.rings[ring].peek(0..1).next() {
+            self.gauges.lag_ns.store(started.saturating_sub(self.frames.arrival_ns(first)), Ordering::Relaxed);
+            if first.shape().has(FLAG_TIME) {
+                self.waits.sent(self.rings[ring].peek(0..count), &self.frames, started);
+            }
+        }
+    }
+
+    /// Counts the events in the next `count` descriptors, each of which then needs an outcome. Returns their number.
+    #[inline(always)]
+    fn count_taken(&mut self, ring: usize, count: usize, started: Nanos) -> u64 {
+        let extra = self.rings[ring].take_extra(count, Event::extra_count);
+        if extra > 0 {
+            self.waits.ended_in_sets(self.rings[ring].peek(0..count), &self.frames, started);
+        }
+        self.outcomes.counters.add(Counter::taken(self.outcomes.class), count as u64 + extra);
+        count as u64 + extra
+    }
+
+    /// Marks the events that must be deferred, because their topic is waiting for a retry or uses windows.
+    #[inline(never)]
+    fn defer(&mut self, ring: usize, count: usize) {
+        for (index, event) in self.rings[ring].peek(0..count).enumerate() {
+            let Verdict::Done = self.burst.verdicts()[index] else { continue };
+            if self.retries.as_ref().is_some_and(|retries| retries.holds_back_topic(event.topic())) {
+                self.burst.set(index, Verdict::Held);
+            } else if self.windows.as_ref().is_some_and(|windows| windows.gathers(event.topic())) {
+                self.burst.set(index, Verdict::Gathered);
+            }
+        }
+    }
+
+    /// Records the burst's first event if a dispatcher has marked it for tracing.
+    #[inline]
+    fn trace(&mut self, ring: usize, started: Nanos) {
+        let Some(probe) = &mut self.probe else { return };
+        let Some(mark) = probe.take_mark(ring, self.rings[ring].sequence()) else { return };
+        let Some(event) = self.rings[ring].peek(0..1).next() else { return };
+        let emitted_count = self.caller.emitted().since(0).count();
+        let (outcome, before_in_log) = match self.burst.verdicts()[0] {
+            Verdict::Done => (Outcome::Processed, self.output.as_log().map(|log| log.len() + emitted_count)),
+            Verdict::Discarded => (Outcome::Processed, None),
+            Verdict::Duplicate(_) => (Outcome::Duplicate, None),
+            Verdict::Rejected(_) => (Outcome::DeadLettered(DeadLetterReason::Rejected.name()), None),
+            Verdict::Dead(reason) => (Outcome::DeadLettered(reason.name()), None),
+            Verdict::Retry | Verdict::Held | Verdict::Gathered => (Outcome::Waiting, None),
+        };
+        let left_out = probe.note(mark, event, &self.frames, HandledEvent { started, outcome, before_in_log });
+        self.outcomes.counters.add(Counter::TRACES_LOST, left_out);
+    }
+
+    fn held(&self) -> u64 {
+        let retries = self.retries.as_ref().map_or(0, RetryQueue::len);
+        let windows = self.windows.as_ref().map_or(0, Windows::held);
+        (retries + windows + self.output.as_log().map_or(0, Log::held)) as u64
     }
 }
 
-impl<H: Handler> Wakeups for Worker<H> {
+impl Wakeups for Worker {
     fn idling(&self, _now: Nanos) -> Idling {
-        let has_waiting_clients = self.logged.as_ref().is_some_and(Logged::has_waiting_clients);
+        let has_waiting_clients = self.output.as_log().is_some_and(Log::has_waiting_clients);
         if has_waiting_clients { Idling::YieldThenBlock } else { Idling::SpinThenBlock }
     }
 }
 
-impl<H: Handler> Agent for Worker<H> {
+impl Agent for Worker {
     fn name(&self) -> &str {
-        &self.spec.name
+        &self.name
     }
 
     fn start(&mut self) {
-        self.own_address.into_iter().for_each(eventstream_client::mark_engine_thread);
-        let now = self.spec.clock.now();
+        let own_address = self.application.as_ref().and_then(|application| application.address);
+        own_address.into_iter().for_each(eventstream_client::mark_engine_thread);
+        let now = self.clock.now();
         self.schedule_tick(now, now);
     }
 
@@ -342,78 +226,77 @@ impl<H: Handler> Agent for Worker<H> {
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
-        let mut work = self.settle_logged();
-        if self.replicated.is_some() {
+        let mut work =
+            self.output.as_log_mut().map_or(0, |log| log.settle(&mut self.outcomes, self.probe.as_deref_mut()));
+        if self.output.is_replicated() {
             work += self.follow_leadership(cycle.now);
         }
         if cycle.now >= self.tick_ns {
             work += self.tick(cycle.now);
         }
-        if self.spec.retries.as_ref().is_some_and(|retries| !retries.is_empty()) {
+        if self.retries.as_ref().is_some_and(|retries| !retries.is_empty()) {
             work += self.run_retries(cycle.now);
         }
-        if self.spec.windows.is_some() {
+        if self.windows.is_some() {
             work += self.run_windows(cycle.now);
         }
-        work += self.acks.poll(self.spec.claimer.as_ref().map(|claimer| &**claimer.table()), cycle.now);
+        work += self.outcomes.acks.poll(self.outcomes.claimer.as_ref().map(|claimer| &**claimer.table()), cycle.now);
         let mut taken = 0;
-        let is_overdue = self.spec.state.is_overdue();
-        for ring in 0..self.spec.rings.len() {
+        let is_overdue = self.state.is_overdue();
+        for ring in 0..self.rings.len() {
             for _ in 0..BURSTS {
                 let skipped = if is_overdue { self.skip_handler(ring, cycle.now) } else { None };
-                let count = skipped.unwrap_or_else(|| self.burst(ring, cycle.now));
+                let count = skipped.unwrap_or_else(|| self.run_burst(ring, cycle.now));
                 taken += count;
                 if count < self.pace.burst() {
                     break;
                 }
             }
         }
-        let spent = self.pace.end(taken, || self.spec.clock.now());
-        self.add_busy(spent);
+        self.gauges.add_busy(self.pace.end(taken, || self.clock.now()));
         work += taken;
-        if let Some(logged) = &mut self.logged {
-            // The client of a duplicate waits for its original, which may have asked for no ack.
-            logged.publish(cycle.now, self.spec.state.get() == State::Draining || self.acks.due_ns().is_some());
-        }
-        // Also without work: a batch that was held back must not wait for the next event or for housekeeping.
-        self.outlet.iter_mut().for_each(LiveProducer::publish);
+        // Also without work: a batch that was held back must not wait for the next event or for housekeeping. The client
+        // of a duplicate waits for its original, which may have asked for no ack.
+        self.output.publish(cycle.now, || self.state.get() == State::Draining || self.outcomes.acks.due_ns().is_some());
         if work > 0 {
             // Flush counters before releasing ring positions, so that the ledger includes these events even if the next
             // handler call hangs. Release frames first too, because a released position implies that its frame is
             // unpinned.
-            self.counters.flush();
+            self.outcomes.counters.flush();
             self.releaser.flush();
-            self.spec.dead_letters.publish();
-            self.acks.publish();
-            self.held.store(self.held() as u64, Ordering::Release);
-            self.spec.rings.iter_mut().for_each(spsc::Consumer::release);
+            self.dead_letters.publish();
+            self.outcomes.acks.publish();
+            self.gauges.held.store(self.held(), Ordering::Release);
+            self.rings.iter_mut().for_each(spsc::Consumer::release);
         } else {
-            self.lag_ns.store(0, Ordering::Relaxed);
+            self.gauges.lag_ns.store(0, Ordering::Relaxed);
         }
         work
     }
 
     fn housekeeping(&mut self, now: Nanos) {
-        if let Some(retries) = &mut self.spec.retries {
+        if let Some(retries) = &mut self.retries {
             retries.housekeeping();
         }
-        if let Some(windows) = &mut self.spec.windows {
+        if let Some(windows) = &mut self.windows {
             windows.housekeeping();
         }
         self.report_backlogs();
         self.schedule_last_tick(now);
-        self.unstored.iter_mut().for_each(|unstored| unstored.report(&self.status, now));
         let last_due_ns = self.retry_schedules().map(|schedule| schedule.last_due_ns).max();
         self.retry_times.last_due_ns.store(last_due_ns.unwrap_or(0), Ordering::Relaxed);
-        if let Some(claimer) = &mut self.spec.claimer {
+        if let Some(claimer) = &mut self.outcomes.claimer {
             claimer.housekeep(now);
         }
-        self.outlet.iter_mut().for_each(|outlet| outlet.housekeep(&self.spec.clock));
-        if let Some(broadcaster) = &mut self.broadcaster {
-            broadcaster.housekeep(&mut self.spec.rings, &self.spec.frames, &self.spec.clock, now);
+        if let OutputKind::Live { outlet, unstored } = &mut self.output.kind {
+            outlet.iter_mut().for_each(|outlet| outlet.housekeep(&self.clock));
+            unstored.iter_mut().for_each(|unstored| unstored.report(&self.status, now));
         }
-        self.waits.compare_clocks(&self.spec.clock);
-        self.counters.flush();
+        if let Some(broadcaster) = &mut self.output.broadcaster {
+            broadcaster.housekeep(&mut self.rings, &self.frames, &self.clock, now);
+        }
+        self.waits.compare_clocks(&self.clock);
+        self.outcomes.counters.flush();
     }
 
     fn wakeups(&mut self) -> Option<&mut dyn Wakeups> {
@@ -421,11 +304,11 @@ impl<H: Handler> Agent for Worker<H> {
     }
 
     fn blocking(&self) -> Blocking {
-        let retries = self.spec.retries.as_ref().map(RetryQueue::next_due_ns);
-        let windows = self.spec.windows.as_ref().map(Windows::next_due_ns);
-        let dead_letters = self.spec.dead_letters.due_ns();
-        let log = self.logged.as_ref().and_then(Logged::due_ns);
-        match [retries, windows, self.acks.due_ns(), dead_letters, log]
+        let retries = self.retries.as_ref().map(|retries| retries.waiting.next_due_ns());
+        let windows = self.windows.as_ref().map(Windows::next_due_ns);
+        let dead_letters = self.dead_letters.due_ns();
+        let log = self.output.as_log().and_then(Log::due_ns);
+        match [retries, windows, self.outcomes.acks.due_ns(), dead_letters, log]
             .into_iter()
             .flatten()
             .fold(self.tick_ns, Nanos::min)
@@ -438,6 +321,7 @@ impl<H: Handler> Agent for Worker<H> {
 
 #[cfg(test)]
 mod tests {
+    use eventstream_core::frame::Class;
     use eventstream_core::memory::{Peer, Route};
     use eventstream_storage::TopicFilter;
     use eventstream_subscribe::{Interest, live_link};
@@ -467,15 +351,15 @@ mod tests {
         let interest = Arc::new(Interest::new(0));
         interest.add(&TopicFilter::parse("#").unwrap(), [Class::Batch]);
         let (outlet, mut delivery) = live_link(Class::Batch, interest, 64, None, None);
-        let (worker, _ring, _kept) = fixture::worker(Frames::new(&[&fixture::pool(0, 1)]), None, Arc::default());
-        let mut worker = worker.with_outlet(Some(outlet));
+        let (mut worker, _ring, _kept) = fixture::worker(Frames::new(&[&fixture::pool(0, 1)]), None, Arc::default());
+        worker.output = Output::live(Some(outlet));
         let mut deliver = || {
             let count = std::iter::from_fn(|| delivery.full.take()).count();
             delivery.release();
             count
         };
         for _ in 0..6 {
-            let outlet = worker.outlet.as_mut().unwrap();
+            let OutputKind::Live { outlet: Some(outlet), .. } = &mut worker.output.kind else { unreachable!() };
             outlet.offer_frame(b"t", b"\0\0\x01t", || 0);
             outlet.publish();
         }

@@ -264,7 +264,7 @@ where
         Ok(())
     }
 
-    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
+    fn attach(&mut self, worker: Worker, index: usize) -> Box<dyn Agent> {
         Box::new(worker.with_handler(|class| {
             let made = self.made.extract_if(.., |made| (made.0, made.1) == (class, index)).next();
             made.expect("`make_all` gets every worker").2

@@ -1,8 +1,11 @@
-//! Per-burst state that a worker builds up over several passes, such as each event's deduplication claim and verdict.
+//! The verdicts and deduplication claims of a burst's events, which a worker builds up over several passes.
+//!
+//! - **Invariant**: a burst begins with every verdict `Done` and no token, so an event that has no id and succeeds is
+//!   never written here.
 
 use std::ops::Range;
 
-use eventstream_core::dedup::ClaimToken;
+use eventstream_core::dedup::{Claim, ClaimToken};
 use eventstream_metrics::DeadLetterReason;
 
 use super::acks::Original;
@@ -10,13 +13,15 @@ use super::acks::Original;
 /// Maximum number of events per burst. Small enough that their frames stay in L1 between passes.
 pub(super) const BURST: usize = 256;
 
-/// The action to take for an event in the burst.
-#[derive(Clone, Copy)]
+/// The action to take for an event.
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Verdict {
     Done,
     /// The event is done, but is neither logged nor delivered.
     Discarded,
-    Duplicate,
+    Duplicate(Original),
+    /// The handler rejected the event with this message.
+    Rejected(&'static str),
     Dead(DeadLetterReason),
     Retry,
     /// The event is deferred, because an earlier event on its topic is waiting for a retry.
@@ -28,91 +33,101 @@ pub(super) enum Verdict {
 impl Verdict {
     /// Returns whether the events that were emitted for the input count.
     #[inline]
-    pub(super) const fn is_success(self) -> bool {
+    pub const fn is_success(self) -> bool {
         matches!(self, Self::Done | Self::Discarded)
     }
 }
 
 /// The state of each event in the current burst.
 pub(super) struct Burst {
-    pub(super) verdicts: Vec<Verdict>,
-    /// The tokens of successful deduplication claims, each with its event's index. Not sorted.
-    pub(super) tokens: Vec<(u32, ClaimToken)>,
-    /// Number of events, which exceeds that of the verdicts if there are flow sets.
-    pub(super) event_count: u64,
-    pub(super) duplicates: u64,
-    /// Whether any event in the burst may request an ack.
-    pub(super) may_request_ack: bool,
-    /// Each duplicate's event index and the state of its original. Not sorted, and only filled if acks may be
-    /// requested.
-    pub(super) originals: Vec<(u32, Original)>,
-    /// Indices of events whose id belongs to a dead-lettered event. This includes replayed dead letters, which match
-    /// their own id. Only filled if acks may be requested.
-    pub(super) dead_lettered: Vec<u32>,
-    /// Whether any verdict is neither `Done` nor `Duplicate`.
-    pub(super) has_failures: bool,
-    /// Indices of the events that the handler rejected, in order, with the handler's messages.
-    pub(super) rejections: Vec<(u32, &'static str)>,
+    verdicts: [Verdict; BURST],
+    /// One more than the highest index whose verdict has been set.
+    set_end: usize,
+    tokens: [Option<ClaimToken>; BURST],
+    has_tokens: bool,
+    /// Whether any descriptor is a flow set, which counts as several events.
+    pub has_sets: bool,
 }
 
 impl Burst {
-    pub(super) fn new() -> Self {
-        Self {
-            verdicts: Vec::with_capacity(BURST),
-            tokens: Vec::with_capacity(BURST),
-            event_count: 0,
-            duplicates: 0,
-            may_request_ack: false,
-            originals: Vec::with_capacity(BURST),
-            dead_lettered: Vec::with_capacity(BURST),
-            has_failures: false,
-            rejections: Vec::with_capacity(BURST),
+    pub fn new() -> Box<Self> {
+        let verdicts = [Verdict::Done; BURST];
+        Box::new(Self { verdicts, set_end: 0, tokens: [const { None }; BURST], has_tokens: false, has_sets: false })
+    }
+
+    pub fn begin(&mut self, has_sets: bool) {
+        self.verdicts[..std::mem::take(&mut self.set_end)].fill(Verdict::Done);
+        self.has_tokens = false;
+        self.has_sets = has_sets;
+    }
+
+    /// Returns the verdicts, followed by `Done` beyond the burst's end.
+    #[inline]
+    pub fn verdicts(&self) -> &[Verdict; BURST] {
+        &self.verdicts
+    }
+
+    #[inline]
+    pub fn set(&mut self, index: usize, verdict: Verdict) {
+        self.verdicts[index] = verdict;
+        self.set_end = self.set_end.max(index + 1);
+    }
+
+    /// Records the result of claiming an event's id.
+    #[inline(always)]
+    pub fn set_claim(&mut self, index: usize, claim: Claim) {
+        match claim {
+            Claim::Won(token) => {
+                self.tokens[index] = Some(token);
+                self.has_tokens = true;
+            }
+            Claim::Pending(claim) => self.set(index, Verdict::Duplicate(Original::InFlight(claim))),
+            Claim::Done => self.set(index, Verdict::Duplicate(Original::Processed)),
+            Claim::DeadLettered => self.set(index, Verdict::Duplicate(Original::DeadLettered)),
         }
     }
 
-    pub(super) fn begin(&mut self, count: usize, may_request_ack: bool) {
-        self.verdicts.clear();
-        self.verdicts.resize(count, Verdict::Done);
-        self.duplicates = 0;
-        self.may_request_ack = may_request_ack;
-        self.has_failures = false;
-        self.rejections.clear();
+    /// Returns the end of the run of equal verdicts with which `indices` starts.
+    #[inline]
+    pub fn run_end(&self, indices: Range<usize>) -> usize {
+        if indices.start >= self.set_end {
+            return indices.end;
+        }
+        let first = &self.verdicts[indices.start];
+        (indices.start + 1..indices.end).find(|index| self.verdicts[*index] != *first).unwrap_or(indices.end)
     }
 
-    /// Reclassifies an apparent duplicate as the original.
-    pub(super) fn mark_original(&mut self, index: u32, token: ClaimToken) {
-        self.verdicts[index as usize] = Verdict::Done;
-        self.duplicates -= 1;
-        self.set_original(index, None);
-        self.tokens.push((index, token));
+    /// Returns the tokens of a run, which the caller must take. The slice is empty if the burst has none.
+    #[inline]
+    pub fn tokens(&mut self, run: Range<usize>) -> &mut [Option<ClaimToken>] {
+        if self.has_tokens { &mut self.tokens[run] } else { &mut [] }
     }
 
-    pub(super) fn set_original(&mut self, index: u32, first: Option<Original>) {
-        self.originals.retain(|(of, _)| *of != index);
-        self.originals.extend(first.map(|first| (index, first)));
+    pub fn take_token(&mut self, index: usize) -> Option<ClaimToken> {
+        self.tokens[index].take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run_ends(burst: &Burst, count: usize) -> Vec<usize> {
+        let next = |start: &usize| (*start < count).then(|| burst.run_end(*start..count));
+        std::iter::successors(next(&0), next).collect()
     }
 
-    /// Returns the index of the last event to be passed to the handler, or the burst length if there is none.
-    pub(super) fn last_to_handle(&self) -> usize {
-        let last = self.verdicts.iter().rposition(|verdict| matches!(verdict, Verdict::Done));
-        last.unwrap_or(self.verdicts.len())
-    }
-
-    /// Returns the indices of the events that are done, for a burst without failures.
-    pub(super) fn done_ranges(&self) -> impl Iterator<Item = Range<usize>> {
-        let mut start = 0;
-        std::iter::from_fn(move || {
-            let rest = self.verdicts.get(start..)?;
-            let is_duplicate = |verdict: &Verdict| !matches!(verdict, Verdict::Done);
-            let count = if self.duplicates == 0 { None } else { rest.iter().position(is_duplicate) };
-            let range = start..start + count.unwrap_or(rest.len());
-            start = range.end + 1;
-            Some(range)
-        })
-    }
-
-    pub(super) fn fail(&mut self, index: usize, verdict: Verdict) {
-        self.verdicts[index] = verdict;
-        self.has_failures = true;
+    #[test]
+    fn equal_verdicts_form_a_run_until_the_next_burst() {
+        let mut burst = Burst::new();
+        assert_eq!(run_ends(&burst, BURST), [BURST], "no failures");
+        for (index, message) in [(5, "late"), (2, "bad"), (3, "bad"), (4, "late")] {
+            burst.set(index, Verdict::Rejected(message));
+        }
+        assert_eq!(run_ends(&burst, 9), [2, 4, 6, 9], "each message has its own run");
+        assert_eq!(burst.run_end(2..3), 3, "a run ends with its range");
+        burst.begin(false);
+        assert_eq!(run_ends(&burst, 9), [9], "the next burst");
+        assert!(burst.verdicts().iter().all(|verdict| *verdict == Verdict::Done));
     }
 }

@@ -20,8 +20,9 @@ impl FrameQueue {
         self.front == self.bytes.len()
     }
 
-    pub fn is_allocated(&self) -> bool {
-        self.bytes.capacity() > 0
+    #[inline]
+    pub fn first_tag(&self) -> Option<u32> {
+        frame_at(&self.bytes, self.front).map(|(tag, _)| tag)
     }
 
     /// Returns the position of the next frame to be pushed.

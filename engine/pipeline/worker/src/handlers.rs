@@ -1,14 +1,11 @@
 //! Gives each worker its handler, and hides the handler's type from the code that wires the engine.
-//!
-//! A worker's loop is generic, so it is compiled in the crate that names the handler: the application's, or this one
-//! for the default handler.
 
 use std::sync::{Arc, Mutex};
 
 use eventstream_core::runtime::agent::Agent;
 use eventstream_core::runtime::lock;
 
-use crate::{CountingHandler, HandlerFactory, Worker, WorkerSetup};
+use crate::{HandlerFactory, Worker, WorkerSetup};
 
 /// The handlers of an engine: any [`HandlerFactory`], such as a closure, or [`DefaultHandlers`].
 pub trait Handlers: Send {
@@ -20,7 +17,7 @@ pub trait Handlers: Send {
 
     /// Completes the worker that has the given index within its class.
     #[doc(hidden)]
-    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent>;
+    fn attach(&mut self, worker: Worker, index: usize) -> Box<dyn Agent>;
 
     /// Returns whether the application sees the events, so that they must not wait for the log's next sync.
     #[doc(hidden)]
@@ -36,7 +33,7 @@ pub trait Handlers: Send {
 }
 
 impl<F: HandlerFactory> Handlers for F {
-    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
+    fn attach(&mut self, worker: Worker, index: usize) -> Box<dyn Agent> {
         Box::new(worker.with_handler(|class| self.make(class, index)))
     }
 }
@@ -47,9 +44,8 @@ impl<F: HandlerFactory> Handlers for F {
 pub struct DefaultHandlers;
 
 impl Handlers for DefaultHandlers {
-    #[inline(never)]
-    fn attach(&mut self, worker: Worker<()>, _index: usize) -> Box<dyn Agent> {
-        Box::new(worker.with_handler(|_| CountingHandler::default()))
+    fn attach(&mut self, worker: Worker, _index: usize) -> Box<dyn Agent> {
+        Box::new(worker)
     }
 
     fn are_custom(&self) -> bool {
@@ -77,7 +73,7 @@ impl Handlers for SharedHandlers {
         lock(&self.0).make_all(workers)
     }
 
-    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
+    fn attach(&mut self, worker: Worker, index: usize) -> Box<dyn Agent> {
         lock(&self.0).attach(worker, index)
     }
 

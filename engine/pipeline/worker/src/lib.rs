@@ -1,7 +1,7 @@
 //! Workers, which run your [`Handler`]. [`TestWorker`] runs it in a unit test. All three classes use the same loop:
 //!
 //! ```text
-//!   ring ─► peek a burst ─► claim ids (transactional; batch if enabled) ─► handler ─► outcome ─► release frames, ring
+//!   ring ─► peek a burst ─► claim ids (transactional; batch if enabled) ─► handler ─► output ─► release frames, ring
 //!                                                       └─► window (batch, if enabled) ─► handler ─► outcomes
 //! ```
 #![forbid(unsafe_code)]
@@ -21,6 +21,8 @@ mod handler;
 #[warn(missing_docs)]
 mod handlers;
 mod key_index;
+mod outcomes;
+mod output;
 mod pace;
 mod printed;
 mod retry;
@@ -32,12 +34,13 @@ mod waits;
 mod window_view;
 mod windows;
 
-pub use agent::{Application, LoggedTopics, QueueGauge, Worker, WorkerSpec};
+pub use agent::{Application, QueueGauge, Worker, WorkerGauges, WorkerSpec};
 pub use application::{Counter, FallibleHandlers, Gauge, WorkerSetup};
 pub use context::{EmitError, HandlerContext};
 pub use eventstream_storage::format::rows::{FieldKey, FieldValue};
 pub use handler::{CountingHandler, EventView, Handler, HandlerFactory, Outcome, handler_fn};
 pub use handlers::{DefaultHandlers, Handlers, SharedHandlers};
+pub use output::{LoggedTopics, Output};
 pub use retry::{RetryPolicy, RetryQueue, RetryTimes};
 pub use status::HandlerStatus;
 pub use testing::TestWorker;

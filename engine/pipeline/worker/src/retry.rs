@@ -103,11 +103,6 @@ impl RetryQueue {
         &self.schedule.policy
     }
 
-    /// Returns when the next retry is due, or [`Nanos::MAX`] if the queue is empty.
-    pub(crate) fn next_due_ns(&self) -> Nanos {
-        self.waiting.next_due_ns()
-    }
-
     /// Returns whether any strictly ordered topic is blocked by a retry.
     #[inline]
     pub(super) fn holds_back(&self) -> bool {
@@ -119,38 +114,17 @@ impl RetryQueue {
         topic_word::strict_key(topic).is_some_and(|key| self.waiting.has_key(key))
     }
 
-    /// Queues a copy of an event whose first attempt failed. If the queue is full, gives the deduplication token back
-    /// as the error. The caller always keeps the original event.
+    /// Queues a copy of an event that has failed `attempts` times. With none, it waits for an earlier event on its topic.
+    /// If the queue is full, gives the deduplication token back as the error. The caller always keeps the original.
     pub(super) fn admit(
         &mut self,
         event: &Event,
         token: Option<ClaimToken>,
+        attempts: u32,
         now: Nanos,
         frames: &Frames,
     ) -> Result<(), Option<ClaimToken>> {
-        let due_ns = self.schedule.due_ns(1, now);
-        self.copy_in(event, token, 1, due_ns, frames)
-    }
-
-    /// Like [`admit`](Self::admit), but for an event that has not been handled yet because an earlier event on its
-    /// topic is waiting for a retry.
-    pub(super) fn hold(
-        &mut self,
-        event: &Event,
-        token: Option<ClaimToken>,
-        frames: &Frames,
-    ) -> Result<(), Option<ClaimToken>> {
-        self.copy_in(event, token, 0, Nanos::MAX, frames)
-    }
-
-    fn copy_in(
-        &mut self,
-        event: &Event,
-        token: Option<ClaimToken>,
-        attempts: u32,
-        due_ns: Nanos,
-        frames: &Frames,
-    ) -> Result<(), Option<ClaimToken>> {
+        let due_ns = if attempts == 0 { Nanos::MAX } else { self.schedule.due_ns(attempts, now) };
         if self.waiting.is_full() {
             return Err(token);
         }
@@ -165,22 +139,6 @@ impl RetryQueue {
     pub(super) fn put_back(&mut self, place: BacklogSlot, waiting: RetryEntry, now: Nanos) {
         let due_ns = self.schedule.due_ns(waiting.attempts, now);
         self.waiting.put_back(place, waiting, due_ns);
-    }
-
-    /// Takes the next event that is due.
-    #[inline]
-    pub(super) fn take_due(&mut self, now: Nanos) -> Option<(BacklogSlot, RetryEntry)> {
-        self.waiting.take_due(now)
-    }
-
-    /// Takes the next event even if it is not due yet.
-    pub(super) fn take_next(&mut self) -> Option<(BacklogSlot, RetryEntry)> {
-        self.waiting.take_next()
-    }
-
-    /// Removes a completed event, and makes the next event on its topic due.
-    pub(super) fn end(&mut self, place: BacklogSlot, now: Nanos) {
-        self.waiting.end(place, now);
     }
 
     pub fn housekeeping(&mut self) {

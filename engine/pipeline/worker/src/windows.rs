@@ -18,6 +18,7 @@ use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, FramePool, Frames, Slab};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::{SpillPool, WindowLimits, WindowProfiles, topic_word};
+use eventstream_metrics::Counter;
 use eventstream_storage::format::rows::printed_bytes;
 
 use super::backlog::{Backlog, BacklogSlot};
@@ -61,18 +62,8 @@ const INTERRUPTED_NS: Nanos = 1;
 const NO_WINDOW: Window =
     Window { word: 0, first: NONE, last: NONE, count: 0, bytes: 0, limits: SINGLE, is_ending: false };
 
-/// Why a window was closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
-    Count,
-    Bytes,
-    Time,
-    Memory,
-    Drain,
-}
-
-/// The window that became full after an event was appended, and which limit it reached.
-pub(super) type Full = Option<(u32, Cause)>;
+/// The window that became full after an event was appended, and the counter of the limit that it reached.
+pub(super) type Full = Option<(u32, Counter)>;
 
 /// All windows of a worker.
 pub struct Windows {
@@ -203,8 +194,8 @@ impl Windows {
         let window = &mut self.windows[number as usize];
         window.bytes += length;
         let cause = match (window.count >= window.limits.max_events, window.bytes >= window.limits.max_bytes.into()) {
-            (true, _) => Cause::Count,
-            (_, true) => Cause::Bytes,
+            (true, _) => Counter::WINDOWS_CLOSED_BY_COUNT,
+            (_, true) => Counter::WINDOWS_CLOSED_BY_BYTES,
             _ => return Ok(None),
         };
         Ok(Some((number, cause)))

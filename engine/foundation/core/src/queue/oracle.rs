@@ -106,6 +106,9 @@ proptest! {
                     let available = consumer.available(limit);
                     prop_assert_eq!(available, oracle.shown().min(limit));
                     prop_assert!(consumer.peek(0..available).eq(oracle.cells.iter().map(|cell| &cell.0).take(available)));
+                    let mut folded = Vec::new();
+                    consumer.peek(0..available).for_each(|value| folded.push(value));
+                    prop_assert!(consumer.peek(0..available).eq(folded));
                 }
                 Step::Take => prop_assert_eq!(consumer.take(), oracle.take()),
                 Step::TakeEach(count) => {

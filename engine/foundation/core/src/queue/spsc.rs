@@ -465,6 +465,17 @@ impl<'a, T> Iterator for Peek<'a, T> {
         // SAFETY: the cell's position is before `end`.
         Some(unsafe { Self::value_in(cell) })
     }
+
+    /// Reads whole slices, so that the loop has no index arithmetic.
+    #[inline]
+    fn fold<B, F: FnMut(B, &'a T) -> B>(mut self, mut folded: B, mut each: F) -> B {
+        while self.next < self.end {
+            let values = self.contiguous();
+            self.next += values.len() as u64;
+            folded = values.fold(folded, &mut each);
+        }
+        folded
+    }
 }
 
 impl<T> Drop for Consumer<T> {

@@ -76,7 +76,7 @@ impl Handlers for RetriedFactory {
         }
     }
 
-    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
+    fn attach(&mut self, worker: Worker, index: usize) -> Box<dyn Agent> {
         self.handlers.attach(worker, index)
     }
 }

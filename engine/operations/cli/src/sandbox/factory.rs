@@ -23,7 +23,7 @@ struct Unprivileged {
     attaching: Option<(Sender<Attachment>, Receiver<Attached>)>,
 }
 
-type Attachment = (Worker<()>, usize);
+type Attachment = (Worker, usize);
 type Attached = thread::Result<Box<dyn Agent>>;
 
 impl Unprivileged {
@@ -58,7 +58,7 @@ impl Handlers for Unprivileged {
         self.start(workers).map_err(|error| format!("cannot start thread factory: {error}"))?
     }
 
-    fn attach(&mut self, worker: Worker<()>, index: usize) -> Box<dyn Agent> {
+    fn attach(&mut self, worker: Worker, index: usize) -> Box<dyn Agent> {
         let exchange = |(requests, attached): &(Sender<_>, Receiver<Attached>)| {
             requests.send((worker, index)).ok()?;
             attached.recv().ok()

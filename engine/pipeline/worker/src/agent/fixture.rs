@@ -12,7 +12,7 @@ use eventstream_core::runtime::clock::Clock;
 use eventstream_core::runtime::{State, StateCell};
 
 use super::{Worker, WorkerSpec};
-use crate::{CountingHandler, Windows};
+use crate::{Output, Windows};
 
 pub fn pool(index: u8, slots: usize) -> FramePool {
     FramePool::new(index, Region::map(slots * 64).unwrap(), &PoolSpec { slot_bytes: 64, reliable: false })
@@ -24,13 +24,12 @@ pub fn worker(
     frames: Frames,
     windows: Option<Windows>,
     time: Arc<AtomicU64>,
-) -> (Worker<CountingHandler>, spsc::Producer<Event>, spsc::Consumer<DeadLetter>) {
+) -> (Worker, spsc::Producer<Event>, spsc::Consumer<DeadLetter>) {
     let (ring, consumer) = spsc::ring(16);
     let (letters, kept) = spsc::ring(16);
     let worker = Worker::new(WorkerSpec {
         name: "batch-0".into(),
         class: Class::Batch,
-        handler: CountingHandler::default(),
         rings: vec![consumer],
         frames,
         dead_letters: DeadLetterSender::new(letters, ShedBudget::new(0), None),
@@ -38,7 +37,7 @@ pub fn worker(
         claimer: None,
         retries: None,
         windows,
-        log: None,
+        output: Output::live(None),
         done: AckStatus::PROCESSED,
         clock: Clock::manual(time),
         state: StateCell::new(State::Running),

@@ -11,53 +11,43 @@ use eventstream_metrics::{Counter, DeadLetterReason};
 use super::Worker;
 use crate::backlog::{Backlog, BacklogSlot};
 use crate::burst::Verdict;
-use crate::handler::Handler;
 use crate::retry::{RetryEntry, RetrySchedule};
 
-impl<H: Handler> Worker<H> {
+impl Worker {
     #[cold]
     pub(super) fn retry(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
-        self.counters.add(Counter::HANDLER_RETRIES, 1);
-        let Some(retries) = &mut self.spec.retries else {
-            return self.dead_letter(event, token, DeadLetterReason::RetriesExhausted, now);
-        };
-        if retries.policy().max_attempts <= 1 {
-            return self.dead_letter(event, token, DeadLetterReason::RetriesExhausted, now);
-        }
-        match retries.admit(&event, token, now, &self.spec.frames) {
-            Ok(()) => {
-                self.counters.add(Counter::COPIED_OUT, 1);
-                self.releaser.release(event);
-            }
-            Err(token) => self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now),
+        self.outcomes.counters.add(Counter::HANDLER_RETRIES, 1);
+        if self.retries.as_ref().is_some_and(|retries| retries.policy().max_attempts > 1) {
+            self.queue_copy(event, token, 1, now);
+        } else {
+            self.dead_letter(event, token, DeadLetterReason::RetriesExhausted, now);
         }
     }
 
     /// Queues an event behind its topic's pending retry, or handles it now if that retry has already completed.
     #[cold]
     pub(super) fn hold(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
-        match &mut self.spec.retries {
-            Some(retries) if retries.holds_back_topic(event.topic()) => {
-                match retries.hold(&event, token, &self.spec.frames) {
-                    Ok(()) => {
-                        self.counters.add(Counter::COPIED_OUT, 1);
-                        self.counters.add(Counter::EVENTS_HELD_BACK, 1);
-                        self.releaser.release(event);
-                    }
-                    Err(token) => self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now),
-                }
-            }
-            _ => match self.call(&event, 1, now) {
-                Verdict::Retry => self.retry(event, token, now),
-                verdict => self.end(event, token, verdict, now),
-            },
+        if self.retries.as_ref().is_some_and(|retries| retries.holds_back_topic(event.topic())) {
+            return self.queue_copy(event, token, 0, now);
         }
+        let verdict = self.handle_one(&event, 1, now);
+        self.complete(event, token, verdict, now);
+    }
+
+    fn queue_copy(&mut self, event: Event, token: Option<ClaimToken>, attempts: u32, now: Nanos) {
+        let retries = self.retries.as_mut().expect("both callers have found the retry queue");
+        if let Err(token) = retries.admit(&event, token, attempts, now, &self.frames) {
+            return self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now);
+        }
+        self.outcomes.counters.add(Counter::COPIED_OUT, 1);
+        self.outcomes.counters.add(Counter::EVENTS_HELD_BACK, u64::from(attempts == 0));
+        self.releaser.release(event);
     }
 
     /// Tells a takeover whether events wait, and whether they make progress.
     pub(super) fn report_backlogs(&mut self) {
-        let events = self.spec.retries.as_mut().map(|retries| &mut retries.waiting);
-        let windows = self.spec.windows.as_mut().map(|windows| &mut windows.waiting);
+        let events = self.retries.as_mut().map(|retries| &mut retries.waiting);
+        let windows = self.windows.as_mut().map(|windows| &mut windows.waiting);
         let holds_back = events.iter().any(|all| all.len() > 1) || windows.iter().any(|all| all.len() > 0);
         self.retry_times.holds_back.store(holds_back, Ordering::Relaxed);
         if holds_back && events.iter().all(|all| all.is_round_over()) && windows.iter().all(|all| all.is_round_over()) {
@@ -68,14 +58,14 @@ impl<H: Handler> Worker<H> {
     }
 
     pub(super) fn retry_schedules(&mut self) -> impl Iterator<Item = &mut RetrySchedule> {
-        let of_windows = self.spec.windows.iter_mut().map(|windows| &mut windows.retry);
-        self.spec.retries.iter_mut().map(|retries| &mut retries.schedule).chain(of_windows)
+        let of_windows = self.windows.iter_mut().map(|windows| &mut windows.retry);
+        self.retries.iter_mut().map(|retries| &mut retries.schedule).chain(of_windows)
     }
 
     /// Returns whether retries must run now. A shutdown runs all remaining attempts at once. A restart keeps the
     /// backoff until its deadline, and then gives each event one last attempt.
     pub(super) fn skips_backoff(&mut self, now: Nanos) -> bool {
-        if self.spec.state.get() != State::Draining {
+        if self.state.get() != State::Draining {
             return false;
         }
         let deadline_ns = self.retry_times.deadline_ns.load(Ordering::Relaxed);
@@ -89,9 +79,9 @@ impl<H: Handler> Worker<H> {
     pub(super) fn run_retries(&mut self, now: Nanos) -> usize {
         let skips_backoff = self.skips_backoff(now);
         let mut count = 0;
-        while count < self.pace.burst() && self.can_end() && !self.is_suspended() {
-            let Some(retries) = &mut self.spec.retries else { break };
-            let due = if skips_backoff { retries.take_next() } else { retries.take_due(now) };
+        while count < self.pace.burst() && self.can_complete() && !self.is_suspended() {
+            let Some(retries) = &mut self.retries else { break };
+            let due = if skips_backoff { retries.waiting.take_next() } else { retries.waiting.take_due(now) };
             let Some((place, waiting)) = due else { break };
             self.attempt(place, waiting, now);
             count += 1;
@@ -101,19 +91,19 @@ impl<H: Handler> Worker<H> {
 
     fn attempt(&mut self, place: BacklogSlot, mut waiting: RetryEntry, now: Nanos) {
         waiting.attempts += 1;
-        let mut verdict = match self.is_out_of_time() && self.spec.state.get() == State::Draining {
+        let mut verdict = match self.is_out_of_time() && self.state.get() == State::Draining {
             true => Verdict::Dead(DeadLetterReason::RetriesExhausted),
-            false => self.call(&waiting.event, waiting.attempts, now),
+            false => self.handle_one(&waiting.event, waiting.attempts, now),
         };
-        let Some(retries) = &mut self.spec.retries else { return };
+        let Some(retries) = &mut self.retries else { return };
         if let Verdict::Retry = verdict {
-            self.counters.add(Counter::HANDLER_RETRIES, 1);
+            self.outcomes.counters.add(Counter::HANDLER_RETRIES, 1);
             if waiting.attempts < retries.policy().max_attempts {
                 return retries.put_back(place, waiting, now);
             }
             verdict = Verdict::Dead(DeadLetterReason::RetriesExhausted);
         }
-        retries.end(place, now);
-        self.end(waiting.event, waiting.token, verdict, now);
+        retries.waiting.end(place, now);
+        self.complete(waiting.event, waiting.token, verdict, now);
     }
 }

@@ -5,13 +5,13 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use eventstream_core::acks::FROM_TICK;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::Counter;
 
 use super::Worker;
-use super::logged::FROM_TICK;
 use crate::context::HandlerContext;
-use crate::handler::Handler;
+use crate::output::OutputKind;
 
 const TICK_NS_MIN: Nanos = 1_000_000;
 /// The interval of a handler that has panicked whenever it was called for one.
@@ -24,7 +24,7 @@ pub(crate) fn next_tick_ns(interval: Option<Duration>, due: Nanos, now: Nanos) -
     (if now.saturating_sub(due) < interval_ns { due } else { now }).saturating_add(interval_ns)
 }
 
-impl<H: Handler> Worker<H> {
+impl Worker {
     pub(super) fn schedule_last_tick(&mut self, now: Nanos) {
         if self.status.is_last_tick_due.load(Ordering::Relaxed) {
             self.tick_ns = self.tick_ns.min(now);
@@ -33,7 +33,7 @@ impl<H: Handler> Worker<H> {
 
     /// Schedules the tick after the one that was due at `due`. After a panic, the previous interval applies.
     pub(super) fn schedule_tick(&mut self, due: Nanos, now: Nanos) {
-        match self.status.call(|| self.spec.handler.tick_interval()) {
+        match self.status.call(|| self.handler.0.tick_interval()) {
             Some(interval) => self.tick_interval = interval,
             None => self.record_tick(true),
         }
@@ -41,8 +41,8 @@ impl<H: Handler> Worker<H> {
     }
 
     fn record_tick(&mut self, has_failed: bool) {
-        self.counters.add(Counter::HANDLER_PANICS, has_failed.into());
-        self.counters.add(Counter::HANDLER_TICK_PANICS, has_failed.into());
+        self.outcomes.counters.add(Counter::HANDLER_PANICS, has_failed.into());
+        self.outcomes.counters.add(Counter::HANDLER_TICK_PANICS, has_failed.into());
         self.status.is_tick_failing.store(has_failed, Ordering::Relaxed);
     }
 
@@ -56,28 +56,29 @@ impl<H: Handler> Worker<H> {
         // Acquire: pairs with the control thread's Release store, which follows that of `transfer_ns`.
         let is_last = self.status.is_last_tick_due.load(Ordering::Acquire);
         // Acquire: pairs with the Release store in `Admission::open`, which follows an inherited pause.
-        let is_running = self.is_serving.load(Ordering::Acquire) && self.spec.state.get().takes_in();
+        let is_serving = self.application.iter().all(|application| application.is_serving.load(Ordering::Acquire));
+        let is_running = is_serving && self.state.get().takes_in();
         let is_wanted = (is_last || is_running) && !self.is_follower();
         if is_wanted {
-            let start = self.outbox.get_mut().begin(now);
-            let context = &mut HandlerContext::of_tick(self.outbox.get_mut(), is_last);
-            let has_failed = self.status.call(|| self.spec.handler.handle_tick(context)).is_none();
+            let start = self.caller.outbox.get_mut().begin(now);
+            let context = &mut HandlerContext::of_tick(self.caller.outbox.get_mut(), is_last);
+            let has_failed = self.status.call(|| self.handler.0.handle_tick(context)).is_none();
             self.record_tick(has_failed);
             self.emit_since(start, FROM_TICK, now, |_, _| !has_failed);
         } else if self.is_follower() {
             self.status.is_tick_failing.store(false, Ordering::Relaxed);
         }
-        let finished = self.spec.clock.now();
-        self.add_busy(finished.saturating_sub(now));
+        let finished = self.clock.now();
+        self.gauges.add_busy(finished.saturating_sub(now));
         if is_last {
             let transfer_ns = self.status.transfer_ns.load(Ordering::Relaxed);
             self.is_finished = transfer_ns == 0;
             self.tick_ns = Nanos::MAX;
-            if let Some(replicated) = &mut self.replicated {
+            if let OutputKind::Replicated(_, leadership) = &mut self.output.kind {
                 self.status.is_committing.store(true, Ordering::Relaxed);
-                replicated.transfer_until_ns = Some(finished + transfer_ns);
+                leadership.transfer_until_ns = Some(finished + transfer_ns);
             }
-            self.held.store(self.held() as u64, Ordering::Relaxed);
+            self.gauges.held.store(self.held(), Ordering::Relaxed);
             // Release: pairs with the Acquire load by the control thread, which then waits for the held events.
             self.status.is_last_tick_due.store(false, Ordering::Release);
         } else {

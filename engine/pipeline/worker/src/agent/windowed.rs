@@ -3,45 +3,55 @@
 
 use std::sync::atomic::Ordering;
 
+use eventstream_core::acks::FROM_INPUT;
 use eventstream_core::dedup::ClaimToken;
-use eventstream_core::fault::{self, Stage};
 use eventstream_core::memory::Event;
 use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason};
 
-use super::{BURSTS, FROM_INPUT, Worker};
+use super::{BURSTS, Worker};
 use crate::backlog::BacklogSlot;
 use crate::burst::{BURST, Verdict};
-use crate::handler::Handler;
 use crate::key_index::NONE;
 use crate::pace::CYCLE_NS;
 use crate::window_view::{Progress, WindowEventOutcome};
-use crate::windows::{Cause, Windows};
+use crate::windows::Windows;
 
-impl<H: Handler> Worker<H> {
+/// Returns the verdict of an event that leaves its window.
+fn verdict_of(outcome: WindowEventOutcome) -> Verdict {
+    match outcome {
+        WindowEventOutcome::Done | WindowEventOutcome::Pending => Verdict::Done,
+        WindowEventOutcome::Discarded => Verdict::Discarded,
+        WindowEventOutcome::Rejected(text) => Verdict::Rejected(text),
+        // Only an event that does not fit in window memory leaves it with this outcome.
+        WindowEventOutcome::Retry => Verdict::Dead(DeadLetterReason::RetryOverflow),
+        WindowEventOutcome::Exhausted => Verdict::Dead(DeadLetterReason::RetriesExhausted),
+        WindowEventOutcome::Panicked => Verdict::Dead(DeadLetterReason::HandlerPanic),
+    }
+}
+
+impl Worker {
     /// Adds an event to its topic's window, and handles any window that becomes full.
     pub(super) fn gather(&mut self, event: Event, mut token: Option<ClaimToken>, now: Nanos) {
-        if self.spec.retries.as_ref().is_some_and(|retries| retries.holds_back_topic(event.topic())) {
+        if self.retries.as_ref().is_some_and(|retries| retries.holds_back_topic(event.topic())) {
             // This retry started before the topic was configured to use windows.
             return self.hold(event, token, now);
         }
-        if let Some(outgrown) =
-            self.spec.windows.as_ref().and_then(|windows| windows.outgrown_by(&event, &self.spec.frames))
-        {
-            self.close_window(outgrown, Cause::Bytes, now);
+        if let Some(outgrown) = self.windows.as_ref().and_then(|windows| windows.outgrown_by(&event, &self.frames)) {
+            self.close_window(outgrown, Counter::WINDOWS_CLOSED_BY_BYTES, now);
         }
-        while let Some(windows) = self.spec.windows.as_mut().filter(|windows| windows.can_hold(&event)) {
-            match windows.append(&event, token, now, &self.spec.frames) {
+        while let Some(windows) = self.windows.as_mut().filter(|windows| windows.can_hold(&event)) {
+            match windows.append(&event, token, now, &self.frames) {
                 Ok(full) => {
-                    self.counters.add(Counter::COPIED_OUT, 1);
+                    self.outcomes.counters.add(Counter::COPIED_OUT, 1);
                     self.releaser.release(event);
                     return full.into_iter().for_each(|(window, cause)| self.close_window(window, cause, now));
                 }
                 Err(back) => token = back,
             }
             let Some(next) = windows.next_open() else { break };
-            self.close_window(next, Cause::Memory, now);
+            self.close_window(next, Counter::WINDOWS_CLOSED_BY_MEMORY, now);
             // The completed events only free memory once their references are dropped.
             self.releaser.flush();
         }
@@ -53,14 +63,14 @@ impl<H: Handler> Worker<H> {
     #[inline(never)]
     pub(super) fn make_window_room(&mut self, ring: usize, count: usize, now: Nanos) -> usize {
         while self.can_emit()
-            && let Some(windows) = self.spec.windows.as_mut().filter(|windows| !windows.has_interrupted())
+            && let Some(windows) = self.windows.as_mut().filter(|windows| !windows.has_interrupted())
         {
-            let events = &self.spec.rings[ring];
+            let events = &self.rings[ring];
             let fitting = windows.fits(events.peek(0..count));
             let (window, cause) = match events.peek(0..1).next().filter(|_| fitting == 0) {
                 None => return fitting,
-                Some(event) if windows.can_hold(event) => (windows.next_open(), Cause::Memory),
-                Some(event) => (windows.outgrown_by(event, &self.spec.frames), Cause::Bytes),
+                Some(event) if windows.can_hold(event) => (windows.next_open(), Counter::WINDOWS_CLOSED_BY_MEMORY),
+                Some(event) => (windows.outgrown_by(event, &self.frames), Counter::WINDOWS_CLOSED_BY_BYTES),
             };
             let Some(window) = window else { return 1 };
             self.close_window(window, cause, now);
@@ -72,81 +82,69 @@ impl<H: Handler> Worker<H> {
     /// Handles an event that does not fit in window memory as a one-event window, without copying it.
     #[cold]
     fn handle_in_place(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
-        let Some(windows) = &mut self.spec.windows else { return self.end(event, token, Verdict::Done, now) };
+        let Some(windows) = &mut self.windows else { return self.complete(event, token, Verdict::Done, now) };
         if windows.is_blocked(event.topic()) {
             return self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now);
         }
-        let start = self.outbox.get_mut().begin(now);
-        let (progress, handler) = (Progress::new(&self.outbox), &mut self.spec.handler);
-        let view = windows.single_view(event, &self.spec.frames, self.spec.class, &progress);
+        let start = self.caller.outbox.get_mut().begin(now);
+        let (progress, handler) = (Progress::new(&self.caller.outbox), &mut self.handler.0);
+        let view = windows.single_view(event, &self.frames, self.outcomes.class, &progress);
         let answer = self.status.call(|| handler.handle_window(&view));
         let answer = answer.map_or(WindowEventOutcome::Panicked, WindowEventOutcome::from);
         let Some((event, its_own)) = windows.take_single(answer) else { return };
         let outcome = if answer == WindowEventOutcome::Panicked { answer } else { its_own };
         let verdict = match outcome {
             WindowEventOutcome::Retry if windows.policy().max_attempts <= 1 => {
-                Verdict::Dead(DeadLetterReason::RetriesExhausted)
+                verdict_of(WindowEventOutcome::Exhausted)
             }
-            WindowEventOutcome::Retry => Verdict::Dead(DeadLetterReason::RetryOverflow),
-            WindowEventOutcome::Rejected(text) => self.rejected(text),
-            WindowEventOutcome::Panicked => Verdict::Dead(DeadLetterReason::HandlerPanic),
-            WindowEventOutcome::Discarded => Verdict::Discarded,
-            _ => Verdict::Done,
+            outcome => verdict_of(outcome),
         };
-        self.counters.add(Counter::HANDLER_RETRIES, u64::from(outcome == WindowEventOutcome::Retry));
-        self.counters.add(Counter::HANDLER_PANICS, u64::from(outcome == WindowEventOutcome::Panicked));
+        self.outcomes.counters.add(Counter::HANDLER_RETRIES, u64::from(outcome == WindowEventOutcome::Retry));
+        self.outcomes.counters.add(Counter::HANDLER_PANICS, u64::from(outcome == WindowEventOutcome::Panicked));
         self.emit_since(start, FROM_INPUT, now, |_, _| verdict.is_success());
-        self.end(event, token, verdict, now);
+        self.complete(event, token, verdict, now);
     }
 
     /// Handles the windows that are due or, while draining, all windows.
     pub(super) fn run_windows(&mut self, now: Nanos) -> usize {
-        let draining = self.spec.state.get() == State::Draining;
+        let draining = self.state.get() == State::Draining;
         let skips_backoff = draining && self.skips_backoff(now);
         let closes_all = self.retry_times.closes_windows.load(Ordering::Relaxed);
-        let (mut work, began) = (0, self.spec.clock.now());
+        let (mut work, began) = (0, self.clock.now());
         // Use the same time budget as for bursts, so that other agents are not starved.
-        while work < BURST * BURSTS && self.spec.clock.now().saturating_sub(began) <= CYCLE_NS {
-            let Some(windows) = &mut self.spec.windows else { break };
+        while work < BURST * BURSTS && self.clock.now().saturating_sub(began) <= CYCLE_NS {
+            let Some(windows) = &mut self.windows else { break };
             if let Some((place, window)) = windows.take_waiting(now, skips_backoff) {
                 work += windows.count(window).max(1) as usize;
                 self.handle_window(window, Some(place), now);
-                if !self.can_end() {
+                if !self.can_complete() {
                     break;
                 }
                 continue;
             }
             let (open, cause) = match draining || closes_all {
-                true => (windows.next_open(), Cause::Drain),
-                false => (windows.next_due_open(now), Cause::Time),
+                true => (windows.next_open(), Counter::WINDOWS_CLOSED_BY_DRAIN),
+                false => (windows.next_due_open(now), Counter::WINDOWS_CLOSED_BY_TIME),
             };
             let Some(window) = open else { break };
             work += windows.count(window).max(1) as usize;
             self.close_window(window, cause, now);
         }
-        if closes_all && self.spec.windows.iter().all(|all| all.next_open().is_none() && !all.has_interrupted()) {
+        if closes_all && self.windows.iter().all(|all| all.next_open().is_none() && !all.has_interrupted()) {
             self.report_backlogs();
             self.retry_times.closes_windows.store(false, Ordering::Release);
         }
         work
     }
 
-    fn close_window(&mut self, window: u32, cause: Cause, now: Nanos) {
-        let Some(windows) = &mut self.spec.windows else { return };
-        self.counters.add(
-            match cause {
-                Cause::Count => Counter::WINDOWS_CLOSED_BY_COUNT,
-                Cause::Bytes => Counter::WINDOWS_CLOSED_BY_BYTES,
-                Cause::Time => Counter::WINDOWS_CLOSED_BY_TIME,
-                Cause::Memory => Counter::WINDOWS_CLOSED_BY_MEMORY,
-                Cause::Drain => Counter::WINDOWS_CLOSED_BY_DRAIN,
-            },
-            1,
-        );
+    /// Closes a window, and increments the counter for the `cause`.
+    fn close_window(&mut self, window: u32, cause: Counter, now: Nanos) {
+        let Some(windows) = &mut self.windows else { return };
+        self.outcomes.counters.add(cause, 1);
         if windows.close(window) {
             self.handle_window(window, None, now);
         } else {
-            self.counters.add(Counter::EVENTS_HELD_BACK, windows.count(window).into());
+            self.outcomes.counters.add(Counter::EVENTS_HELD_BACK, windows.count(window).into());
         }
     }
 
@@ -158,27 +156,16 @@ impl<H: Handler> Worker<H> {
         }
         // The last event that stays in the window. The search for completed events resumes after it.
         let mut kept = NONE;
-        let is_next = place.is_some() || !self.spec.windows.as_ref().is_some_and(Windows::has_interrupted);
-        while is_next && self.can_end() {
-            let Some(windows) = &mut self.spec.windows else { return };
+        let is_next = place.is_some() || !self.windows.as_ref().is_some_and(Windows::has_interrupted);
+        while is_next && self.can_complete() {
+            let Some(windows) = &mut self.windows else { return };
             let Some((event, token, outcome)) = windows.take_ended(window, &mut kept) else {
                 return windows.end(window, place, now);
             };
-            let verdict = match outcome {
-                WindowEventOutcome::Rejected(text) => self.rejected(text),
-                WindowEventOutcome::Exhausted => Verdict::Dead(DeadLetterReason::RetriesExhausted),
-                WindowEventOutcome::Panicked => Verdict::Dead(DeadLetterReason::HandlerPanic),
-                WindowEventOutcome::Discarded => Verdict::Discarded,
-                WindowEventOutcome::Done | WindowEventOutcome::Retry | WindowEventOutcome::Pending => Verdict::Done,
-            };
-            if let Verdict::Done = verdict {
-                self.counters
-                    .add(Counter::processed(self.spec.class), u64::from(fault::doubles(Stage::of(self.spec.class))));
-            }
-            self.end(event, token, verdict, now);
+            self.complete(event, token, verdict_of(outcome), now);
         }
         // A window can have more events than the log feed or the dead letter link has room for, so complete the rest later.
-        if let Some(windows) = &mut self.spec.windows {
+        if let Some(windows) = &mut self.windows {
             windows.interrupt(window, place);
         }
     }
@@ -186,21 +173,21 @@ impl<H: Handler> Worker<H> {
     /// Calls the handler until every event in the window has an outcome. A panic while handling a single event only
     /// fails that event.
     fn call_with_window(&mut self, window: u32, now: Nanos) {
-        let start = self.outbox.get_mut().begin(now);
-        while let Some(windows) = self.spec.windows.as_mut().filter(|windows| !windows.is_ending(window)) {
-            let (progress, handler) = (Progress::new(&self.outbox), &mut self.spec.handler);
-            let view = windows.view(window, &self.spec.frames, self.spec.class, &progress);
+        let start = self.caller.outbox.get_mut().begin(now);
+        while let Some(windows) = self.windows.as_mut().filter(|windows| !windows.is_ending(window)) {
+            let (progress, handler) = (Progress::new(&self.caller.outbox), &mut self.handler.0);
+            let view = windows.view(window, &self.frames, self.outcomes.class, &progress);
             let answer = match self.status.call(|| handler.handle_window(&view)) {
                 Some(answer) => Some(WindowEventOutcome::from(answer)),
                 None => {
-                    self.counters.add(Counter::HANDLER_PANICS, 1);
+                    self.outcomes.counters.add(Counter::HANDLER_PANICS, 1);
                     (!windows.mark_panicked(window, &progress)).then_some(WindowEventOutcome::Done)
                 }
             };
             if let Some(answer) = answer {
-                self.counters.add(Counter::HANDLER_RETRIES, windows.apply_outcome(window, answer, &progress));
+                self.outcomes.counters.add(Counter::HANDLER_RETRIES, windows.apply_outcome(window, answer, &progress));
             }
-            self.emit_since(start, FROM_INPUT, now, |spec, entry| spec.windows.iter().any(|all| all.is_done(entry)));
+            self.emit_since(start, FROM_INPUT, now, |windows, entry| windows.is_some_and(|all| all.is_done(entry)));
         }
     }
 }
@@ -242,7 +229,7 @@ mod tests {
         let windows = WindowsSpec { spill: SpillPool::new(spill), events: 8, windows: 16, profiles, retry };
         let time = Arc::new(AtomicU64::new(0));
         let (mut worker, mut ring, _kept) = fixture::worker(frames, Some(Windows::new(windows)), time.clone());
-        let (block, held) = (worker.counters().block(), worker.held_gauge());
+        let (block, held) = (worker.counters().block(), worker.gauges().held);
         let mut send = |count: u32| {
             let slot = source.acquire().unwrap();
             let mut maker = source.seal(slot, count, 0, Peer::NONE);

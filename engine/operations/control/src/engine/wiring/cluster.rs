@@ -31,7 +31,7 @@ use eventstream_replication::{
 use eventstream_storage::format::event_bytes;
 use eventstream_storage::log::View;
 use eventstream_storage::{EventRecords, LogReaders, OUTSTANDING_MAX, ReplicatedView, TopicFilter, disk, feed};
-use eventstream_worker::{Handlers, QueueGauge, Worker, WorkerSpec};
+use eventstream_worker::{Handlers, Output, QueueGauge, Worker, WorkerSpec};
 
 use super::acks::ClusterAcks;
 use super::cluster_address::listen_address;
@@ -176,7 +176,6 @@ impl Clustering {
         let worker = Worker::new(WorkerSpec {
             name: WORKER.into(),
             class: Class::Transactional,
-            handler: (),
             rings: vec![events],
             frames: frames.clone(),
             dead_letters: letters.disk_sender(assembly, WORKER),
@@ -184,12 +183,16 @@ impl Clustering {
             claimer: None,
             retries: Some(workers::retry_queue(config, assembly.pool(CLUSTER_RETRY)?)),
             windows: None,
-            log: Some(producer),
+            output: Output::replicated(
+                producer,
+                appended,
+                pipeline.is_leading.clone(),
+                pipeline.retrying_count.clone(),
+            ),
             done: AckStatus::REPLICATED,
             clock: context.run.clock.clone(),
             state: context.run.state.clone(),
-        })
-        .replicated(appended, pipeline.is_leading.clone(), pipeline.retrying_count.clone());
+        });
         let entry_bytes_max = ENTRY_BYTES_MIN.max(event_bytes(frame_bytes));
         let proposer = Proposer::new(records, ordinals, node.clone(), pipeline.clone(), entry_bytes_max, waker.clone());
         let forwarding = Forwarding::new(ForwardingSpec {
@@ -213,7 +216,7 @@ impl Clustering {
             worker.counters().block(),
             forwarding.counters().block(),
         ]);
-        observers.held.extend([worker.held_gauge(), forwarding.held_gauge()]);
+        observers.held.extend([worker.gauges().held, forwarding.held_gauge()]);
         let held = forwarding.held_gauge();
         observers.forwarding = handlers.are_custom().then(|| QueueGauge {
             name: "the cluster's leader".into(),
@@ -222,7 +225,7 @@ impl Clustering {
         });
         observers.replicated_worker = Some(WORKER);
         observers.from_nodes = Some(admission.waiting_gauge());
-        observers.workers.push((WORKER.into(), worker.busy_gauge()));
+        observers.workers.push((WORKER.into(), worker.gauges().busy_ns));
         observers.spans.extend(worker.spans());
         let worker = handlers.attach(worker, worker_index(context));
         let runner = context

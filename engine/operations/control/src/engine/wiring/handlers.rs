@@ -86,7 +86,7 @@ fn workers(context: &Context<'_>) -> Vec<WorkerSetup> {
 }
 
 impl Handlers for WiredHandlers<'_> {
-    fn attach(&mut self, mut worker: Worker<()>, index: usize) -> Box<dyn Agent> {
+    fn attach(&mut self, mut worker: Worker, index: usize) -> Box<dyn Agent> {
         if self.are_custom() {
             self.gauges.queues.push(worker.queue_gauge());
             self.gauges.retries.push(worker.retry_times());

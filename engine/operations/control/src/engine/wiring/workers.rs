@@ -15,7 +15,9 @@ use eventstream_core::runtime::waker::Waker;
 use eventstream_dispatch::trace::{Marker, Probe};
 use eventstream_dispatch::{Link, LinkSpec, SpillPool};
 use eventstream_storage::{LogProducer, StreamAnswers, is_logged};
-use eventstream_worker::{Handlers, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
+use eventstream_worker::{
+    Handlers, Output, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerGauges, WorkerSpec,
+};
 
 use super::broadcast::Buffers;
 use super::dead_letters::DeadLetterLinks;
@@ -71,12 +73,14 @@ pub(super) fn build(
         }
         let (probe, traces) = (!marks.is_empty()).then(|| Probe::new(class, clock.clone(), marks)).unzip();
         assembly.traces.extend(traces);
-        // Subscribers read logged events from the log.
-        let live = subscribing.as_deref_mut().filter(|_| log.is_none());
+        let output = match feed {
+            Some(feed) => Output::log(feed),
+            None => Output::live(subscribing.as_mut().map(|subscribing| subscribing.outlet(context, agent, class))),
+        };
+        let spools = is_logged(class).then(|| assembly.observers.spools.control.clone());
         let worker = Worker::new(WorkerSpec {
             name: agent.name.clone(),
             class,
-            handler: (),
             rings,
             frames: frames.clone(),
             dead_letters: letters.sender(assembly, agent),
@@ -85,28 +89,25 @@ pub(super) fn build(
             // The plan has these pools only for the workers that need them.
             retries: assembly.pool(&format!("{} retry", agent.name)).ok().map(|pool| retry_queue(config, pool)),
             windows: assembly.pool(&format!("{} windows", agent.name)).ok().map(|pool| windows(context, pool)),
-            log: feed,
+            output: output.with_broadcast(buffers.next_rings(), clock),
             done: log.as_ref().map_or(AckStatus::PROCESSED, |log| log.done),
             clock: clock.clone(),
             state: context.run.state.clone(),
         })
-        .with_outlet(live.map(|subscribing| subscribing.outlet(context, agent, class)))
-        .with_broadcast(buffers.next_rings())
-        .with_answers(log.map(|_| StreamAnswers::new(&config.storage)))
+        .with_streams(log.map(|_| StreamAnswers::new(&config.storage)), spools)
         .with_probe(probe)
-        .with_unhandled(assembly.observers.spools.unhandled.clone())
-        .with_spools(is_logged(class).then(|| assembly.observers.spools.control.clone()));
+        .with_unhandled(assembly.observers.spools.unhandled.clone());
+        let WorkerGauges { held, lag_ns, busy_ns } = worker.gauges();
         let observers = &mut assembly.observers;
         observers.blocks.push(worker.counters().block());
-        observers.held.push(worker.held_gauge());
+        observers.held.push(held.clone());
         let counters = worker.counters().block();
-        let held = worker.held_gauge();
         // Acquire: pairs with the worker's Release store.
         observers
             .worker_counts
             .push(Box::new(move || (counters.get(Counter::taken(class)), held.load(Ordering::Acquire))));
-        observers.lags.push(worker.lag_gauge());
-        observers.workers.push((agent.name.clone(), worker.busy_gauge()));
+        observers.lags.push(lag_ns);
+        observers.workers.push((agent.name.clone(), busy_ns));
         observers.spans.extend(worker.spans());
         observers.socket_spans.push(worker.socket_span());
         assembly.add(agent, handlers.attach(worker, agent.index));

@@ -26,7 +26,7 @@ pub struct LoggedTopics {
     pub of_streams: Vec<TopicFilter>,
 }
 
-pub(super) struct UnstoredEmits {
+pub(crate) struct UnstoredEmits {
     topics: LoggedTopics,
     /// The current table and its version.
     table: (u64, Arc<TopicTable>),

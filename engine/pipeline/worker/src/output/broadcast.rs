@@ -3,8 +3,6 @@
 //! - **Overload**: none. A ring overwrites its oldest events, and the worker never waits for a reader.
 //! - **Invariant**: an event is published at once, before it is logged or acknowledged.
 
-use std::ops::Range;
-
 use eventstream_broadcast::writer::{Batch, Record, Writer};
 use eventstream_core::frame::{FLAG_ID, FLAG_ROW, HEADER_BYTES, Shape};
 use eventstream_core::memory::{Event, Frames};
@@ -14,14 +12,12 @@ use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::TopicFilter;
 use eventstream_storage::format::rows::{FramePrinter, event_count};
 
-use crate::burst::Burst;
-
 /// Each heartbeat costs the spinning readers a cache miss.
 const HEARTBEAT_INTERVAL_NS: Nanos = 100_000_000;
 /// Time in the worker's queue from which the readers learn that an event is delayed.
 const DELAYED_NS: Nanos = 100_000_000;
 
-pub(super) struct Broadcaster {
+pub(crate) struct Broadcaster {
     outlets: Vec<Outlet>,
     printer: FramePrinter,
     /// The offset from the engine's clock to Unix time.
@@ -54,24 +50,29 @@ impl Broadcaster {
         }
     }
 
-    /// Writes the events of a burst that are done.
+    /// Writes a run of events.
     #[inline(never)]
-    pub fn write_burst(
+    pub fn write_run<'a>(
         &mut self,
-        ring: &spsc::Consumer<Event>,
-        burst: &Burst,
-        frames: &Frames,
+        events: impl ExactSizeIterator<Item = &'a Event> + Clone,
+        frames: &'a Frames,
         counters: &mut Counters,
     ) {
+        let arrival_of = |event| frames.arrival_ns(event).wrapping_add_signed(self.to_unix);
         for outlet in &mut self.outlets {
-            for mut left in burst.done_ranges() {
-                loop {
-                    left.start = outlet.write_batch((ring, left.clone()), frames, self.to_unix, counters);
-                    let Some(event) = ring.peek(left.clone()).next() else { break };
-                    let arrival_ns = frames.arrival_ns(event).wrapping_add_signed(self.to_unix);
-                    outlet.write(frames.bytes(event), arrival_ns, &mut self.printer, counters);
-                    left.start += 1;
-                }
+            let mut left = events.clone();
+            loop {
+                let count = outlet.writer.write_batch(|batch| {
+                    while let Some(first) = left.clone().next() {
+                        let count = push_alike(batch, left.clone(), (first, arrival_of(first), frames), &outlet.filter);
+                        let Some(last) = count.checked_sub(1) else { break };
+                        left.nth(last);
+                    }
+                });
+                counters.add(Counter::BROADCAST_EVENTS, count);
+                // The batch ends before an event that is typed, or needs a new claim.
+                let Some(event) = left.next() else { break };
+                outlet.write(frames.bytes(event), arrival_of(event), &mut self.printer, counters);
             }
         }
     }
@@ -102,30 +103,6 @@ impl Outlet {
         let is_late = now.saturating_sub(arrival_ns) > DELAYED_NS;
         (is_late && (self.writer.is_used() || self.writer.is_file_unused() || input.peek(0..count).any(is_selected)))
             .then_some(arrival_ns)
-    }
-
-    /// Writes events until one is typed, or needs a new claim. Returns its index, or else the end of `indices`.
-    #[inline(always)]
-    fn write_batch(
-        &mut self,
-        (ring, mut indices): (&spsc::Consumer<Event>, Range<usize>),
-        frames: &Frames,
-        to_unix: i64,
-        counters: &mut Counters,
-    ) -> usize {
-        let count = self.writer.write_batch(|batch| {
-            while let Some(first) = ring.peek(indices.clone()).next() {
-                let events = ring.peek(indices.clone()).contiguous();
-                let alike = (first, frames.arrival_ns(first).wrapping_add_signed(to_unix), frames);
-                let count = push_alike(batch, events, alike, &self.filter);
-                if count == 0 {
-                    break;
-                }
-                indices.start += count;
-            }
-        });
-        counters.add(Counter::BROADCAST_EVENTS, count);
-        indices.start
     }
 
     /// Writes a frame without its length. A typed row or set becomes JSON.
