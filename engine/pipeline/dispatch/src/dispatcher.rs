@@ -21,7 +21,7 @@ use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::{Class, FLAG_DEDUP};
 use eventstream_core::memory::{Event, Frames, Releaser};
 use eventstream_core::queue::picks::Picks;
-use eventstream_core::queue::{ClassSet, mpsc};
+use eventstream_core::queue::{ClassSet, mpsc, spsc};
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{State, StateCell};
@@ -37,7 +37,6 @@ use super::sampler::Sampler;
 use super::shedding::Shedding;
 use super::spill::SpillPool;
 use super::topic_table::{TopicTable, TopicTableCell};
-use super::transition::Transition;
 use super::waits::Waits;
 
 /// Maximum number of events per duty cycle.
@@ -100,8 +99,10 @@ pub(super) struct Router {
     pub(super) state: StateCell,
     pub(super) routes: Routes,
     pub(super) table_version: u64,
-    pub(super) transition: Option<Transition>,
-    pub(super) barriers: Option<Box<[u64]>>,
+    /// Present during a [transition](super::transition) to a new topic table.
+    pub(super) previous_table: Option<Arc<TopicTable>>,
+    /// For each link, the sequence number up to which events were queued under the previous table.
+    pub(super) barriers: Vec<u64>,
     /// Maximum number of slots that one worker may pin, indexed by class and pool. Each worker gets a fixed share of
     /// its class's quota, so a stalled worker cannot starve the others.
     pub(super) pin_limits: [Box<[u32]>; 3],
@@ -150,8 +151,8 @@ impl Dispatcher {
         let router = Router {
             routes,
             table_version,
-            transition: None,
-            barriers: Some(vec![0; links.len()].into()),
+            previous_table: None,
+            barriers: vec![0; links.len()],
             pin_limits,
             pin_budgets: vec![0; frames.pool_count()].into(),
             settled: vec![0; frames.pool_count()].into(),
@@ -225,6 +226,19 @@ impl Router {
         self.releaser.flush();
     }
 
+    /// Moves the leading ones of a lane's next `count` events to their worker without routing each, as long as their
+    /// priority selects that worker. Returns their number.
+    #[inline]
+    fn dispatch_run(&mut self, table: &TopicTable, lane: &mut spsc::Consumer<Event>, count: usize) -> usize {
+        let route = lane.peek(0..count).next().and_then(|first| self.routes.of_priority(table, first));
+        let Some((at, flags)) = route.filter(|(at, _)| self.backlog.as_ref().is_none_or(|all| !all.watches(*at)))
+        else {
+            return 0;
+        };
+        let link = &mut self.links[at as usize];
+        link.push_run(lane, count, flags, &self.frames, &self.pin_limits[link.class() as usize])
+    }
+
     /// Pushes a batch of events to their workers, one worker at a time so that the ring's state stays in registers.
     /// Each event is read in place and copied once.
     fn dispatch(&mut self, mut events: Picks<'_, Event>, destinations: &Destinations, now: Nanos) {
@@ -262,7 +276,7 @@ impl Router {
             Some(shedding) if shedding.hits(&event) && !self.frames.slot(&event).is_reliable() => {
                 self.shed(event, to.link, shedding.reason, now);
             }
-            _ if self.transition.is_some() && replicated.is_none() => self.route_in_transition(event, to, now),
+            _ if self.previous_table.is_some() && replicated.is_none() => self.route_in_transition(event, to, now),
             _ => self.deliver(event, to, now),
         }
     }
@@ -375,7 +389,7 @@ impl Agent for Dispatcher {
         if !cycle.is_urgent {
             router.refresh(cycle.now);
         }
-        if router.transition.is_some() {
+        if router.previous_table.is_some() {
             router.end_transition();
         } else if router.topics.newer_than(router.table_version) {
             router.change_table(table);
@@ -392,7 +406,7 @@ impl Agent for Dispatcher {
         let needs_slow_path = shedding.is_some()
             || state == State::Paused
             || router.gaps.is_some()
-            || router.transition.is_some()
+            || router.previous_table.is_some()
             || router.replicated.is_some()
             || fault::is_armed(Stage::Dispatcher);
         let resumed = router.drain_backlog(*arrived, cycle.now);
@@ -405,10 +419,15 @@ impl Agent for Dispatcher {
             if let Some(sampler) = sampler {
                 sampler.look(&run);
             }
-            router.routes.of_run(table, &lane.peek(0..available), destinations);
             let extra = lane.take_extra(count, Event::extra_count);
-            let events = lane.take_picks(count);
-            if needs_slow_path || extra > 0 {
+            let is_slow = needs_slow_path || extra > 0;
+            let moved = if is_slow { 0 } else { router.dispatch_run(table, lane, count) };
+            if moved == count {
+                return;
+            }
+            router.routes.of_run(table, &lane.peek(0..available - moved), destinations);
+            let events = lane.take_picks(count - moved);
+            if is_slow {
                 router.counters.add(Counter::DISPATCHER_TAKEN, extra);
                 events.for_each(|(at, event)| router.dispatch_slow(event, destinations.get(at), shedding, cycle.now));
             } else {

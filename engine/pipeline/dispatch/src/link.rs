@@ -13,7 +13,7 @@ use eventstream_storage::FeedProgress;
 
 use super::pins::Pins;
 use super::ring_limit::{self, RingLimit};
-use super::routes::RUN;
+use super::routes::{RUN, unnamed_word};
 use crate::trace::Marker;
 
 /// Maximum time that a single refresh adds to a worker's stall timers.
@@ -219,16 +219,61 @@ impl Link {
         frames: &Frames,
         pin_limits: &[u32],
     ) {
-        let Some(first) = events.first().filter(|_| self.has_room(AdmissionPriority::Lossy)) else { return };
+        let Some((mut slots, most)) = events.first().and_then(|first| self.count_slots(first, frames, pin_limits))
+        else {
+            return;
+        };
+        let limit = self.limits[AdmissionPriority::Lossy as usize];
+        push_admitted(&mut self.spec.producer, limit, events, words, &mut slots);
+        self.pin_counted(slots, most);
+    }
+
+    /// Moves the leading ones of a lane's next `count` events that have one priority, and returns their number. They
+    /// are on unconfigured topics with these `flags`. Otherwise like [`push_picks`](Self::push_picks).
+    #[inline(never)]
+    pub(super) fn push_run(
+        &mut self,
+        lane: &mut spsc::Consumer<Event>,
+        count: usize,
+        flags: u32,
+        frames: &Frames,
+        pin_limits: &[u32],
+    ) -> usize {
+        let first = lane.peek(0..count).next();
+        let Some((mut slots, most)) = first.and_then(|first| self.count_slots(first, frames, pin_limits)) else {
+            return 0;
+        };
+        let room = self.limits[AdmissionPriority::Lossy as usize] - self.spec.producer.occupied();
+        let count = slots.admit_run(lane.peek(0..count.min(room as usize)).contiguous());
+        let mut left = count;
+        while left > 0 {
+            let events = lane.take_contiguous(left).map(|mut event| {
+                event.set_topic(unnamed_word(&event, flags));
+                event
+            });
+            left -= self.spec.producer.push_contiguous(u64::MAX, events);
+        }
+        self.pin_counted(slots, most);
+        count
+    }
+
+    /// Returns a counter for the slots of `first` and the events after it, and the number of slots that it allows.
+    /// Returns `None` if `first` does not fit.
+    #[inline(always)]
+    fn count_slots(&mut self, first: &Event, frames: &Frames, pin_limits: &[u32]) -> Option<(SlotCounter, u32)> {
+        if !self.has_room(AdmissionPriority::Lossy) {
+            return None;
+        }
         let mut most = pin_limits[usize::from(first.pool())].saturating_sub(self.pins(first.pool()));
         if !self.pins.newest.is_of_pool(first.pool()) {
-            let Some(further) = most.checked_sub(1) else { return };
-            most = further;
+            most = most.checked_sub(1)?;
             self.pin_slot(&frames.slot(first));
         }
-        let limit = self.limits[AdmissionPriority::Lossy as usize];
-        let mut slots = SlotCounter::new(self.pins.newest, most);
-        push_admitted(&mut self.spec.producer, limit, events, words, &mut slots);
+        Some((SlotCounter::new(self.pins.newest, most), most))
+    }
+
+    #[inline(always)]
+    fn pin_counted(&mut self, slots: SlotCounter, most: u32) {
         let (last, left) = slots.end();
         if left < most {
             self.pins.pin_several(last, most - left, self.sequence() - 1);

@@ -33,7 +33,7 @@ impl Dispatcher {
             let router = &mut self.router;
             router.replicated = Some(Replicated { topics, has_leader, link: router.links.len(), spill });
             router.links.push(link);
-            router.barriers = Some(vec![0; router.links.len()].into());
+            router.barriers.push(0);
         }
         self
     }

@@ -112,6 +112,15 @@ impl Routes {
         }
     }
 
+    /// Returns the link and the topic word's flags of all events with this one's priority, if their topics make no
+    /// difference. That is so in a shard without configured topics.
+    #[inline]
+    pub fn of_priority(&self, table: &TopicTable, event: &Event) -> Option<(u32, u32)> {
+        let Unnamed { workers: (first, count), flags } =
+            self.unnamed[usize::from(event.shape().head() & PRIORITY_MASK)];
+        (count == 1 && table.is_empty()).then_some((first as u32, flags))
+    }
+
     /// Fills `destinations` for up to [`RUN`] [contiguous](Peek::contiguous) events.
     #[inline(never)]
     pub fn of_run(&self, table: &TopicTable, events: &Peek<'_, Event>, destinations: &mut Destinations) {
@@ -159,13 +168,19 @@ impl Routes {
     #[inline(always)]
     fn by_priority(&self, event: &Event) -> Destination {
         let Unnamed { workers, flags } = self.unnamed[usize::from(event.shape().head() & PRIORITY_MASK)];
-        pick_link(workers, event, (event.topic() & (UNNAMED_TOPICS - 1)) | flags)
+        pick_link(workers, event, unnamed_word(event, flags))
     }
 
     #[inline(always)]
     fn in_class(&self, event: &Event, class: Class, word: u32) -> Destination {
         pick_link(self.workers[class as usize], event, word)
     }
+}
+
+/// Returns the [`topic_word`] of an event on an unconfigured topic.
+#[inline(always)]
+pub(super) fn unnamed_word(event: &Event, flags: u32) -> u32 {
+    (event.topic() & (UNNAMED_TOPICS - 1)) | flags
 }
 
 /// Selects one of `count` links from the high bits of the topic hash, using multiply-shift instead of division.

@@ -1,8 +1,10 @@
 //! Tests of the pins, credits and stall detection of a link.
 
+use eventstream_core::frame::Shape;
 use eventstream_core::memory::{FramePool, Peer, PoolSpec, Region, Releaser, Route};
 
 use super::*;
+use crate::topic_word;
 
 const STALL_NS: Nanos = 1000;
 
@@ -65,6 +67,23 @@ impl Setup {
         self.link.publish()
     }
 
+    /// Like `offer`, for `push_run`. Each slot is given as its pool and the priority of each event.
+    fn offer_run(&mut self, slots: &[(usize, &[Priority])], pin_limit: u32) -> u64 {
+        let (mut producer, mut queue) = spsc::ring(RUN);
+        for &(pool, priorities) in slots {
+            let slot = self.pools[pool].acquire().unwrap();
+            let mut maker = self.pools[pool].seal(slot, priorities.len() as u32, 0, Peer::NONE);
+            let route = |at: usize| Route { shape: Shape::new(priorities[at] as u8, 0), topic: 7, ..Route::default() };
+            producer.push_each(priorities.len(), |at| maker.make(0, 4, route(at)));
+        }
+        producer.publish();
+        let count = queue.available(RUN);
+        let moved = self.link.push_run(&mut queue, count, topic_word::DEDUP, &self.frames, &[pin_limit; 2]);
+        queue.take_each(count, |event| self.releaser.release(event));
+        assert_eq!(self.link.publish(), moved as u64);
+        moved as u64
+    }
+
     /// Completes `count` events, as the worker would.
     fn end(&mut self, count: usize) {
         assert_eq!(self.ring.available(count), count);
@@ -114,6 +133,27 @@ fn a_run_stops_at_the_pin_limit_a_pool_change_or_reserved_capacity() {
     assert_eq!((setup.offer(&[(0, 1)], 9), setup.pins()), (0, [3, 3]));
     let count = setup.ring.available(16);
     assert!(setup.ring.peek(0..count).map(Event::topic).eq([0, 1, 2, 3, 4, 5, 0, 1, 0, 1, 2]));
+}
+
+#[test]
+fn a_run_of_one_priority_keeps_the_limits_and_passes_the_end_of_the_ring() {
+    use Priority::{Critical, Low};
+    // Datagrams may use 11 of the 16 cells.
+    let mut setup = Setup::new(16, 4);
+    let moved = setup.offer_run(&[(0, &[Low; 2]), (0, &[Low, Critical, Low])], 9);
+    assert_eq!((moved, setup.pins()), (3, [2, 0]), "another priority in a slot");
+    let moved = setup.offer_run(&[(0, &[Critical]), (0, &[Low])], 9);
+    assert_eq!((moved, setup.pins()), (1, [3, 0]), "another priority in the next slot");
+    assert_eq!((setup.offer_run(&[(0, &[Low; 2]), (0, &[Low])], 4), setup.pins()), (2, [4, 0]), "the pin limit");
+    assert_eq!((setup.offer_run(&[(0, &[Low])], 4), setup.pins()), (0, [4, 0]), "no pin is left");
+    assert_eq!((setup.offer_run(&[(1, &[Low]), (0, &[Low])], 9), setup.pins()), (1, [4, 1]), "another pool");
+    assert_eq!((setup.offer_run(&[(1, &[Low; 9])], 9), setup.pins()), (4, [4, 2]), "reserved capacity");
+    setup.end(11);
+    setup.refresh(1);
+    assert_eq!((setup.settled, setup.pins()), ([6, 5], [0, 0]));
+    assert_eq!((setup.offer_run(&[(0, &[Low; 4]), (0, &[Low; 4])], 9), setup.pins()), (8, [2, 0]), "cells 11 to 18");
+    let count = setup.ring.available(16);
+    assert!(setup.ring.peek(0..count).map(Event::topic).eq([topic_word::DEDUP | 7; 8]));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{ArrivalBatch, BANK_SHIFT, BYTES_BEFORE_COPY, Event, SHAPE_SHIFT};
 use crate::clock::Nanos;
-use crate::frame::{FrameView, LENGTH_BYTES, Shape};
+use crate::frame::{FrameView, LENGTH_BYTES, PRIORITY_MASK, Shape};
 use crate::memory::addresses::{BANK_COUNT, BaseAddress, pool_index};
 use crate::memory::peer::Peer;
 use crate::memory::pool::{FramePool, PoolShared};
@@ -298,6 +298,21 @@ impl SlotCounter {
         }
         (self.place, self.left) = (event.place, left);
         true
+    }
+
+    /// Advances over the leading events that it [admits](Self::admits) and that have the priority of the first one, and
+    /// returns their number. An event in the slot of the previous one costs a single comparison.
+    #[inline(always)]
+    pub fn admit_run<'a>(&mut self, events: impl Iterator<Item = &'a Event> + Clone) -> usize {
+        const PRIORITY: u64 = (Shape::new(PRIORITY_MASK, 0).bits() as u64) << SHAPE_SHIFT;
+        let Some(first) = events.clone().next() else { return 0 };
+        self.place = self.place & !PRIORITY | first.place & PRIORITY;
+        let mask = self.first.mask | PRIORITY;
+        let is_admitted = |event: &&Event| {
+            let difference = (event.place ^ self.place) & mask;
+            difference == 0 || difference & PRIORITY == 0 && self.admits(event)
+        };
+        events.take_while(is_admitted).count()
     }
 
     /// Returns the last event's slot and the number of additional slots still allowed.
