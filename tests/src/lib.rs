@@ -18,6 +18,7 @@ pub mod forms;
 pub mod handler;
 pub mod held;
 pub mod local;
+pub mod memory_backend;
 pub mod mmdb;
 pub mod mounted;
 pub mod nats;

@@ -25,12 +25,12 @@ use eventstream_dispatch::{
     BacklogSpec, Dispatcher, DispatcherSpec, Link, LinkSpec, SharedBacklog, SourceAccount, SpillPool, TopicEntry,
     TopicTableCell, UnlistedTopics, WindowLimits,
 };
-use eventstream_ingest::memory::{MemoryBackend, MemorySender};
 use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream_metrics::{Counter, CounterBlock, Ledger, Processed, Totals};
 use eventstream_worker::{Output, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
 
 pub use crate::handler::FnHandler;
+use crate::memory_backend::{MemoryBackend, MemorySender};
 
 /// Initial clock value, large enough that earlier deadlines do not underflow.
 pub const START_NS: Nanos = 1_000_000_000_000;

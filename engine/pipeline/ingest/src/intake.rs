@@ -121,7 +121,7 @@ impl Intake {
     }
 
     /// Like [`accept`](Self::accept), for a burst of one. The intake must not be blocked.
-    pub(crate) fn accept_one(&mut self, datagram: Datagram) {
+    pub fn accept_one(&mut self, datagram: Datagram) {
         let mut datagram = Some(datagram);
         self.accept(|_, _| datagram.take());
     }

@@ -1,5 +1,4 @@
-//! Event ingestion: the [`Backend`] trait, the `xdp` and `udp` backends, and an in-memory backend for tests. The TCP
-//! server is also a backend.
+//! Event ingestion: the [`Backend`] trait, and the `xdp` and `udp` backends. The TCP server is also a backend.
 //!
 //! Each backend handles its own file descriptors and kernel interface. An [`IngestAgent`] drives the backend, and
 //! [`intake`] turns the received bytes into events in the dispatcher's queue.
@@ -13,7 +12,6 @@ pub mod framing;
 pub mod inputs;
 pub mod intake;
 mod kernel_queue;
-pub mod memory;
 pub mod pktgen;
 pub mod senders;
 pub mod udp;
@@ -55,6 +53,26 @@ pub trait Backend: Wakeups + Send {
     fn end(&mut self, _intake: &mut Intake) {}
 
     fn blocking(&self) -> Blocking;
+}
+
+/// Progress in draining a ring or socket that gets no new datagrams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Drain {
+    /// The last read found datagrams, or more may arrive.
+    Open,
+    EmptySince(Nanos),
+    Over,
+}
+
+impl Drain {
+    /// Records an empty read. The drain is over once the reads have been empty for `pause_ns`.
+    fn found_empty(&mut self, now: Nanos, pause_ns: Nanos) {
+        *self = match *self {
+            Self::Open => Self::EmptySince(now),
+            Self::EmptySince(since) if now.saturating_sub(since) >= pause_ns => Self::Over,
+            other => other,
+        };
+    }
 }
 
 /// A backend whose agent is compiled in the backend's own crate, which is optimized, instead of the caller's.

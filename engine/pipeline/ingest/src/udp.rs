@@ -22,7 +22,6 @@ mod waits;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::atomic::Ordering;
 
 use eventstream_core::memory::Slot;
 use eventstream_core::runtime::agent::{Blocking, Cycle, Wakeups};
@@ -32,8 +31,7 @@ use eventstream_metrics::Counter;
 use eventstream_nic::{Messages, PREFETCHED_BYTES, UdpSocket};
 use eventstream_storage::LONG_LINGER_NS;
 
-use self::drops::Drops;
-pub use self::ports::{GroupChange, UdpChange, UdpPorts, UdpRestartStep};
+pub use self::ports::{UdpChange, UdpPorts};
 use self::waits::{SocketWaits, Stamp};
 use super::allowance::Traffic;
 use super::coalescing::{Coalescer, DATAGRAM_BUFFER_BYTES};
@@ -41,7 +39,7 @@ use super::drop_checks::DropChecks;
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
 use super::kernel_queue::KernelQueue;
 use super::senders::Gate;
-use super::{Backend, Datagram, Intake};
+use super::{Backend, Datagram, Drain, Intake};
 
 /// How long a filtered socket must stay empty to count as drained. A packet that arrived just before the filter was
 /// attached may still be in a softirq on another core.
@@ -80,15 +78,6 @@ impl Default for UdpOptions {
     }
 }
 
-/// Progress in draining a socket that rejects new datagrams.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Drain {
-    /// The buffer was not empty at the last read, or the socket still accepts datagrams.
-    Open,
-    EmptySince(Nanos),
-    Over,
-}
-
 /// The ingest backend for one UDP socket.
 pub(crate) struct UdpBackend {
     socket: UdpSocket,
@@ -116,7 +105,6 @@ pub(crate) struct UdpBackend {
     /// Whether datagrams must stay in the socket, because another run is responsible for it.
     is_held: bool,
     drain: Drain,
-    drops: Drops,
     drop_checks: DropChecks,
     readiness: Readiness,
     /// Whether a new datagram should wake the runner.
@@ -134,11 +122,10 @@ pub(crate) struct UdpBackend {
 
 impl UdpBackend {
     /// Creates a backend for `socket`.
-    pub fn new(socket: UdpSocket, options: UdpOptions) -> io::Result<Self> {
+    pub fn new(socket: UdpSocket, options: UdpOptions) -> Self {
         let coalescer = Coalescer::for_socket(socket.receive_buffer_bytes());
         let batch = options.batch.max(1);
-        Ok(Self {
-            drops: Drops(socket.counted_drops().load(Ordering::Relaxed)),
+        Self {
             drop_checks: DropChecks::new(socket.receive_buffer_bytes()),
             socket,
             options,
@@ -163,7 +150,7 @@ impl UdpBackend {
             multicast: None,
             gate: Gate::default(),
             waits: None,
-        })
+        }
     }
 
     /// Configures the backend to treat datagrams as an input's payloads.
@@ -202,10 +189,6 @@ impl UdpBackend {
             || !self.readiness.is_watching()
             || self.starving
             || (self.should_refuse && self.drain != Drain::Over)
-    }
-
-    pub fn socket(&self) -> &UdpSocket {
-        &self.socket
     }
 
     /// Reads one batch into `pending`, and returns the number of messages.
@@ -329,11 +312,9 @@ impl UdpBackend {
             return; // EINTR or a pending socket error does not mean that the buffer is empty
         }
         self.waits.iter_mut().for_each(|waits| waits.empty_ns = self.now);
-        self.drain = match self.drain {
-            Drain::Open if self.should_refuse => Drain::EmptySince(self.now),
-            Drain::EmptySince(since) if self.now.saturating_sub(since) >= DRAIN_PAUSE_NS => Drain::Over,
-            other => other,
-        };
+        if self.should_refuse {
+            self.drain.found_empty(self.now, DRAIN_PAUSE_NS);
+        }
         if self.drain == Drain::Over {
             // The slots are not needed until the engine resumes.
             self.return_slots(intake);

@@ -30,7 +30,7 @@ use super::allowance::Traffic;
 use super::coalescing::Coalescer;
 use super::drop_checks::DropChecks;
 use super::inputs::InterfaceId;
-use super::{Backend, BoxedBackend, IngestAgent, Intake};
+use super::{Backend, BoxedBackend, Drain, IngestAgent, Intake};
 
 /// How long the rx ring must stay empty to count as drained. This must exceed a NAPI poll, whose packets become visible
 /// only when it finishes. A poll handles at most 64 packets in far less than a millisecond, and the margin allows for
@@ -42,15 +42,6 @@ const REFILL_PAUSE_NS: Nanos = 1_000_000;
 /// Minimum interval between driver wakeups while the rx ring is empty. Each wakeup is a system call, and some drivers
 /// request one constantly. Without this limit, a spinning agent would spend all of its time in the kernel.
 const WAKE_INTERVAL_NS: Nanos = 50_000;
-
-/// Progress in draining the rx ring.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Drain {
-    /// The rx ring was not empty at the last poll.
-    Open,
-    EmptySince(Nanos),
-    Over,
-}
 
 /// The ingest backend for an agent's NIC queues.
 pub struct XdpBackend<R: Rings = XskRings> {
@@ -181,12 +172,11 @@ impl<R: Rings> XdpBackend<R> {
     }
 
     fn found_empty(&mut self, intake: &mut Intake, now: Nanos) {
-        self.drain = match self.drain {
-            _ if self.queue.is_throttled() => Drain::Open,
-            Drain::Open => Drain::EmptySince(now),
-            Drain::EmptySince(since) if now.saturating_sub(since) >= DRAIN_PAUSE_NS => Drain::Over,
-            other => other,
-        };
+        if self.queue.is_throttled() {
+            self.drain = Drain::Open;
+        } else {
+            self.drain.found_empty(now, DRAIN_PAUSE_NS);
+        }
         if now.saturating_sub(self.last_wake) >= WAKE_INTERVAL_NS && self.queue.wake_if_asked() {
             self.last_wake = now;
             intake.counters.add(Counter::NEED_WAKEUP_RX, 1);

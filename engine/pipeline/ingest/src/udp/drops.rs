@@ -7,18 +7,6 @@ use eventstream_metrics::Counter;
 use super::UdpBackend;
 use crate::Intake;
 
-/// The last value read from a 32-bit kernel counter that wraps around.
-#[derive(Debug, Default)]
-pub(super) struct Drops(pub u32);
-
-impl Drops {
-    /// Stores a new value and returns the increase since the last one.
-    pub fn advance(&mut self, now: u32) -> u64 {
-        let new = now.wrapping_sub(std::mem::replace(&mut self.0, now));
-        u64::from(new)
-    }
-}
-
 impl UdpBackend {
     /// Attaches or detaches the reject filter to match the state. Housekeeping retries on failure.
     pub(super) fn apply_refusal(&mut self, intake: &mut Intake) {
@@ -40,9 +28,8 @@ impl UdpBackend {
         }
         // This fails only if the socket is gone. Keep the last value.
         let Ok(drops) = self.socket.drops() else { return };
-        let new = self.drops.advance(drops);
-        // Relaxed: the final value is read after this thread has been joined.
-        self.socket.counted_drops().store(drops, Ordering::Relaxed);
+        // The kernel's counter wraps around. Relaxed: the final value is read after this thread has been joined.
+        let new = u64::from(drops.wrapping_sub(self.socket.counted_drops().swap(drops, Ordering::Relaxed)));
         intake.counters.add(Counter::DATAGRAMS_SOCKET_DROPPED, new);
         if self.refuses {
             intake.counters.add(Counter::DATAGRAMS_SOCKET_REFUSED, new);

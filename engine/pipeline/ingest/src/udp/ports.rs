@@ -1,6 +1,6 @@
 //! The sockets of one UDP agent: up to one for the native protocol, for each input port, and for each multicast channel.
 //!
-//! - **Thread**: the agent's. The control thread adds and removes sockets with [`UdpChange`] and [`GroupChange`].
+//! - **Thread**: the agent's. The control thread adds and removes sockets with [`UdpChange`].
 //! - **Overload**: the same as for a single socket. Inputs are read round-robin.
 //! - **Invariant**: a socket is drained before it is closed.
 //!
@@ -29,24 +29,12 @@ const LOG_TARGET: &str = "eventstream::ingest::udp::ports";
 /// Maximum number of readable sockets returned by one poll. If more are readable, epoll returns them round-robin.
 const EVENTS_MAX: usize = 64;
 
-/// A change to an agent's input sockets, requested by the control thread.
+/// A request from the control thread. The agent applies them in order.
 pub enum UdpChange {
-    /// Starts reading from this socket.
-    Add(UdpSocket),
-    /// Drains and closes the socket for this port.
-    Remove(u16),
-}
-
-/// A change to an agent's multicast sockets.
-pub enum GroupChange {
-    /// Starts reading this channel from the socket.
-    Add(UdpSocket, Multicast),
+    /// Starts reading from a socket, which is that of a multicast channel if one is given.
+    Add(UdpSocket, Option<Multicast>),
     /// Drains and closes the socket for this port and channel.
-    Remove(u16, Multicast),
-}
-
-/// A request from the control thread during a restart, or while senders move between sockets.
-pub enum UdpRestartStep {
+    Remove(u16, Option<Multicast>),
     /// Stops or starts reading the sockets. Datagrams queue in the kernel in between.
     Hold(bool),
     /// Drains and closes an inherited socket that another socket on its port has replaced. A multicast socket is read
@@ -64,7 +52,7 @@ struct InputSocket {
     is_closing: bool,
     /// Whether this socket's index is in `UdpPorts::ready`.
     is_ready: bool,
-    /// See [`UdpRestartStep::CatchUp`].
+    /// See [`UdpChange::CatchUp`].
     waiter: Option<Sender<()>>,
 }
 
@@ -89,8 +77,6 @@ pub struct UdpPorts {
     ready: VecDeque<usize>,
     next_poll: Nanos,
     changes: Changes<UdpChange>,
-    group_changes: Changes<GroupChange>,
-    restart_steps: Changes<UdpRestartStep>,
     state: State,
     /// Round-robin cursor for polling the sockets' drop counters.
     counted: usize,
@@ -100,20 +86,10 @@ pub struct UdpPorts {
 }
 
 impl UdpPorts {
-    /// Creates the backend, with `socket` as the native protocol's socket.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if an epoll instance cannot be created.
-    pub fn new(socket: UdpSocket, options: UdpOptions) -> io::Result<Self> {
-        let ports = Self::for_inputs(socket.local_port(), options.clone())?;
-        Ok(Self { frames: Some(UdpBackend::new(socket, options)?), ..ports })
-    }
-
-    /// Like [`new`](Self::new), for an agent that has no socket on the native protocol's `frame_port`.
-    pub fn for_inputs(frame_port: u16, options: UdpOptions) -> io::Result<Self> {
+    /// Creates the backend. `socket` is the agent's socket on the native protocol's `frame_port`, if it has one.
+    pub fn new(socket: Option<UdpSocket>, frame_port: u16, options: UdpOptions) -> io::Result<Self> {
         Ok(Self {
-            frames: None,
+            frames: socket.map(|socket| UdpBackend::new(socket, options.clone())),
             frame_port,
             is_held: false,
             held_ports: Vec::new(),
@@ -125,8 +101,6 @@ impl UdpPorts {
             ready: VecDeque::new(),
             next_poll: 0,
             changes: Changes::default(),
-            group_changes: Changes::default(),
-            restart_steps: Changes::default(),
             state: State::Running,
             counted: 0,
             senders: None,
@@ -160,26 +134,13 @@ impl UdpPorts {
         }
     }
 
-    /// Returns the socket for the native protocol.
-    pub fn socket(&self) -> &UdpSocket {
-        self.frame_socket().expect("`new` was given a socket")
-    }
-
-    /// Like [`socket`](Self::socket), also for a backend that has none.
+    /// Returns the socket for the native protocol, if this agent has one.
     pub fn frame_socket(&self) -> Option<&UdpSocket> {
-        self.frames.as_ref().map(UdpBackend::socket)
+        self.frames.as_ref().map(|frames| &frames.socket)
     }
 
     pub fn changes(&self) -> Changes<UdpChange> {
         self.changes.clone()
-    }
-
-    pub fn group_changes(&self) -> Changes<GroupChange> {
-        self.group_changes.clone()
-    }
-
-    pub fn restart_steps(&self) -> Changes<UdpRestartStep> {
-        self.restart_steps.clone()
     }
 
     #[inline]
@@ -247,26 +208,16 @@ impl UdpPorts {
     fn take_changes(&mut self, intake: &mut Intake) {
         for change in self.changes.take() {
             match change {
-                UdpChange::Add(socket) => _ = self.add(socket, None, intake),
-                UdpChange::Remove(port) => self.remove(port, None, intake),
-            }
-        }
-        for change in self.group_changes.take() {
-            match change {
-                GroupChange::Add(socket, multicast) => _ = self.add(socket, Some(multicast), intake),
-                GroupChange::Remove(port, multicast) => self.remove(port, Some(multicast), intake),
-            }
-        }
-        for step in self.restart_steps.take() {
-            match step {
-                UdpRestartStep::Hold(is_held) => self.hold(is_held, intake),
-                UdpRestartStep::HoldPorts(ports, _done) => {
+                UdpChange::Add(socket, multicast) => _ = self.add(socket, multicast, intake),
+                UdpChange::Remove(port, multicast) => self.remove(port, multicast, intake),
+                UdpChange::Hold(is_held) => self.hold(is_held, intake),
+                UdpChange::HoldPorts(ports, _done) => {
                     self.held_ports = ports;
                     self.inputs.iter_mut().flatten().for_each(|input| input.waiter = None);
                     self.hold(self.is_held, intake);
                 }
-                UdpRestartStep::CatchUp(ports, done) => self.catch_up(&ports, &done),
-                UdpRestartStep::Retire(socket, multicast) => {
+                UdpChange::CatchUp(ports, done) => self.catch_up(&ports, &done),
+                UdpChange::Retire(socket, multicast) => {
                     self.add(socket, multicast, intake).into_iter().for_each(|index| self.start_closing(index, intake));
                 }
             }
@@ -326,8 +277,7 @@ impl UdpPorts {
         let watch = |socket| {
             let is_held = self.is_held || multicast.is_none() && self.held_ports.contains(&port);
             let readiness = Readiness::new(self.watched.clone(), index as u64);
-            let backend =
-                UdpBackend { multicast, is_held, readiness, ..UdpBackend::new(socket, self.options.clone())? };
+            let backend = UdpBackend { multicast, is_held, readiness, ..UdpBackend::new(socket, self.options.clone()) };
             let backend = if port == self.frame_port { backend } else { backend.for_input() };
             let gate = self.senders.as_ref().map(|senders| senders.gate(backend.input())).unwrap_or_default();
             epoll::add(

@@ -62,7 +62,7 @@ fn bench(setup: &Setup) -> Bench {
     let parser = Parser::new(limits, Transport::Udp, Priority::Critical, 7);
     let intake = Intake::new(IntakeSpec { pool, queue: producers.remove(0), parser, waker: None });
     let socket = UdpSocket::bind(&options(setup)).unwrap();
-    let backend = UdpBackend::new(socket, UdpOptions::default()).unwrap();
+    let backend = UdpBackend::new(socket, UdpOptions::default());
     Bench { backend, intake, events, frames, state: State::Running, now: 1 }
 }
 
@@ -411,8 +411,10 @@ fn a_dropped_coalesced_message_counts_once() {
 
 #[test]
 fn the_kernels_drop_count_wraps() {
-    let mut drops = Drops::default();
-    assert_eq!([u32::MAX - 1, 3, 3].map(|now| drops.advance(now)), [u64::from(u32::MAX - 1), 5, 0]);
+    let mut bench = bench(&PLAIN);
+    // The kernel's count of a new socket is zero, which is two after this.
+    bench.backend.socket.counted_drops().store(u32::MAX - 1, std::sync::atomic::Ordering::Relaxed);
+    assert_eq!([bench.dropped(), bench.dropped()], [2, 2]);
 }
 
 #[test]

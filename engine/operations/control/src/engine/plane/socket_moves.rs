@@ -14,7 +14,7 @@ use std::sync::mpsc::{self, Sender, TryRecvError};
 use std::time::{Duration, Instant};
 
 use eventstream_config::Input;
-use eventstream_ingest::udp::UdpRestartStep;
+use eventstream_ingest::udp::UdpChange;
 use eventstream_nic::{SocketHandle, Spread};
 
 use super::{ControlPlane, ControlState, LogBarrier, Pipeline};
@@ -124,7 +124,7 @@ impl SocketMoves {
     fn hold(&self, pipeline: &Pipeline, held: Held) -> bool {
         self.request(pipeline, held, &|position, done| {
             let ports = self.0.iter().filter(|port| held.includes(port, position));
-            UdpRestartStep::HoldPorts(ports.map(|port| port.number).collect(), done)
+            UdpChange::HoldPorts(ports.map(|port| port.number).collect(), done)
         })
     }
 
@@ -132,7 +132,7 @@ impl SocketMoves {
     fn catch_up(&self, plane: &ControlPlane, pipeline: &Pipeline, held: Held) -> bool {
         std::thread::sleep(RULE_PAUSE);
         let ports = Vec::from_iter(self.0.iter().map(|port| port.number));
-        if !self.request(pipeline, held, &|_, done| UdpRestartStep::CatchUp(ports.clone(), done)) {
+        if !self.request(pipeline, held, &|_, done| UdpChange::CatchUp(ports.clone(), done)) {
             return false;
         }
         let mut barrier = LogBarrier::Queues(Instant::now());
@@ -142,9 +142,9 @@ impl SocketMoves {
     }
 
     /// Sends a step to the UDP agent at each position. Returns whether all have completed it.
-    fn request(&self, pipeline: &Pipeline, held: Held, step: &dyn Fn(usize, Sender<()>) -> UdpRestartStep) -> bool {
+    fn request(&self, pipeline: &Pipeline, held: Held, step: &dyn Fn(usize, Sender<()>) -> UdpChange) -> bool {
         let (done, completion) = mpsc::channel();
-        for (position, agent) in pipeline.inputs.agents.udp_restart.iter().enumerate() {
+        for (position, agent) in pipeline.inputs.agents.udp.iter().enumerate() {
             agent.push(step(position, done.clone()));
         }
         drop(done);

@@ -16,7 +16,7 @@ use eventstream_handover::{Descriptors, Name, Role};
 use eventstream_ingest::Changes;
 use eventstream_ingest::inputs::{InputCell, InputTable, UnknownDatagrams};
 use eventstream_ingest::senders::SenderRules;
-use eventstream_ingest::udp::{UdpChange, UdpRestartStep};
+use eventstream_ingest::udp::UdpChange;
 use eventstream_metrics::InputFlow;
 use eventstream_nic::{NicSetup, SourceRefusal, Spread, UdpSocket, UdpSocketOptions};
 use eventstream_server::tls::{TlsStatus, Tolerance};
@@ -32,7 +32,6 @@ use super::udp_sockets;
 pub(crate) struct AgentQueues {
     pub udp: Vec<Changes<UdpChange>>,
     pub tcp: Vec<Changes<TcpChange>>,
-    pub udp_restart: Vec<Changes<UdpRestartStep>>,
     pub tcp_restart: Vec<Changes<(TcpRestartStep, DrainStatus)>>,
 }
 
@@ -174,7 +173,9 @@ impl InputPorts {
         for (port, sockets) in bound.into_iter().chain(std::mem::take(&mut self.down.inherited)) {
             match sockets {
                 _ if errors.contains_key(&port) => drop(self.down.inherited.insert(port, sockets)),
-                Bound::Udp(_, sockets) => give(&self.agents.udp, sockets.into_iter().map(UdpChange::Add)),
+                Bound::Udp(_, sockets) => {
+                    give(&self.agents.udp, sockets.into_iter().map(|socket| UdpChange::Add(socket, None)))
+                }
                 Bound::Tcp(_, mut listeners) => {
                     // An agent may accept a connection before it sees the `Replace` below, and must count it on the published entry.
                     for listener in &mut listeners {
@@ -191,9 +192,9 @@ impl InputPorts {
         for gone in old.iter().filter(is_gone) {
             let role = if gone.udp_port.is_some() { Role::UdpInput } else { Role::TcpInput };
             self.descriptors.remove(|name| name.role == role && name.address.port() == gone.port());
-            gone.udp_port
-                .iter()
-                .for_each(|port| give(&self.agents.udp, self.agents.udp.iter().map(|_| UdpChange::Remove(*port))));
+            gone.udp_port.iter().for_each(|port| {
+                give(&self.agents.udp, self.agents.udp.iter().map(|_| UdpChange::Remove(*port, None)))
+            });
             gone.tcp_port
                 .iter()
                 .for_each(|port| give(&self.agents.tcp, self.agents.tcp.iter().map(|_| TcpChange::Remove(*port))));
@@ -241,7 +242,7 @@ impl InputPorts {
             let name = Name::socket(Role::UdpInput, (options.address, options.port).into(), index as u32);
             self.descriptors.add_udp(name, &socket);
             self.groups.add_port(std::slice::from_ref(&socket));
-            self.agents.udp[index].push(UdpChange::Add(socket));
+            self.agents.udp[index].push(UdpChange::Add(socket, None));
         }
         Ok(())
     }
@@ -256,7 +257,7 @@ impl InputPorts {
         if others.iter().all(|socket| socket.step_aside().is_ok()) {
             udp_sockets::spread(first, Spread::ByPort);
         }
-        give(&self.agents.udp[1..], others.iter().map(|_| UdpChange::Remove(port)));
+        give(&self.agents.udp[1..], others.iter().map(|_| UdpChange::Remove(port, None)));
     }
 
     /// Returns the agents' samples of datagrams that are not valid frames.

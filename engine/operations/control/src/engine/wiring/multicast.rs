@@ -12,7 +12,7 @@ use eventstream_config::{Config, Input};
 use eventstream_handover::{Descriptors, Name};
 use eventstream_ingest::Changes;
 use eventstream_ingest::inputs::Multicast;
-use eventstream_ingest::udp::GroupChange;
+use eventstream_ingest::udp::UdpChange;
 use eventstream_nic::{Channel, HostGroups, JoinOn, LinkStatus, Membership, SocketHandle, SteeredChannel, UdpSocket};
 
 use super::udp_sockets;
@@ -109,7 +109,7 @@ pub(super) struct PreparedChannels {
 
 /// The engine's multicast memberships.
 pub(crate) struct Groups {
-    agent: Changes<GroupChange>,
+    agent: Changes<UdpChange>,
     frame_port: u16,
     /// The unicast sockets of each port.
     unicast: BTreeMap<u16, Vec<SocketHandle>>,
@@ -120,7 +120,7 @@ pub(crate) struct Groups {
 
 impl Groups {
     /// Creates an empty set of memberships. `frames` are the sockets bound to `listen.udp_port`.
-    pub(super) fn new(agent: Changes<GroupChange>, frames: &[&UdpSocket], descriptors: Descriptors) -> Self {
+    pub(super) fn new(agent: Changes<UdpChange>, frames: &[&UdpSocket], descriptors: Descriptors) -> Self {
         let frame_port = frames.first().map_or(0, |socket| socket.local_port());
         let unicast = BTreeMap::from([(frame_port, frames.iter().map(|socket| socket.handle()).collect())]);
         Self { agent, frame_port, unicast, members: BTreeMap::new(), next_check: Instant::now(), descriptors }
@@ -160,7 +160,7 @@ impl Groups {
         self.members.retain(|key, member| {
             let Some(owner) = owners.remove(key) else {
                 unregister(&self.descriptors, key, &member.membership);
-                self.agent.push(GroupChange::Remove(key.0.port, agent_key(key)));
+                self.agent.push(UdpChange::Remove(key.0.port, Some(agent_key(key))));
                 return false;
             };
             member.owner = owner;
@@ -178,7 +178,7 @@ impl Groups {
         let name = Name::channel(key.0, membership.interface_index());
         self.descriptors.leave_overlapping(name);
         self.descriptors.add_udp(name, &socket);
-        self.agent.push(GroupChange::Add(socket, agent_key(key)));
+        self.agent.push(UdpChange::Add(socket, Some(agent_key(key))));
     }
 
     fn join(&self, channel: Channel, link: &LinkStatus, config: &Config) -> Result<(UdpSocket, Membership), String> {
@@ -219,7 +219,7 @@ impl Groups {
             // interface again.
             unregister(&self.descriptors, key, &member.membership);
             if std::mem::replace(&mut member.membership, Err(String::new())).is_ok() {
-                self.agent.push(GroupChange::Remove(key.0.port, agent_key(key)));
+                self.agent.push(UdpChange::Remove(key.0.port, Some(agent_key(key))));
                 has_changed = true;
             }
             broken.push((key, member, link.clone()));

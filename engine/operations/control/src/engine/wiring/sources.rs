@@ -15,7 +15,7 @@ use eventstream_handover::Name;
 use eventstream_ingest::inputs::{InputCell, InputReader};
 use eventstream_ingest::intake::OutboxReader;
 use eventstream_ingest::senders::SenderRules;
-use eventstream_ingest::udp::{UdpOptions, UdpPorts, UdpRestartStep};
+use eventstream_ingest::udp::{UdpChange, UdpOptions, UdpPorts};
 use eventstream_ingest::xdp::XdpBackend;
 use eventstream_ingest::{BoxedBackend, IngestAgent, Intake, IntakeSpec};
 use eventstream_nic::XskReady;
@@ -112,7 +112,7 @@ pub(super) fn open<'c>(
     let sockets: Vec<_> = udp.iter().filter_map(UdpPorts::frame_socket).collect();
     let mut ports = Ports { udp: sockets.first().map_or(0, |socket| socket.local_port()), tcp: None };
     assembly.observers.udp_buffer_bytes = sockets.first().map_or(0, |socket| socket.receive_buffer_bytes() as u64);
-    let (group_changes, handshakes) = (udp.first().map(UdpPorts::group_changes), Handshakes::default());
+    let (group_changes, handshakes) = (udp.first().map(UdpPorts::changes), Handshakes::default());
     let mut inputs = InputPorts {
         copies: CopyThread::new(cell.copies.clone()),
         cell,
@@ -128,7 +128,6 @@ pub(super) fn open<'c>(
     assembly.observers.blocks.extend([inputs.handshakes.counters(), inputs.down.counters()]);
     for (agent, backend) in udp_agents.into_iter().zip(udp) {
         inputs.agents.udp.push(backend.changes());
-        inputs.agents.udp_restart.push(backend.restart_steps());
         agents.push((agent, Socket::Udp(backend.into()), assembly.pool(&agent.name)?));
     }
 
@@ -171,13 +170,10 @@ fn bind_udp(context: &Context<'_>, count: usize, senders: &Arc<SenderRules>) -> 
     let mut sockets = sockets.into_iter();
     let backend = |_| {
         let options = UdpOptions { batch: config.udp.batch as usize, poll_interval_ns };
-        let backend = match sockets.next() {
-            Some(socket) => UdpPorts::new(socket, options),
-            None => UdpPorts::for_inputs(port, options),
-        };
+        let backend = UdpPorts::new(sockets.next(), port, options);
         let backend = backend.map_err(|error| EngineError(format!("cannot poll the UDP socket: {error}")))?;
         if context.run.is_restart {
-            backend.restart_steps().push(UdpRestartStep::Hold(true));
+            backend.changes().push(UdpChange::Hold(true));
         }
         let has_log = context.config.storage.directory.is_some();
         Ok(backend.with_senders(senders.clone()).timed_by(context.run.clock.clone(), has_log))

@@ -13,7 +13,7 @@ fn limited_bench(setup: &Setup, udp: &str) -> Bench {
     let mut bench = bench(setup);
     let socket = UdpSocket::bind(&options(setup)).unwrap();
     let gate = SenderRules::new(&config).gate(None);
-    bench.backend = UdpBackend::new(socket, UdpOptions::default()).unwrap().with_gate(gate);
+    bench.backend = UdpBackend::new(socket, UdpOptions::default()).with_gate(gate);
     bench
 }
 

@@ -9,7 +9,7 @@ use eventstream_core::runtime::clock::{Nanos, kernel_now};
 use eventstream_handover::state::State;
 use eventstream_handover::store::Store;
 use eventstream_handover::{BACKLOG, Leftovers, Role};
-use eventstream_ingest::udp::UdpRestartStep;
+use eventstream_ingest::udp::UdpChange;
 use eventstream_metrics::RestartReport;
 use eventstream_nic::SocketHandle;
 use eventstream_server::TcpRestartStep;
@@ -154,7 +154,7 @@ fn read_inherited_sockets(
     let dropped_count: u64 = sockets.iter().filter_map(dropped).sum();
     let retiring = replaced.iter().filter(|(name, _)| name.role.is_unicast_udp()).map(|(name, _)| name.address.port());
     let moves = SocketMoves::start(plane, guarded, Some(&Vec::from_iter(retiring)));
-    for ((name, socket), agent) in replaced.into_iter().zip(guarded.pipeline.inputs.agents.udp_restart.iter().cycle()) {
+    for ((name, socket), agent) in replaced.into_iter().zip(guarded.pipeline.inputs.agents.udp.iter().cycle()) {
         if name.role.is_unicast_udp()
             && let Err(error) = socket.step_aside()
         {
@@ -166,9 +166,9 @@ fn read_inherited_sockets(
                 "replaced a multicast socket; datagrams that arrived while both were joined are received twice"
             );
         }
-        agent.push(UdpRestartStep::Retire(socket, guarded.pipeline.inputs.groups.replacement_of(&name)));
+        agent.push(UdpChange::Retire(socket, guarded.pipeline.inputs.groups.replacement_of(&name)));
     }
-    guarded.pipeline.inputs.agents.udp_restart.iter().for_each(|agent| agent.push(UdpRestartStep::Hold(false)));
+    guarded.pipeline.inputs.agents.udp.iter().for_each(|agent| agent.push(UdpChange::Hold(false)));
     guarded.pipeline.runners.wake();
     report.gap_seconds = previous.as_ref().map(|previous| seconds_since(previous.stopped_ns));
     moves.finish(plane, &guarded.pipeline);

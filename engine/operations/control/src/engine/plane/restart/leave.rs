@@ -6,7 +6,7 @@ use eventstream_config::Config;
 use eventstream_core::runtime::clock::{Nanos, kernel_now};
 use eventstream_handover::state::{SavedIds, State};
 use eventstream_handover::{Bundle, Name, Role};
-use eventstream_ingest::udp::UdpRestartStep;
+use eventstream_ingest::udp::UdpChange;
 use eventstream_metrics::Counter;
 use eventstream_nic::{NicSetup, PreparedNic};
 
@@ -39,7 +39,7 @@ pub(in crate::engine) fn commit_to_restart(plane: &ControlPlane) -> Bundle {
 
 /// Makes the UDP agents stop or resume reading, and waits until they have.
 fn hold_sockets(ControlState { config, pipeline, .. }: &ControlState, is_held: bool, consequence: &str) {
-    pipeline.inputs.agents.udp_restart.iter().for_each(|agent| agent.push(UdpRestartStep::Hold(is_held)));
+    pipeline.inputs.agents.udp.iter().for_each(|agent| agent.push(UdpChange::Hold(is_held)));
     pipeline.runners.wait_for_ingest(config.drain.timeout, consequence);
 }
 
