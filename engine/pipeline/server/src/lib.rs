@@ -18,14 +18,15 @@
 //! - **Invariant**: `frames found = accepted + control + refused + malformed`. A frame counts as found once it is
 //!   complete, or when its stream is refused or closes in the middle of it. A frame that was never read is not counted.
 //!
-//! [`listener`] accepts connections, and [`slab`] and [`connection`] hold their state. [`duty`] schedules connections
-//! using [`lists`] and [`waiting`], [`reader`] serves one connection, and [`scan`] finds the frames in its bytes.
+//! [`listener`] and [`admission`] accept connections, and [`slab`] and [`connection`] hold their state. [`duty`]
+//! schedules them using [`lists`] and [`waiting`], [`reader`] serves one, and [`scan`] finds the frames in its bytes.
 //! [`reassembly`] buffers partial frames between reads, [`control`] responds to control frames, [`gate`] and
 //! [`peer_gate`] enforce permissions, and [`acks`] sends acknowledgements.
 #![forbid(unsafe_code)]
 
 pub mod access;
 mod acks;
+mod admission;
 mod connection;
 mod control;
 mod duty;
@@ -54,26 +55,24 @@ mod waiting;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 pub use eventstream_core::frame::ClassOf;
 use eventstream_core::frame::LENGTH_BYTES;
-use eventstream_core::memory::{FramePool, off_data_path};
+use eventstream_core::memory::FramePool;
 use eventstream_core::queue::{Feedback, Progress};
+use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_core::runtime::{State, descriptors};
 use eventstream_handover::{Descriptors, Role};
-use eventstream_ingest::{Changes, Intake, Traffic};
-use eventstream_metrics::Counter;
+use eventstream_ingest::{Changes, Traffic};
 use eventstream_replication::Topics;
 use eventstream_subscribe::SubscriptionLink;
 use rustix::event::{Timespec, epoll};
-use rustix::net::{SendFlags, Shutdown, sockopt};
+use rustix::net::sockopt;
 
 pub use self::acks::AckInlet;
-use self::connection::Connection;
 use self::control::Fault;
 pub use self::handover::{Accepted, Handover, RelayedPort};
 use self::heartbeats::Heartbeats;
@@ -94,8 +93,6 @@ const LOG_TARGET: &str = "eventstream::ingest::tcp";
 
 /// Maximum number of events returned by one `epoll_wait`.
 const POLL_EVENTS_MAX: usize = 128;
-/// Maximum number of connections accepted per duty cycle.
-const CYCLE_ACCEPTS: usize = 64;
 /// Maximum number of connections beyond the limit that are kept open so that their clients can read the refusal.
 const REFUSED_WAITING_MAX: usize = 64;
 
@@ -399,107 +396,5 @@ impl TcpBackend {
                 self.lists.push(List::Ready, index);
             }
         }
-    }
-
-    fn accept(&mut self, intake: &mut Intake) -> usize {
-        for accepted in 0..CYCLE_ACCEPTS {
-            let now = self.now;
-            if let Some((accepted, _)) = self.listener.as_mut().and_then(|listener| listener.accept(now)) {
-                off_data_path(|| self.admit(accepted, intake));
-            } else if !self.accept_input(intake) {
-                return accepted;
-            }
-        }
-        CYCLE_ACCEPTS
-    }
-
-    /// Adds a socket to the epoll set. The caller must then insert the connection. If there is no capacity, the socket
-    /// is returned to the caller.
-    fn register(&mut self, Accepted { socket, origin }: Accepted) -> Result<Box<Connection>, OwnedFd> {
-        let Some(key) = self.connections.next_key() else { return Err(socket) };
-        let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
-        if epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(key.raw()), flags).is_err() {
-            return Err(socket);
-        }
-        let mut connection = Box::new(Connection::new(socket, self.connections.numbering.number(key), self.now));
-        connection.origin = origin;
-        Ok(connection)
-    }
-
-    /// Sets up a newly accepted client connection, or refuses it if a limit has been reached.
-    fn admit(&mut self, accepted: Accepted, intake: &mut Intake) {
-        match &accepted.origin {
-            Some(client) => prepare(client),
-            None => prepare(&accepted.socket),
-        }
-        if !descriptors::may_keep(&accepted.socket, descriptors::Use::Client) {
-            intake.counters.add(Counter::TCP_CONNECTIONS_REFUSED, 1);
-            self.warn_about_descriptors();
-            return self.refuse_at_once(&accepted.socket);
-        }
-        let refused = self.connections.len() >= self.max_connections;
-        let mut connection = match self.register(accepted) {
-            Ok(connection) => connection,
-            Err(socket) => {
-                intake.counters.add(Counter::TCP_CONNECTIONS_REFUSED, 1);
-                return self.refuse_at_once(&socket);
-            }
-        };
-        intake
-            .counters
-            .add(if refused { Counter::TCP_CONNECTIONS_REFUSED } else { Counter::TCP_CONNECTIONS_OPENED }, 1);
-        let is_relayed = self.listener.as_ref().is_some_and(Listener::is_relayed);
-        // The relay always passes the client's connection, so one without an origin comes from this process.
-        let is_own = is_relayed && connection.origin.is_none();
-        self.guard(&mut connection, is_own);
-        if refused {
-            connection.refused = true;
-            self.reader.refuse(&mut connection, self.refusal(), self.now);
-        }
-        let is_closing = refused || !(is_own || self.admit_peer(&mut connection, intake));
-        // Reserve now, so that the lists never allocate on the data path.
-        self.lists.reserve(self.connections.capacity());
-        if let Some(index) = self.connections.insert(connection) {
-            if is_closing {
-                self.lists.push(List::Ready, index);
-            }
-            self.track_unauthenticated(index, intake);
-        }
-    }
-
-    /// Warns that file descriptors are running out. Logs only once; further refusals are only counted.
-    #[cold]
-    fn warn_about_descriptors(&self) {
-        static WARNED: Once = Once::new();
-        WARNED.call_once(|| {
-            tracing::warn!(
-                target: LOG_TARGET,
-                connections = self.connections.len(),
-                descriptor_limit = descriptors::limit(),
-                "refusing TCP clients: the remaining file descriptors are reserved for the event log and admin \
-                 connections; raise the limit (ulimit -n, LimitNOFILE) to serve more clients"
-            );
-        });
-    }
-
-    #[cold]
-    fn refusal(&self) -> Fault {
-        let message = match &self.access {
-            // Do not reveal the engine's load to unauthenticated clients.
-            Some(_) => "the engine is not accepting more connections".to_owned(),
-            None => {
-                format!("the limit of {} connections (tcp.max_connections) has been reached", self.connections.len())
-            }
-        };
-        Fault { code: "too_many_connections", message, at_byte: 0 }
-    }
-
-    /// Sends a refusal and closes the socket immediately. A reset may discard the refusal before the client reads it.
-    #[cold]
-    fn refuse_at_once(&self, socket: &OwnedFd) {
-        let mut frame = Vec::new();
-        self.refusal().encode(&mut frame, true);
-        let _ = rustix::net::send(socket, &frame, SendFlags::NOSIGNAL | SendFlags::DONTWAIT);
-        let _ = rustix::net::shutdown(socket, Shutdown::Write);
     }
 }
