@@ -17,7 +17,9 @@ use super::connection::Connection;
 use super::control::Fault;
 use super::listener::Listener;
 use super::lists::List;
-use super::{Accepted, LOG_TARGET, TcpBackend, prepare};
+use super::{Accepted, TcpBackend, prepare};
+
+const LOG_TARGET: &str = "eventstream::ingest::tcp";
 
 /// Maximum number of connections accepted per duty cycle.
 const CYCLE_ACCEPTS: usize = 64;

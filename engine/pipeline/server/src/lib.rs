@@ -89,8 +89,6 @@ use self::slab::{Key, Slab};
 use self::waiting::ReadTimer;
 use crate::access::{AccessControl, PeerRule};
 
-const LOG_TARGET: &str = "eventstream::ingest::tcp";
-
 /// Maximum number of events returned by one `epoll_wait`.
 const POLL_EVENTS_MAX: usize = 128;
 /// Maximum number of connections beyond the limit that are kept open so that their clients can read the refusal.
