@@ -181,7 +181,8 @@ fn restarts_upgrades_and_crashes_under_systemd_keep_the_sockets() {
         host.link.engine_ip
     );
     capture(tool("sh").args(["-c", &script])).unwrap();
-    let packaged = fs::read_to_string(host.root.path(CONFIGURATION)).unwrap();
+    // The sender is another host.
+    let packaged = fs::read_to_string(host.root.path(CONFIGURATION)).unwrap() + "udp: {allow: all}\n";
     let xdp = format!("xdp: {{interface: {interface}, require: native, frames: 16384, rx_ring: 16384}}\n");
     host.restart_and_upgrade(host.start(&packaged, &xdp), true);
     // The gaps of the runs above have already used the kernel socket.
