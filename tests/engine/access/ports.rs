@@ -1,4 +1,4 @@
-//! Who gets through each port of an engine without users, and of the gateway in front of it.
+//! Tests which clients each port admits, on an engine without users and on the gateway in front of it.
 
 use std::fs;
 use std::net::UdpSocket;

@@ -46,7 +46,7 @@ settings! {
         pub publish: Vec<TopicFilter> => filters();
         /// Filters for the topics that the user may subscribe to and search. An empty list allows none.
         pub subscribe: Vec<TopicFilter> => filters();
-        /// Durable subscription and consumer group names that are given to this user, whoever created them. Only users
+        /// Durable subscription and consumer group names that are given to this user, whatever their owner. Only users
         /// that list a name may use it. A name that no user lists belongs to its creator. A trailing `*` matches any
         /// suffix.
         #[serde(skip_serializing_if = "Vec::is_empty")]

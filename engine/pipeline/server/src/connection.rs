@@ -121,7 +121,7 @@ pub(super) struct Connection {
     pub(super) heartbeat_due: Option<Nanos>,
     /// The client's authentication state, if access control is enabled.
     pub(super) gate: Option<Box<Gate>>,
-    /// What is known about the client, if access control is disabled.
+    /// The client's route and its permission to read, if access control is disabled.
     pub(super) peer_gate: Option<Box<PeerGate>>,
     /// The framing state of a line-based input. Such clients receive no responses.
     pub(super) lines: Option<Box<Lines>>,

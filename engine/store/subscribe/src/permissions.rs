@@ -21,7 +21,7 @@ pub trait Permissions: Debug + Send + Sync {
     /// Returns `false` if this name of a durable subscription or group is given only to other users.
     fn may_use_name(&self, name: &str) -> bool;
 
-    /// Returns whether the user is given this name, and so may use it whoever created it.
+    /// Returns whether the user is given this name, and so may use it whatever its owner.
     fn is_given_name(&self, name: &str) -> bool;
 
     /// Returns how many durable subscriptions and groups the user may create, or `None` if the user has no explicit

@@ -75,7 +75,7 @@ pub(crate) struct NewUser {
     /// Topics that the user may subscribe to. May be given several times.
     #[arg(long, value_name = "FILTER", value_parser = parse_filter)]
     subscribe: Vec<TopicFilter>,
-    /// Give the user a durable subscription or consumer group name, such as billing or billing-*, whoever created it.
+    /// Give the user a durable subscription or consumer group name, such as billing or billing-*, whatever its owner.
     /// Only users that list the name can then use it. May be given several times.
     #[arg(long, value_name = "NAME", value_parser = |name: &str| check_durable_name(name).map(|()| name.to_owned()))]
     durable_name: Vec<String>,

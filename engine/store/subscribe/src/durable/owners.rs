@@ -45,7 +45,7 @@ pub(crate) fn name_refusal(name: &str, user: &str) -> Refusal {
     Refusal::new("not_allowed", message)
 }
 
-/// Returns the name of `user`, unless that may use `name` whoever owns it.
+/// Returns the name of `user`, unless that may use `name` whatever its owner.
 fn required_owner<'u>(user: &'u dyn Permissions, name: &str) -> Option<&'u str> {
     (!user.is_unlimited() && !user.is_given_name(name)).then(|| user.name())
 }
@@ -58,7 +58,7 @@ fn check_owner(user: &dyn Permissions, name: &str, owner: Option<&str>) -> Resul
 }
 
 impl Joining<'_> {
-    /// Returns the client's user, unless that may use the name whoever owns it.
+    /// Returns the client's user, unless that may use the name whatever its owner.
     pub(super) fn required_owner(&self) -> Option<&str> {
         required_owner(self.user?, &self.options.name)
     }
