@@ -13,7 +13,7 @@ use crate::template::Source;
 
 pub struct Condition {
     filter: PayloadFilter,
-    /// The slot of each tested field, by the filter's index.
+    /// The slot of each field that the filter reads, by its index.
     slots: Vec<Option<Slot>>,
     pub watch: FieldWatch,
 }
@@ -22,7 +22,7 @@ impl Condition {
     /// A payload's own field takes precedence over a built-in name, except over `syslog.*` in a file rule.
     pub fn new(filter: PayloadFilter, is_rule: bool, catalog: &mut Catalog) -> Self {
         let mut slots = Vec::new();
-        for (index, name) in filter.tested_fields() {
+        for (index, name) in filter.read_fields() {
             let field = Source::Field(name.clone());
             let source = Source::parse(&name).unwrap_or_else(|_| field.clone());
             let is_direct = source == field || is_rule && matches!(source, Source::Syslog(_));

@@ -1,4 +1,4 @@
-//! The amount that a flow adds to a sum. Summaries of decoded flows and searches of stored ones share this definition.
+//! The amount that a flow adds to a sum. Summaries, searches and filters share this definition.
 
 use crate::schema::Schema;
 use crate::value::{FieldId, Fields, Value};
@@ -63,7 +63,7 @@ pub fn amount(sent: Option<u64>, delta: Option<u64>, rate: Rate) -> Value<'stati
 }
 
 /// The fields from which a query gets the amounts of stored flows.
-#[derive(Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct StoredCounters {
     /// Each counter that the query uses, with its delta, `format`, `sampling_rate` and `sampling_ratio`.
     fields: Vec<[FieldId; 5]>,
@@ -99,11 +99,13 @@ impl StoredCounters {
         matches!(format, Some(Value::Text(b"netflow5" | b"netflow9" | b"ipfix" | b"sflow5")))
     }
 
-    /// Returns the amount of a flow's counter, and any other field's `value` as it is.
+    /// Returns the amount of a flow's counter, and any other field's `value` as a [number](Value::numeric) if it is one.
     #[inline(always)]
     pub(crate) fn measure<'a>(&self, value: Value<'a>, field: FieldId, others: &impl Fields) -> Value<'a> {
         let counter = self.fields.iter().find(|fields| fields[0] == field);
-        let (Value::Unsigned(sent), Some(&[_, delta, _, rate, ratio])) = (value, counter) else { return value };
+        let (Value::Unsigned(sent), Some(&[_, delta, _, rate, ratio])) = (value, counter) else {
+            return value.numeric();
+        };
         let number = |value| if let Value::Unsigned(number) = value { Some(number) } else { None };
         let rate = match others.get(ratio).as_f64() {
             Some(ratio) => Rate::new(ratio),

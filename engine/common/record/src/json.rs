@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 pub use self::fields::{Field, FieldReader, Fields};
 pub use self::members::members;
+pub(crate) use self::members::values;
 use crate::canonical::tag_value;
 use crate::scan::plain_prefix;
 use crate::schema::{Schema, Warnings};

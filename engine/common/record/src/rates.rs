@@ -21,15 +21,16 @@ pub(crate) struct Rates {
     inputs: [FieldId; 6],
     /// `format`, `src_port` and `dst_port`, if the query uses `service_port`.
     service_inputs: [FieldId; 3],
-    counters: StoredCounters,
+    /// Scales the counters, both for the rates and for the filter.
+    pub(crate) counters: StoredCounters,
 }
 
 impl Rates {
-    /// Adds the inputs of the calculated fields, if `schema` has any of these.
+    /// Adds the inputs of the calculated fields and the counters that `schema` has.
     pub(crate) fn new(schema: &mut Schema) -> Result<Self, String> {
         let fields = CALCULATED_FIELDS.map(|wanted| schema.names().position(|name| name == wanted));
         if fields == [None; 4] {
-            return Ok(Self::default());
+            return Ok(Self { counters: StoredCounters::new(schema)?, ..Self::default() });
         }
         let inputs = resolve(schema, ["format", "start", "delta_start", "end", "bytes", "packets"])?;
         let service_inputs = fields[SERVICE].map(|_| resolve(schema, ["format", "src_port", "dst_port"]));

@@ -45,8 +45,6 @@ pub struct Schema {
     /// Each looked-up field with each field of its key, in the order of the lookups.
     pub lookup_keys: Vec<(FieldId, FieldId)>,
     pub extractable: Vec<Extractable>,
-    /// The values that untyped fields can get: [`Kind::Text`] or [`Kind::Any`]. Only warnings depend on this.
-    pub produced: Vec<(Extractable, Kind)>,
     /// The phase that is being compiled, and so uses the fields that are resolved.
     pub phase: Phase,
     first_uses: Vec<Phase>,
@@ -72,7 +70,6 @@ impl Schema {
             declared: Vec::new(),
             lookup_keys: Vec::new(),
             extractable: Vec::new(),
-            produced: Vec::new(),
             phase: Phase::Render,
             first_uses: Vec::new(),
             lists: Arc::default(),

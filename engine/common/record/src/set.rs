@@ -460,7 +460,7 @@ impl<S: std::ops::Deref<Target = RecordSet>> Record for Row<S> {
 
     #[inline(always)]
     fn measure(&self, field: FieldId) -> Value<'_> {
-        self.0.get(self.0.measures[field], self.1)
+        self.0.get(self.0.measures[field], self.1).numeric()
     }
 }
 

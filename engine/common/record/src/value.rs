@@ -162,6 +162,12 @@ impl Value<'_> {
         decimal(text).map_or_else(other, Self::Unsigned)
     }
 
+    /// Converts text that is a number, because logs have numbers as text. Returns any other value as it is.
+    #[inline(always)]
+    pub fn numeric(self) -> Self {
+        if let Self::Text(text) = self { number_in(text).unwrap_or(self) } else { self }
+    }
+
     #[inline]
     pub(crate) fn as_f64(self) -> Option<f64> {
         match self {
@@ -188,6 +194,23 @@ impl Value<'_> {
             (Self::Bool(a), Value::Bool(b)) => Some(a.cmp(&b)),
             _ => self.as_f64()?.partial_cmp(&other.as_f64()?),
         }
+    }
+}
+
+/// Parses text such as `22`, `-1.5e3` or `0x1F`. An integer beyond 64 bits is an id, whose digits a float would change.
+#[inline(never)]
+fn number_in(text: &[u8]) -> Option<Value<'static>> {
+    let text = text.trim_ascii();
+    match text.strip_prefix(b"+").unwrap_or(text) {
+        [b'0', b'x' | b'X', digits @ ..] if digits.iter().all(u8::is_ascii_hexdigit) => {
+            u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().map(Value::Unsigned)
+        }
+        digits if digits.iter().all(u8::is_ascii_digit) => decimal(digits).map(Value::Unsigned),
+        [b'-', digits @ ..] if digits.iter().all(u8::is_ascii_digit) => {
+            str::from_utf8(text).ok()?.parse().ok().map(Value::integer)
+        }
+        [b'0'..=b'9' | b'-' | b'.', ..] => parse_float(text).map(Value::number),
+        _ => None,
     }
 }
 
@@ -299,10 +322,11 @@ pub trait Record {
     #[inline(always)]
     fn flag(&self, _field: FieldId, _flag: Flag) {}
 
-    /// Returns a field's value for use in a sum: flow counters are scaled by the sampling rate.
+    /// Returns a field's value for use in a sum: flow counters are scaled by the sampling rate, and text is
+    /// [converted](Value::numeric).
     #[inline(always)]
     fn measure(&self, field: FieldId) -> Value<'_> {
-        self.get(field)
+        self.get(field).numeric()
     }
 }
 
@@ -371,6 +395,18 @@ mod tests {
         for _ in 0..20_000 {
             let text = Vec::from_iter((0..random.usize(..11)).map(|_| pieces[random.usize(..pieces.len())])).join(":");
             assert_eq!(Address::parse(text.as_bytes()), text.parse::<IpAddr>().ok().map(Address::from), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_text_that_is_a_number_becomes_one() {
+        for (text, number) in
+            [("22", 22.0), (" +007 ", 7.0), ("-3", -3.0), ("1.5e3", 1500.0), (".5", 0.5), ("0x1F", 31.0)]
+        {
+            assert_eq!(Value::Text(text.as_bytes()).numeric(), Value::number(number), "{text}");
+        }
+        for text in ["", "-", "0x", "1,5", "10.0.0.1", "5ms", "NaN", "-inf", "1e999", "18446744073709551616"] {
+            assert_eq!(Value::Text(text.as_bytes()).numeric(), Value::Text(text.as_bytes()), "{text}");
         }
     }
 

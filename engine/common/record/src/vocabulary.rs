@@ -84,6 +84,11 @@ pub(crate) fn value_names(field: &str) -> &'static [(&'static str, u64)] {
     }
 }
 
+/// Returns whether a decoder's text field is often a number, so that comparing it with one is no mistake.
+pub(crate) fn holds_numbers(name: &str) -> bool {
+    matches!(name, "procid" | "msgid") || name.starts_with(TAG_PREFIX)
+}
+
 /// Returns the type that a decoder gives to the field of this name.
 pub fn decoded_kind(name: &str) -> Option<Kind> {
     Some(match name {

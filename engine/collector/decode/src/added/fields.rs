@@ -225,7 +225,7 @@ impl<R: Record, A: Deref<Target = AddedFields>> Record for Extended<'_, R, A> {
     fn measure(&self, field: FieldId) -> Value<'_> {
         match self.added.origins[field] {
             Origin::Decoder => self.base.measure(field),
-            _ => self.get(field),
+            _ => self.get(field).numeric(),
         }
     }
 }

@@ -3,10 +3,9 @@
 //! The search backtracks, but tries each branch at most once per position. The regex crates only compile the
 //! expression: release builds do not optimize them, and their own backtracker allocates as its stack grows.
 //!
-//! The expression is compiled for bytes, which keeps it small. Even so, `.` and negated classes consume whole UTF-8
-//! characters, because a group with half a character would be stored garbled.
+//! The search reads one symbol of the expression's [`Alphabet`] for each character. ASCII text needs no conversion.
 
-use eventstream_record::filter::compile_nfa;
+use eventstream_record::filter::{Alphabet, compile_nfa};
 use regex_automata::nfa::thompson::{State, WhichCaptures};
 use regex_automata::util::look::{Look, LookMatcher};
 use regex_automata::util::primitives::StateID;
@@ -47,6 +46,7 @@ enum Step {
 
 #[derive(Debug)]
 pub(super) struct Program {
+    alphabet: Alphabet,
     steps: Vec<Step>,
     start: u16,
     branch_count: usize,
@@ -61,8 +61,8 @@ impl Program {
                 "the expression has more than {STEPS_MAX} steps or {BRANCHES_MAX} branches; shorten its repetitions"
             )
         };
-        let nfa = compile_nfa(pattern, WhichCaptures::All)?.filter(|nfa| nfa.states().len() <= STEPS_MAX);
-        let nfa = nfa.ok_or_else(too_large)?;
+        let nfa = compile_nfa(pattern, WhichCaptures::All)?.filter(|(_, nfa)| nfa.states().len() <= STEPS_MAX);
+        let (alphabet, nfa) = nfa.ok_or_else(too_large)?;
         let id = |state: StateID| state.as_usize() as u16;
         let table = |next: &dyn Fn(u8) -> Option<StateID>| {
             Step::Table(Box::new(std::array::from_fn(|byte| next(byte as u8).map_or(NONE, id))))
@@ -99,7 +99,7 @@ impl Program {
         }
         steps.append(&mut links);
         let groups = nfa.group_info().all_names().map(|(.., name)| name.map(str::to_owned)).collect();
-        Ok(Self { steps, start: id(nfa.start_anchored()), branch_count, groups })
+        Ok(Self { alphabet, steps, start: id(nfa.start_anchored()), branch_count, groups })
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
@@ -120,6 +120,9 @@ pub(super) struct Matcher {
     stack: Vec<Frame>,
     /// The start and the end of each group.
     slots: Vec<u16>,
+    /// The symbols of a text that differs from them, and the position of each in that text.
+    symbols: Vec<u8>,
+    positions: Vec<u16>,
 }
 
 impl Matcher {
@@ -129,6 +132,8 @@ impl Matcher {
             tried: vec![0; (most(|program| program.branch_count) * (TEXT_BYTES_MAX + 1)).div_ceil(64)],
             stack: Vec::with_capacity(most(|_| STACK_MAX)),
             slots: vec![NONE; 2 * most(|program| program.groups.len())],
+            symbols: Vec::with_capacity(most(|_| TEXT_BYTES_MAX)),
+            positions: Vec::with_capacity(most(|_| TEXT_BYTES_MAX + 1)),
         }
     }
 
@@ -147,24 +152,42 @@ impl Matcher {
 
     /// Returns whether there is a match, or `None` if the stack is too small to tell.
     fn search(&mut self, program: &Program, text: &[u8]) -> Option<bool> {
-        let Self { tried, stack, slots } = self;
+        if program.alphabet.keeps(text) {
+            return self.search_symbols(program, text);
+        }
+        let mut symbols = std::mem::take(&mut self.symbols);
+        symbols.clear();
+        self.positions.clear();
+        self.positions.push(0);
+        let mut end = 0;
+        for (symbol, length) in program.alphabet.symbols(text) {
+            end += length as u16;
+            symbols.push(symbol);
+            self.positions.push(end);
+        }
+        let found = self.search_symbols(program, &symbols);
+        self.symbols = symbols;
+        self.slots.iter_mut().for_each(|slot| *slot = self.positions.get(usize::from(*slot)).map_or(NONE, |at| *at));
+        found
+    }
+
+    fn search_symbols(&mut self, program: &Program, text: &[u8]) -> Option<bool> {
+        let Self { tried, stack, slots, .. } = self;
         tried[..(program.branch_count * (text.len() + 1)).div_ceil(64)].fill(0);
         stack.clear();
         slots.fill(NONE);
         let looks = LookMatcher::new();
-        let mut start = 0;
-        while start <= text.len() {
+        for start in 0..=text.len() {
             let (mut step, mut at) = (program.start, start);
             loop {
                 let byte = text.get(at).copied();
                 step = match program.steps.get(usize::from(step)) {
                     Some(&Step::Range { first, last, next }) => {
-                        at += if first <= 0x80 && last == 0xff { character_bytes(text, at) } else { 1 };
+                        at += 1;
                         if byte.is_some_and(|byte| (first..=last).contains(&byte)) { next } else { NONE }
                     }
                     Some(Step::Table(table)) => {
-                        let is_wide = byte.is_some_and(|byte| !byte.is_ascii() && table[0x80] != NONE);
-                        at += if is_wide && table[0x80] == table[0xff] { character_bytes(text, at) } else { 1 };
+                        at += 1;
                         byte.map_or(NONE, |byte| table[usize::from(byte)])
                     }
                     Some(Step::Look(Look::Start, _)) if at > 0 => NONE,
@@ -205,18 +228,9 @@ impl Matcher {
                     },
                 };
             }
-            start += character_bytes(text, start);
         }
         Some(false)
     }
-}
-
-/// Returns the length of the UTF-8 character at `at`, or 1 if there is none.
-#[inline]
-fn character_bytes(text: &[u8], at: usize) -> usize {
-    let Some(lead @ 0xc2..) = text.get(at).copied() else { return 1 };
-    let length = lead.leading_ones() as usize;
-    text.get(at..at + length).filter(|bytes| str::from_utf8(bytes).is_ok()).map_or(1, <[u8]>::len)
 }
 
 #[cfg(test)]
@@ -227,8 +241,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_never_splits_a_character() {
-        let cases: [(&str, &[u8], &[u8]); 6] = [
+    fn a_group_consists_of_characters() {
+        let cases: [(&str, &[u8], &[u8]); 11] = [
+            (r"user (\w+)", "ä user Jürgen!".as_bytes(), "Jürgen".as_bytes()),
+            (r"(?i)\b(ошибка)\b", "безошибка ОШИБКА".as_bytes(), "ОШИБКА".as_bytes()),
+            (r"\b(z|ü)\b", b"zy y z", b"z"),
+            (r"([äö]\p{Han}+)", "üä日本x".as_bytes(), "ä日本".as_bytes()),
+            (r"(?i)(MÜ\w+)", b"- M\xfcller -", b"M\xfcller"),
             ("^(.{2})", "a€b".as_bytes(), "a€".as_bytes()),
             ("(?s)(.)b", "a😀b".as_bytes(), "😀".as_bytes()),
             (r"(\S+)\S$", "café".as_bytes(), b"caf"),

@@ -40,7 +40,6 @@ impl Rule {
         let ExtractSpec { format, prefix, fields, types, rename, .. } = spec;
         let filter = compile_filter(spec.filter.as_deref(), schema)?;
         filter.iter().for_each(|filter| filter.check_types(false, schema));
-        let earlier_count = schema.extractable.len();
         let default = if *format == ExtractFormat::StructuredData { "structured_data" } else { "message" };
         let from = spec.from.as_deref().unwrap_or(default);
         let marker = match format {
@@ -108,7 +107,6 @@ impl Rule {
             }
             None => schema.extractable.push(Extractable::Prefix(prefix.clone())),
         }
-        record_kinds(spec, earlier_count, schema);
         let settings = |key: &str| KeySettings {
             wanted: types.iter().find(|(own, _)| own == key).map(|(_, wanted)| *wanted),
             name: rename.iter().find(|(own, _)| own == key).map(|(_, name)| name.clone()),
@@ -161,23 +159,6 @@ impl Rule {
             ExtractFormat::Regex(_) => self.regex.as_ref().and_then(|program| matcher.groups(program, text, out)),
         };
         matched.is_some()
-    }
-}
-
-/// Records which of a rule's fields are always text. Its names follow those `earlier_count` of the earlier rules.
-fn record_kinds(
-    ExtractSpec { format, prefix, types, rename, .. }: &ExtractSpec,
-    earlier_count: usize,
-    schema: &mut Schema,
-) {
-    for names in &schema.extractable[earlier_count..] {
-        let includes_payload = schema.is_json() && matches!(names, Extractable::Prefix(prefix) if prefix.is_empty());
-        let kind = if *format == ExtractFormat::Json || includes_payload { Kind::Any } else { Kind::Text };
-        schema.produced.push((names.clone(), kind));
-    }
-    for (key, _) in types.iter().filter(|(_, wanted)| *wanted != ExtractType::Text) {
-        let name = rename.iter().find(|(old, _)| old == key).map_or(format!("{prefix}{key}"), |(_, new)| new.clone());
-        schema.produced.push((Extractable::Name(name), Kind::Any));
     }
 }
 

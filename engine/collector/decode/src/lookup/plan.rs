@@ -75,7 +75,6 @@ impl Lookups {
         let mut outputs = Vec::new();
         if spec.fields.is_none() {
             schema.extractable.push(Extractable::Prefix(spec.prefix.clone()));
-            schema.produced.push((Extractable::Prefix(spec.prefix.clone()), Kind::Any));
         }
         for field in spec.fields.iter().flatten() {
             if !columns.is_empty() && !columns.contains(&field.column.as_str()) {

@@ -50,11 +50,18 @@ impl Filter {
                 Some(without(rows, &unmatched))
             }
             Self::Fields(comparison) => comparison.select(table, rows),
+            Self::Scaled(filter, counters) => match (&**filter, &counters[..]) {
+                (Self::Test(..) | Self::Quoted(..), &[field]) if table.may_scale(field) => {
+                    filter.select_each(field, table, rows.to_vec())
+                }
+                _ => filter.select(table, rows),
+            },
             Self::Not(filter) => Some(without(rows, &filter.select(table, rows)?)),
             Self::Test(field, _) | Self::Canonical { field, .. } | Self::Quoted(field, _) => {
                 let mut selected = self.select_by(*field, table, rows)?;
                 if table.rates.is_calculated(*field) {
-                    selected.extend(self.select_calculated(*field, table, rows)?);
+                    let lacking = without(rows, &Self::Test(*field, Test::Present).select_by(*field, table, rows)?);
+                    selected.extend(self.select_each(*field, table, lacking)?);
                     selected.sort();
                 }
                 Some(selected)
@@ -102,7 +109,10 @@ impl Filter {
         };
         match self {
             Self::All(filters) | Self::Any(filters) => filters.iter().map(|one| one.cost(table, row_count)).sum(),
-            Self::Not(filter) => filter.cost(table, row_count),
+            Self::Scaled(_, counters) if counters.iter().any(|field| table.may_scale(*field)) => {
+                ROW_COST_BYTES * row_count
+            }
+            Self::Not(filter) | Self::Scaled(filter, _) => filter.cost(table, row_count),
             Self::Test(field, Test::Present) if !table.rates.is_calculated(*field) => 0,
             Self::Fields(comparison) => comparison.fields.iter().map(|field| of_field(*field, true)).sum(),
             Self::Test(field, test) => of_field(*field, matches!(test, Test::Contains(_) | Test::Matches(_))),
@@ -111,12 +121,17 @@ impl Filter {
         }
     }
 
-    /// Returns the flows that match by a value which they do not store.
-    fn select_calculated(&self, field: FieldId, table: &mut Table<'_>, rows: &[u32]) -> Option<Vec<u32>> {
-        let mut rows = without(rows, &Self::Test(field, Test::Present).select_by(field, table, rows)?);
+    /// Evaluates a condition row by row, for flows that match by a value which they do not store.
+    fn select_each(&self, field: FieldId, table: &mut Table<'_>, mut rows: Vec<u32>) -> Option<Vec<u32>> {
         table.load(field, &rows)?;
+        let needs_payloads = self.has_quoted();
+        if needs_payloads {
+            table.reader.print(&rows)?;
+        }
+        let mut buffer = Window::default();
         rows.retain(|row| {
-            let outcome = self.evaluate(table.value(field, *row, &mut Window::default()), true);
+            let is_decoded = needs_payloads && stored::is_decoded(table.reader.payload(*row));
+            let outcome = self.evaluate(table.value(field, *row, &mut buffer), is_decoded);
             table.doubtful.extend(outcome.has_doubt.then_some(row));
             outcome.holds
         });
@@ -199,7 +214,7 @@ impl Filter {
         let test = match self {
             Self::Test(_, Test::Present) if kind != Kind::Literal => return Verdict::Always,
             // Converting a long list would cost more than looking up each row of a small block.
-            Self::Test(_, Test::In { sets, .. }) if sets[0].len() > 16 * row_count => return Verdict::Unknown,
+            Self::Test(_, Test::In(sets)) if sets[0].len() > 16 * row_count => return Verdict::Unknown,
             Self::Test(_, test) => test,
             Self::Quoted(_, quoted) if quoted.is_universal && matches!(kind, Kind::Unsigned | Kind::Time) => {
                 &quoted.typed
@@ -227,15 +242,9 @@ impl Test {
                 let ranges = [(i128::MIN, bound - 1), (bound, bound), (bound + 1, i128::MAX)];
                 Some(ranges.into_iter().zip(results).filter(|(_, holds)| **holds).map(|(range, _)| range).collect())
             }
-            Self::In { sets, is_negated } => {
+            Self::In(sets) => {
                 let [set] = &sets[..] else { return None };
-                let range = |(low, high): &(Literal, Literal)| low.position(kind).zip(high.position(kind));
-                let ranges: Vec<_> = set.iter().map(range).collect::<Option<_>>()?;
-                if !is_negated {
-                    return Some(ranges);
-                }
-                let lows = [i128::MIN].into_iter().chain(ranges.iter().map(|(_, high)| high + 1));
-                Some(lows.zip(ranges.iter().map(|(low, _)| low - 1).chain([i128::MAX])).collect())
+                set.iter().map(|(low, high)| low.position(kind).zip(high.position(kind))).collect()
             }
             Self::Present | Self::Bits(_) | Self::Contains(_) | Self::Matches(_) => None,
         }
@@ -284,7 +293,7 @@ fn rows_within(ranges: &[RangeInclusive<u64>], cells: &Cells, rows: &[u32]) -> V
 
 /// Returns the rows that pass a test. It does not branch on the result, which is unpredictable.
 #[inline(always)]
-fn rows_where(rows: &[u32], test: impl Fn(u32) -> bool) -> Vec<u32> {
+fn rows_where(rows: &[u32], mut test: impl FnMut(u32) -> bool) -> Vec<u32> {
     let (mut selected, mut count) = (vec![0; rows.len()], 0);
     for &row in rows {
         selected[count] = row;
@@ -309,8 +318,12 @@ fn without(rows: &[u32], removed: &[u32]) -> Vec<u32> {
     if removed.is_empty() {
         return rows.to_vec();
     }
-    let mut removed = removed.iter().peekable();
-    rows.iter().filter(|row| removed.next_if_eq(row).is_none()).copied().collect()
+    let mut removed_count = 0;
+    rows_where(rows, |row| {
+        let is_removed = removed.get(removed_count) == Some(&row);
+        removed_count += usize::from(is_removed);
+        !is_removed
+    })
 }
 
 /// A record in which every field has the same value.

@@ -15,9 +15,9 @@ pub struct Comparison {
 }
 
 impl Comparison {
+    /// Takes `!=` for `==`, which the parser negates.
     pub(super) fn new(fields: [FieldId; 2], operator: &str) -> Self {
-        let results = [operator.contains('<'), operator.contains('='), operator.contains('>')];
-        Self { fields, results: if operator == "!=" { [true, false, true] } else { results } }
+        Self { fields, results: [operator.contains('<'), operator.contains('='), operator.contains('>')] }
     }
 
     /// Compares the values, and calls `flag` if their types do not fit each other.
@@ -30,7 +30,7 @@ impl Comparison {
             return self.results[(order as i8 + 1) as usize];
         }
         flag(self.fields[usize::from(matches!(right, Value::Text(_)))], Flag::ComparedField);
-        self.results == [true, false, true]
+        false
     }
 
     /// Returns those of `rows` that match. Returns `None` if the columns are malformed.
@@ -50,12 +50,14 @@ impl Comparison {
 }
 
 /// Orders two values. JSON has addresses and times as strings, and they must compare as they did on the input.
+/// Text that is a number compares as one.
 fn compare(left: Value<'_>, right: Value<'_>) -> Option<Ordering> {
-    let typed = |value: Value<'_>| match value {
-        Value::Text(text) => (Address::parse(text).map(Value::Address))
+    fn typed(value: Value<'_>) -> Value<'_> {
+        let Value::Text(text) = value else { return value };
+        (Address::parse(text).map(Value::Address))
             .or_else(|| time::printed(text).map(Value::Time))
-            .or_else(|| parse_mac(text).map(Value::Mac)),
-        _ => None,
-    };
-    typed(left).unwrap_or(left).compare(typed(right).unwrap_or(right)).or_else(|| left.compare(right))
+            .or_else(|| parse_mac(text).map(Value::Mac))
+            .unwrap_or_else(|| value.numeric())
+    }
+    typed(left).compare(typed(right)).or_else(|| left.compare(right))
 }

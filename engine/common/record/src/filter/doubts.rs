@@ -96,4 +96,8 @@ impl<R: Record> Record for Quiet<'_, R> {
     fn flag(&self, _: FieldId, _: Flag) {
         self.has_doubt.set(true);
     }
+
+    fn measure(&self, field: FieldId) -> Value<'_> {
+        self.record.measure(field)
+    }
 }

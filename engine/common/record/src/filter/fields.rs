@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use super::{Filter, PayloadFilter};
+use super::{Filter, PayloadFilter, Stored};
 use crate::json::Field;
 use crate::schema::Schema;
 use crate::stored;
@@ -44,9 +44,24 @@ impl Filter {
 }
 
 impl PayloadFilter {
-    /// Returns whether `payload` matches. `field` returns its value for an index of the
-    /// filter's field names.
+    /// Returns the [tested fields](Self::tested_fields), and those that scale a flow's counters.
+    pub fn read_fields(&self) -> Vec<(FieldId, String)> {
+        self.named(&Vec::from_iter(self.filter.fields().into_iter().chain(self.counters.fields())))
+    }
+
+    /// Returns each field that a condition names.
+    pub fn tested_fields(&self) -> Vec<(FieldId, String)> {
+        self.named(&self.filter.fields())
+    }
+
+    /// Returns fields with their names, in ascending order of the indexes.
+    fn named(&self, fields: &[FieldId]) -> Vec<(FieldId, String)> {
+        self.schema.names().map(str::to_owned).enumerate().filter(|(field, _)| fields.contains(field)).collect()
+    }
+
+    /// Returns whether `payload` matches. `field` returns its value for the index of one of the
+    /// [`read_fields`](Self::read_fields).
     pub fn matches_fields<'a>(&'a self, payload: &'a [u8], field: impl Fn(usize) -> Field<'a>) -> bool {
-        self.filter.matches(&ReadFields { payload, schema: &self.schema, field })
+        self.filter.matches(&Stored(&ReadFields { payload, schema: &self.schema, field }, &self.counters))
     }
 }

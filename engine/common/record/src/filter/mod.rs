@@ -1,6 +1,7 @@
 //! The filter language. Filters are compiled off the data path. Evaluation does not allocate, and takes time
 //! linear in the size of the record.
 
+mod alphabet;
 mod columns;
 mod comparison;
 mod doubts;
@@ -8,6 +9,7 @@ mod fields;
 mod lexer;
 mod parser;
 mod regex;
+mod scaled;
 mod table;
 mod types;
 pub mod watch;
@@ -17,10 +19,13 @@ use std::fmt;
 
 use memchr::memmem::Finder;
 
+pub use self::alphabet::Alphabet;
 use self::comparison::Comparison;
 use self::regex::Regex;
 pub use self::regex::compile_nfa;
+use self::scaled::{Amounts, Stored};
 pub(crate) use self::table::Table;
+use crate::amount::StoredCounters;
 use crate::canonical::{with_sorted_tags, with_utf8};
 use crate::error::SpecError;
 use crate::json::Scanner;
@@ -50,6 +55,7 @@ impl std::error::Error for FilterError {}
 #[derive(Clone, Debug)]
 pub struct PayloadFilter {
     filter: Filter,
+    counters: StoredCounters,
     scanner: Scanner,
     schema: Schema,
 }
@@ -59,12 +65,13 @@ impl PayloadFilter {
     pub fn new(text: &str) -> Result<Self, FilterError> {
         let mut schema = Schema::json();
         let filter = Filter::compile(text, &mut schema)?;
-        Ok(Self { filter, scanner: Scanner::new(&schema, 64 * 1024), schema })
+        let counters = StoredCounters::new(&mut schema).map_err(|message| FilterError { column: 1, message })?;
+        Ok(Self { filter, counters, scanner: Scanner::new(&schema, 64 * 1024), schema })
     }
 
     /// Returns whether `payload` is valid JSON and matches. Payloads up to 64 KiB cause no allocation.
     pub fn matches(&mut self, payload: &[u8]) -> bool {
-        self.scanner.scan(payload, None).is_ok_and(|record| self.filter.matches(&record))
+        self.scanner.scan(payload, None).is_ok_and(|record| self.filter.matches(&Stored(&record, &self.counters)))
     }
 
     /// Returns whether [`take_warnings`](Self::take_warnings) has any. This is cheap enough to call for each payload.
@@ -98,6 +105,8 @@ pub enum Filter {
     },
     Quoted(FieldId, Box<Quoted>),
     Fields(Comparison),
+    /// One condition, and the flow counters in it. It sees their [amounts](crate::amount).
+    Scaled(Box<Filter>, Vec<FieldId>),
 }
 
 /// A test on a JSON field with quoted values, which a decoder's field would read as another type.
@@ -111,21 +120,18 @@ pub struct Quoted {
     is_universal: bool,
 }
 
-/// A condition on one field. All tests fail if the field is absent.
+/// A condition on one field. All tests fail if the field is absent. `!=` and `not in` are a [`Filter::Not`] of one.
 #[derive(Clone, Debug)]
 pub enum Test {
     Present,
     /// Holds the result for a value that is less than, equal to, and greater than the literal.
     Order([bool; 3], Literal),
     /// Holds one list of sorted, disjoint, inclusive ranges for each type in the set.
-    In {
-        sets: Vec<Vec<(Literal, Literal)>>,
-        is_negated: bool,
-    },
+    In(Vec<Vec<(Literal, Literal)>>),
     /// All of these bits are set.
     Bits(u64),
     Contains(Box<Finder<'static>>),
-    Matches(Regex),
+    Matches(Box<Regex>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -143,13 +149,16 @@ impl Literal {
         }
     }
 
-    /// Converts text to this literal's type, because JSON has addresses and times as strings.
+    /// Converts text to this literal's type, because JSON has addresses and times as strings, and logs have numbers.
     #[inline(always)]
     fn coerce<'a>(&self, value: Value<'a>) -> Value<'a> {
         match (value, self) {
             (Value::Text(text), Self::Scalar(Value::Address(_))) => Address::parse(text).map_or(value, Value::Address),
             (Value::Text(text), Self::Scalar(Value::Time(_))) => time::printed(text).map_or(value, Value::Time),
             (Value::Text(text), Self::Scalar(Value::Mac(_))) => parse_mac(text).map_or(value, Value::Mac),
+            (Value::Text(_), Self::Scalar(Value::Unsigned(_) | Value::Negative(_) | Value::Float(_))) => {
+                value.numeric()
+            }
             _ => value,
         }
     }
@@ -173,6 +182,7 @@ impl Filter {
             Self::Quoted(field, quoted) => quoted.holds(record, *field),
             Self::Fields(comparison) => comparison
                 .holds(comparison.fields.map(|field| record.get(field)), |field, flag| record.flag(field, flag)),
+            Self::Scaled(filter, counters) => filter.matches(&Amounts { record, counters }),
         }
     }
 
@@ -191,7 +201,7 @@ impl Filter {
     fn for_each_test(&self, visit: &impl Fn(FieldId, &Test)) {
         match self {
             Self::All(filters) | Self::Any(filters) => filters.iter().for_each(|one| one.for_each_test(visit)),
-            Self::Not(filter) => filter.for_each_test(visit),
+            Self::Not(filter) | Self::Scaled(filter, _) => filter.for_each_test(visit),
             Self::Test(field, test) => visit(*field, test),
             Self::Canonical { field, test, .. } => visit(*field, test),
             Self::Quoted(field, quoted) => visit(*field, &quoted.typed),
@@ -246,31 +256,35 @@ impl Test {
     /// Evaluates the test, and calls `flag` if the type of the value does not fit it.
     #[inline(always)]
     fn holds(&self, value: Value<'_>, flag: impl FnOnce(Flag)) -> bool {
-        let result = match (self, value) {
+        match (self, value) {
             (_, Value::Absent) => return false,
             (Self::Present, _) => return true,
-            (Self::Order(results, literal), _) => match literal.coerce(value).compare(literal.value()) {
-                Some(order) => return results[(order as i8 + 1) as usize],
-                None => false,
-            },
-            (Self::In { sets, is_negated }, _) => {
+            (Self::Order(results, literal), _) => {
+                if let Some(order) = literal.coerce(value).compare(literal.value()) {
+                    return results[(order as i8 + 1) as usize];
+                }
+            }
+            (Self::In(sets), _) => {
                 let mut is_comparable = false;
                 let is_found = sets.iter().filter_map(|ranges| is_in(ranges, value)).any(|is_found| {
                     is_comparable = true;
                     is_found
                 });
                 if is_comparable {
-                    return is_found != *is_negated;
+                    return is_found;
                 }
-                *is_negated
             }
-            (Self::Bits(bits), Value::Unsigned(number)) => return number & bits == *bits,
+            (Self::Bits(bits), _) => {
+                if let Value::Unsigned(number) = value.numeric() {
+                    return number & bits == *bits;
+                }
+            }
             (Self::Contains(finder), Value::Text(text)) => return finder.find(text).is_some(),
             (Self::Matches(regex), Value::Text(text)) => return regex.is_match(text),
-            _ => false,
-        };
+            _ => {}
+        }
         flag(Flag::compared(value));
-        result
+        false
     }
 
     #[inline(never)]

@@ -112,19 +112,27 @@ impl<'a> Parser<'a> {
         if let (Token::Word(_), Some(path)) = (self.peek(), name.strip_prefix("$.").or(name.strip_prefix('.'))) {
             return Err(self.error(format!("a path starts with its first key; did you mean `{}`?", shown(path))));
         }
-        let Some([one, other]) = sides(name).filter(|_| self.peek() == Token::Word(name)) else {
-            return self.test_of(name);
-        };
         let start = self.index;
-        let one = self.test_of(&one)?;
-        self.index = start + 1;
-        // `*_port != 53` means neither port, as in Wireshark.
-        let combine = if self.accept(&["!=", "not"]).is_some() { Filter::All } else { Filter::Any };
-        self.index = start;
-        Ok(combine(vec![one, self.test_of(&other)?]))
+        self.index += 1;
+        let is_negated = self.accept(&["!=", "not"]).is_some();
+        let both_sides = sides(name).filter(|_| self.tokens[start].1 == Token::Word(name));
+        let mut test_of = |name: &str| {
+            self.index = start;
+            self.test_of(name).map(|test| match test {
+                Filter::Test(_, Test::Present) => test,
+                _ => test.scaled(self.schema),
+            })
+        };
+        let test = match both_sides {
+            Some([one, other]) => Filter::Any(vec![test_of(&one)?, test_of(&other)?]),
+            None => test_of(name)?,
+        };
+        // `a != b` is `not a == b`. It therefore holds if `a` is absent, and `*_port != 53` means neither port.
+        Ok(if is_negated { Filter::Not(Box::new(test)) } else { test })
     }
 
-    /// Parses a condition on the field `name`, for which the next token stands.
+    /// Parses a condition on the field `name`, for which the next token stands. It reads `!=` as `==`, and `not in` as
+    /// `in`.
     fn test_of(&mut self, name: &str) -> Result<Filter, Error> {
         self.test_count += 1;
         if self.test_count > TESTS_MAX {
@@ -146,15 +154,15 @@ impl<'a> Parser<'a> {
         let is_ascii = quoted.iter().all(|text| text.is_ascii());
         let needs_canonical = match test {
             Test::Present | Test::Bits(_) => false,
-            Test::Matches(_) => true,
+            Test::Matches(_) => is_tag_list,
             Test::Contains(_) => !is_ascii || is_tag_list && quoted[0].contains(','),
-            Test::Order(..) | Test::In { .. } => !is_ascii || is_tag_list,
+            Test::Order(..) | Test::In(_) => !is_ascii || is_tag_list,
         };
         if kind == Kind::Text && needs_canonical {
             return Ok(Filter::Canonical { field, test: Box::new(test), is_tag_list });
         }
         if kind == Kind::Any
-            && matches!(test, Test::Order(..) | Test::In { .. })
+            && matches!(test, Test::Order(..) | Test::In(_))
             && let Some((kind, typed)) = self.typed_condition(name, start, &quoted)
         {
             let is_universal =
@@ -229,10 +237,8 @@ impl<'a> Parser<'a> {
                 }
                 _ => Test::Present,
             },
-            Some(operator @ ("==" | "!=")) => {
-                Test::In { sets: vec![within_family(self.literal(name, kind)?)], is_negated: operator == "!=" }
-            }
-            Some("in") => Test::In { sets: self.set(name, kind)?, is_negated: false },
+            Some("==" | "!=") => Test::In(vec![within_family(self.literal(name, kind)?)]),
+            Some("in") => Test::In(self.set(name, kind)?),
             Some("has") if matches!(kind, Kind::Number | Kind::Any) => match self.literal(name, Kind::Number)?.0 {
                 Literal::Scalar(Value::Unsigned(bits)) => Test::Bits(bits),
                 _ => return Err((self.tokens[self.index - 1].0, "`has` needs flags or a whole number".into())),
@@ -245,7 +251,7 @@ impl<'a> Parser<'a> {
             }
             Some("not") => {
                 self.accept(&["in"]).ok_or_else(|| self.expected("`in`"))?;
-                Test::In { sets: self.set(name, kind)?, is_negated: true }
+                Test::In(self.set(name, kind)?)
             }
             Some(operator @ ("contains" | "matches")) => self.search(name, kind, operator)?,
             Some(operator) => {
@@ -268,7 +274,7 @@ impl<'a> Parser<'a> {
             _ if self.regex_count > REGEXES_MAX => {
                 Err(format!("the filter has more than {REGEXES_MAX} regular expressions; combine them with `|`"))
             }
-            _ => Regex::new(&text).map(Test::Matches),
+            _ => Regex::new(&text).map(Box::new).map(Test::Matches),
         };
         let test = test.map_err(|message| self.error(message))?;
         self.index += 1;

@@ -1,15 +1,17 @@
 //! Regular expressions that match in linear time without allocating.
 //!
 //! Most compile to a DFA. Counted repetitions, as in `a.{10}b`, can make a DFA exponentially large. Such an expression
-//! runs as an NFA instead, with one bit for each of its states.
+//! runs as an NFA instead, with one bit for each of its states. Both read the [symbols](super::alphabet) of a text.
 
 use regex_automata::Anchored;
 use regex_automata::dfa::{Automaton, StartKind, dense};
 use regex_automata::nfa::thompson::{self, State, WhichCaptures};
 use regex_automata::util::look::{Look, LookMatcher};
 use regex_automata::util::primitives::StateID;
-use regex_automata::util::{start, syntax};
+use regex_automata::util::start;
+use regex_syntax::ParserBuilder;
 
+use super::Alphabet;
 use crate::schema::shown;
 
 /// Limit for each stage of compiling a regular expression. It bounds the compile time too.
@@ -21,49 +23,44 @@ type States = u128;
 const MATCHED: States = 1;
 
 #[derive(Clone, Debug)]
-pub enum Regex {
+pub struct Regex {
+    alphabet: Alphabet,
+    machine: Machine,
+}
+
+#[derive(Clone, Debug)]
+enum Machine {
     Dfa(Box<dense::DFA<Vec<u32>>>, StateID),
     Nfa(Box<BitNfa>),
 }
 
-/// Parses an expression that matches bytes. Returns `None` if its NFA exceeds the limit.
-pub fn compile_nfa(pattern: &str, captures: WhichCaptures) -> Result<Option<thompson::NFA>, String> {
-    let tree = syntax::parse_with(pattern, &syntax::Config::new().unicode(false).utf8(false).nest_limit(32));
-    // The parser's message repeats the pattern, and ends with the reason.
-    let tree = tree.map_err(|error| match error.to_string().rsplit("error: ").next().unwrap_or_default() {
-        reason if reason.contains("Unicode not allowed") => {
-            "a character class can contain only ASCII; write alternatives, such as (ö|o) for [öo]".to_owned()
-        }
-        reason => format!("invalid regular expression: {}", shown(reason)),
+/// Compiles an expression to an NFA that reads the symbols of an alphabet. Returns `None` if it exceeds the limit.
+pub fn compile_nfa(pattern: &str, captures: WhichCaptures) -> Result<Option<(Alphabet, thompson::NFA)>, String> {
+    let tree = ParserBuilder::new().nest_limit(32).build().parse(pattern).map_err(|error| {
+        // The parser's message repeats the pattern, and ends with the reason.
+        format!("invalid regular expression: {}", shown(error.to_string().rsplit("error: ").next().unwrap_or_default()))
     })?;
+    let (alphabet, tree) = Alphabet::reduce(&tree)?;
     let config = thompson::Config::new().utf8(false).which_captures(captures).nfa_size_limit(Some(BYTES_MAX));
-    Ok(thompson::Compiler::new().configure(config).build_from_hir(&tree).ok())
+    Ok(thompson::Compiler::new().configure(config).build_from_hir(&tree).ok().map(|nfa| (alphabet, nfa)))
 }
 
 impl Regex {
     pub(super) fn new(pattern: &str) -> Result<Self, String> {
-        let limit = Some(BYTES_MAX);
-        let compiled = compile_nfa(pattern, WhichCaptures::None)?.and_then(|nfa| {
-            let config = dense::Config::new().start_kind(StartKind::Unanchored).accelerate(false);
-            let config = config.dfa_size_limit(limit).determinize_size_limit(limit);
-            let Ok(dfa) = dense::Builder::new().configure(config).build_from_nfa(&nfa) else {
-                return Some(Self::Nfa(Box::new(BitNfa::new(&nfa)?)));
-            };
-            let start = dfa.start_state(&start::Config::new().anchored(Anchored::No)).ok()?;
-            Some(Self::Dfa(Box::new(dfa), start))
-        });
-        compiled
+        compile_nfa(pattern, WhichCaptures::None)?
+            .and_then(|(alphabet, nfa)| Some(Self { alphabet, machine: Machine::new(&nfa)? }))
             .ok_or_else(|| format!("the regular expression needs more than {BYTES_MAX} bytes; shorten its repetitions"))
     }
 
     /// Steps the DFA here, because release builds do not optimize the regex crates.
     pub(super) fn is_match(&self, text: &[u8]) -> bool {
-        let (dfa, mut state) = match self {
-            Self::Dfa(dfa, start) => (dfa, *start),
-            Self::Nfa(nfa) => return nfa.is_match(text),
+        let symbols = self.alphabet.symbols(text).map(|(symbol, _)| symbol);
+        let (dfa, mut state) = match &self.machine {
+            Machine::Dfa(dfa, start) => (dfa, *start),
+            Machine::Nfa(nfa) => return nfa.is_match(symbols),
         };
-        for &byte in text {
-            state = dfa.next_state(state, byte);
+        for symbol in symbols {
+            state = dfa.next_state(state, symbol);
             if dfa.is_special_state(state) && (dfa.is_match_state(state) || dfa.is_dead_state(state)) {
                 return dfa.is_match_state(state);
             }
@@ -72,9 +69,21 @@ impl Regex {
     }
 }
 
+impl Machine {
+    fn new(nfa: &thompson::NFA) -> Option<Self> {
+        let config = dense::Config::new().start_kind(StartKind::Unanchored).accelerate(false);
+        let config = config.dfa_size_limit(Some(BYTES_MAX)).determinize_size_limit(Some(BYTES_MAX));
+        let Ok(dfa) = dense::Builder::new().configure(config).build_from_nfa(nfa) else {
+            return Some(Self::Nfa(Box::new(BitNfa::new(nfa)?)));
+        };
+        let start = dfa.start_state(&start::Config::new().anchored(Anchored::No)).ok()?;
+        Some(Self::Dfa(Box::new(dfa), start))
+    }
+}
+
 /// An NFA without empty transitions. Each state waits for a set of bytes, or for an assertion such as `\b`.
 #[derive(Clone, Debug)]
-pub struct BitNfa {
+struct BitNfa {
     start: States,
     /// The states that accept each byte.
     accepting: [States; 256],
@@ -138,13 +147,18 @@ impl BitNfa {
         self.successors.iter().zip(states.to_le_bytes()).fold(0, |all, (table, byte)| all | table[usize::from(byte)])
     }
 
-    fn is_match(&self, text: &[u8]) -> bool {
+    fn is_match(&self, symbols: impl Iterator<Item = u8>) -> bool {
         let (matcher, mut states) = (LookMatcher::new(), 0);
         let waiting = self.assertions.iter().fold(0, |all, (_, states)| all | states);
-        for at in 0..=text.len() {
+        let mut previous = None;
+        for next in symbols.map(Some).chain([None]) {
             states |= self.start;
             if states & waiting != 0 {
-                let holding = self.assertions.iter().filter(|(look, _)| matcher.matches(*look, text, at));
+                // An assertion looks at one symbol on each side, if the text has them.
+                let pair = [previous, next].map(Option::unwrap_or_default);
+                let around = &pair[usize::from(previous.is_none())..1 + usize::from(next.is_some())];
+                let at = usize::from(previous.is_some());
+                let holding = self.assertions.iter().filter(|(look, _)| matcher.matches(*look, around, at));
                 let mut open = holding.fold(0, |all, (_, states)| all | states);
                 while states & open != 0 {
                     let passed = states & open;
@@ -155,7 +169,8 @@ impl BitNfa {
             if states & MATCHED != 0 {
                 return true;
             }
-            states = text.get(at).map_or(0, |byte| self.after(states & self.accepting[usize::from(*byte)]));
+            states = next.map_or(0, |symbol| self.after(states & self.accepting[usize::from(symbol)]));
+            previous = next;
         }
         false
     }

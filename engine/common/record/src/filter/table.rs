@@ -2,7 +2,7 @@
 //! [doubt](super::doubts).
 
 use super::Filter;
-use crate::columns::{Cells, ColumnFields, ColumnReader, as_in_json};
+use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, as_in_json};
 use crate::rates::Rates;
 use crate::scalars::Window;
 use crate::schema::Warnings;
@@ -23,21 +23,32 @@ impl<'a> Table<'a> {
         Self { reader, fields, rates, doubtful: Vec::new() }
     }
 
-    /// Prepares a field for `rows`, and those from which it may be calculated.
+    /// Prepares a field for `rows`, and those from which it may be calculated or scaled.
     pub(super) fn load(&mut self, field: FieldId, rows: &[u32]) -> Option<()> {
-        self.rates.inputs_of(field).chain([field]).try_for_each(|field| self.fields[field].load(self.reader, rows))
+        let scaling = self.rates.counters.inputs_of(field).into_iter().flatten();
+        let mut fields = self.rates.inputs_of(field).chain(scaling).chain([field]);
+        fields.try_for_each(|field| self.fields[field].load(self.reader, rows))
     }
 
-    /// Returns the value of a loaded field, as a scan of the row's JSON would.
+    /// Returns whether the amount of a counter can differ from its stored value in any row.
+    pub(super) fn may_scale(&self, field: FieldId) -> bool {
+        let statistics = |field: FieldId| self.fields[field].statistics(self.reader);
+        self.rates.counters.inputs_of(field).is_some_and(|[delta, _, rate, ratio]| {
+            statistics(delta).chain(statistics(ratio)).next().is_some()
+                || statistics(rate).any(|(kind, rates)| kind != Kind::Unsigned || *rates.end() > 1)
+        })
+    }
+
+    /// Returns the value of a loaded field, as a scan of the row's JSON would. For a counter, it is the amount.
     pub(super) fn value<'v>(&'v self, field: FieldId, row: u32, buffer: &'v mut Window) -> Value<'v> {
         let (reader, shape) = (&*self.reader, self.reader.shape(row));
+        let others = ColumnFields { reader, cells: self.fields, shape, row };
         match self.fields[field]
             .kind_in(shape)
             .map(|kind| as_in_json(reader, kind, self.fields[field].stored(row), buffer))
         {
-            None | Some(Value::Absent) => {
-                self.rates.get(field, &ColumnFields { reader, cells: self.fields, shape, row })
-            }
+            None | Some(Value::Absent) => self.rates.get(field, &others),
+            Some(own @ Value::Unsigned(_)) => self.rates.counters.measure(own, field, &others),
             Some(own) => own,
         }
     }
@@ -77,10 +88,10 @@ impl<'a> Table<'a> {
 
 impl Filter {
     /// Returns whether a result can depend on whether a decoder has written the payload.
-    fn has_quoted(&self) -> bool {
+    pub(super) fn has_quoted(&self) -> bool {
         match self {
             Self::All(filters) | Self::Any(filters) => filters.iter().any(Self::has_quoted),
-            Self::Not(filter) => filter.has_quoted(),
+            Self::Not(filter) | Self::Scaled(filter, _) => filter.has_quoted(),
             Self::Quoted(..) => true,
             Self::Test(..) | Self::Canonical { .. } | Self::Fields(_) => false,
         }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::PayloadFilter;
+use super::{PayloadFilter, Stored};
 use crate::value::FieldId;
 
 /// Time from the first event until a field is reported, in which the events of other senders can bring it.
@@ -43,17 +43,11 @@ impl FieldWatch {
 }
 
 impl PayloadFilter {
-    /// Returns each field that a condition names, in ascending order of the indexes.
-    pub fn tested_fields(&self) -> Vec<(FieldId, String)> {
-        let tested = self.filter.fields();
-        self.schema.names().map(str::to_owned).enumerate().filter(|(field, _)| tested.contains(field)).collect()
-    }
-
     /// Like [`matches`](Self::matches), and updates this filter's `watch`.
     pub fn matches_watched(&mut self, payload: &[u8], watch: &mut FieldWatch, now: Instant) -> bool {
         let record = self.scanner.scan(payload, None).ok();
         watch.note(|| now, |field| record.as_ref().is_some_and(|record| record.present_fields() >> field & 1 == 1));
-        record.is_some_and(|record| self.filter.matches(&record))
+        record.is_some_and(|record| self.filter.matches(&Stored(&record, &self.counters)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Iterates over the members of a JSON object that is known to be valid.
+//! Iterates over the members or the values of JSON text that is known to be valid.
 
 use super::{skip_space, string_end};
 
@@ -24,6 +24,28 @@ pub fn members(json: &[u8]) -> impl Iterator<Item = Member<'_>> {
         separator = skip_space(json, end);
         Some(Member { key: &json[start + 1..key_end], value: &json[value..end], text: &json[start..end] })
     })
+}
+
+/// Returns the strings, numbers and literals at any depth, without the keys. A string keeps its escapes.
+pub(crate) fn values(json: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        loop {
+            at += json.get(at..)?.iter().position(|byte| !is_punctuation(byte))?;
+            let (value, end) = match json[at] {
+                b'"' => string_end(json, at + 1).map(|end| (&json[at + 1..end], end + 1))?,
+                _ => json[at..].split(is_punctuation).next().map(|value| (value, at + value.len()))?,
+            };
+            at = skip_space(json, end);
+            if json.get(at) != Some(&b':') {
+                return Some(value);
+            }
+        }
+    })
+}
+
+fn is_punctuation(byte: &u8) -> bool {
+    b"{}[],: \t\r\n".contains(byte)
 }
 
 fn value_end(json: &[u8], mut at: usize) -> Option<usize> {

@@ -177,6 +177,10 @@ impl Record for Filtered<'_> {
     fn flag(&self, field: FieldId, flag: Flag) {
         self.record.flag(field, flag);
     }
+
+    fn measure(&self, field: FieldId) -> Value<'_> {
+        self.record.special.rates.counters.measure(self.get(field), field, &self.record.fields)
+    }
 }
 
 impl<F: Fields> StoredRecord<'_, F> {

@@ -44,7 +44,7 @@ impl Requirement {
     fn of_test(test: &Test) -> Self {
         match test {
             Test::Order([false, true, false], literal) => Self::of_literal(literal),
-            Test::In { sets, is_negated: false } if sets.iter().flatten().count() <= MEMBERS_MAX => {
+            Test::In(sets) if sets.iter().flatten().count() <= MEMBERS_MAX => {
                 let member =
                     |(low, high): &(Literal, Literal)| if low == high { Self::of_literal(low) } else { Self::Nothing };
                 Self::Any(sets.iter().flatten().map(member).collect())

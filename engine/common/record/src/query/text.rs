@@ -1,20 +1,22 @@
-//! Finds text in a payload, also where JSON has escaped it.
+//! Finds text in the values of a payload, also where JSON has escaped it.
 
 use std::sync::Arc;
 
 use memchr::memmem::Finder;
 
 use crate::columns::{Clue, ColumnReader, Kind};
-use crate::json;
+use crate::json::{self, Scanner};
+use crate::schema::Schema;
 use crate::words::{Dots, Folded};
 
-/// Selects the payloads that contain a text.
+/// Selects the payloads with a value that contains a text. A payload that is not JSON is one value.
 #[derive(Clone, Debug)]
 pub struct TextFilter {
     finder: Finder<'static>,
     clue: Arc<Clue>,
     ignores_case: bool,
     unescaped: Vec<u8>,
+    scanner: Scanner,
     folded: Folded,
 }
 
@@ -24,7 +26,8 @@ impl TextFilter {
         let mut folded = Folded::default();
         let needle = if ignores_case { folded.fold(text.as_bytes(), Dots::Dropped) } else { text.as_bytes() };
         let clue = Arc::new(Clue::new(needle, ignores_case));
-        Self { finder: Finder::new(needle).into_owned(), clue, ignores_case, unescaped: Vec::new(), folded }
+        let scanner = Scanner::new(&Schema::json(), 0);
+        Self { finder: Finder::new(needle).into_owned(), clue, ignores_case, unescaped: Vec::new(), scanner, folded }
     }
 
     /// Returns a part of the text that has only one spelling. A search can skip data that does not contain it.
@@ -35,13 +38,23 @@ impl TextFilter {
         self.finder.needle().split(varies).max_by_key(|run| run.len()).unwrap_or_default()
     }
 
-    /// Returns whether `payload` contains the text.
+    /// Returns whether `payload` has the text.
     pub fn matches(&mut self, payload: &[u8]) -> bool {
-        let Self { finder, ignores_case, unescaped, folded, .. } = self;
-        let mut contains =
-            |text: &[u8]| finder.find(if *ignores_case { folded.fold(text, Dots::Dropped) } else { text }).is_some();
         let is_json = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
-        contains(payload) || is_json && json::unescape(payload, unescaped) && contains(unescaped)
+        if !is_json || self.finder.needle().is_empty() {
+            return self.is_in(payload);
+        }
+        // Most payloads lack the text altogether, and need no parsing.
+        self.is_in_escaped(payload)
+            && (!self.scanner.is_valid(payload) || json::values(payload).any(|value| self.is_in_escaped(value)))
+    }
+
+    /// Searches JSON text both as it is written and with its escapes resolved.
+    fn is_in_escaped(&mut self, text: &[u8]) -> bool {
+        let mut unescaped = std::mem::take(&mut self.unescaped);
+        let is_found = self.is_in(text) || json::unescape(text, &mut unescaped) && self.is_in(&unescaped);
+        self.unescaped = unescaped;
+        is_found
     }
 
     fn is_in(&mut self, text: &[u8]) -> bool {
@@ -49,20 +62,17 @@ impl TextFilter {
             && self.finder.find(if self.ignores_case { self.folded.fold(text, Dots::Dropped) } else { text }).is_some()
     }
 
-    /// Returns whether the text can occur only within one key or within one string that is stored as text.
-    fn is_only_in_strings(&self) -> bool {
-        let text = String::from_utf8_lossy(self.finder.needle());
-        let inner = text.trim_matches(|letter| "{}:, \t\r\n".contains(letter));
-        let is_in_literal = ["true", "false", "null"].iter().any(|literal| literal.contains(inner));
-        !text.contains('"') && !is_in_literal && !inner.chars().all(|letter| "0123456789.:+-eEtTzZ".contains(letter))
+    /// Returns whether the text can be a part of a number, an address or a time, whose columns have no text.
+    fn may_be_in_numbers(&self) -> bool {
+        self.finder.needle().iter().all(|byte| b"0123456789.:-tTzZ".contains(byte))
     }
 
     /// Removes the split rows that lack the text. Returns `None` if the columns are malformed.
     pub(super) fn select(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>) -> Option<()> {
         let mut marks = vec![false; *rows.last()? as usize + 1];
-        let is_in_key = reader.used_shapes().flat_map(|shape| reader.fragments(shape)).any(|text| self.is_in(text));
-        let uses_entries = self.is_only_in_strings() && !is_in_key;
-        for (column, _) in reader.used_columns().into_iter().filter(|(_, kind)| uses_entries && *kind == Kind::Text) {
+        let uses_entries = !self.may_be_in_numbers();
+        let is_searched = |(_, kind): &(usize, Kind)| uses_entries && matches!(kind, Kind::Text | Kind::Literal);
+        for (column, _) in reader.used_columns().into_iter().filter(is_searched) {
             mark_entries(reader, (column, rows), &self.clue.clone(), &mut marks, |reader, entry| {
                 let (plain, escaped) = (reader.entry(entry), reader.escaped_entry(entry));
                 self.is_in(plain) || plain.len() < escaped.len() && self.is_in(escaped)
@@ -111,6 +121,24 @@ pub(super) fn retain_marked(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_values_are_searched() {
+        let payload = br#" {"error" : {"code":-1.5,"list":[true,"a \"disk\": x"]},"host":"db\u0031","e":""}"#;
+        for (text, expected) in [
+            ("err", false),
+            ("code", false),
+            ("\"host\":", false),
+            ("true,", false),
+            ("1.5", true),
+            ("rue", true),
+            ("\"disk\":", true),
+            ("db1", true),
+        ] {
+            assert_eq!(TextFilter::new(text, false).matches(payload), expected, "{text}");
+        }
+        assert!(TextFilter::new("err", false).matches(br#"{"error": NaN}"#), "invalid JSON is one value");
+    }
 
     #[test]
     fn case_is_ignored_only_on_request() {

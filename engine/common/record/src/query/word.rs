@@ -6,7 +6,7 @@ use memchr::memmem::Finder;
 
 use super::text::{mark_entries, retain_marked};
 use crate::columns::{BlockFilter, Clue, ColumnReader, Kind, address_key, as_in_json};
-use crate::json::{Scanner, skip_space, string_end, unescape};
+use crate::json::{Scanner, unescape, values};
 use crate::scalars::Window;
 use crate::schema::Schema;
 use crate::value::{Address, Value, decimal};
@@ -93,22 +93,8 @@ impl WordFilter {
         if !is_anywhere && !payload.contains(&b'\\') || !self.scanner.is_valid(payload) {
             return is_anywhere;
         }
-        let (mut at, mut unescaped) = (0, Vec::new());
-        while let Some(first) = payload.get(at) {
-            let (value, end) = match (*first == b'"').then(|| string_end(payload, at + 1)).flatten() {
-                Some(end) => (&payload[at + 1..end], end + 1),
-                None => {
-                    let length = payload[at..].iter().take_while(|byte| !b"{}[],: \t\r\n".contains(byte)).count();
-                    (&payload[at..at + length], at + length.max(1))
-                }
-            };
-            at = skip_space(payload, end);
-            let is_key = payload.get(at) == Some(&b':');
-            if !is_key && self.is_in(if unescape(value, &mut unescaped) { &unescaped } else { value }) {
-                return true;
-            }
-        }
-        false
+        let mut unescaped = Vec::new();
+        values(payload).any(|value| self.is_in(if unescape(value, &mut unescaped) { &unescaped } else { value }))
     }
 
     /// Removes the split rows that lack the term. Returns `None` if the columns are malformed.

@@ -1,7 +1,7 @@
 //! The part of a schema that describes the fields that extraction and lookups add.
 
 use super::{Kind, Schema, shown};
-use crate::value::{FieldId, Flag};
+use crate::value::FieldId;
 
 /// The steps that read a record's fields, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,24 +70,6 @@ impl Schema {
 
     pub(super) fn can_extract(&self, name: &str) -> bool {
         self.extractable.iter().any(|names| names.includes(name)) && !self.reserved.contains(&name)
-    }
-
-    /// Returns whether a field is text in every record that has it.
-    pub fn is_text(&self, name: &str) -> bool {
-        if let Some(field) = self.names().position(|known| known == name)
-            && (self.fields[field].1 != Kind::Any || self.declared.contains(&field))
-        {
-            return self.fields[field].1 == Kind::Text;
-        }
-        let mut kinds = self.produced.iter().filter(|(names, _)| names.includes(name)).peekable();
-        kinds.peek().is_some() && kinds.all(|(_, kind)| *kind == Kind::Text) && !self.reserved.contains(&name)
-    }
-
-    /// Sets a flag of a resolved field, if that is always text.
-    pub(crate) fn flag_text(&self, name: &str, flag: Flag) {
-        if let Some(field) = self.names().position(|known| known == name).filter(|_| self.is_text(name)) {
-            self.warnings.set(field, flag);
-        }
     }
 
     /// Returns the extracted names that the configuration lists.

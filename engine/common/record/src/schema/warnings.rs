@@ -50,8 +50,8 @@ const MESSAGES: &[(u32, &str)] = &[
     ),
     (
         Flag::ComparedText.bit(),
-        "is text in some records, but the filter compares it with another type, which it never equals; list an \
-         extracted field in `types`, or else use `matches`, or `==` with the value in quotes",
+        "is text in some records, but the filter compares it with another type, and that text cannot be converted; use \
+         `matches`, or `==` with the value in quotes",
     ),
     (
         Flag::ComparedNumber.bit(),
@@ -70,10 +70,7 @@ const MESSAGES: &[(u32, &str)] = &[
     ),
     (Flag::ComparedField.bit(), "is compared with a value of another type in some records, which it never equals"),
     (Flag::QuotedValue.bit(), "is compared as text, because the value has quotes; remove them to compare addresses"),
-    (
-        Flag::NotSummable.bit(),
-        "is not a number in some records, and the sum omits them; digits in quotes are text, and so is an extracted field that is not in `types`",
-    ),
+    (Flag::NotSummable.bit(), "is not a number in some records, and the sum omits them"),
     (
         Flag::NotOrdered.bit(),
         "is neither a number nor an RFC 3339 time in some records, and the minimum or maximum omits them",

@@ -47,12 +47,7 @@ pub struct Alerts {
 }
 
 impl Alerts {
-    pub(super) fn compile(
-        spec: &SummarySpec,
-        input: InputContext<'_>,
-        row: &[Column],
-        records: &Schema,
-    ) -> Result<Self, SpecError> {
+    pub(super) fn compile(spec: &SummarySpec, input: InputContext<'_>, row: &[Column]) -> Result<Self, SpecError> {
         if spec.alerts.is_empty() {
             return Ok(Self::default());
         }
@@ -79,10 +74,6 @@ impl Alerts {
                 |key, text: &str| Filter::compile(text, &mut schema).map_err(|why| failed(SpecError::new(key, why)));
             let when = filter("when", &alert.when)?;
             let continues = alert.continues.as_deref().map(|text| filter("while", text)).transpose()?;
-            let compared = continues.iter().chain([&when]).flat_map(|filter| filter.numeric_fields(&schema));
-            compared
-                .filter_map(|column| spec.by.get(column))
-                .for_each(|key| records.flag_text(key, Flag::ComparedText));
             let topic = Topic::compile(&alert.topic, input, |name| {
                 let index = spec.by.iter().position(|known| known == name);
                 index.map(|index| (index, Kind::Any)).ok_or_else(|| format!("`{}` is not in `by`", shown(name)))

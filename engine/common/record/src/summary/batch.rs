@@ -61,6 +61,7 @@ impl FlowBatch {
         for summary in summaries {
             fields.extend(summary.by.iter().chain(&summary.distinct));
             fields.extend(summary.filter.iter().flat_map(Filter::fields));
+            measured.extend(summary.filter.iter().flat_map(Filter::counters));
             fields.extend(summary.spread.iter().flat_map(Spread::fields));
             measured.extend(summary.sums.iter().chain(summary.extremes.iter().map(|(field, _)| field)));
         }

@@ -48,7 +48,7 @@ use crate::rows::{Column, Role};
 use crate::schema::{Kind, Schema, shown};
 use crate::spec::{InputContext, SummarySpec};
 use crate::topic::Topic;
-use crate::value::{FieldId, Flag, INEXACT, Value, finite};
+use crate::value::{FieldId, INEXACT, Value, finite};
 
 const LIST_MAX: usize = 8;
 const KEY_FIELDS_MAX: usize = 24;
@@ -138,7 +138,6 @@ impl Summary {
         let minimums = list("min", &spec.min, Role::Statistic)?.into_iter().map(|field| (field, Ordering::Less));
         let maximums = list("max", &spec.max, Role::Statistic)?.into_iter().map(|field| (field, Ordering::Greater));
         let distinct = list("distinct", &spec.distinct, Role::Statistic)?;
-        spec.sum.iter().for_each(|name| schema.flag_text(name, Flag::NotSummable));
         columns.insert(by.len(), Column { name: "count".into(), role: Role::Total });
         let topic = Topic::compile(&spec.topic, input, |name| {
             let index = spec.by.iter().position(|known| known == name);
@@ -170,7 +169,7 @@ impl Summary {
             top: spec.top.unwrap_or(max_keys),
             seed,
             distinct_seed: seed,
-            alerts: Alerts::compile(spec, input, &columns, schema)?,
+            alerts: Alerts::compile(spec, input, &columns)?,
             topic,
             columns,
         };

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use eventstream_config::{Class, Config, Decoder, Input, Keep, Priority};
 use eventstream_decode::Plan;
+use eventstream_record::Column;
 use eventstream_record::schema::{Extractable, Kind, Schema};
 use eventstream_record::summary::ALERT_DECLARED;
-use eventstream_record::template::{self, Part, Placeholder, Source, SyslogPart};
+use eventstream_record::template::{self, Part, Placeholder};
 use eventstream_record::vocabulary::TAG_PREFIX;
-use eventstream_record::{Column, Role};
 use eventstream_storage::TopicFilter;
 use serde::{Deserialize, Serialize};
 
@@ -96,16 +96,15 @@ impl<'a> Feed<'a> {
             });
         }
         for (index, rows) in plan.aggregations().iter().enumerate() {
-            let mut schema = row_schema(&rows.columns, &[], plan.schema());
+            let mut schema = row_schema(&rows.columns, &[]);
             if rows.is_statsd() {
                 schema.extractable.extend([TAG_PREFIX, "whole."].map(|prefix| Extractable::Prefix(prefix.to_owned())));
-                schema.produced.push((Extractable::Prefix(TAG_PREFIX.to_owned()), Kind::Text));
                 schema.fields.extend(decoding.with_sender.then(|| ("sender".to_owned(), Kind::Any)));
             }
             let name = if rows.is_statsd() { "statsd series" } else { "summary rows" };
             feeds.push(feed(format!("{name} every {:?}", rows.every), &rows.topic, input.priority, Some(schema)));
             for alert in plan.spec().summaries.get(index).iter().flat_map(|summary| &summary.alerts) {
-                let schema = row_schema(rows.alert_columns(), &ALERT_DECLARED.map(|(name, ..)| name), plan.schema());
+                let schema = row_schema(rows.alert_columns(), &ALERT_DECLARED.map(|(name, ..)| name));
                 feeds.push(feed(
                     format!("events of the alert {}", alert.name),
                     &alert.topic,
@@ -183,24 +182,11 @@ impl<'a> Feed<'a> {
         let is_named = |names: &Extractable| matches!(names, Extractable::Name(own) if own == name);
         self.schema.iter().any(|schema| schema.names().any(|it| it == name) || schema.extractable.iter().any(is_named))
     }
-
-    /// Returns whether a name in a bridge's condition is always text.
-    pub fn is_text(&self, name: &str) -> bool {
-        match Source::parse(name) {
-            Ok(Source::Field(field)) => self.schema.as_ref().is_none_or(|schema| schema.is_text(&field)),
-            Ok(Source::Syslog(part)) => !matches!(part, SyslogPart::Facility | SyslogPart::Severity),
-            // A payload's field hides a built-in name such as `topic`.
-            _ => !self.has_field(name) || self.schema.iter().any(|schema| schema.is_text(name)),
-        }
-    }
 }
 
-fn row_schema(columns: &[Column], more: &[&str], records: &Schema) -> Schema {
+fn row_schema(columns: &[Column], more: &[&str]) -> Schema {
     let names = ROW_FIELDS.iter().chain(more).copied().chain(columns.iter().map(|column| &*column.name));
-    let mut schema = Schema::new(&Vec::from_iter(names.map(|name| (name, Kind::Any))), None);
-    let texts = columns.iter().filter(|column| column.role == Role::Key && records.is_text(&column.name));
-    schema.produced.extend(texts.map(|column| (Extractable::Name(column.name.clone()), Kind::Text)));
-    schema
+    Schema::new(&Vec::from_iter(names.map(|name| (name, Kind::Any))), None)
 }
 
 fn pattern(topic: &str, input: &Input) -> String {

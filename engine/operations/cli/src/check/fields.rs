@@ -108,18 +108,7 @@ pub(crate) fn condition_problems(feeds: &[&Feed<'_>], text: &str) -> Vec<String>
     let Ok(filter) = PayloadFilter::new(text) else { return Vec::new() };
     let names = Vec::from_iter(filter.tested_fields().into_iter().map(|(_, name)| name));
     let source = |name: &str| Source::parse(name).unwrap_or_else(|_| Source::Field(name.to_owned()));
-    let compared_text = |name: &str| {
-        let feed = feeds.iter().find(|feed| feed.is_text(name) && absence(&[feed], name, &source(name)).is_none())?;
-        Some(format!(
-            "`{name}` is text in the {} of input {}, so it equals no number or boolean; list an extracted field in \
-             `types`, or else use `matches`, or `==` with the value in quotes",
-            feed.description, feed.input.name
-        ))
-    };
-    let mut mistyped = Vec::from_iter(filter.numeric_fields().filter_map(compared_text));
-    if mistyped.is_empty() {
-        mistyped.extend(type_error(feeds, text, &names));
-    }
+    let mistyped = type_error(feeds, text, &names);
     names.iter().filter_map(|name| absence(feeds, name, &source(name))).chain(mistyped).collect()
 }
 

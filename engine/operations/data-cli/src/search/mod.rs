@@ -46,7 +46,7 @@ pub struct SearchOptions {
     /// Select payloads with this whole word in a value, in any case. Much faster than --text. Repeat it to require several.
     #[arg(long = "word", value_name = "WORD", allow_hyphen_values = true)]
     words: Vec<String>,
-    /// Select payloads that contain this text.
+    /// Select payloads with this text in a value.
     #[arg(long, allow_hyphen_values = true)]
     text: Option<String>,
     /// Ignore the case of letters in --text.

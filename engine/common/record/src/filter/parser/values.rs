@@ -9,7 +9,7 @@ use crate::rates::CALCULATED_FIELDS;
 use crate::schema::{Kind, shown, suggest};
 use crate::time;
 use crate::value::{Address, Value, parse_mac};
-use crate::vocabulary::{TCP_FLAGS, decoded_kind, tcp_flags, value_names};
+use crate::vocabulary::{TCP_FLAGS, decoded_kind, holds_numbers, tcp_flags, value_names};
 
 pub(super) type Range = (Literal, Literal);
 
@@ -80,7 +80,9 @@ impl Parser<'_> {
         let flags = (name == "tcp_flags").then(|| tcp_flags(text)).flatten();
         let number = named.map(|&(_, number)| number).or(flags).map(Value::Unsigned).or_else(|| number(text));
         let parse_time = if parses_as(Kind::Time) { time::printed } else { time::rfc3339 };
-        let range = if let Some(number) = number.filter(|_| parses_as(Kind::Number)) {
+        let range = if let Some(number) =
+            number.filter(|_| parses_as(Kind::Number) || !is_quoted && holds_numbers(name))
+        {
             scalar(number)
         } else if let Some(network) = network(text).filter(|_| parses_as(Kind::Address)) {
             network
@@ -116,7 +118,7 @@ impl Parser<'_> {
                     format!("; {} (text needs quotes)", suggest(text, names.iter().map(|(name, _)| *name)))
                 }
                 Kind::Text if is_ordered && number.is_some() => {
-                    r#"; as text, "9" is above "10", so use `matches`, or `extract` a log's field with `types`"#.into()
+                    "; to compare a number within the text, `extract` it".into()
                 }
                 Kind::Text | Kind::Any => format!("; did you mean \"{}\"?", shown(text)),
                 _ if names.is_empty() => String::new(),
