@@ -2,7 +2,7 @@
 
 import { link, parameters, remember } from './address.js';
 import { element } from './dom.js';
-import { CALCULATED, fieldNames, REVERSE_RATES } from './event.js';
+import { CALCULATED, fieldNames, filteredValue, REVERSE_RATES } from './event.js';
 import { condition, covers, shortText, valueText } from './filter.js';
 import { highlighter } from './highlight.js';
 import { nameOf, serviceOf } from './names.js';
@@ -124,7 +124,7 @@ export class EventTable {
       const text = this.#highlight(name, valueText(name, value), Infinity);
       // A filter compares arrays by their original text, and cannot name a field with a backtick.
       const canFilter = !name.includes('`') && !REVERSE_RATES.includes(name) && !/^[[{]/.test(JSON.stringify(value));
-      return [element('dt', {}, name), element('dd', {}, ...(canFilter ? [valueLinks(this.#query, condition(name, value), ...text)] : text))];
+      return [element('dt', {}, name), element('dd', {}, ...(canFilter ? [valueLinks(this.#query, condition(name, filteredValue(fields, name)), ...text)] : text))];
     });
     return [element('dl', {}, element('dt', {}, '(topic)'), element('dd', {}, topic), ...items), element('pre', { class: 'quiet' }, payload)];
   }

@@ -14,6 +14,8 @@
 /** The fields that a search calculates for flows. */
 export const CALCULATED = ['duration', 'bits_per_s', 'packets_per_s'];
 export const REVERSE_RATES = ['reverse_bits_per_s', 'reverse_packets_per_s'];
+/** The fields of a flow that sums and filters scale. */
+export const COUNTERS = ['bytes', 'packets', 'reverse_bytes', 'reverse_packets'];
 const PATH_CHARACTERS_MAX = 200;
 const rawJson = Reflect.get(JSON, 'rawJSON');
 
@@ -52,14 +54,28 @@ export function toEvent({ topic = '', payload, payload_base64: base64, received_
 }
 
 /**
+ * Returns the traffic that a flow's counter stands for, as the engine defines it.
+ * @param {LogEvent['fields']} fields @param {string} name
+ */
+const amount = (fields, name) => (
+  Number(JSON.stringify(fields.get(`delta_${name}`) ?? fields.get(name))) * Number(fields.get('sampling_ratio') ?? fields.get('sampling_rate') ?? 1));
+
+/**
+ * Returns the value of a field that a filter compares.
+ * @param {LogEvent['fields']} fields @param {string} name
+ */
+export function filteredValue(fields, name) {
+  const isScaled = COUNTERS.includes(name) && /^(netflow[59]|ipfix|sflow5)$/.test(String(fields.get('format')));
+  return isScaled ? amount(fields, name) : fields.get(name);
+}
+
+/**
  * Adds the calculated fields to a flow, as the engine defines them.
  * @param {LogEvent} event
  */
 export function addCalculated({ fields }) {
-  const first = (/** @type {string[]} */ ...names) => names.map((name) => fields.get(name)).find((value) => value !== undefined);
   const secondsFrom = (/** @type {unknown} */ start) => (Date.parse(String(fields.get('end'))) - Date.parse(String(start))) / 1000;
-  const rate = (/** @type {string} */ name) => (
-    (Number(JSON.stringify(first(`delta_${name}`, name))) * Number(first('sampling_ratio', 'sampling_rate') ?? 1)) / secondsFrom(first('delta_start', 'start')));
+  const rate = (/** @type {string} */ name) => amount(fields, name) / secondsFrom(fields.get('delta_start') ?? fields.get('start'));
   const names = [...CALCULATED, ...REVERSE_RATES];
   [secondsFrom(fields.get('start')), 8 * rate('bytes'), rate('packets'), 8 * rate('reverse_bytes'), rate('reverse_packets')].forEach((value, at) => {
     if (fields.has('format') && !fields.has(names[at]) && value >= 0 && value < Infinity) fields.set(names[at], value);

@@ -168,7 +168,7 @@ export class Evidence {
   /** @param {Records} records @returns {Promise<Fault[]>} */
   async #losses({ filter, where }) {
     const lossy = [...this.lostFlows].filter(([exporter, lost]) => lost > 0 && this.totalOf(exporter, 'count') > 0);
-    const buckets = lossy.length ? await this.#probes.rows({ filter, where: `${where} and lost_flows != 0`, ...this.#buckets(), by: ['exporter'], sum: ['lost_flows'] }) : [];
+    const buckets = lossy.length ? await this.#probes.rows({ filter, where: `${where} and lost_flows > 0`, ...this.#buckets(), by: ['exporter'], sum: ['lost_flows'] }) : [];
     return lossy.flatMap(([exporter, lost]) => {
       const size = lost / this.totalOf(exporter, 'count');
       /** @type {Fault} */

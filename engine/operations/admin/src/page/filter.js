@@ -70,7 +70,7 @@ export function keyCondition(field, value, hasAddress = true) {
 }
 
 /**
- * Negates a condition. Unlike `!=`, this keeps the events that lack the field.
+ * Negates a condition.
  * @param {string} test
  */
 export const negated = (test) => (test.startsWith('not ') ? test.slice('not '.length) : `not ${test}`);

@@ -23,6 +23,18 @@ const escaped = (text) => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
 const caseless = (text) => escaped(text).replace(new RegExp(ANY_I, 'giu'), ANY_I);
 
 /**
+ * Rewrites an escape of a filter's regular expression. A browser's `\w` and `\b` know only ASCII, and the flag `u` rejects
+ * most escaped punctuation.
+ * @param {string} escape @param {string} letter
+ */
+function unicodeEscape(escape, letter) {
+  const word = String.raw`\p{ID_Continue}`;
+  /** @type {Record<string, string>} */
+  const classes = { w: word, W: word.replace('p', 'P'), b: `(?:(?<=${word})(?!${word})|(?<!${word})(?=${word}))` };
+  return classes[letter] ?? (/\w/.test(letter) ? escape : `\\u{${letter.charCodeAt(0).toString(16)}}`);
+}
+
+/**
  * Converts a regular expression of a filter. Unlike the engine, a browser can take very long for repeated groups or for
  * several repetitions, so those are not highlighted.
  * @param {string} source
@@ -30,7 +42,8 @@ const caseless = (text) => escaped(text).replace(new RegExp(ANY_I, 'giu'), ANY_I
 function regex(source) {
   if (/\)[*+{]/.test(source) || (source.match(/[*+{]|(?<!\()\?/g)?.length ?? 0) > 2) return undefined;
   try {
-    return new RegExp(source.replace(/^\(\?i\)/, ''), source.startsWith('(?i)') ? 'gi' : 'g');
+    const unicode = source.replace(/^\(\?i\)/, '').replace(/\\(.)/g, unicodeEscape);
+    return new RegExp(unicode, source.startsWith('(?i)') ? 'giu' : 'gu');
   } catch {
     return undefined;
   }
