@@ -53,6 +53,12 @@ impl LogIds {
         self.is_replicated
     }
 
+    /// Returns the time of the name's last known move.
+    #[doc(hidden)]
+    pub fn moved_ns(&self) -> Option<u64> {
+        self.moved_ns
+    }
+
     /// Returns whether an operator has moved the name since `earlier`.
     #[doc(hidden)]
     pub fn has_moved_since(&self, earlier: &Self) -> bool {

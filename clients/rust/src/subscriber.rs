@@ -177,6 +177,12 @@ impl Subscriber {
         self.handle.lock().state.selections.clone()
     }
 
+    /// Returns the saved position of the gateway's bridge in each stream, or `None` if the engine does not report it.
+    #[doc(hidden)]
+    pub fn saved_offsets(&self) -> Option<Vec<u64>> {
+        self.handle.lock().state.saved_offsets.clone()
+    }
+
     /// Returns the unique id of the event log that the last delivery came from.
     ///
     /// Copies of a data directory have the same id, so use [`log_ids`](Self::log_ids) to identify events. Returns

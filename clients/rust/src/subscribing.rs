@@ -83,6 +83,8 @@ pub(crate) struct Subscribing {
     streams: (Option<String>, Vec<String>),
     /// The selections from before a bridge's edits.
     pub selections: Value,
+    /// The offsets in the latest `$esc/saved` of this connection.
+    pub saved_offsets: Option<Vec<u64>>,
     /// The identity of the engine's event log.
     log: Option<Arc<str>>,
     /// The log of the last accepted subscription.
@@ -106,6 +108,7 @@ impl Subscribing {
             declined: HashSet::new(),
             streams: (None, Vec::new()),
             selections: Value::Null,
+            saved_offsets: None,
             log: None,
             granted_log: Logs::default(),
             was_granted: false,
@@ -329,6 +332,7 @@ impl Subscribing {
         let stream = payload.get("stream").and_then(Value::as_str).map(str::to_owned);
         self.streams = (stream, wire::texts(payload, "left_out"));
         self.selections = payload.get("selections").cloned().unwrap_or_default();
+        self.saved_offsets = None;
         if let Some(log) = payload.get("log").and_then(Value::as_str) {
             // For a replicated stream, every node reports the same log identity.
             self.log = Some(log.into());
@@ -379,6 +383,11 @@ impl Subscribing {
             }
             wire::RUNS => return self.granted_log.receive_runs(&frame.payload, self.connection.is_granted),
             wire::MOVED => return wire::decode_json(&frame.payload).map(|notice| self.note_move(&notice)),
+            wire::SAVED => {
+                let offsets = wire::decode_json(&frame.payload)?.remove("offsets");
+                self.saved_offsets = offsets.and_then(|offsets| serde_json::from_value(offsets).ok());
+                return Ok(());
+            }
             wire::POSITION => return self.positions.skip_filtered(&frame.payload),
             wire::GAP | wire::DROPPED | wire::ACK => {}
             _ if wire::is_notice(frame) => return Ok(()), // Ignore unknown notices from a newer engine.

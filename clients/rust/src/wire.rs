@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use eventstream_protocol::control::{self, DONE};
 pub(crate) use eventstream_protocol::control::{
-    ACK, DROPPED, ERROR, GAP, HEARTBEAT, MOVED, OK, POSITION, RUNS, TAKEN_OVER,
+    ACK, DROPPED, ERROR, GAP, HEARTBEAT, MOVED, OK, POSITION, RUNS, SAVED, TAKEN_OVER,
 };
 use eventstream_protocol::{FLAG_DELIVERY, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, STATUS_DUPLICATE, VERSION};
 use serde_json::{Map, Value, json};

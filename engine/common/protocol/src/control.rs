@@ -49,3 +49,5 @@ pub const HEARTBEAT: &str = "$esc/heartbeat";
 pub const TAKEN_OVER: &str = "$esc/taken_over";
 /// Notification that an operator has moved the durable name to another position.
 pub const MOVED: &str = "$esc/moved";
+/// Notification of a bridge's saved position.
+pub const SAVED: &str = "$esc/saved";

@@ -179,6 +179,11 @@ pub fn moved(out: &mut Vec<u8>, sub: u32, moved_ns: u64) {
     control(out, control::MOVED.as_bytes(), &serde_json::json!({"sub": sub, "moved_ns": moved_ns}));
 }
 
+/// Appends the notice that a crash can no longer repeat the records before these offsets, one for each stream.
+pub fn saved(out: &mut Vec<u8>, sub: u32, offsets: &[u64]) {
+    control(out, control::SAVED.as_bytes(), &serde_json::json!({"sub": sub, "offsets": offsets}));
+}
+
 /// Appends the final notice for a connection whose durable subscription another client has taken over.
 pub fn taken_over(out: &mut Vec<u8>, sub: u32, name: &str) {
     #[derive(Serialize)]

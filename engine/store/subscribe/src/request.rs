@@ -74,6 +74,9 @@ pub struct BridgeClaim {
     /// Whether it writes records before they are delivered to it. To acknowledge them when it stops, it must receive
     /// them whatever it holds in other streams, so `max_in_flight` then applies to each stream.
     pub writes_ahead: bool,
+    /// Whether it skips the records that it has already written. It then needs to know its saved position, and the
+    /// creation of its group counts as a move.
+    pub has_journal: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

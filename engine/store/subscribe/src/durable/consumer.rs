@@ -65,6 +65,8 @@ pub(super) struct Consumer {
     pub moved: Option<MovedTopics>,
     /// The offset at which the consumer started, if a member created it in this run.
     pub created_at: Option<u64>,
+    /// The UNIX time at which a member created the consumer in this run, or 0.
+    pub created_ns: u64,
     pub selections: Selections,
     /// The boundary of an edit that the current members do not know.
     pub paused_at: Option<u64>,
@@ -164,6 +166,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         line: Vec::new(),
         moved: None,
         created_at: Some(next),
+        created_ns: unix_now(),
         moved_ns: 0,
         selections: Selections::default(),
         paused_at: None,
@@ -211,6 +214,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         line,
         moved: None,
         created_at: None,
+        created_ns: 0,
         moved_ns: saved.moved_ns,
         selections: Selections::default(),
         paused_at: None,

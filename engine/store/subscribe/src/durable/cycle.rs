@@ -54,6 +54,7 @@ impl DurableConsumers {
         self.return_to_leader(context.now);
         self.serve_other_nodes(streams, context.now);
         self.send_move_notices(context);
+        self.send_save_notices(context);
         self.schedule.ring(&mut self.consumers, context.now);
         let requests = self.redeliver(streams, context, &mut tally);
         self.read(requests, streams, context, &mut tally);

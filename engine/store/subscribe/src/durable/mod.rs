@@ -20,6 +20,7 @@
 //!   returning      replays dead letters to their groups
 //!   to_leader      forwards such replays if another node serves the group
 //!   store          stores positions on disk
+//!   saves          notifies bridges of their saved position
 //!   shared         stores positions in the cluster's log
 //!   packed         makes large positions small enough for that
 //! ```
@@ -45,6 +46,7 @@ mod packed;
 mod pending;
 mod responses;
 mod returning;
+mod saves;
 mod schedule;
 mod seeking;
 mod selecting;
@@ -72,6 +74,7 @@ pub use listing::Listed;
 pub(super) use owners::name_refusal;
 pub use pending::Key;
 use returning::Locator;
+use saves::SaveNotices;
 use schedule::Schedule;
 pub use seeking::Destination;
 use shared::Cluster;
@@ -130,6 +133,7 @@ pub(crate) struct DurableConsumers {
     locator: Locator,
     /// The consumers whose members are due a notice that an operator has moved them.
     unannounced_moves: BTreeSet<u32>,
+    save_notices: SaveNotices,
     to_leader: ToLeader,
     following: Following,
     /// Whether a failed save has been logged and saving has not succeeded since.
@@ -186,6 +190,7 @@ impl DurableConsumers {
             returned: Vec::new(),
             locator: Locator::default(),
             unannounced_moves: BTreeSet::new(),
+            save_notices: SaveNotices::default(),
             to_leader: ToLeader::default(),
             following: Following::default(),
             is_failing: false,
@@ -275,6 +280,7 @@ impl DurableConsumers {
         self.parts(id).into_iter().for_each(|part| self.leave_part(part, key, now));
         self.keys.members.remove(&key);
         self.holders.leave(key);
+        self.save_notices.leave(key);
         self.bridges.remove(&(id, key));
     }
 
@@ -328,6 +334,7 @@ impl DurableConsumers {
                 let is_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
                 self.save_due = is_saving.then_some(now + SAVE_AFTER_NS);
                 self.confirm_returned();
+                self.note_save();
                 if (was_saving || !is_saving) && std::mem::take(&mut self.is_failing) {
                     tracing::info!(target: LOG_TARGET, "subscription position writes have recovered");
                 }

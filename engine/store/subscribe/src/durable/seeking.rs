@@ -113,7 +113,7 @@ impl DurableConsumers {
         part.rejections.clear();
         part.moved_ns = moved_ns;
         part.is_dirty = true;
-        (part.again, part.cut, part.created_at) = Default::default();
+        (part.again, part.cut, part.created_at, part.created_ns) = Default::default();
         if let Some(view) = streams.named(&part.stream) {
             part.epoch = view.last_epoch();
             part.reader = part.reader.take().and_then(|_| part.open_reader(view).ok());
