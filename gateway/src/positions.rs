@@ -141,6 +141,12 @@ impl PositionSet {
         shared
     }
 
+    /// Removes the ranges that end before `offset`, in all epochs.
+    pub fn forget_before(&mut self, offset: u64) {
+        let removed = self.words.extract_if(.., |(_, number), _| *number < offset / 64);
+        self.len -= removed.map(|(_, word)| u64::from(word.count_ones())).sum::<u64>();
+    }
+
     /// Removes the first ranges, as far as `count` positions remain.
     pub fn keep_last(&mut self, count: u64) {
         while let Some(first) = self.words.first_entry()

@@ -81,7 +81,8 @@ impl OfflineBridge {
         if !selects(event) {
             return Err(format!("`where: {}` is false", config.payload_filter.as_deref().unwrap_or_default()));
         }
-        let chunk = Unshaped::new(Origin { log: LOG.into(), stream: DEFAULT_STREAM.into(), sequence: 0 }, &[event]);
+        let origin = Origin { log: LOG.into(), stream: DEFAULT_STREAM.into(), sequence: 0, group: Arc::default() };
+        let chunk = Unshaped::new(origin, &[event]);
         let slice = chunk.slice();
         match shaper.as_mut().map(|shaper| shaper.apply(chunk.events())) {
             Some(results) => chunk.complete(results),

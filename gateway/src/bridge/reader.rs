@@ -274,6 +274,7 @@ impl<'a> Reader<'a> {
                 }
                 lock(&self.progress.selections).set_earlier(self.config, subscriber.bridge_selections());
                 self.warn_of_other_streams(&subscriber);
+                router.set_group(&ids, None);
                 ahead.switch_to(ids.clone(), stream.clone(), subscriber.handle());
                 reporter.repeat(
                     &self.status,
@@ -300,6 +301,7 @@ impl<'a> Reader<'a> {
                 // The read that brought the notice may have brought earlier events too.
                 accepted.retain(|event| subscriber.is_current(event));
             }
+            router.set_saved(&ids, subscriber.saved_offsets());
             ahead.note_delivered(&accepted);
             self.progress.accept(&mut accepted, false);
             router.push(accepted, &ids, &stream).map_err(Error::Protocol)?;

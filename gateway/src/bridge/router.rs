@@ -11,7 +11,7 @@ use foldhash::quality::FixedState;
 
 use super::shapers::Shapers;
 use crate::config;
-use crate::item::{Origin, Unshaped};
+use crate::item::{GroupState, Origin, Unshaped};
 use crate::status::Status;
 
 pub struct Router<'a> {
@@ -20,12 +20,27 @@ pub struct Router<'a> {
     /// If the target needs no order, the number of consecutive offsets that go to one lane, whatever their topics.
     run_length: Option<u64>,
     pub shapers: Option<Shapers<'a>>,
+    group: Arc<GroupState>,
 }
 
 impl<'a> Router<'a> {
     pub fn new(config: &'a config::Bridge, status: &'a Arc<Status>) -> Self {
         let run_length = config.target.delivery().is_unordered.then(|| config.batch().events as u64);
-        Self { status, hasher: FixedState::default(), run_length, shapers: Shapers::new(config, status.clone()) }
+        let shapers = Shapers::new(config, status.clone());
+        Self { status, hasher: FixedState::default(), run_length, shapers, group: Arc::default() }
+    }
+
+    /// Sets the state of the group for the events that follow. Call this whenever the subscription's ids change.
+    pub fn set_group(&mut self, ids: &LogIds, saved_offsets: Option<Vec<u64>>) {
+        let source = ids.log().unwrap_or_default().to_owned();
+        self.group = Arc::new(GroupState { source, moved_ns: ids.moved_ns().unwrap_or(0), saved_offsets });
+    }
+
+    /// Updates the saved position.
+    pub fn set_saved(&mut self, ids: &LogIds, saved_offsets: Option<Vec<u64>>) {
+        if saved_offsets != self.group.saved_offsets {
+            self.set_group(ids, saved_offsets);
+        }
     }
 
     fn by_lane<'e>(&self, events: Vec<EventRef<'e>>) -> Vec<Vec<EventRef<'e>>> {
@@ -48,7 +63,8 @@ impl<'a> Router<'a> {
             for events in events.chunk_by(|first, next| id_of(first) == id_of(next)) {
                 let log = id_of(&events[0]).ok_or("the engine does not report the identity of its event log")?;
                 let sequence = self.status.read.fetch_add(events.len() as u64, Ordering::Relaxed);
-                let chunk = Unshaped::new(Origin { log: log.clone(), stream: stream.into(), sequence }, events);
+                let origin = Origin { log: log.clone(), stream: stream.into(), sequence, group: self.group.clone() };
+                let chunk = Unshaped::new(origin, events);
                 self.status.held_bytes.fetch_add(chunk.payload_bytes() as u64, Ordering::Relaxed);
                 lane.push(chunk.slice());
                 if self.shapers.is_some() { chunks.push(chunk) } else { chunk.complete_unchanged() }

@@ -22,6 +22,18 @@ pub struct Origin {
     pub stream: Arc<str>,
     /// The number of events that the reader has passed on before these.
     pub sequence: u64,
+    pub group: Arc<GroupState>,
+}
+
+/// The state of the bridge's consumer group at a delivery.
+#[derive(Default)]
+pub struct GroupState {
+    /// The identity of the log as a whole, which all its runs share.
+    pub source: String,
+    /// The time of the group's last move or creation, or 0 if that is unknown.
+    pub moved_ns: u64,
+    /// The group's saved position in its streams, or `None` if the engine does not report it.
+    pub saved_offsets: Option<Vec<u64>>,
 }
 
 pub(super) struct Chunk {

@@ -11,7 +11,7 @@ use eventstream_client::EventRef;
 use eventstream_record::prefetch::{PREFETCH_DISTANCE, prefetch_start};
 
 use self::chunk::Chunk;
-pub use self::chunk::{ChunkSlice, HeldItem, Origin, Unshaped};
+pub use self::chunk::{ChunkSlice, GroupState, HeldItem, Origin, Unshaped};
 pub use self::events::Events;
 use self::shaped::EarlierLine;
 pub use self::shaped::{Draft, Shaped, ShapedEvents};
@@ -131,6 +131,10 @@ impl<'a> Item<'a> {
         self.chunk.origin.sequence + self.index as u64
     }
 
+    pub fn group(&self) -> &'a GroupState {
+        &self.chunk.origin.group
+    }
+
     /// Returns the time under which the target stores the event.
     pub fn time_ns(&self) -> u64 {
         self.shaped.time_ns.unwrap_or(self.event.received_time_ns)
@@ -212,7 +216,7 @@ pub mod tests {
     }
 
     pub fn origin(log: &str) -> Origin {
-        Origin { log: log.into(), stream: "default".into(), sequence: 0 }
+        Origin { log: log.into(), stream: "default".into(), sequence: 0, group: Arc::default() }
     }
 
     /// Builds an item as if the engine had delivered it. Its memory is never freed.

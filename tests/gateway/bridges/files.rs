@@ -9,6 +9,7 @@ use eventstream_support::process::{capture, child_command};
 use eventstream_tests::bridge::files::read_tree;
 use eventstream_tests::bridge::{Gateway, engine, group, publish, wait_until};
 use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::Engine;
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::{chosen, skipped};
 use tempfile::TempDir;
@@ -33,29 +34,97 @@ fn assert_files(root: &Path, numbers: Range<u64>, file_count: u64) {
     expected.iter().for_each(|(path, text)| assert!(found[path] == *text, "{path}: {:?}", found[path]));
 }
 
-/// `BRIDGE_FILES` sets the number of files.
-#[test]
-fn kills_neither_lose_nor_double_nor_reorder_lines() {
-    let file_count = chosen("BRIDGE_FILES", 201);
-    let events = chosen("BRIDGE_EVENTS", 12_000).max(2 * file_count);
-    let (dir, root) = (DataDir::new(), TempDir::new_in("/dev/shm").unwrap());
-    let engine = engine(&dir);
-    publish(&engine, payloads(0..events, file_count));
-    let start = || Gateway::start(&engine, "batch: {events: 2000, wait_ms: 20}", &target(root.path()));
-    let size = || fs::metadata(root.path().join("logs/0/log")).map_or(0, |file| file.len());
-    for _ in 0..4 {
-        let (before, gateway) = (size(), start());
-        // This file is the first in each batch, so the kill is likely to interrupt one.
-        wait_until("a write", || {
-            (0..5000).any(|_| size() > before) || (gateway.metric("held_events") == 0 && group(&engine)["lag"] == 0)
-        });
-        gateway.kill();
-        wait_until("an empty group", || group(&engine)["members"] == 0);
+/// Renames each file as logrotate does.
+fn rotate(root: &Path, file_count: u64, number: u64) {
+    for path in (0..file_count).map(|file| root.join(format!("logs/{file}/log"))).filter(|path| path.exists()) {
+        fs::rename(&path, path.with_extension(number.to_string())).unwrap();
     }
-    let gateway = start();
+}
+
+/// Each round leaves a backlog, and kills the gateway or both processes while it is written. Files are rotated before or
+/// after the kill. `BRIDGE_SEED` repeats a run, and `BRIDGE_FILES`, `BRIDGE_EVENTS` and `BRIDGE_KILLS` set its size.
+#[test]
+fn kills_rotations_and_catch_ups_keep_each_line_once() {
+    let seed = chosen("BRIDGE_SEED", fastrand::u64(..));
+    println!("BRIDGE_SEED={seed}");
+    let random = &mut fastrand::Rng::with_seed(seed);
+    let file_count = chosen("BRIDGE_FILES", 201);
+    let kills = chosen("BRIDGE_KILLS", 4);
+    let backlog = (chosen("BRIDGE_EVENTS", 12_000) / kills).max(2 * file_count);
+    let dir = DataDir::new();
+    let root = TempDir::new_in("/dev/shm").unwrap();
+    let start = |engine: &Engine| Gateway::start(engine, "batch: {events: 1000, wait_ms: 20}", &target(root.path()));
+    let size = || fs::metadata(root.path().join("logs/0/log")).map_or(0, |file| file.len());
+    let mut engine = self::engine(&dir);
+    let first_engine_kill = random.u64(..2);
+    for round in 0..kills {
+        publish(&engine, payloads(round * backlog..(round + 1) * backlog, file_count));
+        let before = size();
+        let gateway = start(&engine);
+        let is_done = || gateway.metric("held_events") == 0 && group(&engine)["lag"] == 0;
+        // This file is the first in each batch, so the kill is likely to interrupt one.
+        wait_until("a write", || (0..5000).any(|_| size() > before) || is_done());
+        if random.bool() {
+            rotate(root.path(), file_count, 2 * round);
+        }
+        if random.bool() {
+            wait_until("an ack", || gateway.metric("events_delivered_total") > 0 || is_done());
+        }
+        if round % 2 == first_engine_kill {
+            engine.kill();
+            gateway.kill();
+            engine = self::engine(&dir);
+        } else {
+            gateway.kill();
+            wait_until("an empty group", || group(&engine)["members"] == 0);
+        }
+        if random.bool() {
+            rotate(root.path(), file_count, 2 * round + 1);
+        }
+    }
+    let gateway = start(&engine);
     wait_until("the last ack", || group(&engine)["lag"] == 0);
     assert!(gateway.stop().status.success());
-    assert_files(root.path(), 0..events, file_count);
+    engine.drain().assert_balanced();
+    rotate(root.path(), file_count, 2 * kills);
+    let found = read_tree(&root.path().join("logs"));
+    for file in 0..file_count {
+        let parts = (0..=2 * kills).filter_map(|number| found.get(&format!("{file}/log.{number}")));
+        // A restart removes a partial line only from a file that still has its name.
+        let lines = parts.flat_map(|text| text.split_inclusive('\n')).filter_map(|line| line.strip_suffix('\n'));
+        let numbers = Vec::from_iter(lines.map(|line| line.parse::<u64>().unwrap()));
+        assert!(
+            numbers.iter().copied().eq((file..kills * backlog).step_by(file_count as usize)),
+            "{file}: {numbers:?}"
+        );
+    }
+}
+
+/// The engine cannot save its position, so it repeats all events after its kill.
+#[test]
+fn lines_since_the_saved_position_are_skipped_until_the_group_is_deleted() {
+    let dir = DataDir::new();
+    let root = TempDir::new_in("/dev/shm").unwrap();
+    let run = |engine: &Engine| {
+        let gateway = Gateway::start(engine, "batch: {wait_ms: 1}", &target(root.path()));
+        wait_until("the lines", || gateway.metric("events_delivered_total") == 100 && group(engine)["lag"] == 0);
+        assert!(gateway.stop().status.success());
+        let files = read_tree(&root.path().join("logs"));
+        let _ = fs::remove_dir_all(root.path().join("logs"));
+        files.values().flat_map(|text| text.lines()).count()
+    };
+    let engine = self::engine(&dir);
+    let obstacle = dir.path().join("subscriptions/positions.new");
+    publish(&engine, payloads(0..100, 1));
+    fs::create_dir_all(obstacle.join("occupied")).unwrap();
+    assert_eq!(run(&engine), 100);
+    engine.kill();
+    fs::remove_dir_all(obstacle).unwrap();
+    let engine = self::engine(&dir);
+    assert_eq!(run(&engine), 0);
+    wait_until("an empty group", || group(&engine)["members"] == 0);
+    engine.ask(&["subscriptions", "delete", "archive"]);
+    assert_eq!(run(&engine), 100);
     engine.drain().assert_balanced();
 }
 

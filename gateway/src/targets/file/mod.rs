@@ -15,7 +15,6 @@ mod pipe;
 #[cfg(test)]
 mod tests;
 mod tree;
-mod unacked;
 mod unsynced;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -31,7 +30,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 
 use self::failing::FailingFiles;
-use self::journal::{History, Journal, Line};
+use self::journal::{History, Journal, Line, SyncedLines};
 use self::kept::KeptFiles;
 pub use self::pipe::{ENGINE_OUTPUT, is_pipe};
 pub use self::tree::Permissions;
@@ -84,8 +83,6 @@ struct Writer {
     permissions: Permissions,
     state_directory: PathBuf,
     group: String,
-    /// The most lines that the rules can write for one event.
-    lines_per_event: usize,
     journal: Option<Journal>,
     /// The size of each file after its last write, by device and inode. At that size, it ends with a whole line.
     line_ends: HashMap<(u64, u64), u64>,
@@ -137,7 +134,6 @@ impl Files {
             permissions: Permissions::of(config)?,
             state_directory: config.state_directory(),
             group: bridge.group().to_owned(),
-            lines_per_event: 1 + config.all_rules().iter().filter(|rule| rule.continues).count(),
             journal: None,
             line_ends: HashMap::default(),
             kept: KeptFiles::default(),
@@ -260,7 +256,7 @@ impl Writer {
     fn take_journal(&mut self) -> Result<Journal, String> {
         let open = || {
             Tree::new(self.permissions, Unsynced::default()).create_directory(&self.state_directory)?;
-            Journal::open(&self.state_directory, &self.group, self.lines_per_event)
+            Journal::open(&self.state_directory, &self.group)
         };
         self.journal.take().filter(Journal::exists).map_or_else(open, Ok).map_err(|error: io::Error| {
             format!("cannot use the state_directory {}: {error}", self.state_directory.display())
@@ -303,14 +299,15 @@ impl Writer {
         if due_lines(items).all(|(_, line)| self.output(&line).is_pipe) {
             return Ok(None);
         }
-        let (log, mut journal) = (&**items[0].log, self.take_journal()?);
-        journal.unacked.mark_written(items, &self.outputs);
+        let log = &**items[0].log;
+        let mut journal = self.take_journal()?;
+        journal.begin_batch(items, &self.outputs);
         let lines = due_lines(items).filter(|(_, line)| !self.output(line).is_pipe && !errors.contains_key(line.path));
-        let mut appends = group_by_file(lines, journal.history(log, self.reread_count));
+        let mut appends = group_by_file(lines, &journal.history, self.reread_count);
         let mut tree = Tree::new(self.permissions, std::mem::take(&mut self.unsynced));
         appends.chunks_mut(OPEN_FILES_MAX).for_each(|group| self.append(group, log, &mut tree, &mut journal));
         self.unsynced = std::mem::take(&mut tree.unsynced);
-        let awaits_sync = errors.is_empty() && !has_held && journal.unacked.is_empty() && self.defer(items, &appends);
+        let awaits_sync = errors.is_empty() && !has_held && self.defer(items, &appends);
         let bytes = appends.iter().map(|append| append.text.len()).sum::<usize>() / items.len() + EVENT_BYTES;
         self.wanted_count = (WRITE_BYTES / bytes).max(WRITE_LINES_PER_FILE * appends.len());
         if !awaits_sync && let Err(error) = self.unsynced.sync() {
@@ -325,7 +322,7 @@ impl Writer {
         let stored = appends.iter().filter(|append| append.error.is_none());
         self.possible_duplicate_count += stored.map(|append| append.possible_duplicate_count).sum::<u64>();
         errors.extend(appends.into_iter().filter_map(|append| Some((append.path, append.error?))));
-        journal.unacked.record(items, &self.outputs, errors, has_held);
+        self.unsynced.lines.merge(journal.synced.of_batch(items, &self.outputs, errors));
         self.journal = Some(journal);
         if !awaits_sync {
             let _ = self.finish_sync();
@@ -352,10 +349,12 @@ impl Writer {
         let unsynced = std::mem::take(&mut self.unsynced);
         let result = unsynced.sync();
         self.reread_count = self.reread_count.saturating_add((result.is_err() && unsynced.event_count > 0).into());
-        self.journal.iter_mut().for_each(Journal::record_sync);
         self.synced_at = result.is_ok().then(Instant::now);
         if result.is_err() && unsynced.writes.iter().rev().filter(|(file, written)| !undo(file, written)).count() > 0 {
             self.possible_duplicate_count += unsynced.event_count as u64;
+        }
+        if let Some(journal) = &mut self.journal {
+            journal.record_sync(if result.is_ok() { unsynced.lines } else { SyncedLines::default() });
         }
         result
     }
@@ -366,10 +365,8 @@ impl Writer {
         for append in &mut *group {
             match self.prepare(append, &files, tree) {
                 Ok(file) => {
-                    if !append.lines.is_empty() {
-                        let lines = append.prefix.iter().chain(&append.lines).copied();
-                        journal.record(log, append.path, (file.id.1, file.range.start), lines);
-                    }
+                    let lines = append.prefix.iter().chain(&append.lines).copied();
+                    journal.record(log, append.path, (file.id.1, file.range.start), lines);
                     files.push(file);
                 }
                 Err(error) => append.fail(&error),
@@ -384,7 +381,7 @@ impl Writer {
                 Ok(()) => {
                     append.file = Arc::downgrade(&file);
                     tree.unsynced.add(file, id.0);
-                    self.line_ends.extend((!range.is_empty()).then_some((id, range.end)));
+                    self.line_ends.insert(id, range.end);
                 }
                 Err(error) => append.fail(&error),
             }
@@ -401,7 +398,7 @@ impl Writer {
         tree.enter_parent(append.path, output.root_depth)?;
         let (file, metadata) = self.kept.get(append.path, || tree.open(append.path, output.root_depth))?;
         let (id, mut start, mut last) = ((metadata.dev(), metadata.ino()), metadata.len(), *b"\n");
-        if let Some(same) = earlier.iter().rfind(|other| other.id == id && !other.range.is_empty()) {
+        if let Some(same) = earlier.iter().rfind(|other| other.id == id) {
             // Links can give a file several paths.
             start = same.range.end;
         } else if start > 0 && self.line_ends.get(&id) != Some(&start) {
@@ -409,7 +406,6 @@ impl Writer {
             file.read_at(&mut last, start - 1)?;
         }
         let prefix: &[u8] = match (start, last) {
-            _ if append.lines.is_empty() => &[],
             (0, _) => &output.header,
             (_, [b'\n']) => &[],
             _ => b"\n",
@@ -427,16 +423,19 @@ fn due_lines<'a>(items: &'a [Item<'a>]) -> impl Iterator<Item = (&'a Item<'a>, F
 }
 
 /// Sorts the lines by file. Files in the same directory become neighbors, so that it is opened only once.
-fn group_by_file<'a>(lines: impl Iterator<Item = (&'a Item<'a>, FileLine<'a>)>, history: &History) -> Vec<Append<'a>> {
+fn group_by_file<'a>(
+    lines: impl Iterator<Item = (&'a Item<'a>, FileLine<'a>)>,
+    history: &History,
+    reread_count: u8,
+) -> Vec<Append<'a>> {
     let mut by_path = HashMap::default();
     lines.for_each(|(item, line @ FileLine { path, rule_index, text, .. })| {
-        let new = || Append { path, rule_index: rule_index.into(), ..Append::default() };
-        let append = by_path.entry(path).or_insert_with(new);
-        // The file of a line that a killed gateway has written must still be synced.
-        if !history.is_written(item, &line) {
+        if !history.has(item, &line) {
+            let new = || Append { path, rule_index: rule_index.into(), ..Append::default() };
+            let append = by_path.entry(path).or_insert_with(new);
             append.text.extend_from_slice(text);
             append.lines.push(Line::new(Some(item.position()), text));
-            append.possible_duplicate_count += u64::from(history.may_be_written(item));
+            append.possible_duplicate_count += u64::from(history.may_have(item, reread_count));
         }
     });
     let mut appends = Vec::from_iter(by_path.into_values());

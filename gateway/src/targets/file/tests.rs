@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::config::Config;
 use crate::item::tests::item_with;
-use crate::item::{Draft, READ_AHEAD_SUB};
+use crate::item::{Draft, GroupState, READ_AHEAD_SUB};
 
 struct Fixture(TempDir);
 
@@ -35,6 +35,33 @@ impl Fixture {
         Files::new(file, &config.bridges[0]).unwrap()
     }
 
+    /// Writes lines as a gateway does that is killed before their sync.
+    fn write_unsynced(&self, options: &str, items: &[Item<'_>]) {
+        let mut files = self.start(options);
+        let mut writer = lock(&files.writer);
+        writer.wanted_count = 1;
+        writer.batch_wait = Duration::from_secs(3600);
+        writer.synced_at = Some(Instant::now());
+        drop(writer);
+        assert_eq!(files.send(items), Response::Stored);
+    }
+
+    /// Builds an event whose line is its offset.
+    fn delivery(&self, offset: u64, moved_ns: u64, saved_offset: u64) -> Item<'static> {
+        item_with(offset, "a", format!("{offset}\n").as_bytes(), |it| {
+            it.origin.group =
+                GroupState { moved_ns, saved_offsets: Some(vec![saved_offset]), ..Default::default() }.into();
+            self.route(&mut it.draft, "f");
+        })
+    }
+
+    /// Removes the file `f` as a rotation with compression does, and returns its text.
+    fn rotate_away(&self) -> String {
+        let text = fs::read_to_string(self.path("f")).unwrap_or_default();
+        let _ = fs::remove_file(self.path("f"));
+        text
+    }
+
     fn route(&self, draft: &mut Draft, name: &str) {
         draft.set_route(self.path(name).to_str().unwrap());
     }
@@ -54,7 +81,7 @@ fn a_restart_completes_a_write_that_was_cut_off_at_any_byte() {
     for length in 0..=WHOLE.len() as u64 {
         let (fixture, options) = (Fixture::new(), "format: csv, columns: [a, b]");
         let items = fixture.items(&[(0, "f", "same"), (1, "f", "same"), (2, "f", "last")]);
-        assert_eq!(fixture.start(options).send(&items), Response::Stored);
+        fixture.write_unsynced(options, &items);
         File::options().write(true).open(fixture.path("f")).unwrap().set_len(length).unwrap();
         drop(fixture.start(options));
         assert!(fixture.read("f").split_inclusive('\n').all(|line| line.ends_with('\n')), "{length}");
@@ -66,30 +93,19 @@ fn a_restart_completes_a_write_that_was_cut_off_at_any_byte() {
 }
 
 #[test]
-fn a_restart_looks_in_renamed_files_only_for_unsynced_lines_and_never_changes_them() {
-    for (case, is_synced, rest, expected) in [
-        ("unsynced", false, "a\nb\n", "c\n"),
-        ("cut", false, "a\nb", "b\nc\n"),
-        ("synced", true, "a\nb\n", "a\nb\nc\n"),
-    ] {
+fn a_restart_finds_unsynced_lines_in_a_renamed_file_and_never_changes_it() {
+    for (case, rest, expected) in [("whole", "a\nb\n", "c\n"), ("cut", "a\nb", "b\nc\n")] {
         let fixture = Fixture::new();
-        let items = [(0, b"a\n"), (1, b"b\n"), (2, b"c\n")].map(|(offset, line)| {
-            item_with(offset, "a", line, |it| {
-                it.event.delivery_count = 2;
-                fixture.route(&mut it.draft, "f");
-            })
-        });
-        let mut files = fixture.start("");
-        let mut writer = lock(&files.writer);
-        (writer.wanted_count, writer.batch_wait) = (1, Duration::from_secs(3600));
-        writer.synced_at = (!is_synced).then(Instant::now);
-        drop(writer);
-        files.send(&items[..2]);
-        drop(files);
+        let items = fixture.items(&[(0, "f", "a"), (1, "f", "b"), (2, "f", "c")]);
+        fixture.write_unsynced("", &items[..2]);
         fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
         fs::write(fixture.path("f.1"), rest).unwrap();
+        drop(fixture.start(""));
+        assert_eq!(fixture.read("f.1"), rest, "{case}");
+        // A second restart no longer needs the file.
+        fs::remove_file(fixture.path("f.1")).unwrap();
         assert_eq!(fixture.start("").send(&items), Response::Stored);
-        assert_eq!(["f.1", "f"].map(|name| fixture.read(name)), [rest, expected], "{case}");
+        assert_eq!(fixture.read("f"), expected, "{case}");
     }
 }
 
@@ -97,31 +113,106 @@ fn a_restart_looks_in_renamed_files_only_for_unsynced_lines_and_never_changes_th
 fn an_equal_line_of_another_event_is_not_mistaken_for_a_lost_one() {
     let fixture = Fixture::new();
     let items = fixture.items(&[(0, "f", "same"), (1, "f", "same")]);
-    fixture.start("").send(&items[..1]);
+    fixture.write_unsynced("", &items[..1]);
     fs::write(fixture.path("f"), "").unwrap();
-    fixture.start("").send(&items[1..]);
+    fixture.write_unsynced("", &items[1..]);
     fixture.start("").send(&items);
     assert_eq!(fixture.read("f"), "same\nsame\n");
 }
 
 #[test]
-fn a_replay_with_another_path_or_line_is_written() {
+fn an_unsynced_event_with_another_path_or_line_is_written() {
     let fixture = Fixture::new();
-    fixture.start("").send(&fixture.items(&[(0, "f", "a"), (1, "f", "b")]));
+    fixture.write_unsynced("", &fixture.items(&[(0, "f", "a"), (1, "f", "b")]));
     fixture.start("").send(&fixture.items(&[(0, "g", "a"), (1, "f", "c")]));
     assert_eq!([fixture.read("f"), fixture.read("g")], ["a\nb\nc\n", "a\n"]);
 }
 
 #[test]
-fn lines_that_were_rotated_away_are_written_again_and_counted() {
+fn unsynced_lines_that_were_rotated_away_are_written_again_and_counted() {
     let fixture = Fixture::new();
     let items = fixture.items(&[(0, "f", "a"), (1, "g", "b"), (2, "f", "c")]);
-    fixture.start("").send(&items[..2]);
-    fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
+    fixture.write_unsynced("", &items[..2]);
+    fixture.rotate_away();
     let mut files = fixture.start("");
     fs::write(fixture.path("f"), "no line break").unwrap();
     assert_eq!((files.send(&items), files.take_counts().resent), (Response::Stored, 1));
     assert_eq!([fixture.read("f"), fixture.read("g")], ["no line break\na\nc\n", "b\n"]);
+}
+
+#[test]
+fn synced_lines_are_written_again_only_for_a_moved_or_new_group() {
+    let fixture = Fixture::new();
+    for (case, moved_ns, expected) in [
+        ("a new group", 5, "0\n"),
+        ("a restart of the gateway", 5, ""),
+        ("a restart of the engine, which forgets the time of creation", 0, ""),
+        ("a move", 7, "0\n"),
+        ("a restart after it", 7, ""),
+    ] {
+        assert_eq!(fixture.start("").send(&[fixture.delivery(0, moved_ns, 0)]), Response::Stored);
+        assert_eq!(fixture.rotate_away(), expected, "{case}");
+    }
+}
+
+#[test]
+fn a_new_event_at_a_known_position_is_written() {
+    let fixture = Fixture::new();
+    let event = |offset, time_ns| {
+        item_with(offset, "a", format!("{offset} at {time_ns}\n").as_bytes(), |it| {
+            it.event.received_time_ns = time_ns;
+            fixture.route(&mut it.draft, "f");
+        })
+    };
+    for batch in [&[event(1, 10), event(2, 10)][..], &[event(1, 20)], &[event(2, 20)]] {
+        fixture.start("").send(batch);
+    }
+    assert_eq!(fixture.read("f"), "1 at 10\n2 at 10\n1 at 20\n2 at 20\n");
+}
+
+#[test]
+fn the_journal_reaches_back_to_the_saved_position_and_no_further() {
+    const FAR: u64 = 100_000_000;
+    let fixture = Fixture::new();
+    let send = |offsets: &[u64], saved_offset| {
+        let mut files = fixture.start("");
+        offsets.iter().for_each(|offset| _ = files.send(&[fixture.delivery(*offset, 0, saved_offset)]));
+        fixture.rotate_away()
+    };
+    send(&[0, FAR, 2 * FAR, 3 * FAR], 0);
+    assert_eq!(send(&[0, FAR, 2 * FAR, 3 * FAR], 0), "");
+    assert_eq!(send(&[0, FAR, 2 * FAR, 3 * FAR], FAR), "0\n");
+    assert_eq!(send(&[3 * FAR], 4 * FAR), "", "a restored backup repeats the latest events");
+}
+
+/// The files are those that release 0.5.0 leaves after the events 0 to 3: the first is in the journal's previous part,
+/// the second in the current one, the third was never written, and the last was read ahead.
+#[test]
+fn the_journal_of_an_earlier_release_opens_whole() {
+    use xxhash_rust::xxh3::xxh3_64;
+    let fixture = Fixture::new();
+    let text = |text: &str| [&(text.len() as u32).to_le_bytes(), text.as_bytes()].concat();
+    let entry = |body: Vec<u8>| [&(body.len() as u32).to_le_bytes()[..], &xxh3_64(&body).to_le_bytes(), &body].concat();
+    let write = |offset: u64| {
+        let hash = xxh3_64(format!("{offset}\n").as_bytes()) as u32;
+        let line = [&3u32.to_le_bytes()[..], &offset.to_le_bytes(), &2u32.to_le_bytes(), &hash.to_le_bytes()].concat();
+        let path = text(fixture.path("f").to_str().unwrap());
+        entry([&text("0123")[..], &path, &(2 * offset).to_le_bytes(), &line].concat())
+    };
+    let unacked = br#"[{"stream":["default",0],"logs":{"0123":{"whole":[[3,0,8]],"by_rule":{}}},"newest":[3,3],"delivered":[3,2]}]"#;
+    fs::create_dir(fixture.path(".eventstream")).unwrap();
+    for (name, bytes) in [
+        ("f", b"0\n1\n".to_vec()),
+        (".eventstream/g.journal.old", write(0)),
+        (".eventstream/g.journal", [write(1), entry(vec![0; 24]), write(2)].concat()),
+        (".eventstream/g.unacked", [&xxh3_64(unacked).to_le_bytes()[..], unacked].concat()),
+    ] {
+        fs::write(fixture.path(name), bytes).unwrap();
+    }
+    drop(fixture.start(""));
+    assert_eq!(fs::read_dir(fixture.path(".eventstream")).unwrap().count(), 2, "the lock and the converted journal");
+    fixture.start("").send(&[0, 1, 2, 3].map(|offset| fixture.delivery(offset, 9, 0)));
+    assert_eq!(fixture.read("f"), "0\n1\n2\n");
 }
 
 #[test]
@@ -210,25 +301,24 @@ fn an_event_with_two_files_is_retried_only_for_the_one_that_failed() {
 
 #[test]
 fn lines_that_were_read_ahead_are_not_written_again_after_a_rotation_but_in_a_replay() {
-    for (case, delivery_count, expected) in [("a restart", 2, "3\n"), ("a replay", 1, "1\n2\n3\n")] {
+    for (case, moved_ns, expected) in [("a restart", 0, "3\n"), ("a replay", 1, "1\n2\n3\n")] {
         let fixture = Fixture::new();
-        let event = |offset, name, sub, delivery_count| {
+        let event = |offset, name, sub, moved_ns| {
             item_with(offset, "a", format!("{offset}\n").as_bytes(), |it| {
-                (it.event.sub, it.event.delivery_count) = (sub, delivery_count);
+                it.event.sub = sub;
+                it.origin.group = GroupState { moved_ns, ..GroupState::default() }.into();
                 fixture.route(&mut it.draft, name);
             })
         };
         fs::create_dir(fixture.path("g")).unwrap();
-        let ahead = [1, 2].map(|offset| event(offset, "f", READ_AHEAD_SUB, 1));
-        fixture.start("").send(&[event(0, "g", 1, 1), ahead[0], ahead[1]]);
+        let ahead = [1, 2].map(|offset| event(offset, "f", READ_AHEAD_SUB, 0));
+        fixture.start("").send(&[event(0, "g", 1, 0), ahead[0], ahead[1]]);
         fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
         fs::remove_dir(fixture.path("g")).unwrap();
         let mut files = fixture.start("");
-        assert_eq!(files.send(&[event(0, "g", 1, delivery_count)]), Response::Stored);
-        (1..4).for_each(|offset| assert_eq!(files.send(&[event(offset, "f", 1, 1)]), Response::Stored));
+        assert_eq!(files.send(&[event(0, "g", 1, moved_ns)]), Response::Stored);
+        (1..4).for_each(|offset| assert_eq!(files.send(&[event(offset, "f", 1, moved_ns)]), Response::Stored));
         assert_eq!(["f.1", "f", "g"].map(|name| fixture.read(name)), ["1\n2\n", expected, "0\n"], "{case}");
-        drop(files);
-        assert!(fs::read(fixture.path(".eventstream/g.unacked")).unwrap().ends_with(b"[]"), "{case}");
     }
 }
 
