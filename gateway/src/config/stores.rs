@@ -85,13 +85,20 @@ settings! {
         /// `json`, `bool`, `float`, `time`, `int8` to `int64`, and `uint8` to `uint64`.
         pub columns: BTreeMap<String, Type> => map(parsed("a column type"));
         /// Size at which a file is stored.
-        pub file_bytes: usize = 64 << 20 => range(64 << 10, 1 << 30, "bytes");
+        file_bytes: Option<usize>
+            => nullable(range(64 << 10, 1 << 30, "bytes")), defaults_to("64 MiB, or less under a memory limit");
         /// Time after which a file is stored.
         pub file_age_ms: u64 = 300_000 => range(1, 3_600_000, "ms");
     }
 }
 
 impl ParquetTarget {
+    /// Returns the size at which a file is stored, for a bridge that may use `memory_bytes`. It fills two files, each of
+    /// which has its encoded and its pending rows in buffers that grow by doubling.
+    pub fn file_bytes(&self, memory_bytes: usize) -> usize {
+        self.file_bytes.unwrap_or((memory_bytes / 8).min(64 << 20))
+    }
+
     pub(super) fn check(&self) -> Result<(), String> {
         // Readers such as DuckDB and Spark ignore case, and take `date` and `hour` from the path.
         let mut names =

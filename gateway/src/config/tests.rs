@@ -192,3 +192,13 @@ fn unset_buffers_fit_a_share_of_the_memory_limit() {
     assert_eq!(sizes("batch: {events: 20000}", 32 << 20), (20_000, 20_000, 4));
     assert_eq!(sizes("max_in_flight: 50000", 32 << 20).0, 50_000);
 }
+
+#[test]
+fn an_unset_parquet_file_size_fits_a_share_of_the_memory_limit() {
+    for (keys, memory_bytes, file_mib) in
+        [("", usize::MAX, 64), ("", 32 << 20, 4), ("file_bytes: 16777216", 32 << 20, 16)]
+    {
+        let (target, _) = from_yaml::<ParquetTarget>(&format!("{{directory: /a, {keys}}}")).unwrap();
+        assert_eq!(target.file_bytes(memory_bytes) >> 20, file_mib, "{keys} in {memory_bytes}");
+    }
+}

@@ -195,7 +195,9 @@ pub fn open(bridge: &config::Bridge, merger: &Arc<Mutex<Merger>>) -> Result<Box<
         #[cfg(feature = "nats")]
         config::Target::Nats(nats) => Box::new(nats::Nats::new(nats)?),
         #[cfg(feature = "parquet")]
-        config::Target::Parquet(parquet) => Box::new(parquet::Parquet::new(parquet, bridge.group())?),
+        config::Target::Parquet(parquet) => {
+            Box::new(parquet::Parquet::new(parquet, bridge.group(), bridge.memory_bytes)?)
+        }
         #[cfg(feature = "postgres")]
         config::Target::Postgres(postgres) => Box::new(postgres::Postgres::new(postgres)?),
         config::Target::Syslog(syslog) => Box::new(syslog::Syslog::new(syslog, bridge)),

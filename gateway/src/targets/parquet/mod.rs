@@ -65,13 +65,14 @@ pub struct Parquet {
 }
 
 impl Parquet {
-    pub fn new(config: &ParquetTarget, writer: &str) -> Result<Self, String> {
+    pub fn new(config: &ParquetTarget, writer: &str, memory_bytes: usize) -> Result<Self, String> {
         let store: Box<dyn Store> = match &config.s3 {
             Some(s3) => Box::new(s3::Bucket::new(s3)?),
             None => Box::new(directory::Directory(config.directory.clone().unwrap_or_default())),
         };
         let layout = Layout::new(file::columns(config), true, Warnings::about(writer));
-        let format = Arc::new(Format::new(layout.columns(), config.file_bytes).map_err(|error| error.to_string())?);
+        let format = Format::new(layout.columns(), config.file_bytes(memory_bytes));
+        let format = Arc::new(format.map_err(|error| error.to_string())?);
         let age_max = Duration::from_millis(config.file_age_ms);
         Ok(Self { store, writer: writer.to_owned(), layout, format, age_max, partitions: Vec::new() })
     }

@@ -50,7 +50,7 @@ impl Memory {
     fn writer(&self, offsets: impl IntoIterator<Item = u64>) -> Parquet {
         let config = r#"{"directory": "unused", "schema": "syslog", "columns": {"n": "uint64", "f": "float"}}"#;
         let (config, _) = eventstream_settings::parse_redacted(config, &|_| None).unwrap();
-        let writer = Parquet::new(&config, "archive").unwrap();
+        let writer = Parquet::new(&config, "archive", usize::MAX).unwrap();
         let mut writer = Parquet { store: Box::new(self.clone()), ..writer };
         assert_eq!(writer.send(&offsets.into_iter().map(event).collect::<Vec<_>>()), Response::Stored);
         writer
