@@ -140,7 +140,8 @@ settings! {
         pub add_tags: BTreeMap<String, String> => map(STRING);
         /// statsd: the text that replaces the dots in names.
         pub separator: String = "_".to_owned() => STRING;
-        /// statsd: whether counters are floats. Otherwise they are rounded to integers.
+        /// statsd: whether counters are floats. Otherwise they are integers, and a fraction is added to the
+        /// series' next point.
         pub float_counters: bool => Boolean;
         /// The measurement of any JSON record. Without it, events must be statsd rows or line protocol.
         pub measurement: Option<Template> => nullable(TEMPLATE);

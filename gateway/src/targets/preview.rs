@@ -25,7 +25,10 @@ pub fn preview(
             metrics::Paths::new(config, &bridge.shape, merger).append(item, &mut text).map(|()| text.into())?
         }
         Target::Http(config) => http::body(config, &mut Names::new(Naming::Elasticsearch), std::slice::from_ref(item))?,
-        Target::Influxdb(config) => metrics::append_points(config, item, &mut text).map(|()| text.into())?,
+        Target::Influxdb(config) => {
+            metrics::append_points(config, item, &mut metrics::Remainders::default(), &mut text)
+                .map(|()| text.into())?
+        }
         Target::Kafka(config) => {
             let by_topic = (config.key == RecordKey::Topic).then_some(item.event.topic);
             let key = by_topic.or(item.record_key());

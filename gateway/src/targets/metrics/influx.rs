@@ -13,7 +13,7 @@ use ureq::http::Request;
 use ureq::http::header::{AUTHORIZATION, CONTENT_TYPE};
 
 use super::lines::{point_count, series_of_lines};
-use super::points;
+use super::{Remainders, points};
 use crate::config::InfluxTarget;
 use crate::item::Item;
 use crate::targets::web::{Client, basic, delay, encoded};
@@ -43,6 +43,7 @@ impl From<Failure> for Refusal {
 pub struct Influx {
     config: Arc<InfluxTarget>,
     client: Client,
+    remainders: Remainders,
     replacing_count: u64,
     replacing_log: Throttle<60>,
 }
@@ -50,7 +51,8 @@ pub struct Influx {
 impl Influx {
     pub fn new(config: &Arc<InfluxTarget>) -> Result<Self, String> {
         let client = Client::new(&config.uri()?, &config.tls.clone().unwrap_or_default(), config.timeout_ms)?;
-        Ok(Self { config: config.clone(), client, replacing_count: 0, replacing_log: Throttle::default() })
+        let remainders = Remainders::default();
+        Ok(Self { config: config.clone(), client, remainders, replacing_count: 0, replacing_log: Throttle::default() })
     }
 
     /// Returns the `Authorization` header. The secret is read for each request, so that it can be rotated.
@@ -146,9 +148,8 @@ impl Target for Influx {
         let (mut text, mut failures, mut unsent) = (String::new(), Vec::new(), Vec::new());
         for (index, item) in items.iter().enumerate() {
             let start = text.len();
-            failures.extend(
-                points::append(&self.config, item, &mut text).err().map(|it| (index, Fault::Event.because(it))),
-            );
+            let appended = points::append(&self.config, item, &mut self.remainders, &mut text);
+            failures.extend(appended.err().map(|reason| (index, Fault::Event.because(reason))));
             unsent.extend((text.len() > start).then_some((index, start..text.len())));
         }
         for repeat_count in 0.. {
@@ -165,9 +166,11 @@ impl Target for Influx {
                 error.map(|reason| failures.push((*index, Fault::Event.because(reason)))).is_none()
             });
             if unsent.len() == count || repeat_count == REPEATS_MAX {
+                self.remainders.roll_back();
                 return Response::Failed(failure);
             }
         }
+        self.remainders.commit();
         if self.config.measurement.is_some() {
             let records = unsent.into_iter().filter(|(index, _)| items[*index].event.payload.starts_with(b"{"));
             self.note_replacing(records.map(|(_, range)| &text[range]));

@@ -15,6 +15,7 @@ mod merge;
 mod paths;
 mod points;
 mod record;
+mod remainders;
 #[cfg(test)]
 mod tests;
 
@@ -25,3 +26,4 @@ pub use self::merge::Merger;
 pub use self::paths::Paths;
 pub use self::points::append as append_points;
 pub use self::record::ROW_FIELDS;
+pub use self::remainders::Remainders;

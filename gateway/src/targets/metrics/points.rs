@@ -8,15 +8,20 @@ use std::fmt::{Display, Write as _};
 use eventstream_decode::split_tags;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::lines;
 use super::record::{Record, StatsdRow, Value, percentile_of};
+use super::{Remainders, lines};
 use crate::config::InfluxTarget;
 use crate::item::Item;
 
 pub const MILLISECOND_NS: i64 = 1_000_000;
 
 /// Appends an event's points, or returns why it is invalid. Its valid lines of line protocol are appended even then.
-pub fn append(config: &InfluxTarget, item: &Item<'_>, out: &mut String) -> Result<(), String> {
+pub fn append(
+    config: &InfluxTarget,
+    item: &Item<'_>,
+    remainders: &mut Remainders,
+    out: &mut String,
+) -> Result<(), String> {
     let arrival_ns = distinct(whole_milliseconds(item.time_ns() as i64), item);
     if !item.event.payload.trim_ascii_start().starts_with(b"{") {
         return lines::append(config, item, arrival_ns, out);
@@ -27,7 +32,7 @@ pub fn append(config: &InfluxTarget, item: &Item<'_>, out: &mut String) -> Resul
     }
     let Some(measurement) = &config.measurement else {
         let row = record.statsd().ok_or("the payload is not a statsd row; for other records, set `measurement`")?;
-        return append_statsd(config, &record, &row, distinct(whole_milliseconds(row.end_ns), item), out);
+        return append_statsd(config, &record, &row, distinct(whole_milliseconds(row.end_ns), item), remainders, out);
     };
     let mut point = Point::default();
     point.tags.extend(config.tags.iter().filter_map(|key| Some((key.as_str(), record.text(key)?))));
@@ -58,8 +63,8 @@ pub fn whole_milliseconds(time_ns: i64) -> i64 {
 }
 
 /// Returns the sum that fits a sampled timer's count. The row has that of the received values, as in statsd.
-fn scaled_sum(record: &Record<'_>, count: f64) -> Option<f64> {
-    let (sum, scaled) = (record.number("sum")?, record.number("mean")? * count.round());
+fn scaled_sum(record: &Record<'_>, count: i64) -> Option<f64> {
+    let (sum, scaled) = (record.number("sum")?, record.number("mean")? * count as f64);
     // Without sampling, the two differ only by rounding, and the row's sum is the exact one.
     ((scaled - sum).abs() > sum.abs() * 1e-12).then(|| scaled.clamp(f64::MIN, f64::MAX))
 }
@@ -76,18 +81,18 @@ fn append_statsd(
     record: &Record<'_>,
     row: &StatsdRow<'_>,
     time_ns: i64,
+    remainders: &mut Remainders,
     out: &mut String,
 ) -> Result<(), String> {
     let ((name, tags), mut point) = (split_tags(row.name, row.tags), Point::default());
     point.tags.extend(record.text("source").map(|source| ("source", source)));
     point.tags.extend(tags.map(|(key, value)| (key, if value.is_empty() { "true" } else { value })));
     point.tags.insert("metric_type", if row.kind == "timer" { "timing" } else { row.kind });
-    match row.kind {
-        "gauge" => point.field("value", row.value),
-        "counter" if config.float_counters => point.field("value", row.value),
-        kind => {
-            point.field(if kind == "timer" { "count" } else { "value" }, format_args!("{}i", row.value.round() as i64))
-        }
+    let is_float = row.kind == "gauge" || (row.kind == "counter" && config.float_counters);
+    let count = (!is_float).then(|| remainders.round((&name, &point.tags), row.value));
+    match count {
+        Some(count) => point.field(if row.kind == "timer" { "count" } else { "value" }, format_args!("{count}i")),
+        None => point.field("value", row.value),
     }
     for (field, value) in record.0.iter().filter(|(_, value)| row.kind == "timer" && value.number().is_some()) {
         let key = match (field.as_str(), percentile_of(field)) {
@@ -98,7 +103,7 @@ fn append_statsd(
             (_, Some(percentile)) => &format!("{}_percentile", percentile.replace('_', ".")),
             _ => continue,
         };
-        match (key == "sum").then(|| scaled_sum(record, row.value)).flatten() {
+        match count.filter(|_| key == "sum").and_then(|count| scaled_sum(record, count)) {
             Some(sum) => point.field(key, sum),
             None => point.field(key, value.text()),
         }

@@ -5,7 +5,7 @@ use eventstream_settings::{Settings, parse_redacted};
 
 use super::merge::{Amount, Merger, Row, Rule};
 use super::paths::Paths;
-use super::points;
+use super::{Remainders, points};
 use crate::item::tests::{item, item_with};
 
 fn config<T: Settings>(keys: &str) -> Arc<T> {
@@ -35,8 +35,31 @@ fn influx(keys: &str, payload: &str) -> String {
     let (config, mut out) = (config(&format!("url: 'http://a', database: d, {keys}")), String::new());
     // With this offset, the digits that make a time distinct are 7.
     let offset = 7_u64.wrapping_sub(xxhash_rust::xxh3::xxh3_64(b"0123"));
-    points::append(&config, &item(offset, "top", payload.as_bytes()), &mut out).unwrap_or_else(|reason| out += &reason);
+    points::append(&config, &item(offset, "top", payload.as_bytes()), &mut Remainders::default(), &mut out)
+        .unwrap_or_else(|reason| out += &reason);
     out
+}
+
+#[test]
+fn influx_counts_carry_their_fractions_within_each_series() {
+    let config = config("url: 'http://a', database: d");
+    let mut remainders = Remainders::default();
+    let mut totals = [0; 3];
+    for _ in 0..10 {
+        let rows = [
+            r#""name":"cost","type":"counter","value":0.4"#,
+            r#""name":"cost","type":"counter","tags":"a:b","value":-0.3"#,
+            r#""name":"cost","type":"timer","count":2.5"#,
+        ];
+        for (total, fields) in totals.iter_mut().zip(rows) {
+            let mut out = String::new();
+            points::append(&config, &item(0, "a", row(fields).as_bytes()), &mut remainders, &mut out).unwrap();
+            let (_, value) = out.split(' ').nth(1).unwrap().split_once('=').unwrap();
+            *total += value.strip_suffix('i').unwrap().parse::<i64>().unwrap();
+        }
+        remainders.commit();
+    }
+    assert_eq!(totals, [4, -3, 25]);
 }
 
 #[test]
@@ -206,7 +229,7 @@ fn points_that_become_other_have_distinct_times_in_influxdb() {
             let item = item_with(offset, "t", payload.as_bytes(), |it| {
                 it.draft.shaped.other_series.push(xxhash_rust::xxh3::xxh3_128(b"m"))
             });
-            points::append(&config, &item, &mut out).unwrap();
+            points::append(&config, &item, &mut Remainders::default(), &mut out).unwrap();
         }
         let times = BTreeSet::from_iter(out.lines().map(|line| line.rsplit(' ').next()));
         assert_eq!(times.len(), 3 * payload.lines().count(), "{out}");
