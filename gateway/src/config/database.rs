@@ -7,6 +7,7 @@ use percent_encoding::percent_decode_str;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SslMode {
     Disable,
+    Allow,
     Prefer,
     Require,
     VerifyCa,
@@ -46,17 +47,19 @@ impl TryFrom<String> for DatabaseUrl {
             ("", &*text, " ")
         };
         let (mut ssl_mode, mut ca_file, mut others) = (None, None, Vec::new());
+        let mut trusts_system = false;
         for parameter in parameters.split(separator) {
             match parameter.split_once('=').map(|(key, value)| (key, value.trim_matches('\''))) {
                 Some(("sslmode", "disable")) => ssl_mode = Some(SslMode::Disable),
-                Some(("sslmode", "allow" | "prefer")) => ssl_mode = Some(SslMode::Prefer),
+                Some(("sslmode", "allow")) => ssl_mode = Some(SslMode::Allow),
+                Some(("sslmode", "prefer")) => ssl_mode = Some(SslMode::Prefer),
                 Some(("sslmode", "require")) => ssl_mode = Some(SslMode::Require),
                 Some(("sslmode", "verify-ca")) => ssl_mode = Some(SslMode::VerifyCa),
                 Some(("sslmode", "verify-full")) => ssl_mode = Some(SslMode::VerifyFull),
                 Some(("sslmode", _)) => {
                     return Err("sslmode must be disable, allow, prefer, require, verify-ca or verify-full");
                 }
-                Some(("sslrootcert", "system")) => ssl_mode = ssl_mode.or(Some(SslMode::VerifyFull)),
+                Some(("sslrootcert", "system")) => trusts_system = true,
                 Some(("sslrootcert", path)) if separator == "&" => {
                     ca_file = Some(percent_decode_str(path).decode_utf8_lossy().into_owned().into());
                 }
@@ -71,8 +74,13 @@ impl TryFrom<String> for DatabaseUrl {
         let options = options.filter(|options| !options.get_hosts().is_empty() || !options.get_hostaddrs().is_empty());
         let options = options.ok_or("invalid database address; expected a URL such as postgresql://user@host/name")?;
         // If `sslmode` was written with spaces around `=`, only the client library has parsed it.
-        let is_required = options.get_ssl_mode() == tokio_postgres::config::SslMode::Require;
-        Ok(Self { options, ssl_mode: ssl_mode.or(is_required.then_some(SslMode::Require)), ca_file })
+        let ssl_mode = ssl_mode.or(match options.get_ssl_mode() {
+            tokio_postgres::config::SslMode::Disable => Some(SslMode::Disable),
+            tokio_postgres::config::SslMode::Require => Some(SslMode::Require),
+            _ => None,
+        });
+        let needs_verification = trusts_system && !matches!(ssl_mode, Some(SslMode::Disable | SslMode::VerifyCa));
+        Ok(Self { options, ssl_mode: if needs_verification { Some(SslMode::VerifyFull) } else { ssl_mode }, ca_file })
     }
 }
 
@@ -93,5 +101,18 @@ mod tests {
             assert_eq!(url.options.get_connect_timeout().unwrap().as_secs(), 3);
         }
         assert!(DatabaseUrl::try_from("postgresql://h/d?sslmode=on".to_owned()).unwrap_err().contains("verify-full"));
+    }
+
+    #[test]
+    fn no_notation_weakens_the_mode() {
+        for (parameters, mode) in [
+            ("", None),
+            ("sslmode = disable", Some(SslMode::Disable)),
+            ("sslmode = require", Some(SslMode::Require)),
+            ("sslrootcert=system", Some(SslMode::VerifyFull)),
+            ("sslrootcert=system sslmode=require", Some(SslMode::VerifyFull)),
+        ] {
+            assert_eq!(DatabaseUrl::try_from(format!("host=h {parameters}")).unwrap().ssl_mode, mode, "{parameters}");
+        }
     }
 }

@@ -115,7 +115,7 @@ impl Shape {
             }
             Target::Kafka(kafka) => Arc::make_mut(kafka).has_envelope = self.envelope,
             Target::Nats(nats) => Arc::make_mut(nats).has_envelope = self.envelope,
-            Target::Postgres(postgres) => Arc::make_mut(postgres).json |= self.changes_fields(),
+            Target::Postgres(postgres) if self.changes_fields() => Arc::make_mut(postgres).json = Some(true),
             Target::Syslog(syslog) => {
                 let first_part = self.text.as_ref().and_then(|text| text.parts().first());
                 let builds_json = matches!(first_part, Some(Part::Text(text)) if text.trim_start().starts_with('{'));

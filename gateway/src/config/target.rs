@@ -300,15 +300,17 @@ impl HttpTarget {
 settings! {
     #[derive(Clone, Debug)]
     pub struct PostgresTarget {
-        /// Address of the database, such as `postgresql://user@host/database`. With `tls` or `sslrootcert`, the gateway
-        /// always verifies the certificate, and also the host name unless the mode is `verify-ca`.
+        /// Address of the database, such as `postgresql://user@host/database`. `sslmode` is `prefer` by default. With
+        /// `tls` or `sslrootcert`, the gateway always verifies the certificate, and also the host name unless the mode is
+        /// `verify-ca`.
         pub url: DatabaseUrl => parsed("a connection string"), required;
         /// File with the password, to keep it out of the configuration.
         pub password_file: Option<PathBuf> => nullable(PATH);
         /// Name of the table, optionally with a schema: `logs.events`.
         pub table: String => STRING, required;
-        /// Whether payloads are JSON objects whose fields fill the columns of the same names.
-        pub json: bool => Boolean;
+        /// Whether payloads must be JSON objects, whose fields fill the columns of the same names. By default, fields
+        /// are used unless the table has the column `payload`, and a default for each column that only a field can fill.
+        pub json: Option<bool> => nullable(Boolean), defaults_to("derived from the table");
         /// TLS for the connection.
         pub tls: Option<TlsFiles> => nullable(section());
         /// Timeout for writing a batch.

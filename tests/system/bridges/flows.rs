@@ -124,7 +124,7 @@ fn totals_survive_kills(store: &mut dyn Store) {
 
 impl Store for Postgres {
     fn config(&self) -> String {
-        format!("postgres: {{url: '{}', table: flows, json: true}}", self.url())
+        format!("postgres: {{url: '{}', table: flows}}", self.url())
     }
 
     fn kill(&mut self) {

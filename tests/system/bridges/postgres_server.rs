@@ -78,8 +78,25 @@ impl Postgres {
             }
         }
         self.ask("ALTER SYSTEM SET ssl = on");
-        self.ask("SELECT pg_reload_conf()");
-        wait_until("TLS", || self.ask("SHOW ssl") == "on");
+        self.reload();
+    }
+
+    /// Lets a user connect over TCP only with TLS, or only without it.
+    pub fn restrict(&self, user: &str, needs_tls: bool) {
+        let path = self.dir.path().join("data/pg_hba.conf");
+        let refused = if needs_tls { "hostnossl" } else { "hostssl" };
+        fs::write(&path, format!("{refused} all {user} all reject\n{}", fs::read_to_string(&path).unwrap())).unwrap();
+        self.reload();
+    }
+
+    /// Makes new connections use the changed settings.
+    pub fn reload(&self) {
+        let loaded_at = self.ask("SELECT pg_conf_load_time() FROM pg_reload_conf()");
+        wait_until("the reload", || self.ask("SELECT pg_conf_load_time()") != loaded_at);
+    }
+
+    pub fn socket_directory(&self) -> &Path {
+        self.dir.path()
     }
 
     fn try_ask(&self, question: &str) -> Result<String, String> {

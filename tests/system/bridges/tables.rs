@@ -57,10 +57,12 @@ fn postgres_stores_what_the_gateway_calls_delivered() {
     a_trigger_rejects_one_event(&rig);
     repeated_events_need_only_the_insert_privilege(&rig, pooler.port);
     a_refused_copy_reports_its_cause_and_row_level_security_works(&rig);
-    a_table_without_a_payload_column_is_a_warning(&rig);
+    a_table_that_takes_no_payload_holds_the_events(&rig);
     sslmode_and_server_name_are_honored(&rig);
+    tls_is_negotiated_as_by_libpq(&rig);
     a_changed_column_type_is_noticed(&rig);
     fields_fill_the_columns_of_their_names(&rig);
+    the_columns_decide_whether_fields_are_used(&rig);
     let ended = rig.engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.processed(), 9);
@@ -135,12 +137,15 @@ fn a_refused_copy_reports_its_cause_and_row_level_security_works(rig: &Rig) {
     assert_eq!(rig.database.count("secured"), 3);
 }
 
-fn a_table_without_a_payload_column_is_a_warning(rig: &Rig) {
-    let gateway = rig.table("bare", &format!("({}, UNIQUE ({KEY}))", COLUMNS.replace("payload", "message")));
-    wait_for_counts(&gateway, 3, 0);
-    let log = gateway.log();
-    assert_eq!(log.matches("stored without their payloads").count(), 1, "{log}");
-    wait_until("the counter", || gateway.metric("events_incomplete_total") == 3);
+fn a_table_that_takes_no_payload_holds_the_events(rig: &Rig) {
+    let derived = rig.table("bare", &format!("({}, UNIQUE ({KEY}))", COLUMNS.replace("payload text, ", "")));
+    let explicit = rig.bridge(&rig.database.url(), "table: bare, json: false");
+    wait_for_reason(&derived, "no column for payloads");
+    wait_for_reason(&explicit, "no column payload");
+    assert_eq!(rig.database.count("bare"), 0);
+    rig.database.ask("ALTER TABLE bare ADD payload text");
+    [derived, explicit].iter().for_each(|gateway| wait_for_counts(gateway, 3, 0));
+    assert_eq!(rig.database.ask("SELECT count(payload) FROM bare"), "3");
 }
 
 fn sslmode_and_server_name_are_honored(rig: &Rig) {
@@ -157,6 +162,37 @@ fn sslmode_and_server_name_are_honored(rig: &Rig) {
     wait_for_reason(&bridge("verify-ca", &trusting(&untrusted_ca, "")), "a CA that the gateway does not trust");
     wait_for_reason(&bridge("verify-full", &trusting(&authority, "")), "for another name");
     wait_for_reason(&bridge("verify-full", &trusting(&authority, ", server_name: other.test")), "for another name");
+}
+
+fn tls_is_negotiated_as_by_libpq(rig: &Rig) {
+    rig.database.ask(&format!(
+        "CREATE FUNCTION has_tls() RETURNS boolean LANGUAGE sql AS 'SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()'; \
+         CREATE TABLE wires ({COLUMNS}, has_tls boolean DEFAULT has_tls(), UNIQUE ({KEY})); \
+         CREATE USER plain; CREATE USER secure; GRANT INSERT ON wires TO PUBLIC"
+    ));
+    rig.database.restrict("plain", false);
+    rig.database.restrict("secure", true);
+    let has_tls = |keys: &str| {
+        let gateway = rig.bridge(&format!("{keys} port={} dbname=postgres", rig.database.port()), "table: wires");
+        wait_for_counts(&gateway, 3, 0);
+        rig.database.ask("WITH gone AS (DELETE FROM wires RETURNING *) SELECT bool_and(has_tls) FROM gone") == "t"
+    };
+    for (keys, expected) in [
+        ("host=127.0.0.1 user=test", true),
+        ("hostaddr=127.0.0.1 user=test", true),
+        ("host=127.0.0.1 user=plain", false),
+        ("host=127.0.0.1 user=test sslmode=disable", false),
+        ("host=127.0.0.1 user=test sslmode=allow", false),
+        ("host=127.0.0.1 user=secure sslmode=allow", true),
+        (&format!("host={} user=test sslmode=require", rig.database.socket_directory().display()), false),
+    ] {
+        assert_eq!(has_tls(keys), expected, "{keys}");
+    }
+    // The gateway does not support these versions, so its handshake fails.
+    rig.database.ask("ALTER SYSTEM SET ssl_min_protocol_version = 'TLSv1'");
+    rig.database.ask("ALTER SYSTEM SET ssl_max_protocol_version = 'TLSv1.1'");
+    rig.database.reload();
+    assert!(!has_tls("host=127.0.0.1 user=test"));
 }
 
 fn a_changed_column_type_is_noticed(rig: &Rig) {
@@ -195,5 +231,22 @@ fn fields_fill_the_columns_of_their_names(rig: &Rig) {
         wait_for_counts(&rig.bridge(&rig.database.url(), "table: fields, json: true"), 2, 7);
         assert_eq!(rig.database.ask(query), expected);
         rig.database.ask("DELETE FROM fields WHERE id = 7");
+    }
+}
+
+/// The log has four events that are not JSON objects, and five that are, of which one has `site` and two have `code`.
+fn the_columns_decide_whether_fields_are_used(rig: &Rig) {
+    for (table, columns, delivered, values) in [
+        ("both_kinds", "payload text, site text", 9, "away"),
+        ("defaulted", "payload text, site text DEFAULT 'home'", 9, "home"),
+        ("only_fields", "site text, code text", 2, "away"),
+    ] {
+        let key_columns = "log text, stream text, epoch bigint, \"offset\" bigint";
+        wait_for_counts(
+            &rig.table(table, &format!("({key_columns}, {columns}, UNIQUE ({KEY}))")),
+            delivered,
+            9 - delivered,
+        );
+        assert_eq!(rig.database.ask(&format!("SELECT DISTINCT site FROM {table} WHERE site IS NOT NULL")), values);
     }
 }

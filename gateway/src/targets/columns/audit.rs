@@ -7,7 +7,6 @@ use eventstream_record::{Field, Fields};
 use foldhash::HashSet;
 
 use super::{Column, Source};
-use crate::item::Item;
 
 const LOG_TARGET: &str = "eventstream_gateway::target::columns::audit";
 
@@ -15,9 +14,6 @@ const LOG_TARGET: &str = "eventstream_gateway::target::columns::audit";
 const WARNINGS_MAX: usize = 100;
 /// Minimum length of a name in which one wrong letter suggests a typo rather than another word.
 const TYPO_CHARS_MIN: usize = 5;
-
-pub const NO_PAYLOAD_COLUMN: &str = "the table has no column named `payload`, and none that `json: true` fills from a \
-                                     field, so events are stored without their payloads";
 
 /// Logs each warning about a table once.
 pub struct Warnings {
@@ -71,14 +67,10 @@ pub fn signature(fields: Fields<'_>) -> u64 {
     })
 }
 
-/// Returns what a table loses if it has no column for the rest of a payload: the lowest bit stands for the whole
-/// payload, and the others for the `hidden` fields, which follow those that have columns.
+/// Returns a bit for each of the `hidden` fields that a payload has.
 #[inline]
-pub fn losses(item: &Item<'_>, fields: Option<Fields<'_>>, hidden: Range<usize>) -> u32 {
-    let Some(fields) = fields else { return (!item.event.payload.is_empty()).into() };
-    let is_present = |index| fields.get(index) != Field::Absent;
-    let is_lost = fields.others().len() > 0 && !(0..hidden.start).any(is_present);
-    hidden.fold(0, |losses, index| (losses | u32::from(is_present(index))) << 1) | u32::from(is_lost)
+pub fn losses(fields: Fields<'_>, hidden: Range<usize>) -> u32 {
+    hidden.fold(0, |losses, index| losses << 1 | u32::from(fields.get(index) != Field::Absent))
 }
 
 pub struct Audit<'a> {
@@ -90,10 +82,9 @@ pub struct Audit<'a> {
 }
 
 impl Audit<'_> {
-    /// Warns about the `hidden` fields that a payload has, or about the payload if no column is filled from a field.
+    /// Warns about the `hidden` fields that a payload has.
     #[cold]
-    pub fn report_loss(&self, fields: Option<Fields<'_>>, hidden: Range<usize>) {
-        let Some(fields) = fields else { return self.warnings.warn(NO_PAYLOAD_COLUMN) };
+    pub fn report_loss(&self, fields: Fields<'_>, hidden: Range<usize>) {
         let properties = self.columns.iter().zip(self.sources).filter(|(_, source)| source.field.is_none());
         for (_, (column, _)) in hidden.zip(properties).filter(|(index, _)| fields.get(*index) != Field::Absent) {
             self.warn_hidden(&column.name);
@@ -130,7 +121,7 @@ impl Audit<'_> {
                 ));
             }
         }
-        if filled.is_empty() && (!empty.is_empty() || !self.keeps_rest) {
+        if filled.is_empty() && !empty.is_empty() {
             warnings.warn(&format!("a payload {fate}, because none of its fields has the name of a column"));
         }
         let has_field = |name: &&str| {
@@ -166,9 +157,6 @@ mod tests {
         for (columns, is_json, payload, expected, is_incomplete) in [
             ("log src_port dst_port", true, r#"{"src_port":1,"tos":2}"#, "", false),
             ("log payload", false, "text", "", false),
-            ("log bytes", false, "text", "no column named `payload`", true),
-            ("log topic", true, r#"{"a":1}"#, "no column named `payload`", true),
-            ("a b", true, r#"{"c":1}"#, "is not stored, because none of its fields", true),
             ("a other_fields", true, r#"{"c":1}"#, "only in `other_fields` or `payload`, because none", false),
             ("a SrcAddr", true, r#"{"a":1,"src_addr":2}"#, "to fill the column `SrcAddr`", false),
             ("a hostname", true, r#"{"a":1,"hostnmae":2}"#, "to fill the column `hostname`", false),

@@ -3,7 +3,8 @@
 //! A column's name selects its source: a property of the event, or the payload's field of that name. Values go straight
 //! into one buffer per column, without an allocation per value.
 //!
-//! **Invariant**: a row is appended completely or not at all, and a value that does not fit is an error.
+//! **Invariant**: a row is appended completely or not at all, and a value that does not fit is an error. So is a payload
+//! of which no column takes anything.
 
 mod audit;
 mod values;
@@ -17,8 +18,8 @@ use eventstream_record::{Field, FieldReader, Fields};
 use foldhash::{HashMap, HashSet};
 use jiff::tz::TimeZone;
 
+pub use self::audit::Warnings;
 use self::audit::{Audit, losses, signature};
-pub use self::audit::{NO_PAYLOAD_COLUMN, Warnings};
 pub use self::values::{Cell, Syntax, Values, rule, time_zone, with_field};
 use super::text::text;
 use super::{Failure, Fault};
@@ -27,6 +28,8 @@ use crate::schema::{OTHER_FIELDS, Type};
 
 /// The column that holds the original bytes of a payload that is not plain UTF-8.
 pub const PAYLOAD_BYTES: &str = "payload_bytes";
+const NO_PAYLOAD_COLUMN: &str = "the table has no column for payloads: add the column `payload`, or, for JSON objects, \
+                                 `other_fields` or columns with the names of their fields, and do not set `json: false`";
 /// Maximum number of kinds of payloads that a layout examines, because senders can make each payload different.
 const EXAMINED_MAX: usize = 256;
 /// Number of rows for which a further thread is started. They take a few milliseconds.
@@ -151,7 +154,7 @@ pub struct Block {
     pub columns: Vec<Values>,
     /// The indexes of the columns to leave out of the insert, so that they get their defaults.
     omitted: Vec<usize>,
-    /// Number of rows that lack their whole payload, or a field that has the name of a property.
+    /// Number of rows that lack a field that has the name of a property.
     pub incomplete_count: usize,
 }
 
@@ -179,6 +182,8 @@ pub struct Layout {
     reader: Option<FieldReader>,
     /// Whether a column stores the fields that have no column of their own.
     keeps_rest: bool,
+    /// Whether a payload that is not a JSON object is valid, and has no fields.
+    accepts_text: bool,
     /// The reader's indexes of the fields that are lost because a property has their column.
     hidden: Range<usize>,
     warnings: Arc<Warnings>,
@@ -214,8 +219,14 @@ impl Layout {
             sources,
             columns,
             keeps_rest,
+            accepts_text: false,
             warnings,
         }
+    }
+
+    /// Makes payloads other than JSON objects valid, if the column `payload` stores them.
+    pub fn accepting_text(self) -> Self {
+        Self { accepts_text: self.sources.iter().any(|source| source.property == Some(Property::Payload)), ..self }
     }
 
     pub fn columns(&self) -> &[Column] {
@@ -238,14 +249,17 @@ impl Layout {
         item: &Item<'_>,
         choose: impl FnOnce(&[Column], &[Source], Option<Fields<'_>>) -> &'b mut Block,
     ) -> Result<(), Failure> {
-        let Self { columns, sources, reader, keeps_rest, hidden, warnings, examined, reported } = self;
-        let fields = read(reader, item)?;
+        let Self { columns, sources, reader, keeps_rest, accepts_text, hidden, warnings, examined, reported } = self;
+        let fields = read(reader, item, *accepts_text)?;
+        let losses = fields.filter(|_| !*keeps_rest).map_or(0, |fields| losses(fields, hidden.clone()));
+        if !*keeps_rest {
+            check_content(item, fields, hidden.start, losses != 0)?;
+        }
         let block = choose(columns, sources, fields);
         append(columns, sources, item, fields, block)?;
         let audit = Audit { columns, sources, warnings, keeps_rest: *keeps_rest };
-        let losses = if *keeps_rest { 0 } else { losses(item, fields, hidden.clone()) };
         block.incomplete_count += usize::from(losses != 0);
-        if losses & !*reported != 0 {
+        if let Some(fields) = fields.filter(|_| losses & !*reported != 0) {
             *reported |= losses;
             audit.report_loss(fields, hidden.clone());
         }
@@ -325,10 +339,36 @@ impl Layout {
     }
 }
 
-fn read<'a>(reader: &'a mut Option<FieldReader>, item: &'a Item<'a>) -> Result<Option<Fields<'a>>, Failure> {
+fn read<'a>(
+    reader: &'a mut Option<FieldReader>,
+    item: &'a Item<'a>,
+    accepts_text: bool,
+) -> Result<Option<Fields<'a>>, Failure> {
     let Some(reader) = reader else { return Ok(None) };
-    let fields = reader.read(without_trailing_nuls(item.event.payload));
-    fields.map(Some).ok_or_else(|| Fault::Event.because("the payload is not a valid JSON object in UTF-8"))
+    match reader.read(without_trailing_nuls(item.event.payload)) {
+        None if !accepts_text => Err(Fault::Event.because("the payload is not a valid JSON object in UTF-8")),
+        fields => Ok(fields),
+    }
+}
+
+/// Refuses a payload that has content, of which its row would have nothing. The first `column_count` fields have columns.
+#[inline]
+fn check_content(
+    item: &Item<'_>,
+    fields: Option<Fields<'_>>,
+    column_count: usize,
+    has_hidden: bool,
+) -> Result<(), Failure> {
+    let Some(fields) = fields else {
+        // No event can fit such a table, so none may become a dead letter.
+        return if item.event.payload.is_empty() { Ok(()) } else { Err(Fault::UNAVAILABLE.because(NO_PAYLOAD_COLUMN)) };
+    };
+    let has_content = has_hidden || fields.others().len() > 0;
+    if has_content && (0..column_count).all(|index| fields.get(index) == Field::Absent) {
+        let reason = "no field of the payload has a column; add columns with exactly their names, or `other_fields`";
+        return Err(Fault::Event.because(reason));
+    }
+    Ok(())
 }
 
 fn append(
@@ -384,6 +424,27 @@ mod tests {
         assert_eq!(cells(&blocks[0]), [[Cell::Bytes(b"a"), Cell::Bytes(b"c")], [Cell::Number(1), Cell::Null]]);
         assert_eq!(invalid[0].1.reason, "65536 does not fit column port, which takes integers from 0 to 65535");
         assert!(invalid.iter().map(|(index, _)| *index).eq([1, 2]));
+    }
+
+    #[test]
+    fn a_payload_that_no_column_takes_is_refused() {
+        for (columns, payload, fault) in [
+            ("log topic", r#"{"a":1}"#, Some(Fault::UNAVAILABLE)),
+            ("log topic", "", None),
+            ("a b", r#"{"c":1}"#, Some(Fault::Event)),
+            ("a b", r#"{"a":null,"c":1}"#, Some(Fault::Event)),
+            ("a log", r#"{"log":"its column has the event's key"}"#, Some(Fault::Event)),
+            ("a other_fields", "text", Some(Fault::Event)),
+            ("a b", r#"{"b":1,"c":1}"#, None),
+            ("a b", "{}", None),
+            ("a other_fields", r#"{"c":1}"#, None),
+            ("a payload", "text", None),
+        ] {
+            let typed = Vec::from_iter(columns.split(' ').map(|name| (name, Type::Text, false)));
+            let (block, invalid) = layout(&typed).accepting_text().block(&[(0, &item(0, "a", payload.as_bytes()))]);
+            assert_eq!(invalid.first().map(|(_, failure)| failure.fault), fault, "{payload} in {columns}");
+            assert_eq!(block.row_count(), usize::from(fault.is_none()), "{payload} in {columns}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! with `INSERT ... ON CONFLICT DO NOTHING` instead. No state outlives a transaction, so PgBouncer can run each one on
 //! a different connection. Tables with row-level security refuse `COPY`, so they always use `INSERT`.
 
+mod connection;
 mod fields;
 mod table;
 
@@ -13,25 +14,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustls::ClientConfig;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 use tokio_postgres::binary_copy::BinaryCopyInWriter;
-use tokio_postgres::config::SslMode as Encryption;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Config, CopyInSink, Error};
-use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_postgres::{Client, CopyInSink, Error};
 
-use self::table::{Source, Table, Value};
+use self::connection::connect;
+pub use self::connection::options;
+use self::table::{Table, Value};
 use super::classify::{self, SqlError};
-use super::columns::{NO_PAYLOAD_COLUMN, Warnings};
-use super::{Counts, Failure, Fault, Response, Target, read_secret, tls};
-use crate::config::{PostgresTarget, SslMode};
+use super::columns::Warnings;
+use super::{Counts, Failure, Fault, Response, Target, tls};
+use crate::config::PostgresTarget;
 use crate::item::Item;
 
-/// Timeout for connecting to one host, including TLS and authentication.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Ends each `COPY` of a gateway that has outlived the time limit in its leading comment. It waits for the data of a
 /// dead connection, which the server cannot notice behind PgBouncer, and holds the locks of its rows.
 const END_OVERDUE_COPIES: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
@@ -75,7 +73,7 @@ impl Postgres {
             let is_new = session.is_none();
             let mut current = match session.take() {
                 Some(session) => session,
-                None => connect(config).await?,
+                None => connect(config, &losses.warnings).await?,
             };
             let written = timeout(Duration::from_millis(config.timeout_ms), async {
                 if is_new {
@@ -117,36 +115,6 @@ impl Target for Postgres {
     }
 }
 
-/// Reads the password and certificates. The modes are libpq's: <https://www.postgresql.org/docs/current/libpq-ssl.html>.
-pub fn options(config: &PostgresTarget) -> Result<(Config, ClientConfig), String> {
-    let mut options = config.url.options.clone();
-    options.application_name("eventstream-gateway");
-    if options.get_connect_timeout().is_none() {
-        options.connect_timeout(CONNECT_TIMEOUT);
-    }
-    if let Some(path) = &config.password_file {
-        options.password(read_secret(path)?);
-    }
-    let (encryption, tls) = match (config.url.ssl_mode, config.tls_files()) {
-        (mode, Some(files)) => (Encryption::Require, tls::verified(&files, mode != Some(SslMode::VerifyCa))?),
-        (Some(SslMode::Require), None) => (Encryption::Require, tls::unverified()?),
-        (Some(SslMode::Prefer), None) => (Encryption::Prefer, tls::unverified()?),
-        (_, None) => (Encryption::Disable, tls::unverified()?),
-    };
-    options.ssl_mode(encryption);
-    Ok((options, tls))
-}
-
-async fn connect(config: &PostgresTarget) -> Result<Session, String> {
-    let (options, tls) = options(config)?;
-    // The client's own timeout covers only the TCP handshake.
-    let limit = *options.get_connect_timeout().unwrap_or(&CONNECT_TIMEOUT) * options.get_hosts().len().max(1) as u32;
-    let connected = timeout(limit, options.connect(MakeRustlsConnect::new(tls))).await;
-    let connected = connected.map_err(|_| format!("cannot connect: no response within {} s", limit.as_secs()))?;
-    let (client, connection) = connected.map_err(|error| describe(&error))?;
-    Ok(Session { client, connection: Box::pin(connection), table: None })
-}
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Method {
     Copy,
@@ -174,15 +142,15 @@ async fn write(
     };
     let mut method = *first_method;
     loop {
-        let (blocks, invalid) =
-            if config.json { table.layout(&losses.warnings).blocks(items) } else { Default::default() };
+        let layout = table.layout(config, &losses.warnings);
+        let (blocks, invalid) = layout.map(|mut layout| layout.blocks(items)).unwrap_or_default();
         client.batch_execute(&begin).await.map_err(unavailable)?;
         let mut start_copy = async |columns: String, format: &str| {
             let sink = client.copy_in(&format!("{mark} COPY {} ({columns}) FROM STDIN {format}", table.name)).await;
             sink.map_err(|error| refused_copy(&error, first_method))
         };
         let mut result = match method {
-            _ if config.json => Ok(()),
+            _ if !table.fields.is_empty() => Ok(()),
             Method::Copy => copy(start_copy(table.column_list(), "BINARY").await?, &table, items).await,
             Method::Insert => insert(client, &table, items).await,
         };
@@ -218,10 +186,6 @@ async fn write(
         }
         if result.is_ok() {
             losses.incomplete_count += blocks.iter().map(|block| block.incomplete_count as u64).sum::<u64>();
-            if !config.json && table.columns.iter().all(|column| column.source != Source::Payload) {
-                losses.warnings.warn(NO_PAYLOAD_COLUMN);
-                losses.incomplete_count += items.len() as u64;
-            }
         }
         let result = result.map(|()| invalid).map_err(|error| failure(&error, &table, method));
         *known = Some(table);

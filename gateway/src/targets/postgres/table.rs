@@ -32,7 +32,7 @@ const COLUMNS: [(&str, Source, &[Type]); 11] = [
     ("priority", Source::Priority, &[Type::INT2, Type::INT4, Type::INT8]),
 ];
 const KEY_COLUMNS: usize = 4;
-/// With `json`, the columns from this index on may hold fields of any type instead.
+/// If fields are used, the columns from this index on may hold fields of any type instead.
 const FIRST_OPTIONAL_PROPERTY: usize = 7;
 const TEXTS: &[Type] = &[Type::TEXT, Type::VARCHAR];
 
@@ -116,7 +116,7 @@ pub struct Table {
     pub name: String,
     /// The columns that the gateway fills, in the order of [`COLUMNS`].
     pub columns: Vec<Column>,
-    /// With `json`, all columns that accept values. They replace `columns` when rows are written.
+    /// If fields are used, all columns that accept values. They replace `columns` when rows are written.
     pub fields: Vec<FieldColumn>,
     /// The session's time zone.
     zone: String,
@@ -165,10 +165,19 @@ impl Table {
         Ok(Self::of(&config.table, &rows, config.json))
     }
 
-    fn of(table: &str, rows: &[Row], is_json: bool) -> Result<Self, String> {
+    fn of(table: &str, rows: &[Row], json: Option<bool>) -> Result<Self, String> {
         if rows.is_empty() {
             return Err(format!(
                 "there is no table named {table}; see docs/bridges.md#syslog-to-postgresql for the command that creates it"
+            ));
+        }
+        let writable = || rows.iter().filter(|row| row.get(6));
+        let has_payload = writable().any(|row| row.get::<_, &str>(0) == "payload");
+        let needs_field = |row: &Row| !row.get::<_, bool>(5) && COLUMNS.iter().all(|it| it.0 != row.get::<_, &str>(0));
+        let is_json = json.unwrap_or(!has_payload || writable().any(needs_field));
+        if !is_json && !has_payload {
+            return Err(format!(
+                "table {table} has no column payload, so its rows would be empty; add it, or remove `json: false`"
             ));
         }
         let mut columns = Vec::new();
@@ -202,12 +211,15 @@ impl Table {
         };
         let field =
             |row: &Row| FieldColumn { name: row.get(0), oid: row.get(1), has_default: row.get(5), cast: row.get(4) };
-        let fields = rows.iter().filter(|row| is_json && row.get(6)).map(field).collect();
+        let fields = writable().filter(|_| is_json).map(field).collect();
         Ok(Self { name, columns, fields, zone: rows[0].get(7), key, key_index })
     }
 
-    pub fn layout(&self, warnings: &Arc<Warnings>) -> Layout {
-        Layout::new(self.fields.iter().map(|field| field.column(&self.zone)).collect(), true, warnings.clone())
+    /// Returns the layout, if fields are used.
+    pub fn layout(&self, config: &PostgresTarget, warnings: &Arc<Warnings>) -> Option<Layout> {
+        let columns = Vec::from_iter(self.fields.iter().map(|field| field.column(&self.zone)));
+        let layout = (!columns.is_empty()).then(|| Layout::new(columns, true, warnings.clone()))?;
+        Some(if config.json.is_none() { layout.accepting_text() } else { layout })
     }
 
     pub fn fills(&self, name: &str) -> bool {
