@@ -2,6 +2,7 @@
 
 mod access;
 mod command;
+mod flow_sums;
 mod incomplete;
 mod page;
 mod properties;

@@ -11,7 +11,7 @@ use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::ports::free_ports;
 use serde_json::json;
 
-use super::{address, search};
+use super::{Printed, address, search};
 
 #[test]
 fn rows_count_in_their_windows_and_their_gaps_are_reported() {
@@ -53,7 +53,8 @@ fn rows_count_in_their_windows_and_their_gaps_are_reported() {
             "{arguments}"
         );
         let has_only_that = found.stderr.contains(warning) && found.stderr.lines().count() == warning.len().min(1);
-        assert!(has_only_that && found.code == Some(0), "{arguments}: {found:?}");
+        let is_mixed = arguments.starts_with('#');
+        assert!(has_only_that && found.code == Some(is_mixed.into()), "{arguments}: {found:?}");
     }
 }
 
@@ -112,11 +113,14 @@ fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
     }
 
     engine.kill();
+    let unrecorded = search(&["rows", "--count", "--directory", dir.path().to_str().unwrap()]);
+    assert!(unrecorded.code == Some(1) && unrecorded.stderr.contains("crashed"), "{unrecorded:?}");
     let engine = start(&dir);
-    let warning = count(&engine, &["rows"]).stderr;
+    let Printed { code, stderr: warning, .. } = count(&engine, &["rows"]);
+    assert_eq!(code, Some(1));
     assert!(warning.contains(":00:00.000Z to 2") && warning.contains("crashed"), "{warning}");
     let sum = search(&["flows", "--sum", "bytes", "--address", &address(&engine)]);
-    assert!(sum.stderr.contains("flows may be missing from"), "{sum:?}");
+    assert!(sum.code == Some(1) && sum.stderr.contains("flows may be missing from"), "{sum:?}");
     for unaffected in [&["a"][..], &["flows"], &["rows", "--until", "3h"]] {
         assert_eq!(count(&engine, unaffected).stderr, "");
     }

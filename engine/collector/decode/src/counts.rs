@@ -62,7 +62,7 @@ named! {
         OptionsRefused = "options_refused",
         /// Running totals that counted in full, although the limit may have displaced an earlier report of their flow.
         FlowsRefused = "flows_refused",
-        /// Running totals that counted in full, although a run that crashed may have counted a part of them.
+        /// Running totals of which a run that crashed may have counted more than is known.
         FlowsBeforeCrash = "flows_before_crash",
         /// Records that no extraction rule matched. They continue without extracted fields.
         Unmatched = "unmatched",

@@ -57,6 +57,7 @@ const SUMMARY: &[Declaration] = &[
         Kind::Any,
         "`true` if the row is `partial` only because of a reload, a graceful restart or late flows.",
     ),
+    ("incomplete", Kind::Any, "`true` if a flow in the window has this field. The row is then `partial` too."),
     ("continues", Kind::Any, "`true` if earlier rows may cover the same time, as for late flows. Add them up."),
     ("error_bound", Kind::Number, "If a table was full: the most that any key lacks of the value that ranks it."),
 ];

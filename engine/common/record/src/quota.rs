@@ -74,6 +74,11 @@ impl Quota {
         self.total[0]
     }
 
+    /// Returns the total size of the entries.
+    pub fn size(&self) -> usize {
+        self.total[1]
+    }
+
     /// Returns the number of one sender's entries.
     pub fn count_of(&self, sender: Address) -> usize {
         self.usage(sender)[0]

@@ -40,6 +40,13 @@ pub struct Report {
     pub is_late: bool,
 }
 
+impl Report {
+    /// Returns whether the rows are marked as `incomplete`, because one of their flows is.
+    pub fn is_incomplete(&self) -> bool {
+        self.rows.first().is_some_and(|row| crate::stored::is_incomplete(&row.payload))
+    }
+}
+
 /// The rows of one window that meet a condition of one alert.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -115,6 +122,8 @@ pub struct RowWriter<'a> {
     /// The most that a row's first sum or count may lack, because a table was full.
     pub(crate) error_bound: Value<'static>,
     pub(crate) may_count_twice: bool,
+    /// Whether the window has a flow that is marked as `incomplete`.
+    pub(crate) is_incomplete: bool,
 }
 
 impl<'a> RowWriter<'a> {
@@ -128,6 +137,7 @@ impl<'a> RowWriter<'a> {
             cache: HourCache::default(),
             error_bound: Value::Absent,
             may_count_twice: false,
+            is_incomplete: false,
         };
         let key = |column: &Column| {
             writer.write(|out, cache| {
@@ -155,7 +165,8 @@ impl<'a> RowWriter<'a> {
         let (keys, window, error_bound) = (std::mem::take(&mut self.keys), self.window, self.error_bound);
         let flags = [
             (key!("other"), is_other),
-            (key!("partial"), window.is_partial),
+            (key!("partial"), window.is_partial || self.is_incomplete),
+            (key!("incomplete"), self.is_incomplete),
             (key!("may_count_twice"), self.may_count_twice),
         ];
         let payload = self.write(|out, cache| {

@@ -78,6 +78,11 @@ pub(crate) fn is_other(row: &[u8]) -> bool {
     has(row, b",\"other\":true")
 }
 
+/// Returns whether a summary row's window has a flow whose amounts may be wrong.
+pub(crate) fn is_incomplete(row: &[u8]) -> bool {
+    has(row, b",\"incomplete\":true")
+}
+
 /// Returns the names and values of a row's keys, which precede its count.
 fn keys(members: &str) -> impl Iterator<Item = (&str, &str)> {
     members.split(",\"").filter_map(|member| member.split_once("\":")).take_while(|(name, _)| *name != "count")
@@ -150,14 +155,19 @@ impl Overlap {
         }
     }
 
+    /// Returns a message if the sum has both records and rows, which may be their own.
+    pub(crate) fn omission(&self) -> Option<&'static str> {
+        (self.has_records && self.has_rows).then_some(
+            "the sum mixes summary rows with records, so it may count traffic twice; narrow the topics, or group by \
+             `topic`",
+        )
+    }
+
     pub(crate) fn warning(&self) -> Option<String> {
         let has_different_keys = self.groups.windows(2).any(|pair| pair[0].key_names != pair[1].key_names);
-        let mixed = match self {
-            Self { has_records: true, has_rows: true, .. } => "summary rows with records",
-            _ if self.has_several_lengths || has_different_keys => "the rows of different summaries",
-            _ => return None,
-        };
-        Some(format!("the sum mixes {mixed}, so it may count traffic twice; narrow the topics, or group by `topic`"))
+        let message = "the sum mixes the rows of different summaries, so it may count traffic twice; narrow the \
+                       topics, or group by `topic`";
+        (self.has_several_lengths || has_different_keys).then(|| message.to_owned())
     }
 }
 

@@ -364,6 +364,7 @@ pub enum Flag {
     SeveralRouters,
     OutCountersDiffer,
     AddressesUntracked,
+    RateAwaited,
 }
 
 impl Flag {

@@ -34,6 +34,27 @@ pub const ADDRESS_MARKS: [Declaration; 2] = [
     ("dst_uncounted", Kind::Any, "Like `uncounted`, for sums by recipient. Only if a `where` of the input needs it."),
 ];
 
+/// The field of a flow whose amounts may be wrong. Its value is the name of an [`Incomplete`].
+pub const INCOMPLETE: &str = "incomplete";
+
+/// The reason why a flow makes its sums incomplete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Incomplete {
+    /// It names a sampler whose rate is unknown, and counts as if it were not sampled.
+    NoSamplingRate,
+    /// It has a running total, a part of which may have been counted already.
+    RepeatedTotal,
+}
+
+impl Incomplete {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NoSamplingRate => "no_sampling_rate",
+            Self::RepeatedTotal => "repeated_total",
+        }
+    }
+}
+
 pub(crate) fn is_flow_mark(name: &str) -> bool {
     FLOW_MARKS.iter().any(|mark| mark.0 == name)
 }

@@ -16,8 +16,9 @@ use eventstream_text::yaml::shown;
 
 pub use self::gap_file::GapExchange;
 pub(super) use self::gap_file::GapFile;
-pub use self::gaps::Interruption;
 use self::gaps::SummaryGap;
+pub(super) use self::gaps::Uses;
+pub use self::gaps::{Interruption, WaitingFlows};
 use super::sources::{Source, filter_of, sources};
 
 /// The reason why a topic is not stored.
@@ -60,8 +61,11 @@ pub struct Catalog {
     pub(super) sources: Vec<Source>,
     /// Describes a loss that the streams themselves do not show.
     loss: Option<String>,
+    /// The time of the last write before a crash whose gaps no engine has recorded yet.
+    crashed_ns: Option<u64>,
     /// Shared with the catalogs of earlier configurations.
     pub(super) gaps: Arc<ArcSwap<Vec<SummaryGap>>>,
+    pub(super) waiting_flows: Option<WaitingFlows>,
 }
 
 pub(super) fn omission(reason: &str, message: String) -> Omission {
@@ -111,6 +115,21 @@ impl Catalog {
         }
         let stored_until = self.stored_until.as_ref()?;
         topics.iter().filter_map(|filter| stored_until(&self.streams[index].view.stream, filter)).max()
+    }
+
+    /// Returns whether `topics` have rows of summaries, and also all the flows that those add up.
+    pub(super) fn has_flows_of_rows(&self, topics: &[TopicFilter]) -> bool {
+        let is_wanted = |topic: &String| TopicFilter::parse(topic).is_ok_and(|filter| overlaps(&filter, topics));
+        let has_flows = |source: &Source| {
+            let own =
+                source.topic.as_ref().filter(|_| source.kind == "flow").and_then(|it| TopicFilter::parse(it).ok());
+            own.is_some_and(|own| {
+                topics.iter().any(|wanted| wanted.covers(&own))
+                    && self.unstored.iter().all(|(unstored, _)| unstored.intersection(&own).is_none())
+            })
+        };
+        let mut with_rows = self.sources.iter().filter(|source| source.summaries.iter().any(|it| is_wanted(&it.topic)));
+        with_rows.clone().next().is_some() && with_rows.all(has_flows)
     }
 
     /// Returns the time after a range in which to look for the rows of late flows. It is an hour if `topics` also have

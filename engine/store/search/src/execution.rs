@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use self::largest::Largest;
 use self::order::TimeOrder;
-use super::catalog::{Catalog, omission};
+use super::catalog::{Catalog, Uses, omission};
 use super::paging::Page;
 use super::plan::links::Links;
 use super::plan::{Output, Plan, chart};
@@ -110,12 +110,14 @@ impl Plan {
         if self.chart.is_some() || !catalog.lacks_edge(&self.topics) {
             self.query.ignore_routers();
         }
+        let skips_rows = catalog.has_flows_of_rows(&self.topics) && self.query.skip_rows();
         let scans = vec![(query.clone(), self.query.matcher())];
         let scan = Scan::new(&catalog.streams, &query, &scans[0].1, &offsets, self.limits.memory_bytes);
         // Check retention after starting the scan, because the scan reports all later deletions.
         let expired = if self.has_range() { catalog.expired(&self.topics, query.times.start) } else { Vec::new() };
-        let row_delay_ns = catalog.row_delay_ns(&self.topics);
-        let backlog_ns = catalog.backlog_ns(&self.topics);
+        let row_topics = if skips_rows { &[][..] } else { &self.topics };
+        let row_delay_ns = catalog.row_delay_ns(row_topics);
+        let backlog_ns = catalog.backlog_ns(row_topics);
         let mut execution = Execution {
             end: SearchEnd { incomplete: catalog.omissions(&self.topics), ..SearchEnd::default() },
             row_delay_ns,
@@ -164,11 +166,11 @@ impl Plan {
         }
         execution.add_warnings(catalog);
         let times_ns = needed_ns.unwrap_or(query.times.start)..execution.plan.until_ns.unwrap_or(u64::MAX);
-        execution.end.warnings.extend(catalog.gap_warnings(
-            &query.topics,
-            times_ns,
-            execution.plan.query.sums_traffic(),
-        ));
+        let uses = Uses { traffic: execution.plan.query.sums_traffic(), rows: !skips_rows };
+        if let Some(delay_ns) = execution.row_delay_ns.or(uses.traffic.then_some(0)) {
+            execution.end.incomplete.extend(catalog.unrecorded_gap(times_ns.end, delay_ns.max(0) as u64));
+        }
+        catalog.report_gaps(&query.topics, times_ns, uses, &mut execution.end);
         let links = execution.plan.links.take().map(Links::into_json);
         let appendix = links.or_else(|| execution.finish_chart()).or_else(|| execution.finish_page(catalog));
 
@@ -342,6 +344,9 @@ impl<E> Execution<'_, E> {
     }
 
     fn add_warnings(&mut self, catalog: &Catalog) {
+        for (reason, message) in self.plan.query.omissions() {
+            self.omit(reason, message.to_owned());
+        }
         self.end.warnings.extend(self.plan.take_warnings());
         self.warn_about_late_rows();
         self.end.warnings.extend(self.order.warning(&self.plan.output).filter(|_| !self.has_late_row));

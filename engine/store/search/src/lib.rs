@@ -30,7 +30,7 @@ mod slots;
 mod sources;
 pub mod time;
 
-pub use catalog::{Catalog, GapExchange, Interruption, StoredUntil, Stream};
+pub use catalog::{Catalog, GapExchange, Interruption, StoredUntil, Stream, WaitingFlows};
 pub use outbox::{Outbox, Results, code_and_message};
 pub use paging::Boundary;
 pub use plan::{Form, Limits, Plan, parse_filter};

@@ -3,6 +3,7 @@
 //! The delivery agent only queues a request. One low-priority thread checks the limits, compiles the request, and
 //! starts a thread for it if it is valid. A client that repeats requests therefore delays no subscriber.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ use eventstream_metrics::{Counter, CounterBlock, Counters};
 use eventstream_storage::TopicFilter;
 use eventstream_storage::directory::DataDirectory;
 
-use super::catalog::{Catalog, GapExchange, GapFile, Interruption, StoredUntil, Stream};
+use super::catalog::{Catalog, GapExchange, GapFile, Interruption, StoredUntil, Stream, WaitingFlows};
 use super::outbox::{Encode, Outbox, Results};
 use super::plan::{Form, Limits, Plan};
 use super::slots::{Slot, Slots, Use};
@@ -106,6 +107,7 @@ impl Searches {
         let mut catalog = Catalog::new(old.streams.clone(), config);
         catalog.stored_until.clone_from(&old.stored_until);
         catalog.gaps.clone_from(&old.gaps);
+        catalog.waiting_flows.clone_from(&old.waiting_flows);
         self.catalog.store(Arc::new(catalog));
     }
 
@@ -122,21 +124,30 @@ impl Searches {
         self.catalog.store(Arc::new(catalog));
     }
 
+    /// Lets searches report the flows that are waiting for a sampling rate. Call this at startup.
+    pub fn set_waiting_flows(&self, waiting_flows: WaitingFlows) {
+        let mut catalog = Catalog::clone(&self.catalog.load_full());
+        catalog.waiting_flows = Some(waiting_flows);
+        self.catalog.store(Arc::new(catalog));
+    }
+
     /// Returns the Unix time of the previous run's last write. Call this at startup, after a crash.
     pub fn last_write_ns(&self) -> Option<u64> {
         self.catalog.load().last_write_ns()
     }
 
     /// Reads the gaps in the summaries, and records those that an `interruption` has left. Call this at startup.
+    /// `lost_waits` are the [`WaitingFlows`] that it has lost.
     pub fn load_gaps(
         &self,
         directory: &Arc<DataDirectory>,
         interruption: Option<Interruption>,
+        lost_waits: &BTreeMap<String, u64>,
         exchange: Option<GapExchange>,
     ) {
         let catalog = Catalog::clone(&self.catalog.load_full()).with_gaps(directory.path());
         let mut file = GapFile::new(directory, &catalog);
-        interruption.into_iter().for_each(|cause| catalog.add_gaps(cause));
+        interruption.into_iter().for_each(|cause| catalog.add_gaps(cause, lost_waits));
         if exchange.is_none() {
             // The directory may have been a cluster node's.
             catalog.merge_gaps(&[], &[]);

@@ -7,7 +7,7 @@ use serde::Serialize;
 /// The events of one input.
 #[derive(Clone, Serialize)]
 pub struct Source {
-    input: String,
+    pub(super) input: String,
     /// `flow`, `syslog` or `other`.
     pub(super) kind: &'static str,
     /// A topic filter for its records. `None` if it keeps none.

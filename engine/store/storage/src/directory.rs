@@ -160,6 +160,13 @@ impl DataDirectory {
         lock.is_ok_and(|lock| flock(&lock, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK))
     }
 
+    /// Returns whether the last run has crashed, and no engine has started since. A backup has not crashed.
+    pub fn has_crashed(&self) -> bool {
+        let run =
+            std::fs::read(self.path.join("run")).ok().and_then(|bytes| serde_json::from_slice::<Run>(&bytes).ok());
+        run.is_some_and(|run| !run.ended_in_order && run.run_id != crate::backup::RUN_ID) && !self.is_in_use()
+    }
+
     fn lock_at(path: &Path, owner: Owner, make: bool) -> Result<Self, StorageError> {
         let lock_path = path.join("lock");
         let is_new = make && !lock_path.exists();

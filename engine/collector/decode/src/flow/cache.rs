@@ -11,7 +11,7 @@ use foldhash::HashMap;
 
 use super::drops::{self, DropKey};
 use super::held::HeldSet;
-use super::layout::{Layout, Slot};
+use super::layout::Layout;
 use super::long_flows::LongFlows;
 use super::losses::Losses;
 use super::options::{Announcement, DOMAIN, Setting};
@@ -45,7 +45,7 @@ pub(super) struct Cache {
 #[derive(Default)]
 pub(super) struct CachedExporter {
     origin: Origin,
-    shared: Arc<Exporter>,
+    pub(super) shared: Arc<Exporter>,
     pub(super) session: Arc<Session>,
     pub(super) default_rate: Rate,
     /// Ordered by id.
@@ -59,7 +59,7 @@ pub(super) struct CachedExporter {
 pub(super) struct CachedTemplate {
     pub(super) shared: Arc<SharedTemplate>,
     /// The exporter's version when this was loaded.
-    version: u64,
+    pub(super) version: u64,
     /// The arrival times of the flows to which `rates` applies.
     period_ns: Range<i64>,
     /// Whether the port still uses this template. A held set can need one that has been replaced.
@@ -254,7 +254,7 @@ impl Cache {
         }
         let old = old.filter(|old| old.shared.template == shared.template);
         let layout = old.map_or_else(|| Layout::new(&shared.template, key.format, &self.elements), |old| old.layout);
-        let names_sampler = layout.has(Slot::Sampler) || layout.has(Slot::Selection);
+        let names_sampler = layout.has_sampler();
         let mut options =
             if layout.is_options { Vec::new() } else { store.options(key, &exporter.session, names_sampler) };
         let mut period_ns = i64::MIN..i64::MAX;
@@ -271,9 +271,8 @@ impl Cache {
         let boots = options.iter().filter(|option| option.boot_ms().is_some());
         let boot = boots.max_by_key(|option| (is_own(option), option.port == origin.port));
         let flows = layout.repetition.map(|_| {
-            let lost_ns = store.crash_ns();
-            let table = store.flows.get_or_insert_with(|| Arc::new(FlowTable::empty(store.limits.max_flows, lost_ns)));
-            (table.clone(), exporter.seed())
+            let empty = || Arc::new(FlowTable::new(store.limits.max_flows, &[], store.totals_lost_ns));
+            (store.flows.get_or_insert_with(empty).clone(), exporter.seed())
         });
         let cached = CachedTemplate {
             version: exporter.shared.version.load(Relaxed),

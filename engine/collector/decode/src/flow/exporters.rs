@@ -12,7 +12,7 @@ use eventstream_record::value::Address;
 use super::long_flows::LongFlows;
 use super::store::Store;
 use super::totals::FlowTable;
-use crate::counts::Counts;
+use crate::counts::{Counter, Counts, Dropped};
 
 /// Twice the longest common interval between templates.
 const HOLD_NS: i64 = 30 * 60 * SECOND_NS;
@@ -27,7 +27,7 @@ pub struct FlowLimits {
     pub max_exporters: usize,
     /// Maximum number of templates of all exporters.
     pub max_templates: usize,
-    /// Maximum size of the data that waits for templates. One exporter may use a quarter of it.
+    /// Maximum size of the data that waits for templates and rates. For templates, one exporter may use a quarter of it.
     pub max_held_bytes: usize,
     /// Number of flows whose running totals are remembered, and of long flows whose last report is.
     pub max_flows: usize,
@@ -97,7 +97,9 @@ impl Exporters {
     pub fn set_limits(&self, limits: FlowLimits) {
         let mut store = self.lock();
         if store.limits.max_flows != limits.max_flows {
-            store.flows = store.flows.take().map(|old| Arc::new(FlowTable::new(limits.max_flows, &old.save())));
+            let lost_ns = store.totals_lost_ns;
+            store.flows =
+                store.flows.take().map(|old| Arc::new(FlowTable::new(limits.max_flows, &old.save(), lost_ns)));
             store.long_flows = store.long_flows.take().map(|old| LongFlows::new(limits.max_flows, &old.save()));
             self.generation.fetch_add(1, Relaxed);
         }
@@ -125,7 +127,12 @@ impl Exporters {
         (1..=now_ns).contains(&self.due_ns.load(Relaxed))
     }
 
-    /// Drops data that has waited too long, and removes idle exporters and templates. Call it about once a minute, and
+    /// Returns the arrival of the oldest flow that is waiting for its sampler's rate.
+    pub fn waiting_since_ns(&self) -> Option<i64> {
+        self.has_overdue(i64::MAX).then(|| self.lock().held.waiting_since_ns())?
+    }
+
+    /// Drops data that has waited too long for its template, and removes idle exporters and templates. Call it about once a minute, and
     /// add the result to the input's totals.
     #[must_use]
     pub fn expire(&self, now_ns: i64) -> Counts {
@@ -143,6 +150,13 @@ impl Exporters {
     /// Drops all held data, at shutdown or when the input is removed. Add the result to the input's totals.
     #[must_use]
     pub fn drop_held(&self) -> Counts {
-        self.lock().held.drop_all(|_| true)
+        let held = &mut self.lock().held;
+        let mut counts = held.drop_all(|_| true);
+        // Agents release these before they stop, unless a handover was planned.
+        while held.pop_overdue(i64::MAX).is_some() {
+            counts.count(Counter::Released);
+            counts.count_dropped(Dropped::NoTemplate);
+        }
+        counts
     }
 }

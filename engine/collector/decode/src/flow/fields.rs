@@ -81,10 +81,11 @@ impl Member for AddressBytes<'_> {
 
 /// A field is `name: Kind [variables] = value`. In a set with none of its [variables](Variable), all flows have the same
 /// value. Parentheses mark a field that can be copied from the wire if the template has only one of its slots.
-/// A field without a value is the number in its slot.
+/// A field without a value is the number in its slot. The `named` fields have no [`Key`], because stored rows fix the
+/// list of those, so a row gets them by name.
 macro_rules! fields {
-    ($flow:ident; origin { $($origin:tt)* } common { $($common:tt)* } rare { $($rare:tt)* }) => {
-        fields!(@schema $flow; $($origin)* $($common)* $($rare)*);
+    ($flow:ident; origin { $($origin:tt)* } common { $($common:tt)* } rare { $($rare:tt)* } named { $($named:tt)* }) => {
+        fields!(@schema $flow; $($origin)* $($common)* $($rare)* $($named)*);
         impl Flow<'_> {
             fields!(@push push_origin $flow; $($origin)*);
             fields!(@push push_common $flow; $($common)*);
@@ -246,5 +247,9 @@ fields! { flow;
         nat_src_port: Number (NatSrcPort),
         /// Destination port after translation.
         nat_dst_port: Number (NatDstPort),
+    }
+    named {
+        /// `no_sampling_rate` if its sampler's rate is unknown, or `repeated_total` if a part may count twice.
+        incomplete: Text [EarlierReport] = flow.incomplete(),
     }
 }

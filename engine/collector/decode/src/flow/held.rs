@@ -1,6 +1,7 @@
-//! Sets of flows that wait for their template, or briefly for the sampling rate that follows it.
+//! Sets of flows that wait for their template, or for their sampling rate.
 //!
 //! - **Overload**: beyond `max_held_bytes`, a set without a template is dropped, and one without a rate does not wait.
+//!   Sets without a rate leave a quarter of that limit to the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +12,14 @@ use eventstream_record::quota::{Quota, UNLIMITED};
 use eventstream_record::value::Address;
 
 use super::store::SharedTemplate;
+use super::unrated::RATE_WAIT_NS;
 use super::{ExporterKey, Header};
 use crate::counts::{Counter, Counts, Dropped};
 
 /// Bytes charged for a set besides its content.
 const OVERHEAD_BYTES: usize = 256;
+/// The deadline of a set that is due at once.
+pub(super) const OVERDUE_NS: i64 = 1;
 
 #[derive(Debug)]
 pub(super) struct HeldSet {
@@ -46,6 +50,7 @@ pub(super) struct HeldSets {
     /// The sets without a rate, by their deadline and the order of their arrival.
     delayed: BTreeMap<(i64, u64), HeldSet>,
     delayed_count: u64,
+    delayed_bytes: usize,
     /// The first deadline in `delayed`, or 0.
     pub(super) due_ns: Arc<AtomicI64>,
     pub(super) quota: Quota,
@@ -116,25 +121,43 @@ impl HeldSets {
             self.drop_from(key, &is_due, &mut counts);
         }
         self.backlogs.retain(|_, backlog| !backlog.sets.is_empty());
-        // A delayed set stays this long only if it was inherited, and its input has received nothing since.
-        for key in Vec::from_iter(self.delayed.iter().filter(|(_, set)| is_due(set)).map(|(key, _)| *key)) {
-            self.take_delayed(key);
-            counts.count(Counter::Released);
-            counts.count_dropped(Dropped::NoTemplate);
-        }
         counts
     }
 
     /// Keeps a set until `due_ns`. Returns `false` if there is no capacity.
     pub(super) fn delay(&mut self, set: HeldSet, due_ns: i64, bytes_max: usize) -> bool {
-        self.quota.set_limit(UNLIMITED, bytes_max);
-        let fits = self.quota.admit(set.header.key.source, set.size());
+        let fits =
+            self.delayed_bytes + set.size() <= bytes_max - bytes_max / 4 && self.quota.size() + set.size() <= bytes_max;
         if fits {
-            self.delayed_count += 1;
-            self.delayed.insert((due_ns, self.delayed_count), set);
-            self.publish_deadline();
+            self.insert_delayed(set, due_ns);
         }
         fits
+    }
+
+    /// Like [`delay`](Self::delay), whatever the limit is.
+    pub(super) fn insert_delayed(&mut self, set: HeldSet, due_ns: i64) {
+        self.quota.add(set.header.key.source, set.size());
+        self.delayed_bytes += set.size();
+        self.delayed_count += 1;
+        self.delayed.insert((due_ns, self.delayed_count), set);
+        self.publish_deadline();
+    }
+
+    /// Returns the sets that wait for the rate of a sampler, as opposed to briefly after a new template.
+    fn unrated(&self) -> impl Iterator<Item = (&(i64, u64), &HeldSet)> {
+        self.delayed.iter().filter(|(key, set)| key.0 == OVERDUE_NS || key.0 == set.arrival_ns + RATE_WAIT_NS)
+    }
+
+    pub(super) fn waiting_since_ns(&self) -> Option<i64> {
+        self.unrated().next().map(|(_, set)| set.arrival_ns)
+    }
+
+    /// Ends the wait for a sampler's rate for the selected exporters. Their sets keep their order.
+    pub(super) fn end_wait(&mut self, is_selected: impl Fn(&ExporterKey) -> bool) {
+        let selected = self.unrated().filter(|(_, set)| is_selected(&set.header.key));
+        for key in Vec::from_iter(selected.map(|(key, _)| *key)) {
+            self.take_delayed(key).into_iter().for_each(|set| self.insert_delayed(set, OVERDUE_NS));
+        }
     }
 
     /// Removes the delayed sets of an address.
@@ -150,6 +173,7 @@ impl HeldSets {
     fn take_delayed(&mut self, key: (i64, u64)) -> Option<HeldSet> {
         let set = self.delayed.remove(&key)?;
         self.quota.remove(set.header.key.source, set.size());
+        self.delayed_bytes -= set.size();
         self.publish_deadline();
         Some(set)
     }

@@ -191,7 +191,7 @@ impl PreparedReport<'_> {
 
     #[inline(never)]
     pub(super) fn submit(self) -> Option<Delta> {
-        Some(Delta { start_ns: Some(self.0.report(self.1)?), counters: [None; 4] })
+        Some(Delta { start_ns: Some(self.0.report(self.1)?), ..Delta::default() })
     }
 }
 

@@ -38,6 +38,7 @@ mod store;
 mod template;
 mod times;
 mod totals;
+mod unrated;
 mod volumes;
 
 use std::ops::Range;
@@ -182,6 +183,8 @@ struct Cursor {
     is_deferring: bool,
     /// Whether the decoder only has to finish a set that has waited long enough for its sampling rate.
     is_overdue: bool,
+    /// Whether the input is stopping, so that no flow may wait.
+    is_last: bool,
     /// Position of the next record, set or sample.
     position: usize,
     message_end: usize,
@@ -227,8 +230,12 @@ pub(crate) struct FlowDecoder {
 
 impl FlowDecoder {
     pub(crate) fn new(exporters: Exporters, settings: &FlowSettings) -> Self {
+        let cache = Cache::new(exporters, settings);
+        // Flows that have waited under earlier settings may now have a rate.
+        let has_rate = |key: &_| settings.override_sampling_rate.is_some() || cache.default_rate(key).known().is_some();
+        cache.shared.lock().held.end_wait(has_rate);
         Self {
-            cache: Cache::new(exporters, settings),
+            cache,
             cursor: Cursor::default(),
             released: Vec::new(),
             spans: Spans::EMPTY,
@@ -252,13 +259,17 @@ impl FlowDecoder {
         self.cache.revalidate();
     }
 
-    /// Starts a set whose sampling rate has not arrived by `due_ns`, and returns its sender.
+    /// Starts a set that has waited long enough for its sampling rate, or any if it `is_last`, and returns its sender.
     pub(crate) fn start_overdue(&mut self, due_ns: i64, now_ns: i64) -> Option<(Address, u16)> {
+        let is_last = due_ns == i64::MAX;
+        let now_ns = if is_last { now_ns } else { due_ns };
         self.cache.shared.has_overdue(due_ns).then_some(())?;
         self.cache.shared.with_store(|store| self.released.extend(store.held.pop_overdue(due_ns)));
         let Header { key, port, .. } = self.released.last()?.header;
         self.start(key.source, port, now_ns);
-        (self.cursor.is_started, self.cursor.is_overdue) = (true, true);
+        self.cursor.is_started = true;
+        self.cursor.is_overdue = true;
+        self.cursor.is_last = is_last;
         Some((key.source, port))
     }
 

@@ -4,6 +4,7 @@ use eventstream_record::amount::{COUNTERS, Rate, amount};
 use eventstream_record::columns::{Key, RowBuilder, RowPrefix};
 use eventstream_record::set::RecordSet;
 use eventstream_record::value::{Address, Extensible, FieldId, Record, Value, split_before};
+use eventstream_record::vocabulary::INCOMPLETE;
 
 use super::fields::{AddressBytes, FIELDS, Id, Member, PLAIN_SLOTS};
 use super::layout::{Element, ElementType, Slot, View};
@@ -17,7 +18,7 @@ pub(crate) struct Flow<'a> {
     pub(super) header: &'a Header,
     pub(super) elements: &'a [Element],
     pub(super) rate: Rate,
-    /// Set if earlier records have reported a part of the flow.
+    /// Set if earlier records have reported a part of the flow, or if its amounts may be wrong.
     pub(super) delta: Option<&'a Delta>,
     /// Whether the traffic is in `OUT_BYTES` and `OUT_PKTS`.
     pub(super) has_out_counters: bool,
@@ -70,6 +71,7 @@ impl Record for Flow<'_> {
             _ if field == Id::exporter as usize => Value::Address(self.exporter()),
             _ => match PLAIN_SLOTS.get(field) {
                 Some(&Some(slot)) => self.number(slot),
+                _ if field == Id::incomplete as usize => self.incomplete(),
                 _ => self.field(field),
             },
         }
@@ -118,6 +120,9 @@ impl<'a> Flow<'a> {
         }
         if self.may_have_rare_fields() {
             self.push_rare(row, replaced);
+            if replaced >> Id::incomplete as u32 & 1 == 0 {
+                row.push_named(INCOMPLETE.as_bytes(), self.incomplete());
+            }
         }
         for (index, key) in keys.iter().enumerate() {
             row.push_named(key, self.configured(index));
@@ -136,6 +141,9 @@ impl<'a> Flow<'a> {
         self.push_common(row, 0);
         if self.may_have_rare_fields() {
             self.push_rare(row, 0);
+            if let mark @ Value::Text(_) = self.incomplete() {
+                row.set(Id::incomplete as usize, mark);
+            }
         }
         for index in 0..self.elements.len() {
             row.set(FIELDS.len() + index, self.configured(index));
@@ -154,6 +162,13 @@ impl<'a> Flow<'a> {
     #[inline(always)]
     pub(super) fn delta(&self, counter: usize) -> Option<u64> {
         self.delta?.counters[counter]
+    }
+
+    #[inline(always)]
+    pub(super) fn incomplete(&self) -> Value<'static> {
+        self.delta
+            .and_then(|delta| delta.incomplete)
+            .map_or(Value::Absent, |cause| Value::Text(cause.name().as_bytes()))
     }
 
     #[inline(never)]

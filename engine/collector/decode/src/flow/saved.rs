@@ -22,7 +22,7 @@ use super::sets::SAMPLER_WAIT_NS;
 use super::store::{Entry, Exporter, SharedTemplate, Store};
 use super::totals::{FlowTable, SavedFlow};
 use super::{ExporterKey, Exporters, FlowFormat, Header, Origin, Template};
-use crate::counts::{Counter, Counts, Dropped};
+use crate::counts::{Counter, Counts};
 
 /// Marks [`SavedSequence::state`] as set.
 const KNOWN: u64 = 1 << 63;
@@ -82,6 +82,9 @@ pub struct ExporterInfo {
     /// The drops that the exporter has reported about itself, by kind.
     #[serde(default)]
     pub dropped: BTreeMap<String, u64>,
+    /// Whether flows have stopped waiting for their samplers' rates.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_stopped_waiting: bool,
     /// Sets that are waiting for a template.
     #[serde(default)]
     pub held_sets: usize,
@@ -101,7 +104,7 @@ pub struct ExporterInfo {
     paths: Vec<Monitor<[u32; 2]>>,
 }
 
-/// A set that is waiting for its template, in the form in which it passes to the next run.
+/// A set that is waiting for its template or its sampling rate, in the form in which it passes to the next run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HeldData {
     source: IpAddr,
@@ -117,6 +120,9 @@ pub struct HeldData {
     #[serde(default)]
     shift_ns: i64,
     template_id: u16,
+    /// Set if the exporter has replaced the set's template since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    template: Option<Template>,
     arrival_ns: i64,
     bytes: Vec<u8>,
 }
@@ -234,6 +240,7 @@ impl ExporterInfo {
             is_loss_incomplete: false,
             restarts: sequences.restarts,
             dropped: dropped.map(|(kind, count)| (kind.to_owned(), count)).collect(),
+            has_stopped_waiting: exporter.has_stopped_waiting.load(Relaxed),
             held_sets: 0,
             templates: Vec::new(),
             options: Vec::new(),
@@ -290,7 +297,7 @@ impl Exporters {
             if store.exporter(key, now_ns, &mut counts).is_none() {
                 continue;
             }
-            store.restored_ns = Some(now_ns);
+            store.has_restored_templates = true;
             let paths = if info.paths.is_empty() { &info.monitors.iter().map(by_path).collect() } else { &info.paths };
             store.restore_monitors(source, paths, now_ns, &mut counts);
             let ByPort { ports, templates, options } = info.by_port.clone().unwrap_or_else(|| info.without_ports());
@@ -303,6 +310,7 @@ impl Exporters {
             }
             store.entries[&key].templates.values().for_each(|shared| shared.last_used_ns.store(now_ns, Relaxed));
             options.into_iter().for_each(|option| _ = store.announce(key, option, &mut counts));
+            store.entries[&key].exporter.has_stopped_waiting.store(info.has_stopped_waiting, Relaxed);
             info.interfaces.iter().for_each(|one| self.describe(&mut store, source, one.clone(), &mut counts));
         }
         counts
@@ -345,19 +353,44 @@ impl Exporters {
         table.map(|table| table.save()).unwrap_or_default()
     }
 
-    /// Continues the flows of the previous run. Call it before any agent starts.
-    pub fn restore_flows(&self, saved: &[SavedFlow]) {
+    /// Returns the time until which earlier runs may have counted totals that [`flows`](Self::flows) lacks.
+    pub fn totals_lost_ns(&self) -> Option<i64> {
+        self.lock().totals_lost_ns
+    }
+
+    /// Returns the Unix time in seconds at which [`flows`](Self::flows) has last changed, or 0 if not in this run.
+    /// Returns `None` if there are no running totals.
+    pub fn totals_changed_seconds(&self) -> Option<i64> {
+        Some(self.lock().flows.as_ref()?.reported_seconds.load(Relaxed))
+    }
+
+    /// Continues the flows that the previous run has passed on. Call it before any agent starts.
+    pub fn restore_flows(&self, saved: &[SavedFlow], lost_ns: Option<i64>) {
+        self.recover_flows(saved, lost_ns);
+        self.lock().has_restored_flows = true;
+    }
+
+    /// Like [`restore_flows`](Self::restore_flows), if the previous run has passed nothing on.
+    pub fn recover_flows(&self, saved: &[SavedFlow], lost_ns: Option<i64>) {
         let mut store = self.lock();
-        store.has_restored_flows = true;
-        store.flows = (!saved.is_empty()).then(|| Arc::new(FlowTable::new(store.limits.max_flows, saved)));
+        store.totals_lost_ns = lost_ns;
+        store.flows = (!saved.is_empty()).then(|| Arc::new(FlowTable::new(store.limits.max_flows, saved, lost_ns)));
+    }
+
+    /// Returns whether the previous run has passed on its flows.
+    pub fn has_restored_flows(&self) -> bool {
+        self.lock().has_restored_flows
     }
 
     /// Returns a copy of the sets that are waiting for a template or a sampling rate.
     pub fn held(&self) -> Vec<HeldData> {
-        let copy = |&HeldSet { header, template_id, arrival_ns, ref bytes, .. }: &HeldSet| {
+        let store = self.lock();
+        let copy = |&HeldSet { header, template_id, ref template, arrival_ns, ref bytes }: &HeldSet| {
             let Header { key, port, sequence, export_ms, uptime_ms, shift_ns, .. } = header;
             let ExporterKey { source, agent, format, domain } = key;
             let (source, agent, bytes) = (source.ip(), agent.ip(), bytes.clone());
+            let current = store.entries.get(&key).and_then(|entry| entry.template(port, template_id));
+            let replaced = template.as_ref().filter(|own| current.is_none_or(|it| it.template != own.template));
             HeldData {
                 source,
                 agent,
@@ -369,11 +402,12 @@ impl Exporters {
                 uptime_ms,
                 shift_ns,
                 template_id,
+                template: replaced.map(|shared| shared.template.clone()),
                 arrival_ns,
                 bytes,
             }
         };
-        self.lock().held.all().map(copy).collect()
+        store.held.all().map(copy).collect()
     }
 
     /// Holds the sets that were waiting in the previous run. Add the result to the input's totals.
@@ -387,28 +421,25 @@ impl Exporters {
             let header = Header { key, port, sequence, export_ms, uptime_ms, arrival_ns, shift_ns, lost_share: 0.0 };
             let bytes_max = store.exporter(key, arrival_ns, &mut counts).map_or(0, |_| store.limits.max_held_bytes);
             // A set whose template is known was waiting for its sampling rate.
-            let template = store.entries.get(&key).and_then(|entry| entry.template(port, template_id)).cloned();
+            let template = match set.template.clone() {
+                Some(template) => Some(Arc::new(SharedTemplate { template, port, ..SharedTemplate::default() })),
+                None => store.entries.get(&key).and_then(|entry| entry.template(port, template_id)).cloned(),
+            };
             let set = HeldSet { header, template_id, template, arrival_ns, bytes: set.bytes.clone() };
             if set.template.is_none() {
                 store.held.hold(set, bytes_max, &mut counts);
                 continue;
             }
             counts.count(Counter::Decoded);
-            match store.held.delay(set, arrival_ns.saturating_add(SAMPLER_WAIT_NS), bytes_max) {
-                true => counts.count(Counter::Held),
-                false => counts.count_dropped(Dropped::HeldLimit),
-            }
+            counts.count(Counter::Held);
+            // An agent then decides whether it waits longer.
+            store.held.insert_delayed(set, arrival_ns.saturating_add(SAMPLER_WAIT_NS));
         }
         counts
     }
 }
 
 impl Store {
-    /// Returns the start of this run, if the previous one has left only its templates.
-    pub(super) fn crash_ns(&self) -> Option<i64> {
-        self.restored_ns.filter(|_| !self.has_restored_flows)
-    }
-
     /// Restores a port. Only a run that stopped in order has saved its position, and that state is the newer one.
     fn restore_port(&mut self, key: ExporterKey, saved: SavedPort, position: Option<(Message, Numbering)>) {
         let Some(exporter) = self.entries.get(&key).map(|entry| entry.exporter.clone()) else { return };
@@ -447,7 +478,7 @@ impl Store {
         let sequences = exporter.sequences();
         Some(ExporterInfo {
             held_sets: self.held.count(key),
-            is_loss_incomplete: self.crash_ns().is_some(),
+            is_loss_incomplete: self.has_restored_templates && !self.has_restored_flows,
             templates: newest.values().copied().cloned().collect(),
             options: plain.into_values().collect(),
             interfaces: interfaces.map(|one| Interface::clone(one)).collect(),

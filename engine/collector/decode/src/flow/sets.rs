@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::Flag;
+use eventstream_record::vocabulary::Incomplete;
 
 use super::cache::{CachedExporter, CachedTemplate};
 use super::drops::DROP_KINDS;
@@ -13,10 +14,12 @@ use super::interfaces::Interface;
 use super::layout::{Slot, Stop, View};
 use super::options::{Announcement, Scope, Setting};
 use super::rates::combine;
+use super::totals::Delta;
 use super::{Flow, FlowDecoder, Header, Sink, be16};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
 
-/// Time after a new template for which flows wait for the rate of the sampler that they name.
+/// Time after a new template for which flows wait for the rate of the sampler that they name, if they do not
+/// [wait longer](super::unrated).
 pub(super) const SAMPLER_WAIT_NS: i64 = 5 * SECOND_NS;
 /// The same for held flows that name no sampler. It is shorter, because most of them are not sampled at all.
 const OPTIONS_WAIT_NS: i64 = SECOND_NS;
@@ -37,6 +40,8 @@ pub(super) struct DataSet {
     is_waiting: bool,
     /// Whether its flows have uptimes, but the uptime at their export has yet to be estimated.
     needs_uptime: bool,
+    /// Whether the flows without their sampler's rate are held. It is decided at the first one.
+    holds_unrated: Option<bool>,
 }
 
 impl FlowDecoder {
@@ -62,6 +67,7 @@ impl FlowDecoder {
             is_released,
             is_waiting: is_released,
             needs_uptime,
+            holds_unrated: None,
         });
     }
 
@@ -129,8 +135,9 @@ impl FlowDecoder {
     /// Keeps a set for later if its template is new and its rate may be about to arrive. Returns its number of records.
     #[inline(always)]
     pub(super) fn delay(&mut self, header: &Header, (exporter, template): (usize, usize), bytes: &[u8]) -> Option<u32> {
-        let CachedTemplate { shared, layout, rates, .. } = &*self.cache.exporters[exporter].templates[template].1;
-        let may_wait = shared.was_awaited || layout.has(Slot::Sampler) || layout.has(Slot::Selection);
+        let exporter = &self.cache.exporters[exporter];
+        let cached @ CachedTemplate { shared, layout, .. } = &*exporter.templates[template].1;
+        let may_wait = shared.was_awaited || layout.has_sampler();
         let is_new = may_wait && self.cursor.now_ns < shared.defined_ns + SAMPLER_WAIT_NS;
         if !is_new || layout.is_options || self.cursor.is_overdue || self.override_rate.known().is_some() {
             return None;
@@ -139,10 +146,8 @@ impl FlowDecoder {
             let (mut rest, mut count, mut wait_ns) = (bytes, 0, None);
             let stop = loop {
                 match layout.next(&mut rest, &mut self.spans) {
-                    Ok(view) if view.sampling_rate().known().or(rates.of(view).known()).is_some() => {}
-                    Ok(view) if view.number(Slot::Sampler) > Some(0) || view.spans.has(Slot::Selection) => {
-                        wait_ns = Some(SAMPLER_WAIT_NS);
-                    }
+                    Ok(view) if cached.has_rate_of(view) || view.names_sampler() && exporter.waits_for_rates() => {}
+                    Ok(view) if view.names_sampler() => wait_ns = Some(SAMPLER_WAIT_NS),
                     Ok(_) => wait_ns = wait_ns.or(shared.was_awaited.then_some(OPTIONS_WAIT_NS)),
                     Err(stop) => break stop,
                 }
@@ -192,7 +197,8 @@ impl FlowDecoder {
         }
         let rate = self.override_rate.known().or(rates.general.known()).unwrap_or(exporter.default_rate);
         let has_own_rates = self.override_rate.known().is_none() && (layout.has_sampling_rate || !rates.is_uniform());
-        let is_plain = !has_own_rates && flows.is_none() && !layout.has_out_counters;
+        let may_lack_rates = rate.known().is_none() && layout.has_sampler();
+        let is_plain = !has_own_rates && !may_lack_rates && flows.is_none() && !layout.has_out_counters;
         let is_last = bytes.len() < 2 * layout.record_bytes_min && self.cursor.position >= self.cursor.message_end;
         let gathers = sink.begin_run(is_last);
         let common = Flow {
@@ -208,6 +214,7 @@ impl FlowDecoder {
             bytes = &bytes[count as usize * layout.record_bytes_min..];
         }
         let stop = loop {
+            let records = bytes;
             let view = match layout.next(&mut bytes, &mut self.spans) {
                 Ok(view) => view,
                 Err(stop) => break stop,
@@ -215,11 +222,34 @@ impl FlowDecoder {
             count += 1;
             let delta;
             let continued;
+            let marked;
+            let mut is_unrated = false;
             let mut flow = Flow { view, ..common };
             if !is_plain {
                 if has_own_rates {
                     let own = if layout.has_sampling_rate { view.sampling_rate().known() } else { None };
                     flow.rate = own.or_else(|| rates.of(view).known()).unwrap_or(rate);
+                }
+                is_unrated = may_lack_rates && flow.rate.known().is_none() && view.names_sampler();
+                let hold = || {
+                    sink.warn(Id::sampling_rate as usize, Flag::RateAwaited);
+                    let is_held = !self.cursor.is_last
+                        && exporter.waits_for_rates()
+                        && self.cache.hold_unrated(
+                            (set.exporter, set.template),
+                            &set.header,
+                            records,
+                            self.cursor.now_ns,
+                        );
+                    // A released set passes its place in the ledger on to the new one.
+                    if is_held && !std::mem::take(&mut set.is_waiting) {
+                        sink.counts().count(Counter::Decoded);
+                        sink.counts().count(Counter::Held);
+                    }
+                    is_held
+                };
+                if is_unrated && *set.holds_unrated.get_or_insert_with(hold) {
+                    continue;
                 }
                 if layout.has_out_counters {
                     match (view.number(Slot::Bytes), view.number(Slot::OutBytes)) {
@@ -238,6 +268,11 @@ impl FlowDecoder {
             if self.tracks_long_flows && layout.duration.may_be_long(view.bytes) && flows.is_none() {
                 continued = self.cache.continue_flow(set.exporter, &flow);
                 flow.delta = continued.as_ref();
+            }
+            if is_unrated {
+                marked =
+                    Delta { incomplete: Some(Incomplete::NoSamplingRate), ..flow.delta.copied().unwrap_or_default() };
+                flow.delta = Some(&marked);
             }
             sink.counts().count(if std::mem::take(&mut set.is_waiting) { Counter::Released } else { Counter::Decoded });
             let has_space = if gathers { sink.gather(&flow) } else { sink.flow(&flow) };

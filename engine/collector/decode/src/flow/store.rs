@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use eventstream_record::quota::{Quota, UNLIMITED};
@@ -48,6 +48,8 @@ pub(super) struct Exporter {
     pub(super) dropped: [AtomicU64; DROP_KINDS.len()],
     /// Changes with the templates and options of any exporter at the same address.
     pub(super) version: Arc<AtomicU64>,
+    /// Whether its flows have stopped [waiting](super::unrated) for their sampling rates.
+    pub(super) has_stopped_waiting: AtomicBool,
 }
 
 impl Exporter {
@@ -153,9 +155,11 @@ pub(super) struct Store {
     pub(super) flows: Option<Arc<FlowTable>>,
     /// Allocated for the first long flow.
     pub(super) long_flows: Option<Arc<LongFlows>>,
-    /// The time at which the templates of a previous run were restored, and whether its flows were too.
-    pub(super) restored_ns: Option<i64>,
+    /// Whether the templates of a previous run were restored, and whether it has passed on its flows too.
+    pub(super) has_restored_templates: bool,
     pub(super) has_restored_flows: bool,
+    /// The time until which earlier runs may have counted running totals that `flows` lacks.
+    pub(super) totals_lost_ns: Option<i64>,
     pub(super) exporter_quota: Quota,
     /// The size of a template is its number of fields.
     pub(super) template_quota: Quota,
@@ -406,6 +410,13 @@ impl Store {
             || old.is_none_or(|old| old.is_lapsed || old.setting != new.setting || is_before_reboot(old));
         if is_changed {
             self.note_change(key.source);
+        }
+        // A device that announces a further sampler is worth waiting for again.
+        if old.is_none() && matches!(new.setting, Setting::Rate(rate) if rate.known().is_some()) {
+            let first = ExporterKey { source: key.source, ..ExporterKey::default() };
+            for (_, entry) in self.entries.range(first..).take_while(|(other, _)| other.source == key.source) {
+                entry.exporter.has_stopped_waiting.store(false, Relaxed);
+            }
         }
         is_changed
     }

@@ -4,7 +4,8 @@
 //!   they reach one agent, and agents only compete for free entries.
 //! - **Overload**: a new flow replaces a finished one, or else the least recently reported one in its bucket. If one
 //!   sender has most of the bucket, that is one of its own. A report that may belong to a forgotten flow counts in full,
-//!   and increments `FlowsRefused`.
+//!   is marked, and increments `FlowsRefused`.
+//! - **Invariant**: a report is marked if a run that crashed may have counted more of its flow than the table shows.
 //!
 //! A flow is identified by its exporter, addresses, ports, protocol, direction and start time, and by its flow id or
 //! else its interface, VLAN, VRF, type of service, prefixes, and segment id or top MPLS label. Without ports, its
@@ -12,10 +13,11 @@
 //! of an old one if it continues its sequence.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU16, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU16, AtomicU64};
 
 use eventstream_record::prefetch::{prefetch, prefetch_start};
 use eventstream_record::time::SECOND_NS;
+use eventstream_record::vocabulary::Incomplete;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -51,6 +53,12 @@ pub(super) struct Delta {
     pub(super) counters: [Option<u64>; 4],
     /// The end of the previous report.
     pub(super) start_ns: Option<i64>,
+    pub(super) incomplete: Option<Incomplete>,
+}
+
+impl Delta {
+    /// A total that counts in full, although it may repeat an earlier one.
+    const REPEATED: Self = Self { counters: [None; 4], start_ns: None, incomplete: Some(Incomplete::RepeatedTotal) };
 }
 
 /// An unfinished flow, in the form in which it passes to the next run.
@@ -119,23 +127,21 @@ impl Bucket {
 #[derive(Debug)]
 pub(super) struct FlowTable {
     buckets: Box<[Bucket]>,
-    /// Flows that started until this time may have been counted by a run that crashed.
-    crash_ns: Option<i64>,
+    /// Reports until this time may have been counted by an earlier run, and be missing from the table.
+    lost_ns: Option<i64>,
+    /// The Unix time of the last report in seconds, or 0.
+    pub(super) reported_seconds: AtomicI64,
 }
 
 impl FlowTable {
-    pub(super) fn new(capacity: usize, saved: &[SavedFlow]) -> Self {
+    pub(super) fn new(capacity: usize, saved: &[SavedFlow], lost_ns: Option<i64>) -> Self {
         let buckets = (0..capacity.div_ceil(BUCKET_ENTRIES).max(1)).map(|_| Bucket::default()).collect();
-        let table = Self { buckets, crash_ns: None };
+        let table = Self { buckets, lost_ns, reported_seconds: AtomicI64::new(0) };
         for &SavedFlow(key, stamp, values) in saved {
             let bucket = table.bucket(key);
             bucket.store(bucket.claim(key, stamp), 0, values);
         }
         table
-    }
-
-    pub(super) fn empty(capacity: usize, crash_ns: Option<i64>) -> Self {
-        Self { crash_ns, ..Self::new(capacity, &[]) }
     }
 
     pub(super) fn save(&self) -> Vec<SavedFlow> {
@@ -181,7 +187,7 @@ impl FlowTable {
             .or_else(|| (first_us >> PERIOD_BITS != last_us >> PERIOD_BITS).then_some(last_us).and_then(search))
     }
 
-    /// Records a report, and returns its new part if the flow is known. `seed` identifies the exporter.
+    /// Records a report, and returns its new part if the flow is known, and any doubt about that. `seed` identifies the exporter.
     #[inline(never)]
     pub(super) fn report(
         &self,
@@ -192,13 +198,18 @@ impl FlowTable {
         counts: &mut Counts,
     ) -> Option<Delta> {
         let (view, number) = (flow.view, flow.header.sequence);
-        let sender = xxh3_64_with_seed(&flow.header.key.source.0.to_le_bytes(), 0) as u16;
+        let sender = xxh3_64_with_seed(&flow.header.key.source.0.to_le_bytes(), 0) as u16 | 1;
+        let now_seconds = now_ns / SECOND_NS;
+        // Rare writes keep the cache line shared between agents.
+        if self.reported_seconds.load(Relaxed) != now_seconds {
+            self.reported_seconds.store(now_seconds, Relaxed);
+        }
         let has_start = matches!(view.spans.time_element(Slot::Start), 22 | 150..=156);
         let is_identified = has_start || view.spans.has(Slot::FlowId);
         let is_teardown = view.number(Slot::FirewallEvent) == Some(DELETED);
         // Reason 2 is the active timeout.
         let is_last = is_teardown || matches!(view.number(Slot::EndReason), Some(1 | 3..=5));
-        let stamp = stamp_at(now_ns / SECOND_NS) | u64::from(number) | if is_last { 0 } else { OPEN };
+        let stamp = stamp_at(now_seconds) | u64::from(number) | if is_last { 0 } else { OPEN };
         let sent = COUNTER_SLOTS.map(|slot| view.number(slot).unwrap_or(0));
         let end_ns = flow.time_ns(Slot::End).unwrap_or(0);
         let mut values = [sent[0], sent[1], sent[2], sent[3], end_ns as u64];
@@ -211,21 +222,24 @@ impl FlowTable {
         bucket.prefetch();
         let exact = bucket.keys.iter().position(|known| known.load(Relaxed) == key).map(|index| (bucket, index));
         let similar = || self.find_similar(identity, start_us?, view.number(Slot::FlowId) > Some(0), stamp, values);
+        // The start on this host's clock.
+        let start_seconds = || {
+            let start_ns = flow.time_ns(Slot::Start).filter(|_| has_start);
+            now_seconds - start_ns.map_or(UNKNOWN_AGE_SECONDS, |ns| flow.header.export_ms / 1000 - ns / SECOND_NS)
+        };
+        let has_total = repetition != Repetition::Teardown || is_teardown;
+        let may_be_lost = || has_total && self.lost_ns.is_some_and(|lost_ns| start_seconds() <= lost_ns / SECOND_NS);
         let Some((bucket, index)) = exact.or_else(similar) else {
             let forgotten = bucket.forgotten.load(Relaxed);
-            if forgotten & OPEN != 0 || self.crash_ns.is_some() {
-                let start_ns = flow.time_ns(Slot::Start).filter(|_| has_start);
-                let age = start_ns.map_or(UNKNOWN_AGE_SECONDS, |ns| flow.header.export_ms / 1000 - ns / SECOND_NS);
-                if forgotten >= OPEN | stamp_at(now_ns / SECOND_NS - age) {
-                    counts.count(Counter::FlowsRefused);
-                } else if self.crash_ns.is_some_and(|crash_ns| crash_ns / SECOND_NS >= now_ns / SECOND_NS - age) {
-                    counts.count(Counter::FlowsBeforeCrash);
-                }
-            }
+            let doubt = match forgotten & OPEN != 0 && forgotten >= OPEN | stamp_at(start_seconds()) {
+                true => Some(Counter::FlowsRefused),
+                false => may_be_lost().then_some(Counter::FlowsBeforeCrash),
+            };
+            doubt.into_iter().for_each(|counter| counts.count(counter));
             if !is_last || bucket.stamps.iter().any(|stamp| stamp.load(Relaxed) & OPEN == 0) {
                 bucket.store(bucket.claim(key, stamp), sender, values);
             }
-            return None;
+            return (doubt.is_some() && has_total).then_some(Delta::REPEATED);
         };
 
         let (old_stamp, old) = (bucket.stamps[index].load(Relaxed), bucket.load(index));
@@ -264,13 +278,24 @@ impl FlowTable {
             // Another flow has taken over the key.
             _ => (None, true),
         };
+        let is_repeated = match repetition {
+            // Later updates do not make up for a lost one.
+            Repetition::Teardown => is_open && may_be_lost(),
+            Repetition::Totals(_) => {
+                self.lost_ns.is_some_and(|lost_ns| (old_stamp & !OPEN) >> 32 <= stamp_at(lost_ns / SECOND_NS) >> 32)
+                    && bucket.senders[index].load(Relaxed) == 0
+            }
+        };
+        counts.add(Counter::FlowsBeforeCrash, is_repeated.into());
         if is_current {
             bucket.stamps[index].store(stamp, Relaxed);
             bucket.store(index, sender, values);
         }
-        new.map(|new| Delta {
+        let Some(new) = new else { return is_repeated.then_some(Delta::REPEATED) };
+        Some(Delta {
             counters: std::array::from_fn(|at| (new[at] != sent[at]).then_some(new[at])),
             start_ns: (1..=end_ns).contains(&old_end_ns).then_some(old_end_ns),
+            incomplete: is_repeated.then_some(Incomplete::RepeatedTotal),
         })
     }
 }

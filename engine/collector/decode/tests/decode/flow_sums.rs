@@ -66,12 +66,12 @@ fn totals_survive_a_restart_and_a_new_limit_and_a_full_table_is_counted() {
     let report = |port, bytes| ipfix(1, 0, &[described(256, &[(7, port), (150, start), (85, bytes)])]);
     let (mut before, mut after) = (Input::new(spec()), Input::new(spec()));
     before.send(report(0, 100));
-    after.exporters.restore_flows(&serde_json::from_value::<Vec<_>>(json!(before.exporters.flows())).unwrap());
+    after.exporters.restore_flows(&serde_json::from_value::<Vec<_>>(json!(before.exporters.flows())).unwrap(), None);
     after.exporters.set_limits(FlowLimits { max_flows: 16, ..FlowLimits::default() });
     assert_fields(&after.send(report(0, 150)), &[json!({"bytes": 150, "delta_bytes": 50})]);
     (1..=16).for_each(|port| _ = after.send(report(port, 1)));
     assert_eq!(after.counts().get(Counter::FlowsRefused), 0);
-    assert_fields(&after.send(report(0, 170)), &[json!({"delta_bytes": null})]);
+    assert_fields(&after.send(report(0, 170)), &[json!({"delta_bytes": null, "incomplete": "repeated_total"})]);
     assert_eq!(after.counts().get(Counter::FlowsRefused), 1);
     after.send_to(0, 2, report(0, 100));
     (17..100).for_each(|port| _ = after.send(report(port, 1)));
@@ -103,7 +103,7 @@ fn an_element_replaces_the_built_in_field_of_its_name() {
 fn rate(options: &[Vec<u8>], record: Record<'_>) -> u64 {
     let mut input = Input::new(spec());
     input.send_to(1, 1, ipfix(1, 0, options));
-    let events = [input.send(ipfix(1, 0, &[described(256, &[&[(1, 1)], record].concat())])), input.wait(5)].concat();
+    let events = [input.send(ipfix(1, 0, &[described(256, &[&[(1, 1)], record].concat())])), input.wait(900)].concat();
     events[0]["sampling_rate"].as_u64().unwrap_or(0)
 }
 
@@ -135,15 +135,16 @@ fn a_selection_sequence_multiplies_the_rates_of_its_selectors() {
 }
 
 #[test]
-fn flows_wait_briefly_for_their_rate_and_keep_their_template() {
-    let (mut input, record) = (Input::new(spec()), |sampler| [(1, 7), (48, sampler)]);
+fn with_a_default_flows_wait_briefly_for_their_rate_and_keep_their_template() {
+    let mut input = Input::new(Spec { default_sampling_rate: Some(3), ..spec() });
+    let record = |sampler| [(1, 7), (48, sampler)];
     for set in [data(256, &record(1)), data(256, &record(2)), template(256, &record(0)), template(256, &[(2, 0)])] {
         assert!(input.send(ipfix(1, 0, &[set])).is_empty());
     }
     let events = input.send_to(1, 1, ipfix(2, 0, &[option(&[(48, 1)], &[(34, 10)])]));
     assert_fields(&events, &[json!({"bytes": 7, "sampling_rate": 10, "domain": 1})]);
     assert!(input.wait(4).is_empty());
-    assert_fields(&input.wait(1), &[json!({"bytes": 7, "sampling_rate": null})]);
+    assert_fields(&input.wait(1), &[json!({"bytes": 7, "sampling_rate": 3, "incomplete": null})]);
     assert_fields(&input.send(ipfix(1, 0, &[data(256, &[(2, 3)])])), &[json!({"packets": 3})]);
     assert_eq!(input.counts().waiting(), 0);
 }
@@ -185,8 +186,10 @@ fn totals_that_a_crash_may_have_doubled_are_counted() {
         let (mut before, mut after) = (Input::new(spec()), Input::new(spec()));
         before.send(ipfix(1, 0, &[template(256, &record)]));
         after.exporters.restore(&before.exporters.list(), NOW_NS);
-        if !is_crash {
-            after.exporters.restore_flows(&[]);
+        if is_crash {
+            after.exporters.recover_flows(&[], Some(NOW_NS));
+        } else {
+            after.exporters.restore_flows(&[], None);
         }
         after.wait(10);
         after.send(ipfix(1, 0, &[data(256, &record)]));

@@ -15,6 +15,8 @@ pub(super) struct Observations {
     pub(super) has_cut_keys: bool,
     pub(super) has_reverse: bool,
     pub(super) rows: SeenRows,
+    /// The explanation for the first event that has made the sum incomplete.
+    pub(super) incomplete: Option<&'static str>,
 }
 
 impl Observations {
@@ -25,6 +27,7 @@ impl Observations {
         self.has_cut_keys |= other.has_cut_keys;
         self.has_reverse |= other.has_reverse;
         self.rows.add(&other.rows);
+        self.incomplete = self.incomplete.or(other.incomplete);
     }
 }
 

@@ -14,14 +14,14 @@ use super::rows::Intervals;
 use super::screen::Requirement;
 use super::totals::Totals;
 use super::windowed::Windowed;
-use super::{Matched, TextFilter, WordFilter};
+use super::{Matched, TextFilter, WordFilter, incomplete};
 use crate::columns::{Cells, ColumnReader, TimeParser};
 use crate::filter::Filter;
 use crate::json::Scanner;
 use crate::schema::{Schema, Warnings};
 use crate::stored;
 use crate::summary::{Distortion, Place, Scope, Summary, opposite_name};
-use crate::value::{FieldId, Fields};
+use crate::value::{FieldId, Fields, Record};
 
 /// The part of a query that its matchers share.
 #[derive(Default)]
@@ -120,7 +120,10 @@ pub struct Matcher {
     pub(super) intervals: Option<Intervals>,
     pub(super) distortion: Option<Distortion>,
     pub(super) routers: Option<Arc<Routers>>,
+    /// The field `incomplete`, until an event with it has been added to a sum of traffic.
+    pub(super) incomplete: Option<FieldId>,
     wants_only_rows: bool,
+    pub(super) skips_rows: bool,
     /// The forward direction, and the reverse one if it counts.
     directions: Vec<Direction>,
     times: TimeParser,
@@ -177,7 +180,9 @@ impl Matcher {
             intervals: None,
             distortion: None,
             routers: None,
+            incomplete: None,
             wants_only_rows: false,
+            skips_rows: false,
             directions: [direction(false)].into_iter().chain(reverse).collect(),
             times: TimeParser::default(),
             needs_scan: Vec::new(),
@@ -220,6 +225,9 @@ impl Matcher {
 
     /// Returns whether an event matches, and adds the result to `out`.
     pub fn accept(&mut self, topic: &[u8], payload: &[u8], time_ns: i64, out: &mut Matched) -> bool {
+        if self.skips_rows && stored::is_row(payload) {
+            return false;
+        }
         let place = |it: &Intervals| {
             Some(it.place(stored::row_window(payload)?, stored::is_other(payload), time_ns, &mut out.observed.rows))
         };
@@ -251,6 +259,11 @@ impl Matcher {
                     }
                 }
                 passes = summarize((summary, &self.scope), &record, time_ns, window.clone(), out);
+                let mark = self.incomplete.filter(|_| passes).map(|field| record.get(field));
+                if let Some(explanation) = mark.and_then(|mark| incomplete::explain(mark, window.is_some())) {
+                    out.observed.incomplete = Some(explanation);
+                    self.incomplete = None;
+                }
                 examine(self.distortion.as_ref(), &record);
                 if let Some(routers) = self.routers.as_ref().filter(|it| passes && !it.has_several()) {
                     routers.add_record(&record);

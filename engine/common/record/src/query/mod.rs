@@ -4,6 +4,7 @@
 //!   then passes the results to the [`PayloadQuery`] in the order of the events, so the rows do not depend on the number
 //!   of threads.
 
+mod incomplete;
 mod largest;
 mod matched;
 mod matcher;
@@ -45,10 +46,10 @@ use crate::spec::SummarySpec;
 use crate::stored::Overlap;
 use crate::summary::{Aggregator, Distortion, Ranking, Tally, one_sided_message};
 use crate::value::SOURCE;
-use crate::vocabulary::{TAG_PREFIX, is_flow_mark};
+use crate::vocabulary::{INCOMPLETE, TAG_PREFIX, is_flow_mark};
 
 /// Maximum number of fields that the amounts of flows and the warnings about them add to a query.
-const FLOW_FIELDS_MAX: usize = 13;
+const FLOW_FIELDS_MAX: usize = 14;
 
 /// The settings of a query besides its filter and its summary.
 #[derive(Default)]
@@ -118,6 +119,7 @@ impl PayloadQuery {
             .chain(filter.iter().flat_map(Filter::fields))
             .any(|field| matches!(schema.fields[field].0.as_str(), "exporter" | "exporter_name" | "source" | "topic"));
         let exporter = if distortion.is_some() && !names_router { schema.resolve("exporter").ok() } else { None };
+        let incomplete = distortion.as_ref().and_then(|_| schema.resolve(INCOMPLETE).ok());
         let uses_fields = filter.is_some()
             || largest.is_some()
             || has_spread
@@ -129,6 +131,7 @@ impl PayloadQuery {
         let compiled = Compiled { filter, requirement, tested, warnings, summary: shared, special, expected };
         let mut matcher = Matcher::new(compiled, &schema, uses_fields);
         (matcher.distortion, matcher.largest) = (distortion, largest);
+        matcher.incomplete = incomplete.map(|(field, _)| field);
         matcher.routers = exporter.map(|(field, _)| Arc::new(Routers::new(field)));
         matcher.scope.every = spec.filter(|_| has_spread).map(|spec| spec.every);
         let (matched, observed, overlap) = Default::default();
@@ -232,6 +235,20 @@ impl PayloadQuery {
     /// are expected up to `delay_ns` after it.
     pub fn take_closed(&mut self, time_ns: i64, delay_ns: i64) -> Option<Tally> {
         self.summary.as_mut()?.take_closed(time_ns, delay_ns)
+    }
+
+    /// Leaves out the rows of summaries, if the query adds up traffic and cannot tell them from flows. Returns whether
+    /// it does.
+    pub fn skip_rows(&mut self) -> bool {
+        self.matcher.skips_rows =
+            self.sums_traffic() && !self.schema.names().any(|name| matches!(name, "topic" | "count"));
+        self.matcher.skips_rows
+    }
+
+    /// Returns the reasons why the sums are incomplete, each with a message.
+    pub fn omissions(&self) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+        let marked = self.observed.incomplete.map(|message| ("incomplete_flows", message));
+        marked.into_iter().chain(self.overlap.omission().map(|message| ("mixed", message)))
     }
 
     /// Returns the new warnings about values of the wrong type, and about sums that may be too high or too low.

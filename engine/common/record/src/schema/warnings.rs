@@ -49,6 +49,11 @@ const MESSAGES: &[(u32, &str)] = &[
          missing behind NAT; list only your own networks in a lookup, or divide the routers among several inputs",
     ),
     (
+        Flag::RateAwaited.bit(),
+        "is unknown for some flows that name a sampler; they wait up to 15 minutes for it, and then make their sums \
+         incomplete; let the exporter send its sampler options more often, or set `default_sampling_rate`",
+    ),
+    (
         Flag::ComparedText.bit(),
         "is text in some records, but the filter compares it with another type, and that text cannot be converted; use \
          `matches`, or `==` with the value in quotes",

@@ -59,7 +59,7 @@ impl FlowBatch {
         let mut fields = Vec::new();
         let mut measured = Vec::new();
         for summary in summaries {
-            fields.extend(summary.by.iter().chain(&summary.distinct));
+            fields.extend(summary.by.iter().chain(&summary.distinct).chain(&summary.incomplete));
             fields.extend(summary.filter.iter().flat_map(Filter::fields));
             measured.extend(summary.filter.iter().flat_map(Filter::counters));
             fields.extend(summary.spread.iter().flat_map(Spread::fields));
@@ -175,7 +175,12 @@ impl SetAdder {
                 times => spread.place(times, now_ns, closed_ns),
             });
             keys.encode(summary, set, rows);
-            tables.add(rows, keys, &Projection::new(summary, set, rows, filled_sums), periods);
+            let projection = Projection::new(summary, set, rows, filled_sums);
+            let marked = rows & summary.incomplete.map_or(0, |field| set.rows_with(field));
+            if marked != 0 {
+                tables.add_incomplete(marked, keys, &projection, periods);
+            }
+            tables.add(rows & !marked, keys, &projection, periods);
         }
     }
 }

@@ -85,11 +85,24 @@ impl HeldTables {
                 return;
             }
         }
-        rows_in(rows).for_each(|row| self.divide(keys.get(row), projection.flow(row), periods.each[row].clone()));
+        rows_in(rows)
+            .for_each(|row| self.divide(keys.get(row), projection.flow(row), periods.each[row].clone(), false));
+    }
+
+    /// Adds flows that are marked as `incomplete`, and marks their windows.
+    #[cold]
+    pub(super) fn add_incomplete(
+        &mut self,
+        rows: RowMask,
+        keys: &Keys,
+        projection: &Projection<'_>,
+        periods: &Periods,
+    ) {
+        rows_in(rows).for_each(|row| self.divide(keys.get(row), projection.flow(row), periods.each[row].clone(), true));
     }
 
     #[inline(never)]
-    fn divide(&mut self, key: (u64, &[u64]), flow: ProjectedFlow<'_>, period: Range<i64>) {
+    fn divide(&mut self, key: (u64, &[u64]), flow: ProjectedFlow<'_>, period: Range<i64>, is_incomplete: bool) {
         let Self { summary, open, free, late, now_ns, closed_ns, .. } = self;
         let Some(spread) = &summary.spread else { return };
         for (mut window, share) in spread.shares(period) {
@@ -97,7 +110,7 @@ impl HeldTables {
                 && let Some(late) = late
             {
                 if !late.is_exhausted() {
-                    late.add(window, key.1, flow, share);
+                    late.add(window, key.1, flow, share, is_incomplete);
                     continue;
                 }
                 window = spread.arrival_window((*now_ns).max(*closed_ns));
@@ -111,6 +124,7 @@ impl HeldTables {
                     widen(&mut open[index].0, window);
                 }
             }
+            open[index].1.is_incomplete |= is_incomplete;
             open[index].1.add_flow(key, flow, Some(share));
         }
     }

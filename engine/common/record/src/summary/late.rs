@@ -57,7 +57,15 @@ impl LateTable {
     }
 
     #[cold]
-    pub(super) fn add(&mut self, window: Window, key: &[u64], flow: ProjectedFlow<'_>, share: Share) {
+    pub(super) fn add(
+        &mut self,
+        window: Window,
+        key: &[u64],
+        flow: ProjectedFlow<'_>,
+        share: Share,
+        is_incomplete: bool,
+    ) {
+        self.table.is_incomplete |= is_incomplete;
         let dated = &mut self.key[..=key.len()];
         dated[0] = window.start_ns as u64;
         dated[1..].copy_from_slice(key);
@@ -84,6 +92,7 @@ impl LateTable {
             words[1..].as_chunks_mut().0[..summary.sums.len()].iter_mut().for_each(|sum| *sum = share.of(*sum));
             merger.row(&[]).add(summary, &words, sketches);
             merger.error_bound = error_bound;
+            merger.is_incomplete = self.table.is_incomplete;
         }
         self.table.clear();
         windows

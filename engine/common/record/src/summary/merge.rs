@@ -61,11 +61,12 @@ pub struct SummaryMerger {
     rows: HashMap<Vec<u64>, Measures>,
     /// The sum of the tables' error bounds.
     pub(super) error_bound: f64,
+    pub(super) is_incomplete: bool,
 }
 
 impl SummaryMerger {
     pub fn new(summary: Arc<Summary>) -> Self {
-        Self { summary, rows: HashMap::default(), error_bound: 0.0 }
+        Self { summary, rows: HashMap::default(), error_bound: 0.0, is_incomplete: false }
     }
 
     /// Estimates the row of the largest key that a full table has left out. Only the value that ranks it has a bound.
@@ -84,6 +85,7 @@ impl SummaryMerger {
     pub fn absorb(&mut self, table: &mut SummaryTable) {
         table.apply_queue();
         self.error_bound += table.error_bound();
+        self.is_incomplete |= table.is_incomplete;
         for (key, words, sketches) in table.rows() {
             self.row(key).add(&table.summary, words, sketches);
         }
@@ -110,6 +112,7 @@ impl SummaryMerger {
 
     pub(super) fn add(&mut self, other: &Self) {
         self.error_bound += other.error_bound;
+        self.is_incomplete |= other.is_incomplete;
         other.rows.iter().for_each(|(key, row)| self.row(key).add(&other.summary, &row.words, &row.sketches));
     }
 
@@ -120,7 +123,7 @@ impl SummaryMerger {
             rows.select_nth_unstable_by(count, |a, b| b.0.total_cmp(&a.0));
         }
         let rows = rows.into_iter().take(count).map(|(_, key, row)| (key.clone(), row.clone())).collect();
-        Self { summary: self.summary.clone(), rows, error_bound: self.error_bound }
+        Self { summary: self.summary.clone(), rows, error_bound: self.error_bound, is_incomplete: self.is_incomplete }
     }
 
     pub fn finish(&mut self, window: Window) -> Report {
@@ -147,7 +150,8 @@ impl SummaryMerger {
         }
         let (other, error_bound) =
             (Some(other).filter(|other| !other.is_empty()), std::mem::take(&mut self.error_bound));
-        Ranking { summary: self.summary.clone(), ranked, other, error_bound }
+        let is_incomplete = std::mem::take(&mut self.is_incomplete);
+        Ranking { summary: self.summary.clone(), ranked, other, error_bound, is_incomplete }
     }
 }
 
@@ -158,6 +162,7 @@ pub struct Ranking {
     ranked: Vec<(f64, Vec<u64>, Measures)>,
     other: Option<Measures>,
     error_bound: f64,
+    is_incomplete: bool,
 }
 
 impl Ranking {
@@ -192,6 +197,7 @@ impl Ranking {
     pub fn rows(&self, window: Window) -> impl Iterator<Item = Row> {
         let summary = &*self.summary;
         let mut writer = RowWriter::new(&summary.topic, &summary.columns, window);
+        writer.is_incomplete = self.is_incomplete;
         if self.error_bound > 0.0 {
             writer.error_bound = Value::number(finite(self.error_bound));
         }

@@ -42,6 +42,7 @@ pub use self::summands::Scope;
 pub(crate) use self::summands::{Place, Summands};
 pub use self::table::SummaryTable;
 pub use self::tally::Tally;
+use crate::amount::COUNTERS;
 use crate::error::{SpecError, check_interval, check_range};
 use crate::filter::{Filter, compile_filter};
 use crate::rows::{Column, Role};
@@ -49,6 +50,7 @@ use crate::schema::{Kind, Schema, shown};
 use crate::spec::{InputContext, SummarySpec};
 use crate::topic::Topic;
 use crate::value::{FieldId, INEXACT, Value, finite};
+use crate::vocabulary::INCOMPLETE;
 
 const LIST_MAX: usize = 8;
 const KEY_FIELDS_MAX: usize = 24;
@@ -73,6 +75,8 @@ pub struct Summary {
     pub(crate) spread: Option<Spread>,
     reversal: Option<Reversal>,
     distortion: Option<Distortion>,
+    /// The field `incomplete`, if this adds up the traffic of an input's flows.
+    incomplete: Option<FieldId>,
     pub(crate) sums: Vec<FieldId>,
     /// The minimums and maximums, each with the order in which a new value replaces the old one.
     extremes: Vec<(FieldId, Ordering)>,
@@ -148,7 +152,9 @@ impl Summary {
         let extremes: Vec<_> = minimums.chain(maximums).collect();
         let mut used = [&by[..], &sums, &distinct].concat();
         used.extend(extremes.iter().map(|(field, _)| *field).chain(filter.iter().flat_map(Filter::fields)));
+        let sums_traffic = input.has_flows && !schema.is_json() && spec.sum.iter().any(|it| COUNTERS.contains(&&**it));
         let summary = Self {
+            incomplete: sums_traffic.then(|| Some(schema.resolve(INCOMPLETE).ok()?.0)).flatten(),
             filter,
             filter_text: spec.filter.clone(),
             tag_list: by.iter().position(|&field| schema.is_tag_list(field)),

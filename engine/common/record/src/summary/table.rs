@@ -45,6 +45,8 @@ const SHRINK_FACTOR: usize = 8;
 
 pub struct SummaryTable {
     pub summary: Arc<Summary>,
+    /// Whether it has a flow that is marked as `incomplete`.
+    pub(super) is_incomplete: bool,
     /// The first row of each hash bucket.
     buckets: Vec<u32>,
     words: Vec<u64>,
@@ -218,6 +220,7 @@ impl SummaryTable {
             queued_count_max,
             record_words,
             queued_count: 0,
+            is_incomplete: false,
             row_words,
             key_offset,
             key_count: 0,
@@ -234,7 +237,7 @@ impl SummaryTable {
             self.add_reverse(record);
         }
         if self.summary.encode(record, &mut self.queue[self.queued_count * self.record_words..]) {
-            self.enqueue();
+            self.enqueue(record);
         }
     }
 
@@ -243,13 +246,14 @@ impl SummaryTable {
         let (summary, queued) = (&*self.summary, &mut self.queue[self.queued_count * self.record_words..]);
         let encode = |reversed| summary.encode(&reversed, queued);
         if summary.reversal.as_ref().and_then(|reversal| reversal.of(record)).is_some_and(encode) {
-            self.enqueue();
+            self.enqueue(record);
         }
     }
 
     /// Extends the queue by the record that has been written after its end.
     #[inline(always)]
-    fn enqueue(&mut self) {
+    fn enqueue(&mut self, record: &impl Record) {
+        self.is_incomplete |= self.summary.incomplete.is_some_and(|field| !record.get(field).is_absent());
         prefetch(&self.buckets[self.bucket(self.queue[self.queued_count * self.record_words + HASH])]);
         if let Some(earlier) = self.queued_count.checked_sub(PREFETCH_DISTANCE) {
             self.prefetch_row(&self.queue[earlier * self.record_words..]);
@@ -438,6 +442,7 @@ impl SummaryTable {
 
     /// Empties the table. It can allocate, so only the merging thread calls it.
     pub(super) fn clear(&mut self) {
+        self.is_incomplete = false;
         if SHRINK_FACTOR * bucket_count(self.key_count.max(FIRST_KEYS)) <= self.buckets.len() {
             *self = Self::with_size(self.summary.clone(), self.max_keys, self.row_words - self.key_offset);
             return;

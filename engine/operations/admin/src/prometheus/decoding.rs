@@ -52,7 +52,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("input_values_mistyped", &["input"], "Extracted values that did not fit their type.", |all, out| {
         inputs(all).for_each(|(input, records)| out.add(&[input], records.mistyped));
     }),
-    gauge("input_records_waiting", &["input"], "Sets of flow data that are waiting for their template.", |all, out| {
+    gauge("input_records_waiting", &["input"], "Sets of flow data that wait for a template or rate.", |all, out| {
         inputs(all).for_each(|(input, records)| out.add(&[input], records.waiting_for_template));
     }),
     counter(

@@ -16,8 +16,18 @@ use serde::{Deserialize, Serialize};
 const ADDRESS: char = '\u{1}';
 const ANY: char = '\u{2}';
 /// The members of rows besides their columns.
-const ROW_FIELDS: [&str; 9] =
-    ["start", "end", "partial", "lossless", "continues", "other", "error_bound", "whole_start", "whole_end"];
+const ROW_FIELDS: [&str; 10] = [
+    "start",
+    "end",
+    "partial",
+    "incomplete",
+    "lossless",
+    "continues",
+    "other",
+    "error_bound",
+    "whole_start",
+    "whole_end",
+];
 
 /// Identifies a feed across edits and restarts.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]

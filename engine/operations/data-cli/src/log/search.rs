@@ -22,7 +22,10 @@ pub fn search_catalog(directory: &Path) -> Result<Catalog, String> {
     let mut differences = known_differences(&directory).map_err(|error| error.to_string())?.into_iter();
     let lost = differences.find(|(file, _)| file.ends_with(".segment") && !file.starts_with("dlq/"));
     let loss = lost.map(|(file, difference)| format!("the backup's file {file} {difference}"));
-    Ok(Catalog::of_streams(streams.collect::<Result<_, _>>()?).with_loss(loss).with_gaps(directory.path()))
+    Ok(Catalog::of_streams(streams.collect::<Result<_, _>>()?)
+        .with_loss(loss)
+        .with_gaps(directory.path())
+        .with_crash(directory.has_crashed()))
 }
 
 fn local_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String> {

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use eventstream_core::memory::{Peer, off_data_path};
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_decode::{Aggregation, Counter, Dropped, FRAME_HEADER_BYTES, Processor, Step};
+use eventstream_decode::{Aggregation, Counter, Decoder, Dropped, FRAME_HEADER_BYTES, Processor, Step};
 
 use super::exchange::Exchange;
 use super::timing::catch_up_ns;
@@ -96,15 +96,37 @@ impl AgentDecoders {
         }
     }
 
+    /// Makes one agent responsible for the waiting flows that `input` has inherited, even if it receives nothing.
+    #[inline]
+    pub fn adopt_flows(&mut self, input: &Arc<InputDecoder>) {
+        // Relaxed: the lock of the exporters guards the flows.
+        let flag = &input.state.has_inherited_flows;
+        if flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Relaxed) {
+            self.get(input);
+        }
+    }
+
+    /// Leaves the waiting flows of a retired decoder to the next run or decoder. Returns `false` if there is none.
+    #[cold]
+    fn pass_on_flows(&mut self, index: usize) -> bool {
+        let AgentDecoder { input, hub, .. } = &self.0[index];
+        if hub.is_handing_over() {
+            return true;
+        }
+        let latest = lock(&input.state.decoder).upgrade();
+        let successor = latest.filter(|next| next.plan.spec().decoder == Decoder::Flow && !next.is_retired(hub));
+        successor.is_some_and(|next| self.get(&next).is_some())
+    }
+
     /// Publishes the counts, swaps the requested tables, and releases the retired decoders that are no longer in use.
     pub fn housekeeping(&mut self) {
         for index in (0..self.0.len()).rev() {
+            let is_retired = self.0[index].input.is_retired(&self.0[index].hub);
+            let has_delayed_flows = self.0[index].input.state.exporters.has_overdue(i64::MAX)
+                && !(is_retired && off_data_path(|| self.pass_on_flows(index)));
             let decoder = &mut self.0[index];
-            let is_retired = decoder.input.is_retired(&decoder.hub);
-            let is_handed_over = is_retired && decoder.hub.is_handing_over();
-            let has_delayed_flows = !is_handed_over && decoder.input.state.exporters.has_overdue(i64::MAX);
             if has_delayed_flows && !decoder.is_busy {
-                off_data_path(|| decoder.release_overdue(if is_retired { i64::MAX } else { unix_now_ns() }));
+                off_data_path(|| decoder.release_overdue(is_retired));
             }
             let now_ns = if decoder.was_used { decoder.arrival_ns as Nanos } else { Nanos::MAX };
             decoder.recent.flush(now_ns, |run| decoder.input.senders.table.count_run(run, run.last_ns as i64));
@@ -218,14 +240,17 @@ impl AgentDecoder {
         true
     }
 
-    /// Sends the flows whose sampling rate has not arrived by `due_ns` through the outbox, as far as it has capacity.
+    /// Sends the flows that have waited long enough for their sampling rate through the outbox, as far as it has
+    /// capacity. If this `is_last`, none waits longer.
     #[cold]
-    fn release_overdue(&mut self, due_ns: i64) {
+    fn release_overdue(&mut self, is_last: bool) {
         let (outbox, priority) = (&self.hub.outbox, self.input.priority);
         let push = |(address, port), topic: &[u8], payload: &[u8]| {
             outbox.push_event(Content::Record, Peer { address, port }, priority, topic, payload);
         };
-        while outbox.has_capacity() && self.processor.release_overdue(due_ns, push) {
+        while outbox.has_capacity()
+            && self.processor.release_overdue(if is_last { i64::MAX } else { unix_now_ns() }, push)
+        {
             // The flows may count in a later window than that of their arrival.
             self.input.note_missed(unix_now_ns());
         }

@@ -26,6 +26,7 @@ pub struct CarriedInput {
     is_scraped: bool,
     sequences: Vec<SavedSequence>,
     flows: Vec<SavedFlow>,
+    totals_lost_ns: Option<i64>,
     long_flows: Vec<LongFlow>,
     /// The end of the last window for which any input has published rows.
     rows_end_ns: Option<i64>,
@@ -87,6 +88,7 @@ impl DecodingHub {
                 is_scraped: self.is_scraped(),
                 sequences: state.exporters.sequences(),
                 flows: state.exporters.flows(),
+                totals_lost_ns: state.exporters.totals_lost_ns(),
                 long_flows: state.exporters.long_flows(),
                 rows_end_ns: Some(self.earlier_rows_end_ns().max(self.rows_end_ns.load(Ordering::Relaxed))),
                 identity: Some(lock(&state.identity).clone()),
@@ -128,7 +130,8 @@ impl DecodingHub {
             state.counts.add(&state.exporters.restore(&input.exporters, unix_now_ns()));
             state.counts.add(&state.exporters.restore_held(&input.held));
             state.exporters.restore_sequences(&input.sequences, unix_now_ns());
-            state.exporters.restore_flows(&input.flows);
+            state.exporters.restore_flows(&input.flows, input.totals_lost_ns);
+            state.has_inherited_flows.store(state.exporters.has_overdue(i64::MAX), Ordering::Relaxed);
             state.exporters.restore_long_flows(&input.long_flows);
             if !input.held.is_empty() {
                 // After a long stop, a template with the same id may describe other data.
@@ -140,7 +143,7 @@ impl DecodingHub {
         for (name, input) in carried.iter().filter(|(_, input)| !input.held.is_empty()) {
             tracing::warn!(
                 target: LOG_TARGET, input = %name, sets = input.held.len(),
-                "dropped flow data that was waiting for a template, because its input no longer exists"
+                "dropped flow data that was waiting for a template or a rate, because its input no longer exists"
             );
         }
     }

@@ -250,9 +250,12 @@ impl Merging {
                     add_field(&mut report, aggregation, "continues", "true");
                 }
             }
+            let is_incomplete = report.is_incomplete();
             if report.is_late {
                 late_until_ns[index] = window.end_ns + LATENESS_NS;
-                add_field(&mut report, aggregation, "lossless", "true");
+                if !is_incomplete {
+                    add_field(&mut report, aggregation, "lossless", "true");
+                }
                 rows += self.hub.outbox.push_rows(input, index, &report.rows, has_capacity());
                 continue;
             }
@@ -271,12 +274,13 @@ impl Merging {
                 || report.window.start_ns < *opened_ns + CHANGEOVER_NS;
             if report.window.is_partial
                 && is_cut
+                && !is_incomplete
                 && input.has_all_since(&self.hub, whole.start_ns.min(report.window.start_ns))
             {
                 add_field(&mut report, aggregation, "lossless", "true");
             }
             rows += self.hub.outbox.push_rows(input, index, &report.rows, has_capacity());
-            report.window.is_partial |= window.end_ns < late_until_ns[index];
+            report.window.is_partial |= is_incomplete || window.end_ns < late_until_ns[index];
             self.hub.set_last_report(input, index, &report);
         }
         if let Some((count, sender)) = merger.take_forgotten() {

@@ -14,6 +14,7 @@
 mod agent;
 pub mod alerts;
 mod carry_over;
+mod checkpoint;
 mod exchange;
 mod export;
 pub mod history;
@@ -43,6 +44,7 @@ use eventstream_record::value::Address;
 
 pub use self::agent::{AgentDecoder, AgentDecoders};
 pub use self::carry_over::CarriedInput;
+pub use self::checkpoint::PreviousRun;
 use self::exchange::Exchange;
 use self::export::{InputExport, StatsdPage};
 pub use self::identity::InputIdentity;
@@ -112,6 +114,8 @@ pub struct DecodingState {
     decoder: Mutex<Weak<InputDecoder>>,
     counts: Totals,
     exporters: Exporters,
+    /// Whether the previous run has left waiting flows, which no agent has adopted yet.
+    has_inherited_flows: AtomicBool,
     /// The statsd gauges of a retired decoder or of the previous run, which the next decoder continues.
     gauges: Mutex<Vec<Gauge>>,
     forgotten_gauges: AtomicU64,
@@ -336,6 +340,7 @@ impl DecodingState {
             decoder: Mutex::default(),
             counts: Totals::default(),
             exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
+            has_inherited_flows: AtomicBool::new(false),
             gauges: Mutex::default(),
             forgotten_gauges: AtomicU64::new(0),
             export: InputExport::default(),

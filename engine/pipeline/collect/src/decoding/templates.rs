@@ -17,6 +17,7 @@ use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::inventory::expect_file;
 use serde::{Deserialize, Serialize};
 
+use super::checkpoint::Checkpoints;
 use super::{DecodingHub, DecodingState, InputIdentity, lock, template_format, unix_now_ns};
 
 const LOG_TARGET: &str = "eventstream::engine::decoding";
@@ -77,6 +78,7 @@ pub struct TemplateFile {
     directory: Arc<DataDirectory>,
     /// Saves the inputs' other state, if the run stops without handing it over. Returns whether that succeeded.
     on_stop: Box<dyn Fn(&DataDirectory) -> bool + Send>,
+    checkpoints: Checkpoints,
     saved_version: u64,
     /// Whether the file has a newer format. It is not replaced until the operator has moved it away.
     is_newer: bool,
@@ -116,6 +118,7 @@ impl TemplateFile {
         }
         let saved_version = if is_outdated { 0 } else { hub.template_version() };
         Self {
+            checkpoints: Checkpoints::new(hub.clone(), directory.clone()),
             saved_version,
             is_newer,
             hub,
@@ -126,8 +129,9 @@ impl TemplateFile {
         }
     }
 
-    /// Starts a write if the templates have changed and one is due.
+    /// Starts a write if the templates or the running totals have changed and one is due.
     pub(super) fn save_if_due(&mut self) {
+        self.checkpoints.save_if_due();
         if self.writer.as_ref().is_some_and(JoinHandle::is_finished) {
             self.join();
         }
@@ -138,6 +142,7 @@ impl TemplateFile {
 
     /// Saves the last changes at shutdown. Returns whether the inputs' other state was saved too.
     pub(super) fn close(&mut self) -> bool {
+        self.checkpoints.join();
         self.join();
         self.hub.by_name().values().for_each(|state| state.exporters.check_monitors());
         self.start_write();

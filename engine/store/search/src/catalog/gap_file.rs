@@ -42,7 +42,8 @@ impl GapFile {
     pub(crate) fn save(&mut self) -> bool {
         let gaps = self.gaps.load_full();
         let Some(directory) = self.directory.upgrade().filter(|_| gaps != self.saved) else { return true };
-        match directory.replace(SUMMARY_GAPS, &checked_line::encode(&*gaps)) {
+        let lasting = Vec::from_iter(gaps.iter().filter(|gap| !gap.is_waiting()));
+        match directory.replace(SUMMARY_GAPS, &checked_line::encode(&lasting)) {
             Ok(()) => {
                 expect_file(&directory.path().join(SUMMARY_GAPS), 1);
                 (self.saved, self.has_failed) = (gaps, false);

@@ -1,22 +1,25 @@
-//! The times for which summary rows or flows are missing, because open windows were lost or no engine was running.
+//! The times for which summary rows or flows are missing, because open windows were lost, no engine was running, or
+//! flows are waiting for a sampling rate.
 //!
 //! - **Threads**: the startup thread records a gap before any new event is stored. After that, only the thread of the
 //!   [file](super::gap_file) replaces the list. Searches read it.
 
 use std::cell::LazyCell;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use eventstream_client::{Omission, SearchEnd};
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_storage::inventory::SUMMARY_GAPS;
 use eventstream_storage::log::{Query, ReplicatedView, View, survey_replicated};
 use eventstream_storage::{TopicFilter, checked_line, disk};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Stream, overlaps};
+use super::{Catalog, Stream, omission, overlaps};
 use crate::time;
 
 /// Time from the close of a window until its rows are on disk.
@@ -25,7 +28,10 @@ const PUBLISH_NS: u64 = 1_000_000_000;
 const KEPT_MAX: usize = 10_000;
 const NAMED_MAX: usize = 10;
 
-/// The reason why a run does not continue the summaries of the previous one.
+/// Returns the inputs whose flows are waiting for a sampling rate, each with the arrival of the oldest.
+pub type WaitingFlows = Arc<dyn Fn() -> BTreeMap<String, u64> + Send + Sync>;
+
+/// The cause of a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -36,6 +42,8 @@ pub enum Interruption {
     Stop(u64),
     /// Another node was removed, or does not respond. The gap has no end while that node is a silent member.
     Unreachable,
+    /// Flows are waiting for a sampling rate. The gap has no end, is not saved, and disappears when they are stored.
+    Waiting,
 }
 
 impl Interruption {
@@ -58,6 +66,32 @@ pub(crate) struct SummaryGap {
 impl SummaryGap {
     fn is_open(&self) -> bool {
         self.times_ns.end == u64::MAX
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        self.cause == Interruption::Waiting
+    }
+
+    fn subject(&self) -> &'static str {
+        if self.is_flows { "flows" } else { "summary rows" }
+    }
+
+    fn describe(&self) -> String {
+        let engine = self.node.map_or_else(|| "the engine".to_owned(), |node| format!("node {node}"));
+        let cause = match self.cause {
+            Interruption::Crash if self.is_flows => format!("{engine} crashed"),
+            Interruption::Crash => format!("{engine} crashed; search the records for that time"),
+            Interruption::Restore => "the log was restored from a backup".to_owned(),
+            Interruption::Stop(_) => format!("{engine} was stopped"),
+            Interruption::Unreachable => format!("{engine} did not respond or was removed"),
+            Interruption::Waiting => format!(
+                "{engine} holds flows for up to 15 minutes until their sampling rate arrives; try again later, or set \
+                 `default_sampling_rate`"
+            ),
+        };
+        let start = time::shown(self.times_ns.start);
+        let end = if self.is_open() { "now".to_owned() } else { time::shown(self.times_ns.end) };
+        format!("{} may be missing from {start} to {end}, because {cause}", self.subject())
     }
 }
 
@@ -114,17 +148,43 @@ impl Catalog {
         self
     }
 
-    /// Returns a gap without an end for each summary, from its oldest window that was open when its topic `stopped_ns`,
-    /// and one for each input's flows.
-    fn open_gaps(&self, cause: Interruption, stopped_ns: impl Fn(&str) -> u64) -> impl Iterator<Item = SummaryGap> {
-        let summaries = self.sources.iter().flat_map(|source| &source.summaries).map(|it| (&it.topic, Some(it)));
-        let flows = self.sources.iter().filter(|source| source.kind == "flow").flat_map(|source| &source.topic);
-        summaries.chain(flows.map(|topic| (topic, None))).map(move |(topic, summary)| {
+    /// Notes that the directory's engine `has_crashed`, and has not started again.
+    pub fn with_crash(self, has_crashed: bool) -> Self {
+        Self { crashed_ns: has_crashed.then(|| self.last_write_ns()).flatten(), ..self }
+    }
+
+    /// Returns the omission of such a crash for a search until `until_ns`, whose events are stored up to `delay_ns` late.
+    pub(crate) fn unrecorded_gap(&self, until_ns: u64, delay_ns: u64) -> Option<Omission> {
+        let start_ns = self.crashed_ns?.saturating_sub(delay_ns + PUBLISH_NS);
+        let start = time::shown(start_ns);
+        let message = format!("flows and summary rows may be missing from {start} on, because the engine crashed");
+        (start_ns < until_ns).then(|| omission("gap", message))
+    }
+
+    /// Returns a gap without an end for each summary, from its oldest window that was open when it `stopped_ns`, and
+    /// one for each input's flows. That function gets the input and the topic, and returns `None` if there is no gap.
+    fn open_gaps(
+        &self,
+        cause: Interruption,
+        stopped_ns: impl Fn(&str, &str) -> Option<u64>,
+    ) -> impl Iterator<Item = SummaryGap> {
+        let topics = self.sources.iter().flat_map(|source| {
+            let summaries = source.summaries.iter().map(|it| (&it.topic, Some(it)));
+            let flows = source.topic.iter().filter(|_| source.kind == "flow").map(|topic| (topic, None));
+            summaries.chain(flows).map(|(topic, summary)| (&source.input, topic, summary))
+        });
+        topics.filter_map(move |(input, topic, summary)| {
             let (spread_ms, every_ms) = summary.map_or((0, 1), |it| (it.spread_ms, it.every_ms));
-            let open_ns = stopped_ns(topic).saturating_sub(spread_ms * 1_000_000);
+            let open_ns = stopped_ns(input, topic)?.saturating_sub(spread_ms * 1_000_000);
             let times_ns = open_ns - open_ns % (every_ms * 1_000_000)..u64::MAX;
-            SummaryGap { topic: topic.clone(), is_flows: summary.is_none(), times_ns, cause, node: None }
+            Some(SummaryGap { topic: topic.clone(), is_flows: summary.is_none(), times_ns, cause, node: None })
         })
+    }
+
+    /// Returns the gaps that this node's waiting flows leave.
+    fn waiting_gaps(&self) -> Vec<SummaryGap> {
+        let waiting = self.waiting_flows.as_ref().map(|waiting| waiting()).unwrap_or_default();
+        self.open_gaps(Interruption::Waiting, |input, _| waiting.get(input).copied()).collect()
     }
 
     /// Returns the time of this engine's last write before a crash.
@@ -132,8 +192,8 @@ impl Catalog {
         self.streams.iter().filter_map(|stream| stream.last_write_ns(Interruption::Crash)).max()
     }
 
-    /// Records the gaps from this engine's last write until now.
-    pub(crate) fn add_gaps(&self, cause: Interruption) {
+    /// Records the gaps from this engine's last write until now, or from the start of an input's lost wait.
+    pub(crate) fn add_gaps(&self, cause: Interruption, lost_waits: &BTreeMap<String, u64>) {
         let (now_ns, mut gaps) = (unix_now(), self.gaps.load().to_vec());
         let written_ns = LazyCell::new(|| Vec::from_iter(self.streams.iter().map(|it| it.last_write_ns(cause))));
         let stopped_ns = |topic: &str| {
@@ -146,7 +206,8 @@ impl Catalog {
             // The log's very last records may be only some of a window's rows.
             own_ns.min(written_ns.iter().flatten().max().unwrap_or(&now_ns).saturating_sub(PUBLISH_NS))
         };
-        for new in self.open_gaps(cause, |topic| stopped_ns(topic).min(now_ns)) {
+        let waited_ns = |input: &str| lost_waits.get(input).map_or(now_ns, |since_ns| now_ns.min(*since_ns));
+        for new in self.open_gaps(cause, |input, topic| Some(stopped_ns(topic).min(waited_ns(input)))) {
             insert(&mut gaps, SummaryGap { times_ns: new.times_ns.start..now_ns, ..new });
         }
         self.set_gaps(gaps);
@@ -164,14 +225,17 @@ impl Catalog {
     }
 
     pub(super) fn can_have_replicated_gaps(&self) -> bool {
-        self.open_gaps(Interruption::Unreachable, |_| 0).any(|gap| self.is_replicated(&gap))
+        self.open_gaps(Interruption::Unreachable, |_, _| Some(0)).any(|gap| self.is_replicated(&gap))
     }
 
     /// Encodes the replicated stream's gaps of this node, and of the former or silent members, which cannot be asked.
     pub(super) fn replicated_gaps(&self, is_former: impl Fn(u64) -> bool) -> Vec<u8> {
         let gaps = self.gaps.load();
-        let offered =
-            gaps.iter().filter(|gap| (gap.node.is_none_or(&is_former) || gap.is_open()) && self.is_replicated(gap));
+        let waiting = self.waiting_gaps();
+        let offered = gaps
+            .iter()
+            .chain(&waiting)
+            .filter(|gap| (gap.node.is_none_or(&is_former) || gap.is_open()) && self.is_replicated(gap));
         checked_line::encode(&Vec::from_iter(offered)).into()
     }
 
@@ -179,8 +243,13 @@ impl Catalog {
     pub(crate) fn merge_gaps(&self, notes: &[(u64, Option<Vec<u8>>)], down: &[(u64, u64)]) {
         let (now_ns, mut gaps) = (unix_now(), self.gaps.load().to_vec());
         for &(node, since_ns) in down {
-            if !gaps.iter().any(|gap| gap.node == Some(node) && gap.is_open()) {
-                let open = self.open_gaps(Interruption::Unreachable, |_| since_ns - PUBLISH_NS);
+            let had_gap = gaps.iter().any(|gap| gap.node == Some(node) && gap.is_open() && !gap.is_waiting());
+            // The flows that were waiting on that node may never be stored.
+            for gap in gaps.iter_mut().filter(|gap| gap.node == Some(node) && gap.is_waiting()) {
+                gap.cause = Interruption::Unreachable;
+            }
+            if !had_gap {
+                let open = self.open_gaps(Interruption::Unreachable, |_, _| Some(since_ns - PUBLISH_NS));
                 gaps.extend(
                     open.filter(|gap| self.is_replicated(gap)).map(|gap| SummaryGap { node: Some(node), ..gap }),
                 );
@@ -193,46 +262,48 @@ impl Catalog {
             for gap in reported {
                 match gap.node {
                     None => gaps.push(SummaryGap { node: Some(*node), ..gap }),
-                    Some(_) if gap.is_open() && !is_silent(&gap) => {}
+                    Some(_) if gap.is_waiting() || gap.is_open() && !is_silent(&gap) => {}
                     Some(_) => insert(&mut gaps, gap),
                 }
             }
         }
-        for gap in gaps.iter_mut().filter(|gap| gap.is_open() && !is_silent(gap)) {
+        for gap in gaps.iter_mut().filter(|gap| gap.is_open() && !gap.is_waiting() && !is_silent(gap)) {
             gap.times_ns.end = now_ns;
         }
         self.set_gaps(gaps);
     }
 
-    /// Returns a warning for each gap that a search touches, newest first.
-    pub(crate) fn gap_warnings(&self, topics: &[TopicFilter], times_ns: Range<u64>, sums_traffic: bool) -> Vec<String> {
+    /// Reports the gaps that a search touches, newest first. All but those of a stop make it incomplete.
+    pub(crate) fn report_gaps(&self, topics: &[TopicFilter], times_ns: Range<u64>, uses: Uses, end: &mut SearchEnd) {
         let is_touched = |gap: &&SummaryGap| {
             gap.times_ns.start.max(times_ns.start) < gap.times_ns.end.min(times_ns.end)
-                && (sums_traffic || !gap.is_flows)
+                && if gap.is_flows { uses.traffic || gap.is_waiting() } else { uses.rows }
                 && TopicFilter::parse(&gap.topic).is_ok_and(|filter| overlaps(&filter, topics))
         };
-        let subject = |is_flows: bool| if is_flows { "flows" } else { "summary rows" };
-        let describe = |gap: &SummaryGap| {
-            let engine = gap.node.map_or_else(|| "the engine".to_owned(), |node| format!("node {node}"));
-            let cause = match gap.cause {
-                Interruption::Crash if gap.is_flows => format!("{engine} crashed"),
-                Interruption::Crash => format!("{engine} crashed; search the records for that time"),
-                Interruption::Restore => "the log was restored from a backup".to_owned(),
-                Interruption::Stop(_) => format!("{engine} was stopped"),
-                Interruption::Unreachable => format!("{engine} did not respond or was removed"),
-            };
-            let start = time::shown(gap.times_ns.start);
-            let end = if gap.is_open() { "now".to_owned() } else { time::shown(gap.times_ns.end) };
-            format!("{} may be missing from {start} to {end}, because {cause}", subject(gap.is_flows))
-        };
         let gaps = self.gaps.load();
-        let mut warnings = Vec::from_iter(gaps.iter().rev().filter(is_touched).map(describe));
-        warnings.dedup();
-        if let count @ 1.. = warnings.len().saturating_sub(NAMED_MAX) {
-            let missing = subject(gaps.iter().filter(is_touched).all(|gap| gap.is_flows));
-            warnings.truncate(NAMED_MAX);
-            warnings.push(format!("{missing} may be missing at {count} earlier times; narrow the range to list them"));
-        }
-        warnings
+        let waiting = self.waiting_gaps();
+        let touched = gaps.iter().chain(&waiting).rev().filter(is_touched);
+        let (stops, losses) = touched.partition(|gap| matches!(gap.cause, Interruption::Stop(_)));
+        end.warnings.extend(describe_all(stops));
+        end.incomplete.extend(describe_all(losses).into_iter().map(|message| omission("gap", message)));
     }
+}
+
+/// The kinds of events whose gaps matter to a search.
+#[derive(Clone, Copy)]
+pub(crate) struct Uses {
+    /// Whether it adds up the counters of flows.
+    pub(crate) traffic: bool,
+    pub(crate) rows: bool,
+}
+
+fn describe_all(gaps: Vec<&SummaryGap>) -> Vec<String> {
+    let mut messages = Vec::from_iter(gaps.iter().map(|gap| gap.describe()));
+    messages.dedup();
+    if let count @ 1.. = messages.len().saturating_sub(NAMED_MAX) {
+        let missing = gaps.iter().find(|gap| !gap.is_flows).unwrap_or(&gaps[0]).subject();
+        messages.truncate(NAMED_MAX);
+        messages.push(format!("{missing} may be missing at {count} earlier times; narrow the range to list them"));
+    }
+    messages
 }

@@ -22,8 +22,9 @@ fn results(mut query: PayloadQuery) -> String {
     let seen = format!("{:?}", query.seen_rows());
     // The fields are numbered in the order in which the filter names them.
     let warnings = Vec::from_iter(BTreeSet::from_iter(query.take_warnings()));
+    let omissions = Vec::from_iter(query.omissions());
     let unseen = Vec::from_iter(BTreeSet::from_iter(query.unseen_fields()));
-    format!("{rows:?} {warnings:?} {unseen:?} {seen} {} {}", query.invalid_count(), query.has_cut_keys())
+    format!("{rows:?} {warnings:?} {omissions:?} {unseen:?} {seen} {} {}", query.invalid_count(), query.has_cut_keys())
 }
 
 /// Returns a block that was merged from a quick one, and its filter. Checks that the payloads round-trip.

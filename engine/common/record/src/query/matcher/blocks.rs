@@ -35,7 +35,10 @@ impl Matcher {
         let windowed_shapes = self.open(reader);
         self.preselect(reader, rows, screened, out)?;
         self.windowed.clear();
-        if let Some(intervals) = self.intervals.as_ref().filter(|_| windowed_shapes.contains(&true)) {
+        let has_windowed = windowed_shapes.contains(&true);
+        if has_windowed && self.skips_rows {
+            rows.retain(|row| !windowed_shapes[reader.shape(*row)]);
+        } else if let Some(intervals) = self.intervals.as_ref().filter(|_| has_windowed) {
             self.windowed.take(reader, rows, &windowed_shapes, intervals)?;
         }
         let mut scanned = self.take_scanned(reader, rows);
@@ -218,6 +221,7 @@ impl Matcher {
             self.directions.iter().flat_map(|it| &it.cells).any(|cells| cells.kind_in(shape) == Some(Kind::Extension))
                 || tested.iter().any(|field| is_calculated(*field, shape))
                 || uses_tags && tags.kind_in(shape).is_some()
+                || self.incomplete.is_some_and(|field| cells[field].kind_in(shape).is_some())
         };
         let is_row = |shape| self.has_summary() && reader.first_fragment(shape) == ROW_START;
         let is_windowed = |shape| {

@@ -1,10 +1,11 @@
 //! Starts the `summaries` thread, and restores the inputs' saved state.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
 use eventstream_collect::decoding::alerts::AlertStore;
-use eventstream_collect::decoding::{SummaryThread, TemplateFile, unix_now_ns};
+use eventstream_collect::decoding::{PreviousRun, SummaryThread, TemplateFile, unix_now_ns};
 use eventstream_config::{Compression, Config};
 use eventstream_replication::NodeLink;
 use eventstream_search::{GapExchange, Interruption, Searches};
@@ -69,10 +70,16 @@ pub(super) fn start(
         templates
     });
     if let Some(log) = log {
-        hub.previous_end_ns.store(previous_end_ns(log, searches), Ordering::Relaxed);
+        let previous = PreviousRun { has_crashed: log.crashed_run.is_some(), end_ns: previous_end_ns(log, searches) };
+        hub.previous_end_ns.store(previous.end_ns, Ordering::Relaxed);
+        let lost_waits = hub.recover_totals(&log.directory(), previous);
         let interruption = interruption(log, run.is_restart);
-        searches.load_gaps(&log.directory(), interruption, node.map(gap_exchange));
+        let decoding = hub.clone();
+        searches.set_waiting_flows(Arc::new(move || decoding.waiting_flows()));
+        searches.load_gaps(&log.directory(), interruption, &lost_waits, node.map(gap_exchange));
         hub.continues_run.store(log.stopped_at.is_some() && interruption.is_none(), Ordering::Relaxed);
+    } else {
+        hub.distrust_totals();
     }
     let alerts = log.map(|log| AlertStore { directory: log.directory(), streams: searches.streams() });
     SummaryThread::start(hub, agents, run.clock.clone(), templates, alerts).map_err(EngineError)

@@ -34,8 +34,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "template_missing",
-        title: "Input {} has flows without a template",
-        remedy: "Make the exporter send its templates more often. `eventstream templates` shows which one.",
+        title: "Input {} has flows without a template or sampling rate",
+        remedy: "Make the exporter send its templates and options more often. `eventstream templates` lists them.",
         alert: Alert::Rules(&["RecordsDropped"]),
         detect: missing_templates,
         ..WARNING
@@ -71,7 +71,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "flow_totals_repeated",
         title: "Input {} may count some traffic twice after a crash",
-        remedy: "Treat the sums since the crash as upper bounds. This ends once each older flow has been reported.",
+        remedy: "Treat the incomplete sums as upper bounds. This ends once each older flow has been reported.",
         detect: repeated_totals,
         ..WARNING
     },
@@ -172,7 +172,8 @@ fn unread_tables(all: &Evidence<'_>, out: &mut Findings, was_loaded: bool) {
 
 fn missing_templates(all: &Evidence<'_>, out: &mut Findings) {
     for input in all.step.decoding_inputs() {
-        let detail = format!("{} sets of flow data are waiting for their template.", input.now.waiting_for_template);
+        let detail =
+            format!("{} sets of flow data are waiting for their template or rate.", input.now.waiting_for_template);
         let expired = input.rate(|records| records.dropped.get("no_template").copied().unwrap_or(0));
         if expired > 0.0 {
             let detail = format!("{detail} {}/s have timed out.", at_least_one(expired));
@@ -201,7 +202,10 @@ fn repeated_totals(all: &Evidence<'_>, out: &mut Findings) {
     for input in all.step.decoding_inputs() {
         let rate = input.rate(|records| records.refused.get("flows_before_crash").copied().unwrap_or(0));
         if rate > 0.0 {
-            out.add(input.name, format!("{} running totals/s of older flows count in full.", at_least_one(rate)));
+            out.add(
+                input.name,
+                format!("{} running totals/s of older flows are marked as incomplete.", at_least_one(rate)),
+            );
         }
     }
 }
