@@ -11,7 +11,7 @@ access:
   allow_anonymous: true
 
 inputs:
-  # Show the top talkers, and keep all flows. The summaries lack `spread`, so that they appear at once.
+  # Show the top talkers, and keep all flows. With `spread: 0`, the summaries appear at once.
   - name: routers
     udp_port: 2055
     decode: flow
@@ -22,9 +22,8 @@ inputs:
       - {key: out_if, table: demo-interfaces.csv, key_columns: index, prefix: out_if_}
     external: 'in_if_description matches "^(transit|peering)"'
     summaries:
-      - {topic: summaries/talkers, every: 2s, where: not uncounted, by: [src_addr], sum: [bytes, packets], top: 20}
-      - {topic: summaries/services, every: 2s, where: not uncounted, by: [dst_port, protocol], sum: [bytes],
-         distinct: [src_addr]}
+      - {topic: summaries/talkers, every: 2s, spread: 0, by: [src_addr], sum: [bytes, packets], top: 20}
+      - {topic: summaries/services, every: 2s, spread: 0, by: [dst_port, protocol], sum: [bytes], distinct: [src_addr]}
 
   # Drop the debug noise, and keep the rest.
   - name: servers

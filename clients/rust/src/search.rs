@@ -48,8 +48,9 @@ pub struct Search {
     pub spread: Option<String>,
     #[serde(default)]
     pub ignore_case: bool,
-    #[serde(default)]
-    pub both_directions: bool,
+    /// `None` counts both directions in a sum of a flow's bytes or packets, and otherwise only the forward one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub both_directions: Option<bool>,
     #[serde(default)]
     pub words: Vec<String>,
     pub sort: Option<String>,
@@ -124,14 +125,15 @@ impl Search {
     }
 
     /// Divides each flow among the intervals of [`every`](Self::every) that it spans, up to `limit` before it was
-    /// stored, such as `2m`.
+    /// stored, such as `2m`. A sum of bytes or packets does this by default, unless `limit` is `0s`.
     pub fn spread(self, limit: impl Into<String>) -> Self {
         Self { spread: Some(limit.into()), ..self }
     }
 
     /// Filters and counts the reverse direction of a flow as a second record, with source and destination swapped.
+    /// A sum of bytes or packets does this by default.
     pub fn both_directions(self) -> Self {
-        Self { both_directions: true, ..self }
+        Self { both_directions: Some(true), ..self }
     }
 
     /// Returns one row for each combination of these fields' values. `src_addr/24` groups addresses by network.

@@ -61,8 +61,7 @@ pub struct SearchParameters {
     count: bool,
     every: Option<String>,
     spread: Option<String>,
-    #[serde(default)]
-    both_directions: bool,
+    both_directions: Option<bool>,
     by: Option<String>,
     sum: Option<String>,
     min: Option<String>,

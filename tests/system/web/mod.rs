@@ -8,6 +8,7 @@ mod network;
 mod questions;
 mod rates;
 mod senders;
+mod totals;
 
 use std::path::Path;
 use std::process::Command;

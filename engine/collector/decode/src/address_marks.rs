@@ -5,9 +5,11 @@
 //! A customer's inside and public address have the same *owner*, for which only one of their records counts.
 //!
 //! - **Threads**: each ingest agent has its own [`AddressCredits`].
-//! - **Overload**: an address that finds no slot follows `uncounted`, with a warning.
+//! - **Overload**: an address that finds no slot follows `uncounted`, with a warning. A copy is not taken for a
+//!   translated one while its original may have been among such records.
 
 use std::hash::{BuildHasher, Hash};
+use std::net::IpAddr;
 
 use eventstream_record::value::Address;
 use foldhash::quality::FixedState;
@@ -27,6 +29,8 @@ const REMEMBERED_PERIODS: u32 = 18;
 const IDLE_PERIODS: u32 = 3;
 /// Number of sampled packets that show that their network has no originals. By chance, one network in 256 starts so.
 const SAMPLES_MIN: f32 = 8.0;
+/// Number of first records that are tracked in case egress records follow. Without those, tracking is wasted work.
+const FIRST_RECORDS: usize = 65_536;
 /// The assumed size of a sampled packet.
 const PACKET_BYTES: f32 = 1500.0;
 
@@ -129,6 +133,9 @@ pub(crate) struct AddressCredits {
     /// The arrival of the first record.
     first_ns: Option<i64>,
     has_egress: bool,
+    record_count: usize,
+    /// The arrival of the last record that was not tracked.
+    untracked_ns: i64,
     /// Whether an address has found no slot.
     pub(crate) has_overflowed: bool,
 }
@@ -139,8 +146,22 @@ impl AddressCredits {
             slots: vec![Slot::default(); BUCKET_COUNT * BUCKET_SLOTS].into(),
             first_ns: None,
             has_egress: false,
+            record_count: 0,
+            untracked_ns: i64::MIN,
             has_overflowed: false,
         }
+    }
+
+    /// Notes the arrival of some records. Returns `None` if their addresses need not be compared.
+    #[inline]
+    pub(crate) fn admit(&mut self, count: usize, has_egress: bool, now_ns: i64) -> Option<&mut Self> {
+        self.has_egress |= has_egress;
+        self.record_count = self.record_count.saturating_add(count);
+        if self.has_egress || self.record_count <= FIRST_RECORDS {
+            return Some(self);
+        }
+        self.untracked_ns = now_ns;
+        None
     }
 
     /// Returns whether other records count in place of this one. `side` is 0 for its source, and 1 for its destination.
@@ -156,10 +177,16 @@ impl AddressCredits {
         let is_sampled = sampling_rate > 1.0;
         let period = report.period();
         let hash = |input: Option<u32>| report.hash((side as u8, input, report.subject(address)));
-        self.has_egress |= direction == 1;
-        let Some(index) = self.slot(hash(Some(report.input)), period) else { return is_uncounted };
+        let Some(index) = self.slot(hash(Some(report.input)), period) else {
+            self.untracked_ns = report.now_ns;
+            return is_uncounted;
+        };
         let slot = &mut self.slots[index];
         let is_new = !slot.remembers(direction, period);
+        if is_new && !slot.remembers(1 - direction, period) && report.now_ns.abs_diff(self.untracked_ns) < PERIOD_NS {
+            // Assume originals until the end of the next period.
+            slot.periods[1 - direction] = (period + 1).saturating_sub(REMEMBERED_PERIODS);
+        }
         slot.advance(direction, period);
         let has_originals = slot.remembers(1 - direction, period);
         if has_originals {
@@ -267,6 +294,16 @@ impl AddressCredits {
 fn bucket(hash: u64) -> std::ops::Range<usize> {
     let first = hash as usize % BUCKET_COUNT * BUCKET_SLOTS;
     first..first + BUCKET_SLOTS
+}
+
+/// Returns whether an address is in a range that is reserved for networks behind NAT.
+#[inline]
+pub(crate) fn is_inside(address: Address) -> bool {
+    match address.ip() {
+        // The second range is that of RFC 6598, for carriers.
+        IpAddr::V4(v4) => v4.is_private() || matches!(v4.octets(), [100, 64..=127, ..]),
+        IpAddr::V6(v6) => v6.is_unique_local(),
+    }
 }
 
 /// Returns the /24 of an IPv4 address, or the /48 of an IPv6 address.

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use eventstream_record::error::SpecError;
-use eventstream_record::rows::{Column, Report, Row, Window};
+use eventstream_record::rows::{AlertRows, Column, Report, Row, Window};
 use eventstream_record::schema::Schema;
-use eventstream_record::spec::SummarySpec;
+use eventstream_record::spec::{InputContext, SummarySpec};
 use eventstream_record::summary::{HeldMerger, HeldTables, Summary, SummaryMerger, SummaryTable};
 use eventstream_record::topic::Topic;
 use eventstream_record::value::Address;
@@ -36,9 +36,14 @@ enum Source {
 }
 
 impl Aggregation {
-    pub(crate) fn summary(spec: &SummarySpec, input: &Spec, schema: &mut Schema) -> Result<Self, SpecError> {
-        let mut summary = Summary::compile(spec, input.context(), schema)?;
-        if input.correct_clocks {
+    pub(crate) fn summary(
+        spec: &SummarySpec,
+        input: InputContext<'_>,
+        corrects_clocks: bool,
+        schema: &mut Schema,
+    ) -> Result<Self, SpecError> {
+        let mut summary = Summary::compile(spec, input, schema)?;
+        if corrects_clocks {
             summary.trust_clocks();
         }
         let (topic, columns) = (spec.topic.clone(), summary.columns.clone());
@@ -64,6 +69,22 @@ impl Aggregation {
     /// Returns the columns of the rows that alerts see: those of the summary, followed by the rates.
     pub fn alert_columns(&self) -> &[Column] {
         if let Source::Summary(summary) = &self.source { &summary.alerts.columns } else { &[] }
+    }
+
+    /// Returns each alert's rows for a time without records.
+    pub fn silence(&self, window: Window) -> Vec<AlertRows> {
+        let Source::Summary(summary) = &self.source else { return Vec::new() };
+        SummaryMerger::new(summary.clone()).finish(window).alerts
+    }
+
+    /// Returns the condition with which a summary leaves out copies. It is empty if the summary chooses none.
+    pub fn counted(&self) -> &str {
+        if let Source::Summary(summary) = &self.source { summary.counted() } else { "" }
+    }
+
+    /// Returns the number of keys for which a summary's table has space. It is 0 for statsd series.
+    pub fn max_keys(&self) -> usize {
+        if let Source::Summary(summary) = &self.source { summary.max_keys() } else { 0 }
     }
 
     /// Returns the most memory that one agent's tables of a summary use. It is 0 for statsd series.

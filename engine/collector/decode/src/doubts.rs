@@ -4,37 +4,22 @@
 
 use eventstream_record::error::SpecError;
 use eventstream_record::schema::{Declaration, Kind, Phase, Schema};
+use eventstream_record::set::RecordSet;
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::{Extensible, FieldId, Value};
 
 use crate::spec::Spec;
 
 pub(crate) const DECLARED: [Declaration; 6] = [
-    (
-        "lost_flows",
-        Kind::Number,
-        "With `mark_doubts`: adds up to about the exporter's lost flows. Late ones are negative.",
-    ),
-    (
-        "long_duration",
-        Kind::Number,
-        "With `mark_doubts`: the seconds of a flow that exceeds a `spread`. Only a sample has it.",
-    ),
-    (
-        "late_seconds",
-        Kind::Number,
-        "With `mark_doubts`: the delay of a flow that arrived too late for a `spread`. Only a sample has it.",
-    ),
-    (
-        "in_doubt_bytes",
-        Kind::Number,
-        "With `mark_doubts`: adds up to the bytes that a sum with `not in_copy` may count twice, or miss.",
-    ),
-    ("out_doubt_bytes", Kind::Number, "With `mark_doubts`: the same for `not out_copy`."),
+    ("lost_flows", Kind::Number, "Adds up to about the exporter's lost flows. Late ones are negative."),
+    ("long_duration", Kind::Number, "The seconds of a flow that exceeds a `spread`. Only a sample has it."),
+    ("late_seconds", Kind::Number, "The delay of a flow that arrived too late for a `spread`. Only a sample has it."),
+    ("in_doubt_bytes", Kind::Number, "Adds up to the bytes that a sum with `not in_copy` may count twice, or miss."),
+    ("out_doubt_bytes", Kind::Number, "The same for `not out_copy`."),
     (
         "doubled_bytes",
         Kind::Number,
-        "With `mark_doubts`: the total of an interface's unmarked copies in the last two minutes. Do not sum it.",
+        "The total of an interface's unmarked copies in the last two minutes. Do not sum it.",
     ),
 ];
 
@@ -106,6 +91,14 @@ impl Doubts {
         match sample.skip_count.checked_sub(1) {
             Some(count) => sample.skip_count = count,
             None => self.examine(flow, sample, now_ns),
+        }
+    }
+
+    /// Like [`run`](Self::run), for each flow of a set.
+    pub(crate) fn run_on_set(&self, set: &mut RecordSet, sample: &mut Sample, now_ns: i64) {
+        match sample.skip_count.checked_sub(set.row_count() as u32).filter(|_| set.lost_share == 0.0) {
+            Some(count) => sample.skip_count = count,
+            None => (0..set.row_count()).for_each(|row| self.run(&mut set.row_mut(row), sample, now_ns)),
         }
     }
 

@@ -20,7 +20,8 @@ use eventstream_record::value::{Address, Extensible, FieldId, Flag, Record, SOUR
 use eventstream_record::vocabulary::{ADDRESS_MARKS, FLOW_MARKS};
 use foldhash::quality::FixedState;
 
-use crate::address_marks::{AddressCredits, Report};
+use crate::address_marks::{AddressCredits, Report, is_inside};
+use crate::aggregation::Aggregation;
 use crate::counts::Counts;
 use crate::flow::{Exporters, FIELDS, Originals, Overlap, PathCache};
 use crate::spec::Spec;
@@ -36,7 +37,7 @@ enum Edge {
     /// At the routers of another input.
     Elsewhere,
     /// At the interfaces that match.
-    Known(KnownEdge),
+    Known(Box<KnownEdge>),
 }
 
 #[derive(Debug)]
@@ -62,14 +63,16 @@ pub(crate) struct Marks {
     pub(crate) phase: Phase,
     /// In the order of [`FLOW_MARKS`].
     outputs: [FieldId; FLOW_MARKS.len()],
-    /// `src_uncounted` and `dst_uncounted`, if a filter needs them.
-    address_outputs: Option<[FieldId; 2]>,
+    /// In the order of [`ADDRESS_MARKS`].
+    address_outputs: [FieldId; ADDRESS_MARKS.len()],
     /// With `mark_doubts`: `in_doubt_bytes`, `out_doubt_bytes` and `doubled_bytes`.
     doubts: Option<[FieldId; 3]>,
     addresses: [FieldId; 2],
-    /// For each of these, the fields that only a lookup by it can set.
+    /// For each of these, the fields that only a lookup of the operator's own addresses can set.
     looked_up: [Vec<FieldId>; 2],
-    /// Those that identify the address's owner. There are none if a summary needs each address's own traffic.
+    /// For each of these, whether any address may be translated, and not only an inside one or a listed one.
+    tracks_all: [bool; 2],
+    /// The fields that identify the address's owner. There are none if the summaries need only each address's traffic.
     owners: [Vec<FieldId>; 2],
     bytes: FieldId,
     sampling_rate: FieldId,
@@ -84,15 +87,14 @@ pub(crate) struct Marks {
 /// One agent's knowledge of earlier records.
 pub(crate) struct Evidence {
     paths: PathCache,
-    credits: Option<AddressCredits>,
+    credits: AddressCredits,
     /// The results of `external` for each side.
     external: [Memo; 2],
 }
 
 impl Evidence {
-    pub(crate) fn new(marks: Option<&Marks>, exporters: &Exporters) -> Self {
-        let credits = marks.and_then(|marks| marks.address_outputs).map(|_| AddressCredits::new());
-        Self { paths: PathCache::new(exporters), credits, external: Default::default() }
+    pub(crate) fn new(exporters: &Exporters) -> Self {
+        Self { paths: PathCache::new(exporters), credits: AddressCredits::new(), external: Default::default() }
     }
 }
 
@@ -110,9 +112,10 @@ impl Edge {
             let message = format!("write only `in_{name}`; the same filter is then applied to `out_{name}`");
             return Err(SpecError::new("external", message));
         }
-        let reversal = Reversal::new(schema, &used)?;
+        let reversal = Reversal::new(schema, &used).map_err(|message| SpecError::new("external", message))?;
         let opposites = used.iter().filter_map(|&field| reversal.source_of(field)).collect();
-        Ok(Self::Known(KnownEdge { filter, reversal, fields: [used, opposites], last_seconds: Default::default() }))
+        let edge = KnownEdge { filter, reversal, fields: [used, opposites], last_seconds: Default::default() };
+        Ok(Self::Known(Box::new(edge)))
     }
 }
 
@@ -129,27 +132,13 @@ impl Marks {
         for (output, (name, kind, _)) in outputs.iter_mut().zip(FLOW_MARKS) {
             *output = schema.declare(name, kind).map_err(failed)?;
         }
-        let mut filters = spec.summaries.iter().flat_map(|summary| &summary.filter).chain(&spec.filter);
-        let mut address_outputs = None;
-        if filters.any(|text| text.contains("_uncounted")) {
-            let [source, destination] = ADDRESS_MARKS.map(|(name, kind, _)| schema.declare(name, kind).map_err(failed));
-            address_outputs = Some([source?, destination?]);
+        let mut address_outputs = [0; ADDRESS_MARKS.len()];
+        for (output, (name, kind, _)) in address_outputs.iter_mut().zip(ADDRESS_MARKS) {
+            *output = schema.declare(name, kind).map_err(failed)?;
         }
-        let name = |field: FieldId| schema.fields[field].0.as_str();
-        let looked_up: [Vec<_>; 2] = ["src_addr", "dst_addr"].map(|address| {
-            let outputs = schema.lookup_keys.iter().filter(|(_, key)| name(*key) == address).map(|(field, _)| *field);
-            outputs.filter(|&field| FIELDS.iter().all(|built_in| built_in.0 != name(field))).collect()
-        });
-        let owners =
-            [(0, "src_addr", "src_uncounted"), (1, "dst_addr", "dst_uncounted")].map(|(side, address, mark)| {
-                let is_marked =
-                    |filter: &Option<String>| filter.iter().chain(&spec.filter).any(|text| text.contains(mark));
-                let keys = || spec.summaries.iter().filter(|it| is_marked(&it.filter)).flat_map(|it| &it.by);
-                let is_key = |field: &FieldId| keys().any(|key| key == name(*field));
-                let has_key = looked_up[side].iter().any(is_key);
-                let has_owner = !keys().any(|key| key.starts_with(address));
-                looked_up[side].iter().copied().filter(|field| has_owner && (!has_key || is_key(field))).collect()
-            });
+        let mut filters = spec.summaries.iter().flat_map(|summary| &summary.filter).chain(&spec.filter);
+        let is_named = filters.any(|text| text.contains("_uncounted"));
+        let looked_up = ["src_addr", "dst_addr"].map(|address| listing_fields(address, spec, schema));
         let mut field = |name| schema.resolve(name).map(|found| found.0).map_err(failed);
         Ok(Some(Self {
             phase: Phase::Summaries,
@@ -160,8 +149,9 @@ impl Marks {
                 false => None,
             },
             addresses: [field("src_addr")?, field("dst_addr")?],
+            tracks_all: looked_up.each_ref().map(|fields| is_named && fields.is_empty()),
+            owners: looked_up.clone(),
             looked_up,
-            owners,
             sampling_rate: field("sampling_rate")?,
             discarded: field("discarded")?,
             bytes: field("bytes")?,
@@ -176,16 +166,33 @@ impl Marks {
     /// Chooses the phase, and makes the lookups precede it. Call this when all fields have been resolved.
     ///
     /// If possible, it follows the input's filter, because a flow is no copy if that drops its original.
-    pub(crate) fn schedule(&mut self, schema: &mut Schema) {
-        let outputs =
-            self.outputs.iter().chain(self.address_outputs.iter().flatten()).chain(self.doubts.iter().flatten());
+    pub(crate) fn schedule(&mut self, spec: &Spec, summaries: &[Aggregation], schema: &mut Schema) {
+        self.choose_owners(spec, summaries, schema);
+        let outputs = self.outputs.iter().chain(&self.address_outputs).chain(self.doubts.iter().flatten());
         self.phase = outputs.map(|&field| schema.first_use(field)).fold(self.phase, Phase::min);
         (0..schema.fields.len()).for_each(|field| schema.use_in(field, self.phase));
     }
 
+    /// Narrows the owners to the looked-up keys of the summaries that count by address.
+    fn choose_owners(&mut self, spec: &Spec, summaries: &[Aggregation], schema: &Schema) {
+        for (side, address) in ["src_addr", "dst_addr"].into_iter().enumerate() {
+            let marked = spec.summaries.iter().zip(summaries).filter(|(summary, compiled)| {
+                let texts = summary.filter.iter().chain(&spec.filter).map(String::as_str);
+                texts.chain([compiled.counted()]).any(|text| text.contains(ADDRESS_MARKS[side].0))
+            });
+            let (by_address, others): (Vec<_>, Vec<_>) =
+                marked.map(|(summary, _)| &summary.by).partition(|by| by.iter().any(|key| key.starts_with(address)));
+            let is_key = |field: &FieldId| others.iter().any(|by| by.contains(&schema.fields[*field].0));
+            if !by_address.is_empty() || self.owners[side].iter().any(is_key) {
+                self.owners[side].retain(is_key);
+            }
+        }
+    }
+
     /// Returns whether flows arrive, but `external` matches none of them.
     pub(crate) fn is_external_unmatched(&self) -> bool {
-        let Edge::Known(KnownEdge { last_seconds: [missed, matched], .. }) = &self.edge else { return false };
+        let Edge::Known(edge) = &self.edge else { return false };
+        let [missed, matched] = &edge.last_seconds;
         missed.load(Relaxed) - matched.load(Relaxed) > UNMATCHED_SECONDS
     }
 
@@ -222,6 +229,8 @@ impl Marks {
             let paths = paths.find_all(router.into(), placed, |row| (inputs[row] as u32, outputs[row] as u32))?;
             let found = rows_in(placed).filter_map(|row| Some((row, paths[row]?, directions[row] as usize % 2)));
             found.clone().for_each(|(_, path, direction)| path.prefetch_interface(direction));
+            let has_egress = rows_in(placed).any(|row| directions[row] == 1);
+            let mut credits = credits.admit(placed.count_ones() as usize, has_egress, now_ns);
             for (row, path, direction) in found {
                 let bytes = volume(direction, discarded >> row & 1 == 1, amounts[row]);
                 let overlap =
@@ -231,21 +240,16 @@ impl Marks {
                         &mut set.row_mut(row),
                         (place_of(row), bytes, overlap),
                         external_of(row),
-                        credits,
+                        credits.as_deref_mut(),
                         now_ns,
                     );
                     unmarked &= !(1 << row);
                 }
             }
         }
-        if credits.is_some() {
-            for row in rows_in(unmarked) {
-                self.mark(&mut set.row_mut(row), Default::default(), external_of(row), credits, now_ns);
-            }
-        } else {
-            let marks = self.outputs.into_iter().zip(self.marked_rows([0; 2], external));
-            marks.for_each(|(field, rows)| set.set_true(field, rows & unmarked));
-        }
+        let marks @ [.., uncounted] = self.marked_rows([0; 2], external);
+        let all_marks = self.outputs.into_iter().zip(marks).chain(self.address_outputs.into_iter().zip([uncounted; 2]));
+        all_marks.for_each(|(field, rows)| set.set_true(field, rows & unmarked));
         Some(())
     }
 
@@ -253,17 +257,19 @@ impl Marks {
     pub(crate) fn run(&self, flow: &mut impl Extensible, evidence: &mut Evidence, now_ns: i64, counts: &mut Counts) {
         let mut overlap = Overlap::default();
         let mut bytes = 1.0;
+        let mut credits = None;
         let place = self.place(flow);
         if let Some((direction, [input, output])) = place {
             bytes = volume(direction, !flow.get(self.discarded).is_absent(), number(flow.measure(self.bytes)));
             let key = (address(flow.get(SOURCE)), (address(flow.get(self.exporter)), input, output));
             let rate = || number(flow.get(self.sampling_rate)) as f64;
             overlap = evidence.paths.observe(key, direction, bytes, rate, now_ns, counts);
+            credits = evidence.credits.admit(1, direction == 1, now_ns);
         }
         let external = self.external_rows((1, address(flow.get(self.exporter))), now_ns, |edge, side| {
             (is_known_interface(flow.get(self.interfaces[side])).into(), edge.matches(side, flow).into())
         });
-        self.mark(flow, (place, bytes, overlap), external.map(|rows| rows == 1), &mut evidence.credits, now_ns);
+        self.mark(flow, (place, bytes, overlap), external.map(|rows| rows == 1), credits, now_ns);
     }
 
     /// Returns the rows that have each of the [`FLOW_MARKS`]. The arguments have the rows for each side.
@@ -281,7 +287,7 @@ impl Marks {
         flow: &mut impl Extensible,
         (place, bytes, overlap): (Option<Place>, f64, Overlap),
         is_external: [bool; 2],
-        credits: &mut Option<AddressCredits>,
+        credits: Option<&mut AddressCredits>,
         now_ns: i64,
     ) {
         let exporter = address(flow.get(self.exporter));
@@ -290,9 +296,12 @@ impl Marks {
         let marks =
             self.marked_rows(is_copy.map(RowMask::from), is_external.map(RowMask::from)).map(|rows| rows & 1 == 1);
         let [.., is_uncounted] = marks;
-        if let Some((outputs, credits)) = self.address_outputs.zip(credits.as_mut()) {
-            let is_internal = is_external == [false; 2] && !matches!(self.edge, Edge::Unknown(_));
-            let report = place.filter(|_| flow.get(self.discarded).is_absent()).map(|(direction, [input, _])| Report {
+        let is_internal = is_external == [false; 2] && !matches!(self.edge, Edge::Unknown(_));
+        let mut sides = [is_uncounted; 2];
+        if !flow.get(self.discarded).is_absent() {
+            sides = [is_internal || is_copy[0]; 2];
+        } else if let Some(((direction, [input, _]), credits)) = place.zip(credits) {
+            let report = Report {
                 input,
                 exporter,
                 direction,
@@ -301,18 +310,15 @@ impl Marks {
                 is_uncounted,
                 sampling_rate: number(flow.get(self.sampling_rate)) as f32,
                 now_ns,
-            });
-            let marks = self.address_marks(flow, credits, report.as_ref(), is_internal);
-            for (field, mark) in outputs.into_iter().zip(marks) {
-                if mark.unwrap_or(is_internal || is_copy[0]) {
-                    flow.set(field, Value::Bool(true));
-                }
-                if credits.has_overflowed {
-                    self.warnings.set(field, Flag::AddressesUntracked);
-                }
+            };
+            sides = self.address_marks(flow, credits, &report, is_internal);
+            if credits.has_overflowed {
+                self.warnings.set(self.address_outputs[1], Flag::AddressesUntracked);
             }
         }
-        for (&field, _) in self.outputs.iter().zip(marks).filter(|(_, is_set)| *is_set) {
+        let address_marks = [sides[0], sides[1], is_uncounted && sides != [true; 2]];
+        let outputs = self.outputs.iter().zip(marks).chain(self.address_outputs.iter().zip(address_marks));
+        for (&field, _) in outputs.filter(|(_, is_set)| *is_set) {
             flow.set(field, Value::Bool(true));
         }
         if overlap.own_doubt_bytes + overlap.other_doubt_bytes > 0.0
@@ -326,27 +332,26 @@ impl Marks {
         }
     }
 
-    /// Returns whether a record is left out for its source and for its destination, if there is evidence about them.
+    /// Returns whether a record is left out for its source and for its destination.
     #[inline]
     fn address_marks(
         &self,
         flow: &impl Record,
         credits: &mut AddressCredits,
-        report: Option<&Report>,
+        report: &Report,
         is_internal: bool,
-    ) -> [Option<bool>; 2] {
-        let Some(report) = report else { return [None; 2] };
+    ) -> [bool; 2] {
         let address_at = |side: usize| address(flow.get(self.addresses[side]));
-        // With a lookup, only the addresses that it lists need slots, and not the whole internet.
-        let is_listed = self
-            .looked_up
-            .each_ref()
-            .map(|fields| fields.is_empty() || fields.iter().any(|&field| !flow.get(field).is_absent()));
+        // Only the operator's own addresses need slots, and not the whole internet.
+        let is_listed = [0, 1].map(|side| {
+            let is_found = || self.looked_up[side].iter().any(|&field| !flow.get(field).is_absent());
+            self.tracks_all[side] || is_inside(address_at(side)) || is_found()
+        });
         let mut counts = [!is_internal; 2];
         // Behind source NAT, the only record with a customer's address may not show that it crosses the edge.
-        if let Edge::Known(KnownEdge { filter, .. }) = &self.edge
-            && (!is_listed[1] || self.looked_up[1].is_empty())
-            && !self.looked_up[0].is_empty()
+        if let Edge::Known(edge) = &self.edge
+            && (!is_listed[1] || self.tracks_all[1])
+            && !self.tracks_all[0]
             && !matches!(report.originals, Originals::OfPair(_))
         {
             if report.direction == 1 {
@@ -356,12 +361,13 @@ impl Marks {
                     (is_internal && is_listed[0]).then(|| address_at(1)),
                 );
             } else if is_internal && is_listed[0] && number(flow.get(self.interfaces[1])) == 0 {
-                counts[0] = self.may_select_router(filter, flow) && credits.may_leave_translated(report, address_at(1));
+                counts[0] =
+                    self.may_select_router(&edge.filter, flow) && credits.may_leave_translated(report, address_at(1));
             }
         }
-        [0, 1].map(|side| {
-            (counts[side] && is_listed[side])
-                .then(|| credits.is_repeated(report, side, address_at(side), || self.owner(flow, side)))
+        [0, 1].map(|side| match counts[side] && is_listed[side] {
+            true => credits.is_repeated(report, side, address_at(side), || self.owner(flow, side)),
+            false => report.is_uncounted,
         })
     }
 
@@ -427,6 +433,14 @@ impl Marks {
         }
         [0; 2]
     }
+}
+
+/// Returns the fields that show that a lookup has found an address among the operator's own.
+fn listing_fields(address: &str, spec: &Spec, schema: &Schema) -> Vec<FieldId> {
+    let own = spec.lookups.iter().filter(|lookup| !lookup.is_worldwide && lookup.key.iter().any(|key| key == address));
+    let names = own.flat_map(|lookup| lookup.fields.iter().flatten().map(|it| format!("{}{}", lookup.prefix, it.name)));
+    let added = names.filter(|name| FIELDS.iter().all(|built_in| built_in.0 != name));
+    added.filter_map(|name| schema.names().position(|known| known == name)).collect()
 }
 
 #[inline(always)]

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use eventstream_record::counting::names_mark;
 use eventstream_record::error::{SpecError, check_range};
 use eventstream_record::filter::{Filter, compile_filter};
 use eventstream_record::schema::{Kind, Phase, Schema, is_word, shown};
+use eventstream_record::spec::InputContext;
 use eventstream_record::topic::Topic;
 use eventstream_record::value::Flag;
 use eventstream_record::vocabulary::TAG_PREFIX;
@@ -70,7 +72,6 @@ impl Plan {
         }
         schema.end_built_in(match spec.decoder {
             Decoder::Syslog | Decoder::Text => &["sampling_rate", "truncated", "raw"],
-            Decoder::Json if spec.keeps_invalid => &["message", "truncated"],
             _ => &[],
         });
         let mut extraction = Extraction::compile(&spec, &mut schema)?;
@@ -87,16 +88,18 @@ impl Plan {
         schema.phase = Phase::Render;
         let topic = Topic::compile(&spec.topic, spec.context(), |name| schema.resolve(name))?;
         schema.phase = Phase::Summaries;
+        let has_copies = marks.is_some() && !filter.as_ref().is_some_and(|filter| names_mark(filter, &schema));
+        let context = InputContext { has_copies, ..spec.context() };
         let mut aggregations = Vec::new();
         for (index, summary) in spec.summaries.iter().enumerate() {
-            let compiled = Aggregation::summary(summary, &spec, &mut schema);
+            let compiled = Aggregation::summary(summary, context, spec.correct_clocks, &mut schema);
             aggregations.push(compiled.map_err(|error| SpecError { summary: Some(index), ..error })?);
         }
         if spec.summaries.iter().any(|summary| summary.both_directions) {
             // The reverse direction reads the opposite of each field that the summary names.
             (0..schema.fields.len()).for_each(|field| schema.use_in(field, Phase::Summaries));
         }
-        marks.iter_mut().for_each(|marks| marks.schedule(&mut schema));
+        marks.iter_mut().for_each(|marks| marks.schedule(&spec, &aggregations, &mut schema));
         doubts.iter_mut().for_each(|doubts| doubts.schedule(&schema));
         lookups.schedule(&mut schema);
         if has_series && spec.keep == Keep::All {
@@ -142,11 +145,6 @@ impl Plan {
     /// Returns the settings.
     pub fn spec(&self) -> &Spec {
         &self.spec
-    }
-
-    /// Returns the names of the fields that are looked up for only one end of a flow.
-    pub fn one_sided_names(&self) -> Vec<String> {
-        self.schema.one_sided_names()
     }
 
     /// Returns the summaries in their configured order, followed by the series of a statsd input.

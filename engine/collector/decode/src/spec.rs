@@ -6,6 +6,7 @@ mod lookup;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use encoding_rs::Encoding;
 use eventstream_record::schema::shown;
 use eventstream_record::spec::{InputContext, SummarySpec};
 use serde::{Deserialize, Serialize};
@@ -129,12 +130,20 @@ pub struct Spec {
     pub repeat_idle: Vec<MetricType>,
     /// JSON: whether an invalid payload becomes a record with its text in `message`.
     pub keeps_invalid: bool,
+    /// Syslog, text and JSON: the senders' character set. Without one, invalid UTF-8 is read as Latin-1.
+    pub encoding: Option<&'static Encoding>,
 }
 
 impl Spec {
     pub(crate) fn context(&self) -> InputContext<'_> {
         let has_flows = self.decoder == Decoder::Flow;
-        InputContext { name: &self.name, port: self.port, topic_bytes_max: self.topic_bytes_max, has_flows }
+        InputContext {
+            name: &self.name,
+            port: self.port,
+            topic_bytes_max: self.topic_bytes_max,
+            has_flows,
+            has_copies: false,
+        }
     }
 
     pub(crate) fn flow_settings(&self) -> FlowSettings {
@@ -159,7 +168,7 @@ impl Spec {
             || fields.chain(filters).any(|text| text.contains("delta_start"))
     }
 
-    /// Returns the default settings.
+    /// Returns the default settings, without the marks and the corrected clocks that a configuration gives to flows.
     pub fn new(decoder: Decoder, topic: &str) -> Self {
         Self {
             decoder,
@@ -192,7 +201,8 @@ impl Spec {
             has_all_statistics: false,
             names_sender: false,
             repeat_idle: Vec::new(),
-            keeps_invalid: false,
+            keeps_invalid: true,
+            encoding: None,
         }
     }
 }

@@ -6,6 +6,7 @@
 //! | [`value`], [`schema`] | the values of a record, and the names and types of its fields |
 //! | [`json`], [`writer`] | reading and writing a record as JSON |
 //! | [`filter`], [`summary`] | the filter language, and sums by key |
+//! | [`amount`], [`counting`] | the traffic that a flow stands for, and the flows that a sum adds up |
 //! | [`columns`] | typed rows, and the columns in which the event log stores them |
 //! | [`quota`] | the rule for tables that senders fill |
 //!
@@ -18,6 +19,7 @@
 pub mod amount;
 pub mod canonical;
 pub mod columns;
+pub mod counting;
 pub mod error;
 pub mod filter;
 pub mod interned;
@@ -43,6 +45,7 @@ pub mod vocabulary;
 mod words;
 pub mod writer;
 
+pub use counting::FlowInputs;
 pub use error::SpecError;
 pub use filter::{FilterError, PayloadFilter};
 pub use json::{Field, FieldReader, Fields};

@@ -54,6 +54,8 @@ pub struct AlertRows {
     /// The rows by descending rank, with the alert's topic and columns. Each has whether
     /// it meets `when`.
     pub rows: Vec<(Row, bool)>,
+    /// For each key whose silence would meet a condition, its row in a next window without records.
+    pub silent_rows: Vec<(Row, bool)>,
     /// Whether the summary's table was so full that a key without a row may have met a condition.
     pub may_lack_keys: bool,
     /// The most that any key lacks of the value that ranks it, if the table was full.

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use crate::amount::COUNTERS;
+use crate::summary::REVERSE_COUNTERS;
+
 /// The properties of an input that its topics and summaries depend on.
 #[derive(Clone, Copy, Debug)]
 pub struct InputContext<'a> {
@@ -13,11 +16,14 @@ pub struct InputContext<'a> {
     pub topic_bytes_max: usize,
     /// Whether the records are flows, which have a duration and two directions.
     pub has_flows: bool,
+    /// Whether the flows are marked, and the input's filter leaves the choice among the copies to each sum.
+    pub has_copies: bool,
 }
 
 impl InputContext<'_> {
     /// The context of stored records, which have no input.
-    pub(crate) const STORED: Self = Self { name: "", port: 0, topic_bytes_max: 255, has_flows: false };
+    pub(crate) const STORED: Self =
+        Self { name: "", port: 0, topic_bytes_max: 255, has_flows: false, has_copies: false };
 }
 
 /// The settings of one summary.
@@ -43,6 +49,8 @@ pub struct SummarySpec {
     pub top: Option<usize>,
     /// Maximum number of keys in a table.
     pub max_keys: usize,
+    /// Whether `max_keys` is only an upper limit, and the tables get as many keys as their memory allows.
+    pub grows: bool,
     /// Flow: the time for which windows stay open, so that each flow is divided among those that it spans.
     pub spread: Option<Duration>,
     /// Flow: whether the reverse direction counts too, with source and destination swapped.
@@ -52,6 +60,13 @@ pub struct SummarySpec {
 }
 
 impl SummarySpec {
+    /// The default `max_keys` with `top`.
+    pub const KEYS: usize = 16_384;
+    /// The same without `top`.
+    pub const GROWING_KEYS: usize = 2_000_000;
+    /// The default `spread`. It exceeds the usual active timeout of a minute, plus the export delay.
+    pub const SPREAD: Duration = Duration::from_secs(120);
+
     /// Returns a summary that only counts records.
     pub fn new(topic: &str, every: Duration) -> Self {
         let (filter, by, sum, min, max, distinct, top, spread, both_directions) = Default::default();
@@ -65,11 +80,22 @@ impl SummarySpec {
             max,
             distinct,
             top,
-            max_keys: 16_384,
+            max_keys: Self::KEYS,
+            grows: false,
             spread,
             both_directions,
             alerts: Vec::new(),
         }
+    }
+
+    /// Returns whether it adds up a counter that flows have. Such a sum is corrected by default.
+    pub fn sums_traffic(&self) -> bool {
+        self.sum.iter().any(|name| COUNTERS.contains(&name.as_str()))
+    }
+
+    /// Returns whether its sums of flows lack the reverse direction, unless it has `both_directions`.
+    pub fn needs_reverse(&self) -> bool {
+        self.sums_traffic() && !self.sum.iter().any(|name| REVERSE_COUNTERS.contains(&name.as_str()))
     }
 }
 

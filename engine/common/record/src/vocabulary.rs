@@ -9,16 +9,8 @@ pub const TAG_PREFIX: &str = "tags.";
 
 /// The fields that `mark_copies` and `external` add to a flow. Each is `true` or absent.
 pub const FLOW_MARKS: [Declaration; 5] = [
-    (
-        "in_copy",
-        Kind::Any,
-        "With `mark_copies`: `true` in an egress record if the ingress records of `in_if` report its traffic.",
-    ),
-    (
-        "out_copy",
-        Kind::Any,
-        "With `mark_copies`: `true` in an ingress record if the egress records of `out_if` report its traffic.",
-    ),
+    ("in_copy", Kind::Any, "`true` in an egress record if the ingress records of `in_if` report its traffic."),
+    ("out_copy", Kind::Any, "`true` in an ingress record if the egress records of `out_if` report its traffic."),
     ("in_external", Kind::Any, "`true` if `external` matches the input interface."),
     ("out_external", Kind::Any, "`true` if `external` matches the output interface."),
     (
@@ -28,10 +20,11 @@ pub const FLOW_MARKS: [Declaration; 5] = [
     ),
 ];
 
-/// The marks for sums by address. An input adds them only if one of its filters names one.
-pub const ADDRESS_MARKS: [Declaration; 2] = [
-    ("src_uncounted", Kind::Any, "Like `uncounted`, for sums by sender. Only if a `where` of the input needs it."),
-    ("dst_uncounted", Kind::Any, "Like `uncounted`, for sums by recipient. Only if a `where` of the input needs it."),
+/// The marks for sums by address, which differ from `uncounted` behind NAT.
+pub const ADDRESS_MARKS: [Declaration; 3] = [
+    ("src_uncounted", Kind::Any, "Like `uncounted`, for sums by sender."),
+    ("dst_uncounted", Kind::Any, "Like `uncounted`, for sums by recipient."),
+    ("counts_by_address", Kind::Any, "`true` in an `uncounted` record that counts for its sender or its recipient."),
 ];
 
 /// The field of a flow whose amounts may be wrong. Its value is the name of an [`Incomplete`].
@@ -56,7 +49,7 @@ impl Incomplete {
 }
 
 pub(crate) fn is_flow_mark(name: &str) -> bool {
-    FLOW_MARKS.iter().any(|mark| mark.0 == name)
+    FLOW_MARKS.iter().chain(&ADDRESS_MARKS).any(|mark| mark.0 == name)
 }
 
 #[rustfmt::skip]

@@ -5,12 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use eventstream_decode::{Plan, Spec};
+use eventstream_decode::{Aggregation, Plan, Spec};
+use eventstream_record::SummarySpec;
 
 use super::{Config, Decoder, Decoding, Lookup};
 
 /// The tables whose limits are not set get one part in this many of the memory limit.
 const TABLES_SHARE: u64 = 4;
+/// Memory for a key while its window closes: its merged measures, and its row as cells and as JSON.
+const CLOSING_KEY_BYTES: usize = 768;
 /// No default is reduced below this number of entries.
 const ENTRIES_MIN: usize = 256;
 /// Estimated memory for each byte of a lookup file, while a new version is built beside the old one.
@@ -30,6 +33,11 @@ impl Table<'_> {
     fn bytes(&self) -> usize {
         self.limit * self.entry_bytes
     }
+}
+
+/// Returns the memory for one key of a summary in the tables of all agents.
+fn key_bytes(aggregation: &Aggregation, agents: usize) -> usize {
+    (aggregation.summary_bytes() * agents).div_ceil(aggregation.max_keys().max(1))
 }
 
 /// Returns the tables of the input at `index`, which `agents` ingest agents read.
@@ -64,10 +72,10 @@ fn tables(index: usize, decoding: &mut Decoding, spec: Spec, agents: usize) -> V
         _ => Vec::new(),
     };
     for (at, (summary, aggregation)) in decoding.summaries.iter_mut().zip(aggregations).enumerate() {
-        let (limit, limit_min) = (spec.summaries[at].max_keys, summary.top.unwrap_or(0).max(ENTRIES_MIN));
-        let key_bytes = (aggregation.summary_bytes() * agents).div_ceil(limit);
+        let limit = aggregation.max_keys().min(summary.max_keys.unwrap_or(SummarySpec::KEYS));
+        let limit_min = summary.top.unwrap_or(0).max(ENTRIES_MIN);
         let key = format!("summaries[{at}].max_keys");
-        tables.push(Table { limit_min, ..table(&key, &mut summary.max_keys, limit, key_bytes) });
+        tables.push(Table { limit_min, ..table(&key, &mut summary.max_keys, limit, key_bytes(aggregation, agents)) });
     }
     tables
 }
@@ -77,6 +85,24 @@ impl Config {
     /// the memory that all tables need when they are full.
     pub fn shrink_default_tables(&mut self, limit_bytes: u64, datagram_agents: usize) -> u64 {
         self.fit_tables(limit_bytes, datagram_agents).0
+    }
+
+    /// Divides `spare_bytes` among the summaries without `top`, for their keys beyond the usual number.
+    pub fn grow_summaries(&mut self, spare_bytes: u64, datagram_agents: usize) {
+        let mut growing = Vec::new();
+        for input in &mut self.inputs {
+            let agents = if input.udp_port.is_some() { datagram_agents } else { self.tcp.agents as usize };
+            let Some(Ok(plan)) = input.decoder_spec(&self.limits).map(Plan::new) else { continue };
+            let summaries = input.decoding.iter_mut().flat_map(|decoding| &mut decoding.summaries);
+            let own =
+                summaries.zip(plan.aggregations()).filter(|(summary, _)| summary.grows() && !summary.by.is_empty());
+            growing.extend(own.map(|(summary, compiled)| (summary, key_bytes(compiled, agents.max(1)))));
+        }
+        let share_bytes = spare_bytes as usize / growing.len().max(1);
+        for (summary, key_bytes) in growing {
+            let further_keys = share_bytes / (key_bytes + CLOSING_KEY_BYTES);
+            summary.fitting_keys = Some((SummarySpec::KEYS + further_keys).min(SummarySpec::GROWING_KEYS));
+        }
     }
 
     /// Like [`shrink_default_tables`](Self::shrink_default_tables). Also returns each table's limit, unless that is
@@ -139,6 +165,23 @@ mod tests {
         assert!(matches!(fitted("", 256 << 20), (63..=64, Some(1000..10_000))));
         assert!(matches!(fitted(", max_series: 100000", 256 << 20), (256.., Some(100_000))));
         assert_eq!(fitted("", 8 << 30).1, None);
+    }
+
+    #[test]
+    fn a_summary_without_top_grows_within_the_spare_memory() {
+        let max_keys = |keys: &str, spare_bytes| {
+            let summary = format!("{{topic: s, every: 1m, by: [src_addr], sum: [bytes]{keys}}}");
+            let text = format!("inputs: [{{udp_port: 1, decode: flow, topic: f, summaries: [{summary}]}}]");
+            let mut config = Config::parse(&text, "").unwrap();
+            config.grow_summaries(spare_bytes, 1);
+            Plan::new(config.inputs[0].decoder_spec(&config.limits).unwrap()).unwrap().aggregations()[0].max_keys()
+        };
+        assert_eq!(max_keys("", 0), SummarySpec::KEYS);
+        // A key takes about 150 bytes in each of 12 tables, and more while its window closes.
+        assert!((100_000..150_000).contains(&max_keys("", 256 << 20)));
+        assert_eq!(max_keys("", 64 << 30), SummarySpec::GROWING_KEYS);
+        assert_eq!(max_keys(", top: 10", 64 << 30), SummarySpec::KEYS);
+        assert_eq!(max_keys(", max_keys: 50", 64 << 30), 50);
     }
 
     #[test]

@@ -8,11 +8,12 @@ use eventstream_decode::{self as decode, FlowLimits, Plan, Spec};
 pub use eventstream_decode::{Keep, Percentile};
 use eventstream_record::SummarySpec;
 use eventstream_settings::{
-    Boolean, Condition, Item, Kind, Limit, Words, Written, convert, decimal, list, nullable, optional, range, section,
-    settings, string, text, text_with,
+    Boolean, Computed, Condition, Item, Kind, Limit, Words, Written, convert, decimal, list, nullable, optional, range,
+    section, settings, string, text, text_with, word_or,
 };
 
 use super::alerts::{self, Alert};
+use super::encoding::Encoding;
 use super::extract::ExtractRule;
 use super::inputs::{INPUT_TOPIC_BYTES_MAX, Input};
 use super::lookup::Lookup;
@@ -77,16 +78,21 @@ settings! {
         pub keep: Keep => keep(), only(DECODING);
         /// Summaries of the matching records.
         pub summaries: Vec<Summary> => list(16, "summaries", section()), sparse, only(DECODING);
+        /// Character set of the senders, such as `gbk`, `shift_jis` or `windows-1251`. Messages are converted to UTF-8.
+        pub encoding: Option<Encoding> => nullable(text("a character set", Encoding::parse)), sparse, only(TEXTUAL),
+            defaults_to("UTF-8, with invalid bytes read as Latin-1");
         /// Time zone of timestamps that have no offset. An abbreviation such as `CET` means what it does in that zone,
         /// and otherwise what it usually does. The arrival time resolves ambiguous abbreviations and dates, and
         /// supplies a missing year. If the zone remains unclear, `time` is absent and `message` keeps the whole header.
-        pub time_zone: Option<TimeZone> => nullable(text("a time zone", TimeZone::parse)), sparse, only(ZONED);
+        pub time_zone: Option<TimeZone> => nullable(text("a time zone", TimeZone::parse)), sparse, only(ZONED),
+            defaults_to("`local`, the host's zone");
         /// Time zones that replace `time_zone` for the senders in certain networks.
         pub time_zones: Vec<NetworkZone> => list(1024, "networks", section()), sparse, only(ZONED);
         /// Whether records also contain the message as it was received.
         pub raw: bool = false => Boolean, sparse, only(SYSLOG);
-        /// Handling of payloads that are not valid JSON. `keep` stores their text in `message`.
-        pub invalid: InvalidJson = InvalidJson::Drop => InvalidJson::WORDS, sparse, only(JSON);
+        /// Handling of payloads that are not valid JSON. `keep` stores their text in `message`. `drop` counts them as
+        /// undecodable.
+        pub invalid: InvalidJson = InvalidJson::Keep => InvalidJson::WORDS, sparse, only(JSON);
         /// Additional flow elements to decode.
         pub elements: Vec<Element> => list(32, "elements", section()), sparse, only(FLOW);
         /// Sampling rate of flows whose exporter reports none.
@@ -96,13 +102,13 @@ settings! {
         /// Sampling rate of all flows, regardless of what their exporter reports.
         pub override_sampling_rate: Option<u32> => optional(SAMPLING_RATE), only(FLOW);
         /// Whether the times of flows are corrected if their exporter's clock has a steady offset of more than a minute.
-        pub correct_clocks: bool = false => Boolean, sparse, only(FLOW);
-        /// Whether flows get the fields `in_copy`, `out_copy` and `uncounted`. A record is a copy while the other
+        pub correct_clocks: bool = true => Boolean, sparse, only(FLOW);
+        /// Whether copies get marks such as `uncounted`, so that sums leave them out. A record is a copy while the other
         /// direction's records carry at least half the recent volume between its interfaces. An input tracks four
         /// interfaces or pairs of them for each of its `max_templates`, between 16,384 and 262,144.
-        pub mark_copies: bool = false => Boolean, sparse, only(FLOW);
+        pub mark_copies: bool = true => Boolean, sparse, only(FLOW);
         /// Whether flows get the fields that explain doubtful figures, such as `lost_flows` and `in_doubt_bytes`.
-        pub mark_doubts: bool = false => Boolean, sparse, only(FLOW);
+        pub mark_doubts: bool = true => Boolean, sparse, only(FLOW);
         /// Filter for the interfaces at the edge of your network, such as `in_if_description contains "transit"`, or
         /// `none` if other inputs have them. Write it for `in_if`; it applies to `out_if` too. Implies `mark_copies`.
         pub external: Option<String> => nullable(string("a filter")), sparse, only(FLOW);
@@ -174,18 +180,23 @@ settings! {
         pub min: Vec<String> => fields();
         /// Fields whose maximum is reported.
         pub max: Vec<String> => fields();
-        /// Fields whose distinct values are counted approximately. The standard error is 0.8 % with `max_keys` up to
-        /// 2,048, 2.3 % up to 16,384, and 3.3 % above that.
+        /// Fields whose distinct values are counted approximately. The standard error is 2.3 %. It is 0.8 % with a
+        /// `max_keys` up to 2,048, and 3.3 % with one above 16,384.
         pub distinct: Vec<String> => fields();
         /// Number of rows to publish, besides the `other` row.
         pub top: Option<usize> => optional(ROWS), defaults_to("all rows");
         /// Maximum number of keys per ingest agent and window. An agent has at least two tables, whose size
         /// `--check-config` reports. Memory is used only as keys arrive, up to 1 GiB per table.
-        pub max_keys: Option<usize> => optional(ROWS).or(SummarySpec::new("", Duration::ZERO).max_keys);
+        pub max_keys: Option<usize> => optional(ROWS), defaults_to("16,384 with `top`, and otherwise as many as the memory allows");
+        /// Number of keys that the memory allows a summary without `top` or `max_keys`, if that has been determined.
+        pub fitting_keys: Option<usize> => Computed;
         /// Time for which windows stay open, so that each flow is divided among those that it spans, in milliseconds.
-        pub spread_ms as "spread": Option<u64> => optional(INTERVAL), defaults_to("a flow counts when it arrives");
+        /// With 0, a flow counts when it arrives.
+        pub spread_ms as "spread": Option<u64>
+            => optional(word_or("none", 0, range(0, 86_400_000, "ms"))), defaults_to("2m if `sum` has a flow counter");
         /// Whether the reverse direction of a flow counts too, with source and destination swapped.
-        pub both_directions: bool = false => Boolean, sparse;
+        pub both_directions: Option<bool>
+            => optional(Boolean), defaults_to("true if `sum` has flow counters, but no reverse ones");
         /// Alerts on the rows, including those beyond `top`. See docs/alerts.md.
         pub alerts: Vec<Alert> => alerts::kind(), sparse;
     }
@@ -277,6 +288,7 @@ impl Decoding {
 
     fn spec(&self, topic: &str, name: &str, port: u16, topic_bytes: u16) -> Spec {
         let default = Spec::new(self.decode, topic);
+        let has_flows = self.decode == Decoder::Flow;
         Spec {
             name: name.to_owned(),
             port,
@@ -285,8 +297,9 @@ impl Decoding {
             lookups: self.lookup.iter().map(Lookup::spec).collect(),
             filter: self.filter.clone(),
             keep: self.keep,
-            summaries: self.summaries.iter().map(Summary::spec).collect(),
-            time_zone: self.time_zone.as_ref().map(|zone| zone.rule.clone()).unwrap_or_default(),
+            summaries: self.summaries.iter().map(|summary| summary.spec(self.decode)).collect(),
+            time_zone: self.zone_rule(),
+            encoding: self.encoding.map(|encoding| encoding.0),
             time_zones: self.time_zones.iter().map(NetworkZone::spec).collect(),
             raw: self.raw,
             keeps_invalid: self.invalid == InvalidJson::Keep,
@@ -299,15 +312,21 @@ impl Decoding {
             default_sampling_rate: self.default_sampling_rate,
             default_sampling_rates: self.default_sampling_rates.iter().map(ExporterRate::spec).collect(),
             override_sampling_rate: self.override_sampling_rate,
-            correct_clocks: self.correct_clocks,
-            mark_copies: self.mark_copies,
-            mark_doubts: self.mark_doubts,
+            correct_clocks: has_flows && self.correct_clocks,
+            mark_copies: has_flows && self.mark_copies,
+            mark_doubts: has_flows && self.mark_doubts,
             external: self.external.clone(),
             flush: self.flush_ms.map_or(default.flush, Duration::from_millis),
             max_series: self.max_series.unwrap_or(default.max_series),
             max_values: self.max_values.unwrap_or(default.max_values),
             ..default
         }
+    }
+
+    fn zone_rule(&self) -> decode::TimeZone {
+        let reads_times = self.decode == Decoder::Syslog || !self.extract.is_empty();
+        let own = self.time_zone.as_ref().map(|zone| zone.rule.clone());
+        own.or_else(|| reads_times.then(decode::TimeZone::local).flatten()).unwrap_or_default()
     }
 
     /// Returns the framing to use if `format` is not set.
@@ -330,15 +349,18 @@ impl Decoding {
         if self.decode == Decoder::Flow && input.udp_port.is_some() && input.format == InputFormat::Lines {
             item.key("format").error("flow datagrams are binary, and cannot be split into lines; remove this key");
         }
+        if input.format == InputFormat::Lines && self.encoding.is_some_and(Encoding::is_utf16) {
+            item.key("encoding").error("UTF-16 cannot be split into lines; it needs udp_port and `format: datagram`");
+        }
         let spec = self.spec(input.topic.as_str(), &input.name, input.port(), topic_bytes);
         // Compile each summary separately, so that errors in other keys do not affect it.
         let plain = Spec { topic: "t".to_owned(), filter: None, keep: Keep::None, ..spec.clone() };
         let mut summaries = Vec::new();
         for entry in item.key("summaries").items().filter(|_| !self.summaries.is_empty()) {
             let Some(summary) = entry.peek(&section::<Summary>()) else { continue };
-            match Plan::new(Spec { summaries: vec![summary.spec()], ..plain.clone() }) {
+            match Plan::new(Spec { summaries: vec![summary.spec(self.decode)], ..plain.clone() }) {
                 Err(error) if error.summary.is_some() => entry.key(error.key).error(error.message),
-                _ => summaries.push(summary.spec()),
+                _ => summaries.push(summary.spec(self.decode)),
             }
         }
         match Plan::new(Spec { summaries, ..spec }) {
@@ -371,27 +393,24 @@ pub(super) fn check_topic(text: &str) -> Result<(), String> {
 }
 
 impl Summary {
-    fn spec(&self) -> SummarySpec {
-        let Self {
-            topic,
-            every_ms,
-            filter,
-            by,
-            sum,
-            min,
-            max,
-            distinct,
-            top,
-            max_keys,
-            spread_ms,
-            both_directions,
-            alerts,
-        } = self.clone();
+    /// Returns the settings for an input with this decoder, including the defaults that depend on it.
+    fn spec(&self, decoder: Decoder) -> SummarySpec {
+        let Self { topic, every_ms, filter, by, sum, min, max, distinct, top, .. } = self.clone();
+        let alerts = self.alerts.iter().map(Alert::spec).collect();
         let default = SummarySpec::new(&topic, Duration::from_millis(every_ms));
-        let max_keys = max_keys.unwrap_or(default.max_keys);
-        let spread = spread_ms.map(Duration::from_millis);
-        let alerts = alerts.iter().map(Alert::spec).collect();
-        SummarySpec { filter, by, sum, min, max, distinct, top, max_keys, spread, both_directions, alerts, ..default }
+        let mut spec = SummarySpec { filter, by, sum, min, max, distinct, top, alerts, ..default };
+        let has_flows = decoder == Decoder::Flow;
+        let usual_spread = (has_flows && spec.sums_traffic()).then_some(SummarySpec::SPREAD);
+        spec.spread = self.spread_ms.map(Duration::from_millis).or(usual_spread).filter(|spread| !spread.is_zero());
+        spec.both_directions = self.both_directions.unwrap_or(has_flows && spec.needs_reverse());
+        spec.grows = self.grows();
+        let usual_keys = if spec.grows { SummarySpec::GROWING_KEYS } else { SummarySpec::KEYS };
+        spec.max_keys = self.max_keys.or(self.fitting_keys).unwrap_or(usual_keys);
+        spec
+    }
+
+    pub(super) fn grows(&self) -> bool {
+        self.top.is_none() && self.max_keys.is_none()
     }
 }
 

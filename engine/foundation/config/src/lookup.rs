@@ -291,6 +291,7 @@ impl Lookup {
             prefix: self.prefix.clone().or(key_prefix.map(|key| format!("{key}_"))).unwrap_or_default(),
             fields: columns.map(|columns| columns.into_iter().map(field).collect()),
             fills: self.fill,
+            is_worldwide: self.mmdb.is_some() || self.from == Some(LookupFrom::Dns),
         }
     }
 }

@@ -10,6 +10,7 @@ use eventstream_client::Omission;
 use eventstream_config::Config;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_decode::Keep;
+use eventstream_record::FlowInputs;
 use eventstream_storage::log::{Item, Start, View};
 use eventstream_storage::{TopicFilter, is_logged};
 use eventstream_text::yaml::shown;
@@ -158,11 +159,20 @@ impl Catalog {
         own.any(|topic| TopicFilter::parse(topic).is_ok_and(|own| topics.iter().any(|wanted| wanted.covers(&own))))
     }
 
-    /// Returns the fields that the inputs of `topics` look up for only one end of a flow.
-    pub(super) fn one_sided_fields(&self, topics: &[TopicFilter]) -> Vec<String> {
-        let is_wanted = |topic: &String| TopicFilter::parse(topic).is_ok_and(|filter| overlaps(&filter, topics));
-        let sources = self.sources.iter().filter(|source| source.topic.as_ref().is_some_and(is_wanted));
-        sources.flat_map(|source| source.one_sided.clone()).collect()
+    /// Describes the inputs whose flows `topics` select.
+    pub(super) fn flow_inputs(&self, topics: &[TopicFilter]) -> FlowInputs {
+        let flows = self.sources.iter().filter(|source| source.kind == "flow");
+        let stored = flows.filter_map(|source| Some((source, TopicFilter::parse(source.topic.as_ref()?).ok()?)));
+        let (sources, filters): (Vec<_>, Vec<_>) = stored.filter(|(_, own)| overlaps(own, topics)).unzip();
+        if sources.is_empty() {
+            return FlowInputs::default();
+        }
+        FlowInputs {
+            lookup_keys: Some(sources.iter().flat_map(|source| source.lookup_keys.clone()).collect()),
+            one_sided: sources.iter().flat_map(|source| source.one_sided.clone()).collect(),
+            selects_routers: filters.iter().any(|own| !topics.iter().any(|wanted| wanted.covers(own)))
+                || sources.iter().all(|source| source.external.as_deref() == Some("none")),
+        }
     }
 
     /// Returns the omissions for `topics` that apply regardless of the time range.

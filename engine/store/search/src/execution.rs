@@ -24,7 +24,6 @@ use self::largest::Largest;
 use self::order::TimeOrder;
 use super::catalog::{Catalog, Uses, omission};
 use super::paging::Page;
-use super::plan::links::Links;
 use super::plan::{Output, Plan, chart};
 use super::scan::{Scan, Step};
 use crate::time;
@@ -164,14 +163,14 @@ impl Plan {
                 );
             }
         }
-        execution.add_warnings(catalog);
+        execution.add_warnings();
         let times_ns = needed_ns.unwrap_or(query.times.start)..execution.plan.until_ns.unwrap_or(u64::MAX);
         let uses = Uses { traffic: execution.plan.query.sums_traffic(), rows: !skips_rows };
         if let Some(delay_ns) = execution.row_delay_ns.or(uses.traffic.then_some(0)) {
             execution.end.incomplete.extend(catalog.unrecorded_gap(times_ns.end, delay_ns.max(0) as u64));
         }
         catalog.report_gaps(&query.topics, times_ns, uses, &mut execution.end);
-        let links = execution.plan.links.take().map(Links::into_json);
+        let links = execution.plan.links.take().map(|links| links.into_json(execution.plan.query.counted()));
         let appendix = links.or_else(|| execution.finish_chart()).or_else(|| execution.finish_page(catalog));
 
         Ok((execution.finish(catalog)?, appendix))
@@ -313,7 +312,7 @@ impl<E> Execution<'_, E> {
     }
 
     fn finish_chart(&self) -> Option<Value> {
-        Some(chart::to_json(self.plan.chart.as_ref()?, self.plan.query.columns(), self.usual_delay_ns()))
+        Some(chart::to_json(self.plan.chart.as_ref()?, &self.plan.query, self.usual_delay_ns()))
     }
 
     fn finish_page(&mut self, catalog: &Catalog) -> Option<Value> {
@@ -343,7 +342,7 @@ impl<E> Execution<'_, E> {
         Ok(self.end)
     }
 
-    fn add_warnings(&mut self, catalog: &Catalog) {
+    fn add_warnings(&mut self) {
         for (reason, message) in self.plan.query.omissions() {
             self.omit(reason, message.to_owned());
         }
@@ -351,7 +350,6 @@ impl<E> Execution<'_, E> {
         self.warn_about_late_rows();
         self.end.warnings.extend(self.order.warning(&self.plan.output).filter(|_| !self.has_late_row));
         let query = &self.plan.query;
-        self.end.warnings.extend(query.one_sided_warning(&catalog.one_sided_fields(&self.plan.topics)));
         if query.sums_routers() {
             let message = "the sum counts traffic twice if it passes two routers; select or group by `exporter`, or \
                            mark the edge of your network with the input's `external`";

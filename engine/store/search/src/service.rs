@@ -215,7 +215,8 @@ impl Searches {
         let (shows_paths, slot) = (user.is_none(), self.slots.take(kind, user)?);
         let limits =
             Limits { memory_bytes: self.settings.memory_bytes as usize, max_results: self.settings.max_results };
-        Ok((Plan { topics, shows_paths, ..Plan::new(&search, limits)? }.in_form(form, &search)?, slot))
+        let inputs = self.catalog.load().flow_inputs(&topics);
+        Ok((Plan { topics, shows_paths, ..Plan::for_inputs(&search, limits, inputs)? }.in_form(form, &search)?, slot))
     }
 
     fn run(&self, plan: Plan, slot: &mut Slot, outbox: &mut Outbox) -> Result<SearchEnd, SearchError> {

@@ -13,7 +13,7 @@ pub struct Source {
     /// A topic filter for its records. `None` if it keeps none.
     pub topic: Option<String>,
     /// The filter for the interfaces at the edge of the network.
-    external: Option<String>,
+    pub(super) external: Option<String>,
     /// Whether it marks the copies within a router, but not those across routers.
     #[serde(skip)]
     pub(super) lacks_edge: bool,
@@ -21,6 +21,9 @@ pub struct Source {
     /// The fields that are looked up for only one end of a flow.
     #[serde(skip)]
     pub(super) one_sided: Vec<String>,
+    /// Each looked-up field with each field of its key.
+    #[serde(skip)]
+    pub(super) lookup_keys: Vec<(String, String)>,
 }
 
 #[derive(Clone, Serialize)]
@@ -30,6 +33,8 @@ pub struct SummarySource {
     pub topic: String,
     #[serde(rename = "where")]
     condition: Option<String>,
+    /// The condition with which it leaves out copies, besides its own.
+    counted: String,
     by: Vec<String>,
     sum: Vec<String>,
     pub(super) every_ms: u64,
@@ -49,19 +54,24 @@ pub(super) fn filter_of(input: &Input, template: &str) -> String {
 pub(super) fn sources(config: &Config) -> Vec<Source> {
     let source = |input: &Input| {
         let decoding = input.decoding.as_ref();
-        let summaries = decoding.into_iter().flat_map(|decoding| &decoding.summaries).enumerate();
+        let spec = input.decoder_spec(&config.limits);
+        let plan = spec
+            .clone()
+            .filter(|spec| spec.decoder == eventstream_decode::Decoder::Flow)
+            .and_then(|spec| Plan::new(spec).ok());
+        let summaries = spec.iter().flat_map(|spec| &spec.summaries).enumerate();
         let summaries = summaries.map(|(index, summary)| SummarySource {
             index,
             topic: filter_of(input, &summary.topic),
             condition: summary.filter.clone(),
             by: summary.by.clone(),
             sum: summary.sum.clone(),
-            every_ms: summary.every_ms,
-            spread_ms: summary.spread_ms.unwrap_or(0),
-            has_late_rows: summary.spread_ms.is_some() && decoding.is_some_and(|decoding| decoding.correct_clocks),
+            counted: plan.as_ref().map_or("", |plan| plan.aggregations()[index].counted()).to_owned(),
+            every_ms: summary.every.as_millis() as u64,
+            spread_ms: summary.spread.unwrap_or_default().as_millis() as u64,
+            has_late_rows: summary.spread.is_some() && decoding.is_some_and(|decoding| decoding.correct_clocks),
         });
         let keeps_records = decoding.is_none_or(|decoding| decoding.keep != Keep::None);
-        let with_lookups = input.decoder_spec(&config.limits).filter(|spec| !spec.lookups.is_empty());
         Source {
             input: input.name.to_string(),
             kind: match decoding.map(|decoding| decoding.decode) {
@@ -71,11 +81,10 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             },
             topic: keeps_records.then(|| filter_of(input, input.topic.as_str())),
             external: decoding.and_then(|decoding| decoding.external.clone()),
-            lacks_edge: decoding.is_some_and(|decoding| decoding.mark_copies && decoding.external.is_none()),
+            lacks_edge: spec.as_ref().is_some_and(|spec| spec.mark_copies && spec.external.is_none()),
             summaries: summaries.collect(),
-            one_sided: with_lookups
-                .and_then(|spec| Plan::new(spec).ok())
-                .map_or_else(Vec::new, |plan| plan.one_sided_names()),
+            one_sided: plan.as_ref().map_or_else(Vec::new, |plan| plan.schema().one_sided_names()),
+            lookup_keys: plan.as_ref().map_or_else(Vec::new, |plan| plan.schema().lookup_key_names()),
         }
     };
     config.inputs.iter().map(source).collect()

@@ -18,7 +18,7 @@ pub(super) struct Adder {
     pub(super) fields: AddedFields,
     extractor: Option<Extractor>,
     searcher: Searcher,
-    evidence: Evidence,
+    evidence: Option<Evidence>,
     sample: Sample,
     /// The arrival time of the current payload.
     pub(super) now_ns: i64,
@@ -32,7 +32,7 @@ impl Adder {
                 fields: AddedFields::new(&plan.schema),
                 extractor: Extractor::new(&plan.extraction),
                 searcher: Searcher::new(&plan.spec.lookups, exporters),
-                evidence: Evidence::new(plan.marks.as_ref(), exporters),
+                evidence: plan.marks.as_ref().map(|_| Evidence::new(exporters)),
                 sample: Sample::default(),
                 now_ns: 0,
             })
@@ -50,8 +50,9 @@ impl Adder {
         if let Some(doubts) = plan.doubts.as_ref().filter(|doubts| doubts.phase == phase) {
             doubts.run(record, &mut self.sample, self.now_ns);
         }
-        if let Some(marks) = plan.marks.as_ref().filter(|marks| marks.phase == phase) {
-            marks.run(record, &mut self.evidence, self.now_ns, counts);
+        if let Some((marks, evidence)) = plan.marks.as_ref().filter(|it| it.phase == phase).zip(self.evidence.as_mut())
+        {
+            marks.run(record, evidence, self.now_ns, counts);
         }
     }
 
@@ -59,10 +60,11 @@ impl Adder {
     pub(super) fn run_on_set(&mut self, plan: &Plan, phase: Phase, set: &mut RecordSet, counts: &mut Counts) {
         self.searcher.run_on_set(&plan.lookups, phase, set, counts);
         if let Some(doubts) = plan.doubts.as_ref().filter(|doubts| doubts.phase == phase) {
-            (0..set.row_count()).for_each(|row| doubts.run(&mut set.row_mut(row), &mut self.sample, self.now_ns));
+            doubts.run_on_set(set, &mut self.sample, self.now_ns);
         }
-        if let Some(marks) = plan.marks.as_ref().filter(|marks| marks.phase == phase) {
-            marks.run_on_set(set, &mut self.evidence, self.now_ns, counts);
+        if let Some((marks, evidence)) = plan.marks.as_ref().filter(|it| it.phase == phase).zip(self.evidence.as_mut())
+        {
+            marks.run_on_set(set, evidence, self.now_ns, counts);
         }
     }
 }

@@ -31,10 +31,8 @@ impl Tables {
     #[inline(always)]
     pub(super) fn add(&mut self, record: &impl Record) {
         for partial in &mut self.partials {
-            match &mut partial.0 {
-                Table::Summary(table) => table.add(record),
-                Table::Held(tables) => tables.examine(record),
-                Table::Series(_) => {}
+            if let Table::Summary(table) = &mut partial.0 {
+                table.add(record);
             }
         }
         if self.batch.as_mut().is_some_and(|batch| batch.push(record)) {
@@ -45,10 +43,8 @@ impl Tables {
     /// Adds each flow of a set.
     pub(super) fn add_set(&mut self, set: &RecordSet) {
         for partial in &mut self.partials {
-            match &mut partial.0 {
-                Table::Summary(table) => (0..set.row_count()).for_each(|row| table.add(&set.row(row))),
-                Table::Held(tables) => tables.examine_set(set),
-                Table::Series(_) => {}
+            if let Table::Summary(table) = &mut partial.0 {
+                (0..set.row_count()).for_each(|row| table.add(&set.row(row)));
             }
         }
         if let Some(batch) = &mut self.batch {

@@ -21,6 +21,8 @@ pub struct LookupSpec {
     pub fields: Option<Vec<LookupField>>,
     /// Whether a field that already exists is set where it is absent or 0.
     pub fills: bool,
+    /// Whether it describes the whole internet, so that a result does not show that an address is the operator's.
+    pub is_worldwide: bool,
 }
 
 /// The supplier of a lookup's values.

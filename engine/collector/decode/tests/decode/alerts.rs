@@ -60,3 +60,25 @@ fn the_length_and_the_gaps_of_a_partial_window_start_nothing() {
     assert_eq!(starts("bytes > 600", 10, true), 1);
     assert_eq!([false, true].map(|is_partial| starts("bytes < 600", 10, is_partial)), [1, 0]);
 }
+
+#[test]
+fn an_empty_window_counts_as_zero_if_the_condition_asks_for_little_traffic() {
+    let alert = |when: &str| AlertSpec { topic: "a".into(), when: when.into(), ..AlertSpec::default() };
+    let alerts = Vec::from(["count < 5", "count > 5", "count >= 0"].map(alert));
+    let every = Duration::from_secs(10);
+    let total = SummarySpec { alerts, ..SummarySpec::new("t", every) };
+    let by_key = SummarySpec { by: vec!["k".into()], ..total.clone() };
+    let mut input = Input::new(Spec { summaries: vec![by_key, total], ..Spec::new(Decoder::Json, "t") });
+    for is_partial in [false, true] {
+        let found = input.plan.aggregations()[1].silence(Window { is_partial, ..Window::at(0, every) });
+        let starts = Vec::from_iter(found.iter().map(|alert| alert.rows.first().map(|(_, starts)| *starts)));
+        assert_eq!(starts, [Some(!is_partial), None, None]);
+    }
+    input.send(r#"{"k":"db1"}"#);
+    let mut partial = input.plan.aggregations()[0].partial();
+    assert!(input.agents[0].swap(&mut partial) && input.mergers[0].absorb(&mut partial));
+    let found = input.mergers[0].finish(Window::at(0, every), false).next().unwrap().alerts;
+    assert_eq!(Vec::from_iter(found.iter().map(|alert| alert.silent_rows.len())), [1, 0, 0]);
+    let row: Value = serde_json::from_slice(&found[0].silent_rows[0].0.payload).unwrap();
+    assert_eq!(json!([row["k"], row["count"], row["count_per_s"]]), json!(["db1", 0, 0]));
+}

@@ -299,22 +299,34 @@ fn totals_count_at_the_external_interfaces() {
 }
 
 #[test]
-fn a_sum_that_includes_copies_warns() {
-    for (mark_copies, filter, expected) in
-        [(false, None, "set `mark_copies`"), (true, None, "marked as copies"), (true, Some("not uncounted"), "")]
-    {
+fn a_sum_leaves_out_copies_unless_it_chooses_them() {
+    for (input_filter, filter, count) in [(None, None, 1), (None, Some("direction"), 2), (Some("direction"), None, 2)] {
         let plain = SummarySpec { sum: vec!["bytes".into()], ..SummarySpec::new("t", Duration::from_secs(1)) };
-        let mut query = PayloadQuery::new(filter, Some(&plain), 1 << 20).unwrap();
+        let mut query = PayloadQuery::new(filter.or(input_filter), Some(&plain), 1 << 20).unwrap();
         let summaries = vec![SummarySpec { filter: filter.map(str::to_owned), ..plain }];
-        let mut input = Input::new(Spec { mark_copies, summaries, ..marking(None) });
-        for source in [3, 4] {
-            query.process(b"t", input.send(sample(source, [source, 0, 4], &frame()))[0].to_string().as_bytes(), NOW_NS);
-            assert_eq!(query.unseen_fields().count(), 0);
-        }
-        let warnings = input.plan.take_warnings();
-        assert!(warnings.len() == expected.len().min(1) && warnings.concat().contains(expected), "{warnings:?}");
-        assert!(!mark_copies || query.take_warnings() == warnings);
+        let mut input = Input::new(Spec { filter: input_filter.map(str::to_owned), summaries, ..marking(None) });
+        let flows = [3, 4].map(|source| input.send(sample(source, [source, 0, 4], &frame()))[0].to_string());
+        assert_eq!(flows.iter().filter(|flow| query.process(b"t", flow.as_bytes(), NOW_NS)).count(), count);
+        assert_eq!(input.flush()[0]["count"], count);
+        assert!(query.unseen_fields().count() == 0 && query.take_warnings().is_empty());
     }
+}
+
+#[test]
+fn a_copy_is_not_taken_for_a_translated_one_if_its_original_was_not_tracked() {
+    let mut input = Input::new(marking(None));
+    let template = set(2, &shorts(&[256, 5, 10, 4, 14, 4, 61, 4, 1, 4, 12, 4]));
+    let send = |input: &mut Input, direction, host: u32, count| {
+        let records = [1, 2, direction, 1000, 0x0a00_0000 + host].repeat(count);
+        input.send(ipfix(0, 0, &[template.clone(), set(256, &words(&records))])).remove(0)
+    };
+    // Tracking pauses after 65,536 ingress records.
+    (0..66).for_each(|_| drop(send(&mut input, 0, 1, 1000)));
+    send(&mut input, 0, 2, 1);
+    assert_fields(&[send(&mut input, 1, 2, 1)], &[json!({"uncounted": true, "dst_uncounted": true})]);
+    input.wait(60);
+    send(&mut input, 0, 1, 1);
+    assert_fields(&[send(&mut input, 1, 3, 1)], &[json!({"dst_uncounted": null, "counts_by_address": true})]);
 }
 
 #[test]

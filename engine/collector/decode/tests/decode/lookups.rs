@@ -8,7 +8,7 @@ use eventstream_decode::{
     ColumnType, Decoder, Exporters, Keep, LookupField, LookupSource, LookupSpec, Plan, SharedTable, Spec, TableBuilder,
     TableValue,
 };
-use eventstream_record::SummarySpec;
+use eventstream_record::{FlowInputs, PayloadQuery, QueryOptions, SummarySpec, Window};
 use serde_json::json;
 
 use crate::packets::{described, ipfix, set, shorts, v5, v9, words};
@@ -22,7 +22,14 @@ pub fn lookup(key: &str, source: LookupSource, prefix: &str, fields: &[(&str, Co
         default: None,
     };
     let fields = Some(fields.iter().map(field).collect());
-    LookupSpec { key: vec![key.to_owned()], source, prefix: prefix.to_owned(), fields, fills: true }
+    LookupSpec {
+        key: vec![key.to_owned()],
+        source,
+        prefix: prefix.to_owned(),
+        fields,
+        fills: true,
+        is_worldwide: false,
+    }
 }
 
 fn publish(shared: &SharedTable, network: &str, bits: u8, number: u64) {
@@ -113,33 +120,42 @@ fn a_lookup_does_not_see_what_a_later_one_fills() {
 }
 
 #[test]
-fn a_search_warns_if_it_credits_reverse_traffic_to_the_lookup_of_one_end() {
-    let lookups = vec![lookup("dst_addr", LookupSource::Table(Arc::default()), "own_", &[("as", ColumnType::Number)])];
-    let one_sided = Plan::new(Spec { lookups, ..Spec::new(Decoder::Flow, "t") }).unwrap().one_sided_names();
-    for (filter, reverse_bytes, warns) in [("own_as == 1", 9, true), ("own_as == 1", 0, false), ("bytes", 9, false)] {
-        let options = eventstream_record::QueryOptions { both_directions: true, ..Default::default() };
-        let mut query = eventstream_record::PayloadQuery::with_options(Some(filter), None, options, 0).unwrap();
-        query.process(b"t", format!(r#"{{"own_as":1,"bytes":1,"reverse_bytes":{reverse_bytes}}}"#).as_bytes(), 0);
-        assert_eq!(query.one_sided_warning(&one_sided).is_some(), warns, "{filter}, {reverse_bytes}");
+fn reverse_traffic_is_not_credited_to_the_lookup_of_one_end() {
+    let lookups = vec![as_lookup("10.0.0.0", 8, 7).0];
+    let [by, sum] = ["src_as", "bytes"].map(|name| vec![name.to_owned()]);
+    let summary = SummarySpec { by, sum, both_directions: true, ..SummarySpec::new("s", Duration::from_secs(1)) };
+    let mut input = Input::new(Spec { lookups, summaries: vec![summary.clone()], ..Spec::new(Decoder::Flow, "t") });
+    let inputs = FlowInputs { one_sided: input.plan.schema().one_sided_names(), ..FlowInputs::default() };
+    let options = QueryOptions { both_directions: true, inputs, ..QueryOptions::default() };
+    let mut query = PayloadQuery::with_options(None, Some(&summary), options, 1 << 20).unwrap();
+    let template = set(2, &shorts(&[256, 3, 8, 4, 1, 4, 232, 4]));
+    for (sequence, reverse_bytes) in [(0, 0), (1, 9)] {
+        let flows =
+            input.send(ipfix(1, sequence, &[template.clone(), set(256, &words(&[0x0a00_0001, 1, reverse_bytes]))]));
+        query.process(b"t", flows[0].to_string().as_bytes(), 0);
+        let warnings = input.plan.take_warnings();
+        assert_eq!(warnings.concat().contains("no value for the reverse direction"), reverse_bytes > 0);
+        assert_eq!(query.take_warnings(), warnings);
     }
+    let expected = [json!({"src_as": null, "bytes": 9}), json!({"src_as": 7, "bytes": 2})];
+    assert_fields(&input.flush(), &expected);
+    let rows = Vec::from_iter(query.finish().unwrap().rows(Window::at(0, summary.every)));
+    assert_fields(&Vec::from_iter(rows.iter().map(|row| serde_json::from_slice(&row.payload).unwrap())), &expected);
 }
 
 #[test]
-fn both_directions_need_a_lookup_for_each_end() {
-    let plan = |lookups: &[(&str, &str)], by: &str, filter: Option<&str>| {
+fn a_field_is_one_sided_unless_both_ends_look_it_up() {
+    let one_sided = |lookups: &[(&str, &str)]| {
         let named = |&(key, prefix): &(&str, &str)| {
             lookup(key, LookupSource::Table(Arc::default()), prefix, &[("as", ColumnType::Number)])
         };
-        let (by, filter) = (vec![by.to_owned()], filter.map(Into::into));
-        let summary =
-            SummarySpec { by, filter, both_directions: true, ..SummarySpec::new("s", Duration::from_secs(1)) };
         let lookups = lookups.iter().map(named).collect();
-        Plan::new(Spec { lookups, summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") }).err().map(|it| it.key)
+        Plan::new(Spec { lookups, ..Spec::new(Decoder::Flow, "t") }).unwrap().schema().one_sided_names().join(" ")
     };
-    assert_eq!(plan(&[("src_addr", "src_")], "src_as", None), Some("both_directions"));
-    assert_eq!(plan(&[("src_addr", "own_"), ("own_as", "up_")], "protocol", Some("up_as")), Some("both_directions"));
-    assert_eq!(plan(&[("src_addr", "src_"), ("dst_addr", "dst_")], "src_as", None), None);
-    assert_eq!(plan(&[("source", "site_"), ("src_addr", "own_")], "site_as", None), None);
+    assert_eq!(one_sided(&[("src_addr", "src_")]), "src_as");
+    assert_eq!(one_sided(&[("src_addr", "own_"), ("own_as", "up_")]), "own_as up_as");
+    assert_eq!(one_sided(&[("src_addr", "src_"), ("dst_addr", "dst_")]), "");
+    assert_eq!(one_sided(&[("source", "site_")]), "");
 }
 
 #[test]

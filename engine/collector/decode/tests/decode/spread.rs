@@ -162,28 +162,32 @@ fn flows_without_times_keep_their_rate_in_a_stall() {
 }
 
 #[test]
-fn a_sum_warns_if_its_settings_distort_it() {
-    let template = set(2, &shorts(&[256, 4, 150, 4, 151, 4, 231, 4, 232, 4]));
-    for (seconds, reverse_bytes, has_spread, both_directions, expected) in [
-        (10, 0, false, false, ""),
-        (60, 9, false, true, "set `spread`"),
-        (60, 9, true, false, "set `both_directions`"),
-        (60, 9, true, true, ""),
-    ] {
-        let (every, end) = (Duration::from_secs(10), (NOW_NS / SECOND_NS) as u32);
-        let (sum, spread) = (vec!["bytes".into()], has_spread.then_some(9 * every));
-        let summary = SummarySpec { sum, spread, both_directions, ..SummarySpec::new("t", every) };
-        let mut query = PayloadQuery::new(None, Some(&summary), 1 << 20).unwrap();
-        let plan = Plan::new(Spec { summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") }).unwrap();
-        let (mut agent, mut buffer) = (Processor::new(&plan, &Exporters::default()), [0; 2048]);
-        let sets = [template.clone(), set(256, &words(&[end - seconds, end, 5, reverse_bytes]))];
-        agent.start(sender(1), NOW_NS);
-        let used = agent.fill(&ipfix(1, 0, &sets), &mut buffer).0;
-        assert!(events(&buffer[..used]).all(|(topic, payload)| query.process(topic, payload, NOW_NS)));
-        let warnings = plan.take_warnings();
-        assert!(warnings.len() == expected.len().min(1) && warnings.concat().contains(expected), "{warnings:?}");
-        assert_eq!(query.take_warnings(), warnings);
+fn only_flows_with_a_duration_delay_rows() {
+    let every = Duration::from_secs(1);
+    let summary = SummarySpec { sum: vec!["bytes".into()], spread: Some(5 * every), ..SummarySpec::new("t", every) };
+    let spec = Spec { summaries: vec![summary], correct_clocks: true, ..Spec::new(Decoder::Flow, "t") };
+    let plan = Plan::new(spec).unwrap();
+    let mut agent = Processor::new(&plan, &Exporters::default());
+    let (mut spare, mut merger) = (plan.aggregations()[0].partial(), plan.aggregations()[0].merger());
+    let template = set(2, &shorts(&[256, 3, 150, 4, 151, 4, 1, 4]));
+    let mut published = Vec::new();
+    for second in 0..12 {
+        let window = Window::at(NOW_NS + i64::from(second) * SECOND_NS, every);
+        let end = (window.start_ns / SECOND_NS) as u32;
+        // The fourth flow has lasted for the two windows before it. The others have no duration.
+        let record = if second == 3 { [end - 2, end, 200] } else { [end, end, 1] };
+        agent.start(sender(1), window.start_ns);
+        agent.fill(&ipfix(1, second, &[template.clone(), set(256, &words(&record))]), &mut [0; 2048]);
+        spare.set_time(window.end_ns);
+        assert!(agent.swap(&mut spare) && merger.absorb(&mut spare));
+        for report in merger.finish(window, false).filter(|report| !report.rows.is_empty()) {
+            let [.., Cell::Unsigned(bytes)] = report.rows[0].cells[..] else { panic!("{report:?}") };
+            published.push((second, (report.window.start_ns - NOW_NS) / SECOND_NS, bytes, report.is_late));
+        }
     }
+    let prompt = [(0, 0, 1, false), (1, 1, 1, false), (2, 2, 1, false)];
+    let held = [(6, 1, 100, true), (7, 2, 100, true), (9, 4, 1, false), (10, 5, 1, false), (11, 6, 1, false)];
+    assert_eq!(published, [&prompt[..], &held].concat());
 }
 
 /// Returns the rows of summaries that share some filters and fields, for one datagram with flows that have no times.
@@ -254,7 +258,8 @@ proptest! {
         let flow = |&(arrival, age, length, bytes): &(i64, i64, i64, i64)| {
             [arrival, arrival - age, arrival - age + length, bytes]
         };
-        let mut flows = Vec::from_iter(flows.iter().map(flow));
+        // The first flow has a duration, so that the windows stay open.
+        let mut flows = Vec::from_iter(flows.iter().chain([&(-1, 1, 1, 1)]).map(flow));
         flows.sort_unstable();
         let [summarized, searched] = run(&flows, is_stalled, false);
         let totals = [0, 1].map(|index| summarized.values().map(|sum| sum[index]).sum::<u64>());

@@ -45,6 +45,7 @@ fn added(bytes: &[u8], keys: &[(&str, ColumnType)], objects: &[&str]) -> Result<
     let field =
         |Column { name, column_type, .. }| LookupField { column: name.clone(), name, column_type, default: None };
     let lookup = LookupSpec {
+        is_worldwide: false,
         key: keys.iter().map(|key| key.0.to_owned()).collect(),
         source: LookupSource::Table(shared),
         prefix: String::new(),

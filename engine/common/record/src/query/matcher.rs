@@ -20,7 +20,7 @@ use crate::filter::Filter;
 use crate::json::Scanner;
 use crate::schema::{Schema, Warnings};
 use crate::stored;
-use crate::summary::{Distortion, Place, Scope, Summary, opposite_name};
+use crate::summary::{Place, Scope, Summary, opposite_name};
 use crate::value::{FieldId, Fields, Record};
 
 /// The part of a query that its matchers share.
@@ -28,7 +28,7 @@ use crate::value::{FieldId, Fields, Record};
 pub(super) struct Compiled {
     pub(super) filter: Option<Filter>,
     pub(super) requirement: Requirement,
-    /// The fields that the filter tests.
+    /// The fields that the user's own conditions test.
     pub(super) tested: Vec<FieldId>,
     pub(super) warnings: Arc<Warnings>,
     pub(super) summary: Option<Arc<Summary>>,
@@ -118,7 +118,6 @@ pub struct Matcher {
     pub(super) largest: Option<Largest>,
     /// `None` if the rows of summaries count when they were stored, like other events.
     pub(super) intervals: Option<Intervals>,
-    pub(super) distortion: Option<Distortion>,
     pub(super) routers: Option<Arc<Routers>>,
     /// The field `incomplete`, until an event with it has been added to a sum of traffic.
     pub(super) incomplete: Option<FieldId>,
@@ -131,8 +130,6 @@ pub struct Matcher {
     needs_scan: Vec<bool>,
     /// Whether the current block has reverse directions that count.
     has_reverse: bool,
-    /// Whether the current block must be examined for a distortion.
-    may_distort: bool,
 }
 
 /// Reads one direction of a flow. The reverse one has the same field ids, with the opposite names.
@@ -158,7 +155,12 @@ impl Matcher {
     pub(super) fn new(compiled: Compiled, schema: &Schema, uses_fields: bool) -> Self {
         let direction = |is_reverse| {
             let mut schema = schema.clone();
-            schema.fields.iter_mut().filter(|_| is_reverse).for_each(|(name, _)| *name = opposite_name(name));
+            for (field, (name, _)) in schema.fields.iter_mut().enumerate().filter(|_| is_reverse) {
+                // No flow has a field with this prefix, so the reverse traffic does not count for the wrong end.
+                let opposite = opposite_name(name);
+                let is_lacking = opposite == *name && compiled.special.one_sided.contains(&field);
+                *name = if is_lacking { format!("reverse_{name}") } else { opposite };
+            }
             Direction {
                 is_reverse,
                 scanner: uses_fields.then(|| Scanner::new(&schema, 0)),
@@ -168,6 +170,7 @@ impl Matcher {
             }
         };
         let reverse = compiled.special.reverse_counters().next().map(|_| direction(true));
+        let directions = [direction(false)].into_iter().chain(reverse).collect();
         Self {
             compiled: Arc::new(compiled),
             text: None,
@@ -178,16 +181,14 @@ impl Matcher {
             windowed: Windowed::default(),
             largest: None,
             intervals: None,
-            distortion: None,
             routers: None,
             incomplete: None,
             wants_only_rows: false,
             skips_rows: false,
-            directions: [direction(false)].into_iter().chain(reverse).collect(),
+            directions,
             times: TimeParser::default(),
             needs_scan: Vec::new(),
             has_reverse: false,
-            may_distort: false,
         }
     }
 
@@ -264,7 +265,6 @@ impl Matcher {
                     out.observed.incomplete = Some(explanation);
                     self.incomplete = None;
                 }
-                examine(self.distortion.as_ref(), &record);
                 if let Some(routers) = self.routers.as_ref().filter(|it| passes && !it.has_several()) {
                     routers.add_record(&record);
                 }
@@ -293,10 +293,10 @@ fn summarize(
     out: &mut Matched,
 ) -> bool {
     let own = window.clone().unwrap_or_else(|| instant(time_ns));
-    let period = match &summary.spread {
-        Some(_) if window.is_some() => own.clone(),
-        Some(spread) => spread.period(record, time_ns, i64::MIN),
-        None => instant(own.start),
+    let period = match &window {
+        Some(window) if summary.has_spread() => window.clone(),
+        Some(window) => instant(window.start),
+        None => record.period(summary, time_ns),
     };
     out.spread_delay_ns = out.spread_delay_ns.max(time_ns.saturating_sub(period.start));
     let Some(place) = scope.place(period) else { return false };
@@ -315,12 +315,5 @@ fn push(context: (&Summary, &Scope), record: &StoredRecord<'_, impl Fields>, pla
     for side in record.sides(&context.0.by) {
         record.side.set(side);
         out.summands.push(context, record, place, None);
-    }
-}
-
-#[inline(never)]
-fn examine(distortion: Option<&Distortion>, record: &StoredRecord<'_, impl Fields>) {
-    if let Some(distortion) = distortion.filter(|_| record.is_flow()) {
-        distortion.examine(record);
     }
 }

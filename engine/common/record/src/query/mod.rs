@@ -37,19 +37,17 @@ use self::screen::Requirement;
 pub use self::screen::Screened;
 pub use self::text::TextFilter;
 pub use self::word::WordFilter;
+use crate::counting::{Counted, FlowInputs, Question};
 use crate::error::SpecError;
 use crate::filter::{Filter, compile_filter};
 use crate::rates::Rates;
 use crate::rows::Column;
-use crate::schema::{JSON_FIELDS_MAX, Schema};
+use crate::schema::Schema;
 use crate::spec::SummarySpec;
 use crate::stored::Overlap;
-use crate::summary::{Aggregator, Distortion, Ranking, Tally, one_sided_message};
-use crate::value::SOURCE;
+use crate::summary::{Aggregator, Ranking, Tally};
+use crate::value::{Flag, SOURCE};
 use crate::vocabulary::{INCOMPLETE, TAG_PREFIX, is_flow_mark};
-
-/// Maximum number of fields that the amounts of flows and the warnings about them add to a query.
-const FLOW_FIELDS_MAX: usize = 14;
 
 /// The settings of a query besides its filter and its summary.
 #[derive(Default)]
@@ -57,6 +55,10 @@ pub struct QueryOptions<'a> {
     /// Whether the reverse direction of a flow is filtered and added up as a record of its own. The event then matches if
     /// either direction does.
     pub both_directions: bool,
+    /// Whether the summary's `spread` applies only to flows, because the user has not asked for it.
+    pub spreads_only_flows: bool,
+    /// The inputs whose flows are searched.
+    pub inputs: FlowInputs,
     /// The text of each list that the filter can name.
     pub lists: BTreeMap<String, String>,
     /// The column that ranks the rows of the summary. Without a summary, the field that ranks the events.
@@ -73,6 +75,8 @@ pub struct PayloadQuery {
     summary: Option<Aggregator>,
     observed: Observations,
     overlap: Overlap,
+    counted: Counted,
+    sums_traffic: bool,
 }
 
 impl PayloadQuery {
@@ -86,13 +90,18 @@ impl PayloadQuery {
     pub fn with_options(
         filter: Option<&str>,
         spec: Option<&SummarySpec>,
-        QueryOptions { both_directions, lists, sort, top }: QueryOptions<'_>,
+        QueryOptions { both_directions, spreads_only_flows, inputs, lists, sort, top }: QueryOptions<'_>,
         memory_bytes: usize,
     ) -> Result<Self, SpecError> {
         let has_spread = spec.is_some_and(|spec| spec.spread.is_some());
         let mut schema = Schema::json();
         schema.lists = Arc::new(lists);
-        let filter = compile_filter(filter, &mut schema)?;
+        let mut filter = compile_filter(filter, &mut schema)?;
+        let tested = Vec::from_iter(filter.iter().flat_map(Filter::fields));
+        let sums_traffic = spec.is_some_and(SummarySpec::sums_traffic);
+        let question =
+            spec.filter(|_| sums_traffic).map(|it| Question { by: &it.by, inputs: &inputs, is_stored: false });
+        let counted = question.map(|it| it.restrict(&mut filter, &mut schema)).transpose()?.unwrap_or_default();
         let summary = spec.map(|spec| Aggregator::new(spec, sort, &mut schema, memory_bytes)).transpose()?;
         let sorted = sort.filter(|_| spec.is_none()).map(|name| schema.resolve(name)).transpose();
         let largest = sorted.map_err(|why| SpecError::new("sort", why))?.map(|(field, _)| Largest::new(field, top));
@@ -100,14 +109,18 @@ impl PayloadQuery {
         let mut special = SpecialFields::new(shared.as_ref().map_or(&[], |it| &it.by), filter.as_ref(), &mut schema)?;
         let is_expected = |field: &usize| {
             let name = &schema.fields[*field].0;
-            let is_optional = special.is_derived(*field) || is_flow_mark(name) || has_spread && name == "delta_start";
+            let is_time = name == "delta_start" || spreads_only_flows && matches!(name.as_str(), "start" | "end");
+            let is_optional = special.is_derived(*field) || is_flow_mark(name) || has_spread && is_time;
             !is_optional && (*field != SOURCE || schema.uses_source)
         };
         let expected = (SOURCE + 1..schema.fields.len()).chain([SOURCE]).filter(is_expected).collect();
         special.rates = Rates::new(&mut schema).map_err(|why| SpecError::new("where", why))?;
-        let has_capacity = schema.fields.len() + FLOW_FIELDS_MAX <= JSON_FIELDS_MAX;
-        let used = Vec::from_iter(0..schema.fields.len());
-        let distortion = spec.filter(|_| has_capacity).and_then(|spec| Distortion::new(spec, &used, &mut schema));
+        special.spreads_only_flows = spreads_only_flows;
+        special.one_sided =
+            (0..schema.fields.len()).filter(|it| inputs.one_sided.contains(&schema.fields[*it].0)).collect();
+        if counted.is_per_side {
+            special.add_side_conditions(&mut schema)?;
+        }
         if both_directions {
             special.add_reverse_counters(&mut schema)?;
         }
@@ -116,26 +129,26 @@ impl PayloadQuery {
         }
         let keys = shared.iter().flat_map(|summary| summary.keys());
         let names_router = keys
-            .chain(filter.iter().flat_map(Filter::fields))
+            .chain(tested.iter().copied())
             .any(|field| matches!(schema.fields[field].0.as_str(), "exporter" | "exporter_name" | "source" | "topic"));
-        let exporter = if distortion.is_some() && !names_router { schema.resolve("exporter").ok() } else { None };
-        let incomplete = distortion.as_ref().and_then(|_| schema.resolve(INCOMPLETE).ok());
+        let exporter = if sums_traffic && !names_router { schema.resolve("exporter").ok() } else { None };
+        let incomplete = sums_traffic.then(|| schema.resolve(INCOMPLETE).ok()).flatten();
         let uses_fields = filter.is_some()
             || largest.is_some()
             || has_spread
             || both_directions && summary.is_some()
             || summary.as_ref().is_some_and(|it| it.summary.columns.len() > 1);
-        let (tested, warnings) = (filter.iter().flat_map(Filter::fields).collect(), schema.warnings.clone());
+        let warnings = schema.warnings.clone();
         let is_stored = |field: usize| !special.is_derived(field) && !schema.fields[field].0.starts_with(TAG_PREFIX);
         let requirement = filter.as_ref().map(|filter| Requirement::of(filter, &is_stored)).unwrap_or_default();
         let compiled = Compiled { filter, requirement, tested, warnings, summary: shared, special, expected };
         let mut matcher = Matcher::new(compiled, &schema, uses_fields);
-        (matcher.distortion, matcher.largest) = (distortion, largest);
+        matcher.largest = largest;
         matcher.incomplete = incomplete.map(|(field, _)| field);
         matcher.routers = exporter.map(|(field, _)| Arc::new(Routers::new(field)));
         matcher.scope.every = spec.filter(|_| has_spread).map(|spec| spec.every);
         let (matched, observed, overlap) = Default::default();
-        Ok(Self { schema, matcher, matched, summary, observed, overlap })
+        Ok(Self { schema, matcher, matched, summary, observed, overlap, counted, sums_traffic })
     }
 
     /// Selects only the payloads that `text` matches.
@@ -210,12 +223,7 @@ impl PayloadQuery {
 
     /// Sets the times of an aggregate. The rows of summaries then count in their own windows. Only those in `range`
     /// count, and with `spread`, only the parts of flows that are in it.
-    pub fn set_times(&mut self, range: Range<i64>, every: Option<Duration>, spread: Option<Duration>, now_ns: i64) {
-        if let Some(distortion) = &mut self.matcher.distortion {
-            let length_ns =
-                if range.start == i64::MIN { u64::MAX } else { range.end.min(now_ns).abs_diff(range.start) };
-            distortion.interval_ns = every.map_or(u64::MAX, |every| every.as_nanos() as u64).min(length_ns);
-        }
+    pub fn set_times(&mut self, range: Range<i64>, every: Option<Duration>, spread: Option<Duration>) {
         (self.matcher.scope.range, self.matcher.scope.every) = (range.clone(), every);
         self.matcher.intervals =
             Some(Intervals { range, every, spread_ns: spread.unwrap_or_default().as_nanos() as i64 });
@@ -254,6 +262,9 @@ impl PayloadQuery {
     /// Returns the new warnings about values of the wrong type, and about sums that may be too high or too low.
     pub fn take_warnings(&mut self) -> Vec<String> {
         let compiled = &*self.matcher.compiled;
+        for &field in compiled.special.one_sided.iter().filter(|_| self.observed.has_reverse) {
+            self.schema.warnings.set(field, Flag::OneSided);
+        }
         let mut keys = compiled.summary.iter().flat_map(|summary| summary.keys());
         let needs_keys = compiled.tests_payload() || keys.any(|key| Some(key) != compiled.special.topic);
         let (rows, overlap) =
@@ -262,15 +273,14 @@ impl PayloadQuery {
         lists.chain(self.schema.take_warnings()).chain(overlap).chain(rows).collect()
     }
 
-    /// Returns a warning if the query has read reverse directions, and uses a field that describes only one end.
-    pub fn one_sided_warning(&self, one_sided: &[String]) -> Option<String> {
-        let name = one_sided.iter().find(|name| self.schema.names().any(|used| used == *name))?;
-        self.observed.has_reverse.then(|| one_sided_message(name))
-    }
-
     /// Returns whether the query adds up bytes or packets.
     pub fn sums_traffic(&self) -> bool {
-        self.matcher.distortion.is_some()
+        self.sums_traffic
+    }
+
+    /// Returns the condition with which a sum of flows leaves out the copies. It is empty if the query chooses them.
+    pub fn counted(&self) -> &str {
+        &self.counted.condition
     }
 
     /// Saves the work for [`sums_routers`](Self::sums_routers), which then returns `false`.

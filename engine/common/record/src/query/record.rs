@@ -3,14 +3,16 @@
 use std::cell::Cell;
 use std::ops::Range;
 
+use super::matcher::instant;
 use crate::amount::StoredCounters;
 use crate::columns::{TimeParser, typed_text};
+use crate::counting::{self, FOR_ADDRESS};
 use crate::error::SpecError;
 use crate::filter::Filter;
 use crate::json::{JsonRecord, Scanner};
 use crate::rates::Rates;
 use crate::schema::{Schema, Warnings, shown};
-use crate::summary::{Prefix, REVERSE_COUNTERS, has_traffic, opposite_direction, opposite_name};
+use crate::summary::{Prefix, REVERSE_COUNTERS, Summary, has_traffic, opposite_direction, opposite_name};
 use crate::value::{Address, FieldId, Fields, Flag, Record, Value};
 use crate::vocabulary::sides;
 
@@ -27,11 +29,16 @@ pub(super) struct SpecialFields {
     printed: Vec<(FieldId, Prefix)>,
     /// Each key such as `*_addr`, and its two fields.
     sides: Vec<(FieldId, [FieldId; 2])>,
+    /// The condition under which a flow counts for each side of such a key.
+    side_conditions: Option<[Filter; 2]>,
     pub(super) rates: Rates,
     pub(super) counters: StoredCounters,
     /// Empty unless both directions count.
     reverse_counters: Vec<FieldId>,
     pub(super) direction: Option<FieldId>,
+    /// The fields that have no value for the reverse direction.
+    pub(super) one_sided: Vec<FieldId>,
+    pub(super) spreads_only_flows: bool,
 }
 
 impl SpecialFields {
@@ -62,6 +69,13 @@ impl SpecialFields {
     /// Returns whether each record has one key, which follows from the stored values of [`inputs_of`](Self::inputs_of).
     pub(super) fn has_stored_key(&self, by: &[FieldId]) -> bool {
         self.sides.is_empty() && !by.iter().any(|key| self.rates.is_calculated(*key))
+    }
+
+    /// Makes a key such as `*_addr` count a flow only for the sides for which it is no copy.
+    pub(super) fn add_side_conditions(&mut self, schema: &mut Schema) -> Result<(), SpecError> {
+        let [source, destination] = FOR_ADDRESS.map(|condition| counting::compile(condition, schema));
+        self.side_conditions = Some([source?, destination?]);
+        Ok(())
     }
 
     /// Adds the fields that show whether a flow has a reverse direction.
@@ -106,6 +120,7 @@ impl SpecialFields {
             .map(|(_, address, _)| *address)
             .chain(self.counters.fields())
             .chain(self.sides.iter().flat_map(|(_, fields)| *fields))
+            .chain(self.side_conditions.iter().flatten().flat_map(Filter::fields))
     }
 }
 
@@ -184,8 +199,15 @@ impl Record for Filtered<'_> {
 }
 
 impl<F: Fields> StoredRecord<'_, F> {
-    pub(super) fn is_flow(&self) -> bool {
-        self.special.counters.is_flow(&self.fields)
+    /// Returns the time in which the record counts, if it was stored at `time_ns`.
+    #[inline(always)]
+    pub(super) fn period(&self, summary: &Summary, time_ns: i64) -> Range<i64> {
+        match &summary.spread {
+            Some(spread) if !self.special.spreads_only_flows || self.special.counters.is_flow(&self.fields) => {
+                spread.period(self, time_ns, i64::MIN)
+            }
+            _ => instant(time_ns),
+        }
     }
 
     /// Returns whether the reverse direction counts too.
@@ -201,7 +223,11 @@ impl<F: Fields> StoredRecord<'_, F> {
             self.side.set(side);
             self.get(key)
         };
-        if has(1) && by.iter().any(|key| on_side(0, *key) != on_side(1, *key)) { usize::from(!has(0))..2 } else { 0..1 }
+        if !has(1) || by.iter().all(|key| on_side(0, *key) == on_side(1, *key)) {
+            return 0..1;
+        }
+        let counts = |side: usize| self.special.side_conditions.as_ref().is_none_or(|it| it[side].matches(self));
+        usize::from(!has(0) || !counts(0))..1 + usize::from(counts(1))
     }
 
     /// Returns the value of a field, given the one in the payload.

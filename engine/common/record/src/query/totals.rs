@@ -6,7 +6,8 @@
 //! **Invariant**: the result is the same as for one row at a time.
 
 use super::Matched;
-use super::matcher::{Block, Compiled, instant};
+use super::matcher::{Block, Compiled};
+use super::record::StoredRecord;
 use super::renumber::Renumbering;
 use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, ROWS_MAX, consecutive};
 use crate::summary::{Listed, Place, Scope, Summary};
@@ -45,9 +46,17 @@ pub(super) struct Class<'a> {
 
 impl Class<'_> {
     #[inline(always)]
-    fn record(&self, row: u32) -> impl Record {
+    fn record(&self, row: u32) -> StoredRecord<'_, ColumnFields<'_>> {
         let fields = ColumnFields { reader: self.block.reader, cells: self.cells, shape: self.shape, row };
         self.compiled.record(self.block.topic(row), fields, false)
+    }
+
+    /// Returns whether a row can count at another time than when it was stored.
+    fn may_spread(&self) -> bool {
+        self.summary
+            .spread
+            .as_ref()
+            .is_some_and(|it| it.fields().any(|field| self.cells[field].kind_in(self.shape).is_some()))
     }
 
     /// Returns whether any of `rows` adds to a sum that is not grouped by the topic.
@@ -150,16 +159,14 @@ impl Totals {
     pub(super) fn add(&mut self, class: &Class<'_>, rows: &[u32], rest: &mut Vec<u32>, out: &mut Matched) {
         let (stored, scope) = (class.block.span(rows), class.scope);
         out.sums_records = out.sums_records || class.sums_across_topics(rows);
-        if let (None, Some(Place::Window(start_ns))) = (&class.summary.spread, scope.place(stored.clone())) {
+        if let (false, Some(Place::Window(start_ns))) = (class.may_spread(), scope.place(stored.clone())) {
             out.cover(stored);
             return self.add_window(class, rows, start_ns, rest, out);
         }
         let mut placed = Vec::with_capacity(rows.len());
         for &row in rows {
             let time_ns = class.block.time_ns(row);
-            let period =
-                class.summary.spread.as_ref().map(|spread| spread.period(&class.record(row), time_ns, i64::MIN));
-            let period = period.unwrap_or_else(|| instant(time_ns));
+            let period = class.record(row).period(class.summary, time_ns);
             out.spread_delay_ns = out.spread_delay_ns.max(time_ns.saturating_sub(period.start));
             match scope.place(period) {
                 Some(Place::Window(start_ns)) => placed.push((start_ns, row)),

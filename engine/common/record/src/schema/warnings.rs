@@ -13,24 +13,9 @@ use crate::value::{FieldId, Flag};
 const MESSAGES: &[(u32, &str)] = &[
     (Flag::NotRanked.bit(), "is not a number in some records, and sorting omits them"),
     (
-        Flag::LongFlow.bit(),
-        "is summed over flows that lasted longer than the interval, but each counts when it arrived, which distorts \
-         rates; set `spread` in a summary, or search with --every and --spread",
-    ),
-    (
-        Flag::ReverseOmitted.bit(),
-        "is summed without the reverse direction of some flows, such as a firewall's downloads; set \
-         `both_directions` in a summary, or search with --both-directions",
-    ),
-    (
-        Flag::CopiesSummed.bit(),
-        "is summed over flows that are marked as copies or as internal, so traffic may count twice; filter with \
-         `not uncounted`, or for a router or link with `not in_copy` or `not out_copy`",
-    ),
-    (
-        Flag::CopiesUnmarked.bit(),
-        "is summed over egress records, so traffic counts twice if its ingress is monitored too; set `mark_copies` on \
-         the input, and filter with `not uncounted`",
+        Flag::OneSided.bit(),
+        "has no value for the reverse direction of some flows, such as a firewall's downloads; look up both ends, and \
+         start the fields' names with src_ and dst_, or with in_ and out_",
     ),
     (
         Flag::SeveralRouters.bit(),
@@ -87,7 +72,7 @@ const MESSAGES: &[(u32, &str)] = &[
     (
         Flag::BeyondSpread.bit(),
         "of some flows is further from their arrival than `spread`, so they count in other windows than their own; \
-         raise `spread`, check the exporter's active timeout and clock, or set `correct_clocks`",
+         raise `spread`, or check the exporter's active timeout and clock",
     ),
     (
         Flag::CombinedLater.bit(),

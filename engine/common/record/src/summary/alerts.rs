@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Distortion, Summary};
+use super::Summary;
 use crate::error::SpecError;
 use crate::filter::Filter;
 use crate::rows::{AlertRows, Column, Role, Row, RowWriter, Window};
@@ -33,6 +33,15 @@ struct Alert {
     continues: Option<Filter>,
     topic: Topic,
     schema: Schema,
+}
+
+impl Alert {
+    /// Returns whether a row meets `when`, if it meets either condition.
+    fn judge(&self, values: &[Value<'_>]) -> Option<bool> {
+        let record = AlertRecord(values, &self.schema);
+        let meets_when = self.when.matches(&record);
+        (meets_when || self.continues.as_ref().is_some_and(|filter| filter.matches(&record))).then_some(meets_when)
+    }
 }
 
 /// The alerts of one summary.
@@ -104,18 +113,34 @@ impl Alerts {
         values
     }
 
+    /// Returns the values for the key of `row` in a window without records.
+    fn silent<'a>(&self, row: &[Value<'a>]) -> Vec<Value<'a>> {
+        let value = |(index, column): (usize, &Column)| match column.role {
+            Role::Key => row[index],
+            _ if self.can_grow(index) => Value::Unsigned(0),
+            _ => Value::Absent,
+        };
+        self.columns.iter().enumerate().map(value).collect()
+    }
+
+    /// Like [`Alert::judge`] for [silent](Self::silent) values, if the lack of traffic is the reason. A condition such as
+    /// `status >= 500` asks for records.
+    fn judge_silence(&self, alert: &Alert, silent: &[Value<'_>]) -> Option<bool> {
+        alert.judge(silent).filter(|_| alert.judge(&self.flooded(silent)).is_none())
+    }
+
+    /// Returns whether a column's value follows the amount of traffic.
+    fn can_grow(&self, index: usize) -> bool {
+        let Column { name, role } = &self.columns[index];
+        let is_rate = index >= self.columns.len() - self.rates.len();
+        is_rate || *role == Role::Total || *role == Role::Statistic && name.starts_with("distinct_")
+    }
+
     /// Returns the values with more traffic than any limit.
     fn flooded<'a>(&self, values: &[Value<'a>]) -> Vec<Value<'a>> {
-        let first_rate = self.columns.len() - self.rates.len();
-        let can_grow = |index: usize| {
-            let Column { name, role } = &self.columns[index];
-            index >= first_rate || *role == Role::Total || *role == Role::Statistic && name.starts_with("distinct_")
-        };
-        values
-            .iter()
-            .enumerate()
-            .map(|(index, value)| if can_grow(index) { Value::Float(f64::MAX) } else { *value })
-            .collect()
+        let value =
+            |(index, value): (usize, &Value<'a>)| if self.can_grow(index) { Value::Float(f64::MAX) } else { *value };
+        values.iter().enumerate().map(value).collect()
     }
 }
 
@@ -130,8 +155,16 @@ pub(super) struct AlertMatcher<'a> {
     is_incomplete: bool,
     /// The values of the largest key that a full table may have left out.
     left_out: Option<Vec<Value<'static>>>,
-    /// The writer of each alert, and its rows.
-    found: Vec<(RowWriter<'a>, Vec<RankedRow>)>,
+    /// One entry for each alert.
+    found: Vec<AlertMatches<'a>>,
+}
+
+struct AlertMatches<'a> {
+    writer: RowWriter<'a>,
+    rows: Vec<RankedRow>,
+    /// Renders the next window.
+    silent_writer: RowWriter<'a>,
+    silent_rows: Vec<(Row, bool)>,
 }
 
 impl<'a> AlertMatcher<'a> {
@@ -141,8 +174,9 @@ impl<'a> AlertMatcher<'a> {
         let left_out = left_out.map(|row| alerts.with_rates(&row, window));
         let found = alerts.alerts.iter().map(|alert| {
             let mut writer = RowWriter::new(&alert.topic, &alerts.columns, window);
-            writer.may_count_twice = summary.distortion.as_ref().is_some_and(Distortion::has_several_routers);
-            (writer, Vec::new())
+            writer.may_count_twice = summary.has_several_routers();
+            let silent_writer = RowWriter::new(&alert.topic, &alerts.columns, Window::at(window.end_ns, alerts.every));
+            AlertMatches { writer, rows: Vec::new(), silent_writer, silent_rows: Vec::new() }
         });
         Self {
             alerts,
@@ -155,29 +189,41 @@ impl<'a> AlertMatcher<'a> {
 
     pub(super) fn add(&mut self, row: &[Value<'_>], rank: f64) {
         let values = self.alerts.with_rates(row, self.window);
-        for (Alert { when, continues, schema, .. }, (writer, rows)) in self.alerts.alerts.iter().zip(&mut self.found) {
-            let record = AlertRecord(&values, schema);
-            let meets_when = when.matches(&record);
-            if meets_when || continues.as_ref().is_some_and(|filter| filter.matches(&record)) {
+        let silent = self.alerts.silent(row);
+        for (alert, found) in self.alerts.alerts.iter().zip(&mut self.found) {
+            if let Some(meets_when) = alert.judge(&values) {
                 // Missing records must not start an alert on too little traffic.
-                let is_certain =
-                    || !self.is_incomplete || when.matches(&AlertRecord(&self.alerts.flooded(&values), schema));
-                rows.push((rank, writer.row(&values, &record, false), meets_when && is_certain()));
+                let is_certain = || !self.is_incomplete || alert.judge(&self.alerts.flooded(&values)) == Some(true);
+                let row = found.writer.row(&values, &AlertRecord(&values, &alert.schema), false);
+                found.rows.push((rank, row, meets_when && is_certain()));
+            }
+            if let Some(meets_when) = self.alerts.judge_silence(alert, &silent) {
+                let row = found.silent_writer.row(&silent, &AlertRecord(&silent, &alert.schema), false);
+                found.silent_rows.push((row, meets_when));
+            }
+        }
+    }
+
+    /// Adds the row of a summary that has no `by`, and no records.
+    pub(super) fn add_silence(&mut self) {
+        let silent = self.alerts.silent(&[]);
+        for (alert, found) in self.alerts.alerts.iter().zip(&mut self.found) {
+            if let Some(meets_when) = self.alerts.judge_silence(alert, &silent) {
+                let row = found.writer.row(&silent, &AlertRecord(&silent, &alert.schema), false);
+                found.rows.push((0.0, row, meets_when && !self.is_incomplete));
             }
         }
     }
 
     pub(super) fn finish(self, error_bound: f64) -> Vec<AlertRows> {
         let error_bound = self.left_out.is_some().then_some(error_bound);
-        let rows = |(alert, (_, mut rows)): (&Alert, (_, Vec<RankedRow>))| {
+        let rows = |(alert, AlertMatches { mut rows, silent_rows, .. }): (&Alert, AlertMatches<'_>)| {
             rows.sort_by(|one, other| other.0.total_cmp(&one.0));
             let rows = rows.into_iter().map(|(_, row, starts)| (row, starts)).collect();
-            let may_lack_keys = self.left_out.as_ref().is_some_and(|values| {
-                let record = AlertRecord(values, &alert.schema);
-                alert.continues.iter().chain([&alert.when]).any(|filter| filter.matches(&record))
-            });
+            let may_lack_keys = self.left_out.as_ref().is_some_and(|values| alert.judge(values).is_some());
             AlertRows {
                 rows,
+                silent_rows,
                 late_interval_ns: None,
                 may_lack_keys,
                 error_bound,

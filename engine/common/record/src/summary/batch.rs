@@ -70,7 +70,7 @@ impl FlowBatch {
             list.dedup();
         }
         let set = RecordSet::new(schema.fields.len(), &measured, schema.warnings.clone());
-        let first_alike = |own: &Summary| summaries.iter().take_while(|it| it.filter_text != own.filter_text).count();
+        let first_alike = |own: &Summary| summaries.iter().take_while(|it| it.selection != own.selection).count();
         Self {
             reversing: summaries.iter().rfind(|summary| summary.reversal.is_some()).cloned(),
             collected: Collected { set, fields, measured, reversed: 0 },
@@ -162,8 +162,8 @@ impl SetAdder {
             };
             let rows = selections[index] & if summary.reversal.is_some() { every_row } else { !reversed };
             let Some(spread) = summary.spread.as_ref().filter(|_| rows != 0) else { continue };
-            let HeldTables { now_ns, closed_ns, .. } = *tables;
-            let limits = (spread.length_ns, now_ns, closed_ns);
+            let HeldTables { now_ns, closed_ns, handed_ns, .. } = *tables;
+            let limits = (spread.length_ns, now_ns, closed_ns, handed_ns);
             if placed_within.replace(limits) != Some(limits) {
                 periods.clear();
             }
@@ -171,9 +171,10 @@ impl SetAdder {
             let is_stalled = stall.period.contains(&now_ns);
             // Flows that count in no summary are not placed, because they must not cause a warning.
             periods.extend(rows, |row| match times_of(row) {
-                times if is_stalled && times.are_missing(now_ns) => stall.place(now_ns, closed_ns),
-                times => spread.place(times, now_ns, closed_ns),
+                times if is_stalled && times.are_missing(now_ns) => stall.place(now_ns, handed_ns),
+                times => spread.place(times, now_ns, if times.has_duration(now_ns) { closed_ns } else { handed_ns }),
             });
+            spread.hold.note(now_ns, || rows_in(rows).any(|row| times_of(row).has_duration(now_ns)));
             keys.encode(summary, set, rows);
             let projection = Projection::new(summary, set, rows, filled_sums);
             let marked = rows & summary.incomplete.map_or(0, |field| set.rows_with(field));

@@ -8,14 +8,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::distortion::Sample;
 use super::late::{LateTable, PastWindows};
 use super::projection::{Keys, ProjectedFlow, Projection};
-use super::spread::{Periods, Spread};
+use super::spread::Periods;
 use super::{Summary, SummaryMerger, SummaryTable};
 use crate::rows::{Report, Window};
-use crate::set::{RecordSet, RowMask, rows_in};
-use crate::value::Record;
+use crate::set::{RowMask, rows_in};
+
+/// Maximum number of empty windows that one call reports.
+const EMPTY_WINDOWS_MAX: usize = 10_000;
 
 pub struct HeldTables {
     pub summary: Arc<Summary>,
@@ -23,17 +24,13 @@ pub struct HeldTables {
     pub now_ns: i64,
     /// The end of the last closed window.
     pub(super) closed_ns: i64,
+    /// The end of the last window that has been handed over. A flow with a duration can open a later one again.
+    pub(super) handed_ns: i64,
     /// Sorted by time.
     open: Vec<(Window, SummaryTable)>,
     /// A stack, so that the reserve stays untouched.
     free: Vec<SummaryTable>,
     late: Option<Box<LateTable>>,
-    sample: Sample,
-}
-
-/// Returns the end of the last window that is closed at `now_ns`.
-fn closed_ns(spread: &Spread, now_ns: i64) -> i64 {
-    Window::at(now_ns.saturating_sub(spread.length_ns), spread.every).start_ns
 }
 
 fn widen(window: &mut Window, other: Window) {
@@ -48,10 +45,10 @@ impl HeldTables {
         Self {
             now_ns: 0,
             closed_ns: i64::MIN,
+            handed_ns: i64::MIN,
             open,
             free,
             late: LateTable::new(&summary),
-            sample: Sample::default(),
             summary,
         }
     }
@@ -59,18 +56,6 @@ impl HeldTables {
     /// Allocates an agent's tables.
     pub fn allocate(&mut self) {
         self.free.resize_with(self.summary.table_count(), || SummaryTable::new(self.summary.clone()));
-    }
-
-    /// Checks a sample of the flows for a distortion.
-    #[inline(always)]
-    pub fn examine(&mut self, flow: &impl Record) {
-        self.sample.offer(&self.summary, flow);
-    }
-
-    /// Like [`examine`](Self::examine), for each flow of a set.
-    #[inline]
-    pub fn examine_set(&mut self, set: &RecordSet) {
-        self.sample.offer_set(&self.summary, set);
     }
 
     /// Adds one or more flows. Most are within one of the two newest windows, and need no division.
@@ -132,13 +117,14 @@ impl HeldTables {
     /// Takes back the empty tables of `spare`, and gives it those that are closed at its time.
     pub fn exchange(&mut self, spare: &mut Self) {
         let Some(spread) = &self.summary.spread else { return };
-        self.sample = Sample::default();
         std::mem::swap(&mut self.late, &mut spare.late);
         self.free.append(&mut spare.free);
-        (self.now_ns, self.closed_ns) = (self.now_ns.max(spare.now_ns), closed_ns(spread, spare.now_ns));
+        self.now_ns = self.now_ns.max(spare.now_ns);
+        self.closed_ns = spread.closed_ns(spare.now_ns);
+        self.handed_ns = spread.due_ns(spare.now_ns);
         // After the clock has been set back, windows in the future must not use up the tables.
         let future_ns = spare.now_ns.saturating_add(spread.length_ns);
-        let is_closed = |(window, _): &mut (Window, _)| window.end_ns <= self.closed_ns || window.start_ns > future_ns;
+        let is_closed = |(window, _): &mut (Window, _)| window.end_ns <= self.handed_ns || window.start_ns > future_ns;
         // The agent always keeps a table.
         let count = self.open.len() - usize::from(self.free.is_empty());
         spare.open.extend(self.open.extract_if(..count, is_closed));
@@ -153,6 +139,8 @@ pub struct HeldMerger {
     complete_ns: Option<i64>,
     /// The end of the last window that was reported on time.
     reported_ns: i64,
+    /// The end of the last window of arrival time.
+    ended_ns: i64,
     past: PastWindows,
 }
 
@@ -163,6 +151,7 @@ impl HeldMerger {
             windows: BTreeMap::new(),
             complete_ns: None,
             reported_ns: i64::MIN,
+            ended_ns: i64::MIN,
             past: PastWindows::default(),
         }
     }
@@ -190,24 +179,33 @@ impl HeldMerger {
     pub fn close(&mut self, ended: Window, is_last: bool) -> impl Iterator<Item = Report> {
         let complete_ns = if ended.is_partial { ended.end_ns } else { self.complete_ns.unwrap_or(ended.start_ns) };
         self.complete_ns = Some(complete_ns);
-        let reported_ns = self.reported_ns;
-        let mut open = BTreeMap::new();
-        if let Some(spread) = self.summary.spread.as_ref().filter(|_| !is_last) {
-            let closed_ns = closed_ns(spread, ended.end_ns);
-            // A window without records is reported too, so that it replaces the previous one on the admin port.
-            self.merger(Window::at(closed_ns - 1, spread.every));
-            open = self.windows.split_off(&closed_ns);
-            self.reported_ns = closed_ns;
-        }
-        let trusted = self.summary.spread.as_ref().filter(|spread| spread.trusts_clocks).map(|spread| spread.length_ns);
         // After the clock has been set back, the windows that close are not late.
-        let reported_ns = if self.reported_ns < reported_ns { i64::MIN } else { reported_ns };
+        if ended.end_ns < std::mem::replace(&mut self.ended_ns, ended.end_ns) {
+            self.reported_ns = i64::MIN;
+        }
+        let reported_ns = self.reported_ns;
+        let summary = self.summary.clone();
+        let mut open = BTreeMap::new();
+        if let Some(spread) = summary.spread.as_ref().filter(|_| !is_last) {
+            let due_ns = spread.due_ns(ended.end_ns);
+            // A window without records is reported too, because alerts count it, and it replaces the previous one on the
+            // admin port.
+            let before = |window: &Window| Some(Window::at(window.start_ns - 1, spread.every));
+            let due = std::iter::successors(Some(Window::at(due_ns - 1, spread.every)), before);
+            let count = if summary.alerts.is_empty() || reported_ns == i64::MIN { 1 } else { EMPTY_WINDOWS_MAX };
+            for window in due.take(count).take_while(|window| reported_ns < window.end_ns) {
+                self.merger(window);
+            }
+            open = self.windows.split_off(&due_ns);
+            self.reported_ns = due_ns.max(reported_ns);
+        }
+        let spread_ns = summary.spread.as_ref().map(|spread| spread.length_ns);
         std::mem::replace(&mut self.windows, open).into_values().map(move |(mut window, mut merger)| {
-            let late_interval_ns = trusted.filter(|_| window.end_ns <= reported_ns);
+            let late_interval_ns = spread_ns.filter(|_| window.end_ns <= reported_ns);
             let is_late = late_interval_ns.is_some();
             window.is_partial |= is_last || is_late || window.start_ns < complete_ns;
-            let needs_past = trusted.is_some() && !self.summary.alerts.is_empty();
-            let mut report = if needs_past { self.past.report(window, merger) } else { merger.finish(window) };
+            let mut report =
+                if summary.alerts.is_empty() { merger.finish(window) } else { self.past.report(window, merger) };
             report.alerts.iter_mut().for_each(|rows| rows.late_interval_ns = late_interval_ns);
             Report { is_late, ..report }
         })

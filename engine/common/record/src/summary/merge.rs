@@ -136,6 +136,9 @@ impl SummaryMerger {
         for (key, row) in self.rows.iter().filter(|(key, _)| !key.is_empty() && !self.summary.alerts.is_empty()) {
             row.with_values(&self.summary, key, |values| matcher.add(values, row.rank(&self.summary)));
         }
+        if self.summary.by.is_empty() && self.rows.keys().all(Vec::is_empty) {
+            matcher.add_silence();
+        }
         matcher.finish(self.error_bound)
     }
 

@@ -7,9 +7,9 @@ mod aggregator;
 mod alerts;
 mod batch;
 mod distinct;
-mod distortion;
 mod groups;
 mod held;
+mod hold;
 mod key;
 mod late;
 mod listed;
@@ -24,32 +24,33 @@ mod table;
 mod tally;
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 pub(crate) use self::aggregator::Aggregator;
 pub use self::alerts::ALERT_DECLARED;
 use self::alerts::Alerts;
 pub use self::batch::FlowBatch;
-pub(crate) use self::distortion::Distortion;
 pub use self::held::{HeldMerger, HeldTables};
 pub(crate) use self::listed::Listed;
 pub use self::merge::{Ranking, SummaryMerger};
 pub(crate) use self::prefix::Prefix;
 use self::rank::RankedBy;
 pub use self::reverse::Reversal;
-pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, one_sided_message, opposite_direction, opposite_name};
+pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, opposite_direction, opposite_name};
 use self::spread::Spread;
+pub use self::spread::spread_max;
 pub use self::summands::Scope;
 pub(crate) use self::summands::{Place, Summands};
 pub use self::table::SummaryTable;
 pub use self::tally::Tally;
-use crate::amount::COUNTERS;
+use crate::counting::{Counted, FlowInputs, Question};
 use crate::error::{SpecError, check_interval, check_range};
 use crate::filter::{Filter, compile_filter};
 use crate::rows::{Column, Role};
-use crate::schema::{Kind, Schema, shown};
+use crate::schema::{Kind, Schema, Warnings, shown};
 use crate::spec::{InputContext, SummarySpec};
 use crate::topic::Topic;
-use crate::value::{FieldId, INEXACT, Value, finite};
+use crate::value::{FieldId, Flag, INEXACT, Value, finite};
 use crate::vocabulary::INCOMPLETE;
 
 const LIST_MAX: usize = 8;
@@ -58,13 +59,16 @@ const KEYS_MAX: usize = 4_000_000;
 const TABLE_BYTES_MAX: usize = 1 << 30;
 /// Limit on all tables of an agent for a summary with `spread`. Half of them are a reserve.
 const HELD_BYTES_MAX: usize = 16 << 30;
+/// Address space for all tables of an agent, if the summary grows.
+const GROWING_BYTES: usize = 4 << 30;
 /// Memory for one distinct count over all keys of a table. It determines the precision.
 const DISTINCT_BYTES: usize = 32 << 20;
 
 #[derive(Debug)]
 pub struct Summary {
     filter: Option<Filter>,
-    filter_text: Option<String>,
+    /// The text of the summary's own filter, and its choice among the copies. Equal ones select the same flows.
+    selection: (Option<String>, Counted),
     pub(crate) by: Vec<FieldId>,
     /// For each field in `by` that is a network, the field with its address and the prefix lengths.
     networks: Vec<Option<prefix::Network>>,
@@ -74,7 +78,9 @@ pub struct Summary {
     tag_list: Option<usize>,
     pub(crate) spread: Option<Spread>,
     reversal: Option<Reversal>,
-    distortion: Option<Distortion>,
+    /// The field `exporter`, if the summary adds up traffic without selecting or grouping by it.
+    summed_routers: Option<FieldId>,
+    warnings: Arc<Warnings>,
     /// The field `incomplete`, if this adds up the traffic of an input's flows.
     incomplete: Option<FieldId>,
     pub(crate) sums: Vec<FieldId>,
@@ -101,7 +107,7 @@ impl Summary {
         check_interval("every", spec.every)?;
         check_range("max_keys", spec.max_keys, 1..=KEYS_MAX)?;
         check_range("top", spec.top.unwrap_or(1), 1..=spec.max_keys)?;
-        let filter = compile_filter(spec.filter.as_deref(), schema)?;
+        let mut filter = compile_filter(spec.filter.as_deref(), schema)?;
         filter.iter().for_each(|filter| filter.check_types(input.has_flows, schema));
         for (key, is_set) in [("spread", spec.spread.is_some()), ("both_directions", spec.both_directions)] {
             if is_set && !input.has_flows {
@@ -147,20 +153,31 @@ impl Summary {
             let index = spec.by.iter().position(|known| known == name);
             index.map(|index| (index, Kind::Any)).ok_or_else(|| format!("`{}` is not in `by`", shown(name)))
         })?;
-        let max_keys = if by.is_empty() { 1 } else { spec.max_keys };
+        let mut counted = Counted::default();
+        if input.has_copies && spec.sums_traffic() {
+            let inputs = FlowInputs { lookup_keys: Some(schema.lookup_key_names()), ..FlowInputs::default() };
+            counted = Question { by: &spec.by, inputs: &inputs, is_stored: true }.restrict(&mut filter, schema)?;
+        }
+        let max_keys = match (by.is_empty(), spec.grows) {
+            (true, _) => 1,
+            (false, true) => spec.max_keys.min(SummarySpec::KEYS),
+            (false, false) => spec.max_keys,
+        };
         let seed = std::array::from_fn(|index| std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), index));
         let extremes: Vec<_> = minimums.chain(maximums).collect();
         let mut used = [&by[..], &sums, &distinct].concat();
         used.extend(extremes.iter().map(|(field, _)| *field).chain(filter.iter().flat_map(Filter::fields)));
-        let sums_traffic = input.has_flows && !schema.is_json() && spec.sum.iter().any(|it| COUNTERS.contains(&&**it));
-        let summary = Self {
+        let sums_traffic = input.has_flows && spec.sums_traffic();
+        let exporter = schema.names().position(|name| name == "exporter");
+        let mut summary = Self {
             incomplete: sums_traffic.then(|| Some(schema.resolve(INCOMPLETE).ok()?.0)).flatten(),
             filter,
-            filter_text: spec.filter.clone(),
+            selection: (spec.filter.clone(), counted),
             tag_list: by.iter().position(|&field| schema.is_tag_list(field)),
             spread: spec.spread.map(|length| Spread::new(length, spec.every, schema)).transpose()?,
-            reversal: spec.both_directions.then(|| Reversal::new(schema, &used)).transpose()?,
-            distortion: input.has_flows.then(|| Distortion::new(spec, &used, schema)).flatten(),
+            reversal: spec.both_directions.then(|| Reversal::of_sums(schema, &used)),
+            summed_routers: exporter.filter(|field| sums_traffic && !used.contains(field)),
+            warnings: schema.warnings.clone(),
             has_plain_key: key::type_words(by.len()) == 1 && networks.iter().all(Option::is_none),
             key_words: key::type_words(by.len())
                 + by.iter().map(|&field| key::words_max(schema.fields[field].1)).sum::<usize>(),
@@ -184,10 +201,30 @@ impl Summary {
             let message = format!("a table would exceed 1 GiB; use at most {}", TABLE_BYTES_MAX / row_bytes);
             return Err(SpecError::new("max_keys", message));
         }
-        if summary.memory_bytes() > HELD_BYTES_MAX {
+        if spec.spread > Some(SummarySpec::SPREAD) && summary.memory_bytes() > HELD_BYTES_MAX {
             return Err(SpecError::new("spread", "its tables would exceed 16 GiB; shorten it, or lower max_keys"));
         }
+        if spec.grows && !summary.by.is_empty() {
+            let fitting = (GROWING_BYTES / summary.memory_bytes().div_ceil(max_keys)).min(TABLE_BYTES_MAX / row_bytes);
+            summary.max_keys = fitting.clamp(max_keys, spec.max_keys);
+            summary.top = summary.max_keys;
+        }
         Ok(summary)
+    }
+
+    /// Returns the number of keys for which a table has space.
+    pub fn max_keys(&self) -> usize {
+        self.max_keys
+    }
+
+    /// Returns the condition with which the summary leaves out copies, if it chooses one.
+    pub fn counted(&self) -> &str {
+        &self.selection.1.condition
+    }
+
+    /// Returns whether the summary adds up several routers, which may report the same packets.
+    fn has_several_routers(&self) -> bool {
+        self.summed_routers.is_some_and(|field| self.warnings.has(field, Flag::SeveralRouters))
     }
 
     pub fn has_spread(&self) -> bool {

@@ -1,11 +1,12 @@
 //! Presents the reverse direction of a bidirectional flow as a record of its own.
 
+use std::sync::Arc;
+
 use crate::amount::COUNTERS;
-use crate::error::SpecError;
 use crate::interned::Interned;
-use crate::schema::Schema;
+use crate::schema::{Schema, Warnings};
 use crate::set::{RecordSet, RowMask};
-use crate::value::{FieldId, Record, Value};
+use crate::value::{FieldId, Flag, Record, Value};
 
 /// The prefixes of fields that trade places.
 const OPPOSITES: [(&str, &str); 5] =
@@ -33,12 +34,13 @@ pub(crate) fn has_traffic(record: &impl Record, counters: impl IntoIterator<Item
     counters.into_iter().any(|field| record.measure(field).as_f64() > Some(0.0))
 }
 
-pub(crate) fn one_sided_message(name: &str) -> String {
-    let fix = "look up both ends, and start the fields' names with src_ and dst_, or with in_ and out_";
-    format!("`{name}` has no value for the reverse direction; {fix}")
-}
-
 impl Schema {
+    /// Returns the name of each looked-up field with that of each field of its key.
+    pub fn lookup_key_names(&self) -> Vec<(String, String)> {
+        let name = |field: FieldId| self.fields[field].0.clone();
+        self.lookup_keys.iter().map(|&(field, key)| (name(field), name(key))).collect()
+    }
+
     /// Returns the names of the fields that are looked up for only one end of a flow.
     pub fn one_sided_names(&self) -> Vec<String> {
         Reversal::with_one_sided(self).1.into_iter().map(|field| self.fields[field].0.clone()).collect()
@@ -51,18 +53,28 @@ pub struct Reversal {
     fields: Vec<Option<FieldId>>,
     counters: [Option<FieldId>; 2],
     direction: Option<FieldId>,
+    /// The fields that a sum uses, but that are looked up for only one end.
+    lacking: Vec<FieldId>,
+    warnings: Arc<Warnings>,
 }
 
 impl Reversal {
-    /// Fails if one of the `used` fields is looked up for only one end of a flow, because the reverse traffic would
-    /// then be counted under the name of the wrong end.
-    pub fn new(schema: &Schema, used: &[FieldId]) -> Result<Self, SpecError> {
-        let (reversal, one_sided) = Self::with_one_sided(schema);
+    /// Fails if one of the `used` fields is looked up for only one end of a flow.
+    pub fn new(schema: &Schema, used: &[FieldId]) -> Result<Self, String> {
+        let reversal = Self::of_sums(schema, used);
+        let Some(&field) = reversal.lacking.first() else { return Ok(reversal) };
+        let fix = "look up both ends, and start the fields' names with src_ and dst_, or with in_ and out_";
+        Err(format!("`{}` has no value for the reverse direction; {fix}", schema.fields[field].0))
+    }
+
+    /// Leaves out the fields that are looked up for only one end of a flow, because the reverse traffic would count
+    /// under the name of the wrong end. If any of them is `used`, such traffic causes a warning.
+    pub(super) fn of_sums(schema: &Schema, used: &[FieldId]) -> Self {
+        let (mut reversal, mut one_sided) = Self::with_one_sided(schema);
+        one_sided.iter().for_each(|&field| reversal.fields[field] = reversal.fields[field].filter(|it| *it != field));
         // Until all tables have been read, the opposite may be among their columns.
-        if let Some(&field) = used.iter().find(|field| schema.extractable.is_empty() && one_sided.contains(field)) {
-            return Err(SpecError::new("both_directions", one_sided_message(&schema.fields[field].0)));
-        }
-        Ok(reversal)
+        one_sided.retain(|field| schema.extractable.is_empty() && used.contains(field));
+        Self { lacking: one_sided, ..reversal }
     }
 
     /// Also returns the fields that are looked up for only one end.
@@ -85,7 +97,8 @@ impl Reversal {
                 one_sided.push(field);
             }
         }
-        (Self { fields, counters: REVERSE_COUNTERS.map(find), direction }, one_sided)
+        let counters = REVERSE_COUNTERS.map(find);
+        (Self { fields, counters, direction, lacking: Vec::new(), warnings: schema.warnings.clone() }, one_sided)
     }
 
     /// Returns the flows that have counters for the reverse direction.
@@ -97,7 +110,10 @@ impl Reversal {
     /// Returns the reverse direction, if it had traffic.
     #[inline]
     pub(super) fn of<'a, R: Record>(&'a self, record: &'a R) -> Option<impl Record> {
-        has_traffic(record, self.counters.into_iter().flatten()).then_some(self.apply(record))
+        has_traffic(record, self.counters.into_iter().flatten()).then(|| {
+            self.lacking.iter().for_each(|&field| self.warnings.set(field, Flag::OneSided));
+            self.apply(record)
+        })
     }
 
     /// Returns the field that supplies a field's value for the reverse direction.

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::hold::Hold;
 use crate::error::SpecError;
 use crate::rows::Window;
 use crate::schema::{Schema, Warnings};
@@ -18,6 +19,11 @@ const WINDOWS_MAX: u32 = 3600;
 /// Age beyond which a flow's times are more likely wrong than late.
 const LATE_MAX_NS: i64 = DAY_SECONDS * SECOND_NS;
 
+/// Returns the longest `spread` for windows of the length `every`.
+pub fn spread_max(every: Duration) -> Duration {
+    every.saturating_mul(WINDOWS_MAX).min(Duration::from_secs(86_400))
+}
+
 #[derive(Debug)]
 pub(crate) struct Spread {
     pub(super) every: Duration,
@@ -25,6 +31,7 @@ pub(crate) struct Spread {
     pub(super) times: FlowTimes,
     /// Whether [late flows](super::late) keep their times.
     pub(super) trusts_clocks: bool,
+    pub(super) hold: Hold,
     warnings: Arc<Warnings>,
 }
 
@@ -81,6 +88,11 @@ impl SentTimes {
     pub(super) fn range(self, now_ns: i64) -> Range<i64> {
         let end_ns = self.end_ns.unwrap_or(now_ns);
         self.start_ns.unwrap_or(end_ns).min(end_ns)..end_ns
+    }
+
+    #[inline(always)]
+    pub(super) fn has_duration(self, now_ns: i64) -> bool {
+        !self.range(now_ns).is_empty()
     }
 
     /// Returns whether there is no time other than the millisecond of the arrival, which sFlow samples are given.
@@ -176,9 +188,9 @@ fn fraction_of(whole: u64, part: u64, total: u64) -> u64 {
 
 impl Spread {
     pub(super) fn new(length: Duration, every: Duration, schema: &mut Schema) -> Result<Self, SpecError> {
-        let length_max = every.saturating_mul(WINDOWS_MAX).min(Duration::from_secs(86_400));
-        if length.is_zero() || length > length_max {
-            let rule = format!("must be above 0, and at most 24h and {WINDOWS_MAX} times `every`: {length_max:?}");
+        let length_max = spread_max(every);
+        if length > length_max {
+            let rule = format!("must be at most 24h and {WINDOWS_MAX} times `every`: {length_max:?}");
             return Err(SpecError::new("spread", rule));
         }
         let times = FlowTimes::new(schema).map_err(|why| SpecError::new("spread", why))?;
@@ -187,12 +199,23 @@ impl Spread {
             length_ns: length.as_nanos() as i64,
             times,
             trusts_clocks: false,
+            hold: Hold::new(),
             warnings: schema.warnings.clone(),
         })
     }
 
-    pub(super) fn fields(&self) -> impl Iterator<Item = FieldId> {
+    pub(crate) fn fields(&self) -> impl Iterator<Item = FieldId> {
         self.times.fields()
+    }
+
+    /// Returns the end of the last window to which no punctual flow can add at `now_ns`.
+    pub(super) fn closed_ns(&self, now_ns: i64) -> i64 {
+        Window::at(now_ns.saturating_sub(self.length_ns), self.every).start_ns
+    }
+
+    /// Returns the end of the last window whose rows are due. While no flow has a duration, they are due at once.
+    pub(super) fn due_ns(&self, now_ns: i64) -> i64 {
+        if self.hold.is_needed(now_ns) { self.closed_ns(now_ns) } else { Window::at(now_ns, self.every).start_ns }
     }
 
     /// Returns the number of windows that are open at a time.

@@ -19,7 +19,6 @@ mod flows;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::distortion::Sample;
 use super::{Summary, add, distinct, improve, key};
 use crate::prefetch::{PREFETCH_DISTANCE, prefetch};
 use crate::time;
@@ -66,7 +65,6 @@ pub struct SummaryTable {
     record_words: usize,
     queued_count: usize,
     queued_count_max: usize,
-    sample: Sample,
 }
 
 fn bucket_count(max_keys: usize) -> usize {
@@ -225,14 +223,12 @@ impl SummaryTable {
             key_offset,
             key_count: 0,
             hand: 0,
-            sample: Sample::default(),
             summary,
         }
     }
 
     #[inline]
     pub fn add(&mut self, record: &impl Record) {
-        self.sample.offer(&self.summary, record);
         if self.summary.reversal.is_some() {
             self.add_reverse(record);
         }
@@ -456,6 +452,7 @@ impl SummaryTable {
         self.words.fill(0);
         self.sketches.truncate(self.summary.sketch_bytes());
         self.sketches.fill(0);
-        (self.key_count, self.hand, self.sample) = Default::default();
+        self.key_count = 0;
+        self.hand = 0;
     }
 }

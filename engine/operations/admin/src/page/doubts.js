@@ -1,6 +1,5 @@
 // Weighs the evidence against each traffic figure. A cause that can change it by 5 % gets a mark and a notice.
 
-import { summaryOf } from './counting.js';
 import { element } from './dom.js';
 import { Evidence, GROUPS_MAX } from './evidence.js';
 import { fieldsOf } from './filter.js';
@@ -9,6 +8,7 @@ import { msOf, Probes, total } from './probes.js';
 import { times } from './query.js';
 import { sum } from './rates.js';
 import { firstStoredMs, toNumber, totalsOf } from './series.js';
+import { summaryOf } from './sources.js';
 import { timeText } from './time.js';
 
 /** @typedef {import('./probes.js').Row} Row */

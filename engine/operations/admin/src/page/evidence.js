@@ -1,11 +1,11 @@
 // Collects the faults of the routers behind a query, each with its place, its time and its size.
 
-import { flowInputs, ONCE, restricted, summaryOf } from './counting.js';
 import { duration } from './format.js';
 import { loadLosses } from './losses.js';
 import { msOf, total } from './probes.js';
 import { selection, times } from './query.js';
 import { firstStoredMs, toNumber } from './series.js';
+import { flowInputs, restricted, summaryOf } from './sources.js';
 import { toAddress } from './time.js';
 
 /** @typedef {import('./probes.js').Row} Row */
@@ -81,11 +81,11 @@ export class Evidence {
     this.#subject = subject;
     this.#summary = summaryOf(query);
     this.#inputs = flowInputs(query);
-    const where = this.#summary?.where ?? query.where;
+    const where = this.#summary ? `${this.#summary.where} ${this.#summary.counted}` : query.where;
     /** @type {Side} The interface at which the figures count traffic. */
-    this.side = where.includes(ONCE.out_if) ? 'out_if' : 'in_if';
+    this.side = where.includes('not out_copy') ? 'out_if' : 'in_if';
     /** Whether they have only traffic that crosses the edge of the network. */
-    this.isAtEdge = this.#inputs.length > 0 && this.#inputs.every(({ external }) => external) && /not (src_|dst_)?uncounted/.test(where);
+    this.isAtEdge = this.#inputs.length > 0 && this.#inputs.every(({ external }) => external) && /not (src_|dst_)?uncounted/.test(where) && !where.includes('in_copy');
     this.bucketMs = stepMs * Math.ceil((range.untilMs - range.sinceMs) / stepMs / BUCKETS_MAX);
     /** The summary that describes the routers. */
     this.described = this.#summaries().find(({ by, sum }) => by.includes('sampling_rate') && sum.includes('lost_flows'));
@@ -101,7 +101,7 @@ export class Evidence {
   #flows(side) {
     const filter = this.#summary ? this.#inputs[0]?.topic : this.#subject.query.topic;
     // Only summary rows have a `count`.
-    return filter ? { filter, where: `${ONCE[side]} and not count` } : undefined;
+    return filter ? { filter, where: `not ${side.replace('if', 'copy')} and not count` } : undefined;
   }
 
   /** @param {Side} side @returns {Records | undefined} */
@@ -114,7 +114,7 @@ export class Evidence {
   /** Returns the keys of a search that place its sums as the figures do. */
   #buckets(every = `${this.bucketMs}ms`) {
     const { spreadMs } = this.#subject;
-    return { ...times(this.range), every, spread: spreadMs ? `${spreadMs}ms` : null, top: ROWS_PER_BUCKET_MAX };
+    return { ...times(this.range), every, spread: `${spreadMs}ms`, top: ROWS_PER_BUCKET_MAX };
   }
 
   /**

@@ -2,7 +2,6 @@
 
 import { changed, link, parameters, remember } from './address.js';
 import { completions } from './combobox.js';
-import { onceFor, restricted, summaryOf } from './counting.js';
 import { element } from './dom.js';
 import { groupDoubts, otherWarnings } from './doubts.js';
 import { Explorer } from './explorer.js';
@@ -14,6 +13,7 @@ import { isDetail, isInterface, loadDetails, nameOf } from './names.js';
 import { chip, field, NO_FIELDS, select, textInput } from './query-form.js';
 import { readQuery, selection, shared, times } from './query.js';
 import { keyText, loadPrevious, loadStored, totalsOf } from './series.js';
+import { asCounted, summaryOf } from './sources.js';
 import { DAY_MS, rangeText, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
@@ -59,7 +59,6 @@ function readOptions(query) {
     unit: isSum ? { rate: `${name}/s`, total: name, field: name, factor: 1 } : UNITS[Object.hasOwn(UNITS, unitName) ? unitName : 'events'],
     top: Number(TOPS.find((top) => top === values.get('top')) ?? 10),
     distinct: values.get('distinct') ?? '',
-    isTraffic,
     compares: isOn('compare', false),
     spreads: isOn('spread', isTraffic || kind === 'flow' || values.has('step') || Boolean(summary)),
     bothDirections: isOn('both', isTraffic),
@@ -126,18 +125,17 @@ async function showDistinct(view, query, options) {
 
 /** @param {Explorer} view @param {Query} query @param {import('./groups.js').Options} options */
 async function showRates(view, query, options) {
-  const [{ searches, form, chart }, { by, unit, isTraffic }] = [view, options];
-  const once = isTraffic ? onceFor(query, by) : '';
-  const [summed, grouping] = [restricted(query, once), { ...options, field: unit.field }];
-  const series = await loadStored(searches, selection(summed), query, grouping);
+  const [{ searches, form, chart }, { by, unit }] = [view, options];
+  const grouping = { ...options, field: unit.field };
+  const series = await loadStored(searches, selection(query), query, grouping);
   const { groups, edges, settled, measured, stepMs, drawnMs } = series;
-  const previous = options.compares ? await loadPrevious(searches, selection(summed), series, grouping) : undefined;
+  const previous = options.compares ? await loadPrevious(searches, selection(query), series, grouping) : undefined;
   if (options.compares && !previous) searches.notify('warning', `${settled ? 'The log does not cover both periods' : 'This period is not complete yet'}, so there is no comparison`);
   chart.node.hidden = groups.length === 0;
   if (groups.length === 0) {
     showOutcome(view, series.end, unit.rate, by);
     view.describe(series.range);
-    return await explainEmpty(query, searches, form.suggestions, once);
+    return await explainEmpty(query, searches, form.suggestions, series.counted);
   }
   const drawChart = (/** @type {import('./names.js').Fields[]} */ details) => {
     const drawn = groups.map(({ key, label, color, amounts }, index) => (
@@ -147,7 +145,7 @@ async function showRates(view, query, options) {
   drawChart([]);
   view.describe(series.range, `intervals of ${duration(drawnMs / 1000)}`, previous && 'dashed: the previous period', 'drag to zoom in');
 
-  const doubts = await groupDoubts(searches, ['average', 'peak', 'p95'], { ...series, query: summed, by, field: unit.field ?? 'count', isSettled: settled > 0 });
+  const doubts = await groupDoubts(searches, ['average', 'peak', 'p95'], { ...series, query: asCounted(query, series.counted), by, field: unit.field ?? 'count', isSettled: settled > 0 });
   showOutcome(view, { ...series.end, warnings: otherWarnings(series.end) }, unit.rate, by);
   const firstMs = edges[totalsOf(groups).findIndex(Boolean)];
   const delay = `Traffic is reported up to ${duration(Math.ceil(series.delayMs / 1000))} late`;
@@ -157,7 +155,7 @@ async function showRates(view, query, options) {
   view.showTable('Groups', table, [
     FILTER_NOTE,
     unit.field ? 'Flow counters are scaled by their sampling rates.' : 'Events are counted as stored, without scaling for sampling.',
-    once && `The filter \`${once}\` is added, to count each packet once.`,
+    series.counted && !summaryOf(query) && `The filter \`${series.counted}\` is added, to count each packet once.`,
     by.includes('service_port') && 'A service has both its requests and its replies.',
     by.some((name) => name.startsWith('*_')) && 'A flow counts for both of its sides, so the totals have it twice.',
     series.isClipped && `Nothing is stored for the start of the range, so the average and the percentile cover ${rangeText(measured.sinceMs, measured.untilMs)}.`,

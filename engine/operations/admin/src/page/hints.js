@@ -1,7 +1,6 @@
 // Finds the likely cause of an empty result, by trying searches that leave out one part of it at a time.
 
 import { changed } from './address.js';
-import { ONCE } from './counting.js';
 import { element, notice } from './dom.js';
 import { toEvent } from './event.js';
 import { narrowed } from './filter.js';
@@ -46,8 +45,8 @@ async function diagnose(query, suggestions, newest, once) {
     return ['In a topic, * is not a wildcard: + matches one level, and # matches the rest.', `Search ${meant}`, { topic: meant }];
   }
   const [all, range] = [selection(query), times(query)];
-  if (once === ONCE.network && await newest({ ...all, ...range, where: narrowed(where, 'uncounted') })) {
-    return ["The matching flows do not cross an interface in the input's `external`, so totals leave them out.", 'Count them at each router', { where: narrowed(where, ONCE.in_if) }];
+  if (once.includes('uncounted') && !once.includes('in_copy') && await newest({ ...all, ...range, where: narrowed(where, 'uncounted') })) {
+    return ["The matching flows do not cross an interface in the input's `external`, so totals leave them out.", 'Count them at each router', { where: narrowed(where, 'not in_copy') }];
   }
   if ((where || words || text) && await newest({ filter: topic, ...range })) {
     const misspelled = misspelling(where, await suggestions.fields(topic));
@@ -77,7 +76,7 @@ async function diagnose(query, suggestions, newest, once) {
 /**
  * Adds a hint to the notices.
  * @param {Query} query @param {import('./search.js').Searches} searches @param {import('./suggestions.js').Suggestions} suggestions
- * @param {string} once The condition that the view has added to the filter.
+ * @param {string} once The condition that the engine has added to the filter.
  */
 export async function explainEmpty(query, searches, suggestions, once = '') {
   /** @param {object} search */

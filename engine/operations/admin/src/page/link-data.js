@@ -1,11 +1,11 @@
 // Loads the statistics of all links in one direction, from the flows or from a summary.
 
-import { flowInputs, ONCE, restricted } from './counting.js';
 import { otherWarnings } from './doubts.js';
 import { condition, covers, fieldsOf } from './filter.js';
 import { nameOf } from './names.js';
 import { selection } from './query.js';
 import { BILLING_MS, firstStoredMs, loadSeries, planSeries, totalsOf } from './series.js';
+import { flowInputs, restricted } from './sources.js';
 
 /** @typedef {import('./query.js').Query} Query */
 /** @typedef {import('./search.js').Searches} Searches */
@@ -18,7 +18,7 @@ import { BILLING_MS, firstStoredMs, loadSeries, planSeries, totalsOf } from './s
  */
 
 /** Traffic that a router drops has used only the inbound link. */
-const CARRIED = { in_if: ONCE.in_if, out_if: `not discarded and ${ONCE.out_if}` };
+const CARRIED = { in_if: '', out_if: 'not discarded' };
 /** The newest rows of a summary are minutes old, so shorter ranges use the flows. */
 const SUMMARIZED_MS = 6 * 3_600_000;
 const ROW_DELAY_MS = 3 * BILLING_MS;
@@ -36,7 +36,7 @@ function summaryTopic(query, field) {
   const [needed, allowed] = [['exporter', field, ...fieldsOf(query.where)], [...keysOf(field), 'exporter_description', 'sampling_rate', 'in_external']];
   const topics = flowInputs(query).map((input) => covers(query.topic, input.topic ?? '#') && input.summaries.find(({ by, sum, where, every_ms: everyMs }) => (
     needed.every((name) => by.includes(name)) && by.every((name) => allowed.includes(name)) && sum.includes('bytes') && everyMs === BILLING_MS
-      && (where?.split(' and ') ?? []).every((test) => CARRIED[field].split(' and ').includes(test))))?.topic);
+      && (where?.split(' and ') ?? []).every((test) => [CARRIED[field], `not ${field.replace('if', 'copy')}`].includes(test))))?.topic);
   return new Set(topics).size === 1 && !query.words && !query.text && topics[0];
 }
 
@@ -77,11 +77,11 @@ function linkOf(side, { key, indexes, speed, average, rates, utilizations, peak_
 /** @param {Searches} searches @param {Side} side */
 export async function loadLinks(searches, side) {
   const { search, ...plan } = planSeries(side.query, { by: keysOf(side.field), field: 'bytes', top: 1, spreads: true, windowMs: side.windowMs });
-  let found = { all: /** @type {Statistics[]} */ ([]), delay_ms: 0 };
+  let found = { all: /** @type {Statistics[]} */ ([]), delay_ms: 0, counted: '' };
   const end = await searches.read({ ...selection(side.query), ...search, top: null }, { links: 'true' }, ({ links }) => found = links ?? found);
   const optional = ['discarded', ...keysOf(side.field).slice(2)].filter((name) => name === 'discarded' || !fieldsOf(side.query.where).includes(name));
   searches.warn(otherWarnings(end).filter((text) => !optional.some((name) => text.endsWith(`\`${name}\``))));
-  return { ...plan, end, delayMs: found.delay_ms, links: found.all.filter(({ key }) => key[0]).map((each) => linkOf(side, each)) };
+  return { ...plan, end, counted: found.counted, delayMs: found.delay_ms, links: found.all.filter(({ key }) => key[0]).map((each) => linkOf(side, each)) };
 }
 
 /**

@@ -2,7 +2,6 @@
 
 import { changed, link, parameters, remember } from './address.js';
 import { colorAt, swatch } from './chart.js';
-import { ONCE, restricted } from './counting.js';
 import { element } from './dom.js';
 import { findDoubts, labelsOf, marksOf } from './doubts.js';
 import { csvLine, save } from './download.js';
@@ -12,6 +11,7 @@ import { loadLines, loadLinks, sideOf } from './link-data.js';
 import { between, selection, shared } from './query.js';
 import { edgesOf, settledCount } from './rates.js';
 import { BILLING_MS, COARSE_WARNING, loadStored } from './series.js';
+import { asCounted, restricted } from './sources.js';
 import { percent, sortableTable } from './table.js';
 import { timeText } from './time.js';
 
@@ -27,8 +27,8 @@ const OVERFULL_PERCENT = 105;
 const OVERFULL = { label: 'over 100 %', text: "A link's peak exceeds its speed. Check that speed, and the router's sampling rate and active timeout." };
 
 /** @param {Query} query @param {Link} one @param {string} color */
-function row(query, { id, side, names, filter, speed, rates, percents, idlePercent, peakMs, stepMs, doubts }, color) {
-  const own = restricted(restricted(query, filter), ONCE[side.field]);
+function row(query, { id, names, filter, speed, rates, percents, idlePercent, peakMs, stepMs, doubts }, color) {
+  const own = restricted(query, filter);
   const explore = (/** @type {object} */ range) => link('explore', { ...shared(own), ...range, by: 'src_addr,dst_addr', unit: 'bits' });
   const bits = (/** @type {number} */ number) => ({ text: measure(number, 'bit/s'), number });
   const [average, p95, peak] = marksOf(doubts).map((mark, at) => ({ ...bits(rates[at]), mark }));
@@ -88,7 +88,7 @@ async function loadRanked(searches, sides) {
     const { range, stepMs, delayMs } = result;
     const links = result.links.filter(({ id }) => id === (chosen ?? id)).map((one) => ({ ...one, stepMs }));
     const isSettled = settledCount(edgesOf(range, stepMs), stepMs, range.nowMs - delayMs) > 0;
-    return { ...result, links, isSettled, query: side.query, by: [side.field], field: 'bytes', figures: links.map((one) => figureOf(one, range.untilMs - range.sinceMs)) };
+    return { ...result, links, isSettled, query: asCounted(side.query, result.counted), by: [side.field], field: 'bytes', figures: links.map((one) => figureOf(one, range.untilMs - range.sinceMs)) };
   }));
   const [{ range, isCoarse }] = results;
   const delayMs = Math.max(...results.map((each) => each.delayMs));

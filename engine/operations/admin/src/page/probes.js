@@ -38,7 +38,8 @@ export class Probes {
    * @param {object} search @returns {Promise<Row[]>}
    */
   async rows(search) {
-    return (await this.#lines(search)).flatMap(({ row }) => (row && !row.other ? [{ ...row, count: row.sum_count ?? row.count }] : []));
+    // A doubt belongs to a record, and not to each of its directions.
+    return (await this.#lines({ both_directions: false, ...search })).flatMap(({ row }) => (row && !row.other ? [{ ...row, count: row.sum_count ?? row.count }] : []));
   }
 
   /** @param {object} search */

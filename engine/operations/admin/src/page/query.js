@@ -12,7 +12,7 @@ import { DAY_MS, fromAddress, toAddress } from './time.js';
  * @property {'flow' | 'syslog' | 'other'} kind
  * @property {string | null} topic
  * @property {string | null} external The filter for the interfaces at the edge of the network.
- * @property {{index: number, topic: string, where: string | null, by: string[], sum: string[], every_ms: number, spread_ms: number}[]} summaries
+ * @property {{index: number, topic: string, where: string | null, counted: string, by: string[], sum: string[], every_ms: number, spread_ms: number}[]} summaries
  */
 /**
  * @typedef {object} Query

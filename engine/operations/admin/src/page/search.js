@@ -7,13 +7,13 @@ import { parseJson } from './event.js';
 import { listsOf } from './lists.js';
 
 /** @typedef {{incomplete: {reason: string, message: string}[], warnings: string[], matched: number}} End */
-/** @typedef {{first_ms: number, delay_ms: number, series: {key: unknown[], amounts: number[]}[], totals: number[], has_other: boolean}} Amounts */
+/** @typedef {{first_ms: number, delay_ms: number, series: {key: unknown[], amounts: number[]}[], totals: number[], has_other: boolean, counted: string}} Amounts */
 /**
  * A line of a result. It has one of these properties, or those of an event.
  * @typedef {Partial<import('./event.js').EventLine> & {
  *   start?: {since_ns: number}, progress?: {done: number, total: number, matched: number}, row?: Record<string, unknown>,
  *   chart?: Amounts, page?: {offsets: Record<string, number>, streams: string[]}, end?: End,
- *   links?: {all: import('./link-data.js').Statistics[], delay_ms: number},
+ *   links?: {all: import('./link-data.js').Statistics[], delay_ms: number, counted: string},
  *   error?: {code: string, message: string}, restricted?: string, dropped?: number, warnings?: string[],
  * }} Line
  */
@@ -22,9 +22,7 @@ import { listsOf } from './lists.js';
 /** @type {[RegExp, string][]} The warnings of a search that a setting resolves, and their titles. */
 const ADVICE = [
   [/than `spread`/, 'some flows exceed the spread'],
-  [/lasted longer than the interval|cut through the windows/, 'traffic is not spread'],
-  [/without the reverse direction/, 'replies are left out'],
-  [/marked as copies|over egress records/, 'copies may count twice'],
+  [/cut through the windows/, 'traffic is not spread'],
   [/are `partial`/, 'some rows are partial'],
   [/in its row `other`/, 'the summary omits small groups'],
 ];

@@ -76,7 +76,7 @@ export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spread
   const spreadMs = spreads ? Math.min(Math.max(SPREAD_MS, drawnMs), DAY_MS) : 0;
   const search = {
     ...times(range), every: `${stepMs}ms`, by, sum: field ? [field] : [],
-    top: by.length ? Math.min(top, topMax) : null, spread: spreads ? `${spreadMs}ms` : null,
+    top: by.length ? Math.min(top, topMax) : null, spread: `${spreadMs}ms`,
   };
   return { range, stepMs, drawnMs, spreadMs, search, topMax, isCoarse: stepMs > wantedMs };
 }
@@ -102,12 +102,12 @@ export async function loadSeries(searches, selection, period, grouping, longestM
   const { range, stepMs, drawnMs, spreadMs, search, topMax, isCoarse } = planSeries(period, grouping, longestMs);
   if (isCoarse) searches.notify('warning', COARSE_WARNING);
   if (by.length && grouping.top > topMax) searches.remark(`A range of this length shows at most ${topMax} groups`);
-  let [groups, delayMs] = [/** @type {Group[]} */ ([]), 0];
-  const end = await searches.read({ ...selection, ...search }, { chart: 'true' }, ({ chart }) => chart && ([groups, delayMs] = [groupsOf(chart, by), chart.delay_ms]));
+  let [groups, delayMs, counted] = [/** @type {Group[]} */ ([]), 0, ''];
+  const end = await searches.read({ ...selection, ...search }, { chart: 'true' }, ({ chart }) => chart && ([groups, delayMs, counted] = [groupsOf(chart, by), chart.delay_ms, chart.counted]));
   const [edges, drawnEdges] = [edgesOf(range, stepMs), edgesOf(range, drawnMs)];
   const settled = settledCount(edges, stepMs, nowMs - delayMs);
   return {
-    groups, end, range, stepMs, drawnMs, spreadMs, delayMs, edges, drawnEdges, settled,
+    groups, end, counted, range, stepMs, drawnMs, spreadMs, delayMs, edges, drawnEdges, settled,
     ...measuring(edges, stepMs, 0, settled || edges.length - 1, 0),
     /** The start of the intervals whose traffic may still rise, if there are any. */
     pendingMs: delayMs >= 1000 && nowMs - delayMs < range.untilMs - drawnMs / 10 ? nowMs - delayMs : undefined,

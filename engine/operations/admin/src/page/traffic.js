@@ -3,13 +3,13 @@
 import { go, link } from './address.js';
 import { poll, sleep } from './api.js';
 import { Chart, colorAt, swatch } from './chart.js';
-import { onceFor, restricted } from './counting.js';
 import { element } from './dom.js';
 import { groupDoubts, marksOf } from './doubts.js';
 import { change, measure } from './format.js';
 import { between, durationMs, getSources, readQuery, selection, storedSources } from './query.js';
 import { Searches } from './search.js';
 import { firstStoredMs, loadPrevious, loadStored, totalsOf } from './series.js';
+import { asCounted } from './sources.js';
 import { clockText, DAY_MS } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
@@ -49,13 +49,12 @@ function card({ input, kind, topic }, signal) {
     try {
       node.hidden = await firstStoredMs(searches, topic, nowMs - DAY_MS) === Infinity;
       if (node.hidden) return;
-      const all = { ...blank, topic, kind, bothDirections: kind === 'flow', sinceMs: nowMs - RANGE_MS, untilMs: nowMs };
-      const query = restricted(all, kind === 'flow' ? onceFor(all, by) : '');
+      const query = { ...blank, topic, kind, bothDirections: kind === 'flow', sinceMs: nowMs - RANGE_MS, untilMs: nowMs };
       const series = await loadStored(searches, selection(query), query, grouping);
       const previous = await loadPrevious(searches, selection(query), series, { ...grouping, by: [] });
       const { groups, describe, drawn, measured, settled, pendingMs } = series;
       const whole = groups.slice(0, 1).map((group) => ({ ...group, key: [], amounts: totalsOf(groups) }));
-      const subject = { ...series, groups: whole, query, by: [], field: kind === 'flow' ? 'bytes' : 'count', isSettled: settled > 0 || series.isClipped };
+      const subject = { ...series, groups: whole, query: asCounted(query, series.counted), by: [], field: kind === 'flow' ? 'bytes' : 'count', isSettled: settled > 0 || series.isClipped };
       const [doubts = []] = await groupDoubts(searches, ['average'], subject);
       if (kind === 'syslog') for (const group of groups) group.color = SEVERITY_COLORS[Number(group.key?.[0] ?? NaN)] ?? 'color-other';
       const average = whole.length ? describe(whole[0].amounts).average : 0;

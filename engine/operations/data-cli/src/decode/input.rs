@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use eventstream_collect::decoding::alerts::OfflineAlerts;
 use eventstream_config::{Config, Input, InputFormat, Priority};
-use eventstream_decode::{Aggregation, Decoder, Exporters, Keep, Merger, Partial, Plan, Processor, Spec, Step, Totals};
+use eventstream_decode::{
+    Aggregation, Decoder, Exporters, Keep, Merger, Partial, Plan, Processor, Spec, Step, Totals, has_priority,
+};
 use eventstream_metrics::{InputRecords, InputRows};
 use eventstream_record::{AlertRows, AlertSpec, Window};
 
@@ -32,6 +34,8 @@ pub(crate) struct OfflineDecoder {
     now_ns: i64,
     /// Whether the messages have no times, and count as one whole window that repeats.
     is_timeless: bool,
+    /// The last line with a priority, if the messages stand for the lines of a syslog connection.
+    last_header: Option<Vec<u8>>,
 }
 
 struct OfflineSummary {
@@ -69,6 +73,7 @@ impl<'a> OfflineInput<'a> {
             priority: input.priority,
             now_ns: 0,
             is_timeless,
+            last_header: (input.tcp_port.is_some() && decoding.decode == Decoder::Syslog).then(Vec::new),
             plan,
         };
         Ok(Self { input, decoder: Some(decoder) })
@@ -112,11 +117,12 @@ impl<'a> OfflineInput<'a> {
 /// Calls `emit` with the topic and payload of each of a message's events.
 fn process(
     processor: &mut Processor,
-    message: &Datagram<'_>,
+    (message, previous): (&Datagram<'_>, &[u8]),
     now_ns: i64,
     mut emit: impl FnMut(&[u8], &[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
     processor.start_from(message.source, message.source_port, now_ns);
+    processor.inherit_header(previous);
     while let (_, Step::Full) = processor.fill(message.payload, &mut []) {
         processor.take_pending().map_or(Ok(()), |(topic, payload)| emit(topic, payload))?;
     }
@@ -149,14 +155,25 @@ impl OfflineDecoder {
     }
 
     fn observe_silence(&mut self, index: usize, window: Window, out: &mut Events<'_>) -> Result<(), String> {
-        let summary = self.plan.spec().summaries.get(index).filter(|summary| summary.spread.is_none());
-        let alerts = vec![AlertRows::default(); summary.map_or(0, |summary| summary.alerts.len())];
-        self.observe(index, (window, false), alerts, out)
+        let aggregation = &self.summaries[index].aggregation;
+        match aggregation.has_spread() {
+            true => self.close_window(index, window, false, out),
+            false => self.observe(index, (window, false), aggregation.silence(window), out),
+        }
     }
 
     fn decode(&mut self, message: &Datagram<'_>, out: &mut Events<'_>) -> Result<(), String> {
         let stamp = (self.priority, self.now_ns);
-        process(&mut self.processor, message, self.now_ns, |topic, payload| out.print(topic, payload, stamp))?;
+        let previous = match &mut self.last_header {
+            Some(header) if has_priority(message.payload) => {
+                message.payload.clone_into(header);
+                &[][..]
+            }
+            header => header.as_deref().unwrap_or_default(),
+        };
+        process(&mut self.processor, (message, previous), self.now_ns, |topic, payload| {
+            out.print(topic, payload, stamp)
+        })?;
         if !out.explains {
             return Ok(());
         }
@@ -164,7 +181,7 @@ impl OfflineDecoder {
         self.totals.add(&self.processor.take_counts());
         let now = InputRecords::from(&self.totals.read());
         if let Some(unfiltered) = self.unfiltered.as_mut().filter(|_| now.kept == before.kept) {
-            process(unfiltered, message, self.now_ns, |_, json| {
+            process(unfiltered, (message, previous), self.now_ns, |_, json| {
                 out.note(|| format!("  fields {}", String::from_utf8_lossy(json)))
             })?;
         }

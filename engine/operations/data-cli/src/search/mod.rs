@@ -52,9 +52,10 @@ pub struct SearchOptions {
     /// Ignore the case of letters in --text.
     #[arg(long, short = 'i', requires = "text")]
     ignore_case: bool,
-    /// Filter and count the reverse direction of a flow as a second record, with source and destination swapped.
-    #[arg(long)]
-    both_directions: bool,
+    /// Filter and count the reverse direction of a flow as a second record, with source and destination swapped. A sum of
+    /// bytes or packets does this by default.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    both_directions: Option<bool>,
     /// Print only the newest N events.
     #[arg(long, value_name = "N")]
     last: Option<u64>,
@@ -67,14 +68,15 @@ pub struct SearchOptions {
     /// Print rows for each interval of this length, such as 1m: a histogram over time.
     #[arg(long, value_name = "DURATION", help_heading = "Aggregates")]
     every: Option<String>,
-    /// Divide each flow among the intervals that it spans, up to this long before it was stored (1h if omitted).
+    /// Divide each flow among the intervals that it spans, up to this long before it was stored (1h if omitted). A sum
+    /// of bytes or packets does this by default, unless this is 0.
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1h", help_heading = "Aggregates")]
     spread: Option<String>,
     /// Print one row for each combination of these fields. `topic` is the event's topic, and `src_addr/24` the
     /// network of an address. `*_addr` counts a flow for both of its addresses.
     #[arg(long, value_name = "FIELDS", value_delimiter = ',', help_heading = "Aggregates")]
     by: Vec<String>,
-    /// Add up these fields. Flow counters are scaled by their sampling rate.
+    /// Add up these fields. Flow counters are scaled by their sampling rate, and each packet counts once.
     #[arg(long, value_name = "FIELDS", value_delimiter = ',', help_heading = "Aggregates")]
     sum: Vec<String>,
     /// Print the minimum of these numbers or times.

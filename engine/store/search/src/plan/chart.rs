@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use eventstream_client::{Search, SearchError};
-use eventstream_record::{Column, Ranking, Role, Window};
+use eventstream_record::{PayloadQuery, Ranking, Role, Window};
 use serde_json::{Map, Value, json};
 
 use super::{Output, Plan, invalid, signed};
@@ -78,12 +78,12 @@ impl Chart {
 }
 
 /// `delay_ns` is the time that the rows of summaries took to be stored.
-pub(crate) fn to_json(chart: &Chart, columns: &[Column], delay_ns: i64) -> Value {
+pub(crate) fn to_json(chart: &Chart, query: &PayloadQuery, delay_ns: i64) -> Value {
     let rows = chart.keys.iter().flat_map(|keys| keys.rows(chart.first));
     let has_other = chart.keys.as_ref().is_some_and(|keys| keys.row_count() > chart.series.len());
     let series = rows.zip(&chart.series).map(|(row, amounts)| {
         let mut row: Map<String, Value> = serde_json::from_slice(&row.payload).unwrap_or_default();
-        let keys = columns.iter().filter(|column| column.role == Role::Key);
+        let keys = query.columns().iter().filter(|column| column.role == Role::Key);
         json!({"key": Vec::from_iter(keys.map(|column| row.remove(&column.name))), "amounts": amounts})
     });
     json!({"chart": {
@@ -92,5 +92,6 @@ pub(crate) fn to_json(chart: &Chart, columns: &[Column], delay_ns: i64) -> Value
         "delay_ms": chart.delay_ns.max(delay_ns) / 1_000_000,
         "totals": chart.totals,
         "has_other": has_other,
+        "counted": query.counted(),
     }})
 }

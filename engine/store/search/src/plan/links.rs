@@ -193,7 +193,8 @@ impl Links {
         }
     }
 
-    pub(crate) fn into_json(self) -> Value {
+    /// `counted` is the condition that has left out the copies.
+    pub(crate) fn into_json(self, counted: &str) -> Value {
         let end_ns = self.settled_ns();
         let (above_count, seconds) = (self.above_count(end_ns), (end_ns - self.range.start) as f64 / 1e9);
         let interval_count = (end_ns + self.every_ns - 1) / self.every_ns - self.range.start / self.every_ns;
@@ -209,6 +210,6 @@ impl Links {
                 "idle": 1.0 - link.busy_count as f64 / interval_count as f64,
             })
         });
-        json!({"links": {"all": Vec::from_iter(links), "delay_ms": self.delay_ns / 1_000_000}})
+        json!({"links": {"all": Vec::from_iter(links), "delay_ms": self.delay_ns / 1_000_000, "counted": counted}})
     }
 }

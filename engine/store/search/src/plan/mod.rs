@@ -3,12 +3,13 @@
 pub(super) mod chart;
 pub(super) mod links;
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use eventstream_client::{Search, SearchError, SearchStart};
-use eventstream_core::runtime::clock::unix_now;
-use eventstream_record::{PayloadQuery, QueryOptions, SummarySpec, TextFilter, WordFilter};
+use eventstream_record::summary::spread_max;
+use eventstream_record::{FlowInputs, PayloadQuery, QueryOptions, SummarySpec, TextFilter, WordFilter};
 use eventstream_storage::TopicFilter;
 use eventstream_text::units;
 use eventstream_text::yaml::shown;
@@ -23,6 +24,8 @@ pub(super) const ROWS_MAX: u64 = 100_000;
 const WORDS_MAX: usize = 32;
 const PAGE_EVENTS_MAX: u64 = 10_000;
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(366 * 86_400);
+/// The default `spread`, unless an interval is longer.
+const SPREAD: Duration = Duration::from_secs(3600);
 
 /// The limits of one search.
 #[derive(Clone, Copy, Debug)]
@@ -92,8 +95,13 @@ pub fn parse_filter(search: &Search) -> Result<TopicFilter, SearchError> {
 }
 
 impl Plan {
-    /// Compiles a search. This can take milliseconds, because of regular expressions.
+    /// Compiles a search of events whose inputs are unknown. This can take milliseconds, because of regular expressions.
     pub fn new(search: &Search, limits: Limits) -> Result<Self, SearchError> {
+        Self::for_inputs(search, limits, FlowInputs::default())
+    }
+
+    pub(super) fn for_inputs(search: &Search, limits: Limits, mut inputs: FlowInputs) -> Result<Self, SearchError> {
+        inputs.selects_routers |= search.filter.split('/').any(|level| level.parse::<IpAddr>().is_ok());
         let topics = vec![parse_filter(search)?];
         let parse_time = |key, text: &Option<String>| {
             text.as_deref().map(time::parse).transpose().map_err(|error| invalid(key, error))
@@ -113,8 +121,7 @@ impl Plan {
             }
         }
         let output = output(search)?;
-        let spread =
-            search.spread.as_deref().map(units::duration).transpose().map_err(|error| invalid("spread", error))?;
+        let spread = spread(search, output)?;
         let summary = match output {
             Output::Rows { every: Some(every), .. } => Some(SummarySpec { every, spread, ..summary(search) }),
             _ if spread.is_some() => {
@@ -132,7 +139,9 @@ impl Plan {
             ));
         }
         let options = QueryOptions {
-            both_directions: search.both_directions,
+            both_directions: search.both_directions.unwrap_or(summary.as_ref().is_some_and(SummarySpec::needs_reverse)),
+            spreads_only_flows: search.spread.is_none(),
+            inputs,
             lists: search.lists.clone(),
             sort: search.sort.as_deref().map(str::trim),
             top: search.top.unwrap_or(0) as usize,
@@ -142,7 +151,7 @@ impl Plan {
                 .map_err(|error| invalid(error.key, error.message))?;
         if let Output::Rows { every, .. } = output {
             let range = since_ns.map_or(i64::MIN, signed)..until_ns.map_or(i64::MAX, signed);
-            query.set_times(range, every, spread, signed(unix_now()));
+            query.set_times(range, every, spread);
         }
         if search.ignore_case && search.text.is_none() {
             return Err(invalid("ignore_case", "applies only to `text`; in a filter, use `matches` with `(?i)`"));
@@ -246,20 +255,21 @@ fn output(search: &Search) -> Result<Output, SearchError> {
     }
 }
 
+/// Returns the longest time over which a flow is divided, if any is.
+fn spread(search: &Search, output: Output) -> Result<Option<Duration>, SearchError> {
+    let every = if let Output::Rows { every, .. } = output { every } else { None };
+    match search.spread.as_deref() {
+        None => Ok(every.filter(|_| summary(search).sums_traffic()).map(|it| it.max(SPREAD).min(spread_max(it)))),
+        Some("0" | "none") => Ok(None),
+        Some(text) => Ok(Some(units::duration(text).map_err(|why| invalid("spread", why))?).filter(|it| !it.is_zero())),
+    }
+}
+
 fn summary(search: &Search) -> SummarySpec {
     let Search { by, sum, min, max, distinct, top, .. } = search;
     let [by, sum, min, max, distinct] =
         [by, sum, min, max, distinct].map(|names| names.iter().map(|name| name.trim().to_owned()).collect());
-    let (top, both_directions) = (Some(top.unwrap_or(ROWS_MAX) as usize), search.both_directions);
+    let top = Some(top.unwrap_or(ROWS_MAX) as usize);
     // A search publishes no rows, so the topic does not matter. Only `spread` uses the interval.
-    SummarySpec {
-        by,
-        sum,
-        min,
-        max,
-        distinct,
-        top,
-        both_directions,
-        ..SummarySpec::new("search", Duration::from_secs(1))
-    }
+    SummarySpec { by, sum, min, max, distinct, top, ..SummarySpec::new("search", Duration::from_secs(1)) }
 }

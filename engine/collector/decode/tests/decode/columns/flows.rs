@@ -82,7 +82,7 @@ fn rows_of_summaries() {
         );
         let compile = || {
             let mut query = PayloadQuery::new(Some(filter), Some(&spec), 1 << 20).ok()?;
-            query.set_times(since_ns..until_ns, Some(every), spread, 0);
+            query.set_times(since_ns..until_ns, Some(every), spread);
             Some(query)
         };
         compare(&rows, compile).unwrap();

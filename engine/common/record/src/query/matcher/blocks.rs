@@ -1,13 +1,13 @@
 //! Matches the rows of a block by their columns, and prints only those for which that is not enough.
 
-use super::{Block, Compiled, Direction, Matcher, examine, instant, push, summarize};
+use super::{Block, Compiled, Direction, Matcher, instant, push, summarize};
 use crate::columns::{BlockFilter, Cells, ColumnFields, ColumnReader, Kind};
 use crate::filter::{Filter, Table, Test};
 use crate::query::record::{StoredRecord, TOPIC};
 use crate::query::totals::{Class, classes};
 use crate::query::{Matched, Screened};
 use crate::stored::{self, ROW_START};
-use crate::summary::{Distortion, Place};
+use crate::summary::Place;
 use crate::value::{FieldId, Value};
 use crate::vocabulary::TAG_PREFIX;
 
@@ -159,11 +159,10 @@ impl Matcher {
             routers.add_rows(reader, &mut directions[0].cells, rows)?;
         }
         for Direction { cells, .. } in directions.iter_mut().filter(|_| !rows.is_empty()) {
-            let examined = self.distortion.iter().filter(|_| self.may_distort).flat_map(Distortion::fields);
             let used =
                 summary.iter().flat_map(|summary| summary.fields()).chain(self.largest.as_ref().map(|it| it.field));
             let used = used.flat_map(|field| rates.inputs_of(field).chain([field]));
-            used.chain(special.inputs()).chain(examined).try_for_each(|field| cells[field].load(reader, rows))?;
+            used.chain(special.inputs()).try_for_each(|field| cells[field].load(reader, rows))?;
         }
         Some(())
     }
@@ -207,7 +206,6 @@ impl Matcher {
         }
         let (Direction { cells, names, .. }, Compiled { special, tested, .. }) = (&self.directions[0], &*self.compiled);
         self.has_reverse = special.reverse_counters().any(|field| cells[field].statistics(reader).next().is_some());
-        self.may_distort = self.distortion.as_ref().is_some_and(|it| it.is_possible_in(reader, cells));
         // The scanner extracts fields such as `tags.env` from the text of the field `tags`.
         let mut tags = Cells::default();
         tags.open(reader, TAG_PREFIX.trim_end_matches('.').as_bytes());
@@ -246,10 +244,6 @@ impl Matcher {
         if let Some(summary) = summary.filter(|_| block.reader.has_columns() && !rows.is_empty()) {
             let (compiled, cells) = (&*self.compiled, &self.directions[0].cells[..]);
             for (shape, members) in classes(block.reader, cells, rows, |shape| !self.needs_scan[shape]) {
-                for &row in members.iter().take_while(|_| self.may_distort) {
-                    let fields = ColumnFields { reader: block.reader, cells, shape, row };
-                    examine(self.distortion.as_ref(), &compiled.record(block.topic(row), fields, false));
-                }
                 self.totals.add(
                     &Class { compiled, summary, scope: &self.scope, block, cells, shape },
                     &members,
@@ -314,9 +308,6 @@ impl Matcher {
     fn summarize_row(&self, record: &StoredRecord<'_, ColumnFields<'_>>, time_ns: i64, out: &mut Matched) -> bool {
         let Compiled { summary: Some(summary), special, .. } = &*self.compiled else { return true };
         out.sums_records = out.sums_records || summary.sums_across(special.topic, record);
-        if self.may_distort {
-            examine(self.distortion.as_ref(), record);
-        }
         summarize((summary, &self.scope), record, time_ns, None, out)
     }
 }

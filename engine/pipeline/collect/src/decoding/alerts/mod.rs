@@ -127,8 +127,8 @@ impl Alerting {
         let reading_ns = started_ns.max(hub.accepting_since_ns());
         let (mut tracker, mut configured) = (lock(&hub.alerts.tracker), Vec::new());
         for input in decoders.iter().filter(|input| !input.is_retired.load(Ordering::Relaxed)) {
-            for summary in &input.plan.spec().summaries {
-                for spec in &summary.alerts {
+            for (summary, aggregation) in input.plan.spec().summaries.iter().zip(input.plan.aggregations()) {
+                for (index, spec) in summary.alerts.iter().enumerate() {
                     configured.push(spec.name.as_str());
                     tracker.declare(&spec.name);
                     // With `spread`, the records of a window are expected that much later.
@@ -139,7 +139,8 @@ impl Alerting {
                         self.silent_until_ns.get(&spec.name).map_or(first_ns, |until_ns| first_ns.max(*until_ns));
                     if !has_windows(input) && now_ns.saturating_sub(start_ns) >= summary.every.as_nanos() as i64 {
                         let window = Window { start_ns, end_ns: now_ns, is_partial: false };
-                        tracker.observe(spec, window, false, &[], AlertRows::default());
+                        let found = aggregation.silence(window).swap_remove(index);
+                        tracker.observe(spec, window, false, aggregation.alert_columns(), found);
                         self.silent_until_ns.insert(spec.name.clone(), now_ns);
                     }
                 }

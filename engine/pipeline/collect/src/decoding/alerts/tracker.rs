@@ -6,10 +6,12 @@
 //! were held up, so it starts no alert alone. It can confirm an earlier match, because during a flood, when alerts matter
 //! most, every window can be partial. Nor does a missing row prove anything if the summary's table was too full.
 //!
+//! A key that has had records counts as 0 in a complete window without any, if a condition asks for little traffic.
+//!
 //! With `spread`, the many windows at the *edge* of a decoder's life are partial without any overload. Only adjacent
 //! matches count there, or separate spikes would add up. The same holds for a window that *late* flows have added to.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, hash_map};
 
 use eventstream_metrics::{AlertCounts, filled};
 use eventstream_record::{AlertRows, AlertSpec, Cell, Column, Role, Row, Window};
@@ -23,7 +25,8 @@ use super::runs::Runs;
 
 /// Number of unstored events at which no further alert starts.
 const UNSTORED_MAX: usize = 20_000;
-/// Number of keys above which a partial window also resets the hold time of those that do not match.
+/// Number of keys above which a partial window also resets the hold time of those that do not match, and
+/// above which a further key's silence goes unnoticed.
 const PENDING_MAX: usize = 100_000;
 /// Maximum size of the row in an event, which must fit in a slot.
 const ROW_BYTES_MAX: usize = 60_000;
@@ -58,6 +61,9 @@ pub(super) struct Activation {
     #[serde(default)]
     weight: f64,
     quiet_ns: i64,
+    /// The conditions of the alert, if they hold while the key has no records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    silent_under: Option<String>,
 }
 
 /// An event that is not known to be in the log.
@@ -86,6 +92,11 @@ pub(super) struct Rule {
     /// The time for which each other key has matched.
     #[serde(skip)]
     pending_ns: HashMap<String, i64>,
+    /// The row that each earlier key has in a window without records, if that meets `silent_under`.
+    #[serde(skip)]
+    silent_rows: HashMap<String, (Row, bool)>,
+    #[serde(skip)]
+    silent_under: String,
     /// The end of the latest window.
     #[serde(skip)]
     observed_ns: i64,
@@ -147,6 +158,27 @@ impl Activation {
     }
 }
 
+impl Rule {
+    /// Adds the rows that some keys have when they fall silent, and returns those of all keys so far.
+    fn remember_keys(
+        &mut self,
+        spec: &AlertSpec,
+        new: HashMap<String, (Row, bool)>,
+    ) -> hash_map::Iter<'_, String, (Row, bool)> {
+        let conditions = json!([spec.when, spec.continues]).to_string();
+        if self.silent_under != conditions {
+            self.silent_under = conditions;
+            self.silent_rows.clear();
+        }
+        for (key, row) in new {
+            if self.silent_rows.len() < PENDING_MAX || self.silent_rows.contains_key(&key) {
+                self.silent_rows.insert(key, row);
+            }
+        }
+        self.silent_rows.iter()
+    }
+}
+
 impl Tracker {
     /// Returns whether there are alerts, or events of former ones.
     pub fn is_used(&self) -> bool {
@@ -185,9 +217,15 @@ impl Tracker {
         let rule = self.rules.entry(spec.name.clone()).or_default();
         let keys = || columns.iter().take_while(|column| column.role == Role::Key).map(|column| &column.name);
         let identity = |row: &Row| json!(Vec::from_iter(keys().zip(row.cells.iter().map(cell_value)))).to_string();
-        let rows = Vec::from_iter(found.rows.into_iter().map(|(row, starts)| (identity(&row), row, starts)));
+        let mut rows = Vec::from_iter(found.rows.into_iter().map(|(row, starts)| (identity(&row), row, starts)));
         let is_complete = !window.is_partial && !found.may_lack_keys;
         let is_late = found.late_interval_ns.is_some();
+        let present = HashMap::from_iter(found.silent_rows.into_iter().map(|row| (identity(&row.0), row)));
+        let present_keys: HashSet<String> = present.keys().cloned().collect();
+        let counts_silence = is_complete && !is_late && found.error_bound.is_none() && keys().next().is_some();
+        let silent =
+            rule.remember_keys(spec, present).filter(|(key, _)| counts_silence && !present_keys.contains(*key));
+        rows.extend(silent.map(|(key, (row, starts))| (key.clone(), row.clone(), *starts)));
         let mut earlier = HashMap::new();
         if !is_late {
             rule.counts.may_lack_keys = found.may_lack_keys;
@@ -201,7 +239,8 @@ impl Tracker {
         if is_complete {
             let matching: HashSet<&String> = rows.iter().map(|(key, ..)| key).collect();
             rule.active.retain(|key, active| {
-                if matching.contains(key) {
+                let is_silent = active.silent_under.as_ref() == Some(&rule.silent_under) && !present_keys.contains(key);
+                if matching.contains(key) || is_silent {
                     return true;
                 }
                 // With as much traffic as before, the key could be in the `other` row.
@@ -245,7 +284,8 @@ impl Tracker {
                     start_ms: window.end_ns.min(unix_now_ns()) / 1_000_000,
                     ..ActiveAlert::default()
                 };
-                let mut active = Activation { alert, row: String::new(), weight: 0.0, quiet_ns: 0 };
+                let silent_under = rule.silent_rows.contains_key(&key).then(|| rule.silent_under.clone());
+                let mut active = Activation { alert, row: String::new(), weight: 0.0, quiet_ns: 0, silent_under };
                 active.update(columns, &row, found.late_interval_ns);
                 self.unstored.push(active.event(&key, None));
                 rule.active.insert(key, active);
@@ -310,6 +350,27 @@ mod tests {
             event.map_or(' ', |event| if event["alert_state"] == "started" { 'S' } else { 'E' })
         };
         (0..).zip(windows.chars()).map(step).collect()
+    }
+
+    #[test]
+    fn a_key_that_falls_silent_alerts_until_it_returns_even_across_a_restart() {
+        let spec = AlertSpec { when: "count < 5".into(), max_active: 1, ..AlertSpec::default() };
+        let columns = [Column { name: "host".into(), role: Role::Key }];
+        let cells = vec![Cell::Text("db1".into())];
+        let row = Row { topic: "t".into(), payload: br#"{"count":0}"#.into(), cells, is_other: false };
+        let mut tracker = Tracker::default();
+        // The key has records in `x`, and none in `.` or in the partial window `?`. `r` is the first `.` of a new run.
+        let step = |(second, letter): (i64, char)| {
+            if letter == 'r' {
+                tracker.rules = serde_json::from_value(json!(tracker.saved_rules())).unwrap();
+            }
+            let mut found = AlertRows::default();
+            found.silent_rows.extend((letter == 'x').then(|| (row.clone(), true)));
+            let window = Window::at(second * 1_000_000_000, Duration::from_secs(1));
+            tracker.observe(&spec, Window { is_partial: letter == '?', ..window }, false, &columns, found);
+            tracker.unstored.pop().map_or(' ', |event| if event.payload.contains("started") { 'S' } else { 'E' })
+        };
+        assert_eq!(String::from_iter((0..).zip(".x?..r.x.".chars()).map(step)), "   S   ES");
     }
 
     #[test]

@@ -1,0 +1,286 @@
+//! Chooses the flows that a sum adds up, so that each packet counts once. Summaries, searches and the web page share this.
+//!
+//! A router can report a packet twice, and NAT gives the two records different addresses. The decoder therefore sets
+//! several [marks](crate::vocabulary::FLOW_MARKS), and the fields that a sum selects or groups by decide among them.
+
+use crate::error::SpecError;
+use crate::filter::Filter;
+use crate::schema::Schema;
+use crate::value::{FieldId, Record, Value};
+use crate::vocabulary::{decoded_kind, is_flow_mark, sides};
+
+/// The conditions under which a flow counts for its source address, and for its destination address. Flows that were
+/// stored without the marks for addresses follow `uncounted`.
+pub(crate) const FOR_ADDRESS: [&str; 2] = [
+    "not src_uncounted and (not uncounted or counts_by_address)",
+    "not dst_uncounted and (not uncounted or counts_by_address)",
+];
+const FOR_NETWORK: &str = "not uncounted";
+/// The conditions for the input interface, which also serves for a whole router, and for the output interface.
+const FOR_INTERFACE: [&str; 2] = ["not in_copy", "not out_copy"];
+/// The condition for traffic that does not cross the edge of the network, and so counts only for its routers.
+const INTERNAL: &str = "uncounted and not (in_external or out_external or in_copy)";
+
+/// Facts about the inputs of some flows that the flows themselves do not show.
+#[derive(Clone, Debug, Default)]
+pub struct FlowInputs {
+    /// Each looked-up field with each field of its key, in the order of the lookups. `None` if the inputs are unknown.
+    pub lookup_keys: Option<Vec<(String, String)>>,
+    /// The fields that are looked up for only one end of a flow.
+    pub one_sided: Vec<String>,
+    /// Whether the flows are those of only some routers, which need not be at the edge of the network.
+    pub selects_routers: bool,
+}
+
+/// The parts of the network that some fields describe. Arrays have the source or input first.
+#[derive(Clone, Copy, Default)]
+struct Subjects {
+    /// Whether a field is a mark or `direction`, so that the user chooses the records.
+    has_mark: bool,
+    has_router: bool,
+    interfaces: [bool; 2],
+    /// Whether a field is an address, or is looked up by one.
+    addresses: [bool; 2],
+}
+
+impl Subjects {
+    fn of(name: &str, lookup_keys: Option<&[(String, String)]>) -> Self {
+        let name = name.split_once('/').map_or(name, |(address, _)| address);
+        if let Some(names) = sides(name) {
+            return names.iter().map(|name| Self::of(name, lookup_keys)).collect();
+        }
+        let is_added = decoded_kind(name).is_none();
+        let all = lookup_keys.filter(|_| is_added).unwrap_or_default();
+        let keys = all.iter().enumerate().filter(|(_, (field, _))| field == name);
+        let own = Self {
+            has_mark: name == "direction" || is_flow_mark(name) && !name.ends_with("_external"),
+            has_router: name.starts_with("exporter") || matches!(name, "source" | "topic"),
+            interfaces: ["in_", "out_"]
+                .map(|side| name.strip_prefix(side).is_some_and(|rest| rest.starts_with("if") || rest == "external")),
+            // Without the configuration, only the prefix shows that a field was looked up by an address.
+            addresses: ["src_", "dst_"].map(|side| {
+                name.strip_prefix(side).is_some_and(|rest| rest == "addr" || is_added && lookup_keys.is_none())
+            }),
+        };
+        keys.map(|(index, (_, key))| Self::of(key, Some(&all[..index]))).chain([own]).collect()
+    }
+
+    fn interface(self) -> Option<usize> {
+        self.interfaces.iter().position(|is_named| *is_named)
+    }
+}
+
+impl FromIterator<Self> for Subjects {
+    fn from_iter<I: IntoIterator<Item = Self>>(all: I) -> Self {
+        all.into_iter().fold(Self::default(), |one, other| Self {
+            has_mark: one.has_mark || other.has_mark,
+            has_router: one.has_router || other.has_router,
+            interfaces: [0, 1].map(|side| one.interfaces[side] || other.interfaces[side]),
+            addresses: [0, 1].map(|side| one.addresses[side] || other.addresses[side]),
+        })
+    }
+}
+
+/// A sum of flow counters.
+pub(crate) struct Question<'a> {
+    pub(crate) by: &'a [String],
+    pub(crate) inputs: &'a FlowInputs,
+    /// Whether the rows are stored, and so will be added up again. A router beside other keys then only divides the
+    /// network's total.
+    pub(crate) is_stored: bool,
+}
+
+/// The choice of flows for one sum.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Counted {
+    /// The condition that leaves out the copies. It is empty if the user chooses the records.
+    pub(crate) condition: String,
+    /// Whether each side of a key such as `*_addr` counts only under its own [condition](FOR_ADDRESS).
+    pub(crate) is_per_side: bool,
+    /// The condition for the alternatives of a filter that ask for no address.
+    usual: String,
+}
+
+/// A record without any field.
+struct Empty;
+
+impl Record for Empty {
+    fn get(&self, _: FieldId) -> Value<'_> {
+        Value::Absent
+    }
+}
+
+impl Question<'_> {
+    /// Extends a sum's filter, so that it leaves out the copies.
+    pub(crate) fn restrict(&self, filter: &mut Option<Filter>, schema: &mut Schema) -> Result<Counted, SpecError> {
+        let tested = self.tested(filter.as_ref(), schema);
+        let grouped: Subjects = self.by.iter().map(|name| self.subjects(name)).collect();
+        if tested.has_mark || grouped.has_mark {
+            return Ok(Counted::default());
+        }
+        let is_router = |name: &String| self.subjects(name).has_router;
+        let groups_routers = grouped.has_router && (!self.is_stored || self.by.iter().all(is_router));
+        let is_about_routers = self.inputs.selects_routers || tested.has_router || groups_routers;
+        let selected = filter.as_ref().map_or([false; 2], |filter| self.selected_addresses(filter, schema));
+        let interface = tested.interface().or(grouped.interface());
+        let has_both_sides = |name: &String| sides(name).is_some() && self.subjects(name).addresses == [true; 2];
+        let is_per_side = interface.is_none() && !is_about_routers && self.by.iter().any(has_both_sides);
+        let usual = match (interface, grouped.addresses) {
+            (Some(side), _) => FOR_INTERFACE[side].to_owned(),
+            (None, _) if is_per_side => for_addresses([true; 2], false),
+            (None, [true, false] | [false, true]) => self.for_key(grouped.addresses, is_about_routers),
+            (None, _) => for_addresses([false; 2], is_about_routers),
+        };
+        let follows_filter = interface.is_none() && !is_per_side;
+        let condition_for = |addresses: [bool; 2]| match follows_filter && addresses != [false; 2] {
+            true => for_addresses(addresses, is_about_routers),
+            false => usual.clone(),
+        };
+        let own = filter.take().unwrap_or(Filter::All(Vec::new()));
+        *filter = Some(self.add_conditions(own, &condition_for, schema)?);
+        Ok(Counted { condition: condition_for(selected), is_per_side, usual })
+    }
+
+    fn subjects(&self, name: &str) -> Subjects {
+        Subjects::of(name, self.inputs.lookup_keys.as_deref())
+    }
+
+    fn tested(&self, filter: Option<&Filter>, schema: &Schema) -> Subjects {
+        filter.into_iter().flat_map(Filter::fields).map(|field| self.subjects(&schema.fields[field].0)).collect()
+    }
+
+    /// Returns the sides on which a filter asks for certain addresses. One that only excludes some asks for none.
+    fn selected_addresses(&self, filter: &Filter, schema: &Schema) -> [bool; 2] {
+        match filter {
+            Filter::All(terms) | Filter::Any(terms) => {
+                [0, 1].map(|side| terms.iter().any(|term| self.selected_addresses(term, schema)[side]))
+            }
+            _ if filter.matches(&Empty) => [false; 2],
+            _ => self.tested(Some(filter), schema).addresses,
+        }
+    }
+
+    /// Returns the condition for a key that describes one side's address.
+    fn for_key(&self, addresses: [bool; 2], is_about_routers: bool) -> String {
+        let condition = for_addresses(addresses, is_about_routers);
+        let keys = || self.by.iter().filter(|name| self.subjects(name).addresses == addresses);
+        if keys().any(|name| matches!(name.split('/').next(), Some("src_addr" | "dst_addr"))) {
+            return condition;
+        }
+        // An inside address has no country, so its copy would only add the traffic again, in the row without a key.
+        let known = Vec::from_iter(keys().map(|name| format!("`{name}`"))).join(" or ");
+        format!("({known}) and ({condition}) or not ({known}) and {}", for_addresses([false; 2], is_about_routers))
+    }
+
+    /// Adds a condition to each alternative that asks for other addresses, as in `*_addr == 10.0.0.7`.
+    fn add_conditions(
+        &self,
+        filter: Filter,
+        condition_for: &impl Fn([bool; 2]) -> String,
+        schema: &mut Schema,
+    ) -> Result<Filter, SpecError> {
+        let selected = self.selected_addresses(&filter, schema);
+        let selects = |term: &Filter, schema: &Schema| self.selected_addresses(term, schema) != [false; 2];
+        match filter {
+            Filter::Any(terms) if selected != [false; 2] => {
+                let terms = terms.into_iter().map(|term| self.add_conditions(term, condition_for, schema));
+                terms.collect::<Result<_, _>>().map(Filter::Any)
+            }
+            Filter::All(terms) if terms.iter().filter(|term| selects(term, schema)).count() == 1 => {
+                let terms = terms.into_iter().map(|term| match selects(&term, schema) {
+                    true => self.add_conditions(term, condition_for, schema),
+                    false => Ok(term),
+                });
+                terms.collect::<Result<_, _>>().map(Filter::All)
+            }
+            Filter::All(terms) if terms.is_empty() => compile(&condition_for(selected), schema),
+            other => Ok(Filter::All(vec![other, compile(&condition_for(selected), schema)?])),
+        }
+    }
+}
+
+/// Returns the condition under which a flow counts for any of these sides, or without one, for a total.
+fn for_addresses(addresses: [bool; 2], is_about_routers: bool) -> String {
+    let mut alternatives = Vec::from_iter((0..2).filter(|side| addresses[*side]).map(|side| FOR_ADDRESS[side]));
+    match (alternatives.is_empty(), is_about_routers) {
+        (true, true) => alternatives.push(FOR_INTERFACE[0]),
+        (true, false) => alternatives.push(FOR_NETWORK),
+        (false, true) => alternatives.push(INTERNAL),
+        (false, false) => {}
+    }
+    alternatives.join(" or ")
+}
+
+pub(crate) fn compile(condition: &str, schema: &mut Schema) -> Result<Filter, SpecError> {
+    Filter::compile(condition, schema).map_err(|error| SpecError::new("sum", error.message))
+}
+
+/// Returns whether a filter chooses among the copies itself.
+pub fn names_mark(filter: &Filter, schema: &Schema) -> bool {
+    filter.fields().into_iter().any(|field| Subjects::of(&schema.fields[field].0, None).has_mark)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::filter::compile_filter;
+    use crate::json::Scanner;
+
+    /// Returns the names of the flows that a sum adds up. A host behind NAT downloads through a router that reports both
+    /// directions, and a core router passes the same packets.
+    fn counted(condition: &str, by: &[&str], is_stored: bool) -> String {
+        let flows = [
+            ("ingress", r#""dst_addr":"192.0.2.5","dst_country":"NL","in_external":true,"out_copy":true"#),
+            (
+                "egress",
+                r#""dst_addr":"10.0.0.7","dst_customer":"Acme","in_external":true,"in_copy":true,"uncounted":true,
+                   "src_uncounted":true,"counts_by_address":true"#,
+            ),
+            ("core", r#""dst_addr":"10.0.0.7","uncounted":true,"src_uncounted":true,"dst_uncounted":true"#),
+        ];
+        let mut schema = Schema::json();
+        let mut filter = compile_filter(Some(condition).filter(|text| !text.is_empty()), &mut schema).unwrap();
+        let by = Vec::from_iter(by.iter().map(|name| name.to_string()));
+        Question { by: &by, inputs: &FlowInputs::default(), is_stored }.restrict(&mut filter, &mut schema).unwrap();
+        let mut scanner = Scanner::new(&schema, 0);
+        let mut counts = |members: &str| {
+            let json = format!(r#"{{"src_addr":"198.51.100.1","exporter":"192.0.2.1","out_if":2,{members}}}"#);
+            let record = scanner.scan(json.as_bytes(), None).ok().unwrap();
+            filter.as_ref().is_none_or(|filter| filter.matches(&record))
+        };
+        Vec::from_iter(flows.into_iter().filter(|(_, members)| counts(members)).map(|(name, _)| name)).join(" ")
+    }
+
+    #[test]
+    fn the_filter_and_the_keys_choose_the_flows() {
+        for (condition, by, flows) in [
+            ("", &[][..], "ingress"),
+            ("", &["dst_port"], "ingress"),
+            ("", &["src_addr"], "ingress"),
+            ("", &["src_addr", "dst_addr"], "ingress"),
+            ("", &["dst_addr/24"], "ingress egress"),
+            ("", &["dst_customer"], "ingress egress"),
+            ("", &["dst_country"], "ingress"),
+            ("", &["exporter", "protocol"], "ingress core"),
+            ("", &["in_if_name"], "ingress core"),
+            ("", &["out_if"], "egress core"),
+            ("", &["direction"], "ingress egress core"),
+            ("out_if == 2", &["in_if"], "egress core"),
+            ("in_copy", &[], "egress"),
+            ("dst_addr == 10.0.0.7", &["src_addr"], "egress"),
+            ("dst_addr != 10.0.0.8", &[], "ingress"),
+            ("*_addr == 10.0.0.7 and not discarded", &[], "egress"),
+            ("*_addr == 198.51.100.1", &[], "ingress"),
+            ("src_addr == 198.51.100.1 and dst_addr == 10.0.0.7", &[], "egress"),
+            ("exporter == 192.0.2.1", &["dst_addr"], "ingress egress core"),
+        ] {
+            assert_eq!(counted(condition, by, false), flows, "where {condition} by {by:?}");
+        }
+    }
+
+    #[test]
+    fn the_rows_of_a_summary_add_up_to_the_total_unless_it_is_only_about_routers() {
+        assert_eq!(counted("", &["exporter", "protocol"], true), "ingress");
+        assert_eq!(counted("", &["exporter"], true), "ingress core");
+    }
+}
