@@ -446,6 +446,15 @@ fn a_name_has_the_same_value_in_where_in_a_rule_and_in_a_template() {
 }
 
 #[test]
+fn a_condition_compares_scaled_counters() {
+    let mut selector = Selector::of("bytes > 100 and app != 'cron'", &bridge("", "file: {path: /a}")).unwrap();
+    for (rate, expected) in [(1, false), (100, true)] {
+        let flow = json!({"format": "ipfix", "bytes": 5, "sampling_rate": rate}).to_string();
+        assert_eq!(selector.selects(item(0, "flows", flow.as_bytes()).event), expected, "{flow}");
+    }
+}
+
+#[test]
 fn a_label_keeps_any_text() {
     let (mut shaper, app) =
         (shaper("", "http: {url: 'http://a', format: loki, labels: {a: '{app}'}}"), "a/\tü".repeat(99));

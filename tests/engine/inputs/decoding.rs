@@ -116,7 +116,7 @@ fn a_filter_that_meets_the_wrong_type_is_logged() {
     let engine = Setup::default().config(&input).start();
     let mut subscriber = Subscriber::connect(engine.tcp_port());
     subscriber.subscribe(r#"{"sub":1,"filter":"t","where":"b == '2'"}"#);
-    send(port, br#"{"a":"1","b":2}"#);
+    send(port, br#"{"a":"one","b":2}"#);
     for warning in ["the field `a` is text", "bridge, the field `b` is a number"] {
         assert!(engine.wait_for_log(warning, WAIT_TIMEOUT).is_some(), "{warning}");
     }

@@ -27,13 +27,15 @@ const WORDS: [&str; 8] = ["timed out", "say \"hi\"", "C:\\tmp", "Zürich", "温�
 
 /// A filter, and the same condition in Rust.
 type Condition = (&'static str, fn(&Stored) -> bool);
-const CONDITIONS: [Condition; 5] = [
+const CONDITIONS: [Condition; 7] = [
     ("port >= 2", |event| event.port >= Some(2)),
     ("not port == 1", |event| event.port.is_some_and(|port| port != 1)),
     (r#"port in {0, 3} or message contains "Zü""#, |event| {
         event.port.is_some_and(|port| port % 3 == 0 || event.message.contains("Zü"))
     }),
     (r#"port != 0 and topic == "syslog/a""#, |event| event.port > Some(0) && event.topic == "syslog/a"),
+    ("absent != 1", |event| event.port.is_some()),
+    (r#"message matches "(?i)\bZÜ\w+""#, |event| event.port.is_some() && event.message.contains("Zü")),
     (r#"message == "ok a/b""#, |event| event.port.is_some() && event.message == "ok a/b"),
 ];
 

@@ -82,8 +82,6 @@ fn check_describes_a_file_and_reports_its_mistakes() {
         ("logs/#", "log/#", 1, "bridge loki: filter: no input feeds `log/#`"),
         ("{syslog.host}", "%HOSTNAME%", 1, "placeholders are in braces"),
         ("logs/#", "logs/#\n  stream: old", 1, "stream: no input stores these topics in `old`; they are in: default"),
-        ("\"SSHd\"", "5", 1, "rules[0].where: `syslog.program` is text in the undecoded messages"),
-        ("logs/#", "counts\n  where: app > 5", 1, "`app` is text in the summary rows"),
         ("{syslog.tag}", "{tag}", 1, "target.file.rules[0].line, target.file.line: `tag` cannot exist"),
         ("/data", "/eventstream.yaml/data", 1, "cannot be written, because ROOT/eventstream.yaml is not a directory"),
         ("/hosts/", "/eventstream.yaml/", 1, "ROOT/eventstream.yaml is not a directory"),

@@ -24,6 +24,8 @@ const FIELDS: &[(Decoder, &str, &str)] = &[
     (Decoder::Syslog, "raw", ADDRESSES),
     (Decoder::Flow, "protocol", "tcp udp 6 17"),
     (Decoder::Flow, "dst_port", "80 443 443.0 1000"),
+    (Decoder::Flow, "bytes", "1500 15000 20000 775168"),
+    (Decoder::Flow, "packets", "1 3 30 512"),
     (Decoder::Flow, "src_addr", ADDRESSES),
     (Decoder::Flow, "src_mac", "00:00:5E:00:53:02 00-00-5e-00-53-02 00:00:5e:00:53:01"),
     (Decoder::Flow, "start", TIMES),
@@ -57,7 +59,7 @@ fn datagrams(decoder: Decoder) -> Vec<Vec<u8>> {
 /// Returns the payloads that an input publishes, or `None` if it refuses the filter.
 fn published(decoder: Decoder, filter: Option<&str>) -> Option<Vec<String>> {
     let spec = Spec { filter: filter.map(Into::into), max_series: 16, max_values: 16, ..Spec::new(decoder, "t") };
-    let plan = Plan::new(Spec { raw: decoder == Decoder::Syslog, keeps_invalid: true, ..spec }).ok()?;
+    let plan = Plan::new(Spec { raw: decoder == Decoder::Syslog, ..spec }).ok()?;
     let (mut processor, mut payloads) = (Processor::new(&plan, &Exporters::default()), Vec::new());
     for datagram in datagrams(decoder) {
         processor.start(sender(1), NOW_NS);
@@ -98,7 +100,9 @@ proptest! {
             let found = [filter.matches(payload.as_bytes()), query.process(b"t", payload.as_bytes(), NOW_NS)];
             prop_assert_eq!(found, [selected.contains(&payload); 2], "{} on {}", text, payload);
         }
-        prop_assert!(decoder == Decoder::Json || !filter.has_warnings(), "{}", text);
+        // Only some values of these fields are numbers.
+        let has_mixed_types = decoder == Decoder::Json || field == "tags.env" && picks.iter().any(|it| it.1.is_empty());
+        prop_assert!(has_mixed_types || !filter.has_warnings(), "{}", text);
     }
 }
 

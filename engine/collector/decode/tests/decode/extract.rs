@@ -219,6 +219,19 @@ fn rules_feed_later_rules_filters_summaries_and_topics() {
 }
 
 #[test]
+fn extracted_numbers_need_no_type() {
+    let (by, sum) = (vec!["port".into()], vec!["bytes".into()]);
+    let summaries = vec![SummarySpec { by, sum, ..SummarySpec::new("s", Duration::from_secs(10)) }];
+    let filter = Some("port < 100 and procid > 9".into());
+    let mut input = Input::new(Spec { filter, summaries, ..spec(Decoder::Syslog, [plain_pairs()]) });
+    let events =
+        ["22 bytes=100", "22 bytes=007", "443 bytes=1"].map(|text| input.send(format!("<13>fw[10]: port={text}")));
+    assert_fields(&events.concat(), &[json!({"port": "22", "bytes": "100"}), json!({"bytes": "007"})]);
+    assert_fields(&input.flush()[..1], &[json!({"port": "22", "bytes": 107})]);
+    assert_eq!(input.plan.take_warnings(), [""; 0]);
+}
+
+#[test]
 fn an_extracted_address_is_looked_up_in_a_column_of_addresses() {
     let types = ["src", "dst"].map(|key| (key.into(), ExtractType::Address)).into();
     let rule = ExtractSpec { types, prefix: "fw_".into(), rename: vec![("dst".into(), "to".into())], ..plain_pairs() };
@@ -271,7 +284,7 @@ fn limits_cost_fields_but_never_the_message() {
 
 #[test]
 fn a_record_does_not_depend_on_the_names_in_earlier_ones() {
-    let filter = Some("not b or b != '0'".into());
+    let filter = Some("b != '0'".into());
     let (spec, mut random) = (Spec { filter, ..spec(Decoder::Json, [plain_pairs()]) }, fastrand::Rng::with_seed(1));
     let mut input = Input::new(spec.clone());
     for _ in 0..300 {

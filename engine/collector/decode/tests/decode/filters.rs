@@ -7,8 +7,10 @@ use crate::{Input, packets};
 
 /// A filter's text, and its result for each value of the field: 0 to 9, then absent.
 fn filter() -> impl Strategy<Value = (String, Vec<bool>)> {
-    let case =
-        |text: String, holds: &dyn Fn(u8) -> bool| (text, (0..=10).map(|n| n < 10 && holds(n)).collect::<Vec<_>>());
+    let case = |text: String, holds: &dyn Fn(u8) -> bool| {
+        let holds_if_absent = text.contains("!=") || text.contains("not in");
+        (text, Vec::from_iter((0..10).map(holds).chain([holds_if_absent])))
+    };
     let comparison = (0..7_usize, 0..10_u8).prop_map(move |(operator, limit)| {
         match ["==", "!=", "<", "<=", ">", ">="].get(operator) {
             Some(text) => case(format!("a.n {text} {limit}"), &|n| {
@@ -17,10 +19,10 @@ fn filter() -> impl Strategy<Value = (String, Vec<bool>)> {
             None => case("a.n".into(), &|_| true),
         }
     });
-    let set = prop::collection::vec((0..10_u8, 0..4_u8), 1..5).prop_map(move |ranges| {
+    let set = (prop::collection::vec((0..10_u8, 0..4_u8), 1..5), "(not )?in").prop_map(move |(ranges, operator)| {
         let items: Vec<_> = ranges.iter().map(|(low, more)| format!("{low}..{}", low + more)).collect();
-        case(format!("a.n in {{{}}}", items.join(", ")), &|n| {
-            ranges.iter().any(|&(low, more)| (low..=low + more).contains(&n))
+        case(format!("a.n {operator} {{{}}}", items.join(", ")), &|n| {
+            ranges.iter().any(|&(low, more)| (low..=low + more).contains(&n)) == (operator == "in")
         })
     });
     prop_oneof![comparison, set].prop_recursive(3, 20, 3, |inner| {
@@ -35,8 +37,11 @@ proptest! {
     fn filters_agree_with_a_model((text, expected) in filter()) {
         let mut filter = PayloadFilter::new(&text).unwrap();
         for (n, expected) in expected.into_iter().enumerate() {
-            let payload = json!({"n": 3, "a": {"m": [{"n": 4}], "n": (n < 10).then_some(n)}});
-            prop_assert_eq!(filter.matches(payload.to_string().as_bytes()), expected, "{}", payload);
+            let number = (n < 10).then_some(n);
+            for value in [json!(number), json!(number.map(|n| n.to_string()))] {
+                let payload = json!({"n": 3, "a": {"m": [{"n": 4}], "n": value}});
+                prop_assert_eq!(filter.matches(payload.to_string().as_bytes()), expected, "{}", payload);
+            }
         }
     }
 
@@ -53,7 +58,7 @@ proptest! {
         let holds = |app: &String| {
             [*app == text, *app != text, *app < text, *app >= text, app.contains(&text), app.starts_with(&text)][operator]
         };
-        let expected = app.as_ref().is_some_and(holds) || severity > limit;
+        let expected = app.as_ref().map_or(operator == 1, holds) || severity > limit;
         let message = format!("<{severity}>1 - host {} - - - text", app.as_deref().unwrap_or("-"));
         let mut input = Input::new(Spec { filter: Some(filter.clone()), ..Spec::new(Decoder::Syslog, "t") });
         prop_assert_eq!(input.send(&message).len(), usize::from(expected), "{}", filter);
@@ -86,7 +91,7 @@ proptest! {
 
 #[test]
 fn json_values_are_compared_by_type() {
-    let payload = br#"{"mac":"00:00:5E:00:53:0A","text":"error on a disk","ip":"10.1.2.3","t":"2026-03-14T10:00:00+01:00","m":"a\u00e4\ud83d\ude00 42","severity":3,"x.y":-1.5,"ok":false}"#;
+    let payload = br#"{"mac":"00:00:5E:00:53:0A","text":"error on a disk","ip":"10.1.2.3","t":"2026-03-14T10:00:00+01:00","m":"a\u00e4\ud83d\ude00 42","severity":3,"x.y":-1.5,"ok":false,"nine":"9","ten":"010"}"#;
     for (text, expected) in [
         ("ip in {\"x\", 5, 10.0.0.0/8}", true),
         ("ip not in 10.1.0.0/16", false),
@@ -97,7 +102,10 @@ fn json_values_are_compared_by_type() {
         ("severity <= warning && `x.y` < -1 && ok == false", true),
         ("severity == \"3\"", false),
         ("x.y < severity and text != `m` and severity != `ip` and t == `t`", true),
-        ("severity <= `x.y` or severity == `ip` or severity != `absent` or x.y < ip", false),
+        ("severity <= `x.y` or severity == `ip` or severity == `absent` or x.y < ip", false),
+        ("severity != `absent` and absent != `severity` and *_port != 53 and *_addr not in 10.0.0.0/8", true),
+        ("nine < ten and nine > severity and nine has 8 and ten == 10 and ten == '010' and ten in {'x', 10}", true),
+        ("ten == '10' or text > 0 or text == 0", false),
         ("mac == 00:00:5e:00:53:0a and mac in {00-00-5E-00-53-0A}", true),
         ("text matches 'error.{0,100}disk' and text matches '(?i)E.{10}D'", true),
         ("text matches 'error.{0,5}disk' or text matches 'e.{11}d'", false),
@@ -152,11 +160,11 @@ fn errors_have_a_column_and_advice() {
         ("severity < inf", 12, "did you mean `info`?"),
         ("app = 'x'", 5, "did you mean `==`?"),
         ("app == cron", 8, "did you mean \"cron\"?"),
-        ("procid == 100", 11, "did you mean \"100\"?"),
-        ("procid > 100", 10, "with `types`"),
-        ("procid in 1..100", 11, "with `types`"),
+        ("app == 100", 8, "did you mean \"100\"?"),
+        ("message > 100", 11, "`extract` it"),
+        ("message in 1..100", 12, "`extract` it"),
         ("app contain 'x'", 5, "did you mean `contains`?"),
-        ("app matches 'Gr[öo]ße'", 13, "(ö|o)"),
+        (&format!("app matches '{}'", String::from_iter(('一'..).take(129))), 13, "too many different characters"),
         ("app == severity", 8, "have different types"),
         ("app == null", 8, "`not app`"),
         ("(app", 5, "expected `)`"),

@@ -29,7 +29,8 @@ fn search(filter: Option<&str>, summary: &SummarySpec, payloads: &[impl AsRef<[u
 
 #[test]
 fn a_wrong_type_causes_one_warning_on_an_input_and_in_a_search() {
-    let payloads = [r#"{"s":"502","n":3,"b":true,"ip":"10.0.0.1","t":"2026-03-14T09:00:00Z"}"#, r#"{"n":4,"t":1}"#];
+    let payloads =
+        [r#"{"s":"x","d":"502","n":3,"b":true,"ip":"10.0.0.1","t":"2026-03-14T09:00:00Z"}"#, r#"{"n":4,"t":1}"#];
     for (filter, sum, max, expected) in [
         ("s >= 500", "", "", "`s` is text"),
         ("s != 502", "", "", "`s` is text"),
@@ -37,6 +38,7 @@ fn a_wrong_type_causes_one_warning_on_an_input_and_in_a_search() {
         ("n contains '3'", "", "", "`n` is a number"),
         ("b == 'true'", "", "", "`b` is a boolean"),
         ("ip in {'10.0.0.0/8'}", "", "", "`ip` is compared as text"),
+        ("d >= 500", "d", "d", ""),
         ("n", "s", "", "`s` is not a number"),
         ("n", "", "s", "`s` is neither"),
         ("n", "", "t", "`t` has both"),

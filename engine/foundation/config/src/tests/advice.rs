@@ -47,29 +47,6 @@ fn a_flow_element_that_no_template_can_have() {
 }
 
 #[test]
-fn extracted_text_that_is_used_as_a_number() {
-    let input = |rule: &str, rest: &str| {
-        format!("inputs: [{{udp_port: 1, decode: syslog, topic: a, extract: [{{{rule}, types: {{}}}}{rest}}}]")
-    };
-    let summary = |keys: &str| format!("], summaries: [{{topic: b, every: 1s, {keys}}}]");
-    for rule in ["as: key_value, prefix: x_", "regex: '(?<n>.)', rename: {n: x_n}"] {
-        for usage in [
-            "], where: 'x_n > 5 and not x_n in {7, 8}'",
-            "], where: x_n > severity",
-            ", {as: csv, columns: [c], where: x_n == 5}]",
-            &summary("where: x_n has 4"),
-            &summary("sum: [x_n]"),
-            &summary("by: [x_n], alerts: [{name: c, when: x_n == 5 and count > 1}]"),
-        ] {
-            assert_cured(&input(rule, usage), "the field `x_n` is", ["types: {}", "types: {n: integer}"]);
-        }
-    }
-    for (rule, filter) in [("as: json", "n > 5"), ("as: cef", r#"n == "5" or n in 10.0.0.0/8 or n in {1, "a"}"#)] {
-        assert_eq!(parse(&input(rule, &format!("], where: '{filter}'"))).unwrap().warnings(), [""; 0]);
-    }
-}
-
-#[test]
 fn xdp_with_a_loopback_address() {
     let text = "xdp: {interface: eth0}\nlisten: {udp_address: 127.0.0.1}";
     assert_cured(text, "XDP receives nothing", ["127.0.0.1", "192.0.2.1"]);

@@ -1,9 +1,9 @@
 //! A query gives the same matches, rows and warnings on columns as on the text of the payloads.
 
-mod compare;
+pub mod compare;
 mod flows;
 
-use eventstream_record::{PayloadQuery, QueryOptions, WordFilter};
+use eventstream_record::{PayloadQuery, QueryOptions, TextFilter, WordFilter};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -185,7 +185,7 @@ fn events_without_the_word_cause_no_warning_about_a_missing_field() {
 
 #[test]
 fn a_value_of_the_wrong_type_causes_a_warning_unless_another_condition_decides() {
-    let payloads = [r#"{"kind":"a","n":5}"#, r#"{"kind":"b","n":"5"}"#];
+    let payloads = [r#"{"kind":"a","n":5}"#, r#"{"kind":"b","n":"five"}"#];
     for (filter, warns) in [
         ("n > 3 and kind == 'a'", false),
         ("n > 3 and kind == 'b'", true),
@@ -258,7 +258,7 @@ fn the_reverse_direction_is_a_record_of_its_own() {
         (Some("dst_as == 1"), true, "src_as:2,count:3,bytes:234}] [] []"),
         (Some("direction == 1"), true, "src_as:2,count:1,bytes:200}] [] []"),
         (Some("dst_as == 1"), false, "src_as:2,count:1,bytes:4}] [] []"),
-        (None, false, "--both-directions"),
+        (None, false, "src_as:2,count:1,bytes:4}] [] []"),
     ] {
         let spec = eventstream_record::SummarySpec { both_directions, ..summary("src_as", "bytes", "") };
         let found = assert_same_results(&payloads, filter, Some(&spec)).unwrap().1.replace(['"', '\\'], "");
@@ -296,6 +296,29 @@ fn words_are_whole_in_values_and_in_any_case() {
         let term = String::from_iter(letters[start..].iter().take(random.usize(1..9)));
         compare::assert_same_terms(&payloads, &term);
     }
+}
+
+#[test]
+fn text_is_found_in_values_and_not_in_keys() {
+    let payloads =
+        [r#"{"error":0,"port443":"a"}"#, r#"{"a":"no error","b":4430}"#, r#"{"a":{"error":true}}"#, "error: x"];
+    for (text, expected) in [("error", &[1, 3][..]), ("443", &[1]), ("rue", &[2]), (":", &[3]), ("\"a\"", &[])] {
+        let compile = || {
+            let mut query = PayloadQuery::new(None, None, 0).ok()?;
+            query.set_text(TextFilter::new(text, false));
+            Some(query)
+        };
+        assert_eq!(compare(&payloads, compile).unwrap().0, expected, "{text}");
+    }
+}
+
+#[test]
+fn text_that_is_a_number_is_compared_and_added_up() {
+    let payloads = ["9", "010", "0x10", "-0.5", "100"].map(|text| format!(r#"{{"bytes":"{text}"}}"#));
+    let (rows, results) =
+        assert_same_results(&payloads, Some("bytes < 100"), Some(&summary("", "bytes", "bytes"))).unwrap();
+    assert_eq!(rows, [0, 1, 2, 3]);
+    assert!(results.replace(['"', '\\'], "").contains("bytes:34.5,max_bytes:16}] [] []"), "{results}");
 }
 
 #[test]
