@@ -43,3 +43,22 @@ fn the_systems_zones_come_before_the_bundled_ones() {
     assert!(wait::until(WAIT_TIMEOUT, 20, has_files), "{:?}", Vec::from_iter(root.read_dir().unwrap()));
     engine.drain().assert_balanced();
 }
+
+#[test]
+fn inputs_and_bridges_default_to_the_hosts_zone() {
+    // As in the C library, an invalid zone is UTC.
+    for (zone, file_name) in [("Asia/Tokyo", "10+0900"), ("Mars/Olympus", "10+0000")] {
+        let (dir, [port]) = (DataDir::new(), free_ports());
+        let root = dir.path().with_file_name("files");
+        let path = root.join("{time:%H%z}");
+        let config = format!(
+            "inputs: [{{udp_port: {port}, decode: syslog, topic: a}}]\n\
+             bridges: [{{name: a, filter: a, batch: {{wait_ms: 1}}, target: {{file: {{path: {path:?}}}}}}}]\n"
+        );
+        binaries::gateway();
+        let engine = Setup::default().environment("TZ", zone).config(&(dir.storage("") + &config)).start();
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"<11>Jan  5 10:00:00 h a: x", ("127.0.0.1", port)).unwrap();
+        assert!(wait::until(WAIT_TIMEOUT, 20, || root.join(file_name).exists()), "{zone}");
+        engine.drain().assert_balanced();
+    }
+}

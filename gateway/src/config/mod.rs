@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use eventstream_cgroup::{GATEWAY_SHARE, memory_limit_bytes};
 use eventstream_client::{Endpoint, Start, Subscription};
+use eventstream_decode::zone_database;
 use eventstream_record::PayloadFilter;
 use eventstream_settings::{
     Boolean, Computed, Limit, Reference, Settings, list, nullable, optional, parse_redacted, range, section, settings,
@@ -157,8 +158,11 @@ settings! {
         /// Whether `max_field_values` also limits the names that come from topics, senders' dates, and metrics' names and
         /// tags. Otherwise, too many of those only cause a warning.
         pub limit_all_names: bool => Boolean;
-        /// The zone of the dates in templates: a name such as `Europe/Berlin`, an offset such as `+05:30`, or `local`.
-        time_zone: Option<(String, TimeZone)> => optional(shape::TIME_ZONE), defaults_to("`UTC`");
+        /// The zone of the dates in templates, and of times without an offset: a name such as `Europe/Berlin`, an offset
+        /// such as `+05:30`, or `local`.
+        time_zone: Option<(String, TimeZone)> => optional(shape::TIME_ZONE), defaults_to("`local`");
+        /// The host's zone when the configuration was loaded. As in the C library, an invalid one is UTC.
+        local_zone: TimeZone = zone_database::local().unwrap_or(TimeZone::UTC) => Computed;
         /// Changes to the records that the target receives. See docs/shaping.md.
         pub shape: Shape => section();
         /// The destination of the events.
@@ -221,7 +225,7 @@ impl Bridge {
     }
 
     pub fn time_zone(&self) -> TimeZone {
-        self.time_zone.as_ref().map_or(TimeZone::UTC, |(_, zone)| zone.clone())
+        self.time_zone.as_ref().map_or(&self.local_zone, |(_, zone)| zone).clone()
     }
 
     pub fn condition(&self) -> Option<PayloadFilter> {
@@ -262,6 +266,7 @@ impl Bridge {
             // An engine of 0.5.0 sends the `selections` only if this is set.
             "knows_boundaries": true,
             "writes_ahead": self.target.delivery().is_buffering && (self.read_ahead || self.is_exclusive()),
+            "has_journal": self.target.is_file(),
         });
         let start = match self.start {
             From::Earliest => Start::Earliest,

@@ -180,7 +180,7 @@ fn write_stamp(record: &Record<'_>, format: LineFormat, clock: &mut Clock, out: 
     let (start, received_ns, own) = (out.len(), record.event.received_time_ns as i64, record.header().stamp);
     let decoded = || record.decoded().and_then(|[_, _, _, time, ..]| read_time(time, record.zone()));
     if own.is_none() {
-        clock.write(decoded().filter(|_| record.raw().is_none()).unwrap_or(received_ns), out);
+        clock.write(decoded().filter(|_| record.raw_with_header().is_none()).unwrap_or(received_ns), out);
     }
     if format == LineFormat::Traditional {
         let Some(stamp) = own.or_else(|| Some(Stamp::rfc3339(&out[start..])?.0)) else { return };
@@ -228,7 +228,7 @@ fn write_traditional(record: &Record<'_>, format: LineFormat, clock: &mut Clock,
     [b" ", record.host(), b" "].iter().for_each(|part| out.extend_from_slice(part));
     header.write_tag(out);
     // A decoded record without an application starts with the word that would be the tag.
-    if !header.tag.is_empty() || record.raw().is_some() {
+    if !header.tag.is_empty() || record.raw_with_header().is_some() {
         out.push(b' ');
     }
     out.extend_from_slice(header.text());
@@ -236,7 +236,7 @@ fn write_traditional(record: &Record<'_>, format: LineFormat, clock: &mut Clock,
 
 /// Writes an RFC 5424 message.
 fn write_standard(record: &Record<'_>, clock: &mut Clock, out: &mut Vec<u8>) {
-    let fields = record.decoded().filter(|_| record.raw().is_none());
+    let fields = record.decoded().filter(|_| record.raw_with_header().is_none());
     if fields.and_then(|fields| write_rfc5424(&fields, record.event.received_time_ns, out)).is_some() {
         return;
     }

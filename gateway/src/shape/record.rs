@@ -250,9 +250,24 @@ impl<'a> Record<'a> {
         }
     }
 
+    /// Like [`raw`](Self::raw), but `None` for a line to which the decoder has given the header of an earlier one.
+    pub fn raw_with_header(&self) -> Option<&'a [u8]> {
+        self.raw().filter(|raw| raw.starts_with(b"<") || !self.has_inherited_header(trim_end(raw)))
+    }
+
+    /// Returns whether the record has a priority or a tag that cannot have come from `line`.
+    fn has_inherited_header(&self, line: &[u8]) -> bool {
+        self.decoded().is_some_and(|fields| {
+            let [_, facility, severity, _, _, tag, .., message] = fields.map(bytes);
+            let has_default_priority = facility == b"1" && severity == b"5";
+            let has_own_tag = tag.is_empty() || line.windows(tag.len()).any(|part| part == tag);
+            message == line && !(has_default_priority && has_own_tag)
+        })
+    }
+
     pub fn header(&self) -> &Header<'a> {
         self.header.get_or_init(|| {
-            if let Some(raw) = self.raw() {
+            if let Some(raw) = self.raw_with_header() {
                 return Header::parse(raw);
             }
             let fields = self.decoded().map(|fields| fields.map(bytes)).unwrap_or_default();

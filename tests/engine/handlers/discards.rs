@@ -99,8 +99,8 @@ fn dead_letters_of_any_cause_omit_their_payloads_and_are_not_replayed() {
     let dir = DataDir::new();
     let [secret, public] = free_ports();
     let yaml = format!(
-        "{}inputs: [{{name: a, udp_port: {secret}, decode: json, topic: 'app/{{kind}}'}},\n  \
-         {{name: ab, udp_port: {public}, decode: json, topic: 'public/{{kind}}'}}]\n",
+        "{}inputs: [{{name: a, udp_port: {secret}, decode: json, invalid: drop, topic: 'app/{{kind}}'}},\n  \
+         {{name: ab, udp_port: {public}, decode: json, invalid: drop, topic: 'public/{{kind}}'}}]\n",
         dir.storage("")
     );
     let engine = start(&yaml, || handler_fn(replace));

@@ -79,7 +79,7 @@ fn records_are_filtered_and_get_their_topic_over_udp_and_tcp() {
     let syslog = "decode: syslog, topic: 'syslog/{hostname}', where: 'severity <= info'";
     let config = format!(
         "inputs: [{{udp_port: {udp}, {syslog}}}, {{tcp_port: {tcp}, {syslog}}}, \
-         {{udp_port: {lines}, decode: json, topic: 'json/{{a.b}}', where: 'n > 1', name: json}}]\n"
+         {{udp_port: {lines}, decode: json, topic: 'json/{{a.b}}', where: 'n > 1', invalid: drop, name: json}}]\n"
     );
     let engine = Setup::default().config(&config).start();
     let mut subscriber = Subscriber::connect(engine.tcp_port());
@@ -292,6 +292,8 @@ fn invalid_decoder_settings_are_rejected_at_their_position() {
         ("udp_port: 1; decode: json; id: payload", "cannot be combined with decode"),
         ("udp_port: 1; decode: json; flush: 1s", "only to an input with `decode: statsd`"),
         ("udp_port: 1; decode: syslog; time_zone: Mars/Olympus", "no zone of that name"),
+        ("udp_port: 1; decode: syslog; encoding: ebcdic", "unknown encoding"),
+        ("tcp_port: 1; decode: syslog; encoding: utf-16le", "UTF-16 cannot be split into lines"),
         ("udp_port: 1; decode: statsd; percentiles: [101]", "expected a percentile"),
         ("udp_port: 1; decode: statsd; percentiles: [99.9, 99.90]", "p99_9 is listed twice"),
     ] {
@@ -304,7 +306,7 @@ fn invalid_decoder_settings_are_rejected_at_their_position() {
         valid,
         "udp_port: 1; decode: syslog; raw: true; where: raw; time_zones: [{network: 10.0.0.0/8, time_zone: Japan}]",
         "udp_port: 1; decode: statsd; dialect: dogstatsd; percentiles: [50, 99.9]",
-        "udp_port: 1; decode: json; invalid: keep",
+        "udp_port: 1; decode: json; invalid: keep; encoding: gbk",
     ] {
         assert_eq!(parse(keys).unwrap().validate(), Ok(()));
     }

@@ -11,6 +11,7 @@ mod flow_sets;
 mod formats;
 mod late_rows;
 mod lookups;
+mod messages;
 mod model;
 mod reload;
 mod senders;

@@ -39,6 +39,24 @@ fn finish(engine: Engine, reports: &mut Vec<Value>, event_count: u64) {
 }
 
 #[test]
+fn a_stack_trace_keeps_its_header_and_an_oversized_message_its_end() {
+    let (dir, [port]) = (DataDir::new(), free_ports());
+    let setup = setup(&dir).config(&format!("inputs: [{{tcp_port: {port}, decode: syslog, topic: '{{app}}'}}]\n"));
+    let mut engine = setup.start();
+    let mut sender = send(port, format!("<11>shop: {}", "x".repeat(70_000)).as_bytes());
+    engine.wait_until("the start", |report| count(report, "/events/accepted") == 1);
+    let mut reports = vec![take_over(&mut engine, &setup)];
+    sender.write_all(b"xxx\nat Pool.take\n").unwrap();
+    finish(engine, &mut reports, 2);
+    let found = stored(&dir);
+    assert!(
+        found.len() == 2 && found[1].starts_with("shop ") && found[1].contains("at Pool.take"),
+        "{:?}",
+        &found[1..]
+    );
+}
+
+#[test]
 fn partial_messages_survive_a_failed_successor_and_new_settings() {
     let (dir, [direct, proxied]) = (DataDir::new(), free_ports());
     let inputs = |topic: &str| {

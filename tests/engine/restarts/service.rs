@@ -58,7 +58,7 @@ fn events_and_dead_letters_survive_two_restarts_on_a_full_disk_and_an_invalid_co
     let (mut dir, [port, json_port], socket) = (DataDir::new(), free_ports(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let config = format!(
         "{}inputs: [{{udp_port: {port}, format: datagram, topic: a, priority: medium}}, \
-         {{udp_port: {json_port}, decode: json, topic: b}}]\n",
+         {{udp_port: {json_port}, decode: json, invalid: drop, topic: b}}]\n",
         dir.storage("")
     );
     let engine = start(&mut dir, &config);

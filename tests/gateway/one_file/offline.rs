@@ -101,9 +101,9 @@ fn check_describes_a_file_and_reports_its_mistakes() {
     let as_text = config.replace("format: datagram", "decode: text") + relay;
     Directory::with(&as_text).expect(&check, 1, &["so each message is JSON", "cannot exist in the text records"]);
     // The commands run in Berlin's zone.
-    for (zone, code, message) in [("", 1, "as in `time_zone: 'local'`"), (", time_zone: local", 0, "valid")] {
-        let config = config.replace("format: datagram", &format!("decode: syslog, raw: true{zone}"));
-        Directory::with(&config.replace("name: files", "name: files\n  time_zone: local")).expect(
+    for (zone, code, message) in [("Asia/Tokyo", 1, "as in `time_zone: 'Asia/Tokyo'`"), ("local", 0, "valid")] {
+        let config = config.replace("format: datagram", "decode: syslog, raw: true");
+        Directory::with(&config.replace("name: files", &format!("name: files\n  time_zone: {zone}"))).expect(
             &check,
             code,
             &[message],

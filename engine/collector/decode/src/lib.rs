@@ -20,11 +20,11 @@ mod aggregation;
 mod counts;
 mod decoder;
 mod doubts;
+mod encoding;
 mod event_fields;
 mod extract;
 mod flow;
 mod frames;
-mod invalid_json;
 mod lookup;
 mod marks;
 mod percentile;
@@ -40,6 +40,7 @@ mod text;
 
 pub use aggregation::{Aggregation, Merger, Partial};
 pub use counts::{Counter, Counts, Dropped, LOOKUPS_MAX, Totals, Undecodable};
+pub use encoding_rs::Encoding;
 pub use event_fields::FieldType;
 pub use flow::{
     ColdPath, DefaultRate, Element, ElementType, ExporterInfo, Exporters, FlowFormat, FlowLimits, HeldData, LongFlow,
@@ -54,6 +55,5 @@ pub use spec::{
     LookupSpec, MetricType, Spec,
 };
 pub use statsd::{Gauge, IDLE_FLUSHES, Measurement, Observations, RelativeChange, SeriesUpdate, split_tags};
-pub use syslog::TimeZone;
-pub use syslog::zone_database;
+pub use syslog::{INHERITED_BYTES_MAX, TimeZone, has_priority, zone_database};
 pub use table::{KEY_PARTS_MAX, RowId, SharedTable, Table, TableBuilder, TableValue};

@@ -7,6 +7,7 @@
 mod adder;
 mod extended;
 mod flows;
+mod json;
 mod sampler;
 mod sender;
 mod sets;
@@ -15,22 +16,20 @@ mod tables;
 use std::ops::Range;
 use std::sync::Arc;
 
-use eventstream_record::canonical::with_utf8;
-use eventstream_record::json::{JsonError, Scanner};
 use eventstream_record::prefetch::prefetch_start;
-use eventstream_record::scan::trim_line;
 use eventstream_record::value::{Address, Record};
 
 use self::adder::Adder;
+use self::json::JsonDecoder;
 use self::sampler::Sampler;
 pub use self::sender::SenderSample;
 use self::sets::FlowSets;
 use self::tables::Tables;
 use crate::aggregation::{Partial, Table};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
+use crate::encoding::Transcoder;
 use crate::flow::{Exporters, FlowDecoder, OriginCache};
 use crate::frames::{FrameWriter, Target};
-use crate::invalid_json::InvalidJson;
 use crate::plan::Plan;
 use crate::spec::{Decoder, Keep};
 use crate::text::Line;
@@ -66,13 +65,16 @@ enum State {
     Text,
     Flow(Box<FlowDecoder>),
     Statsd,
-    Json(Scanner),
+    Json(JsonDecoder),
 }
 
 /// One agent's decoder for one input.
 pub struct Processor {
     state: State,
     stages: Stages,
+    transcoder: Option<Transcoder>,
+    /// The start of the syslog message that the current payload continues, if it does.
+    previous: Vec<u8>,
     source: Address,
     now_ns: i64,
     /// Set once the current payload is decoded, although its last event may still be pending.
@@ -101,7 +103,7 @@ impl Processor {
             Decoder::Syslog => State::Syslog,
             Decoder::Flow => State::Flow(Box::new(FlowDecoder::new(exporters.clone(), &spec.flow_settings()))),
             Decoder::Statsd => State::Statsd,
-            Decoder::Json => State::Json(Scanner::new(&plan.schema, spec.event_bytes_max.max(64 * 1024))),
+            Decoder::Json => State::Json(JsonDecoder::new(plan)),
         };
         let stages = Stages {
             plan: plan.clone(),
@@ -114,7 +116,10 @@ impl Processor {
             adder: Adder::new(plan, exporters),
             sets: None,
         };
-        Self { state, stages, source: Address::default(), now_ns: 0, outcome: Some(None) }
+        let transcoder = spec.encoding.map(Transcoder::new);
+        // The conversion to UTF-8 turns a byte into at most three.
+        let previous = Vec::with_capacity(3 * syslog::INHERITED_BYTES_MAX);
+        Self { state, stages, transcoder, previous, source: Address::default(), now_ns: 0, outcome: Some(None) }
     }
 
     /// Sets the priority in the header of each frame.
@@ -148,6 +153,7 @@ impl Processor {
     pub fn start_from(&mut self, source: [u8; 16], port: u16, now_ns: i64) {
         debug_assert!(self.outcome.is_some() && !self.stages.frames.has_pending());
         (self.source, self.now_ns, self.outcome) = (Address(u128::from_be_bytes(source)), now_ns, None);
+        self.previous.clear();
         self.stages.shed = Shed::Nothing;
         if let Some(adder) = &mut self.stages.adder {
             adder.now_ns = now_ns;
@@ -190,6 +196,13 @@ impl Processor {
         self.stages.shed = shed;
     }
 
+    /// Gives the line that has just been [started](Self::start) the syslog header of `previous`, which it continues.
+    #[cold]
+    pub fn inherit_header(&mut self, previous: &[u8]) {
+        let start = &previous[..previous.len().min(syslog::INHERITED_BYTES_MAX)];
+        self.previous.extend_from_slice(self.transcoder.as_mut().map_or(start, |it| it.convert(start)));
+    }
+
     /// Returns the counts since the last call to [`take_counts`](Self::take_counts).
     pub fn counts(&self) -> &Counts {
         &self.stages.counts
@@ -204,6 +217,7 @@ impl Processor {
             self.stages.tables.partials.iter_mut().for_each(|table| table.set_time(self.now_ns));
             prefetch_start(payload, DATAGRAM_BYTES);
         }
+        let payload = self.transcoder.as_mut().map_or(payload, |transcoder| transcoder.convert(payload));
         let mut output = Output { stages: &mut self.stages, target: Target { buffer, used: 0 } };
         while output.stages.frames.flush(&mut output.target) && output.write_set() {
             if let Some(outcome) = self.outcome {
@@ -212,10 +226,10 @@ impl Processor {
             let result = match &mut self.state {
                 _ if payload.is_empty() => Err(Undecodable::Empty),
                 State::Flow(decoder) => decoder.run(payload, &mut output),
-                State::Syslog => Ok(output.syslog(payload, self.source, self.now_ns)),
+                State::Syslog => Ok(output.syslog(payload, &self.previous, self.source, self.now_ns)),
                 State::Text => Ok(output.text(payload, self.source)),
                 State::Statsd => output.stages.statsd(payload, self.source, self.now_ns),
-                State::Json(scanner) => output.scan_json(scanner, payload, self.source),
+                State::Json(decoder) => output.scan_json(decoder, payload, self.source),
             };
             if result != Ok(false) {
                 self.outcome = Some(result.err());
@@ -357,16 +371,18 @@ struct Output<'a> {
 }
 
 impl Output<'_> {
-    fn syslog(&mut self, text: &[u8], source: Address, now_ns: i64) -> bool {
+    fn syslog(&mut self, text: &[u8], previous: &[u8], source: Address, now_ns: i64) -> bool {
         if let Some((mut steps, _)) = self.stages.extended() {
-            let (message, one_in) =
-                (syslog::Message::new(text, source, &steps.plan.syslog, now_ns), steps.sampler.one_in);
+            let mut message = syslog::Message::new(text, source, &steps.plan.syslog, now_ns);
+            message.inherit_header(previous);
+            let one_in = steps.sampler.one_in;
             steps.counts.count(Counter::Decoded);
             steps.text((&message, text.len()), &mut self.target, |row, max| message.build(row, one_in, max));
             return true;
         }
         let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
         let mut message = syslog::Message::new(text, source, &plan.syslog, now_ns);
+        message.inherit_header(previous);
         counts.count(Counter::Decoded);
         if admit(plan, tables, (sampler, *shed), counts, &message) {
             message.parse_header();
@@ -395,60 +411,6 @@ impl Output<'_> {
         }
         true
     }
-
-    fn scan_json(&mut self, scanner: &mut Scanner, payload: &[u8], source: Address) -> Result<bool, Undecodable> {
-        // Valid JSON is passed on unchanged, including the white space around it.
-        let line = trim_line(payload);
-        let text = if line.len() == payload.len() || line.trim_ascii().len() == payload.trim_ascii().len() {
-            payload
-        } else {
-            line
-        };
-        match scanner.scan(text, Some(source)) {
-            Ok(record) => Ok(self.json(&record, text)),
-            // A NUL after the last line break arrives as a line of its own.
-            Err(_) if line.is_empty() => Ok(true),
-            Err(_) if self.stages.plan.spec.keeps_invalid => Ok(self.invalid_json(line, source)),
-            Err(JsonError::Syntax) => Err(Undecodable::Syntax),
-            Err(JsonError::TooDeep) => Err(Undecodable::TooDeep),
-        }
-    }
-
-    #[cold]
-    fn invalid_json(&mut self, text: &[u8], source: Address) -> bool {
-        if let Some((mut steps, _)) = self.stages.extended() {
-            steps.counts.count(Counter::Decoded);
-            with_utf8(text, |text| {
-                let record = InvalidJson { schema: &steps.plan.schema, source, text };
-                steps.text((&record, text.len()), &mut self.target, |row, max| record.build(row, max));
-            });
-            return true;
-        }
-        let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
-        let record = InvalidJson { schema: &plan.schema, source, text };
-        counts.count(Counter::Decoded);
-        // Filters must see the text as it will be stored.
-        if with_utf8(text, |text| admit(plan, tables, (sampler, *shed), counts, &InvalidJson { text, ..record })) {
-            write_or_shorten(plan, counts, text.len(), |bytes_max| {
-                record.build(&mut frames.row, bytes_max);
-                frames.write_row(plan, &record, &mut self.target)
-            });
-        }
-        true
-    }
-
-    fn json(&mut self, record: &impl Record, payload: &[u8]) -> bool {
-        self.stages.counts.count(Counter::Decoded);
-        if let Some((mut steps, _)) = self.stages.extended() {
-            steps.json(record, payload, &mut self.target);
-            return true;
-        }
-        let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
-        if admit(plan, tables, (sampler, *shed), counts, record) {
-            count_rendered(counts, frames.write_copy(plan, record, payload, &mut self.target));
-        }
-        true
-    }
 }
 
 /// Calls `write` with decreasing limits on the length of a record's text until the record fits, and counts the outcome.
@@ -456,16 +418,28 @@ impl Output<'_> {
 fn write_or_shorten(plan: &Plan, counts: &mut Counts, text_bytes: usize, mut write: impl FnMut(Option<usize>) -> bool) {
     let mut bytes_max = None;
     while !write(bytes_max) {
-        bytes_max = Some(match bytes_max {
-            Some(0) => return counts.count_dropped(Dropped::TooLarge),
-            // The whole text may fit once `raw` is omitted.
-            None if plan.spec.raw => text_bytes,
-            _ => bytes_max.unwrap_or(text_bytes).min(plan.spec.event_bytes_max) * 3 / 4,
-        });
+        bytes_max = shorter_limit(plan, text_bytes, bytes_max);
+        if bytes_max.is_none() {
+            return counts.count_dropped(Dropped::TooLarge);
+        }
     }
     counts.count(Counter::Kept);
     if bytes_max.is_some() {
         counts.count(Counter::Shortened);
+    }
+}
+
+/// Returns the limit to try after a record did not fit with `bytes_max`, or `None` if even an empty text did not.
+#[cold]
+fn shorter_limit(plan: &Plan, text_bytes: usize, bytes_max: Option<usize>) -> Option<usize> {
+    let event_bytes_max = plan.spec.event_bytes_max;
+    match bytes_max {
+        Some(0) => None,
+        // The whole text may fit once `raw` is omitted.
+        None if plan.spec.raw => Some(text_bytes),
+        // A small cut makes space for the other fields, unless the text has many escapes.
+        Some(bytes) if bytes < text_bytes => Some(bytes * 3 / 4),
+        _ => Some(text_bytes.min(event_bytes_max) * 31 / 32),
     }
 }
 

@@ -24,6 +24,8 @@ pub struct InputFlow {
     pub sequence: Option<InputSequence>,
     /// Messages that a TCP input refused because they were too long or truncated.
     pub lines_refused: u64,
+    /// The part of `lines_refused` that was too long, and whose start became a dead letter.
+    pub lines_dead_lettered: u64,
     /// Bytes and connections of a TCP input. Absent for UDP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stream: Option<InputStream>,

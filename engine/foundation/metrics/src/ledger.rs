@@ -462,6 +462,7 @@ impl Ledger {
         let (d, t, e, s) = (&self.datagrams, &self.tcp_frames, &self.events, &self.stages);
         let dead = sum(&e.dead_lettered);
         let samples: u64 = self.inputs.iter().filter_map(|input| Some(input.records.as_ref()?.dead_lettered)).sum();
+        let samples = samples + self.inputs.iter().map(|input| input.lines_dead_lettered).sum::<u64>();
         let kernel = d.kernel.rx_dropped + d.kernel.rx_ring_full + d.kernel.redirect_failed;
         let handled = e.processed.total() + e.discarded;
         let outcomes = handled + e.duplicate + dead + sum(&e.lost) + e.forwarded + e.returned + e.handed_over;

@@ -20,7 +20,7 @@ mod traffic;
 mod unknown;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use arc_swap::ArcSwap;
 use eventstream_collect::copies::{CopyHub, CopyQueue, CopyRoute, CopyTotals};
@@ -55,6 +55,8 @@ pub struct InputTotals {
     /// Sequence number statistics, updated by the control thread.
     pub sequence: Mutex<InputSequence>,
     pub lines_refused: AtomicU64,
+    /// The refused lines whose start became a dead letter.
+    lines_dead_lettered: Arc<AtomicU64>,
     pub stream: StreamTotals,
     pub(crate) copies: CopyTotals,
     /// Set once the input has had a decoder.
@@ -96,6 +98,7 @@ pub struct InputEntry {
     pub(super) head: Arc<Head>,
     pub(crate) decoder: Option<Arc<InputDecoder>>,
     pub(crate) copies: Option<Arc<CopyRoute>>,
+    hub: Weak<DecodingHub>,
 }
 
 impl InputEntry {
@@ -106,6 +109,7 @@ impl InputEntry {
             head: Arc::new(Head::new(input, feed)),
             decoder: None,
             copies: None,
+            hub: Weak::new(),
         }
     }
 
@@ -133,6 +137,13 @@ impl InputEntry {
         self.totals.stream.warn(&self.input.name, sender, refusal);
     }
 
+    /// Queues the start of an oversized message for the dead letter queue. Returns `false` if it must wait.
+    #[cold]
+    pub(crate) fn dead_letter(&self, sender: Peer, message: &[u8]) -> bool {
+        let total = &self.totals.lines_dead_lettered;
+        self.hub.upgrade().is_none_or(|hub| hub.push_oversized(&self.input, sender, message, total))
+    }
+
     /// Returns the input's counters for the ledger.
     pub fn flow(&self) -> InputFlow {
         // Acquire: pairs with the Release in `add`. The outcomes are read before the datagram count.
@@ -150,6 +161,7 @@ impl InputEntry {
             events,
             sequence: self.feed().map(|_| *sequence.lock().unwrap_or_else(PoisonError::into_inner)),
             lines_refused: read(lines_refused),
+            lines_dead_lettered: read(&self.totals.lines_dead_lettered),
             stream: self.input.tcp_port.map(|_| stream.read()),
             records: decoding.get().map(|state| state.records()),
             copies: copies.report(),
@@ -249,7 +261,8 @@ impl InputCell {
             let previous = before.and_then(|index| known[index].decoder.as_ref());
             let decoder = self.decoding.decoder(input, &totals.decoding, &totals.senders, previous);
             let copies = CopyRoute::new(input, &totals.copies, before.and_then(|index| known[index].copies.as_ref()));
-            let entry = InputEntry { decoder, copies, ..InputEntry::new(input, totals, feed) };
+            let hub = Arc::downgrade(&self.decoding);
+            let entry = InputEntry { decoder, copies, hub, ..InputEntry::new(input, totals, feed) };
             match before {
                 Some(index) => {
                     entry.head.input_key.store(known[index].head.input_key.load(Ordering::Relaxed), Ordering::Relaxed);

@@ -78,6 +78,7 @@ impl TcpBackend {
             self.heartbeats.start(index, connection, now);
         }
         self.schedule_wait(index, intake);
+        self.schedule_hold(index);
         match outcome {
             Outcome::Idle => {}
             Outcome::Again => self.lists.push(List::Ready, index),
@@ -95,7 +96,9 @@ impl TcpBackend {
             // Only a connection that made no progress goes to the front, so that one busy client cannot take all the
             // freed capacity.
             Outcome::NoRequestRoom if bytes == 0 => self.lists.push_front(List::Retry, index),
-            Outcome::RateLimited | Outcome::NoRequestRoom => self.lists.push(List::Retry, index),
+            Outcome::RateLimited | Outcome::NoRequestRoom | Outcome::NoDeadLetterRoom => {
+                self.lists.push(List::Retry, index)
+            }
             Outcome::Close => self.close(index, intake),
         }
         (outcome, bytes)
@@ -363,6 +366,7 @@ impl Backend for TcpBackend {
         work += self.accept(intake) + self.empty_inbox(intake);
         self.resume_classes();
         self.resume_waiting();
+        self.expire_holds();
         work += self.serve_waiting(intake);
         work += self.serve_ready(intake);
         if self.reader.take_published() {
@@ -466,7 +470,8 @@ impl Backend for TcpBackend {
             None if self.connections.capacity() > SWEEP_CONNECTIONS => until(BLOCK_MAX_NS),
             None => Blocking::Allowed,
         };
-        for_deadlines.min(self.next_timed_read().map_or(Blocking::Allowed, Blocking::Until))
+        let timers = [self.next_timed_read(), self.next_hold_deadline];
+        timers.into_iter().flatten().map(Blocking::Until).fold(for_deadlines, Blocking::min)
     }
 }
 

@@ -246,6 +246,8 @@ pub struct TcpBackend {
     /// The time at which the connections on the retry list are next served.
     retries_due: Nanos,
     read_timers: [ReadTimer; Traffic::ALL.len()],
+    /// The deadline of the first connection whose message is held.
+    next_hold_deadline: Option<Nanos>,
 }
 
 impl TcpBackend {
@@ -308,6 +310,7 @@ impl TcpBackend {
             unauthenticated: VecDeque::new(),
             retries_due: 0,
             read_timers: Default::default(),
+            next_hold_deadline: None,
         })
     }
 

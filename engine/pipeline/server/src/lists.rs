@@ -22,9 +22,11 @@ pub(super) enum List {
     AckRoom,
     /// Connections with output to write, waiting for the delivery agent to release the write lock.
     WriteLock,
-    /// Connections that are blocked by a user's rate limit or by the delivery agent's full request queue. They are
+    /// Connections that are blocked by a user's rate limit, or by a full queue of requests or dead letters. They are
     /// retried periodically.
     Retry,
+    /// Connections of inputs whose first message waits for its delimiter, in deadline order.
+    Held,
     /// Connections waiting for a large slot for this class, in deadline order.
     Large(Class),
     /// Connections whose next frame is for a destination that is full. The destination is either a class or the
@@ -35,7 +37,7 @@ pub(super) enum List {
 }
 
 impl List {
-    const COUNT: usize = 6 + Class::ALL.len() + Lane::COUNT + Traffic::ALL.len();
+    const COUNT: usize = 7 + Class::ALL.len() + Lane::COUNT + Traffic::ALL.len();
 
     const fn index(self) -> usize {
         match self {
@@ -45,9 +47,10 @@ impl List {
             Self::AckRoom => 3,
             Self::WriteLock => 4,
             Self::Retry => 5,
-            Self::Large(class) => 6 + class as usize,
-            Self::Full(lane) => 6 + Class::ALL.len() + lane.index(),
-            Self::Waiting(traffic) => 6 + Class::ALL.len() + Lane::COUNT + traffic as usize,
+            Self::Held => 6,
+            Self::Large(class) => 7 + class as usize,
+            Self::Full(lane) => 7 + Class::ALL.len() + lane.index(),
+            Self::Waiting(traffic) => 7 + Class::ALL.len() + Lane::COUNT + traffic as usize,
         }
     }
 

@@ -75,6 +75,8 @@ pub(super) enum Outcome {
     RateLimited,
     /// The connection is waiting for space in the delivery agent's request queue.
     NoRequestRoom,
+    /// The connection is waiting for capacity to dead-letter an oversized message.
+    NoDeadLetterRoom,
     Close,
 }
 
@@ -406,6 +408,7 @@ impl Reader {
                 (c.last_active, *left) = (now, 0);
                 return Step::Go;
             }
+            Err(Errno::NOBUFS) if c.lines.is_some() => return Step::Done(Outcome::NoDeadLetterRoom),
             Err(_) => return self.close_now(c, intake),
         };
         *left -= count.min(*left);

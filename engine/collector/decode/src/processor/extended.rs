@@ -6,7 +6,8 @@ use eventstream_record::schema::Phase;
 use eventstream_record::value::Record;
 
 use super::adder::Adder;
-use super::{Sampler, Shed, Stages, Tables, count_rendered, is_kept, passes_filter, write_or_shorten};
+use super::json::{write_as_text, write_unchanged};
+use super::{Sampler, Shed, Stages, Tables, is_kept, passes_filter, write_or_shorten};
 
 use crate::counts::{Counter, Counts, Dropped};
 use crate::flow::{Flow, OriginCache};
@@ -86,7 +87,7 @@ impl Steps<'_> {
             self.write(base, 0, target, true, |row, _| row.start(RowPrefix::default()));
         } else {
             let record = self.adder.fields.on(base);
-            count_rendered(self.counts, self.frames.write_copy(self.plan, &record, payload, target));
+            write_unchanged(self.plan, self.counts, self.frames, (&record, payload), target);
         }
     }
 
@@ -140,6 +141,8 @@ impl Steps<'_> {
         } else if ends.iter().any(|end| write(Some(text_bytes), *end)) {
             counts.count(Counter::Kept);
             counts.count(Counter::Shortened);
+        } else if has_object {
+            write_as_text(plan, counts, frames, (&adder.fields.on(base), adder.fields.object()), target);
         } else {
             write_or_shorten(plan, counts, text_bytes, |bytes_max| bytes_max.is_some() && write(bytes_max, 0));
         }

@@ -3,6 +3,7 @@
 use eventstream_record::time::SECOND_NS;
 
 use super::{Processor, State};
+use crate::encoding::Transcoder;
 use crate::syslog;
 
 /// The properties of a sender that one message reveals.
@@ -22,7 +23,10 @@ impl Processor {
     pub fn sample_sender<'a>(&'a self, payload: &'a [u8]) -> SenderSample<'a> {
         let (hostname, time_ns) = match &self.state {
             State::Syslog => {
-                syslog::Message::new(payload, self.source, &self.stages.plan.syslog, self.now_ns).hostname_and_time()
+                let text = self.transcoder.as_ref().map_or(payload, Transcoder::text);
+                let mut message = syslog::Message::new(text, self.source, &self.stages.plan.syslog, self.now_ns);
+                message.inherit_header(&self.previous);
+                message.hostname_and_time()
             }
             State::Flow(decoder) => (&[][..], decoder.export_time_ns()),
             _ => (&[][..], None),

@@ -121,7 +121,7 @@ impl<'a> Header<'a> {
             && !(matches!(first, [b'A'..=b'Z', b'a'..=b'z', b'a'..=b'z']) && starts_with_time(text))
         {
             let rest = skip(rest.trim_ascii_start(), b": ");
-            let tag = Tag::parse(rest).or_else(|| other_tag(rest));
+            let tag = Tag::parse(rest).or_else(|| other_tag(first, rest));
             // ScreenOS puts its device name where the tag belongs.
             let tag = tag.filter(|tag| !tag.message.starts_with(b"NetScreen "));
             let is_prose = match tag {
@@ -226,7 +226,7 @@ impl<'a> Header<'a> {
         // The first word of plain text must not be mistaken for a host.
         let (first, rest) = word(text);
         let rest = skip(rest, b": ");
-        let tag = Tag::parse(rest);
+        let tag = Tag::parse(rest).or_else(|| Tag::after_repeated_host(first, rest));
         let is_header = match tag {
             Some(tag) => !tag.procid.is_empty() || !is_alphabetic(first),
             None => is_mnemonic(rest) || (is_event_record(rest) && !is_alphabetic(first)),
@@ -330,8 +330,8 @@ impl<'a> Header<'a> {
 }
 
 #[inline(never)]
-fn other_tag(text: &[u8]) -> Option<Tag<'_>> {
-    Tag::after_other_words(text).or_else(|| Tag::without_colon(text))
+fn other_tag<'a>(host: &[u8], text: &'a [u8]) -> Option<Tag<'a>> {
+    Tag::after_repeated_host(host, text).or_else(|| Tag::after_other_words(text)).or_else(|| Tag::without_colon(text))
 }
 
 #[cold]

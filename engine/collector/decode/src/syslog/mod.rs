@@ -47,6 +47,10 @@ pub(crate) const FIELDS: [(&str, Kind); 10] = names_and_kinds(&DECLARED);
 /// `user.notice`, which RFC 3164 prescribes for a message without a priority.
 const DEFAULT_PRIORITY: u64 = 13;
 
+/// Number of bytes at the start of a message from which the next lines inherit its header. RFC 5424's fields take up to
+/// 510, which leaves as many for structured data.
+pub const INHERITED_BYTES_MAX: usize = 1024;
+
 /// An input's syslog settings.
 #[derive(Debug)]
 pub(crate) struct SyslogOptions {
@@ -78,6 +82,25 @@ impl<'a> Message<'a> {
         let text = words::skip(raw, BYTE_ORDER_MARK);
         let (priority, text) = priority(text).unwrap_or((DEFAULT_PRIORITY, text));
         Self { origin: Origin { source, options, now_ns }, priority, raw, text, header: OnceCell::new() }
+    }
+
+    /// Gives this line the priority and header of `previous`, the message that it continues, unless that is empty.
+    #[inline(always)]
+    pub(crate) fn inherit_header(&mut self, previous: &'a [u8]) {
+        if !previous.is_empty() {
+            self.replace_header(previous);
+        }
+    }
+
+    #[cold]
+    fn replace_header(&mut self, previous: &'a [u8]) {
+        let Origin { source, options, now_ns } = self.origin;
+        let previous = Self::new(previous, source, options, now_ns);
+        let mut header = Header::default();
+        self.origin.parse_header(previous.text, &mut header);
+        header.message = without_terminators(self.text);
+        self.priority = previous.priority;
+        self.header = OnceCell::from(header);
     }
 
     fn header(&self) -> &Header<'a> {
@@ -134,10 +157,8 @@ impl<'a> Message<'a> {
 }
 
 impl Origin<'_> {
-    fn parse_header<'a>(&self, mut text: &'a [u8], header: &mut Header<'a>) {
-        while let [rest @ .., 0 | b'\n' | b'\r'] = text {
-            text = rest;
-        }
+    fn parse_header<'a>(&self, text: &'a [u8], header: &mut Header<'a>) {
+        let text = without_terminators(text);
         header.parse(text, self.now_ns / SECOND_NS);
         // A reader may understand an ambiguous zone or an impossible date, so the message keeps that timestamp.
         if header.time.as_ref().is_some_and(DeviceTime::is_doubtful) && self.time(header).is_absent() {
@@ -177,6 +198,26 @@ pub(crate) fn parse_time(text: &[u8], (zones, sender, now_ns): (&SenderZones, Ad
     let now = now_ns / SECOND_NS;
     let whole = DeviceTime::parse(text, now).filter(|(_, rest)| rest.is_empty()).map(|(time, _)| time);
     zones.of(sender).resolve(&whole.or_else(|| DeviceTime::unix(text))?, now)
+}
+
+/// Returns whether `text` starts with a syslog priority: `<0>` to `<191>`.
+#[inline]
+pub fn has_priority(text: &[u8]) -> bool {
+    match *words::skip(text, BYTE_ORDER_MARK) {
+        [b'<', b'0'..=b'9', b'>', ..] | [b'<', b'0'..=b'9', b'0'..=b'9', b'>', ..] => true,
+        [b'<', first @ b'0'..=b'1', second @ b'0'..=b'9', third @ b'0'..=b'9', b'>', ..] => {
+            [first, second, third] <= *b"191"
+        }
+        _ => false,
+    }
+}
+
+#[inline(always)]
+fn without_terminators(mut text: &[u8]) -> &[u8] {
+    while let [rest @ .., 0 | b'\n' | b'\r'] = text {
+        text = rest;
+    }
+    text
 }
 
 #[inline]

@@ -27,6 +27,7 @@ pub(super) fn host_and_time(text: &[u8], now: i64) -> (&[u8], Option<DeviceTime<
         };
         rest = after.get(1..).unwrap_or_default().trim_ascii_start();
         let field = match key {
+            b"device_name" if is_sophos_product(value, text) => continue,
             b"devname" | b"device_name" => &mut host,
             // Outside the WebTrends format, this key often has a firmware version.
             b"fw" if text.starts_with(b"id=") || Address::parse(value).is_some() => &mut host,
@@ -71,6 +72,17 @@ pub(super) fn cef_host_and_time(text: &[u8], now: i64) -> (&[u8], Option<DeviceT
     let zone = after_key(text, b"dtz=").map(|text| word(text).0).filter(|zone| !zone.is_empty());
     let time = time.map(|time| zone.filter(|_| time.zone.is_empty()).map_or(time, |zone| time.in_zone(zone)));
     (host.unwrap_or_default().0, time)
+}
+
+/// Returns whether `name` is the product code or the model, which Sophos firewalls send in place of their own name.
+fn is_sophos_product(name: &[u8], text: &[u8]) -> bool {
+    let is_model = || match split_before(name, |byte| !byte.is_ascii_uppercase()) {
+        (b"XG" | b"XGS" | b"SG", [b'0'..=b'9', b'0'..=b'9', rest @ ..]) => {
+            rest.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'w'))
+        }
+        _ => matches!(name, b"SFVH" | b"SFVUNL" | b"SF01V"),
+    };
+    name == b"SFW" || (text.starts_with(b"device=\"SFW\"") && is_model())
 }
 
 /// Splits `text` after a value, which may be quoted.

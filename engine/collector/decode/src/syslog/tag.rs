@@ -36,10 +36,37 @@ impl<'a> Tag<'a> {
                 (_, rest) if text.len() - rest.len() == TAG_BYTES_MAX => (&[][..], text),
                 _ => return None,
             },
+            [b':', b'!'..=b'~', ..] if let Some(tag) = Self::with_colons(text) => return Some(tag),
             [b':', rest @ ..] if !is_event_record(text) && is_program(app, rest) => (&[][..], rest),
             _ => return None,
         };
         Some(Self { app, procid, message: skip(message, b" ") })
+    }
+
+    /// Splits a tag such as `nginx:1.27[812]:`, which Docker makes of an image's name.
+    #[inline(never)]
+    fn with_colons(text: &'a [u8]) -> Option<Self> {
+        let is_end = |byte: u8| !byte.is_ascii_alphanumeric() && !b".-_/:@".contains(&byte);
+        let (app @ [.., last], [b'[', rest @ ..]) = split_before(text, is_end) else { return None };
+        let (procid, [b']', b':', message @ ..]) = split_before(rest, |byte| !byte.is_ascii_digit()) else {
+            return None;
+        };
+        let (first, after) = split_before(app, |byte| byte == b':');
+        let is_name = last.is_ascii_alphanumeric()
+            && app.iter().any(u8::is_ascii_alphabetic)
+            && !after.starts_with(b"://")
+            && !is_line_card(first)
+            && !is_level(first);
+        let is_tag = is_name && app.len() <= WORD_BYTES_MAX && (1..=WORD_BYTES_MAX).contains(&procid.len());
+        is_tag.then(|| Self { app, procid, message: skip(message, b" ") })
+    }
+
+    /// Finds the tag after a second copy of the host's name, or of its first label, as UniFi devices send it.
+    pub(super) fn after_repeated_host(host: &[u8], text: &'a [u8]) -> Option<Self> {
+        let (repeated, rest) = word(text);
+        let ([] | [b'.', ..]) = host.strip_prefix(repeated)? else { return None };
+        // The host `backup` may well send "backup finished: 3 files".
+        Self::parse(rest).filter(|tag| !tag.procid.is_empty() || !repeated.iter().all(u8::is_ascii_lowercase))
     }
 
     /// Finds a tag after one or two words that are not prose. The message keeps those words, and so the tag too.
@@ -90,8 +117,7 @@ fn is_program(label: &[u8], rest: &[u8]) -> bool {
         // A URL, a path or an address.
         [b'/', b'/', ..] | [b'\\' | b':', ..] => true,
         [b'0'..=b'9', ..] if label.iter().any(|byte| matches!(byte, b'0'..=b'9' | b'.')) => true,
-        // An IOS XR line card.
-        _ if matches!(label, [.., b'/', b'C', b'P', b'U', _]) => true,
+        _ if is_line_card(label) => true,
         _ => {
             label.len() <= 4
                 && label.iter().all(u8::is_ascii_hexdigit)
@@ -100,6 +126,11 @@ fn is_program(label: &[u8], rest: &[u8]) -> bool {
     };
     let is_name = label.iter().any(u8::is_ascii_alphabetic) || !label.is_ascii() || is_numeric_container_id(label);
     !is_text && is_name && !is_level(label) && !matches!(label, b"failed" | b"denied" | b"refused")
+}
+
+/// Returns whether `label` looks like IOS XR's `RP/0/RSP0/CPU0`.
+fn is_line_card(label: &[u8]) -> bool {
+    matches!(label, [.., b'/', b'C', b'P', b'U', _])
 }
 
 /// Returns whether `word` is one that devices insert before the tag: a selector, a level as syslog spells it, a padded

@@ -3,8 +3,8 @@
 //! jiff reads a zone's rules when the configuration is loaded. The data path only searches the resulting table.
 //!
 //! An abbreviation means what it does in the sender's zone, and otherwise what it usually does. If it has several
-//! meanings, the arrival time or the sender's offset decides. An unknown one stands for the sender's zone, if one is
-//! configured or the arrival time agrees. A zone name in a message is not looked up: without an offset, it gives a time
+//! meanings, the arrival time or the sender's offset decides. An unknown one stands for the sender's zone, if that is
+//! not UTC or the arrival time agrees. A zone name in a message is not looked up: without an offset, it gives a time
 //! only if the sender's zone agrees with the arrival time.
 
 use std::net::IpAddr;

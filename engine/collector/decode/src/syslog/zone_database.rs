@@ -3,6 +3,8 @@
 //! The system's database comes first, because it is updated when a country changes its rules. The copy in the binary
 //! serves hosts and containers that have none.
 
+use std::path::Path;
+
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 const ZONE_DIRECTORY: &str = "/usr/share/zoneinfo";
@@ -19,12 +21,33 @@ pub fn named(text: &str) -> Option<TimeZone> {
     file.and_then(|file| TimeZone::tzif(name, &file).ok()).or(bundled)
 }
 
-/// Returns the zone that the C library would use.
+/// Returns the host's zone, or `None` if its definition is invalid. The C library then uses UTC.
 pub fn local() -> Option<TimeZone> {
     match std::env::var("TZ").as_deref().unwrap_or("/etc/localtime").trim_start_matches(':') {
-        path if path.is_empty() || path.starts_with('/') => {
-            std::fs::read(path).map_or(Some(TimeZone::UTC), |file| TimeZone::tzif("local", &file).ok())
-        }
+        path if path.is_empty() || path.starts_with('/') => from_file(Path::new(path)),
         name => named(name).or_else(|| TimeZone::posix(name).ok()),
+    }
+}
+
+fn from_file(path: &Path) -> Option<TimeZone> {
+    if let Ok(file) = std::fs::read(path) {
+        return TimeZone::tzif("local", &file).ok();
+    }
+    // On a host without a database, the link still names the zone.
+    let target = path.read_link().unwrap_or_else(|_| path.to_owned());
+    target.to_str()?.rsplit_once("zoneinfo/").map_or(Some(TimeZone::UTC), |(_, name)| named(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_file_stands_for_the_zone_that_its_path_names() {
+        let hours =
+            |path| from_file(Path::new(path)).map(|it| it.to_offset(jiff::Timestamp::UNIX_EPOCH).seconds() / 3600);
+        assert_eq!(hours("/absent/zoneinfo/Asia/Tokyo"), Some(9));
+        assert_eq!(hours("/absent/localtime"), Some(0));
+        assert_eq!(hours("/absent/zoneinfo/Mars/Olympus"), None);
     }
 }

@@ -262,8 +262,10 @@ fn a_json_input_keeps_its_own_members() {
     let own = r#"{"l\u0065vel": "info","message": "level=debug\tuser=a source=b""#;
     assert_eq!(stored, format!(r#"{own},"level_2":"debug","user":"a","source_2":"b"}}"#));
     assert_eq!(["{ }", "[1]"].map(|text| payload(json.clone(), text.as_bytes())), ["{}", "[1]"]);
-    let mut input = Input::new(Spec { keeps_invalid: true, filter: None, ..json });
+    let mut input = Input::new(Spec { filter: None, ..json });
     assert_eq!(input.send("a=1"), [json!({"message": "a=1", "a": "1"})]);
+    assert_eq!(input.send("message=1"), [json!({"message": "message=1", "message_2": "1"})]);
+    assert_fields(&input.send(json!({"a": "x".repeat(65_000)}).to_string()), &[json!({"truncated": true})]);
 }
 
 #[test]

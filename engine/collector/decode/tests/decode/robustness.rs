@@ -44,7 +44,7 @@ fn truncation_and_corruption_at_every_byte_keep_the_ledger_balanced() {
         for position in 0..payload.len() {
             let events = input.send(&payload[..position]);
             match decoder {
-                Decoder::Syslog => assert_eq!(events.len(), position.min(1)),
+                Decoder::Syslog | Decoder::Json => assert_eq!(events.len(), position.min(1)),
                 _ => assert!(complete.starts_with(&events)),
             }
         }

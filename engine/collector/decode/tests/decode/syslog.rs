@@ -242,6 +242,20 @@ fn only_hosts_and_programs_become_hostname_and_app() {
         ("~ host app web.1 - ^x", "host", "app"),
         ("~ host heroku router - ^at=info", "host", "heroku"),
         ("~ PM a 8 - ^x", "PM", "a"),
+        ("@ Office-GW Office-GW sshd[8]: ^x", "Office-GW", "sshd"),
+        ("@ gw.example.org gw sshd[8]: ^x", "gw.example.org", "sshd"),
+        ("@ UDMPRO UDMPRO kernel: ^x", "UDMPRO", "kernel"),
+        ("Office-GW Office-GW sshd[8]: ^x", "Office-GW", "sshd"),
+        ("@ backup ^backup finished: 3 files", "backup", ""),
+        ("@ h nginx:1.27[8]: ^x", "h", "nginx:1.27"),
+        ("@ redis:latest[8]: ^x", "", "redis:latest"),
+        ("postgres:16/db/0123456789ab[8]: ^x", "", "postgres:16/db/0123456789ab"),
+        ("@ h reg.example:5000/team/shop:v2[8]: ^x", "h", "reg.example:5000/team/shop:v2"),
+        ("@ h kernel:^[8]: x", "h", "kernel"),
+        ("@ h ^http://a/b[8]: x", "h", ""),
+        ("^device_name=\"SFW\" device_model=\"XGS126\"", "", ""),
+        ("^device=\"SFW\" device_name=\"XG230\"", "", ""),
+        ("^device=\"SFW\" device_name=\"XG230-berlin\"", "XG230-berlin", ""),
     ] {
         let text = text.replace('@', "Mar 14 09:26:53").replace('~', &format!("1 {NOW}"));
         let [hostname, app] = [hostname, app].map(|field| Some(field).filter(|field| !field.is_empty()));

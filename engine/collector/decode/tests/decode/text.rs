@@ -164,13 +164,45 @@ fn a_nul_ends_a_statsd_line() {
 
 #[test]
 fn json_loses_its_marks_and_terminators_and_is_kept_as_text_if_invalid() {
-    let mut input = Input::new(Spec { keeps_invalid: true, ..Spec::new(Decoder::Json, "{message|a}") });
+    let mut input = Input::new(Spec::new(Decoder::Json, "{message|a}"));
     for text in ["\u{feff}{\"a\":1}", "{\"a\":1}\r\n\0", "\x1e{\"a\":1}\n"] {
         assert_eq!(input.send(text), [json!({"a": 1})]);
     }
     assert!(input.send("\0").is_empty());
     assert_eq!(input.send(b"{\"a\":\"\xe9\"}\0"), [json!({"message": r#"{"a":"é"}"#})]);
-    assert_eq!(input.topics[2..], ["1", r#"{"a":"_"}"#]);
+    assert_eq!(input.topics[2..], ["1", r#"{"a":"é"}"#]);
     assert_fields(&input.send([1; 60_000]), &[json!({"truncated": true})]);
-    assert!(Input::of(Decoder::Json).send("NaN").is_empty());
+    assert_eq!(input.counts().get(Counter::Shortened), 1);
+    let deep = "[".repeat(65) + &"]".repeat(65);
+    assert_eq!(input.send(&deep), [json!({"message": deep})]);
+    assert!(Input::new(Spec { keeps_invalid: false, ..Spec::new(Decoder::Json, "t") }).send("NaN").is_empty());
+}
+
+#[test]
+fn the_start_of_json_that_exceeds_an_event_is_kept_under_its_topic() {
+    let mut input = Input::new(Spec::new(Decoder::Json, "{app}"));
+    let payload = json!({"app": "shop", "text": "x".repeat(65_000)}).to_string();
+    let [record] = &input.send(&payload)[..] else { panic!("expected one record") };
+    let start = record["message"].as_str().unwrap();
+    assert!(payload.starts_with(start) && start.len() > 60_000 && record["truncated"] == true);
+    assert_eq!(input.topics, ["shop"]);
+}
+
+#[test]
+fn messages_are_converted_from_their_encoding_before_they_are_parsed() {
+    // The second byte of 表 is a backslash in Shift_JIS.
+    for (decoder, label, sent, message) in [
+        (Decoder::Syslog, "gbk", &b"<12>Jan  5 10:00:00 fw1 admin: \xd7\xb4\xcc\xac"[..], "状态"),
+        (Decoder::Json, "shift_jis", b"{\"message\":\"\x95\x5c\"}", "表"),
+        (Decoder::Text, "windows-1251", b"\xe4\xe0", "да"),
+        (Decoder::Text, "utf-8", b"a\xff", "a\u{fffd}"),
+    ] {
+        let filter = Some(format!("message == '{message}'"));
+        let mut input =
+            Input::new(Spec { encoding: Encoding::for_label(label.as_bytes()), filter, ..Spec::new(decoder, "t") });
+        assert_fields(&input.send(sent), &[json!({"message": message})]);
+    }
+    let mut input =
+        Input::new(Spec { encoding: Encoding::for_label(b"windows-1252"), ..Spec::new(Decoder::Text, "t") });
+    assert_fields(&input.send([0x80; 30_000]), &[json!({"truncated": true})]);
 }

@@ -92,7 +92,7 @@ fn files_use(bridge: &BridgeOutline, holds: impl Fn(&str) -> bool) -> bool {
 
 fn other_zone(feed: &Feed<'_>, bridge: &BridgeOutline) -> Option<String> {
     let (input, own) = (&feed.input.name, feed.input.decoding.as_ref()?.time_zone.as_ref());
-    let [read, written] = [own.map(TimeZone::as_str), bridge.time_zone.as_deref()].map(|zone| zone.unwrap_or("UTC"));
+    let [read, written] = [own.map(TimeZone::as_str), bridge.time_zone.as_deref()].map(|zone| zone.unwrap_or("local"));
     let advice = match (own, &bridge.time_zone) {
         (None, _) => format!("set the senders' zone on the input, as in `time_zone: '{written}'`"),
         (_, None) if bridge.writes_syslog_lines || files_use(bridge, |text| text.starts_with("time:%")) => {

@@ -5,17 +5,17 @@
 //!   an oversized record waits.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use eventstream_config::{Config, SOCKET_SLOT_BYTES};
+use eventstream_config::{Config, Input, SOCKET_SLOT_BYTES};
 use eventstream_core::frame::{FrameHeader, Priority, encode};
-use eventstream_core::memory::Peer;
+use eventstream_core::memory::{Peer, off_data_path};
 use eventstream_core::runtime::waker::Waker;
 use eventstream_decode::{FRAME_HEADER_BYTES, Undecodable};
 use eventstream_record::Row;
 
-use super::{DecodingState, InputDecoder, lock};
+use super::{DecodingHub, DecodingState, InputDecoder, lock};
 
 /// Backlog at which a window's rows are dropped. It holds about three flushes of 100,000 statsd series.
 const ROW_BYTES_MAX: usize = 64 << 20;
@@ -51,6 +51,8 @@ pub enum Content {
     Alert,
     /// A sample for the dead letter queue.
     Undecodable(Arc<DecodingState>, Undecodable),
+    /// The start of a TCP message that is too long, for the dead letter queue, and the input's count of those.
+    Oversized(Arc<AtomicU64>),
 }
 
 #[derive(Default)]
@@ -165,6 +167,27 @@ impl Outbox {
             self.push(Batch { content: Content::Rows(source.clone(), count), peer: Peer::NONE, frames });
         }
         dropped_count
+    }
+}
+
+impl DecodingHub {
+    /// Queues the start of a message that is too long for `input`. Returns `false` if it must wait.
+    pub fn push_oversized(&self, input: &Input, peer: Peer, message: &[u8], total: &Arc<AtomicU64>) -> bool {
+        let has_capacity = self.outbox.has_capacity();
+        if has_capacity {
+            off_data_path(|| {
+                let mut topic = format!("undecodable/{}", input.name);
+                topic.truncate(self.limits.topic_bytes.into());
+                self.outbox.push_event(
+                    Content::Oversized(total.clone()),
+                    peer,
+                    input.priority,
+                    topic.as_bytes(),
+                    message,
+                );
+            });
+        }
+        has_capacity
     }
 }
 

@@ -1,16 +1,16 @@
-//! Publishes the decoders' outbox: summary rows, alerts, oversized records, and samples of undecodable messages.
+//! Publishes the decoders' outbox: summary rows, alerts, oversized records, and the inputs' dead letters.
 //!
 //! - **Thread**: the first UDP agent's, during housekeeping.
 //! - **Overload**: a batch stays in the outbox until there is a free slot and no event is waiting for the queue. Rows
 //!   also stay while a backlog [defers](BacklogGauges::defers_rows) their class.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use eventstream_collect::decoding::{Content, DecodingHub};
 use eventstream_core::dead_letter::{DeadLetterSender, Sent};
-use eventstream_core::frame::FLAG_SUMMARY;
-use eventstream_core::memory::{Frames, Releaser, off_data_path};
+use eventstream_core::frame::{FLAG_SUMMARY, ParsedFrame};
+use eventstream_core::memory::{Frames, Releaser, Slot, off_data_path};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counters, DeadLetterReason};
@@ -19,6 +19,8 @@ use super::{Inputs, Intake, Origin};
 
 /// Size after which a call stops publishing, so that a large window does not delay incoming datagrams.
 const CALL_BYTES_MAX: usize = 120 << 10;
+/// Time after which a backlog of dead letters counts as a stalled disk, which must not hold up the outbox.
+const BACKLOG_WAIT_NS: Nanos = 1_000_000_000;
 
 /// The receiving end of the outbox.
 pub struct OutboxReader {
@@ -28,6 +30,7 @@ pub struct OutboxReader {
     backlogs: Vec<Arc<BacklogGauges>>,
     /// Never read. Samples are not events, so they have their own term in the ledger.
     sample_counters: Counters,
+    backlogged_since: Option<Nanos>,
 }
 
 impl OutboxReader {
@@ -37,7 +40,14 @@ impl OutboxReader {
         frames: Frames,
         backlogs: Vec<Arc<BacklogGauges>>,
     ) -> Self {
-        Self { hub, dead_letters, backlogs, releaser: Releaser::new(frames), sample_counters: Counters::default() }
+        Self {
+            hub,
+            dead_letters,
+            backlogs,
+            releaser: Releaser::new(frames),
+            sample_counters: Counters::default(),
+            backlogged_since: None,
+        }
     }
 }
 
@@ -111,6 +121,11 @@ impl Inputs {
                 return Some(bytes);
             }
         }
+        if matches!(batch.content, Content::Oversized(_)) && reader.must_wait(intake, now) {
+            intake.pool.give_back(slot);
+            reader.hub.outbox.defer(batch, 0);
+            return Some(CALL_BYTES_MAX);
+        }
         let origin = Origin { peer: batch.peer, input: 0, arrival: now.into() };
         let frame_count = intake.frames.len() as u64;
         if matches!(batch.content, Content::Rows(..) | Content::Alert) {
@@ -126,23 +141,47 @@ impl Inputs {
                 intake.publish(slot, 0, origin, &[]);
                 reader.hub.alerts.published_count.fetch_add(frame_count, Ordering::Relaxed);
             }
-            // Each sample holds a slot until the disk accepts it.
-            Content::Undecodable(..) if reader.dead_letters.in_transit() > intake.pool.slots() as u64 / 8 => {
-                intake.pool.give_back(slot);
-            }
             Content::Undecodable(input, reason) => {
-                let OutboxReader { dead_letters, releaser, sample_counters, .. } = reader;
-                let event =
-                    intake.pool.seal(slot, 1, now, batch.peer).make(frame.offset, frame.length, origin.route(&frame));
-                dead_letters.explain(reason.name());
-                let details = (intake.realtime.class_by(frame.shape.priority()), DeadLetterReason::Rejected, None);
-                let is_lost =
-                    matches!(dead_letters.send(event, details, now, sample_counters, releaser), Sent::Lost(..));
-                input.dead_lettered.fetch_add(u64::from(!is_lost), Ordering::Relaxed);
-                dead_letters.publish();
-                releaser.flush();
+                reader.dead_letter(intake, slot, (frame, origin), reason.name(), &input.dead_lettered, now);
             }
+            Content::Oversized(total) => reader.dead_letter(intake, slot, (frame, origin), "too_long", &total, now),
         }
         Some(bytes)
+    }
+}
+
+impl OutboxReader {
+    /// Returns whether too many slots are held by dead letters that the disk has yet to accept.
+    fn is_backlogged(&mut self, intake: &Intake) -> bool {
+        self.dead_letters.in_transit() > intake.pool.slots() as u64 / 8
+    }
+
+    /// Returns whether an oversized message should wait for the dead letters before it.
+    fn must_wait(&mut self, intake: &Intake, now: Nanos) -> bool {
+        self.backlogged_since = self.is_backlogged(intake).then(|| self.backlogged_since.unwrap_or(now));
+        self.backlogged_since.is_some_and(|since| now - since < BACKLOG_WAIT_NS)
+    }
+
+    /// Sends the frame in `slot` to the dead letter queue unless that is backlogged, and counts it in `total`.
+    fn dead_letter(
+        &mut self,
+        intake: &mut Intake,
+        slot: Slot,
+        (frame, origin): (ParsedFrame, Origin),
+        reason: &'static str,
+        total: &AtomicU64,
+        now: Nanos,
+    ) {
+        if self.is_backlogged(intake) {
+            return intake.pool.give_back(slot);
+        }
+        let Self { dead_letters, releaser, sample_counters, .. } = self;
+        let event = intake.pool.seal(slot, 1, now, origin.peer).make(frame.offset, frame.length, origin.route(&frame));
+        dead_letters.explain(reason);
+        let details = (intake.realtime.class_by(frame.shape.priority()), DeadLetterReason::Rejected, None);
+        let is_lost = matches!(dead_letters.send(event, details, now, sample_counters, releaser), Sent::Lost(..));
+        total.fetch_add(u64::from(!is_lost), Ordering::Relaxed);
+        dead_letters.publish();
+        releaser.flush();
     }
 }

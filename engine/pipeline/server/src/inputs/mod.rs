@@ -10,6 +10,7 @@
 //! - **Invariant**: a connection is either read through [`Lines`], or counted as refused and closed without being read.
 
 mod handshakes;
+mod holds;
 mod inbox;
 mod proxy_header;
 

@@ -8,19 +8,18 @@
 //! - **Invariant**: every byte that is read is counted in [`StreamTotals`], regardless of how the connection closes.
 
 mod buffer;
+mod continuation;
+mod encode;
 mod saved;
-mod split_check;
 mod splitter;
 #[cfg(test)]
 mod tests;
 mod totals;
 
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering::Relaxed;
 
-use eventstream_collect::decoding::{AgentDecoders, unix_now_ns};
-use eventstream_config::Framing;
+use eventstream_collect::decoding::AgentDecoders;
 use eventstream_core::frame::ParsedFrame;
 use eventstream_core::memory::Peer;
 use eventstream_core::runtime::clock::Nanos;
@@ -28,15 +27,18 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
 use self::buffer::Buffer;
+use self::continuation::LastHeader;
 pub use self::saved::{PassedBytes, SavedLines};
-use self::split_check::SplitCheck;
 pub use self::splitter::Refusal;
 use self::splitter::{End, Part, Splitter};
 pub use self::totals::StreamTotals;
-use crate::inputs::{HEAD_BYTES_MAX, InputEntry, Sources};
+use crate::inputs::{InputEntry, Sources};
 
 /// Maximum message length in bytes, chosen so that a message and its frame header fit in one slot.
 pub(crate) const LINE_BYTES_MAX: usize = 65_000;
+/// Longest time for which a connection's first message waits for a NUL. It covers the round trip after TCP's initial
+/// window between any two continents.
+const HOLD_NS: Nanos = 250_000_000;
 
 /// The state that the connections of one agent share, to turn messages into frames.
 #[derive(Default)]
@@ -63,6 +65,15 @@ pub trait Relayed: Send + std::fmt::Debug {
     fn is_closed_normally(&self) -> bool;
 }
 
+/// The wait of a connection's first message for the bytes that decide its framing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Hold {
+    Requested,
+    Until(Nanos),
+    /// The wait stops once the socket is empty, because a busy agent may not have read the rest of the message yet.
+    Expired,
+}
+
 /// The reading half of one connection.
 #[derive(Debug)]
 pub struct Lines {
@@ -73,7 +84,8 @@ pub struct Lines {
     proxy: Option<Peer>,
     relay: Option<Box<dyn Relayed>>,
     splitter: Splitter,
-    split_check: SplitCheck,
+    hold: Option<Hold>,
+    last_header: LastHeader,
     read: Buffer,
     /// Frames that the server has not read yet.
     frames: Buffer,
@@ -98,7 +110,8 @@ impl Lines {
     pub fn new(entry: InputEntry, peer: Peer, proxy: Option<Peer>, relay: Option<Box<dyn Relayed>>) -> Self {
         Self {
             splitter: Splitter::new(entry.input.stream.framing),
-            split_check: SplitCheck::default(),
+            hold: None,
+            last_header: LastHeader::default(),
             entry,
             peer,
             proxy,
@@ -129,6 +142,24 @@ impl Lines {
         std::mem::take(&mut self.message_count)
     }
 
+    /// Returns whether the first message has just started to wait. The caller must then call
+    /// [`expire_hold`](Self::expire_hold) at the [deadline](Self::hold_deadline), and read again.
+    pub fn start_hold(&mut self, now: Nanos) -> bool {
+        let is_new = self.hold == Some(Hold::Requested);
+        if is_new {
+            self.hold = Some(Hold::Until(now + HOLD_NS));
+        }
+        is_new
+    }
+
+    pub fn hold_deadline(&self) -> Option<Nanos> {
+        if let Some(Hold::Until(deadline)) = self.hold { Some(deadline) } else { None }
+    }
+
+    pub fn expire_hold(&mut self) {
+        self.hold = Some(Hold::Expired);
+    }
+
     /// Applies reloaded settings. Stops the connection if the input would no longer accept it.
     pub fn reconfigure(&mut self, entry: &InputEntry, socket: &OwnedFd) {
         let (input, address) = (&entry.input, |peer: Peer| peer.socket_address().ip());
@@ -157,7 +188,7 @@ impl Lines {
     /// Reads frames, like a non-blocking `recv`. A connection error is reported as the end of the stream.
     ///
     /// Returns `EINTR` if a decoder has consumed a read without keeping a record, so that the caller gets to serve other
-    /// connections.
+    /// connections. Returns `ENOBUFS` while an oversized message waits for capacity among the dead letters.
     pub fn receive(
         &mut self,
         framer: &mut Framer,
@@ -179,7 +210,7 @@ impl Lines {
                 return Ok(count);
             }
             if !self.needs_bytes {
-                self.encode(framer);
+                self.encode(framer)?;
             } else if self.end != End::Open {
                 return Ok(0);
             } else if has_read && self.entry.decoder.is_some() {
@@ -236,6 +267,10 @@ impl Lines {
         match received {
             Ok(0) if self.relay.as_ref().is_none_or(|relay| relay.is_closed_normally()) => self.end = End::Closed,
             Ok(1..) | Err(Errno::INTR) if want > 0 => {}
+            Err(Errno::AGAIN) if want > 0 && self.hold == Some(Hold::Expired) => {
+                self.hold = None;
+                self.splitter.may_hold = false;
+            }
             Err(Errno::AGAIN) if want > 0 => return Err(Errno::AGAIN),
             _ => self.interrupt(),
         }
@@ -248,98 +283,6 @@ impl Lines {
         self.end = End::Interrupted;
         // Health checks connect, send nothing, and often reset.
         self.totals().connections_interrupted.fetch_add(self.has_received.into(), Relaxed);
-    }
-
-    /// Encodes buffered messages as frames until the frame buffer is full.
-    fn encode(&mut self, framer: &mut Framer) {
-        let (mut framing_bytes, pending_before) = (0, self.pending_count);
-        let decode_at_ns = self.entry.decoder.is_some().then(unix_now_ns);
-        self.needs_bytes = loop {
-            let bytes = self.read.filled();
-            if bytes.is_empty() {
-                break true;
-            }
-            let before = self.splitter;
-            match self.splitter.next(bytes, self.end) {
-                Part::Message { payload, next } => {
-                    let is_written = payload.is_empty()
-                        || match decode_at_ns {
-                            Some(now_ns) => self.decode(&mut framer.decoders, payload.clone(), now_ns).is_some(),
-                            None => self.write(&mut framer.sources, payload.clone()),
-                        };
-                    if !is_written {
-                        self.splitter = before;
-                        break false;
-                    }
-                    self.message_count += 1;
-                    framing_bytes += (next - payload.len()) as u64;
-                    if self.split_check.is_active()
-                        && self.split_check.finds_split(&self.read.filled()[..next], payload)
-                        && self.splitter.framing == Framing::Auto
-                    {
-                        self.totals().warn_of_split(&self.entry.input.name, self.peer);
-                    }
-                    self.read.consume(next);
-                }
-                Part::Refused { bytes, reason } => self.refuse(bytes, reason),
-                Part::Fatal(reason) => {
-                    self.entry.refuse_connection(self.peer, reason);
-                    self.end = End::Interrupted;
-                    self.refuse(bytes.len(), None);
-                }
-                Part::Incomplete => break true,
-            }
-        };
-        // A decoder counts its messages itself.
-        if let (None, count @ 1..) = (decode_at_ns, self.pending_count - pending_before) {
-            self.entry.sender_table().count(&self.peer.address, count, count, unix_now_ns());
-        }
-        self.totals().framing_bytes.fetch_add(framing_bytes, Relaxed);
-        self.report_buffered();
-    }
-
-    /// Discards buffered bytes. If a reason is given, they are counted as one refused message.
-    #[cold]
-    fn refuse(&mut self, bytes: usize, reason: Option<Refusal>) {
-        self.read.consume(bytes);
-        self.totals().refused_bytes.fetch_add(bytes as u64, Relaxed);
-        if let Some(reason) = reason {
-            self.entry.totals.lines_refused.fetch_add(1, Relaxed);
-            self.entry.sender_table().count_invalid(&self.peer.address, unix_now_ns());
-            self.totals().warn(&self.entry.input.name, self.peer, reason);
-        }
-    }
-
-    /// Decodes a message, and appends its frame if it is kept. Returns `None` if the buffer may be too full for that.
-    fn decode(&mut self, decoders: &mut AgentDecoders, payload: Range<usize>, now_ns: i64) -> Option<()> {
-        let Self { entry, peer, read, frames, .. } = self;
-        let (message, spare) = (&read.filled()[payload], frames.spare());
-        let decoder = decoders.get(entry.decoder.as_ref()?)?;
-        (spare.len() >= decoder.frame_bytes_max(message.len())).then(|| decoder.start(*peer, now_ns))?;
-        let (used, _) = decoder.fill(message, spare);
-        frames.commit(used);
-        if used == 0 {
-            entry.totals.stream.event_bytes.fetch_add(message.len() as u64, Relaxed);
-        } else {
-            self.pending_count += 1;
-            self.pending_bytes += message.len() as u64;
-        }
-        Some(())
-    }
-
-    /// Encodes a message as a frame and appends it to the buffer. Returns false if the buffer is full.
-    fn write(&mut self, sources: &mut Sources, payload: Range<usize>) -> bool {
-        let Self { entry, peer, read, frames, .. } = self;
-        let (message, spare) = (&read.filled()[payload], frames.spare());
-        let (at, end) = (HEAD_BYTES_MAX, HEAD_BYTES_MAX + message.len());
-        let Some(target) = spare.get_mut(at..end) else { return false };
-        target.copy_from_slice(message);
-        let Some(start) = entry.head.write(sources, peer, spare, at, message.len()) else { return false };
-        spare.copy_within(start..end, 0);
-        frames.commit(end - start);
-        self.pending_count += 1;
-        self.pending_bytes += message.len() as u64;
-        true
     }
 }
 
@@ -355,8 +298,11 @@ impl Drop for Lines {
                 Part::Message { payload, next } => {
                     self.refuse(next, (!payload.is_empty()).then_some(Refusal::Truncated))
                 }
+                Part::Oversized(payload) => self.refuse(payload.end, Some(Refusal::Truncated)),
                 Part::Refused { bytes, reason } => self.refuse(bytes, reason),
-                Part::Fatal(_) | Part::Incomplete => self.refuse(bytes.len(), Some(Refusal::Truncated)),
+                Part::Fatal(_) | Part::Incomplete | Part::Undecided => {
+                    self.refuse(bytes.len(), Some(Refusal::Truncated))
+                }
             }
         }
         self.entry.totals.lines_refused.fetch_add(self.pending_count, Relaxed);

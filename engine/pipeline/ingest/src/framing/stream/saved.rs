@@ -9,10 +9,11 @@ use eventstream_core::memory::Peer;
 use serde::{Deserialize, Serialize};
 
 use super::Lines;
+use super::continuation::LastHeader;
 use super::splitter::{End, Splitter};
 use crate::inputs::InputEntry;
 
-/// The state of [`Lines`] without its buffers. Different releases exchange it, so its format must not change.
+/// The state of [`Lines`] without its buffers. Different releases exchange it, so it can only gain optional keys.
 #[derive(Serialize, Deserialize)]
 pub struct SavedLines {
     pub sender: SocketAddr,
@@ -23,6 +24,8 @@ pub struct SavedLines {
     left_bytes: Option<usize>,
     pending_count: u64,
     pending_bytes: u64,
+    #[serde(default, skip_serializing_if = "LastHeader::is_empty")]
+    last_header: LastHeader,
 }
 
 /// Buffered bytes that have left this run. Dropping this removes them from the input's totals. Keep it until the run
@@ -53,6 +56,7 @@ impl Lines {
             left_bytes: self.left_bytes,
             pending_count: std::mem::take(&mut self.pending_count),
             pending_bytes: std::mem::take(&mut self.pending_bytes),
+            last_header: std::mem::take(&mut self.last_header),
         };
         (saved, unsplit, PassedBytes(self.entry.clone(), std::mem::take(&mut self.reported_bytes)))
     }
@@ -67,6 +71,8 @@ impl Lines {
         let mut lines = Self::new(entry, saved.sender.into(), saved.proxy.map(Peer::from), None);
         lines.splitter = saved.splitter;
         lines.splitter.framing = lines.entry.input.stream.framing;
+        lines.splitter.may_hold = true;
+        lines.last_header = saved.last_header.clone();
         (lines.end, lines.has_received, lines.left_bytes) = (saved.end, saved.has_received, saved.left_bytes);
         (lines.pending_count, lines.pending_bytes) = (saved.pending_count, saved.pending_bytes);
         lines.needs_bytes = false;

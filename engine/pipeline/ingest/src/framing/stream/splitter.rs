@@ -2,13 +2,15 @@
 //!
 //! A message is either terminated by a newline or NUL, or prefixed with its length (octet counting, RFC 6587). With
 //! `framing: auto`, the delimiter is detected from the connection's first message, and a length prefix is accepted
-//! before any message that starts with a syslog priority.
+//! before any message that starts with a syslog priority. A first syslog message can have several lines and end with a
+//! NUL, so it is [held](Part::Undecided) until a NUL or the next message shows where it ends.
 //!
 //! **Invariant**: every byte is returned exactly once, as message data, framing or refused data.
 
 use std::ops::Range;
 
 use eventstream_config::Framing;
+use eventstream_decode::has_priority;
 use memchr::{memchr, memchr_iter};
 use serde::{Deserialize, Serialize};
 
@@ -57,12 +59,17 @@ pub(super) enum End {
 pub(super) enum Part {
     /// A message, which may be empty. Any other bytes before `next` are framing, such as a delimiter or length prefix.
     Message { payload: Range<usize>, next: usize },
+    /// The first [`LINE_BYTES_MAX`] bytes of a longer message, and the framing before them. The rest follows as
+    /// [`Refused`](Self::Refused) parts without a reason.
+    Oversized(Range<usize>),
     /// Bytes to discard. If a refused message is returned in several parts, only the first part has a reason.
     Refused { bytes: usize, reason: Option<Refusal> },
     /// The stream cannot be read any further.
     Fatal(Refusal),
     /// More bytes are needed. Never returned once the stream has ended.
     Incomplete,
+    /// The same, but the bytes will be split into lines once [`Splitter::may_hold`] is cleared.
+    Undecided,
 }
 
 /// State of delimiter detection with `framing: auto`.
@@ -92,6 +99,9 @@ pub(super) struct Splitter {
     is_at_start: bool,
     /// Whether the last message had an octet count.
     was_counted: bool,
+    /// Whether the first message may still wait for its delimiter. Each run waits again.
+    #[serde(skip)]
+    pub(super) may_hold: bool,
 }
 
 const fn default_framing() -> Framing {
@@ -100,7 +110,19 @@ const fn default_framing() -> Framing {
 
 impl Splitter {
     pub(super) fn new(framing: Framing) -> Self {
-        Self { framing, detection: Detection::Undecided, skip: None, is_at_start: true, was_counted: false }
+        Self {
+            framing,
+            detection: Detection::Undecided,
+            skip: None,
+            is_at_start: true,
+            was_counted: false,
+            may_hold: true,
+        }
+    }
+
+    /// Returns whether the next message is a line, unless it has an octet count.
+    pub(super) fn expects_lines(&self) -> bool {
+        self.framing == Framing::Newline || (self.framing == Framing::Auto && self.detection != Detection::Decided(0))
     }
 
     /// Returns the next part of the stream from the start of `bytes`, which must not be empty. The caller must consume
@@ -118,7 +140,7 @@ impl Splitter {
             self.is_at_start = false;
         }
         if let Some(skip) = self.skip {
-            return self.refuse(bytes, skip, None);
+            return self.skip_rest(bytes, skip);
         }
         match self.framing {
             Framing::Auto => self.auto(bytes, end),
@@ -147,6 +169,7 @@ impl Splitter {
             Detection::Decided(delimiter) => delimiter,
             Detection::Undecided if bytes[0] == 0 => return Part::Message { payload: 0..0, next: 1 },
             _ if self.ends_with_nul(bytes) => 0,
+            Detection::Undecided if end == End::Open && self.awaits_nul(bytes) => return Part::Undecided,
             _ => b'\n',
         };
         let mut part = self.delimited(bytes, delimiter, end);
@@ -155,7 +178,7 @@ impl Splitter {
                 self.detection = Detection::Decided(0);
                 payload.end = without_newline(&bytes[payload.clone()]).len();
             }
-            Part::Refused { .. } if delimiter == 0 => self.detection = Detection::Decided(0),
+            Part::Oversized(_) | Part::Refused { .. } if delimiter == 0 => self.detection = Detection::Decided(0),
             Part::Message { payload, .. } if payload.end > 0 => {
                 self.was_counted = false;
                 self.detection = match self.detection {
@@ -169,6 +192,16 @@ impl Splitter {
         part
     }
 
+    /// Returns whether all of `bytes` may be the start of one message of several lines.
+    fn awaits_nul(&self, bytes: &[u8]) -> bool {
+        self.may_hold
+            && !self.was_counted
+            && has_priority(bytes)
+            && bytes.len() < DELIMITED_BYTES_MAX
+            && bytes.contains(&b'\n')
+            && first_message(bytes).len() == bytes.len()
+    }
+
     /// Returns whether the first NUL is a delimiter, and not a byte within a line.
     fn ends_with_nul(&self, bytes: &[u8]) -> bool {
         let line_end = memchr(b'\n', bytes);
@@ -177,9 +210,7 @@ impl Splitter {
         let searched = if may_span_lines { first_message(bytes) } else { &bytes[..line_end.unwrap_or(bytes.len())] };
         let Some(nul) = memchr(0, searched) else { return false };
         let rest = &bytes[nul + 1..];
-        rest.is_empty()
-            || has_priority(rest)
-            || is_priority_prefix(rest)
+        is_message_start(rest)
             // GELF sends JSON objects, which never contain a NUL.
             || (bytes[0] == b'{' && rest[0] == b'{')
             || (line_end.is_none() && (rest.ends_with(b"\0") || bytes.len() >= DELIMITED_BYTES_MAX))
@@ -195,12 +226,14 @@ impl Splitter {
 
     fn counted(&mut self, bytes: &[u8], payload: Range<usize>, end: End) -> Part {
         self.was_counted = true;
-        if payload.len() > LINE_BYTES_MAX {
-            self.refuse(bytes, Skip::Bytes(payload.end), Some(Refusal::TooLong))
-        } else if payload.end <= bytes.len() {
-            Part::Message { next: payload.end, payload }
-        } else {
+        let kept_end = payload.end.min(payload.start + LINE_BYTES_MAX);
+        if kept_end > bytes.len() {
             unfinished(bytes, end)
+        } else if kept_end < payload.end {
+            self.skip = Some(Skip::Bytes(payload.end - kept_end));
+            Part::Oversized(payload.start..kept_end)
+        } else {
+            Part::Message { next: payload.end, payload }
         }
     }
 
@@ -214,21 +247,38 @@ impl Splitter {
         };
         let length = length - usize::from(is_text && bytes[..length].ends_with(b"\r"));
         if length > LINE_BYTES_MAX {
-            return self.refuse(bytes, Skip::Until(delimiter), Some(Refusal::TooLong));
+            self.skip = Some(Skip::Until(delimiter));
+            return Part::Oversized(0..LINE_BYTES_MAX);
         }
         Part::Message { payload: 0..length, next }
     }
 
     /// Discards the part of an oversized message that has arrived so far.
-    fn refuse(&mut self, bytes: &[u8], skip: Skip, reason: Option<Refusal>) -> Part {
+    fn skip_rest(&mut self, bytes: &[u8], skip: Skip) -> Part {
         let count;
         (count, self.skip) = match skip {
             Skip::Bytes(count) if count > bytes.len() => (bytes.len(), Some(Skip::Bytes(count - bytes.len()))),
             Skip::Bytes(count) => (count, None),
+            Skip::Until(b'\n') if let Some(at) = self.first_delimiting_nul(bytes) => {
+                self.detection = Detection::Decided(0);
+                (at + 1, None)
+            }
             Skip::Until(delimiter) => memchr(delimiter, bytes).map_or((bytes.len(), Some(skip)), |at| (at + 1, None)),
         };
-        Part::Refused { bytes: count, reason }
+        Part::Refused { bytes: count, reason: None }
     }
+
+    /// Finds the NUL that ends an oversized line, if the connection's delimiter was unknown at its start.
+    fn first_delimiting_nul(&self, bytes: &[u8]) -> Option<usize> {
+        let is_undecided = self.framing == Framing::Auto && !matches!(self.detection, Detection::Decided(_));
+        let line = &bytes[..memchr(b'\n', bytes).unwrap_or(bytes.len())];
+        memchr(0, line).filter(|at| is_undecided && (is_message_start(&bytes[at + 1..]) || bytes[at + 1] == b'{'))
+    }
+}
+
+/// Returns whether `bytes`, which follow a NUL, can be the start of a syslog message.
+fn is_message_start(bytes: &[u8]) -> bool {
+    bytes.is_empty() || has_priority(bytes) || is_priority_prefix(bytes)
 }
 
 fn unfinished(bytes: &[u8], end: End) -> Part {
@@ -254,17 +304,6 @@ fn syslog_count(bytes: &[u8]) -> Option<Range<usize>> {
     octet_count(bytes).filter(|payload| bytes[0] != b'0' && has_priority(&bytes[payload.start..]))
 }
 
-/// Returns whether `bytes` starts with a syslog priority: `<0>` to `<191>`.
-pub(super) fn has_priority(bytes: &[u8]) -> bool {
-    match *bytes {
-        [b'<', b'0'..=b'9', b'>', ..] | [b'<', b'0'..=b'9', b'0'..=b'9', b'>', ..] => true,
-        [b'<', first @ b'0'..=b'1', second @ b'0'..=b'9', third @ b'0'..=b'9', b'>', ..] => {
-            [first, second, third] <= *b"191"
-        }
-        _ => false,
-    }
-}
-
 fn is_priority_prefix(bytes: &[u8]) -> bool {
     matches!(bytes, [b'<', digits @ ..] if digits.len() <= 3 && digits.iter().all(u8::is_ascii_digit))
 }
@@ -280,7 +319,7 @@ fn first_message(bytes: &[u8]) -> &[u8] {
 /// that have already contained lines.
 fn is_line(bytes: &[u8], payload: &Range<usize>, end: End) -> bool {
     if payload.len() > LINE_BYTES_MAX {
-        // Treat the bytes as a line while waiting for a newline. `delimited` refuses them if none arrives.
+        // Treat the bytes as a line while waiting for a newline. Without one, they are an oversized message.
         return bytes.len() < DELIMITED_BYTES_MAX || memchr(b'\n', &bytes[..DELIMITED_BYTES_MAX]).is_some();
     }
     let covered = &bytes[..payload.end.min(bytes.len())];

@@ -163,30 +163,36 @@ fn nul_delimiters_are_detected() {
     assert_split(Framing::Nul, "a\nb\n\0\0c\0", &["a\nb\n", "c"], 0);
     let split = |pieces: &[&[u8]]| transfer(Framing::Auto, pieces, Ending::Close, 1_000).0;
     assert_eq!(texts(&split(&[b"<11>Traceback\n  x\0", b"<11>b\nc\0"])), ["<11>Traceback\n  x", "<11>b\nc"]);
-    // If the first message arrives in parts, only that message is split.
-    assert_eq!(texts(&split(&[b"<11>a\nb", b"\nc\0", b"<11>d\ne\0"])), ["<11>a", "b\nc", "<11>d\ne"]);
+    assert_split(Framing::Auto, "<11>a\nb\nc\0<11>d\ne\0", &["<11>a\nb\nc", "<11>d\ne"], 0);
 }
 
 #[test]
-fn a_message_that_auto_framing_has_split_is_reported() {
-    for (framing, pieces, is_reported) in [
-        ("auto", ["<11>a\nb", "\nc\0"], true),
-        ("auto", ["<11>a\n<3>b\0", "<11>c\nd\0"], true),
-        ("auto", ["<11>a\nb\0", "<11>c\nd\0"], false),
-        ("auto", ["<11>a\n", "\0<11>b\n\0"], false),
-        ("auto", ["<11>a\n", "<11>b\0c\n<11>d\0\n"], false),
-        ("newline", ["<11>a\n", "<3>b\0<11>c\n"], false),
+fn a_first_line_is_held_until_the_next_message_or_the_deadline() {
+    for (sent_later, is_expired, expected) in [
+        ("", false, &[][..]),
+        ("<11>c", false, &["<11>a", "b"]),
+        ("", true, &["<11>a", "b"]),
+        // The bytes that have arrived by the deadline still count.
+        ("c\0", true, &["<11>a\nb\nc"]),
     ] {
-        let input = format!("inputs: [{{tcp_port: 601, format: lines, framing: {framing}, topic: t}}]");
-        let entry = InputEntry::unpublished(&Config::parse(&input, "test").unwrap().inputs[0]);
-        let mut lines = Lines::new(entry, Peer::NONE, None, None);
+        let config = Config::parse("inputs: [{tcp_port: 601, format: lines, topic: t/198.18.0.7}]", "test").unwrap();
+        let lines = Lines::new(InputEntry::unpublished(&config.inputs[0]), Peer::NONE, None, None);
         let (mut client, server) = UnixStream::pair().unwrap();
-        let server = OwnedFd::from(server);
-        for piece in pieces {
-            client.write_all(piece.as_bytes()).unwrap();
-            while lines.receive(&mut Framer::default(), &server, &mut [0; 100], RecvFlags::empty()).is_ok() {}
+        let mut reader =
+            Reader { lines, socket: server.into(), buffer: vec![0; 100], unparsed: Vec::new(), messages: Vec::new() };
+        client.write_all(b"<11>a\nb\n").unwrap();
+        reader.read();
+        assert!(reader.lines.start_hold(7) && !reader.lines.start_hold(8));
+        assert_eq!(reader.lines.hold_deadline(), Some(7 + HOLD_NS));
+        client.write_all(sent_later.as_bytes()).unwrap();
+        if is_expired {
+            reader.lines.expire_hold();
         }
-        assert_eq!(!lines.totals().split_warning.allows(), is_reported, "{pieces:?}");
+        reader.read();
+        assert_eq!(texts(&reader.messages), expected, "{sent_later:?}");
+    }
+    for ending in [Ending::Close, Ending::Reset, Ending::Stop] {
+        assert_eq!(texts(&transfer(Framing::Auto, &[b"<11>a\nb\n"], ending, 1_000).0), ["<11>a", "b"], "{ending:?}");
     }
 }
 
@@ -247,13 +253,13 @@ fn a_connection_in_another_protocol_is_refused() {
 #[test]
 fn an_oversized_message_is_refused_and_the_next_is_accepted() {
     let message = |length: usize| format!("<1>{}", "x".repeat(length - 3));
-    let messages = [4, LINE_BYTES_MAX + 1, 5, LINE_BYTES_MAX, 900_000, 6].map(message);
+    let messages = [70_000, 4, LINE_BYTES_MAX + 1, 5, LINE_BYTES_MAX, 900_000, 6].map(message);
     for style in STYLES {
         let stream: Vec<u8> = messages.iter().flat_map(|message| style.frame(message.as_bytes())).collect();
         for (size, framing) in [(5_000, Framing::Auto), (65_001, style.framing()), (100_000, Framing::Auto)] {
             let (found, flow) = transfer(framing, &stream.chunks(size).collect::<Vec<_>>(), Ending::Close, 70_000);
             let lengths: Vec<usize> = found.iter().map(Vec::len).collect();
-            assert_eq!((lengths, flow.lines_refused), (vec![4, 5, LINE_BYTES_MAX, 6], 2), "{style:?}, {size}");
+            assert_eq!((lengths, flow.lines_refused), (vec![4, 5, LINE_BYTES_MAX, 6], 3), "{style:?}, {size}");
         }
     }
 }

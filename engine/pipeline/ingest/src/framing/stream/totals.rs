@@ -25,7 +25,6 @@ pub struct StreamTotals {
     pub(super) connections_interrupted: AtomicU64,
     /// Limits the warnings for each [`Refusal`].
     warnings: [Throttle<60>; Refusal::TooManyConnections as usize + 1],
-    pub(super) split_warning: Throttle<60>,
 }
 
 impl StreamTotals {
@@ -49,28 +48,14 @@ impl StreamTotals {
             off_data_path(|| tracing::warn!(target: LOG_TARGET, input, %sender, "{}", explanation(refusal)));
         }
     }
-
-    /// Logs that `framing: auto` has probably split a message, at most once a minute.
-    #[cold]
-    pub(super) fn warn_of_split(&self, input: &str, sender: Peer) {
-        if self.split_warning.allows() {
-            let sender = sender.socket_address();
-            off_data_path(|| {
-                tracing::warn!(
-                    target: LOG_TARGET, input, %sender,
-                    "messages were split at line breaks, but the sender seems to end them with a NUL; set the \
-                     input's `framing` to `nul`, or to `newline` if the NUL is data"
-                );
-            });
-        }
-    }
 }
 
 fn explanation(refusal: Refusal) -> String {
     let reason = match refusal {
         Refusal::TooLong => {
             return format!(
-                "refused a message of more than {LINE_BYTES_MAX} bytes; if the sender's messages are shorter, check the input's `framing`"
+                "a message has more than {LINE_BYTES_MAX} bytes, so only its start is kept, as a truncated record or a dead \
+                 letter; if the sender's messages are shorter, check the input's `framing`"
             );
         }
         Refusal::Truncated => {
