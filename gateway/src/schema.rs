@@ -11,6 +11,27 @@ use crate::replicated;
 pub const ROWS_SUFFIX: &str = "_rows";
 /// The column that collects the fields that have no column of their own.
 pub const OTHER_FIELDS: &str = "other_fields";
+/// The marks with which a query counts each packet once.
+const FLOW_MARKS: [&str; 8] = [
+    "in_copy",
+    "out_copy",
+    "in_external",
+    "out_external",
+    "uncounted",
+    "src_uncounted",
+    "dst_uncounted",
+    "counts_by_address",
+];
+/// The column whose sum is the engine's total of `bytes`: both directions, scaled by the sampling rate, without copies.
+const POSTGRES_TOTAL: &str = "  counted_bytes double precision GENERATED ALWAYS AS (CASE WHEN uncounted THEN 0 ELSE
+    (coalesce(delta_bytes, bytes, 0)::double precision + coalesce(delta_reverse_bytes, reverse_bytes, 0))
+    * coalesce(sampling_ratio, sampling_rate, 1) END) STORED,
+";
+/// The same for ClickHouse, where `SELECT *` would omit a `MATERIALIZED` column.
+const CLICKHOUSE_TOTAL: &str = "  `counted_bytes` Float64 DEFAULT if(uncounted, 0,
+    (coalesce(delta_bytes, bytes, 0) + coalesce(delta_reverse_bytes, reverse_bytes, 0))
+    * coalesce(sampling_ratio, toFloat64(sampling_rate), 1)),
+";
 
 /// The values that a column accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,7 +171,8 @@ impl Records {
             Self::Syslog => Decoder::Syslog,
             Self::Statsd => Decoder::Statsd,
         };
-        decoder.event_fields()
+        let marks = FLOW_MARKS.into_iter().filter(|_| self == Self::Flow).map(|name| (name, FieldType::Bool));
+        decoder.event_fields().into_iter().chain(marks).collect()
     }
 
     /// Returns the statements that create a table for these records. `table` must be a plain identifier, optionally
@@ -160,7 +182,10 @@ impl Records {
             Database::Postgres => format!("  \"{name}\" {},\n", postgres_type(kind)),
             _ => format!("  `{name}` {},\n", clickhouse_type(name, kind, database == Database::Clickhouse18)),
         };
-        let fields: String = self.fields().into_iter().map(column).collect();
+        let mut fields: String = self.fields().into_iter().map(column).collect();
+        if self == Self::Flow {
+            fields += if database == Database::Postgres { POSTGRES_TOTAL } else { CLICKHOUSE_TOTAL };
+        }
         let (events, settings) = match database {
             Database::Postgres => {
                 return format!(

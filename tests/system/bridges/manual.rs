@@ -9,13 +9,17 @@ use super::flows::{duckdb, python};
 use super::full_run::in_full_run;
 use super::postgres_server::Postgres;
 
-/// An unsampled flow, a sampled one, and the second report of a running total at a fractional rate.
-const FLOWS: [&str; 3] = [
+/// An unsampled flow, a sampled one, the second report of a running total at a fractional rate, a copy, and a
+/// firewall's two directions, as counters and as running totals.
+const FLOWS: [&str; 6] = [
     r#"{"src_addr":"10.0.0.1","dst_addr":"192.0.2.9","bytes":100}"#,
     r#"{"src_addr":"10.0.0.1","dst_addr":"192.0.2.9","bytes":100,"sampling_rate":1000}"#,
     r#"{"src_addr":"10.0.0.1","dst_addr":"192.0.2.9","bytes":900,"delta_bytes":10,"sampling_rate":3,"sampling_ratio":2.5}"#,
+    r#"{"src_addr":"10.0.0.1","dst_addr":"192.0.2.9","bytes":100,"uncounted":true}"#,
+    r#"{"src_addr":"10.0.0.1","dst_addr":"192.0.2.9","bytes":1,"reverse_bytes":2,"sampling_rate":1000}"#,
+    r#"{"src_addr":"10.0.0.1","dst_addr":"192.0.2.9","reverse_bytes":900,"delta_reverse_bytes":400}"#,
 ];
-const TOTAL: f64 = 100_125.0;
+const TOTAL: f64 = 103_525.0;
 
 /// Returns each part of `page` that begins with `start`, up to the next `end`.
 fn queries<'a>(page: &'a str, start: &str, end: char) -> Vec<&'a str> {
@@ -41,7 +45,7 @@ fn the_postgres_query_gives_true_totals() {
         Err(reason) => return skipped("the_postgres_query_gives_true_totals", &reason),
     };
     database.ask(&schema("flow", "postgres", "flows"));
-    deliver(&format!("postgres: {{url: '{}', table: flows, json: true}}", database.url()), &FLOWS);
+    deliver(&format!("postgres: {{url: '{}', table: flows}}", database.url()), &FLOWS);
     for query in queries(include_str!("../../../docs/databases.md"), "\nSELECT ", ';') {
         assert_eq!(database.ask(query), format!("10.0.0.1|{TOTAL}"));
     }
