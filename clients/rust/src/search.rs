@@ -87,7 +87,7 @@ impl Search {
         Self { condition: Some(condition.into()), ..self }
     }
 
-    /// Selects the payloads that contain `text`.
+    /// Selects the payloads with a value that contains `text`.
     pub fn text(self, text: impl Into<String>) -> Self {
         Self { text: Some(text.into()), ..self }
     }
