@@ -121,7 +121,7 @@ settings! {
         pub max_templates: Option<usize>
             => optional(range(1, 4_000_000, "templates")).or(FlowLimits::default().max_templates), only(FLOW);
         /// Maximum size of the flow data that waits for templates. An exporter can use a quarter. Further data is
-        /// dropped as `held_limit`.
+        /// dropped as `held_limit`. Flows that wait for a sampling rate can use three quarters, and are never dropped.
         pub max_held_bytes: Option<usize>
             => optional(range(0, 1 << 30, "bytes")).or(FlowLimits::default().max_held_bytes), only(FLOW);
         /// Number of flows whose running totals are remembered, in 57 bytes each. Set it to three times the number of such

@@ -118,6 +118,7 @@ impl<B: Backend> Agent for IngestAgent<B> {
         self.intake.realtime.start();
         self.backend.start(&mut self.intake);
         self.intake.inputs.iter().for_each(|inputs| inputs.note_started());
+        self.intake.inputs.iter_mut().for_each(|inputs| inputs.adopt_flows());
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {

@@ -2,9 +2,18 @@
 
 use eventstream_record::value::{FieldId, Flag};
 
-use super::{Output, Shed, Stages, admit, count_rendered, passes_filter};
+use super::{Output, Processor, Shed, Stages, admit, count_rendered, passes_filter};
 use crate::counts::Counts;
 use crate::flow::{Flow, Gathered, Sink};
+
+impl Processor {
+    /// Sets the time at which the flows of [`release_overdue`](Self::release_overdue) reach the summaries. Call it
+    /// between payloads.
+    pub fn set_time(&mut self, now_ns: i64) {
+        self.now_ns = now_ns;
+        self.stages.tables.partials.iter_mut().for_each(|table| table.set_time(now_ns));
+    }
+}
 
 impl Output<'_> {
     /// Writes a flow. Returns whether there may be space for another.

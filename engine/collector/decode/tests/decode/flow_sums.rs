@@ -1,5 +1,7 @@
 //! The amounts that flows add to sums: repeated counters, and sampling rates.
 
+mod incomplete;
+
 use std::time::Duration;
 
 use eventstream_decode::*;

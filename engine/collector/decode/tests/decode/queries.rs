@@ -24,7 +24,8 @@ fn search(filter: Option<&str>, summary: &SummarySpec, payloads: &[impl AsRef<[u
         .iter()
         .flat_map(|it| it.rows(Window::at(NOW_NS, summary.every)))
         .map(|row| serde_json::from_slice(&row.payload).unwrap());
-    (rows.collect(), query.take_warnings().concat())
+    let omissions = String::from_iter(query.omissions().map(|(_, message)| message));
+    (rows.collect(), omissions + &query.take_warnings().concat())
 }
 
 #[test]

@@ -253,7 +253,8 @@ impl PayloadQuery {
         self.matcher.skips_rows
     }
 
-    /// Returns the reasons why the sums are incomplete, each with a message.
+    /// Returns the reasons why the sums are incomplete, each with a message. Call this before
+    /// [`take_warnings`](Self::take_warnings).
     pub fn omissions(&self) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
         let marked = self.observed.incomplete.map(|message| ("incomplete_flows", message));
         marked.into_iter().chain(self.overlap.omission().map(|message| ("mixed", message)))

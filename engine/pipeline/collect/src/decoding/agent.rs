@@ -96,16 +96,6 @@ impl AgentDecoders {
         }
     }
 
-    /// Makes one agent responsible for the waiting flows that `input` has inherited, even if it receives nothing.
-    #[inline]
-    pub fn adopt_flows(&mut self, input: &Arc<InputDecoder>) {
-        // Relaxed: the lock of the exporters guards the flows.
-        let flag = &input.state.has_inherited_flows;
-        if flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Relaxed) {
-            self.get(input);
-        }
-    }
-
     /// Leaves the waiting flows of a retired decoder to the next run or decoder. Returns `false` if there is none.
     #[cold]
     fn pass_on_flows(&mut self, index: usize) -> bool {
@@ -122,10 +112,13 @@ impl AgentDecoders {
     pub fn housekeeping(&mut self) {
         for index in (0..self.0.len()).rev() {
             let is_retired = self.0[index].input.is_retired(&self.0[index].hub);
-            let has_delayed_flows = self.0[index].input.state.exporters.has_overdue(i64::MAX)
-                && !(is_retired && off_data_path(|| self.pass_on_flows(index)));
+            let has_delayed_flows =
+                self.0[index].input.has_delayed_flows() && !(is_retired && off_data_path(|| self.pass_on_flows(index)));
             let decoder = &mut self.0[index];
-            if has_delayed_flows && !decoder.is_busy {
+            if has_delayed_flows
+                && !decoder.is_busy
+                && (is_retired || decoder.input.state.exporters.has_overdue(unix_now_ns()))
+            {
                 off_data_path(|| decoder.release_overdue(is_retired));
             }
             let now_ns = if decoder.was_used { decoder.arrival_ns as Nanos } else { Nanos::MAX };
@@ -248,9 +241,9 @@ impl AgentDecoder {
         let push = |(address, port), topic: &[u8], payload: &[u8]| {
             outbox.push_event(Content::Record, Peer { address, port }, priority, topic, payload);
         };
-        while outbox.has_capacity()
-            && self.processor.release_overdue(if is_last { i64::MAX } else { unix_now_ns() }, push)
-        {
+        let now_ns = unix_now_ns();
+        self.processor.set_time(now_ns);
+        while outbox.has_capacity() && self.processor.release_overdue(if is_last { i64::MAX } else { now_ns }, push) {
             // The flows may count in a later window than that of their arrival.
             self.input.note_missed(unix_now_ns());
         }

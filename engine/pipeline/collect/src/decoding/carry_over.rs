@@ -131,7 +131,6 @@ impl DecodingHub {
             state.counts.add(&state.exporters.restore_held(&input.held));
             state.exporters.restore_sequences(&input.sequences, unix_now_ns());
             state.exporters.restore_flows(&input.flows, input.totals_lost_ns);
-            state.has_inherited_flows.store(state.exporters.has_overdue(i64::MAX), Ordering::Relaxed);
             state.exporters.restore_long_flows(&input.long_flows);
             if !input.held.is_empty() {
                 // After a long stop, a template with the same id may describe other data.

@@ -114,8 +114,6 @@ pub struct DecodingState {
     decoder: Mutex<Weak<InputDecoder>>,
     counts: Totals,
     exporters: Exporters,
-    /// Whether the previous run has left waiting flows, which no agent has adopted yet.
-    has_inherited_flows: AtomicBool,
     /// The statsd gauges of a retired decoder or of the previous run, which the next decoder continues.
     gauges: Mutex<Vec<Gauge>>,
     forgotten_gauges: AtomicU64,
@@ -340,7 +338,6 @@ impl DecodingState {
             decoder: Mutex::default(),
             counts: Totals::default(),
             exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
-            has_inherited_flows: AtomicBool::new(false),
             gauges: Mutex::default(),
             forgotten_gauges: AtomicU64::new(0),
             export: InputExport::default(),
@@ -402,6 +399,12 @@ impl InputDecoder {
     pub fn only_aggregates(&self) -> bool {
         let spec = self.plan.spec();
         spec.decoder.only_aggregates(spec.keep)
+    }
+
+    /// Returns whether flows are waiting for their sampling rate.
+    #[inline]
+    pub fn has_delayed_flows(&self) -> bool {
+        self.state.exporters.has_overdue(i64::MAX)
     }
 
     /// Returns the number of the input's known senders.

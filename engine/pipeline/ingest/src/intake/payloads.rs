@@ -230,6 +230,13 @@ impl Inputs {
         progress
     }
 
+    /// Makes the agent that publishes the outbox responsible for the flows that the previous run has left waiting.
+    pub(crate) fn adopt_flows(&mut self) {
+        if self.outbox.is_some() {
+            self.reader.adopt_flows();
+        }
+    }
+
     pub(super) fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
         self.publish_outbox(intake, now);
         self.shedder.iter_mut().for_each(|shedder| shedder.tick(now));

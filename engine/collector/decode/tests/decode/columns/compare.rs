@@ -20,9 +20,9 @@ fn results(mut query: PayloadQuery) -> String {
     let rows = ranking.iter().flat_map(|ranking| ranking.rows(Window::at(0, EVERY)));
     let rows = Vec::from_iter(rows.map(|row| String::from_utf8(row.payload).unwrap()));
     let seen = format!("{:?}", query.seen_rows());
+    let omissions = Vec::from_iter(query.omissions());
     // The fields are numbered in the order in which the filter names them.
     let warnings = Vec::from_iter(BTreeSet::from_iter(query.take_warnings()));
-    let omissions = Vec::from_iter(query.omissions());
     let unseen = Vec::from_iter(BTreeSet::from_iter(query.unseen_fields()));
     format!("{rows:?} {warnings:?} {omissions:?} {unseen:?} {seen} {} {}", query.invalid_count(), query.has_cut_keys())
 }

@@ -55,6 +55,8 @@ fn the_time_limit_ends_the_wait_of_one_exporter_until_it_announces_a_sampler() {
     assert_eq!(input.counts().waiting(), 1, "the other exporter");
 
     let mut input = input.restarted();
+    // The template is no longer new.
+    input.wait(5);
     assert_fields(&input.send(sampled(1, &[2])), &[unscaled()]);
     input.send(rate_of(2));
     assert_fields(&input.send(sampled(1, &[2, 3])), &[scaled()]);
@@ -103,6 +105,7 @@ fn a_marked_flow_makes_the_rows_and_searches_that_add_it_incomplete() {
             let summary = SummarySpec { filter: Some(filter.into()), spread, ..sum.clone() };
             let mut input = Input::new(Spec { summaries: vec![summary], ..Spec::new(Decoder::Flow, "flows") });
             input.send(sampled(1, &[2]));
+            input.agents[0].set_time(NOW_NS + 900 * SECOND_NS);
             let flows = [input.wait(900), input.send(sampled(2, &[0]))].concat();
             let mut partial = input.plan.aggregations()[0].partial();
             partial.set_time(i64::MAX);
