@@ -237,7 +237,8 @@ impl Setup {
         if let Some(interface) = &self.interface {
             command.args(["--iface", interface]);
         }
-        command.envs(self.environment.iter().map(|(key, value)| (key, value)));
+        // Times without an offset are local, and the tests' expectations must not depend on the host.
+        command.env("TZ", "UTC").envs(self.environment.iter().map(|(key, value)| (key, value)));
         let process = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped())).unwrap();
         Engine { process, binary: self.binary.clone(), dir, socket, ready: String::new() }
     }

@@ -16,8 +16,10 @@ fn shaper(options: &str, target: &str) -> Shaper {
 }
 
 fn bridge(options: &str, target: &str) -> config::Bridge {
-    let text =
-        format!("engine: {{address: 'a:1'}}\nbridges:\n- {{name: a, filter: a, target: {{{target}}}, {options}}}");
+    let zone = if options.contains("time_zone") { "" } else { "time_zone: UTC, " };
+    let text = format!(
+        "engine: {{address: 'a:1'}}\nbridges:\n- {{name: a, filter: a, {zone}target: {{{target}}}, {options}}}"
+    );
     // The target only selects what is derived, so its feature need not be compiled in.
     let text = if cfg!(feature = "kafka") { text } else { text.replace(KAFKA, "nats: {url: a}") };
     Config::parse(&text).unwrap().bridges.remove(0)

@@ -22,7 +22,7 @@ fn firewall_archive() {
         return;
     }
     let recipe = Recipe::install("firewall-archive");
-    let engine = recipe.engine().environment("TZ", "UTC").start();
+    let engine = recipe.engine().start();
     let gateway = recipe.gateway(&engine);
     let hour = || capture(Command::new("date").args(["-u", "+%Y-%m-%d/%H"])).unwrap().trim().to_owned();
     let first_hour = hour();

@@ -78,7 +78,7 @@ impl Gateway {
         let file = new_file(config.as_bytes());
         let mut command = child_command(binaries::gateway());
         command.args(["bridge", "--config"]).arg(file.path()).env_remove("http_proxy").env_remove("HTTP_PROXY");
-        command.envs(variables.iter().copied());
+        command.env("TZ", "UTC").envs(variables.iter().copied());
         let log_file = NamedTempFile::new().unwrap();
         let process = Process::spawn(command.stdout(Stdio::piped()).stderr(log_file.reopen().unwrap())).unwrap();
         let mut gateway = Self { process, status: StatusPort(0), _config_file: file, log_file };

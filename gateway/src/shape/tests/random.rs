@@ -48,7 +48,7 @@ fn random_shapes_give_the_released_bytes() {
     for seed in 0..1500 {
         let random = &mut Rng::with_seed(seed);
         let target = TARGETS[random.usize(..TARGETS.len())];
-        let bridge = format!("{{name: a, filter: a, target: {{{target}}}, shape: {}}}", shape(random));
+        let bridge = format!("{{name: a, filter: a, time_zone: UTC, target: {{{target}}}, shape: {}}}", shape(random));
         let config = Config::parse(&format!("engine: {{address: 'a:1'}}\nbridges: [{bridge}]"));
         let Some(mut shaper) = config.ok().and_then(|config| Shaper::new(&config.bridges[0])) else { continue };
         for _ in 0..30 {
