@@ -69,8 +69,9 @@ fn postgres_stores_what_the_gateway_calls_delivered() {
 }
 
 fn a_wrong_key_stops_the_bridge_until_it_is_fixed(rig: &Rig) {
-    let gateway =
-        rig.table("keyed", &format!("({COLUMNS}, owner int NOT NULL, CONSTRAINT wrong UNIQUE (topic, received))"));
+    rig.database
+        .ask(&format!("CREATE TABLE keyed ({COLUMNS}, owner int NOT NULL, CONSTRAINT wrong UNIQUE (topic, received))"));
+    let gateway = rig.bridge(&rig.database.url(), "table: keyed, json: false");
     wait_for_reason(&gateway, "ADD UNIQUE");
     rig.database.ask(&format!("ALTER TABLE keyed DROP CONSTRAINT wrong, ADD UNIQUE ({KEY})"));
     wait_for_reason(&gateway, "owner");
