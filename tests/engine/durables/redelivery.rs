@@ -252,17 +252,20 @@ fn each_dead_letter_of_equal_events_returns_its_own_event() {
 }
 
 #[test]
-fn a_kill_repeats_nothing_before_the_position_that_a_bridge_was_notified_of() {
+fn a_bridge_is_notified_of_its_first_unacknowledged_event_after_a_save() {
     let dir = DataDir::new();
     let engine = start(&dir, "");
+    publish(&engine, "a", &[b"before the group"]);
     let claim = json!({"name": "b", "has_journal": true});
-    let request = json!({"sub": 1, "filter": "#", "group": "b", "start": "earliest", "bridge": claim});
+    let request = json!({"sub": 1, "filter": "#", "group": "b", "runs": true, "bridge": claim});
     let mut member = Subscriber::subscribed(engine.tcp_port(), request);
     let mut notices = Vec::new();
-    let has_position = wait::until(WAIT_TIMEOUT, 20, || {
+    // Each ack leads to another save. The event at offset 1 gets none.
+    wait::until(WAIT_TIMEOUT, 20, || {
         publish(&engine, "a", &[b"event"]);
         loop {
             match member.receive().expect("an event") {
+                Incoming::Event(event) if event.offset == 1 => break,
                 Incoming::Event(event) => break member.done(&[(1, vec![event.offset])].into()),
                 Incoming::Control(topic, notice) if topic == "$esc/saved" => notices.push(notice["offsets"].clone()),
                 _ => {}
@@ -270,10 +273,6 @@ fn a_kill_repeats_nothing_before_the_position_that_a_bridge_was_notified_of() {
         }
         notices.len() == 2
     });
-    assert!(has_position && notices[0] == json!([]), "{notices:?}");
-    engine.kill();
-    let engine = start(&dir, "");
-    let position = engine.request("subscriptions")[0]["position"]["offset"].as_u64();
-    assert!((Some(1)..=position).contains(&notices[1][0].as_u64()), "{notices:?}, but it resumes at {position:?}");
+    assert_eq!(notices, [json!([]), json!([1])]);
     engine.drain().assert_balanced();
 }
