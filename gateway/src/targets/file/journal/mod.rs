@@ -194,3 +194,29 @@ impl Journal {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn synced_writes_cost_a_restart_nothing_and_are_compacted_away() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("f");
+        let text = b"line\n";
+        fs::write(&path, text).unwrap();
+        let line = Line::new(Some((3, 0)), text);
+        let write = |journal: &mut Journal, line_count| {
+            journal.record("log", path.to_str().unwrap(), (0, 0), std::iter::repeat_n(line, line_count));
+            journal.commit().unwrap();
+            journal.record_sync(SyncedLines::default());
+        };
+        write(&mut Journal::open(directory.path(), "g").unwrap(), 1);
+        let mut journal = Journal::open(directory.path(), "g").unwrap();
+        assert!(journal.history.found.is_empty(), "the line is in its file, but needs no fingerprint");
+        // A line takes 20 bytes.
+        write(&mut journal, GROWTH_BYTES as usize / 20);
+        write(&mut journal, 1);
+        assert!(journal.path.metadata().unwrap().len() < 1000);
+    }
+}
