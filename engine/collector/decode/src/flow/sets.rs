@@ -18,8 +18,8 @@ use super::totals::Delta;
 use super::{Flow, FlowDecoder, Header, Sink, be16};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
 
-/// Time after a new template for which flows wait for the rate of the sampler that they name, if they do not
-/// [wait longer](super::unrated).
+/// Time after a new template for which flows wait for the rate of the sampler that they name, if there is a default
+/// rate. Otherwise they [wait longer](super::unrated).
 pub(super) const SAMPLER_WAIT_NS: i64 = 5 * SECOND_NS;
 /// The same for held flows that name no sampler. It is shorter, because most of them are not sampled at all.
 const OPTIONS_WAIT_NS: i64 = SECOND_NS;
@@ -142,11 +142,12 @@ impl FlowDecoder {
         if !is_new || layout.is_options || self.cursor.is_overdue || self.override_rate.known().is_some() {
             return None;
         }
+        let has_default = exporter.default_rate.known().is_some();
         self.cache.shared.cold(|| {
             let (mut rest, mut count, mut wait_ns) = (bytes, 0, None);
             let stop = loop {
                 match layout.next(&mut rest, &mut self.spans) {
-                    Ok(view) if cached.has_rate_of(view) || view.names_sampler() && exporter.waits_for_rates() => {}
+                    Ok(view) if cached.has_rate_of(view) || view.names_sampler() && !has_default => {}
                     Ok(view) if view.names_sampler() => wait_ns = Some(SAMPLER_WAIT_NS),
                     Ok(_) => wait_ns = wait_ns.or(shared.was_awaited.then_some(OPTIONS_WAIT_NS)),
                     Err(stop) => break stop,

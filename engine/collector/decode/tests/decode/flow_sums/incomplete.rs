@@ -55,8 +55,6 @@ fn the_time_limit_ends_the_wait_of_one_exporter_until_it_announces_a_sampler() {
     assert_eq!(input.counts().waiting(), 1, "the other exporter");
 
     let mut input = input.restarted();
-    // The template is no longer new.
-    input.wait(5);
     assert_fields(&input.send(sampled(1, &[2])), &[unscaled()]);
     input.send(rate_of(2));
     assert_fields(&input.send(sampled(1, &[2, 3])), &[scaled()]);
@@ -69,7 +67,7 @@ fn a_full_buffer_drops_no_flow_and_leaves_space_for_those_without_a_template() {
         let mut input = Input::with_exporters(Spec::new(Decoder::Flow, "flows"), exporters);
         let mut events = Vec::from_iter((0..20).flat_map(|_| input.send(sampled(1, &[2]))));
         input.send(ipfix(2, 0, &[data(999, &[(1, 7)])]));
-        events.extend(input.wait(5));
+        events.extend(input.wait(0));
         assert_fields(&events, &[(); 20].map(|()| unscaled()));
         assert_eq!(input.counts().waiting(), u64::from(max_held_bytes > 0));
     }
