@@ -43,7 +43,7 @@ pub struct Report {
 impl Report {
     /// Returns whether the rows are marked as `incomplete`, because one of their flows is.
     pub fn is_incomplete(&self) -> bool {
-        self.rows.first().is_some_and(|row| crate::stored::is_incomplete(&row.payload))
+        self.rows.first().is_some_and(|row| memchr::memmem::find(&row.payload, b",\"incomplete\":true").is_some())
     }
 }
 

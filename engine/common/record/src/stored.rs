@@ -78,11 +78,6 @@ pub(crate) fn is_other(row: &[u8]) -> bool {
     has(row, b",\"other\":true")
 }
 
-/// Returns whether a summary row's window has a flow whose amounts may be wrong.
-pub(crate) fn is_incomplete(row: &[u8]) -> bool {
-    has(row, b",\"incomplete\":true")
-}
-
 /// Returns the names and values of a row's keys, which precede its count.
 fn keys(members: &str) -> impl Iterator<Item = (&str, &str)> {
     members.split(",\"").filter_map(|member| member.split_once("\":")).take_while(|(name, _)| *name != "count")

@@ -160,11 +160,11 @@ impl DataDirectory {
         lock.is_ok_and(|lock| flock(&lock, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK))
     }
 
-    /// Returns whether the last run has crashed, and no engine has started since. A backup has not crashed.
-    pub fn has_crashed(&self) -> bool {
+    /// Returns the id of the last run if it has not stopped in order, and no engine has started since.
+    pub fn crashed_run(&self) -> Option<String> {
         let run =
             std::fs::read(self.path.join("run")).ok().and_then(|bytes| serde_json::from_slice::<Run>(&bytes).ok());
-        run.is_some_and(|run| !run.ended_in_order && run.run_id != crate::backup::RUN_ID) && !self.is_in_use()
+        run.filter(|run| !run.ended_in_order && !self.is_in_use()).map(|run| run.run_id)
     }
 
     fn lock_at(path: &Path, owner: Owner, make: bool) -> Result<Self, StorageError> {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use eventstream_search::{Catalog, Stream};
-use eventstream_storage::backup::known_differences;
+use eventstream_storage::backup::{self, known_differences};
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::disk;
 use eventstream_storage::inventory::AcceptedOffsets;
@@ -21,11 +21,12 @@ pub fn search_catalog(directory: &Path) -> Result<Catalog, String> {
     let streams = names.iter().map(|name| local_stream(&directory, name)).chain(replicated);
     let mut differences = known_differences(&directory).map_err(|error| error.to_string())?.into_iter();
     let lost = differences.find(|(file, _)| file.ends_with(".segment") && !file.starts_with("dlq/"));
+    let has_crashed = directory.crashed_run().is_some_and(|run| run != backup::RUN_ID);
     let loss = lost.map(|(file, difference)| format!("the backup's file {file} {difference}"));
     Ok(Catalog::of_streams(streams.collect::<Result<_, _>>()?)
         .with_loss(loss)
         .with_gaps(directory.path())
-        .with_crash(directory.has_crashed()))
+        .with_crash(has_crashed))
 }
 
 fn local_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String> {
