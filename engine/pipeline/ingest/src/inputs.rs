@@ -16,15 +16,16 @@ mod feed;
 mod head;
 mod head_cache;
 mod senders;
+mod totals;
 mod traffic;
 mod unknown;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use arc_swap::ArcSwap;
-use eventstream_collect::copies::{CopyHub, CopyQueue, CopyRoute, CopyTotals};
-use eventstream_collect::decoding::{AgentDecoder, AgentDecoders, DecodingHub, DecodingState, InputDecoder};
+use eventstream_collect::copies::{CopyHub, CopyQueue, CopyRoute};
+use eventstream_collect::decoding::{AgentDecoder, AgentDecoders, DecodingHub, InputDecoder};
 use eventstream_collect::senders::{InputSenders, RecentSenders};
 use eventstream_config::{Config, Input, InputFormat};
 use eventstream_core::frame::{FLAG_DEDUP, ParsedFrame, Parser};
@@ -40,55 +41,12 @@ pub use self::head::HEAD_BYTES_MAX;
 pub(super) use self::head::{Head, Sources};
 use self::head_cache::HeadCache;
 pub use self::senders::CarriedSenders;
+pub(super) use self::totals::InputCounts;
+pub use self::totals::InputTotals;
 use self::unknown::Sampler;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
 use super::Datagram;
-use super::framing::stream::{Refusal, StreamTotals};
-
-/// Counters of one input, summed over all agents and preserved across reloads.
-#[derive(Debug, Default)]
-pub struct InputTotals {
-    pub datagrams: AtomicU64,
-    pub parsed: AtomicU64,
-    pub malformed: AtomicU64,
-    pub events: AtomicU64,
-    /// Sequence number statistics, updated by the control thread.
-    pub sequence: Mutex<InputSequence>,
-    pub lines_refused: AtomicU64,
-    /// The refused lines whose start became a dead letter.
-    lines_dead_lettered: Arc<AtomicU64>,
-    pub stream: StreamTotals,
-    pub(crate) copies: CopyTotals,
-    /// Set once the input has had a decoder.
-    pub decoding: OnceLock<Arc<DecodingState>>,
-    pub senders: Arc<InputSenders>,
-}
-
-/// Counts that one agent has not yet added to the totals.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct InputCounts {
-    pub datagrams: u64,
-    pub parsed: u64,
-    pub malformed: u64,
-    pub events: u64,
-}
-
-impl InputTotals {
-    fn add(&self, counts: InputCounts) {
-        // Update `datagrams` first, so that a concurrent reader never sees more outcomes than datagrams. Release: pairs
-        // with the Acquire in `flow`.
-        for (total, count) in [
-            (&self.datagrams, counts.datagrams),
-            (&self.parsed, counts.parsed),
-            (&self.malformed, counts.malformed),
-            (&self.events, counts.events),
-        ] {
-            if count > 0 {
-                total.fetch_add(count, Ordering::Release);
-            }
-        }
-    }
-}
+use super::framing::stream::Refusal;
 
 /// A configured input, with its counters and its frame header template.
 #[derive(Clone, Debug)]
