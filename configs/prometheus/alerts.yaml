@@ -670,7 +670,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Input NAME may count some traffic twice after a crash."
-          description: "Treat the sums since the crash as upper bounds. This ends once each older flow has been reported. `eventstream status` shows the details."
+          description: "Treat the incomplete sums as upper bounds. This ends once each older flow has been reported. `eventstream status` shows the details."
 
       - alert: EventStreamExternalUnmatched
         expr: eventstream_condition{condition="external_unmatched"} == 1

@@ -55,7 +55,7 @@ fn decode(capture: &[u8]) -> Output {
 fn decode_from(argument: &str, capture: &[u8]) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let config = "inputs: [{udp_port: 2055, decode: flow, topic: 'flows/{source}', where: 'src_addr == 10.0.0.1', \
-                  summaries: [{topic: total, every: 10s, sum: [bytes]}]}]";
+                  summaries: [{topic: total, every: 10s, spread: 0, sum: [bytes]}]}]";
     std::fs::write(dir.path().join("engine.yaml"), config).unwrap();
     std::fs::write(dir.path().join("capture"), capture).unwrap();
     let input = std::fs::File::open(dir.path().join("capture")).unwrap();

@@ -24,9 +24,7 @@ fn only_the_first_row_of_a_window_from_the_downtime_continues_none() {
     let [port] = free_ports();
     let dir = DataDir::new();
     let summary = "{topic: rows, every: 100ms, spread: 200ms, sum: [bytes]}";
-    let input = format!(
-        "inputs: [{{udp_port: {port}, decode: flow, keep: none, correct_clocks: true, summaries: [{summary}]}}]\n"
-    );
+    let input = format!("inputs: [{{udp_port: {port}, decode: flow, keep: none, summaries: [{summary}]}}]\n");
     let setup = Setup::default().config(&(dir.storage("fsync: always") + &input));
     let router = UdpSocket::bind("127.0.0.1:0").unwrap();
     let old = SystemTime::now() - Duration::from_secs(60);

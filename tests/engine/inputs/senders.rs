@@ -136,8 +136,7 @@ fn a_full_list_reports_what_it_left_out_and_rate_limits_are_attributed() {
 #[test]
 fn an_exporter_whose_clock_stays_wrong_is_a_finding() {
     let [port] = free_ports();
-    let config =
-        format!("inputs: [{{udp_port: {port}, decode: flow, keep: none, correct_clocks: true, name: routers}}]\n");
+    let config = format!("inputs: [{{udp_port: {port}, decode: flow, keep: none, name: routers}}]\n");
     let engine = Setup::default().config(&config).start();
     // Only the second clock is neither right nor corrected.
     let routers = [(socket(2), 0), (socket(3), 50), (socket(4), 3600)];

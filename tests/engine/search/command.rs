@@ -64,8 +64,8 @@ fn syslog_and_flows_are_found_in_an_engine_and_in_its_directory() {
     assert!(cells[1].ends_with(",syslog/web-8,sshd,'=cmd|' /C calc'!A0 timed out"), "{cells:?}");
     assert!(lines(&["syslog/web-7", "--fields", "message"])[2].ends_with(r"reloaded \u{1b}[2J"));
 
-    let ports =
-        lines(&["flows", "--since", "2020-01-01", "--by", "dst_port", "--sum", "bytes", "--top", "3", "--json"]);
+    // Without a question about the routers, the engine would warn that they may report the same packets.
+    let ports = lines(&["flows", "--where", "exporter", "--by", "dst_port", "--sum", "bytes", "--top", "3", "--json"]);
     let rows: Vec<Value> = ports.iter().map(|line| serde_json::from_str(line).unwrap()).collect();
     let bytes: Vec<u64> = rows.iter().map(|row| row["bytes"].as_u64().unwrap()).collect();
     assert!(rows.len() == 4 && rows[3]["other"] == true && bytes[0] >= bytes[1] && bytes[1] >= bytes[2], "{ports:?}");

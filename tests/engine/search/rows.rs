@@ -35,9 +35,9 @@ fn rows_count_in_their_windows_and_their_gaps_are_reported() {
         ("rows --csv --since T00:00 --until T01:00", "1,100", ""),
         ("rows --csv --since T01:00 --until T04:00", "3,1400", ""),
         ("rows --csv --until T04:00 --every 2h", "00:00,2,300, 02:00,2,1200,", ""),
-        ("rows --csv --until T01:00 --every 30m --spread", "00:00,0,50, 00:30,1,50,", ""),
+        ("rows --csv --until T01:00 --every 30m", "00:00,0,50, 00:30,1,50,", ""),
         ("# --csv --since T01:00 --until T03:00 --every 1h", "01:00,2,201, 02:00,2,401,", "twice; narrow"),
-        ("rows --csv --until T01:00 --every 30m", "00:00,1,100,", "cut through"),
+        ("rows --csv --until T01:00 --every 30m --spread 0", "00:00,1,100,", "cut through"),
         ("rows --csv --since T00:30 --until T02:00", "1,200", "cut through"),
         ("rows --csv --until T04:00 --where port==2", "0,0", "`other`"),
         ("rows --csv --since T04:00 --until T05:00", "1,1600", "`partial`"),
@@ -84,7 +84,7 @@ fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
     let (dir, copy, [port, flow_port]) = (DataDir::new(), DataDir::new(), free_ports());
     let input = format!(
         "inputs: [{{udp_port: {port}, decode: json, topic: a, summaries: [{{topic: rows, every: 1h}}]}}, \
-         {{udp_port: {flow_port}, decode: flow, topic: flows, mark_copies: true}}]"
+         {{udp_port: {flow_port}, decode: flow, topic: flows}}]"
     );
     let start = |dir: &DataDir| Setup::default().config(&format!("{}{input}\n", dir.storage(""))).start();
     let count = |engine: &Engine, arguments: &[&str]| {

@@ -80,9 +80,12 @@ fn logged(recipes: &[Recipe], key: &str, sums: &[&str]) -> String {
     let mut totals = BTreeMap::new();
     for recipe in recipes {
         let mut search = Command::new(binaries::engine());
-        search.args(["search", "#", "--json", "--every", "5m", "--by", key, "--directory"]);
+        search.args(["search", "#", "--json", "--every", "5m", "--spread", "0", "--by", key, "--directory"]);
         search.arg(recipe.path("/var/lib/eventstream")).args(sums.iter().flat_map(|name| ["--sum", name]));
-        for line in capture(&mut search).unwrap().lines() {
+        // The kills have left gaps, so a sum of flows exits with 1.
+        let output = search.output().unwrap();
+        assert!(matches!(output.status.code(), Some(0 | 1)), "{output:?}");
+        for line in String::from_utf8(output.stdout).unwrap().lines() {
             let row: Value = serde_json::from_str(line).unwrap();
             let minute = &row["start"].as_str().expect(line)[.."2026-01-01T00:00".len()];
             let cells = totals.entry(format!("{}:00\t{}", minute.replace('T', " "), row[key]));

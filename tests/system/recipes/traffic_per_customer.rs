@@ -21,8 +21,8 @@ fn traffic_is_summed_per_customer_and_as_pair() {
         Err(reason) => return skipped("traffic_is_summed_per_customer_and_as_pair", &reason),
     };
     let recipe = Recipe::install("traffic-per-customer");
-    recipe.replace("postgresql://postgres@127.0.0.1/postgres", &database.url()).replace("every: 60s", "every: 1s");
-    recipe.replace("every: 60s", "every: 60s, spread: 200ms");
+    recipe.replace("postgresql://postgres@127.0.0.1/postgres", &database.url());
+    recipe.replace("every: 60s", "every: 1s, spread: 200ms");
     database.ask(&fs::read_to_string(recipe.file("tables.sql")).unwrap());
     let engine = recipe.engine().start();
     let (acme, baker, transit, unknown) = ([192, 0, 2, 1], [192, 0, 2, 200], [198, 51, 100, 1], [10, 0, 0, 1]);

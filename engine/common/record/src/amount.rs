@@ -5,6 +5,7 @@ use crate::value::{FieldId, Fields, Value};
 
 /// The fields that are scaled in sums. Each has a `delta_` field that replaces it where present.
 pub const COUNTERS: [&str; 4] = ["bytes", "packets", "reverse_bytes", "reverse_packets"];
+pub(crate) const REVERSE_COUNTERS: [&str; 2] = ["reverse_bytes", "reverse_packets"];
 
 /// The number of packets that one sampled packet stands for. To fit in a register, it is either a whole number, or the
 /// bits of a negated float.

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crate::amount::COUNTERS;
-use crate::summary::REVERSE_COUNTERS;
+use crate::amount::{COUNTERS, REVERSE_COUNTERS};
 
 /// The properties of an input that its topics and summaries depend on.
 #[derive(Clone, Copy, Debug)]

@@ -145,7 +145,7 @@ pub fn decoded_kind(name: &str) -> Option<Kind> {
         | "nat_dst_port"
         | "value" => Kind::Number,
         "hostname" | "app" | "procid" | "msgid" | "structured_data" | "message" | "format" | "name" | "type"
-        | "tags" | "raw" => Kind::Text,
+        | "tags" | "raw" | INCOMPLETE => Kind::Text,
         _ if name.starts_with(TAG_PREFIX) => Kind::Text,
         _ => return None,
     })

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::ops::Range;
 
 use super::matcher::instant;
-use crate::amount::StoredCounters;
+use crate::amount::{REVERSE_COUNTERS, StoredCounters};
 use crate::columns::{TimeParser, typed_text};
 use crate::counting::{self, FOR_ADDRESS};
 use crate::error::SpecError;
@@ -12,7 +12,7 @@ use crate::filter::Filter;
 use crate::json::{JsonRecord, Scanner};
 use crate::rates::Rates;
 use crate::schema::{Schema, Warnings, shown};
-use crate::summary::{Prefix, REVERSE_COUNTERS, Summary, has_traffic, opposite_direction, opposite_name};
+use crate::summary::{Prefix, Summary, has_traffic, opposite_direction, opposite_name};
 use crate::value::{Address, FieldId, Fields, Flag, Record, Value};
 use crate::vocabulary::sides;
 

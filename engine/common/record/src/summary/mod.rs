@@ -36,7 +36,7 @@ pub use self::merge::{Ranking, SummaryMerger};
 pub(crate) use self::prefix::Prefix;
 use self::rank::RankedBy;
 pub use self::reverse::Reversal;
-pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, opposite_direction, opposite_name};
+pub(crate) use self::reverse::{has_traffic, opposite_direction, opposite_name};
 use self::spread::Spread;
 pub use self::spread::spread_max;
 pub use self::summands::Scope;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::amount::COUNTERS;
+use crate::amount::{COUNTERS, REVERSE_COUNTERS};
 use crate::interned::Interned;
 use crate::schema::{Schema, Warnings};
 use crate::set::{RecordSet, RowMask};
@@ -11,8 +11,6 @@ use crate::value::{FieldId, Flag, Record, Value};
 /// The prefixes of fields that trade places.
 const OPPOSITES: [(&str, &str); 5] =
     [("src_", "dst_"), ("nat_src_", "nat_dst_"), ("in_", "out_"), ("delta_", "delta_reverse_"), ("", "reverse_")];
-
-pub(crate) const REVERSE_COUNTERS: [&str; 2] = ["reverse_bytes", "reverse_packets"];
 
 /// Returns the name of the stored field that has a field's value for the reverse direction.
 pub(crate) fn opposite_name(name: &str) -> String {

@@ -344,7 +344,7 @@ fn decoders_report_their_rates_and_current_losses() {
         "Input a has reached a limit: templates",
         "Flows are being lost before they reach the decoder",
         "Input a cannot decode some messages",
-        "Input a has flows without a template",
+        "Input a has flows without a template or sampling rate",
     ];
     assert_eq!(Run::titles(&overview), expected);
     let overview = run.after(1.0, |report| {
