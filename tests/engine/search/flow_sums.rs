@@ -105,6 +105,22 @@ fn flows_wait_through_a_reload_and_a_takeover_and_a_stop_stores_them_as_incomple
 }
 
 #[test]
+fn windows_are_partial_while_flows_wait_so_that_they_start_no_alert_on_silence() {
+    let router = Router::new();
+    let engine = router.setup("summaries: [{topic: rows, every: 100ms, sum: [bytes]}]").start();
+    let has_row = |condition: &str| sum(&engine, &format!("rows --where {condition}")).0 > 0;
+    engine.wait_until("a whole window", |_| {
+        router.send(false, &[(1, 1)]);
+        has_row("not(partial)")
+    });
+    router.send_sampled(&engine, 1);
+    router.send(false, &[(1, 1_000_000)]);
+    engine.wait_until("the next row", |_| has_row("bytes>=1000000"));
+    assert!(has_row("bytes>=1000000&&partial"));
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn a_crash_repeats_no_saved_total_and_its_gap_covers_the_flows_that_waited() {
     let router = Router::new();
     let report = |total| router.send(false, &[(150, router.started_seconds), (85, total)]);
@@ -114,6 +130,9 @@ fn a_crash_repeats_no_saved_total_and_its_gap_covers_the_flows_that_waited() {
     report(100);
     engine.wait_until("the totals", |_| router.has_saved(",[100,") && router.has_saved(r#""is_busy":false"#));
     engine.kill();
+    let directory = router.dir.path();
+    let offline = search(&["#", "--until", &waited, "--sum", "bytes", "--directory", directory.to_str().unwrap()]);
+    assert!(offline.code == Some(1) && offline.stderr.contains("crashed"), "{offline:?}");
     router.setup("").start().kill();
 
     let engine = router.setup("").start();

@@ -109,6 +109,8 @@ fn seeded_traffic_has_the_same_totals_everywhere() {
     assert_eq!(summed("", &["flows", "--where", "*_addr == 10.0.0.4"])[""], behind_nat);
     let both_sides = summed("*_addr", &["flows", "--by", "*_addr"]);
     assert_eq!([both_sides["10.0.0.4"], both_sides["198.51.100.1"]], [behind_nat, total]);
+    let at_router = summed("*_addr", &["flows", "--where", "source == 127.0.0.5", "--by", "*_addr"]);
+    assert_eq!([at_router["10.0.0.4"], at_router["198.51.100.1"]], [behind_nat; 2]);
     let forward = summed("", &["flows", "--both-directions=false"]);
     assert_eq!(forward[""], total - by_host["10.0.0.5"]);
     let spread = search(&engine, &["flows", "--where", "source == 127.0.0.7", "--every", "10s", "--sum", "bytes"]);

@@ -9,17 +9,9 @@ use crate::schema::Schema;
 use crate::value::{FieldId, Record, Value};
 use crate::vocabulary::{decoded_kind, is_flow_mark, sides};
 
-/// The conditions under which a flow counts for its source address, and for its destination address. Flows that were
-/// stored without the marks for addresses follow `uncounted`.
-pub(crate) const FOR_ADDRESS: [&str; 2] = [
-    "not src_uncounted and (not uncounted or counts_by_address)",
-    "not dst_uncounted and (not uncounted or counts_by_address)",
-];
 const FOR_NETWORK: &str = "not uncounted";
 /// The conditions for the input interface, which also serves for a whole router, and for the output interface.
 const FOR_INTERFACE: [&str; 2] = ["not in_copy", "not out_copy"];
-/// The condition for traffic that does not cross the edge of the network, and so counts only for its routers.
-const INTERNAL: &str = "uncounted and not (in_external or out_external or in_copy)";
 
 /// Facts about the inputs of some flows that the flows themselves do not show.
 #[derive(Clone, Debug, Default)]
@@ -95,8 +87,8 @@ pub(crate) struct Question<'a> {
 pub(crate) struct Counted {
     /// The condition that leaves out the copies. It is empty if the user chooses the records.
     pub(crate) condition: String,
-    /// Whether each side of a key such as `*_addr` counts only under its own [condition](FOR_ADDRESS).
-    pub(crate) is_per_side: bool,
+    /// The condition for each side of a key such as `*_addr`, if they differ.
+    pub(crate) per_side: Option<[String; 2]>,
     /// The condition for the alternatives of a filter that ask for no address.
     usual: String,
 }
@@ -120,25 +112,27 @@ impl Question<'_> {
         }
         let is_router = |name: &String| self.subjects(name).has_router;
         let groups_routers = grouped.has_router && (!self.is_stored || self.by.iter().all(is_router));
-        let is_about_routers = self.inputs.selects_routers || tested.has_router || groups_routers;
-        let selected = filter.as_ref().map_or([false; 2], |filter| self.selected_addresses(filter, schema));
         let interface = tested.interface().or(grouped.interface());
+        // An input interface sees the same records as its router.
+        let is_about_routers =
+            self.inputs.selects_routers || tested.has_router || groups_routers || interface.is_some();
+        let selected = filter.as_ref().map_or([false; 2], |filter| self.selected_addresses(filter, schema));
+        let for_sides = |addresses| match interface {
+            Some(1) => FOR_INTERFACE[1].to_owned(),
+            _ => for_addresses(addresses, is_about_routers),
+        };
         let has_both_sides = |name: &String| sides(name).is_some() && self.subjects(name).addresses == [true; 2];
-        let is_per_side = interface.is_none() && !is_about_routers && self.by.iter().any(has_both_sides);
-        let usual = match (interface, grouped.addresses) {
-            (Some(side), _) => FOR_INTERFACE[side].to_owned(),
-            (None, _) if is_per_side => for_addresses([true; 2], false),
-            (None, [true, false] | [false, true]) => self.for_key(grouped.addresses, is_about_routers),
-            (None, _) => for_addresses([false; 2], is_about_routers),
+        let is_per_side = selected == [false; 2] && self.by.iter().any(has_both_sides);
+        let usual = match grouped.addresses {
+            _ if is_per_side => for_sides([true; 2]),
+            [true, false] | [false, true] => self.for_key(grouped.addresses, for_sides),
+            _ => for_sides([false; 2]),
         };
-        let follows_filter = interface.is_none() && !is_per_side;
-        let condition_for = |addresses: [bool; 2]| match follows_filter && addresses != [false; 2] {
-            true => for_addresses(addresses, is_about_routers),
-            false => usual.clone(),
-        };
+        let condition_for = |addresses| if addresses == [false; 2] { usual.clone() } else { for_sides(addresses) };
+        let per_side = is_per_side.then(|| [[true, false], [false, true]].map(for_sides));
         let own = filter.take().unwrap_or(Filter::All(Vec::new()));
         *filter = Some(self.add_conditions(own, &condition_for, schema)?);
-        Ok(Counted { condition: condition_for(selected), is_per_side, usual })
+        Ok(Counted { condition: condition_for(selected), per_side, usual })
     }
 
     fn subjects(&self, name: &str) -> Subjects {
@@ -161,15 +155,15 @@ impl Question<'_> {
     }
 
     /// Returns the condition for a key that describes one side's address.
-    fn for_key(&self, addresses: [bool; 2], is_about_routers: bool) -> String {
-        let condition = for_addresses(addresses, is_about_routers);
+    fn for_key(&self, addresses: [bool; 2], for_sides: impl Fn([bool; 2]) -> String) -> String {
+        let condition = for_sides(addresses);
         let keys = || self.by.iter().filter(|name| self.subjects(name).addresses == addresses);
         if keys().any(|name| matches!(name.split('/').next(), Some("src_addr" | "dst_addr"))) {
             return condition;
         }
         // An inside address has no country, so its copy would only add the traffic again, in the row without a key.
         let known = Vec::from_iter(keys().map(|name| format!("`{name}`"))).join(" or ");
-        format!("({known}) and ({condition}) or not ({known}) and {}", for_addresses([false; 2], is_about_routers))
+        format!("({known}) and ({condition}) or not ({known}) and {}", for_sides([false; 2]))
     }
 
     /// Adds a condition to each alternative that asks for other addresses, as in `*_addr == 10.0.0.7`.
@@ -201,14 +195,17 @@ impl Question<'_> {
 
 /// Returns the condition under which a flow counts for any of these sides, or without one, for a total.
 fn for_addresses(addresses: [bool; 2], is_about_routers: bool) -> String {
-    let mut alternatives = Vec::from_iter((0..2).filter(|side| addresses[*side]).map(|side| FOR_ADDRESS[side]));
+    let marks = ["src_uncounted", "dst_uncounted"].into_iter().zip(addresses).filter(|(_, is_named)| *is_named);
+    // Older flows lack the marks for addresses, so `counts_by_address` must confirm an exception to `uncounted`.
+    let alternatives = Vec::from_iter(marks.map(|(mark, _)| match is_about_routers {
+        true => format!("not in_copy and (uncounted or not {mark}) or counts_by_address and not {mark}"),
+        false => format!("not {mark} and (not uncounted or counts_by_address)"),
+    }));
     match (alternatives.is_empty(), is_about_routers) {
-        (true, true) => alternatives.push(FOR_INTERFACE[0]),
-        (true, false) => alternatives.push(FOR_NETWORK),
-        (false, true) => alternatives.push(INTERNAL),
-        (false, false) => {}
+        (false, _) => alternatives.join(" or "),
+        (true, true) => FOR_INTERFACE[0].to_owned(),
+        (true, false) => FOR_NETWORK.to_owned(),
     }
-    alternatives.join(" or ")
 }
 
 pub(crate) fn compile(condition: &str, schema: &mut Schema) -> Result<Filter, SpecError> {
@@ -272,7 +269,10 @@ mod tests {
             ("*_addr == 10.0.0.7 and not discarded", &[], "egress"),
             ("*_addr == 198.51.100.1", &[], "ingress"),
             ("src_addr == 198.51.100.1 and dst_addr == 10.0.0.7", &[], "egress"),
+            ("*_addr == 10.0.0.7", &["*_addr"], "egress"),
             ("exporter == 192.0.2.1", &["dst_addr"], "ingress egress core"),
+            ("exporter == 192.0.2.1", &["*_addr"], "ingress egress core"),
+            ("dst_addr == 10.0.0.7", &["in_if"], "egress core"),
         ] {
             assert_eq!(counted(condition, by, false), flows, "where {condition} by {by:?}");
         }

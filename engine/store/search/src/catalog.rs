@@ -62,8 +62,8 @@ pub struct Catalog {
     pub(super) sources: Vec<Source>,
     /// Describes a loss that the streams themselves do not show.
     loss: Option<String>,
-    /// The time of the last write before a crash whose gaps no engine has recorded yet.
-    crashed_ns: Option<u64>,
+    /// The start and the cause of a gap that no engine has recorded in the directory.
+    unrecorded: Option<(u64, Interruption)>,
     /// Shared with the catalogs of earlier configurations.
     pub(super) gaps: Arc<ArcSwap<Vec<SummaryGap>>>,
     pub(super) waiting_flows: Option<WaitingFlows>,

@@ -118,8 +118,8 @@ impl PayloadQuery {
         special.spreads_only_flows = spreads_only_flows;
         special.one_sided =
             (0..schema.fields.len()).filter(|it| inputs.one_sided.contains(&schema.fields[*it].0)).collect();
-        if counted.is_per_side {
-            special.add_side_conditions(&mut schema)?;
+        if let Some(conditions) = &counted.per_side {
+            special.add_side_conditions(conditions, &mut schema)?;
         }
         if both_directions {
             special.add_reverse_counters(&mut schema)?;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::matcher::instant;
 use crate::amount::{REVERSE_COUNTERS, StoredCounters};
 use crate::columns::{TimeParser, typed_text};
-use crate::counting::{self, FOR_ADDRESS};
+use crate::counting;
 use crate::error::SpecError;
 use crate::filter::Filter;
 use crate::json::{JsonRecord, Scanner};
@@ -72,8 +72,12 @@ impl SpecialFields {
     }
 
     /// Makes a key such as `*_addr` count a flow only for the sides for which it is no copy.
-    pub(super) fn add_side_conditions(&mut self, schema: &mut Schema) -> Result<(), SpecError> {
-        let [source, destination] = FOR_ADDRESS.map(|condition| counting::compile(condition, schema));
+    pub(super) fn add_side_conditions(
+        &mut self,
+        conditions: &[String; 2],
+        schema: &mut Schema,
+    ) -> Result<(), SpecError> {
+        let [source, destination] = conditions.each_ref().map(|condition| counting::compile(condition, schema));
         self.side_conditions = Some([source?, destination?]);
         Ok(())
     }

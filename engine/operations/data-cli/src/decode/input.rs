@@ -134,19 +134,23 @@ impl OfflineDecoder {
     fn advance(&mut self, time_ns: i64, out: &mut Events<'_>) -> Result<(), String> {
         // Packets from several interfaces can be slightly out of order.
         self.now_ns = self.now_ns.max(time_ns);
+        // A window lacks the flows that wait for a sampling rate, or gets them late.
+        let is_partial = self.exporters.waiting_since_ns().is_some();
         self.release_overdue(self.now_ns, out)?;
         for index in 0..self.summaries.len() {
             let summary = &mut self.summaries[index];
-            let current = Window::at(self.now_ns, summary.aggregation.every);
+            let current = Window { is_partial, ..Window::at(self.now_ns, summary.aggregation.every) };
             let start_ns = if self.is_timeless { current.start_ns } else { self.now_ns };
             let window =
-                *summary.window.get_or_insert(Window { start_ns, is_partial: start_ns > current.start_ns, ..current });
+                summary.window.get_or_insert(Window { start_ns, is_partial: start_ns > current.start_ns, ..current });
+            window.is_partial |= is_partial;
+            let window = *window;
             if self.now_ns >= window.end_ns {
                 summary.window = Some(current);
                 self.close_window(index, window, false, out)?;
                 // Alerts also end in windows without a packet.
                 if out.explains && window.end_ns < current.start_ns {
-                    let gap = Window { start_ns: window.end_ns, end_ns: current.start_ns, is_partial: false };
+                    let gap = Window { start_ns: window.end_ns, end_ns: current.start_ns, is_partial };
                     self.observe_silence(index, gap, out)?;
                 }
             }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use eventstream_collect::decoding::saved_wait_ns;
 use eventstream_search::{Catalog, Stream};
 use eventstream_storage::backup::{self, known_differences};
 use eventstream_storage::directory::DataDirectory;
@@ -22,11 +23,13 @@ pub fn search_catalog(directory: &Path) -> Result<Catalog, String> {
     let mut differences = known_differences(&directory).map_err(|error| error.to_string())?.into_iter();
     let lost = differences.find(|(file, _)| file.ends_with(".segment") && !file.starts_with("dlq/"));
     let has_crashed = directory.crashed_run().is_some_and(|run| run != backup::RUN_ID);
+    // A stop stores the flows that were waiting.
+    let waiting_since_ns = (has_crashed || directory.is_in_use()).then(|| saved_wait_ns(&directory)).flatten();
     let loss = lost.map(|(file, difference)| format!("the backup's file {file} {difference}"));
     Ok(Catalog::of_streams(streams.collect::<Result<_, _>>()?)
         .with_loss(loss)
         .with_gaps(directory.path())
-        .with_crash(has_crashed))
+        .with_unrecorded_gap(has_crashed, waiting_since_ns))
 }
 
 fn local_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String> {

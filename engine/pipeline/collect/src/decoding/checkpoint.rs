@@ -76,6 +76,18 @@ pub(super) struct Checkpoints {
     has_failed: bool,
 }
 
+impl Checkpoint {
+    fn read(directory: &DataDirectory) -> Self {
+        let line = std::fs::read(directory.path().join(FILE)).unwrap_or_default();
+        checked_line::decode(&line).filter(|file: &Self| file.format == FORMAT).unwrap_or_default()
+    }
+}
+
+/// Returns the arrival of the oldest flow that was waiting for a sampling rate when the directory's engine last saved.
+pub fn saved_wait_ns(directory: &DataDirectory) -> Option<u64> {
+    Checkpoint::read(directory).inputs.iter().filter_map(|it| Some(it.activity.waiting_since_ns? as u64)).min()
+}
+
 impl DecodingHub {
     /// Returns the inputs whose flows are waiting for a sampling rate, each with the arrival of the oldest.
     pub fn waiting_flows(&self) -> BTreeMap<String, u64> {
@@ -105,9 +117,7 @@ impl DecodingHub {
         }
         let now_ns = unix_now_ns();
         lost.iter().for_each(|state| state.exporters.recover_flows(&[], Some(now_ns)));
-        let line = std::fs::read(directory.path().join(FILE)).unwrap_or_default();
-        let Checkpoint { time_ns, inputs, .. } =
-            checked_line::decode(&line).filter(|file: &Checkpoint| file.format == FORMAT).unwrap_or_default();
+        let Checkpoint { time_ns, inputs, .. } = Checkpoint::read(directory);
         let old = Vec::from_iter(inputs.iter().map(|saved| saved.input.clone()));
         for (state, index) in self.successors(&old).into_iter().filter(|(state, _)| is_lost(state)) {
             let SavedInput { flows, totals_lost_ns, activity, .. } = &inputs[index];

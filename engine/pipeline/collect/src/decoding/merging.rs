@@ -206,7 +206,10 @@ impl Merging {
             open.absorb_closed_exchanges();
             let merger = &mut open.windows[index].1;
             open.exchanges.iter().for_each(|agent| agent.collect(index, |table| absorb(merger, table)));
-            let is_partial = ended.is_partial || open.input.has_missed(&self.hub, ended.start_ns..i64::MAX);
+            // Flows that wait for a sampling rate are missing from their windows, which must not look like silence.
+            let is_partial = ended.is_partial
+                || open.input.has_missed(&self.hub, ended.start_ns..i64::MAX)
+                || open.input.state.exporters.waiting_since_ns().is_some();
             self.publish(decoder, index, Window { is_partial, ..ended }, false);
         }
     }

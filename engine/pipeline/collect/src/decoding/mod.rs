@@ -44,7 +44,7 @@ use eventstream_record::value::Address;
 
 pub use self::agent::{AgentDecoder, AgentDecoders};
 pub use self::carry_over::CarriedInput;
-pub use self::checkpoint::PreviousRun;
+pub use self::checkpoint::{PreviousRun, saved_wait_ns};
 use self::exchange::Exchange;
 use self::export::{InputExport, StatsdPage};
 pub use self::identity::InputIdentity;

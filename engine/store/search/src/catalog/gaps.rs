@@ -148,17 +148,19 @@ impl Catalog {
         self
     }
 
-    /// Notes that the directory's engine `has_crashed`, and has not started again.
-    pub fn with_crash(self, has_crashed: bool) -> Self {
-        Self { crashed_ns: has_crashed.then(|| self.last_write_ns()).flatten(), ..self }
+    /// Notes that the directory's engine `has_crashed` and has not started again, or has flows that wait for a rate.
+    pub fn with_unrecorded_gap(self, has_crashed: bool, waiting_since_ns: Option<u64>) -> Self {
+        let crashed_ns = has_crashed.then(|| self.last_write_ns()).flatten();
+        let cause = if has_crashed { Interruption::Crash } else { Interruption::Waiting };
+        Self { unrecorded: crashed_ns.into_iter().chain(waiting_since_ns).min().map(|ns| (ns, cause)), ..self }
     }
 
-    /// Returns the omission of such a crash for a search until `until_ns`, whose events are stored up to `delay_ns` late.
+    /// Returns the omission of such a gap for a search until `until_ns`, whose events are stored up to `delay_ns` late.
     pub(crate) fn unrecorded_gap(&self, until_ns: u64, delay_ns: u64) -> Option<Omission> {
-        let start_ns = self.crashed_ns?.saturating_sub(delay_ns + PUBLISH_NS);
-        let start = time::shown(start_ns);
-        let message = format!("flows and summary rows may be missing from {start} on, because the engine crashed");
-        (start_ns < until_ns).then(|| omission("gap", message))
+        let (since_ns, cause) = self.unrecorded?;
+        let times_ns = since_ns.saturating_sub(delay_ns + PUBLISH_NS)..u64::MAX;
+        let gap = SummaryGap { topic: String::new(), is_flows: delay_ns == 0, times_ns, cause, node: None };
+        (gap.times_ns.start < until_ns).then(|| omission("gap", gap.describe()))
     }
 
     /// Returns a gap without an end for each summary, from its oldest window that was open when it `stopped_ns`, and
