@@ -65,7 +65,7 @@ pub(super) struct Consumer {
     pub moved: Option<MovedTopics>,
     /// The offset at which the consumer started, if a member created it in this run.
     pub created_at: Option<u64>,
-    /// The UNIX time at which a member created the consumer in this run, or 0.
+    /// The UNIX time at which a bridge with a journal created the consumer, or 0. It is stored like the owner.
     pub created_ns: u64,
     pub selections: Selections,
     /// The boundary of an edit that the current members do not know.
@@ -166,7 +166,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         line: Vec::new(),
         moved: None,
         created_at: Some(next),
-        created_ns: unix_now(),
+        created_ns: if joining.has_journal() { unix_now() } else { 0 },
         moved_ns: 0,
         selections: Selections::default(),
         paused_at: None,

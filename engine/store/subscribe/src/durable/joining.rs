@@ -225,7 +225,7 @@ impl DurableConsumers {
         }
         joined.left_out.retain(|stream| asked.stream.is_some() || joining.reads(stream));
         joined.moved_ns = self.moved_ns(id);
-        if joining.options.bridge.as_ref().is_some_and(|claim| claim.has_journal) {
+        if joining.has_journal() {
             joined.moved_ns = joined.moved_ns.max(self.consumers[&id].created_ns);
             self.save_notices.join(key);
         }

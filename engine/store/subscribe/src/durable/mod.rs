@@ -237,7 +237,7 @@ impl DurableConsumers {
     fn save_new(&mut self, id: u32) -> Result<u32, Refusal> {
         let consumer = &self.consumers[&id];
         let (is_shared, new) = (consumer.is_shared, saved(consumer));
-        let has_owner = consumer.owner.is_some();
+        let has_owner = consumer.has_owner_entry();
         self.have_owners_changed |= !is_shared && has_owner;
         let store = self.store.as_mut().filter(|_| !is_shared);
         let filter = store.map_or(Ok(()), |store| store.set_filter(new.kind, &new.name, new.payload_filter.as_deref()));
@@ -433,7 +433,7 @@ impl DurableConsumers {
     fn delete_by_id(&mut self, id: u32) -> Result<(), String> {
         let Some(consumer) = self.consumers.remove(&id) else { return Ok(()) };
         let (kind, name) = (consumer.kind, &*consumer.name.clone());
-        self.have_owners_changed |= !consumer.is_shared && consumer.owner.is_some();
+        self.have_owners_changed |= !consumer.is_shared && consumer.has_owner_entry();
         match self.cluster.as_mut().filter(|_| consumer.is_shared) {
             Some(cluster) => cluster.delete(kind, name),
             None => self.is_stale = true,
@@ -443,7 +443,7 @@ impl DurableConsumers {
                 cluster.keep(kind, name);
             }
             // The failed write may still have removed the consumer from the disk, so save it again immediately.
-            self.have_owners_changed |= !consumer.is_shared && consumer.owner.is_some();
+            self.have_owners_changed |= !consumer.is_shared && consumer.has_owner_entry();
             self.consumers.insert(id, Consumer { is_dirty: true, ..consumer });
             self.save_due = Some(0);
             return Err(format!("cannot write subscription positions: {error}"));

@@ -6,7 +6,7 @@
 //!
 //! Owners are stored separately from the positions, because older versions discard a position that has an unknown
 //! field. The owners of local consumers are in the file `subscriptions/owners`. Those of replicated consumers are in the
-//! cluster's log.
+//! cluster's log. The time at which a bridge with a journal has created its consumer is stored in the same way.
 //!
 //! - **Thread**: the delivery agent's runner. A node that is not the leader waits for the leader before it assigns a name.
 //! - **Invariant**: a new consumer's owner is saved before its position.
@@ -83,6 +83,23 @@ pub(super) fn filter_key(kind: NameKind, name: &str) -> String {
 /// Returns the key of a consumer's packed position in the cluster's log. It has the same prefix for the same reason.
 pub(super) fn packed_key(kind: NameKind, name: &str) -> String {
     format!("{KEY_PREFIX}packed {} {name}", kind.as_str())
+}
+
+/// Returns the key of a consumer's time of creation. It has the same prefix for the same reason.
+pub(super) fn created_key(kind: NameKind, name: &str) -> String {
+    format!("{KEY_PREFIX}created {} {name}", kind.as_str())
+}
+
+impl Consumer {
+    /// Returns whether the consumer has an entry among the owners.
+    pub(super) fn has_owner_entry(&self) -> bool {
+        self.owner.is_some() || self.created_ns != 0
+    }
+
+    /// Returns the stored form of the time of creation, if there is one.
+    pub(super) fn created_text(&self) -> Option<String> {
+        (self.created_ns != 0).then(|| self.created_ns.to_string())
+    }
 }
 
 /// Splits the cluster's entries into owners and positions.
@@ -198,6 +215,8 @@ impl DurableConsumers {
         let mut owners: std::collections::HashMap<_, _> = owners.into_iter().collect();
         for consumer in self.consumers.values_mut().filter(|consumer| consumer.is_shared == is_shared) {
             consumer.owner = owners.remove(&owner_key(consumer.kind, &consumer.name));
+            let created = owners.remove(&created_key(consumer.kind, &consumer.name));
+            consumer.created_ns = created.and_then(|text| text.parse().ok()).unwrap_or(0);
         }
         // A crash can leave the owner of a consumer that was never saved.
         self.have_owners_changed |= !is_shared && !owners.is_empty();
@@ -219,7 +238,10 @@ impl DurableConsumers {
     pub(super) fn save_owners(&mut self) -> Result<(), StorageError> {
         let Some(store) = self.store.as_ref().filter(|_| self.have_owners_changed) else { return Ok(()) };
         let own = self.consumers.values().filter(|consumer| !consumer.is_shared);
-        store.write_owners(own.filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.as_deref()?))))?;
+        let times = Vec::from_iter(own.clone().filter_map(|one| Some((one, one.created_text()?))));
+        let times = times.iter().map(|(one, text)| (created_key(one.kind, &one.name), text.as_str()));
+        let owners = own.filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.as_deref()?)));
+        store.write_owners(owners.chain(times))?;
         self.have_owners_changed = false;
         Ok(())
     }

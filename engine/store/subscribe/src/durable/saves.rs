@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 
-use super::DurableConsumers;
 use super::delivery::DeliveryContext;
 use super::pending::Key;
+use super::{DurableConsumers, Joining};
 use crate::frames;
 
 /// Number of records by which a position advances between two notices. Each notice wakes the member.
@@ -33,6 +33,12 @@ impl SaveNotices {
 
     pub fn leave(&mut self, key: Key) {
         self.members.remove(&key);
+    }
+}
+
+impl Joining<'_> {
+    pub(super) fn has_journal(&self) -> bool {
+        self.options.bridge.as_ref().is_some_and(|claim| claim.has_journal)
     }
 }
 

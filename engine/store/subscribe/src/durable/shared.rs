@@ -18,7 +18,7 @@ use eventstream_replica::format::{FORMER_IDS_KEY, POSITIONS_BYTES_MAX, log_ids};
 use eventstream_storage::{StorageError, checked_line};
 
 use super::consumer::{Consumer, restored, saved};
-use super::owners::{filter_key, owner_key, packed_key, split_owners};
+use super::owners::{created_key, filter_key, owner_key, packed_key, split_owners};
 use super::pending::Key;
 use super::store::{self, Saved};
 use super::{DurableConsumers, NameKind, packed};
@@ -150,8 +150,8 @@ fn key(kind: NameKind, name: &str) -> String {
     format!("{} {name}", kind.as_str())
 }
 
-fn all_keys(kind: NameKind, name: &str) -> [String; 4] {
-    [key, owner_key, filter_key, packed_key].map(|key| key(kind, name))
+fn all_keys(kind: NameKind, name: &str) -> [String; 5] {
+    [key, owner_key, filter_key, packed_key, created_key].map(|key| key(kind, name))
 }
 
 fn fits_in_line(saved: &Saved) -> bool {
@@ -272,6 +272,8 @@ impl DurableConsumers {
         for one in dirty() {
             // The attributes come first, so that no line exists without its owner and filter.
             cluster.set_attribute(owner_key(one.kind, &one.name), one.owner.clone().unwrap_or_default(), &mut changed);
+            let created = one.created_text().unwrap_or_default();
+            cluster.set_attribute(created_key(one.kind, &one.name), created, &mut changed);
             let filter = one.payload_filter.clone().unwrap_or_default();
             cluster.set_attribute(filter_key(one.kind, &one.name), filter, &mut changed);
             let packed_key = packed_key(one.kind, &one.name);

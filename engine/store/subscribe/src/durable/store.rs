@@ -5,7 +5,7 @@
 //!   subscriptions/positions       one checksum and JSON object per line; the first line has the count
 //!   subscriptions/positions.new   the new file, while it is being written
 //!   subscriptions/added           consumers created since the last save, so that creating one appends only a line
-//!   subscriptions/owners          one line for each consumer that belongs to a user
+//!   subscriptions/owners          one line for each consumer that belongs to a user, or that a file bridge created
 //!   subscriptions/filters         one line for each consumer that has a `where` filter
 //!   subscriptions/moves           the streams' topics, the positions in followed streams, and the bridges' boundaries
 //!   subscriptions/moves-unsaved   an empty file that exists while `moves` lacks a change of the streams

@@ -82,7 +82,7 @@ impl DurableConsumers {
             cluster.keep(kind, name);
         }
         self.following.followers.entry(id).and_modify(|follower| follower.is_edited = true);
-        self.have_owners_changed |= !is_shared && self.consumers[&id].owner.is_some();
+        self.have_owners_changed |= !is_shared && self.consumers[&id].has_owner_entry();
         self.save_moves_soon();
         self.save_if_due(now);
         Ok(())
