@@ -216,7 +216,8 @@ pub mod tests {
     }
 
     pub fn origin(log: &str) -> Origin {
-        Origin { log: log.into(), stream: "default".into(), sequence: 0, group: Arc::default() }
+        let group = GroupState { saved_offsets: Some(Vec::new()), ..GroupState::default() }.into();
+        Origin { log: log.into(), stream: "default".into(), sequence: 0, group }
     }
 
     /// Builds an item as if the engine had delivered it. Its memory is never freed.

@@ -301,7 +301,11 @@ impl Writer {
         }
         let log = &**items[0].log;
         let mut journal = self.take_journal()?;
-        journal.begin_batch(items, &self.outputs);
+        if journal.begin_batch(items, &self.outputs) && self.unsynced.event_count > 0 {
+            self.journal = Some(journal);
+            self.finish_sync().map_err(|error| format!("cannot sync the files: {error}"))?;
+            journal = self.take_journal()?;
+        }
         let lines = due_lines(items).filter(|(_, line)| !self.output(line).is_pipe && !errors.contains_key(line.path));
         let mut appends = group_by_file(lines, &journal.history, self.reread_count);
         let mut tree = Tree::new(self.permissions, std::mem::take(&mut self.unsynced));

@@ -93,19 +93,55 @@ fn a_restart_completes_a_write_that_was_cut_off_at_any_byte() {
 }
 
 #[test]
-fn a_restart_finds_unsynced_lines_in_a_renamed_file_and_never_changes_it() {
-    for (case, rest, expected) in [("whole", "a\nb\n", "c\n"), ("cut", "a\nb", "b\nc\n")] {
+fn a_restart_finds_unsynced_lines_in_a_renamed_or_copied_file() {
+    let cases = [("a\nb\n", "a\nb\n", "c\n"), ("a\nb", "a\n", "b\nc\n"), ("x", "x", "a\nb\nc\n")];
+    for ((rest, repaired, expected), is_copied) in cases.into_iter().flat_map(|case| [(case, false), (case, true)]) {
         let fixture = Fixture::new();
         let items = fixture.items(&[(0, "f", "a"), (1, "f", "b"), (2, "f", "c")]);
         fixture.write_unsynced("", &items[..2]);
-        fs::rename(fixture.path("f"), fixture.path("f.1")).unwrap();
+        if is_copied { fs::write(fixture.path("f"), "") } else { fs::rename(fixture.path("f"), fixture.path("f.1")) }
+            .unwrap();
         fs::write(fixture.path("f.1"), rest).unwrap();
         drop(fixture.start(""));
-        assert_eq!(fixture.read("f.1"), rest, "{case}");
+        assert_eq!(fixture.read("f.1"), repaired, "{rest:?}, copied: {is_copied}");
         // A second restart no longer needs the file.
         fs::remove_file(fixture.path("f.1")).unwrap();
         assert_eq!(fixture.start("").send(&items), Response::Stored);
-        assert_eq!(fixture.read("f"), expected, "{case}");
+        assert_eq!(fixture.read("f"), expected, "{rest:?}, copied: {is_copied}");
+    }
+}
+
+#[test]
+fn an_earlier_rotation_or_another_file_of_the_bridge_is_not_mistaken_for_a_copy() {
+    let fixture = Fixture::new();
+    fs::write(fixture.path("f.1"), "same\n").unwrap();
+    File::open(fixture.path("f.1")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    let items = fixture.items(&[(0, "f", "same"), (1, "f2", "same")]);
+    fixture.write_unsynced("", &items);
+    fs::write(fixture.path("f"), "").unwrap();
+    fixture.start("").send(&items);
+    assert_eq!([fixture.read("f"), fixture.read("f2")], ["same\n"; 2]);
+}
+
+#[test]
+fn a_kill_in_the_first_write_of_a_replay_doubles_nothing() {
+    let fixture = Fixture::new();
+    fixture.start("").send(&[fixture.delivery(0, 5, 0)]);
+    fixture.write_unsynced("", &[fixture.delivery(0, 7, 0)]);
+    fixture.start("").send(&[fixture.delivery(0, 7, 0)]);
+    assert_eq!(fixture.read("f"), "0\n0\n");
+}
+
+#[test]
+fn with_an_engine_that_reports_no_new_group_only_a_redelivery_is_skipped() {
+    let fixture = Fixture::new();
+    for (delivery_count, expected) in [(1, "a\n"), (2, ""), (1, "a\n")] {
+        fixture.start("").send(&[item_with(0, "a", b"a\n", |it| {
+            it.event.delivery_count = delivery_count;
+            it.origin.group = Arc::default();
+            fixture.route(&mut it.draft, "f");
+        })]);
+        assert_eq!(fixture.rotate_away(), expected);
     }
 }
 
@@ -146,7 +182,7 @@ fn synced_lines_are_written_again_only_for_a_moved_or_new_group() {
     for (case, moved_ns, expected) in [
         ("a new group", 5, "0\n"),
         ("a restart of the gateway", 5, ""),
-        ("a restart of the engine, which forgets the time of creation", 0, ""),
+        ("a group whose time of creation is unknown", 0, "0\n"),
         ("a move", 7, "0\n"),
         ("a restart after it", 7, ""),
     ] {
@@ -185,10 +221,19 @@ fn the_journal_reaches_back_to_the_saved_position_and_no_further() {
     assert_eq!(send(&[3 * FAR], 4 * FAR), "", "a restored backup repeats the latest events");
 }
 
-/// The files are those that release 0.5.0 leaves after the events 0 to 3: the first is in the journal's previous part,
-/// the second in the current one, the third was never written, and the last was read ahead.
 #[test]
 fn the_journal_of_an_earlier_release_opens_whole() {
+    assert_eq!(lines_after_upgrade(0), "0\n1\n2\n");
+}
+
+#[test]
+fn a_move_right_after_an_upgrade_writes_all_lines_again() {
+    assert_eq!(lines_after_upgrade(9), "0\n1\n0\n1\n2\n3\n");
+}
+
+/// The files are those that release 0.5.0 leaves after the events 0 to 3: the first is in the journal's previous part,
+/// the second in the current one, the third was never written, and the last was read ahead.
+fn lines_after_upgrade(moved_ns: u64) -> String {
     use xxhash_rust::xxh3::xxh3_64;
     let fixture = Fixture::new();
     let text = |text: &str| [&(text.len() as u32).to_le_bytes(), text.as_bytes()].concat();
@@ -211,8 +256,8 @@ fn the_journal_of_an_earlier_release_opens_whole() {
     }
     drop(fixture.start(""));
     assert_eq!(fs::read_dir(fixture.path(".eventstream")).unwrap().count(), 2, "the lock and the converted journal");
-    fixture.start("").send(&[0, 1, 2, 3].map(|offset| fixture.delivery(offset, 9, 0)));
-    assert_eq!(fixture.read("f"), "0\n1\n2\n");
+    fixture.start("").send(&[0, 1, 2, 3].map(|offset| fixture.delivery(offset, moved_ns, 0)));
+    fixture.read("f")
 }
 
 #[test]
@@ -306,7 +351,8 @@ fn lines_that_were_read_ahead_are_not_written_again_after_a_rotation_but_in_a_re
         let event = |offset, name, sub, moved_ns| {
             item_with(offset, "a", format!("{offset}\n").as_bytes(), |it| {
                 it.event.sub = sub;
-                it.origin.group = GroupState { moved_ns, ..GroupState::default() }.into();
+                it.origin.group =
+                    GroupState { moved_ns, saved_offsets: Some(Vec::new()), ..GroupState::default() }.into();
                 fixture.route(&mut it.draft, name);
             })
         };

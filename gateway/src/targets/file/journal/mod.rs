@@ -8,7 +8,7 @@
 //!
 //! Before a write, the journal gets the place and hash of each line. After the sync, it gets the events' positions,
 //! which replace those entries and hold whatever happens to the files. The journal itself is synced only if those events
-//! cannot be acked, so it survives a killed process, but not always a power failure.
+//! cannot be acked or a stream starts over, so it survives a killed process, but not always a power failure.
 //!
 //! - **Overload**: a restart reads one entry at a time, and keeps 8 bytes for each line that was not synced.
 //! - **Invariant**: a lost, stale or corrupt journal can double lines, but never lose one.
@@ -29,6 +29,7 @@ pub use self::entry::Line;
 use self::entry::{Entry, FOUND, Reader, SYNCED};
 pub use self::recovery::History;
 use self::recovery::Verifier;
+use self::synced::Change;
 pub use self::synced::SyncedLines;
 use super::Output;
 use crate::item::Item;
@@ -90,6 +91,7 @@ impl Journal {
     }
 
     fn recover(&mut self) -> io::Result<()> {
+        let mut verifier = Verifier::new(self.file.metadata()?.modified()?);
         // Each part with the positions of its unsynced writes.
         let mut parts = Vec::<(Reader, Vec<u64>)>::new();
         for path in [&self.former_paths[0], &self.path] {
@@ -101,9 +103,13 @@ impl Journal {
             self.bytes = 0;
             while let Some((entry, end)) = reader.entry_at(self.bytes)? {
                 match entry {
-                    Entry::Write(_) => writes.push(self.bytes),
+                    Entry::Write(write) => {
+                        verifier.own_inodes.extend(write.inode);
+                        writes.push(self.bytes);
+                    }
                     Entry::Synced(json) => {
                         self.synced.merge(serde_json::from_slice(json).unwrap_or_default());
+                        verifier.own_inodes.clear();
                         parts.clear();
                         writes.clear();
                     }
@@ -117,7 +123,6 @@ impl Journal {
             self.needs_compaction |= !writes.is_empty();
             parts.push((reader, writes));
         }
-        let mut verifier = Verifier::default();
         for (mut reader, writes) in parts.into_iter().rev() {
             for position in writes.into_iter().rev() {
                 if let Some((Entry::Write(write), _)) = reader.entry_at(position)? {
@@ -127,6 +132,7 @@ impl Journal {
         }
         self.history.found.sort_unstable();
         self.history.found.dedup();
+        self.synced.end_recovery();
         self.synced.newest().for_each(|(log, position)| self.history.note_position(log, position));
         self.file.set_len(self.bytes)
     }
@@ -136,15 +142,19 @@ impl Journal {
         [&self.lock, &self.file].iter().all(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() > 0))
     }
 
-    /// Marks the lines of a batch that are already synced.
-    pub fn begin_batch(&mut self, items: &[Item<'_>], outputs: &[Output]) {
-        if self.synced.follow(items) {
+    /// Marks the lines of a batch that are already synced. Returns whether a stream is new or has started over. The next
+    /// commit then saves that before any line is written, and all earlier writes must be synced first.
+    pub fn begin_batch(&mut self, items: &[Item<'_>], outputs: &[Output]) -> bool {
+        let change = self.synced.follow(items);
+        if change == Change::Replay {
             self.history = History::default();
         }
+        self.needs_compaction |= change != Change::None;
         if self.first_batch_at.get_or_insert_with(Instant::now).elapsed() > HISTORY_LIFETIME {
             self.history.found = Vec::new();
         }
         self.synced.mark(items, outputs);
+        change != Change::None
     }
 
     /// Records that `lines` are about to be appended to the file with this inode and size.
@@ -165,6 +175,10 @@ impl Journal {
     pub fn commit(&mut self) -> io::Result<()> {
         let appended = self.compact_if_needed().and_then(|()| self.append());
         self.buffer.clear();
+        if appended.is_err() {
+            // The journal may have filled its disk, so the next sync compacts it.
+            self.bytes_max = 0;
+        }
         appended.map_err(|error| io::Error::other(format!("its journal {}: {error}", self.path.display())))
     }
 
@@ -185,8 +199,16 @@ impl Journal {
         entry::append_kind(&mut summary, FOUND, |out| {
             out.extend(self.history.found.iter().flat_map(|fingerprint| fingerprint.to_le_bytes()));
         });
-        state_file::replace(&Access::Private, &self.path, &summary)?;
+        let replaced = state_file::replace(&Access::Private, &self.path, &summary);
         self.file = open_private(&self.path)?;
+        if replaced.is_err() && summary.len() as u64 <= self.bytes {
+            // A full disk has no room for a second file. A crash in here can corrupt the journal, which only doubles lines.
+            self.file.write_all_at(&summary, 0)?;
+            self.file.set_len(summary.len() as u64)?;
+            self.file.sync_data()?;
+        } else {
+            replaced?;
+        }
         self.bytes = summary.len() as u64;
         self.bytes_max = self.bytes + GROWTH_BYTES.max(4 * self.bytes);
         self.needs_compaction = false;
@@ -218,5 +240,25 @@ mod tests {
         write(&mut journal, GROWTH_BYTES as usize / 20);
         write(&mut journal, 1);
         assert!(journal.path.metadata().unwrap().len() < 1000);
+    }
+
+    #[test]
+    fn a_failed_commit_compacts_the_journal_even_without_room_for_a_second_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut journal = Journal::open(directory.path(), "g").unwrap();
+        fs::create_dir(journal.path.with_added_extension(<Access as state_file::Steps>::TEMPORARY)).unwrap();
+        let write = |journal: &mut Journal, line_count| {
+            journal.record("log", "f", (0, 0), std::iter::repeat_n(Line::new(Some((3, 0)), b"line\n"), line_count));
+            let is_committed = journal.commit().is_ok();
+            journal.record_sync(SyncedLines::default());
+            is_committed
+        };
+        assert!(write(&mut journal, 1000));
+        let writable = std::mem::replace(&mut journal.file, File::open(&journal.path).unwrap());
+        journal.record("log", "f", (0, 0), std::iter::empty());
+        assert!(journal.commit().is_err());
+        journal.file = writable;
+        journal.record_sync(SyncedLines::default());
+        assert!(write(&mut journal, 1) && journal.path.metadata().unwrap().len() < 1000);
     }
 }

@@ -8,9 +8,10 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use eventstream_protocol::FOLLOWED_STREAM_SHIFT;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use rustix::fs::OFlags;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -56,8 +57,10 @@ impl History {
 }
 
 /// Compares writes with their files, from the newest to the oldest.
-#[derive(Default)]
 pub struct Verifier {
+    /// The time of the journal's last entry, and the files of its unsynced writes.
+    written_at: SystemTime,
+    pub own_inodes: HashSet<u64>,
     /// The start of the oldest write so far to each file. The bytes from there on belong to later writes, even if their
     /// text is the same.
     ends: HashMap<PathBuf, u64>,
@@ -66,6 +69,10 @@ pub struct Verifier {
 }
 
 impl Verifier {
+    pub fn new(written_at: SystemTime) -> Self {
+        Self { written_at, own_inodes: HashSet::default(), ends: HashMap::default(), directories: HashMap::default() }
+    }
+
     pub fn verify(&mut self, write: &Write<'_>, history: &mut History) {
         let path = self.locate(write);
         let end = self.ends.entry(path.clone()).or_insert(u64::MAX);
@@ -77,25 +84,40 @@ impl Verifier {
         newest.into_iter().for_each(|position| history.note_position(write.log, position));
     }
 
-    /// Returns the file's current path, which a rotation may have changed.
+    /// Returns the path of the file that has the write now, because a rotation may have renamed or copied it.
     fn locate(&mut self, write: &Write<'_>) -> PathBuf {
         let path = Path::new(write.path);
-        let is_moved = |inode: &u64| path.symlink_metadata().map_or(true, |file| file.ino() != *inode);
-        let Some((inode, parent)) = write.inode.filter(is_moved).zip(path.parent()) else { return path.to_owned() };
+        let Some((inode, parent)) = write.inode.zip(path.parent()) else { return path.to_owned() };
+        let in_place = path.symlink_metadata().ok().filter(|file| file.ino() == inode);
+        if in_place.as_ref().is_some_and(|file| file.len() > write.start) {
+            return path.to_owned();
+        }
         let files = || fs::read_dir(Path::new(".").join(parent)).into_iter().flatten().flatten();
         let list = || files().map(|file| (file.ino(), file.path())).collect();
         let paths = self.directories.entry(parent.to_owned()).or_insert_with(list);
-        paths.get(&inode).map_or(path, PathBuf::as_path).to_owned()
+        // An earlier rotation, or another file of the bridge, can have equal lines at the same position.
+        let stem = path.file_stem().unwrap_or_default().as_encoded_bytes();
+        let is_copy = |(inode, other): &(&u64, &PathBuf)| {
+            let is_later = |file: fs::Metadata| file.modified().is_ok_and(|time| time >= self.written_at);
+            other.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(stem))
+                && !self.own_inodes.contains(*inode)
+                && other.symlink_metadata().is_ok_and(|file| file.len() > write.start && is_later(file))
+        };
+        let found = match in_place {
+            Some(_) => paths.iter().filter(is_copy).map(|(_, copy)| copy).min(),
+            None => paths.get(&inode),
+        };
+        found.map_or(path, PathBuf::as_path).to_owned()
     }
 }
 
 /// Returns the number of a write's leading lines that are in the file before the position `end`. For the file's newest
-/// write, `end` is unlimited. The file is then synced, and if it ends within the next line and has its original path,
-/// that part is removed.
+/// write, `end` is unlimited. The file is then synced, and if it ends within the next line, that part is removed. A file
+/// at another path must have one of the lines for that, because an unrelated file can get the same inode.
 fn count_found(write: &Write<'_>, path: &Path, end: u64) -> io::Result<usize> {
-    let may_repair = end == u64::MAX && *path == *write.path;
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-    let mut file = &File::options().read(true).write(may_repair).custom_flags(flags).open(path)?;
+    let open = |may_write| File::options().read(true).write(may_write).custom_flags(flags).open(path);
+    let mut file = &open(false)?;
     if end == u64::MAX {
         file.sync_all()?;
     }
@@ -106,8 +128,12 @@ fn count_found(write: &Write<'_>, path: &Path, end: u64) -> io::Result<usize> {
     for line in write.lines() {
         text.clear();
         if rest.by_ref().take(line.bytes.into()).read_to_end(&mut text)? < line.bytes as usize {
-            if may_repair && text.last().is_some_and(|last| *last != b'\n') {
-                file.set_len(file.stream_position()? - text.len() as u64)?;
+            let may_repair = end == u64::MAX && (count > 0 || *path == *write.path);
+            if may_repair
+                && text.last().is_some_and(|last| *last != b'\n')
+                && let Ok(writable) = open(true)
+            {
+                writable.set_len(file.stream_position()? - text.len() as u64)?;
                 tracing::info!(target: LOG_TARGET, path = write.path, "removed a partial line; its event will be written again");
             }
             break;

@@ -25,6 +25,16 @@ const FORGET_STEP: u64 = 1 << 16;
 #[derive(Default, Serialize, Deserialize)]
 pub struct SyncedLines(Vec<StreamLines>);
 
+/// The effect of a batch on the streams.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Change {
+    None,
+    /// A stream is new, or has followed the others into a replay.
+    Stream,
+    /// The group has started over.
+    Replay,
+}
+
 /// The lines of one stream.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -40,6 +50,10 @@ struct StreamLines {
     /// The highest position in `logs`, and the latest arrival time of any delivered event.
     newest: LogPosition,
     newest_time_ns: u64,
+    /// The highest position that the group has delivered, and its value when the journal was opened.
+    delivered: Option<LogPosition>,
+    #[serde(skip)]
+    delivered_before: Option<LogPosition>,
     /// By the id of the log.
     logs: BTreeMap<String, LogLines>,
     /// The offset before which all events have been removed.
@@ -95,7 +109,13 @@ impl StreamLines {
     fn starts_over_with(&self, run: &[Item<'_>]) -> bool {
         let is_new =
             |item: &Item<'_>| item.position() <= self.newest && item.event.received_time_ns > self.newest_time_ns;
-        ![0, self.moved_ns].contains(&run[0].group().moved_ns)
+        // An engine that sends no notices does not report a new group either, so any first delivery may be a replay.
+        let is_first_again = |item: &Item<'_>| {
+            !item.is_read_ahead() && item.event.delivery_count == 1 && Some(item.position()) <= self.delivered_before
+        };
+        let group = run[0].group();
+        group.moved_ns != self.moved_ns
+            || (group.saved_offsets.is_none() && run.iter().any(is_first_again))
             || (self.logs.contains_key(&**run[0].log) && run.iter().any(is_new))
     }
 
@@ -129,6 +149,11 @@ impl SyncedLines {
         all
     }
 
+    /// Records that the lines so far are from earlier runs of the bridge.
+    pub fn end_recovery(&mut self) {
+        self.0.iter_mut().for_each(|lines| lines.delivered_before = lines.delivered);
+    }
+
     pub fn write_json(&self, out: &mut Vec<u8>) {
         // Serializing numbers and strings to memory cannot fail.
         let _ = serde_json::to_writer(out, self);
@@ -143,9 +168,9 @@ impl SyncedLines {
         self.0.iter().flat_map(|lines| &lines.logs).filter_map(|(log, lines)| Some((&**log, lines.whole.last()?)))
     }
 
-    /// Applies the state of the group that comes with a batch. Returns whether a stream has started over.
-    pub fn follow(&mut self, items: &[Item<'_>]) -> bool {
-        let mut has_started_over = false;
+    /// Applies the state of the group that comes with a batch.
+    pub fn follow(&mut self, items: &[Item<'_>]) -> Change {
+        let mut change = Change::None;
         for run in runs(items) {
             let group = run[0].group();
             let index = self.0.iter().position(|lines| lines.has(&run[0])).unwrap_or_else(|| {
@@ -153,21 +178,24 @@ impl SyncedLines {
                 self.0.push(StreamLines { stream, ..StreamLines::default() });
                 self.0.len() - 1
             });
+            let is_move_known = self.0[index].moved_ns != group.moved_ns
+                && self.0.iter().any(|it| it.source.as_ref() == Some(&group.source) && it.moved_ns == group.moved_ns);
             let lines = &mut self.0[index];
             if lines.source.is_none() {
                 lines.source = Some(group.source.clone());
-                lines.moved_ns = group.moved_ns;
+                change = change.max(Change::Stream);
             }
             if lines.starts_over_with(run) {
-                let generation = lines.generation + 1;
-                let moved_ns = group.moved_ns;
-                *lines = StreamLines { generation, moved_ns, newest: (0, 0), first_offset: 0, ..lines.without_lines() };
-                has_started_over = true;
+                let StreamLines { source, stream, generation, newest_time_ns, .. } = std::mem::take(lines);
+                let (generation, moved_ns) = (generation + 1, group.moved_ns);
+                *lines = StreamLines { source, stream, generation, moved_ns, newest_time_ns, ..StreamLines::default() };
+                change = change.max(if is_move_known { Change::Stream } else { Change::Replay });
             }
+            lines.delivered = lines.delivered.max(run.iter().rfind(|it| !it.is_read_ahead()).map(Item::position));
             lines.newest_time_ns = run.iter().map(|it| it.event.received_time_ns).fold(lines.newest_time_ns, u64::max);
             lines.forget_saved(&run[0]);
         }
-        has_started_over
+        change
     }
 
     /// Marks the lines that it lists as written.
@@ -220,6 +248,7 @@ impl SyncedLines {
                 lines.source = new.source;
                 lines.moved_ns = new.moved_ns;
                 lines.newest = lines.newest.max(new.newest);
+                lines.delivered = lines.delivered.max(new.delivered);
                 lines.newest_time_ns = lines.newest_time_ns.max(new.newest_time_ns);
                 lines.is_blocked |= new.is_blocked;
                 for (log, LogLines { whole, by_rule }) in new.logs {
