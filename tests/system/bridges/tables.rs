@@ -182,6 +182,7 @@ fn tls_is_negotiated_as_by_libpq(rig: &Rig) {
         ("host=127.0.0.1 user=test", true),
         ("hostaddr=127.0.0.1 user=test", true),
         ("host=127.0.0.1 user=plain", false),
+        ("host=127.0.0.1,/nonexistent user=plain", false),
         ("host=127.0.0.1 user=test sslmode=disable", false),
         ("host=127.0.0.1 user=test sslmode=allow", false),
         ("host=127.0.0.1 user=secure sslmode=allow", true),
@@ -238,8 +239,8 @@ fn fields_fill_the_columns_of_their_names(rig: &Rig) {
 /// The log has four events that are not JSON objects, and five that are, of which one has `site` and two have `code`.
 fn the_columns_decide_whether_fields_are_used(rig: &Rig) {
     for (table, columns, delivered, values) in [
-        ("both_kinds", "payload text, site text", 9, "away"),
-        ("defaulted", "payload text, site text DEFAULT 'home'", 9, "home"),
+        ("both_kinds", "payload text, site text, other_fields jsonb", 9, "away"),
+        ("archive", "payload text, site timestamptz", 9, ""),
         ("only_fields", "site text, code text", 2, "away"),
     ] {
         let key_columns = "log text, stream text, epoch bigint, \"offset\" bigint";

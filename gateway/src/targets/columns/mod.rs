@@ -250,6 +250,9 @@ impl Layout {
         choose: impl FnOnce(&[Column], &[Source], Option<Fields<'_>>) -> &'b mut Block,
     ) -> Result<(), Failure> {
         let Self { columns, sources, reader, keeps_rest, accepts_text, hidden, warnings, examined, reported } = self;
+        if item.shaped.is_emptied && !sources.iter().any(|source| source.property == Some(Property::Payload)) {
+            return Err(Fault::Event.because("`shape` has left nothing of the payload, so its row would be empty"));
+        }
         let fields = read(reader, item, *accepts_text)?;
         let losses = fields.filter(|_| !*keeps_rest).map_or(0, |fields| losses(fields, hidden.clone()));
         if !*keeps_rest {
@@ -405,7 +408,7 @@ fn describe_misfit(column: &Column, field: Field<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::item::tests::item;
+    use crate::item::tests::{item, item_with};
 
     fn layout(columns: &[(&str, Type, bool)]) -> Layout {
         let column = |&(name, kind, has_default): &(&str, _, _)| Column { has_default, ..Column::new(name, kind) };
@@ -444,6 +447,15 @@ mod tests {
             let (block, invalid) = layout(&typed).accepting_text().block(&[(0, &item(0, "a", payload.as_bytes()))]);
             assert_eq!(invalid.first().map(|(_, failure)| failure.fault), fault, "{payload} in {columns}");
             assert_eq!(block.row_count(), usize::from(fault.is_none()), "{payload} in {columns}");
+        }
+    }
+
+    #[test]
+    fn an_event_that_its_shape_has_emptied_is_refused() {
+        let emptied = item_with(0, "a", b"{}", |it| it.draft.shaped.is_emptied = true);
+        for name in ["a", OTHER_FIELDS] {
+            let (blocks, invalid) = layout(&[(name, Type::Text, false)]).blocks(&[emptied]);
+            assert!(blocks.is_empty() && invalid[0].1.fault == Fault::Event, "{name}");
         }
     }
 

@@ -1,10 +1,11 @@
 //! Connects to PostgreSQL, with the TLS modes of libpq: <https://www.postgresql.org/docs/current/libpq-ssl.html>.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use rustls::ClientConfig;
 use tokio::time::timeout;
-use tokio_postgres::config::{Host, SslMode as Encryption};
+use tokio_postgres::config::{Host, LoadBalanceHosts, SslMode as Encryption};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Config, Error};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -39,11 +40,10 @@ pub fn options(config: &PostgresTarget) -> Result<(Config, ClientConfig), String
 }
 
 /// Returns the encryption of the first attempt, and that of a second one if the server refuses it.
-fn attempts(config: &PostgresTarget) -> (Encryption, Option<Encryption>) {
-    let hosts = config.url.options.get_hosts();
+fn attempts(config: &PostgresTarget, hosts: &[Host]) -> (Encryption, Option<Encryption>) {
     match config.url.ssl_mode {
         // The server has no TLS on a Unix socket.
-        _ if !hosts.is_empty() && hosts.iter().all(|host| matches!(host, Host::Unix(_))) => (Encryption::Disable, None),
+        _ if hosts.iter().all(|host| matches!(host, Host::Unix(_))) => (Encryption::Disable, None),
         _ if config.tls_files().is_some() => (Encryption::Require, None),
         Some(SslMode::Disable) => (Encryption::Disable, None),
         Some(SslMode::Allow) => (Encryption::Disable, Some(Encryption::Require)),
@@ -60,15 +60,68 @@ fn is_about_encryption(error: &Error) -> bool {
     error.code().map_or_else(|| error.to_string().contains("TLS handshake"), |code| refusals.contains(code))
 }
 
+/// Returns the options for each host, in the order in which to try them. The library cannot remove hosts from a copy.
+fn by_host(all: Config) -> Vec<Config> {
+    let (hosts, addresses, ports) = (all.get_hosts(), all.get_hostaddrs(), all.get_ports());
+    // The library reports lists that do not match.
+    if hosts.len() == 1 || ![0, hosts.len()].contains(&addresses.len()) || ![0, 1, hosts.len()].contains(&ports.len()) {
+        return vec![all];
+    }
+    let mut shared = Config::new();
+    all.get_user().map(|it| shared.user(it));
+    all.get_password().map(|it| shared.password(it));
+    all.get_dbname().map(|it| shared.dbname(it));
+    all.get_options().map(|it| shared.options(it));
+    all.get_application_name().map(|it| shared.application_name(it));
+    all.get_connect_timeout().map(|it| shared.connect_timeout(*it));
+    all.get_tcp_user_timeout().map(|it| shared.tcp_user_timeout(*it));
+    all.get_keepalives_interval().map(|it| shared.keepalives_interval(it));
+    all.get_keepalives_retries().map(|it| shared.keepalives_retries(it));
+    shared.keepalives(all.get_keepalives()).keepalives_idle(all.get_keepalives_idle());
+    shared.ssl_negotiation(all.get_ssl_negotiation()).channel_binding(all.get_channel_binding());
+    shared.target_session_attrs(all.get_target_session_attrs()).load_balance_hosts(all.get_load_balance_hosts());
+    let mut each = Vec::from_iter(hosts.iter().enumerate().map(|(index, host)| {
+        let mut one = shared.clone();
+        match host {
+            Host::Tcp(name) => one.host(name),
+            Host::Unix(path) => one.host_path(path),
+        };
+        addresses.get(index).map(|it| one.hostaddr(*it));
+        ports.get(index).or(ports.first()).map(|it| one.port(*it));
+        one
+    }));
+    if all.get_load_balance_hosts() == LoadBalanceHosts::Random {
+        each.sort_by_cached_key(|_| RandomState::new().hash_one(()));
+    }
+    each
+}
+
 pub(super) async fn connect(config: &PostgresTarget, warnings: &Warnings) -> Result<Session, String> {
-    let (mut options, tls) = options(config)?;
+    let (options, tls) = options(config)?;
+    let mut reasons = Vec::new();
+    for options in by_host(options) {
+        match connect_host(config, options, &tls, warnings).await {
+            Ok(session) => return Ok(session),
+            Err(reason) => reasons.push(reason),
+        }
+    }
+    reasons.dedup();
+    Err(reasons.join("; next host: "))
+}
+
+async fn connect_host(
+    config: &PostgresTarget,
+    mut options: Config,
+    tls: &ClientConfig,
+    warnings: &Warnings,
+) -> Result<Session, String> {
+    let (first, second) = attempts(config, options.get_hosts());
     // The client's own timeout covers only the TCP handshake.
-    let limit = *options.get_connect_timeout().unwrap_or(&CONNECT_TIMEOUT) * options.get_hosts().len() as u32;
+    let limit = *options.get_connect_timeout().unwrap_or(&CONNECT_TIMEOUT);
     let mut attempt = async |encryption| {
         let connected = timeout(limit, options.ssl_mode(encryption).connect(MakeRustlsConnect::new(tls.clone()))).await;
         connected.map_err(|_| format!("cannot connect: no response within {} s", limit.as_secs()))
     };
-    let (first, second) = attempts(config);
     let (client, connection) = match (attempt(first).await?, second) {
         (Err(error), Some(second)) if is_about_encryption(&error) => {
             let reason = describe(&error);
@@ -79,7 +132,9 @@ pub(super) async fn connect(config: &PostgresTarget, warnings: &Warnings) -> Res
             if second == Encryption::Disable {
                 let text = "the connection is not encrypted, because the attempt with TLS has failed; set `sslmode` in \
                             the URL to `require` or `disable`";
-                warnings.warn_because(text, Some(&reason));
+                let hint =
+                    if error.code().is_none() { ". A certificate with a P-521 key also causes this" } else { "" };
+                warnings.warn_because(text, Some(&format!("{reason}{hint}")));
             }
             connected
         }

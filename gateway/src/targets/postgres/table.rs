@@ -172,9 +172,10 @@ impl Table {
             ));
         }
         let writable = || rows.iter().filter(|row| row.get(6));
-        let has_payload = writable().any(|row| row.get::<_, &str>(0) == "payload");
-        let needs_field = |row: &Row| !row.get::<_, bool>(5) && COLUMNS.iter().all(|it| it.0 != row.get::<_, &str>(0));
-        let is_json = json.unwrap_or(!has_payload || writable().any(needs_field));
+        let has = |name| writable().any(|row| row.get::<_, &str>(0) == name);
+        let has_payload = has("payload");
+        // The other columns of an archive of payloads are the user's own, which a sender must not fill.
+        let is_json = json.unwrap_or(!has_payload || has(crate::schema::OTHER_FIELDS));
         if !is_json && !has_payload {
             return Err(format!(
                 "table {table} has no column payload, so its rows would be empty; add it, or remove `json: false`"
