@@ -57,8 +57,8 @@ enum Fallback {
 pub struct Catalog {
     pub zone: TimeZone,
     names: Vec<String>,
-    /// The indexes of the syslog decoder's fields, and of `raw`.
-    syslog: Option<([usize; SYSLOG_FIELDS.len()], usize)>,
+    /// The indexes of the syslog decoder's fields, and of `raw` and `continued`.
+    syslog: Option<([usize; SYSLOG_FIELDS.len()], [usize; 2])>,
     /// Whether a syslog message without a host gets its sender's DNS name.
     pub resolves_hosts: bool,
     /// Whether the bridge needs only the topic.
@@ -104,7 +104,8 @@ impl Catalog {
     }
 
     pub fn read_syslog(&mut self) {
-        self.syslog = Some((SYSLOG_FIELDS.map(|name| self.index(name)), self.index(RAW)));
+        self.syslog =
+            Some((SYSLOG_FIELDS.map(|name| self.index(name)), [RAW, "continued"].map(|name| self.index(name))));
     }
 
     pub fn into_reader(self) -> RecordReader {
@@ -245,24 +246,17 @@ impl<'a> Record<'a> {
     /// Returns the message as it was received, unless the decoder has not kept it.
     pub fn raw(&self) -> Option<&'a [u8]> {
         match self.decoded().and(self.fields.zip(self.catalog.syslog)) {
-            Some((fields, (_, raw))) => Some(bytes(fields.get(raw))).filter(|raw| !raw.is_empty()),
+            Some((fields, (_, [raw, _]))) => Some(bytes(fields.get(raw))).filter(|raw| !raw.is_empty()),
             None => Some(self.event.payload),
         }
     }
 
     /// Like [`raw`](Self::raw), but `None` for a line to which the decoder has given the header of an earlier one.
     pub fn raw_with_header(&self) -> Option<&'a [u8]> {
-        self.raw().filter(|raw| raw.starts_with(b"<") || !self.has_inherited_header(trim_end(raw)))
-    }
-
-    /// Returns whether the record has a priority or a tag that cannot have come from `line`.
-    fn has_inherited_header(&self, line: &[u8]) -> bool {
-        self.decoded().is_some_and(|fields| {
-            let [_, facility, severity, _, _, tag, .., message] = fields.map(bytes);
-            let has_default_priority = facility == b"1" && severity == b"5";
-            let has_own_tag = tag.is_empty() || line.windows(tag.len()).any(|part| part == tag);
-            message == line && !(has_default_priority && has_own_tag)
-        })
+        match self.decoded().and(self.fields.zip(self.catalog.syslog)) {
+            Some((fields, (_, [_, continued]))) if fields.get(continued) != Field::Absent => None,
+            _ => self.raw(),
+        }
     }
 
     pub fn header(&self) -> &Header<'a> {

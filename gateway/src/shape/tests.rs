@@ -477,7 +477,7 @@ fn a_file_has_the_offset_that_the_decoder_has_applied() {
 fn a_line_of_a_stack_trace_is_written_with_its_inherited_header() {
     let record = json!({
         "source": "192.0.2.1", "time": "2023-03-14T09:26:53Z", "facility": 1, "severity": 5, "hostname": "web1",
-        "app": "shop", "message": "Caused by: x", "raw": "Caused by: x",
+        "app": "shop", "message": "Caused by: x", "raw": "Caused by: x", "continued": true,
     });
     for (format, line) in [("traditional", "Mar 14 09:26:53 web1 shop: Caused by: x\n"), ("raw", "Caused by: x\n")] {
         let mut shaper = shaper("time_zone: UTC", &format!("file: {{path: /a, format: {format}}}"));

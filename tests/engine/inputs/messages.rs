@@ -89,3 +89,38 @@ fn without_a_decoder_each_oversized_message_becomes_a_dead_letter() {
     let listed = run(&["dlq", "list", "--text", "--directory", dir.path().to_str().unwrap()]);
     assert!(["undecodable/logs", "too_long", "start xxx"].iter().all(|text| listed.contains(text)));
 }
+
+#[test]
+fn only_a_line_without_a_priority_is_continued() {
+    let dir = DataDir::new();
+    let (engine, port) = start(&dir, "decode: syslog, raw: true, topic: t");
+    connect(port).write_all(b"<15>a[1]: x\n\r<10>b[1]: x\n\0 <11>c[1]: x\n<soap:Fault>\n").unwrap();
+    wait_for_events(&engine, "logs", 4);
+    engine.drain().assert_balanced();
+    let stored = logged(&dir).into_iter().map(|(_, it)| json!([it["severity"], it["app"], it["continued"]]));
+    assert_eq!(Value::from_iter(stored), json!([[7, "a", null], [2, "b", null], [3, "c", null], [3, "c", true]]));
+}
+
+#[test]
+fn an_oversized_first_message_of_several_lines_can_end_with_a_nul() {
+    let dir = DataDir::new();
+    let (engine, port) = start(&dir, "decode: syslog, topic: t");
+    let stream = format!("<11>shop: {}\nTraceback\n  ValueError\0<11>a\0<11>b\0", "x".repeat(70_000));
+    connect(port).write_all(stream.as_bytes()).unwrap();
+    wait_for_events(&engine, "logs", 4);
+    engine.drain().assert_balanced();
+    let messages = Vec::from_iter(logged(&dir).into_iter().map(|(_, record)| record["message"].clone()));
+    assert!(messages.ends_with(&[json!("a"), json!("b")]), "{:?}", &messages[1..]);
+}
+
+#[test]
+fn an_input_without_a_decoder_can_repeat_a_header() {
+    let dir = DataDir::new();
+    let (engine, port) = start(&dir, "format: lines, repeat_header: true, topic: t");
+    let header = "<11>Jan  8 10:00:00 web1 shop[7]: ";
+    connect(port).write_all(format!("plain\n{header}failed\n\tat Pool.take\n").as_bytes()).unwrap();
+    wait_for_events(&engine, "logs", 3);
+    engine.drain().assert_balanced();
+    let stored = run(&["search", "t", "--payload", "--directory", dir.path().to_str().unwrap()]);
+    assert_eq!(stored, format!("plain\n{header}failed\n{header}\tat Pool.take\n"));
+}

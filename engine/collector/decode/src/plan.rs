@@ -71,6 +71,7 @@ impl Plan {
             ));
         }
         schema.end_built_in(match spec.decoder {
+            Decoder::Syslog if spec.raw => &["sampling_rate", "truncated", "raw", "continued"],
             Decoder::Syslog | Decoder::Text => &["sampling_rate", "truncated", "raw"],
             _ => &[],
         });

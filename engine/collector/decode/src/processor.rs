@@ -341,7 +341,7 @@ impl Stages {
             counts.count(Counter::Decoded);
             let passes = |metric: &statsd::Metric<'_>| match adder {
                 None => filter_and_summarize(plan, tables, counts, metric),
-                Some(adder) => extended::filter_and_summarize(plan, tables, counts, adder, (metric, &[])),
+                Some(adder) => extended::filter_and_summarize(plan, tables, counts, adder, (metric, &[]), true),
             };
             let outcome = match metric {
                 Ok(metric) if *shed == Shed::Records && !metric.is_gauge() => Err(Dropped::Overload),

@@ -13,6 +13,12 @@ use crate::{doubts, flow, statsd, syslog, text};
 
 const RAW: &[Declaration] = &[("raw", Kind::Text, "The message as it was received. Only with `raw: true`.")];
 
+const CONTINUED: &[Declaration] = &[(
+    "continued",
+    Kind::Any,
+    "`true` if the header comes from an earlier line, and not from `raw`. Only with `raw`.",
+)];
+
 const MESSAGE: &[Declaration] = &[
     ("sampling_rate", Kind::Number, "N, only with `keep: 1/N`. Not available to the input's filters."),
     (
@@ -92,7 +98,7 @@ fn page() -> String {
     let summary_text = "A [summary](../summaries.md) row has the fields in `by`, and these:";
     let alert_text = "An [alert](../alerts.md) event has the fields of the summary's row, and these:";
     let sections = [
-        section("syslog", "One record per [message](../decoders.md).", &[&syslog::DECLARED, RAW, MESSAGE]),
+        section("syslog", "One record per [message](../decoders.md).", &[&syslog::DECLARED, RAW, CONTINUED, MESSAGE]),
         section("text", "One record per [line](../decoders.md).", &[&text::DECLARED, MESSAGE]),
         section(
             "flow",

@@ -1,6 +1,6 @@
 //! Settings specific to TCP inputs: framing, TLS and the PROXY protocol.
 
-use eventstream_settings::{Condition, Item, nullable, optional, section, settings};
+use eventstream_settings::{Boolean, Condition, Item, nullable, optional, section, settings};
 
 use super::senders::Senders;
 use super::tls::Tls;
@@ -11,12 +11,20 @@ const TCP: Condition = Condition {
     message: || "applies only to an input with a tcp_port".to_owned(),
 };
 
+const UNDECODED_TCP: Condition = Condition {
+    holds: |input| (TCP.holds)(input) && !input.has("decode"),
+    message: || "applies only to an input with a tcp_port and without `decode`".to_owned(),
+};
+
 settings! {
     /// Settings for how a TCP input reads its connections.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct StreamOptions: Serialize {
         /// How messages are delimited. See docs/inputs.md.
         pub framing: Framing = Framing::Auto => Framing::WORDS, sparse, only(TCP);
+        /// Whether a line without a syslog priority is stored after the header of the connection's last line that had
+        /// one, which keeps a stack trace together. `decode: syslog` does not need it.
+        pub repeat_header: bool = false => Boolean, sparse, only(UNDECODED_TCP);
         /// Certificates and limits for TLS. Without them, the input accepts only plain TCP. TLS 1.2 is allowed by
         /// default, because RFC 5425 requires it and many devices have nothing newer.
         pub tls: Option<Tls>
@@ -51,7 +59,7 @@ mod tests {
         let keys =
             "tcp_port: 6514, framing: nul, tls: {cert_file: /c, key_file: /k}, proxies: [10.0.0.1], allow: [::1]";
         let config = parse(&keys.replace("::1", "'::1'")).unwrap();
-        let StreamOptions { framing, tls, proxies } = config.inputs[0].stream.clone();
+        let StreamOptions { framing, tls, proxies, .. } = config.inputs[0].stream.clone();
         assert_eq!((framing, tls.unwrap().min_version), (Framing::Nul, TlsVersion::V12));
         assert!(proxies.unwrap().contains("::ffff:10.0.0.1".parse().unwrap()));
         let printed = serde_saphyr::to_string(&config).unwrap();

@@ -23,6 +23,8 @@ pub(super) struct Steps<'a> {
     tables: &'a mut Tables,
     pub(super) sampler: &'a mut Sampler,
     shed: Shed,
+    /// Whether the input's filter applies to the record.
+    pub(super) is_filtered: bool,
     frames: &'a mut FrameWriter,
     adder: &'a mut Adder,
 }
@@ -32,7 +34,19 @@ impl Stages {
     #[inline(always)]
     pub(super) fn extended(&mut self) -> Option<(Steps<'_>, &mut OriginCache)> {
         let Self { plan, counts, tables, sampler, shed, frames, adder, origin, .. } = self;
-        Some((Steps { adder: adder.as_deref_mut()?, plan, counts, tables, sampler, shed: *shed, frames }, origin))
+        Some((
+            Steps {
+                adder: adder.as_deref_mut()?,
+                plan,
+                counts,
+                tables,
+                sampler,
+                shed: *shed,
+                is_filtered: true,
+                frames,
+            },
+            origin,
+        ))
     }
 }
 
@@ -44,10 +58,11 @@ pub(super) fn filter_and_summarize(
     counts: &mut Counts,
     adder: &mut Adder,
     (base, object): (&impl Record, &[u8]),
+    is_filtered: bool,
 ) -> bool {
     adder.fields.clear();
     prepare(plan, Phase::Filter, counts, adder, (base, object));
-    if !passes_filter(plan, counts, &adder.fields.on(base)) {
+    if is_filtered && !passes_filter(plan, counts, &adder.fields.on(base)) {
         return false;
     }
     prepare(plan, Phase::Summaries, counts, adder, (base, object));
@@ -109,8 +124,9 @@ impl Steps<'_> {
             self.counts.count_dropped(Dropped::Overload);
             return false;
         }
-        let is_admitted = filter_and_summarize(self.plan, self.tables, self.counts, self.adder, (base, object))
-            && is_kept(self.plan, (self.sampler, self.shed), self.counts);
+        let is_admitted =
+            filter_and_summarize(self.plan, self.tables, self.counts, self.adder, (base, object), self.is_filtered)
+                && is_kept(self.plan, (self.sampler, self.shed), self.counts);
         if is_admitted {
             prepare(self.plan, Phase::Render, self.counts, self.adder, (base, object));
         }

@@ -1,4 +1,8 @@
 //! Decodes JSON payloads. One that is invalid, or too large for an event, is kept as text in `message`.
+//!
+//! A filter cannot judge an invalid object by fields that it cannot see, so such a payload passes it.
+
+use std::io::Write as _;
 
 use eventstream_record::columns::{Key, RowBuilder, RowPrefix};
 use eventstream_record::json::{JsonError, Scanner};
@@ -7,7 +11,7 @@ use eventstream_record::scan::{floor_char_boundary, trim_line};
 use eventstream_record::value::{Address, Record, Value};
 use eventstream_record::writer::SLACK_BYTES;
 
-use super::{Output, Stages, admit, shorter_limit, write_or_shorten};
+use super::{Output, Shed, Stages, admit, is_kept, shorter_limit, write_or_shorten};
 use crate::counts::{Counter, Counts, Undecodable};
 use crate::frames::{FrameWriter, Target};
 use crate::plan::Plan;
@@ -20,12 +24,19 @@ pub(super) struct JsonDecoder {
     scanner: Scanner,
     /// The object that stands for an invalid payload.
     object: Box<[u8]>,
+    /// Whether the input's filter reads more than the sender's address.
+    filters_by_payload: bool,
 }
 
 impl JsonDecoder {
     pub(super) fn new(plan: &Plan) -> Self {
         let bytes = plan.spec.event_bytes_max;
-        Self { scanner: Scanner::new(&plan.schema, bytes.max(64 * 1024)), object: vec![0; bytes + SLACK_BYTES].into() }
+        let mut filtered = plan.filter.iter().flat_map(|filter| filter.fields());
+        Self {
+            scanner: Scanner::new(&plan.schema, bytes.max(64 * 1024)),
+            object: vec![0; bytes + SLACK_BYTES].into(),
+            filters_by_payload: filtered.any(|field| plan.schema.fields[field].0 != "source"),
+        }
     }
 }
 
@@ -43,14 +54,32 @@ impl Output<'_> {
         } else {
             line
         };
-        match decoder.scanner.scan(text, Some(source)) {
-            Ok(record) => Ok(self.json(&record, text)),
+        match decoder.scanner.scan(text, Some(source)).map(|record| self.json(&record, text, true)) {
+            Ok(is_done) => Ok(is_done),
             // A NUL after the last line break arrives as a line of its own.
             Err(_) if line.is_empty() => Ok(true),
+            Err(_) if self.latin1_json(decoder, line, source) => Ok(true),
             Err(_) if self.stages.plan.spec.keeps_invalid => self.invalid_json(decoder, line, source),
             Err(JsonError::Syntax) => Err(Undecodable::Syntax),
             Err(JsonError::TooDeep) => Err(Undecodable::TooDeep),
         }
+    }
+
+    /// Processes `text` and returns true, if it is valid JSON once the bytes that are not UTF-8 are read as Latin-1.
+    #[cold]
+    fn latin1_json(&mut self, decoder: &mut JsonDecoder, text: &[u8], source: Address) -> bool {
+        if str::from_utf8(text).is_ok() {
+            return false;
+        }
+        let bytes_max = self.stages.plan.spec.event_bytes_max;
+        let mut spare = &mut decoder.object[..bytes_max];
+        let written = text.utf8_chunks().try_for_each(|chunk| {
+            spare.write_all(chunk.valid().as_bytes())?;
+            chunk.invalid().iter().try_for_each(|byte| write!(spare, "{}", char::from(*byte)))
+        });
+        let length = bytes_max - spare.len();
+        let json = &decoder.object[..length];
+        written.is_ok() && decoder.scanner.scan(json, Some(source)).is_ok_and(|record| self.json(&record, json, true))
     }
 
     /// Processes `{"message":TEXT}`, so that filters, rules and topics see the record as it will be stored.
@@ -68,7 +97,7 @@ impl Output<'_> {
         };
         let kept_before = counts.get(Counter::Kept);
         let record = decoder.scanner.scan(object, Some(source)).map_err(|_| Undecodable::Syntax)?;
-        self.json(&record, object);
+        self.json(&record, object, !(decoder.filters_by_payload && text.trim_ascii_start().starts_with(b"{")));
         if bytes_max.is_some() && self.stages.counts.get(Counter::Kept) > kept_before {
             self.stages.counts.count(Counter::Shortened);
         }
@@ -76,14 +105,21 @@ impl Output<'_> {
     }
 
     #[inline(always)]
-    fn json(&mut self, record: &impl Record, payload: &[u8]) -> bool {
+    fn json(&mut self, record: &impl Record, payload: &[u8], is_filtered: bool) -> bool {
         self.stages.counts.count(Counter::Decoded);
         if let Some((mut steps, _)) = self.stages.extended() {
+            steps.is_filtered = is_filtered;
             steps.json(record, payload, &mut self.target);
             return true;
         }
         let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
-        if admit(plan, tables, (sampler, *shed), counts, record) {
+        let is_admitted = if is_filtered || *shed == Shed::Records {
+            admit(plan, tables, (sampler, *shed), counts, record)
+        } else {
+            tables.add(record);
+            is_kept(plan, (sampler, *shed), counts)
+        };
+        if is_admitted {
             write_unchanged(plan, counts, frames, (record, payload), &mut self.target);
         }
         true

@@ -74,14 +74,24 @@ pub(crate) struct Message<'a> {
     /// The text after the priority.
     text: &'a [u8],
     header: OnceCell<Header<'a>>,
+    /// Whether the priority and the header are those of an earlier line.
+    is_continued: bool,
 }
 
 impl<'a> Message<'a> {
     #[inline(always)]
     pub(crate) fn new(raw: &'a [u8], source: Address, options: &'a SyslogOptions, now_ns: i64) -> Self {
         let text = words::skip(raw, BYTE_ORDER_MARK);
-        let (priority, text) = priority(text).unwrap_or((DEFAULT_PRIORITY, text));
-        Self { origin: Origin { source, options, now_ns }, priority, raw, text, header: OnceCell::new() }
+        let (priority, text) =
+            priority(text).unwrap_or_else(|| stray_priority(text).unwrap_or((DEFAULT_PRIORITY, text)));
+        Self {
+            origin: Origin { source, options, now_ns },
+            priority,
+            raw,
+            text,
+            header: OnceCell::new(),
+            is_continued: false,
+        }
     }
 
     /// Gives this line the priority and header of `previous`, the message that it continues, unless that is empty.
@@ -99,7 +109,7 @@ impl<'a> Message<'a> {
         let mut header = Header::default();
         self.origin.parse_header(previous.text, &mut header);
         header.message = without_terminators(self.text);
-        self.priority = previous.priority;
+        (self.priority, self.is_continued) = (previous.priority, true);
         self.header = OnceCell::from(header);
     }
 
@@ -146,6 +156,9 @@ impl<'a> Message<'a> {
             row.push(const { Key::of("truncated") }, Value::Bool(true));
         } else if self.origin.options.keeps_raw {
             row.push_repetition(const { Key::of("raw") }, self.raw);
+            if self.is_continued {
+                row.push_named(b"continued", Value::Bool(true));
+            }
         }
     }
 
@@ -210,6 +223,29 @@ pub fn has_priority(text: &[u8]) -> bool {
         }
         _ => false,
     }
+}
+
+/// Returns whether the decoder finds a priority in `line`, which therefore starts a message.
+#[inline]
+pub fn starts_message(line: &[u8]) -> bool {
+    has_priority(line) || stray_priority(line).is_some()
+}
+
+/// Returns the part of a line with a priority that precedes its message.
+#[cold]
+pub fn header_of(line: &[u8], now_ns: i64) -> &[u8] {
+    let (line, mut header) = (without_terminators(line), Header::default());
+    header.parse(stray_priority(line).map_or(line, |(_, text)| text), now_ns / SECOND_NS);
+    &line[..line.len() - header.message.len()]
+}
+
+/// Parses a priority after padding, or after the rest of a delimiter such as LF CR.
+#[inline(never)]
+fn stray_priority(mut text: &[u8]) -> Option<(u64, &[u8])> {
+    while let [0 | b'\r' | b' ', rest @ ..] | [0xef, 0xbb, 0xbf, rest @ ..] = text {
+        text = rest;
+    }
+    priority(text)
 }
 
 #[inline(always)]

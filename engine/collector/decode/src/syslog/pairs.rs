@@ -80,6 +80,11 @@ fn is_sophos_product(name: &[u8], text: &[u8]) -> bool {
         (b"XG" | b"XGS" | b"SG", [b'0'..=b'9', b'0'..=b'9', rest @ ..]) => {
             rest.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'w'))
         }
+        (b"SFV", [b'0'..=b'9', ..]) => name.iter().all(u8::is_ascii_alphanumeric),
+        (b"CR", rest @ [b'0'..=b'9', ..]) => {
+            let series = split_before(rest, |byte| !byte.is_ascii_digit()).1;
+            matches!(series, b"iNG" | b"iNG-XP" | b"wiNG" | b"ia" | b"i" | b"wi")
+        }
         _ => matches!(name, b"SFVH" | b"SFVUNL" | b"SF01V"),
     };
     name == b"SFW" || (text.starts_with(b"device=\"SFW\"") && is_model())

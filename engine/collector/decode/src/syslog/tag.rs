@@ -56,7 +56,8 @@ impl<'a> Tag<'a> {
             && app.iter().any(u8::is_ascii_alphabetic)
             && !after.starts_with(b"://")
             && !is_line_card(first)
-            && !is_level(first);
+            // An image's name is in lower case, unlike the level in `ERROR:root[8]:`.
+            && !(is_level(first) && first[0].is_ascii_uppercase());
         let is_tag = is_name && app.len() <= WORD_BYTES_MAX && (1..=WORD_BYTES_MAX).contains(&procid.len());
         is_tag.then(|| Self { app, procid, message: skip(message, b" ") })
     }

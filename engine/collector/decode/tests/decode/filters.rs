@@ -165,6 +165,7 @@ fn errors_have_a_column_and_advice() {
         ("message in 1..100", 12, "`extract` it"),
         ("app contain 'x'", 5, "did you mean `contains`?"),
         (&format!("app matches '{}'", String::from_iter(('一'..).take(129))), 13, "too many different characters"),
+        (&format!("app matches '(?i){}'", r"[\s\S]".repeat(17)), 13, "more than 16 large classes"),
         ("app == severity", 8, "have different types"),
         ("app == null", 8, "`not app`"),
         ("(app", 5, "expected `)`"),

@@ -169,8 +169,9 @@ fn json_loses_its_marks_and_terminators_and_is_kept_as_text_if_invalid() {
         assert_eq!(input.send(text), [json!({"a": 1})]);
     }
     assert!(input.send("\0").is_empty());
-    assert_eq!(input.send(b"{\"a\":\"\xe9\"}\0"), [json!({"message": r#"{"a":"é"}"#})]);
-    assert_eq!(input.topics[2..], ["1", r#"{"a":"é"}"#]);
+    assert_eq!(input.send(b"{\"a\":\"\xe9\xc3\xa4\"}\0"), [json!({"a": "éä"})]);
+    assert_eq!(input.send(b"{\"a\":\xe9}\0"), [json!({"message": r#"{"a":é}"#})]);
+    assert_eq!(input.topics[2..], ["1", "éä", r#"{"a":é}"#]);
     assert_fields(&input.send([1; 60_000]), &[json!({"truncated": true})]);
     assert_eq!(input.counts().get(Counter::Shortened), 1);
     let deep = "[".repeat(65) + &"]".repeat(65);
@@ -205,4 +206,14 @@ fn messages_are_converted_from_their_encoding_before_they_are_parsed() {
     let mut input =
         Input::new(Spec { encoding: Encoding::for_label(b"windows-1252"), ..Spec::new(Decoder::Text, "t") });
     assert_fields(&input.send([0x80; 30_000]), &[json!({"truncated": true})]);
+}
+
+#[test]
+fn an_invalid_object_passes_a_filter_that_needs_its_fields() {
+    let cut = format!(r#"{{"level":"error","trace":"{}"#, "x".repeat(64_970));
+    let texts = [r#"{"level":"error","a":NaN}"#, &cut, "plain text", r#"{"level":"info"}"#];
+    for (filter, expected) in [("level == 'error'", [1, 1, 0, 0]), ("source == 10.0.0.1", [0; 4])] {
+        let mut input = Input::new(Spec { filter: Some(filter.into()), ..Spec::new(Decoder::Json, "t") });
+        assert_eq!(texts.map(|text| input.send(text).len()), expected, "{filter}");
+    }
 }

@@ -6,6 +6,7 @@ mod columns;
 mod comparison;
 mod doubts;
 mod fields;
+mod folding;
 mod lexer;
 mod parser;
 mod regex;

@@ -11,7 +11,7 @@ use regex_automata::util::primitives::StateID;
 use regex_automata::util::start;
 use regex_syntax::ParserBuilder;
 
-use super::Alphabet;
+use super::{Alphabet, folding};
 use crate::schema::shown;
 
 /// Limit for each stage of compiling a regular expression. It bounds the compile time too.
@@ -36,6 +36,7 @@ enum Machine {
 
 /// Compiles an expression to an NFA that reads the symbols of an alphabet. Returns `None` if it exceeds the limit.
 pub fn compile_nfa(pattern: &str, captures: WhichCaptures) -> Result<Option<(Alphabet, thompson::NFA)>, String> {
+    folding::check(pattern)?;
     let tree = ParserBuilder::new().nest_limit(32).build().parse(pattern).map_err(|error| {
         // The parser's message repeats the pattern, and ends with the reason.
         format!("invalid regular expression: {}", shown(error.to_string().rsplit("error: ").next().unwrap_or_default()))

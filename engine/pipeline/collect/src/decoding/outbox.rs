@@ -64,6 +64,9 @@ pub struct Outbox {
     /// classes that it waits for, as one bit per class.
     deferred: Mutex<VecDeque<(Batch, u8)>>,
     deferred_bytes: AtomicUsize,
+    /// Oversized messages, which wait for the dead letter queue's disk without holding up other batches.
+    letters: Mutex<VecDeque<Batch>>,
+    letter_bytes: AtomicUsize,
     /// Replaces [`ROW_BYTES_MAX`] under a memory limit.
     row_bytes_max: OnceLock<usize>,
     /// Wakes the agent that publishes the batches.
@@ -88,7 +91,7 @@ impl Outbox {
 
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) == 0 && self.deferred_bytes.load(Ordering::Relaxed) == 0
+        [&self.bytes, &self.deferred_bytes, &self.letter_bytes].iter().all(|bytes| bytes.load(Ordering::Relaxed) == 0)
     }
 
     pub(super) fn has_capacity(&self) -> bool {
@@ -112,6 +115,13 @@ impl Outbox {
         Some((batch, was_deferred))
     }
 
+    /// Removes the oldest oversized message, unless another thread holds the lock.
+    pub fn try_pop_letter(&self) -> Option<Batch> {
+        let batch = self.letters.try_lock().ok()?.pop_front()?;
+        self.letter_bytes.fetch_sub(batch.frames.len(), Ordering::Relaxed);
+        Some(batch)
+    }
+
     /// Returns whether earlier rows of the same source are deferred, which `batch` must not overtake.
     pub fn has_deferred_before(&self, batch: &Batch) -> bool {
         let Content::Rows(source, _) = &batch.content else { return false };
@@ -124,8 +134,12 @@ impl Outbox {
     }
 
     fn push(&self, batch: Batch) {
-        self.bytes.fetch_add(batch.frames.len(), Ordering::Relaxed);
-        lock(&self.batches).push_back(batch);
+        let (batches, bytes) = match batch.content {
+            Content::Oversized(_) => (&self.letters, &self.letter_bytes),
+            _ => (&self.batches, &self.bytes),
+        };
+        bytes.fetch_add(batch.frames.len(), Ordering::Relaxed);
+        lock(batches).push_back(batch);
         self.wake();
     }
 
@@ -173,7 +187,7 @@ impl Outbox {
 impl DecodingHub {
     /// Queues the start of a message that is too long for `input`. Returns `false` if it must wait.
     pub fn push_oversized(&self, input: &Input, peer: Peer, message: &[u8], total: &Arc<AtomicU64>) -> bool {
-        let has_capacity = self.outbox.has_capacity();
+        let has_capacity = self.outbox.letter_bytes.load(Ordering::Relaxed) < RECORD_BYTES_MAX;
         if has_capacity {
             off_data_path(|| {
                 let mut topic = format!("undecodable/{}", input.name);
@@ -214,6 +228,23 @@ mod tests {
         assert!(!outbox.has_capacity_for_rows(&logged) && outbox.has_capacity_for_rows(&realtime));
         assert!(!outbox.is_empty() && outbox.has_capacity());
         assert_eq!((std::iter::from_fn(|| outbox.try_pop(0b100)).count(), outbox.is_empty()), (512, true));
+    }
+
+    #[test]
+    fn waiting_dead_letters_do_not_hold_up_other_batches() {
+        let outbox = Outbox::default();
+        outbox.push_event(
+            Content::Oversized(Arc::default()),
+            Peer::NONE,
+            Priority::Low,
+            b"t",
+            &vec![0; RECORD_BYTES_MAX],
+        );
+        outbox.push_alert([0; 16], "t", "{}");
+        assert!(outbox.has_capacity());
+        assert!(matches!(outbox.try_pop(0), Some((Batch { content: Content::Alert, .. }, _))));
+        assert!(outbox.try_pop(0).is_none() && !outbox.is_empty());
+        assert!(outbox.try_pop_letter().is_some() && outbox.is_empty());
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //!
 //! - **Thread**: the first UDP agent's, during housekeeping.
 //! - **Overload**: a batch stays in the outbox until there is a free slot and no event is waiting for the queue. Rows
-//!   also stay while a backlog [defers](BacklogGauges::defers_rows) their class.
+//!   also stay while a backlog [defers](BacklogGauges::defers_rows) their class, and oversized messages while the dead
+//!   letter queue is backlogged or its disk is full, which in turn stops their connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,8 +20,6 @@ use super::{Inputs, Intake, Origin};
 
 /// Size after which a call stops publishing, so that a large window does not delay incoming datagrams.
 const CALL_BYTES_MAX: usize = 120 << 10;
-/// Time after which a backlog of dead letters counts as a stalled disk, which must not hold up the outbox.
-const BACKLOG_WAIT_NS: Nanos = 1_000_000_000;
 
 /// The receiving end of the outbox.
 pub struct OutboxReader {
@@ -30,7 +29,6 @@ pub struct OutboxReader {
     backlogs: Vec<Arc<BacklogGauges>>,
     /// Never read. Samples are not events, so they have their own term in the ledger.
     sample_counters: Counters,
-    backlogged_since: Option<Nanos>,
 }
 
 impl OutboxReader {
@@ -40,14 +38,7 @@ impl OutboxReader {
         frames: Frames,
         backlogs: Vec<Arc<BacklogGauges>>,
     ) -> Self {
-        Self {
-            hub,
-            dead_letters,
-            backlogs,
-            releaser: Releaser::new(frames),
-            sample_counters: Counters::default(),
-            backlogged_since: None,
-        }
+        Self { hub, dead_letters, backlogs, releaser: Releaser::new(frames), sample_counters: Counters::default() }
     }
 }
 
@@ -100,7 +91,10 @@ impl Inputs {
             return None;
         }
         let mut slot = intake.pool.acquire()?;
-        let Some((batch, was_deferred)) = reader.hub.outbox.try_pop(deferred_classes) else {
+        let takes_letter = !reader.is_backlogged(intake) && reader.dead_letters.would_keep(0, now);
+        let letter = takes_letter.then(|| reader.hub.outbox.try_pop_letter()).flatten();
+        let next = letter.map(|batch| (batch, false)).or_else(|| reader.hub.outbox.try_pop(deferred_classes));
+        let Some((batch, was_deferred)) = next else {
             intake.pool.give_back(slot);
             return None;
         };
@@ -120,11 +114,6 @@ impl Inputs {
                 reader.hub.outbox.defer(batch, waits_for);
                 return Some(bytes);
             }
-        }
-        if matches!(batch.content, Content::Oversized(_)) && reader.must_wait(intake, now) {
-            intake.pool.give_back(slot);
-            reader.hub.outbox.defer(batch, 0);
-            return Some(CALL_BYTES_MAX);
         }
         let origin = Origin { peer: batch.peer, input: 0, arrival: now.into() };
         let frame_count = intake.frames.len() as u64;
@@ -154,12 +143,6 @@ impl OutboxReader {
     /// Returns whether too many slots are held by dead letters that the disk has yet to accept.
     fn is_backlogged(&mut self, intake: &Intake) -> bool {
         self.dead_letters.in_transit() > intake.pool.slots() as u64 / 8
-    }
-
-    /// Returns whether an oversized message should wait for the dead letters before it.
-    fn must_wait(&mut self, intake: &Intake, now: Nanos) -> bool {
-        self.backlogged_since = self.is_backlogged(intake).then(|| self.backlogged_since.unwrap_or(now));
-        self.backlogged_since.is_some_and(|since| now - since < BACKLOG_WAIT_NS)
     }
 
     /// Sends the frame in `slot` to the dead letter queue unless that is backlogged, and counts it in `total`.

@@ -1,7 +1,7 @@
 //! Remembers a connection's last syslog header, for the lines that continue its message, such as a stack trace.
 
 use eventstream_core::memory::off_data_path;
-use eventstream_decode::{INHERITED_BYTES_MAX, has_priority};
+use eventstream_decode::{INHERITED_BYTES_MAX, has_priority, starts_message};
 use serde::{Deserialize, Serialize};
 
 /// The start of the last line that had a priority. It is copied only if a line without one may follow.
@@ -15,8 +15,12 @@ impl LastHeader {
 
     /// Returns the start of the message that `line` continues, if it does. `after` is the stream after the line.
     #[inline]
-    pub(super) fn continued_by(&mut self, line: &[u8], after: &[u8]) -> Option<&[u8]> {
-        if !has_priority(line) {
+    pub(super) fn continued_by(&mut self, line: &[u8], after: &[u8], is_syslog_line: bool) -> Option<&[u8]> {
+        if !is_syslog_line {
+            self.0.clear();
+            return None;
+        }
+        if !starts_message(line) {
             return Some(&self.0[..]).filter(|start| !start.is_empty());
         }
         if !has_priority(after) {
@@ -27,9 +31,5 @@ impl LastHeader {
             self.0.extend_from_slice(&line[..line.len().min(INHERITED_BYTES_MAX)]);
         }
         None
-    }
-
-    pub(super) fn forget(&mut self) {
-        self.0.clear();
     }
 }

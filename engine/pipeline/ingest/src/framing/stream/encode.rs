@@ -7,11 +7,11 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
 use eventstream_collect::decoding::{AgentDecoders, unix_now_ns};
-use eventstream_decode::{Decoder, INHERITED_BYTES_MAX};
+use eventstream_decode::{Decoder, INHERITED_BYTES_MAX, header_of};
 use rustix::io::Errno;
 
 use super::splitter::{End, Part};
-use super::{Framer, Hold, Lines, Refusal};
+use super::{Framer, Hold, LINE_BYTES_MAX, Lines, Refusal};
 use crate::inputs::{HEAD_BYTES_MAX, Sources};
 
 impl Lines {
@@ -21,6 +21,7 @@ impl Lines {
         let (mut framing_bytes, pending_before) = (0, self.pending_count);
         let decode_at_ns = self.entry.decoder.is_some().then(unix_now_ns);
         let format = self.entry.input.decoding.as_ref().map(|decoding| decoding.decode);
+        let is_syslog = format == Some(Decoder::Syslog) || self.entry.input.stream.repeat_header;
         self.needs_bytes = loop {
             let bytes = self.read.filled();
             if bytes.is_empty() {
@@ -57,13 +58,13 @@ impl Lines {
                     break true;
                 }
             };
-            let is_syslog_line = format == Some(Decoder::Syslog) && payload.start == 0 && before.expects_lines();
+            let is_syslog_line = is_syslog && payload.start == 0 && before.expects_lines();
             let is_written = payload.is_empty()
                 || match decode_at_ns {
                     Some(now_ns) => {
                         self.decode(&mut framer.decoders, (payload.clone(), next), is_syslog_line, now_ns).is_some()
                     }
-                    None => self.write(&mut framer.sources, payload.clone()),
+                    None => self.write(&mut framer.sources, (payload.clone(), next), is_syslog_line),
                 };
             if !is_written {
                 self.splitter = before;
@@ -108,9 +109,7 @@ impl Lines {
         let decoder = decoders.get(entry.decoder.as_ref()?)?;
         let has_space = spare.len() >= decoder.frame_bytes_max(message.len() + INHERITED_BYTES_MAX);
         has_space.then(|| decoder.start(*peer, now_ns))?;
-        if !is_syslog_line {
-            last_header.forget();
-        } else if let Some(previous) = last_header.continued_by(message, &read.filled()[next..]) {
+        if let Some(previous) = last_header.continued_by(message, &read.filled()[next..], is_syslog_line) {
             decoder.processor.inherit_header(previous);
         }
         let (used, _) = decoder.fill(message, spare);
@@ -125,17 +124,38 @@ impl Lines {
     }
 
     /// Encodes a message as a frame and appends it to the buffer. Returns false if the buffer is full.
-    fn write(&mut self, sources: &mut Sources, payload: Range<usize>) -> bool {
-        let Self { entry, peer, read, frames, .. } = self;
+    fn write(&mut self, sources: &mut Sources, (payload, next): (Range<usize>, usize), is_syslog_line: bool) -> bool {
+        let Self { entry, peer, read, frames, last_header, .. } = self;
         let (message, spare) = (&read.filled()[payload], frames.spare());
-        let (at, end) = (HEAD_BYTES_MAX, HEAD_BYTES_MAX + message.len());
-        let Some(target) = spare.get_mut(at..end) else { return false };
+        let mut end = HEAD_BYTES_MAX + message.len();
+        if let Some(previous) = last_header.continued_by(message, &read.filled()[next..], is_syslog_line) {
+            let Some(bytes) = repeat_header(previous, message, spare) else { return false };
+            end += bytes;
+        }
+        let Some(target) = spare.get_mut(end - message.len()..end) else { return false };
         target.copy_from_slice(message);
-        let Some(start) = entry.head.write(sources, peer, spare, at, message.len()) else { return false };
+        let Some(start) = entry.head.write(sources, peer, spare, HEAD_BYTES_MAX, end - HEAD_BYTES_MAX) else {
+            return false;
+        };
         spare.copy_within(start..end, 0);
         frames.commit(end - start);
         self.pending_count += 1;
         self.pending_bytes += message.len() as u64;
         true
     }
+}
+
+/// Starts the payload in `frame` with the header of `previous`, unless `line` is too long for that. Returns the number
+/// of bytes written, or `None` if `frame` is too small.
+#[cold]
+fn repeat_header(previous: &[u8], line: &[u8], frame: &mut [u8]) -> Option<usize> {
+    let header = header_of(previous, unix_now_ns());
+    let bytes = header.len() + usize::from(!matches!(header, [.., b' ' | b'>']));
+    if bytes + line.len() > LINE_BYTES_MAX {
+        return Some(0);
+    }
+    let target = frame.get_mut(HEAD_BYTES_MAX..HEAD_BYTES_MAX + bytes)?;
+    target.fill(b' ');
+    target[..header.len()].copy_from_slice(header);
+    Some(bytes)
 }

@@ -179,6 +179,9 @@ impl Splitter {
                 payload.end = without_newline(&bytes[payload.clone()]).len();
             }
             Part::Oversized(_) | Part::Refused { .. } if delimiter == 0 => self.detection = Detection::Decided(0),
+            Part::Oversized(_) if has_priority(bytes) && self.detection == Detection::Undecided => {
+                self.detection = Detection::AfterSyslogLine;
+            }
             Part::Message { payload, .. } if payload.end > 0 => {
                 self.was_counted = false;
                 self.detection = match self.detection {
