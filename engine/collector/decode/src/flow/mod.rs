@@ -26,6 +26,7 @@ mod monitors;
 mod netflow;
 mod options;
 mod packet;
+mod path_table;
 mod rates;
 mod reboot;
 mod record;

@@ -15,6 +15,7 @@ use eventstream_record::value::Address;
 use foldhash::HashMap;
 use foldhash::quality::FixedState;
 
+use super::path_table::{Interfaces, PathTable};
 use super::store::Store;
 use super::volumes::{Ends, Overlap, Path};
 use super::{ExporterKey, Exporters};
@@ -36,15 +37,13 @@ pub(super) fn by_path(&(exporter, index, is_egress): &Monitor<u32>) -> Monitor<[
 
 /// A sender and an exporter.
 type Router = (Address, Address);
-/// A refused path is `None`.
-type Paths = HashMap<(u32, u32), Option<Arc<Path>>>;
 
 /// One agent's references to the paths.
 pub(crate) struct PathCache {
     shared: Exporters,
     generation: u64,
     /// The paths of each router, by their interfaces. A small table for each keeps a datagram's lookups close together.
-    routers: Vec<(Router, Paths)>,
+    routers: Vec<(Router, PathTable)>,
     indexes: HashMap<Router, usize>,
     last_index: usize,
     refused_count: usize,
@@ -64,7 +63,7 @@ impl PathCache {
     }
 
     #[inline(always)]
-    fn paths_of(&mut self, router: Router) -> Option<&Paths> {
+    fn paths_of(&mut self, router: Router) -> Option<&PathTable> {
         if self.routers.get(self.last_index).is_none_or(|last| last.0 != router) {
             self.last_index = *self.indexes.get(&router)?;
         }
@@ -77,15 +76,18 @@ impl PathCache {
         &mut self,
         router: Router,
         rows: RowMask,
-        interfaces: impl Fn(usize) -> (u32, u32),
+        interfaces: impl Fn(usize) -> Interfaces,
     ) -> Option<[Option<&Path>; ROWS_MAX]> {
         (self.shared.path_generation.load(Relaxed) == self.generation).then_some(())?;
         let paths = self.paths_of(router)?;
+        let mut slots = [0; ROWS_MAX];
+        rows_in(rows).for_each(|row| slots[row] = paths.prefetch(interfaces(row)));
         let mut found = [None; ROWS_MAX];
         for row in rows_in(rows) {
-            found[row] = Some(paths.get(&interfaces(row))?.as_deref()?);
+            let path = paths.get_from(slots[row], interfaces(row))??;
+            path.prefetch();
+            found[row] = Some(path);
         }
-        found.iter().flatten().for_each(|path| path.prefetch());
         Some(found)
     }
 
@@ -106,8 +108,8 @@ impl PathCache {
             self.forget_removed();
         }
         let (source, (exporter, input, output)) = key;
-        let found = match self.paths_of((source, exporter)).and_then(|paths| paths.get(&(input, output))) {
-            Some(path) => path.as_deref(),
+        let found = match self.paths_of((source, exporter)).and_then(|paths| paths.get((input, output))) {
+            Some(path) => path,
             None => self.add(key, now_ns),
         };
         let Some(path) = found else {
@@ -122,7 +124,7 @@ impl PathCache {
         self.refused_count = 0;
         self.shared.cold(|| {
             self.routers.retain_mut(|(_, paths)| {
-                paths.retain(|_, path| path.as_ref().is_some_and(|path| !path.is_removed.load(Relaxed)));
+                paths.retain(|path| path.is_some_and(|path| !path.is_removed.load(Relaxed)));
                 !paths.is_empty()
             });
             self.indexes = self.routers.iter().map(|(router, _)| *router).zip(0..).collect();
@@ -137,13 +139,13 @@ impl PathCache {
             if path.is_some() || self.refused_count < REFUSED_MAX {
                 self.refused_count += usize::from(path.is_none());
                 let index = self.indexes.entry((source, exporter)).or_insert_with(|| {
-                    self.routers.push(((source, exporter), Paths::default()));
+                    self.routers.push(((source, exporter), PathTable::new()));
                     self.routers.len() - 1
                 });
                 self.routers[*index].1.insert((input, output), path);
             }
         });
-        self.paths_of((source, exporter))?.get(&(input, output))?.as_deref()
+        self.paths_of((source, exporter))?.get((input, output))?
     }
 }
 
