@@ -288,11 +288,11 @@ access:
 # for examples.
 # Can be reloaded.
 # Keys: name, udp_port, tcp_port, address, format, topic, key, priority, id, multicast_groups, multicast_sources,
-# multicast_interface, allow, copy_to, report_silence, framing, tls, proxies, decode, extract, lookup, where, keep,
-# summaries, encoding, time_zone, time_zones, raw, invalid, elements, default_sampling_rate, default_sampling_rates,
-# override_sampling_rate, correct_clocks, mark_copies, mark_doubts, external, max_exporters, max_templates,
-# max_held_bytes, max_flows, flush, max_series, max_values, percentiles, dialect, statistics, with_sender, repeat_idle,
-# prometheus.
+# multicast_interface, allow, copy_to, report_silence, framing, repeat_header, tls, proxies, decode, extract, lookup,
+# where, keep, summaries, encoding, time_zone, time_zones, raw, invalid, elements, default_sampling_rate,
+# default_sampling_rates, override_sampling_rate, correct_clocks, mark_copies, mark_doubts, external, max_exporters,
+# max_templates, max_held_bytes, max_flows, flush, max_series, max_values, percentiles, dialect, statistics,
+# with_sender, repeat_idle, prometheus.
 # a list of up to 64 inputs
 inputs: []
 
