@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::scalars::HourCache;
 use crate::topic::Topic;
 use crate::value::{Record, Value};
@@ -100,7 +102,8 @@ pub enum Role {
 }
 
 /// A value in a row. Text comes from senders, so escape it wherever it is shown.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
 pub enum Cell {
     /// No value.
     Absent,

@@ -126,7 +126,9 @@ impl Journal {
     /// Stops the thread, saves the last changes, and queues their events. The next run confirms them.
     pub fn close(&mut self) {
         self.stop();
-        lock(&self.writer).round();
+        let mut writer = lock(&self.writer);
+        lock(&writer.hub.alerts.tracker).close();
+        writer.round();
     }
 }
 

@@ -85,7 +85,23 @@ pub(super) enum Reason {
     Stopped,
 }
 
-/// The state of one alert. Only the active keys outlast a run.
+/// The row that a key has in a window without records.
+#[derive(Clone, Serialize, Deserialize)]
+struct SilentRow {
+    topic: String,
+    payload: String,
+    cells: Vec<Cell>,
+    starts: bool,
+}
+
+impl SilentRow {
+    fn row(&self) -> Row {
+        let Self { topic, payload, cells, .. } = self.clone();
+        Row { topic, payload: payload.into(), cells, is_other: false }
+    }
+}
+
+/// The state of one alert. The active keys outlast a crash, and those that may fall silent outlast a stop.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Rule {
     active: BTreeMap<String, Activation>,
@@ -93,9 +109,10 @@ pub(super) struct Rule {
     #[serde(skip)]
     pending_ns: HashMap<String, i64>,
     /// The row that each earlier key has in a window without records, if that meets `silent_under`.
-    #[serde(skip)]
-    silent_rows: HashMap<String, (Row, bool)>,
-    #[serde(skip)]
+    #[serde(default)]
+    silent_rows: HashMap<String, SilentRow>,
+    /// The conditions and the key's fields.
+    #[serde(default)]
     silent_under: String,
     /// The end of the latest window.
     #[serde(skip)]
@@ -113,6 +130,8 @@ pub(super) struct Tracker {
     pub unstored: Vec<Event>,
     /// Whether the state file is out of date.
     pub is_changed: bool,
+    /// Whether the run is ending. Only then are the keys that may fall silent saved, because they can be many.
+    is_closed: bool,
 }
 
 fn cell_value(cell: &Cell) -> Value {
@@ -162,17 +181,17 @@ impl Rule {
     /// Adds the rows that some keys have when they fall silent, and returns those of all keys so far.
     fn remember_keys(
         &mut self,
-        spec: &AlertSpec,
+        conditions: String,
         new: HashMap<String, (Row, bool)>,
-    ) -> hash_map::Iter<'_, String, (Row, bool)> {
-        let conditions = json!([spec.when, spec.continues]).to_string();
+    ) -> hash_map::Iter<'_, String, SilentRow> {
         if self.silent_under != conditions {
             self.silent_under = conditions;
             self.silent_rows.clear();
         }
-        for (key, row) in new {
+        for (key, (Row { topic, payload, cells, .. }, starts)) in new {
             if self.silent_rows.len() < PENDING_MAX || self.silent_rows.contains_key(&key) {
-                self.silent_rows.insert(key, row);
+                let payload = String::from_utf8_lossy(&payload).into();
+                self.silent_rows.insert(key, SilentRow { topic, payload, cells, starts });
             }
         }
         self.silent_rows.iter()
@@ -193,11 +212,20 @@ impl Tracker {
         self.rules.entry(name.to_owned()).or_default();
     }
 
+    /// Prepares the last save of this run.
+    pub fn close(&mut self) {
+        self.is_closed = true;
+        self.is_changed |= self.rules.values().any(|rule| !rule.silent_rows.is_empty());
+    }
+
     /// Returns the part of the state that outlasts a run.
     pub fn saved_rules(&self) -> BTreeMap<String, Rule> {
-        let saved =
-            |(name, rule): (&String, &Rule)| (name.clone(), Rule { active: rule.active.clone(), ..Rule::default() });
-        self.rules.iter().filter(|(_, rule)| !rule.active.is_empty()).map(saved).collect()
+        let saved = self.rules.iter().map(|(name, Rule { active, silent_rows, silent_under, .. })| {
+            let silent_rows = if self.is_closed { silent_rows.clone() } else { HashMap::new() };
+            let silent_under = silent_under.clone();
+            (name.clone(), Rule { active: active.clone(), silent_rows, silent_under, ..Rule::default() })
+        });
+        saved.filter(|(_, rule)| !rule.active.is_empty() || !rule.silent_rows.is_empty()).collect()
     }
 
     pub fn active(&self) -> Vec<ActiveAlert> {
@@ -223,9 +251,10 @@ impl Tracker {
         let present = HashMap::from_iter(found.silent_rows.into_iter().map(|row| (identity(&row.0), row)));
         let present_keys: HashSet<String> = present.keys().cloned().collect();
         let counts_silence = is_complete && !is_late && found.error_bound.is_none() && keys().next().is_some();
+        let conditions = json!([spec.when, spec.continues, Vec::from_iter(keys())]).to_string();
         let silent =
-            rule.remember_keys(spec, present).filter(|(key, _)| counts_silence && !present_keys.contains(*key));
-        rows.extend(silent.map(|(key, (row, starts))| (key.clone(), row.clone(), *starts)));
+            rule.remember_keys(conditions, present).filter(|(key, _)| counts_silence && !present_keys.contains(*key));
+        rows.extend(silent.map(|(key, silent)| (key.clone(), silent.row(), silent.starts)));
         let mut earlier = HashMap::new();
         if !is_late {
             rule.counts.may_lack_keys = found.may_lack_keys;
@@ -362,6 +391,7 @@ mod tests {
         // The key has records in `x`, and none in `.` or in the partial window `?`. `r` is the first `.` of a new run.
         let step = |(second, letter): (i64, char)| {
             if letter == 'r' {
+                tracker.close();
                 tracker.rules = serde_json::from_value(json!(tracker.saved_rules())).unwrap();
             }
             let mut found = AlertRows::default();
@@ -370,7 +400,7 @@ mod tests {
             tracker.observe(&spec, Window { is_partial: letter == '?', ..window }, false, &columns, found);
             tracker.unstored.pop().map_or(' ', |event| if event.payload.contains("started") { 'S' } else { 'E' })
         };
-        assert_eq!(String::from_iter((0..).zip(".x?..r.x.".chars()).map(step)), "   S   ES");
+        assert_eq!(String::from_iter((0..).zip(".x?..r.x.xr".chars()).map(step)), "   S   ESES");
     }
 
     #[test]
