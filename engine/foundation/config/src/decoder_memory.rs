@@ -22,7 +22,8 @@ const MMDB_FACTOR: u64 = 2;
 
 /// A table that senders fill.
 struct Table<'a> {
-    key: String,
+    /// `None` for a summary that can still grow into the spare memory.
+    key: Option<String>,
     setting: &'a mut Option<usize>,
     limit: usize,
     limit_min: usize,
@@ -43,7 +44,7 @@ fn key_bytes(aggregation: &Aggregation, agents: usize) -> usize {
 /// Returns the tables of the input at `index`, which `agents` ingest agents read.
 fn tables(index: usize, decoding: &mut Decoding, spec: Spec, agents: usize) -> Vec<Table<'_>> {
     let table = |key: &str, setting, limit, entry_bytes| Table {
-        key: format!("inputs[{index}].{key}"),
+        key: Some(format!("inputs[{index}].{key}")),
         setting,
         limit,
         limit_min: ENTRIES_MIN,
@@ -74,8 +75,10 @@ fn tables(index: usize, decoding: &mut Decoding, spec: Spec, agents: usize) -> V
     for (at, (summary, aggregation)) in decoding.summaries.iter_mut().zip(aggregations).enumerate() {
         let limit = aggregation.max_keys().min(summary.max_keys.unwrap_or(SummarySpec::KEYS));
         let limit_min = summary.top.unwrap_or(0).max(ENTRIES_MIN);
-        let key = format!("summaries[{at}].max_keys");
-        tables.push(Table { limit_min, ..table(&key, &mut summary.max_keys, limit, key_bytes(aggregation, agents)) });
+        let grows = summary.grows();
+        let setting = if grows { &mut summary.fitting_keys } else { &mut summary.max_keys };
+        let own = table(&format!("summaries[{at}].max_keys"), setting, limit, key_bytes(aggregation, agents));
+        tables.push(Table { key: own.key.filter(|_| !grows), limit_min, ..own });
     }
     tables
 }
@@ -87,22 +90,29 @@ impl Config {
         self.fit_tables(limit_bytes, datagram_agents).0
     }
 
-    /// Divides `spare_bytes` among the summaries without `top`, for their keys beyond the usual number.
+    /// Divides `spare_bytes` among the summaries without `top`, for their keys beyond those that they already have.
     pub fn grow_summaries(&mut self, spare_bytes: u64, datagram_agents: usize) {
         let mut growing = Vec::new();
-        for input in &mut self.inputs {
+        for (index, input) in self.inputs.iter_mut().enumerate() {
             let agents = if input.udp_port.is_some() { datagram_agents } else { self.tcp.agents as usize };
             let Some(Ok(plan)) = input.decoder_spec(&self.limits).map(Plan::new) else { continue };
             let summaries = input.decoding.iter_mut().flat_map(|decoding| &mut decoding.summaries);
-            let own =
-                summaries.zip(plan.aggregations()).filter(|(summary, _)| summary.grows() && !summary.by.is_empty());
-            growing.extend(own.map(|(summary, compiled)| (summary, key_bytes(compiled, agents.max(1)))));
+            for (at, (summary, compiled)) in summaries.zip(plan.aggregations()).enumerate() {
+                if summary.grows() && !summary.by.is_empty() {
+                    let key = format!("inputs[{index}].summaries[{at}].max_keys");
+                    growing.push((key, summary, key_bytes(compiled, agents.max(1))));
+                }
+            }
         }
         let share_bytes = spare_bytes as usize / growing.len().max(1);
-        for (summary, key_bytes) in growing {
+        let mut lowered = Vec::new();
+        for (key, summary, key_bytes) in growing {
             let further_keys = share_bytes / (key_bytes + CLOSING_KEY_BYTES);
-            summary.fitting_keys = Some((SummarySpec::KEYS + further_keys).min(SummarySpec::GROWING_KEYS));
+            let count = summary.fitting_keys.unwrap_or(SummarySpec::KEYS) + further_keys;
+            summary.fitting_keys = Some(count.min(SummarySpec::GROWING_KEYS));
+            lowered.extend((count < SummarySpec::KEYS).then(|| format!("{key}: {count}")));
         }
+        self.warn_of_reduced_defaults(self.places.memory_limit_bytes.unwrap_or_default(), &lowered);
     }
 
     /// Like [`shrink_default_tables`](Self::shrink_default_tables). Also returns each table's limit, unless that is
@@ -136,7 +146,7 @@ impl Config {
             let fitting = (left_bytes / left_count / table.entry_bytes.max(1)).max(table.limit_min);
             if fitting < table.limit {
                 (table.limit, *table.setting) = (fitting, Some(fitting));
-                lowered.push(format!("{}: {fitting}", table.key));
+                lowered.extend(table.key.as_ref().map(|key| format!("{key}: {fitting}")));
             }
             left_bytes = left_bytes.saturating_sub(table.bytes());
         }
@@ -182,6 +192,20 @@ mod tests {
         assert_eq!(max_keys("", 64 << 30), SummarySpec::GROWING_KEYS);
         assert_eq!(max_keys(", top: 10", 64 << 30), SummarySpec::KEYS);
         assert_eq!(max_keys(", max_keys: 50", 64 << 30), 50);
+    }
+
+    #[test]
+    fn a_summary_that_exceeds_its_share_of_the_tables_still_grows() {
+        let summary = "{topic: s, every: 10s, by: [src_addr], sum: [bytes]}";
+        let text = format!("inputs: [{{udp_port: 1, decode: flow, topic: f, summaries: [{summary}]}}]");
+        for (spare_bytes, is_lowered) in [(0, true), (200 << 20, false)] {
+            let mut config = Config::parse(&text, "").unwrap();
+            config.shrink_default_tables(512 << 20, 1);
+            config.grow_summaries(spare_bytes, 1);
+            let max_keys = config.inputs[0].decoder_spec(&config.limits).unwrap().summaries[0].max_keys;
+            assert_eq!(max_keys < SummarySpec::KEYS, is_lowered, "{max_keys}");
+            assert_eq!(config.places.warnings.concat().contains("max_keys"), is_lowered);
+        }
     }
 
     #[test]
