@@ -295,8 +295,13 @@ fn filter_and_summarize(plan: &Plan, tables: &mut Tables, counts: &mut Counts, r
 }
 
 #[inline(always)]
+fn meets_filter(plan: &Plan, record: &impl Record) -> bool {
+    plan.filter.as_ref().is_none_or(|filter| filter.matches(record))
+}
+
+#[inline(always)]
 fn passes_filter(plan: &Plan, counts: &mut Counts, record: &impl Record) -> bool {
-    if plan.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
+    if !meets_filter(plan, record) {
         counts.count(Counter::Filtered);
         return false;
     }
@@ -341,7 +346,7 @@ impl Stages {
             counts.count(Counter::Decoded);
             let passes = |metric: &statsd::Metric<'_>| match adder {
                 None => filter_and_summarize(plan, tables, counts, metric),
-                Some(adder) => extended::filter_and_summarize(plan, tables, counts, adder, (metric, &[]), true),
+                Some(adder) => extended::filter_and_summarize(plan, tables, counts, adder, (metric, &[]), false),
             };
             let outcome = match metric {
                 Ok(metric) if *shed == Shed::Records && !metric.is_gauge() => Err(Dropped::Overload),

@@ -7,7 +7,7 @@ use eventstream_record::value::Record;
 
 use super::adder::Adder;
 use super::json::{write_as_text, write_unchanged};
-use super::{Sampler, Shed, Stages, Tables, is_kept, passes_filter, write_or_shorten};
+use super::{Sampler, Shed, Stages, Tables, is_kept, meets_filter, passes_filter, write_or_shorten};
 
 use crate::counts::{Counter, Counts, Dropped};
 use crate::flow::{Flow, OriginCache};
@@ -23,8 +23,8 @@ pub(super) struct Steps<'a> {
     tables: &'a mut Tables,
     pub(super) sampler: &'a mut Sampler,
     shed: Shed,
-    /// Whether the input's filter applies to the record.
-    pub(super) is_filtered: bool,
+    /// Whether the record is kept even if it does not meet the input's filter, which cannot see its fields.
+    pub(super) may_match: bool,
     frames: &'a mut FrameWriter,
     adder: &'a mut Adder,
 }
@@ -42,7 +42,7 @@ impl Stages {
                 tables,
                 sampler,
                 shed: *shed,
-                is_filtered: true,
+                may_match: false,
                 frames,
             },
             origin,
@@ -58,15 +58,18 @@ pub(super) fn filter_and_summarize(
     counts: &mut Counts,
     adder: &mut Adder,
     (base, object): (&impl Record, &[u8]),
-    is_filtered: bool,
+    may_match: bool,
 ) -> bool {
     adder.fields.clear();
     prepare(plan, Phase::Filter, counts, adder, (base, object));
-    if is_filtered && !passes_filter(plan, counts, &adder.fields.on(base)) {
+    let is_summarized = !may_match || meets_filter(plan, &adder.fields.on(base));
+    if !may_match && !passes_filter(plan, counts, &adder.fields.on(base)) {
         return false;
     }
     prepare(plan, Phase::Summaries, counts, adder, (base, object));
-    tables.add(&adder.fields.on(base));
+    if is_summarized {
+        tables.add(&adder.fields.on(base));
+    }
     true
 }
 
@@ -125,7 +128,7 @@ impl Steps<'_> {
             return false;
         }
         let is_admitted =
-            filter_and_summarize(self.plan, self.tables, self.counts, self.adder, (base, object), self.is_filtered)
+            filter_and_summarize(self.plan, self.tables, self.counts, self.adder, (base, object), self.may_match)
                 && is_kept(self.plan, (self.sampler, self.shed), self.counts);
         if is_admitted {
             prepare(self.plan, Phase::Render, self.counts, self.adder, (base, object));

@@ -1,20 +1,24 @@
 //! Decodes JSON payloads. One that is invalid, or too large for an event, is kept as text in `message`.
 //!
-//! A filter cannot judge an invalid object by fields that it cannot see, so such a payload passes it.
+//! A filter cannot judge an invalid object by fields that it cannot see. Such a payload is stored if it may match, but
+//! summaries count it only if it does.
 
 use std::io::Write as _;
 
 use eventstream_record::columns::{Key, RowBuilder, RowPrefix};
+use eventstream_record::filter::{Filter, Test};
 use eventstream_record::json::{JsonError, Scanner};
 use eventstream_record::scalars::HourCache;
 use eventstream_record::scan::{floor_char_boundary, trim_line};
+use eventstream_record::schema::Schema;
 use eventstream_record::value::{Address, Record, Value};
 use eventstream_record::writer::SLACK_BYTES;
 
-use super::{Output, Shed, Stages, admit, is_kept, shorter_limit, write_or_shorten};
+use super::{Output, Shed, Stages, admit, is_kept, meets_filter, shorter_limit, write_or_shorten};
 use crate::counts::{Counter, Counts, Undecodable};
 use crate::frames::{FrameWriter, Target};
 use crate::plan::Plan;
+use crate::spec::Keep;
 
 /// The object for an invalid payload leaves one part in this many of an event to the topic and the added fields.
 const MARGIN_SHARE: usize = 64;
@@ -24,19 +28,34 @@ pub(super) struct JsonDecoder {
     scanner: Scanner,
     /// The object that stands for an invalid payload.
     object: Box<[u8]>,
-    /// Whether the input's filter reads more than the sender's address.
-    filters_by_payload: bool,
+    /// The part of the input's filter that an invalid object must meet.
+    known_part: Option<Filter>,
 }
 
 impl JsonDecoder {
     pub(super) fn new(plan: &Plan) -> Self {
         let bytes = plan.spec.event_bytes_max;
-        let mut filtered = plan.filter.iter().flat_map(|filter| filter.fields());
+        let filter = plan.filter.as_ref().filter(|_| plan.spec.keep != Keep::None);
         Self {
             scanner: Scanner::new(&plan.schema, bytes.max(64 * 1024)),
             object: vec![0; bytes + SLACK_BYTES].into(),
-            filters_by_payload: filtered.any(|field| plan.schema.fields[field].0 != "source"),
+            known_part: filter.map(|filter| known_part(filter, true, &plan.schema)),
         }
+    }
+}
+
+/// Replaces each condition that the text of an invalid object cannot decide by the result `assumed`.
+fn known_part(filter: &Filter, assumed: bool, schema: &Schema) -> Filter {
+    let of_all = |terms: &[Filter]| terms.iter().map(|term| known_part(term, assumed, schema)).collect();
+    let reads_only = |name| filter.fields().into_iter().all(|field| schema.fields[field].0 == name);
+    match filter {
+        Filter::All(terms) => Filter::All(of_all(terms)),
+        Filter::Any(terms) => Filter::Any(of_all(terms)),
+        Filter::Not(term) => Filter::Not(Box::new(known_part(term, !assumed, schema))),
+        Filter::Test(_, Test::Contains(_)) if reads_only("message") => filter.clone(),
+        _ if reads_only("source") => filter.clone(),
+        _ if assumed => Filter::All(Vec::new()),
+        _ => Filter::Any(Vec::new()),
     }
 }
 
@@ -54,7 +73,7 @@ impl Output<'_> {
         } else {
             line
         };
-        match decoder.scanner.scan(text, Some(source)).map(|record| self.json(&record, text, true)) {
+        match decoder.scanner.scan(text, Some(source)).map(|record| self.json(&record, text, false)) {
             Ok(is_done) => Ok(is_done),
             // A NUL after the last line break arrives as a line of its own.
             Err(_) if line.is_empty() => Ok(true),
@@ -79,7 +98,7 @@ impl Output<'_> {
         });
         let length = bytes_max - spare.len();
         let json = &decoder.object[..length];
-        written.is_ok() && decoder.scanner.scan(json, Some(source)).is_ok_and(|record| self.json(&record, json, true))
+        written.is_ok() && decoder.scanner.scan(json, Some(source)).is_ok_and(|record| self.json(&record, json, false))
     }
 
     /// Processes `{"message":TEXT}`, so that filters, rules and topics see the record as it will be stored.
@@ -97,27 +116,27 @@ impl Output<'_> {
         };
         let kept_before = counts.get(Counter::Kept);
         let record = decoder.scanner.scan(object, Some(source)).map_err(|_| Undecodable::Syntax)?;
-        self.json(&record, object, !(decoder.filters_by_payload && text.trim_ascii_start().starts_with(b"{")));
+        let known_part = decoder.known_part.as_ref().filter(|_| text.trim_ascii_start().starts_with(b"{"));
+        self.json(&record, object, known_part.is_some_and(|filter| filter.matches(&record)));
         if bytes_max.is_some() && self.stages.counts.get(Counter::Kept) > kept_before {
             self.stages.counts.count(Counter::Shortened);
         }
         Ok(true)
     }
 
+    /// A record that `may_match` the filter is kept even if it does not.
     #[inline(always)]
-    fn json(&mut self, record: &impl Record, payload: &[u8], is_filtered: bool) -> bool {
+    fn json(&mut self, record: &impl Record, payload: &[u8], may_match: bool) -> bool {
         self.stages.counts.count(Counter::Decoded);
         if let Some((mut steps, _)) = self.stages.extended() {
-            steps.is_filtered = is_filtered;
+            steps.may_match = may_match;
             steps.json(record, payload, &mut self.target);
             return true;
         }
         let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
-        let is_admitted = if is_filtered || *shed == Shed::Records {
-            admit(plan, tables, (sampler, *shed), counts, record)
-        } else {
-            tables.add(record);
-            is_kept(plan, (sampler, *shed), counts)
+        let is_admitted = match may_match && *shed != Shed::Records && !meets_filter(plan, record) {
+            true => is_kept(plan, (sampler, *shed), counts),
+            false => admit(plan, tables, (sampler, *shed), counts, record),
         };
         if is_admitted {
             write_unchanged(plan, counts, frames, (record, payload), &mut self.target);

@@ -212,8 +212,15 @@ fn messages_are_converted_from_their_encoding_before_they_are_parsed() {
 fn an_invalid_object_passes_a_filter_that_needs_its_fields() {
     let cut = format!(r#"{{"level":"error","trace":"{}"#, "x".repeat(64_970));
     let texts = [r#"{"level":"error","a":NaN}"#, &cut, "plain text", r#"{"level":"info"}"#];
-    for (filter, expected) in [("level == 'error'", [1, 1, 0, 0]), ("source == 10.0.0.1", [0; 4])] {
-        let mut input = Input::new(Spec { filter: Some(filter.into()), ..Spec::new(Decoder::Json, "t") });
-        assert_eq!(texts.map(|text| input.send(text).len()), expected, "{filter}");
+    for (filter, stored, counted) in [
+        ("level == 'error'", [1, 1, 0, 0], 0),
+        ("level != 'info'", [1, 1, 1, 0], 3),
+        ("source == 10.0.0.1 and level == 'error'", [0; 4], 0),
+        ("not message contains 'trace'", [1, 0, 1, 1], 3),
+    ] {
+        let summaries = vec![eventstream_record::SummarySpec::new("s", std::time::Duration::from_secs(1))];
+        let mut input = Input::new(Spec { filter: Some(filter.into()), summaries, ..Spec::new(Decoder::Json, "t") });
+        assert_eq!(texts.map(|text| input.send(text).len()), stored, "{filter}");
+        assert_eq!(input.flush().iter().filter_map(|row| row["count"].as_u64()).sum::<u64>(), counted, "{filter}");
     }
 }
