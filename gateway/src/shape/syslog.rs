@@ -1,6 +1,8 @@
 //! Splits a syslog message where rsyslog's default parsers split it, so that files, and the scripts that read them,
 //! stay the same. The engine's decoder understands more devices, but does not keep the header's exact text.
 
+use eventstream_decode::without_stray_bytes;
+
 /// The priority of a message without one (RFC 3164, section 4.3.3).
 const DEFAULT_PRIORITY: u8 = 13;
 /// `debug` in a facility that does not exist, for a message whose priority is malformed.
@@ -132,6 +134,7 @@ impl<'a> Stamp<'a> {
 
 impl<'a> Header<'a> {
     pub fn parse(text: &'a [u8]) -> Self {
+        let text = if text.starts_with(b"<") { text } else { without_stray_bytes(text) };
         let mut header = Self { priority: DEFAULT_PRIORITY, message: trim_end(text), ..Self::default() };
         if let [b'<', rest @ ..] = header.message {
             let mut rest = rest;

@@ -124,3 +124,15 @@ fn an_input_without_a_decoder_can_repeat_a_header() {
     let stored = run(&["search", "t", "--payload", "--directory", dir.path().to_str().unwrap()]);
     assert_eq!(stored, format!("plain\n{header}failed\n{header}\tat Pool.take\n"));
 }
+
+#[test]
+fn the_header_of_an_oversized_message_is_repeated_also_on_a_line_that_resembles_a_priority() {
+    let dir = DataDir::new();
+    let (engine, port) = start(&dir, "format: lines, repeat_header: true, topic: t");
+    let header = "<11>Jan  8 10:00:00 web1 shop[7]: ";
+    connect(port).write_all(format!("<14>a\n{header}{}\n    <0> first\n", "x".repeat(70_000)).as_bytes()).unwrap();
+    wait_for_events(&engine, "logs", 2);
+    engine.drain().assert_balanced();
+    let stored = run(&["search", "t", "--payload", "--directory", dir.path().to_str().unwrap()]);
+    assert_eq!(stored, format!("<14>a\n{header}    <0> first\n"));
+}

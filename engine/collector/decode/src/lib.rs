@@ -55,5 +55,7 @@ pub use spec::{
     LookupSpec, MetricType, Spec,
 };
 pub use statsd::{Gauge, IDLE_FLUSHES, Measurement, Observations, RelativeChange, SeriesUpdate, split_tags};
-pub use syslog::{INHERITED_BYTES_MAX, TimeZone, has_priority, header_of, starts_message, zone_database};
+pub use syslog::{
+    INHERITED_BYTES_MAX, TimeZone, has_priority, header_of, starts_message, without_stray_bytes, zone_database,
+};
 pub use table::{KEY_PARTS_MAX, RowId, SharedTable, Table, TableBuilder, TableValue};

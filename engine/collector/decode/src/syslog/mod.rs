@@ -239,13 +239,19 @@ pub fn header_of(line: &[u8], now_ns: i64) -> &[u8] {
     &line[..line.len() - header.message.len()]
 }
 
-/// Parses a priority after padding, or after the rest of a delimiter such as LF CR.
 #[inline(never)]
-fn stray_priority(mut text: &[u8]) -> Option<(u64, &[u8])> {
-    while let [0 | b'\r' | b' ', rest @ ..] | [0xef, 0xbb, 0xbf, rest @ ..] = text {
+fn stray_priority(text: &[u8]) -> Option<(u64, &[u8])> {
+    priority(without_stray_bytes(text))
+}
+
+/// Removes the rest of a delimiter, such as LF CR, if a priority follows. Several spaces are an indented line's own.
+pub fn without_stray_bytes(line: &[u8]) -> &[u8] {
+    let mut text = line;
+    while let [0 | b'\r', rest @ ..] | [0xef, 0xbb, 0xbf, rest @ ..] = text {
         text = rest;
     }
-    priority(text)
+    text = text.strip_prefix(b" ").unwrap_or(text);
+    if priority(text).is_some() { text } else { line }
 }
 
 #[inline(always)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use eventstream_collect::decoding::alerts::OfflineAlerts;
 use eventstream_config::{Config, Input, InputFormat, Priority};
 use eventstream_decode::{
-    Aggregation, Decoder, Exporters, Keep, Merger, Partial, Plan, Processor, Spec, Step, Totals, has_priority,
+    Aggregation, Decoder, Exporters, Keep, Merger, Partial, Plan, Processor, Spec, Step, Totals, starts_message,
 };
 use eventstream_metrics::{InputRecords, InputRows};
 use eventstream_record::{AlertRows, AlertSpec, Window};
@@ -169,7 +169,7 @@ impl OfflineDecoder {
     fn decode(&mut self, message: &Datagram<'_>, out: &mut Events<'_>) -> Result<(), String> {
         let stamp = (self.priority, self.now_ns);
         let previous = match &mut self.last_header {
-            Some(header) if has_priority(message.payload) => {
+            Some(header) if starts_message(message.payload) => {
                 message.payload.clone_into(header);
                 &[][..]
             }

@@ -93,7 +93,12 @@ impl SummaryThread {
     /// Returns whether any window is still open, or any row is still queued.
     pub fn holds_rows(&self) -> bool {
         let has_windows = |input: &Arc<InputDecoder>| !input.plan.aggregations().is_empty();
-        lock(&self.hub.open_decoders).iter().any(has_windows) || !self.hub.outbox.is_empty()
+        lock(&self.hub.open_decoders).iter().any(has_windows) || self.hub.outbox.has_batches()
+    }
+
+    /// Returns the number of oversized messages that wait for the dead letter queue.
+    pub fn oversized_count(&self) -> usize {
+        self.hub.outbox.oversized_count()
     }
 
     /// Returns whether all rows have been published after [`close`](Self::close), and the inputs' state has been saved.

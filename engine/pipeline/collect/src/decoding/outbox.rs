@@ -65,8 +65,8 @@ pub struct Outbox {
     deferred: Mutex<VecDeque<(Batch, u8)>>,
     deferred_bytes: AtomicUsize,
     /// Oversized messages, which wait for the dead letter queue's disk without holding up other batches.
-    letters: Mutex<VecDeque<Batch>>,
-    letter_bytes: AtomicUsize,
+    oversized: Mutex<VecDeque<Batch>>,
+    oversized_bytes: AtomicUsize,
     /// Replaces [`ROW_BYTES_MAX`] under a memory limit.
     row_bytes_max: OnceLock<usize>,
     /// Wakes the agent that publishes the batches.
@@ -91,7 +91,15 @@ impl Outbox {
 
     #[inline]
     pub fn is_empty(&self) -> bool {
-        [&self.bytes, &self.deferred_bytes, &self.letter_bytes].iter().all(|bytes| bytes.load(Ordering::Relaxed) == 0)
+        !self.has_batches() && self.oversized_bytes.load(Ordering::Relaxed) == 0
+    }
+
+    pub(super) fn has_batches(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) + self.deferred_bytes.load(Ordering::Relaxed) > 0
+    }
+
+    pub(super) fn oversized_count(&self) -> usize {
+        lock(&self.oversized).len()
     }
 
     pub(super) fn has_capacity(&self) -> bool {
@@ -116,9 +124,9 @@ impl Outbox {
     }
 
     /// Removes the oldest oversized message, unless another thread holds the lock.
-    pub fn try_pop_letter(&self) -> Option<Batch> {
-        let batch = self.letters.try_lock().ok()?.pop_front()?;
-        self.letter_bytes.fetch_sub(batch.frames.len(), Ordering::Relaxed);
+    pub fn try_pop_oversized(&self) -> Option<Batch> {
+        let batch = self.oversized.try_lock().ok()?.pop_front()?;
+        self.oversized_bytes.fetch_sub(batch.frames.len(), Ordering::Relaxed);
         Some(batch)
     }
 
@@ -135,7 +143,7 @@ impl Outbox {
 
     fn push(&self, batch: Batch) {
         let (batches, bytes) = match batch.content {
-            Content::Oversized(_) => (&self.letters, &self.letter_bytes),
+            Content::Oversized(_) => (&self.oversized, &self.oversized_bytes),
             _ => (&self.batches, &self.bytes),
         };
         bytes.fetch_add(batch.frames.len(), Ordering::Relaxed);
@@ -187,7 +195,7 @@ impl Outbox {
 impl DecodingHub {
     /// Queues the start of a message that is too long for `input`. Returns `false` if it must wait.
     pub fn push_oversized(&self, input: &Input, peer: Peer, message: &[u8], total: &Arc<AtomicU64>) -> bool {
-        let has_capacity = self.outbox.letter_bytes.load(Ordering::Relaxed) < RECORD_BYTES_MAX;
+        let has_capacity = self.outbox.oversized_bytes.load(Ordering::Relaxed) < RECORD_BYTES_MAX;
         if has_capacity {
             off_data_path(|| {
                 let mut topic = format!("undecodable/{}", input.name);
@@ -244,7 +252,7 @@ mod tests {
         assert!(outbox.has_capacity());
         assert!(matches!(outbox.try_pop(0), Some((Batch { content: Content::Alert, .. }, _))));
         assert!(outbox.try_pop(0).is_none() && !outbox.is_empty());
-        assert!(outbox.try_pop_letter().is_some() && outbox.is_empty());
+        assert!(outbox.try_pop_oversized().is_some() && outbox.is_empty());
     }
 
     #[test]

@@ -91,9 +91,9 @@ impl Inputs {
             return None;
         }
         let mut slot = intake.pool.acquire()?;
-        let takes_letter = !reader.is_backlogged(intake) && reader.dead_letters.would_keep(0, now);
-        let letter = takes_letter.then(|| reader.hub.outbox.try_pop_letter()).flatten();
-        let next = letter.map(|batch| (batch, false)).or_else(|| reader.hub.outbox.try_pop(deferred_classes));
+        let takes_oversized = !reader.is_backlogged(intake) && reader.dead_letters.would_keep(0, now);
+        let oversized = takes_oversized.then(|| reader.hub.outbox.try_pop_oversized()).flatten();
+        let next = oversized.map(|batch| (batch, false)).or_else(|| reader.hub.outbox.try_pop(deferred_classes));
         let Some((batch, was_deferred)) = next else {
             intake.pool.give_back(slot);
             return None;

@@ -202,7 +202,7 @@ impl Journal {
         let replaced = state_file::replace(&Access::Private, &self.path, &summary);
         self.file = open_private(&self.path)?;
         if replaced.is_err() && summary.len() as u64 <= self.bytes {
-            // A full disk has no room for a second file. A crash in here can corrupt the journal, which only doubles lines.
+            // A full disk has no space for a second file. A crash in here can corrupt the journal, which only doubles lines.
             self.file.write_all_at(&summary, 0)?;
             self.file.set_len(summary.len() as u64)?;
             self.file.sync_data()?;
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_commit_compacts_the_journal_even_without_room_for_a_second_file() {
+    fn a_failed_commit_compacts_the_journal_even_without_space_for_a_second_file() {
         let directory = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(directory.path(), "g").unwrap();
         fs::create_dir(journal.path.with_added_extension(<Access as state_file::Steps>::TEMPORARY)).unwrap();

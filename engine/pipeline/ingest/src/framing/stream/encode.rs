@@ -35,6 +35,8 @@ impl Lines {
                     (payload.clone(), payload.end)
                 }
                 Part::Oversized(payload) if self.entry.dead_letter(self.peer, &bytes[payload.clone()]) => {
+                    let is_syslog_line = is_syslog && payload.start == 0 && before.expects_lines();
+                    self.last_header.continued_by(&bytes[payload.clone()], &[], is_syslog_line);
                     self.refuse(payload.end, Some(Refusal::TooLong));
                     continue;
                 }

@@ -72,9 +72,13 @@ impl Pipeline {
         if let Some(summaries) = self.background.summaries.take() {
             summaries.close();
             if !self.wait(plane, timeout, || summaries.is_flushed()) {
+                let oversized_count = summaries.oversized_count();
+                losses.extend((oversized_count > 0).then(|| format!("{oversized_count} oversized messages")));
                 let problem = if summaries.holds_rows() {
                     losses.push("the open summary windows".to_owned());
                     "the open summary windows were not published within drain.timeout_ms; their rows are lost"
+                } else if oversized_count > 0 {
+                    "the dead letter queue did not take all oversized messages within drain.timeout_ms; the rest are lost"
                 } else {
                     "the inputs' state was not saved within drain.timeout_ms; the next run may lack the latest flow \
                      templates and alerts"
