@@ -12,7 +12,7 @@ pub const ROWS_SUFFIX: &str = "_rows";
 /// The column that collects the fields that have no column of their own.
 pub const OTHER_FIELDS: &str = "other_fields";
 /// The marks with which a query counts each packet once.
-const FLOW_MARKS: [&str; 8] = [
+const FLOW_MARKS: [&str; 10] = [
     "in_copy",
     "out_copy",
     "in_external",
@@ -20,6 +20,8 @@ const FLOW_MARKS: [&str; 8] = [
     "uncounted",
     "src_uncounted",
     "dst_uncounted",
+    "src_exception",
+    "dst_exception",
     "counts_by_address",
 ];
 /// The column whose sum is the engine's total of `bytes`: both directions, scaled by the sampling rate, without copies.
@@ -154,6 +156,11 @@ impl SchemaOptions {
             }
         }
     }
+}
+
+/// Returns whether the flow or the syslog decoder has a field with this name.
+pub fn is_decoded_field(name: &str) -> bool {
+    [Records::Flow, Records::Syslog].into_iter().flat_map(Records::fields).any(|field| field.0 == name)
 }
 
 impl Records {

@@ -1,4 +1,4 @@
-//! A sum of flows is right or incomplete, whatever happens to flows that wait for a rate, or to running totals.
+//! A sum of flows is right or incomplete, whatever happens to flows that wait for a rate, to running totals, or behind NAT.
 
 use std::net::UdpSocket;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -62,9 +62,11 @@ impl Router {
 
 /// Returns the sum of `bytes`, the exit code and the messages.
 fn sum(engine: &Engine, arguments: &str) -> (u64, i32, String) {
-    let address = address(engine);
-    let found =
-        search(&Vec::from_iter(arguments.split(' ').chain(["--sum", "bytes", "--json", "--address", &address])));
+    sum_in(["--address", &address(engine)], arguments)
+}
+
+fn sum_in(place: [&str; 2], arguments: &str) -> (u64, i32, String) {
+    let found = search(&Vec::from_iter(arguments.split(' ').chain(["--sum", "bytes", "--json"]).chain(place)));
     let bytes = |line| serde_json::from_str::<Value>(line).unwrap()["bytes"].as_u64().unwrap();
     (found.stdout.lines().map(bytes).sum(), found.code.unwrap(), found.stderr)
 }
@@ -148,4 +150,39 @@ fn a_crash_repeats_no_saved_total_and_its_gap_covers_the_flows_that_waited() {
     let (code, messages) = wait_for_sum(&engine, "flows/#", 130 + 150);
     assert!(code == 1 && messages.contains("may count partly twice"), "{messages}");
     engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_customer_and_each_of_its_addresses_get_a_translated_download_once() {
+    let router = Router::new();
+    let table = router.dir.path().with_extension("csv");
+    std::fs::write(&table, "network,customer\n10.0.0.0/8,Acme\n192.0.2.1/32,Acme\n").unwrap();
+    let settings = format!(
+        "lookup: [{{key: dst_addr, table: {}, key_columns: network}}], \
+         summaries: [{{topic: hosts, every: 100ms, by: [dst_addr], sum: [bytes], both_directions: false}}]",
+        table.display()
+    );
+    let engine = Setup::default().config(&router.config(&settings).replace("{source}", "{customer}")).start();
+    for (direction, address) in [(0, [192, 0, 2, 1]), (1, [10, 0, 0, 7])] {
+        router.send(false, &[(10, 1), (14, 2), (61, direction), (1, 500), (12, u32::from_be_bytes(address))]);
+    }
+    wait_for_sum(&engine, "hosts --where dst_addr==10.0.0.7", 500);
+    let check = |place: [&str; 2]| {
+        for (arguments, bytes) in [
+            ("flows/#", 500),
+            ("flows/Acme", 500),
+            ("flows/# --by topic", 500),
+            ("flows/# --by customer", 500),
+            ("flows/# --where dst_addr==10.0.0.7", 500),
+            ("flows/Acme --where dst_addr==192.0.2.1", 500),
+            ("flows/# --by dst_addr", 1000),
+        ] {
+            assert_eq!(sum_in(place, arguments).0, bytes, "{arguments} {place:?}");
+        }
+    };
+    engine.wait_until("both flows", |_| sum(&engine, "flows/# --by direction").0 == 1000);
+    check(["--address", &address(&engine)]);
+    engine.drain().assert_balanced();
+    check(["--directory", router.dir.path().to_str().unwrap()]);
+    std::fs::remove_file(table).unwrap();
 }

@@ -2,7 +2,8 @@
 //!
 //! The choice follows `uncounted`, unless there is evidence about the address itself. A copy counts if the other
 //! direction does not report its address, as behind NAT. If the original does arrive later, it is left out instead.
-//! A customer's inside and public address have the same *owner*, for which only one of their records counts.
+//! A customer's inside and public address have the same *owner*, for which only one of their records counts. Each of the
+//! two addresses still has all of its traffic, so such a record is judged twice, in separate slots.
 //!
 //! - **Threads**: each ingest agent has its own [`AddressCredits`].
 //! - **Overload**: an address that finds no slot follows `uncounted`, with a warning. A copy is not taken for a
@@ -16,7 +17,7 @@ use foldhash::quality::FixedState;
 
 use crate::flow::{Originals, PERIOD_NS};
 
-/// An address takes one slot for its input interface, and one for its router.
+/// An address takes one slot for its input interface, and one for its router. With owners, there are twice as many.
 const BUCKET_COUNT: usize = 16_384;
 const BUCKET_SLOTS: usize = 8;
 /// The share of a path's traffic that the originals may lack. A smaller difference is more likely due to link-layer
@@ -141,9 +142,9 @@ pub(crate) struct AddressCredits {
 }
 
 impl AddressCredits {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(has_owners: bool) -> Self {
         Self {
-            slots: vec![Slot::default(); BUCKET_COUNT * BUCKET_SLOTS].into(),
+            slots: vec![Slot::default(); (1 + usize::from(has_owners)) * BUCKET_COUNT * BUCKET_SLOTS].into(),
             first_ns: None,
             has_egress: false,
             record_count: 0,
@@ -165,18 +166,13 @@ impl AddressCredits {
     }
 
     /// Returns whether other records count in place of this one. `side` is 0 for its source, and 1 for its destination.
+    /// Without an `owner`, the answer is for the address itself.
     #[inline]
-    pub(crate) fn is_repeated(
-        &mut self,
-        report: &Report,
-        side: usize,
-        address: Address,
-        owner: impl Fn() -> Option<u64>,
-    ) -> bool {
+    pub(crate) fn is_repeated(&mut self, report: &Report, side: usize, address: Address, owner: Option<u64>) -> bool {
         let &Report { direction, bytes, is_uncounted, sampling_rate, .. } = report;
         let is_sampled = sampling_rate > 1.0;
         let period = report.period();
-        let hash = |input: Option<u32>| report.hash((side as u8, input, report.subject(address)));
+        let hash = |input: Option<u32>| report.hash((side as u8, owner.is_some(), input, report.subject(address)));
         let Some(index) = self.slot(hash(Some(report.input)), period) else {
             self.untracked_ns = report.now_ns;
             return is_uncounted;
@@ -204,7 +200,7 @@ impl AddressCredits {
             };
         if (is_new || !has_originals)
             && (self.has_egress || self.is_learning(report))
-            && let Some(owner) = owner()
+            && let Some(owner) = owner
         {
             is_replaced =
                 self.settle_owner(report, report.hash((side, report.input, owner)), self.slots[index], is_replaced);
@@ -270,15 +266,15 @@ impl AddressCredits {
 
     #[inline]
     fn find(&self, hash: u64) -> Option<usize> {
-        let position = self.slots[bucket(hash)].iter().position(|slot| slot.key == (hash >> 32) as u32)?;
-        Some(bucket(hash).start + position)
+        let position = self.slots[self.bucket(hash)].iter().position(|slot| slot.key == (hash >> 32) as u32)?;
+        Some(self.bucket(hash).start + position)
     }
 
     /// Finds or takes a slot, and returns its index.
     #[inline]
     fn slot(&mut self, hash: u64, period: u32) -> Option<usize> {
         self.find(hash).or_else(|| {
-            let oldest = bucket(hash).max_by_key(|&index| self.slots[index].age(period))?;
+            let oldest = self.bucket(hash).max_by_key(|&index| self.slots[index].age(period))?;
             if self.slots[oldest].age(period) < IDLE_PERIODS {
                 // Without egress records, there is nothing to compare.
                 self.has_overflowed |= self.has_egress;
@@ -288,12 +284,12 @@ impl AddressCredits {
             Some(oldest)
         })
     }
-}
 
-#[inline]
-fn bucket(hash: u64) -> std::ops::Range<usize> {
-    let first = hash as usize % BUCKET_COUNT * BUCKET_SLOTS;
-    first..first + BUCKET_SLOTS
+    #[inline]
+    fn bucket(&self, hash: u64) -> std::ops::Range<usize> {
+        let first = (hash as u32 as usize * BUCKET_SLOTS) & (self.slots.len() - 1);
+        first..first + BUCKET_SLOTS
+    }
 }
 
 /// Returns whether an address is in a range that is reserved for networks behind NAT.

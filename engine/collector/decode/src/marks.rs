@@ -72,7 +72,7 @@ pub(crate) struct Marks {
     looked_up: [Vec<FieldId>; 2],
     /// For each of these, whether any address may be translated, and not only an inside one or a listed one.
     tracks_all: [bool; 2],
-    /// The fields that identify the address's owner. There are none if the summaries need only each address's traffic.
+    /// The fields that identify the address's owner. There are none if summaries name the mark, and only by address.
     owners: [Vec<FieldId>; 2],
     bytes: FieldId,
     sampling_rate: FieldId,
@@ -93,8 +93,9 @@ pub(crate) struct Evidence {
 }
 
 impl Evidence {
-    pub(crate) fn new(exporters: &Exporters) -> Self {
-        Self { paths: PathCache::new(exporters), credits: AddressCredits::new(), external: Default::default() }
+    pub(crate) fn new(marks: &Marks, exporters: &Exporters) -> Self {
+        let credits = AddressCredits::new(marks.owners.iter().any(|fields| !fields.is_empty()));
+        Self { paths: PathCache::new(exporters), credits, external: Default::default() }
     }
 }
 
@@ -173,12 +174,14 @@ impl Marks {
         (0..schema.fields.len()).for_each(|field| schema.use_in(field, self.phase));
     }
 
-    /// Narrows the owners to the looked-up keys of the summaries that count by address.
+    /// Narrows the owners to the looked-up keys of the summaries that use an address mark without its exception.
     fn choose_owners(&mut self, spec: &Spec, summaries: &[Aggregation], schema: &Schema) {
         for (side, address) in ["src_addr", "dst_addr"].into_iter().enumerate() {
             let marked = spec.summaries.iter().zip(summaries).filter(|(summary, compiled)| {
                 let texts = summary.filter.iter().chain(&spec.filter).map(String::as_str);
-                texts.chain([compiled.counted()]).any(|text| text.contains(ADDRESS_MARKS[side].0))
+                let texts = texts.chain([compiled.counted()]);
+                let names = |mark: usize| texts.clone().any(|text| text.contains(ADDRESS_MARKS[mark].0));
+                names(side) && !names(2 + side)
             });
             let (by_address, others): (Vec<_>, Vec<_>) =
                 marked.map(|(summary, _)| &summary.by).partition(|by| by.iter().any(|key| key.starts_with(address)));
@@ -297,9 +300,9 @@ impl Marks {
             self.marked_rows(is_copy.map(RowMask::from), is_external.map(RowMask::from)).map(|rows| rows & 1 == 1);
         let [.., is_uncounted] = marks;
         let is_internal = is_external == [false; 2] && !matches!(self.edge, Edge::Unknown(_));
-        let mut sides = [is_uncounted; 2];
+        let mut sides = [[is_uncounted; 2]; 2];
         if !flow.get(self.discarded).is_absent() {
-            sides = [is_internal || is_copy[0]; 2];
+            sides = [[is_internal || is_copy[0]; 2]; 2];
         } else if let Some(((direction, [input, _]), credits)) = place.zip(credits) {
             let report = Report {
                 input,
@@ -316,7 +319,10 @@ impl Marks {
                 self.warnings.set(self.address_outputs[1], Flag::AddressesUntracked);
             }
         }
-        let address_marks = [sides[0], sides[1], is_uncounted && sides != [true; 2]];
+        let [[source, source_itself], [destination, destination_itself]] = sides;
+        let counts_by_address = is_uncounted && sides != [[true; 2]; 2];
+        let address_marks =
+            [source, destination, source != source_itself, destination != destination_itself, counts_by_address];
         let outputs = self.outputs.iter().zip(marks).chain(self.address_outputs.iter().zip(address_marks));
         for (&field, _) in outputs.filter(|(_, is_set)| *is_set) {
             flow.set(field, Value::Bool(true));
@@ -332,7 +338,7 @@ impl Marks {
         }
     }
 
-    /// Returns whether a record is left out for its source and for its destination.
+    /// Returns for its source and its destination whether a record is left out for the owner, and for the address itself.
     #[inline]
     fn address_marks(
         &self,
@@ -340,7 +346,7 @@ impl Marks {
         credits: &mut AddressCredits,
         report: &Report,
         is_internal: bool,
-    ) -> [bool; 2] {
+    ) -> [[bool; 2]; 2] {
         let address_at = |side: usize| address(flow.get(self.addresses[side]));
         // Only the operator's own addresses need slots, and not the whole internet.
         let is_listed = [0, 1].map(|side| {
@@ -365,9 +371,13 @@ impl Marks {
                     self.may_select_router(&edge.filter, flow) && credits.may_leave_translated(report, address_at(1));
             }
         }
-        [0, 1].map(|side| match counts[side] && is_listed[side] {
-            true => credits.is_repeated(report, side, address_at(side), || self.owner(flow, side)),
-            false => report.is_uncounted,
+        [0, 1].map(|side| {
+            if !(counts[side] && is_listed[side]) {
+                return [report.is_uncounted; 2];
+            }
+            let mut is_repeated = |owner| credits.is_repeated(report, side, address_at(side), owner);
+            let for_address = is_repeated(None);
+            [self.owner(flow, side).map_or(for_address, |owner| is_repeated(Some(owner))), for_address]
         })
     }
 

@@ -148,6 +148,11 @@ impl Plan {
         &self.spec
     }
 
+    /// Returns the names of the fields in the records' topic, each with its level.
+    pub fn topic_fields(&self) -> Vec<(usize, String)> {
+        self.topic.fields_by_level().map(|(level, field)| (level, self.schema.fields[field].0.clone())).collect()
+    }
+
     /// Returns the summaries in their configured order, followed by the series of a statsd input.
     pub fn aggregations(&self) -> &[Aggregation] {
         &self.aggregations

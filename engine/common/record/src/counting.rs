@@ -7,7 +7,7 @@ use crate::error::SpecError;
 use crate::filter::Filter;
 use crate::schema::Schema;
 use crate::value::{FieldId, Record, Value};
-use crate::vocabulary::{decoded_kind, is_flow_mark, sides};
+use crate::vocabulary::{ADDRESS_MARKS, decoded_kind, is_flow_mark, sides};
 
 const FOR_NETWORK: &str = "not uncounted";
 /// The conditions for the input interface, which also serves for a whole router, and for the output interface.
@@ -20,8 +20,10 @@ pub struct FlowInputs {
     pub lookup_keys: Option<Vec<(String, String)>>,
     /// The fields that are looked up for only one end of a flow.
     pub one_sided: Vec<String>,
-    /// Whether the flows are those of only some routers, which need not be at the edge of the network.
-    pub selects_routers: bool,
+    /// The fields from which the topics are made. `None` if the inputs are unknown.
+    pub topic_fields: Option<Vec<String>>,
+    /// The fields of which the choice of topics selects only some values.
+    pub selected_fields: Vec<String>,
 }
 
 /// The parts of the network that some fields describe. Arrays have the source or input first.
@@ -33,6 +35,8 @@ struct Subjects {
     interfaces: [bool; 2],
     /// Whether a field is an address, or is looked up by one.
     addresses: [bool; 2],
+    /// Whether a field is the address itself.
+    is_exact: [bool; 2],
 }
 
 impl Subjects {
@@ -46,15 +50,17 @@ impl Subjects {
         let keys = all.iter().enumerate().filter(|(_, (field, _))| field == name);
         let own = Self {
             has_mark: name == "direction" || is_flow_mark(name) && !name.ends_with("_external"),
-            has_router: name.starts_with("exporter") || matches!(name, "source" | "topic"),
+            has_router: name.starts_with("exporter") || name == "source",
             interfaces: ["in_", "out_"]
                 .map(|side| name.strip_prefix(side).is_some_and(|rest| rest.starts_with("if") || rest == "external")),
             // Without the configuration, only the prefix shows that a field was looked up by an address.
             addresses: ["src_", "dst_"].map(|side| {
                 name.strip_prefix(side).is_some_and(|rest| rest == "addr" || is_added && lookup_keys.is_none())
             }),
+            is_exact: ["src_addr", "dst_addr"].map(|address| name == address),
         };
-        keys.map(|(index, (_, key))| Self::of(key, Some(&all[..index]))).chain([own]).collect()
+        let of_key = |(index, (_, key)): (usize, &(String, String))| Self::of(key, Some(&all[..index]));
+        keys.map(of_key).map(|key| Self { is_exact: [false; 2], ..key }).chain([own]).collect()
     }
 
     fn interface(self) -> Option<usize> {
@@ -69,6 +75,7 @@ impl FromIterator<Self> for Subjects {
             has_router: one.has_router || other.has_router,
             interfaces: [0, 1].map(|side| one.interfaces[side] || other.interfaces[side]),
             addresses: [0, 1].map(|side| one.addresses[side] || other.addresses[side]),
+            is_exact: [0, 1].map(|side| one.is_exact[side] || other.is_exact[side]),
         })
     }
 }
@@ -105,7 +112,8 @@ impl Record for Empty {
 impl Question<'_> {
     /// Extends a sum's filter, so that it leaves out the copies.
     pub(crate) fn restrict(&self, filter: &mut Option<Filter>, schema: &mut Schema) -> Result<Counted, SpecError> {
-        let tested = self.tested(filter.as_ref(), schema);
+        let by_topic: Subjects = self.inputs.selected_fields.iter().map(|name| self.subjects(name)).collect();
+        let tested = Subjects::from_iter([by_topic, self.tested(filter.as_ref(), schema)]);
         let grouped: Subjects = self.by.iter().map(|name| self.subjects(name)).collect();
         if tested.has_mark || grouped.has_mark {
             return Ok(Counted::default());
@@ -114,16 +122,17 @@ impl Question<'_> {
         let groups_routers = grouped.has_router && (!self.is_stored || self.by.iter().all(is_router));
         let interface = tested.interface().or(grouped.interface());
         // An input interface sees the same records as its router.
-        let is_about_routers =
-            self.inputs.selects_routers || tested.has_router || groups_routers || interface.is_some();
-        let selected = filter.as_ref().map_or([false; 2], |filter| self.selected_addresses(filter, schema));
+        let is_about_routers = tested.has_router || groups_routers || interface.is_some();
+        let selected: Subjects = filter.iter().map(|filter| self.selected(filter, schema)).chain([by_topic]).collect();
+        let is_exact = Subjects::from_iter([selected, grouped]).is_exact;
         let for_sides = |addresses| match interface {
             Some(1) => FOR_INTERFACE[1].to_owned(),
-            _ => for_addresses(addresses, is_about_routers),
+            _ => for_addresses(addresses, is_exact, is_about_routers),
         };
         let has_both_sides = |name: &String| sides(name).is_some() && self.subjects(name).addresses == [true; 2];
-        let is_per_side = selected == [false; 2] && self.by.iter().any(has_both_sides);
+        let is_per_side = selected.addresses == [false; 2] && self.by.iter().any(has_both_sides);
         let usual = match grouped.addresses {
+            _ if by_topic.addresses != [false; 2] => for_sides(by_topic.addresses),
             _ if is_per_side => for_sides([true; 2]),
             [true, false] | [false, true] => self.for_key(grouped.addresses, for_sides),
             _ => for_sides([false; 2]),
@@ -132,33 +141,41 @@ impl Question<'_> {
         let per_side = is_per_side.then(|| [[true, false], [false, true]].map(for_sides));
         let own = filter.take().unwrap_or(Filter::All(Vec::new()));
         *filter = Some(self.add_conditions(own, &condition_for, schema)?);
-        Ok(Counted { condition: condition_for(selected), per_side, usual })
+        Ok(Counted { condition: condition_for(selected.addresses), per_side, usual })
+    }
+
+    /// Returns `name`, or for the topic, the fields from which it is made. An unknown topic is taken for a router's.
+    fn fields_in<'a>(&'a self, name: &'a str) -> Vec<&'a str> {
+        match (name, &self.inputs.topic_fields) {
+            ("topic", Some(fields)) => fields.iter().map(String::as_str).collect(),
+            ("topic", None) => vec!["source"],
+            _ => vec![name],
+        }
     }
 
     fn subjects(&self, name: &str) -> Subjects {
-        Subjects::of(name, self.inputs.lookup_keys.as_deref())
+        self.fields_in(name).into_iter().map(|name| Subjects::of(name, self.inputs.lookup_keys.as_deref())).collect()
     }
 
     fn tested(&self, filter: Option<&Filter>, schema: &Schema) -> Subjects {
         filter.into_iter().flat_map(Filter::fields).map(|field| self.subjects(&schema.fields[field].0)).collect()
     }
 
-    /// Returns the sides on which a filter asks for certain addresses. One that only excludes some asks for none.
-    fn selected_addresses(&self, filter: &Filter, schema: &Schema) -> [bool; 2] {
+    /// Returns the subjects of which a filter asks for certain values. One that only excludes some asks for none.
+    fn selected(&self, filter: &Filter, schema: &Schema) -> Subjects {
         match filter {
-            Filter::All(terms) | Filter::Any(terms) => {
-                [0, 1].map(|side| terms.iter().any(|term| self.selected_addresses(term, schema)[side]))
-            }
-            _ if filter.matches(&Empty) => [false; 2],
-            _ => self.tested(Some(filter), schema).addresses,
+            Filter::All(terms) | Filter::Any(terms) => terms.iter().map(|term| self.selected(term, schema)).collect(),
+            _ if filter.matches(&Empty) => Subjects::default(),
+            _ => self.tested(Some(filter), schema),
         }
     }
 
     /// Returns the condition for a key that describes one side's address.
     fn for_key(&self, addresses: [bool; 2], for_sides: impl Fn([bool; 2]) -> String) -> String {
         let condition = for_sides(addresses);
-        let keys = || self.by.iter().filter(|name| self.subjects(name).addresses == addresses);
-        if keys().any(|name| matches!(name.split('/').next(), Some("src_addr" | "dst_addr"))) {
+        let fields = || self.by.iter().flat_map(|name| self.fields_in(name));
+        let keys = || fields().filter(|name| self.subjects(name).addresses == addresses);
+        if keys().any(|name| self.subjects(name).is_exact != [false; 2]) {
             return condition;
         }
         // An inside address has no country, so its copy would only add the traffic again, in the row without a key.
@@ -173,8 +190,8 @@ impl Question<'_> {
         condition_for: &impl Fn([bool; 2]) -> String,
         schema: &mut Schema,
     ) -> Result<Filter, SpecError> {
-        let selected = self.selected_addresses(&filter, schema);
-        let selects = |term: &Filter, schema: &Schema| self.selected_addresses(term, schema) != [false; 2];
+        let selected = self.selected(&filter, schema).addresses;
+        let selects = |term: &Filter, schema: &Schema| self.selected(term, schema).addresses != [false; 2];
         match filter {
             Filter::Any(terms) if selected != [false; 2] => {
                 let terms = terms.into_iter().map(|term| self.add_conditions(term, condition_for, schema));
@@ -194,12 +211,18 @@ impl Question<'_> {
 }
 
 /// Returns the condition under which a flow counts for any of these sides, or without one, for a total.
-fn for_addresses(addresses: [bool; 2], is_about_routers: bool) -> String {
-    let marks = ["src_uncounted", "dst_uncounted"].into_iter().zip(addresses).filter(|(_, is_named)| *is_named);
+fn for_addresses(addresses: [bool; 2], is_exact: [bool; 2], is_about_routers: bool) -> String {
+    let unmarked = (0..2).filter(|&side| addresses[side]).map(|side| {
+        let (mark, exception) = (ADDRESS_MARKS[side].0, ADDRESS_MARKS[2 + side].0);
+        match is_exact[side] {
+            true => format!("(not {mark} and not {exception} or {mark} and {exception})"),
+            false => format!("not {mark}"),
+        }
+    });
     // Older flows lack the marks for addresses, so `counts_by_address` must confirm an exception to `uncounted`.
-    let alternatives = Vec::from_iter(marks.map(|(mark, _)| match is_about_routers {
-        true => format!("not in_copy and (uncounted or not {mark}) or counts_by_address and not {mark}"),
-        false => format!("not {mark} and (not uncounted or counts_by_address)"),
+    let alternatives = Vec::from_iter(unmarked.map(|unmarked| match is_about_routers {
+        true => format!("not in_copy and (uncounted or {unmarked}) or counts_by_address and {unmarked}"),
+        false => format!("{unmarked} and (not uncounted or counts_by_address)"),
     }));
     match (alternatives.is_empty(), is_about_routers) {
         (false, _) => alternatives.join(" or "),
@@ -257,6 +280,7 @@ mod tests {
             ("", &["src_addr", "dst_addr"], "ingress"),
             ("", &["dst_addr/24"], "ingress egress"),
             ("", &["dst_customer"], "ingress egress"),
+            ("", &["topic"], "ingress core"),
             ("", &["dst_country"], "ingress"),
             ("", &["exporter", "protocol"], "ingress core"),
             ("", &["in_if_name"], "ingress core"),

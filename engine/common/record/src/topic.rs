@@ -68,6 +68,15 @@ impl Choice {
 }
 
 impl Topic {
+    /// Returns the fields in the topic, each with its level.
+    pub fn fields_by_level(&self) -> impl Iterator<Item = (usize, FieldId)> {
+        let mut level = 0;
+        self.parts.iter().flat_map(move |(literal, choice)| {
+            level += literal.iter().filter(|byte| **byte == b'/').count();
+            choice.fields.iter().map(move |(field, _)| (level, *field))
+        })
+    }
+
     pub fn compile(
         pattern: &str,
         input: InputContext<'_>,

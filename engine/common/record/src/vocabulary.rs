@@ -21,9 +21,12 @@ pub const FLOW_MARKS: [Declaration; 5] = [
 ];
 
 /// The marks for sums by address, which differ from `uncounted` behind NAT.
-pub const ADDRESS_MARKS: [Declaration; 3] = [
-    ("src_uncounted", Kind::Any, "Like `uncounted`, for sums by sender."),
-    ("dst_uncounted", Kind::Any, "Like `uncounted`, for sums by recipient."),
+#[rustfmt::skip]
+pub const ADDRESS_MARKS: [Declaration; 5] = [
+    ("src_uncounted", Kind::Any, "Like `uncounted`, for sums by sender, or by a field that is looked up by it."),
+    ("dst_uncounted", Kind::Any, "The same for the recipient."),
+    ("src_exception", Kind::Any, "`true` if a sum by `src_addr` itself must invert `src_uncounted`, as when one customer has both sides of a NAT."),
+    ("dst_exception", Kind::Any, "The same for `dst_addr`."),
     ("counts_by_address", Kind::Any, "`true` in an `uncounted` record that counts for its sender or its recipient."),
 ];
 

@@ -2,6 +2,7 @@
 
 mod gap_file;
 mod gaps;
+mod source_file;
 
 use std::sync::Arc;
 
@@ -118,16 +119,16 @@ impl Catalog {
         topics.iter().filter_map(|filter| stored_until(&self.streams[index].view.stream, filter)).max()
     }
 
+    fn stores_all(&self, topics: &TopicFilter) -> bool {
+        self.unstored.iter().all(|(unstored, _)| unstored.intersection(topics).is_none())
+    }
+
     /// Returns whether `topics` have rows of summaries, and also all the flows that those add up.
     pub(super) fn has_flows_of_rows(&self, topics: &[TopicFilter]) -> bool {
         let is_wanted = |topic: &String| TopicFilter::parse(topic).is_ok_and(|filter| overlaps(&filter, topics));
         let has_flows = |source: &Source| {
-            let own =
-                source.topic.as_ref().filter(|_| source.kind == "flow").and_then(|it| TopicFilter::parse(it).ok());
-            own.is_some_and(|own| {
-                topics.iter().any(|wanted| wanted.covers(&own))
-                    && self.unstored.iter().all(|(unstored, _)| unstored.intersection(&own).is_none())
-            })
+            let own = source.flow_topics().filter(|own| self.stores_all(own));
+            own.is_some_and(|own| topics.iter().any(|wanted| wanted.covers(&own)))
         };
         let mut with_rows = self.sources.iter().filter(|source| source.summaries.iter().any(|it| is_wanted(&it.topic)));
         with_rows.clone().next().is_some() && with_rows.all(has_flows)
@@ -161,17 +162,30 @@ impl Catalog {
 
     /// Describes the inputs whose flows `topics` select.
     pub(super) fn flow_inputs(&self, topics: &[TopicFilter]) -> FlowInputs {
-        let flows = self.sources.iter().filter(|source| source.kind == "flow");
-        let stored = flows.filter_map(|source| Some((source, TopicFilter::parse(source.topic.as_ref()?).ok()?)));
-        let (sources, filters): (Vec<_>, Vec<_>) = stored.filter(|(_, own)| overlaps(own, topics)).unzip();
+        let is_wanted = |source: &&Source| source.flow_topics().is_some_and(|own| overlaps(&own, topics));
+        let sources = Vec::from_iter(self.sources.iter().filter(is_wanted));
         if sources.is_empty() {
             return FlowInputs::default();
         }
+        let mut topic_fields = Vec::new();
+        let mut selected_fields = Vec::new();
+        for (source, own) in sources.iter().filter_map(|source| Some((source, source.flow_topics()?))) {
+            let parts = Vec::from_iter(topics.iter().filter_map(|wanted| wanted.intersection(&own)));
+            for (level, field) in &source.topic_fields {
+                let is_selected = parts.iter().all(|part| part.as_str().split('/').nth(*level) != Some("+"));
+                selected_fields.extend(is_selected.then(|| field.clone()));
+                topic_fields.push(field.clone());
+            }
+        }
+        // The topics of an input without an edge stand for its routers.
+        let is_inside = |source: &&Source| source.external.as_deref() == Some("none");
+        topic_fields.extend(sources.iter().any(is_inside).then(|| "source".to_owned()));
+        selected_fields.extend(sources.iter().all(is_inside).then(|| "source".to_owned()));
         FlowInputs {
             lookup_keys: Some(sources.iter().flat_map(|source| source.lookup_keys.clone()).collect()),
             one_sided: sources.iter().flat_map(|source| source.one_sided.clone()).collect(),
-            selects_routers: filters.iter().any(|own| !topics.iter().any(|wanted| wanted.covers(own)))
-                || sources.iter().all(|source| source.external.as_deref() == Some("none")),
+            topic_fields: Some(topic_fields),
+            selected_fields,
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwap;
 use eventstream_client::{Search, SearchEnd, SearchError, SearchItem, SearchProgress, SearchStart};
@@ -60,6 +60,8 @@ struct Request {
 
 pub struct Searches {
     catalog: Arc<ArcSwap<Catalog>>,
+    /// It is locked while the sources are saved. A strong reference would keep the directory locked after a stop.
+    directory: Arc<Mutex<Weak<DataDirectory>>>,
     settings: eventstream_config::Search,
     cpus: Vec<u32>,
     state: StateCell,
@@ -83,6 +85,7 @@ impl Searches {
     pub fn new(streams: Vec<Stream>, config: &Config, cpus: Vec<u32>, state: StateCell) -> Arc<Self> {
         Arc::new(Self {
             catalog: ArcSwap::from_pointee(Catalog::new(streams, config)).into(),
+            directory: Arc::default(),
             settings: config.search.clone(),
             cpus,
             state,
@@ -109,6 +112,14 @@ impl Searches {
         catalog.gaps.clone_from(&old.gaps);
         catalog.waiting_flows.clone_from(&old.waiting_flows);
         self.catalog.store(Arc::new(catalog));
+        // A reload must not wait for the disk.
+        let (catalog, directory, cpus) = (self.catalog.clone(), self.directory.clone(), self.cpus.clone());
+        spawn("sources", move || {
+            let _ = eventstream_core::runtime::confine(&cpus);
+            threads::begin(ThreadWork::Files);
+            let locked = lock(&directory);
+            locked.upgrade().inspect(|directory| catalog.load_full().save_sources(directory));
+        });
     }
 
     /// Returns where the inputs store their events, or `None` if there is no event log.
@@ -136,9 +147,9 @@ impl Searches {
         self.catalog.load().last_write_ns()
     }
 
-    /// Reads the gaps in the summaries, and records those that an `interruption` has left. Call this at startup.
-    /// `lost_waits` are the [`WaitingFlows`] that it has lost.
-    pub fn load_gaps(
+    /// Saves the sources, reads the gaps in the summaries, and records those that an `interruption` has left. Call this
+    /// at startup. `lost_waits` are the [`WaitingFlows`] that it has lost.
+    pub fn open_directory(
         &self,
         directory: &Arc<DataDirectory>,
         interruption: Option<Interruption>,
@@ -146,6 +157,8 @@ impl Searches {
         exchange: Option<GapExchange>,
     ) {
         let catalog = Catalog::clone(&self.catalog.load_full()).with_gaps(directory.path());
+        catalog.save_sources(directory);
+        *lock(&self.directory) = Arc::downgrade(directory);
         let mut file = GapFile::new(directory, &catalog);
         interruption.into_iter().for_each(|cause| catalog.add_gaps(cause, lost_waits));
         if exchange.is_none() {

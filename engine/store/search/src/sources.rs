@@ -1,32 +1,47 @@
-//! Describes where each input stores its records, so that the web page can suggest searches.
+//! Describes where each input stores its records, so that a search knows how to count them, and the web page can suggest
+//! searches. The data directory has a copy, for searches without the engine.
 
 use eventstream_config::{Config, Decoder, Input};
 use eventstream_decode::{Keep, Plan};
-use serde::Serialize;
+use eventstream_storage::TopicFilter;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Kind {
+    Flow,
+    Syslog,
+    Other,
+}
 
 /// The events of one input.
-#[derive(Clone, Serialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Source {
     pub(super) input: String,
-    /// `flow`, `syslog` or `other`.
-    pub(super) kind: &'static str,
+    pub(super) kind: Kind,
     /// A topic filter for its records. `None` if it keeps none.
     pub topic: Option<String>,
     /// The filter for the interfaces at the edge of the network.
     pub(super) external: Option<String>,
     /// Whether it marks the copies within a router, but not those across routers.
-    #[serde(skip)]
     pub(super) lacks_edge: bool,
     pub summaries: Vec<SummarySource>,
     /// The fields that are looked up for only one end of a flow.
-    #[serde(skip)]
     pub(super) one_sided: Vec<String>,
     /// Each looked-up field with each field of its key.
-    #[serde(skip)]
     pub(super) lookup_keys: Vec<(String, String)>,
+    /// The fields in a flow's topic, each with its level.
+    pub(super) topic_fields: Vec<(usize, String)>,
 }
 
-#[derive(Clone, Serialize)]
+impl Source {
+    /// Returns a filter for its topics, if it stores flows.
+    pub(super) fn flow_topics(&self) -> Option<TopicFilter> {
+        TopicFilter::parse(self.topic.as_ref().filter(|_| self.kind == Kind::Flow)?).ok()
+    }
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct SummarySource {
     index: usize,
     /// A topic filter for its rows.
@@ -40,7 +55,6 @@ pub struct SummarySource {
     pub(super) every_ms: u64,
     pub(super) spread_ms: u64,
     /// Whether late flows add rows to windows that have closed.
-    #[serde(skip)]
     pub(super) has_late_rows: bool,
 }
 
@@ -75,9 +89,9 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
         Source {
             input: input.name.to_string(),
             kind: match decoding.map(|decoding| decoding.decode) {
-                Some(Decoder::Flow) => "flow",
-                Some(Decoder::Syslog | Decoder::Text) => "syslog",
-                _ => "other",
+                Some(Decoder::Flow) => Kind::Flow,
+                Some(Decoder::Syslog | Decoder::Text) => Kind::Syslog,
+                _ => Kind::Other,
             },
             topic: keeps_records.then(|| filter_of(input, input.topic.as_str())),
             external: decoding.and_then(|decoding| decoding.external.clone()),
@@ -85,6 +99,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             summaries: summaries.collect(),
             one_sided: plan.as_ref().map_or_else(Vec::new, |plan| plan.schema().one_sided_names()),
             lookup_keys: plan.as_ref().map_or_else(Vec::new, |plan| plan.schema().lookup_key_names()),
+            topic_fields: plan.as_ref().map_or_else(Vec::new, |plan| plan.topic_fields()),
         }
     };
     config.inputs.iter().map(source).collect()

@@ -32,7 +32,7 @@ impl Adder {
                 fields: AddedFields::new(&plan.schema),
                 extractor: Extractor::new(&plan.extraction),
                 searcher: Searcher::new(&plan.spec.lookups, exporters),
-                evidence: plan.marks.as_ref().map(|_| Evidence::new(exporters)),
+                evidence: plan.marks.as_ref().map(|marks| Evidence::new(marks, exporters)),
                 sample: Sample::default(),
                 now_ns: 0,
             })

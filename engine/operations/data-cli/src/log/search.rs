@@ -28,6 +28,7 @@ pub fn search_catalog(directory: &Path) -> Result<Catalog, String> {
     let loss = lost.map(|(file, difference)| format!("the backup's file {file} {difference}"));
     Ok(Catalog::of_streams(streams.collect::<Result<_, _>>()?)
         .with_loss(loss)
+        .with_saved_sources(directory.path())
         .with_gaps(directory.path())
         .with_unrecorded_gap(has_crashed, waiting_since_ns))
 }

@@ -171,8 +171,9 @@ impl SearchOptions {
     }
 
     fn search_directory(&self, directory: &Path, printer: &mut Printer) -> Result<SearchEnd, Failure> {
-        let plan = Plan::new(&self.search(), DIRECTORY_LIMITS).map_err(|error| Failure::Search(error.to_string()))?;
         let catalog = crate::search_catalog(directory).map_err(Failure::Search)?;
+        let plan = Plan::for_catalog(&self.search(), DIRECTORY_LIMITS, &catalog)
+            .map_err(|error| Failure::Search(error.to_string()))?;
         lower_priority();
         printer.print(SearchItem::Start(plan.start()))?;
         Ok(plan.run(&catalog, &mut |item| printer.print(item))?)

@@ -20,6 +20,7 @@ use eventstream_storage::{TopicFilter, checked_line, disk};
 use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Stream, omission, overlaps};
+use crate::sources::Kind;
 use crate::time;
 
 /// Time from the close of a window until its rows are on disk.
@@ -172,7 +173,7 @@ impl Catalog {
     ) -> impl Iterator<Item = SummaryGap> {
         let topics = self.sources.iter().flat_map(|source| {
             let summaries = source.summaries.iter().map(|it| (&it.topic, Some(it)));
-            let flows = source.topic.iter().filter(|_| source.kind == "flow").map(|topic| (topic, None));
+            let flows = source.topic.iter().filter(|_| source.kind == Kind::Flow).map(|topic| (topic, None));
             summaries.chain(flows).map(|(topic, summary)| (&source.input, topic, summary))
         });
         topics.filter_map(move |(input, topic, summary)| {

@@ -16,6 +16,7 @@ use eventstream_text::yaml::shown;
 
 use self::chart::Chart;
 use self::links::Links;
+use super::catalog::Catalog;
 use super::paging::Boundary;
 use crate::time;
 
@@ -100,8 +101,15 @@ impl Plan {
         Self::for_inputs(search, limits, FlowInputs::default())
     }
 
+    /// Compiles a search of the events in `catalog`.
+    pub fn for_catalog(search: &Search, limits: Limits, catalog: &Catalog) -> Result<Self, SearchError> {
+        Self::for_inputs(search, limits, catalog.flow_inputs(&[parse_filter(search)?]))
+    }
+
     pub(super) fn for_inputs(search: &Search, limits: Limits, mut inputs: FlowInputs) -> Result<Self, SearchError> {
-        inputs.selects_routers |= search.filter.split('/').any(|level| level.parse::<IpAddr>().is_ok());
+        if inputs.topic_fields.is_none() && search.filter.split('/').any(|level| level.parse::<IpAddr>().is_ok()) {
+            inputs.selected_fields.push("source".to_owned());
+        }
         let topics = vec![parse_filter(search)?];
         let parse_time = |key, text: &Option<String>| {
             text.as_deref().map(time::parse).transpose().map_err(|error| invalid(key, error))

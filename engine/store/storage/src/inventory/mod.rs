@@ -27,7 +27,7 @@ use super::run_file::last_run;
 pub use accepted::AcceptedOffsets;
 pub(crate) use bounds::{Bounds, BoundsFile};
 pub use state_files::{
-    ALERTS, INPUT_STATE, SUMMARY_GAPS, TOPIC_SEED, add_checksum, expect_file, faulty_files, forget_file,
+    ALERTS, INPUT_STATE, SOURCES, SUMMARY_GAPS, TOPIC_SEED, add_checksum, expect_file, faulty_files, forget_file,
     matches_checksum,
 };
 

@@ -29,13 +29,15 @@ pub const ALERTS: &str = "alerts";
 pub const TOPIC_SEED: &str = "topic-seed";
 /// The file with the times for which summaries lack rows.
 pub const SUMMARY_GAPS: &str = "summary-gaps";
+/// The file that describes the inputs, for searches without the engine.
+pub const SOURCES: &str = "sources";
 /// The files that the engine cannot rebuild.
 pub(crate) const IRREPLACEABLE: [&str; 11] =
     [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, INPUT_STATE, ALERTS, RUNS, TOPIC_SEED, SUMMARY_GAPS];
 /// The files that a backup captures together, in the order in which it must read them. The engine
 /// moves entries from `added` to `positions`.
-pub(crate) const NAMES: [&str; 10] =
-    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, RETENTION, ACCEPTED, TOPIC_SEED, SUMMARY_GAPS];
+pub(crate) const NAMES: [&str; 11] =
+    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, RETENTION, ACCEPTED, TOPIC_SEED, SUMMARY_GAPS, SOURCES];
 pub(crate) const LOST_FILES: &str = "lost-files";
 
 pub(crate) const UNREADABLE: &str = "cannot be read";

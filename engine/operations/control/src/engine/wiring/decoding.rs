@@ -76,7 +76,7 @@ pub(super) fn start(
         let interruption = interruption(log, run.is_restart);
         let decoding = hub.clone();
         searches.set_waiting_flows(Arc::new(move || decoding.waiting_flows()));
-        searches.load_gaps(&log.directory(), interruption, &lost_waits, node.map(gap_exchange));
+        searches.open_directory(&log.directory(), interruption, &lost_waits, node.map(gap_exchange));
         hub.continues_run.store(log.stopped_at.is_some() && interruption.is_none(), Ordering::Relaxed);
     } else {
         hub.distrust_totals();
