@@ -240,6 +240,7 @@ fn fields_fill_the_columns_of_their_names(rig: &Rig) {
 fn the_columns_decide_whether_fields_are_used(rig: &Rig) {
     for (table, columns, delivered, values) in [
         ("both_kinds", "payload text, site text, other_fields jsonb", 9, "away"),
+        ("records", "payload text, site text, message text", 9, "away"),
         ("archive", "payload text, site timestamptz", 9, ""),
         ("only_fields", "site text, code text", 2, "away"),
     ] {

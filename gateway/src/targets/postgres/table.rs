@@ -11,6 +11,7 @@ use tokio_postgres::{Client, Error, Row};
 use super::fields::FieldColumn;
 use crate::config::PostgresTarget;
 use crate::item::Item;
+use crate::schema::{OTHER_FIELDS, is_decoded_field};
 use crate::targets::columns::{Layout, Warnings};
 use crate::targets::text::text;
 
@@ -174,8 +175,10 @@ impl Table {
         let writable = || rows.iter().filter(|row| row.get(6));
         let has = |name| writable().any(|row| row.get::<_, &str>(0) == name);
         let has_payload = has("payload");
-        // The other columns of an archive of payloads are the user's own, which a sender must not fill.
-        let is_json = json.unwrap_or(!has_payload || has(crate::schema::OTHER_FIELDS));
+        // The other columns of an archive of payloads are the user's own, which a sender must not fill. A table of
+        // records has a column that only a decoder's field can fill.
+        let has_field = writable().any(|row| !row.get::<_, bool>(5) && is_decoded_field(row.get(0)));
+        let is_json = json.unwrap_or(!has_payload || has_field || has(OTHER_FIELDS));
         if !is_json && !has_payload {
             return Err(format!(
                 "table {table} has no column payload, so its rows would be empty; add it, or remove `json: false`"
