@@ -281,7 +281,7 @@ fn a_bridge_is_notified_of_its_first_unacknowledged_event_after_a_save() {
 fn a_bridges_group_keeps_its_time_of_creation_through_a_kill() {
     let dir = DataDir::new();
     let claim = json!({"name": "b", "has_journal": true});
-    let request = json!({"sub": 1, "filter": "#", "group": "b", "start": "earliest", "bridge": claim});
+    let request = json!({"sub": 1, "filter": "#", "group": "b", "start": "earliest", "runs": true, "bridge": claim});
     let times = [(); 2].map(|()| {
         let engine = start(&dir, "");
         let joined = Subscriber::connect(engine.tcp_port()).request("$esc/subscribe", request.clone()).unwrap();
