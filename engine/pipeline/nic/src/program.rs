@@ -339,7 +339,11 @@ impl SteerProgram {
     fn write_settings(&mut self) -> Result<(), String> {
         let SteerConfig { mode, verify_checksum, frame_room, check_networks } = self.settings;
         let words = [mode, verify_checksum, frame_room, check_networks];
-        self.config.set(0, &words, 0).map_err(|error| format!("steering switch: {}", describe(&error)))?;
+        // The shortcut alone parks the program. A run that has already passed it would refuse its packet if it then
+        // found that mode in this map.
+        if mode != MODE_PARKED {
+            self.config.set(0, &words, 0).map_err(|error| format!("steering switch: {}", describe(&error)))?;
+        }
         self.write_shortcut()
     }
 
