@@ -34,13 +34,14 @@ listen:
 # Receives UDP through AF_XDP, bypassing the kernel's network stack. Firewall rules and tcpdump do not see these
 # datagrams.
 xdp:
-  # Network interface to receive from with XDP. For a bond, the engine uses its members. null turns XDP off, so that
-  # only the kernel socket is used.
-  # null | the name of a network interface
+  # Network interface to receive from with XDP, or a list such as `[eth0, eth1]`. The other keys of this section apply
+  # to each interface, and each enforces udp.rate_per_source separately. For a bond, the engine uses its members, so do
+  # not list those. null turns XDP off, so that only the kernel socket is used.
+  # null | the name of a network interface | a list of up to 8 interfaces, each the name of a network interface
   interface: null
 
-  # Receive queues that get an AF_XDP socket. Datagrams on other queues, and on those above 255, go to the kernel
-  # socket.
+  # Receive queues of each interface that get an AF_XDP socket. Datagrams on other queues, and on those above 255, go to
+  # the kernel socket.
   # all | a list of up to 256 queues, each 0..=1023 (receive queue)
   queues: all
 
@@ -96,8 +97,8 @@ xdp:
   # auto | always | never
   verify_udp_checksum: auto
 
-  # Multicast groups to join on the interface. They apply to listen.udp_port, and to inputs that have neither their own
-  # groups nor their own address.
+  # Multicast groups to join on every interface in `interface`, so a datagram that arrives on two of them is received
+  # twice. They apply to listen.udp_port, and to inputs that have neither their own groups nor their own address.
   # a list of up to 256 multicast addresses, each a string
   multicast_groups: []
 
@@ -669,8 +670,8 @@ senders:
   # 1000..=604800000 (ms)
   silent_after_ms: 10000
 
-# Assigns agents to threads. The agents are xdp-N (one per steered queue), udp-N, tcp-N, dispatcher-N, realtime-N,
-# transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an example.
+# Assigns agents to threads. The agents are xdp-N (one per steered queue, from xdp-1000 on the second interface), udp-N,
+# tcp-N, dispatcher-N, realtime-N, transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an example.
 layout:
   # How to assign agents to threads. `eventstream topology` shows the result, and docs/internals/tuning.md explains how
   # CPUs are chosen.

@@ -813,8 +813,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "XDP has not started, so the kernel socket receives all datagrams."
-          description: "Restart the engine once xdp.interface exists. `eventstream status` shows the details."
+          summary: "XDP has not started on an interface, so the kernel socket receives its datagrams."
+          description: "Restart the engine once the interface exists. `eventstream status` shows the details."
 
       - alert: EventStreamDataDirectoryReplaced
         expr: eventstream_condition{condition="data_directory_replaced"} == 1

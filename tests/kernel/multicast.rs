@@ -10,7 +10,8 @@ use eventstream_tests::engine_process::{Engine, Exited, Setup};
 use eventstream_tests::subscriber::Subscriber;
 use rustix::net::{netdevice, sockopt};
 
-use crate::link::{ENGINE, Link, SENDER, ip, with_host};
+use crate::link::{ENGINE, Link, SENDER, ip};
+use crate::two_links::{add_line_b, set_up_b, with_two_links};
 
 const PORT: u16 = 30_001;
 /// The sender's addresses.
@@ -23,29 +24,15 @@ const B6: &str = "fd01::2";
 /// Payload sizes below and above the MTU.
 const SIZES: [usize; 2] = [100, 4_000];
 
-fn add_link_b(link: &Link) {
-    let thread = link.at_sender(|| rustix::thread::gettid().as_raw_nonzero().get());
-    ip(&format!("link add engine-b type veth peer name sender-b netns {thread}")).unwrap();
-    link.at_sender(|| set_up_b("sender-b", 2));
-    set_up_b("engine-b", 1);
-}
-
-fn set_up_b(name: &str, host: u8) {
-    ip(&format!("link set {name} addrgenmode none up")).unwrap();
-    ip(&format!("addr add 198.18.1.{host}/24 dev {name}")).unwrap();
-    ip(&format!("addr add fd01::{host}/64 dev {name} nodad")).unwrap();
-}
-
 fn on_two_links(test: &str, body: impl FnOnce(&Link) + Send) {
-    with_host(test, 1, |link| {
+    with_two_links(test, 1, |link| {
         ip(&format!("route add 224.0.0.0/4 dev {ENGINE}")).unwrap();
         ip(&format!("route add multicast ff3e::/16 dev {ENGINE} table local")).unwrap();
         link.at_sender(|| {
             ip(&format!("addr add {OTHER_A}/24 dev {SENDER}")).unwrap();
             ip(&format!("addr add {OTHER_A6}/64 dev {SENDER} nodad")).unwrap();
         });
-        add_link_b(&link);
-        body(&link);
+        body(link);
     });
 }
 
@@ -242,7 +229,7 @@ fn groups_are_rejoined_when_their_interface_returns() {
         assert!(run.engine.wait_for_log("cannot join the multicast group 239.0.0.1", WAIT_TIMEOUT).is_some());
         let top = run.engine.ask(&["top", "--once"]);
         assert!(top.contains("Multicast groups that could not be joined: 2"), "{top}");
-        add_link_b(link);
+        add_line_b(link, 1);
         run.engine.wait_until("the new interface", |report| failures(report) == 0);
         run.check(&cases);
 

@@ -125,7 +125,7 @@ impl Config {
         self.places.fitted_agent_count = Some(datagram_agents);
         // Of all the sockets, only the first receives statsd.
         let queue_count = datagram_agents.saturating_sub(self.udp.sockets as usize);
-        let statsd_agents = if self.xdp.interface.is_some() { queue_count + 1 } else { 1 };
+        let statsd_agents = if self.xdp.is_on() { queue_count + 1 } else { 1 };
         let mut all = Vec::new();
         for (index, input) in self.inputs.iter_mut().enumerate() {
             let agents = match input.udp_port {

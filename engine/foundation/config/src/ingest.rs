@@ -11,7 +11,7 @@ use eventstream_steer::senders::SourceRate;
 use serde::{Serialize, Serializer};
 
 use super::document::shown;
-use super::kinds::{ADDRESS, all_or};
+use super::kinds::{ADDRESS, OneOrList, all_or};
 use super::multicast;
 use super::senders::Senders;
 use super::umem::{RX_RING_MAX, SIZE_MIN};
@@ -32,6 +32,7 @@ const NIC_QUEUE: Limit = range(0, 1023, "receive queue");
 const NIC_QUEUES_MAX: usize = 256;
 /// IFNAMSIZ minus the terminating NUL.
 const INTERFACE_BYTES_MAX: usize = 15;
+const INTERFACES_MAX: usize = 8;
 
 settings! {
     /// Addresses and ports on which the engine receives events in its own wire format.
@@ -137,11 +138,12 @@ settings! {
     /// Settings for receiving UDP through AF_XDP, which bypasses the kernel's network stack and firewall.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Xdp: Default, Serialize {
-        /// Network interface to receive from with XDP. For a bond, the engine uses its members. null turns XDP off, so
-        /// that only the kernel socket is used.
-        pub interface: Option<String> => nullable(text("the name of a network interface", interface_name));
-        /// Receive queues that get an AF_XDP socket. Datagrams on other queues, and on those above 255, go to the
-        /// kernel socket.
+        /// Network interface to receive from with XDP, or a list such as `[eth0, eth1]`. The other keys of this section
+        /// apply to each interface, and each enforces udp.rate_per_source separately. For a bond, the engine uses its
+        /// members, so do not list those. null turns XDP off, so that only the kernel socket is used.
+        pub interface: Vec<String> => interfaces();
+        /// Receive queues of each interface that get an AF_XDP socket. Datagrams on other queues, and on those above
+        /// 255, go to the kernel socket.
         pub queues: XdpQueues = XdpQueues::All => XdpQueues::kind();
         /// Slowest acceptable XDP mode. The engine does not start unless every queue supports it. With `any`, each
         /// queue uses the fastest mode available, and the engine prints the mode and the reason at startup.
@@ -180,8 +182,9 @@ settings! {
         /// kernel, which drops them too, but accepts a checksum that a local sender has left incomplete. On veth, virtio,
         /// tap and Xen devices, `auto` accepts those in XDP.
         pub verify_udp_checksum: ChecksumPolicy = ChecksumPolicy::Auto => ChecksumPolicy::WORDS;
-        /// Multicast groups to join on the interface. They apply to listen.udp_port, and to inputs that have neither
-        /// their own groups nor their own address.
+        /// Multicast groups to join on every interface in `interface`, so a datagram that arrives on two of them is
+        /// received twice. They apply to listen.udp_port, and to inputs that have neither their own groups nor their
+        /// own address.
         pub multicast_groups: Vec<IpAddr> => multicast::groups();
         /// Maximum priority of events received through XDP. Higher priorities are lowered to this value.
         pub max_priority: Priority = Priority::Critical => PRIORITY;
@@ -193,6 +196,32 @@ impl Xdp {
     pub const AUTO: u32 = 0;
     /// Number of frames with which a queue holds about as long a burst as a kernel socket. One sender uses one queue.
     pub const BURST_FRAMES: u32 = 8192;
+    /// Number of agent numbers that belong to each interface. The agent of queue 2 is `xdp-2` on the first interface,
+    /// and `xdp-1002` on the second. Its name therefore does not depend on the queues of another interface.
+    pub const AGENT_NUMBERS: u32 = 1000;
+
+    /// Returns whether any interface is configured.
+    pub const fn is_on(&self) -> bool {
+        !self.interface.is_empty()
+    }
+
+    /// Returns each interface with the number of the agent for its queue 0.
+    pub fn numbered_interfaces(&self) -> impl Iterator<Item = (&str, u32)> {
+        self.interface.iter().map(String::as_str).zip((0..).map(|position| position * Self::AGENT_NUMBERS))
+    }
+
+    /// Returns the interface that the agent `xdp-NUMBER` reads.
+    pub fn interface_of_agent(&self, number: u32) -> Option<&str> {
+        self.interface.get((number / Self::AGENT_NUMBERS) as usize).map(String::as_str)
+    }
+}
+
+fn interfaces() -> impl Kind<Vec<String>> {
+    let name = || text("the name of a network interface", interface_name);
+    let names = OneOrList(name(), list(INTERFACES_MAX, "interfaces", name()).unique("interface "));
+    convert(nullable(names), Option::unwrap_or_default, |names: &Vec<String>| {
+        (!names.is_empty()).then(|| names.clone())
+    })
 }
 
 pub(super) fn interface_name(name: &str) -> Result<String, String> {

@@ -68,8 +68,8 @@ settings! {
         pub multicast_groups: Vec<IpAddr> => multicast::groups(), sparse;
         /// Source addresses for source-specific multicast. If empty, any sender is accepted.
         pub multicast_sources using(multicast_groups): Vec<IpAddr> => multicast::sources(multicast_groups), sparse;
-        /// Interface on which to join the multicast groups. Defaults to the interface that has `address`, then to
-        /// `xdp.interface`, and finally to the interface that the routing table selects for the group.
+        /// Interface on which to join the multicast groups. Defaults to the interface that has `address`, then to the
+        /// first one in `xdp.interface`, and finally to the interface that the routing table selects for the group.
         pub multicast_interface: Option<String> => nullable(text("the name of an interface", interface_name)), sparse;
         /// Networks that may send to this input, such as 10.0.0.0/8 or fd00::/8.
         pub allow: Senders => Senders::kind(), sparse;

@@ -4,7 +4,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use eventstream_protocol::TopicFilter;
-use eventstream_settings::{Kind, Text, Written, brackets, custom, list, scalar, text, text_with, word_or};
+use eventstream_settings::{
+    Item, Kind, Shape, Text, Written, brackets, custom, list, scalar, text, text_with, word_or,
+};
 use eventstream_text::topic::filter_warning;
 
 use super::document::{Value, shown};
@@ -64,6 +66,26 @@ pub(super) fn check_pattern(text: &str) -> Result<(), String> {
 
 pub(super) fn topic_filters() -> impl Kind<Vec<TopicFilter>> {
     list(256, "topic filters", text("a string", topic_filter))
+}
+
+/// The kind of a list that needs no brackets if it has one item.
+pub(super) struct OneOrList<One, List>(pub One, pub List);
+
+impl<T: Clone, One: Kind<T>, List: Kind<Vec<T>>> Kind<Vec<T>> for OneOrList<One, List> {
+    fn read(&self, item: &Item<'_>, _: Option<&Vec<T>>) -> Option<Vec<T>> {
+        match item.value() {
+            Value::List(_) => self.1.read(item, None),
+            _ => self.0.read(item, None).map(|one| vec![one]),
+        }
+    }
+
+    fn write(&self, values: &Vec<T>) -> Written {
+        if let [one] = &values[..] { self.0.write(one) } else { self.1.write(values) }
+    }
+
+    fn shape(&self, _: Option<&Vec<T>>) -> Shape {
+        self.0.shape(None).or(self.1.shape(None))
+    }
 }
 
 /// Returns the kind of a value that is either `all`, which gives `None`, or a list that is not empty.

@@ -195,8 +195,9 @@ settings! {
         pub search: Search => section();
         /// Lists the senders of each input, and reports those that go silent; see docs/senders.md.
         pub senders: SenderTracking => section();
-        /// Assigns agents to threads. The agents are xdp-N (one per steered queue), udp-N, tcp-N, dispatcher-N,
-        /// realtime-N, transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an example.
+        /// Assigns agents to threads. The agents are xdp-N (one per steered queue, from xdp-1000 on the second
+        /// interface), udp-N, tcp-N, dispatcher-N, realtime-N, transactional-N, batch-N and dead-letter. See
+        /// configs/dedicated.yaml for an example.
         pub layout: Layout => section();
         /// The control socket, and the response to stalls and overloads. See docs/flow-control.md.
         pub control: Control => section();
@@ -283,7 +284,7 @@ impl Config {
         let hint = if is_local {
             " (this host only; to accept traffic from other hosts, change the address under `listen` or in the \
              input's settings)"
-        } else if input.udp_port.is_some() && input.address.is_some() && self.xdp.interface.is_some() {
+        } else if input.udp_port.is_some() && input.address.is_some() && self.xdp.is_on() {
             " (without XDP, because it has its own address)"
         } else {
             ""

@@ -68,7 +68,7 @@ impl Config {
         let has_address = self.places.has("listen.udp_address") || self.listen.udp_address != default.udp_address;
         Opening {
             is_port_named: self.places.has("listen.udp_port") || self.listen.udp_port != default.udp_port,
-            is_only_port: self.inputs.is_empty() && (has_address || self.xdp.interface.is_some()),
+            is_only_port: self.inputs.is_empty() && (has_address || self.xdp.is_on()),
         }
     }
 }

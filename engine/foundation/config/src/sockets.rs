@@ -77,7 +77,7 @@ impl Config {
     /// candidate's buffers, or `None` if its sockets would not get a shard each.
     pub fn choose_sockets(&mut self, core_count: usize, planned_bytes: &dyn Fn(&Self) -> Option<u64>) {
         if self.sets_sockets()
-            || self.xdp.interface.is_some()
+            || self.xdp.is_on()
             || self.key_for_one_dispatcher().is_some()
             || !self.inputs.iter().any(Input::gains_from_sockets)
         {

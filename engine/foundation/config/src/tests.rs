@@ -145,6 +145,34 @@ fn the_most_specific_pattern_wins() {
 }
 
 #[test]
+fn xdp_takes_one_interface_or_a_list() {
+    let xdp = |value: &str| parse(&format!("xdp: {{interface: {value}}}")).map(|config| config.xdp);
+    let cases: [(&str, &[&str], Json); 5] = [
+        ("null", &[], Json::Null),
+        ("[]", &[], Json::Null),
+        ("a", &["a"], "a".into()),
+        ("[a]", &["a"], "a".into()),
+        ("[b, a]", &["b", "a"], ["b", "a"].into()),
+    ];
+    for (value, names, printed) in cases {
+        let xdp = xdp(value).unwrap();
+        assert_eq!(xdp.interface, names, "{value}");
+        assert_eq!(serde_json::to_value(&xdp).unwrap()["interface"], printed, "{value}");
+    }
+    let two = xdp("[b, a]").unwrap();
+    assert_eq!(Vec::from_iter(two.numbered_interfaces()), [("b", 0), ("a", 1000)]);
+    assert_eq!([255, 1002, 2000].map(|agent| two.interface_of_agent(agent)), [Some("b"), Some("a"), None]);
+    for (value, words) in [
+        ("[a, b, a]", "1:25: xdp.interface[2]: interface a is listed twice"),
+        ("[a, b/c]", "not a valid interface name"),
+        ("[a, b, c, d, e, f, g, h, i]", "too many interfaces: 9"),
+    ] {
+        let error = xdp(value).unwrap_err();
+        assert!(error.contains(words), "{value}: {error}");
+    }
+}
+
+#[test]
 fn values_are_parsed_into_their_types() {
     let text = "
 listen: {udp_address: 198.18.0.1, tcp_address: '::1', tcp_port: 0}
@@ -157,7 +185,7 @@ control: {socket: /tmp/c.sock, dropping: {loss_per_million: off, pool_used_perce
 ";
     let config = parse(text).unwrap_or_else(|errors| panic!("{errors}"));
     assert_eq!(config.listen.udp_address.to_string(), "198.18.0.1");
-    assert_eq!(config.xdp.interface.as_deref(), Some("veth-a"));
+    assert_eq!(config.xdp.interface, ["veth-a"]);
     assert_eq!(config.xdp.queues, XdpQueues::These(vec![0, 1]));
     assert_eq!(config.xdp.multicast_groups.len(), 2);
     assert_eq!(config.udp.gro, Gro::Off);

@@ -38,7 +38,7 @@ impl Config {
     /// Warns if XDP has nothing to steer, because the engine listens on loopback and joins no group.
     pub(super) fn unreachable_xdp(&self) -> Option<String> {
         let is_local = self.listen.udp_address.to_canonical().is_loopback() && self.multicast_groups().is_empty();
-        (is_local && self.xdp.interface.is_some()).then(|| {
+        (is_local && self.xdp.is_on()).then(|| {
             let place = self.places.of("listen.udp_address");
             format!("{place} is a loopback address, so XDP receives nothing; remove it, or set the interface's address")
         })

@@ -16,6 +16,9 @@ pub struct QueueReport {
     pub iface: String,
     /// Index of the receive queue on the interface.
     pub queue: u32,
+    /// Name of the agent that reads the queue's AF_XDP socket, such as `xdp-0`. Empty if the queue has none.
+    #[serde(default)]
+    pub agent: String,
     /// The queue's mode: `xdp-native-zerocopy`, `xdp-native-copy`, `xdp-generic-copy` or `socket`.
     pub mode: String,
     /// Reason why the queue is not using a faster mode. Empty if there is no faster mode.
@@ -142,7 +145,7 @@ pub struct RunnerReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IngestReport {
-    /// Name of the agent: `xdp-QUEUE`, `udp-N` or `tcp-N`.
+    /// Name of the agent: `xdp-N`, `udp-N` or `tcp-N`.
     pub agent: String,
     /// Datagrams received since startup. 0 for a TCP agent.
     pub datagrams: u64,
@@ -328,7 +331,7 @@ pub struct Report {
     /// The queues that no longer meet `xdp.require`, such as `eth0:2`, each with the reason.
     #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub queues_below_require: BTreeMap<String, String>,
-    /// State of `xdp.interface`, and of each interface on which multicast groups are joined.
+    /// State of each interface in `xdp.interface`, and of each on which multicast groups are joined.
     pub interfaces: Vec<InterfaceReport>,
     /// Whether a link is down for a few seconds, because attaching the XDP program has reset its NIC.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -186,7 +186,7 @@ fn application_lines(ApplicationReport { counters, gauges, .. }: &ApplicationRep
 /// Formats one line per queue. A reason that applies to consecutive queues appears only for the first.
 pub fn queue_lines(queues: &[QueueReport]) -> String {
     let (mut out, mut previous) = (String::new(), "");
-    for QueueReport { iface, queue, mode, reason } in queues {
+    for QueueReport { iface, queue, mode, reason, .. } in queues {
         let is_new = std::mem::replace(&mut previous, reason) != reason && !reason.is_empty();
         let reason = if is_new { format!("  ({reason})") } else { String::new() };
         let _ = writeln!(out, "queue {iface}:{queue} {mode}{reason}");
@@ -392,7 +392,13 @@ mod tests {
     #[test]
     fn the_ledger_has_xdp_rows_only_if_a_queue_uses_xdp() {
         for (mode, has_rows) in [("socket", false), ("xdp-generic-copy", true)] {
-            let queue = QueueReport { iface: "eth0".into(), queue: 0, mode: mode.into(), reason: String::new() };
+            let queue = QueueReport {
+                iface: "eth0".into(),
+                queue: 0,
+                agent: String::new(),
+                mode: mode.into(),
+                reason: String::new(),
+            };
             let table = ledger_table(&Report { queues: vec![queue], ..Report::default() });
             assert_eq!(table.contains("XDP"), has_rows, "{mode}");
         }

@@ -12,9 +12,9 @@ pub struct LayoutOptions {
     /// Configuration file, in YAML. If omitted, the defaults documented in configs/default.yaml are used.
     #[arg(long)]
     pub config: Option<PathBuf>,
-    /// Network interface to receive on with AF_XDP. Overrides xdp.interface.
-    #[arg(long)]
-    pub iface: Option<String>,
+    /// Network interface to receive on with AF_XDP. Repeat it, or use commas, for several. Overrides xdp.interface.
+    #[arg(long, value_delimiter = ',')]
+    pub iface: Vec<String>,
     /// CPUs for the data threads, such as 1 or 2,3. Overrides layout.cpus.
     #[arg(long, value_delimiter = ',')]
     pub cpus: Option<Vec<u32>>,
@@ -53,8 +53,8 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
 /// Like [`configured`], for a command that describes the host, and so needs none of an application's settings.
 pub(crate) fn engine_configured(options: &LayoutOptions) -> Result<Config, String> {
     let mut config = load(options.config.as_deref())?;
-    if let Some(interface) = &options.iface {
-        config.xdp.interface = Some(interface.clone());
+    if !options.iface.is_empty() {
+        config.xdp.interface.clone_from(&options.iface);
         config.places.override_by("xdp.interface", "--iface");
     }
     if let Some(node) = options.node {

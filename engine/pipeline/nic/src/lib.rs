@@ -63,7 +63,7 @@ mod verdicts;
 mod xsk;
 
 pub use addresses::{NetEvent, NetWatch};
-pub use assignment::{Assignment, DeviceQueue};
+pub use assignment::{Assignment, DeviceQueue, check_distinct};
 pub use busy_poll::missing_busy_polling;
 pub use copy_socket::{COPY_BATCH, CopyBatch, CopySocket, Outgoing};
 pub use device::{Device, Interrupt};

@@ -110,6 +110,10 @@ pub struct SteeredChannel {
 #[derive(Clone, Debug)]
 pub struct XdpOptions {
     pub interface: String,
+    /// Number of interfaces that the engine opens. They divide the limit on agents.
+    pub interface_count: usize,
+    /// Number of the agent that is named after queue 0.
+    pub first_agent: u32,
     /// Receive queues to use, or `None` for all.
     pub queues: Option<Vec<u32>>,
     pub require: Require,
@@ -162,6 +166,8 @@ impl XdpOptions {
     pub fn new(interface: &str, udp_port: u16) -> Self {
         Self {
             interface: interface.to_owned(),
+            interface_count: 1,
+            first_agent: 0,
             queues: None,
             require: Require::Any,
             attach: Attach::Auto,

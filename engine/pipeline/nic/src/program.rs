@@ -438,9 +438,7 @@ impl SteerProgram {
             if self.runs.get(&row, 0).is_ok_and(|runs| runs.iter().all(|count| *count == 0)) {
                 continue;
             }
-            let found = self.verdicts(row)?;
-            total.runs += found.runs;
-            total.verdicts.iter_mut().zip(found.verdicts).for_each(|(sum, count)| *sum += count);
+            total = total + self.verdicts(row)?;
         }
         Ok(total)
     }

@@ -42,6 +42,15 @@ impl QueueVerdicts {
     }
 }
 
+impl std::ops::Add for QueueVerdicts {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        let verdicts = std::array::from_fn(|index| self.verdicts[index] + other.verdicts[index]);
+        Self { runs: self.runs + other.runs, verdicts }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn label_values_are_escaped() {
         let (iface, mode) = ("a\"b\\c\nd".to_owned(), "socket".to_owned());
-        let queues = vec![QueueReport { iface, queue: 3, mode, reason: String::new() }];
+        let queues = vec![QueueReport { iface, queue: 3, agent: String::new(), mode, reason: String::new() }];
         let text = prometheus(&Report { queues, ..Report::default() });
         let wanted = r#"eventstream_queue_mode{interface="a\"b\\c\nd",queue="3",mode="socket"} 1"#;
         assert!(text.lines().any(|line| line == wanted), "{text}");

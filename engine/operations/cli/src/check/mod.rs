@@ -40,7 +40,8 @@ pub struct CheckOptions {
 
 impl CheckOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
-        let layout = LayoutOptions { config: Some(self.config.clone()), iface: None, cpus: None, node: self.node };
+        let layout =
+            LayoutOptions { config: Some(self.config.clone()), iface: Vec::new(), cpus: None, node: self.node };
         let mut config = configured(&layout)?;
         // `run` only warns, so that an upgrade leaves the inputs running.
         if let Some(error) = config.refused_remote_clients().into_iter().next() {

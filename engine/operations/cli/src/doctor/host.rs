@@ -62,11 +62,11 @@ fn kernel(config: &Config) -> Check {
     // A kernel that has these sockets refuses an unprivileged process with another error.
     if rustix::net::socket(AddressFamily::XDP, SocketType::RAW, None).err() == Some(Errno::AFNOSUPPORT) {
         let found = format!("{found} offers no AF_XDP sockets");
-        let check = if config.xdp.interface.is_some() { Check::problem } else { Check::advice };
+        let check = if config.xdp.is_on() { Check::problem } else { Check::advice };
         return check("kernel", found, "all datagrams go through the slower kernel UDP socket")
             .with_fix("use a kernel with CONFIG_XDP_SOCKETS, such as Debian's");
     }
-    if config.xdp.interface.is_none() {
+    if !config.xdp.is_on() {
         let without =
             format!("{found}; no xdp.interface is configured, so all datagrams go through the kernel's UDP socket");
         return Check::advice("kernel", without, "every datagram goes through the kernel's network stack")
@@ -109,7 +109,7 @@ fn all_ports(config: &Config) -> Vec<(PortKind, SocketAddr, String)> {
 
 fn required_capabilities(config: &Config, service: Option<&Service>) -> Check {
     let low_port = all_ports(config).iter().any(|(_, address, _)| address.port() < LOW_PORTS);
-    let xdp = config.xdp.interface.is_some();
+    let xdp = config.xdp.is_on();
     let mut missing = missing_rights(xdp, low_port);
     // Without XDP, only the receive buffer needs `CAP_NET_ADMIN`, and that has its own check.
     missing.retain(|capability| xdp || *capability != "CAP_NET_ADMIN");

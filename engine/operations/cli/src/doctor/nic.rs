@@ -1,9 +1,9 @@
-//! Checks the XDP interface: link state, the driver's conditions, MTU, busy polling, queues and receive settings.
+//! Checks each XDP interface: link state, the driver's conditions, MTU, busy polling, queues and receive settings.
 
 use eventstream_config::{Config, Xdp, XdpMode, XdpRequire};
 use eventstream_control::topology::{Machine, Nic, Plan};
 use eventstream_nic::{
-    Assignment, Hook, Interface, Interrupt, JumboLimit, Mode, Obstacle, PACKET_HEADROOM_BYTES, Remedy, Settings,
+    Hook, Interface, Interrupt, JumboLimit, Mode, Obstacle, PACKET_HEADROOM_BYTES, Remedy, Settings,
     missing_busy_polling, program_in_the_way,
 };
 
@@ -22,7 +22,17 @@ const USEFUL_QUEUES: u32 = 8;
 
 /// Runs the checks. `is_root` indicates whether the engine will run as root.
 pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
-    let Some(name) = &config.xdp.interface else { return Vec::new() };
+    let mut checks = Vec::new();
+    for check in config.xdp.interface.iter().flat_map(|name| interface(name, config, machine, is_root)) {
+        // Some checks concern the whole host or configuration, and so are the same for each interface.
+        if !checks.contains(&check) {
+            checks.push(check);
+        }
+    }
+    checks
+}
+
+fn interface(name: &str, config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
     let interface = match Interface::named(name) {
         Ok(interface) => interface,
         Err(error) => {
@@ -35,12 +45,12 @@ pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
     let mut sized = config.clone();
     let host = Nic::wanted(config).unwrap_or_default().0.umem_host(config).unwrap_or_default();
     sized.choose_umem_sizes(host);
-    let (queues, attach) = Nic::selection(config);
-    let selected = Assignment::of(name, queues, attach).ok();
+    let selected = Nic::assignment(config, name).ok();
     let excess = selected.as_ref().and_then(|found| Some(found.explain_excess(*found.excess.first()?)));
-    let devices = Assignment::of(name, None, attach).map_or(Vec::new(), |found| found.devices);
-    // The members of a bond share the memory.
-    let affordable = (config.affordable_queues(host) / devices.len().max(1) as u32).max(1);
+    let devices = Nic::devices(config, name);
+    // All interfaces, and the members of a bond, share the memory.
+    let device_count: usize = config.xdp.interface.iter().map(|name| Nic::devices(config, name).len()).sum();
+    let affordable = (config.affordable_queues(host) / device_count.max(1) as u32).max(1);
     let runners = Plan::for_host(config, machine).map_or(Vec::new(), |plan| plan.runners);
     let data_cpus: Vec<u32> = runners.iter().filter_map(|runner| runner.cpu).collect();
     let mut checks: Vec<Check> =

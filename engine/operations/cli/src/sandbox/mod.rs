@@ -88,7 +88,7 @@ impl Privileges {
         denied.clone().filter(|_| !is_unattended).map_or(Ok(()), Err)?;
         let had = capabilities(None).map_or(CapabilitySet::empty(), |own| own.permitted);
         let files = if beyond.is_empty() { CapabilitySet::empty() } else { FOR_FILES & had };
-        let has_xdp = config.xdp.interface.is_some();
+        let has_xdp = config.xdp.is_on();
         let mut for_network = if has_xdp { FOR_PORTS | FOR_XDP } else { FOR_PORTS };
         if config.inputs.iter().any(|input| input.udp_port.is_some()) {
             // A reload can add a receiver with `keep_source`, which needs a raw socket.

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_config::{Config, XdpRequire};
+use eventstream_config::Config;
 use eventstream_core::memory::are_huge_pages_forbidden;
 use eventstream_core::runtime::Confinement;
 use eventstream_core::runtime::clock::Clock;
@@ -17,7 +17,7 @@ use eventstream_handover::state::{self, State};
 use eventstream_handover::takeover::Offer;
 use eventstream_handover::{Bundle, Descriptors, Name, NewSocketHook, Role};
 use eventstream_metrics::Report;
-use eventstream_nic::{PortKind, PreparedNic, ReleasedDevices, holder_name};
+use eventstream_nic::{NicSetup, PortKind, PreparedNic, ReleasedDevices, holder_name};
 use eventstream_server::access::Directory;
 use eventstream_server::tls::{Prepared, TlsTasks, Tolerance};
 use eventstream_storage::StorageError;
@@ -29,7 +29,7 @@ use super::plane::restart::{Inheritance, Restarts};
 use super::plane::{ControlPlane, Interface, Tasks, control_loop};
 use super::wiring::down_inputs::{table_errors, without_ports};
 use super::wiring::napi::PinnedNapi;
-use super::wiring::nic::{open_nic, prepare_nic};
+use super::wiring::nic::{open_nics, prepare_nics};
 use super::wiring::reserved::Reserved;
 use super::wiring::{self, BeforeLogging, Credentials, Resources, sources};
 use super::{Engine, EngineBuilder, EngineError, Run, check_multicast, hash_seed, wait_until};
@@ -49,7 +49,7 @@ pub struct PreparedEngine<F> {
     clock: Clock,
     machine: Machine,
     wanted: Nic,
-    nic: Option<PreparedNic>,
+    nics: Vec<PreparedNic>,
     reserved: Reserved,
     /// Whether another process may still be releasing the data directory.
     follows_another: bool,
@@ -101,16 +101,13 @@ impl<F: Handlers> EngineBuilder<F> {
         Plan::choose_defaults(config, &machine);
         let mut prepared = self.load_files(machine)?;
         let config = &prepared.builder.config;
-        // Reject an invalid layout before changing anything on the interface.
-        let memory_node = match Nic::wanted(config)? {
-            (wanted, None) => Plan::derive(config, &prepared.machine, &wanted)?.nic_node,
-            (_, Some(_)) if config.places.is_unattended && config.xdp.require == XdpRequire::Any => {
-                return Ok(prepared);
-            }
-            // Preparing the interface below reports a more specific error.
-            (_, Some(_)) => None,
+        // Reject an invalid layout before changing anything on an interface.
+        let (wanted, assumptions) = Nic::wanted(config)?;
+        let memory_node = match assumptions.len() {
+            missing if missing > 0 && missing == config.xdp.interface.len() => None,
+            _ => Plan::derive(config, &prepared.machine, &wanted)?.nic_node,
         };
-        prepared.nic = prepare_nic(&without_ports(config, &table_errors(config)), memory_node)?;
+        prepared.nics = prepare_nics(&without_ports(config, &table_errors(config)), memory_node)?;
         Ok(prepared)
     }
 
@@ -118,9 +115,11 @@ impl<F: Handlers> EngineBuilder<F> {
     pub(super) fn prepare_again(
         self,
         machine: Machine,
-        nic: Option<PreparedNic>,
+        mut nics: Vec<PreparedNic>,
     ) -> Result<PreparedEngine<F>, EngineError> {
-        Ok(PreparedEngine { nic, ..self.load_files(machine)? })
+        // An interface that has disappeared must not keep the others from resuming.
+        nics.retain(|nic| nic.assignment().is_ok());
+        Ok(PreparedEngine { nics, ..self.load_files(machine)? })
     }
 
     fn load_files(self, machine: Machine) -> Result<PreparedEngine<F>, EngineError> {
@@ -142,7 +141,7 @@ impl<F: Handlers> EngineBuilder<F> {
             clock: Clock::calibrated(),
             machine,
             wanted: Nic::wanted(config)?.0,
-            nic: None,
+            nics: Vec::new(),
             reserved: Reserved::default(),
             follows_another: false,
             earlier: None,
@@ -159,7 +158,7 @@ impl<F: Handlers> PreparedEngine<F> {
         let config = &self.builder.config;
         eventstream_storage::version::check(offer.state_version, state::VERSION).map_err(newer_state)?;
         wiring::cluster::check_shared_settings(config, &offer.cluster_settings)?;
-        self.nic.iter().try_for_each(|nic| check_nic(config, nic))?;
+        self.nics.iter().try_for_each(|nic| check_nic(config, nic))?;
         eventstream_server::InputCertificates::load_with(config, &|_| Some(Tolerance::Dates)).map_err(EngineError)?;
         check_multicast(config).into_iter().next().map_or(Ok(()), |error| Err(EngineError(error)))?;
         check_ports(config, &parse_names(&offer.names))?;
@@ -175,7 +174,7 @@ impl<F: Handlers> PreparedEngine<F> {
             let error = lock_error(path).filter(|error| !is_predecessor(error));
             error.map_or(Ok(()), |error| Err(EngineError(error.to_string())))?;
         }
-        let is_multi_buffer = self.nic.as_ref().is_some_and(PreparedNic::is_multi_buffer);
+        let is_multi_buffer = self.nics.iter().any(PreparedNic::is_multi_buffer);
         let plan = Plan::derive(config, &self.machine, &self.wanted)?.with_jumbo_pools(config, is_multi_buffer)?;
         // Each descriptor that is handed over is duplicated, and each agent and each thread has one to wait on.
         check_free_descriptors(2 * offer.names.len() + plan.agents().count() + plan.runners.len() + OTHER_DESCRIPTORS)?;
@@ -185,8 +184,8 @@ impl<F: Handlers> PreparedEngine<F> {
         Ok(())
     }
 
-    /// Opens the interface, the sockets and the data directory, and starts the threads. If `inherited` is not empty, no
-    /// UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
+    /// Opens the interfaces, the sockets and the data directory, and starts the threads. If `inherited` is not empty,
+    /// no UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
     pub fn start(self, inherited: Bundle, on_new_socket: Option<NewSocketHook>) -> Result<Engine, EngineError> {
         let Self {
             builder,
@@ -194,7 +193,7 @@ impl<F: Handlers> PreparedEngine<F> {
             clock,
             machine,
             wanted,
-            nic,
+            nics,
             reserved,
             follows_another,
             earlier,
@@ -211,12 +210,12 @@ impl<F: Handlers> PreparedEngine<F> {
             // Any remaining error is reported when the directory is opened.
             wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.is_locked()));
         }
-        let (released, links) = ReleasedDevices::detach_unused(descriptors.take_all(Role::XdpLink), nic.as_ref());
-        let mut nic = nic.map(|nic| open_nic(nic, is_restart.then_some(links))).transpose()?;
-        let napi = PinnedNapi::pin(&config, nic.as_ref())?;
-        let ready = nic.as_mut().map(|nic| std::mem::take(&mut nic.queues)).unwrap_or_default();
-        let is_multi_buffer = nic.as_ref().is_some_and(|nic| nic.is_multi_buffer());
-        let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
+        let (released, links) = ReleasedDevices::detach_unused(descriptors.take_all(Role::XdpLink), &nics);
+        let mut nics = open_nics(nics, links, is_restart)?;
+        let napi = PinnedNapi::pin(&config, &nics)?;
+        let ready = Vec::from_iter(nics.iter_mut().flat_map(|nic| std::mem::take(&mut nic.queues)));
+        let is_multi_buffer = nics.iter().any(NicSetup::is_multi_buffer);
+        let got = Nic { queues: ready.iter().map(|ready| ready.agent).collect(), ..wanted };
         let plan = Plan::derive(&config, &machine, &got)?.with_jumbo_pools(&config, is_multi_buffer)?;
         // Every thread that starts from here on inherits these CPUs, unless it pins itself.
         let _confinement = Confinement::to(&plan.control_cpus).inspect_err(|error| {
@@ -262,8 +261,8 @@ impl<F: Handlers> PreparedEngine<F> {
         let offloads = previous.as_ref().map(|state| state.suspended_offloads.clone()).unwrap_or_default();
         let inheritance = is_restart.then_some(Inheritance { previous, sockets: inherited_udp });
         let restarts = Restarts::new(inheritance, state_file, built.crashed_run.take(), earlier, machine);
-        let (tasks, task_receiver) = Tasks::new(nic.as_ref().is_some_and(|nic| nic.program.is_some()));
-        let interface = Interface::new(nic, napi, offloads, released);
+        let (tasks, task_receiver) = Tasks::new(nics.iter().any(|nic| nic.program.is_some()));
+        let interface = Interface::new(nics, napi, offloads, released);
         let shared = Arc::new(ControlPlane::new(config, run, interface, built, restarts, tasks));
         let control = control_loop::spawn(shared.clone(), task_receiver)?;
         let engine = Engine { shared, control: Some(control), next_handlers: handlers.for_next_run() };
@@ -310,7 +309,7 @@ fn lock_error(path: &Path) -> Option<StorageError> {
     DataDirectory::lock_or_make(path, Owner::this("the engine", "")).err()
 }
 
-/// Checks that the interface will work as configured, as far as that is known while the predecessor uses it.
+/// Checks that an interface will work as configured, as far as that is known while the predecessor uses it.
 fn check_nic(config: &Config, nic: &PreparedNic) -> Result<(), EngineError> {
     if let Some(reason) = nic.unmet_requirement() {
         return Err(EngineError(format!("{} cannot be met: {reason}", config.places.of("xdp.require"))));

@@ -58,9 +58,9 @@ impl RetiredEngine {
         })?;
         report.failed_takeovers += 1;
         engine.shared.on_control_thread(move |shared| {
-            let (config, machine, nic) = leave::take_parts_for_next_run(shared);
+            let (config, machine, nics) = leave::take_parts_for_next_run(shared);
             let builder = Engine::builder().config(config).handlers(handlers).hold_clients();
-            let mut prepared = builder.prepare_again(machine, nic)?;
+            let mut prepared = builder.prepare_again(machine, nics)?;
             prepared.earlier = Some(report);
             prepared.start(descriptors, None)
         })

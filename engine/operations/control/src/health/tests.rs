@@ -145,6 +145,7 @@ fn a_queue_with_most_of_the_traffic_is_reported_as_hot() {
         let queue = |queue| QueueReport {
             iface: "eth0".into(),
             queue,
+            agent: format!("xdp-{queue}"),
             mode: "xdp-native-zerocopy".into(),
             reason: String::new(),
         };

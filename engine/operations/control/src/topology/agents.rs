@@ -12,6 +12,7 @@ use super::RunnerPlan;
 pub enum Role {
     /// AF_XDP ingest for one NIC queue.
     Xdp {
+        /// The queue's number, plus the [offset](eventstream_config::Xdp::AGENT_NUMBERS) of its interface.
         queue: u32,
     },
     Udp,
@@ -33,6 +34,13 @@ pub struct AgentPlan {
     pub name: String,
     pub role: Role,
     pub index: usize,
+}
+
+/// An interface, and the names of the agents that read it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct InterfacePlan {
+    pub name: String,
+    pub agents: Vec<String>,
 }
 
 /// A queue from one agent to another.
@@ -106,6 +114,15 @@ pub(super) fn in_path_order(runners: &[RunnerPlan]) -> Vec<&AgentPlan> {
     let mut agents: Vec<&AgentPlan> = runners.iter().flat_map(|runner| &runner.agents).collect();
     agents.sort_by_key(|agent| (agent.role, agent.index));
     agents
+}
+
+pub(super) fn interfaces(config: &Config, runners: &[RunnerPlan]) -> Vec<InterfacePlan> {
+    let plan = |name: &String| {
+        let reads_it = |agent: &&AgentPlan| matches!(agent.role, Role::Xdp { queue } if config.xdp.interface_of_agent(queue) == Some(name.as_str()));
+        let agents = in_path_order(runners).into_iter().filter(reads_it).map(|agent| agent.name.clone()).collect();
+        InterfacePlan { name: name.clone(), agents }
+    };
+    config.xdp.interface.iter().map(plan).collect()
 }
 
 /// Returns the links. Shards have none to each other, except for dead letters that are stored in memory.

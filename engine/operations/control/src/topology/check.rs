@@ -166,6 +166,11 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
     {
         notes.push(format!("the interface's NUMA node {node} has no memory; its UMEM is on node {memory}"));
     }
+    for (name, node) in &nic.remote {
+        if let Some(memory) = plan.nic_node.filter(|memory| memory != node) {
+            notes.push(format!("{name} is on NUMA node {node}, but all UMEMs and XDP agents are on node {memory}"));
+        }
+    }
     for runner in &plan.runners {
         let Some(cpu) = runner.cpu else { continue };
         let node = machine.cpu(cpu).and_then(|cpu| cpu.node);
@@ -208,7 +213,7 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
         let cpus = ranges(&plan.control_cpus);
         notes.push(format!("no CPU is free for the control plane; it shares CPU {cpus} with data threads"));
     }
-    if config.xdp.interface.is_none() && !config.layout.napi_cpus.is_empty() {
+    if !config.xdp.is_on() && !config.layout.napi_cpus.is_empty() {
         notes.push("layout.napi_cpus has no effect without xdp.interface".to_owned());
     }
     notes

@@ -26,7 +26,7 @@ mod show;
 #[cfg(test)]
 mod tests;
 
-pub use agents::{AgentPlan, LOG, LinkPlan, Role};
+pub use agents::{AgentPlan, InterfacePlan, LOG, LinkPlan, Role};
 pub(crate) use agents::{DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, SUBSCRIBERS, ack_link_depth};
 pub use bottleneck::Bottleneck;
 pub use machine::{Cache, Cpu, Machine, Node};

@@ -8,7 +8,7 @@ use eventstream_core::runtime::IdleStrategy;
 use eventstream_nic::Interface;
 use serde::Serialize;
 
-use super::agents::{self, AgentPlan, LinkPlan, Role};
+use super::agents::{self, AgentPlan, InterfacePlan, LinkPlan, Role};
 use super::bottleneck::{self, Bottleneck};
 use super::cores::Cores;
 use super::pools::{self, PoolPlan};
@@ -61,11 +61,13 @@ pub struct Plan {
     pub runners: Vec<RunnerPlan>,
     /// Number of runners if each runs the whole pipeline for its own sources, and otherwise zero.
     pub shards: usize,
+    /// The interfaces in `xdp.interface`.
+    pub interfaces: Vec<InterfacePlan>,
     pub links: Vec<LinkPlan>,
     pub pools: Vec<PoolPlan>,
     /// Memory used outside the pools, in bytes: queues, tables, partial frames, dead letters and the binary itself.
     pub other_bytes: u64,
-    /// NUMA node for the interface's UMEM.
+    /// NUMA node for the UMEMs.
     pub nic_node: Option<u32>,
     /// CPUs for all non-data threads. CPUs without a data thread are preferred.
     pub control_cpus: Vec<u32>,
@@ -120,6 +122,7 @@ impl Plan {
         let cores = Cores::choose(config, machine, nic, nic_node);
         let with_shards = |shards| {
             let runners = place::runners(config, machine, nic, nic_node, cores.clone(), shards)?;
+            let interfaces = agents::interfaces(config, &runners);
             let links = agents::links(config, &runners, shards);
             let spinning_count = runners.iter().filter(|runner| runner.idle == IdleStrategy::BusySpin).count();
             let other_bytes = pools::other_bytes(config, &agents::in_path_order(&runners), shards)
@@ -128,7 +131,19 @@ impl Plan {
             let control_cpus = place::control_cpus(config, machine, &runners);
             let log_cpu = place::log_cpu(config, machine, nic, &runners, &control_cpus);
             let (bottleneck, notes) = Default::default();
-            Ok(Self { runners, shards, links, pools, other_bytes, nic_node, control_cpus, log_cpu, bottleneck, notes })
+            Ok(Self {
+                runners,
+                shards,
+                interfaces,
+                links,
+                pools,
+                other_bytes,
+                nic_node,
+                control_cpus,
+                log_cpu,
+                bottleneck,
+                notes,
+            })
         };
         let mut plan = with_shards(grouping::shard_count(config, nic, &cores))?;
         while config.layout.shards == Layout::AUTO && plan.shards > 1 && !plan.fits(config, machine) {
@@ -140,25 +155,25 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Derives the plan for the configured interface as it is now. Any assumptions are added to the notes.
+    /// Derives the plan for the configured interfaces as they are now. Any assumptions are added to the notes.
     pub fn for_host(config: &Config, machine: &Machine) -> Result<Self, PlanError> {
         let (config, (nic, assumed)) = (&mut config.clone(), Nic::wanted(config)?);
         nic.size_umems(config);
         Self::choose_defaults(config, machine);
         let mut plan = Self::derive(config, machine, &nic)?;
         plan.notes.extend(assumed);
-        let interface = config.xdp.interface.as_deref().and_then(|name| Interface::named(name).ok());
-        let is_jumbo = interface.is_some_and(|found| found.jumbo_packet_bytes(config.xdp.frame_bytes).is_some());
+        let mut interfaces = config.xdp.interface.iter().filter_map(|name| Interface::named(name).ok());
+        let is_jumbo = interfaces.any(|found| found.jumbo_packet_bytes(config.xdp.frame_bytes).is_some());
         plan.with_jumbo_pools(config, config.xdp.multi_buffer && is_jumbo)
     }
 
-    /// Returns the NIC queues selected by `xdp.queues`, given the number of `available` queues.
-    pub(crate) fn xdp_queues(config: &Config, available: u32) -> Result<Vec<u32>, PlanError> {
+    /// Returns the NIC queues selected by `xdp.queues`, given the number of `available` queues on an interface.
+    pub(crate) fn xdp_queues(config: &Config, interface: &str, available: u32) -> Result<Vec<u32>, PlanError> {
         match &config.xdp.queues {
             XdpQueues::All => Ok((0..available).collect()),
             XdpQueues::These(queues) => match queues.iter().find(|queue| **queue >= available) {
                 Some(queue) => {
-                    let message = format!("there is no queue {queue}: the interface has {available} receive queues");
+                    let message = format!("there is no queue {queue}: {interface} has {available} receive queues");
                     Err(PlanError::new(config, "xdp.queues", message))
                 }
                 None => Ok(queues.clone()),

@@ -22,6 +22,12 @@ impl fmt::Display for Plan {
             writeln!(f, "  {:<16} {cpu:<8} {:<9} {DEAD_LETTER} log", LOG, IdleStrategy::Backoff.as_str())?;
         }
         writeln!(f, "  {:<16} cpu {:<4} everything else", "control", ranges(&self.control_cpus))?;
+        if self.interfaces.len() > 1 {
+            writeln!(f, "XDP agents")?;
+            for interface in &self.interfaces {
+                writeln!(f, "  {:<16} {}", interface.name, interface.agents.join(" "))?;
+            }
+        }
         writeln!(f, "links")?;
         for link in &self.links {
             writeln!(f, "  {:<16} -> {:<16} {} {:>6}  {}", link.from, link.to, link.kind, link.depth, link.overload)?;

@@ -307,9 +307,9 @@ fn a_link_without_a_consumer_is_refused() {
 #[test]
 fn a_queue_the_interface_does_not_have_is_refused() {
     let config = config("xdp:\n  queues: [0, 5]\n");
-    let error = Plan::xdp_queues(&config, 4).unwrap_err();
-    assert_eq!(error.to_string(), "c.yaml:2:11: xdp.queues: there is no queue 5: the interface has 4 receive queues");
-    assert_eq!(Plan::xdp_queues(&config, 6), Ok(vec![0, 5]));
+    let error = Plan::xdp_queues(&config, "eth0", 4).unwrap_err();
+    assert_eq!(error.to_string(), "c.yaml:2:11: xdp.queues: there is no queue 5: eth0 has 4 receive queues");
+    assert_eq!(Plan::xdp_queues(&config, "eth0", 6), Ok(vec![0, 5]));
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod released;
 mod served_device;
 mod served_queue;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use eventstream_core::memory::{FramePool, Placement};
@@ -57,8 +58,10 @@ pub struct QueueMode {
 
 /// The queues of one agent, ready to receive.
 pub struct XskReady {
-    /// The queue number that the agent is named after.
+    /// The number of the agent's first queue.
     pub queue: u32,
+    /// The number that the agent is named after, which is unique among all interfaces.
+    pub agent: u32,
     pub rings: XskQueue<XskRings>,
     pub pool: FramePool,
     pub huge_pages: bool,
@@ -81,11 +84,23 @@ pub struct NicSetup {
     pub stale_removed: Vec<u32>,
     /// The reason why the interface's jumbo frames take a slower path, and a description of the impact.
     pub jumbo_fallback: Option<String>,
+    /// The agent of each queue number that has one.
+    agents: BTreeMap<u32, u32>,
     /// The interface monitor. Declared after `queues` for drop order, because its handles keep their sockets open.
     keeper: Keeper,
 }
 
 impl NicSetup {
+    /// Returns the interface's name as it is configured, which may be an alternative name.
+    pub fn name(&self) -> &str {
+        &self.keeper.options.interface
+    }
+
+    /// Returns the number of the agent that reads the queues with this number, if there is one.
+    pub fn agent_of(&self, queue: u32) -> Option<u32> {
+        self.agents.get(&queue).copied()
+    }
+
     /// Returns whether the sockets deliver packets that span several frames.
     pub fn is_multi_buffer(&self) -> bool {
         self.program.is_some() && self.keeper.options.multi_buffer
@@ -165,9 +180,20 @@ fn open_prepared(prepared: PreparedNic, mut links: Vec<Link>, is_restart: bool) 
     let program = program.ok().filter(|_| !queues.is_empty());
     let of_drivers = || devices.iter().find_map(|device| driver_fallback(&options, device));
     let jumbo_fallback = jumbo_fallback.or_else(of_drivers).filter(|_| program.is_some());
-    let (keeper, interface) = (Keeper::new(options, devices, assignment.has_members()), assignment.interface);
-    let mut setup =
-        NicSetup { program, watch, queues, modes: Vec::new(), interface, stale_removed, jumbo_fallback, keeper };
+    let agents = agents_by_queue(&assignment, &queues);
+    let keeper = Keeper::new(options, devices, assignment.has_members());
+    let interface = assignment.interface;
+    let mut setup = NicSetup {
+        program,
+        watch,
+        queues,
+        modes: Vec::new(),
+        interface,
+        stale_removed,
+        jumbo_fallback,
+        agents,
+        keeper,
+    };
     setup.collect_modes();
     setup.check_requirement().map(|()| setup)
 }
@@ -198,7 +224,7 @@ fn bind_queues(
         match memory.map_or_else(|| AgentMemory::new(options, assignment, queues.len()), Ok) {
             Ok(mut memory) => {
                 memory.pool.renumber(options.first_pool_index + agents.len() as u8);
-                agents.extend(bind_agent(queues, memory, options.frames, devices, &mut binders));
+                agents.extend(bind_agent(queues, memory, options, devices, &mut binders));
             }
             Err(error) => queues.iter().for_each(|of| devices[of.device].set_mode(of.number, Mode::Socket, &error)),
         }
@@ -210,11 +236,12 @@ fn bind_queues(
 fn bind_agent(
     queues: &[DeviceQueue],
     memory: AgentMemory,
-    frames: u32,
+    options: &XdpOptions,
     devices: &mut [ServedDevice],
     binders: &mut [Option<Binder<'_>>],
 ) -> Option<XskReady> {
     let AgentMemory { mut sockets, mut pool, huge_pages, placement } = memory;
+    let frames = options.frames;
     let (mut all, mut bound) = (XskQueue::sharing(frames, &pool), Vec::new());
     all.keep_for_copies();
     for queue in queues {
@@ -235,7 +262,18 @@ fn bind_agent(
     for ((queue, umem, socket), renewal) in bound.into_iter().zip(all.renewals()) {
         devices[queue.device].queues.push(ServedQueue::new(queue.number, umem, renewal, socket));
     }
-    Some(XskReady { queue: queues[0].number, rings: all, pool, huge_pages, placement })
+    let queue = queues[0].number;
+    Some(XskReady { queue, agent: options.first_agent + queue, rings: all, pool, huge_pages, placement })
+}
+
+fn agents_by_queue(assignment: &Assignment, ready: &[XskReady]) -> BTreeMap<u32, u32> {
+    let mut agents = BTreeMap::new();
+    for queues in &assignment.agents {
+        if let Some(ready) = ready.iter().find(|ready| ready.queue == queues[0].number) {
+            agents.extend(queues.iter().map(|queue| (queue.number, ready.agent)));
+        }
+    }
+    agents
 }
 
 /// Describes the driver limitation that forced multi-buffer sockets into a slower mode, if there is one.

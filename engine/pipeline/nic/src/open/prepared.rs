@@ -62,12 +62,18 @@ impl AgentMemory {
 impl PreparedNic {
     /// Loads the program, allocates the UMEMs and creates the sockets.
     pub fn new(options: &XdpOptions) -> Result<Self, NicError> {
-        let assignment = Assignment::of(&options.interface, options.queues.as_deref(), options.attach)?;
+        let assignment =
+            Assignment::of(&options.interface, options.queues.as_deref(), options.attach, options.interface_count)?;
         let (mut options, mut jumbo_fallback) = (options.clone(), None);
         let program = load_program(&mut options, &assignment, &mut jumbo_fallback);
         let agents = assignment.agents.iter().filter(|_| program.is_ok());
         let memory = agents.map(|queues| AgentMemory::new(&options, &assignment, queues.len())).collect();
         Ok(Self { options, program, jumbo_fallback, memory })
+    }
+
+    /// Numbers the pools after the `pool_count` pools of other interfaces.
+    pub const fn follow_pools(&mut self, pool_count: u8) {
+        self.options.first_pool_index = pool_count;
     }
 
     /// Returns the reason why the program did not load, if it did not.
@@ -112,9 +118,10 @@ impl PreparedNic {
 
     /// Returns the current devices and queues. Only a program that was loaded for a bond's members can serve them.
     pub fn assignment(&self) -> Result<Assignment, NicError> {
-        let XdpOptions { interface, queues, attach, .. } = &self.options;
+        let XdpOptions { interface, interface_count, queues, attach, .. } = &self.options;
         let is_for_one_device = self.program.as_ref().is_ok_and(|program| !program.is_for_members());
-        Assignment::of(interface, queues.as_deref(), if is_for_one_device { Attach::Generic } else { *attach })
+        let attach = if is_for_one_device { Attach::Generic } else { *attach };
+        Assignment::of(interface, queues.as_deref(), attach, *interface_count)
     }
 
     /// Returns whether a predecessor's link is on the best hook of one of the devices.

@@ -15,12 +15,13 @@ use crate::link_status::LinkStatus;
 pub struct ReleasedDevices(Vec<(Interface, LinkChanges)>);
 
 impl ReleasedDevices {
-    /// Detaches the links that `nic` cannot use, and returns the others.
-    pub fn detach_unused(links: impl IntoIterator<Item = OwnedFd>, nic: Option<&PreparedNic>) -> (Self, Vec<OwnedFd>) {
-        let (mut released, mut used) = (Vec::new(), Vec::new());
+    /// Detaches the links that none of `nics` can use, and returns the links of each.
+    pub fn detach_unused(links: impl IntoIterator<Item = OwnedFd>, nics: &[PreparedNic]) -> (Self, Vec<Vec<OwnedFd>>) {
+        let mut released = Vec::new();
+        let mut used = Vec::from_iter(nics.iter().map(|_| Vec::new()));
         for link in links.into_iter().map(Link::new) {
-            if nic.is_some_and(|nic| nic.can_use(&link)) {
-                used.extend(link.into_descriptor());
+            if let Some(position) = nics.iter().position(|nic| nic.can_use(&link)) {
+                used[position].extend(link.into_descriptor());
             } else if let Some(device) = link.device().filter(|device| link.hook_on(device) == Some(Hook::Native)) {
                 let mut changes = LinkChanges::new(&device);
                 drop(link);

@@ -39,8 +39,8 @@ impl Parts {
         if !config.places.is_unattended {
             return Self::default();
         }
-        if let Some(nic) = interface.nic.as_mut().filter(|_| !inputs.down.errors.is_empty())
-            && let Err(error) = InputPorts::steer(&without_ports(config, &inputs.down.errors), nic)
+        if !inputs.down.errors.is_empty()
+            && let Err(error) = InputPorts::steer(&without_ports(config, &inputs.down.errors), &mut interface.nics)
         {
             tracing::warn!(target: LOG_TARGET, %error, "XDP still receives on the ports of the inputs that are down");
         }
@@ -93,9 +93,11 @@ pub(super) fn down(plane: &ControlPlane, guarded: &ControlState) -> Vec<DownPart
     tls_status(guarded).and_then(|status| status.failure).iter().for_each(|error| add("input", "tls", error));
     users_error(plane).iter().for_each(|error| add("input", "access.users_file", error));
     parts.ports.iter().for_each(|(key, error)| add("port", key, error));
-    let has_nic = pipeline.interface.nic.is_some() || pipeline.runners.are_stopped();
-    if let Some(interface) = config.xdp.interface.as_ref().filter(|_| !has_nic) {
-        add("xdp", "xdp.interface", &format!("the interface {interface} was missing at the start"));
+    let is_missing = |name: &&String| pipeline.interface.nics.iter().all(|nic| nic.name() != name.as_str());
+    let describe = |name| format!("the interface {name} was missing at the start");
+    let missing = Vec::from_iter(config.xdp.interface.iter().filter(is_missing).map(describe));
+    if !missing.is_empty() && !pipeline.runners.are_stopped() {
+        add("xdp", "xdp.interface", &missing.join("; "));
     }
     down
 }
@@ -162,7 +164,7 @@ impl Control {
 
 fn retry_inputs(plane: &ControlPlane, guarded: &mut ControlState, config: Config) {
     let ControlState { pipeline, config: running, .. } = &mut *guarded;
-    match pipeline.inputs.change(&running.inputs, &config, pipeline.interface.nic.as_mut(), Occasion::Retry) {
+    match pipeline.inputs.change(&running.inputs, &config, &mut pipeline.interface.nics, Occasion::Retry) {
         Ok(true) => {
             running.inputs = config.inputs;
             SocketMoves::start(plane, guarded, None).finish(plane, &guarded.pipeline);

@@ -56,7 +56,7 @@ impl Control {
 
 pub(super) fn queues_below_require(guarded: &ControlState) -> BTreeMap<String, String> {
     let require = required(guarded.config.xdp.require);
-    let modes = guarded.pipeline.interface.nic.iter().flat_map(|nic| nic.present_modes());
+    let modes = guarded.pipeline.interface.nics.iter().flat_map(|nic| nic.present_modes());
     let below = modes.filter(move |queue| !require.is_met_by(queue.mode)).map(move |queue| {
         let (interface, number, mode) = (&queue.interface, queue.queue, queue.mode.name());
         let (require, reason) = (require.name(), &queue.reason);

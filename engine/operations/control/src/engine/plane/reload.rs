@@ -86,8 +86,8 @@ fn apply(plane: &ControlPlane, guarded: &mut ControlState, mut config: Config) -
         let (mut warnings, logged) = (config.warnings(), config.table_warnings());
         warnings.retain(|warning| !logged.contains(warning));
         let ControlState { pipeline, config, .. } = &mut *guarded;
-        let nic = pipeline.interface.nic.as_mut();
-        pipeline.inputs.change(&config.inputs, &inputs, nic, Occasion::Reload).map_err(ReloadError)?;
+        let nics = &mut pipeline.interface.nics;
+        pipeline.inputs.change(&config.inputs, &inputs, nics, Occasion::Reload).map_err(ReloadError)?;
         for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
             tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
         }

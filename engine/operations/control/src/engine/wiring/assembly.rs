@@ -37,7 +37,7 @@ impl Assembly {
         let mut new = Self::default();
         for ready in xsk {
             let bytes = ready.pool.memory().bytes() as u64;
-            new.observers.memory(&format!("xdp-{}", ready.queue), bytes, ready.huge_pages, ready.placement.clone());
+            new.observers.memory(&format!("xdp-{}", ready.agent), bytes, ready.huge_pages, ready.placement.clone());
         }
         // The plan limits the number of pools to what an index can hold.
         for (index, plan) in (xsk.len()..).zip(context.run.plan.pools.iter().filter(|pool| !pool.is_umem())) {

@@ -64,7 +64,7 @@ pub(crate) enum Occasion {
 impl InputPorts {
     /// Opens the initial inputs, whose ports are already steered. Returns a message for the operator on failure.
     pub fn open(&mut self, config: &Config) -> Result<(), String> {
-        self.change(&[], config, None, Occasion::Start).map(drop)
+        self.change(&[], config, &mut [], Occasion::Start).map(drop)
     }
 
     /// Reads the inputs' certificates. A fault is accepted only if it does not make a running input worse.
@@ -82,10 +82,15 @@ impl InputPorts {
         self.down.contains(input) || occasion == Occasion::Start && config.places.is_unattended
     }
 
-    /// Makes the XDP program steer the ports and channels of `config`.
-    pub fn steer(config: &Config, nic: &mut NicSetup) -> Result<(), String> {
-        nic.steer_from(&port_senders(config), &config.steered_ports(), &[])?;
-        nic.program.as_mut().map_or(Ok(()), |program| program.set_channels(&multicast::steered(config)))
+    /// Makes the XDP programs steer the ports and channels of `config`. They all get the same ports and senders, so the
+    /// first one rejects those that do not fit, before any other has changed.
+    pub fn steer(config: &Config, nics: &mut [NicSetup]) -> Result<(), String> {
+        for nic in nics {
+            nic.steer_from(&port_senders(config), &config.steered_ports(), &[])?;
+            let channels = multicast::steered(config, nic.name());
+            nic.program.iter_mut().try_for_each(|program| program.set_channels(&channels))?;
+        }
+        Ok(())
     }
 
     /// Switches to the inputs and sender rules in `new`. Changes nothing on failure. Returns `false` if a retry has
@@ -94,7 +99,7 @@ impl InputPorts {
         &mut self,
         old: &[Input],
         new: &Config,
-        nic: Option<&mut NicSetup>,
+        nics: &mut [NicSetup],
         occasion: Occasion,
     ) -> Result<bool, String> {
         if occasion == Occasion::Reload {
@@ -155,7 +160,7 @@ impl InputPorts {
         // Publish the input table first, because an agent that sees an unknown port reloads the table.
         self.cell.publish(&new.inputs);
         let senders_before = self.senders.publish(new);
-        if let Some(Err(error)) = nic.map(|nic| Self::steer(&running, nic)) {
+        if let Err(error) = Self::steer(&running, nics) {
             self.cell.publish(old);
             self.senders.restore(senders_before);
             return Err(error);

@@ -30,20 +30,22 @@ struct ConfiguredChannel {
     key: Key,
     /// The input or configuration key that requested the channel, for use in messages.
     owner: String,
+    /// The entry for the XDP program of the channel's interface, if that has one.
     steered: Option<SteeredChannel>,
 }
 
 fn wanted(config: &Config, frame_port: u16) -> Vec<ConfiguredChannel> {
     let mut all = Vec::new();
-    let xdp_interface = config.xdp.interface.clone().map(JoinOn::Named);
+    let xdp_interfaces = Vec::from_iter(config.xdp.interface.iter().cloned().map(JoinOn::Named));
     let of_interface = |port, owner: &str, is_taken: &dyn Fn(&IpAddr) -> bool| {
-        let groups = config.xdp.multicast_groups.iter().filter(|group| !is_taken(group));
-        let wanted = |group: &IpAddr| {
+        let mut channels = Vec::new();
+        for group in config.xdp.multicast_groups.iter().filter(|group| !is_taken(group)) {
             let channel = Channel { port, group: *group, source: None };
             let steered = Some(SteeredChannel { channel, includes_vlans: true });
-            Some(ConfiguredChannel { key: (channel, xdp_interface.clone()?), owner: owner.to_owned(), steered })
-        };
-        groups.filter_map(wanted).collect::<Vec<_>>()
+            let join = |on: &JoinOn| ConfiguredChannel { key: (channel, on.clone()), owner: owner.to_owned(), steered };
+            channels.extend(xdp_interfaces.iter().map(join));
+        }
+        channels
     };
     all.extend(of_interface(frame_port, &config.places.of("xdp.multicast_groups"), &|_| false));
     for input in &config.inputs {
@@ -60,9 +62,10 @@ fn wanted(config: &Config, frame_port: u16) -> Vec<ConfiguredChannel> {
             && on_port().any(|other| other.takes_unicast(&config.inputs) && other.allow == input.allow);
         for (group, source) in input.channels() {
             let channel = Channel { port, group, source };
-            let on = chosen_interface(input).or_else(|| xdp_interface.clone()).unwrap_or(JoinOn::Route(group));
-            let steered = (is_steered && Some(&on) == xdp_interface.as_ref())
-                .then_some(SteeredChannel { channel, includes_vlans: input.multicast_interface.is_none() });
+            let on =
+                chosen_interface(input).or_else(|| xdp_interfaces.first().cloned()).unwrap_or(JoinOn::Route(group));
+            let steered =
+                is_steered.then_some(SteeredChannel { channel, includes_vlans: input.multicast_interface.is_none() });
             all.push(ConfiguredChannel { key: (channel, on), owner: owner.clone(), steered });
         }
     }
@@ -75,9 +78,11 @@ fn chosen_interface(input: &Input) -> Option<JoinOn> {
     input.multicast_interface.clone().map(JoinOn::Named).or(own.map(JoinOn::Address))
 }
 
-/// Returns the channels that the XDP program steers.
-pub(super) fn steered(config: &Config) -> Vec<SteeredChannel> {
-    wanted(config, config.listen.udp_port).into_iter().filter_map(|wanted| wanted.steered).collect()
+/// Returns the channels that the XDP program of `interface` steers.
+pub(super) fn steered(config: &Config, interface: &str) -> Vec<SteeredChannel> {
+    let on = JoinOn::Named(interface.to_owned());
+    let channels = wanted(config, config.listen.udp_port).into_iter();
+    channels.filter(|wanted| wanted.key.1 == on).filter_map(|wanted| wanted.steered).collect()
 }
 
 /// Returns an error for each multicast group whose interface does not exist on this host.

@@ -32,9 +32,9 @@ impl PinnedNapi {
         devices.try_for_each(NapiThreads::check).map_err(|error| refused(config, &error))
     }
 
-    pub fn pin(config: &Config, nic: Option<&NicSetup>) -> Result<Self, EngineError> {
+    pub fn pin(config: &Config, nics: &[NicSetup]) -> Result<Self, EngineError> {
         let cpus = &config.layout.napi_cpus;
-        let devices = nic.filter(|_| !cpus.is_empty()).into_iter().flat_map(NicSetup::attached);
+        let devices = nics.iter().filter(|_| !cpus.is_empty()).flat_map(NicSetup::attached);
         let pinned = devices.map(|(device, link)| {
             NapiThreads::pin(device, cpus, link).map(|threads| (device.name.clone(), Some(threads)))
         });
@@ -59,12 +59,13 @@ impl PinnedNapi {
     }
 
     /// Pins the threads of devices that were attached again, and threads that have moved.
-    pub fn keep(&mut self, nic: &NicSetup, cpus: &[u32]) {
-        let is_attached = |name: &String| nic.attached().any(|(device, _)| device.name == *name);
+    pub fn keep(&mut self, nics: &[NicSetup], cpus: &[u32]) {
+        let attached = || nics.iter().flat_map(NicSetup::attached);
+        let is_attached = |name: &String| attached().any(|(device, _)| device.name == *name);
         self.detached.extend(self.attached.extract_if(.., |name, _| !is_attached(name)));
         // Some drivers, including veth, refuse to enable threaded NAPI while the interface is down. A recreated
         // interface usually starts out down.
-        for (device, link) in nic.attached().filter(|(device, _)| device.is_up && !cpus.is_empty()) {
+        for (device, link) in attached().filter(|(device, _)| device.is_up && !cpus.is_empty()) {
             // This restores the original setting, which the new threads then remember.
             self.detached.remove(&device.name);
             let warn = |error: &String| {

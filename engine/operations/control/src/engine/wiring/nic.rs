@@ -1,9 +1,13 @@
-//! Translates the configuration into the options for `xdp.interface`, opens it, and logs any fallback.
+//! Translates the configuration into the options for each `xdp.interface`, opens them, and logs any fallback.
+//!
+//! Each interface has its own XDP program, because its MAC addresses, multicast groups and MTU are its own.
 
 use std::os::fd::OwnedFd;
 
 use eventstream_config::{Config, Xdp};
-use eventstream_nic::{ChecksumPolicy, NicSetup, PortSenders, PreparedNic, Require, SteerProgram, XdpOptions};
+use eventstream_nic::{
+    ChecksumPolicy, NicError, NicSetup, PortSenders, PreparedNic, Require, SteerProgram, XdpOptions,
+};
 
 use super::multicast;
 use crate::engine::EngineError;
@@ -34,11 +38,26 @@ pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
     of_ports.map(|(port, senders)| PortSenders { port, networks: networks(&senders) }).collect()
 }
 
-/// Loads the XDP program, and allocates the UMEMs on `memory_node`. Returns `None` if no interface is configured.
-pub(crate) fn prepare_nic(config: &Config, memory_node: Option<u32>) -> Result<Option<PreparedNic>, EngineError> {
-    let Some(interface) = &config.xdp.interface else { return Ok(None) };
-    let (xdp, (queues, attach)) = (&config.xdp, Nic::selection(config));
-    let options = XdpOptions {
+/// Loads the XDP program of each interface, and allocates the UMEMs on `memory_node`. An unattended engine leaves out
+/// the interfaces that are missing, unless a mode is required.
+pub(crate) fn prepare_nics(config: &Config, memory_node: Option<u32>) -> Result<Vec<PreparedNic>, EngineError> {
+    let may_be_missing = config.places.is_unattended && required(config.xdp.require) == Require::Any;
+    let mut nics = Vec::new();
+    for (interface, first_agent) in config.xdp.numbered_interfaces() {
+        match PreparedNic::new(&XdpOptions { first_agent, memory_node, ..options(config, interface) }) {
+            Ok(nic) => nics.push(nic),
+            Err(NicError::Interface { .. }) if may_be_missing => {}
+            Err(error) => return Err(EngineError(error.to_string())),
+        }
+    }
+    Ok(nics)
+}
+
+fn options(config: &Config, interface: &str) -> XdpOptions {
+    let xdp = &config.xdp;
+    let (queues, attach) = Nic::selection(config);
+    XdpOptions {
+        interface_count: xdp.interface.len(),
         queues: queues.map(Vec::from),
         require: required(xdp.require),
         attach,
@@ -56,24 +75,31 @@ pub(crate) fn prepare_nic(config: &Config, memory_node: Option<u32>) -> Result<O
         rx_ring: xdp.rx_ring,
         // The fill ring is large enough to hand every free frame to the kernel.
         fill_ring: xdp.frames,
-        channels: multicast::steered(config),
+        channels: multicast::steered(config, interface),
         udp_address: config.listen.udp_address,
         udp_ports: config.steered_ports(),
         senders: port_senders(config),
         source_rate: config.udp.source_rate(),
-        memory_node,
         ..XdpOptions::new(interface, config.listen.udp_port)
-    };
-    PreparedNic::new(&options).map(Some).map_err(|error| EngineError(error.to_string()))
+    }
 }
 
-/// Opens the interface. `links` is present in a restart.
-pub(crate) fn open_nic(nic: PreparedNic, links: Option<Vec<OwnedFd>>) -> Result<NicSetup, EngineError> {
-    let setup = match links {
-        Some(links) => nic.open_held(links),
-        None => nic.open(),
-    };
-    let setup = setup.map_err(|error| EngineError(error.to_string()))?;
+/// Opens the interfaces. In a restart, each reuses the predecessor's `links` that are at its position.
+pub(crate) fn open_nics(
+    nics: Vec<PreparedNic>,
+    links: Vec<Vec<OwnedFd>>,
+    is_restart: bool,
+) -> Result<Vec<NicSetup>, EngineError> {
+    let mut setups = Vec::<NicSetup>::new();
+    for (mut nic, links) in nics.into_iter().zip(links) {
+        nic.follow_pools(setups.iter().map(|setup| setup.queues.len() as u8).sum());
+        let setup = if is_restart { nic.open_held(links) } else { nic.open() };
+        setups.push(setup.inspect(log_fallbacks).map_err(|error| EngineError(error.to_string()))?);
+    }
+    Ok(setups)
+}
+
+fn log_fallbacks(setup: &NicSetup) {
     let interface = &setup.interface.name;
     if !setup.stale_removed.is_empty() {
         tracing::warn!(
@@ -100,5 +126,4 @@ pub(crate) fn open_nic(nic: PreparedNic, links: Option<Vec<OwnedFd>>) -> Result<
             "no XDP timestamps are available; latencies leave out the wait in the rx ring, including wakeup coalescing"
         );
     }
-    Ok(setup)
 }

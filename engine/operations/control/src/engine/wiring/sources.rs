@@ -47,7 +47,7 @@ pub struct Ports {
 /// Picks a free UDP port if `listen.udp_port` is 0 and XDP is configured. The XDP program needs the port number before
 /// the socket is bound. An inherited socket keeps its port.
 pub(crate) fn choose_udp_port(config: &mut Config, inherited: &[Name]) -> Result<(), EngineError> {
-    if config.xdp.interface.is_some() && config.listen.udp_port == 0 {
+    if config.xdp.is_on() && config.listen.udp_port == 0 {
         let inherited = inherited.iter().find(|name| name.role == eventstream_handover::Role::Udp);
         config.listen.udp_port =
             inherited.map_or_else(|| udp_sockets::free_port(config), |name| Ok(name.address.port()))?;
@@ -100,7 +100,8 @@ pub(super) fn open<'c>(
     let (config, run) = (context.config, context.run);
     let mut agents = Vec::new();
     for (agent, ready) in context.agents(|role| matches!(role, Role::Xdp { .. })).into_iter().zip(xsk) {
-        let backend = XdpBackend::new(ready.rings, run.clock.clone()).on_interface(config.xdp.interface.as_deref());
+        let interface = config.xdp.interface_of_agent(ready.agent);
+        let backend = XdpBackend::new(ready.rings, run.clock.clone()).on_interface(interface);
         let backend = if agent.coalescing_ns > 0 { backend.coalescing() } else { backend };
         let backend = if is_multi_buffer { backend.reassembling() } else { backend };
         assembly.observers.pool(&agent.name, &ready.pool);

@@ -62,7 +62,7 @@ pub(crate) fn bind(descriptors: &Descriptors, config: &Config, count: usize) -> 
              bursts may be lost; grant CAP_NET_ADMIN or raise net.core.rmem_max"
         );
     }
-    if config.xdp.interface.is_some() && config.xdp.multicast_groups.contains(&options.address) {
+    if config.xdp.is_on() && config.xdp.multicast_groups.contains(&options.address) {
         leave_group_to_its_socket(first).map_err(EngineError)?;
     }
     Ok(sockets)

@@ -22,7 +22,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "There are too few flows to spread evenly. Hash on ports too (`ethtool -N IFACE rx-flow-hash udp4 \
                  sdfn`), or send from several source ports. A host's ports then have no common order.",
         alert: Alert::AfterMinutes(30),
-        detect: hot_queue,
+        detect: hot_queues,
         ..WARNING
     },
     Condition {
@@ -144,8 +144,18 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
 ];
 
-fn hot_queue(all: &Evidence<'_>, out: &mut Findings) {
-    let queues = || all.overview.ingest.iter().filter(|agent| !agent.mode.is_empty());
+/// Compares each queue only with those of its own interface, because no setting spreads traffic over interfaces.
+fn hot_queues(all: &Evidence<'_>, out: &mut Findings) {
+    fn interface(agent: &Ingest) -> Option<&str> {
+        agent.name.split(':').next()
+    }
+    for agents in all.overview.ingest.chunk_by(|one, other| interface(one) == interface(other)) {
+        hot_queue(agents, out);
+    }
+}
+
+fn hot_queue(agents: &[Ingest], out: &mut Findings) {
+    let queues = || agents.iter().filter(|agent| !agent.mode.is_empty());
     let (count, total) = (queues().count(), queues().map(|queue| queue.datagrams_per_s).sum::<f64>());
     // With two queues, one can get more than half of the traffic by chance. A single queue never reaches the limit.
     let limit = total * LARGE_SHARE.max(1.5 / count as f64);

@@ -37,8 +37,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "xdp_not_started",
-        title: "XDP has not started, so the kernel socket receives all datagrams",
-        remedy: "Restart the engine once xdp.interface exists.",
+        title: "XDP has not started on an interface, so the kernel socket receives its datagrams",
+        remedy: "Restart the engine once the interface exists.",
         detect: |all, out| down(all, out, "xdp"),
         ..WARNING
     },

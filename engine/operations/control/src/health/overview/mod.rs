@@ -254,13 +254,13 @@ impl<'a> Step<'a> {
                 self.rate(|report| of(report).as_ref().map_or(0, count))
             };
             let (kind, number) = agent.agent.rsplit_once('-').unwrap_or((&agent.agent, "0"));
-            let queue = self.now.queues.iter().find(|queue| kind == "xdp" && queue.queue.to_string() == number);
+            let queue = self.now.queues.iter().find(|queue| queue.agent == agent.agent);
             let alone = self.now.ingest.iter().filter(|other| other.agent.starts_with(kind)).count() == 1;
             let named = |name: &str| if alone { name.to_owned() } else { format!("{name} {number}") };
             let thread = threads.iter().find(|thread| thread.agents.contains(&agent.agent));
             Ingest {
                 name: match (queue, kind) {
-                    (Some(queue), _) => format!("{}:{number}", queue.iface),
+                    (Some(queue), _) => format!("{}:{}", queue.iface, queue.queue),
                     (None, "udp") => named("socket"),
                     (None, "tcp") => named("TCP"),
                     (None, _) => agent.agent.clone(),

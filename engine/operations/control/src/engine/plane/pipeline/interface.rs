@@ -1,4 +1,4 @@
-//! Monitors the network interface at run time: reads the XDP program's counters, and reacts to changes of addresses,
+//! Monitors the network interfaces at run time: reads the XDP programs' counters, and reacts to changes of addresses,
 //! link state and queues.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,37 +21,39 @@ use crate::engine::wiring::napi::PinnedNapi;
 const LOG_TARGET: &str = "eventstream::engine::shared::interface";
 
 pub(in crate::engine) struct Interface {
-    /// Declared before `nic` so that it is dropped first, which restores the interface's original polling mode.
+    /// Declared before `nics` so that it is dropped first, which restores the interfaces' original polling mode.
     pub napi: PinnedNapi,
-    pub nic: Option<NicSetup>,
-    /// The offloads that earlier runs have left off. Declared after `nic`, whose program must be detached first.
+    /// The configured interfaces, without those that were missing at startup.
+    pub nics: Vec<NicSetup>,
+    /// The offloads that earlier runs have left off. Declared after `nics`, whose programs must be detached first.
     inherited_offloads: SuspendedOffloads,
     released: ReleasedDevices,
     pub(crate) links: Links,
-    /// The XDP program's counters as they were last read. They remain available after it is detached.
+    /// The sum of the XDP programs' counters as they were last read. It remains available after they are detached.
     verdicts: Option<QueueVerdicts>,
 }
 
 impl Interface {
-    pub fn new(nic: Option<NicSetup>, napi: PinnedNapi, offloads: Vec<Offload>, released: ReleasedDevices) -> Self {
+    pub fn new(nics: Vec<NicSetup>, napi: PinnedNapi, offloads: Vec<Offload>, released: ReleasedDevices) -> Self {
         let inherited_offloads = SuspendedOffloads::inherit(offloads);
-        let mut interface = Self { napi, nic, inherited_offloads, released, links: Links::default(), verdicts: None };
+        let mut interface = Self { napi, nics, inherited_offloads, released, links: Links::default(), verdicts: None };
         interface.links.is_resetting = interface.is_link_resetting();
         interface
     }
 
     fn is_link_resetting(&self) -> bool {
-        self.nic.as_ref().is_some_and(NicSetup::is_link_resetting) || self.released.is_link_resetting()
+        self.nics.iter().any(NicSetup::is_link_resetting) || self.released.is_link_resetting()
     }
 
-    pub fn program(&mut self) -> Option<&mut SteerProgram> {
-        self.nic.as_mut()?.program.as_mut()
+    pub fn programs(&mut self) -> impl Iterator<Item = &mut SteerProgram> {
+        self.nics.iter_mut().filter_map(|nic| nic.program.as_mut())
     }
 
     /// Refuses new datagrams, and waits for the program runs that are in progress, because they may still redirect.
     pub fn refuse(&mut self) {
         self.switch(Switch::Refuse);
-        if let Some(program) = self.program() {
+        // The wait covers the runs of all programs.
+        if let Some(program) = self.programs().next() {
             program.wait_for_runs();
         }
     }
@@ -61,51 +63,42 @@ impl Interface {
     pub fn detach(&mut self) {
         self.napi.restore_all();
         // The predecessor of a run that has not started resumes, and a detach would reset the NIC twice.
-        if self.nic.as_ref().is_some_and(NicSetup::has_borrowed_links) {
-            self.park();
-        }
-        if let Some(nic) = &mut self.nic {
+        for nic in &mut self.nics {
+            if nic.has_borrowed_links() {
+                self.inherited_offloads.forget();
+                nic.park();
+            }
             nic.end();
         }
         self.inherited_offloads = SuspendedOffloads::default();
     }
 
-    /// Leaves new datagrams to the kernel sockets, and the interface's settings to the next run. Returns the time, if
-    /// the program was attached.
+    /// Leaves new datagrams to the kernel sockets, and the interfaces' settings to the next run. Returns the time, if
+    /// a program was attached.
     pub fn park(&mut self) -> Option<Nanos> {
-        let stopped_ns = self.program().is_some_and(|program| program.is_attached()).then(kernel_now);
+        let stopped_ns = self.programs().any(|program| program.is_attached()).then(kernel_now);
         self.inherited_offloads.forget();
-        self.nic.iter_mut().for_each(NicSetup::park);
+        self.nics.iter_mut().for_each(NicSetup::park);
         stopped_ns
     }
 
     fn switch(&mut self, switch: Switch) {
-        if let Some(program) = self.program()
-            && let Err(error) = program.set_switch(switch)
-        {
+        for error in self.programs().filter_map(|program| program.set_switch(switch).err()) {
             tracing::error!(target: LOG_TARGET, %error, "cannot change the XDP program's steering mode; the previous mode remains active");
         }
     }
 
-    /// Passes address changes to the XDP program, and restores the interface's setup if it was lost.
+    /// Passes address changes to the XDP programs, and restores an interface's setup if it was lost.
     pub fn follow(&mut self, config: &Config, groups: &Groups, descriptors: &Descriptors) {
         let mut interfaces = groups.interfaces();
-        interfaces.extend(config.xdp.interface.as_deref());
+        interfaces.extend(config.xdp.interface.iter().map(String::as_str));
         self.links.check(&interfaces, self.is_link_resetting());
-        let Some(nic) = &mut self.nic else { return };
-        self.links.check_mtu(&nic.interface, config.xdp.frame_bytes);
-        // The netlink events are not needed, because `follow` and `keep` below compare the current state.
-        if let Err(error) = nic.watch.poll() {
-            return tracing::error!(target: LOG_TARGET, %error, "cannot read from netlink; address and link changes will not be detected");
+        let mut is_back = false;
+        for nic in &mut self.nics {
+            self.links.check_mtu(nic, config.xdp.frame_bytes);
+            is_back |= follow_addresses(nic) && nic.keep(|device| self.napi.restore(device)).is_back;
         }
-        if let Some(Err(error)) = nic.program.as_mut().map(|program| program.follow(&nic.watch)) {
-            tracing::error!(
-                target: LOG_TARGET, %error,
-                "cannot update the host's addresses in the XDP program; steering still uses the old addresses"
-            );
-        }
-        let is_back = nic.keep(|device| self.napi.restore(device)).is_back;
-        self.napi.keep(nic, &config.layout.napi_cpus);
+        self.napi.keep(&self.nics, &config.layout.napi_cpus);
         if is_back {
             self.register_links(descriptors);
         }
@@ -113,23 +106,24 @@ impl Interface {
 
     /// Registers the current XDP links for the next run.
     pub fn register_links(&self, descriptors: &Descriptors) {
-        let Some(nic) = &self.nic else { return };
         descriptors.remove(|name| name.role == Role::XdpLink);
-        for (index, link) in (0..).zip(nic.attached().filter_map(|(_, link)| link)) {
+        let links = self.nics.iter().flat_map(NicSetup::attached).filter_map(|(_, link)| link);
+        for (index, link) in (0..).zip(links) {
             descriptors.add(Name::xdp_link(index), link);
         }
     }
 
     pub fn read_steering(&mut self) {
-        if let Some(Ok(total)) = self.program().map(|program| program.total_verdicts()) {
+        let totals = self.programs().map(|program| program.total_verdicts());
+        if let Some(Ok(total)) = totals.reduce(|sum, total| Ok(sum? + total?)) {
             self.verdicts = Some(total);
         }
     }
 
-    /// Adds the XDP program's counters to a ledger.
+    /// Adds the XDP programs' counters to a ledger.
     pub fn count_in(&mut self, Ledger { datagrams, .. }: &mut Ledger) {
         self.read_steering();
-        datagrams.kernel.redirect_failed += self.nic.as_ref().map_or(0, NicSetup::vanished);
+        datagrams.kernel.redirect_failed += self.nics.iter().map(NicSetup::vanished).sum::<u64>();
         let Some(total) = &self.verdicts else { return };
         datagrams.program_runs = total.runs;
         datagrams.steered = total.steered();
@@ -143,21 +137,13 @@ impl Interface {
     }
 
     pub fn queue_reports(&self, config: &Config) -> Vec<QueueReport> {
-        let socket =
-            |reason: &str| QueueReport { iface: "any".into(), queue: 0, mode: "socket".into(), reason: reason.into() };
-        match &self.nic {
-            None if config.xdp.interface.is_some() => vec![socket("xdp.interface did not exist at startup")],
-            None => vec![socket("no interface is configured")],
-            Some(nic) => nic
-                .present_modes()
-                .map(|mode| QueueReport {
-                    iface: mode.interface,
-                    queue: mode.queue,
-                    mode: mode.mode.name().into(),
-                    reason: mode.reason,
-                })
-                .collect(),
+        if !self.nics.is_empty() {
+            return self.nics.iter().flat_map(queue_reports).collect();
         }
+        let reason =
+            if config.xdp.is_on() { "xdp.interface did not exist at startup" } else { "no interface is configured" };
+        let agent = String::new();
+        vec![QueueReport { iface: "any".into(), queue: 0, agent, mode: "socket".into(), reason: reason.into() }]
     }
 
     pub fn nic_drops(&self, earlier: Option<&Report>) -> Vec<NicDrops> {
@@ -170,25 +156,25 @@ impl Interface {
             earlier.filter(|earlier| earlier.interface == name).for_each(|earlier| drops.add_earlier(earlier));
             drops
         };
-        self.nic.iter().flat_map(NicSetup::losses).map(report).collect()
+        self.nics.iter().flat_map(NicSetup::losses).map(report).collect()
     }
 
     pub fn devices_without_runs(&self) -> Vec<String> {
-        self.nic.iter().flat_map(NicSetup::devices_without_runs).map(str::to_owned).collect()
+        self.nics.iter().flat_map(NicSetup::devices_without_runs).map(str::to_owned).collect()
     }
 
     pub fn cut_packets(&self) -> BTreeMap<String, u64> {
-        self.nic.iter().filter_map(|nic| Some((nic.interface.name.clone(), nic.cut_packets()?))).collect()
+        self.nics.iter().filter_map(|nic| Some((nic.interface.name.clone(), nic.cut_packets()?))).collect()
     }
 
     pub fn suspended_offloads(&self) -> Vec<Offload> {
-        let own = self.nic.iter().flat_map(NicSetup::suspended_offloads);
+        let own = self.nics.iter().flat_map(NicSetup::suspended_offloads);
         self.inherited_offloads.list().iter().chain(own).cloned().collect()
     }
 
     /// Returns the number of times that each device with the program has lost its carrier.
     pub fn carrier_losses(&self) -> BTreeMap<String, u32> {
-        let devices = self.nic.iter().flat_map(NicSetup::attached);
+        let devices = self.nics.iter().flat_map(NicSetup::attached);
         let links = devices.filter_map(|(device, _)| LinkStatus::named(&device.name).ok());
         links.map(|link| (link.name, link.carrier_losses)).collect()
     }
@@ -201,13 +187,42 @@ impl Interface {
             eventstream_nic::Interface::named(name).ok()
         });
         let flapped = Vec::from_iter(flapped);
-        let own = self.nic.iter().flat_map(NicSetup::reset_devices);
+        let own = self.nics.iter().flat_map(NicSetup::reset_devices);
         let devices = own.chain(self.released.devices()).chain(&flapped);
         devices.flat_map(|device| (0..device.queue_count).map(|queue| (device.name.clone(), queue))).collect()
     }
 
     pub fn zero_copy_queues(&self) -> BTreeSet<(String, u32)> {
-        let queues = self.nic.iter().flat_map(|nic| &nic.modes).filter(|queue| queue.mode == Mode::NativeZerocopy);
+        let queues = self.nics.iter().flat_map(|nic| &nic.modes).filter(|queue| queue.mode == Mode::NativeZerocopy);
         queues.map(|queue| (queue.interface.clone(), queue.queue)).collect()
     }
+}
+
+/// Passes address changes to an interface's XDP program. Returns `false` if the host's current state is unknown.
+fn follow_addresses(nic: &mut NicSetup) -> bool {
+    // The netlink events are not needed, because `follow` and `keep` compare the current state.
+    if let Err(error) = nic.watch.poll() {
+        tracing::error!(
+            target: LOG_TARGET, %error,
+            "cannot read from netlink; address and link changes will not be detected"
+        );
+        return false;
+    }
+    if let Some(Err(error)) = nic.program.as_mut().map(|program| program.follow(&nic.watch)) {
+        tracing::error!(
+            target: LOG_TARGET, %error,
+            "cannot update the host's addresses in the XDP program; steering still uses the old addresses"
+        );
+    }
+    true
+}
+
+fn queue_reports(nic: &NicSetup) -> impl Iterator<Item = QueueReport> {
+    nic.present_modes().map(|mode| QueueReport {
+        iface: mode.interface,
+        queue: mode.queue,
+        agent: nic.agent_of(mode.queue).map(|number| format!("xdp-{number}")).unwrap_or_default(),
+        mode: mode.mode.name().into(),
+        reason: mode.reason,
+    })
 }

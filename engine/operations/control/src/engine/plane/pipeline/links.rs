@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use eventstream_metrics::InterfaceReport;
-use eventstream_nic::{Interface, LinkStatus};
+use eventstream_nic::{LinkStatus, NicSetup};
 use rustix::io::Errno;
 
 const LOG_TARGET: &str = "eventstream::engine::shared::interface";
@@ -21,8 +21,8 @@ pub(crate) struct Links {
     /// Whether the engine's own reset of a NIC explained a missing carrier at the last check.
     pub is_resetting: bool,
     next_check: Option<Instant>,
-    /// The largest MTU of the XDP interface that its queues were set up for, or that has been reported.
-    xdp_mtu: Option<u32>,
+    /// The largest MTU of each XDP interface that its queues were set up for, or that has been reported.
+    xdp_mtus: BTreeMap<String, u32>,
 }
 
 impl Links {
@@ -55,9 +55,10 @@ impl Links {
         }
     }
 
-    /// Warns if the MTU of the XDP interface has outgrown the packet size that was chosen at startup.
-    pub fn check_mtu(&mut self, interface: &Interface, frame_bytes: u32) {
-        let known = self.xdp_mtu.get_or_insert(interface.mtu);
+    /// Warns if the MTU of an XDP interface has outgrown the packet size that was chosen at startup.
+    pub fn check_mtu(&mut self, nic: &NicSetup, frame_bytes: u32) {
+        let interface = &nic.interface;
+        let known = self.xdp_mtus.entry(nic.name().to_owned()).or_insert(interface.mtu);
         if interface.mtu > *known && interface.jumbo_packet_bytes(frame_bytes).is_some() {
             *known = interface.mtu;
             tracing::warn!(

@@ -181,13 +181,14 @@ fn read_inherited_sockets(
     for (name, listener) in others.into_iter().filter(|(name, _)| name.role.is_tcp()) {
         report.closed_connections += retire_listener(guarded, listener, name.address.port());
     }
-    if let Some(nic) = guarded.pipeline.interface.nic.as_mut().filter(|nic| nic.program.is_some()) {
-        nic.complete_binding();
+    let mut nics = Vec::from_iter(guarded.pipeline.interface.nics.iter_mut().filter(|nic| nic.program.is_some()));
+    if !nics.is_empty() {
+        nics.iter_mut().for_each(|nic| nic.complete_binding());
         wait_until(BACKLOG_TIMEOUT, || {
             sockets.retain(|(socket, _)| socket.has_queued());
             sockets.is_empty()
         });
-        nic.start_steering();
+        nics.iter_mut().for_each(|nic| nic.start_steering());
         report.xdp_gap_seconds = previous.and_then(|previous| previous.xdp_stopped_ns).map(seconds_since);
     }
     guarded.pipeline.runners.wake();

@@ -52,7 +52,7 @@ fn leave_zero_copy(guarded: &mut ControlState) -> Option<Nanos> {
     guarded.pipeline.runners.wait_for_ingest(guarded.config.drain.timeout, CONSEQUENCE);
     hold_sockets(guarded, false, "the sockets may overflow");
     guarded.pipeline.interface.detach();
-    guarded.pipeline.interface.nic.iter().for_each(NicSetup::wait_for_release);
+    guarded.pipeline.interface.nics.iter().for_each(NicSetup::wait_for_release);
     stopped_ns
 }
 
@@ -127,12 +127,12 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
     drained
 }
 
-/// Returns the configuration, machine description and interface for another run in this process.
-pub(in crate::engine) fn take_parts_for_next_run(plane: &ControlPlane) -> (Config, Machine, Option<PreparedNic>) {
+/// Returns the configuration, machine description and interfaces for another run in this process.
+pub(in crate::engine) fn take_parts_for_next_run(plane: &ControlPlane) -> (Config, Machine, Vec<PreparedNic>) {
     let mut guarded = plane.lock();
     (
         guarded.config.clone(),
         guarded.restarts.machine.clone(),
-        guarded.pipeline.interface.nic.take().map(NicSetup::recycle),
+        guarded.pipeline.interface.nics.drain(..).map(NicSetup::recycle).collect(),
     )
 }

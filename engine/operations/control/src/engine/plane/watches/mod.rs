@@ -63,7 +63,7 @@ impl Watches {
     ) {
         self.unknown_senders.log_new(services.ports.udp);
         let mut refused = pipeline.inputs.refused_sources();
-        refused.extend(pipeline.interface.program().map(SteerProgram::refused_sources).unwrap_or_default());
+        refused.extend(pipeline.interface.programs().flat_map(SteerProgram::refused_sources));
         SenderWatch::note_refused(&pipeline.inputs.table(), &refused);
         self.refused_senders.log_new(refused);
         self.feeds.review(&pipeline.inputs.table(), now, false);
