@@ -118,6 +118,11 @@ udp:
   # auto | none | all | a list of up to 1024 networks, each a string
   allow: auto
 
+  # Whether a steady sender to listen.udp_port that stops becomes a finding. Turn it off if senders come and go.
+  # Can be reloaded.
+  # true | false
+  report_silence: true
+
   # Rate limit for each sender address, across all UDP ports, so that one sender cannot starve the others. Excess
   # datagrams are dropped and counted as `source_over_rate`.
   # 0..=10000000 (datagrams per second, 0: unlimited)
@@ -445,11 +450,12 @@ dedup:
 # Counts missing, late and repeated sequence numbers, for event ids that consist of an 8-byte producer number and an
 # 8-byte sequence number.
 gap_tracking:
-  # Whether to track gaps. This is off by default, because ids in any other format would be reported as gaps.
+  # Whether to track gaps. It slows down the dispatcher, and turns off the default shards. A producer counts only after
+  # consecutive numbers, so other ids report no loss. See docs/feeds.md.
   # true | false
   enabled: false
 
-  # Maximum number of producers to track. At the limit, the engine evicts the producer that has been silent longest.
+  # Maximum number of producers to track. Beyond it, the engine forgets those that have been silent for a minute or two.
   # a power of two in 64..=1048576 (producers)
   producers: 4096
 

@@ -665,6 +665,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="path_losing", instance="bad"}', values: '1x2'}
+      - {series: 'eventstream_condition{condition="path_losing", instance="good"}', values: '0 1x2'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{alertname="EventStreamPathLosing", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="broadcast_file_missing", instance="bad"}', values: '1x5'}
       - {series: 'eventstream_condition{condition="broadcast_file_missing", instance="good"}', values: '0 1x5'}
     promql_expr_test:

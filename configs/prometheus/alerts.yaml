@@ -560,6 +560,14 @@ groups:
           summary: "Malformed data is arriving."
           description: "Check the senders' output. The ledger shows which validation failed. `eventstream status` shows the details."
 
+      - alert: EventStreamPathLosing
+        expr: eventstream_condition{condition="path_losing"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Sender NAME is losing messages that another path delivers."
+          description: "Repair this line before the other one fails. `eventstream senders` shows the loss of each. `eventstream status` shows the details."
+
       - alert: EventStreamBroadcastFileMissing
         expr: eventstream_condition{condition="broadcast_file_missing"} == 1
         for: 5m

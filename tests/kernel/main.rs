@@ -1,6 +1,7 @@
 //! Tests the XDP programs and AF_XDP sockets against the real kernel. These tests require root.
 
 mod afxdp;
+mod arbitration;
 mod busy_poll;
 mod coalesced;
 mod drivers;

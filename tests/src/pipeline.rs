@@ -12,7 +12,7 @@ use eventstream_core::acks::{AckSender, AckStatus};
 use eventstream_core::dead_letter::{
     ByteRing, DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, ShedBudget,
 };
-use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable};
 use eventstream_core::frame::{Class, FrameHeader, Limits, Parser, Priority, Transport, encode};
 use eventstream_core::memory::{Event, FramePool, Frames, PoolGauges, PoolSpec, Region};
 use eventstream_core::overload::{BacklogGauges, ShedNote, shed_notes};
@@ -25,6 +25,7 @@ use eventstream_dispatch::{
     BacklogSpec, Dispatcher, DispatcherSpec, Link, LinkSpec, SharedBacklog, SourceAccount, SpillPool, TopicEntry,
     TopicTableCell, UnlistedTopics, WindowLimits,
 };
+use eventstream_ingest::inputs::Feed;
 use eventstream_ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream_metrics::{Counter, CounterBlock, Ledger, Processed, Totals};
 use eventstream_worker::{Output, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
@@ -77,7 +78,7 @@ pub struct PipelineSpec {
     pub unnamed_window: Option<WindowLimits>,
     /// Whether high and critical events are transactional, as with a data directory.
     pub stores_priorities: bool,
-    pub gaps: bool,
+    pub gaps: Option<Arc<Feed>>,
     pub shed_bytes_per_s: u64,
     pub failed_bytes: usize,
     pub shed_bytes: usize,
@@ -114,7 +115,7 @@ impl Default for PipelineSpec {
             windows: 16,
             unnamed_window: None,
             stores_priorities: false,
-            gaps: false,
+            gaps: None,
             shed_bytes_per_s: 1 << 30,
             failed_bytes: 1 << 20,
             shed_bytes: 1 << 20,
@@ -275,7 +276,11 @@ impl Maker<'_> {
             dead_letters: self.dead_letter_sender(),
             acks: AckSender::none(),
             dedup: self.spec.dedup,
-            gaps: self.spec.gaps.then(|| GapTable::new(64)),
+            gaps: self
+                .spec
+                .gaps
+                .clone()
+                .map(|feed| Box::new(move |id, from: &_, payload: &_| feed.observe_frame(id, from, payload)) as _),
             accounts,
             clock: self.clock.clone(),
         };

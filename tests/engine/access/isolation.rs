@@ -41,7 +41,9 @@ fn by_default_an_id_counts_only_in_its_topic_also_after_a_restart() {
 #[test]
 fn the_senders_of_an_input_still_share_its_ids() {
     let (dir, port) = (DataDir::new(), ports::reserved());
-    let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: 'feed/{{source}}', id: payload}}]\n");
+    let input = format!(
+        "inputs: [{{udp_port: {port}, format: datagram, topic: 'feed/{{source}}', id: {{payload: true, scope: topic}}}}]\n"
+    );
     let setup = Setup::default().config(&(dir.storage("") + &input));
     for sources in [&["127.0.0.1:0", "127.0.0.2:0"][..], &["127.0.0.3:0"]] {
         let engine = setup.start();

@@ -6,13 +6,17 @@ use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use eventstream_tests::engine_process::{Setup, count};
+use eventstream_core::dedup::EventId;
+use eventstream_core::frame::{FrameHeader, Priority, encode};
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::http;
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::subscriber::Subscriber;
 use fastrand::Rng;
 use serde_json::{Value, json};
 
+use super::decoding::run;
 use super::{flow, wait_for_events};
 
 const MESSAGES: u64 = 20_000;
@@ -66,7 +70,9 @@ fn two_copies_of_a_feed_become_one() {
     drop(subscriber);
     let ended = engine.drain();
     ended.assert_balanced();
-    assert_eq!(ended.processed(), union.len() as u64);
+    let gap_events = ended.count("/events/accepted") - sent.iter().sum::<u64>();
+    assert!(gap_events <= MESSAGES - union.len() as u64);
+    assert_eq!(ended.processed(), union.len() as u64 + gap_events);
     assert_eq!(ended.count("/events/duplicate"), sent.iter().sum::<u64>() - union.len() as u64);
 }
 
@@ -75,13 +81,12 @@ fn senders_share_their_ids_unless_the_scope_is_sender() {
     let [shared, scoped, payloads] = free_ports();
     let config = format!(
         "inputs:
-  - {{udp_port: {shared}, format: datagram, topic: 'a/{{source}}', id: {{bytes: 4}}}}
+  - {{udp_port: {shared}, format: datagram, topic: 'a/{{source}}', id: {{bytes: 4, scope: topic}}}}
   - {{udp_port: {scoped}, format: datagram, topic: 'b/{{source}}', id: {{bytes: 4, scope: sender}}}}
   - {{udp_port: {payloads}, format: datagram, topic: 'c/{{source}}', id: {{payload: true, scope: sender}}}}
 "
     );
     let engine = Setup::default().config(&config).start();
-    assert!(engine.wait_for_log("inputs[0].id has no scope", WAIT_TIMEOUT).is_some());
     for host in 1..=3 {
         // The second sender loses number 7, and each repeats its last message from another port.
         for number in (1..=20_u32).filter(|number| (host, *number) != (2, 7)).chain([20]) {
@@ -99,7 +104,7 @@ fn senders_share_their_ids_unless_the_scope_is_sender() {
     assert_eq!([0, 1].map(|index| &sequence(&ended.report, index)["missing"]), [0, 1]);
     assert!(sequence(&ended.report, 2).is_null());
     let lines = |text| ended.log.iter().filter(|line| line.contains(text)).count();
-    assert_eq!((lines("has no scope"), lines("sender=127.0.0.2 first_missing=7")), (1, 1), "{:#?}", ended.log);
+    assert_eq!(lines("sender=127.0.0.2 first_missing=7"), 1, "{:#?}", ended.log);
 }
 
 #[test]
@@ -127,8 +132,9 @@ fn gaps_and_resets_of_a_feed_over_udp_and_tcp_are_reported_across_a_reload() {
     let report = engine.wait_until("the gap", |report| sequence(report, 0)["gaps"] != 0);
     assert_eq!(*sequence(&report, 1), json!({"gaps": 1, "missing": 2, "resets": 0, "untracked": 0}));
     assert!(engine.wait_for_log("first_missing=11", WAIT_TIMEOUT).is_some());
+    engine.wait_until("the finding", |report| report["findings"].to_string().contains("numbers 11 to 12"));
 
-    let without_reset = "format: lines, topic: plain, name: plain, id: {bytes: 4, sequence: decimal}";
+    let without_reset = "format: lines, topic: plain, name: plain, id: {bytes: 4, sequence: decimal, reset: false}";
     engine.rewrite_config(&format!("{config}  - {{udp_port: {plain}, {without_reset}}}\n"));
     engine.ask(&["reload"]);
     stream.write_all(lines("new", &[]).as_bytes()).unwrap();
@@ -149,5 +155,67 @@ fn gaps_and_resets_of_a_feed_over_udp_and_tcp_are_reported_across_a_reload() {
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(*sequence(&ended.report, 0), json!({"gaps": 1, "missing": 2, "resets": 1, "untracked": 0}));
-    assert_eq!((ended.processed(), ended.count("/events/duplicate")), (18 + 20 + 20, 16 + 20 + 20));
+    assert_eq!((ended.processed(), ended.count("/events/duplicate")), (18 + 1 + 20 + 20, 16 + 20 + 20));
+}
+
+#[test]
+fn a_fleet_shows_each_sensors_duplicates_and_its_loss_during_a_stop() {
+    let dir = DataDir::new();
+    let setup = || Setup::default().config(&format!("{}gap_tracking: {{enabled: true}}\n", dir.storage("")));
+    let send = |engine: &Engine, producer: u8, numbers: &[u64]| {
+        let socket = UdpSocket::bind((Ipv4Addr::new(127, 0, 0, producer), 0)).unwrap();
+        for &number in numbers {
+            let id = Some(EventId::from_parts(producer.into(), number).0);
+            let mut frame = Vec::new();
+            encode(&mut frame, &FrameHeader { id, ..FrameHeader::new(Priority::Medium) }, b"sensors", b"21.5");
+            socket.send_to(&frame, (Ipv4Addr::LOCALHOST, engine.udp_port())).unwrap();
+        }
+    };
+    let engine = setup().start();
+    send(&engine, 2, &[1, 2, 3]);
+    send(&engine, 3, &[1, 2, 2, 3]);
+    engine.wait_until("the frames", |report| count(report, "/events/accepted") == 7);
+    engine.drain().assert_balanced();
+
+    let engine = setup().start();
+    send(&engine, 2, &[9, 10]);
+    send(&engine, 3, &[4]);
+    let gap = "numbers 4 to 8 of producer 2, from 127.0.0.2";
+    let report = engine.wait_until("the finding", |report| report["findings"].to_string().contains(gap));
+    assert_eq!(report["counters"]["gap_missing"], 5);
+    let listed = || {
+        let list: Value = serde_json::from_str(&engine.ask(&["senders", "--json"])).unwrap();
+        let row = |one: &Value| json!([one["address"], one["messages"], one["duplicates"], one["lost_records"]]);
+        json!(Vec::from_iter(list["inputs"][0]["senders"].as_array().unwrap().iter().map(row)))
+    };
+    engine.wait_until("the list", |_| listed() == json!([["127.0.0.2", 5, 0, 5], ["127.0.0.3", 5, 1, 0]]));
+    engine.drain().assert_balanced();
+    let events = run(&["search", "gaps/listen.udp_port", "--payload", "--directory", dir.path().to_str().unwrap()]);
+    assert_eq!(events.trim(), r#"{"first":4,"last":8,"missing":5,"sender":"127.0.0.2","producer":2}"#);
+}
+
+#[test]
+fn a_crash_soon_after_a_reset_drops_no_new_message_and_digits_show_no_loss() {
+    let (dir, [binary, text]) = (DataDir::new(), free_ports());
+    let input = |port| format!("{{udp_port: {port}, format: datagram, topic: t{port}, id: {{bytes: 4}}}}");
+    let setup = Setup::default().config(&format!("{}inputs: [{}, {}]\n", dir.storage(""), input(binary), input(text)));
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let send = |port, payload: &[u8]| socket.send_to(payload, (Ipv4Addr::LOCALHOST, port)).unwrap();
+    let send_session = |name: u8, numbers: std::ops::Range<u32>| {
+        numbers.for_each(|number| _ = send(binary, &[&number.to_be_bytes()[..], &[name]].concat()));
+    };
+    let engine = setup.start();
+    send_session(1, 1..31);
+    send_session(2, 1..11);
+    let is_saved = |file: String| file.split("changed_ids_ns\":").skip(1).any(|rest| !rest.starts_with("null"));
+    engine.wait_until("the reset", |_| std::fs::read_to_string(dir.path().join("senders")).is_ok_and(is_saved));
+    engine.kill();
+
+    let engine = setup.start();
+    send_session(2, 11..31);
+    (1..31).for_each(|number| _ = send(text, format!("{number:04}").as_bytes()));
+    engine.wait_until("the messages", |report| count(report, "/events/accepted") == 50);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!((ended.processed(), ended.count("/inputs/1/sequence/missing")), (50, 0));
 }

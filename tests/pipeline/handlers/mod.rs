@@ -137,7 +137,8 @@ fn a_topics_dedup_setting_overrides_its_class() {
 
 #[test]
 fn gaps_in_a_producers_sequence_are_counted() {
-    let spec = PipelineSpec { gaps: true, ..PipelineSpec::default() };
+    let feed = std::sync::Arc::new(eventstream_ingest::inputs::Feed::of_producers(64));
+    let spec = PipelineSpec { gaps: Some(feed.clone()), ..PipelineSpec::default() };
     let mut pipeline = Pipeline::new(&spec, |_, _| FnHandler::new(|_, _| Outcome::Done));
     // 3 and 4 are skipped, 3 arrives late, and 6 arrives twice. The other producer has no gaps.
     for (place, sequence) in [1, 2, 5, 6, 3, 6, 7].into_iter().enumerate() {
@@ -146,6 +147,6 @@ fn gaps_in_a_producers_sequence_are_counted() {
     }
     let ledger = pipeline.finish();
     assert_eq!(ledger.events.processed.total(), 14);
-    let gaps = [Counter::GAP_MISSING, Counter::GAP_LATE, Counter::GAP_REPEATED];
-    assert_eq!(gaps.map(|counter| pipeline.sum(counter)), [1, 1, 1]);
+    let review = feed.review(0, eventstream_ingest::inputs::Stage::Ended);
+    assert_eq!([review.counts.missing, review.late, pipeline.sum(Counter::GAP_REPEATED)], [1, 1, 1]);
 }

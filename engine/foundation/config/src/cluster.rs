@@ -80,7 +80,7 @@ impl Cluster {
     }
 
     /// Returns whether `input` may publish to a replicated topic.
-    pub(super) fn replicates(&self, input: &Input) -> bool {
+    pub fn replicates(&self, input: &Input) -> bool {
         let example = input.topic.around_source(input.port(), &input.name).join("192.0.2.1");
         let names_a_sender = |filter: &TopicFilter| input.topics().may_have(filter.as_str().as_bytes());
         self.topics.iter().any(|filter| filter.matches(example.as_bytes()) || names_a_sender(filter))

@@ -1,6 +1,6 @@
 //! The `id` setting of an input: which part of a payload identifies a message, and how sequence numbers are tracked.
 
-use eventstream_settings::{Boolean, Item, Kind, Shape, Written, optional, range, section, settings};
+use eventstream_settings::{Boolean, Item, Kind, Shape, Written, nullable, optional, range, section, settings};
 use serde::{Serialize, Serializer};
 
 use super::document::Value;
@@ -28,26 +28,51 @@ settings! {
     /// Options for an [`InputId`]. In the configuration file, they are keys under `id`.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct IdOptions: Default, Serialize {
-        /// Which senders share an id space. `topic` compares ids across all senders, and `sender` compares them per
-        /// sender address.
-        pub scope: Option<IdScope>
-            => optional(IdScope::WORDS), defaults_to("`topic`, with a warning if the topic contains `{source}` or `{key}`");
+        /// Which messages can be copies of each other: all with the same `topic` setting, or those with the same
+        /// `sender` address, `key`, or `sender_and_key`. Required if the topic has `{source}`, or a `{key}` that is
+        /// not part of the id.
+        pub scope: Option<IdScope> => optional(IdScope::WORDS), defaults_to("`topic`");
         /// Encoding of the sequence number in the id field, which is used to report gaps.
         pub sequence: SequenceFormat = SequenceFormat::Auto => SequenceFormat::WORDS, sparse;
-        /// Whether to assign new ids after the sequence resets or wraps around. Otherwise, messages that reuse a
-        /// sequence number are dropped as duplicates. The engine detects a reset when a sender's number jumps back by
-        /// more than 1,024, jumps forward by more than 16,777,216, or returns to the session's first numbers. It misses
-        /// three cases: the sender repeats a session of up to 65 messages byte for byte; a session had at most about
-        /// 1,024 messages, and the first eight of the next are lost; or a standby at another address starts no more
-        /// than 65,536 behind the other senders.
-        pub reset: bool = false => Boolean, sparse;
+        /// Field with the number of messages in a packet, if the sequence number counts those. It has the same encoding.
+        pub count: Option<CountField> => nullable(section()), sparse;
+        /// Whether numbers that are reused after a reset or wrap-around are new messages, instead of duplicates. The
+        /// engine detects a reset when a sender's number jumps back by more than 1,024, jumps forward by more than
+        /// 16,777,216, or returns to the session's first numbers. It misses three cases: the sender repeats the start of
+        /// a session of up to 65 messages byte for byte; a session had at most about 1,024 messages, and the first eight of the
+        /// next are lost; or a standby at another address starts no more than 65,536 behind the other senders. With
+        /// `true`, the first message after a crash also starts a session.
+        pub reset: Option<bool> => optional(Boolean), defaults_to("true, but only after three consecutive numbers");
+    }
+}
+
+settings! {
+    /// The field of a packet that has its number of messages. With 0, the packet is a heartbeat that has the next number.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct CountField: Serialize {
+        /// Offset of the field from the start of the payload.
+        pub at: u16 = 0 => range(0, 65_000, "offset in bytes");
+        /// Length of the field.
+        pub bytes: u16 = 2 => range(1, 8, "bytes");
     }
 }
 
 impl IdOptions {
     /// Returns whether each sender address has its own id space.
     pub fn is_per_sender(self) -> bool {
-        self.scope == Some(IdScope::Sender)
+        matches!(self.scope, Some(IdScope::Sender | IdScope::SenderAndKey))
+    }
+
+    /// Returns whether each key has its own id space.
+    pub fn is_per_key(self) -> bool {
+        matches!(self.scope, Some(IdScope::Key | IdScope::SenderAndKey))
+    }
+
+    /// Returns whether two inputs with these options and the same topic can form one feed.
+    pub fn is_like(self, other: Self) -> bool {
+        let rules = |it: Self| (it.is_per_sender(), it.is_per_key(), it.sequence, it.count.is_some(), it.reset);
+        rules(self) == rules(other)
     }
 
     /// Returns the length of the id field if it is tracked as a sequence number.
@@ -96,7 +121,9 @@ impl IdKeys {
             item.key("payload").error("set either `payload: true` or a field with `at` and `bytes`, not both");
         }
         let names_format = !matches!(options.sequence, SequenceFormat::Auto | SequenceFormat::Off);
-        if (names_format || options.reset) && options.sequence_bytes(id).is_none() {
+        let uses =
+            [("sequence", names_format), ("count", options.count.is_some()), ("reset", options.reset == Some(true))];
+        if let Some((key, _)) = uses.into_iter().find(|(_, is_set)| *is_set && options.sequence_bytes(id).is_none()) {
             let rule = match (id, options.sequence) {
                 (InputId::Payload, _) => "a field with `at` and `bytes`, not the whole payload".to_owned(),
                 (_, SequenceFormat::Off) => "a sequence number; remove `sequence: off`".to_owned(),
@@ -104,7 +131,7 @@ impl IdKeys {
                     format!("a field of at most {} bytes; this one has {bytes}", bytes_max(format))
                 }
             };
-            item.key(if names_format { "sequence" } else { "reset" }).error(format!("needs {rule}"));
+            item.key(key).error(format!("needs {rule}"));
         }
     }
 }
@@ -143,15 +170,42 @@ impl Kind<InputId> for IdKind {
 }
 
 impl Input {
-    /// Returns an id that includes the key, unless the input's own does. Copies must agree in the bytes in between too.
-    fn id_with_key(&self) -> Option<String> {
-        let (Some(InputId::Field { at, bytes }), Some(key)) = (self.id, self.key) else { return None };
-        let start = at.min(key.at);
-        match (at + bytes).max(key.at + key.bytes) - start {
-            covering if covering == bytes => None,
-            covering @ ..=FIELD_BYTES_MAX => Some(format!("{{at: {start}, bytes: {covering}, sequence: off}}")),
-            _ => Some("payload".to_owned()),
-        }
+    /// Returns whether messages with different keys can have the same id field.
+    fn has_key_outside_id(&self) -> bool {
+        let (Some(InputId::Field { at, bytes }), Some(key)) = (self.id, self.key) else { return false };
+        key.at < at || key.at + key.bytes > at + bytes
+    }
+}
+
+/// Refuses an id that may or may not be shared by messages with different topics.
+pub(super) fn check_scope(input: &Input, item: &Item<'_>) {
+    let (id, options) = (item.key("id"), input.id_options);
+    if options.is_per_key() && input.key.is_none() {
+        id.key("scope").error("needs the input's `key`");
+    }
+    let choices = match (input.topic.has_source(), input.has_key_outside_id()) {
+        _ if input.id.is_none() || options.scope.is_some() => return,
+        (false, false) => return,
+        (true, false) => "{source}: `sender` if each sender has its own messages",
+        (false, true) => "{key}: `key` if each key numbers its own messages",
+        (true, true) => "{source} and {key}: `sender`, `key` or `sender_and_key` if each of these has its own numbers",
+    };
+    let example = if input.id == Some(InputId::Payload) { ", as in `id: {payload: true, scope: sender}`" } else { "" };
+    id.error(format!(
+        "needs a `scope`, because the topic has {choices}{example}, or `topic` if they all form one feed"
+    ));
+}
+
+/// Refuses an id that may or may not be shared with an `earlier` input whose topic only looks the same.
+pub(super) fn check_shared_topic(input: &Input, item: &Item<'_>, earlier: &[Input]) {
+    let is_per_input = ["{port}", "{input}"].iter().any(|placeholder| input.topic.as_str().contains(placeholder));
+    let other = earlier.iter().find(|other| other.id.is_some() && other.topic == input.topic);
+    if let Some(other) = other.filter(|_| is_per_input && input.id.is_some() && input.id_options.scope.is_none()) {
+        item.key("id").error(format!(
+            "is compared with the ids of input {}, which has the same `topic` setting. Set `scope: topic` if they send \
+             copies, and otherwise write out each input's topic, without {{port}} and {{input}}",
+            other.name
+        ));
     }
 }
 
@@ -161,46 +215,30 @@ impl Config {
         let mut warnings = Vec::new();
         for (index, input) in self.inputs.iter().enumerate().filter(|(_, input)| input.id.is_some()) {
             let (place, options) = (self.places.of(&format!("inputs[{index}].id")), input.id_options);
-            if options.scope.is_none() && input.topic.has_source() {
-                let example = if input.id == Some(InputId::Payload) { "payload: true" } else { "at: ..., bytes: ..." };
+            // Naming the format confirms that a sender's sequence covers all of its keys.
+            if options.scope == Some(IdScope::Sender)
+                && options.sequence == SequenceFormat::Auto
+                && input.has_key_outside_id()
+            {
                 warnings.push(format!(
-                    "{place} has no scope, although the topic contains {{source}}: all senders of input {} share \
-                     one id space, so their messages are dropped as duplicates of each other. Set `id: \
-                     {{{example}, scope: sender}}`, or use `scope: topic` if the senders send copies of the same \
-                     feed",
-                    input.name
+                    "{place} has `scope: sender`, so a sender's keys drop each other's equal ids. If each key numbers \
+                     its own messages, set `scope: sender_and_key`. Otherwise, name the format in `sequence`"
                 ));
             }
-            // `scope: sender` may only be the answer to the previous warning.
-            let spans_keys =
-                options.scope.is_some() && (!options.is_per_sender() || options.sequence != SequenceFormat::Auto);
-            if let Some(advice) = input.id_with_key().filter(|_| !spans_keys) {
-                warnings.push(format!(
-                    "{place} does not include the key, although the topic contains {{key}}: all keys of input {} share \
-                     one id space, so equal ids of different keys are dropped as duplicates. If each key numbers its \
-                     own messages, include the key in the id, with `id: {advice}`. If one sequence covers all keys, \
-                     set `scope: topic`, or `scope: sender` together with the format in `sequence`",
-                    input.name
-                ));
-            }
-            if options.reset && self.cluster.replicates(input) {
+            if options.reset == Some(true) && self.cluster.replicates(input) {
                 warnings.push(format!(
                     "{place} has `reset: true`, and each node numbers the sessions by itself: a copy that arrives at \
                      another node is stored again. Send all copies of input {} to one node",
                     input.name
                 ));
             }
-            let differs = |other: &&Input| {
-                let theirs = other.id_options;
-                let is_same = theirs.is_per_sender() == options.is_per_sender()
-                    && (theirs.reset, theirs.sequence) == (options.reset, options.sequence);
-                other.id.is_some() && other.topic == input.topic && !is_same
-            };
+            let differs =
+                |other: &&Input| other.id.is_some() && other.topic == input.topic && !options.is_like(other.id_options);
             if let Some(other) = self.inputs[..index].iter().find(differs) {
                 warnings.push(format!(
                     "the options of {place} differ from the id options of input {}, which has the same topic, so \
-                     the two inputs are not treated as one feed. Use the same `scope`, `sequence` and `reset` \
-                     values for both",
+                     the two inputs are not treated as one feed. Use the same `scope`, `sequence`, `count` and \
+                     `reset` values for both",
                     other.name
                 ));
             }
@@ -239,11 +277,12 @@ mod tests {
 
     #[test]
     fn a_new_scope_of_replicated_ids_needs_a_restart() {
-        let restart = |old: &Config, topic| crate::diff_reload(old, &node(topic, "payload")).restart;
+        let restart =
+            |old: &Config, topic| crate::diff_reload(old, &node(topic, "{payload: true, scope: topic}")).restart;
         let without_ids = node("feed/{source}", "null");
         assert_eq!(restart(&without_ids, "feed/{source}"), ["inputs[0].id"]);
         assert!(restart(&without_ids, "feed/a").is_empty() && restart(&without_ids, "local/{source}").is_empty());
-        assert!(restart(&node("feed/{source}", "{at: 4}"), "feed/{source}").is_empty());
+        assert!(restart(&node("feed/{source}", "{at: 4, scope: topic}"), "feed/{source}").is_empty());
     }
 
     #[test]
@@ -256,6 +295,7 @@ mod tests {
             "{scope: topic}",
             "{sequence: off}",
             "{reset: true}",
+            "{reset: false, count: {at: 8}}",
             "{at: 2, bytes: 19, scope: sender, sequence: decimal, reset: true}",
         ] {
             let config = parse(&[("t", id)]).unwrap();
@@ -271,11 +311,13 @@ mod tests {
     #[test]
     fn invalid_options_are_rejected_with_the_rule() {
         for (id, words) in [
-            ("{scope: host}", "id.scope: value `host` is not one of topic | sender"),
+            ("{scope: host}", "id.scope: value `host` is not one of topic | sender | key | sender_and_key"),
             ("{payload: true, at: 4}", "id.payload: set either"),
             ("{payload: true, reset: true}", "id.reset: needs a field with"),
             ("{bytes: 9, reset: true}", "id.reset: needs a field of at most 8 bytes; this one has 9"),
             ("{bytes: 20, sequence: decimal}", "id.sequence: needs a field of at most 19 bytes"),
+            ("{sequence: off, count: {}}", "id.count: needs a sequence number"),
+            ("{scope: key}", "id.scope: needs the input's `key`"),
             ("{sequence: off, reset: true}", "id.reset: needs a sequence number"),
         ] {
             let error = parse(&[("t", id)]).unwrap_err();
@@ -284,10 +326,16 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_scope_and_unequal_options_are_warned_about() {
+    fn an_ambiguous_scope_is_an_error_and_unequal_options_are_warned_about() {
         let warnings = |inputs| parse(inputs).unwrap().warnings();
-        let missing = warnings(&[("a", "payload"), ("from/{source}", "{bytes: 4}")]);
-        assert!(missing.len() == 1 && missing[0].contains("inputs[1].id has no scope"), "{missing:?}");
+        let missing = parse(&[("a", "payload"), ("from/{source}", "{bytes: 4}")]).unwrap_err();
+        assert!(missing.contains("inputs[1].id: needs a `scope`, because the topic has {source}"), "{missing}");
+        assert!(
+            parse(&[("md/{port}", "{}"); 2]).unwrap_err().contains("inputs[1].id: is compared with the ids of input")
+        );
+        let keyed = |id| parse(&[("{key}", &format!("{id}, key: {{at: 4, bytes: 2}}"))]);
+        assert!(keyed("{bytes: 4}").unwrap_err().contains("the topic has {key}"));
+        assert!(["{bytes: 6}", "payload", "{bytes: 4, scope: key}"].into_iter().all(|id| keyed(id).is_ok()));
         let given = [("a/{source}", "{scope: topic}"), ("b/{source}", "{scope: sender}"), ("c/{source}", "null")];
         assert_eq!(warnings(&given), [""; 0]);
         assert_eq!(warnings(&[("feed", "{at: 4}"), ("feed", "{at: 8, scope: topic}")]), [""; 0]);

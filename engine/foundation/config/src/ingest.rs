@@ -66,6 +66,8 @@ settings! {
         /// it includes 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as `source_refused`. This list and
         /// those under `inputs` can have 1024 entries in total.
         pub allow: Option<Senders> = None => Senders::kind_or_auto(), live;
+        /// Whether a steady sender to listen.udp_port that stops becomes a finding. Turn it off if senders come and go.
+        pub report_silence: bool = true => Boolean, live;
         /// Rate limit for each sender address, across all UDP ports, so that one sender cannot starve the others.
         /// Excess datagrams are dropped and counted as `source_over_rate`.
         pub rate_per_source: u32 = 0 => RATE_PER_SOURCE;
@@ -196,8 +198,8 @@ impl Xdp {
     pub const AUTO: u32 = 0;
     /// Number of frames with which a queue holds about as long a burst as a kernel socket. One sender uses one queue.
     pub const BURST_FRAMES: u32 = 8192;
-    /// Number of agent numbers that belong to each interface. The agent of queue 2 is `xdp-2` on the first interface,
-    /// and `xdp-1002` on the second. Its name therefore does not depend on the queues of another interface.
+    /// Number of agent numbers that belong to each interface. The agent of queue 2 is `xdp-2` on the first interface, and
+    /// `xdp-1002` on the second. Its name therefore does not depend on the queues of another interface.
     pub const AGENT_NUMBERS: u32 = 1000;
 
     /// Returns whether any interface is configured.

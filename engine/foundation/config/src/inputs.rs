@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::copies::{self, CopyReceiver};
 use super::decoding::{self, Decoding};
 use super::document::shown;
-use super::ids::{IdKind, IdOptions, InputId};
+use super::ids::{self, IdKind, IdOptions, InputId};
 use super::ingest::interface_name;
 use super::key::{self, InputKey, KEY_PLACEHOLDER};
 use super::kinds::ip_address;
@@ -147,8 +147,23 @@ impl Input {
         let parse = if decodes { TopicPattern::with_fields } else { TopicPattern::parse };
         self.topic = item.key("topic").accept(parse(self.topic.as_str())).unwrap_or_else(|| Self::initial().topic);
         key::check(self, item);
+        ids::check_scope(self, item);
         multicast::check(self, item);
         copies::check_transport(self, item);
+    }
+}
+
+impl super::Config {
+    /// Describes `listen.udp_port` as an input, for its list of senders. They can publish to any topic.
+    pub fn native_input(&self) -> Input {
+        Input {
+            name: "listen.udp_port".into(),
+            udp_port: Some(self.listen.udp_port),
+            topic: TopicPattern("#".into()),
+            allow: self.native_senders(),
+            report_silence: self.udp.report_silence,
+            ..Input::initial()
+        }
     }
 }
 
@@ -245,6 +260,7 @@ pub(super) fn kind(topic_bytes: u16) -> impl Kind<Vec<Input>> {
             let source = "limits.topic_bytes, which can be at most 255";
             item.key("topic").error(format!("can expand to {longest} bytes, but the limit is {limit} ({source})"));
         }
+        ids::check_shared_topic(input, item, earlier);
         let mut others = earlier.iter().filter(|other| other.port() != 0);
         if others.clone().any(|other| other.name == input.name) {
             item.error(format!("input {} is listed twice", input.name));

@@ -79,7 +79,7 @@ pub use eventstream_protocol::FRAME_BYTES_MAX;
 use eventstream_settings::{Computed, Findings, Reference, range, section, settings};
 pub use extract::{ExtractFormat, ExtractRule, ExtractType};
 pub use gateway::GatewaySection;
-pub use ids::{IdOptions, InputId};
+pub use ids::{CountField, IdOptions, InputId};
 pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
 pub use inputs::{INPUT_TOPIC_BYTES_MAX, Input, InputTopics, TopicPattern};
 pub use key::{InputKey, KEY_BYTES_MAX, KEY_PLACEHOLDER};

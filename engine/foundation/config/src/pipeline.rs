@@ -117,10 +117,11 @@ settings! {
     /// Settings for detecting missing, late and repeated events from producers whose ids contain a sequence number.
     #[derive(Clone, Debug, PartialEq)]
     pub struct GapTracking: Default, Serialize {
-        /// Whether to track gaps. This is off by default, because ids in any other format would be reported as gaps.
+        /// Whether to track gaps. It slows down the dispatcher, and turns off the default shards. A producer counts
+        /// only after consecutive numbers, so other ids report no loss. See docs/feeds.md.
         pub enabled: bool = false => Boolean;
-        /// Maximum number of producers to track. At the limit, the engine evicts the producer that has been silent
-        /// longest.
+        /// Maximum number of producers to track. Beyond it, the engine forgets those that have been silent for a
+        /// minute or two.
         pub producers: u32 = 4096 => power_of_two(64, 1 << 20, "producers");
     }
 }

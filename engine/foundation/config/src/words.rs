@@ -92,12 +92,16 @@ words! {
 }
 
 words! {
-    /// Determines which of an input's senders share an id space.
+    /// Determines which of an input's messages share an id space.
     IdScope {
         /// All senders share one id space, across all inputs with the same topic pattern.
         Topic = "topic",
         /// Each sender address has its own id space.
         Sender = "sender",
+        /// Each `key` has its own id space, across all senders.
+        Key = "key",
+        /// Each `key` of each sender has its own id space.
+        SenderAndKey = "sender_and_key",
     }
 }
 

@@ -51,7 +51,7 @@ pub use report::{
     WorkerReport,
 };
 pub use restart::RestartReport;
-pub use senders::{SenderCounts, SenderListing, SenderReport, SenderState};
+pub use senders::{SenderCounts, SenderListing, SenderReport, SenderState, SequenceLoss};
 pub use {latency::Spans, ledger::Totals, senders::rate_text, senders::seconds_text};
 
 /// Evaluates a struct expression for a `#[non_exhaustive]` type, which only its own crate could write directly. Fields

@@ -432,6 +432,9 @@ pub struct Report {
     /// The number of senders of each input. `eventstream senders` lists them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub senders: Vec<super::SenderCounts>,
+    /// The feeds and paths that have lost messages in the last minute. Only findings show them.
+    #[serde(skip)]
+    pub sequence_losses: Vec<super::SequenceLoss>,
     /// The reason why the last attempt to save the senders in the data directory failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub senders_save_error: Option<String>,

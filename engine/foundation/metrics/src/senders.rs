@@ -44,7 +44,7 @@ pub struct SenderReport {
     pub is_relay: bool,
     /// The engine's assessment.
     pub state: SenderState,
-    /// Datagrams or lines received.
+    /// Datagrams, lines or frames received.
     pub messages: u64,
     /// Records in those messages, before any filter.
     pub records: u64,
@@ -62,10 +62,12 @@ pub struct SenderReport {
     pub quiet_seconds: f64,
     /// Time without a message after which the sender is silent. `None` if it would raise no finding.
     pub silent_after_seconds: Option<f64>,
-    /// Records that are missing from NetFlow v5 and IPFIX sequences.
+    /// Records that are missing from this sender's sequence: that of a feed, a producer, NetFlow v5 or IPFIX.
     pub lost_records: u64,
     /// Datagrams that are missing from NetFlow v9 and sFlow sequences.
     pub lost_datagrams: u64,
+    /// Events that were dropped, because another with the same id had arrived.
+    pub duplicates: u64,
     /// Records and events that the engine has shed.
     pub shed: u64,
     /// Datagrams that `udp.rate_per_source` has dropped. It omits those that the XDP program dropped.
@@ -83,7 +85,7 @@ pub struct SenderReport {
 #[serde(default)]
 #[non_exhaustive]
 pub struct SenderCounts {
-    /// Name of the input.
+    /// Name of the input, or `listen.udp_port`.
     pub input: String,
     /// Senders in the list.
     pub listed: u64,
@@ -107,6 +109,19 @@ pub struct SenderCounts {
     /// The sender that holds the most of each of the decoder's tables. Only findings show them too.
     #[serde(skip)]
     pub largest: BTreeMap<&'static str, IpAddr>,
+}
+
+/// Recent loss in a feed, or on one of its paths.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SequenceLoss {
+    /// Name of the path's input, or of the feed's first one.
+    pub input: String,
+    /// The path's sender, or the one that revealed the feed's latest gap.
+    pub sender: IpAddr,
+    /// The numbers that are missing since the loss began.
+    pub count: u64,
+    /// A description of the feed's latest gap. `None` for a path.
+    pub latest_gap: Option<String>,
 }
 
 /// The senders of one input.

@@ -53,7 +53,7 @@ impl Viewer {
 
     /// Returns the senders that the client may know, by input.
     pub fn list(&self, control: &Control) -> Vec<SenderListing> {
-        control.inputs().configured().iter().filter_map(|entry| self.listing(entry)).collect()
+        control.inputs().with_senders().filter_map(|entry| self.listing(entry)).collect()
     }
 
     /// Returns the total losses of the senders that the client may not know, for each input that has such senders.
@@ -74,7 +74,7 @@ impl Viewer {
             });
             (!hidden.is_empty()).then(|| (entry.input.name.to_string(), total))
         };
-        control.inputs().configured().iter().filter_map(of_input).collect()
+        control.inputs().with_senders().filter_map(of_input).collect()
     }
 
     /// Forgets the matching senders that the client may know, and returns their number. It waits for the disk.
@@ -85,7 +85,7 @@ impl Viewer {
         }
         let (address, table) = (address.map(|address| address.to_canonical()), control.inputs());
         let is_named = |entry: &&InputEntry| input.as_deref().is_none_or(|name| *name == *entry.input.name);
-        if let Some(name) = input.as_ref().filter(|_| !table.configured().iter().any(|entry| is_named(&entry))) {
+        if let Some(name) = input.as_ref().filter(|_| !table.with_frame_port().any(|entry| is_named(&entry))) {
             return Err(ReplyCode::BadRequest.error(format!("there is no input named `{name}`")));
         }
         let forget = |entry: &InputEntry| {
@@ -95,7 +95,7 @@ impl Viewer {
             };
             entry.totals.senders.list().forget(&entry.totals.senders.table, matches, unix_now_ns())
         };
-        let count = table.configured().iter().filter(is_named).map(forget).sum();
+        let count = table.with_frame_port().filter(is_named).map(forget).sum();
         match (count, address) {
             (0, Some(address)) => {
                 Err(ReplyCode::BadRequest.error(format!("no sender matches {address}; see `eventstream senders`")))

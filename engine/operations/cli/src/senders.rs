@@ -11,8 +11,19 @@ use crate::columns::columns;
 use crate::control_socket::fetch;
 use crate::print;
 
-const HEADER: [&str; 10] =
-    ["INPUT", "SENDER", "HOST", "STATE", "MESSAGES/S", "MESSAGES", "LAST", "UNDECODABLE", "CLOCK", "LOST"];
+const HEADER: [&str; 11] = [
+    "INPUT",
+    "SENDER",
+    "HOST",
+    "STATE",
+    "MESSAGES/S",
+    "MESSAGES",
+    "LAST",
+    "UNDECODABLE",
+    "CLOCK",
+    "DUPLICATES",
+    "LOST",
+];
 
 #[derive(clap::Args)]
 pub(crate) struct SendersOptions {
@@ -123,6 +134,7 @@ fn row(input: &str, sender: &SenderReport) -> [String; HEADER.len()] {
         format!("{} ago", seconds_text(sender.quiet_seconds)),
         sender.undecodable.to_string(),
         clock.unwrap_or_else(|| "-".to_owned()),
+        sender.duplicates.to_string(),
         if losses.is_empty() { "0".to_owned() } else { losses.join(", ") },
     ]
 }

@@ -1,6 +1,5 @@
 //! Completes the events that do not reach a worker.
 
-use eventstream_collect::senders::{RecentSenders, SenderRun};
 use eventstream_core::acks::AckStatus;
 use eventstream_core::dead_letter::{Sent, ShedBudget};
 use eventstream_core::memory::Event;
@@ -8,19 +7,8 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason, LostReason};
 
 use super::dispatcher::{Dispatcher, Router};
+use super::senders::DroppedEvents;
 use super::spill::SpillPool;
-
-/// Counts the events of each input's senders that reach no worker.
-pub(super) struct ShedSenders {
-    recent: RecentSenders,
-    publish: Box<dyn FnMut(SenderRun) + Send>,
-}
-
-impl ShedSenders {
-    pub fn flush(&mut self, now: Nanos) {
-        self.recent.flush(now, &mut self.publish);
-    }
-}
 
 impl Dispatcher {
     /// Copies dead letters to `pool` while they wait for the disk. A disk that hangs would otherwise hold the slots
@@ -30,21 +18,16 @@ impl Dispatcher {
         self
     }
 
-    /// Passes the number of events that each sender loses to `publish`, which must not block.
-    pub fn with_shed_senders(mut self, publish: impl FnMut(SenderRun) + Send + 'static) -> Self {
-        let senders = ShedSenders { recent: RecentSenders::default(), publish: Box::new(publish) };
-        self.router.shed_senders = Some(Box::new(senders));
+    /// Counts the events that reach no worker in `senders`.
+    pub fn with_shed_senders(mut self, senders: Box<DroppedEvents>) -> Self {
+        self.router.shed_senders = Some(senders);
         self
     }
 }
 
 impl Router {
     pub(super) fn count_for_sender(&mut self, event: &Event, input: u8, now: Nanos) {
-        // The native port and summary rows have the input number 0.
-        if let Some((senders, input)) = self.shed_senders.as_mut().zip(input.checked_sub(1)) {
-            let address = u128::from_le_bytes(self.frames.sender(event).address);
-            senders.recent.count(input.into(), address, event.count() as u32, now, &mut senders.publish);
-        }
+        self.shed_senders.iter_mut().for_each(|senders| senders.count(event, input, &self.frames, now));
     }
 
     /// Dead-letters an event for which a link has no capacity.

@@ -14,11 +14,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eventstream_core::acks::AckSender;
+use eventstream_core::acks::{AckSender, FORWARDED, is_replay};
 use eventstream_core::dead_letter::DeadLetterSender;
-use eventstream_core::dedup::{EventId, GapTable};
+use eventstream_core::dedup::EventId;
 use eventstream_core::fault::{self, Stage};
-use eventstream_core::frame::{Class, FLAG_DEDUP};
+use eventstream_core::frame::{Class, FLAG_DEDUP, FLAG_SUMMARY};
 use eventstream_core::memory::{Event, Frames, Releaser};
 use eventstream_core::queue::picks::Picks;
 use eventstream_core::queue::{ClassSet, mpsc, spsc};
@@ -29,11 +29,11 @@ use eventstream_metrics::{Counter, Counters, Spans};
 
 use super::account::SourceAccount;
 use super::backlog::{Backlog, InheritedEvents};
-use super::dead_letters::ShedSenders;
 use super::link::{AdmissionPriority, Link};
 use super::replicated::Replicated;
 use super::routes::{Destination, Destinations, RUN, Routes};
 use super::sampler::Sampler;
+use super::senders::DroppedEvents;
 use super::shedding::Shedding;
 use super::spill::SpillPool;
 use super::topic_table::{TopicTable, TopicTableCell};
@@ -50,6 +50,9 @@ const UMEM_PIN_DIVISOR: u32 = 12;
 /// The part of a UMEM, in 128ths, that the rings may pin together: slightly less than that eighth.
 const UMEM_PINNED_SHARE: u32 = 15;
 
+/// Records a frame's id, its sender's address and its payload. Returns whether its sequence number has arrived before.
+pub type GapTracker = Box<dyn Fn(EventId, &[u8; 16], &[u8]) -> bool + Send>;
+
 /// The inputs for constructing a [`Dispatcher`].
 pub struct DispatcherSpec {
     pub name: String,
@@ -65,7 +68,7 @@ pub struct DispatcherSpec {
     pub acks: AckSender,
     /// Whether unconfigured topics are deduplicated, indexed by class. Configured topics have their own setting.
     pub dedup: [bool; 3],
-    pub gaps: Option<GapTable>,
+    pub gaps: Option<GapTracker>,
     pub accounts: Vec<SourceAccount>,
     pub clock: Clock,
 }
@@ -94,7 +97,7 @@ pub(super) struct Router {
     pub(super) topics: Arc<TopicTableCell>,
     pub(super) dead_letters: DeadLetterSender,
     pub(super) acks: AckSender,
-    gaps: Option<GapTable>,
+    gaps: Option<GapTracker>,
     pub(super) accounts: Vec<SourceAccount>,
     pub(super) state: StateCell,
     pub(super) routes: Routes,
@@ -118,7 +121,7 @@ pub(super) struct Router {
     pub(super) held_lanes: ClassSet,
     /// The pool for dead letters that wait for the disk.
     pub(super) letter_pool: Option<SpillPool>,
-    pub(super) shed_senders: Option<Box<ShedSenders>>,
+    pub(super) shed_senders: Option<Box<DroppedEvents>>,
     pub(super) counters: Counters,
     pub(super) releaser: Releaser,
     waits: Waits,
@@ -262,12 +265,16 @@ impl Router {
         if fault::doubles(Stage::Dispatcher) {
             self.counters.add(Counter::DISPATCHED_REALTIME, 1);
         }
-        if let Some(gaps) = &mut self.gaps
-            // Ids derived from payloads are not sequential.
+        if let Some(track) = &self.gaps
+            // The ids that the engine makes are not sequential, and replayed or forwarded ones have been seen.
             && !event.shape().has(FLAG_DEDUP)
+            && !event.shape().has(FLAG_SUMMARY)
+            && !is_replay(event.connection())
+            && event.connection() != FORWARDED
             && let Some(id) = self.frames.view(&event).id()
+            && track(EventId(id), &self.frames.sender(&event).address, self.frames.view(&event).payload())
         {
-            gaps.observe(EventId(id));
+            self.counters.add(Counter::GAP_REPEATED, 1);
         }
         let replicated = self.replicated_destination(&event);
         let to = replicated.unwrap_or(to);
@@ -464,12 +471,6 @@ impl Agent for Dispatcher {
         let stalled = router.links.iter().filter(|link| link.is_stalled()).count();
         // Release: as for the counters, a reader that sees this value also sees all earlier stores.
         self.stalled_links.store(stalled as u64, Ordering::Release);
-        if let Some(gaps) = &router.gaps {
-            let totals = gaps.totals();
-            router.counters.set(Counter::GAP_MISSING, totals.missing);
-            router.counters.set(Counter::GAP_LATE, totals.late);
-            router.counters.set(Counter::GAP_REPEATED, totals.repeated);
-        }
         router.counters.flush();
     }
 }

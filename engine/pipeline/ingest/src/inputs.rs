@@ -27,16 +27,16 @@ use arc_swap::ArcSwap;
 use eventstream_collect::copies::{CopyHub, CopyQueue, CopyRoute};
 use eventstream_collect::decoding::{AgentDecoder, AgentDecoders, DecodingHub, InputDecoder};
 use eventstream_collect::senders::{InputSenders, RecentSenders};
-use eventstream_config::{Config, Input, InputFormat};
+use eventstream_config::{Cluster, Config, Input, InputFormat};
 use eventstream_core::frame::{FLAG_DEDUP, ParsedFrame, Parser};
 use eventstream_core::memory::{FramePool, Peer, off_data_path};
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_metrics::{InputDatagrams, InputFlow, InputSequence};
+use eventstream_metrics::{Counters, InputDatagrams, InputFlow, InputSequence};
 
 pub use self::carry_over::CarriedFeed;
 pub(super) use self::channels::ChannelTable;
 pub use self::channels::{Destination, InterfaceId, Multicast};
-pub use self::feed::{Feed, Review};
+pub use self::feed::{Feed, Gap, PathLoss, Review, Stage, Subject};
 pub use self::head::HEAD_BYTES_MAX;
 pub(super) use self::head::{Head, Sources};
 use self::head_cache::HeadCache;
@@ -47,6 +47,9 @@ use self::unknown::Sampler;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
 use super::Datagram;
 use super::framing::stream::Refusal;
+
+/// The index that stands for `listen.udp_port` among the inputs. A slot's label has the index plus one.
+pub(crate) const FRAME_PORT_INDEX: usize = u8::MAX as usize - 1;
 
 /// A configured input, with its counters and its frame header template.
 #[derive(Clone, Debug)]
@@ -74,6 +77,11 @@ impl InputEntry {
     /// Returns the input's sequence tracking state, or `None` if its ids are not sequence numbers.
     pub fn feed(&self) -> Option<&Arc<Feed>> {
         self.head.feed.as_ref()
+    }
+
+    /// Returns the `input_key` of the input's [`PathLoss`]es.
+    pub fn key_in_feed(&self) -> u64 {
+        self.head.input_key.load(Ordering::Relaxed)
     }
 
     pub fn add_sequence_counts(&self, counts: InputSequence) {
@@ -152,11 +160,22 @@ pub struct InputTable {
     /// `None` if unicast traffic on that port goes to a different entry.
     ports: Vec<(Option<u16>, InputFormat)>,
     channels: ChannelTable<(usize, InputFormat)>,
+    frame_port: Option<InputEntry>,
 }
 
 impl InputTable {
     pub fn configured(&self) -> &[InputEntry] {
         &self.entries[..self.configured]
+    }
+
+    /// Returns the entry for `listen.udp_port`. Its `input` has the settings with which the engine started.
+    pub fn frame_port(&self) -> Option<&InputEntry> {
+        self.frame_port.as_ref()
+    }
+
+    /// Returns the entries that have senders and feeds: the configured inputs, and then `listen.udp_port`.
+    pub fn with_frame_port(&self) -> impl Iterator<Item = &InputEntry> + Clone {
+        self.configured().iter().chain(&self.frame_port)
     }
 
     /// Returns all entries, including those that the last reload removed.
@@ -181,6 +200,11 @@ pub struct InputCell {
     pub decoding: Arc<DecodingHub>,
     pub copies: Arc<CopyHub>,
     max_senders: usize,
+    frame_port: InputEntry,
+    /// The counts of `gap_tracking`, which the control thread writes.
+    pub gap_counters: Mutex<Counters>,
+    cluster: Cluster,
+    dedup_window: std::time::Duration,
     is_frame_port_closed: AtomicBool,
 }
 
@@ -198,6 +222,10 @@ impl InputCell {
             unknown: UnknownDatagrams::default(),
             decoding: DecodingHub::new(config.limits.clone()),
             max_senders: config.senders.max_per_input as usize,
+            frame_port: InputEntry::of_frame_port(config),
+            gap_counters: Mutex::default(),
+            cluster: config.cluster.clone(),
+            dedup_window: config.dedup.window,
             copies: Arc::default(),
             is_frame_port_closed: AtomicBool::new(false),
         };
@@ -211,7 +239,7 @@ impl InputCell {
         let mut entries: Vec<InputEntry> = Vec::with_capacity(inputs.len());
         let current = self.current.load();
         let predecessors = carry_over::predecessors(&known, inputs);
-        let feeds = carry_over::feeds(&known, inputs, &predecessors);
+        let feeds = carry_over::feeds(&known, inputs, &predecessors, &self.cluster);
         for ((input, before), feed) in inputs.iter().zip(predecessors).zip(feeds) {
             let totals = before.map(|index| known[index].totals.clone()).unwrap_or_else(|| {
                 Arc::new(InputTotals { senders: InputSenders::new(self.max_senders).into(), ..InputTotals::default() })
@@ -248,7 +276,8 @@ impl InputCell {
         let indexed = entries.iter().enumerate().map(|(index, entry)| (&*entry.input, (index, entry.input.format)));
         let channels = ChannelTable::new(indexed);
         let has_decoders = entries.iter().any(|entry| entry.decoder.is_some());
-        self.current.store(Arc::new(InputTable { entries, configured, has_decoders, ports, channels }));
+        let frame_port = Some(self.frame_port.clone());
+        self.current.store(Arc::new(InputTable { entries, configured, has_decoders, ports, channels, frame_port }));
         // Release: pairs with the Acquire loads in `InputReader`.
         self.version.fetch_add(1, Ordering::Release);
     }

@@ -30,7 +30,7 @@ use self::outlet::{CLAIM_EVENTS, Outlet};
 use self::payloads::Inputs;
 use super::allowance::WaitRule;
 use super::coalescing::RealtimeSampler;
-use super::inputs::InputReader;
+use super::inputs::{FRAME_PORT_INDEX, InputReader};
 use super::pktgen;
 
 /// The parts needed to construct an [`Intake`].
@@ -144,18 +144,19 @@ impl Intake {
             if datagram.segment_bytes > 0 || !queue.fits(1) {
                 break Some(datagram);
             }
-            let inputs = inputs.as_mut().filter(|inputs| inputs.reader.frame_port() != datagram.port);
-            let is_native = inputs.is_none();
+            let mut reader = inputs.as_mut().map(|inputs| &mut inputs.reader);
+            let is_native = reader.as_ref().is_none_or(|reader| reader.frame_port() == datagram.port);
             // A slot with a single event needs neither a list of frames nor a reference count.
-            let single = if let Some(inputs) = inputs {
-                inputs.reader.add_cached_header(pool, &mut datagram).map(|(frame, index)| (frame, Some(index)))
+            let single = if let Some(reader) = reader.as_mut().filter(|_| !is_native) {
+                reader.add_cached_header(pool, &mut datagram).map(|(frame, index)| (frame, Some(index)))
             } else {
                 let frame = parser.single_frame(pktgen::add_header(pktgen, pool, &mut datagram));
                 let at = datagram.payload.start as u32;
                 let frame = frame.filter(|frame| !frame.shape.has(FLAG_ACK));
                 frame.map(|frame| (ParsedFrame { offset: at + frame.offset, ..frame }, None))
             };
-            if let Some((frame, input)) = single {
+            let (peer, now) = (datagram.peer, datagram.arrival.consumed_ns);
+            let frame_count = if let Some((frame, input)) = single {
                 if realtime.is_sampling() {
                     std::hint::cold_path();
                     realtime.sample(pool.bytes(&datagram.slot), &[frame]);
@@ -163,6 +164,7 @@ impl Intake {
                 let origin = datagram.origin(input);
                 let route = origin.route(&frame);
                 queue.write(pool.seal_single(datagram.slot, origin.label(), frame.offset, frame.length, route));
+                1
             } else if is_native && parser.datagram(datagram.bytes(pool), frames).is_ok() && queue.fits(frames.len()) {
                 observe(datagram.bytes(pool), frames, realtime, counters);
                 let origin = datagram.origin(None);
@@ -171,8 +173,12 @@ impl Intake {
                 queue.write_all(
                     frames.iter().map(|frame| maker.make(at + frame.offset, frame.length, origin.route(frame))),
                 );
+                frames.len()
             } else {
                 break Some(datagram);
+            };
+            if let Some(reader) = reader.filter(|_| is_native) {
+                reader.count_frames(&peer, frame_count, now);
             }
             parsed_count += 1;
         };
@@ -199,7 +205,7 @@ impl Intake {
         if !is_coalesced {
             pktgen::add_header(&mut self.pktgen, &self.pool, &mut datagram);
         }
-        let Datagram { peer, arrival, .. } = datagram;
+        let (peer, now) = (datagram.peer, datagram.arrival.consumed_ns);
         let bytes = datagram.bytes(&self.pool);
         // Coalesced datagrams are validated separately, and the events of the valid ones share the slot.
         let step = if is_coalesced { datagram.segment_bytes } else { bytes.len().max(1) };
@@ -211,12 +217,14 @@ impl Intake {
                 continue;
             };
             self.counters.add(Counter::datagram_malformed(malformed.reason), 1);
+            self.inputs.iter().for_each(|inputs| inputs.reader.count_invalid(FRAME_PORT_INDEX, &peer, now));
             if !is_coalesced {
-                self.inputs.iter_mut().for_each(|inputs| inputs.reader.note_unknown(peer, bytes, arrival.consumed_ns));
+                self.inputs.iter_mut().for_each(|inputs| inputs.reader.note_unknown(peer, bytes, now));
             } else if let Some(recorder) = self.pktgen.get_mut(datagram.queue) {
-                recorder.note(peer, &bytes[start..end], arrival.consumed_ns);
+                recorder.note(peer, &bytes[start..end], now);
             }
         }
+        self.inputs.iter_mut().for_each(|inputs| inputs.reader.count_frames(&peer, self.frames.len(), now));
         let origin = datagram.origin(None);
         self.publish(datagram.slot, datagram.payload.start, origin, &[]);
     }

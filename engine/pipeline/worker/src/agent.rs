@@ -216,11 +216,13 @@ impl Agent for Worker {
     fn start(&mut self) {
         let own_address = self.application.as_ref().and_then(|application| application.address);
         own_address.into_iter().for_each(eventstream_client::mark_engine_thread);
+        self.outcomes.duplicates.iter_mut().for_each(|senders| senders.start());
         let now = self.clock.now();
         self.schedule_tick(now, now);
     }
 
     fn close(&mut self) {
+        self.outcomes.duplicates.iter_mut().for_each(|senders| senders.flush(Nanos::MAX));
         // The runner drops the handler next, and then exits.
         self.status.is_called.store(true, Ordering::Relaxed);
     }
@@ -288,6 +290,7 @@ impl Agent for Worker {
         if let Some(claimer) = &mut self.outcomes.claimer {
             claimer.housekeep(now);
         }
+        self.outcomes.duplicates.iter_mut().for_each(|senders| senders.flush(now));
         if let OutputKind::Live { outlet, unstored } = &mut self.output.kind {
             outlet.iter_mut().for_each(|outlet| outlet.housekeep(&self.clock));
             unstored.iter_mut().for_each(|unstored| unstored.report(&self.status, now));

@@ -6,6 +6,7 @@ use eventstream_core::acks::{AckRequest, AckStatus};
 use eventstream_core::dedup::{ClaimToken, Claimer};
 use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, Frames};
+use eventstream_dispatch::DroppedEvents;
 use eventstream_metrics::{Counter, Counters, LostReason};
 
 use super::acks::{Acks, Original, returned_status};
@@ -49,6 +50,7 @@ pub(super) struct Outcomes {
     pub counters: Counters,
     pub claimer: Option<Claimer>,
     pub acks: Acks,
+    pub duplicates: Option<Box<DroppedEvents>>,
 }
 
 impl Outcomes {
@@ -85,6 +87,9 @@ impl Outcomes {
     /// Counts a duplicate, and acknowledges it once its original has an outcome.
     pub fn record_duplicate(&mut self, event: &Event, original: Original, frames: &Frames) {
         self.counters.add(Counter::DUPLICATE, 1);
+        if let Some(duplicates) = &mut self.duplicates {
+            duplicates.count(event, frames.input(event), frames, frames.arrival_ns(event));
+        }
         if let (Some(request), Some(claimer)) = (self.acks.request(event, frames), &self.claimer) {
             self.acks.duplicate(request, original, frames.view(event).topic_bytes(), claimer.table());
         }

@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn only_the_topics_of_an_input_share_a_scope() {
         let scope = |name: &str| {
-            let inputs = "[{udp_port: 7, format: datagram, topic: 'feed/{source}', id: payload}, \
+            let inputs = "[{udp_port: 7, format: datagram, topic: 'feed/{source}', id: {payload: true, scope: topic}}, \
                           {udp_port: 8, format: datagram, topic: 'md/{key}', key: {}, id: payload}]";
             IdScope::new(&Config::parse(&format!("dedup: {{scope: {name}}}\ninputs: {inputs}"), "").unwrap())
         };

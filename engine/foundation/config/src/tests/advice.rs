@@ -25,18 +25,10 @@ fn unreachable_inputs_and_outputs() {
 
 #[test]
 fn ids_that_keys_share() {
-    let input = |key_at: u16| {
-        let keys = format!("key: {{at: {key_at}, bytes: 4}}, id: {{at: 2, bytes: 2}}");
-        format!("inputs: [{{udp_port: 1, format: datagram, topic: 'rtp/{{key}}', {keys}}}]")
-    };
-    for (key_at, advice) in
-        [(8, "{at: 2, bytes: 10, sequence: off}"), (0, "{at: 0, bytes: 4, sequence: off}"), (63, "payload")]
-    {
-        assert_cured(&input(key_at), &format!("`id: {advice}`"), ["{at: 2, bytes: 2}", advice]);
-    }
-    assert_cured(&input(8), "`scope: topic`", ["bytes: 2", "bytes: 2, scope: topic"]);
-    let per_sender = input(8).replace("bytes: 2", "bytes: 2, scope: sender");
-    assert_cured(&per_sender, "the format in `sequence`", ["sender", "sender, sequence: big_endian"]);
+    let keys = "key: {at: 8, bytes: 4}, id: {at: 2, bytes: 2, scope: sender}";
+    let input = format!("inputs: [{{udp_port: 1, format: datagram, topic: 'rtp/{{key}}', {keys}}}]");
+    assert_cured(&input, "`scope: sender_and_key`", ["sender", "sender_and_key"]);
+    assert_cured(&input, "the format in `sequence`", ["sender", "sender, sequence: big_endian"]);
 }
 
 #[test]

@@ -1,9 +1,8 @@
-//! Deduplication by event id, and gap tracking by producer and sequence number.
+//! Deduplication by event id.
 //!
 //! The table decides whether an event's id is new, and remembers the id for a configured time window.
 //!
-//! - **Threads**: the table is shared and lock-free. Each worker accesses it through its own `Claimer`. A `GapTable`
-//!   belongs to one thread.
+//! - **Threads**: the table is shared and lock-free. Each worker accesses it through its own `Claimer`.
 //! - **Input**: ids, and the current duty cycle's timestamp.
 //! - **Output**: `Claim`s. The winner of a claim gets a token with which to record the outcome.
 //! - **Overload**: a full table evicts its oldest ids before they expire, and counts them in `evicted_early`.
@@ -24,7 +23,6 @@ mod arenas;
 mod bucket;
 mod cell;
 mod claimer;
-mod gap;
 mod id;
 mod layout;
 mod ring;
@@ -38,7 +36,6 @@ mod models;
 mod tests;
 
 pub use claimer::{Claim, Claimer};
-pub use gap::{GapTable, GapTotals, ProducerGaps};
 pub use id::EventId;
 pub use scope::Scope;
 pub use table::DedupTable;

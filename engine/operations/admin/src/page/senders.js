@@ -24,6 +24,7 @@ import { timeText, zone } from './time.js';
  * @property {number | null} silent_after_seconds
  * @property {number} lost_records
  * @property {number} lost_datagrams
+ * @property {number} duplicates
  * @property {number} shed
  * @property {number} rate_limited
  * @property {number | null} last_rate_limited_ns
@@ -33,7 +34,7 @@ import { timeText, zone } from './time.js';
 /** @typedef {{input: string, topics: string | null, unlisted_messages: number, senders: Sender[]}} Listing */
 /** @typedef {import('./table.js').RichCell} RichCell */
 
-const COLUMNS = ['sender', 'host', 'input', 'state', 'last message', 'messages/s', 'messages', 'records', 'lost', 'undecodable', 'clock', 'events'];
+const COLUMNS = ['sender', 'host', 'input', 'state', 'last message', 'messages/s', 'messages', 'records', 'lost', 'undecodable', 'clock', 'duplicates', 'events'];
 const STATES = ['occasional', 'steady', 'silent'];
 const ROWS_MAX = 500;
 /** The time before a sender's last message that its links show. */
@@ -96,6 +97,7 @@ const row = (listing, sender, mayForget) => [
   lossCell(sender),
   { ...count(sender.undecodable), class: sender.undecodable ? 'warning' : undefined },
   clockCell(sender.clock_offset_seconds),
+  count(sender.duplicates),
   { text: '', get node() { return actions(listing, sender, mayForget); } },
 ];
 

@@ -36,7 +36,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("sender_silent", SENDER, "1 if a steady sender has stopped.", |all, out| {
         each(all, out, |one| Some(u8::from(one.state == SenderState::Silent)));
     }),
-    counter("sender_messages", SENDER, "Datagrams or lines from a sender.", |all, out| {
+    counter("sender_messages", SENDER, "Datagrams, lines or frames from a sender.", |all, out| {
         each(all, out, |one| Some(one.messages));
     }),
     counter("sender_records", SENDER, "Records in a sender's messages, before any filter.", |all, out| {
@@ -48,7 +48,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge(
         "sender_lost",
         &["input", "source", "kind"],
-        "A sender's losses: `sequence_records`, `sequence_datagrams`, `shed` or `rate_limited`. Late flows lower it.",
+        "A sender's losses: `sequence_records`, `sequence_datagrams`, `shed` or `rate_limited`. Late arrivals lower it.",
         |all, out| {
             let hidden = all.hidden_losses.iter().map(|(input, total)| (input.as_str(), total));
             for (input, one) in senders(all).chain(hidden) {
@@ -59,6 +59,9 @@ pub(super) const METRICS: &[Metric] = &[
             }
         },
     ),
+    counter("sender_duplicates", SENDER, "A sender's events whose id had already arrived.", |all, out| {
+        each(all, out, |one| Some(one.duplicates));
+    }),
     counter("sender_undecodable", SENDER, "A sender's undecodable, empty or refused messages.", |all, out| {
         each(all, out, |one| Some(one.undecodable));
     }),

@@ -90,6 +90,7 @@ impl<'a> Redactor<'a> {
             pktgen: _,
             has_unsaved_templates: _,
             senders: _,
+            sequence_losses: _,
             senders_save_error: _,
             missing_broadcast_files: _,
             application: _,
@@ -187,7 +188,7 @@ impl<'a> Redactor<'a> {
     /// Applies `check` to the input `name`. If a reload has removed the input, its topics are unknown.
     fn check_input(&self, name: &str, check: impl FnOnce(&Input) -> bool) -> bool {
         let table = self.control.inputs();
-        match table.configured().iter().find(|entry| *entry.input.name == *name) {
+        match table.with_frame_port().find(|entry| *entry.input.name == *name) {
             Some(entry) => check(&entry.input),
             None => self.may_see(&EventData::Any),
         }

@@ -184,8 +184,8 @@ impl<F: Handlers> PreparedEngine<F> {
         Ok(())
     }
 
-    /// Opens the interfaces, the sockets and the data directory, and starts the threads. If `inherited` is not empty,
-    /// no UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
+    /// Opens the interfaces, the sockets and the data directory, and starts the threads. If `inherited` is not empty, no
+    /// UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
     pub fn start(self, inherited: Bundle, on_new_socket: Option<NewSocketHook>) -> Result<Engine, EngineError> {
         let Self {
             builder,
@@ -245,7 +245,7 @@ impl<F: Handlers> PreparedEngine<F> {
             );
         }
         let has_crashed = built.crashed_run.is_some() || previous.as_ref().is_some_and(|state| !state.is_final);
-        for input in config.inputs.iter().filter(|input| has_crashed && input.id_options.reset) {
+        for input in config.inputs.iter().filter(|input| has_crashed && input.id_options.reset == Some(true)) {
             tracing::warn!(
                 target: LOG_TARGET, input = %input.name,
                 "the sessions of `reset: true` were lost, so late copies of earlier messages are processed again"

@@ -87,7 +87,7 @@ impl SenderFile {
 
     fn versions(&self, table: &InputTable) -> Versions {
         let mut sums = Versions { requests: self.request_count, ..Versions::default() };
-        for list in table.configured().iter().map(|entry| entry.totals.senders.list()) {
+        for list in table.with_frame_port().map(|entry| entry.totals.senders.list()) {
             (sums.changes, sums.counts) = (sums.changes + list.version, sums.counts + list.count_version);
         }
         sums

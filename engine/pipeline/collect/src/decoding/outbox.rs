@@ -49,6 +49,8 @@ pub enum Content {
     Record,
     /// The start or end of an alert.
     Alert,
+    /// A range of missing sequence numbers.
+    Gap,
     /// A sample for the dead letter queue.
     Undecodable(Arc<DecodingState>, Undecodable),
     /// The start of a TCP message that is too long, for the dead letter queue, and the input's count of those.
@@ -193,6 +195,17 @@ impl Outbox {
 }
 
 impl DecodingHub {
+    /// Queues an event about a gap in the feed `name`. Returns `false` if too many events are waiting.
+    pub fn push_gap(&self, name: &str, payload: &str) -> bool {
+        let has_capacity = self.outbox.has_capacity();
+        if has_capacity {
+            let mut topic = format!("gaps/{name}");
+            topic.truncate(self.limits.topic_bytes.into());
+            self.outbox.push_event(Content::Gap, Peer::NONE, Priority::Medium, topic.as_bytes(), payload.as_bytes());
+        }
+        has_capacity
+    }
+
     /// Queues the start of a message that is too long for `input`. Returns `false` if it must wait.
     pub fn push_oversized(&self, input: &Input, peer: Peer, message: &[u8], total: &Arc<AtomicU64>) -> bool {
         let has_capacity = self.outbox.oversized_bytes.load(Ordering::Relaxed) < RECORD_BYTES_MAX;

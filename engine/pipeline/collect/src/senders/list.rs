@@ -57,8 +57,9 @@ struct Sender {
     records: u64,
     /// Indexed by [`Loss`].
     losses: [u64; 3],
+    duplicates: u64,
     last_rate_limited_ns: Option<i64>,
-    /// Flow records and datagrams that are missing from the sequences.
+    /// Records and flow datagrams that are missing from the sequences.
     missing: [u64; 2],
     /// Decaying sums of messages, records and seconds.
     recent: [f32; 3],
@@ -74,6 +75,7 @@ pub struct SavedList {
     senders: Vec<(IpAddr, Sender)>,
     unlisted_messages: u64,
     evicted: u64,
+    changed_ids_ns: Option<i64>,
 }
 
 type ExporterKey = (IpAddr, IpAddr, FlowFormat, u32);
@@ -90,6 +92,9 @@ pub struct SenderList {
     update_count: usize,
     /// Index of the slot from which the next samples are requested.
     next_sample: usize,
+    /// The last time at which a sender reused its sequence numbers for the first time. It is here because the list
+    /// survives a crash.
+    changed_ids_ns: Option<i64>,
     /// Increases when a sender appears, disappears or changes its state.
     pub version: u64,
     /// Increases when any count changes.
@@ -102,6 +107,7 @@ impl Sender {
         if tally.losses[Loss::RateLimited as usize] > 0 {
             self.last_rate_limited_ns = Some(interval.unix_ns);
         }
+        self.duplicates += tally.losses[Loss::Duplicate as usize];
         self.records += tally.records;
         if tally.messages == 0 {
             return;
@@ -161,6 +167,7 @@ impl Sender {
                 .map(|min_s| self.rhythm.limit_s(min_s).into()),
             lost_records: self.missing[0],
             lost_datagrams: self.missing[1],
+            duplicates: self.duplicates,
             shed,
             rate_limited,
             last_rate_limited_ns: self.last_rate_limited_ns,
@@ -296,6 +303,23 @@ impl SenderList {
         }
     }
 
+    /// Counts the numbers that a listed sender has skipped, or if `count` is negative, delivered late.
+    pub fn add_missing(&mut self, address: IpAddr, count: i64) {
+        if let Some(sender) = self.senders.get_mut(&address) {
+            sender.missing[0] = sender.missing[0].saturating_add_signed(count);
+            self.count_version += 1;
+        }
+    }
+
+    pub fn note_changed_ids(&mut self, unix_ns: i64) {
+        self.changed_ids_ns = Some(unix_ns);
+        self.version += 1;
+    }
+
+    pub fn changed_ids_ns(&self) -> Option<i64> {
+        self.changed_ids_ns
+    }
+
     /// Records that the XDP program has dropped an unknown number of a sender's datagrams.
     pub fn note_rate_limited(&mut self, address: IpAddr, unix_ns: i64) {
         self.senders.get_mut(&address).into_iter().for_each(|sender| sender.last_rate_limited_ns = Some(unix_ns));
@@ -334,12 +358,14 @@ impl SenderList {
 
     pub fn save(&self) -> SavedList {
         let senders = self.senders.iter().map(|(address, sender)| (*address, sender.clone())).collect();
-        SavedList { senders, unlisted_messages: self.counts.unlisted_messages, evicted: self.counts.evicted }
+        let SenderCounts { unlisted_messages, evicted, .. } = self.counts;
+        SavedList { senders, unlisted_messages, evicted, changed_ids_ns: self.changed_ids_ns }
     }
 
     /// Continues the list of the previous run. Call this before the ingest agents start.
     pub fn restore(&mut self, saved: SavedList, table: &SenderTable, unix_ns: i64) {
         (self.counts.unlisted_messages, self.counts.evicted) = (saved.unlisted_messages, saved.evicted);
+        self.changed_ids_ns = saved.changed_ids_ns;
         self.senders = saved.senders.into_iter().collect();
         self.evict();
         // Claim the slots before a flood can. A sender without one could never be heard again.

@@ -29,8 +29,8 @@ const LAST_NS: usize = 3;
 const SAMPLE_STATE: usize = 4;
 /// One word for each [`Loss`].
 const LOSSES: usize = 5;
-const CLOCK_OFFSET_NS: usize = 8;
-const HOSTNAME: usize = 9;
+const CLOCK_OFFSET_NS: usize = 9;
+const HOSTNAME: usize = 10;
 const SLOT_WORDS: usize = 24;
 const HOSTNAME_BYTES_MAX: usize = (SLOT_WORDS - HOSTNAME) * 8;
 
@@ -42,12 +42,13 @@ const IDLE: u64 = 2;
 const READY: u64 = 3;
 const NO_OFFSET: i64 = i64::MIN;
 
-/// A way in which the engine loses a sender's data.
+/// A reason why the engine drops a sender's data.
 #[derive(Clone, Copy)]
 pub enum Loss {
     Undecodable,
     Shed,
     RateLimited,
+    Duplicate,
 }
 
 pub struct SenderTable {
@@ -72,7 +73,7 @@ pub(super) struct Tally {
     pub records: u64,
     pub last_ns: i64,
     /// Indexed by [`Loss`].
-    pub losses: [u64; 3],
+    pub losses: [u64; 4],
 }
 
 /// An owned [`SenderSample`].
@@ -245,6 +246,6 @@ impl Slot<'_> {
         let (counts, losses) = (take(COUNTS), std::array::from_fn(|index| take(LOSSES + index)));
         let (messages, records) = (counts >> 32, counts & u64::from(u32::MAX));
         let tally = Tally { messages, records, last_ns: self.0[LAST_NS].load(Relaxed) as i64, losses };
-        (counts != 0 || losses != [0; 3]).then_some(tally)
+        (counts != 0 || losses != [0; 4]).then_some(tally)
     }
 }

@@ -168,7 +168,7 @@ fn host_names_are_escaped_and_a_relay_is_recognized() {
         input.sender(1).unwrap().label()
     };
     assert_eq!(label(b"a\x1b[2J\xff"), r"a\u{1b}[2J\xff (0.0.0.1)");
-    assert_eq!(label(&[b'x'; 999]), "x".repeat(120) + " (0.0.0.1)");
+    assert_eq!(label(&[b'x'; 999]), "x".repeat(112) + " (0.0.0.1)");
     assert_eq!([label(b"b"), label(b""), label(b"c")], ["b (0.0.0.1)", "b (0.0.0.1)", "0.0.0.1"]);
 }
 

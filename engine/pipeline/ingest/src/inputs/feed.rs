@@ -1,76 +1,84 @@
-//! Tracks the sequence numbers of a feed, which is a set of inputs with the same topic and id options.
+//! Follows the sequence numbers of a *feed*: the inputs with the same topic and id options, or all frames with ids.
 //!
-//! A feed has one *stream* of numbers, or one per sender. A stream arrives over *paths*, one for each input and sender
-//! address. Resets are detected per path, because at the stream level a lagging path looks like a reset. A reset starts
-//! a new *session* of the stream.
+//! A feed has one *stream* of numbers, or one per sender, key or producer. A stream arrives over *paths*, one for each
+//! input and sender address. A [reset](resets) starts a new *session* of the stream.
 //!
-//! - **Threads**: all ingest agents that receive the feed share its state through atomics.
+//! - **Threads**: the ingest agents that receive the feed, or for frames the dispatchers, share its state through atomics.
 //! - **Out**: [`Note`]s, which the control thread [reviews](Feed::review). A feed without gaps produces none.
-//! - **Overload**: memory is fixed. If the sender table or the note queue is full, messages are counted as untracked.
+//! - **Overload**: memory is fixed. If a table or the note queue is full, messages are counted as untracked.
 //! - **Invariant**: a stream's highest position changes only by compare-and-swap, so each gap and each reset is
 //!   reported once. The other values are hints, accessed with Relaxed.
 
 mod gaps;
+mod holes;
+mod path;
+mod position;
+mod producers;
+mod resets;
 mod snapshot;
 mod table;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-use eventstream_config::{Input, SequenceFormat};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use eventstream_config::{Input, KEY_BYTES_MAX, SequenceFormat};
+use eventstream_core::memory::sparse_atomics;
+use eventstream_core::runtime::clock::unix_now;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::gaps::OpenGaps;
-pub use self::gaps::Review;
+pub use self::gaps::{Gap, Review, Stage, Subject};
+use self::holes::Holes;
+use self::path::Path;
+pub use self::path::PathLoss;
+use self::position::{Position, after_jump, generation, generation_at, next_generation, offset, session};
+pub(super) use self::producers::FRAMES_KEY;
+use self::resets::{GAP_MAX, LAG_MAX, REORDER_MAX, Step};
 pub(super) use self::snapshot::FeedSnapshot;
 use self::table::Table;
+use self::window::{WORD_NUMBERS, Window};
 
 /// Capacity of a feed's tables of paths and of senders.
 const SENDERS_MAX: usize = 4096;
+/// Capacity of its table of keys. Each can have two paths.
+const KEYS_MAX: usize = 16_384;
 /// Capacity of the note queue. This allows 80,000 gaps and late messages per second at the default
 /// `control.evaluate_ms`.
 const NOTES_MAX: usize = 8192;
-/// Tolerance used by the reset detection heuristics. Two sequence numbers are considered close if they differ by no
-/// more than this.
-const NEAR: u64 = 64;
-/// Maximum reordering distance. If a sender's sequence number jumps backward by more than this, it is treated as a
-/// reset.
-const REORDER_MAX: u64 = 1024;
-/// Maximum distance by which a newly seen path (an input and sender address) may lag behind the highest sequence
-/// number. A larger lag is treated as a reset.
-const LAG_MAX: u64 = 1 << 16;
-/// Maximum size of a gap. A larger forward jump in the sequence number is treated as a reset.
-const GAP_MAX: u64 = 1 << 24;
-/// Maximum width of a tracked sequence number, in bits. Wider numbers are truncated, which leaves room in a `Position`
+/// Maximum width of a tracked sequence number, in bits. Wider numbers are truncated, which leaves space in a `Position`
 /// for the wrap-around count and the session number.
 const MODULUS_BITS_MAX: u32 = 40;
 const MODULUS_DIGITS_MAX: u32 = 12;
-/// Number of sequence numbers tracked in each 64-bit word of `Feed::seen`. The low half of a word is a bitmap, and the
-/// high half is a tag that identifies the range of numbers.
-const WORD_NUMBERS: u64 = 32;
+const STEADINESS_MAX: u8 = 16;
 
-/// A position in a sequence. The low 48 bits are the sequence number, extended to count wrap-arounds. The high bits are
-/// the session number, which increases at each reset. Zero means that no position is set.
-type Position = u64;
-const SESSION_SHIFT: u32 = 48;
-
-const fn session(position: Position) -> u16 {
-    (position >> SESSION_SHIFT) as u16
+/// A numbered message.
+pub(super) struct Message<'a> {
+    /// Identifies the input that received it.
+    pub input_key: u64,
+    pub address: &'a [u8; 16],
+    /// The key or the producer, if each has its own numbers.
+    pub subject: &'a [u8],
+    pub number: u64,
+    /// The number of numbers that it uses up. A heartbeat has 0, and announces the next number.
+    pub count: u64,
+    pub payload: &'a [u8],
+    /// Whether the number's field has only digits and spaces.
+    pub is_text: bool,
 }
 
-const fn offset(position: Position) -> u64 {
-    position & ((1 << SESSION_SHIFT) - 1)
-}
-
-/// Returns the start of the session after the one that contains `position`. Only the session number is set in the
-/// result. A sequence number must be added to make it a valid position.
-const fn next_session(position: Position) -> u64 {
-    (session(position).wrapping_add(1) as u64) << SESSION_SHIFT
+/// The result of tracking a message.
+#[derive(Clone, Copy)]
+pub(super) struct Tracked {
+    /// The same for all copies of the message, but different when its number is reused after a reset or wrap-around.
+    pub id_seed: u64,
+    pub is_new: bool,
 }
 
 #[derive(Debug, Default)]
@@ -83,312 +91,298 @@ struct Stream {
     gap_end: AtomicU64,
     /// Whether two consecutive sequence numbers have been received in this session.
     is_sequential: AtomicBool,
-}
-
-#[derive(Debug, Default)]
-struct Path {
-    first: AtomicU64,
-    highest: AtomicU64,
-    /// Hashes of the first payloads in the session, or zero if unset.
-    ///
-    /// After a short session, a reset moves the sequence number back only slightly. Comparing payload hashes
-    /// distinguishes such a reset from a duplicate.
-    fingerprints: [AtomicU32; 8],
-}
-
-impl Path {
-    fn fingerprint_at(&self, position: Position) -> Option<&AtomicU32> {
-        self.fingerprints.get(usize::try_from(position.checked_sub(self.first.load(Relaxed))?).ok()?)
-    }
-
-    fn record(&self, position: Position, payload: &[u8], is_start: bool) {
-        let highest = self.highest.load(Relaxed);
-        if is_start || highest == 0 || session(highest) != session(position) {
-            self.fingerprints.iter().for_each(|fingerprint| fingerprint.store(0, Relaxed));
-            self.first.store(position, Relaxed);
-            self.highest.store(position, Relaxed);
-        } else if position > highest {
-            self.highest.store(position, Relaxed);
-        }
-        if let Some(known) = self.fingerprint_at(position).filter(|known| known.load(Relaxed) == 0) {
-            known.store(fingerprint(payload), Relaxed);
-        }
-    }
-}
-
-fn fingerprint(payload: &[u8]) -> u32 {
-    xxh3_64(payload) as u32 | 1
-}
-
-/// Classification of a message relative to its stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
-    Start,
-    Reset,
-    Ahead(Position),
-    /// A duplicate or late message, possibly from the previous session.
-    Behind(Position),
-    /// A late message from before the last reset, received on a path that has already delivered messages from after the
-    /// reset.
-    Straggler(Position),
+    /// The recent consecutive numbers in this session, minus its gaps.
+    steadiness: AtomicU8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NoteKind {
-    /// The positions between `highest` and `position` were skipped.
+    /// The positions between `highest` and `span` were skipped.
     Gap,
-    /// `position` arrived late.
+    /// The positions in `span` arrived late.
     Fill,
     Reset,
 }
 
 /// A report of a gap, a late message or a reset, sent to the control thread.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Note {
     kind: NoteKind,
     stream: usize,
     /// The stream's highest position before the message.
     highest: Position,
-    position: Position,
-    /// The sequence number as it was sent.
+    span: Range<Position>,
+    /// The number at the start of `span`, as it was sent.
     number: u64,
     address: [u8; 16],
+    subject: ([u8; KEY_BYTES_MAX], usize),
+}
+
+/// The settings of a feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Rules {
+    format: SequenceFormat,
+    modulus: u64,
+    /// Whether the ids may not be sequence numbers. If so, nothing is reported until consecutive numbers have been
+    /// received in the session.
+    is_guessed: bool,
+    is_per_sender: bool,
+    /// Whether each key or producer has its own stream.
+    has_subjects: bool,
+    /// The `reset` setting. Without it, ids change only once a steady stream has been reset or has wrapped around.
+    reset: Option<bool>,
+    /// Whether other cluster nodes must make the same ids.
+    is_replicated: bool,
+    /// The number of streams and of paths for which the tables are made.
+    capacities: [usize; 2],
 }
 
 /// The sequence state that the inputs of one feed share.
 #[derive(Debug)]
 pub struct Feed {
-    format: SequenceFormat,
-    /// Whether the sequence number format was guessed rather than configured. If so, nothing is reported until
-    /// consecutive numbers have been received in the session.
-    is_guessed: bool,
-    is_per_sender: bool,
-    modulus: u64,
+    rules: Rules,
     /// A random seed. It prevents senders from provoking hash collisions, and makes session ids differ from those of
     /// feeds that this one does not continue. It is constant once agents use the feed.
     nonce: AtomicU64,
     streams: Table<Stream>,
     paths: Table<Path>,
-    /// For each stream, a bitmap of recently received positions. It is only used to avoid redundant reports to the
+    /// For each stream, a [`Window`] of the received positions. It is only used to avoid redundant reports to the
     /// control thread, so losing a bit is harmless.
     seen: Box<[AtomicU64]>,
     words_per_stream: usize,
+    /// Only a feed of [producers] has these.
+    candidates: Box<[AtomicU64]>,
     notes: SyncSender<Note>,
     untracked: AtomicU64,
     has_lost_fill: AtomicBool,
-    /// Locked by the control thread only.
+    has_changed_ids: AtomicBool,
+    /// The session in which a new stream starts.
+    first_session: AtomicU64,
+    /// A data thread locks this only for a message that looks like a reset.
+    holes: Mutex<Holes>,
+    /// No data thread locks this.
     gaps: Mutex<OpenGaps>,
 }
 
 /// Returns whether two inputs belong to one feed.
 pub(super) fn is_same_feed(one: &Input, other: &Input) -> bool {
-    let key = |input: &Input| {
-        let options = input.id_options;
-        (input.id.and_then(|id| options.sequence_bytes(id)), options.is_per_sender(), options.sequence, options.reset)
-    };
-    one.topic == other.topic && key(one) == key(other)
+    let bytes = |input: &Input| input.id.and_then(|id| input.id_options.sequence_bytes(id));
+    one.topic == other.topic && bytes(one) == bytes(other) && one.id_options.is_like(other.id_options)
 }
 
 impl Feed {
     /// Creates the feed for an input. Returns `None` if the input has no sequence numbers.
-    pub(super) fn new(input: &Input) -> Option<Self> {
+    pub(super) fn new(input: &Input, is_replicated: bool) -> Option<Self> {
         let options = input.id_options;
         let bytes = u32::from(options.sequence_bytes(input.id?)?);
-        let (streams, window) = if options.is_per_sender() { (SENDERS_MAX, REORDER_MAX / 2) } else { (1, LAG_MAX) };
-        let words_per_stream = (window / WORD_NUMBERS) as usize;
-        let (notes, receiver) = sync_channel(NOTES_MAX);
-        Some(Self {
+        let is_declared = options.sequence != SequenceFormat::Auto || options.count.is_some();
+        Some(Self::with_rules(Rules {
             format: options.sequence,
-            is_guessed: options.sequence == SequenceFormat::Auto && !options.reset,
-            is_per_sender: options.is_per_sender(),
             modulus: match options.sequence {
                 SequenceFormat::Decimal => 10_u64.pow(bytes.min(MODULUS_DIGITS_MAX)),
                 _ => 1 << (8 * bytes).min(MODULUS_BITS_MAX),
             },
+            is_guessed: !is_declared && options.reset != Some(true),
+            is_per_sender: options.is_per_sender(),
+            has_subjects: options.is_per_key(),
+            reset: options.reset,
+            is_replicated,
+            capacities: match (options.is_per_key(), options.is_per_sender()) {
+                (true, _) => [KEYS_MAX, 2 * KEYS_MAX],
+                (false, true) => [SENDERS_MAX; 2],
+                (false, false) => [1, SENDERS_MAX],
+            },
+        }))
+    }
+
+    fn with_rules(rules: Rules) -> Self {
+        let [stream_count, path_count] = rules.capacities;
+        let words_per_stream = (if stream_count > 1 { REORDER_MAX / 2 } else { LAG_MAX } / WORD_NUMBERS) as usize;
+        let (notes, receiver) = sync_channel(NOTES_MAX);
+        Self {
+            rules,
             nonce: RandomState::new().hash_one(0_u8).into(),
-            streams: Table::new(streams),
-            paths: Table::new(SENDERS_MAX),
-            seen: std::iter::repeat_with(AtomicU64::default).take(streams * words_per_stream).collect(),
+            streams: Table::new(stream_count),
+            paths: Table::new(path_count),
+            seen: sparse_atomics(Table::<Stream>::capacity(stream_count) * words_per_stream),
             words_per_stream,
+            candidates: Box::default(),
             notes,
             untracked: AtomicU64::new(0),
             has_lost_fill: AtomicBool::new(false),
+            has_changed_ids: AtomicBool::new(false),
+            first_session: AtomicU64::new(0),
+            holes: Mutex::default(),
             gaps: Mutex::new(OpenGaps::new(receiver)),
-        })
-    }
-
-    /// Records a message whose id is `field`. `input_key` identifies the input that received it.
-    ///
-    /// Returns a value that is the same for all duplicates of the message, but differs when the sequence number is
-    /// reused after a reset or wrap-around. Returns `None` if the message is untracked.
-    #[inline]
-    pub(super) fn observe(&self, input_key: u64, address: &[u8; 16], field: &[u8], payload: &[u8]) -> Option<u64> {
-        let tracked = self.parse(field).and_then(|number| self.track(input_key, address, number, payload));
-        if tracked.is_none() {
-            self.untracked.fetch_add(1, Relaxed);
         }
-        tracked
     }
 
-    fn parse(&self, field: &[u8]) -> Option<u64> {
+    /// Reads a number in the feed's format.
+    #[inline]
+    pub(super) fn parse(&self, field: &[u8]) -> Option<u64> {
         let append = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
-        match self.format {
+        match self.rules.format {
             SequenceFormat::Decimal => str::from_utf8(field.trim_ascii()).ok()?.parse().ok(),
             SequenceFormat::LittleEndian => Some(field.iter().rev().fold(0, append)),
             _ => Some(field.iter().fold(0, append)),
         }
     }
 
-    fn track(&self, input_key: u64, address: &[u8; 16], number: u64, payload: &[u8]) -> Option<u64> {
-        let nonce = self.nonce.load(Relaxed);
-        let sender = xxh3_64_with_seed(address, nonce);
-        let (index, stream) = self.streams.entry(if self.is_per_sender { sender } else { 0 })?;
-        let (_, path) = self.paths.entry(sender ^ input_key)?;
-        let reduced = number % self.modulus;
-        // Acquire, here and on failure: paired with the swap below, which publishes `previous` and `gap_end`.
-        let mut highest = stream.highest.load(Acquire);
-        let (step, position) = loop {
-            let step = self.classify(stream, path, highest, reduced, payload);
-            // Start the session at an offset of one modulus, so that earlier numbers can still arrive.
-            let position = match step {
-                Step::Behind(position) | Step::Straggler(position) => break (step, position),
-                Step::Start => highest + self.modulus + reduced,
-                Step::Reset => {
-                    stream.previous.store(highest, Relaxed);
-                    next_session(highest) + self.modulus + reduced
-                }
-                Step::Ahead(position) => {
-                    if position - highest > 1 {
-                        stream.gap_end.fetch_max(position, Relaxed);
-                    }
-                    position
-                }
-            };
-            match stream.highest.compare_exchange(highest, position, AcqRel, Acquire) {
-                Ok(_) => break (step, position),
-                Err(newer) => highest = newer,
-            }
-        };
-        if !matches!(step, Step::Straggler(_)) {
-            path.record(position, payload, matches!(step, Step::Start | Step::Reset));
+    /// Records a message, or one whose numbers cannot be read. Returns `None` if it is untracked.
+    #[inline]
+    pub(super) fn observe(&self, message: Option<&Message<'_>>) -> Option<Tracked> {
+        let tracked = message.filter(|message| message.count <= GAP_MAX).and_then(|message| self.track(message));
+        if tracked.is_none() {
+            self.untracked.fetch_add(1, Relaxed);
         }
-        let is_new = self.mark_seen(index, position, highest);
+        tracked
+    }
+
+    fn hash(&self, bytes: &[u8]) -> u64 {
+        if bytes.is_empty() { 0 } else { xxh3_64_with_seed(bytes, self.nonce.load(Relaxed)) }
+    }
+
+    fn track(&self, message: &Message<'_>) -> Option<Tracked> {
+        let (sender, subject) = (self.hash(message.address), self.hash(message.subject));
+        let (index, stream) = self.streams.entry(subject ^ if self.rules.is_per_sender { sender } else { 0 })?;
+        // Read as binary, digits would often be consecutive, but show a gap at each ten.
+        if message.is_text && self.rules.is_guessed && offset(stream.highest.load(Relaxed)) == 0 {
+            return None;
+        }
+        let mut unlisted = None;
+        let path = self.paths.entry(subject ^ sender ^ message.input_key).map_or_else(
+            || {
+                self.untracked.fetch_add(1, Relaxed);
+                &*unlisted.insert(Path::default())
+            },
+            |(_, path)| path,
+        );
+        let (step, highest, span) = self.advance((index, stream), path, message);
+        let seen = Window(&self.seen[index * self.words_per_stream..][..self.words_per_stream]);
+        let is_new = seen.insert(span.clone(), highest);
         let is_sequential = stream.is_sequential.load(Relaxed);
+        let is_fill = is_new && span.start <= highest && span.start < stream.gap_end.load(Relaxed);
         let kind = match step {
             Step::Start | Step::Reset => {
                 stream.is_sequential.store(false, Relaxed);
+                let steadiness = if step == Step::Reset { stream.steadiness.load(Relaxed) / 2 } else { 0 };
+                stream.steadiness.store(steadiness, Relaxed);
                 (step == Step::Reset).then_some(NoteKind::Reset)
             }
-            Step::Ahead(_) if position - highest > 1 => Some(NoteKind::Gap),
+            Step::Ahead(_) if span.start > highest + 1 => {
+                stream.steadiness.store(stream.steadiness.load(Relaxed).saturating_sub(1), Relaxed);
+                Some(NoteKind::Gap)
+            }
             Step::Ahead(_) => {
-                if !is_sequential {
+                if let steadiness @ ..STEADINESS_MAX = stream.steadiness.load(Relaxed) {
+                    stream.steadiness.store(steadiness + 1, Relaxed);
                     stream.is_sequential.store(true, Relaxed);
                 }
-                None
+                is_fill.then_some(NoteKind::Fill)
             }
-            _ => (is_new && position < stream.gap_end.load(Relaxed)).then_some(NoteKind::Fill),
+            _ => is_fill.then_some(NoteKind::Fill),
         };
+        if !matches!(step, Step::Straggler(_)) {
+            let is_current = !is_fill && session(span.start) == session(highest) && span.end > highest;
+            path.record(message, span.clone(), matches!(step, Step::Start | Step::Reset), is_current);
+        }
         // A fill may belong to the previous session, which was sequential.
-        let is_wanted = |kind: &NoteKind| {
-            is_sequential || !self.is_guessed || (*kind == NoteKind::Fill && session(position) != session(highest))
-        };
-        if let Some(kind) = kind.filter(is_wanted) {
-            self.send(Note { kind, stream: index, highest, position, number, address: *address });
+        let is_earlier = |kind| kind == NoteKind::Fill && session(span.start) != session(highest);
+        if let Some(kind) = kind.filter(|kind| is_sequential || !self.rules.is_guessed || is_earlier(*kind)) {
+            self.send(kind, (index, highest), span.clone(), message);
         }
-        Some(xxh3_64_with_seed(&position.to_le_bytes(), nonce.wrapping_add(index as u64)))
+        Some(Tracked { id_seed: self.id_seed(index, span.start), is_new })
     }
 
-    /// Unwraps a sequence number to the position nearest `reference`, using serial number arithmetic (RFC 1982).
-    fn nearest(&self, reference: Position, reduced: u64) -> Position {
-        let ahead = (reduced + self.modulus - offset(reference) % self.modulus) % self.modulus;
-        reference.wrapping_add(ahead).wrapping_sub(if ahead > self.modulus / 2 { self.modulus } else { 0 })
-    }
-
-    fn classify(&self, stream: &Stream, path: &Path, highest: Position, reduced: u64, payload: &[u8]) -> Step {
-        if offset(highest) == 0 {
-            return Step::Start;
-        }
-        let (position, own) = (self.nearest(highest, reduced), path.highest.load(Relaxed));
-        let previous = stream.previous.load(Relaxed);
-        let is_previous = |other: Position| other != 0 && session(other).wrapping_add(1) == session(highest);
-        if own == 0 {
-            if highest.saturating_sub(position) > LAG_MAX {
-                return Step::Reset;
-            }
-        } else if session(own) == session(highest) {
-            if self.is_restart(path, position, payload) {
-                return Step::Reset;
-            }
-            let is_young = own.wrapping_sub(path.first.load(Relaxed)) <= NEAR;
-            if position.saturating_sub(highest) > NEAR && is_young && is_previous(previous) {
-                let old = self.nearest(previous, reduced);
-                if old.abs_diff(previous) <= NEAR {
-                    return Step::Straggler(old);
+    /// Places a message in its stream. Returns its step, the highest position before it, and the positions that it has.
+    #[inline]
+    fn advance(
+        &self,
+        (index, stream): (usize, &Stream),
+        path: &Path,
+        message: &Message<'_>,
+    ) -> (Step, Position, Range<Position>) {
+        let modulus = self.rules.modulus;
+        // A heartbeat is placed like the message before the one that it announces.
+        let lead = u64::from(message.count == 0);
+        let reduced = (message.number % modulus + modulus - lead) % modulus;
+        let span_at = |position: Position| position + lead..position + lead + message.count;
+        // Acquire, here and on failure: paired with the swap below, which publishes `previous` and `gap_end`.
+        let mut highest = stream.highest.load(Acquire);
+        loop {
+            let step = self.classify((index, stream), path, highest, reduced, message);
+            // A session starts at an offset of one modulus, so that earlier numbers can still arrive.
+            let span = span_at(match step {
+                Step::Behind(position) | Step::Straggler(position) => return (step, highest, span_at(position)),
+                Step::Start => highest.max(self.first_session.load(Relaxed)) + modulus + reduced,
+                Step::Reset => {
+                    stream.previous.store(highest, Relaxed);
+                    match self.trusts_reset(stream) {
+                        true => self.after_reset(highest) + modulus + reduced,
+                        false => after_jump(highest) + modulus * self.lap(highest) + reduced,
+                    }
                 }
-                // The old numbers continue, so a stray message caused the reset. Nothing in between is missing.
-                if old.wrapping_sub(previous) <= REORDER_MAX {
-                    return Step::Reset;
-                }
+                Step::Ahead(position) => position,
+            });
+            if matches!(step, Step::Ahead(_)) && span.start > highest + 1 {
+                stream.gap_end.fetch_max(span.start, Relaxed);
             }
-        } else if is_previous(own) {
-            // Another path has detected a reset. This path is either still in the old session, or has reached the new
-            // one.
-            let old = self.nearest(own, reduced);
-            let continues = old <= previous && old.abs_diff(own) <= NEAR;
-            if (continues || old.abs_diff(previous) < position.abs_diff(highest))
-                && !self.is_restart(path, old, payload)
-            {
-                return Step::Behind(old);
+            if self.is_first_use(highest) && !self.is_first_use(span.start) && step != Step::Start {
+                self.has_changed_ids.store(true, Relaxed);
             }
-        }
-        match position.saturating_sub(highest) {
-            0 => Step::Behind(position),
-            step if step > GAP_MAX.min(self.modulus / 4) => Step::Reset,
-            _ => Step::Ahead(position),
+            match stream.highest.compare_exchange(highest, span.end - 1, AcqRel, Acquire) {
+                Ok(_) => return (step, highest, span),
+                Err(newer) => highest = newer,
+            }
         }
     }
 
-    /// Returns whether a message indicates that its sender has restarted the sequence, as opposed to being late or a
-    /// duplicate.
-    fn is_restart(&self, path: &Path, position: Position, payload: &[u8]) -> bool {
-        let back = path.highest.load(Relaxed).saturating_sub(position);
-        if back == 0 {
-            return false;
-        }
-        if back > REORDER_MAX.min(self.modulus / 4) {
-            return true;
-        }
-        match path.fingerprint_at(position).map(|known| known.load(Relaxed)) {
-            Some(0) => false,
-            Some(known) => back > NEAR || known != fingerprint(payload),
-            None => back > NEAR && position < path.first.load(Relaxed),
+    #[cold]
+    fn after_reset(&self, highest: Position) -> u64 {
+        match self.rules.is_replicated {
+            true => generation_at(highest, unix_now() / 1_000_000_000),
+            false => next_generation(highest),
         }
     }
 
-    /// Marks a position as seen. Returns false only if the position is known to have been seen before.
-    fn mark_seen(&self, stream: usize, position: Position, highest: Position) -> bool {
-        let block = position / WORD_NUMBERS;
-        let word = &self.seen[stream * self.words_per_stream + (block as usize & (self.words_per_stream - 1))];
-        // Use a multiplicative hash, so that tags from different sessions do not collide systematically.
-        let tag = block.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32 << 32;
-        let (bit, bits) = (1 << (position % WORD_NUMBERS), word.load(Relaxed));
-        if (bits ^ tag) >> 32 == 0 {
-            if bits & bit != 0 {
-                return false;
+    /// Makes new streams start as if after a reset, because the ids from before a real one may still be remembered.
+    pub(super) fn avoid_first_ids(&self) {
+        self.first_session.store(self.after_reset(0), Relaxed);
+    }
+
+    #[inline]
+    fn is_first_use(&self, position: Position) -> bool {
+        generation(position) == 0 && offset(position) < 2 * self.rules.modulus
+    }
+
+    /// Returns 1 until the numbers of a session wrap around, and then one more each time.
+    fn lap(&self, position: Position) -> u64 {
+        offset(position) / self.rules.modulus
+    }
+
+    /// Until a number is reused, the seed is 0, so that other nodes and the run after a crash make the same ids.
+    #[inline]
+    fn id_seed(&self, stream: usize, position: Position) -> u64 {
+        let nonce = self.nonce.load(Relaxed);
+        match self.rules.reset {
+            Some(true) => xxh3_64_with_seed(&position.to_le_bytes(), nonce.wrapping_add(stream as u64)),
+            None if !self.is_first_use(position) => {
+                let epoch = [generation(position).into(), self.lap(position)].map(u64::to_le_bytes);
+                xxh3_64_with_seed(epoch.as_flattened(), if self.rules.is_replicated { 0 } else { nonce })
             }
-            word.store(bits | bit, Relaxed);
-        } else if highest.saturating_sub(position) / WORD_NUMBERS < self.words_per_stream as u64 - 1 {
-            word.store(tag | bit, Relaxed);
+            _ => 0,
         }
-        true
     }
 
     /// Queues a note for the control thread. The receiver never blocks, so `try_send` takes no lock to wake it.
     #[cold]
-    fn send(&self, note: Note) {
+    fn send(&self, kind: NoteKind, (stream, highest): (usize, Position), span: Range<Position>, message: &Message<'_>) {
+        let mut subject = ([0; KEY_BYTES_MAX], message.subject.len());
+        subject.0[..subject.1].copy_from_slice(message.subject);
+        let note = Note { kind, stream, highest, span, number: message.number, address: *message.address, subject };
         if self.notes.try_send(note).is_err() {
             self.untracked.fetch_add(1, Relaxed);
-            self.has_lost_fill.fetch_or(note.kind == NoteKind::Fill, Relaxed);
+            self.has_lost_fill.fetch_or(kind == NoteKind::Fill, Relaxed);
         }
     }
 }

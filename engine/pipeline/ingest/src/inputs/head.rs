@@ -11,9 +11,11 @@ use eventstream_core::frame::{FLAG_ID, HEADER_BYTES, LENGTH_BYTES};
 use eventstream_core::memory::Peer;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
-use super::Feed;
+use super::feed::{Feed, Message};
 
 const ID_BYTES: usize = 16;
+/// The count with which MoldUDP64 ends a session. Like a heartbeat, that packet has no messages.
+const END_OF_SESSION: &[u8] = &[0xff; 2];
 
 /// Maximum size of a frame header: the length, flags, topic length, id and topic.
 pub const HEAD_BYTES_MAX: usize = LENGTH_BYTES + HEADER_BYTES + ID_BYTES + INPUT_TOPIC_BYTES_MAX;
@@ -84,26 +86,46 @@ impl Head {
         self.has_ids() || self.key.is_some()
     }
 
-    /// Returns a payload's id field, or `None` if the payload is too short to contain it.
-    fn id_field<'p>(&self, payload: &'p [u8]) -> Option<&'p [u8]> {
-        match self.id? {
-            InputId::Payload => Some(payload),
-            InputId::Field { at, bytes } => payload.get(usize::from(at)..)?.get(..usize::from(bytes)),
+    /// Returns a payload's id field and its count field, or `None` if the payload is too short to contain them.
+    fn id_fields<'p>(&self, payload: &'p [u8]) -> Option<(&'p [u8], Option<&'p [u8]>)> {
+        let field = |at: u16, bytes: u16| payload.get(usize::from(at)..)?.get(..usize::from(bytes));
+        let id = match self.id? {
+            InputId::Payload => payload,
+            InputId::Field { at, bytes } => field(at, bytes)?,
+        };
+        match self.id_options.count {
+            Some(count) => Some((id, Some(field(count.at, count.bytes)?))),
+            None => Some((id, None)),
         }
     }
 
     /// Returns the id of a payload, and records its sequence number.
-    fn id(&self, peer: &Peer, field: &[u8], payload: &[u8]) -> [u8; ID_BYTES] {
-        let mut seed = self.seed;
-        if self.id_options.is_per_sender() {
-            seed = xxh3_64_with_seed(&peer.address, seed);
-        }
-        let tracked = self
-            .feed
-            .as_ref()
-            .and_then(|feed| feed.observe(self.input_key.load(Ordering::Relaxed), &peer.address, field, payload));
-        seed ^= tracked.filter(|_| self.id_options.reset).unwrap_or(0);
-        xxh3_128_with_seed(field, seed).to_be_bytes()
+    fn id(&self, peer: &Peer, key: &[u8], (field, count): (&[u8], Option<&[u8]>), payload: &[u8]) -> [u8; ID_BYTES] {
+        let sender = self.id_options.is_per_sender().then_some(&peer.address[..]);
+        let key = self.id_options.is_per_key().then_some(key);
+        // A heartbeat has the same number as the next packet, so the count is part of the id.
+        let seed =
+            [sender, key, count].into_iter().flatten().fold(self.seed, |seed, part| xxh3_64_with_seed(part, seed));
+        let tracked = self.feed.as_ref().and_then(|feed| {
+            let count = match count {
+                None => Some(1),
+                Some(END_OF_SESSION) => Some(0),
+                Some(count) => feed.parse(count),
+            };
+            let (input_key, subject) = (self.input_key.load(Ordering::Relaxed), key.unwrap_or_default());
+            let is_text = field.len() > 1 && field.iter().all(|byte| byte.is_ascii_digit() || *byte == b' ');
+            let message = |(number, count)| Message {
+                input_key,
+                address: &peer.address,
+                subject,
+                number,
+                count,
+                payload,
+                is_text,
+            };
+            feed.observe(feed.parse(field).zip(count).map(message).as_ref())
+        });
+        xxh3_128_with_seed(field, seed ^ tracked.map_or(0, |tracked| tracked.id_seed)).to_be_bytes()
     }
 
     /// Returns the sender's address as text, or an empty slice if the topic does not include it.
@@ -143,13 +165,13 @@ impl Head {
     ) -> Option<usize> {
         let source = self.source(sources, peer);
         let payload = bytes.get(at..at + length)?;
-        let field = self.id_field(payload);
+        let field = self.id_fields(payload);
         let mut key_buffer = None;
         let key = self.key.map_or(&[][..], |key| key.text(payload, key_buffer.insert([0; KEY_BYTES_MAX])));
         let topic_bytes = self.topic_bytes(source.len(), key.len());
         let body_bytes = HEADER_BYTES + field.map_or(0, |_| ID_BYTES) + topic_bytes + length;
         let start = (at + length).checked_sub(LENGTH_BYTES + body_bytes)?;
-        let id = field.map(|field| self.id(peer, field, payload));
+        let id = field.map(|field| self.id(peer, key, field, payload));
         let flags = self.priority | if id.is_some() { FLAG_ID } else { 0 };
         let mut head = &mut bytes[start..at];
         let mut put = |part: &[u8]| {
@@ -236,7 +258,7 @@ mod tests {
     fn head(input: &str) -> Head {
         let config = Config::parse(&format!("inputs: [{{udp_port: 514, format: datagram, {input}}}]"), "test");
         let input = &config.unwrap_or_else(|errors| panic!("{errors}")).inputs[0];
-        Head::new(input, Feed::new(input).map(Arc::new))
+        Head::new(input, Feed::new(input, false).map(Arc::new))
     }
 
     fn peer(address: &str) -> Peer {
@@ -275,9 +297,27 @@ mod tests {
 
     #[test]
     fn a_key_changes_the_topic_and_not_the_id() {
-        let keyed = head("topic: '{key}/{source}/{key}', key: {at: 1, bytes: 4}, id: {bytes: 1}");
+        let keyed = head("topic: '{key}/{source}/{key}', key: {at: 1, bytes: 4}, id: {bytes: 1, scope: topic}");
         let [(long, id, _), (short, same_id, _)] = [&b"1AAPL"[..], b"1F"].map(|payload| frame(&keyed, "::1", payload));
         assert_eq!((&*long, &*short, id), ("AAPL/::1/AAPL", "_/::1/_", same_id));
+    }
+
+    #[test]
+    fn the_scope_decides_which_senders_and_keys_share_their_ids() {
+        for (scope, id_count) in [("topic", 1), ("sender", 2), ("key", 3), ("sender_and_key", 6)] {
+            let head = head(&format!("topic: '{{key}}', key: {{at: 1, bytes: 1}}, id: {{bytes: 1, scope: {scope}}}"));
+            let ids = ["::1", "::2"].map(|from| [b"1A", b"1B", b"1C"].map(|payload| frame(&head, from, payload).1));
+            assert_eq!(std::collections::BTreeSet::from_iter(ids.as_flattened()).len(), id_count, "{scope}");
+        }
+    }
+
+    #[test]
+    fn a_heartbeat_is_no_copy_of_the_packet_that_it_announces() {
+        let head = head("topic: feed, id: {bytes: 1, count: {at: 1, bytes: 2}}");
+        let ids = [&[7, 0, 0][..], &[7, 0, 2], &[7, 0, 2, 9], &[9, 255, 255], &[7]].map(|it| frame(&head, "::1", it).1);
+        assert!(ids[0] != ids[1] && ids[1] == ids[2] && ids[4].is_none());
+        frame(&head, "::1", &[10, 0, 1]);
+        assert_eq!(head.feed.unwrap().review(0, crate::inputs::Stage::Ended).counts.missing, 1);
     }
 
     #[test]

@@ -1,14 +1,19 @@
 //! Connects the inputs with their [senders](eventstream_collect::senders): counts datagrams, and carries the lists to
 //! the next run.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use eventstream_collect::decoding::{InputIdentity, unix_now_ns};
-use eventstream_collect::senders::{Loss, SavedList, SenderRun, SenderTable};
+use eventstream_collect::senders::{InputSenders, Loss, SavedList, SenderRun, SenderTable};
+use eventstream_config::Config;
 use eventstream_core::memory::Peer;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{SenderCounts, filled};
 use serde::{Deserialize, Serialize};
 
-use super::{Destination, InputCell, InputEntry, InputReader, InputTable};
+use super::feed::{FRAMES_KEY, Feed};
+use super::{Destination, FRAME_PORT_INDEX, InputCell, InputEntry, InputReader, InputTable, InputTotals};
 
 /// The senders of one input, in the form in which they pass to the next run.
 #[derive(Serialize, Deserialize)]
@@ -18,6 +23,16 @@ pub struct CarriedSenders {
 }
 
 impl InputEntry {
+    /// Creates the entry that has the senders of `listen.udp_port`, and the feed of all frames.
+    pub(super) fn of_frame_port(config: &Config) -> Self {
+        let senders = InputSenders::new(config.senders.max_per_input as usize).into();
+        let producers = config.gap_tracking.enabled.then_some(config.gap_tracking.producers as usize);
+        let totals = Arc::new(InputTotals { senders, ..InputTotals::default() });
+        let entry = Self::new(&config.native_input(), totals, producers.map(Feed::of_producers).map(Arc::new));
+        entry.head.input_key.store(FRAMES_KEY, Ordering::Relaxed);
+        entry
+    }
+
     pub fn sender_counts(&self) -> SenderCounts {
         let largest = self.totals.decoding.get().map(|state| state.largest_senders()).unwrap_or_default();
         filled!(SenderCounts {
@@ -38,12 +53,21 @@ impl InputTable {
             input: InputIdentity::of(&entry.input),
             list: entry.totals.senders.list().save(),
         };
-        self.configured().iter().map(carry).collect()
+        self.with_senders().map(carry).collect()
+    }
+
+    /// Returns the configured inputs, followed by `listen.udp_port` if that has had a sender.
+    pub fn with_senders(&self) -> impl Iterator<Item = &InputEntry> {
+        self.configured().iter().chain(self.frame_port.iter().filter(|entry| entry.totals.senders.list().version > 0))
+    }
+
+    fn entry_at(&self, index: usize) -> Option<&InputEntry> {
+        if index == FRAME_PORT_INDEX { self.frame_port.as_ref() } else { self.entries.get(index) }
     }
 
     #[inline(never)]
     fn count_run(&self, cell: &InputCell, run: SenderRun) {
-        if let Some(entry) = self.entries.get(run.input as usize) {
+        if let Some(entry) = self.entry_at(run.input as usize) {
             entry.sender_table().count_run(run, cell.decoding.unix_ns(run.last_ns));
         }
     }
@@ -54,19 +78,24 @@ impl InputCell {
     pub fn carry_senders_in(&self, mut carried: Vec<CarriedSenders>) {
         let table = self.load();
         let old: Vec<_> = carried.iter().map(|carried| carried.input.clone()).collect();
-        let new: Vec<_> = table.configured().iter().map(|entry| InputIdentity::of(&entry.input)).collect();
-        for (entry, before) in table.configured().iter().zip(InputIdentity::predecessors(&old, &new)) {
+        let new: Vec<_> = table.with_frame_port().map(|entry| InputIdentity::of(&entry.input)).collect();
+        for (entry, before) in table.with_frame_port().zip(InputIdentity::predecessors(&old, &new)) {
             let mut list = entry.totals.senders.list();
             if let Some(before) = before.filter(|_| list.version == 0) {
                 list.restore(std::mem::take(&mut carried[before].list), entry.sender_table(), unix_now_ns());
             }
+            // The table may remember an id for longer than its window.
+            let is_recent = |time_ns: i64| unix_now_ns() - time_ns < 2 * self.dedup_window.as_nanos() as i64;
+            if list.changed_ids_ns().is_some_and(is_recent) {
+                entry.feed().inspect(|feed| feed.avoid_first_ids());
+            }
         }
     }
 
-    /// Counts events that a dispatcher has shed.
-    pub fn count_shed(&self, SenderRun { address, count, input, .. }: SenderRun) {
-        if let Some(entry) = self.current.load().entries.get(input as usize) {
-            entry.sender_table().lose(&address.to_le_bytes(), Loss::Shed, count.into());
+    /// Counts events that a dispatcher or a worker has dropped.
+    pub fn count_dropped(&self, SenderRun { address, count, input, .. }: SenderRun, loss: Loss) {
+        if let Some(entry) = self.current.load().entry_at(input as usize) {
+            entry.sender_table().lose(&address.to_le_bytes(), loss, count.into());
         }
     }
 }
@@ -78,14 +107,24 @@ impl InputReader {
         self.recent.count(index, address, 1, now, |run| self.table.count_run(&self.cell, run));
     }
 
+    /// Counts the frames in a datagram to `listen.udp_port`.
+    #[inline(always)]
+    pub(crate) fn count_frames(&mut self, peer: &Peer, count: usize, now: Nanos) {
+        let address = u128::from_le_bytes(peer.address);
+        self.recent.count(FRAME_PORT_INDEX, address, count as u32, now, |run| self.table.count_run(&self.cell, run));
+    }
+
     #[cold]
     pub(crate) fn count_invalid(&self, index: usize, peer: &Peer, now: Nanos) {
-        self.table.entries[index].sender_table().count_invalid(&peer.address, self.cell.decoding.unix_ns(now));
+        if let Some(entry) = self.table.entry_at(index) {
+            entry.sender_table().count_invalid(&peer.address, self.cell.decoding.unix_ns(now));
+        }
     }
 
     pub(crate) fn count_rate_limited(&mut self, to: Destination<'_>, peer: &Peer, count: u64) {
-        if let Some((index, _)) = self.find(to) {
-            self.table.entries[index].sender_table().lose(&peer.address, Loss::RateLimited, count);
+        let index = if to.port == self.frame_port { Some(FRAME_PORT_INDEX) } else { self.find(to).map(|it| it.0) };
+        if let Some(entry) = index.and_then(|index| self.table.entry_at(index)) {
+            entry.sender_table().lose(&peer.address, Loss::RateLimited, count);
         }
     }
 

@@ -6,7 +6,7 @@ use eventstream_core::frame::ParsedFrame;
 use eventstream_core::memory::{FramePool, Peer, Route, Slot, SlotLabel};
 use eventstream_core::runtime::clock::Nanos;
 
-use crate::inputs::{Destination, Multicast};
+use crate::inputs::{Destination, FRAME_PORT_INDEX, Multicast};
 
 /// A received datagram. Its source has counted it as consumed or received, and the intake counts it as parsed or
 /// malformed.
@@ -44,10 +44,10 @@ impl Datagram {
         Destination { port: self.port, multicast: self.multicast.as_ref() }
     }
 
-    /// Returns the origin of the datagram's events. `input` is an index in the input table.
+    /// Returns the origin of the datagram's events. `input` is an index in the input table, or `None` for frames.
     #[inline(always)]
     pub(super) fn origin(&self, input: Option<usize>) -> Origin {
-        Origin { peer: self.peer, input: input.map_or(0, |index| index as u8 + 1), arrival: self.arrival }
+        Origin { peer: self.peer, input: input.unwrap_or(FRAME_PORT_INDEX) as u8 + 1, arrival: self.arrival }
     }
 }
 
@@ -73,7 +73,7 @@ impl From<Nanos> for Arrival {
 #[derive(Clone, Copy)]
 pub(super) struct Origin {
     pub peer: Peer,
-    /// The number that identifies the input to the dispatcher. The native port has the number 0.
+    /// The number that identifies the input to the dispatcher. The engine's own events have the number 0.
     pub input: u8,
     pub arrival: Arrival,
 }

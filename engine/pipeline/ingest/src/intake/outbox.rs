@@ -1,4 +1,4 @@
-//! Publishes the decoders' outbox: summary rows, alerts, oversized records, and the inputs' dead letters.
+//! Publishes the decoders' outbox: summary rows, alerts, gaps, oversized records, and the inputs' dead letters.
 //!
 //! - **Thread**: the first UDP agent's, during housekeeping.
 //! - **Overload**: a batch stays in the outbox until there is a free slot and no event is waiting for the queue. Rows
@@ -117,11 +117,11 @@ impl Inputs {
         }
         let origin = Origin { peer: batch.peer, input: 0, arrival: now.into() };
         let frame_count = intake.frames.len() as u64;
-        if matches!(batch.content, Content::Rows(..) | Content::Alert) {
+        if matches!(batch.content, Content::Rows(..) | Content::Alert | Content::Gap) {
             intake.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_SUMMARY));
         }
         match batch.content {
-            Content::Record => intake.publish(slot, 0, origin, &[]),
+            Content::Record | Content::Gap => intake.publish(slot, 0, origin, &[]),
             Content::Rows((input, _), count) => {
                 intake.publish(slot, 0, origin, &[]);
                 input.count_published(count, frame_count);

@@ -220,7 +220,7 @@ fn unreadable_packets_are_counted_and_return_their_frames() {
 
 #[test]
 fn fuzzed_packets_to_any_port_are_events_or_malformed() {
-    let config = "inputs: [{udp_port: 514, format: datagram, topic: 's/{source}', id: {at: 4, bytes: 8}}, \
+    let config = "inputs: [{udp_port: 514, format: datagram, topic: 's/{source}', id: {at: 4, bytes: 8, scope: topic}}, \
                   {udp_port: 515, format: lines, topic: l, id: payload}]";
     let cell = InputCell::new(&eventstream_config::Config::parse(config, "test").unwrap().inputs);
     let parser =

@@ -112,7 +112,7 @@ impl Worker {
             burst: Burst::new(),
             caller: Caller { frames: frames.clone(), class, can_retry: retries.is_some(), outbox, printer: None },
             output: spec.output,
-            outcomes: Outcomes { class, counters: Counters::default(), claimer, acks },
+            outcomes: Outcomes { class, counters: Counters::default(), claimer, acks, duplicates: None },
             releaser: Releaser::new(frames.clone()),
             dead_letters: spec.dead_letters,
             passing: None,
@@ -150,6 +150,12 @@ impl Worker {
     pub fn with_streams(mut self, answers: Option<StreamAnswers>, spools: Option<Arc<SpoolControl>>) -> Self {
         self.outcomes.acks.answers = answers;
         self.outcomes.acks.spools = spools;
+        self
+    }
+
+    /// Counts each sender's duplicates in `senders`.
+    pub fn with_duplicate_senders(mut self, senders: Box<eventstream_dispatch::DroppedEvents>) -> Self {
+        self.outcomes.duplicates = self.outcomes.claimer.is_some().then_some(senders);
         self
     }
 

@@ -125,7 +125,7 @@ impl Output {
                 if let Some(outlet) = outlet.as_mut().filter(|outlet| outlet.is_wanted()) {
                     events.clone().for_each(|event| outlet.offer(event, frames));
                 }
-                let Outcomes { class, counters, claimer, acks } = outcomes;
+                let Outcomes { class, counters, claimer, acks, .. } = outcomes;
                 counters.add(Counter::processed(*class), event_count);
                 if let Some(claimer) = claimer.as_ref().filter(|_| !tokens.is_empty()) {
                     claimer.table().finish_all(tokens.iter_mut().filter_map(Option::take));

@@ -80,8 +80,7 @@ impl ControlPlane {
         self.observers.spools.control.start_spooling(u64::MAX);
         guarded.pipeline.inputs.down.discard_unkept(&self.run.descriptors);
         let outcome = guarded.pipeline.drain(self, guarded.config.drain.timeout);
-        guarded.watches.senders.close(self, &guarded.config, &mut guarded.pipeline);
-        guarded.watches.feeds.review(&guarded.pipeline.inputs.table(), self.run.clock.now(), true);
+        guarded.watches.close(self, &guarded.config, &mut guarded.pipeline);
         let mut report = reporting::report(self, guarded);
         let lost_count = self.lost_count(&guarded.losses_before);
         report.shutdown_losses = self.describe_losses(&report, &guarded.losses_before, lost_count, outcome.losses);

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use eventstream_collect::senders::Loss;
 use eventstream_config::Config;
 use eventstream_core::acks::AckSender;
-use eventstream_core::dedup::GapTable;
 use eventstream_core::frame::{Class, Priority, Transport};
 use eventstream_core::memory::{Event, FramePool, Frames};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::queue::mpsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::{
-    BacklogSpec, Dispatcher, DispatcherSpec, InheritedEvents, Link, Sampler, SharedBacklog, SpillPool,
+    BacklogSpec, Dispatcher, DispatcherSpec, DroppedEvents, GapTracker, InheritedEvents, Link, Sampler, SharedBacklog,
+    SpillPool,
 };
 use eventstream_ingest::inputs::InputCell;
 
@@ -91,7 +92,6 @@ pub(super) fn build<'c>(
         let route = clustering.as_mut().map(|clustering| clustering.route(context, assembly, agent, frames));
         let (sampler, samples) = Sampler::new(frames.clone());
         assembly.samples.push(samples);
-        let inputs = inputs.clone();
         let dispatcher = Dispatcher::new(DispatcherSpec {
             name: name.clone(),
             queue,
@@ -103,13 +103,13 @@ pub(super) fn build<'c>(
             dead_letters: letters.sender(assembly, agent),
             acks,
             dedup: config.dedup.by_class(),
-            gaps: config.gap_tracking.enabled.then(|| GapTable::new(config.gap_tracking.producers as usize)),
+            gaps: gap_tracker(inputs),
             accounts: served.iter().filter_map(|position| sources.account(*position)).collect(),
             clock: context.run.clock.clone(),
         })
         .with_sampler(sampler)
         .with_inherited(inherited_events(context, assembly).filter(|_| agent.index == 0))
-        .with_shed_senders(move |run| inputs.count_shed(run))
+        .with_shed_senders(dropped_events(inputs, Loss::Shed))
         .with_replicated(route.transpose()?)
         .with_umems(context.agents(|role| matches!(role, Role::Xdp { .. })).len(), config.xdp.frames)
         .with_backlog(backlog(context, assembly, agent)?, shared.clone())
@@ -123,6 +123,17 @@ pub(super) fn build<'c>(
     ingest.sort_by_key(|(position, _)| *position);
     let ingest = ingest.into_iter().map(|(_, end)| end).collect();
     Ok(Dispatchers { ingest, replay, backlogs: assembly.observers.backlogs.clone() })
+}
+
+/// Returns an agent's counts of the events that it drops for this `reason`, which go to the lists of senders.
+pub(super) fn dropped_events(inputs: &Arc<InputCell>, reason: Loss) -> Box<DroppedEvents> {
+    let inputs = inputs.clone();
+    DroppedEvents::new(move |run| inputs.count_dropped(run, reason))
+}
+
+fn gap_tracker(inputs: &InputCell) -> Option<GapTracker> {
+    let feed = inputs.load().frame_port()?.feed()?.clone();
+    Some(Box::new(move |id, address, payload| feed.observe_frame(id, address, payload)))
 }
 
 fn inherited_events(context: &Context<'_>, assembly: &Assembly) -> Option<InheritedEvents> {

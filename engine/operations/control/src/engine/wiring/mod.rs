@@ -221,6 +221,7 @@ pub(crate) fn build(
         agents: acks.workers,
         claimers,
         frames,
+        inputs: &inputs.cell,
         letters: &mut letters,
         log: log.as_mut(),
         subscribing: subscribing.as_mut(),
@@ -272,6 +273,7 @@ pub(crate) fn build(
     let tls = tls.transpose().map_err(EngineError)?;
     observers.handlers = std::mem::take(&mut handlers.gauges);
     observers.blocks.push(searches.counters());
+    observers.blocks.push(eventstream_core::runtime::lock(&inputs.cell.gap_counters).block());
     observers.blocks.extend(exporter.as_ref().map(Exporter::counters));
     observers.blocks.extend(tls.as_ref().map(TlsThreads::counters));
     observers.blocks.extend(admin_tls.as_ref().map(TlsTasks::counters));

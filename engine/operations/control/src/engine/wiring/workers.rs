@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use eventstream_collect::senders::Loss;
 use eventstream_config::Config;
 use eventstream_core::acks::{AckSender, AckStatus};
 use eventstream_core::counters::Counter;
@@ -14,6 +15,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_dispatch::trace::{Marker, Probe};
 use eventstream_dispatch::{Link, LinkSpec, SpillPool};
+use eventstream_ingest::inputs::InputCell;
 use eventstream_storage::{LogProducer, StreamAnswers, is_logged};
 use eventstream_worker::{
     Handlers, Output, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerGauges, WorkerSpec,
@@ -21,6 +23,7 @@ use eventstream_worker::{
 
 use super::broadcast::Buffers;
 use super::dead_letters::DeadLetterLinks;
+use super::dispatchers::dropped_events;
 use super::logging::Logging;
 use super::observe::Edge;
 use super::subscriptions::Subscribing;
@@ -33,6 +36,7 @@ pub(super) struct WorkerParts<'a, 'c> {
     /// One claimer for each worker that deduplicates.
     pub claimers: Vec<Claimer>,
     pub frames: &'a Frames,
+    pub inputs: &'a Arc<InputCell>,
     pub letters: &'a mut DeadLetterLinks<'c>,
     pub log: Option<&'a mut Logging>,
     pub subscribing: Option<&'a mut Subscribing>,
@@ -46,7 +50,7 @@ pub(super) fn build(
     parts: WorkerParts<'_, '_>,
     handlers: &mut dyn Handlers,
 ) -> Vec<Vec<Link>> {
-    let WorkerParts { agents, claimers, frames, letters, mut log, mut subscribing, buffers } = parts;
+    let WorkerParts { agents, claimers, frames, inputs, letters, mut log, mut subscribing, buffers } = parts;
     let (config, clock) = (context.config, &context.run.clock);
     let (mut claimers, claiming) = (claimers.into_iter(), claiming(config));
     let dispatchers = context.agents(|role| role == Role::Dispatcher);
@@ -96,6 +100,7 @@ pub(super) fn build(
         })
         .with_streams(log.map(|_| StreamAnswers::new(&config.storage)), spools)
         .with_probe(probe)
+        .with_duplicate_senders(dropped_events(inputs, Loss::Duplicate))
         .with_unhandled(assembly.observers.spools.unhandled.clone());
         let WorkerGauges { held, lag_ns, busy_ns } = worker.gauges();
         let observers = &mut assembly.observers;

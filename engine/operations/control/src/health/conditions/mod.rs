@@ -7,6 +7,7 @@ mod cluster;
 mod consumers;
 mod copies;
 mod decoders;
+mod feeds;
 mod lifecycle;
 mod network;
 mod parts;
@@ -68,7 +69,8 @@ const WARNING: Condition = Condition { severity: Severity::Warning, ..PROBLEM };
 
 pub(super) fn all() -> impl Iterator<Item = &'static Condition> {
     let engine = [pipeline::CONDITIONS, storage::CONDITIONS, cluster::CONDITIONS, network::CONDITIONS];
-    let rest = [senders::CONDITIONS, consumers::CONDITIONS, decoders::CONDITIONS, lifecycle::CONDITIONS];
+    let rest =
+        [senders::CONDITIONS, feeds::CONDITIONS, consumers::CONDITIONS, decoders::CONDITIONS, lifecycle::CONDITIONS];
     engine.into_iter().chain(rest).chain([copies::CONDITIONS, alerts::CONDITIONS, parts::CONDITIONS]).flatten()
 }
 

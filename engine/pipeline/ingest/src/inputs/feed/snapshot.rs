@@ -3,9 +3,12 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use eventstream_config::SequenceFormat;
+use eventstream_core::runtime::lock;
 use serde::{Deserialize, Serialize};
 
-use super::{Feed, Path, Position, Stream};
+use super::gaps::OpenGap;
+use super::holes::Hole;
+use super::{Feed, Path, Position, Rules, STEADINESS_MAX, Stream};
 
 /// The streams and paths of a feed, each with its index and key in its table.
 #[derive(Clone, Serialize, Deserialize)]
@@ -16,6 +19,17 @@ pub(crate) struct FeedSnapshot {
     streams: Vec<(usize, u64, SavedStream)>,
     #[serde(default)]
     paths: Vec<(usize, u64, SavedPath)>,
+    #[serde(default)]
+    holes: Vec<Hole>,
+    #[serde(default)]
+    open_gaps: Vec<OpenGap>,
+}
+
+impl FeedSnapshot {
+    /// Leaves the open gaps to the feed from which the snapshot was taken.
+    pub(crate) fn without_open_gaps(self) -> Self {
+        Self { open_gaps: Vec::new(), ..self }
+    }
 }
 
 /// The settings under which positions are comparable.
@@ -24,6 +38,8 @@ struct Numbering {
     modulus: u64,
     is_little_endian: bool,
     is_per_sender: bool,
+    /// The capacity of the table of streams, if there is one for each key or producer.
+    subject_count: Option<usize>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +47,7 @@ struct Numbering {
 struct SavedStream {
     highest: Position,
     previous: Position,
+    gap_end: Position,
     is_sequential: bool,
 }
 
@@ -39,33 +56,40 @@ struct SavedStream {
 struct SavedPath {
     first: Position,
     highest: Position,
-    fingerprints: [u32; 8],
+    fingerprints: Vec<u32>,
+    is_line: bool,
 }
 
 impl Feed {
     fn numbering(&self) -> Numbering {
-        let is_little_endian = self.format == SequenceFormat::LittleEndian;
-        Numbering { modulus: self.modulus, is_little_endian, is_per_sender: self.is_per_sender }
+        let Rules { format, modulus, is_per_sender, has_subjects, capacities: [stream_count, _], .. } = self.rules;
+        let is_little_endian = format == SequenceFormat::LittleEndian;
+        Numbering { modulus, is_little_endian, is_per_sender, subject_count: has_subjects.then_some(stream_count) }
     }
 
     /// Returns whether both feeds track numbers in the same way.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
-        self.numbering() == other.numbering() && self.is_guessed == other.is_guessed
+        self.rules == other.rules
     }
 
     pub(crate) fn snapshot(&self) -> FeedSnapshot {
         let stream = |stream: &Stream| SavedStream {
             highest: stream.highest.load(Relaxed),
             previous: stream.previous.load(Relaxed),
+            gap_end: stream.gap_end.load(Relaxed),
             is_sequential: stream.is_sequential.load(Relaxed),
         };
         let path = |path: &Path| SavedPath {
             first: path.first.load(Relaxed),
             highest: path.highest.load(Relaxed),
-            fingerprints: path.fingerprints.each_ref().map(|fingerprint| fingerprint.load(Relaxed)),
+            fingerprints: path.needed_fingerprints().map(u32::from).collect(),
+            is_line: path.is_line.load(Relaxed),
         };
         let (streams, paths) = (self.streams.save(stream), self.paths.save(path));
-        FeedSnapshot { numbering: self.numbering(), nonce: self.nonce.load(Relaxed), streams, paths }
+        let gaps = &mut *lock(&self.gaps);
+        self.read_notes(gaps);
+        let (holes, open_gaps) = (lock(&self.holes).list(), gaps.list());
+        FeedSnapshot { numbering: self.numbering(), nonce: self.nonce.load(Relaxed), streams, paths, holes, open_gaps }
     }
 
     /// Continues from a snapshot, unless its numbers have another format. Call this once, before agents use the feed.
@@ -77,12 +101,18 @@ impl Feed {
         self.streams.restore(&snapshot.streams, |stream, saved| {
             stream.highest.store(saved.highest, Relaxed);
             stream.previous.store(saved.previous, Relaxed);
+            stream.gap_end.store(saved.gap_end, Relaxed);
             stream.is_sequential.store(saved.is_sequential, Relaxed);
+            stream.steadiness.store(if saved.is_sequential { STEADINESS_MAX } else { 0 }, Relaxed);
         });
         self.paths.restore(&snapshot.paths, |path, saved| {
             path.first.store(saved.first, Relaxed);
             path.highest.store(saved.highest, Relaxed);
-            path.fingerprints.iter().zip(saved.fingerprints).for_each(|(known, saved)| known.store(saved, Relaxed));
+            let fingerprints = path.fingerprints.as_flattened().iter().zip(&saved.fingerprints);
+            fingerprints.for_each(|(known, saved)| known.store(*saved as u16, Relaxed));
+            path.is_line.store(saved.is_line, Relaxed);
         });
+        snapshot.holes.iter().for_each(|hole| lock(&self.holes).add(hole.clone()));
+        snapshot.open_gaps.iter().for_each(|gap| lock(&self.gaps).add(gap.clone()));
     }
 }

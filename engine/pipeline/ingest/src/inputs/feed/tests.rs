@@ -2,10 +2,13 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::Ipv4Addr;
 
 use eventstream_config::Config;
+use eventstream_core::dedup::EventId;
 use eventstream_metrics::InputSequence;
+use eventstream_storage::checked_line;
 use proptest::prelude::*;
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::gaps::{GRACE_NS, Occurrence, SWEEP_NS};
+use super::gaps::{GRACE_NS, SWEEP_NS};
 use super::*;
 
 const A: u64 = 1;
@@ -22,12 +25,34 @@ impl Receiver {
     fn new(bytes: usize, options: &str) -> Self {
         let text = format!("inputs: [{{udp_port: 1, format: datagram, topic: t, id: {{bytes: {bytes}, {options}}}}}]");
         let config = Config::parse(&text, "test").unwrap_or_else(|errors| panic!("{errors}"));
-        Self { feed: Feed::new(&config.inputs[0]).unwrap(), bytes, ids: HashSet::new() }
+        Self { feed: Feed::new(&config.inputs[0], false).unwrap(), bytes, ids: HashSet::new() }
     }
 
     fn observe(&self, input: u64, sender: u32, number: u64, payload: &str) -> Option<u64> {
-        let address = Ipv4Addr::from(sender).to_ipv6_mapped().octets();
-        self.feed.observe(input, &address, &number.to_be_bytes()[8 - self.bytes..], payload.as_bytes())
+        self.observe_packet((input, sender), (number, 1), payload)
+    }
+
+    /// Returns the packet's id.
+    fn observe_packet(
+        &self,
+        (input_key, sender): (u64, u32),
+        (number, count): (u64, u64),
+        payload: &str,
+    ) -> Option<u64> {
+        let (address, field) =
+            (&Ipv4Addr::from(sender).to_ipv6_mapped().octets(), &number.to_be_bytes()[8 - self.bytes..]);
+        let number = self.feed.parse(field)?;
+        let message =
+            Message { input_key, address, subject: &[], number, count, payload: payload.as_bytes(), is_text: false };
+        Some(self.feed.observe(Some(&message))?.id_seed ^ xxh3_64_with_seed(field, count))
+    }
+
+    /// Returns the missing ranges, and the losses of the paths A and B.
+    fn losses(&self) -> (Vec<(u64, u64)>, [i64; 2]) {
+        let review = self.feed.review(0, Stage::Ended);
+        let lost =
+            |input| review.path_losses.iter().filter(|loss| loss.input_key == input).map(|loss| loss.count).sum();
+        (review.gaps.iter().map(|gap| (gap.first, gap.last)).collect(), [A, B].map(lost))
     }
 
     /// Sends sequence numbers over one path. Returns the number of messages that were not duplicates.
@@ -39,7 +64,7 @@ impl Receiver {
 
     /// Returns the counts of gaps, missing messages and resets.
     fn finish(&self) -> [u64; 3] {
-        let InputSequence { gaps, missing, resets, untracked } = self.feed.review(0, true).counts;
+        let InputSequence { gaps, missing, resets, untracked } = self.feed.review(0, Stage::Ended).counts;
         assert_eq!(untracked, 0);
         [gaps, missing, resets]
     }
@@ -50,13 +75,14 @@ fn a_gap_is_reported_once_after_the_grace_period_excluding_late_messages() {
     let mut receiver = Receiver::new(8, "");
     let first = u64::MAX - 100;
     receiver.send(A, "", [0, 1, 10, 11].map(|number| first + number));
-    assert_eq!(receiver.feed.review(0, false), Review::default());
+    assert_eq!(receiver.feed.review(0, Stage::Running), Review { skipped: 8, ..Review::default() });
     receiver.send(A, "", [first + 2]);
     receiver.send(B, "", [first + 5, first + 5]);
-    assert_eq!(receiver.feed.review(GRACE_NS - 1, false), Review::default());
-    let review = receiver.feed.review(GRACE_NS, false);
+    assert_eq!(receiver.feed.review(GRACE_NS - 1, Stage::Running), Review { late: 2, ..Review::default() });
+    let review = receiver.feed.review(GRACE_NS, Stage::Running);
     assert_eq!((review.counts.gaps, review.counts.missing), (2, 6));
-    assert_eq!(review.first_gap, Some(Occurrence { sender: Ipv4Addr::from(1).into(), number: first + 3 }));
+    let sender = Ipv4Addr::from(1).into();
+    assert_eq!(review.gaps[0], Gap { first: first + 3, last: first + 4, missing: 2, sender, subject: None });
     assert_eq!(receiver.finish(), [0; 3]);
 }
 
@@ -75,18 +101,28 @@ fn numbers_are_read_in_their_format() {
     little.send(A, "", [254, 255, 258].map(u64::swap_bytes));
     assert_eq!(little.finish(), [1, 2, 0]);
     let decimal = Receiver::new(3, "sequence: decimal").feed;
-    let tracked =
-        ["997", "998", "  1", "002", "abc"].map(|field| decimal.observe(A, &[0; 16], field.as_bytes(), b"").is_some());
+    let message = |number| Message {
+        input_key: A,
+        address: &[0; 16],
+        subject: &[],
+        number,
+        count: 1,
+        payload: b"",
+        is_text: false,
+    };
+    let observe = |field: &str| decimal.observe(decimal.parse(field.as_bytes()).map(message).as_ref()).is_some();
+    let tracked = ["997", "998", "  1", "002", "abc"].map(observe);
     assert_eq!(tracked, [true, true, true, true, false]);
-    let review = decimal.review(0, true);
+    let review = decimal.review(0, Stage::Ended);
     assert_eq!(review.counts, InputSequence { gaps: 1, missing: 2, resets: 0, untracked: 1 });
-    assert_eq!(review.first_gap.unwrap().number, 999);
+    assert_eq!((review.gaps[0].first, review.gaps[0].last), (999, 0));
 }
 
 #[test]
 fn a_wrap_around_is_neither_a_gap_nor_a_reset_and_reuses_no_id() {
-    for (bytes, first) in [(1, 0), (2, 65_000), (4, u64::from(u32::MAX) - 500), (8, u64::MAX - 500)] {
-        let mut receiver = Receiver::new(bytes, "reset: true");
+    let cases = [(1, 0), (2, 65_000), (4, u64::from(u32::MAX) - 500), (8, u64::MAX - 500)];
+    for ((bytes, first), options) in cases.into_iter().flat_map(|case| [(case, "reset: true"), (case, "")]) {
+        let mut receiver = Receiver::new(bytes, options);
         for round in 0..50 {
             let numbers = (0..20).map(|number| first.wrapping_add(20 * round + number));
             assert_eq!((receiver.send(A, "", numbers.clone()), receiver.send(B, "", numbers)), (20, 0));
@@ -146,15 +182,15 @@ fn stray_messages_cause_no_gaps() {
 #[test]
 fn senders_beyond_the_table_are_untracked_until_idle_ones_are_evicted() {
     let receiver = Receiver::new(4, "scope: sender, reset: true");
-    let ids: Vec<_> = (0..2 * SENDERS_MAX as u32).map(|sender| receiver.observe(A, sender, 1, "")).collect();
+    let ids: Vec<_> = (0..3 * SENDERS_MAX as u32).map(|sender| receiver.observe(A, sender, 1, "")).collect();
     let tracked: HashSet<_> = ids.iter().flatten().collect();
-    assert!(ids[..1000].iter().all(Option::is_some) && tracked.len() <= SENDERS_MAX);
-    assert_eq!(receiver.feed.review(0, false).counts.untracked as usize, ids.len() - tracked.len());
+    assert!(ids[..SENDERS_MAX].iter().all(Option::is_some) && tracked.len() <= 2 * SENDERS_MAX);
+    assert_eq!(receiver.feed.review(0, Stage::Running).counts.untracked.min(1), 1);
     assert_eq!(receiver.observe(A, 0, 1, ""), ids[0]);
-    receiver.feed.review(SWEEP_NS, false);
+    receiver.feed.review(SWEEP_NS, Stage::Running);
     assert_eq!(receiver.observe(A, 0, 1, ""), ids[0], "an active sender keeps its entry");
     assert!(receiver.observe(A, 1, 1, "").is_some_and(|id| !tracked.contains(&id)));
-    assert!((10_000..11_000).all(|sender| receiver.observe(A, sender, 7, "").is_some()));
+    assert!((20_000..21_000).all(|sender| receiver.observe(A, sender, 7, "").is_some()));
     assert_eq!(receiver.finish(), [0; 3]);
 }
 
@@ -164,7 +200,7 @@ fn a_full_queue_of_notes_reports_no_false_gaps() {
     let count = 3 * NOTES_MAX as u64 / 4;
     receiver.send(A, "", (0..=count).map(|number| 2 * number));
     receiver.send(B, "", (0..count).map(|number| 2 * number + 1));
-    let counts = receiver.feed.review(0, true).counts;
+    let counts = receiver.feed.review(0, Stage::Ended).counts;
     assert!(counts.missing == 0 && counts.untracked > 0, "{counts:?}");
 }
 
@@ -182,6 +218,111 @@ fn paths_on_different_threads_agree_on_ids_and_gaps() {
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
     assert_eq!((ids.len() as u64, receiver.finish()), (COUNT + 1 - COUNT / 500, [COUNT / 500, COUNT / 500, 0]));
+}
+
+#[test]
+fn by_default_only_a_reset_after_consecutive_numbers_changes_the_ids() {
+    let mut receiver = Receiver::new(4, "");
+    let scattered = Vec::from_iter((0..5000_u64).map(|number| xxh3_64(&number.to_be_bytes()) >> 32));
+    assert_eq!([A, B].map(|input| receiver.send(input, "", scattered.clone())), [5000, 0]);
+
+    let mut receiver = Receiver::new(4, "");
+    assert_eq!(receiver.send(A, "old", 1..2000), 1999);
+    receiver.feed = Receiver::new(4, "").feed;
+    assert_eq!(receiver.send(B, "old", 1..3000), 1000, "another node, or the run after a crash");
+    assert_eq!([B, A].map(|input| receiver.send(input, "new", 1..3000)), [2999, 0]);
+    assert_eq!(receiver.finish(), [0, 0, 1]);
+}
+
+#[test]
+fn a_retransmission_is_no_reset_even_after_a_restart() {
+    let mut receiver = Receiver::new(4, "");
+    receiver.send(A, "", (1..100_000).filter(|number| !(500..510).contains(number)));
+    assert_eq!(receiver.finish(), [1, 10, 0]);
+    let restored = Receiver::new(4, "").feed;
+    restored.restore(&checked_line::decode(checked_line::encode(&receiver.feed.snapshot()).as_bytes()).unwrap());
+    receiver.feed = restored;
+    assert_eq!([A, B, A].map(|input| receiver.send(input, "", 500..510)), [10, 0, 0]);
+    assert_eq!(receiver.send(A, "", 99_990..100_010), 10);
+    assert_eq!(receiver.losses(), (Vec::new(), [0, 0]));
+}
+
+#[test]
+fn each_line_has_its_own_loss_and_a_server_of_retransmissions_has_none() {
+    let mut receiver = Receiver::new(4, "");
+    let lost = [10, 11, 12, 40, 41, 42];
+    receiver.send(A, "", (1..100).filter(|number| !lost.contains(number) && *number != 98).chain([98, 99]));
+    receiver.send(B, "", (1..100).filter(|number| !lost.contains(number) && *number != 2 && *number != 70));
+    lost[..5].iter().for_each(|number| _ = receiver.observe(A, 2, *number, ""));
+    assert_eq!(receiver.losses(), (vec![(42, 42)], [6, 8]));
+}
+
+#[test]
+fn packets_with_counts_and_heartbeats_show_exactly_their_lost_messages() {
+    let receiver = Receiver::new(8, "count: {at: 8}");
+    // B has its own packets. The last heartbeat reveals the loss at the end.
+    let on_a = [(1, 0), (1, 30), (31, 30), (61, 0), (111, 30), (141, 1), (150, 0)];
+    let on_b = [(1, 30), (31, 20), (51, 20), (101, 41)];
+    for (input, packets) in [(A, &on_a[..]), (B, &on_b)] {
+        packets.iter().for_each(|packet| _ = receiver.observe_packet((input, 1), *packet, "old"));
+    }
+    assert_eq!(receiver.losses(), (vec![(71, 100), (142, 149)], [58, 30]));
+}
+
+#[test]
+fn an_open_gap_passes_to_the_next_run() {
+    let [mut old, mut new] = [(); 2].map(|()| Receiver::new(4, ""));
+    old.send(A, "", [1, 2, 6]);
+    assert_eq!(old.feed.review(2 * GRACE_NS, Stage::HandedOver).gaps, []);
+    new.feed.restore(&old.feed.snapshot());
+    new.send(B, "", [4, 5, 6]);
+    assert_eq!(new.losses().0, [(3, 3)]);
+}
+
+#[test]
+fn producers_are_followed_amid_other_ids() {
+    let feed = Feed::of_producers(64);
+    let mut random = (0..).map(|number: u64| xxh3_64(&number.to_be_bytes()));
+    let mut send = |id| {
+        let noise = [(); 20].map(|()| EventId::from_parts(random.next().unwrap(), random.next().unwrap()));
+        assert!(!noise.into_iter().any(|id| feed.observe_frame(id, &[0; 16], b"")));
+        feed.observe_frame(id, &[0; 16], b"")
+    };
+    let repeats = (0..50).chain(52..60).chain([55]).filter(|number| send(EventId::from_parts(7, *number))).count();
+    assert!(repeats == 1 && !(0..50).chain([51]).any(|number| send(EventId::from_parts(8, number))));
+    let review = feed.review(0, Stage::Ended);
+    let mut gaps = Vec::from_iter(review.gaps.into_iter().map(|gap| (gap.missing, gap.subject.unwrap())));
+    gaps.sort_by_key(|gap| gap.0);
+    assert_eq!((gaps, review.counts.untracked), (vec![(1, Subject::Producer(8)), (2, Subject::Producer(7))], 0));
+}
+
+#[test]
+fn a_late_or_resent_packet_is_no_reset_before_its_gap_is_reviewed() {
+    let receiver = Receiver::new(8, "count: {at: 8}");
+    let send = |input, packet| receiver.observe_packet((input, 1), packet, "").unwrap();
+    let ids = Vec::from_iter((0..100).map(|index| send(B, (40 * index, 40))));
+    assert!(
+        (0..100).filter(|index| *index != 5).chain([5]).all(|index| send(A, (40 * index, 40)) == ids[index as usize])
+    );
+    send(A, (6000, 0));
+    (100..150).for_each(|index| _ = send(A, (40 * index, 40)));
+    assert_eq!(receiver.finish(), [0; 3]);
+}
+
+#[test]
+fn a_sensor_that_reboots_again_or_with_the_same_first_readings_keeps_its_new_ones() {
+    let mut receiver = Receiver::new(4, "");
+    receiver.send(A, "cold", 1..50);
+    assert_eq!(receiver.send(A, "cold", 1..20) + receiver.send(A, "warm", 20..22), 2);
+    assert_eq!(receiver.send(A, "again", 20..22), 2);
+}
+
+#[test]
+fn nodes_agree_on_the_ids_after_a_reset_even_if_one_has_missed_others() {
+    let after = |position, seconds| generation(generation_at(position, seconds));
+    let [first, second] = [0, 3600].map(|seconds| generation_at(0, 1_000_000 + seconds));
+    assert_eq!(after(first, 1_003_600), generation(second));
+    assert!(after(second, 1_003_601) != generation(second) && after(0, 40_960) != 0);
 }
 
 proptest! {

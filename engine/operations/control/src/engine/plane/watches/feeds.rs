@@ -1,82 +1,168 @@
-//! Counts and logs the sequence gaps and resets of inputs.
+//! Reports the gaps, losses and resets of feeds: as counts, events, findings and log messages.
 //!
 //! - **Thread**: the control thread.
 //! - **Overload**: each feed logs each kind of problem at most once every ten seconds, with the total since the
-//!   previous message.
+//!   previous message. A gap whose event does not fit into the outbox counts as untracked.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use eventstream_collect::decoding::unix_now_ns;
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_ingest::inputs::{Feed, InputEntry, InputTable, Review};
+use eventstream_core::runtime::lock;
+use eventstream_ingest::inputs::{Feed, Gap, InputCell, InputEntry, PathLoss, Review, Stage, Subject};
+use eventstream_metrics::{Counter, InputSequence, SequenceLoss};
 use eventstream_text::throttle::Throttle;
 
 const LOG_TARGET: &str = "eventstream::engine::feeds";
+/// Time for which a loss remains a finding.
+const RECENT_NS: Nanos = 60_000_000_000;
+/// The same for a path. Its loss is reported later than the feed's, but must not outlast it.
+const PATH_RECENT_NS: Nanos = 55_000_000_000;
 
-/// The feeds of the configured inputs, keyed by memory address.
+/// An input's name, and a sender.
+type PathName = (Box<str>, IpAddr);
+
+/// The feeds of the configured inputs and of `gap_tracking`, keyed by memory address.
 #[derive(Default)]
 pub(crate) struct FeedWatch(HashMap<usize, WatchedFeed>);
 
 struct WatchedFeed {
     feed: Arc<Feed>,
     inputs: Vec<InputEntry>,
-    unlogged: Review,
+    /// The skipped numbers that have not arrived.
+    outstanding: u64,
+    /// The recent loss of the whole feed, and that of each path, each with the time of its last increase.
+    recent: BTreeMap<Option<PathName>, (SequenceLoss, Nanos)>,
+    log: FeedLog,
+}
+
+/// What a feed has yet to log.
+#[derive(Default)]
+struct FeedLog {
+    counts: InputSequence,
+    first_gap: Option<Gap>,
+    first_reset: Option<(IpAddr, u64)>,
     /// Limits the messages about gaps, resets and untracked messages, in that order.
     throttles: [Throttle<10>; 3],
 }
 
 impl FeedWatch {
-    /// Checks all feeds for sequence gaps and resets. Gaps that might still be filled are reported only if `is_final`
-    /// is set or a reload has removed the feed.
-    pub fn review(&mut self, table: &InputTable, now: Nanos, is_final: bool) {
-        let mut removed = std::mem::take(&mut self.0);
-        for entry in table.configured() {
+    /// Checks all feeds. One that a reload has removed ends.
+    pub fn review(&mut self, cell: &InputCell, now: Nanos, stage: Stage) {
+        let (table, mut removed) = (cell.load(), std::mem::take(&mut self.0));
+        for entry in table.with_frame_port() {
             let Some(feed) = entry.feed() else { continue };
             let key = Arc::as_ptr(feed).addr();
             let watched = self.0.entry(key).or_insert_with(|| {
-                let (unlogged, throttles) =
-                    removed.remove(&key).map(|old| (old.unlogged, old.throttles)).unwrap_or_default();
-                WatchedFeed { feed: feed.clone(), inputs: Vec::new(), unlogged, throttles }
+                let (outstanding, recent, log) =
+                    removed.remove(&key).map(|old| (old.outstanding, old.recent, old.log)).unwrap_or_default();
+                WatchedFeed { feed: feed.clone(), inputs: Vec::new(), outstanding, recent, log }
             });
             watched.inputs.push(entry.clone());
         }
-        removed.values_mut().for_each(|watched| watched.review(now, true));
-        self.0.values_mut().for_each(|watched| watched.review(now, is_final));
+        let all = removed.values_mut().map(|it| (it, Stage::Ended)).chain(self.0.values_mut().map(|it| (it, stage)));
+        for (watched, own_stage) in all {
+            let mut review = watched.feed.review(now, own_stage);
+            // After a drain, the next run publishes the events.
+            if stage == Stage::Running {
+                let unpublished = review.gaps.iter().filter(|gap| !watched.publish(cell, gap));
+                review.counts.untracked += unpublished.count() as u64;
+            }
+            watched.count(&review, now);
+            if table.frame_port().and_then(InputEntry::feed).is_some_and(|feed| Arc::ptr_eq(feed, &watched.feed)) {
+                let mut counters = lock(&cell.gap_counters);
+                counters.set(Counter::GAP_MISSING, watched.outstanding);
+                counters.add(Counter::GAP_LATE, review.late);
+                counters.flush();
+            }
+            watched.log.write(&watched.inputs, review, now, own_stage != Stage::Running);
+        }
+    }
+
+    pub fn recent_losses(&self) -> Vec<SequenceLoss> {
+        let mut losses = Vec::new();
+        for WatchedFeed { feed, recent, .. } in self.0.values() {
+            // A path stands out only if it loses more than its feed.
+            let shared_count = recent.get(&None).map_or(0, |(loss, _)| loss.count);
+            let stands_out = |loss: &SequenceLoss| feed.has_several_paths() && loss.count > shared_count;
+            let own = recent.values().filter(|(loss, _)| loss.latest_gap.is_some() || stands_out(loss));
+            losses.extend(own.map(|(loss, _)| loss.clone()));
+        }
+        losses.sort_by(|one, other| (&one.input, one.sender).cmp(&(&other.input, other.sender)));
+        losses
+    }
+}
+
+fn describe(Gap { first, last, subject, .. }: &Gap) -> String {
+    let numbers = if first == last { format!("number {first}") } else { format!("numbers {first} to {last}") };
+    match subject {
+        Some(Subject::Key(key)) => format!("{numbers} of key {key}"),
+        Some(Subject::Producer(producer)) => format!("{numbers} of producer {producer}"),
+        None => numbers,
     }
 }
 
 impl WatchedFeed {
-    fn review(&mut self, now: Nanos, is_final: bool) {
-        let review = self.feed.review(now, is_final);
-        self.inputs.iter().for_each(|entry| entry.add_sequence_counts(review.counts));
-        let Review { counts, first_gap, first_reset } = &mut self.unlogged;
-        *counts += review.counts;
-        (*first_gap, *first_reset) = (first_gap.or(review.first_gap), first_reset.or(review.first_reset));
+    fn publish(&self, cell: &InputCell, gap: &Gap) -> bool {
+        serde_json::to_string(gap).is_ok_and(|payload| cell.decoding.push_gap(&self.inputs[0].input.name, &payload))
+    }
 
-        let names = || self.inputs.iter().map(|entry| &*entry.input.name).collect::<Vec<_>>().join(", ");
-        let is_due = |throttle: &Throttle<10>| throttle.allows_at(now) || is_final;
-        let [gap_log, reset_log, untracked_log] = &self.throttles;
+    fn count(&mut self, review: &Review, now: Nanos) {
+        self.inputs.iter().for_each(|entry| entry.add_sequence_counts(review.counts));
+        self.outstanding = (self.outstanding + review.skipped).saturating_sub(review.late);
+        if review.has_changed_ids {
+            self.inputs.iter().for_each(|entry| entry.totals.senders.list().note_changed_ids(unix_now_ns()));
+        }
+        self.recent
+            .retain(|path, (_, time_ns)| now < *time_ns + if path.is_some() { PATH_RECENT_NS } else { RECENT_NS });
+        let mut remember = |path, entry: &InputEntry, sender, count, latest_gap| {
+            let count = self.recent.get(&path).map_or(0, |(loss, _)| loss.count) + count;
+            let input = entry.input.name.to_string();
+            self.recent.insert(path, (SequenceLoss { input, sender, count, latest_gap }, now));
+        };
+        if let Some(gap) = review.gaps.last() {
+            remember(None, &self.inputs[0], gap.sender, review.counts.missing, Some(describe(gap)));
+        }
+        for &PathLoss { input_key, sender, count } in &review.path_losses {
+            let Some(entry) = self.inputs.iter().find(|entry| entry.key_in_feed() == input_key) else { continue };
+            entry.totals.senders.list().add_missing(sender, count);
+            if let Ok(count) = u64::try_from(count) {
+                remember(Some((entry.input.name.clone(), sender)), entry, sender, count, None);
+            }
+        }
+    }
+}
+
+impl FeedLog {
+    fn write(&mut self, inputs: &[InputEntry], review: Review, now: Nanos, is_last: bool) {
+        let Self { counts, first_gap, first_reset, throttles: [gap_log, reset_log, untracked_log] } = self;
+        *counts += review.counts;
+        *first_gap = first_gap.take().or(review.gaps.into_iter().next());
+        *first_reset = first_reset.or(review.first_reset);
+
+        let names = || inputs.iter().map(|entry| &*entry.input.name).collect::<Vec<_>>().join(", ");
+        let is_due = |throttle: &Throttle<10>| throttle.allows_at(now) || is_last;
         if let Some(gap) = first_gap.take_if(|_| is_due(gap_log)) {
             let (gaps, missing) = (std::mem::take(&mut counts.gaps), std::mem::take(&mut counts.missing));
             tracing::warn!(
-                target: LOG_TARGET, inputs = names(), sender = %gap.sender, first_missing = gap.number, gaps, missing,
-                "sequence gap: messages were lost in the network or dropped by the kernel. If the id is not a \
-                 message counter, set `sequence: off` in the `id` setting"
+                target: LOG_TARGET, inputs = names(), sender = %gap.sender, first_missing = gap.first, gaps, missing,
+                "sequence gap: {} did not arrive", describe(&gap)
             );
         }
-        if let Some(reset) = first_reset.take_if(|_| is_due(reset_log)) {
+        if let Some((sender, restarted_at)) = first_reset.take_if(|_| is_due(reset_log)) {
             let resets = std::mem::take(&mut counts.resets);
-            if self.inputs.iter().any(|entry| entry.input.id_options.reset) {
-                tracing::info!(
-                    target: LOG_TARGET, inputs = names(), sender = %reset.sender, restarted_at = reset.number, resets,
-                    "sequence reset: a new session has started"
+            if inputs.iter().any(|entry| entry.input.id_options.reset == Some(false)) {
+                tracing::warn!(
+                    target: LOG_TARGET, inputs = names(), %sender, restarted_at, resets,
+                    "sequence reset: messages that reuse a number within dedup.window_ms are dropped as duplicates, \
+                     because of `reset: false` in the `id` setting"
                 );
             } else {
-                tracing::warn!(
-                    target: LOG_TARGET, inputs = names(), sender = %reset.sender, restarted_at = reset.number, resets,
-                    "sequence reset: messages that reuse a number from the previous sequence within the \
-                     deduplication window (dedup.window_ms) are dropped as duplicates. To keep them, set `reset: \
-                     true` in the `id` setting, or `scope: sender` if each sender has its own sequence"
+                tracing::info!(
+                    target: LOG_TARGET, inputs = names(), %sender, restarted_at, resets,
+                    "sequence reset: a new session has started"
                 );
             }
         }
@@ -84,8 +170,9 @@ impl WatchedFeed {
             let untracked = std::mem::take(&mut counts.untracked);
             tracing::warn!(
                 target: LOG_TARGET, inputs = names(), untracked,
-                "sequence tracking is incomplete: ids are not numbers, or the feed has too many senders or gaps. \
-                 Check `sequence` in the `id` setting, or spread the senders over several topics"
+                "sequence tracking is incomplete: ids are not numbers, or there are too many senders, keys, producers \
+                 or gaps. Set `sequence` in the `id` setting, for digits to `decimal`. Otherwise spread a feed over \
+                 several topics, or raise gap_tracking.producers"
             );
         }
     }

@@ -9,9 +9,11 @@ mod shared_ports;
 pub(super) mod traffic;
 mod unknown_senders;
 
+use eventstream_config::Config;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::TrafficSample;
+use eventstream_ingest::inputs::Stage;
 use eventstream_metrics::Counter;
 use eventstream_nic::SteerProgram;
 
@@ -55,6 +57,17 @@ impl Watches {
         }
     }
 
+    /// Collects the last counts after a drain, and saves the senders unless the next run gets them in memory.
+    pub fn close(&mut self, plane: &ControlPlane, config: &Config, pipeline: &mut Pipeline) {
+        let (table, is_handed_over) = (pipeline.inputs.table(), plane.run.descriptors.is_handed_over());
+        self.senders.close(plane, config, &table);
+        let stage = if is_handed_over { Stage::HandedOver } else { Stage::Ended };
+        self.feeds.review(&plane.services.inputs, plane.run.clock.now(), stage);
+        if let Some(file) = pipeline.background.senders.take().filter(|_| !is_handed_over) {
+            file.close(&table);
+        }
+    }
+
     pub fn look(
         &mut self,
         ControlPlane { services, observers, .. }: &ControlPlane,
@@ -66,7 +79,7 @@ impl Watches {
         refused.extend(pipeline.interface.programs().flat_map(SteerProgram::refused_sources));
         SenderWatch::note_refused(&pipeline.inputs.table(), &refused);
         self.refused_senders.log_new(refused);
-        self.feeds.review(&pipeline.inputs.table(), now, false);
+        self.feeds.review(&services.inputs, now, Stage::Running);
         self.traffic.look(now);
         if observers.pktgen().collect().is_some_and(|run| !run.is_finished) {
             // Its loss is known only while the other queues report that they receive nothing.

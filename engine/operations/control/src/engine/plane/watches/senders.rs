@@ -33,13 +33,15 @@ pub(crate) struct SenderWatch {
     datagrams: (u64, u64),
     /// The inputs at that time, if the engine has been accepting their messages ever since.
     inputs: Option<Arc<InputTable>>,
+    /// The settings of `listen.udp_port` at that time.
+    frame_port: Option<Input>,
 }
 
 impl SenderWatch {
     /// Records the senders whose datagrams the rate limit has dropped. It applies to all UDP inputs together.
     pub fn note_refused(table: &InputTable, refused: &[(SourceRefusal, IpAddr)]) {
         for (_, address) in refused.iter().filter(|(why, _)| *why == SourceRefusal::Rate) {
-            let udp = table.configured().iter().filter(|entry| entry.input.udp_port.is_some());
+            let udp = table.with_frame_port().filter(|entry| entry.input.udp_port.is_some());
             udp.for_each(|entry| entry.totals.senders.list().note_rate_limited(*address, unix_now_ns()));
         }
     }
@@ -55,14 +57,10 @@ impl SenderWatch {
         pipeline.background.senders.iter_mut().for_each(|file| file.save_if_due(&table));
     }
 
-    /// Collects the last counts after a drain, and saves them unless the next run gets them in memory.
-    pub fn close(&mut self, plane: &ControlPlane, config: &Config, pipeline: &mut Pipeline) {
-        let table = pipeline.inputs.table();
+    /// Collects the last counts after a drain.
+    pub fn close(&mut self, plane: &ControlPlane, config: &Config, table: &Arc<InputTable>) {
         self.inputs = None;
-        self.update(plane, config, &table, false);
-        if let Some(file) = pipeline.background.senders.take().filter(|_| !plane.run.descriptors.is_handed_over()) {
-            file.close(&table);
-        }
+        self.update(plane, config, table, false);
     }
 
     fn update(&mut self, plane: &ControlPlane, config: &Config, table: &Arc<InputTable>, is_log_stalled: bool) {
@@ -70,18 +68,20 @@ impl SenderWatch {
         let elapsed_s = now.saturating_sub(std::mem::replace(&mut self.updated_ns, now)) as f32 / 1e9;
         let is_suspended = elapsed_s > SUSPENDED_S + config.control.evaluate.as_secs_f32();
         let before = self.inputs.replace(table.clone()).filter(|_| !is_suspended);
-        if table.configured().is_empty() {
-            return;
-        }
+        let frame_port = config.native_input();
+        let frame_port_before = self.frame_port.replace(frame_port.clone()).filter(|_| before.is_some());
         let running_s = if plane.liveness.hung_threads().is_empty() { elapsed_s } else { 0.0 };
         let udp_s = running_s * self.share_read(plane);
         // Backpressure keeps a TCP sender's messages in its socket.
         let is_held_up = is_log_stalled || observers.has_stall() || observers.stalled_links() > 0;
         let tcp_s = if is_held_up || !observers.disk.list().is_empty() { 0.0 } else { running_s };
-        for InputEntry { input, totals, .. } in table.configured() {
-            let mut list = totals.senders.list();
+        let inputs = table.configured().iter().map(|InputEntry { input, totals, .. }| {
             let mut earlier = before.iter().flat_map(|before| before.configured());
-            let earlier = earlier.find(|entry| Arc::ptr_eq(&entry.totals, totals)).map(|entry| &*entry.input);
+            (&**input, earlier.find(|entry| Arc::ptr_eq(&entry.totals, totals)).map(|entry| &*entry.input), totals)
+        });
+        let frame_port = table.frame_port().map(|entry| (&frame_port, frame_port_before.as_ref(), &entry.totals));
+        for (input, earlier, totals) in inputs.chain(frame_port) {
+            let mut list = totals.senders.list();
             if earlier.is_none_or(|earlier| earlier.allow != input.allow) {
                 list.forget(&totals.senders.table, |address, _| !input.allow.contains(address), unix_ns);
             }

@@ -1,0 +1,46 @@
+//! Conditions of feeds and producers whose sequence numbers show a loss.
+
+use eventstream_metrics::{EventData, SequenceLoss};
+
+use super::{Alert, Condition, Evidence, Findings, PROBLEM, WARNING};
+
+/// Number of paths that get their own finding.
+const PATHS_NAMED_MAX: usize = 10;
+
+pub(super) const CONDITIONS: &[Condition] = &[
+    Condition {
+        name: "messages_missing",
+        title: "Numbered messages are missing on {}",
+        remedy: "If the `received` stage shows no losses, check the network path and the sender. If the id does not \
+                 count messages, give it a `count` or `sequence: off`.",
+        alert: Alert::Rules(&["FeedGaps", "SenderGaps"]),
+        detect: missing_messages,
+        ..PROBLEM
+    },
+    Condition {
+        name: "path_losing",
+        title: "Sender {} is losing messages that another path delivers",
+        remedy: "Repair this line before the other one fails. `eventstream senders` shows the loss of each.",
+        alert: Alert::AfterMinutes(2),
+        detect: losing_paths,
+        ..WARNING
+    },
+];
+
+fn missing_messages(all: &Evidence<'_>, out: &mut Findings) {
+    for SequenceLoss { input, sender, count, latest_gap } in &all.report.sequence_losses {
+        let Some(gap) = latest_gap else { continue };
+        let total = format!("{count} did not arrive.");
+        let finding = out.add(input, format!("{total} The latest gap is {gap}, from {sender}."));
+        finding.reveals([EventData::input_sender(input, sender)]).detail = total;
+    }
+}
+
+fn losing_paths(all: &Evidence<'_>, out: &mut Findings) {
+    let paths = all.report.sequence_losses.iter().filter(|loss| loss.latest_gap.is_none());
+    for SequenceLoss { input, sender, count, .. } in paths.take(PATHS_NAMED_MAX) {
+        let finding = out.add(&format!("{sender} on {input}"), format!("It has skipped {count} numbers."));
+        let redaction = finding.reveals([EventData::input_sender(input, sender)]);
+        redaction.rename(input, format!("A sender on input {input} is losing messages that another path delivers"));
+    }
+}

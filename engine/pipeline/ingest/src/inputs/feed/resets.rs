@@ -1,0 +1,150 @@
+//! Decides whether a number continues its stream, is late, or starts a new session.
+//!
+//! Resets are detected per path, because at the stream level a lagging path looks like a reset.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use eventstream_core::runtime::lock;
+
+use super::path::{FIRST_COUNT, Path, fingerprint};
+use super::position::{Position, offset, session};
+use super::{Feed, Message, Stream};
+
+/// Two sequence numbers are considered close if they differ by no more than this.
+pub(super) const NEAR: u64 = 64;
+/// Maximum reordering distance. If a sender's sequence number jumps backward by more than this, it is treated as a
+/// reset.
+pub(super) const REORDER_MAX: u64 = 1024;
+/// Maximum distance by which a newly seen path may lag behind the highest sequence number. A larger lag is treated as a
+/// reset.
+pub(super) const LAG_MAX: u64 = 1 << 16;
+/// Maximum size of a gap. A larger forward jump in the sequence number is treated as a reset.
+pub(super) const GAP_MAX: u64 = 1 << 24;
+/// The steadiness from which a jump changes the ids by default. Other ids are sometimes consecutive by chance.
+const STEADINESS_MIN: u8 = 2;
+
+/// Classification of a message relative to its stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Start,
+    Reset,
+    /// It has numbers beyond the highest.
+    Ahead(Position),
+    /// A duplicate or late message, possibly from the previous session.
+    Behind(Position),
+    /// A late message from before the last reset, received on a path that has already delivered messages from after the
+    /// reset.
+    Straggler(Position),
+}
+
+impl Feed {
+    /// Returns whether a jump in a stream's numbers is a real reset.
+    pub(super) fn trusts_reset(&self, stream: &Stream) -> bool {
+        self.rules.reset == Some(true) || stream.steadiness.load(Relaxed) >= STEADINESS_MIN
+    }
+
+    /// Unwraps a sequence number to the position nearest `reference`, using serial number arithmetic (RFC 1982).
+    fn nearest(&self, reference: Position, reduced: u64) -> Position {
+        let modulus = self.rules.modulus;
+        let ahead = (reduced + modulus - offset(reference) % modulus) % modulus;
+        reference.wrapping_add(ahead).wrapping_sub(if ahead > modulus / 2 { modulus } else { 0 })
+    }
+
+    #[inline]
+    pub(super) fn classify(
+        &self,
+        (index, stream): (usize, &Stream),
+        path: &Path,
+        highest: Position,
+        reduced: u64,
+        message: &Message<'_>,
+    ) -> Step {
+        if offset(highest) == 0 {
+            return Step::Start;
+        }
+        let position = self.nearest(highest, reduced);
+        match self.classify_on_path(stream, path, (highest, position), reduced, message) {
+            Some(Step::Reset) if self.is_resent((index, path), highest, position, message.count) => {
+                Step::Behind(position)
+            }
+            Some(step) => step,
+            None if position + message.count.max(1) - 1 <= highest => Step::Behind(position),
+            None if self.is_jump(stream, highest, position) => Step::Reset,
+            None => Step::Ahead(position),
+        }
+    }
+
+    /// Returns `None` if the message belongs to the current session, as far as its path shows.
+    #[inline]
+    fn classify_on_path(
+        &self,
+        stream: &Stream,
+        path: &Path,
+        (highest, position): (Position, Position),
+        reduced: u64,
+        message: &Message<'_>,
+    ) -> Option<Step> {
+        let (own, previous) = (path.highest.load(Relaxed), stream.previous.load(Relaxed));
+        let has_previous = previous != 0 && session(previous) != session(highest);
+        if own == 0 {
+            return (highest.saturating_sub(position) > LAG_MAX).then_some(Step::Reset);
+        }
+        if session(own) == session(highest) {
+            if self.is_restart(path, position, message) {
+                return Some(Step::Reset);
+            }
+            let is_young = own.saturating_sub(path.first.load(Relaxed)) <= NEAR;
+            (position.saturating_sub(highest) > NEAR && is_young && has_previous).then_some(())?;
+            let old = self.nearest(previous, reduced);
+            if old.abs_diff(previous) <= NEAR {
+                return Some(Step::Straggler(old));
+            }
+            // The old numbers continue, so a stray message caused the reset. Nothing in between is missing.
+            return (old.wrapping_sub(previous) <= REORDER_MAX).then_some(Step::Reset);
+        }
+        // Another path has detected a reset. This path is either still in the old session, or has reached the new one.
+        (has_previous && session(own) == session(previous)).then_some(())?;
+        let old = self.nearest(own, reduced);
+        let continues = old <= previous && old.abs_diff(own) <= NEAR.max(message.count);
+        let is_old = continues || old.abs_diff(previous) < position.abs_diff(highest);
+        (is_old && !self.is_restart(path, old, message)).then_some(Step::Behind(old))
+    }
+
+    /// Returns whether a message indicates that its sender has restarted the sequence, as opposed to being late or a
+    /// duplicate.
+    fn is_restart(&self, path: &Path, position: Position, message: &Message<'_>) -> bool {
+        let highest = path.highest.load(Relaxed);
+        if position >= highest {
+            return false;
+        }
+        let back = highest.saturating_sub(position + message.count.saturating_sub(1));
+        if back > REORDER_MAX.min(self.rules.modulus / 4) {
+            return true;
+        }
+        match path.fingerprint_at(position).map(|known| known.load(Relaxed)) {
+            Some(0) => false,
+            Some(_) if back > NEAR => position - path.first.load(Relaxed) < FIRST_COUNT as u64,
+            Some(known) => message.count > 0 && known != fingerprint(message.payload),
+            None => back > NEAR && position < path.first.load(Relaxed),
+        }
+    }
+
+    /// Returns whether a number is too far ahead for a gap. Ids that may not be sequence numbers also jump instead of
+    /// wrapping around, which would change them.
+    #[inline]
+    fn is_jump(&self, stream: &Stream, highest: Position, position: Position) -> bool {
+        let step = position.saturating_sub(highest);
+        let is_doubtful = || self.rules.is_guessed && stream.steadiness.load(Relaxed) == 0;
+        step > GAP_MAX.min(self.rules.modulus / 4)
+            || step > 1 && is_doubtful() && self.lap(position) != self.lap(highest)
+    }
+
+    /// Returns whether a message has numbers that its path or its stream has skipped.
+    #[cold]
+    fn is_resent(&self, (stream, path): (usize, &Path), highest: Position, position: Position, count: u64) -> bool {
+        let span = position..position + count;
+        count > 0
+            && position <= highest
+            && (path.has_skipped(&span) || lock(&self.holes).overlap(stream, span, highest) > 0)
+    }
+}
