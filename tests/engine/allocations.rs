@@ -103,8 +103,8 @@ impl Mix {
         if self.random.usize(..100) != 0 {
             (self.next_id, self.topic) = (self.next_id + 1, self.random.usize(..1000));
         }
-        let mut id = [7; 16];
-        id[8..].copy_from_slice(&self.next_id.to_be_bytes());
+        // A producer spans few datagrams, so that a slow queue causes no events about gaps.
+        let id = eventstream_core::dedup::EventId::from_parts(self.next_id / 16, self.next_id).0;
         let asks = self.ack_one_in.is_some_and(|times| self.random.usize(..times) == 0);
         self.asked += u64::from(asks);
         let flags = if asks { FLAG_ACK } else { 0 };

@@ -106,11 +106,15 @@ class Sender[Receiver]:
         will_hurry: bool = False,
     ) -> None:
         """Adds an event. If the caller `will_hurry` soon, the thread is left asleep."""
-        event_id = (event_id is not None and as_bytes(event_id)) or self._ids.next()
         events = self._events
         if len(events) >= self.max_outstanding or self.is_closed:
             self._wait_for_room()
-        frame = encode(topic, payload, priority, event_id)
+        event_id = (event_id is not None and as_bytes(event_id)) or self._ids.next()
+        try:
+            frame = encode(topic, payload, priority, event_id)
+        except Exception:
+            self._ids = EventIds()  # or the engine would report the unused number as lost
+            raise
         if self._waker is None:
             self._start()  # before the event is accepted, because this can fail
         events.append((event_id, frame, receiver))

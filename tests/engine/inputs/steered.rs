@@ -36,7 +36,8 @@ fn inputs_come_in_by_af_xdp() {
     .unwrap();
     engine.wait_until("all events", |report| count(report, "/events/accepted") == 5 * DATAGRAMS);
     let sender = |messages: u64| serde_json::json!([link.peer_ip.to_string(), messages]);
-    super::senders::wait_for(&engine, &["address", "messages"], vec![sender(DATAGRAMS), sender(3 * DATAGRAMS)].into());
+    let senders = [DATAGRAMS, 3 * DATAGRAMS, DATAGRAMS].map(sender);
+    super::senders::wait_for(&engine, &["address", "messages"], senders.to_vec().into());
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.count("/datagrams/steered"), 3 * DATAGRAMS, "{:#}", ended.report["queues"]);

@@ -102,10 +102,11 @@ fn state_follows_inputs_whose_settings_change() {
     // The port changes in the reload, the name in the takeover and after the stop, and the topic every time.
     let inputs = |ports: &[u16], name: &str, topic: &str| {
         format!(
-            "inputs: [{{udp_port: {}, name: {name}1, format: datagram, topic: 'f/{topic}', id: {{bytes: 1, sequence: big_endian}}}}, \
+            "inputs: [{{udp_port: {}, name: {name}1, format: datagram, topic: 'f/{topic}', \
+             id: {{bytes: 1, sequence: big_endian, scope: topic}}}}, \
              {{udp_port: {}, name: {name}2, decode: statsd, topic: 's/{topic}', flush: 24h}}, \
              {{udp_port: {}, name: {name}3, decode: flow, topic: '{topic}', keep: none}}]\n\
-             topics: [{{name: 'f/#', class: realtime}}]\n",
+             topics: [{{name: 'f/#', class: realtime}}, {{name: 'gaps/#', class: realtime}}]\n",
             ports[0], ports[1], ports[2]
         )
     };
@@ -116,6 +117,8 @@ fn state_follows_inputs_whose_settings_change() {
         send(ports[1], b"level:+1|g");
         send(ports[2], &ipfix(number, &[1, 0, 0, 8, 0, 0, 0, 99]));
         wait_for_datagrams(engine, received_count);
+        // An open gap would pass to the next run.
+        engine.wait_until("the gap", |report| number == 10 || count(report, "/inputs/0/sequence/missing") > 0);
     };
     let (old, new) = ports.split_at(3);
     let mut engine = setup(&dir).config(&inputs(old, "a", "t")).start();

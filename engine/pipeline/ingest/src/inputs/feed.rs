@@ -16,6 +16,7 @@ mod position;
 mod producers;
 mod resets;
 mod snapshot;
+mod stream;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -25,7 +26,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use eventstream_config::{Input, KEY_BYTES_MAX, SequenceFormat};
@@ -36,12 +37,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::gaps::OpenGaps;
 pub use self::gaps::{Gap, Review, Stage, Subject};
 use self::holes::Holes;
-use self::path::Path;
 pub use self::path::PathLoss;
+use self::path::{Context, Path};
 use self::position::{Position, after_jump, generation, generation_at, next_generation, offset, session};
 pub(super) use self::producers::FRAMES_KEY;
 use self::resets::{GAP_MAX, LAG_MAX, REORDER_MAX, Step};
 pub(super) use self::snapshot::FeedSnapshot;
+use self::stream::Stream;
 use self::table::Table;
 use self::window::{WORD_NUMBERS, Window};
 
@@ -56,7 +58,6 @@ const NOTES_MAX: usize = 8192;
 /// for the wrap-around count and the session number.
 const MODULUS_BITS_MAX: u32 = 40;
 const MODULUS_DIGITS_MAX: u32 = 12;
-const STEADINESS_MAX: u8 = 16;
 
 /// A numbered message.
 pub(super) struct Message<'a> {
@@ -79,20 +80,6 @@ pub(super) struct Tracked {
     /// The same for all copies of the message, but different when its number is reused after a reset or wrap-around.
     pub id_seed: u64,
     pub is_new: bool,
-}
-
-#[derive(Debug, Default)]
-struct Stream {
-    /// The highest position seen. Only its session number is set until the session's first message arrives.
-    highest: AtomicU64,
-    /// The highest position of the previous session.
-    previous: AtomicU64,
-    /// The position after the newest gap. Messages at or beyond it cannot fill a gap.
-    gap_end: AtomicU64,
-    /// Whether two consecutive sequence numbers have been received in this session.
-    is_sequential: AtomicBool,
-    /// The recent consecutive numbers in this session, minus its gaps.
-    steadiness: AtomicU8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -262,36 +249,51 @@ impl Feed {
         let is_new = seen.insert(span.clone(), highest);
         let is_sequential = stream.is_sequential.load(Relaxed);
         let is_fill = is_new && span.start <= highest && span.start < stream.gap_end.load(Relaxed);
+        if !is_new && !span.is_empty() && !stream.has_copies.load(Relaxed) {
+            stream.has_copies.store(true, Relaxed);
+        }
         let kind = match step {
-            Step::Start | Step::Reset => {
-                stream.is_sequential.store(false, Relaxed);
-                let steadiness = if step == Step::Reset { stream.steadiness.load(Relaxed) / 2 } else { 0 };
-                stream.steadiness.store(steadiness, Relaxed);
-                (step == Step::Reset).then_some(NoteKind::Reset)
+            Step::Start => None,
+            Step::Reset | Step::Jump => {
+                stream.note_session(step == Step::Reset);
+                Some(NoteKind::Reset)
             }
+            Step::Resume(_) => Some(NoteKind::Reset),
             Step::Ahead(_) if span.start > highest + 1 => {
-                stream.steadiness.store(stream.steadiness.load(Relaxed).saturating_sub(1), Relaxed);
+                stream.note_gap(span.start - highest - 1);
                 Some(NoteKind::Gap)
             }
             Step::Ahead(_) => {
-                if let steadiness @ ..STEADINESS_MAX = stream.steadiness.load(Relaxed) {
-                    stream.steadiness.store(steadiness + 1, Relaxed);
-                    stream.is_sequential.store(true, Relaxed);
-                }
+                stream.note_next();
                 is_fill.then_some(NoteKind::Fill)
             }
-            _ => is_fill.then_some(NoteKind::Fill),
+            Step::Behind(_) | Step::Straggler(_) => is_fill.then_some(NoteKind::Fill),
         };
+        let is_trusted = is_sequential || !self.rules.is_guessed;
         if !matches!(step, Step::Straggler(_)) {
-            let is_current = !is_fill && session(span.start) == session(highest) && span.end > highest;
-            path.record(message, span.clone(), matches!(step, Step::Start | Step::Reset), is_current);
+            if step != Step::Start && path.highest.load(Relaxed) == 0 {
+                stream.is_shared.store(true, Relaxed);
+            }
+            let context = Context {
+                is_start: !matches!(step, Step::Ahead(_) | Step::Behind(_)),
+                is_current: !is_fill && session(span.start) == session(highest) && span.end > highest,
+                counts_loss: is_trusted && stream.has_whole_paths(),
+                lap_start: span.start - offset(span.start) % self.rules.modulus,
+            };
+            path.record(message, span.clone(), context);
         }
         // A fill may belong to the previous session, which was sequential.
         let is_earlier = |kind| kind == NoteKind::Fill && session(span.start) != session(highest);
-        if let Some(kind) = kind.filter(|kind| is_sequential || !self.rules.is_guessed || is_earlier(*kind)) {
+        if let Some(kind) = kind.filter(|kind| is_trusted || is_earlier(*kind)) {
+            if kind == NoteKind::Gap {
+                _ = stream.unreviewed_from.compare_exchange(0, highest + 1, Relaxed, Relaxed);
+            }
             self.send(kind, (index, highest), span.clone(), message);
         }
-        Some(Tracked { id_seed: self.id_seed(index, span.start), is_new })
+        // A late message cannot make an earlier session wrap around.
+        let is_late = matches!(step, Step::Behind(_) | Step::Straggler(_)) && session(span.start) != session(highest);
+        let end = if is_late && self.rules.reset.is_none() { stream.previous.load(Relaxed) } else { Position::MAX };
+        Some(Tracked { id_seed: self.id_seed(index, span.start.min(end)), is_new })
     }
 
     /// Places a message in its stream. Returns its step, the highest position before it, and the positions that it has.
@@ -315,12 +317,17 @@ impl Feed {
             let span = span_at(match step {
                 Step::Behind(position) | Step::Straggler(position) => return (step, highest, span_at(position)),
                 Step::Start => highest.max(self.first_session.load(Relaxed)) + modulus + reduced,
-                Step::Reset => {
-                    stream.previous.store(highest, Relaxed);
-                    match self.trusts_reset(stream) {
-                        true => self.after_reset(highest) + modulus + reduced,
+                Step::Reset | Step::Jump => {
+                    // After a stray message, the previous session is the newer one.
+                    let newest = stream.previous.swap(highest, Relaxed).max(highest);
+                    match self.rules.reset == Some(true) || step == Step::Reset && stream.is_steady() {
+                        true => self.after_reset(newest) + modulus + reduced,
                         false => after_jump(highest) + modulus * self.lap(highest) + reduced,
                     }
+                }
+                Step::Resume(position) => {
+                    stream.previous.store(highest, Relaxed);
+                    position
                 }
                 Step::Ahead(position) => position,
             });

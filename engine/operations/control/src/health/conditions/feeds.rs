@@ -31,7 +31,8 @@ fn missing_messages(all: &Evidence<'_>, out: &mut Findings) {
     for SequenceLoss { input, sender, count, latest_gap } in &all.report.sequence_losses {
         let Some(gap) = latest_gap else { continue };
         let total = format!("{count} did not arrive.");
-        let finding = out.add(input, format!("{total} The latest gap is {gap}, from {sender}."));
+        let from = if sender.is_unspecified() { String::new() } else { format!(", from {sender}") };
+        let finding = out.add(input, format!("{total} The latest gap is {gap}{from}."));
         finding.reveals([EventData::input_sender(input, sender)]).detail = total;
     }
 }

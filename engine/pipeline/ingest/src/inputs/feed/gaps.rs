@@ -46,13 +46,14 @@ pub enum Subject {
 }
 
 /// A range of missing numbers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Gap {
     pub first: u64,
     /// It is below `first` if the numbers wrap around in between.
     pub last: u64,
     pub missing: u64,
-    /// The sender of the message that revealed the gap.
+    /// The sender of the message that revealed the gap. It is unspecified for a frame over TCP.
+    #[serde(skip_serializing_if = "IpAddr::is_unspecified")]
     pub sender: IpAddr,
     #[serde(flatten)]
     pub subject: Option<Subject>,
@@ -68,7 +69,7 @@ pub struct Review {
     pub first_reset: Option<(IpAddr, u64)>,
     /// The numbers that were skipped, even if their grace period is not over.
     pub skipped: u64,
-    /// The skipped numbers that have arrived, even after their grace period.
+    /// The skipped numbers that have arrived, even after their grace period, or that may have.
     pub late: u64,
     /// Whether a stream has reused its numbers for the first time, and so has changed its ids.
     pub has_changed_ids: bool,
@@ -161,7 +162,9 @@ impl Feed {
         review.counts.untracked = self.untracked.swap(0, Relaxed);
         review.has_changed_ids = self.has_changed_ids.swap(false, Relaxed);
         if self.has_lost_fill.swap(false, Relaxed) || gaps.open.len() > OPEN_GAPS_MAX {
-            review.counts.untracked += std::mem::take(&mut gaps.open).len() as u64;
+            review.counts.untracked += gaps.open.len() as u64;
+            review.late +=
+                std::mem::take(&mut gaps.open).values().map(|gap| gap.span.end - gap.span.start).sum::<u64>();
         }
         let is_due = |gap: &mut OpenGap| match stage {
             Stage::Running => now >= *gap.due.get_or_insert(now + GRACE_NS),
@@ -214,6 +217,10 @@ impl Feed {
         let Note { stream, number, subject: (ref bytes, length), .. } = *note;
         let span = note.highest + 1..note.span.start;
         lock(&self.holes).add(Hole { stream, span: span.clone(), revealed_at: note.span.end - 1 });
+        if let Some(own) = self.streams.at(stream) {
+            let has_later_gaps = own.gap_end.load(Relaxed) > span.end;
+            own.unreviewed_from.store(if has_later_gaps { span.end } else { 0 }, Relaxed);
+        }
         let subject = match bytes.first_chunk() {
             Some(producer) if self.has_producers() => Some(Subject::Producer(u64::from_be_bytes(*producer))),
             _ => (length > 0).then(|| Subject::Key(String::from_utf8_lossy(&bytes[..length]).into())),
@@ -241,10 +248,8 @@ impl Feed {
                 Some(_) => next_generation(highest),
                 None => after_jump(highest) % next_generation(0),
             };
-            self.untracked.fetch_add(stream.is_sequential.swap(false, Relaxed).into(), Relaxed);
-            stream.highest.store(start, Relaxed);
-            stream.previous.store(0, Relaxed);
-            stream.gap_end.store(0, Relaxed);
+            self.untracked.fetch_add(stream.is_sequential.load(Relaxed).into(), Relaxed);
+            stream.clear(start);
         };
         self.streams.sweep(evicts, restart);
     }

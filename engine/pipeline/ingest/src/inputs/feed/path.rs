@@ -29,9 +29,12 @@ pub struct PathLoss {
 
 #[derive(Debug, Default)]
 pub(super) struct Path {
+    /// The first position in the session.
+    pub origin: AtomicU64,
+    /// The same, or the position of the latest wrap-around.
     pub first: AtomicU64,
     pub highest: AtomicU64,
-    /// Hashes of the first payloads in the session, or zero if unset.
+    /// Hashes of the payloads from `first`, or zero if unset.
     ///
     /// After a short session, a reset moves the sequence number back only slightly. Comparing payload hashes
     /// distinguishes such a reset from a duplicate.
@@ -50,6 +53,17 @@ pub(super) struct Path {
     gaps: [[AtomicU64; 2]; 4],
     /// The input's key and the sender's address, once there is a loss.
     owner: [AtomicU64; 3],
+}
+
+/// What a path needs to know about a message's place in the stream.
+#[derive(Clone, Copy)]
+pub(super) struct Context {
+    pub is_start: bool,
+    /// Whether the message has the stream's highest number.
+    pub is_current: bool,
+    pub counts_loss: bool,
+    /// The position of the number 0 before it.
+    pub lap_start: Position,
 }
 
 pub(super) fn fingerprint(payload: &[u8]) -> u16 {
@@ -73,16 +87,19 @@ impl Path {
     }
 
     #[inline]
-    pub fn record(&self, message: &Message<'_>, span: Range<Position>, is_start: bool, is_current: bool) {
+    pub fn record(&self, message: &Message<'_>, span: Range<Position>, context: Context) {
         let highest = self.highest.load(Relaxed);
-        if is_start || highest == 0 || session(highest) != session(span.start) {
+        if context.is_start || highest == 0 || session(highest) != session(span.start) {
             self.start(span.clone());
         } else {
             if span.start <= highest {
                 self.repair(span.start..span.end.min(highest + 1));
             }
             if span.end > highest + 1 {
-                self.advance(message, highest + 1..span.start, is_current);
+                self.advance(message, highest + 1..span.start, context);
+                if highest < context.lap_start {
+                    self.restart_fingerprints(context.lap_start);
+                }
                 self.highest.store(span.end - 1, Relaxed);
             }
         }
@@ -91,9 +108,15 @@ impl Path {
     }
 
     #[cold]
-    fn start(&self, span: Range<Position>) {
+    fn restart_fingerprints(&self, first: Position) {
         self.fingerprints.as_flattened().iter().for_each(|fingerprint| fingerprint.store(0, Relaxed));
-        self.first.store(span.start, Relaxed);
+        self.first.store(first, Relaxed);
+    }
+
+    #[cold]
+    fn start(&self, span: Range<Position>) {
+        self.restart_fingerprints(span.start);
+        self.origin.store(span.start, Relaxed);
         self.highest.store(span.end - 1, Relaxed);
         self.unconfirmed.store(0, Relaxed);
         if !self.is_line.load(Relaxed) {
@@ -102,13 +125,16 @@ impl Path {
     }
 
     #[inline]
-    fn advance(&self, message: &Message<'_>, skipped: Range<Position>, is_current: bool) {
+    fn advance(&self, message: &Message<'_>, skipped: Range<Position>, context: Context) {
         if self.unconfirmed.load(Relaxed) > 0 {
             self.lost.fetch_add(self.unconfirmed.swap(0, Relaxed).cast_signed(), Relaxed);
         }
         if !skipped.is_empty() {
-            self.lose(message, skipped);
-        } else if is_current && !self.is_line.load(Relaxed) {
+            self.remember_gap(&skipped);
+            if context.counts_loss {
+                self.lose(message, skipped);
+            }
+        } else if context.is_current && !self.is_line.load(Relaxed) {
             self.is_line.store(true, Relaxed);
         }
     }
@@ -123,6 +149,10 @@ impl Path {
             count => self.unconfirmed.store(count, Relaxed),
         }
         Window(&self.missing).insert(skipped.clone(), skipped.end - 1);
+    }
+
+    #[cold]
+    fn remember_gap(&self, skipped: &Range<Position>) {
         // A longer gap may be due to a stray number.
         if skipped.end - skipped.start <= LAG_MAX {
             let shift = |new: [u64; 2], gap: &[AtomicU64; 2]| [0, 1].map(|at| gap[at].swap(new[at], Relaxed));
@@ -145,7 +175,7 @@ impl Path {
     /// Takes the loss that has lasted since the previous call, which excludes reordering, or if `is_last`, all of it.
     pub fn take_loss(&self, is_last: bool) -> Option<PathLoss> {
         let lost = self.lost.load(Relaxed);
-        let length = self.highest.load(Relaxed).saturating_sub(self.first.load(Relaxed));
+        let length = self.highest.load(Relaxed).saturating_sub(self.origin.load(Relaxed));
         if lost > 0 && 2 * lost.cast_unsigned() < length && self.unconfirmed.load(Relaxed) == 0 {
             self.is_line.store(true, Relaxed);
         }

@@ -20,14 +20,17 @@ pub(super) const REORDER_MAX: u64 = 1024;
 pub(super) const LAG_MAX: u64 = 1 << 16;
 /// Maximum size of a gap. A larger forward jump in the sequence number is treated as a reset.
 pub(super) const GAP_MAX: u64 = 1 << 24;
-/// The steadiness from which a jump changes the ids by default. Other ids are sometimes consecutive by chance.
-const STEADINESS_MIN: u8 = 2;
 
 /// Classification of a message relative to its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Start,
+    /// The sender has returned to numbers that it may have used.
     Reset,
+    /// The numbers continue elsewhere.
+    Jump,
+    /// The previous session continues, so only old messages have interrupted it.
+    Resume(Position),
     /// It has numbers beyond the highest.
     Ahead(Position),
     /// A duplicate or late message, possibly from the previous session.
@@ -38,11 +41,6 @@ pub(super) enum Step {
 }
 
 impl Feed {
-    /// Returns whether a jump in a stream's numbers is a real reset.
-    pub(super) fn trusts_reset(&self, stream: &Stream) -> bool {
-        self.rules.reset == Some(true) || stream.steadiness.load(Relaxed) >= STEADINESS_MIN
-    }
-
     /// Unwraps a sequence number to the position nearest `reference`, using serial number arithmetic (RFC 1982).
     fn nearest(&self, reference: Position, reduced: u64) -> Position {
         let modulus = self.rules.modulus;
@@ -64,14 +62,22 @@ impl Feed {
         }
         let position = self.nearest(highest, reduced);
         match self.classify_on_path(stream, path, (highest, position), reduced, message) {
-            Some(Step::Reset) if self.is_resent((index, path), highest, position, message.count) => {
+            Some(Step::Reset) if self.is_resent((index, stream), path, highest, position, message.count) => {
                 Step::Behind(position)
             }
+            Some(Step::Reset) => self.reset_or_jump(path, highest, position, message),
             Some(step) => step,
             None if position + message.count.max(1) - 1 <= highest => Step::Behind(position),
-            None if self.is_jump(stream, highest, position) => Step::Reset,
+            None if self.is_jump(stream, highest, position) => self.reset_or_jump(path, highest, position, message),
             None => Step::Ahead(position),
         }
+    }
+
+    #[cold]
+    fn reset_or_jump(&self, path: &Path, highest: Position, position: Position, message: &Message<'_>) -> Step {
+        let used = path.origin.load(Relaxed).saturating_sub(LAG_MAX)..=highest;
+        let has_used = session(path.highest.load(Relaxed)) == session(highest) && path.highest.load(Relaxed) != 0;
+        if message.number <= LAG_MAX || has_used && used.contains(&position) { Step::Reset } else { Step::Jump }
     }
 
     /// Returns `None` if the message belongs to the current session, as far as its path shows.
@@ -93,14 +99,14 @@ impl Feed {
             if self.is_restart(path, position, message) {
                 return Some(Step::Reset);
             }
-            let is_young = own.saturating_sub(path.first.load(Relaxed)) <= NEAR;
-            (position.saturating_sub(highest) > NEAR && is_young && has_previous).then_some(())?;
+            let is_young = own.saturating_sub(path.origin.load(Relaxed)) <= NEAR;
+            (position.saturating_sub(highest) > NEAR && has_previous).then_some(())?;
             let old = self.nearest(previous, reduced);
-            if old.abs_diff(previous) <= NEAR {
+            if is_young && old.abs_diff(previous) <= NEAR {
                 return Some(Step::Straggler(old));
             }
-            // The old numbers continue, so a stray message caused the reset. Nothing in between is missing.
-            return (old.wrapping_sub(previous) <= REORDER_MAX).then_some(Step::Reset);
+            let ahead_max = if is_young { REORDER_MAX } else { 1 };
+            return (1..=ahead_max).contains(&old.wrapping_sub(previous)).then_some(Step::Resume(old));
         }
         // Another path has detected a reset. This path is either still in the old session, or has reached the new one.
         (has_previous && session(own) == session(previous)).then_some(())?;
@@ -125,7 +131,7 @@ impl Feed {
             Some(0) => false,
             Some(_) if back > NEAR => position - path.first.load(Relaxed) < FIRST_COUNT as u64,
             Some(known) => message.count > 0 && known != fingerprint(message.payload),
-            None => back > NEAR && position < path.first.load(Relaxed),
+            None => back > NEAR && position < path.origin.load(Relaxed),
         }
     }
 
@@ -134,17 +140,29 @@ impl Feed {
     #[inline]
     fn is_jump(&self, stream: &Stream, highest: Position, position: Position) -> bool {
         let step = position.saturating_sub(highest);
-        let is_doubtful = || self.rules.is_guessed && stream.steadiness.load(Relaxed) == 0;
+        let is_doubtful = || self.rules.is_guessed && stream.steadiness.load(Relaxed) <= 0;
         step > GAP_MAX.min(self.rules.modulus / 4)
             || step > 1 && is_doubtful() && self.lap(position) != self.lap(highest)
     }
 
-    /// Returns whether a message has numbers that its path or its stream has skipped.
+    /// Returns whether a message has numbers that its path or its stream has skipped. One among the gaps that the
+    /// control thread has yet to see is taken to be in one.
     #[cold]
-    fn is_resent(&self, (stream, path): (usize, &Path), highest: Position, position: Position, count: u64) -> bool {
+    fn is_resent(
+        &self,
+        (index, stream): (usize, &Stream),
+        path: &Path,
+        highest: Position,
+        position: Position,
+        count: u64,
+    ) -> bool {
+        let [from, end] = [&stream.unreviewed_from, &stream.gap_end].map(|bound| bound.load(Relaxed));
+        let is_unreviewed = from != 0 && (from.max(end.saturating_sub(LAG_MAX))..end).contains(&position);
         let span = position..position + count;
         count > 0
             && position <= highest
-            && (path.has_skipped(&span) || lock(&self.holes).overlap(stream, span, highest) > 0)
+            && (is_unreviewed && session(from) == session(position)
+                || path.has_skipped(&span)
+                || lock(&self.holes).overlap(index, span, highest) > 0)
     }
 }

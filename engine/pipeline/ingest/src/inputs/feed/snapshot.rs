@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::gaps::OpenGap;
 use super::holes::Hole;
-use super::{Feed, Path, Position, Rules, STEADINESS_MAX, Stream};
+use super::position::offset;
+use super::stream::STEADINESS_MAX;
+use super::{Feed, Path, Position, Rules, Stream};
 
 /// The streams and paths of a feed, each with its index and key in its table.
 #[derive(Clone, Serialize, Deserialize)]
@@ -49,11 +51,15 @@ struct SavedStream {
     previous: Position,
     gap_end: Position,
     is_sequential: bool,
+    steadiness: Option<i16>,
+    is_shared: bool,
+    has_copies: bool,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct SavedPath {
+    origin: Option<Position>,
     first: Position,
     highest: Position,
     fingerprints: Vec<u32>,
@@ -78,8 +84,12 @@ impl Feed {
             previous: stream.previous.load(Relaxed),
             gap_end: stream.gap_end.load(Relaxed),
             is_sequential: stream.is_sequential.load(Relaxed),
+            steadiness: (stream.highest.load(Relaxed) != 0).then(|| stream.steadiness.load(Relaxed)),
+            is_shared: stream.is_shared.load(Relaxed),
+            has_copies: stream.has_copies.load(Relaxed),
         };
         let path = |path: &Path| SavedPath {
+            origin: Some(path.origin.load(Relaxed)).filter(|origin| *origin != 0),
             first: path.first.load(Relaxed),
             highest: path.highest.load(Relaxed),
             fingerprints: path.needed_fingerprints().map(u32::from).collect(),
@@ -98,14 +108,26 @@ impl Feed {
             return;
         }
         self.nonce.store(snapshot.nonce, Relaxed);
+        // Version 0.5.0 has no steadiness. Without `reset: true`, its resets and wrap-arounds have changed no ids.
+        let has_first_ids = self.rules.reset.is_none() && snapshot.streams.iter().all(|it| it.2.steadiness.is_none());
+        let modulus = self.rules.modulus;
         self.streams.restore(&snapshot.streams, |stream, saved| {
-            stream.highest.store(saved.highest, Relaxed);
-            stream.previous.store(saved.previous, Relaxed);
+            let (highest, previous) = match offset(saved.highest) {
+                _ if !has_first_ids => (saved.highest, saved.previous),
+                0 => (0, 0),
+                offset => (modulus + offset % modulus, 0),
+            };
+            stream.highest.store(highest, Relaxed);
+            stream.previous.store(previous, Relaxed);
+            stream.is_shared.store(saved.is_shared, Relaxed);
+            stream.has_copies.store(saved.has_copies, Relaxed);
             stream.gap_end.store(saved.gap_end, Relaxed);
             stream.is_sequential.store(saved.is_sequential, Relaxed);
-            stream.steadiness.store(if saved.is_sequential { STEADINESS_MAX } else { 0 }, Relaxed);
+            let assumed = if saved.is_sequential { STEADINESS_MAX } else { 0 };
+            stream.steadiness.store(saved.steadiness.unwrap_or(assumed), Relaxed);
         });
-        self.paths.restore(&snapshot.paths, |path, saved| {
+        self.paths.restore(if has_first_ids { &[] } else { &snapshot.paths }, |path, saved| {
+            path.origin.store(saved.origin.unwrap_or(saved.first), Relaxed);
             path.first.store(saved.first, Relaxed);
             path.highest.store(saved.highest, Relaxed);
             let fingerprints = path.fingerprints.as_flattened().iter().zip(&saved.fingerprints);

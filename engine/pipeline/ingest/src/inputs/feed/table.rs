@@ -40,6 +40,10 @@ impl<T: Default> Table<T> {
         self.claimed_count.load(Relaxed)
     }
 
+    pub fn at(&self, index: usize) -> Option<&T> {
+        self.entries.get(index).map(|entry| &entry.value)
+    }
+
     pub fn values(&self) -> impl Iterator<Item = &T> {
         let used = if self.len() > 0 { &self.entries[..] } else { &[] };
         used.iter().filter(|entry| entry.key.load(Relaxed) != VACANT).map(|entry| &entry.value)

@@ -325,6 +325,60 @@ fn nodes_agree_on_the_ids_after_a_reset_even_if_one_has_missed_others() {
     assert!(after(second, 1_003_601) != generation(second) && after(0, 40_960) != 0);
 }
 
+#[test]
+fn a_producer_whose_frames_overtake_each_other_in_two_queues_loses_nothing() {
+    let feed = Feed::of_producers(64);
+    let [even, odd] = [0, 1].map(|queue| (0..4000).filter(move |number| number / 20 % 2 == queue));
+    for (index, number) in even.chain(odd).enumerate() {
+        feed.observe_frame(EventId::from_parts(7, number), &[0; 16], b"");
+        if index == 1000 {
+            feed.review(0, Stage::Running);
+        }
+    }
+    assert_eq!(feed.review(0, Stage::Ended).counts, InputSequence::default());
+}
+
+#[test]
+fn ids_that_are_no_counter_keep_their_copies_and_report_no_loss() {
+    let random = |index: u64| xxh3_64(&index.to_be_bytes());
+    let snowflake = |index: u64| (1 << 60) + (((index / 5) * 977) << 22) + index % 5;
+    let milliseconds = |index: u64| 1_700_000_000_000 + 100 * index - 99 * u64::from(index == 20);
+    for make in [&random as &dyn Fn(u64) -> u64, &snowflake, &milliseconds] {
+        let mut receiver = Receiver::new(8, "");
+        let mut send = |input, index: u64| receiver.send(input, "", [make(index)]);
+        let new_count: usize = (12..2000).map(|index| send(A, index) + send(B, index - 5) + send(A, index - 12)).sum();
+        assert_eq!(new_count, 2000);
+        assert!(receiver.finish()[0] <= 1);
+    }
+}
+
+#[test]
+fn old_messages_interrupt_a_session_without_doubling_or_missing_others() {
+    for old in [7..8, 500..600] {
+        let mut receiver = Receiver::new(4, "");
+        receiver.send(A, "", 1..2000);
+        receiver.send(B, "", 1..1800);
+        receiver.send(A, "", old);
+        assert_eq!(receiver.send(A, "", 2000..2200) + receiver.send(B, "", 1800..2200), 200);
+        assert_eq!(receiver.send(A, "new", 1..1000), 999);
+        assert_eq!(receiver.finish()[..2], [0, 0]);
+    }
+}
+
+#[test]
+fn a_reset_soon_after_a_wrap_around_is_detected() {
+    let mut receiver = Receiver::new(2, "");
+    receiver.send(A, "old", 65_000..66_036);
+    assert_eq!(receiver.send(A, "new", 0..600), 600);
+}
+
+#[test]
+fn senders_that_share_one_sequence_lose_nothing() {
+    let receiver = Receiver::new(4, "");
+    (0..900).for_each(|number| _ = receiver.observe(A, (number / 10 % 3) as u32, number, ""));
+    assert_eq!(receiver.losses(), (Vec::new(), [0, 0]));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
