@@ -54,7 +54,10 @@ fn order_key(event: &Event, to: Destination, origin: (Peer, u8)) -> u16 {
     let address = u128::from_le_bytes(address);
     let route = u64::from(to.link) << 48 | u64::from(port) << 32 | u64::from(event.topic());
     let hash = ((address >> 64) as u64 ^ address as u64 ^ route).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    if input == 0 { 1 << 15 | (hash >> 49) as u16 } else { u16::from(input - 1) << 8 | (hash >> 56) as u16 }
+    match input {
+        0 | u8::MAX => 1 << 15 | (hash >> 49) as u16,
+        _ => u16::from(input - 1) << 8 | (hash >> 56) as u16,
+    }
 }
 
 /// The inputs for adding a backlog to a dispatcher.
