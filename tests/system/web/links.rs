@@ -96,7 +96,8 @@ fn which_link_was_fullest_last_week_and_who_filled_it() {
     assert_eq!(column(&mut browser, "95th percentile")[0], "874 Mbit/s ⚠");
     browser.wait_for_text("#notices", "from an earlier configuration");
     browser.visit("explore?topic=%23&range=8h&unit=bits&by=exporter");
-    browser.wait_for_text("#groups", "may count twice");
+    browser.wait_for_text("#groups", "192.0.2.1");
+    assert!(column(&mut browser, "average")[0].starts_with("3."), "the rows are not added to their flows");
     // Only the flows have addresses.
     browser.visit("links?range=8h&where=src_addr==10.2.2.2");
     browser.wait_for_text("#status", "192.0.2.1 uplink");
