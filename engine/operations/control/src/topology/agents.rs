@@ -118,7 +118,10 @@ pub(super) fn in_path_order(runners: &[RunnerPlan]) -> Vec<&AgentPlan> {
 
 pub(super) fn interfaces(config: &Config, runners: &[RunnerPlan]) -> Vec<InterfacePlan> {
     let plan = |name: &String| {
-        let reads_it = |agent: &&AgentPlan| matches!(agent.role, Role::Xdp { queue } if config.xdp.interface_of_agent(queue) == Some(name.as_str()));
+        let reads_it = |agent: &&AgentPlan| match agent.role {
+            Role::Xdp { queue } => config.xdp.interface_of_agent(queue) == Some(name.as_str()),
+            _ => false,
+        };
         let agents = in_path_order(runners).into_iter().filter(reads_it).map(|agent| agent.name.clone()).collect();
         InterfacePlan { name: name.clone(), agents }
     };
