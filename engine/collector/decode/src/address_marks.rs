@@ -153,12 +153,18 @@ impl AddressCredits {
         }
     }
 
+    /// Returns whether ingress records need not be compared.
+    #[inline]
+    pub(crate) fn is_paused(&self) -> bool {
+        !self.has_egress && self.record_count > FIRST_RECORDS
+    }
+
     /// Notes the arrival of some records. Returns `None` if their addresses need not be compared.
     #[inline]
     pub(crate) fn admit(&mut self, count: usize, has_egress: bool, now_ns: i64) -> Option<&mut Self> {
         self.has_egress |= has_egress;
         self.record_count = self.record_count.saturating_add(count);
-        if self.has_egress || self.record_count <= FIRST_RECORDS {
+        if !self.is_paused() {
             return Some(self);
         }
         self.untracked_ns = now_ns;

@@ -20,6 +20,7 @@ mod aggregation;
 mod counts;
 mod decoder;
 mod doubts;
+mod edge;
 mod encoding;
 mod event_fields;
 mod extract;

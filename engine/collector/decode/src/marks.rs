@@ -8,13 +8,11 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use eventstream_record::error::SpecError;
-use eventstream_record::filter::{Filter, compile_filter};
+use eventstream_record::filter::Filter;
 use eventstream_record::schema::{Phase, Schema, Warnings};
 use eventstream_record::set::{Memo, RecordSet, RowMask, first_rows, rows_in, rows_where};
-use eventstream_record::summary::Reversal;
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::{Address, Extensible, FieldId, Flag, Record, SOURCE, Value};
 use eventstream_record::vocabulary::{ADDRESS_MARKS, FLOW_MARKS};
@@ -23,39 +21,12 @@ use foldhash::quality::FixedState;
 use crate::address_marks::{AddressCredits, Report, is_inside};
 use crate::aggregation::Aggregation;
 use crate::counts::Counts;
+use crate::edge::{Edge, KnownEdge};
 use crate::flow::{Exporters, FIELDS, Originals, Overlap, PathCache};
 use crate::spec::Spec;
 
 /// Time with only internal flows after which `external` no longer counts as matching.
 const UNMATCHED_SECONDS: i64 = 600;
-
-/// The place where traffic enters and leaves the network.
-#[derive(Debug)]
-enum Edge {
-    /// Totals add up all routers. Holds a hash of the first one.
-    Unknown(AtomicU64),
-    /// At the routers of another input.
-    Elsewhere,
-    /// At the interfaces that match.
-    Known(Box<KnownEdge>),
-}
-
-#[derive(Debug)]
-struct KnownEdge {
-    filter: Filter,
-    reversal: Reversal,
-    /// The fields that the filter reads for the input interface, and for the output interface.
-    fields: [Vec<FieldId>; 2],
-    /// The Unix seconds of the last flow without a match, and with one.
-    last_seconds: [AtomicI64; 2],
-}
-
-impl KnownEdge {
-    #[inline(never)]
-    fn matches(&self, side: usize, flow: &impl Record) -> bool {
-        if side == 0 { self.filter.matches(flow) } else { self.filter.matches(&self.reversal.apply(flow)) }
-    }
-}
 
 #[derive(Debug)]
 pub(crate) struct Marks {
@@ -96,27 +67,6 @@ impl Evidence {
     pub(crate) fn new(marks: &Marks, exporters: &Exporters) -> Self {
         let credits = AddressCredits::new(marks.owners.iter().any(|fields| !fields.is_empty()));
         Self { paths: PathCache::new(exporters), credits, external: Default::default() }
-    }
-}
-
-impl Edge {
-    fn compile(text: Option<&str>, schema: &mut Schema) -> Result<Self, SpecError> {
-        if text == Some("none") {
-            return Ok(Self::Elsewhere);
-        }
-        let Some(filter) = compile_filter(text, schema)? else { return Ok(Self::Unknown(AtomicU64::new(0))) };
-        filter.check_types(true, schema);
-        let mut used = filter.fields();
-        used.sort_unstable();
-        used.dedup();
-        if let Some(name) = used.iter().find_map(|&field| schema.fields[field].0.strip_prefix("out_")) {
-            let message = format!("write only `in_{name}`; the same filter is then applied to `out_{name}`");
-            return Err(SpecError::new("external", message));
-        }
-        let reversal = Reversal::new(schema, &used).map_err(|message| SpecError::new("external", message))?;
-        let opposites = used.iter().filter_map(|&field| reversal.source_of(field)).collect();
-        let edge = KnownEdge { filter, reversal, fields: [used, opposites], last_seconds: Default::default() };
-        Ok(Self::Known(Box::new(edge)))
     }
 }
 
@@ -219,41 +169,61 @@ impl Marks {
             let known = rows_where(all, |row| is_known_interface(set.get(self.interfaces[side], row)));
             (known, rows_where(all, |row| results[row] == 1))
         });
-        let external_of = |row: usize| external.map(|rows| rows >> row & 1 == 1);
         let mut unmarked = all;
         if set.rows_with(self.direction) != 0 {
-            let directions = *set.numbers(self.direction)?;
-            let inputs = *set.numbers(self.interfaces[0])?;
-            let outputs = *set.numbers(self.interfaces[1])?;
-            let amounts = *set.numbers(set.measure_column(self.bytes))?;
-            let discarded = set.rows_with(self.discarded);
-            let place_of = |row: usize| place(directions[row], Some(inputs[row]), outputs[row]);
-            let placed = rows_where(all, |row| place_of(row).is_some());
-            let paths = paths.find_all(router.into(), placed, |row| (inputs[row] as u32, outputs[row] as u32))?;
-            let found = rows_in(placed).filter_map(|row| Some((row, paths[row]?, directions[row] as usize % 2)));
-            found.clone().for_each(|(_, path, direction)| path.prefetch_interface(direction));
-            let has_egress = rows_in(placed).any(|row| directions[row] == 1);
-            let mut credits = credits.admit(placed.count_ones() as usize, has_egress, now_ns);
-            for (row, path, direction) in found {
-                let bytes = volume(direction, discarded >> row & 1 == 1, amounts[row]);
-                let overlap =
-                    path.observe(direction, bytes, || number(set.row(row).get(self.sampling_rate)) as f64, now_ns);
-                if credits.is_some() || !overlap.is_empty() {
-                    self.mark(
-                        &mut set.row_mut(row),
-                        (place_of(row), bytes, overlap),
-                        external_of(row),
-                        credits.as_deref_mut(),
-                        now_ns,
-                    );
-                    unmarked &= !(1 << row);
-                }
-            }
+            unmarked &= !self.compare_columns(set, (paths, credits), router.into(), external, now_ns)?;
         }
         let marks @ [.., uncounted] = self.marked_rows([0; 2], external);
         let all_marks = self.outputs.into_iter().zip(marks).chain(self.address_outputs.into_iter().zip([uncounted; 2]));
         all_marks.for_each(|(field, rows)| set.set_true(field, rows & unmarked));
         Some(())
+    }
+
+    /// Counts the flows on their paths. Returns the rows that it has marked.
+    #[inline(always)]
+    fn compare_columns(
+        &self,
+        set: &mut RecordSet,
+        (paths, credits): (&mut PathCache, &mut AddressCredits),
+        router: (Address, Address),
+        external: [RowMask; 2],
+        now_ns: i64,
+    ) -> Option<RowMask> {
+        let columns = [self.direction, self.interfaces[0], self.interfaces[1], set.measure_column(self.bytes)];
+        let [Some(directions), Some(inputs), Some(outputs), Some(amounts)] = columns.map(|it| set.numbers(it)) else {
+            return None;
+        };
+        let discarded = set.rows_with(self.discarded);
+        let placed = rows_where(first_rows(set.row_count()), |row| {
+            place(directions[row], Some(inputs[row]), outputs[row]).is_some()
+        });
+        let count = placed.count_ones() as usize;
+        let has_egress = rows_where(placed, |row| directions[row] == 1) != 0;
+        let interfaces = |row: usize| (inputs[row] as u32, outputs[row] as u32);
+        let rate = |set: &RecordSet, row| number(set.row(row).get(self.sampling_rate)) as f64;
+        if paths.admit(has_egress) && credits.is_paused() {
+            let bytes = |row: usize| volume(0, discarded >> row & 1 == 1, amounts[row]);
+            paths.defer_all((router, placed), interfaces, bytes, || rate(set, 0), now_ns)?;
+            credits.admit(count, false, now_ns);
+            return Some(0);
+        }
+        let paths = paths.find_all(router, placed, interfaces)?;
+        let (directions, inputs, outputs, amounts) = (*directions, *inputs, *outputs, *amounts);
+        let found = rows_in(placed).filter_map(|row| Some((row, paths[row]?, directions[row] as usize % 2)));
+        found.clone().for_each(|(_, path, direction)| path.prefetch_interface(direction));
+        let mut credits = credits.admit(count, has_egress, now_ns);
+        let mut marked = 0;
+        for (row, path, direction) in found {
+            let bytes = volume(direction, discarded >> row & 1 == 1, amounts[row]);
+            let overlap = path.observe(direction, bytes, || rate(set, row), now_ns);
+            if credits.is_some() || !overlap.is_empty() {
+                let place = place(directions[row], Some(inputs[row]), outputs[row]);
+                let is_external = external.map(|rows| rows >> row & 1 == 1);
+                self.mark(&mut set.row_mut(row), (place, bytes, overlap), is_external, credits.as_deref_mut(), now_ns);
+                marked |= 1 << row;
+            }
+        }
+        Some(marked)
     }
 
     #[inline]

@@ -3,7 +3,7 @@
 //! Agents read it through their caches. The control thread lists it, restores it and expires it.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use eventstream_record::time::SECOND_NS;
@@ -49,6 +49,7 @@ pub struct Exporters {
     pub(super) path_generation: Arc<AtomicU64>,
     /// Changes with the names of interfaces.
     pub(super) interface_version: Arc<AtomicU64>,
+    pub(super) has_egress: Arc<AtomicBool>,
     due_ns: Arc<AtomicI64>,
     cold_path: ColdPath,
 }
@@ -64,9 +65,17 @@ impl Exporters {
     pub fn new(limits: FlowLimits, cold_path: ColdPath) -> Self {
         let mut store = Store::default();
         store.set_limits(limits);
-        let due_ns = store.held.due_ns.clone();
+        let (has_egress, due_ns) = (store.has_egress.clone(), store.held.due_ns.clone());
         let (generation, path_generation, interface_version) = Default::default();
-        Self { store: Arc::new(Mutex::new(store)), generation, path_generation, interface_version, due_ns, cold_path }
+        Self {
+            store: Arc::new(Mutex::new(store)),
+            generation,
+            path_generation,
+            interface_version,
+            has_egress,
+            due_ns,
+            cold_path,
+        }
     }
 
     #[cold]

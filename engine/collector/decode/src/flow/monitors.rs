@@ -47,6 +47,8 @@ pub(crate) struct PathCache {
     indexes: HashMap<Router, usize>,
     last_index: usize,
     refused_count: usize,
+    /// Whether any router has [deferred](super::path_table) bytes.
+    has_deferred: bool,
 }
 
 impl PathCache {
@@ -59,15 +61,36 @@ impl PathCache {
             indexes: HashMap::default(),
             last_index: 0,
             refused_count: 0,
+            has_deferred: false,
         }
     }
 
     #[inline(always)]
-    fn paths_of(&mut self, router: Router) -> Option<&PathTable> {
+    fn paths_of(&mut self, router: Router) -> Option<&mut PathTable> {
         if self.routers.get(self.last_index).is_none_or(|last| last.0 != router) {
             self.last_index = *self.indexes.get(&router)?;
         }
-        Some(&self.routers[self.last_index].1)
+        Some(&mut self.routers[self.last_index].1)
+    }
+
+    /// Notes the arrival of some records. Returns whether the input has had only ingress records.
+    #[inline(always)]
+    pub(crate) fn admit(&mut self, has_egress: bool) -> bool {
+        let had_egress = self.shared.has_egress.load(Relaxed);
+        if has_egress && !had_egress {
+            self.shared.has_egress.store(true, Relaxed);
+        }
+        if (has_egress || had_egress) && std::mem::take(&mut self.has_deferred) {
+            self.routers.iter_mut().for_each(|(_, paths)| paths.pass_on_deferred());
+        }
+        !has_egress && !had_egress
+    }
+
+    /// Returns a router's paths, unless some may have been removed.
+    #[inline(always)]
+    fn current_paths(&mut self, router: Router) -> Option<&mut PathTable> {
+        (self.shared.path_generation.load(Relaxed) == self.generation).then_some(())?;
+        self.paths_of(router)
     }
 
     /// Finds the path of each of `rows`, and fetches its memory. Returns `None` unless all are known.
@@ -78,17 +101,28 @@ impl PathCache {
         rows: RowMask,
         interfaces: impl Fn(usize) -> Interfaces,
     ) -> Option<[Option<&Path>; ROWS_MAX]> {
-        (self.shared.path_generation.load(Relaxed) == self.generation).then_some(())?;
-        let paths = self.paths_of(router)?;
-        let mut slots = [0; ROWS_MAX];
-        rows_in(rows).for_each(|row| slots[row] = paths.prefetch(interfaces(row)));
+        let paths = &*self.current_paths(router)?;
+        let slots = paths.find_all(rows, interfaces)?;
         let mut found = [None; ROWS_MAX];
-        for row in rows_in(rows) {
-            let path = paths.get_from(slots[row], interfaces(row))??;
-            path.prefetch();
-            found[row] = Some(path);
-        }
+        rows_in(rows).for_each(|row| found[row] = paths.path_in(slots[row]).inspect(|path| path.prefetch()));
         Some(found)
+    }
+
+    /// Defers the bytes of ingress records. Does nothing and returns `None` unless all of their paths are known.
+    #[inline(always)]
+    pub(crate) fn defer_all(
+        &mut self,
+        (router, rows): (Router, RowMask),
+        interfaces: impl Fn(usize) -> Interfaces,
+        bytes: impl Fn(usize) -> f64,
+        rate: impl Fn() -> f64,
+        now_ns: i64,
+    ) -> Option<()> {
+        self.has_deferred = true;
+        let paths = self.current_paths(router)?;
+        let slots = paths.find_all(rows, interfaces)?;
+        paths.defer(rows_in(rows).map(|row| (slots[row], bytes(row))), rate, now_ns);
+        Some(())
     }
 
     /// Accounts for a record from the sender and on the path in `key`.
@@ -102,6 +136,7 @@ impl PathCache {
         now_ns: i64,
         counts: &mut Counts,
     ) -> Overlap {
+        self.admit(direction == 1);
         let generation = self.shared.path_generation.load(Relaxed);
         if generation != self.generation {
             self.generation = generation;
@@ -203,6 +238,7 @@ impl Store {
                 Some(path) => path.trust(is_egress.into()),
                 None => counts.count(Counter::OptionsRefused),
             }
+            self.has_egress.fetch_or(is_egress, Relaxed);
         }
     }
 

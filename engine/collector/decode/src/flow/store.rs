@@ -166,6 +166,8 @@ pub(super) struct Store {
     /// Counts each report of an interface, with the size of its texts.
     pub(super) interface_quota: Quota,
     pub(super) path_quota: Quota,
+    /// Whether any router has reported egress records. Agents read it without the lock.
+    pub(super) has_egress: Arc<AtomicBool>,
     /// A hash of the monitors at their last check.
     pub(super) monitor_hash: u64,
     /// Counts the ports besides each exporter's first.

@@ -330,6 +330,19 @@ fn a_copy_is_not_taken_for_a_translated_one_if_its_original_was_not_tracked() {
 }
 
 #[test]
+fn the_first_egress_record_finds_an_original_whose_bytes_were_deferred() {
+    let mut input = Input::new(marking(None));
+    let template = set(2, &shorts(&[256, 4, 10, 4, 14, 4, 61, 4, 1, 4]));
+    let mut send = |record: [u32; 4], count| {
+        input.send(ipfix(0, 0, &[template.clone(), set(256, &words(&record.repeat(count)))])).remove(0)
+    };
+    send([3, 4, 0, 1], 2);
+    (0..66).for_each(|_| drop(send([1, 2, 0, 1000], 1000)));
+    send([3, 4, 0, 1_000_000], 2);
+    assert_eq!(send([3, 4, 1, 1_000_000], 2)["in_copy"], true);
+}
+
+#[test]
 fn numbers_that_include_their_own_message_show_no_loss() {
     let mut input = Input::new(Spec { mark_doubts: true, ..Spec::new(Decoder::Flow, "t") });
     let mut number = 0;
