@@ -244,10 +244,10 @@ impl Feed {
             },
             |(_, path)| path,
         );
-        let (step, highest, span) = self.advance((index, stream), path, message);
+        let is_trusted = stream.is_sequential.load(Relaxed) || !self.rules.is_guessed;
+        let (step, highest, span) = self.advance((index, stream), path, message, is_trusted);
         let seen = Window(&self.seen[index * self.words_per_stream..][..self.words_per_stream]);
         let is_new = seen.insert(span.clone(), highest);
-        let is_sequential = stream.is_sequential.load(Relaxed);
         let is_fill = is_new && span.start <= highest && span.start < stream.gap_end.load(Relaxed);
         if !is_new && !span.is_empty() && !stream.has_copies.load(Relaxed) {
             stream.has_copies.store(true, Relaxed);
@@ -269,7 +269,6 @@ impl Feed {
             }
             Step::Behind(_) | Step::Straggler(_) => is_fill.then_some(NoteKind::Fill),
         };
-        let is_trusted = is_sequential || !self.rules.is_guessed;
         if !matches!(step, Step::Straggler(_)) {
             if step != Step::Start && path.highest.load(Relaxed) == 0 {
                 stream.is_shared.store(true, Relaxed);
@@ -282,9 +281,8 @@ impl Feed {
             };
             path.record(message, span.clone(), context);
         }
-        // A fill may belong to the previous session, which was sequential.
-        let is_earlier = |kind| kind == NoteKind::Fill && session(span.start) != session(highest);
-        if let Some(kind) = kind.filter(|kind| is_trusted || is_earlier(*kind)) {
+        // A reported gap can still be filled once the numbers are no longer trusted.
+        if let Some(kind) = kind.filter(|kind| is_trusted || *kind == NoteKind::Fill) {
             if kind == NoteKind::Gap {
                 _ = stream.unreviewed_from.compare_exchange(0, highest + 1, Relaxed, Relaxed);
             }
@@ -303,6 +301,7 @@ impl Feed {
         (index, stream): (usize, &Stream),
         path: &Path,
         message: &Message<'_>,
+        reports_gaps: bool,
     ) -> (Step, Position, Range<Position>) {
         let modulus = self.rules.modulus;
         // A heartbeat is placed like the message before the one that it announces.
@@ -331,7 +330,7 @@ impl Feed {
                 }
                 Step::Ahead(position) => position,
             });
-            if matches!(step, Step::Ahead(_)) && span.start > highest + 1 {
+            if reports_gaps && matches!(step, Step::Ahead(_)) && span.start > highest + 1 {
                 stream.gap_end.fetch_max(span.start, Relaxed);
             }
             if self.is_first_use(highest) && !self.is_first_use(span.start) && step != Step::Start {

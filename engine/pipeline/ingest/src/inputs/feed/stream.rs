@@ -19,7 +19,7 @@ pub(super) struct Stream {
     pub highest: AtomicU64,
     /// The highest position of the previous session.
     pub previous: AtomicU64,
-    /// The position after the newest gap. Messages at or beyond it cannot fill a gap.
+    /// The position after the newest reported gap. Messages at or beyond it cannot fill one.
     pub gap_end: AtomicU64,
     /// The [holes](super::holes) have all gaps before this position. It is 0 if they have all.
     pub unreviewed_from: AtomicU64,

@@ -87,6 +87,18 @@ fn a_gap_is_reported_once_after_the_grace_period_excluding_late_messages() {
 }
 
 #[test]
+fn messages_that_all_arrive_leave_no_gap_in_any_order() {
+    let mut random = fastrand::Rng::with_seed(1);
+    for _ in 0..200 {
+        let mut numbers = Vec::from_iter(0..40);
+        random.shuffle(&mut numbers[2..]);
+        let mut receiver = Receiver::new(8, "");
+        assert_eq!(receiver.send(A, "", numbers.clone()), numbers.len());
+        assert_eq!(receiver.losses(), (Vec::new(), [0; 2]), "{numbers:?}");
+    }
+}
+
+#[test]
 fn ids_that_are_not_sequential_report_nothing() {
     let mut receiver = Receiver::new(8, "");
     receiver.send(A, "", (0..1000_u64).map(|number| xxh3_64(&number.to_be_bytes())));
