@@ -80,6 +80,8 @@ pub(super) struct Tracked {
     /// The same for all copies of the message, but different when its number is reused after a reset or wrap-around.
     pub id_seed: u64,
     pub is_new: bool,
+    /// The length of the gap that it has reported, or 0.
+    pub gap_length: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -281,9 +283,11 @@ impl Feed {
             };
             path.record(message, span.clone(), context);
         }
+        let mut gap_length = 0;
         // A reported gap can still be filled once the numbers are no longer trusted.
         if let Some(kind) = kind.filter(|kind| is_trusted || *kind == NoteKind::Fill) {
             if kind == NoteKind::Gap {
+                gap_length = span.start - highest - 1;
                 _ = stream.unreviewed_from.compare_exchange(0, highest + 1, Relaxed, Relaxed);
             }
             self.send(kind, (index, highest), span.clone(), message);
@@ -291,7 +295,7 @@ impl Feed {
         // A late message cannot make an earlier session wrap around.
         let is_late = matches!(step, Step::Behind(_) | Step::Straggler(_)) && session(span.start) != session(highest);
         let end = if is_late && self.rules.reset.is_none() { stream.previous.load(Relaxed) } else { Position::MAX };
-        Some(Tracked { id_seed: self.id_seed(index, span.start.min(end)), is_new })
+        Some(Tracked { id_seed: self.id_seed(index, span.start.min(end)), is_new, gap_length })
     }
 
     /// Places a message in its stream. Returns its step, the highest position before it, and the positions that it has.

@@ -309,6 +309,17 @@ fn producers_are_followed_amid_other_ids() {
 }
 
 #[test]
+fn a_number_that_arrived_while_its_producer_was_a_candidate_is_not_missing() {
+    let feed = Feed::of_producers(1024);
+    let send = |producer, number| feed.observe_frame(EventId::from_parts(producer, number), &[0; 16], b"");
+    (1000..1512).for_each(|producer| _ = send(producer, 0));
+    assert!(![5, 0, 1, 2, 3, 6].into_iter().any(|number| send(7, number)));
+    let review = feed.review(0, Stage::Ended);
+    assert_eq!(Vec::from_iter(review.gaps.iter().map(|gap| (gap.first, gap.last))), [(4, 4)]);
+    assert_eq!(review.path_losses.iter().map(|loss| loss.count).sum::<i64>(), 1);
+}
+
+#[test]
 fn a_late_or_resent_packet_is_no_reset_before_its_gap_is_reviewed() {
     let receiver = Receiver::new(8, "count: {at: 8}");
     let send = |input, packet| receiver.observe_packet((input, 1), packet, "").unwrap();
