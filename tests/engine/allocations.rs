@@ -110,9 +110,10 @@ impl Mix {
         let flags = if asks { FLAG_ACK } else { 0 };
         let header =
             FrameHeader { id: Some(id), flags, ..FrameHeader::new(*self.random.choice(&Priority::ALL).unwrap()) };
-        let first = match self.random.usize(..2000) {
+        // A duplicate with another payload would look like a reset.
+        let first = match self.next_id % 2000 {
             0 => b'r',
-            1 => b'x',
+            1000 => b'x',
             _ => b'.',
         };
         let topic = format!("topic/{}", self.topic);
