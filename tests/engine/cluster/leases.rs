@@ -95,7 +95,13 @@ fn an_event_that_no_node_can_process_becomes_one_dead_letter() {
     let cluster = Cluster::of(3);
     let letter_count = || (0..3).map(|node| count(&cluster.engine(node).status(), "/dlq/held")).sum::<u64>();
     let request = json!({"sub": 1, "filter": "#", "group": "g", "ack_wait_ms": 300, "max_deliveries": 2});
-    let _members = [0, 1].map(|node| Subscriber::subscribed(cluster.engine(node).tcp_port(), &request));
+    // On a busy machine, a new leader may respond too late. A client then tries again.
+    let _members = [0, 1].map(|node| {
+        let mut member = Subscriber::connect(cluster.engine(node).tcp_port());
+        let mut join = || member.request("$esc/subscribe", &request);
+        assert!((0..10).any(|_| join().inspect_err(|error| assert_eq!(error["code"], "not_leader")).is_ok()));
+        member
+    });
     publish(cluster.engine(0), "orders/new", &[b"poison"]);
     cluster.engine(0).wait_until("a dead letter", |_| letter_count() > 0);
     std::thread::sleep(Duration::from_secs(1));
