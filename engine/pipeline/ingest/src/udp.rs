@@ -293,7 +293,9 @@ impl UdpBackend {
         let event_limit = if self.is_input { INPUT_BURST_EVENTS } else { BURST_EVENTS };
         let mut count = 0;
         intake.accept(|pool, event_count| {
-            let (datagram, datagram_count, stamp) = self.pending.pop_front_if(|_| event_count < event_limit)?;
+            let (datagram, datagram_count, stamp) = self.pending.pop_front_if(|(.., stamp)| {
+                event_count < event_limit && stamp.is_none_or(|stamp| stamp.is_due(self.now))
+            })?;
             // All slots start in the same cache sets, so the kernel's copies can evict each other.
             if let Some((next, ..)) = self.pending.front().filter(|_| self.is_input) {
                 pool.prefetch_range(&next.slot, 0, next.payload.end.min(HEADROOM + PREFETCHED_BYTES));

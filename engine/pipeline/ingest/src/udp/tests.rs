@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use eventstream_core::frame::{FrameHeader, Limits, Parser, Priority, Transport, encode};
 use eventstream_core::memory::{Event, FramePool, Frames, PoolSpec, Region, Releaser};
 use eventstream_core::queue::mpsc;
+use eventstream_core::runtime::clock::Clock;
 use eventstream_metrics::MalformedReason;
 use eventstream_nic::{Gro, UdpSocketOptions, send_in_segments};
 
@@ -183,6 +184,26 @@ fn datagrams_become_events_in_order() {
     }
     assert_eq!(bench.all_numbers(), (0..1500).collect::<Vec<_>>());
     assert_eq!((bench.received(), bench.parsed(), bench.dropped()), (150, 150, 0));
+}
+
+#[test]
+fn a_datagram_that_arrives_during_a_stall_does_not_get_the_time_before_it() {
+    const STALL_NS: Nanos = 500_000_000;
+    let clock = Clock::calibrated();
+    let mut bench = bench(&PLAIN);
+    bench.backend.socket.stamp_arrivals().unwrap();
+    bench.backend.waits = Some(SocketWaits::new(clock.clone(), true));
+    let sent_ns = clock.now();
+    bench.now = sent_ns - STALL_NS;
+    bench.sender("127.0.0.1").send(&frame(1)).unwrap();
+    bench.step(false);
+    assert_eq!(bench.backend.blocking(), Blocking::Forbidden, "the datagram needs another cycle");
+    bench.now = clock.now();
+    bench.step(false);
+    let event = bench.events.take().unwrap();
+    let received_ns = bench.frames.received_ns(&event);
+    Releaser::new(bench.frames.clone()).release(event);
+    assert!(received_ns.abs_diff(sent_ns) < STALL_NS / 2, "received at {received_ns}, sent at {sent_ns}");
 }
 
 #[test]

@@ -6,6 +6,10 @@ use eventstream_metrics::StampOrigin;
 
 use crate::Arrival;
 
+/// How much later than the start of its duty cycle a datagram may have arrived, and still get that time. Stored times
+/// are rounded to this.
+const EARLY_MAX_NS: Nanos = 1_000_000;
+
 /// The kernel's timestamp of a datagram, by the engine's clock.
 #[derive(Clone, Copy)]
 pub(super) struct Stamp {
@@ -14,6 +18,13 @@ pub(super) struct Stamp {
 }
 
 impl Stamp {
+    /// Returns whether the datagram can be ingested at `now`. If the thread was stalled between the start of its duty
+    /// cycle and the read, the datagram is newer than the cycle, and waits for the next one.
+    #[inline]
+    pub fn is_due(self, now: Nanos) -> bool {
+        self.time_ns <= now + EARLY_MAX_NS
+    }
+
     /// Returns the arrival of a datagram that is ingested at `now`.
     #[inline]
     pub fn arrival(self, now: Nanos) -> Arrival {
@@ -25,6 +36,7 @@ impl Stamp {
 
 #[derive(Clone)]
 pub(super) struct SocketWaits {
+    clock: Clock,
     /// The kernel stamps datagrams in UNIX time.
     offset: UnixOffset,
     times_all: bool,
@@ -32,11 +44,13 @@ pub(super) struct SocketWaits {
     skip_count: u64,
     /// When the socket was last empty. No datagram is older, even if the wall clock has jumped since its timestamp.
     pub empty_ns: Nanos,
+    /// When the socket was last read. No datagram is newer.
+    read_ns: Nanos,
 }
 
 impl SocketWaits {
     pub fn new(clock: Clock, times_all: bool) -> Self {
-        Self { offset: UnixOffset::new(clock), times_all, skip_count: 0, empty_ns: 0 }
+        Self { offset: UnixOffset::new(clock.clone()), clock, times_all, skip_count: 0, empty_ns: 0, read_ns: 0 }
     }
 
     /// Returns the number of datagrams before the next one that needs its timestamp, and the interval between the later
@@ -56,7 +70,8 @@ impl SocketWaits {
         }
         if is_first_of_read || !self.times_all {
             self.offset.update();
+            self.read_ns = self.clock.now();
         }
-        Some(Stamp { time_ns: self.offset.to_clock(unix_ns()?).max(self.empty_ns), is_sampled })
+        Some(Stamp { time_ns: self.offset.to_clock(unix_ns()?).min(self.read_ns).max(self.empty_ns), is_sampled })
     }
 }
