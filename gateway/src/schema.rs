@@ -143,8 +143,7 @@ impl SchemaOptions {
         let table = table.as_deref().unwrap_or(records.default_table());
         let mut script = records.definition(*database, table);
         if let Some(path) = append {
-            let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-            script += &eventstream_text::decode(&bytes).map_err(|error| format!("{}: {error}", path.display()))?;
+            script += &crate::config::read_text(path)?;
         }
         match cluster {
             None => Ok(script),

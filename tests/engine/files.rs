@@ -239,3 +239,32 @@ fn a_repeated_import_stores_nothing_twice() {
     assert_exits(&import(&good.concat()), 0, "");
     assert_eq!(count(), 20);
 }
+
+#[test]
+fn a_file_that_is_too_large_is_refused_before_it_is_read() {
+    // This file has no end, so a command that reads all of it fails differently, or never.
+    const ENDLESS: &str = "/dev/zero";
+    let list = format!("bad={ENDLESS}");
+    for arguments in [
+        &["send", "logs", "--file", ENDLESS][..],
+        &["search", "#", "--list", &list, "--where", "host in @bad"],
+        &["check", "--config", ENDLESS],
+    ] {
+        assert_exits(&run(arguments, b""), 2, "larger than the limit");
+    }
+}
+
+#[test]
+fn a_state_file_in_a_newer_format_stops_the_start_and_is_kept() {
+    let dir = DataDir::new();
+    Setup::default().config(&dir.storage("")).start().drain().assert_balanced();
+    let newer = eventstream_storage::checked_line::encode(&serde_json::json!({"format": 2, "changed": []}));
+    for name in ["input-state", "alerts", "senders", "runs"] {
+        let path = dir.path().join(name);
+        fs::write(&path, &newer).unwrap();
+        let (status, error) = Setup::default().config(&dir.storage("")).launch().refused();
+        assert!(!status.success() && error.contains(name) && error.contains("format version 2"), "{error}");
+        assert_eq!(fs::read_to_string(&path).unwrap(), newer);
+        fs::remove_file(path).unwrap();
+    }
+}

@@ -1,7 +1,8 @@
 //! The engine's address and the client's credentials.
 
 use std::fmt;
-use std::fs;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::PathBuf;
 
 use crate::connection::{Addresses, Target};
@@ -98,6 +99,8 @@ pub(crate) enum Token {
     File(PathBuf),
 }
 
+const TOKEN_FILE_BYTES_MAX: u64 = 4096;
+
 impl Token {
     pub fn read(&self) -> Result<Secret, String> {
         match self {
@@ -106,10 +109,15 @@ impl Token {
                 token => Ok(Secret(token.to_owned())),
             },
             Self::File(path) => {
-                let text = fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+                let text = File::open(path).and_then(|file| io::read_to_string(file.take(TOKEN_FILE_BYTES_MAX)));
+                let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
                 // Editors may add a byte order mark and a trailing newline.
                 match text.trim_start_matches('\u{feff}').trim() {
                     "" => Err(format!("{}: the token file is empty", path.display())),
+                    _ if text.len() as u64 == TOKEN_FILE_BYTES_MAX => Err(format!(
+                        "{}: a token file must be smaller than {TOKEN_FILE_BYTES_MAX} bytes",
+                        path.display()
+                    )),
                     token => Ok(Secret(token.to_owned())),
                 }
             }

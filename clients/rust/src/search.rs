@@ -1,7 +1,6 @@
 //! A search of the event log, and the parts of its result. These types are also the JSON of the wire protocol.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -247,13 +246,15 @@ pub struct Omission {
 }
 
 /// The reason why a search did not run to its end. Any items before it are only a part of the result.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SearchError {
     /// The engine refused the search, or stopped it.
+    #[error("{message} ({code})")]
     Refused { code: String, message: String },
     /// The client could not connect or authenticate, or lost its connection.
-    Client(Error),
+    #[error(transparent)]
+    Client(#[from] Error),
 }
 
 impl SearchError {
@@ -262,20 +263,3 @@ impl SearchError {
         Self::Refused { code: code.to_owned(), message: message.into() }
     }
 }
-
-impl From<Error> for SearchError {
-    fn from(error: Error) -> Self {
-        Self::Client(error)
-    }
-}
-
-impl fmt::Display for SearchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused { code, message } => write!(f, "{message} ({code})"),
-            Self::Client(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for SearchError {}

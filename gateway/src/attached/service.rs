@@ -11,6 +11,8 @@ use std::thread;
 use std::time::Duration;
 
 use eventstream_bridging::{Message, Notice, Request, Task};
+use eventstream_settings::TEXT_BYTES_MAX;
+use eventstream_text::file::read_text;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
@@ -99,10 +101,8 @@ pub struct EngineFile {
 impl EngineFile {
     /// Returns the text that the engine has read. The service keeps a private copy, because the file may be edited.
     pub fn text(&self, request: &Request) -> Result<String, String> {
-        let read = |path: &Path| {
-            let bytes = std::fs::read(path).map_err(|error| format!("the gateway cannot read it: {error}"))?;
-            eventstream_text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
-        };
+        let read =
+            |path: &Path| read_text(path, TEXT_BYTES_MAX).map_err(|error| format!("the gateway cannot read {error}"));
         let state = std::env::var_os("STATE_DIRECTORY").and_then(|all| std::env::split_paths(&all).next());
         let (current, copy) = (read(&self.path), state.map(|directory| directory.join("accepted.yaml")));
         let known = [current.clone(), Ok(lock(&self.checked).clone())].into_iter().chain(copy.as_deref().map(read));

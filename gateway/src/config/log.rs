@@ -1,21 +1,13 @@
 //! Logging configuration: the level per module, and the output format.
 
-use eventstream_settings::{nullable, settings, words};
+pub use eventstream_settings::log::LogFormat;
+use eventstream_settings::log::parse_levels;
+use eventstream_settings::{nullable, settings};
 
 use super::kinds::STRING;
 
 /// Modules that emit log messages.
 const MODULES: &[&str] = &["bridge", "serve", "shape", "snmp", "status", "target"];
-const LEVELS: &[&str] = &["error", "warn", "info", "debug", "trace"];
-
-words! {
-    #[derive(Default)]
-    LogFormat {
-        #[default]
-        Text = "text",
-        Json = "json",
-    }
-}
 
 settings! {
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,30 +15,17 @@ settings! {
         /// The default level, followed by optional `MODULE=LEVEL` overrides, such as `info, target=debug`.
         level: Option<String> => nullable(STRING), defaults_to("`info`");
         /// Human-readable text, or one JSON object per line.
-        pub format: LogFormat => LogFormat::WORDS;
+        pub format: LogFormat = LogFormat::Text => LogFormat::WORDS;
     }
 }
 
 impl Log {
     /// Returns the levels as `tracing` filter directives. The NATS library is limited to warnings.
     pub fn directives(&self) -> Result<String, String> {
-        let mut directives = String::from("async_nats=warn,async_snmp=off");
-        for (at, part) in self.level.as_deref().unwrap_or("info").split(',').map(str::trim).enumerate() {
-            let (module, level) = part.split_once('=').map_or((None, part), |(module, level)| (Some(module), level));
-            let (module, level) = (module.map(str::trim), level.trim());
-            if !LEVELS.contains(&level) {
-                return Err(format!("log.level: value `{level}` is not one of {}", LEVELS.join(" | ")));
-            }
-            match module {
-                Some(module) if !MODULES.contains(&module) => {
-                    return Err(format!("log.level: `{module}` is not one of the modules {}", MODULES.join(", ")));
-                }
-                Some(module) => directives += &format!(",eventstream_gateway::{module}={level}"),
-                None if at > 0 => return Err(format!("log.level: `{part}` has no module; write MODULE={part}")),
-                None => directives += &format!(",{level}"),
-            }
-        }
-        Ok(directives)
+        let levels = parse_levels(self.level.as_deref().unwrap_or("info"), MODULES);
+        let (level, modules) = levels.map_err(|error| format!("log.level: {error}"))?;
+        let modules = modules.iter().map(|it| format!(",eventstream_gateway::{}={}", it.module, it.level));
+        Ok(format!("async_nats=warn,async_snmp=off,{level}{}", String::from_iter(modules)))
     }
 }
 
@@ -68,7 +47,7 @@ mod tests {
             "async_nats=warn,async_snmp=off,warn,eventstream_gateway::target=debug"
         );
         for (wrong, named) in
-            [("loud", "`loud` is not one of"), ("info, x=debug", "`x` is not one of"), ("info, warn", "MODULE=warn")]
+            [("loud", "`loud` is not one of"), ("info, x=debug", "unknown module `x`"), ("info, warn", "MODULE=warn")]
         {
             assert!(directives(wrong).unwrap_err().contains(named), "{wrong}");
         }

@@ -64,7 +64,7 @@ use crate::lane::Batch;
 use crate::template::Source;
 
 /// Maximum size of a configuration file, so that passing the wrong file cannot exhaust memory.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const FILE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of lanes per bridge. Each lane has a thread and a connection.
 const LANES_MAX: usize = 64;
 /// The engine's upper limit on `max_in_flight` for a group member.
@@ -365,18 +365,14 @@ pub fn reference<T: Settings>() -> Reference {
     Reference::of::<T>()
 }
 
+/// Reads a file that the operator has named. Errors are prefixed with the path.
+pub fn read_text(path: &Path) -> Result<String, String> {
+    eventstream_text::file::read_text(path, FILE_BYTES_MAX)
+}
+
 /// Reads and parses a file. Errors are prefixed with the path.
 fn load<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
-    let in_file = |error: String| format!("{}: {error}", path.display());
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(path).map_err(|error| in_file(error.to_string()))?;
-    std::io::Read::read_to_end(&mut std::io::Read::take(file, FILE_BYTES_MAX + 1), &mut bytes)
-        .map_err(|error| in_file(error.to_string()))?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(in_file(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
-    }
-    let text = eventstream_text::decode(&bytes).map_err(|error| in_file(error.to_string()))?;
-    parse(&text).map_err(in_file)
+    parse(&read_text(path)?).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Reads YAML with units and environment variables. Returns the value and any warnings.

@@ -54,20 +54,10 @@ struct Answers {
     events: Vec<Answer>,
 }
 
-const fn name_of(status: Status) -> &'static str {
-    match status {
-        Status::Durable => "durable",
-        Status::Written => "written",
-        Status::Processed => "processed",
-        Status::DeadLettered => "dead_lettered",
-        Status::Lost => "lost",
-    }
-}
-
 impl From<Acknowledgement> for Answer {
     fn from(acknowledgement: Acknowledgement) -> Self {
         let Acknowledgement { id, status, reason, is_duplicate } = acknowledgement;
-        Self { status: name_of(status), duplicate: is_duplicate, id: Some(Id(id)), reason }
+        Self { status: status.as_str(), duplicate: is_duplicate, id: Some(Id(id)), reason }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use eventstream_record::Field;
+use eventstream_record::json::{Member, members};
 
 use super::record::{Record, Slot};
 
@@ -29,52 +30,20 @@ pub fn inside<'p>(path: &'p [u8], outer: &[u8]) -> Option<&'p [u8]> {
     (path.get(outer.len()) == Some(&b'.') && path.starts_with(outer)).then(|| &path[outer.len() + 1..])
 }
 
-/// Returns the position of the first of `ends` that is outside strings, objects and arrays.
-fn find_outside(text: &[u8], ends: [u8; 2]) -> Option<usize> {
-    let (mut depth, mut is_quoted, mut is_escaped) = (0, false, false);
-    text.iter().position(|byte| {
-        match byte {
-            _ if std::mem::take(&mut is_escaped) => {}
-            b'\\' => is_escaped = true,
-            b'"' => is_quoted = !is_quoted,
-            _ if is_quoted => {}
-            _ if depth == 0 && ends.contains(byte) => return true,
-            b'{' | b'[' => depth += 1,
-            b'}' | b']' => depth -= 1,
-            _ => {}
-        }
-        false
-    })
-}
-
-/// Returns the source text of an object's members. Other values have none.
-pub fn members_of(value: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let mut rest = value.strip_prefix(b"{").unwrap_or_default();
-    std::iter::from_fn(move || {
-        let (member, after) = rest.split_at(find_outside(rest, *b",}")?);
-        rest = &after[1..];
-        Some(member.trim_ascii()).filter(|member| !member.is_empty())
-    })
-}
-
-/// Splits a member into its unescaped name and its value.
-fn split(member: &[u8]) -> (Cow<'_, [u8]>, &[u8]) {
-    let colon = find_outside(member, *b"::").expect("a member has a colon");
-    let key = member[..colon].trim_ascii_end();
-    let unescaped = key.contains(&b'\\').then(|| serde_json::from_slice::<String>(key).ok()).flatten();
-    (
-        unescaped.map_or(key[1..key.len() - 1].into(), |name| name.into_bytes().into()),
-        member[colon + 1..].trim_ascii_start(),
-    )
+/// Returns the name of a member, without its escapes.
+fn name_of<'m>(member: &Member<'m>) -> Cow<'m, [u8]> {
+    let quoted = &member.text[..member.key.len() + 2];
+    let unescaped = quoted.contains(&b'\\').then(|| serde_json::from_slice::<String>(quoted).ok()).flatten();
+    unescaped.map_or(member.key.into(), |name| name.into_bytes().into())
 }
 
 /// Calls `found` with the rest of the path and the value of each dotted key that reaches into the object `path`.
-pub fn find_dotted(member: &[u8], path: &[u8], found: &mut impl FnMut(&[u8], &[u8])) {
-    let (name, value) = split(member);
+pub fn find_dotted(member: Member<'_>, path: &[u8], found: &mut impl FnMut(&[u8], &[u8])) {
+    let (name, value) = (name_of(&member), member.value);
     if let Some(rest) = inside(&name, path) {
         found(rest, value);
     } else if let Some(rest) = inside(path, &name) {
-        members_of(value).for_each(|member| find_dotted(member, rest, found));
+        members(value).for_each(|member| find_dotted(member, rest, found));
     }
 }
 
@@ -88,7 +57,7 @@ pub fn close(out: &mut Vec<u8>, start: usize) {
 pub struct Copier<'a, 'r> {
     pub record: &'a Record<'r>,
     pub omissions: &'a [Omission],
-    /// The length of the field's path. Only the removals inside it apply.
+    /// The length of the field's path. An omission applies only if its path is longer, and so lies within the field.
     pub root_bytes: usize,
     /// Whether the field gets another name, so that no new field replaces a part of it.
     pub is_moved: bool,
@@ -115,21 +84,21 @@ impl Copier<'_, '_> {
         }
         let start = out.len();
         out.extend_from_slice(key);
-        if is_whole || members_of(value).next().is_none() {
+        if is_whole || members(value).next().is_none() {
             out.extend_from_slice(value);
             return out.push(b',');
         }
         out.push(b'{');
-        self.members(Some(path), members_of(value), out);
+        self.members(Some(path), members(value), out);
         close(out, start);
     }
 
     /// Appends what remains of the members of the object `parent`, or of the record.
-    pub fn members<'m>(&self, parent: Option<&[u8]>, members: impl Iterator<Item = &'m [u8]>, out: &mut Vec<u8>) {
+    pub fn members<'m>(&self, parent: Option<&[u8]>, members: impl Iterator<Item = Member<'m>>, out: &mut Vec<u8>) {
         for member in members {
-            let (name, value) = split(member);
+            let (name, value) = (name_of(&member), member.value);
             let path = parent.map(|parent| [parent, b".", &name].concat());
-            self.value(path.as_deref().unwrap_or(&name), &member[..member.len() - value.len()], value, out);
+            self.value(path.as_deref().unwrap_or(&name), &member.text[..member.text.len() - value.len()], value, out);
         }
     }
 }

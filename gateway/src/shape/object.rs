@@ -7,7 +7,7 @@
 
 use eventstream_record::{Field, Fields};
 
-use super::members::{Copier, Omission, close, find_dotted, inside, is_leaf, members_of};
+use super::members::{Copier, Omission, close, find_dotted, inside, is_leaf};
 use super::record::{Catalog, MESSAGE, RAW, Record, Slot};
 use super::value::{Appended, Expansion, replace_text, write_field};
 use crate::config::{Added, Format, Shape};
@@ -235,7 +235,7 @@ impl Object {
                     {
                         Copier { root_bytes: path.len(), ..copier }.members(
                             Some(path.as_bytes()),
-                            members_of(json),
+                            eventstream_record::json::members(json),
                             out,
                         );
                     }

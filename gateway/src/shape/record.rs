@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 
 use eventstream_client::EventRef;
 use eventstream_record::canonical::tag_value;
+use eventstream_record::json::Member;
 use eventstream_record::vocabulary::TAG_PREFIX;
 use eventstream_record::{Field, FieldReader, Fields};
 use jiff::tz::TimeZone;
@@ -218,9 +219,9 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Returns the source text of the payload's members, or `None` if it is not a JSON object.
-    pub fn members(&self) -> Option<impl Iterator<Item = &'a [u8]>> {
-        self.fields.map(Fields::others)
+    /// Returns the payload's members, or `None` if it is not a JSON object.
+    pub fn members(&self) -> Option<impl Iterator<Item = Member<'a>>> {
+        self.fields.map(|fields| fields.others().map(Member::of))
     }
 
     /// Returns whether the payload is more than white space or an empty object.

@@ -12,7 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use eventstream_text::state_file::{self, Access};
+use eventstream_text::replace::{self, Access};
 
 use super::Poll;
 
@@ -119,7 +119,7 @@ impl Table {
             fs::create_dir_all(directory)?;
             fs::set_permissions(directory, Permissions::from_mode(0o755))?;
         }
-        state_file::replace(&Access::Public, path, text.as_bytes())
+        replace::replace(&Access::Public, path, text.as_bytes())
     }
 }
 

@@ -241,14 +241,8 @@ pub fn warning(target: &config::Target) -> Option<String> {
 
 /// Reads a secret from a file, ignoring a byte order mark and surrounding whitespace.
 pub fn read_secret(path: &Path) -> Result<String, String> {
-    match read_text(path)?.trim() {
+    match crate::config::read_text(path)?.trim() {
         "" => Err(format!("{}: the file is empty", path.display())),
         secret => Ok(secret.to_owned()),
     }
-}
-
-fn read_text(path: &Path) -> Result<String, String> {
-    let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let text = eventstream_text::decode(&bytes).map_err(|_| format!("{}: the file is not text", path.display()))?;
-    Ok(text.into_owned())
 }

@@ -8,76 +8,52 @@ use std::io::Write as _;
 
 /// The error type of this crate. It implements `Clone` because several callers may be waiting on the same failed
 /// connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The caller passed an invalid argument.
+    #[error("{0}")]
     Usage(String),
     /// The client was closed. Events without an acknowledgement may or may not have been processed.
+    #[error("the client is closed; unacknowledged events may have been processed")]
     Closed,
     /// No connection could be made within `give_up_after`. Contains the error from the last attempt.
+    #[error("could not reach the engine within `give_up_after`: {0}. Is the engine running?")]
     Unreachable(String),
     /// The server does not speak this version of the protocol.
+    #[error("{0}")]
     Protocol(String),
     /// The engine is too old for this client, or for this call. Contains a feature that it lacks.
+    #[error("the engine is too old for this client: it lacks the feature `{0}`; upgrade the engine")]
     Unsupported(String),
     /// The engine could not authenticate this client, or denied it access.
+    #[error("the engine refused this client ({code}): {message}; {}", advice(.code))]
     AccessRefused { code: String, message: String },
     /// The engine did not process this event, and sending it again would not help. The code is `malformed` or
     /// `not_allowed`.
+    #[error(
+        "the engine refused this event ({code}): {message}. Change the event or {}; do not resend it unchanged",
+        if .code == "not_allowed" { "the user's permissions" } else { "the engine's `limits`" }
+    )]
     PublishRefused { code: String, message: String },
     /// The engine reported this event as lost each time that it was sent within `give_up_after`. Contains the last
     /// reason.
+    #[error(
+        "the engine could not store this event within `give_up_after` ({0}); see the engine's log, and publish it again"
+    )]
     Lost(String),
     /// The engine refused a subscription. If the start position was invalid, `first_valid` holds the first valid epoch
     /// and offset.
+    #[error("subscription refused ({code}): {message}; {}", advice(.code))]
     SubscriptionRefused { code: String, message: String, first_valid: Option<(u32, u64)> },
     /// A socket or TLS error.
+    #[error("{0}")]
     Socket(String),
     /// A handler waited for its own engine, which has acknowledged nothing for 2 s. The events that were published
     /// earlier may still be processed.
+    #[error("the engine cannot acknowledge events while its handler waits for them; use `HandlerContext::emit`")]
     WouldDeadlock,
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Usage(what) | Self::Protocol(what) => f.write_str(what),
-            Self::Closed => f.write_str("the client is closed; unacknowledged events may have been processed"),
-            Self::Unreachable(why) => {
-                write!(f, "could not reach the engine within `give_up_after`: {why}. Is the engine running?")
-            }
-            Self::Unsupported(feature) => {
-                write!(f, "the engine is too old for this client: it lacks the feature `{feature}`; upgrade the engine")
-            }
-            Self::AccessRefused { code, message } => {
-                write!(f, "the engine refused this client ({code}): {message}; {}", advice(code))
-            }
-            Self::PublishRefused { code, message } => {
-                let setting = if code == "not_allowed" { "the user's permissions" } else { "the engine's `limits`" };
-                write!(
-                    f,
-                    "the engine refused this event ({code}): {message}. Change the event or {setting}; do not resend \
-                     it unchanged"
-                )
-            }
-            Self::Lost(reason) => write!(
-                f,
-                "the engine could not store this event within `give_up_after` ({reason}); see the engine's log, and \
-                 publish it again"
-            ),
-            Self::SubscriptionRefused { code, message, .. } => {
-                write!(f, "subscription refused ({code}): {message}; {}", advice(code))
-            }
-            Self::Socket(what) => f.write_str(what),
-            Self::WouldDeadlock => f.write_str(
-                "the engine cannot acknowledge events while its handler waits for them; use `HandlerContext::emit`",
-            ),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl Error {
     /// Prints a failure that a destructor cannot return.

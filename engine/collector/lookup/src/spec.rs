@@ -24,10 +24,8 @@ pub enum Format {
     Csv {
         /// One column for each part of the key.
         keys: Vec<KeyColumn>,
-        /// The form of the key's networks. With `None`, it is guessed.
+        /// The form of the key's networks. With `None`, a column that could be a mask is an error.
         networks: Option<Networks>,
-        /// Whether the configuration states that form. A row that does not fit it is then an error.
-        are_networks_named: bool,
         /// Whether all other columns of the file follow the named ones.
         has_all_columns: bool,
         /// The code page, if the text is not Unicode.
@@ -75,7 +73,7 @@ pub struct Column {
 pub struct KeyColumn {
     /// Its name in the file.
     pub name: String,
-    /// Whether a suitable column is chosen if none has this name.
+    /// Whether an address may be looked up in the only column with addresses, if none has this name.
     pub has_fallback: bool,
     /// The type of the field that it is compared with.
     pub key_type: ColumnType,
@@ -95,7 +93,7 @@ pub(crate) type Error = (u32, String);
 
 /// Checks the name of a code page.
 pub fn check_encoding(name: &str) -> Result<String, String> {
-    name.parse::<eventstream_text::Encoding>().map(|_| name.to_owned())
+    Ok(eventstream_text::file::encoding(name).map(|_| name.to_owned())?)
 }
 
 /// Shortens a file's text for an error message, and replaces its control characters.

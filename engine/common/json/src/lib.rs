@@ -21,5 +21,5 @@ mod write;
 pub use documents::{Documents, ToText};
 pub use fields::Dialect;
 pub use read::{NewEvent, ParsedLine};
-pub use values::{Id, hex, hex_digits, parse_priority};
+pub use values::{Id, hex, hex_digits, parse_class, parse_priority};
 pub use write::{EventLine, LetterReference, RecordLine, delivery_json};

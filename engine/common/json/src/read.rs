@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use eventstream_client::{Class, Message, Priority};
+use eventstream_text::lines::Line;
 use serde_json::{Map, Value};
 
 use crate::fields::{Dialect, Fields, Key};
@@ -53,6 +54,20 @@ impl<'a> ParsedLine<'a> {
             Err(_) if is_notice(line) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Parses a line of a command's input. Also returns `None` for a blank one.
+    #[inline]
+    pub fn of(line: &Line<'a>, dialect: Dialect) -> Result<Option<Self>, String> {
+        line.check_length()?;
+        let parsed = if line.is_blank() { Ok(None) } else { Self::parse(line.bytes, dialect) };
+        parsed.map_err(|error| match () {
+            () if str::from_utf8(line.bytes).is_err() || line.bytes.contains(&0) => {
+                "not UTF-8 text; save the file as UTF-8, or name its encoding, as in --encoding windows-1252".to_owned()
+            }
+            () if line.is_old_mac() => format!("{error}; the input has CR line endings: use LF or CR LF"),
+            () => error,
+        })
     }
 
     /// Returns the event. Its times and its position are ignored, because the engine assigns new ones.

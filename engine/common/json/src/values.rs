@@ -43,7 +43,7 @@ pub fn parse_priority(name: &str) -> Result<Priority, String> {
     known.ok_or_else(|| format!("priority: `{name}` is not one of batch, low, medium, high, critical"))
 }
 
-pub(crate) fn parse_class(name: &str) -> Result<Class, String> {
+pub fn parse_class(name: &str) -> Result<Class, String> {
     let known = Class::ALL.into_iter().find(|class| class.as_str() == name);
     known.ok_or_else(|| format!("class: `{name}` is not one of realtime, transactional, batch"))
 }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use base64::display::Base64Display;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use eventstream_client::{Class, Delivery, Event, Gap, Priority};
 use serde::{Deserialize, Serialize, Serializer};
@@ -129,7 +130,7 @@ pub struct LetterReference {
 }
 
 fn as_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&BASE64_STANDARD.encode(bytes))
+    serializer.collect_str(&Base64Display::new(bytes, &BASE64_STANDARD))
 }
 
 /// Returns an event or a notice about missing events, with its keys in alphabetical order.

@@ -30,6 +30,11 @@ impl Status {
         Self::ALL.into_iter().find(|status| *status as u8 == number)
     }
 
+    /// Returns the name that the commands and the gateway print.
+    pub const fn as_str(self) -> &'static str {
+        ["durable", "written", "processed", "dead_lettered", "lost"][self as usize - 1]
+    }
+
     fn reasons(self) -> &'static [&'static str] {
         match self {
             Self::Durable => &["replicated"],

@@ -7,8 +7,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 pub use self::fields::{Field, FieldReader, Fields};
-pub use self::members::members;
 pub(crate) use self::members::values;
+pub use self::members::{Member, members};
 use crate::canonical::tag_value;
 use crate::scan::plain_prefix;
 use crate::schema::{Schema, Warnings};

@@ -22,6 +22,7 @@
 mod document;
 mod findings;
 mod kinds;
+pub mod log;
 mod macros;
 mod model;
 mod reference;

@@ -105,24 +105,24 @@ mod tests {
         };
         assert_eq!(config(lines).application(), Ok(expected));
         assert_eq!(
-            [config(""), Config::default()].map(|it| it.application()),
-            [(); 2].map(|()| Ok(Settings::default()))
+            [config(""), config("  symbols:\n  limits: null\n  server:"), Config::default()].map(|it| it.application()),
+            [(); 3].map(|()| Ok(Settings::default()))
         );
     }
 
     #[test]
     fn a_mistake_has_its_line_and_not_its_value() {
         for (line, expected) in [
-            ("sever: hunter2", "4:3: application.sever: unknown key; the keys are [server, symbols,"),
+            ("sever: hunter2", "4:3: application.sever: unknown key"),
             ("server: hunter2", "4:11: application.server: invalid socket address syntax"),
-            ("version: hunter2", "4:12: application.version: expected u32"),
+            ("version: hunter2", "4:12: application.version: invalid u32"),
             ("version: ${NOT_SET_ANYWHERE}", "4:12: application.version: the environment variable NOT_SET_ANYWHERE"),
-            ("limits: {7: [300, 1]}", "4:16: application.limits.7[0]: expected i8"),
-            ("limits: {7: [3, 1, 0]}", "4:22: application.limits.7[2]: the list is too long"),
-            ("modes: [Live, hunter2]", "4:17: application.modes[1]: expected one of Live | Replay"),
-            ("modes: [{Replay: {}}]", "4:20: application.modes[0].Replay: the key `speed` is missing"),
+            ("limits: {7: [300, 1]}", "4:16: application.limits.7[0]: invalid i8"),
+            ("limits: {7: [3, 1, 0]}", "4:12: application.limits.7: invalid length 3"),
+            ("modes: [Live, hunter2]", "4:17: application.modes[1]: unknown variant <hidden>, expected `Live` or"),
+            ("modes: [{Replay: {}}]", "4:20: application.modes[0].Replay: missing field `speed`"),
             ("modes: [{Replay: {sped: 1}}]", "4:21: application.modes[0].Replay.sped: unknown key"),
-            ("limits: {7: [3, 1], 7: [4, 1]}", "4:23: application.limits.7: this key is repeated"),
+            ("limits: {7: [3, 1], 7: [4, 1]}", "4:23: application.limits.7: duplicate mapping key"),
             ("token: hunter2", "4:10: application.token: <hidden> has expired"),
         ] {
             let error = config(&format!("  symbols: []\n  {line}")).application::<Settings>().unwrap_err().to_string();

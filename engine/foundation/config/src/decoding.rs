@@ -17,6 +17,7 @@ use super::encoding::Encoding;
 use super::extract::ExtractRule;
 use super::inputs::{INPUT_TOPIC_BYTES_MAX, Input};
 use super::lookup::Lookup;
+use super::senders::{PLACEHOLDER, parse_network};
 use super::time_zone::TimeZone;
 use super::words::{Decoder, ElementType, InputFormat, InvalidJson, StatsdDialect, StatsdStatistics, StatsdType};
 use super::{Limits, Network, StatsdPrometheus, topics};
@@ -223,7 +224,7 @@ settings! {
     #[non_exhaustive]
     pub struct NetworkZone: Serialize {
         /// Addresses of the senders.
-        pub network: Network = Network::PLACEHOLDER => text("a network", Network::parse), if_missing(INCOMPLETE_ZONE);
+        pub network: Network = PLACEHOLDER => text("a network", parse_network), if_missing(INCOMPLETE_ZONE);
         /// Time zone of their timestamps that have no offset.
         pub time_zone: TimeZone = TimeZone { text: "UTC".into(), rule: decode::TimeZone::default() }
             => text("a time zone", TimeZone::parse), if_missing(INCOMPLETE_ZONE);
@@ -236,8 +237,8 @@ settings! {
     #[non_exhaustive]
     pub struct ExporterRate: Serialize {
         /// Address or network of the senders or sFlow agents.
-        pub exporter: Network = Network::PLACEHOLDER
-            => text("an address or network", Network::parse), if_missing(INCOMPLETE_RATE);
+        pub exporter: Network = PLACEHOLDER
+            => text("an address or network", parse_network), if_missing(INCOMPLETE_RATE);
         /// Packets per sample.
         pub rate: u32 = 1 => SAMPLING_RATE, if_missing(INCOMPLETE_RATE);
     }
@@ -427,13 +428,13 @@ impl StatsdType {
 
 impl NetworkZone {
     fn spec(&self) -> (IpAddr, u8, decode::TimeZone) {
-        (self.network.address(), self.network.prefix_bits(), self.time_zone.rule.clone())
+        (self.network.ip(), self.network.prefix(), self.time_zone.rule.clone())
     }
 }
 
 impl ExporterRate {
     fn spec(&self) -> decode::DefaultRate {
-        decode::DefaultRate::new(self.exporter.address(), self.exporter.prefix_bits(), self.rate)
+        decode::DefaultRate::new(self.exporter.ip(), self.exporter.prefix(), self.rate)
     }
 }
 

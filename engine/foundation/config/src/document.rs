@@ -1,6 +1,5 @@
 //! Parses YAML text into a tree of values.
 
-pub(super) use eventstream_settings::TEXT_BYTES_MAX;
 use eventstream_text::yaml;
 pub(super) use eventstream_text::yaml::{Entry, Node, Value, shown};
 

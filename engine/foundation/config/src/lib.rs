@@ -61,7 +61,6 @@ mod words;
 #[cfg(test)]
 mod tests;
 
-use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -76,6 +75,7 @@ pub use decoding::{Decoding, Element, ExporterRate, Keep, NetworkZone, Percentil
 pub use encoding::Encoding;
 pub use error::{ConfigError, ConfigErrors, Position};
 pub use eventstream_protocol::FRAME_BYTES_MAX;
+pub use eventstream_settings::log::{LogFormat, LogLevel, ModuleLevel};
 use eventstream_settings::{Computed, Findings, Reference, range, section, settings};
 pub use extract::{ExtractFormat, ExtractRule, ExtractType};
 pub use gateway::GatewaySection;
@@ -84,7 +84,7 @@ pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
 pub use inputs::{INPUT_TOPIC_BYTES_MAX, Input, InputTopics, TopicPattern};
 pub use key::{InputKey, KEY_BYTES_MAX, KEY_PLACEHOLDER};
 pub use layout::{AgentPattern, Layout, Runner};
-pub use log::{Log, ModuleLevel};
+pub use log::Log;
 pub use lookup::{Lookup, LookupFrom, LookupType};
 pub use operation::{Admin, Control, Drain, Threshold, Thresholds};
 pub use pipeline::{Dedup, Dlq, GapTracking, Queues, Retry, Spill, Workers};
@@ -109,8 +109,8 @@ pub use users::{check_durable_name, check_name, hex_of};
 pub use words::PRIORITY;
 pub use words::{
     AdminAction, ChecksumPolicy, Class, Compression, Decoder, DedupScope, ElementType, Framing, FsyncPolicy, Gro,
-    IdScope, Idle, InputFormat, InvalidJson, KeyFormat, LayoutMode, LogFormat, LogLevel, Priority, SequenceFormat,
-    StatsdDialect, StatsdStatistics, StatsdType, TlsVersion, TopicOrder, UdpSpread, XdpMode, XdpRequire,
+    IdScope, Idle, InputFormat, InvalidJson, KeyFormat, LayoutMode, Priority, SequenceFormat, StatsdDialect,
+    StatsdStatistics, StatsdType, TlsVersion, TopicOrder, UdpSpread, XdpMode, XdpRequire,
 };
 
 settings! {
@@ -340,23 +340,8 @@ fn with_text<T>(path: &Path, parse: impl FnOnce(&str, &str) -> Result<T, ConfigE
         errors: vec![ConfigError { at, key: String::new(), message }],
         omitted: 0,
     };
-    let bytes = read_bounded(path).map_err(|error| refuse(None, format!("cannot be read: {error}")))?;
-    let text = eventstream_text::decode(&bytes).map_err(|error| refuse(Some(end_of(&error.before)), error.message))?;
+    let bytes = eventstream_text::file::read(path, eventstream_settings::TEXT_BYTES_MAX);
+    let bytes = bytes.map_err(|error| refuse(None, format!("cannot be read: {error}")))?;
+    let text = eventstream_text::file::decode(&bytes, None).map_err(|error| refuse(Some(error.at), error.message))?;
     parse(&text, &file)
-}
-
-/// Reads a file, stopping one byte past the size limit. This prevents a device file or a huge file from exhausting
-/// memory.
-fn read_bounded(path: &Path) -> std::io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(path)?;
-    file.take(document::TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-/// Returns the position after the last character of `text`.
-fn end_of(text: &str) -> Position {
-    let last_line = text.rsplit('\n').next().unwrap_or_default();
-    let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX).saturating_add(1);
-    Position { line: number(text.matches('\n').count()), column: number(last_line.chars().count()) }
 }

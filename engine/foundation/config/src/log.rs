@@ -1,9 +1,7 @@
 //! Logging settings: the level of each module, and the output format.
 
+use eventstream_settings::log::{LogFormat, LogLevel, ModuleLevel, parse_levels};
 use eventstream_settings::{Computed, Item, Kind, Shape, Written, settings};
-
-use super::document::shown;
-use super::words::{LogFormat, LogLevel};
 
 /// The top-level module names that can appear in log targets.
 ///
@@ -38,15 +36,6 @@ settings! {
     then Self::read_modules;
 }
 
-/// The log level for a module such as `ingest`, or a submodule such as `ingest::tcp`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ModuleLevel {
-    /// Log target without the `eventstream::` prefix.
-    pub module: Box<str>,
-    /// Minimum severity that is logged for this module.
-    pub level: LogLevel,
-}
-
 impl Log {
     fn read_modules(&mut self, item: &Item<'_>) {
         if let Some(Ok(log)) = item.key("level").text().map(|text| self.with_levels(text)) {
@@ -57,24 +46,7 @@ impl Log {
     /// Returns a copy with the levels in `text`, which uses the syntax of `log.level`, such as `info, ingest=debug`.
     /// The error message is intended for the operator.
     pub fn with_levels(&self, text: &str) -> Result<Self, String> {
-        let mut read = Self { level: Self::default().level, modules: Vec::new(), format: self.format };
-        for (index, part) in text.split(',').map(str::trim).enumerate() {
-            let (module, word) =
-                part.split_once('=').map_or((None, part), |(module, word)| (Some(module.trim()), word.trim()));
-            let level = LogLevel::WORDS.parse(word);
-            let level = level.ok_or_else(|| format!("value `{}` is not one of {}", shown(word), LogLevel::WORDS))?;
-            match module {
-                Some(module) if is_module(module) => read.modules.push(ModuleLevel { module: module.into(), level }),
-                Some(module) => {
-                    return Err(format!("unknown module `{}`; valid modules: {}", shown(module), MODULES.join(", ")));
-                }
-                None if index > 0 => {
-                    return Err(format!("`{}` has no module; write MODULE={}", shown(part), shown(part)));
-                }
-                None => read.level = level,
-            }
-        }
-        Ok(read)
+        parse_levels(text, MODULES).map(|(level, modules)| Self { level, modules, format: self.format })
     }
 
     /// Formats the levels in the syntax of `log.level`.
@@ -82,14 +54,6 @@ impl Log {
         let modules = self.modules.iter().map(|ModuleLevel { module, level }| format!(", {module}={level}"));
         std::iter::once(self.level.to_string()).chain(modules).collect()
     }
-}
-
-/// Returns whether `name` is a valid module path. Only the first segment is validated, because any source file can be
-/// named as a submodule.
-fn is_module(name: &str) -> bool {
-    let mut parts = name.split("::");
-    let is_name = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-    parts.next().is_some_and(|first| MODULES.contains(&first)) && parts.all(is_name)
 }
 
 /// The kind of `log.level`, with the overrides to print after the default level.

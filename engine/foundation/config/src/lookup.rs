@@ -76,11 +76,12 @@ settings! {
             => optional(string("a string")), defaults_to("none, or the key and `_` with `from` and no `fields`");
         /// Columns of the `table` that hold the key.
         pub key_columns: Vec<String>
-            => Names, sparse, defaults_to("the column with the field's name, or else the first suitable one");
+            => Names, sparse, defaults_to("the column with the field's name, or for an address, the only one with addresses");
         /// Column with the masks or prefix lengths of the key's addresses, or `none` if the key needs no other column.
-        pub mask_column: Option<String> => optional(string("a column")), defaults_to("a guess, with a warning");
+        pub mask_column: Option<String>
+            => optional(string("a column")), defaults_to("no column, but it is an error if one could be a mask or a range's end");
         /// Column with the last addresses of ranges, which start at the key's addresses.
-        pub range_end_column: Option<String> => optional(string("a column")), defaults_to("a guess, with a warning");
+        pub range_end_column: Option<String> => optional(string("a column")), defaults_to("none");
         /// Types of fields. By default, a column has numbers if all of its cells do. Blanks and placeholders such as
         /// `N/A` are ignored, and leading zeros make a column text.
         pub types: BTreeMap<String, LookupType> => map(LookupType::WORDS), sparse;
@@ -95,7 +96,7 @@ settings! {
         pub optional: bool = false => Boolean, sparse;
         /// Code page of the `table`, such as `windows-1250` or `gbk`.
         pub encoding: Option<String>
-            => optional(text("an encoding", check_encoding)), defaults_to("UTF-8, UTF-16 or Windows-1252");
+            => optional(text("an encoding", check_encoding)), defaults_to("UTF-8, or that of the byte order mark");
         /// The table that the gateway writes, with `from: snmp`.
         snmp_file: Option<PathBuf> => Computed;
         /// The table, once it has been loaded.
@@ -258,7 +259,6 @@ impl Lookup {
         let networks = networks.or(self.is_snmp().then_some(Networks::InKey));
         let csv = Format::Csv {
             keys,
-            are_networks_named: networks.is_some(),
             networks,
             has_all_columns: self.fields.is_empty() && !self.is_snmp(),
             encoding: self.encoding.clone(),

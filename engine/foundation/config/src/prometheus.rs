@@ -1,6 +1,5 @@
 //! The settings of `/metrics/statsd` for one input, and its mapping file.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +10,7 @@ use eventstream_text::yaml;
 
 use super::{Config, Position};
 
-const FILE_BYTES_MAX: u64 = 4 << 20;
+const FILE_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of warnings about one file.
 const WARNINGS_MAX: usize = 50;
 
@@ -59,12 +58,8 @@ impl StatsdPrometheus {
 
 /// Returns the mapping in a file, and the warnings about it.
 fn read(path: &Path) -> Result<(Mapping, Vec<String>), String> {
-    let (name, mut bytes) = (path.display(), Vec::new());
-    let file = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    if file.map_err(|error| format!("{name} cannot be read: {error}"))? as u64 > FILE_BYTES_MAX {
-        return Err(format!("{name} is larger than {FILE_BYTES_MAX} bytes"));
-    }
-    let text = eventstream_text::decode(&bytes).map_err(|error| format!("{name}: {error}"))?;
+    let name = path.display();
+    let text = eventstream_text::file::read_text(path, FILE_BYTES_MAX)?;
     let located = |yaml::Error { at: Position { line, column }, key, message }: yaml::Error| {
         format!("{name}:{line}:{column}: {key}{}{message}", if key.is_empty() { "" } else { ": " })
     };

@@ -1,12 +1,12 @@
 //! Allow lists of the networks that may send to a port.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use eventstream_settings::{Kind, convert, list, text, word_or};
+pub use ipnetwork::IpNetwork as Network;
+use ipnetwork::Ipv4Network;
 use serde::{Serialize, Serializer};
 
-use super::document::shown;
 use super::kinds::all_or;
 
 /// Maximum number of networks across all ports. Each network takes one entry in a BPF map.
@@ -14,84 +14,16 @@ pub(crate) const NETWORKS_MAX: usize = eventstream_steer::maps::NETWORK_COUNT;
 
 const ALLOWED: &str = "all | none | [network, ...], such as 10.0.0.0/8 or fd00::/8";
 
-/// An IPv4 or IPv6 network, or a single address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Network {
-    address: IpAddr,
-    prefix_bits: u8,
-}
+/// Stands in for a required network that is missing.
+pub(super) const PLACEHOLDER: Network = Network::V4(Ipv4Network::new_checked(Ipv4Addr::UNSPECIFIED, 0).unwrap());
 
-impl Network {
-    /// Stands in for a required key that is missing.
-    pub(super) const PLACEHOLDER: Self = Self { address: IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), prefix_bits: 0 };
-
-    /// Parses a network in CIDR notation, or a single address. The error message is intended for the operator.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let unknown = || format!("value `{}` is not a network such as 10.0.0.0/8 or fd00::/8", shown(text));
-        let (address, bits) = match text.split_once('/') {
-            Some((address, bits)) => (address, Some(bits)),
-            None => (text, None),
-        };
-        let address: IpAddr = address.parse().map_err(|_| unknown())?;
-        let (family, bits_max) = if address.is_ipv4() { ("IPv4", 32) } else { ("IPv6", 128) };
-        let prefix_bits = match bits {
-            None => bits_max,
-            Some(bits) if bits.is_empty() || !bits.bytes().all(|byte| byte.is_ascii_digit()) => return Err(unknown()),
-            Some(bits) => {
-                bits.parse().ok().filter(|bits| *bits <= bits_max).ok_or_else(|| {
-                    format!("value `{}`: an {family} prefix must have 0 to {bits_max} bits", shown(text))
-                })?
-            }
-        };
-        let network = Self { address: first_of(address, prefix_bits), prefix_bits };
-        if network.address != address {
-            return Err(format!(
-                "value `{}` has host bits set after the first {prefix_bits} bits; the network is {network}",
-                shown(text)
-            ));
-        }
-        match address {
-            IpAddr::V6(v6) if prefix_bits >= 96 && v6.to_ipv4_mapped().is_some() => {
-                Err(format!("value `{}` is an IPv4-mapped IPv6 network; write it as an IPv4 network", shown(text)))
-            }
-            _ => Ok(network),
-        }
+/// Parses a network in CIDR notation, or a single address. The error message is intended for the operator.
+pub(super) fn parse_network(text: &str) -> Result<Network, String> {
+    let network = eventstream_text::network::parse(text).map_err(|error| format!("value {error}"))?;
+    if network.ip().to_canonical() != network.ip() {
+        return Err(format!("value `{text}` is an IPv4-mapped IPv6 network; write it as an IPv4 network"));
     }
-
-    /// Returns the first address in the network.
-    pub const fn address(&self) -> IpAddr {
-        self.address
-    }
-
-    /// Returns the prefix length in bits, such as 8 for `10.0.0.0/8`.
-    pub const fn prefix_bits(&self) -> u8 {
-        self.prefix_bits
-    }
-}
-
-fn first_of(address: IpAddr, prefix_bits: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(v4) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(prefix_bits)).unwrap_or(0);
-            Ipv4Addr::from_bits(v4.to_bits() & mask).into()
-        }
-        IpAddr::V6(v6) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(prefix_bits)).unwrap_or(0);
-            Ipv6Addr::from_bits(v6.to_bits() & mask).into()
-        }
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix_bits)
-    }
-}
-
-impl Serialize for Network {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
+    Ok(network)
 }
 
 /// The networks that may send to a port.
@@ -107,15 +39,13 @@ pub enum Senders {
 impl Senders {
     /// Returns the loopback networks of IPv4 and IPv6.
     pub fn loopback() -> Self {
-        Self::These(vec![
-            Network { address: Ipv4Addr::new(127, 0, 0, 0).into(), prefix_bits: 8 },
-            Network { address: Ipv6Addr::LOCALHOST.into(), prefix_bits: 128 },
-        ])
+        let ipv4 = Network::new(Ipv4Addr::new(127, 0, 0, 0).into(), 8).expect("the prefix is valid");
+        Self::These(vec![ipv4, IpAddr::from(Ipv6Addr::LOCALHOST).into()])
     }
 
     /// Returns whether no address beyond loopback may send.
     pub fn excludes_other_hosts(&self) -> bool {
-        !self.is_all() && self.networks().iter().all(|network| network.address.is_loopback())
+        !self.is_all() && self.networks().iter().all(|network| network.ip().is_loopback())
     }
 
     /// Returns whether any address may send.
@@ -133,15 +63,11 @@ impl Senders {
 
     /// Returns whether `address` is in one of the networks. An IPv4-mapped address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let address = address.to_canonical();
-        let contains = |network: &Network| {
-            network.address.is_ipv4() == address.is_ipv4() && first_of(address, network.prefix_bits) == network.address
-        };
-        self.is_all() || self.networks().iter().any(contains)
+        self.is_all() || self.networks().iter().any(|network| network.contains(address.to_canonical()))
     }
 
     pub(super) fn kind() -> impl Kind<Self> {
-        let networks = list(NETWORKS_MAX, "networks", text("a string", Network::parse)).unique("");
+        let networks = list(NETWORKS_MAX, "networks", text("a string", parse_network)).unique("");
         let listed = convert(
             all_or(networks, ALLOWED.to_owned(), "the list is empty; specify at least one network, `all` or `none`"),
             |networks| networks.map_or(Self::All, Self::These),
@@ -175,29 +101,28 @@ mod tests {
             ("::/0", "::/0"),
             ("FE80:0::1", "fe80::1/128"),
         ] {
-            let network = Network::parse(text).unwrap();
+            let network = parse_network(text).unwrap();
             assert_eq!(network.to_string(), printed);
-            assert_eq!(Network::parse(printed), Ok(network));
+            assert_eq!(parse_network(printed), Ok(network));
         }
     }
 
     #[test]
     fn invalid_networks_are_rejected_with_the_rule() {
         for (text, words) in [
-            ("", "is not a network such as"),
-            ("localhost", "is not a network such as"),
-            ("10.0.0.0/", "is not a network such as"),
-            ("10.0.0.0/+8", "is not a network such as"),
-            ("10.0.0.0/8/8", "is not a network such as"),
-            ("10.0.0.0/33", "0 to 32 bits"),
-            ("fd00::/129", "0 to 128 bits"),
-            ("10.0.0.0/99999999999", "0 to 32 bits"),
+            ("", "a network such as"),
+            ("localhost", "a network such as"),
+            ("10.0.0.0/", "a network such as"),
+            ("10.0.0.0/8/8", "a network such as"),
+            ("10.0.0.0/33", "a network such as"),
+            ("10/8", "a network such as"),
+            ("fd00::/129", "a network such as"),
             ("10.1.2.3/8", "the network is 10.0.0.0/8"),
             ("0.0.0.1/0", "the network is 0.0.0.0/0"),
             ("fd00::1/64", "the network is fd00::/64"),
             ("::ffff:10.0.0.0/104", "write it as an IPv4 network"),
         ] {
-            let refused = Network::parse(text).unwrap_err();
+            let refused = parse_network(text).unwrap_err();
             assert!(refused.contains(words), "{text}: {refused}");
         }
     }

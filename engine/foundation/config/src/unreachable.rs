@@ -49,7 +49,7 @@ impl Config {
         let warning = |(index, Input { tcp_port, address, allow, stream, .. }): (usize, &Input)| {
             let default = self.listen.tcp_address.to_canonical();
             let is_local = tcp_port.is_some() && address.is_none() && default.is_loopback() && stream.proxies.is_none();
-            let allows_local = allow.contains(default) || allow.networks().iter().any(|it| it.address().is_loopback());
+            let allows_local = allow.contains(default) || allow.networks().iter().any(|it| it.ip().is_loopback());
             (is_local && !allows_local && !allow.networks().is_empty()).then(|| {
                 let place = self.places.of(&format!("inputs[{index}].allow"));
                 format!("{place} lists only other hosts, but the input listens on {default}; set its `address: '::'`")

@@ -312,29 +312,3 @@ words! {
         Backoff = "backoff",
     }
 }
-
-words! {
-    /// The minimum severity of messages to log.
-    LogLevel {
-        /// Logs only errors.
-        Error = "error",
-        /// Logs warnings and errors.
-        Warn = "warn",
-        /// Logs informational messages, warnings and errors.
-        Info = "info",
-        /// Logs everything except trace messages.
-        Debug = "debug",
-        /// Logs all messages.
-        Trace = "trace",
-    }
-}
-
-words! {
-    /// The format of log messages.
-    LogFormat {
-        /// Human-readable lines.
-        Text = "text",
-        /// One JSON object per line.
-        Json = "json",
-    }
-}

@@ -68,20 +68,13 @@ pub(super) fn invalid_response(error: serde_json::Error) -> ControlError {
 }
 
 /// The reason why a request has failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 #[non_exhaustive]
 pub struct ControlError {
     pub code: ReplyCode,
     pub message: String,
 }
-
-impl fmt::Display for ControlError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for ControlError {}
 
 impl From<String> for ControlError {
     fn from(message: String) -> Self {

@@ -10,7 +10,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use eventstream_config::Config;
-use eventstream_text::state_file::{self, Access};
+use eventstream_settings::TEXT_BYTES_MAX;
+use eventstream_text::replace::{self, Access};
 
 use crate::check::CheckOptions;
 use crate::print;
@@ -113,7 +114,8 @@ struct RecipeFile {
 
 impl RecipeFile {
     fn new(source: &Path, directory: Option<&Path>, recipes: &[PathBuf]) -> Result<Self, String> {
-        let (content, name) = (fs::read(source).map_err(at(source))?, source.file_name().unwrap_or_default());
+        let content = eventstream_text::file::read(source, TEXT_BYTES_MAX).map_err(at(source))?;
+        let name = source.file_name().unwrap_or_default();
         let path = match directory {
             None if name == "logrotate.conf" => LOGROTATE_FILE.into(),
             _ => directory.unwrap_or(Path::new(CONFIG_DIRECTORY)).join(name),
@@ -136,7 +138,7 @@ impl RecipeFile {
             print(format!("kept your file as {}", backup.display()))?;
         }
         create_parent(path)?;
-        state_file::replace(&Access::Public, path, &self.content).map_err(at(path))?;
+        replace::replace(&Access::Public, path, &self.content).map_err(at(path))?;
         print(format!("installed {}", path.display()))
     }
 }

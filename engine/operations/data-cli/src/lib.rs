@@ -15,8 +15,10 @@ mod send;
 mod tail;
 mod time_argument;
 
+use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
 use std::path::Path;
+use std::sync::LazyLock;
 
 pub use backup::back_up;
 pub use decode::DecodeOptions;
@@ -90,4 +92,17 @@ fn printed(result: std::io::Result<()>) -> Result<(), String> {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
         result => result.map_err(|error| format!("standard output: {error}")),
     }
+}
+
+/// Size of the buffers for standard output.
+const OUTPUT_BYTES: usize = 64 << 10;
+
+/// Writes a line of JSON to the buffer of standard output.
+fn write_json(out: &mut impl std::io::Write, value: &impl serde::Serialize) -> std::io::Result<()> {
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
+    if *IS_TERMINAL {
+        return writeln!(out, "{}", eventstream_text::escape::escaped_json(serde_json::to_string(value)?));
+    }
+    serde_json::to_writer(&mut *out, value)?;
+    out.write_all(b"\n")
 }

@@ -14,20 +14,20 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use eventstream_admin::json_for_stdout;
 use eventstream_client::{Class, Delivery, Error, Event, Handle, Position, Start, Subscriber, Subscription};
 use eventstream_config::Config;
-use eventstream_json::{EventLine, delivery_json};
+use eventstream_json::{EventLine, delivery_json, parse_class};
 use eventstream_record::{FilterError, PayloadFilter};
 use eventstream_search::time::parse as parse_time;
 use eventstream_text::escape::escaped;
 use eventstream_text::topic::filter_warning;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::client::endpoint::TokenOptions;
 use crate::client::tls::TlsOptions;
 use crate::client::waiting::{WaitMonitor, parse_seconds};
 use crate::client::{ADDRESS, failed, is_broken_pipe};
+use crate::{OUTPUT_BYTES, write_json};
 
 /// Subscribes to topics and prints their events. Reconnects when the engine restarts.
 ///
@@ -95,11 +95,6 @@ fn parse_where(text: &str) -> Result<String, FilterError> {
     PayloadFilter::new(text).map(|_| text.to_owned())
 }
 
-fn parse_class(text: &str) -> Result<Class, String> {
-    let class = Class::ALL.into_iter().find(|class| class.as_str() == text);
-    class.ok_or_else(|| "expected realtime, transactional or batch".to_owned())
-}
-
 fn parse_start(text: &str) -> Result<Start, String> {
     match text {
         "live" => return Ok(Start::Live),
@@ -131,7 +126,6 @@ fn parse_position(text: &str) -> Option<Position> {
 /// Interval between connection checks while no events are arriving.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-const OUTPUT_BYTES: usize = 64 << 10;
 /// Maximum number of unacknowledged events for a durable subscription. With the engine's default of 1024, the client
 /// and the engine each spend half their time waiting for the other. Consumer groups keep the default, because their
 /// members share the events.
@@ -296,7 +290,7 @@ impl TailOptions {
 
     fn write(&self, out: &mut impl Write, event: &Event) -> io::Result<()> {
         if self.json {
-            return writeln!(out, "{}", json_for_stdout(json!(EventLine::from(event)).to_string()));
+            return write_json(out, &EventLine::from(event));
         }
         self.write_text(out, event.topic.as_bytes(), &event.payload)
     }
@@ -317,7 +311,7 @@ impl TailOptions {
     /// Prints a notice, as JSON among the events or as text to standard error.
     fn report(&self, out: &mut impl Write, json: &Value, text: &str) -> io::Result<()> {
         if self.json {
-            return writeln!(out, "{}", json_for_stdout(json.to_string()));
+            return write_json(out, json);
         }
         // Flush first, so that a terminal shows the notice after the preceding events.
         out.flush()?;

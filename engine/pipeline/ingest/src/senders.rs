@@ -147,14 +147,9 @@ impl Ranges {
     fn new(networks: &[Network]) -> Self {
         let mut ranges = Self::default();
         for network in networks {
-            let bits = u32::from(network.prefix_bits());
-            match network.address() {
-                IpAddr::V4(v4) => {
-                    ranges.v4.push((v4.to_bits(), v4.to_bits() | u32::MAX.checked_shr(bits).unwrap_or(0)))
-                }
-                IpAddr::V6(v6) => {
-                    ranges.v6.push((v6.to_bits(), v6.to_bits() | u128::MAX.checked_shr(bits).unwrap_or(0)))
-                }
+            match network {
+                Network::V4(v4) => ranges.v4.push((v4.ip().to_bits(), v4.broadcast().to_bits())),
+                Network::V6(v6) => ranges.v6.push((v6.ip().to_bits(), v6.broadcast().to_bits())),
             }
         }
         remove_nested(&mut ranges.v4);
@@ -302,8 +297,8 @@ mod tests {
 
     #[test]
     fn network_boundaries_are_exact() {
-        let networks =
-            ["10.0.0.0/8", "10.1.0.0/16", "192.0.2.7", "11.0.0.0/30", "fd00::/8", "2001:db8::1"].map(Network::parse);
+        let networks = ["10.0.0.0/8", "10.1.0.0/16", "192.0.2.7", "11.0.0.0/30", "fd00::/8", "2001:db8::1"]
+            .map(str::parse::<Network>);
         let ranges = Ranges::new(&networks.map(Result::unwrap));
         assert_eq!((ranges.v4.len(), ranges.v6.len()), (3, 2), "nested networks must be merged");
         for inside in
@@ -315,7 +310,7 @@ mod tests {
         {
             assert!(!ranges.has(&address(outside)), "{outside}");
         }
-        let whole = |network| Ranges::new(&[Network::parse(network).unwrap()]);
+        let whole = |network: &str| Ranges::new(&[network.parse::<Network>().unwrap()]);
         assert!(whole("0.0.0.0/0").has(&address("255.255.255.255")) && !whole("0.0.0.0/0").has(&address("::1")));
         assert!(whole("::/0").has(&address("::1")) && !whole("::/0").has(&address("10.0.0.1")));
     }

@@ -1,7 +1,5 @@
 //! The context of a handler call, and the outbox in which emitted events wait for the outcome of their input.
 
-use std::fmt;
-
 use eventstream_core::frame::{Class, FrameView, HEADER_BYTES, Limits, Parser, Priority, Shape, Transport};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::MalformedReason;
@@ -19,7 +17,8 @@ const CALL_BYTES: usize = BURST * EVENT_BYTES;
 pub(super) const OUTBOX_BYTES: usize = 2 * CALL_BYTES;
 
 /// The reason why an event was not emitted, or an input was not discarded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.as_str())]
 #[non_exhaustive]
 pub enum EmitError {
     /// The call has used up its space: see [`HandlerContext::emit`].
@@ -46,14 +45,6 @@ impl EmitError {
         }
     }
 }
-
-impl fmt::Display for EmitError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl std::error::Error for EmitError {}
 
 /// A handler's access to the engine during one call.
 pub struct HandlerContext<'a> {

@@ -11,11 +11,11 @@
 //!   its old directory id.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fmt, io};
 
 use prost::Message as _;
 use tokio::runtime::Builder;
@@ -54,31 +54,16 @@ pub struct BootstrapOptions {
 }
 
 /// An error that prevented the node's data directory from being initialized.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    Io(io::Error),
+    #[error("cannot create the node's data directory: {0}")]
+    Io(#[from] io::Error),
     /// The cluster rejected the node. Retrying will not help.
+    #[error("{0}")]
     Refused(String),
     /// The caller cancelled the bootstrap.
+    #[error("the node shut down before the cluster was bootstrapped")]
     Cancelled,
-}
-
-impl fmt::Display for BootstrapError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(error) => write!(f, "cannot create the node's data directory: {error}"),
-            Self::Refused(why) => f.write_str(why),
-            Self::Cancelled => f.write_str("the node shut down before the cluster was bootstrapped"),
-        }
-    }
-}
-
-impl std::error::Error for BootstrapError {}
-
-impl From<io::Error> for BootstrapError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
 }
 
 impl Membership {

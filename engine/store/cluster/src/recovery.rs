@@ -8,10 +8,10 @@
 //! - **Invariant**: the new identity is durable before the log changes, so the modified log is never exchanged with a
 //!   node of the old cluster. An interrupted recovery can be repeated.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
-use eventstream_text::state_file::{self, Access};
+use eventstream_text::replace::{self, Access};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
@@ -26,31 +26,18 @@ const OPTIONS: LogOptions =
     LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, window_ns: u64::MAX, tail_bytes: 0 };
 
 /// An error that prevents a node from being recovered as a new cluster.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryError {
+    #[error(transparent)]
     Open(OpenError),
     /// The given node has never received any data from its cluster.
+    #[error("node {0} has not received any log entries; run the recovery on another node")]
     Empty(u64),
     /// The given node has been removed from its cluster.
+    #[error("node {0} was removed from the cluster; run the recovery on a current member")]
     Removed(u64),
 }
-
-impl fmt::Display for RecoveryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Open(error) => error.fmt(f),
-            Self::Empty(node) => {
-                write!(f, "node {node} has not received any log entries; run the recovery on another node")
-            }
-            Self::Removed(node) => {
-                write!(f, "node {node} was removed from the cluster; run the recovery on a current member")
-            }
-        }
-    }
-}
-
-impl std::error::Error for RecoveryError {}
 
 impl<E: Into<OpenError>> From<E> for RecoveryError {
     fn from(error: E) -> Self {
@@ -122,7 +109,7 @@ impl Survivor {
         former_ids.extend(format!("{:016x} {}\n", self.identity().cluster, self.state.tip.next_offset).bytes());
         // The bootstrap file would advertise the old cluster to new nodes.
         self.disk.remove(bootstrap::FILE)?;
-        state_file::replace(&Access::Default, &self.directory.join(IDENTITY_FILE), &identity.encode())?;
+        replace::replace(&Access::Default, &self.directory.join(IDENTITY_FILE), &identity.encode())?;
         let term = first_term(identity.epoch);
         self.log.set_vote(term, 0);
         // Make this node a voter first. It may be a learner, and raft rejects a configuration without voters.

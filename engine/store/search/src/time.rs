@@ -3,9 +3,8 @@
 
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_text::units;
-use time::format_description::well_known::Rfc3339;
-use time::macros::format_description;
-use time::{Date, OffsetDateTime};
+use jiff::Timestamp;
+use jiff::civil::Date;
 
 const SECOND_NS: i128 = 1_000_000_000;
 
@@ -15,7 +14,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
     // Read as seconds, such a date would be in 1970, and `dlq purge --since` would delete everything.
     if text.len() == 8
         && text.starts_with("20")
-        && let Ok(date) = Date::parse(text, format_description!("[year][month][day]"))
+        && let Ok(date) = text.parse::<Date>()
     {
         return Err(format!("`{text}` is ambiguous: use {date} for the date, or @{text} for seconds since 1970"));
     }
@@ -56,13 +55,8 @@ fn unix_time(text: &str) -> Option<i128> {
 }
 
 fn calendar_time(text: &str) -> Option<i128> {
-    let time = match text.as_bytes().get(10) {
-        None => Date::parse(text, format_description!("[year]-[month]-[day]")).ok()?.midnight().assume_utc(),
-        // The `time` crate accepts any separator between the date and the time, so check it here.
-        Some(b'T' | b't' | b' ') => OffsetDateTime::parse(text, &Rfc3339).ok()?,
-        Some(_) => return None,
-    };
-    Some(time.unix_timestamp_nanos())
+    let midnight = if text.len() == "2026-11-24".len() { "T00:00:00Z" } else { "" };
+    Some(format!("{text}{midnight}").parse::<Timestamp>().ok()?.as_nanosecond())
 }
 
 fn ago(text: &str) -> Option<i128> {
@@ -72,9 +66,8 @@ fn ago(text: &str) -> Option<i128> {
 
 /// Formats a time in UTC with millisecond precision. Returns `-` for 0, which means that the time is not set.
 pub fn shown(time_ns: u64) -> String {
-    let format = format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
-    let time = OffsetDateTime::from_unix_timestamp_nanos(time_ns.into()).ok().filter(|_| time_ns > 0);
-    time.and_then(|time| time.format(format).ok()).unwrap_or_else(|| "-".to_owned())
+    let time = Timestamp::from_nanosecond(time_ns.into()).ok().filter(|_| time_ns > 0);
+    time.map_or_else(|| "-".to_owned(), |time| format!("{time:.3}"))
 }
 
 #[cfg(test)]

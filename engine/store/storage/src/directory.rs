@@ -1,20 +1,6 @@
 //! The data directory: its lock, its layout, and whether the previous run shut down cleanly.
 //!
-//! ```text
-//!   lock            locked with flock while the owner is running; identifies the owner
-//!   run             the id of the last run, and whether it shut down cleanly
-//!   identity        the log's permanent id
-//!   runs            the id and first offset of each run that has written events
-//!   log/STREAM/     segments of each stream of the event log
-//!   dlq/QUEUE/      segments of the failed and shed dead letter queues
-//!   retention       each stream's last retention limits and age clock
-//!   templates       the templates and options of flow exporters
-//!   senders         the senders of each input, with their totals and rhythms
-//!   topic-seed      the secret that assigns topics to workers
-//!   unstored-N      events that a stop could not write to the log, until the next run has
-//!   subscriptions/  positions of durable subscriptions and consumer groups
-//!   inventory/      the offsets and files that should exist
-//! ```
+//! docs/internals/formats.md lists its entries.
 
 use std::fmt;
 use std::fs::File;
@@ -25,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use eventstream_core::clock::unix_now;
 use eventstream_text::file_mode::file_options;
-use eventstream_text::state_file::directory_of;
+use eventstream_text::replace::directory_of;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -39,6 +25,7 @@ use super::pinned::PinnedDirectory;
 use super::restrict::restrict_contents;
 use super::run_file::Run;
 use super::runs::{Runs, random_id};
+use super::state_file::refuse_newer;
 
 /// The process that holds the lock on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,19 +54,9 @@ impl fmt::Display for Owner {
 }
 
 /// The cause of an error for a data directory that is locked.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("in use by {}", .0.as_ref().map_or("another process".to_owned(), Owner::to_string))]
 struct InUse(Option<Owner>);
-
-impl fmt::Display for InUse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
-            Some(owner) => write!(f, "in use by {owner}"),
-            None => f.write_str("in use by another process"),
-        }
-    }
-}
-
-impl std::error::Error for InUse {}
 
 impl StorageError {
     /// Returns the process that has [locked](Self::is_locked) the data directory, if it is known.
@@ -138,6 +115,7 @@ impl DataDirectory {
     /// Opens a data directory without locking it. An engine may be running on it, or start at any time.
     pub fn open_read_only(path: &Path) -> Result<Self, StorageError> {
         refuse_incomplete_backup(path)?;
+        refuse_newer(path)?;
         let lock = File::open(path.join("lock")).map_err(|error| lock_file_error(path, error))?;
         Ok(Self::new(path, Owner::this("a reader", ""), lock))
     }
@@ -168,6 +146,7 @@ impl DataDirectory {
     }
 
     fn lock_at(path: &Path, owner: Owner, make: bool) -> Result<Self, StorageError> {
+        refuse_newer(path)?;
         let lock_path = path.join("lock");
         let is_new = make && !lock_path.exists();
         let opened = file_options().read(true).create(make).truncate(false).open(&lock_path);

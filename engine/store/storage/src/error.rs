@@ -1,14 +1,15 @@
 //! The error type for storage operations.
 
-use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
 /// A storage error: the path, the operation that failed and the underlying I/O error.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{}: cannot {doing}: {error}", crate::pinned::shown(.path).display())]
 pub struct StorageError {
     pub path: PathBuf,
     pub doing: &'static str,
+    #[source]
     pub error: io::Error,
 }
 
@@ -40,16 +41,4 @@ impl StorageError {
 
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-impl fmt::Display for StorageError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: cannot {}: {}", crate::pinned::shown(&self.path).display(), self.doing, self.error)
-    }
-}
-
-impl std::error::Error for StorageError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.error)
-    }
 }

@@ -8,13 +8,14 @@
 //! streams                  maps topics to the streams of the event log
 //! feed, log_writer         carry records from the workers to the log, and outcomes back
 //! retainer                 retention for all streams, by size, age and free space
-//! retention_file           the state of retention between runs, as a checked_line
+//! retention_file           the state of retention between runs
 //! maintenance              compresses and scrubs closed segments in the background
 //! letters, letter_agent    the on-disk dead letter queue
 //! consumer_letters         dead-letters events that a consumer group failed to process
 //! replay, letter_control   dead letter replay, and operator commands
 //! spool                    carries unwritten records to the next run
 //! directory, run_file      the data directory: its lock, and how the last run exited
+//! state_file               the small files in which a run leaves state for the next one
 //! restrict                 removes other users' access to an existing data directory's contents
 //! runs, run_loader         which run wrote each event, for the keys that bridges use
 //! inventory, losses        what the data directory should contain, and the losses that have been accepted
@@ -50,6 +51,7 @@ pub mod run_loader;
 pub mod run_rollback;
 pub mod runs;
 mod spool;
+pub mod state_file;
 mod streams;
 #[cfg(test)]
 mod testing;

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::fs::File;
 
 use crate::backup::{check_manifest, if_present, stream_directories};
-use crate::checked_line;
 use crate::directory::DataDirectory;
 use crate::disk::RealDisk;
 use crate::error::StorageError;
 use crate::inventory::accepted::{ACCEPTED, AcceptedLosses};
-use crate::inventory::state_files::{IRREPLACEABLE, LOST_FILES, UNREADABLE, faults_among, recorded_losses};
+use crate::inventory::state_files::{LOST_FILES, UNREADABLE, faults_among, irreplaceable, recorded_losses};
 use crate::inventory::{AcceptedOffsets, VERSION, faulty_files, forget_file, lost_directories};
 use crate::log::{Survey, Trust};
 
@@ -20,15 +19,15 @@ const LOG_TARGET: &str = "eventstream::storage::maintenance";
 pub fn record_lost_files(directory: &DataDirectory) -> Result<(), StorageError> {
     let root = directory.path();
     let has_data =
-        |name: &String| IRREPLACEABLE.contains(&&**name) || name.starts_with("log/") || name.starts_with("dlq/");
+        |name: &String| irreplaceable().any(|own| own == name) || name.starts_with("log/") || name.starts_with("dlq/");
     let restored = Vec::from_iter(check_manifest(directory)?.into_iter().map(|(name, _)| name).filter(has_data));
     for path in restored.iter().map(|name| root.join(name)) {
         if_present(File::open(&path)).map_err(StorageError::at(&path, "open"))?;
     }
-    let faulty = faults_among(root, IRREPLACEABLE).into_iter().filter(|(_, fault)| *fault != UNREADABLE);
+    let faulty = faults_among(root, irreplaceable()).into_iter().filter(|(_, fault)| *fault != UNREADABLE);
     let names: BTreeSet<_> = faulty.map(|(name, _)| name).chain(restored).collect();
     if names != recorded_losses(root)
-        && let Err(error) = directory.replace(LOST_FILES, &checked_line::encode(&(VERSION, &names)))
+        && let Err(error) = LOST_FILES.save(directory, &(VERSION, names.clone()))
     {
         tracing::error!(target: LOG_TARGET, %error, ?names, "cannot record that files are corrupt or missing");
     }
@@ -54,9 +53,9 @@ pub fn accept_losses(directory: &DataDirectory) -> Result<Vec<String>, StorageEr
         }
     }
     if !described.is_empty() {
-        directory.replace(ACCEPTED, &checked_line::encode(&accepted))?;
+        ACCEPTED.save(directory, &accepted)?;
     }
-    let path = root.join(LOST_FILES);
+    let path = root.join(LOST_FILES.name);
     if_present(std::fs::remove_file(&path)).map_err(StorageError::at(&path, "remove"))?;
     Ok(described)
 }

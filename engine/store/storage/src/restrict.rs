@@ -13,26 +13,23 @@ use std::path::Path;
 
 use eventstream_text::file_mode::without_others;
 
-use super::inventory::state_files::{IRREPLACEABLE, LOST_FILES, NAMES};
+use super::inventory::state_files::names;
 
 const LOG_TARGET: &str = "eventstream::storage::restrict";
 
-/// The engine's entries in a data directory, besides those that the inventory lists and `unstored-N`.
-const ENTRIES: [&str; 14] = [
+/// The engine's entries in a data directory, besides the state files and `unstored-N`.
+const ENTRIES: [&str; 11] = [
     "log",
     "dlq",
     "cluster",
     "subscriptions",
     "inventory",
     "bridges",
-    "bridge-roster",
-    "senders",
     "stop-losses",
     "lock",
     "run",
     "identity",
     "backup",
-    LOST_FILES,
 ];
 /// Levels below an entry, as in `log/STREAM/SEGMENT`. The limit also stops a cycle of links.
 const DEPTH_MAX: u32 = 2;
@@ -53,7 +50,7 @@ pub(crate) fn restrict_contents(directory: &Path) {
 
 fn is_own(name: &str) -> bool {
     let name = name.strip_suffix(".new").unwrap_or(name);
-    name.starts_with("unstored-") || ENTRIES.iter().chain(&IRREPLACEABLE).chain(&NAMES).any(|own| *own == name)
+    name.starts_with("unstored-") || names(|_| true).chain(ENTRIES).any(|own| own == name)
 }
 
 fn restrict(path: &Path, depth: u32) -> io::Result<()> {

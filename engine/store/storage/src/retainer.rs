@@ -129,10 +129,7 @@ impl Retainer {
     }
 
     fn resume(directory: &DataDirectory) -> Self {
-        let saved = RetentionFile::read(directory).unwrap_or_else(|error| {
-            tracing::warn!(target: LOG_TARGET, %error, "the saved state of retention is lost; events may expire late");
-            RetentionFile::default()
-        });
+        let saved = FILE.load(directory.path()).unwrap_or_default();
         let rules = saved.unreleased.iter().map(|(stream, space)| (stream.clone(), FreeSpaceRule::resume(*space)));
         Self { rules: rules.collect(), saved, ..Self::default() }
     }
@@ -275,10 +272,10 @@ impl Retainer {
             let old = self.saved.limits.get(log.stream());
             old.is_some_and(|old| bytes > old.0 || age.unwrap_or(unlimited) > old.1.unwrap_or(unlimited))
         };
-        new.write(directory).inspect_err(|_| {
+        FILE.save(directory, &new).inspect_err(|_| {
             // Unknown limits delete nothing, whereas outdated ones would delete too much.
             if logs.iter().any(is_raised) {
-                let _ = std::fs::remove_file(directory.path().join(FILE));
+                let _ = std::fs::remove_file(directory.path().join(FILE.name));
             }
         })?;
         self.saved = new;

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::checked_line;
 use super::directory::DataDirectory;
-use super::error::StorageError;
 use super::log::EventLog;
+use super::state_file::StateFile;
 use eventstream_core::log_options::LogOptions;
 
-pub(crate) const FILE: &str = super::inventory::state_files::RETENTION;
+pub(crate) const FILE: StateFile<RetentionFile> = StateFile::RETENTION;
 
 /// All maps are keyed by stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,24 +36,10 @@ pub(crate) struct Unreleased {
 
 /// Returns the size and age limits with which an engine last ran a stream.
 pub fn last_limits(directory: &DataDirectory, stream: &str) -> Option<(u64, Option<Duration>)> {
-    RetentionFile::read(directory).ok()?.limits.remove(stream)
+    FILE.read(directory.path()).ok()??.limits.remove(stream)
 }
 
 impl RetentionFile {
-    /// Returns the empty state if the file is missing, and an error if it is corrupt.
-    pub fn read(directory: &DataDirectory) -> Result<Self, StorageError> {
-        let path = directory.path().join(FILE);
-        match std::fs::read(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
-            bytes => checked_line::decode(&bytes.map_err(StorageError::at(&path, "read"))?)
-                .ok_or_else(|| StorageError::invalid(&path, "read", "it is corrupt")),
-        }
-    }
-
-    pub fn write(&self, directory: &DataDirectory) -> Result<(), StorageError> {
-        directory.replace(FILE, &checked_line::encode(self))
-    }
-
     /// Returns the time at which a stream's age clock resumes. Returns `None` if retention would already have deleted
     /// the oldest segment at that time, because the events must then have been restored or imported since.
     pub fn clock_ns(&self, log: &EventLog) -> Option<u64> {

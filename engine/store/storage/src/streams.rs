@@ -13,7 +13,7 @@ use super::error::StorageError;
 use super::format::{Prefix, RECORD_BYTES_MIN, topic_of};
 use super::inventory::{Bounds, BoundsFile, listed_streams};
 use super::log::{EventLog, Recovery, Survey, Trust, View};
-use super::retention_file::RetentionFile;
+use super::retention_file;
 use super::topics::TopicFilter;
 
 /// All configured streams, open for writing.
@@ -82,7 +82,7 @@ impl Streams {
     /// reports the streams for which that is not possible. Call this once, before [`former`](Self::former).
     pub fn open_former(&mut self, disk: &Arc<dyn Disk>, directory: &DataDirectory) {
         // The retainer reports an unreadable file, and `former` reports an unreadable directory.
-        let saved = RetentionFile::read(directory).unwrap_or_default();
+        let saved = retention_file::FILE.read(directory.path()).ok().flatten().unwrap_or_default();
         for name in self.former_names(directory).unwrap_or_default() {
             let path = directory.stream(&name);
             match saved.former_options(&name).map(|options| EventLog::open(disk.clone(), &path, options)) {

@@ -102,7 +102,8 @@ impl HttpService for Transport {
 
 /// An error response: <https://docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html>. Only its code and message
 /// are kept, because the rest can include the session token.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
 pub struct Refusal {
     pub status: u16,
     pub is_from_bucket: bool,
@@ -146,11 +147,3 @@ impl Refusal {
         self.status == 501 || starts.iter().any(|start| self.code.starts_with(start))
     }
 }
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.text)
-    }
-}
-
-impl std::error::Error for Refusal {}

@@ -1,6 +1,6 @@
 //! Interprets cells as numbers and networks.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use eventstream_decode::TableValue;
 
@@ -104,19 +104,5 @@ pub(super) fn is_network(cell: &str) -> bool {
 
 /// Reads an address or a network, as its first address and prefix length.
 pub(super) fn network(cell: &str) -> Result<(IpAddr, u8), String> {
-    let invalid = || format!("`{}` is not an address, or a network such as 10.0.0.0/8 or fd00::/8", shown(cell));
-    let (address, bits) = cell.split_once('/').map_or((cell, None), |(address, bits)| (address, Some(bits)));
-    let address: IpAddr = address.parse().map_err(|_| invalid())?;
-    let bits_max = if address.is_ipv4() { 32 } else { 128 };
-    let bits = bits.map_or(Some(bits_max), |bits| bits.parse().ok().filter(|_| is_digits(bits)));
-    let bits: u8 = bits.filter(|bits| *bits <= bits_max).ok_or_else(invalid)?;
-    let mask = u128::MAX.unbounded_shl((bits_max - bits).into());
-    let first = match address {
-        IpAddr::V4(v4) => IpAddr::V4(Ipv4Addr::from_bits(v4.to_bits() & mask as u32)),
-        IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & mask)),
-    };
-    if first != address {
-        return Err(format!("`{cell}` has host bits set after the first {bits} bits; the network is {first}/{bits}"));
-    }
-    Ok((first, bits))
+    eventstream_text::network::parse(cell).map(|network| (network.ip(), network.prefix()))
 }

@@ -8,15 +8,8 @@ use super::records::Record;
 use super::{NETWORKS_MAX, SAMPLE_ROWS, Sheet, cells};
 use crate::spec::{Error, Networks, shown};
 
-const MASKS: [&str; 8] = ["bits", "cidr", "len", "length", "prefix", "prefixlen", "prefixlength", "wildcard"];
-/// The other words that the heading of a mask may have, unlike those in `cable_length` or `phone_prefix`.
-const NETWORK_WORDS: [&str; 8] = ["addr", "address", "ip", "ipv4", "ipv6", "net", "network", "subnet"];
-const STARTS: [&str; 5] = ["first", "start", "begin", "low", "min"];
-const ENDS: [&str; 5] = ["last", "end", "stop", "high", "max"];
-
 /// The column that turns the addresses of a key into networks.
-/// The earlier kinds take precedence.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy)]
 pub(super) enum Extent {
     Last(usize),
     Mask(usize),
@@ -63,50 +56,47 @@ fn range(first: IpAddr, last: IpAddr) -> Option<Vec<(IpAddr, u8)>> {
 }
 
 /// Returns the part of the key to which the column `other` belongs: the last one with addresses before it.
-fn owner(sample: &[Record<'_>], keys: &[usize], other: usize) -> Option<usize> {
+fn owner(sample: &[Record], keys: &[usize], other: usize) -> Option<usize> {
     let has_addresses = |key: usize| sample.iter().all(|row| cells::is_address(&row.cells[key]));
     let parts = (0..keys.len()).filter(|part| keys.len() == 1 || keys[*part] < other && has_addresses(keys[*part]));
     parts.max_by_key(|part| keys[*part])
 }
 
-/// Chooses the form of the networks by the headings and cells. Returns `None` if the table has no rows.
-pub(super) fn guess(sheet: &Sheet<'_>, keys: &[usize], network_part: Option<usize>) -> Option<Networks> {
+/// Fails if another column would turn most of the keys into networks. Returns a warning about the first key that is
+/// read as one address, but looks like a network.
+pub(super) fn check_single_addresses(sheet: &Sheet<'_>, keys: &[usize]) -> Result<Option<String>, Error> {
     let sample = Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten());
-    let extent = keys.iter().enumerate().find_map(|(part, &key)| {
-        let others = sheet.others(keys).into_iter().filter(|other| owner(&sample, keys, *other) == Some(part));
-        let extent = others.filter_map(|other| Extent::of(sheet, &sample, key, other)).min()?;
-        let is_free = network_part.is_none_or(|known| known == part) && !extent.is_of_hosts(sheet, key);
-        (is_free && sheet.rows().flatten().all(|row| cells::is_address(&row.cells[key]))).then_some(extent)
-    });
-    sample.first().map(|_| match extent {
-        Some(Extent::Mask(column)) => Networks::Mask(sheet.names[column].clone()),
-        Some(Extent::Last(column)) => Networks::RangeEnd(sheet.names[column].clone()),
-        None => Networks::InKey,
-    })
-}
-
-/// Returns a warning about the first key that is read as one address, but could stand for a network or a range.
-pub(super) fn doubt(sheet: &Sheet<'_>, keys: &[usize]) -> Option<String> {
-    let (sample, others) = (Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten()), sheet.others(keys));
-    let is_suited = |other: &usize| keys.iter().any(|key| Extent::of(sheet, &sample, *key, *other).is_some());
-    let suited = others.iter().copied().find(is_suited);
-    let in_row = |row: &Record<'_>, key: usize| {
-        let address: IpAddr = row.cells[key].parse().ok()?;
-        let (bits, width) = bits_of(address);
-        let could_extend = |other: &usize| match row.cells[*other].parse::<IpAddr>() {
-            Ok(last) => last.is_ipv4() == address.is_ipv4() && last > address,
-            Err(_) => {
-                prefix_length(&row.cells[*other]).is_some_and(|it| it < width && bits.trailing_zeros() >= width - it)
+    for (key, other) in keys.iter().flat_map(|key| sheet.others(keys).into_iter().map(|other| (*key, other))) {
+        let rows =
+            Vec::from_iter(sample.iter().filter(|row| !row.cells[key].contains('/') && !row.cells[other].is_empty()));
+        for (extent, setting) in [(Extent::Mask(other), "mask_column"), (Extent::Last(other), "range_end_column")] {
+            let is_wider = |row: &&&Record| {
+                let own = Vec::from_iter(cells::network(&row.cells[key]));
+                extent.networks(row, key).is_ok_and(|networks| networks != own)
+            };
+            // A host's netmask is larger than its address, but ends no range.
+            if matches!(extent, Extent::Last(_)) && rows.iter().all(|row| prefix_length(&row.cells[other]).is_some()) {
+                continue;
             }
-        };
-        let cause = match suited.or_else(|| others.iter().copied().find(could_extend)) {
-            Some(other) => format!("`{}` could be its mask or the end of its range", shown(&sheet.names[other])),
-            None => is_round(address).then(|| "it could be a network".to_owned())?,
-        };
-        let fix = "set `mask_column` or `range_end_column`, or confirm with `mask_column: none`";
-        Some(format!("{address} on line {} matches only one address, but {cause}; {fix}", row.line))
+            if 2 * rows.iter().filter(is_wider).count() > rows.len() {
+                let (own, name) = (shown(&sheet.names[key]), shown(&sheet.names[other]));
+                let fix =
+                    format!("set `{setting}: {name}`, or `mask_column: none` if the table lists single addresses");
+                return Err((
+                    sheet.header.line,
+                    format!("`{name}` could turn the addresses in `{own}` into networks; {fix}"),
+                ));
+            }
+        }
+    }
+    let round = |row: Record| {
+        keys.iter().find_map(|key| Some((row.line, row.cells[*key].parse().ok().filter(|it| is_round(*it))?)))
     };
-    sheet.rows().flatten().find_map(|row| keys.iter().find_map(|key| in_row(&row, *key)))
+    let fix = "set `mask_column` or `range_end_column`, or confirm with `mask_column: none`";
+    let warning = |(line, address)| {
+        format!("{address} on line {line} matches only one address, but it could be a network; {fix}")
+    };
+    Ok(sheet.rows().flatten().find_map(round).map(warning))
 }
 
 impl Extent {
@@ -122,45 +112,12 @@ impl Extent {
         Ok(Some((if matches!(networks, Networks::Mask(_)) { Self::Mask(column) } else { Self::Last(column) }, part)))
     }
 
-    /// Returns the relation of the column `other` to the addresses in the column `key`.
-    fn of(sheet: &Sheet<'_>, sample: &[Record<'_>], key: usize, other: usize) -> Option<Self> {
-        let (own, name) = (&sheet.names[key], &sheet.names[other]);
-        let values = || sample.iter().map(|row| &*row.cells[other]).filter(|cell| !cell.is_empty());
-        let is_pair = |start: &str, end: &str| own.contains(start) && own.replace(start, end) == *name;
-        let is_obvious_mask =
-            |cell: &str| cell.starts_with("255.") || cell.starts_with('/') && prefix_length(cell).is_some();
-        let mut words = name.split('_').filter(|word| !NETWORK_WORDS.contains(word)).peekable();
-        let is_mask = name.contains("mask") || words.peek().is_some() && words.all(|word| MASKS.contains(&word));
-        if values().next().is_some() && values().all(is_obvious_mask)
-            || is_mask && values().any(|cell| prefix_length(cell).is_some() || cell.starts_with("0."))
-        {
-            Some(Self::Mask(other))
-        } else {
-            let is_last = STARTS.iter().any(|start| ENDS.iter().any(|end| is_pair(start, end)));
-            (is_last && values().any(cells::is_address)).then_some(Self::Last(other))
-        }
-    }
-
-    /// Returns whether the table lists hosts with their masks, and no networks.
-    fn is_of_hosts(self, sheet: &Sheet<'_>, key: usize) -> bool {
-        let Self::Mask(mask) = self else { return false };
-        let has_host_bits = |row: Record<'_>| {
-            let (address, bits) = (row.cells[key].parse().map(bits_of), prefix_length(&row.cells[mask]));
-            address
-                .ok()
-                .zip(bits)
-                .is_some_and(|((address, width), bits)| address.trailing_zeros() < width.saturating_sub(bits))
-        };
-        let names_networks = ["net", "prefix", "route_"].iter().any(|word| sheet.names[key].contains(word));
-        !names_networks && sheet.rows().flatten().any(has_host_bits)
-    }
-
     /// Returns the networks that a range shares with a narrower one, each with the wider range's line. `keys` are the
     /// columns of all parts of the key.
     pub(super) fn shadowed(self, sheet: &Sheet<'_>, key: usize, keys: &[usize]) -> HashSet<(u32, (IpAddr, u8))> {
         let (mut groups, mut shadowed, mut network_count) = (HashMap::<_, Vec<_>>::default(), HashSet::default(), 0);
         let Self::Last(last) = self else { return shadowed };
-        let bounds = |row: &Record<'_>| [key, last].map(|column| row.cells[column].parse::<IpAddr>().ok());
+        let bounds = |row: &Record| [key, last].map(|column| row.cells[column].parse::<IpAddr>().ok());
         // Large tables are sorted and have no overlaps, so they need no memory for this.
         if sheet.rows().flatten().map(|row| bounds(&row)).is_sorted_by(|a, b| a[1] < b[0]) {
             return shadowed;
@@ -169,7 +126,7 @@ impl Extent {
             let [first, last] = bounds(&row).map(|address| address.map(|address| bits_of(address).0));
             let size = last.zip(first).map_or(0, |(last, first)| last.saturating_sub(first));
             let rest =
-                Vec::from_iter(keys.iter().filter(|other| **other != key).map(|other| row.cells[*other].clone()));
+                Vec::from_iter(keys.iter().filter(|other| **other != key).map(|other| row.cells[*other].to_owned()));
             let networks = self.networks(&row, key).unwrap_or_default();
             network_count += networks.len();
             groups.entry(rest).or_default().extend(networks.into_iter().map(|network| (network, size, row.line)));
@@ -194,15 +151,15 @@ impl Extent {
     /// Returns a warning about the first row with an empty cell in this column, whose key could be a network.
     pub(super) fn blank_row(self, sheet: &Sheet<'_>, key: usize) -> Option<String> {
         let (Self::Mask(other) | Self::Last(other)) = self;
-        let is_blank = |row: &Record<'_>| row.cells[other].is_empty() && row.cells[key].parse().is_ok_and(is_round);
+        let is_blank = |row: &Record| row.cells[other].is_empty() && row.cells[key].parse().is_ok_and(is_round);
         let (line, name) = (sheet.rows().flatten().find(is_blank)?.line, shown(&sheet.names[other]));
         Some(format!("line {line} matches only one address, but it could be a network; fill in `{name}`"))
     }
 
-    /// Returns the networks of a row whose key is one address. An error explains why it matches only that address.
-    pub(super) fn networks(self, row: &Record<'_>, key: usize) -> Result<Vec<(IpAddr, u8)>, String> {
+    /// Returns the networks of a row whose key is one address. An error explains why the row does not fit.
+    pub(super) fn networks(self, row: &Record, key: usize) -> Result<Vec<(IpAddr, u8)>, String> {
         let (Self::Mask(other) | Self::Last(other)) = self;
-        let (own, cell) = (cells::network(&row.cells[key])?, &*row.cells[other]);
+        let (own, cell) = (cells::network(&row.cells[key])?, &row.cells[other]);
         if cell.is_empty() || row.cells[key].contains('/') {
             return Ok(vec![own]);
         }

@@ -1,16 +1,16 @@
 //! Reads a table as spreadsheets save it. The first pass decides the types, and the second builds the table.
 
 mod cells;
-mod encoding;
 mod extent;
-mod guess;
 mod records;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use eventstream_decode::{ColumnType, LOOKUP_FIELDS_MAX, TableBuilder, TableValue};
+use eventstream_text::file;
 use foldhash::HashSet;
 
 use self::cells::Appearance;
@@ -24,7 +24,7 @@ pub(crate) const FILE_BYTES_MAX: u64 = 256 << 20;
 const ROWS_MAX: usize = 4_000_000;
 /// Number of networks that the rows of a table with ranges can add up to.
 const NETWORKS_MAX: usize = 4 * ROWS_MAX;
-/// Number of rows from which a key's column is chosen, if none has its name.
+/// Number of rows that show which columns have addresses or masks.
 const SAMPLE_ROWS: usize = 100;
 const ONE_NETWORK_COLUMN: &str = "only one of the key's columns may contain networks";
 
@@ -36,26 +36,29 @@ fn field_name(header: &str) -> String {
 
 struct Sheet<'a> {
     text: &'a str,
-    header: Record<'a>,
+    header: Record,
     /// The names of the columns, up to the last one that has a name.
     names: Vec<String>,
-    records: Records<'a>,
+    separator: char,
 }
 
 impl<'a> Sheet<'a> {
     fn new(text: &'a str) -> Result<Self, Error> {
-        let (header, records) = Records::after_header(text)?;
-        let mut names: Vec<String> = header.cells.iter().map(|cell| field_name(cell)).collect();
+        let (text, separator, header) = records::split(text)?;
+        let mut names: Vec<String> = header.cells.iter().map(field_name).collect();
         while names.pop_if(|name| name.is_empty()).is_some() {}
         if let Some(cell) = header.cells.iter().find(|cell| cells::is_address(cell)) {
-            return Err((header.line, no_header(cell)));
+            let message =
+                format!("the first row must name the columns, but it contains `{}`; add a header", shown(cell));
+            return Err((header.line, message));
         }
-        Ok(Self { text, header, names, records })
+        Ok(Self { text, header, names, separator: separator.into() })
     }
 
     /// Returns the rows, each with a cell for every name. Files that were joined repeat the header.
-    fn rows(&self) -> impl Iterator<Item = Result<Record<'a>, Error>> {
-        let rows = self.records.clone().filter(|row| !row.as_ref().is_ok_and(|row| row.cells == self.header.cells));
+    fn rows(&self) -> impl Iterator<Item = Result<Record, Error>> {
+        let is_heading = |row: &Record| row.line < self.header.line || row.cells == self.header.cells;
+        let rows = Records::new(self.text, self.separator as u8).filter(move |row| !row.as_ref().is_ok_and(is_heading));
         rows.enumerate().map(|(index, row)| {
             let (row, width) = (row?, self.names.len());
             // Only the first column may lack a name, because some tools number the rows there.
@@ -64,7 +67,7 @@ impl<'a> Sheet<'a> {
             let message = if index == ROWS_MAX {
                 format!("the table has more than {ROWS_MAX} rows")
             } else if row.cells.len() < width {
-                let (count, separator) = (row.cells.len(), self.records.separator);
+                let (count, separator) = (row.cells.len(), self.separator);
                 format!(
                     "the row has {count} of the header's {width} cells; separate even empty ones with {separator:?}"
                 )
@@ -99,78 +102,39 @@ impl<'a> Sheet<'a> {
         (0..self.names.len()).filter(|column| !self.names[*column].is_empty() && !taken.contains(column)).collect()
     }
 
-    /// Returns the column of each part of the key, and warnings about those that are guessed.
-    fn key_columns(&self, keys: &[KeyColumn]) -> Result<(Vec<usize>, Vec<String>), Error> {
-        let mut warnings = Vec::new();
-        let by_name =
-            |key: &KeyColumn| if key.has_fallback { self.find(&key.name) } else { self.require(&key.name).map(Some) };
-        let mut columns = keys.iter().map(by_name).collect::<Result<Vec<_>, _>>()?;
-        let sample = self.rows().take(SAMPLE_ROWS).collect::<Result<Vec<_>, _>>()?;
-        let has = |column: usize, test: fn(&str) -> bool| sample.iter().any(|row| test(&row.cells[column]));
-        for (part, key) in keys.iter().enumerate() {
-            if columns[part].is_some() {
-                continue;
-            }
-            self.check_header(&key.name, &sample)?;
-            let free = self.others(&Vec::from_iter(columns.iter().flatten().copied()));
-            let first_with = |test| free.iter().copied().find(|column| has(*column, test));
-            let has_type = |column: &usize| match key.key_type {
-                ColumnType::Address => has(*column, cells::is_address),
-                ColumnType::Number => has(*column, |cell| cell.parse::<f64>().is_ok()),
-                _ => false,
-            };
-            let candidates = Vec::from_iter(free.iter().copied().filter(has_type));
-            let column = guess::choose((self, &sample), (key, keys.len() == 1), &candidates);
-            let column = column.or(free.first().copied()).map_or_else(|| self.require(&key.name), Ok)?;
-            let is_doubtful = |_: &usize| key.key_type == ColumnType::Any && !has(column, cells::is_address);
-            if let Some(other) = first_with(cells::is_network).filter(is_doubtful) {
-                let [one, other] = [column, other].map(|column| shown(&self.names[column]));
-                let message = format!("the key could be in the column `{one}` or `{other}`; name it in `key_columns`");
-                return Err((self.header.line, message));
-            } else if self.header.cells[column].parse::<u64>().is_ok() {
-                return Err((self.header.line, no_header(&self.header.cells[column])));
-            }
-            if key.key_type != ColumnType::Address || candidates.len() != 1 {
-                let [key, column] = [&key.name, &self.names[column]].map(|name| shown(name));
-                warnings.push(format!(
-                    "`{key}` is looked up in the column `{column}`, which is a guess; name it in `key_columns`"
-                ));
-            }
-            columns[part] = Some(column);
+    /// Returns the column of a part of the key: the one with its name, or else the only one with addresses.
+    fn key_column(&self, key: &KeyColumn, taken: &[usize]) -> Result<usize, Error> {
+        if !key.has_fallback || self.find(&key.name)?.is_some() {
+            return self.require(&key.name);
         }
-        Ok((columns.into_iter().flatten().collect(), warnings))
-    }
-
-    /// Fails if the header lacks the key's name, but a comment above it has it, or the row below it.
-    fn check_header(&self, key: &str, sample: &[Record<'a>]) -> Result<(), Error> {
-        let (line, key) = (self.header.line, field_name(key));
-        let has_key = |row: &&Record<'_>| row.cells.iter().any(|cell| field_name(cell) == key);
-        let comments = self.records.commented_rows(self.text, self.header.cells.len());
-        let comments: Vec<_> = comments.take_while(|row| row.line < line).collect();
-        let Some(other) = comments.iter().chain(sample.first()).find(has_key) else { return Ok(()) };
-        let fix = "remove its `#` or the title above it, or name the key's column in `key_columns`";
-        Err((other.line, format!("this looks like the header, but line {line} is read as the header; {fix}")))
+        let sample = self.rows().take(SAMPLE_ROWS).collect::<Result<Vec<_>, _>>()?;
+        let mut columns = self.others(taken);
+        columns.retain(|column| sample.iter().any(|row| cells::is_address(&row.cells[*column])));
+        match columns[..] {
+            [only] if key.key_type == ColumnType::Address => Ok(only),
+            _ => self
+                .require(&key.name)
+                .map_err(|(line, message)| (line, format!("{message}. Name the key's column in `key_columns`"))),
+        }
     }
 
     /// Returns a warning about a row that no record can match.
     fn unused_row(&self, layout: &Layout) -> Option<String> {
         // Spreadsheets do not quote a name such as `#1 Pizza`. A key that starts with `#` has been commented out.
-        let is_name = |row: &Record<'_>| row.line > self.header.line && !row.cells[0].starts_with("# ");
-        let mut comments = self.records.commented_rows(self.text, self.header.cells.len());
-        if let Some(row) = comments.find(is_name).filter(|_| layout.keys.iter().all(|key| key.0 > 0)) {
+        let is_row = |text: &str| text.split(self.separator).count() == self.header.cells.len();
+        let is_name =
+            |(_, text): &(u32, &str)| text.strip_prefix('#').is_some_and(|rest| !rest.starts_with(' ') && is_row(rest));
+        let mut lines = (1..).zip(self.text.lines()).skip(self.header.line as usize);
+        if let Some((line, _)) = lines.find(is_name).filter(|_| layout.keys.iter().all(|key| key.0 > 0)) {
             let fix = "put quotes around its first cell, or a space after the `#` of a comment";
-            return Some(format!("line {} is ignored because it starts with `#`; {fix}", row.line));
+            return Some(format!("line {line} is ignored because it starts with `#`; {fix}"));
         }
         let &[(column, ColumnType::Any)] = &layout.keys[..] else { return None };
-        let keys = || self.rows().flatten().map(|mut row| (row.line, row.cells.swap_remove(column)));
+        let keys = || self.rows().flatten().map(|row| (row.line, row.cells[column].to_owned()));
         keys().take(SAMPLE_ROWS).find(|(_, key)| key.replace('*', "0").split(['-', ' ']).any(cells::is_address))?;
         let (line, key) = keys().find(|(_, key)| cells::is_invalid_address(key))?;
         Some(format!("`{}` on line {line} is not an address, so it matches only the same text", shown(&key)))
     }
-}
-
-fn no_header(cell: &str) -> String {
-    format!("the first row must name the columns, but it contains `{}`; add a header", shown(cell))
 }
 
 /// The cells of one column so far.
@@ -202,34 +166,17 @@ struct Layout {
 }
 
 impl Layout {
-    /// Finds the column that completes the key's networks: one with masks, or with the last addresses of ranges. If
-    /// `networks` is `None`, guesses that column and stores the guess. Returns warnings.
-    ///
-    /// A row that does not fit the column is an error if the configuration names it, and otherwise a warning.
-    fn set_networks(
-        &mut self,
-        sheet: &Sheet<'_>,
-        networks: &mut Option<Networks>,
-        is_named: bool,
-    ) -> Result<Vec<String>, Error> {
-        let (keys, is_new) = (Vec::from_iter(self.keys.iter().map(|key| key.0)), networks.is_none());
-        *networks = networks.take().or_else(|| extent::guess(sheet, &keys, self.network_part));
-        let networks = networks.as_ref().unwrap_or(&Networks::InKey);
-        let Some((extent, part)) = Extent::find(sheet, &keys, networks)? else {
-            return Ok(Vec::from_iter(if is_named { None } else { extent::doubt(sheet, &keys) }));
-        };
+    /// Finds the column that completes the key's networks: one with masks, or with the last addresses of ranges.
+    /// Returns a warning.
+    fn set_networks(&mut self, sheet: &Sheet<'_>, networks: Option<&Networks>) -> Result<Option<String>, Error> {
+        let keys = Vec::from_iter(self.keys.iter().map(|key| key.0));
+        let Some(networks) = networks else { return extent::check_single_addresses(sheet, &keys) };
+        let Some((extent, part)) = Extent::find(sheet, &keys, networks)? else { return Ok(None) };
         if *self.network_part.get_or_insert(part) != part {
             return Err((sheet.header.line, ONE_NETWORK_COLUMN.to_owned()));
         }
         (self.extent, self.shadowed) = (Some(extent), extent.shadowed(sheet, keys[part], &keys));
-        let misfit = sheet.rows().flatten().find_map(|row| Some((row.line, extent.networks(&row, keys[part]).err()?)));
-        let blank = extent.blank_row(sheet, keys[part]);
-        if is_named {
-            return misfit.map_or(Ok(Vec::from_iter(blank)), Err);
-        }
-        let guess = is_new.then(|| format!("`{}` is a guess; set it, or `mask_column: none`", networks.setting()));
-        let misfit = misfit.map(|(line, reason)| format!("line {line} matches only one address: {reason}"));
-        Ok(guess.into_iter().chain(misfit).chain(blank).collect())
+        Ok(extent.blank_row(sheet, keys[part]))
     }
 
     /// Fails if a cell such as `01067` would lose its text, only because an earlier version had numbers in its column.
@@ -237,8 +184,7 @@ impl Layout {
         let inferred = self.values.iter().zip(columns).filter(|(_, it)| !it.is_declared);
         let numbers = Vec::from_iter(inferred.filter(|(value, _)| value.1 == ColumnType::Number));
         for row in sheet.rows().flatten().take_while(|_| !numbers.is_empty()) {
-            let is_text =
-                |column: usize| cells::appearance(&row.cells[column], sheet.records.separator) == Appearance::Text;
+            let is_text = |column: usize| cells::appearance(&row.cells[column], sheet.separator) == Appearance::Text;
             if let Some((value, column)) = numbers.iter().find(|(value, _)| is_text(value.0)) {
                 let (name, cell) = (shown(&column.name), shown(&row.cells[value.0]));
                 return Err((
@@ -257,7 +203,7 @@ impl Layout {
             let Record { line, cells } = row?;
             for (&(column, column_type), seen) in self.values.iter().zip(&mut appearances) {
                 if column_type == ColumnType::Any {
-                    seen.add(cells::appearance(&cells[column], sheet.records.separator), line);
+                    seen.add(cells::appearance(&cells[column], sheet.separator), line);
                 }
             }
             for part in (0..self.keys.len()).filter(|part| cells::is_network(&cells[self.keys[*part].0])) {
@@ -287,14 +233,14 @@ impl Layout {
     }
 
     /// Adds a row, and returns the number of its keys.
-    fn insert(&self, sheet: &Sheet<'_>, row: &Record<'_>, table: &mut TableBuilder) -> Result<usize, String> {
+    fn insert(&self, sheet: &Sheet<'_>, row: &Record, table: &mut TableBuilder) -> Result<usize, String> {
         let in_column = |column: usize| move |rule: String| format!("column `{}`: {rule}", shown(&sheet.names[column]));
-        let read = |&(column, column_type): &(usize, ColumnType)| match (&*row.cells[column], column_type) {
+        let read = |&(column, column_type): &(usize, ColumnType)| match (&row.cells[column], column_type) {
             ("", _) => Ok(TableValue::Absent),
             (cell, _) if cells::is_formula_error(cell) => {
                 Err(in_column(column)(format!("`{cell}` is a failed formula")))
             }
-            (cell, ColumnType::Number) => number(cell, sheet.records.separator).map_err(in_column(column)),
+            (cell, ColumnType::Number) => number(cell, sheet.separator).map_err(in_column(column)),
             (cell, ColumnType::Address) => {
                 cells::network(cell).map(|_| TableValue::Text(cell)).map_err(in_column(column))
             }
@@ -303,7 +249,7 @@ impl Layout {
         let exact = self.keys.iter().enumerate().filter(|(part, _)| Some(*part) != self.network_part);
         let exact = exact.map(|(_, key)| read(key)).collect::<Result<Vec<_>, _>>()?;
         let network = self.network_part.map(|part| self.keys[part].0);
-        let networks = self.extent.zip(network).and_then(|(extent, key)| extent.networks(row, key).ok());
+        let networks = self.extent.zip(network).map(|(extent, key)| extent.networks(row, key)).transpose()?;
         let network =
             network.map(|column| cells::network(&row.cells[column]).map_err(in_column(column))).transpose()?;
         let values = self.values.iter().map(read).collect::<Result<Vec<_>, _>>();
@@ -315,16 +261,30 @@ impl Layout {
     }
 }
 
+/// Returns the text, with a line feed at the end of each line.
+fn decode<'a>(bytes: &'a [u8], encoding: Option<&str>) -> Result<Cow<'a, str>, Error> {
+    if bytes.starts_with(b"PK\x03\x04") || bytes.starts_with(b"\xd0\xcf\x11\xe0") || bytes.starts_with(b"\x1f\x8b") {
+        return Err((0, "this is a workbook or a compressed file; save it as CSV".to_owned()));
+    }
+    let text = file::decode(bytes, encoding.and_then(|name| file::encoding(name).ok()));
+    let text =
+        text.map_err(|error| (error.at.line, format!("{}, or name its encoding with `encoding`", error.message)))?;
+    Ok(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n").into() } else { text })
+}
+
 pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     let mut spec = spec.clone();
-    let Format::Csv { keys, networks, are_networks_named, has_all_columns, encoding } = &mut spec.format else {
+    let Format::Csv { keys, networks, has_all_columns, encoding } = &mut spec.format else {
         return Err((0, "the file is not a CSV table".to_owned()));
     };
-    let text = encoding::decode(bytes, encoding.as_deref())?;
+    let text = decode(bytes, encoding.as_deref())?;
     let sheet = Sheet::new(&text)?;
-    let (key_columns, mut warnings) = sheet.key_columns(keys)?;
-    for (key, &column) in keys.iter_mut().zip(&key_columns) {
-        (key.name, key.has_fallback) = (sheet.names[column].clone(), false);
+    let (mut key_columns, mut warnings) = (Vec::new(), Vec::new());
+    for part in 0..keys.len() {
+        let named = keys.iter().filter_map(|key| sheet.find(&key.name).ok().flatten());
+        let column = sheet.key_column(&keys[part], &Vec::from_iter(named))?;
+        (keys[part].name, keys[part].has_fallback) = (sheet.names[column].clone(), false);
+        key_columns.push(column);
     }
     let positions =
         |columns: &[Column]| columns.iter().map(|it| sheet.require(&it.name)).collect::<Result<Vec<_>, _>>();
@@ -354,7 +314,7 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     };
     layout.check_inferred_numbers(&sheet, &spec.columns)?;
     warnings.extend(layout.infer(&sheet)?);
-    warnings.extend(layout.set_networks(&sheet, networks, *are_networks_named)?);
+    warnings.extend(layout.set_networks(&sheet, networks.as_ref())?);
     warnings.extend(sheet.unused_row(&layout));
     spec.columns.iter_mut().zip(&layout.values).for_each(|(column, found)| column.column_type = found.1);
     let (mut table, mut key_count) = (TableBuilder::new(layout.network_part), 0);

@@ -1,155 +1,98 @@
-//! Splits text into rows and cells. Unlike the usual CSV parsers, it allows padding around quotes, and does not let an
-//! unclosed quote swallow the rest of the file.
+//! Splits text into rows and cells, and finds the separator and the header. Lines must end with a line feed.
 
-use std::borrow::Cow;
+use csv::{Reader, ReaderBuilder, StringRecord};
 
 use crate::spec::Error;
 
-const SEPARATORS: [char; 4] = ['|', '\t', ';', ','];
+const SEPARATORS: [u8; 4] = *b"|\t;,";
 /// Number of rows in which the header is searched for, and from which the separator is chosen.
 const SAMPLE_ROWS: usize = 20;
 const CELLS_MAX: usize = 16_384;
 
 /// A row that is neither empty nor a comment.
-pub(super) struct Record<'a> {
+pub(super) struct Record {
     pub(super) line: u32,
-    pub(super) cells: Vec<Cow<'a, str>>,
+    pub(super) cells: StringRecord,
 }
 
-#[derive(Clone)]
 pub(super) struct Records<'a> {
-    rest: &'a str,
-    line: u32,
-    pub(super) separator: char,
-    /// Whether a line that starts with `#` is read as a row.
-    reads_comments: bool,
-}
-
-pub(super) fn line_breaks(text: &str) -> u32 {
-    (text.matches(['\r', '\n']).count() - text.matches("\r\n").count()) as u32
-}
-
-fn is_space(letter: char) -> bool {
-    letter.is_whitespace() || matches!(letter, '\u{feff}' | '\u{200b}')
+    text: &'a str,
+    reader: Reader<&'a [u8]>,
+    raw: StringRecord,
 }
 
 impl<'a> Records<'a> {
-    /// Chooses the separator and skips any title. Returns the header and the rows after it.
-    pub(super) fn after_header(text: &'a str) -> Result<(Record<'a>, Self), Error> {
-        // DOS tools end a file with Ctrl-Z.
-        let text = text.trim_end_matches('\u{1a}');
-        let first_line = text.split(['\r', '\n']).next().unwrap_or_default();
-        let named = first_line.trim_start_matches('"').strip_prefix("sep=").and_then(|rest| rest.chars().next());
-        let rest = if named.is_some() { &text[first_line.len()..] } else { text };
-        let with = |separator| Self { rest, line: 1, separator, reads_comments: false };
-        let fit = |separator: &char| {
-            let (header, rows) = with(*separator).skip_title()?;
-            let rows = rows.take(SAMPLE_ROWS).map_while(Result::ok);
-            Some((rows.filter(|row| row.cells.len() == header.cells.len()).count(), header.cells.len()))
-        };
-        let mut all = with(named.or_else(|| SEPARATORS.into_iter().max_by_key(fit)).unwrap_or(','));
-        if let Some(found) = all.clone().skip_title() {
-            return Ok(found);
+    pub(super) fn new(text: &'a str, separator: u8) -> Self {
+        let mut reader = ReaderBuilder::new();
+        reader.delimiter(separator).has_headers(false).flexible(true).comment(Some(b'#'));
+        Self { text, reader: reader.from_reader(text.as_bytes()), raw: StringRecord::new() }
+    }
+
+    /// Advances past any title, and returns the first row that has several cells.
+    fn header(&mut self) -> Option<Record> {
+        let is_header = |row: &Record| row.cells.iter().filter(|cell| !cell.is_empty()).count() > 1;
+        self.take(SAMPLE_ROWS).map_while(Result::ok).find(is_header)
+    }
+
+    fn read(&mut self) -> Result<Option<Record>, Error> {
+        if !self.reader.read_record(&mut self.raw).map_err(|error| (0, error.to_string()))? {
+            return Ok(None);
         }
-        let header = all.next().unwrap_or_else(|| Err((0, "the file is empty; it needs at least a header".to_owned())));
-        Ok((header?, all))
-    }
-
-    /// Returns the lines of `text` that are skipped as comments, although they have `width` cells.
-    pub(super) fn commented_rows(&self, text: &'a str, width: usize) -> impl Iterator<Item = Record<'a>> {
-        let separator = self.separator;
-        let lines = (1..).zip(text.lines()).filter(|(_, line)| line.starts_with('#'));
-        let rows =
-            lines.filter_map(move |(line, rest)| Self { rest, line, separator, reads_comments: true }.next()?.ok());
-        rows.filter(move |row| row.cells.len() == width && row.cells[0] != "#")
-    }
-
-    /// Advances past the first row that has several cells.
-    fn skip_title(mut self) -> Option<(Record<'a>, Self)> {
-        let is_header = |row: &Record<'_>| row.cells.iter().filter(|cell| !cell.is_empty()).count() > 1;
-        let header = self.by_ref().take(SAMPLE_ROWS).map_while(Result::ok).find(is_header)?;
-        Some((header, self))
-    }
-
-    fn skip_padding(&mut self) {
-        let separator = self.separator;
-        self.rest = self.rest.trim_start_matches(|c: char| is_space(c) && ![separator, '\r', '\n'].contains(&c));
-    }
-
-    fn take_until(&mut self, ends: &[char]) -> &'a str {
-        let text;
-        (text, self.rest) = self.rest.split_at(self.rest.find(ends).unwrap_or(self.rest.len()));
-        text
-    }
-
-    fn cell(&mut self) -> Result<Cow<'a, str>, Error> {
-        let ends = [self.separator, '\r', '\n'];
-        self.skip_padding();
-        // Exports protect leading zeros with a formula: ="007".
-        let Some(inside) = self.rest.strip_prefix('"').or_else(|| self.rest.strip_prefix("=\"")) else {
-            return Ok(self.take_until(&ends).trim_end_matches(is_space).into());
-        };
-        let (line, mut end) = (self.line, 0);
-        let unclosed = || (line, "a cell's quotes are not closed; write a quote within a cell twice".to_owned());
-        loop {
-            end += inside[end..].find('"').ok_or_else(unclosed)?;
-            if !inside[end + 1..].starts_with('"') {
-                break;
+        let (start, end) = (self.raw.position().map_or(0, csv::Position::byte), self.reader.position());
+        let source = &self.text[start as usize..end.byte() as usize];
+        let inner_breaks = self.raw.as_slice().matches('\n').count();
+        // The library lets an unclosed quote swallow the following lines.
+        let is_closed =
+            |cell: &str| !cell.contains('\n') || source.contains(&format!("\"{}\"", cell.replace('"', "\"\"")));
+        let is_swallowed = inner_breaks > 0 && !self.raw.iter().all(is_closed);
+        let has_own_break = source.ends_with('\n') && !(is_swallowed && self.raw.as_slice().ends_with('\n'));
+        let line = end.line() as u32 - inner_breaks as u32 - u32::from(has_own_break);
+        if is_swallowed {
+            return Err((line, "a cell's quotes are not closed; write a quote within a cell twice".to_owned()));
+        } else if self.raw.len() > CELLS_MAX {
+            return Err((line, format!("the row has more than {CELLS_MAX} cells")));
+        }
+        let mut cells = StringRecord::with_capacity(self.raw.as_slice().len(), self.raw.len());
+        for raw in &self.raw {
+            let cell =
+                raw.trim_matches(|letter: char| letter.is_whitespace() || matches!(letter, '\u{feff}' | '\u{200b}'));
+            // The library takes a quote literally after padding, or in a formula that protects zeros: ="007".
+            match cell.strip_prefix("=\"").or(cell.strip_prefix('"').filter(|_| !raw.starts_with('"'))) {
+                Some(rest) => {
+                    let unclosed = || (line, "remove the space before a cell's opening quote".to_owned());
+                    cells.push_field(&rest.strip_suffix('"').ok_or_else(unclosed)?.replace("\"\"", "\""));
+                }
+                None => cells.push_field(cell),
             }
-            end += 2;
         }
-        (self.rest, self.line) = (&inside[end + 1..], line + line_breaks(&inside[..end]));
-        self.skip_padding();
-        if !self.take_until(&ends).is_empty() {
-            return Err(unclosed());
-        }
-        let text = inside[..end].trim_matches(is_space);
-        let is_plain = !text.contains(['"', '\r']);
-        Ok(if is_plain {
-            text.into()
-        } else {
-            text.replace("\"\"", "\"").replace("\r\n", "\n").replace('\r', "\n").into()
-        })
-    }
-
-    /// Returns whether the next line is a header whose first column is named `#`, and numbers the rows.
-    fn is_at_row_numbers(&self) -> bool {
-        let mut lines = self.rest.split(['\r', '\n']).filter(|line| !line.is_empty());
-        let mut next = || lines.next()?.split_once(self.separator);
-        next().is_some_and(|(first, names)| first == "#" && names.contains(char::is_alphabetic))
-            && next().is_some_and(|(first, _)| first.parse::<u32>().is_ok())
-    }
-
-    fn record(&mut self) -> Result<Record<'a>, Error> {
-        let mut record = Record { line: self.line, cells: Vec::new() };
-        self.skip_padding();
-        if self.rest.starts_with('#') && !self.reads_comments && !self.is_at_row_numbers() {
-            self.take_until(&['\r', '\n']);
-        }
-        record.cells.push(self.cell()?);
-        while let Some(rest) = self.rest.strip_prefix(self.separator) {
-            if record.cells.len() == CELLS_MAX {
-                return Err((record.line, format!("the row has more than {CELLS_MAX} cells")));
-            }
-            self.rest = rest;
-            record.cells.push(self.cell()?);
-        }
-        self.rest = self.rest.strip_prefix("\r\n").or(self.rest.strip_prefix(['\r', '\n'])).unwrap_or(self.rest);
-        self.line += 1;
-        Ok(record)
+        Ok(Some(Record { line, cells }))
     }
 }
 
-impl<'a> Iterator for Records<'a> {
-    type Item = Result<Record<'a>, Error>;
+impl Iterator for Records<'_> {
+    type Item = Result<Record, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while !self.rest.is_empty() {
-            let record = self.record().inspect_err(|_| self.rest = "");
-            if !record.as_ref().is_ok_and(|record| record.cells.iter().all(|cell| cell.is_empty())) {
-                return Some(record);
-            }
-        }
-        None
+        let mut rows = std::iter::from_fn(|| self.read().transpose());
+        rows.find(|row| !row.as_ref().is_ok_and(|row| row.cells.as_slice().is_empty()))
     }
+}
+
+/// Returns the text without Excel's line that names the separator, the separator, and the header.
+pub(super) fn split(text: &str) -> Result<(&str, u8, Record), Error> {
+    // DOS tools end a file with Ctrl-Z.
+    let text = text.trim_end_matches('\u{1a}');
+    let named =
+        text.trim_start_matches('"').strip_prefix("sep=").and_then(|rest| rest.bytes().next()).filter(u8::is_ascii);
+    let text = if named.is_some() { text.trim_start_matches(|letter| letter != '\n') } else { text };
+    // A first column that is named `#` numbers the rows, and starts no comment.
+    let text = text.strip_prefix('#').filter(|rest| rest.starts_with(SEPARATORS.map(char::from))).unwrap_or(text);
+    let fit = |separator: &u8| {
+        let mut rows = Records::new(text, *separator);
+        let width = rows.header()?.cells.len();
+        Some((rows.take(SAMPLE_ROWS).map_while(Result::ok).filter(|row| row.cells.len() == width).count(), width))
+    };
+    let separator = named.or_else(|| SEPARATORS.into_iter().max_by_key(fit)).unwrap_or(b',');
+    let header = Records::new(text, separator).header().map(Ok).or_else(|| Records::new(text, separator).next());
+    Ok((text, separator, header.ok_or_else(|| (0, "the file is empty; it needs at least a header".to_owned()))??))
 }

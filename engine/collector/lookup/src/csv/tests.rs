@@ -11,13 +11,8 @@ const CLEAN: &str =
 
 fn spec(keys: &[(&str, ColumnType)]) -> FileSpec {
     let key = |&(name, key_type): &(&str, _)| KeyColumn { name: name.to_owned(), has_fallback: true, key_type };
-    let format = Format::Csv {
-        keys: keys.iter().map(key).collect(),
-        networks: None,
-        are_networks_named: false,
-        has_all_columns: true,
-        encoding: None,
-    };
+    let format =
+        Format::Csv { keys: keys.iter().map(key).collect(), networks: None, has_all_columns: true, encoding: None };
     FileSpec { path: "t.csv".into(), format, columns: Vec::new() }
 }
 
@@ -40,13 +35,17 @@ fn only_a_reload_empties_a_table() {
 
 /// Returns the members that a table adds to each JSON object.
 fn added(bytes: &[u8], keys: &[(&str, ColumnType)], objects: &[&str]) -> Result<Vec<String>, Error> {
-    let (Contents { spec, table, .. }, shared) = (read(bytes, &spec(keys))?, Arc::new(SharedTable::default()));
+    added_by(bytes, &spec(keys), &Vec::from_iter(keys.iter().map(|key| key.0)), objects)
+}
+
+fn added_by(bytes: &[u8], spec: &FileSpec, fields: &[&str], objects: &[&str]) -> Result<Vec<String>, Error> {
+    let (Contents { spec, table, .. }, shared) = (read(bytes, spec)?, Arc::new(SharedTable::default()));
     shared.publish(table);
     let field =
         |Column { name, column_type, .. }| LookupField { column: name.clone(), name, column_type, default: None };
     let lookup = LookupSpec {
         is_worldwide: false,
-        key: keys.iter().map(|key| key.0.to_owned()).collect(),
+        key: fields.iter().map(|&field| field.to_owned()).collect(),
         source: LookupSource::Table(shared),
         prefix: String::new(),
         fields: Some(spec.columns.into_iter().map(field).collect()),
@@ -80,7 +79,7 @@ fn every_way_of_saving_a_table_reads_the_same() {
         with(";").replace("\"Müller, Ltd\"", "Müller, Ltd"),
         with("\t"),
         format!("sep=:\n{}", with(":").replace("2001:db8::/32", "\"2001:db8::/32\"")),
-        with(" \u{a0}, ").replace('\n', " \n"),
+        with(" \u{a0}, ").replace('\n', " \n").replace(" \"Müller", "\"Müller"),
         CLEAN.replace('\n', ",,\n") + ",,,,\n\n  \n",
         format!("Customers; 2026,,\n\n# a comment, \"x\n{CLEAN}#10.0.0.0/24,old,1\n"),
         format!("{CLEAN}\u{feff}{CLEAN}"),
@@ -89,8 +88,7 @@ fn every_way_of_saving_a_table_reads_the_same() {
         ",customer,network,as\n0,\"Müller, Ltd\",10.0.0.0/8,64500\n1,a \"b\",::ffff:10.1.0.0/112,\n2,=\"six\",2001:DB8::/32,7".into(),
     ];
     let utf16 = format!("\u{feff}{}", with("\t")).encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let western = encoding_rs::WINDOWS_1252.encode(CLEAN).0.into_owned();
-    for bytes in texts.map(String::into_bytes).into_iter().chain([utf16, western]) {
+    for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
         assert_eq!(by_address(&bytes), Ok(expected.map(String::from).into()), "{}", String::from_utf8_lossy(&bytes));
     }
 }
@@ -101,6 +99,9 @@ fn a_table_that_could_be_misread_is_rejected_with_its_line() {
     for (bytes, line, words) in [
         (&b""[..], 0, "empty"),
         (b"PK\x03\x04", 0, "workbook"),
+        (b"n,c\n10.0.0.0/8,M\xfcller", 2, "`encoding`"),
+        (b"n,c\n\n# c\n10.0.0.0/8,\"a\n11.0.0.0/8,b\n", 4, "not closed"),
+        (b"n,c\n10.0.0.0/8, \"a, b\"", 2, "space before"),
         (b"n,c\n10.0.0.0/8,\xd6\xd0\xce\xc4", 2, "`encoding`"),
         (b"n,c\n10.0.0.0/8,\xc3\xbc\n11.0.0.0/8,\xfc", 3, "not UTF-8"),
         (b"n,c\n10.0.0.0/8,a\n\0\0\0", 3, "NUL"),
@@ -138,8 +139,8 @@ fn a_column_has_numbers_only_if_all_of_its_cells_do() {
 #[test]
 fn a_doubtful_header_or_a_row_that_cannot_match_is_reported() {
     let read = |text: &str| read(text.as_bytes(), &spec(&[("host", ColumnType::Any)])).map(|contents| contents.warning);
-    for (text, line) in [("#host,site\na,b\nc,d", 1), ("Devices,today\n\nhost,site\na,b", 3)] {
-        assert!(matches!(read(text), Err((at, message)) if at == line && message.contains("looks like the header")));
+    for (text, line) in [("#host,site\na,b\nc,d", 2), ("Devices,today\n\nhost,site\na,b", 1)] {
+        assert!(matches!(read(text), Err((at, message)) if at == line && message.contains("no column `host`")));
     }
     for text in ["name,host\nAcme,a\n#1 Pizza,b", "host,name\n10.0.0.1,a\n10.0.1.1-10.0.1.9,b"] {
         assert!(read(text).unwrap().unwrap().contains("line 3"), "{text}");
@@ -154,67 +155,74 @@ fn a_key_can_have_several_parts() {
     let keys = [("router", ColumnType::Address), ("port", ColumnType::Number)];
     let objects =
         [r#"{"router":"10.0.0.1","port":2}"#, r#"{"router":"10.0.0.9","port":"2"}"#, r#"{"router":"10.0.0.1"}"#];
-    let exact = b"ifindex,name,exporter\n1,wan,10.0.0.1\n02,lan,10.0.0.1\n";
+    let exact = b"port,name,exporter\n1,wan,10.0.0.1\n02,lan,10.0.0.1\n";
     assert_eq!(added(exact, &keys, &objects).unwrap(), [r#""name":"lan""#, "", ""]);
-    let nested = b"exporter,ifindex,name\n10.0.0.0/8,2,any\n10.0.0.1,2,lan\n";
+    let nested = b"exporter,port,name\n10.0.0.0/8,2,any\n10.0.0.1,2,lan\n";
     assert_eq!(added(nested, &keys, &objects).unwrap(), [r#""name":"lan""#, r#""name":"any""#, ""]);
-    let repeated = b"exporter,ifindex,name\n10.0.0.1,2,a\n10.0.0.1,2,b\n";
+    let repeated = b"exporter,port,name\n10.0.0.1,2,a\n10.0.0.1,2,b\n";
     assert!(matches!(added(repeated, &keys, &[]), Err((3, message)) if message.contains("line 2")));
 }
 
-/// Returns whether a table has the name `a` for 10.1.2.3 and interface 2, and its warning.
-fn finds(text: &str, keys: &[(&str, ColumnType)]) -> (bool, String) {
-    let found = added(text.as_bytes(), keys, &[r#"{"src_addr":"10.1.2.3","in_if":2}"#]).unwrap();
-    (found[0].contains(r#""name":"a""#), read(text.as_bytes(), &spec(keys)).unwrap().warning.unwrap_or_default())
+/// Returns whether a table has the name `a` for 10.1.2.3, with its warning, or else its error.
+fn finds(text: &str, networks: Option<Networks>) -> Result<(bool, Option<String>), String> {
+    let mut spec = spec(&[("src_addr", ColumnType::Address)]);
+    let Format::Csv { networks: own, keys, .. } = &mut spec.format else { unreachable!() };
+    (keys[0].name, *own) = (text.split(',').next().unwrap().to_owned(), networks);
+    let warning = read(text.as_bytes(), &spec).map_err(|error| error.1)?.warning;
+    let found = added_by(text.as_bytes(), &spec, &["src_addr"], &[r#"{"src_addr":"10.1.2.3"}"#]).unwrap();
+    Ok((found[0].contains(r#""name":"a""#), warning))
 }
 
 #[test]
-fn a_network_can_have_two_columns() {
-    for (text, is_found, words) in [
-        ("network,netmask,name\n10.1.0.0,255.255.0.0,a\n10.1.0.0,255.255.255.0,b", true, "`mask_column: netmask`"),
-        ("network,name,Prefix Length\n10.1.0.0,a,/16\n2001:db8::,b,32", true, "guess"),
-        ("StartIP,EndIP,name\n10.0.9.7,10.1.2.3,a\n10.1.2.4,255.255.255.255,b\n::1:0:0:0,ffff::,c", true, "guess"),
-        ("first,last,name\n10.0.0.0,10.1.2.2,a", false, "`range_end_column: last`"),
-        ("ip,netmask,name\n10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", true, "`netmask` could be"),
-        ("ip,netmask,name\n10.9.9.9,255.255.255.0,b\n0.0.0.0,0.0.0.0,a", false, "`netmask` could be"),
-        ("first,last,name\n10.1.2.1,10.1.2.254,b\n10.1.2.2,10.1.2.9,a", true, "guess"),
-        ("first,last,name\n10.1.2.0,10.1.2.127,a\n10.1.2.2,10.1.9.255,b", true, "guess"),
-        ("network,mask,name\n10.9.0.0,16,b\n10.1.2.0,,a", false, "fill in `mask`"),
-        ("first,mask,last,name\n10.1.2.1,255.255.255.0,10.1.2.9,a", true, "guess"),
-        ("subnet,size,name\n10.1.2.0,/24,a", true, "guess"),
-        ("network,prefix_length,name\n10.1.2.0,24.0,a", true, "guess"),
-        ("ip,cable_length,name\n10.1.2.0,24,a", false, "`cable_length` could be"),
-        ("ip,hosts,name\n10.1.2.0,256,a", false, "could be a network"),
-        ("ip,rack,name\n10.1.2.3,24,a\n10.2.0.0/16,16,b", true, ""),
-        ("network,mask,name\n10.1.2.1,16,a", false, "host bits"),
-        ("network,wildcard,name\n10.1.0.0,0.0.255.255,a", false, "not a network mask"),
-        ("first,last,name\n10.2.0.0,10.1.0.0,a", false, "not the last address"),
-        ("ip_from,ip_to,name\n10.1.0.0,10.2.0.0,a", false, "`ip_to` could be"),
+fn a_network_in_two_columns_needs_a_setting() {
+    let (mask, end) = (Networks::Mask("x".into()), Networks::RangeEnd("x".into()));
+    for (rows, networks, is_found) in [
+        ("10.1.0.0,255.255.0.0,a\n10.1.0.0,255.255.255.0,b", &mask, true),
+        ("10.1.0.0,/16,a\n2001:db8::,32,b", &mask, true),
+        ("10.1.2.0,24.0,a", &mask, true),
+        ("10.9.0.0,16,b\n10.1.2.3,,a", &mask, true),
+        ("10.0.9.7,10.1.2.3,a\n10.1.2.4,255.255.255.255,b\n::1:0:0:0,ffff::,c", &end, true),
+        ("10.0.0.0,10.1.2.2,a", &end, false),
+        ("10.1.2.1,10.1.2.254,b\n10.1.2.2,10.1.2.9,a", &end, true),
+        ("10.1.2.0,10.1.2.127,a\n10.1.2.2,10.1.9.255,b", &end, true),
     ] {
-        let (found, warning) = finds(text, &[("src_addr", ColumnType::Address)]);
-        assert!(
-            found == is_found && warning.contains(words) && warning.is_empty() == words.is_empty(),
-            "{text}: {warning}"
-        );
+        let text = format!("ip,x,name\n{rows}");
+        assert_eq!(finds(&text, Some(networks.clone())), Ok((is_found, None)), "{rows}");
+        assert!(finds(&text, None).unwrap_err().contains(&networks.setting()), "{rows}");
+    }
+    let mistyped = "ip,x,name\n10.1.0.0,16,a\n10.2.0.0,16,b\n10.3.0.1,16,c";
+    assert!(finds(mistyped, None).unwrap_err().contains("mask_column: x"));
+    let (_, warning) = finds("ip,x,name\n10.9.0.0,16,b\n10.1.2.0,,a", Some(mask)).unwrap();
+    assert!(warning.unwrap().contains("fill in `x`"));
+}
+
+#[test]
+fn a_table_of_hosts_needs_no_setting() {
+    for rows in ["10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", "10.1.2.3,24,a\n10.2.0.0/16,16,b", "10.1.2.3,32,a"] {
+        assert_eq!(finds(&format!("ip,x,name\n{rows}"), None), Ok((true, None)), "{rows}");
+    }
+    let (is_found, warning) = finds("network,wildcard,name\n10.1.0.0,0.0.255.255,a", None).unwrap();
+    assert!(!is_found && warning.unwrap().contains("could be a network"));
+}
+
+#[test]
+fn the_keys_column_is_never_guessed() {
+    for (text, key_type) in [
+        ("name,gateway,network\na,10.1.0.1,10.1.0.0/16", ColumnType::Address),
+        ("name,network\na,10.1.0.0/16", ColumnType::Any),
+        ("id,name\n2,a", ColumnType::Number),
+    ] {
+        let error = read(text.as_bytes(), &spec(&[("key", key_type)])).err().unwrap();
+        assert!(error.0 == 1 && error.1.contains("`key_columns`"), "{text}: {error:?}");
     }
 }
 
 #[test]
-fn a_doubtful_choice_of_the_keys_column_is_reported() {
-    let (address, number) = (("src_addr", ColumnType::Address), ("in_if", ColumnType::Number));
-    for (text, keys, chosen) in [
-        ("id,router,ifindex,name\n1,10.1.2.3,2,a\n2,10.1.2.3,7,b", &[address, number][..], Some("ifindex")),
-        ("name,gateway,network\na,10.1.0.1,10.1.0.0/16", &[address], Some("network")),
-        ("client,subnet,name\n10.1.2.3,10.9.0.0/16,a", &[address], Some("client")),
-        ("id,speed,name\n2,10,a\n3,2,b", &[number], Some("id")),
-        ("speed,in_if,name\n10,2,a", &[number], None),
-        ("router,snmp_id,interface_speed,name\n10.1.2.3,2,1000,a", &[address, number], Some("snmp_id")),
-        ("scope_id,gateway_ip,name\n10.1.2.0/24,10.1.2.1,a", &[address], Some("scope_id")),
-        ("name,network\na,10.1.0.0/16", &[address], None),
-    ] {
-        let (is_found, warning) = finds(text, keys);
-        assert_eq!((is_found, warning.split('`').nth(3)), (true, chosen), "{text}");
-    }
+fn a_code_page_is_read_if_it_is_named() {
+    let mut spec = spec(&[("k", ColumnType::Any)]);
+    let Format::Csv { encoding, .. } = &mut spec.format else { unreachable!() };
+    *encoding = Some("windows-1252".to_owned());
+    assert_eq!(added_by(b"k,c\na,M\xfcller", &spec, &["k"], &[r#"{"k":"a"}"#]).unwrap(), [r#""c":"Müller""#]);
 }
 
 #[test]
@@ -229,8 +237,8 @@ fn named_columns_cause_no_warning_and_every_row_must_fit() {
         (Networks::Mask("ip".into()), "10.0.0.0,8", Err(1)),
     ] {
         let mut spec = spec(&[("ip", ColumnType::Any)]);
-        let Format::Csv { networks, are_networks_named, .. } = &mut spec.format else { unreachable!() };
-        (*networks, *are_networks_named) = (Some(named), true);
+        let Format::Csv { networks, .. } = &mut spec.format else { unreachable!() };
+        *networks = Some(named);
         let found = read(format!("ip,x\n{rows}").as_bytes(), &spec).inspect(|it| assert_eq!(it.warning, None));
         assert_eq!(found.map(|it| it.table.entry_count()).map_err(|error| error.0), expected, "{rows}");
     }
@@ -240,19 +248,15 @@ fn named_columns_cause_no_warning_and_every_row_must_fit() {
 fn an_update_keeps_the_reading_of_the_first_rows() {
     let path = std::env::temp_dir().join(format!("eventstream-update-{}.csv", std::process::id()));
     let spec = FileSpec { path: path.clone(), ..spec(&[("source", ColumnType::Address)]) };
-    let (networks, hosts) = ("ip,mask\n10.1.0.0,16", "ip,mask\n10.1.0.0,16\n10.2.0.1,16");
-    for (versions, count, mask) in
-        [([networks, hosts], 2, "mask"), ([hosts, networks], 1, "none"), (["ip,mask", networks], 1, "mask")]
-    {
-        let file = crate::Loader::default().load(&spec, true).unwrap();
-        for text in versions {
-            std::fs::write(&path, text).unwrap();
-            (0..2).for_each(|_| file.poll());
-        }
-        std::fs::remove_file(&path).unwrap();
-        let expected = format!("{count} keys, read with key_columns: [ip], mask_column: {mask}; values: mask (number)");
-        assert_eq!(file.reading().unwrap().split_once(": ").unwrap().1, expected);
+    let file = crate::Loader::default().load(&spec, true).unwrap();
+    // On its own, the second version would be ambiguous.
+    for text in ["ip,next_hop\n10.1.0.1,none", "ip,next_hop\n10.1.0.1,10.0.0.1\n10.1.0.2,10.0.0.1"] {
+        std::fs::write(&path, text).unwrap();
+        (0..2).for_each(|_| file.poll());
     }
+    std::fs::remove_file(&path).unwrap();
+    let expected = "2 keys, read with key_columns: [ip]; values: next_hop (text)";
+    assert_eq!(file.reading().unwrap().split_once(": ").unwrap().1, expected);
 }
 
 #[test]

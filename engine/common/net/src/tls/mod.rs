@@ -10,13 +10,12 @@ pub mod https;
 #[cfg(feature = "server")]
 mod server;
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
 use std::sync::Arc;
 
 pub use client::{ClientFiles, Pins, unverified};
 pub use errors::Terms;
+use eventstream_text::file;
 use rustls::RootCertStore;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::{self, PemObject as _};
@@ -27,7 +26,7 @@ pub use server::{
 };
 
 /// Maximum file size, which is far larger than any certificate chain or CA bundle.
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const FILE_BYTES_MAX: usize = 16 << 20;
 /// The first byte of a DER file, which is the ASN.1 SEQUENCE tag.
 const DER_SEQUENCE: u8 = 0x30;
 
@@ -40,16 +39,10 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// Reads a file as PEM text.
 fn read(path: &Path) -> Result<String, String> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| format!("cannot be read: {error}"))? as u64 > FILE_BYTES_MAX {
-        return Err(format!("the file is larger than the limit of {FILE_BYTES_MAX} bytes"));
-    }
+    let bytes = file::read(path, FILE_BYTES_MAX).map_err(|error| format!("cannot be read: {error}"))?;
     // Comments outside the PEM sections may use any code page.
-    let decoded = eventstream_text::decode(&bytes);
-    let is_binary = decoded.is_err() && bytes.first() == Some(&DER_SEQUENCE);
-    let text = decoded.unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
-    if is_binary && !text.contains("-----BEGIN") {
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(&bytes);
+    if has_errors && bytes.first() == Some(&DER_SEQUENCE) && !text.contains("-----BEGIN") {
         return Err("the file is binary (DER or PKCS12), not PEM: convert it with `openssl x509 -inform der`, \
                     `openssl pkey -inform der` or `openssl pkcs12 -nodes`"
             .to_owned());

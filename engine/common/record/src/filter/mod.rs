@@ -16,7 +16,6 @@ mod types;
 pub mod watch;
 
 use std::cmp::Ordering;
-use std::fmt;
 
 use memchr::memmem::Finder;
 
@@ -36,21 +35,14 @@ use crate::time;
 use crate::value::{Address, FieldId, Flag, Record, Value, parse_mac};
 
 /// The reason why a filter is invalid.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("column {column}: {message}")]
 pub struct FilterError {
     /// Position of the error in characters, starting at 1.
     pub column: usize,
     /// Description of the error, with a suggestion if there is one.
     pub message: String,
 }
-
-impl fmt::Display for FilterError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "column {}: {}", self.column, self.message)
-    }
-}
-
-impl std::error::Error for FilterError {}
 
 /// A filter on the fields of JSON payloads.
 #[derive(Clone, Debug)]

@@ -11,6 +11,14 @@ pub struct Member<'a> {
     pub text: &'a [u8],
 }
 
+impl<'a> Member<'a> {
+    /// Splits the source text of a member.
+    pub fn of(text: &'a [u8]) -> Self {
+        let key_end = string_end(text, 1).expect("a member has a key");
+        Self { key: &text[1..key_end], value: &text[skip_space(text, skip_space(text, key_end + 1) + 1)..], text }
+    }
+}
+
 /// Returns the members of the object whose opening brace starts `json`.
 pub fn members(json: &[u8]) -> impl Iterator<Item = Member<'_>> {
     let mut separator = 0;

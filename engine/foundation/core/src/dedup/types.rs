@@ -17,26 +17,15 @@ pub struct DedupConfig {
 }
 
 /// An error returned when a table's configuration is invalid.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DedupError {
     /// The capacity, window or number of claimers is zero.
+    #[error("the deduplication capacity, window and number of claiming threads must all be greater than zero")]
     Zero,
     /// The table would need more than 2^30 cells.
+    #[error("deduplication is limited to 2^30 ids")]
     TooLarge,
 }
-
-impl std::fmt::Display for DedupError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Zero => {
-                "the deduplication capacity, window and number of claiming threads must all be greater than zero"
-            }
-            Self::TooLarge => "deduplication is limited to 2^30 ids",
-        })
-    }
-}
-
-impl std::error::Error for DedupError {}
 
 /// A token that lets the winner of a claim record its outcome once, from any thread. If the token is dropped, the claim
 /// stays pending forever.

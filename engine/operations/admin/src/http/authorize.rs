@@ -140,7 +140,6 @@ mod tests {
     use eventstream_server::access::{Directory, Token};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    use super::super::connections::serve_connection;
     use super::*;
 
     const SECRET: &str = "the engine's secret";
@@ -148,7 +147,8 @@ mod tests {
     /// Sends `request` to the router and returns the complete response.
     async fn answer(router: Router, request: &[u8]) -> String {
         let (mut client, server) = tokio::io::duplex(1 << 20);
-        let served = tokio::spawn(serve_connection(server, Peer::default(), router));
+        let router = router.layer(axum::Extension(Peer::default()));
+        let served = tokio::spawn(eventstream_http::serve_connection(server, router));
         client.write_all(request).await.unwrap();
         // Let the server process the request first, because it does not respond after the client has closed the
         // connection.

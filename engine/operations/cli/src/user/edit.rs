@@ -8,8 +8,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use eventstream_config::{Priority, User, hex_of, parse_users};
+use eventstream_settings::TEXT_BYTES_MAX;
 use eventstream_storage::TopicFilter;
-use eventstream_text::state_file::{self, Access};
+use eventstream_text::file;
+use eventstream_text::replace::{self, Access};
 use rustix::fs::{FlockOperation, flock};
 
 const HEAD: &str =
@@ -37,23 +39,16 @@ impl UsersFile {
             Err(error) if error.kind() == ErrorKind::NotFound && may_be_new => path.to_owned(),
             found => found.map_err(with_path(path))?,
         };
-        let parent = state_file::directory_of(&path);
+        let parent = replace::directory_of(&path);
         let dir = File::open(parent).map_err(with_path(parent))?;
         flock(&dir, FlockOperation::LockExclusive).map_err(|error| with_path(parent)(error.into()))?;
-        let (bytes, is_new) = match fs::read(&path) {
+        let (bytes, is_new) = match file::read(&path, TEXT_BYTES_MAX) {
             Err(error) if error.kind() == ErrorKind::NotFound && may_be_new => (Vec::new(), true),
             read => (read.map_err(with_path(&path))?, false),
         };
-        let text = match String::from_utf8(bytes) {
-            Ok(text) => text,
-            // Other encodings are accepted, but the file is always written as UTF-8.
-            Err(other) => {
-                let decoded = eventstream_text::decode(other.as_bytes())
-                    .map_err(|error| format!("{}: {error}", path.display()))?;
-                decoded.into_owned()
-            }
-        };
-        let is_empty = text.trim_start_matches('\u{feff}').trim().is_empty();
+        // Other encodings are accepted, but the file is always written as UTF-8.
+        let text = file::decode(&bytes, None).map_err(|error| format!("{}: {error}", path.display()))?.into_owned();
+        let is_empty = text.trim().is_empty();
         let text = if is_empty && may_be_new { HEAD.to_owned() } else { text };
         let users = if is_empty && may_be_new {
             Vec::new()
@@ -99,7 +94,7 @@ impl UsersFile {
             |users: Vec<User>| users.into_iter().map(|user| User { line: 0, ..user }).collect::<Vec<_>>();
         match parse_users(&text, "") {
             Ok(read) if without_lines(read.clone()) == without_lines(users) => {
-                state_file::replace(&Access::Private, &self.path, text.as_bytes()).map_err(with_path(&self.path))?;
+                replace::replace(&Access::Private, &self.path, text.as_bytes()).map_err(with_path(&self.path))?;
                 (self.text, self.users) = (text, read);
                 Ok(())
             }

@@ -20,7 +20,6 @@ mod run;
 mod sender_file;
 mod wiring;
 
-use std::fmt;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -41,16 +40,9 @@ pub use wiring::sources::Ports;
 pub use {prepared::PreparedEngine, retired::RetiredEngine};
 
 /// The error returned when the engine fails to start.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct EngineError(pub String);
-
-impl fmt::Display for EngineError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for EngineError {}
 
 /// Configures and starts an [`Engine`].
 pub struct EngineBuilder<F> {

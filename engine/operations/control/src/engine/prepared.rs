@@ -179,7 +179,6 @@ impl<F: Handlers> PreparedEngine<F> {
         // Each descriptor that is handed over is duplicated, and each agent and each thread has one to wait on.
         check_free_descriptors(2 * offer.names.len() + plan.agents().count() + plan.runners.len() + OTHER_DESCRIPTORS)?;
         self.reserved = Reserved::allocate(config, &plan)?;
-        config.storage.directory.iter().for_each(|path| eventstream_storage::log::survey_ahead(path));
         self.follows_another = true;
         Ok(())
     }

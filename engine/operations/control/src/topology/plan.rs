@@ -1,7 +1,5 @@
 //! The plan of agents, links, cores and memory, which is derived and validated before the engine is built.
 
-use std::fmt;
-
 use eventstream_config::{Config, Layout, XdpQueues};
 use eventstream_core::memory::THREAD_HEAP_BYTES;
 use eventstream_core::runtime::IdleStrategy;
@@ -34,20 +32,13 @@ impl RunnerPlan {
 }
 
 /// An error for a layout that cannot work.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{place}: {message}")]
 pub struct PlanError {
     /// The offending configuration key, with its file and line.
     pub place: String,
     pub message: String,
 }
-
-impl fmt::Display for PlanError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.message)
-    }
-}
-
-impl std::error::Error for PlanError {}
 
 impl PlanError {
     pub(super) fn new(config: &Config, key: &str, message: impl Into<String>) -> Self {

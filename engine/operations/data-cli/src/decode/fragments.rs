@@ -24,7 +24,7 @@ pub(crate) struct Assembly {
     received_bytes: usize,
     /// Known once the last fragment has arrived.
     length: Option<usize>,
-    pub protocol: u8,
+    pub protocol: etherparse::IpNumber,
 }
 
 impl Assembly {

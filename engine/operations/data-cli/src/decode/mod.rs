@@ -130,7 +130,7 @@ impl DecodeOptions {
                 (&chosen.input.name, Vec::from_iter(inputs.iter().map(|one| &*one.input.name)).join(", "));
             eprintln!("eventstream: warning: the lines go to input {name}; use --input to try another: {others}");
         }
-        let allowed = chosen.input.allow.networks().first().map(|network| network.address());
+        let allowed = chosen.input.allow.networks().first().map(|network| network.ip());
         let source = match self.source.or(allowed).unwrap_or([192, 0, 2, 1].into()) {
             IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
             IpAddr::V6(address) => address.octets(),

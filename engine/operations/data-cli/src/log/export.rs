@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::ValueEnum;
-use eventstream_admin::json_for_stdout;
 use eventstream_admin::record_line::line_of;
 use eventstream_json::{EventLine, RecordLine};
 use eventstream_search::time;
@@ -17,7 +16,7 @@ use eventstream_text::escape::escaped;
 use super::replicated::{self, Replicated};
 use super::{local_view, read_only};
 use crate::progress::Progress;
-use crate::{Verdict, parse_filter, printed};
+use crate::{OUTPUT_BYTES, Verdict, parse_filter, printed, write_json};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
@@ -70,7 +69,7 @@ impl Export {
         }
         let directory = read_only(&self.directory)?;
         crate::restrict_stdout();
-        let mut out = BufWriter::new(std::io::stdout().lock());
+        let mut out = BufWriter::with_capacity(OUTPUT_BYTES, std::io::stdout().lock());
         // Hide the progress line if the records are going to the terminal too.
         let progress = Progress::shown_unless(std::io::stdout().is_terminal(), "records written");
         let (mut written, mut gaps) = (0, 0);
@@ -140,23 +139,18 @@ impl Export {
                 }
                 Some(Item::Record(record)) => {
                     *written += 1;
+                    let line = || RecordLine { stream: is_named.then_some(stream.into()), ..line_of(&record) };
                     printed(match self.format {
                         Format::Frames if is_terminal => writeln!(out, "{}", escaped(record.frame)),
                         Format::Frames => out.write_all(record.frame),
-                        Format::Json => writeln!(out, "{}", self.line(is_named.then_some(stream), line_of(&record))?),
+                        Format::Json if self.text => write_json(out, &EventLine::from(&line())),
+                        Format::Json => write_json(out, &line()),
                     })?;
                     progress.set(*written);
                 }
             }
         }
         Ok(gaps)
-    }
-
-    fn line(&self, stream: Option<&str>, line: RecordLine<'_>) -> Result<String, String> {
-        let line = RecordLine { stream: stream.map(|stream| stream.to_owned().into()), ..line };
-        let line =
-            if self.text { serde_json::to_string(&EventLine::from(&line)) } else { serde_json::to_string(&line) };
-        line.map(json_for_stdout).map_err(|error| error.to_string())
     }
 
     fn report_gap(

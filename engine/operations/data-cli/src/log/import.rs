@@ -1,7 +1,7 @@
 //! `eventstream log import`: imports records from standard input or a file into a data directory.
 
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::io::{BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use eventstream_admin::record_line::{frame_of, record_of};
@@ -9,13 +9,14 @@ use eventstream_config::{Cluster, Compression, Config, FRAME_BYTES_MAX, Storage}
 use eventstream_core::frame::{Class, FrameView, LENGTH_BYTES, Limits, Parser, Priority, Shape, StreamStep, Transport};
 use eventstream_core::log_options::{Fsync, LogOptions};
 use eventstream_core::runtime::clock::{kernel_now, unix_now};
-use eventstream_json::{Dialect, ParsedLine};
+use eventstream_json::{Dialect, ParsedLine, parse_class};
 use eventstream_storage::directory::{DataDirectory, Owner};
 use eventstream_storage::format::Record;
 use eventstream_storage::log::{EventLog, Position, Refused};
 use eventstream_storage::runs::Runs;
 use eventstream_storage::{DEFAULT_STREAM, disk, run_loader};
-use eventstream_text::{Encoding, Lines};
+use eventstream_text::file::{Encoding, encoding};
+use eventstream_text::lines::Lines;
 
 use super::expiry::{Expiry, storage_at};
 use super::export::Format;
@@ -44,8 +45,8 @@ pub struct Import {
     #[arg(long)]
     text: bool,
     /// Encoding of the input, such as windows-1252. Not needed for UTF-8, or for UTF-16 with a byte order mark.
-    #[arg(long, value_name = "NAME")]
-    encoding: Option<Encoding>,
+    #[arg(long, value_name = "NAME", value_parser = encoding)]
+    encoding: Option<&'static Encoding>,
     /// Class to assign to events with --format frames. By default, the class is derived from each event's priority.
     #[arg(long, value_parser = parse_class)]
     class: Option<Class>,
@@ -88,12 +89,11 @@ impl Import {
     }
 
     fn read_lines(&self, input: Box<dyn Read>, sinks: &mut Sinks<'_>) -> Result<(), String> {
-        let mut lines = Lines::new(BufReader::new(input), self.encoding).map_err(|error| error.to_string())?;
-        let (mut next, mut has_warned) = (1, false);
-        while let Some(line) = lines.next_line().map_err(|error| format!("line {next}: {error}"))? {
-            next = line.number + 1;
+        let (mut lines, mut has_warned) = (Lines::new(input, self.encoding), false);
+        let dialect = if self.text { Dialect::Text } else { Dialect::Base64 };
+        while let Some(line) = lines.next_line().map_err(|error| format!("cannot read the input: {error}"))? {
             let at = |error: String| format!("line {}: {error}", line.number);
-            let Some(parsed) = self.parse(&line).map_err(at)? else { continue };
+            let Some(parsed) = ParsedLine::of(&line, dialect).map_err(at)? else { continue };
             if !has_warned && parsed.looks_like_text() {
                 has_warned = true;
                 let note =
@@ -106,19 +106,6 @@ impl Import {
             sinks.take(fields.stream.as_deref(), &record, fields.time_ns != 0).map_err(at)?;
         }
         Ok(())
-    }
-
-    /// Parses a line. Returns `None` for a blank line, or for a gap notice written by `export`.
-    fn parse<'l>(&self, line: &eventstream_text::Line<'l>) -> Result<Option<ParsedLine<'l>>, String> {
-        if line.is_blank() {
-            return Ok(None);
-        }
-        line.check_text()?;
-        let hint = |error: String| match line.is_old_mac() {
-            true => format!("{error}; the input has CR line endings: use LF or CR LF"),
-            false => error,
-        };
-        ParsedLine::parse(line.bytes, if self.text { Dialect::Text } else { Dialect::Base64 }).map_err(hint)
     }
 }
 
@@ -350,9 +337,4 @@ fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sinks: &mut Sinks
             return if kept == 0 { Ok(()) } else { Err(format!("byte {passed}: the last frame is incomplete")) };
         }
     }
-}
-
-fn parse_class(name: &str) -> Result<Class, String> {
-    let class = Class::ALL.into_iter().find(|class| class.as_str() == name);
-    class.ok_or_else(|| "expected realtime, transactional or batch".to_owned())
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use eventstream_storage::disk;
 use eventstream_storage::format::{Record, Reference};
 use eventstream_storage::log::{Item, Position, Start, Survey, Trust};
-use eventstream_text::state_file::{self, Access};
+use eventstream_text::replace::{self, Access};
 use serde::{Deserialize, Serialize};
 
 /// The range of the stream that one attempt wrote.
@@ -73,7 +73,7 @@ impl Unfinished {
 
     fn write(&self) -> Result<(), String> {
         let text = serde_json::to_vec(&self.attempts).map_err(|error| error.to_string())?;
-        let replaced = state_file::replace(&Access::Default, &self.path, &text);
+        let replaced = replace::replace(&Access::Default, &self.path, &text);
         replaced.map_err(|error| format!("{}: {error}", self.path.display()))
     }
 

@@ -194,10 +194,12 @@ impl SearchOptions {
     }
 }
 
+/// Maximum size of a list's file. It leaves room for UTF-16, and the engine has a lower limit for the whole request.
+const LIST_BYTES_MAX: usize = 2 << 20;
+
 fn read_list(argument: &str) -> Result<(String, String), String> {
     let (name, path) = argument.split_once('=').ok_or("expected a name and a file, such as blocked=blocked.txt")?;
-    let bytes = std::fs::read(path).map_err(|error| format!("cannot read the file: {error}"))?;
-    Ok((name.to_owned(), eventstream_text::decode(&bytes).map_err(|error| error.to_string())?.into_owned()))
+    Ok((name.to_owned(), eventstream_text::file::read_text(path.as_ref(), LIST_BYTES_MAX)?))
 }
 
 /// Prints the warnings and omissions, and returns the exit code.

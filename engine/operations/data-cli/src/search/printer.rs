@@ -2,7 +2,6 @@
 
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write as _};
 
-use eventstream_admin::json_for_stdout;
 use eventstream_client::{Event, SearchItem, SearchProgress};
 use eventstream_json::EventLine;
 use eventstream_json::table::{Columns, Record, SAMPLE_RECORDS, Style, time_text};
@@ -10,7 +9,7 @@ use eventstream_text::escape::escaped;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Map, Value};
 
-const OUTPUT_BYTES: usize = 64 << 10;
+use crate::{OUTPUT_BYTES, write_json};
 
 /// Number of progress items after which a search counts as long: about one second.
 const QUIET_PROGRESS_COUNT: u32 = 4;
@@ -88,10 +87,7 @@ impl Printer {
 
     fn event(&mut self, event: Event) -> io::Result<()> {
         match self.format {
-            Format::Json if self.is_terminal => {
-                self.out.write_all(json_for_stdout(serde_json::to_string(&EventLine::from(&event))?).as_bytes())?;
-            }
-            Format::Json => serde_json::to_writer(&mut self.out, &EventLine::from(&event))?,
+            Format::Json => return write_json(&mut self.out, &EventLine::from(&event)),
             Format::Payload if self.is_terminal => self.out.write_all(escaped(&event.payload).as_bytes())?,
             Format::Payload => self.out.write_all(&event.payload)?,
             Format::Lines => {
@@ -107,7 +103,7 @@ impl Printer {
 
     fn row(&mut self, row: Map<String, Value>) -> io::Result<()> {
         match self.format {
-            Format::Json | Format::Payload => writeln!(self.out, "{}", json_for_stdout(Value::from(row).to_string())),
+            Format::Json | Format::Payload => write_json(&mut self.out, &row),
             _ => self.record(Record::of_row(row)),
         }
     }

@@ -1,10 +1,12 @@
 //! Reads events from standard input or a file.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, ErrorKind, Read};
 
-use eventstream_json::{Dialect, NewEvent, ParsedLine};
-use eventstream_text::{Line, Lines};
+use eventstream_client::wire::FRAME_BYTES_MAX;
+use eventstream_json::{Dialect, ParsedLine};
+use eventstream_text::file;
+use eventstream_text::lines::Lines;
 
 use super::SendOptions;
 use super::sending::Sending;
@@ -12,30 +14,31 @@ use super::sending::Sending;
 impl SendOptions {
     /// Reads and sends events until the end of the input, or until a line cannot be sent.
     pub(super) fn read(&self, topic: Option<&str>, sending: &mut Sending<'_>) -> Result<(), String> {
-        let source = self.source();
-        let fail = |error: io::Error| format!("{source}: {error}");
-        let mut input: Box<dyn BufRead> = match &self.file {
-            Some(path) => Box::new(BufReader::new(File::open(path).map_err(fail)?)),
+        let input: Box<dyn Read> = match &self.file {
+            Some(path) => Box::new(File::open(path).map_err(|error| self.unreadable(&error))?),
             None => Box::new(io::stdin().lock()),
         };
-        let missing = || "specify a topic, or use --json with a topic on each line".to_owned();
         if self.json {
-            return self.read_json(Lines::new(input, self.encoding).map_err(fail)?, sending);
+            return self.read_json(Lines::new(input, self.encoding), sending);
         }
-        let topic = topic.ok_or_else(missing)?;
+        let topic = topic.ok_or("specify a topic, or use --json with a topic on each line")?;
         if self.lines {
-            return self.read_lines(topic, Lines::new(input, self.encoding).map_err(fail)?, sending);
+            return self.read_lines(topic, Lines::new(input, self.encoding), sending);
         }
-        let mut payload = Vec::new();
-        input.read_to_end(&mut payload).map_err(fail)?;
+        let payload = file::read_to_end(input, FRAME_BYTES_MAX).map_err(|error| self.unreadable(&error))?;
         sending.send(&self.event(topic, &payload), None)
     }
 
-    fn read_json(&self, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
-        let mut next = 1;
-        while let Some(line) = lines.next_line().map_err(|error| sending.at_line(next, &error.to_string()))? {
-            next = line.number + 1;
-            match self.parse(&line) {
+    fn unreadable(&self, error: &io::Error) -> String {
+        let hint =
+            if error.kind() == ErrorKind::FileTooLarge { " for one event; use --lines to send each line" } else { "" };
+        format!("{}: {error}{hint}", self.source())
+    }
+
+    fn read_json(&self, mut lines: Lines<impl Read>, sending: &mut Sending<'_>) -> Result<(), String> {
+        while let Some(line) = lines.next_line().map_err(|error| self.unreadable(&error))? {
+            let parsed = ParsedLine::of(&line, Dialect::Text);
+            match parsed.and_then(|parsed| parsed.map(|parsed| parsed.event(self.priority.into())).transpose()) {
                 Ok(Some(event)) => sending.send(&event, Some(line.number))?,
                 Ok(None) => {}
                 Err(why) => sending.refused(Some(line.number), &why)?,
@@ -44,30 +47,15 @@ impl SendOptions {
         Ok(())
     }
 
-    /// Parses a JSON line into an event. Returns `None` for a blank line or a notice from `tail --json`.
-    fn parse<'l>(&self, line: &Line<'l>) -> Result<Option<NewEvent<'l>>, String> {
-        line.check_length()?;
-        if line.is_blank() {
-            return Ok(None);
-        }
-        line.check_text()?;
-        let hint = |error| {
-            if line.is_old_mac() { format!("{error}; the input has CR line endings: use LF or CR LF") } else { error }
-        };
-        let parsed = ParsedLine::parse(line.bytes, Dialect::Text).map_err(hint)?;
-        parsed.map(|parsed| parsed.event(self.priority.into())).transpose()
-    }
-
-    fn read_lines(&self, topic: &str, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
-        let (mut next, mut blank, mut has_sent, mut has_warned) = (1, Vec::new(), false, false);
-        while let Some(line) = lines.next_line().map_err(|error| sending.at_line(next, &error.to_string()))? {
-            next = line.number + 1;
+    fn read_lines(&self, topic: &str, mut lines: Lines<impl Read>, sending: &mut Sending<'_>) -> Result<(), String> {
+        let (mut blank, mut has_sent, mut has_warned) = (Vec::new(), false, false);
+        while let Some(line) = lines.next_line().map_err(|error| self.unreadable(&error))? {
             if line.is_blank() {
                 // A blank line is only sent if a non-blank line follows it.
                 blank.push((line.number, line.bytes.to_vec()));
                 continue;
             }
-            if !has_warned && std::str::from_utf8(line.bytes).is_err() {
+            if !has_warned && (str::from_utf8(line.bytes).is_err() || line.number == 1 && line.bytes.contains(&0)) {
                 has_warned = true;
                 let note = "not UTF-8: invalid lines are sent unchanged; use --encoding to convert them from another \
                      encoding";

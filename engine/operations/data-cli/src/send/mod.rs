@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use eventstream_client::Priority;
 use eventstream_json::NewEvent;
-use eventstream_text::Encoding;
+use eventstream_text::file::{Encoding, encoding};
 use sending::Sending;
 
 use crate::client::ADDRESS;
@@ -53,8 +53,8 @@ pub struct SendOptions {
     #[arg(long, requires = "by_line")]
     skip_bad: bool,
     /// Encoding of the input, such as windows-1252. Not needed for UTF-8, or for UTF-16 with a byte order mark.
-    #[arg(long, value_name = "NAME", requires = "by_line")]
-    encoding: Option<Encoding>,
+    #[arg(long, value_name = "NAME", requires = "by_line", value_parser = encoding)]
+    encoding: Option<&'static Encoding>,
     /// Send over UDP, without acknowledgements.
     #[arg(long, conflicts_with_all = ["tls", "tls_ca", "tls_cert", "tls_server_name", "token", "token_file"])]
     udp: bool,

@@ -1,12 +1,12 @@
 //! Publishes events and tracks their acknowledgements and errors by input line.
 
 use std::collections::VecDeque;
-use std::io::{self, Write as _};
+use std::io::{self, BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use eventstream_client::{Acknowledgement, Error, Options, Publisher, Receipt, UdpPublisher};
-use eventstream_json::{NewEvent, hex};
+use eventstream_json::{Id, NewEvent, hex};
 use serde::Serialize;
 
 use super::SendOptions;
@@ -27,6 +27,8 @@ pub(super) struct Sending<'o> {
     options: &'o SendOptions,
     transport: Transport,
     waiting: WaitMonitor,
+    /// The acknowledgements of --json. They are flushed before any wait.
+    out: BufWriter<StdoutLock<'static>>,
     sent: u64,
     /// Number of events that were dead-lettered or lost.
     failed: u64,
@@ -39,8 +41,8 @@ pub(super) struct Sending<'o> {
 /// An acknowledgement, as printed with --json.
 #[derive(Serialize)]
 struct AckLine<'a> {
-    id: String,
-    status: String,
+    id: Id,
+    status: &'a str,
     reason: Option<&'a str>,
     duplicate: bool,
 }
@@ -56,7 +58,8 @@ impl<'o> Sending<'o> {
             let publisher = Publisher::connect(&engine, options).map_err(|error| failed(address, &error))?;
             Transport::Tcp { publisher: publisher.relaying(), receipts: VecDeque::new() }
         };
-        Ok(Self { options, transport, waiting, sent: 0, failed: 0, skipped: 0, has_given_up: false })
+        let out = BufWriter::with_capacity(crate::OUTPUT_BYTES, io::stdout().lock());
+        Ok(Self { options, transport, waiting, out, sent: 0, failed: 0, skipped: 0, has_given_up: false })
     }
 
     /// Prefixes `message` with the input's name and the line number.
@@ -85,14 +88,18 @@ impl<'o> Sending<'o> {
         {
             self.completed(line, outcome)?;
         }
-        Ok(())
+        self.flush()
+    }
+
+    fn flush(&mut self) -> Result<(), String> {
+        if self.out.buffer().is_empty() { Ok(()) } else { self.out.flush().map_err(|error| error.to_string()) }
     }
 
     fn completed(&mut self, line: Option<u64>, outcome: Result<Acknowledgement, Error>) -> Result<(), String> {
         match outcome {
             Ok(ack) => {
                 self.failed += u64::from(!ack.is_ok());
-                report(self.options.json, &ack)
+                report(&mut self.out, self.options.json, &ack).map_err(|error| error.to_string())
             }
             Err(error) => {
                 self.sent -= 1;
@@ -137,15 +144,19 @@ impl<'o> Sending<'o> {
         {
             // Do not wait for events published after the client gave up, because they would restart the connection
             // timeout.
-            if self.has_given_up && receipt.wait_for(Duration::ZERO).is_none() {
-                self.sent -= 1;
-                continue;
+            if receipt.wait_for(Duration::ZERO).is_none() {
+                if self.has_given_up {
+                    self.sent -= 1;
+                    continue;
+                }
+                let _ = self.flush(); // The last flush reports an error.
             }
             let outcome = self.waiting.during(|| receipt.wait());
             // A failed connection gives every event the same error, so report it only once.
             let error = self.completed(line, outcome).err();
             errors.extend(error.filter(|error| errors.last() != Some(error)));
         }
+        errors.extend(self.flush().err().filter(|error| !errors.contains(error)));
         if let Transport::Tcp { publisher, .. } = &self.transport
             && let late @ 1.. = publisher.late_resends()
         {
@@ -170,30 +181,14 @@ impl<'o> Sending<'o> {
 }
 
 /// Prints an acknowledgement. Without --json, only failures are printed.
-fn report(json: bool, ack: &Acknowledgement) -> Result<(), String> {
-    if !json && ack.is_ok() {
-        return Ok(());
-    }
-    let id = hex(&ack.id);
-    let status = snake(&format!("{:?}", ack.status));
-    let reason = ack.reason.as_deref();
+fn report(out: &mut impl Write, json: bool, ack: &Acknowledgement) -> io::Result<()> {
+    let (status, reason) = (ack.status.as_str(), ack.reason.as_deref());
     if json {
-        let line = serde_json::to_string(&AckLine { id, status, reason, duplicate: ack.is_duplicate });
-        writeln!(io::stdout(), "{}", line.unwrap_or_default()).map_err(|error| error.to_string())?;
-    } else {
-        eprintln!("eventstream: event {id}: {status}{}", reason.map_or(String::new(), |reason| format!(", {reason}")));
+        return crate::write_json(out, &AckLine { id: Id(ack.id), status, reason, duplicate: ack.is_duplicate });
+    }
+    if !ack.is_ok() {
+        let reason = reason.map_or(String::new(), |reason| format!(", {reason}"));
+        eprintln!("eventstream: event {}: {status}{reason}", hex(&ack.id));
     }
     Ok(())
-}
-
-/// Converts a name to snake case, for example `DeadLettered` to `dead_lettered`.
-fn snake(name: &str) -> String {
-    let mut out = String::new();
-    for character in name.chars() {
-        if character.is_ascii_uppercase() && !out.is_empty() {
-            out.push('_');
-        }
-        out.push(character.to_ascii_lowercase());
-    }
-    out
 }

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use eventstream_admin::json_for_stdout;
 use eventstream_broadcast::{Delivery, Event, Reader};
 use eventstream_config::{Broadcast, Config};
 use eventstream_json::EventLine;
@@ -105,7 +104,7 @@ impl TailOptions {
             self.report(out, &json!({"too_large": {"topic": topic}}), &text)
         } else if self.json {
             let line = EventLine::new(&topic, event.payload, event.arrival_ns, None).with_id(event.id);
-            writeln!(out, "{}", json_for_stdout(json!(line).to_string()))
+            crate::write_json(out, &line)
         } else {
             self.write_text(out, event.topic, event.payload)
         }

@@ -85,11 +85,7 @@ fn key(address: IpAddr) -> AddressKey {
 
 /// Returns the first and last addresses of the networks, sorted, and without those that another one contains.
 fn ranges(networks: &[Network]) -> Vec<(AddressKey, AddressKey)> {
-    let range = |network: &Network| {
-        let (is_ipv6, first) = key(network.address());
-        let all = if is_ipv6 { u128::MAX } else { u32::MAX.into() };
-        ((is_ipv6, first), (is_ipv6, first | all.checked_shr(network.prefix_bits().into()).unwrap_or(0)))
-    };
+    let range = |network: &Network| (key(network.ip()), key(network.broadcast()));
     let mut ranges: Vec<_> = networks.iter().map(range).collect();
     ranges.sort_by_key(|(first, last)| (*first, std::cmp::Reverse(*last)));
     ranges.dedup_by(|(_, last), (_, outer_last)| last <= outer_last);

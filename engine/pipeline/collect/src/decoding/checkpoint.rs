@@ -1,27 +1,23 @@
 //! Saves the running totals of flow inputs while the engine runs, so that they do not count again after a crash. It
 //! also saves since when flows have been waiting for a sampling rate, because a crash loses those.
 //!
-//! - **Thread**: the `summaries` thread decides when to save, and a short-lived thread writes.
-//! - **Overload**: a larger table is saved less often. After a failed write, the old file stays.
+//! - **Thread**: `summaries`.
 //! - **Invariant**: restored totals are trusted only if no event is newer than the file. Otherwise, the next report of
 //!   each flow is marked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use eventstream_decode::SavedFlow;
 use eventstream_record::time::SECOND_NS;
-use eventstream_storage::checked_line;
 use eventstream_storage::directory::DataDirectory;
+use eventstream_storage::state_file::{Saver, StateFile};
 use serde::{Deserialize, Serialize};
 
 use super::{DecodingHub, DecodingState, InputIdentity, lock, unix_now_ns};
 
-const LOG_TARGET: &str = "eventstream::engine::decoding";
-const FILE: &str = "flow-totals";
-const FORMAT: u32 = 1;
+const FILE: StateFile<Checkpoint> = StateFile::FLOW_TOTALS;
 const INTERVAL_MIN: Duration = Duration::from_millis(900);
 /// The average rate of writing. A flow takes about 100 bytes, so 10,000 are saved each second.
 const BYTES_PER_SECOND: f64 = 1e6;
@@ -38,7 +34,6 @@ pub struct PreviousRun {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Checkpoint {
-    format: u32,
     /// Unix time before any of the state was read.
     time_ns: i64,
     inputs: Vec<SavedInput>,
@@ -55,7 +50,7 @@ struct SavedInput {
 
 /// The facts about an input whose change causes a write.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-struct Activity {
+pub(super) struct Activity {
     changed_seconds: Option<i64>,
     /// Whether totals have changed so recently that some reports may have been on their way.
     is_busy: bool,
@@ -65,27 +60,16 @@ struct Activity {
 
 pub(super) struct Checkpoints {
     hub: Arc<DecodingHub>,
-    directory: Arc<DataDirectory>,
-    /// The activity in the file, by input. `None` if it is unknown.
-    saved: Option<BTreeMap<String, Activity>>,
+    /// Its version is the activity by input, or `None` if that in the file is unknown.
+    pub saver: Saver<Option<BTreeMap<String, Activity>>>,
     /// The start of each input's latest wait, and the time until which its flows may be missing from the log.
     waits: BTreeMap<String, (i64, i64)>,
-    next_save: Instant,
-    /// The running write. It returns the size of the file.
-    writer: Option<JoinHandle<Result<usize, String>>>,
-    has_failed: bool,
-}
-
-impl Checkpoint {
-    fn read(directory: &DataDirectory) -> Self {
-        let line = std::fs::read(directory.path().join(FILE)).unwrap_or_default();
-        checked_line::decode(&line).filter(|file: &Self| file.format == FORMAT).unwrap_or_default()
-    }
+    next_check: Instant,
 }
 
 /// Returns the arrival of the oldest flow that was waiting for a sampling rate when the directory's engine last saved.
 pub fn saved_wait_ns(directory: &DataDirectory) -> Option<u64> {
-    Checkpoint::read(directory).inputs.iter().filter_map(|it| Some(it.activity.waiting_since_ns? as u64)).min()
+    FILE.load(directory.path())?.inputs.iter().filter_map(|it| Some(it.activity.waiting_since_ns? as u64)).min()
 }
 
 impl DecodingHub {
@@ -117,7 +101,7 @@ impl DecodingHub {
         }
         let now_ns = unix_now_ns();
         lost.iter().for_each(|state| state.exporters.recover_flows(&[], Some(now_ns)));
-        let Checkpoint { time_ns, inputs, .. } = Checkpoint::read(directory);
+        let Checkpoint { time_ns, inputs } = FILE.load(directory.path()).unwrap_or_default();
         let old = Vec::from_iter(inputs.iter().map(|saved| saved.input.clone()));
         for (state, index) in self.successors(&old).into_iter().filter(|(state, _)| is_lost(state)) {
             let SavedInput { flows, totals_lost_ns, activity, .. } = &inputs[index];
@@ -133,50 +117,33 @@ impl DecodingHub {
 
 impl Checkpoints {
     pub(super) fn new(hub: Arc<DecodingHub>, directory: Arc<DataDirectory>) -> Self {
-        let saved = (!directory.path().join(FILE).exists()).then(BTreeMap::new);
-        Self {
-            hub,
-            directory,
-            saved,
-            waits: BTreeMap::new(),
-            next_save: Instant::now(),
-            writer: None,
-            has_failed: false,
-        }
+        let saved = (!directory.path().join(FILE.name).exists()).then(BTreeMap::new);
+        let saver = Saver::new(StateFile::FLOW_TOTALS, directory, BYTES_PER_SECOND, saved);
+        Self { hub, saver, waits: BTreeMap::new(), next_check: Instant::now() }
     }
 
     /// Starts a write if the state has changed and one is due.
     pub(super) fn save_if_due(&mut self) {
-        if self.writer.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.join();
-        }
-        if self.writer.is_some() || Instant::now() < self.next_save {
+        if !self.saver.is_due(Duration::ZERO) || Instant::now() < self.next_check {
             return;
         }
-        self.next_save = Instant::now() + INTERVAL_MIN;
+        self.next_check = Instant::now() + INTERVAL_MIN;
         let time_ns = unix_now_ns();
         let states = self.hub.by_name();
         let activities = states.iter().map(|(name, state)| (name.clone(), self.activity(name, state, time_ns)));
         let activities = BTreeMap::from_iter(activities.filter(|(_, activity)| *activity != Activity::default()));
-        if self.saved.as_ref() == Some(&activities) {
+        let version = Some(activities.clone());
+        if !self.saver.lacks(&version) {
             return;
         }
-        self.saved = Some(activities.clone());
-        let directory = self.directory.clone();
-        let write = move || {
+        self.saver.start(version, move || {
             let save = |(name, activity): (String, Activity)| {
                 let DecodingState { identity, exporters, .. } = &*states[&name];
                 let input = lock(identity).clone();
                 SavedInput { input, flows: exporters.flows(), totals_lost_ns: exporters.totals_lost_ns(), activity }
             };
-            let inputs = activities.into_iter().map(save).collect();
-            let line = checked_line::encode(&Checkpoint { format: FORMAT, time_ns, inputs });
-            directory.replace(FILE, &line).map(|()| line.len()).map_err(|error| error.to_string())
-        };
-        match std::thread::Builder::new().name(FILE.into()).spawn(write) {
-            Ok(writer) => self.writer = Some(writer),
-            Err(error) => self.record(Err(error.to_string())),
-        }
+            Ok(FILE.encode(&Checkpoint { time_ns, inputs: activities.into_iter().map(save).collect() }))
+        });
     }
 
     fn activity(&mut self, name: &str, state: &DecodingState, now_ns: i64) -> Activity {
@@ -193,28 +160,6 @@ impl Checkpoints {
             changed_seconds,
             is_busy: changed_seconds.is_some_and(|seconds| now_ns < seconds * SECOND_NS + PUBLISH_NS),
             waiting_since_ns: self.waits.get(name).map(|wait| wait.0),
-        }
-    }
-
-    /// Waits for the running write.
-    pub(super) fn join(&mut self) {
-        if let Some(Ok(result)) = self.writer.take().map(JoinHandle::join) {
-            self.record(result);
-        }
-    }
-
-    fn record(&mut self, result: Result<usize, String>) {
-        let had_failed = std::mem::replace(&mut self.has_failed, result.is_err());
-        self.saved.take_if(|_| result.is_err());
-        match result {
-            Ok(bytes) => {
-                self.next_save += Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND).saturating_sub(INTERVAL_MIN);
-            }
-            Err(_) if had_failed => {}
-            Err(error) => tracing::warn!(
-                target: LOG_TARGET, %error,
-                "cannot save the running totals of flows; retrying. After a crash, their sums would be incomplete"
-            ),
         }
     }
 }

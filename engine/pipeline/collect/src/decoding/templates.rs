@@ -1,30 +1,27 @@
 //! Saves the templates and options of flow inputs in the data directory, and restores them at startup.
 //!
-//! - **Thread**: the `summaries` thread decides when to save. A short-lived thread writes, so that a slow disk does not
-//!   delay a window.
-//! - **Overload**: after a failed write, the old file stays, and the write is repeated.
+//! - **Thread**: `summaries`.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use eventstream_decode::{Decoder, ExporterInfo};
+use eventstream_storage::StorageError;
 use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::inventory::expect_file;
+use eventstream_storage::state_file::{Saver, StateFile};
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::Checkpoints;
 use super::{DecodingHub, DecodingState, InputIdentity, lock, template_format, unix_now_ns};
 
-const LOG_TARGET: &str = "eventstream::engine::decoding";
-const FILE: &str = "templates";
+const FILE: StateFile = StateFile::TEMPLATES;
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after a save, as a multiple of its duration. It bounds the cost of senders that keep changing templates.
-const PAUSE_FACTOR: u32 = 10;
+/// The average rate of writing. It bounds the cost of senders that keep changing templates.
+const BYTES_PER_S_MAX: f64 = 1e7;
 
 /// The exporters of each input, by the input's name.
 pub(crate) type ExportersByInput = BTreeMap<String, Vec<ExporterInfo>>;
@@ -75,16 +72,12 @@ impl DecodingHub {
 
 pub struct TemplateFile {
     hub: Arc<DecodingHub>,
-    directory: Arc<DataDirectory>,
     /// Saves the inputs' other state, if the run stops without handing it over. Returns whether that succeeded.
     on_stop: Box<dyn Fn(&DataDirectory) -> bool + Send>,
     checkpoints: Checkpoints,
-    saved_version: u64,
-    /// Whether the file has a newer format. It is not replaced until the operator has moved it away.
+    /// Whether the file has had a newer format. It is not replaced until the operator has moved it away.
     is_newer: bool,
-    next_save: Instant,
-    /// The running write. It returns the version that it saved, and the time of the next save.
-    writer: Option<JoinHandle<(Result<u64, String>, Instant)>>,
+    saver: Saver<u64>,
 }
 
 impl TemplateFile {
@@ -94,14 +87,11 @@ impl TemplateFile {
         directory: Arc<DataDirectory>,
         on_stop: impl Fn(&DataDirectory) -> bool + Send + 'static,
     ) -> Self {
-        let path = directory.path().join(FILE);
+        let path = directory.path().join(FILE.name);
         let saved = read(&path);
         let is_newer = saved.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unsupported);
         let saved = saved.unwrap_or_else(|error| {
-            tracing::warn!(
-                target: LOG_TARGET, file = %eventstream_storage::pinned::shown(&path).display(), %error,
-                "cannot read the saved flow templates; flows wait until their exporters send the templates again"
-            );
+            FILE.warn_unreadable(&StorageError::new(&path, "read", error));
             BTreeMap::new()
         });
         let (mut old, mut exporters, mut is_outdated) = (Vec::new(), Vec::new(), false);
@@ -119,79 +109,46 @@ impl TemplateFile {
         let saved_version = if is_outdated { 0 } else { hub.template_version() };
         Self {
             checkpoints: Checkpoints::new(hub.clone(), directory.clone()),
-            saved_version,
+            saver: Saver::new(FILE, directory, BYTES_PER_S_MAX, saved_version),
             is_newer,
             hub,
-            directory,
             on_stop: Box::new(on_stop),
-            next_save: Instant::now(),
-            writer: None,
         }
     }
 
     /// Starts a write if the templates or the running totals have changed and one is due.
     pub(super) fn save_if_due(&mut self) {
         self.checkpoints.save_if_due();
-        if self.writer.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.join();
+        if self.saver.is_due(SAVE_INTERVAL) {
+            self.save();
         }
-        if self.writer.is_none() && Instant::now() >= self.next_save {
-            self.start_write();
-        }
+        self.hub.has_unsaved_templates.store(self.saver.error.is_some(), Ordering::Relaxed);
     }
 
     /// Saves the last changes at shutdown. Returns whether the inputs' other state was saved too.
     pub(super) fn close(&mut self) -> bool {
-        self.checkpoints.join();
-        self.join();
+        self.checkpoints.saver.join();
+        self.saver.join();
         self.hub.by_name().values().for_each(|state| state.exporters.check_monitors());
-        self.start_write();
-        self.join();
-        !self.hub.is_handing_over() && (self.on_stop)(&self.directory)
+        self.save();
+        self.saver.join();
+        self.hub.has_unsaved_templates.store(self.saver.error.is_some(), Ordering::Relaxed);
+        !self.hub.is_handing_over() && (self.on_stop)(&self.saver.directory)
     }
 
-    fn start_write(&mut self) {
+    fn save(&mut self) {
         let version = self.hub.template_version();
-        if version == self.saved_version {
+        if !self.saver.lacks(&version) {
             return;
         }
-        let (hub, directory, is_newer) = (self.hub.clone(), self.directory.clone(), self.is_newer);
-        let write = move || {
-            let path = directory.path().join(FILE);
-            if is_newer && let Err(error) = read(&path) {
-                let error =
-                    format!("{}: {error}, or move the file away", eventstream_storage::pinned::shown(&path).display());
-                return (Err(error), Instant::now() + SAVE_INTERVAL);
+        let hub = self.hub.clone();
+        let newer = self.is_newer.then(|| self.saver.directory.path().join(FILE.name));
+        self.saver.start(version, move || {
+            if let Some(Err(error)) = newer.map(|path| read(&path)) {
+                return Err(io::Error::other(format!("{error}, or move the file away")));
             }
-            let (started, inputs) = (Instant::now(), hub.by_name());
-            let inputs = inputs.iter().map(|(name, state)| (name.clone(), saved_exporters(state)));
-            let text = template_format::encode(inputs).map_err(|error| error.to_string());
-            let written = text.and_then(|text| directory.replace(FILE, &text).map_err(|error| error.to_string()));
-            let written = written.inspect(|()| expect_file(&path, 1));
-            (written.map(|()| version), Instant::now() + SAVE_INTERVAL.max(started.elapsed() * PAUSE_FACTOR))
-        };
-        match std::thread::Builder::new().name("templates".into()).spawn(write) {
-            Ok(writer) => self.writer = Some(writer),
-            Err(error) => self.record((Err(error.to_string()), Instant::now() + SAVE_INTERVAL)),
-        }
-    }
-
-    fn join(&mut self) {
-        if let Some(Ok(result)) = self.writer.take().map(JoinHandle::join) {
-            self.record(result);
-        }
-    }
-
-    fn record(&mut self, (result, next_save): (Result<u64, String>, Instant)) {
-        self.next_save = next_save;
-        let was_failing = self.hub.has_unsaved_templates.swap(result.is_err(), Ordering::Relaxed);
-        match result {
-            Ok(version) => (self.saved_version, self.is_newer) = (version, false),
-            Err(_) if was_failing => {}
-            Err(error) => tracing::warn!(
-                target: LOG_TARGET, %error,
-                "cannot save the flow templates; retrying. After a restart, flows would wait for their templates"
-            ),
-        }
+            let inputs = hub.by_name().into_iter().map(|(name, state)| (name, saved_exporters(&state)));
+            Ok(template_format::encode(inputs)?)
+        });
     }
 }

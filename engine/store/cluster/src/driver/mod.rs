@@ -25,7 +25,6 @@ pub use crate::maintenance::{Maintenance, RepairTicket};
 pub use status::{Peer, RECOVERING_ROLE, Status};
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::net::TcpListener;
@@ -155,30 +154,15 @@ pub enum Proposed {
 }
 
 /// An error that prevents a node from starting.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Another process is using the same directory.
+    #[error("another process is using {0}")]
     InUse(PathBuf),
+    #[error(transparent)]
     Open(OpenError),
-    Io(io::Error),
-}
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InUse(directory) => write!(f, "another process is using {}", directory.display()),
-            Self::Open(error) => error.fmt(f),
-            Self::Io(error) => write!(f, "cannot start the cluster's threads or connections: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for StartError {}
-
-impl From<io::Error> for StartError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
+    #[error("cannot start the cluster's threads or connections: {0}")]
+    Io(#[from] io::Error),
 }
 
 /// A handle for sending requests to a node from any thread.

@@ -21,7 +21,6 @@ pub use lead::{Change, Claim, Place, Refused};
 pub use view::Role;
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io;
 
 use fastrand::Rng;
@@ -72,23 +71,14 @@ pub struct Output {
 }
 
 /// A fatal node error. The node must be dropped, and may recover when its directory is reopened.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum Stopped {
+    #[error("the replicated log cannot be written: {0}")]
     Disk(io::Error),
     /// Committed entries are corrupt and cannot be read.
+    #[error("{0}")]
     Corrupt(String),
 }
-
-impl fmt::Display for Stopped {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Disk(error) => write!(f, "the replicated log cannot be written: {error}"),
-            Self::Corrupt(what) => f.write_str(what),
-        }
-    }
-}
-
-impl std::error::Error for Stopped {}
 
 impl From<OpenError> for Stopped {
     fn from(error: OpenError) -> Self {

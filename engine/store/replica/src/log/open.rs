@@ -7,7 +7,6 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::fmt;
 use std::io;
 
 use fastrand::Rng;
@@ -24,42 +23,21 @@ use crate::format::{
 use crate::safeguard::{Safeguard, is_enabled};
 
 /// An error that prevents a directory from being opened.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// An I/O error occurred. Retrying may succeed.
-    Io(io::Error),
+    #[error("cannot read or write the replicated log: {0}")]
+    Io(#[from] io::Error),
     /// The identity file is missing. The directory was never initialized or has been emptied.
+    #[error("the directory has no node identity file; the node has to join the cluster as a new member")]
     NoIdentity,
     /// Data that was durable is corrupt or missing. The node may have voted or acknowledged entries based on it, so it
     /// must not participate until it is repaired.
+    #[error("the replicated log is corrupt ({0})")]
     Corrupt(String),
     /// The log was written by a newer version, in the given format.
+    #[error("the replicated log uses format {0}, which this engine version does not support")]
     LaterVersion(u32),
-}
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(error) => write!(f, "cannot read or write the replicated log: {error}"),
-            Self::NoIdentity => {
-                f.write_str("the directory has no node identity file; the node has to join the cluster as a new member")
-            }
-            Self::Corrupt(what) => {
-                write!(f, "the replicated log is corrupt ({what})")
-            }
-            Self::LaterVersion(version) => {
-                write!(f, "the replicated log uses format {version}, which this engine version does not support")
-            }
-        }
-    }
-}
-
-impl std::error::Error for OpenError {}
-
-impl From<io::Error> for OpenError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
 }
 
 pub(super) fn corrupt<T>(what: impl Into<String>) -> Result<T, OpenError> {

@@ -9,14 +9,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_storage::checked_line;
 use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::inventory::{SUMMARY_GAPS, expect_file};
+use eventstream_storage::state_file::StateFile;
 
 use super::gaps::SummaryGap;
 use super::{Catalog, Interruption};
 
-const LOG_TARGET: &str = "eventstream::storage::search";
+pub(super) const FILE: StateFile<Vec<SummaryGap>> = StateFile::SUMMARY_GAPS;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of a node that replicates no summaries or flows itself.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -42,17 +41,10 @@ impl GapFile {
     pub(crate) fn save(&mut self) -> bool {
         let gaps = self.gaps.load_full();
         let Some(directory) = self.directory.upgrade().filter(|_| gaps != self.saved) else { return true };
-        let lasting = Vec::from_iter(gaps.iter().filter(|gap| !gap.is_waiting()));
-        match directory.replace(SUMMARY_GAPS, &checked_line::encode(&lasting)) {
-            Ok(()) => {
-                expect_file(&directory.path().join(SUMMARY_GAPS), 1);
-                (self.saved, self.has_failed) = (gaps, false);
-            }
-            Err(_) if self.has_failed => {}
-            Err(error) => {
-                tracing::warn!(target: LOG_TARGET, %error, "cannot record a gap in the summaries; retrying");
-                self.has_failed = true;
-            }
+        match FILE.save(&directory, &gaps.iter().filter(|gap| !gap.is_waiting()).cloned().collect()) {
+            Ok(_) => (self.saved, self.has_failed) = (gaps, false),
+            Err(_) if std::mem::replace(&mut self.has_failed, true) => {}
+            Err(error) => FILE.warn_unsaved(&error),
         }
         !self.has_failed
     }

@@ -14,7 +14,6 @@ use std::time::{Duration, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use eventstream_client::{Omission, SearchEnd};
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_storage::inventory::SUMMARY_GAPS;
 use eventstream_storage::log::{Query, ReplicatedView, View, survey_replicated};
 use eventstream_storage::{TopicFilter, checked_line, disk};
 use serde::{Deserialize, Serialize};
@@ -144,8 +143,7 @@ fn insert(gaps: &mut Vec<SummaryGap>, new: SummaryGap) {
 impl Catalog {
     /// Reads the gaps of a data directory. The inventory reports a file that is missing or corrupt.
     pub fn with_gaps(mut self, directory: &Path) -> Self {
-        let line = std::fs::read(directory.join(SUMMARY_GAPS)).unwrap_or_default();
-        self.gaps = Arc::new(ArcSwap::from_pointee(checked_line::decode(&line).unwrap_or_default()));
+        self.gaps = Arc::new(ArcSwap::from_pointee(super::gap_file::FILE.load(directory).unwrap_or_default()));
         self
     }
 

@@ -2,23 +2,18 @@
 
 use std::path::Path;
 
-use eventstream_storage::checked_line;
 use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::inventory::SOURCES;
+use eventstream_storage::state_file::StateFile;
 
 use super::Catalog;
 use crate::sources::{Kind, Source};
 
-const LOG_TARGET: &str = "eventstream::storage::search";
-
-fn read(directory: &Path) -> Vec<Source> {
-    checked_line::decode(&std::fs::read(directory.join(SOURCES)).unwrap_or_default()).unwrap_or_default()
-}
+const FILE: StateFile<Vec<Source>> = StateFile::SOURCES;
 
 impl Catalog {
     /// Reads the inputs of the engine that last ran on a data directory.
     pub fn with_saved_sources(self, directory: &Path) -> Self {
-        Self { sources: read(directory), ..self }
+        Self { sources: FILE.load(directory).unwrap_or_default(), ..self }
     }
 
     /// Saves the inputs that have flows or summaries, if they have changed.
@@ -30,14 +25,10 @@ impl Catalog {
             }
             source
         }));
-        if sources != read(directory.path())
-            && let Err(error) = directory.replace(SOURCES, &checked_line::encode(&sources))
+        if sources != FILE.load(directory.path()).unwrap_or_default()
+            && let Err(error) = FILE.save(directory, &sources)
         {
-            tracing::warn!(
-                target: LOG_TARGET, %error,
-                "cannot save the description of the inputs; until the next reload, a search with --directory may count \
-                 flows differently"
-            );
+            FILE.warn_unsaved(&error);
         }
     }
 }

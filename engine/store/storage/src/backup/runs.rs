@@ -5,16 +5,15 @@ use std::path::Path;
 use super::LOST_IN_BOTH;
 use super::manifest::{Manifest, RUN_ID, last_run};
 use super::target::Target;
-use crate::checked_line;
 use crate::error::StorageError;
 use crate::inventory::state_files::lost_files;
-use crate::runs::{FILE, RunsFile};
+use crate::runs::{FILE, RUNS, RunsFile};
 
 /// Copies the file `runs`, unless the source has lost it and the operator has not accepted that.
 pub(super) fn copy(source: &Path, target: &mut Target) -> Result<(), StorageError> {
     match (RunsFile::read(source), RunsFile::read(target.directory.path()).unwrap_or_default()) {
         (Ok(Some(new)), old) if old.is_none() || !lost_files(source).contains_key(FILE) => {
-            target.replace(FILE, checked_line::encode(&new).as_bytes())?;
+            target.replace(FILE, RUNS.encode(&new).as_bytes())?;
         }
         (_, Some(_)) => target.report(FILE, "the source has lost this file, so the backup keeps its earlier copy"),
         (Err(fault), None) => target.report(FILE, format!("the source's file {fault}")),

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::super::error::StorageError;
 use super::super::inventory::state_files::{
-    ADDED, FILTERS, MOVES, NAMES, OWNERS, POSITIONS, faulty_files, is_intact, lines,
+    ADDED, FILTERS, MOVES, OWNERS, POSITIONS, faulty_files, is_intact, lines, names,
 };
 use super::target::Target;
 use super::{LOST_IN_BOTH, read_if_present};
@@ -29,7 +29,7 @@ pub(super) struct SmallFiles {
 impl SmallFiles {
     pub fn capture(source: &Path) -> Result<Self, StorageError> {
         let (before_ns, mut contents) = (modified_ns(&source.join(POSITIONS)), BTreeMap::new());
-        for name in NAMES {
+        for name in names(|file| file.is_in_backups) {
             contents.extend(read_if_present(&source.join(name))?.map(|bytes| (name, bytes)));
         }
         let positions_modified_ns = (modified_ns(&source.join(POSITIONS)) == before_ns).then_some(before_ns);
@@ -44,7 +44,7 @@ impl SmallFiles {
         // The owners and filters of the consumers that were lost from `added` must stay too.
         let keeps_positions =
             self.is_worse(POSITIONS, target) || self.faults.contains_key(ADDED) && target.path(ADDED).exists();
-        for name in NAMES.into_iter().rev() {
+        for name in names(|file| file.is_in_backups).rev() {
             // The positions that the backup keeps need the files that belong to them.
             if keeps_positions && matches!(name, ADDED | OWNERS | FILTERS | MOVES) && target.path(name).exists() {
                 continue;

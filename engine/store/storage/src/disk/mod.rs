@@ -18,7 +18,7 @@ mod power_cut;
 mod real;
 mod sync_watch;
 
-pub use eventstream_text::state_file::keep_owner;
+pub use eventstream_text::replace::keep_owner;
 #[cfg(any(test, feature = "fault-injection"))]
 pub use faults::Faults;
 #[cfg(any(test, feature = "fault-injection"))]
@@ -32,7 +32,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use eventstream_text::state_file::{self, Steps, directory_of};
+use eventstream_text::replace::{self, Steps, directory_of};
 
 use super::error::StorageError;
 
@@ -77,7 +77,7 @@ pub trait DiskFile: Send + Sync {
 impl dyn Disk + '_ {
     /// Replaces a file atomically and durably.
     pub fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        state_file::replace(&Replacement { disk: self, syncs: true }, path, bytes)
+        replace::replace(&Replacement { disk: self, syncs: true }, path, bytes)
     }
 }
 

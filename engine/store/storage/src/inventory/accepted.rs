@@ -6,10 +6,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{VERSION, locate};
-use crate::checked_line;
+use super::locate;
+use crate::state_file::StateFile;
 
-pub(crate) const ACCEPTED: &str = "accepted-losses";
+pub(crate) const ACCEPTED: StateFile<AcceptedLosses> = StateFile::ACCEPTED_LOSSES;
 
 /// The keys are paths within the data directory.
 #[derive(Default, Serialize, Deserialize)]
@@ -23,8 +23,7 @@ pub(crate) struct AcceptedLosses {
 impl AcceptedLosses {
     /// Accepts nothing if the file is missing or corrupt.
     pub fn read(root: &Path) -> Self {
-        let decoded = std::fs::read(root.join(ACCEPTED)).ok().and_then(|line| checked_line::decode::<Self>(&line));
-        decoded.filter(|this| this.version == VERSION).unwrap_or_default()
+        ACCEPTED.read(root).ok().flatten().unwrap_or_default()
     }
 }
 

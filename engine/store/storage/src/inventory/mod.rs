@@ -26,10 +26,7 @@ use super::error::StorageError;
 use super::run_file::last_run;
 pub use accepted::AcceptedOffsets;
 pub(crate) use bounds::{Bounds, BoundsFile};
-pub use state_files::{
-    ALERTS, INPUT_STATE, SOURCES, SUMMARY_GAPS, TOPIC_SEED, add_checksum, expect_file, faulty_files, forget_file,
-    matches_checksum,
-};
+pub use state_files::{add_checksum, expect_file, faulty_files, forget_file, matches_checksum};
 
 const INVENTORY: &str = "inventory";
 pub(crate) const VERSION: u64 = 1;
@@ -94,7 +91,7 @@ pub fn lost_directories(root: &Path) -> Vec<String> {
 
 /// Deletes an outdated inventory, and the state of inputs, which the older release has not updated either.
 pub(crate) fn discard(root: &Path) -> Result<(), StorageError> {
-    let _ = fs::remove_file(root.join(INPUT_STATE));
+    let _ = fs::remove_file(root.join(<crate::state_file::StateFile>::INPUT_STATE.name));
     let path = root.join(INVENTORY);
     if path.exists() { fs::remove_dir_all(&path).map_err(StorageError::at(&path, "remove")) } else { Ok(()) }
 }

@@ -12,36 +12,29 @@ use super::accepted::{ACCEPTED, AcceptedLosses};
 use super::{VERSION, entry_in, entry_of, is_outdated, open_entry};
 use crate::checked_line;
 use crate::disk::{Disk as _, RealDisk};
+use crate::state_file::StateFile;
 
 pub(crate) const ADDED: &str = "subscriptions/added";
 pub(crate) const POSITIONS: &str = "subscriptions/positions";
 pub(crate) const OWNERS: &str = "subscriptions/owners";
 pub(crate) const FILTERS: &str = "subscriptions/filters";
 pub(crate) const MOVES: &str = "subscriptions/moves";
-pub(crate) const RETENTION: &str = "retention";
-pub(crate) const RUNS: &str = "runs";
-const TEMPLATES: &str = "templates";
-/// The file in which inputs keep their gauges and sequence numbers between two runs.
-pub const INPUT_STATE: &str = "input-state";
-/// The file with the active alerts, and with those of their events that may not be in the log.
-pub const ALERTS: &str = "alerts";
-/// The file with the seed of the topic hash, which only an engine with an application's handlers writes.
-pub const TOPIC_SEED: &str = "topic-seed";
-/// The file with the times for which summaries lack rows.
-pub const SUMMARY_GAPS: &str = "summary-gaps";
-/// The file that describes the inputs, for searches without the engine.
-pub const SOURCES: &str = "sources";
-/// The files that the engine cannot rebuild.
-pub(crate) const IRREPLACEABLE: [&str; 11] =
-    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, INPUT_STATE, ALERTS, RUNS, TOPIC_SEED, SUMMARY_GAPS];
-/// The files that a backup captures together, in the order in which it must read them. The engine
-/// moves entries from `added` to `positions`.
-pub(crate) const NAMES: [&str; 11] =
-    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, RETENTION, ACCEPTED, TOPIC_SEED, SUMMARY_GAPS, SOURCES];
-pub(crate) const LOST_FILES: &str = "lost-files";
+const TEMPLATES: &str = <StateFile>::TEMPLATES.name;
+pub(crate) const LOST_FILES: StateFile<(u64, BTreeSet<String>)> = StateFile::LOST_FILES;
 
 pub(crate) const UNREADABLE: &str = "cannot be read";
 const CHECKSUM_KEY: &str = "{\"#crc32c ";
+
+/// Returns the files of the subscriptions, and the state files for which `is_wanted` holds. A backup must read them in
+/// this order, because the engine moves entries from `added` to `positions`.
+pub(crate) fn names(is_wanted: fn(&StateFile) -> bool) -> impl DoubleEndedIterator<Item = &'static str> {
+    let files = StateFile::ALL.iter().filter(move |file| is_wanted(file)).map(|file| file.name);
+    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES].into_iter().chain(files)
+}
+
+pub(crate) fn irreplaceable() -> impl Iterator<Item = &'static str> {
+    names(|file| file.is_irreplaceable)
+}
 
 /// Adds a checksum to a JSON object of lists. Older releases ignore it, because it is the key of an empty list.
 pub fn add_checksum(object: &str) -> String {
@@ -80,8 +73,8 @@ fn expected_bytes(path: &Path) -> Option<usize> {
 
 /// Adds the files that exist but have no entry. A length of 0 shows that any release may have written them.
 pub(crate) fn expect_existing_files(root: &Path) {
-    let paths = IRREPLACEABLE.map(|name| root.join(name));
-    paths.iter().filter(|path| path.is_file() && expected_bytes(path).is_none()).for_each(|path| expect_file(path, 0));
+    let paths = irreplaceable().map(|name| root.join(name));
+    paths.filter(|path| path.is_file() && expected_bytes(path).is_none()).for_each(|path| expect_file(&path, 0));
 }
 
 /// Returns each line's value, or `None` if the line is corrupt.
@@ -131,8 +124,7 @@ fn fault(root: &Path, name: &str) -> Option<&'static str> {
 }
 
 pub(crate) fn recorded_losses(root: &Path) -> BTreeSet<String> {
-    let Ok(line) = fs::read(root.join(LOST_FILES)) else { return BTreeSet::new() };
-    checked_line::decode::<(u64, _)>(&line).map_or_else(|| [LOST_FILES.to_owned()].into(), |(_, names)| names)
+    LOST_FILES.read(root).map_or_else(|_| [LOST_FILES.name.to_owned()].into(), |file| file.unwrap_or_default().1)
 }
 
 pub(crate) fn faults_among<'n>(
@@ -147,7 +139,7 @@ pub(crate) fn faults_among<'n>(
 
 /// Returns the name and the fault of each state file with a loss that has not been accepted.
 pub fn faulty_files(root: &Path) -> BTreeMap<String, &'static str> {
-    faults_among(root, IRREPLACEABLE.into_iter().chain([RETENTION, ACCEPTED]))
+    faults_among(root, irreplaceable().chain([<StateFile>::RETENTION.name, ACCEPTED.name]))
 }
 
 /// Like [`faulty_files`], but reads only the files that are empty or have vanished, so it is cheap to poll.
@@ -156,7 +148,7 @@ pub(crate) fn lost_files(root: &Path) -> BTreeMap<String, &'static str> {
         Ok(found) => found.len() == 0,
         Err(_) => entry_in(root, name).exists(),
     };
-    let mut faults = faults_among(root, IRREPLACEABLE.into_iter().filter(is_suspect));
+    let mut faults = faults_among(root, irreplaceable().filter(is_suspect));
     // The process may only be out of descriptors.
     faults.retain(|_, fault| *fault != UNREADABLE);
     faults

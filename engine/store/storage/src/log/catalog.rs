@@ -6,22 +6,19 @@
 //! - **Invariant**: it is only a cache. An entry is used only if the directory has its segment in the same form. The
 //!   scrub compares each entry with its file, and so does retention before it deletes one.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
-use eventstream_core::runtime::lock;
-use eventstream_text::state_file;
+use eventstream_text::replace;
 
 use super::expected::read_index;
 use super::index::Index;
 use super::inspect::summarize_segment;
-use super::survey::{Findings, Survey};
+use super::survey::Findings;
 use super::view::{Segment, View};
-use crate::disk::Replacement;
-use crate::disk::{Disk, RealDisk};
+use crate::disk::{Disk, Replacement};
 use crate::format::{Contents, SegmentHeader, SegmentName};
 
 const FILE: &str = "catalog";
@@ -32,9 +29,6 @@ const EARLIER_MAGIC: [u8; 8] = *b"esc-cat\n";
 pub(super) const UNLISTED_COUNT: usize = 64;
 
 type Entry = [u64; 11];
-
-/// The results of [`survey_ahead`], until their streams are opened.
-static SURVEYED: Mutex<BTreeMap<PathBuf, Vec<Arc<Segment>>>> = Mutex::new(BTreeMap::new());
 
 /// Returns the entry of a closed segment without faults.
 fn entry(index: &Index) -> Option<Entry> {
@@ -112,28 +106,7 @@ pub(super) fn load(disk: &dyn Disk, directory: &Path, stream: &str) -> Vec<Arc<S
         let entries = entries.as_chunks::<8>().0.as_chunks().0;
         Some(entries.iter().map(|words| segment(words.map(u64::from_be_bytes), stream)).collect())
     };
-    let surveyed = lock(&SURVEYED).remove(&crate::pinned::shown(directory));
-    surveyed.or_else(read).unwrap_or_default()
-}
-
-/// Surveys the streams of a data directory that another engine is still using, so that opening them takes little time.
-/// Errors are left for then.
-pub fn survey_ahead(data_directory: &Path) {
-    let parent = data_directory.join("log");
-    for stream in RealDisk.list(&parent).unwrap_or_default() {
-        let directory = parent.join(&stream);
-        let Ok((segments, findings)) =
-            Survey::with_catalog(&RealDisk, &directory, &stream, true).map(Survey::into_segments)
-        else {
-            continue;
-        };
-        let list = |found: Arc<Segment>| match found.is_listed {
-            true => Some(found),
-            false => entries(&[found], &findings).next().map(|entry| segment(entry, &stream)),
-        };
-        let closed_count = segments.len().saturating_sub(1);
-        lock(&SURVEYED).insert(directory, segments.into_iter().take(closed_count).filter_map(list).collect());
-    }
+    read().unwrap_or_default()
 }
 
 impl View {
@@ -153,7 +126,7 @@ impl View {
     /// Replaces a file whose loss costs only time.
     pub(crate) fn write_cache(&self, name: &str, bytes: &[u8], stop: &AtomicBool) -> io::Result<()> {
         let _names = self.lock_names(stop)?;
-        state_file::replace(&Replacement { disk: &*self.disk, syncs: false }, &self.directory.join(name), bytes)
+        replace::replace(&Replacement { disk: &*self.disk, syncs: false }, &self.directory.join(name), bytes)
     }
 
     /// Returns the segment with the entries and topics of its index file, if the catalog has left them out.

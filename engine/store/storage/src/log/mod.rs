@@ -51,7 +51,6 @@ mod unwritten;
 mod view;
 
 pub use append::{Appended, Refused};
-pub use catalog::survey_ahead;
 pub(crate) use compress::CompressionBuffers;
 pub(crate) use compressed::trailer;
 pub use event_log::{EventLog, LogCounts, Recovery};

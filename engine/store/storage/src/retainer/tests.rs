@@ -130,7 +130,7 @@ fn a_wrong_clock_and_a_restart_leave_an_eighth_of_the_period() {
         assert_eq!(fixture.tick(0), 0);
         fixture.append(0, 1, 0);
         if loses_state {
-            std::fs::write(fixture.scratch.path().join(FILE), "").unwrap();
+            std::fs::write(fixture.scratch.path().join(FILE.name), "").unwrap();
         }
         let mut fixture = fixture.restart(&["a"]);
         assert_eq!((fixture.tick(0), fixture.tick(23 * HOUR)), (0, 0));
@@ -169,7 +169,7 @@ fn a_former_stream_keeps_its_limits_or_is_reported() {
         fixture.append(0, 3, 9 * DAY);
         fixture.tick(0);
         if !is_known {
-            std::fs::remove_file(fixture.scratch.path().join(FILE)).unwrap();
+            std::fs::remove_file(fixture.scratch.path().join(FILE.name)).unwrap();
         }
         let mut fixture = fixture.restart(&[]);
         fixture.tick(0);

@@ -7,16 +7,15 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::stream::StreamRuns;
-use crate::checked_line;
-use crate::inventory::state_files::{RUNS, lost_files};
+use crate::inventory::state_files::lost_files;
 use crate::run_file::last_run;
+use crate::state_file::StateFile;
 
-pub(crate) const FILE: &str = RUNS;
-const FORMAT: u32 = 1;
+pub(crate) const RUNS: StateFile<RunsFile> = StateFile::RUNS;
+pub(crate) const FILE: &str = RUNS.name;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RunsFile {
-    format: u32,
     /// Unused. 0.5.0 requires the key, and reads this file when it resumes after a failed takeover.
     has_engine_run: bool,
     pub(super) streams: BTreeMap<String, StreamRuns>,
@@ -24,7 +23,7 @@ pub(crate) struct RunsFile {
 
 impl RunsFile {
     pub(super) fn new() -> Self {
-        Self { format: FORMAT, has_engine_run: true, streams: BTreeMap::new() }
+        Self { has_engine_run: true, streams: BTreeMap::new() }
     }
 
     /// Returns `None` if no run has been recorded yet, and a description of the fault if the file is lost.
@@ -32,14 +31,11 @@ impl RunsFile {
         // The note comes first, because a starting engine writes it last.
         let is_expected = last_run(directory).and_then(|run| run.runs).is_some_and(|note| note.has_file)
             || lost_files(directory).contains_key(FILE);
-        match std::fs::read(directory.join(FILE)) {
-            Ok(bytes) => {
-                let file = checked_line::decode(&bytes).filter(|file: &Self| file.format == FORMAT);
-                file.map(Some).ok_or_else(|| "is corrupt".to_owned())
-            }
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(format!("cannot be read ({error})")),
-            Err(_) if is_expected => Err("is missing".to_owned()),
-            Err(_) => Ok(None),
+        match RUNS.read(directory) {
+            Err(error) if error.error.kind() == ErrorKind::InvalidData => Err("is corrupt".to_owned()),
+            Err(error) => Err(format!("cannot be read ({})", error.error)),
+            Ok(None) if is_expected => Err("is missing".to_owned()),
+            Ok(file) => Ok(file),
         }
     }
 }

@@ -24,13 +24,12 @@ use std::time::{Duration, Instant};
 
 use eventstream_core::clock::unix_now;
 
-use crate::checked_line;
 use crate::disk::replace_file;
 use crate::error::StorageError;
 use crate::inventory::expect_file;
 use crate::log::View;
 use crate::run_file::{RunsNote, last_run};
-pub(crate) use file::{FILE, RunsFile};
+pub(crate) use file::{FILE, RUNS, RunsFile};
 use stream::StreamRuns;
 
 const LOG_TARGET: &str = "eventstream::storage::runs";
@@ -152,17 +151,14 @@ impl Runs {
     }
 
     fn save(&self, state: &mut RunsState) -> Result<(), StorageError> {
-        let written = replace_file(&self.directory, FILE, &checked_line::encode(&state.file), &self.has_failed_sync);
+        let written = replace_file(&self.directory, FILE, &RUNS.encode(&state.file), &self.has_failed_sync);
         match &written {
             Ok(()) => {
                 state.saved = Some(state.file.clone());
                 expect_file(&self.directory.join(FILE), 1);
             }
             Err(_) if state.is_failing => {}
-            Err(error) => tracing::warn!(
-                target: LOG_TARGET, %error,
-                "cannot record this run; until that succeeds, a restart may cause bridges to store some events twice"
-            ),
+            Err(error) => RUNS.warn_unsaved(error),
         }
         state.is_failing = written.is_err();
         state.save_at = state.is_failing.then(|| Instant::now() + RETRY_DELAY);

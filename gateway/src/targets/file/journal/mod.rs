@@ -23,7 +23,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use eventstream_text::state_file::{self, Access};
+use eventstream_text::replace::{self, Access};
 
 pub use self::entry::Line;
 use self::entry::{Entry, FOUND, Reader, SYNCED};
@@ -199,7 +199,7 @@ impl Journal {
         entry::append_kind(&mut summary, FOUND, |out| {
             out.extend(self.history.found.iter().flat_map(|fingerprint| fingerprint.to_le_bytes()));
         });
-        let replaced = state_file::replace(&Access::Private, &self.path, &summary);
+        let replaced = replace::replace(&Access::Private, &self.path, &summary);
         self.file = open_private(&self.path)?;
         if replaced.is_err() && summary.len() as u64 <= self.bytes {
             // A full disk has no space for a second file. A crash in here can corrupt the journal, which only doubles lines.
@@ -246,7 +246,7 @@ mod tests {
     fn a_failed_commit_compacts_the_journal_even_without_space_for_a_second_file() {
         let directory = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(directory.path(), "g").unwrap();
-        fs::create_dir(journal.path.with_added_extension(<Access as state_file::Steps>::TEMPORARY)).unwrap();
+        fs::create_dir(journal.path.with_added_extension(<Access as replace::Steps>::TEMPORARY)).unwrap();
         let write = |journal: &mut Journal, line_count| {
             journal.record("log", "f", (0, 0), std::iter::repeat_n(Line::new(Some((3, 0)), b"line\n"), line_count));
             let is_committed = journal.commit().is_ok();

@@ -2,6 +2,8 @@
 
 use std::cmp::Ordering;
 
+use ipnetwork::IpNetwork;
+
 use super::Parser;
 use crate::filter::Literal;
 use crate::filter::lexer::{Error, Token};
@@ -185,11 +187,8 @@ fn addresses(ends: [u128; 2]) -> Range {
 }
 
 fn network(text: &str) -> Option<Range> {
-    let bits: u32 = if text.contains(':') { 128 } else { 32 };
-    let (address, host_bits) = match text.split_once('/') {
-        Some((address, prefix)) => (address, bits.checked_sub(prefix.parse().ok()?)?),
-        None => (text, 0),
-    };
-    let (address, hosts) = (Address::parse(address.as_bytes())?.0, u128::MAX.unbounded_shr(128 - host_bits));
-    Some(addresses([address & !hosts, address | hosts]))
+    Some(addresses(match text.parse().ok()? {
+        IpNetwork::V4(v4) => [v4.network(), v4.broadcast()].map(|end| Address::of_v4(end.to_bits()).0),
+        IpNetwork::V6(v6) => [v6.network(), v6.broadcast()].map(|end| end.to_bits()),
+    }))
 }

@@ -3,23 +3,22 @@
 //! It reads the file as it is written, because only the gateway knows the values of variables.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::path::Path;
 
 use eventstream_bridging::{BridgePlan, InputTopics, Review};
 use eventstream_config::Config;
+use eventstream_storage::TopicFilter;
 use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::{TopicFilter, checked_line};
+use eventstream_storage::state_file::StateFile;
 use eventstream_subscribe::Listed;
 use eventstream_subscribe::durable::{BridgeSelection, Offsets};
 use eventstream_text::yaml::{Node, Value};
 use serde::{Deserialize, Serialize};
 
-use super::LOG_TARGET;
 use super::finishing::MergedBridge;
 use crate::check::feeds::{Feed, FeedId};
 
-const FILE: &str = "bridge-roster";
+const FILE: StateFile<Roster> = StateFile::BRIDGE_ROSTER;
 /// Number of filters that are kept for a group. Each of its subscribe requests lists them.
 const FILTERS_MAX: usize = 8;
 
@@ -88,24 +87,16 @@ impl Roster {
         }
     }
 
-    pub fn load(directory: &Path) -> Option<Self> {
-        let path = directory.join(FILE);
-        let read = std::fs::read(&path).and_then(|it| Self::decode(&it).ok_or(ErrorKind::InvalidData.into()));
-        if let Some(error) = read.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
-            tracing::warn!(target: LOG_TARGET, file = %path.display(), %error, "cannot read the last run's bridges; a renamed one may start over");
-        }
-        read.ok()
-    }
-
     /// Also accepts the first format, which is only the list of bridges.
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let list = checked_line::decode(bytes).map(|bridges| Self { bridges, ..Self::default() });
-        list.or_else(|| checked_line::decode(bytes))
+    pub fn load(directory: &Path) -> Option<Self> {
+        match StateFile::BRIDGE_ROSTER.read(directory) {
+            Ok(list) => list.map(|bridges| Self { bridges, ..Self::default() }),
+            Err(_) => FILE.load(directory),
+        }
     }
 
     pub fn save(&self, directory: &Path) -> Result<(), String> {
-        let saved =
-            DataDirectory::open_read_only(directory).and_then(|it| it.replace(FILE, &checked_line::encode(self)));
+        let saved = DataDirectory::open_read_only(directory).and_then(|it| FILE.save(&it, self).map(drop));
         saved.map_err(|error| format!("{error}; after a restart, a renamed bridge may start over"))
     }
 
@@ -282,6 +273,8 @@ impl RosterEntry {
 
 #[cfg(test)]
 mod tests {
+    use eventstream_storage::checked_line;
+
     use super::*;
 
     #[test]
@@ -312,7 +305,9 @@ mod tests {
     fn both_formats_are_read() {
         let roster = with_filter("a", 1);
         for text in [checked_line::encode(&roster), checked_line::encode(&roster.bridges)] {
-            assert!(Roster::decode(text.as_bytes()) == Some(roster.clone()), "{text}");
+            let directory = tempfile::tempdir().unwrap();
+            std::fs::write(directory.path().join(FILE.name), &text).unwrap();
+            assert!(Roster::load(directory.path()) == Some(roster.clone()), "{text}");
         }
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use eventstream_bridging::{Link, Notice, Request};
 use eventstream_server::access::GATEWAY_USER;
-use eventstream_text::state_file::{self, Access};
+use eventstream_text::replace::{self, Access};
 use nix::unistd::{User, geteuid};
 use rustix::net::sockopt::socket_peercred;
 
@@ -58,7 +58,7 @@ impl ServiceGateway {
                 return remove(&self.notice);
             };
             let notice = Notice { engine, accepted_ns: time_ns, checksum, plans, finishing, inputs };
-            state_file::replace(&Access::Public, &self.notice, &serde_json::to_vec(&notice)?)
+            replace::replace(&Access::Public, &self.notice, &serde_json::to_vec(&notice)?)
         };
         write().map_err(|error| format!("{}: {error}", self.notice.display()))
     }

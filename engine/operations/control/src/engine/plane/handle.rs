@@ -1,6 +1,5 @@
 //! The public handle to a running engine.
 
-use std::fmt;
 use std::process::{Child, Command};
 use std::sync::Arc;
 
@@ -28,16 +27,9 @@ use crate::topology::Plan;
 pub struct Control(pub(in crate::engine) Arc<ControlPlane>);
 
 /// The reason why a reload was rejected. A rejected reload changes nothing.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct ReloadError(pub String);
-
-impl fmt::Display for ReloadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for ReloadError {}
 
 impl Control {
     /// Returns a snapshot of the engine's metrics, including the ledger.

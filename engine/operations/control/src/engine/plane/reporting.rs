@@ -109,7 +109,7 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         reverse_dns_error: guarded.config.resolver().and_then(|resolver| resolver.failure()),
         senders: guarded.pipeline.inputs.table().with_senders().map(|entry| entry.sender_counts()).collect(),
         sequence_losses: guarded.watches.feeds.recent_losses(),
-        senders_save_error: guarded.pipeline.background.senders.as_ref().and_then(|file| file.error.clone()),
+        senders_save_error: guarded.pipeline.background.senders.as_ref().and_then(|file| file.saver.error.clone()),
         missing_broadcast_files: missing_broadcast_files(guarded),
         pktgen,
         traffic: guarded.watches.traffic.shown().clone(),

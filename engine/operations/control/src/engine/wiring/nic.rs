@@ -30,8 +30,8 @@ pub(crate) const fn required(require: eventstream_config::XdpRequire) -> Require
 pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
     let networks = |senders: &eventstream_config::Senders| {
         // The program leaves packets with a loopback source to the kernel socket.
-        let networks = senders.networks().iter().filter(|network| !network.address().is_loopback());
-        let networks = networks.map(|network| (network.address(), network.prefix_bits()));
+        let networks = senders.networks().iter().filter(|network| !network.ip().is_loopback());
+        let networks = networks.map(|network| (network.ip(), network.prefix()));
         (!senders.is_all()).then(|| networks.collect())
     };
     let of_ports = config.senders_of_steered_ports().into_iter();

@@ -8,7 +8,6 @@
 //! - **Overload**: if the file cannot be written, events are published anyway, and the write is repeated.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -17,9 +16,9 @@ use std::time::{Duration, Instant};
 use eventstream_search::Stream;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::format::Contents;
-use eventstream_storage::inventory::{ALERTS, expect_file};
 use eventstream_storage::log::{Item, Start};
-use eventstream_storage::{Position, StorageError, checked_line};
+use eventstream_storage::state_file::StateFile;
+use eventstream_storage::{Position, StorageError};
 use eventstream_text::throttle::Throttle;
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +26,7 @@ use super::super::{DecodingHub, lock};
 use super::LOG_TARGET;
 use super::tracker::{Event, Rule};
 
-const FORMAT: u32 = 1;
+const FILE: StateFile<SavedAlerts> = StateFile::ALERTS;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which an event that has not reached the log is published again. If the first copy was only held up, the
 /// second one waits right behind it, and is dropped as a duplicate.
@@ -43,8 +42,7 @@ pub struct AlertStore {
 type Cursors = BTreeMap<String, (u32, u64)>;
 
 #[derive(Serialize, Deserialize)]
-struct StateFile {
-    format: u32,
+struct SavedAlerts {
     rules: BTreeMap<String, Rule>,
     unstored: Vec<Event>,
     cursors: Cursors,
@@ -72,7 +70,8 @@ struct Writer {
 
 impl Journal {
     pub fn restore(hub: Arc<DecodingHub>, store: Option<AlertStore>) -> Self {
-        let (is_persistent, saved) = (store.is_some(), store.as_ref().and_then(|store| read(&store.directory)));
+        let (is_persistent, saved) =
+            (store.is_some(), store.as_ref().and_then(|store| FILE.load(store.directory.path())));
         let mut writer = Writer {
             hub,
             store,
@@ -81,7 +80,7 @@ impl Journal {
             inherited: HashSet::new(),
             read_errors: Throttle::default(),
         };
-        if let Some(StateFile { rules, unstored, cursors, .. }) = saved {
+        if let Some(SavedAlerts { rules, unstored, cursors }) = saved {
             (writer.cursors, writer.inherited) = (cursors, unstored.iter().map(|event| event.id).collect());
             let mut tracker = lock(&writer.hub.alerts.tracker);
             (tracker.rules, tracker.unstored) = (rules, unstored);
@@ -138,21 +137,6 @@ impl Drop for Journal {
     }
 }
 
-fn read(directory: &DataDirectory) -> Option<StateFile> {
-    let path = directory.path().join(ALERTS);
-    let saved = std::fs::read(&path).and_then(|bytes| {
-        let saved = checked_line::decode::<StateFile>(bytes.trim_ascii_end());
-        saved.filter(|saved| saved.format == FORMAT).ok_or(ErrorKind::InvalidData.into())
-    });
-    if let Some(error) = saved.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
-        tracing::warn!(
-            target: LOG_TARGET, file = %eventstream_storage::pinned::shown(&path).display(), %error,
-            "cannot read the state of alerts; those that were active get no end event, and may start again"
-        );
-    }
-    saved.ok()
-}
-
 impl Writer {
     /// Confirms, saves and publishes events. Returns whether there is more to do.
     fn round(&mut self) -> bool {
@@ -173,8 +157,7 @@ impl Writer {
             self.cursors.entry(view.stream.clone()).or_insert_with(|| (view.last_epoch(), view.end_offset()));
         }
         let is_changed = std::mem::take(&mut tracker.is_changed) || !stored.is_empty();
-        let state = is_changed.then(|| StateFile {
-            format: FORMAT,
+        let state = is_changed.then(|| SavedAlerts {
             rules: tracker.saved_rules(),
             unstored: tracker.unstored.clone(),
             cursors: self.cursors.clone(),
@@ -190,8 +173,7 @@ impl Writer {
 
         let mut has_failed = false;
         if let Some(state) = state {
-            let saved = store.directory.replace(ALERTS, &checked_line::encode(&state));
-            saved.iter().for_each(|()| expect_file(&store.directory.path().join(ALERTS), 1));
+            let saved = FILE.save(&store.directory, &state);
             has_failed = saved.is_err();
             lock(&hub.alerts.tracker).is_changed |= has_failed;
             *lock(&hub.alerts.save_error) = saved.err().map(|error| error.to_string());

@@ -123,7 +123,8 @@ impl Control {
         let outcome = || {
             let pipeline = &mut self.0.lock().pipeline;
             let file = pipeline.background.senders.as_ref()?;
-            (!file.has_saved(request)).then(|| file.error.clone().unwrap_or_else(|| "the disk is slow".to_owned()))
+            (!file.has_saved(request))
+                .then(|| file.saver.error.clone().unwrap_or_else(|| "the disk is slow".to_owned()))
         };
         wait_until(SAVE_TIMEOUT + self.config().control.evaluate, || outcome().is_none());
         outcome().map_or(Ok(()), Err)
