@@ -64,12 +64,12 @@ mod targets;
 mod template;
 
 use std::io::{IsTerminal as _, Write as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use eventstream_settings::log::is_journal;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
@@ -197,12 +197,6 @@ fn main() -> ExitCode {
             ExitCode::from(code)
         }
     }
-}
-
-/// Returns whether standard error is the journal, whose device and inode systemd passes in `JOURNAL_STREAM`.
-fn is_journal() -> bool {
-    let own = std::fs::metadata("/proc/self/fd/2").map(|own| format!("{}:{}", own.dev(), own.ino()));
-    own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
 }
 
 /// Runs the `bridge` command. On failure, returns the exit code and an error message.

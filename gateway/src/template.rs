@@ -218,7 +218,7 @@ impl Naming {
 
 /// Truncates a string to at most `bytes`, at a character boundary.
 pub fn truncate(text: &mut String, bytes: usize) {
-    text.truncate((0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0));
+    text.truncate(text.floor_char_boundary(bytes));
 }
 
 /// Caches the expanded names of one template, by route.

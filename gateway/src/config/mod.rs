@@ -332,14 +332,8 @@ impl Bridge {
     /// Validates the consumer group name, which defaults to the bridge's name.
     pub fn check_group(&self) -> Result<(), String> {
         let name = self.group();
-        let is_allowed = |character: char| character.is_ascii_alphanumeric() || "_.-".contains(character);
-        let is_valid = (1..=64).contains(&name.len()) && name.chars().all(is_allowed) && !name.starts_with('.');
-        let rule = "1 to 64 ASCII letters, digits, `_`, `.` or `-`, not starting with a dot";
-        if is_valid {
-            Ok(())
-        } else {
-            Err(format!("the engine will refuse the group name {name:?}: set `group` to {rule}"))
-        }
+        let refused = |rule| format!("the engine will refuse the group name {name:?}: `group` must consist of {rule}");
+        eventstream_protocol::check_durable_name(name).map_err(refused)
     }
 
     fn check(&self) -> Result<(), String> {

@@ -32,8 +32,8 @@ pub fn inside<'p>(path: &'p [u8], outer: &[u8]) -> Option<&'p [u8]> {
 
 /// Returns the name of a member, without its escapes.
 fn name_of<'m>(member: &Member<'m>) -> Cow<'m, [u8]> {
-    let quoted = &member.text[..member.key.len() + 2];
-    let unescaped = quoted.contains(&b'\\').then(|| serde_json::from_slice::<String>(quoted).ok()).flatten();
+    let unescaped =
+        member.key.contains(&b'\\').then(|| serde_json::from_slice::<String>(member.quoted_key()).ok()).flatten();
     unescaped.map_or(member.key.into(), |name| name.into_bytes().into())
 }
 

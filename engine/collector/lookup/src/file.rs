@@ -3,8 +3,8 @@
 //! - **Threads**: the one that starts or reloads the engine, and the [watcher](crate::Watcher).
 //! - **Invariant**: every version of a file's table has the same columns and types, so inputs keep their windows open.
 
-use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read as _};
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -67,15 +67,10 @@ fn read_bytes(spec: &FileSpec) -> io::Result<(Vec<u8>, Version)> {
     if !fs::metadata(&spec.path)?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    let file = File::open(&spec.path)?;
-    let before = file.metadata()?;
-    if before.size() > bytes_max {
-        return Err(io::Error::other(format!("it is larger than the limit of {} MiB", bytes_max >> 20)));
-    }
-    let mut bytes = Vec::with_capacity(before.size() as usize);
-    (&file).take(bytes_max).read_to_end(&mut bytes)?;
-    let after = file.metadata()?;
-    if (after.size(), after.modified()?) != (before.size(), before.modified()?) {
+    let before = fs::metadata(&spec.path)?;
+    let bytes = eventstream_text::file::read(&spec.path, bytes_max as usize)?;
+    let after = fs::metadata(&spec.path)?;
+    if Version::of(&after) != Version::of(&before) {
         return Err(io::Error::other("it is being written; try again"));
     }
     Ok((bytes, Version::of(&before)))

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use eventstream_protocol::{Class, Priority};
+pub use eventstream_record::scalars::hex as hex_digits;
 use serde::{Serialize, Serializer};
 
 /// An event id, which is written as 32 hexadecimal digits.
@@ -30,12 +31,6 @@ pub fn hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(2 * bytes.len());
     text.extend(bytes.iter().copied().flat_map(hex_digits).map(char::from));
     text
-}
-
-/// Returns the two hex digits of a byte. Using `format!` would be ten times slower.
-#[inline]
-pub fn hex_digits(byte: u8) -> [u8; 2] {
-    [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)])
 }
 
 pub fn parse_priority(name: &str) -> Result<Priority, String> {

@@ -47,3 +47,10 @@ pub const DEFAULT_STREAM: &str = "default";
 pub const FOLLOWED_STREAM_SHIFT: u32 = 48;
 /// Prefix of access tokens, which lets people and secret scanners distinguish a token from its hash.
 pub const TOKEN_PREFIX: &str = "esc_";
+
+/// Checks the name of a durable subscription or a consumer group. The error is the rule.
+pub fn check_durable_name(name: &str) -> Result<(), &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    let is_valid = (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with('.');
+    is_valid.ok_or("1 to 64 letters, digits, `_`, `.` or `-`, and must not start with a dot")
+}

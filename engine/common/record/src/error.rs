@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The reason why settings are invalid.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct SpecError {
     /// Index of the summary that has the error, if one does.
     pub summary: Option<usize>,
@@ -34,8 +34,6 @@ impl fmt::Display for SpecError {
         write!(f, "{}: {}", self.key, self.message)
     }
 }
-
-impl std::error::Error for SpecError {}
 
 pub fn check_range(key: &'static str, value: usize, range: RangeInclusive<usize>) -> Result<(), SpecError> {
     if range.contains(&value) { Ok(()) } else { Err(SpecError::new(key, format!("{value} is outside {range:?}"))) }

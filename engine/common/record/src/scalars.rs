@@ -158,8 +158,9 @@ pub(crate) fn mac_text(number: u64) -> [u8; MAC_BYTES] {
     std::array::from_fn(|index| window[index])
 }
 
+/// Returns the two hex digits of a byte.
 #[inline(always)]
-pub(crate) fn hex(byte: u8) -> [u8; 2] {
+pub fn hex(byte: u8) -> [u8; 2] {
     (HEX_BYTES[usize::from(byte)] as u16).to_le_bytes()
 }
 

@@ -1,4 +1,6 @@
-//! The values of the section `log`.
+//! The values of the section `log`, and the place to which messages go.
+
+use std::os::unix::fs::MetadataExt as _;
 
 use eventstream_text::yaml::shown;
 
@@ -61,4 +63,10 @@ pub fn parse_levels(text: &str, modules: &[&str]) -> Result<(LogLevel, Vec<Modul
         }
     }
     Ok(levels)
+}
+
+/// Returns whether standard error is the journal, whose device and inode systemd passes in `JOURNAL_STREAM`.
+pub fn is_journal() -> bool {
+    let own = std::fs::metadata("/proc/self/fd/2").map(|own| format!("{}:{}", own.dev(), own.ino()));
+    own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
 }

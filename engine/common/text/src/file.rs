@@ -12,25 +12,28 @@ use crate::yaml::{Error, Position};
 /// Parses a web label such as `windows-1252`.
 pub fn encoding(name: &str) -> Result<&'static Encoding, &'static str> {
     Encoding::for_label_no_replacement(name.as_bytes())
-        .ok_or("unknown encoding; use a name such as windows-1252, iso-8859-15, utf-16le or gbk")
+        .ok_or("unknown encoding; use a name such as windows-1252, utf-16le, shift_jis or gbk")
 }
 
 /// Reads at most one byte more than the limit, because a pipe or a device does not state its size.
 pub fn read_to_end(input: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    check_size(input.take(bytes_max as u64 + 1).read_to_end(&mut bytes)? as u64, bytes_max).map(|()| bytes)
+    read_sized(input, 0, bytes_max)
 }
 
 /// Reads a file, or fails with [`ErrorKind::FileTooLarge`] before it has read anything.
 pub fn read(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
-    check_size(file.metadata()?.len(), bytes_max)?;
-    read_to_end(file, bytes_max)
+    read_sized(&file, file.metadata()?.len(), bytes_max)
 }
 
-fn check_size(bytes: u64, bytes_max: usize) -> io::Result<()> {
-    let error = || io::Error::new(ErrorKind::FileTooLarge, format!("it is larger than the limit of {bytes_max} bytes"));
-    if bytes > bytes_max as u64 { Err(error()) } else { Ok(()) }
+fn read_sized(input: impl Read, stated_bytes: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
+    if stated_bytes <= bytes_max as u64 {
+        let mut bytes = Vec::with_capacity(stated_bytes as usize);
+        if input.take(bytes_max as u64 + 1).read_to_end(&mut bytes)? <= bytes_max {
+            return Ok(bytes);
+        }
+    }
+    Err(io::Error::new(ErrorKind::FileTooLarge, format!("it is larger than the limit of {bytes_max} bytes")))
 }
 
 /// Reads and decodes a file. An error starts with the path.

@@ -9,8 +9,7 @@ pub struct Encoding(pub(crate) &'static decode::Encoding);
 
 impl Encoding {
     pub(crate) fn parse(label: &str) -> Result<Self, String> {
-        let found = decode::Encoding::for_label_no_replacement(label.as_bytes());
-        found.map(Self).ok_or_else(|| "unknown encoding; use a name such as windows-1252, shift_jis or gbk".to_owned())
+        Ok(Self(eventstream_text::file::encoding(label)?))
     }
 
     pub(crate) fn is_utf16(self) -> bool {

@@ -18,7 +18,7 @@ pub struct ConfigError {
 }
 
 /// All errors in one file, in file order. They are printed one per line.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigErrors {
     /// Name of the file, as printed before each error.
     pub file: String,
@@ -65,5 +65,3 @@ impl fmt::Display for ConfigErrors {
         Ok(())
     }
 }
-
-impl std::error::Error for ConfigErrors {}

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// The reason why a copy was not sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum CopyDrop {
     /// The queue to the thread that sends copies was full.
     QueueFull,
@@ -36,16 +37,8 @@ impl CopyDrop {
     ];
 
     /// Returns the label in reports and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::QueueFull => "queue_full",
-            Self::Congested => "congested",
-            Self::Unreachable => "unreachable",
-            Self::SendFailed => "send_failed",
-            Self::AddressFamily => "address_family",
-            Self::NoSocket => "no_socket",
-            Self::Loop => "loop",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

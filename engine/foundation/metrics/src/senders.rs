@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 /// The engine's assessment of a sender.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum SenderState {
@@ -22,12 +23,8 @@ pub enum SenderState {
 
 impl SenderState {
     /// Returns the name in JSON and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Silent => "silent",
-            Self::Steady => "steady",
-            Self::Occasional => "occasional",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

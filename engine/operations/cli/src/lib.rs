@@ -254,7 +254,12 @@ fn code(verdict: Verdict) -> ExitCode {
 
 /// Prints a line to standard output. A broken pipe is not an error.
 fn print(text: impl std::fmt::Display) -> Result<(), String> {
-    match writeln!(std::io::stdout(), "{text}") {
+    print_text(&format!("{text}\n"))
+}
+
+/// Like [`print`], without a line break.
+fn print_text(text: &str) -> Result<(), String> {
+    match std::io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
             Err(format!("cannot write to standard output: {error}"))
         }

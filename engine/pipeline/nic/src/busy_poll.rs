@@ -8,8 +8,7 @@
 //! See "Busy polling" in the kernel's Documentation/networking/napi.rst.
 
 use std::fs;
-use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixDatagram;
 
 use libc::c_int;
@@ -17,6 +16,7 @@ use libc::c_int;
 use super::error::describe;
 use super::interface::Interface;
 use super::setting::Setting;
+use super::udp_socket::{get_words, set_int};
 use super::xsk::XskHandle;
 
 const LOG_TARGET: &str = "eventstream::nic::napi";
@@ -104,13 +104,7 @@ pub fn missing_busy_polling() -> Option<String> {
 }
 
 fn set_option(socket: BorrowedFd<'_>, option: c_int, value: c_int) -> Result<(), String> {
-    let (pointer, bytes) = (std::ptr::from_ref(&value).cast(), size_of::<c_int>() as libc::socklen_t);
-    // SAFETY: the kernel reads `bytes` bytes from a live integer.
-    if unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, option, pointer, bytes) } == 0 {
-        return Ok(());
-    }
-    let error = io::Error::last_os_error();
-    Err(match error.raw_os_error() {
+    set_int(socket, libc::SOL_SOCKET, option, value).map_err(|error| match error.raw_os_error() {
         Some(libc::ENOPROTOOPT) => {
             "the kernel does not support preferred busy polling, which needs Linux 5.11 or later".to_owned()
         }
@@ -120,10 +114,5 @@ fn set_option(socket: BorrowedFd<'_>, option: c_int, value: c_int) -> Result<(),
 
 /// Returns the ID of the NAPI instance that a socket polls, or zero if there is none.
 fn napi_id(socket: BorrowedFd<'_>) -> Option<u32> {
-    let (mut id, mut bytes) = (0_u32, size_of::<u32>() as libc::socklen_t);
-    let (descriptor, pointer) = (socket.as_raw_fd(), (&raw mut id).cast());
-    // SAFETY: the kernel writes at most `bytes` bytes to a live integer.
-    let result =
-        unsafe { libc::getsockopt(descriptor, libc::SOL_SOCKET, SO_INCOMING_NAPI_ID, pointer, &raw mut bytes) };
-    (result == 0).then_some(id)
+    get_words(socket, libc::SOL_SOCKET, SO_INCOMING_NAPI_ID).ok().map(|[id]| id)
 }

@@ -11,7 +11,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -287,11 +287,7 @@ fn cause(error: &[u8]) -> Option<String> {
 
 /// Enables a netlink socket option, and returns whether the kernel supports it.
 fn turn_on(socket: &OwnedFd, option: libc::c_int) -> bool {
-    let on: libc::c_int = 1;
-    let bytes = size_of_val(&on) as libc::socklen_t;
-    let value = std::ptr::from_ref(&on).cast();
-    // SAFETY: `value` points to `on`, and `bytes` is its size.
-    unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_NETLINK, option, value, bytes) == 0 }
+    super::udp_socket::set_int(socket.as_fd(), libc::SOL_NETLINK, option, 1).is_ok()
 }
 
 #[cfg(test)]

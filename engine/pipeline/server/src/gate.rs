@@ -12,7 +12,7 @@
 //! or, if it differs, with the user's filters. This neither allocates nor locks. Without access control, connections
 //! have no [`Gate`], and that is the only check that a scan makes.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -23,7 +23,6 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_ingest::Intake;
 use eventstream_metrics::Counter;
 use eventstream_subscribe::{Message, SubscriptionLink};
-use rustix::net::getpeername;
 use serde::Deserialize;
 
 use super::TcpBackend;
@@ -34,7 +33,7 @@ use super::control::{
 use super::lists::List;
 use super::reader::Reader;
 use super::scan::{Context, Scan, Stop, find};
-use crate::access::{AccessControl, Credential, Denied, Identity};
+use crate::access::{AccessControl, Credential, Denied, Identity, Route};
 
 pub(super) const AUTH: &[u8] = eventstream_protocol::control::AUTH.as_bytes();
 /// Maximum frame size for an unauthenticated client: the largest request payload, plus space for the header.
@@ -171,11 +170,8 @@ impl Fault {
 
 /// Returns the client's IP address, even if the connection is relayed.
 fn address_of(connection: &Connection) -> Option<IpAddr> {
-    let named = match &connection.origin {
-        Some(origin) => getpeername(origin),
-        None => getpeername(&connection.socket),
-    };
-    named.ok().flatten().and_then(|address| SocketAddr::try_from(address).ok()).map(|address| address.ip())
+    let route = connection.origin.as_ref().map_or_else(|| Route::of(&connection.socket), Route::of);
+    Some(route.client.ip()).filter(|address| !address.is_unspecified())
 }
 
 /// Handles authentication requests, and refuses all other requests from an unauthenticated client. Returns `Continue`

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::disk::{Disk, FileDisk, read_all};
+use crate::Directory;
 use crate::format::{IDENTITY_FILE, Identity, Member, State, Tip, seal, unseal};
 use crate::log::create;
 use crate::random::random_number;
@@ -68,14 +68,14 @@ pub enum BootstrapError {
 
 impl Membership {
     /// Reads the bootstrap state from a node's directory. Until a cluster exists, it contains only the directory id.
-    pub(crate) fn read(disk: &dyn Disk) -> io::Result<Option<Self>> {
-        match read_all(disk, FILE) {
+    pub(crate) fn read(disk: &Directory) -> io::Result<Option<Self>> {
+        match disk.read_all(FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             bytes => Ok(unseal(&bytes?).and_then(|fields| Self::decode(fields.0).ok())),
         }
     }
 
-    fn write(&self, disk: &mut dyn Disk) -> io::Result<()> {
+    fn write(&self, disk: &mut Directory) -> io::Result<()> {
         disk.create(FILE, 0)?;
         disk.write(FILE, 0, &seal(self.encode_to_vec()))?;
         disk.sync(FILE)?;
@@ -91,7 +91,7 @@ pub fn bootstrap(
     report: &mut dyn FnMut(&str),
 ) -> Result<(), BootstrapError> {
     let BootstrapOptions { directory, node, nodes, listener, tls } = options;
-    let mut disk = FileDisk::new(&directory)?;
+    let mut disk = Directory::new(&directory)?;
     if disk.length(IDENTITY_FILE).is_ok() {
         return Ok(());
     }

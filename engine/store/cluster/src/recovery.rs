@@ -15,8 +15,8 @@ use eventstream_text::replace::{self, Access};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
+use crate::Directory;
 use crate::bootstrap;
-use crate::disk::{Disk as _, FileDisk};
 use crate::format::{Entry, FORMER_IDS_KEY, IDENTITY_FILE, Identity, Kind, Stamp, State, first_term};
 use crate::log::{Archive, Log, LogOptions, OpenError, Unavailable};
 use crate::random::random_number;
@@ -47,7 +47,7 @@ impl<E: Into<OpenError>> From<E> for RecoveryError {
 
 /// Marks the corrupt entries in a survivor's log as lost, because the new cluster will have no other copy of them.
 pub fn mark_corruption_lost(directory: &Path) -> Result<(), RecoveryError> {
-    let mut disk = FileDisk::new(directory)?;
+    let mut disk = Directory::new(directory)?;
     let archive = Archive::survey(&disk)?;
     for extent in archive.extents() {
         archive.repair_or_mark_lost(&mut disk, extent.number, &mut |_| Err(Unavailable::Everywhere))?;
@@ -58,7 +58,7 @@ pub fn mark_corruption_lost(directory: &Path) -> Result<(), RecoveryError> {
 /// The data directory of a stopped node that is to be recovered.
 pub struct Survivor {
     directory: PathBuf,
-    disk: FileDisk,
+    disk: Directory,
     log: Log,
     state: State,
 }
@@ -75,7 +75,7 @@ impl Survivor {
         if !directory.try_exists()? {
             return Err(OpenError::NoIdentity.into());
         }
-        let (mut disk, reader) = (FileDisk::new(directory)?, Box::new(FileDisk::new(directory)?));
+        let (mut disk, reader) = (Directory::new(directory)?, Directory::new(directory)?);
         let (log, commit) = Log::open(&mut disk, reader, LogOptions { window_ns, ..OPTIONS }, random_number())?;
         let mut state = log.state_before_window(commit);
         log.walk(state.tip.index + 1, log.tip().index, |head, payload, _| {

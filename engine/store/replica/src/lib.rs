@@ -1,12 +1,13 @@
 //! One node's copy of the replicated log. The `cluster` crate appends to it, and readers and backups open it without raft.
 #![forbid(unsafe_code)]
 
-pub mod disk;
+mod directory;
 pub mod format;
 pub mod log;
 pub mod maintenance;
 pub mod safeguard;
 
+pub use directory::Directory;
 pub use log::{Extent, Job, Log, LogOptions, OpenError, Retention, create, read_identity};
 
 pub type EventId = [u8; 16];

@@ -23,7 +23,7 @@ use super::inventory;
 use super::log::{View, remove_start_markers};
 use super::pinned::PinnedDirectory;
 use super::restrict::restrict_contents;
-use super::run_file::Run;
+use super::run_file::{Run, last_run};
 use super::runs::{Runs, random_id};
 use super::state_file::refuse_newer;
 
@@ -140,9 +140,7 @@ impl DataDirectory {
 
     /// Returns the id of the last run if it has not stopped in order, and no engine has started since.
     pub fn crashed_run(&self) -> Option<String> {
-        let run =
-            std::fs::read(self.path.join("run")).ok().and_then(|bytes| serde_json::from_slice::<Run>(&bytes).ok());
-        run.filter(|run| !run.ended_in_order && !self.is_in_use()).map(|run| run.run_id)
+        last_run(&self.path).filter(|run| !run.ended_in_order && !self.is_in_use()).map(|run| run.run_id)
     }
 
     fn lock_at(path: &Path, owner: Owner, make: bool) -> Result<Self, StorageError> {

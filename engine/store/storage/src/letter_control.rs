@@ -84,14 +84,8 @@ impl LetterControl {
         mut visit: impl FnMut(LetterQueue, &RecordView<'_>) -> bool,
     ) -> Result<(), String> {
         for (queue, held) in self.held()? {
-            if wanted.is_some_and(|wanted| wanted != queue) {
-                continue;
-            }
-            let mut reader = held.reader().map_err(|error| error.to_string())?;
-            while let Some(letter) = reader.read().map_err(|error| error.to_string())? {
-                if filter.matches(&letter) && !visit(queue, &letter) {
-                    return Ok(());
-                }
+            if wanted.is_none_or(|wanted| wanted == queue) && !held.visit(filter, |letter| Ok(visit(queue, letter)))? {
+                break;
             }
         }
         Ok(())

@@ -41,7 +41,6 @@ mod log_readers;
 mod log_writer;
 pub mod losses;
 mod maintenance;
-pub mod pinned;
 mod replay;
 mod restrict;
 mod retainer;
@@ -66,6 +65,7 @@ pub use consumer_letters::{
     consumer_letters,
 };
 pub use error::StorageError;
+pub use eventstream_disk::pinned;
 pub use feed::{
     BATCHES, FeedProgress, LONG_LINGER_NS, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX,
     Settled, feed, feed_bytes,

@@ -10,9 +10,6 @@ use serde::Deserialize;
 use super::frames::Refusal;
 use super::resume::ResumePositions;
 
-/// Maximum length of the name of a durable subscription or group. These names must be valid file names.
-const NAME_BYTES_MAX: usize = 64;
-
 /// The position at which a subscription starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartFrom {
@@ -272,13 +269,7 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
             };
         }
     };
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('.') {
-        return Err(format!(
-            "a name must consist of 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and must not start \
-             with a dot"
-        ));
-    }
+    eventstream_protocol::check_durable_name(name).map_err(|rule| format!("a name must consist of {rule}"))?;
     if !is_group && (wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some() || wire.key.is_some()) {
         return Err("`ack_wait_ms`, `max_deliveries` and `key` apply only to groups".into());
     }

@@ -11,11 +11,12 @@
 //!   budget, so a caller that repeats an invalid token cannot block new tokens, even from the same address.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use eventstream_text::network;
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
@@ -91,15 +92,6 @@ enum Step {
     Queue(watch::Receiver<Option<Verdict>>),
 }
 
-/// Returns the network used for rate limiting. IPv6 addresses are grouped by /64, because one host usually owns a whole
-/// /64.
-fn network_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) & (!0 << 64)).into(),
-        address => address,
-    }
-}
-
 fn busy() -> Problem {
     Problem::busy("the engine is taking too long to check tokens; try again")
 }
@@ -158,7 +150,7 @@ impl Attempts {
         if caller.token.is_none() {
             return Step::Await(self.start(state, None, Budget::None));
         }
-        let own = Budget::First(network_of(caller.address()));
+        let own = Budget::First(network::of_host(caller.address()));
         let limits: [(&dyn Fn(Budget) -> bool, usize); 2] = [
             (&|budget| budget == own, FIRST_FAILURES_MAX_OF_ONE_NETWORK),
             (&|budget| matches!(budget, Budget::First(_)), FIRST_FAILURES_MAX),

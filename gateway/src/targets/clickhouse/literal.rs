@@ -1,11 +1,9 @@
 //! Checks the values of types that are sent as JSON. ClickHouse would refuse the whole insert for one invalid value,
 //! and silently wrap the numbers in a collection.
 
-use std::fmt;
-
 use eventstream_record::Field;
+use eventstream_record::json::members;
 use jiff::tz::TimeZone;
-use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::native::{Encoding, argument};
@@ -111,9 +109,11 @@ impl Syntax for Shape {
                 out.push(b']');
             }
             Self::Map(key, element) => {
-                let mut parser = serde_json::Deserializer::from_slice(text);
+                let object = serde_json::from_slice::<&RawValue>(text).ok().filter(|it| it.get().starts_with('{'))?;
                 out.push(b'{');
-                for (name, value) in parser.deserialize_map(Members).ok().filter(|_| parser.end().is_ok())? {
+                for member in members(object.get().as_bytes()) {
+                    let name: String = serde_json::from_slice(member.quoted_key()).ok()?;
+                    let value = serde_json::from_slice(member.value).ok()?;
                     key.write(Field::Text(name.as_bytes()), &mut Vec::new())?;
                     write_string(name.as_bytes(), out);
                     out.push(b':');
@@ -145,21 +145,6 @@ impl Syntax for Shape {
 
     fn takes_words(&self) -> bool {
         matches!(self, Self::Enum(_) | Self::Uuid) || matches!(self, Self::Nullable(inner) if inner.takes_words())
-    }
-}
-
-/// Reads an object's members in their order.
-struct Members;
-
-impl<'a> Visitor<'a> for Members {
-    type Value = Vec<(String, &'a RawValue)>;
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        std::iter::from_fn(|| map.next_entry().transpose()).collect()
     }
 }
 

@@ -71,7 +71,10 @@ pub(crate) use self::volumes::{Originals, Overlap, PERIOD_NS};
 use crate::counts::{Counts, Undecodable};
 
 /// The protocol of a flow exporter.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum FlowFormat {
     /// NetFlow version 5.
@@ -88,12 +91,7 @@ pub enum FlowFormat {
 impl FlowFormat {
     /// Returns the value of the `format` field.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Netflow5 => "netflow5",
-            Self::Netflow9 => "netflow9",
-            Self::Ipfix => "ipfix",
-            Self::Sflow5 => "sflow5",
-        }
+        self.into()
     }
 
     /// Returns whether sequence numbers count records. Otherwise they count datagrams.

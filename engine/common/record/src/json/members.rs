@@ -12,6 +12,10 @@ pub struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
+    pub fn quoted_key(&self) -> &'a [u8] {
+        &self.text[..self.key.len() + 2]
+    }
+
     /// Splits the source text of a member.
     pub fn of(text: &'a [u8]) -> Self {
         let key_end = string_end(text, 1).expect("a member has a key");

@@ -139,15 +139,9 @@ impl NodeMemory {
     }
 }
 
-fn page_bytes() -> usize {
-    // SAFETY: `sysconf` only reads a system constant.
-    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    usize::try_from(bytes).unwrap_or(4096)
-}
-
 /// Returns the number of a mapping's pages on each node, or an empty map if the kernel does not report it.
 fn pages_by_node(address: usize, bytes: usize) -> BTreeMap<u32, u64> {
-    let page_bytes = page_bytes();
+    let page_bytes = rustix::param::page_size();
     let mut nodes = BTreeMap::new();
     let mut addresses = (address..address + bytes).step_by(page_bytes).peekable();
     while addresses.peek().is_some() {
@@ -257,7 +251,7 @@ mod tests {
         let (mode, nodes) = during.unwrap();
         let expected = if placement.policy == Policy::Bound { libc::MPOL_BIND } else { libc::MPOL_PREFERRED };
         assert_eq!((mode, nodes[0]), (expected, 1));
-        let pages = (region.bytes() / page_bytes()) as u64;
+        let pages = (region.bytes() / rustix::param::page_size()) as u64;
         if !placement.pages.is_empty() {
             assert_eq!(placement.pages.values().sum::<u64>(), pages, "every page was touched");
             assert!(placement.is_as_wanted(), "{placement}");

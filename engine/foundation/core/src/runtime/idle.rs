@@ -1,7 +1,8 @@
 //! Idle strategies, which control what a runner does when none of its agents has work.
 
 /// How an idle runner waits for work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum IdleStrategy {
     /// Spins without yielding. This has the lowest latency, but uses a whole core.
     BusySpin,
@@ -13,10 +14,6 @@ pub enum IdleStrategy {
 
 impl IdleStrategy {
     pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::BusySpin => "busy_spin",
-            Self::Yield => "yield",
-            Self::Backoff => "backoff",
-        }
+        self.into_str()
     }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 /// The engine's run state, which determines how it handles new events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 #[repr(u8)]
 pub enum State {
     Running = 0,
@@ -22,13 +23,7 @@ impl State {
     pub const ALL: [Self; 5] = [Self::Running, Self::Paused, Self::Draining, Self::Dropping, Self::Emergency];
 
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Paused => "paused",
-            Self::Draining => "draining",
-            Self::Dropping => "dropping",
-            Self::Emergency => "emergency",
-        }
+        self.into_str()
     }
 
     /// Returns whether new datagrams are received in this state.

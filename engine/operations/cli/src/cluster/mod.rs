@@ -3,7 +3,6 @@
 mod recover;
 mod verify;
 
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use serde_json::Value;
 use self::recover::recover;
 use self::verify::verify;
 use crate::columns::columns;
+use crate::print_text;
 
 /// Interval between checks on whether a new node has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -99,30 +99,30 @@ impl ClusterOptions {
         match &self.command {
             ClusterCommand::Status { json: true } => {
                 let response = ask(ClusterRequest::Overview)?;
-                print(&format!("{response:#}\n"))?;
+                print_text(&format!("{response:#}\n"))?;
                 Ok(true)
             }
             ClusterCommand::Status { json: false } => {
-                print(&table(&overview(ask(ClusterRequest::Overview)?)?))?;
+                print_text(&table(&overview(ask(ClusterRequest::Overview)?)?))?;
                 Ok(true)
             }
             ClusterCommand::Health => match ask(ClusterRequest::Probe) {
                 Ok(seconds) => {
                     let ms = seconds.as_f64().unwrap_or_default() * 1e3;
-                    print(&format!("healthy: a log entry was replicated to a majority of nodes in {ms:.1} ms\n"))?;
-                    local_problem().map_or(Ok(()), |trouble| print(&format!("warning: {trouble}\n")))?;
+                    print_text(&format!("healthy: a log entry was replicated to a majority of nodes in {ms:.1} ms\n"))?;
+                    local_problem().map_or(Ok(()), |trouble| print_text(&format!("warning: {trouble}\n")))?;
                     Ok(true)
                 }
                 // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.
                 Err(why) => {
                     let overview = overview(ask(ClusterRequest::Overview)?)?;
-                    print(&format!("not healthy: {}\n", overview.trouble.unwrap_or(why)))?;
+                    print_text(&format!("not healthy: {}\n", overview.trouble.unwrap_or(why)))?;
                     Ok(false)
                 }
             },
             ClusterCommand::Verify => {
                 let (text, is_equal) = verify(&overview(ask(ClusterRequest::Overview)?)?, ask)?;
-                print(&text)?;
+                print_text(&text)?;
                 Ok(is_equal)
             }
             ClusterCommand::Add(new) => add(new, ask).map(|()| true),
@@ -133,11 +133,11 @@ impl ClusterOptions {
             }
             ClusterCommand::TransferLeader { node } => {
                 let leader = ask(ClusterRequest::TransferLead { node: *node })?;
-                print(&format!("node {leader} is now the leader\n"))?;
+                print_text(&format!("node {leader} is now the leader\n"))?;
                 Ok(true)
             }
             ClusterCommand::Recover { accept_loss } => {
-                print(&recover(self.config.as_deref(), *accept_loss)?)?;
+                print_text(&recover(self.config.as_deref(), *accept_loss)?)?;
                 Ok(*accept_loss)
             }
         }
@@ -147,11 +147,11 @@ impl ClusterOptions {
 fn add(new: &NewNode, ask: Ask<'_>) -> Result<(), String> {
     let node = new.node;
     ask(ClusterRequest::Add { node, address: new.address.clone() })?;
-    print(&format!("node {node} is catching up\n"))?;
+    print_text(&format!("node {node} is catching up\n"))?;
     while ask(ClusterRequest::Promote { node })? != Value::Bool(true) {
         std::thread::sleep(POLL_INTERVAL);
     }
-    print(&format!("node {node} has caught up and is now a voter\n"))
+    print_text(&format!("node {node} has caught up and is now a voter\n"))
 }
 
 fn remove(node: u64, force: bool, ask: Ask<'_>) -> Result<(), String> {
@@ -166,7 +166,7 @@ fn remove(node: u64, force: bool, ask: Ask<'_>) -> Result<(), String> {
              directory, or save them there with `eventstream dlq list --text`"
         );
     }
-    print(&format!("node {node} was removed and can now be stopped\n"))
+    print_text(&format!("node {node} was removed and can now be stopped\n"))
 }
 
 /// Fails if removing a voter would leave the reachable nodes without a majority. The cluster could then commit nothing,
@@ -191,14 +191,6 @@ fn check_majority_without(removed: u64, overview: &ClusterOverview) -> Result<()
 
 fn overview(response: Value) -> Result<ClusterOverview, String> {
     serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))
-}
-
-/// Writes to standard output. A broken pipe, as with `head`, is not an error.
-fn print(text: &str) -> Result<(), String> {
-    match io::stdout().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(format!("standard output: {error}")),
-        _ => Ok(()),
-    }
 }
 
 fn table(overview: &ClusterOverview) -> String {

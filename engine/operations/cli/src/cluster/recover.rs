@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use eventstream_cluster::disk::FileDisk;
+use eventstream_cluster::Directory;
 use eventstream_cluster::format::Tip;
 use eventstream_cluster::log::{Archive, Corruption};
 use eventstream_cluster::recovery::{RecoveryError, Survivor, mark_corruption_lost};
@@ -46,7 +46,7 @@ fn recover_in(dir: &Path, address: &str, window_ns: u64, accepts_loss: bool) -> 
     if !dir.try_exists()? {
         return Err(OpenError::NoIdentity.into());
     }
-    let disk = FileDisk::new(dir)?;
+    let disk = Directory::new(dir)?;
     let node = read_identity(&disk)?.node;
     let archive = Archive::survey(&disk)?;
     let corruption = archive.check(&disk, 0..=archive.committed, |_, _| true)?;
@@ -108,7 +108,8 @@ mod tests {
         let members = [(1, Member { votes: true, address: address.into(), directory: 1 })].into();
         let state = State { tip: Tip { index: 1, term: 1, ..Tip::default() }, members, ..State::default() };
         let source = DataDirectory::lock_or_make(&source, Owner::this("test", "")).unwrap();
-        eventstream_cluster::create(&mut FileDisk::new(&source.path().join(NAME)).unwrap(), &identity, &state).unwrap();
+        eventstream_cluster::create(&mut Directory::new(&source.path().join(NAME)).unwrap(), &identity, &state)
+            .unwrap();
         back_up(&disk::for_process().unwrap(), &source, &copy, &|_| {}).unwrap();
         let cluster = serde_json::json!({"topics": ["a"], "node": 1, "nodes": [{"id": 1, "address": address}]});
         let config = serde_json::json!({"storage": {"directory": copy}, "cluster": cluster});

@@ -7,10 +7,10 @@ mod repeats;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal as _, Write as _};
-use std::os::linux::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use eventstream_config::{Log, LogFormat};
+use eventstream_settings::log::is_journal;
 use lines::Lines;
 use tracing::Level;
 use tracing_subscriber::EnvFilter;
@@ -112,12 +112,4 @@ fn filter(log: &Log) -> EnvFilter {
     let packages = log.modules.iter().filter(|module| module.module.starts_with("cluster"));
     let packages = packages.map(|module| format!(",eventstream_{}={}", module.module, module.level));
     EnvFilter::new(std::iter::once(log.level.to_string()).chain(modules).chain(packages).collect::<String>())
-}
-
-/// Returns whether standard error is connected to the systemd journal. `JOURNAL_STREAM` holds the device and inode
-/// numbers of the journal's socket.
-fn is_journal() -> bool {
-    let named = std::env::var("JOURNAL_STREAM").ok();
-    let own = std::fs::metadata("/proc/self/fd/2").ok().map(|own| format!("{}:{}", own.st_dev(), own.st_ino()));
-    named.is_some() && named == own
 }

@@ -12,6 +12,8 @@ use eventstream_data_cli::parse_filter;
 use eventstream_server::access::Token;
 use eventstream_storage::TopicFilter;
 
+use crate::print_text;
+
 #[derive(Subcommand)]
 pub(crate) enum UserCommand {
     /// Adds a user and prints its token. The token is not shown again.
@@ -149,7 +151,7 @@ impl UserCommand {
                     fields
                 };
                 let all = serde_json::Value::from_iter(users.iter().map(as_json));
-                print(&if *json { format!("{all:#}\n") } else { users.iter().map(described).collect() })?;
+                print_text(&if *json { format!("{all:#}\n") } else { users.iter().map(described).collect() })?;
                 Ok(true)
             }
             Self::Remove { name, file } => {
@@ -161,7 +163,7 @@ impl UserCommand {
             Self::Check { name, publish, subscribe, file } => {
                 let file = file.open(false)?;
                 let Some(name) = name else {
-                    print(&format!("{}: valid, {} users\n", file.path().display(), file.users.len()))?;
+                    print_text(&format!("{}: valid, {} users\n", file.path().display(), file.users.len()))?;
                     return Ok(true);
                 };
                 let user = file.users.iter().find(|user| *user.name == **name);
@@ -212,14 +214,6 @@ impl NewUser {
     }
 }
 
-/// Writes to standard output. A broken pipe, as with `head`, is not an error.
-fn print(text: &str) -> Result<(), String> {
-    match std::io::stdout().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(format!("standard output: {error}")),
-        _ => Ok(()),
-    }
-}
-
 fn described(user: &User) -> String {
     let User { name, token_sha256, certificate, publish, subscribe, max_priority, events_per_s, bytes_per_s, .. } =
         user;
@@ -251,7 +245,7 @@ fn described(user: &User) -> String {
 /// Prints whether each action is allowed, one per line. If no actions are given, prints the user's permissions.
 fn check(user: &User, publish: &[String], subscribe: &[TopicFilter]) -> Result<bool, String> {
     if publish.is_empty() && subscribe.is_empty() {
-        print(&described(user))?;
+        print_text(&described(user))?;
         return Ok(true);
     }
     let published = publish.iter().map(|topic| {
@@ -265,6 +259,6 @@ fn check(user: &User, publish: &[String], subscribe: &[TopicFilter]) -> Result<b
     let answers: Vec<(String, bool)> = published.chain(subscribed).collect();
     let line =
         |(what, is_allowed): &(String, bool)| format!("{} {what}\n", if *is_allowed { "may    " } else { "may not" });
-    print(&answers.iter().map(line).collect::<String>())?;
+    print_text(&answers.iter().map(line).collect::<String>())?;
     Ok(answers.iter().all(|(_, is_allowed)| *is_allowed))
 }

@@ -19,6 +19,8 @@ use std::process::ExitCode;
 use eventstream_bridging::{InputTopics, Request, Task};
 use eventstream_config::{Config, Decoder, Input, LookupFrom};
 use eventstream_metrics::InputRecords;
+use eventstream_text::file::Encoding;
+use eventstream_text::lines::{Line, Lines};
 use serde_json::json;
 
 use self::datagram::{Datagram, Receiver};
@@ -113,13 +115,13 @@ impl DecodeOptions {
         let is_binary = matches!(start[..], [] | [b'\n', b'\r', b'\r', b'\n'] | [b'B', b'Z', b'h', _])
             || str::from_utf8(&start).is_err_and(|error| error.error_len().is_some())
             || start.iter().any(|byte| byte.is_ascii_control() && !b"\t\r\n".contains(byte));
-        let start = start.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&start).to_vec();
-        Ok((Box::new(Cursor::new(start).chain(file)), self.text || !is_binary))
+        let is_text = self.text || !is_binary || Encoding::for_bom(&start).is_some();
+        Ok((Box::new(Cursor::new(start).chain(file)), is_text))
     }
 
     fn read_lines(
         &self,
-        mut file: Box<dyn BufRead>,
+        file: Box<dyn BufRead>,
         mut inputs: Vec<OfflineInput<'_>>,
         config: &Config,
         out: &mut Events<'_>,
@@ -136,19 +138,11 @@ impl DecodeOptions {
             IpAddr::V6(address) => address.octets(),
         };
         let now_ns = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
-        for number in 1_u64.. {
-            let mut line = Vec::new();
-            match file
-                .by_ref()
-                .take(LINE_BYTES_MAX as u64)
-                .read_until(b'\n', &mut line)
-                .map_err(|it| self.in_file(it))?
-            {
-                0 => break,
-                LINE_BYTES_MAX => return Err(self.in_file(format!("line {number} has {LINE_BYTES_MAX} bytes or more"))),
-                _ => {}
+        let mut lines = Lines::new(file, None);
+        while let Some(Line { number, bytes: payload, .. }) = lines.next_line().map_err(|it| self.in_file(it))? {
+            if payload.len() >= LINE_BYTES_MAX {
+                return Err(self.in_file(format!("line {number} has {LINE_BYTES_MAX} bytes or more")));
             }
-            let payload = line.strip_suffix(b"\r\n").or(line.strip_suffix(b"\n")).unwrap_or(&line);
             if !payload.is_empty() {
                 chosen.receive(
                     &Datagram { source, source_port: 0, payload },

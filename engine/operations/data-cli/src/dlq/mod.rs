@@ -288,38 +288,25 @@ fn held(queue: LetterQueue, queue_dir: &Path) -> Result<HeldLetters, String> {
     Ok(letters)
 }
 
-/// Calls `visit` with each matching dead letter, until it returns false.
-fn matching(
-    letters: &HeldLetters,
-    filter: &LetterFilter,
-    mut visit: impl FnMut(&RecordView<'_>) -> Result<bool, String>,
-) -> Result<(), String> {
-    let mut reader = letters.reader().map_err(|error| error.to_string())?;
-    while let Some(letter) = reader.read().map_err(|error| error.to_string())? {
-        if filter.matches(&letter) && !visit(&letter)? {
-            break;
-        }
-    }
-    Ok(())
-}
-
 fn list(of: &Of, which: &Which, form: Form, limit: usize) -> Result<Verdict, String> {
     let mut out = BufWriter::new(std::io::stdout());
     let mut left = limit;
     let filter = which.filter();
     each(of, "dlq list", |queue, queue_dir| {
-        matching(&held(queue, queue_dir)?, &filter, |letter| {
-            if left == 0 {
-                return Ok(false);
-            }
-            left -= 1;
-            if form == Form::Row {
-                printed(writeln!(out, "{}", Row::of(queue, letter)))?;
-            } else {
-                print_json(queue, letter, form, &mut out)?;
-            }
-            Ok(true)
-        })
+        held(queue, queue_dir)?
+            .visit(&filter, |letter| {
+                if left == 0 {
+                    return Ok(false);
+                }
+                left -= 1;
+                if form == Form::Row {
+                    printed(writeln!(out, "{}", Row::of(queue, letter)))?;
+                } else {
+                    print_json(queue, letter, form, &mut out)?;
+                }
+                Ok(true)
+            })
+            .map(drop)
     })?;
     printed(out.flush())?;
     Ok(Verdict::Whole)
@@ -353,7 +340,7 @@ fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
     each(of, "dlq purge", |queue, queue_dir| {
         let mut letters = open(queue, queue_dir)?;
         let mut positions = Vec::new();
-        matching(letters.letters(), &filter, |letter| {
+        letters.letters().visit(&filter, |letter| {
             positions.push(Position { epoch: letter.epoch, offset: letter.offset });
             Ok(true)
         })?;
@@ -411,16 +398,18 @@ fn stats(of: &Of, which: &Which, json: bool) -> Result<Verdict, String> {
     let mut all: BTreeMap<&str, BTreeMap<String, Held>> = BTreeMap::new();
     each(of, "dlq stats", |queue, queue_dir| {
         let by_reason = all.entry(queue.as_str()).or_default();
-        matching(&held(queue, queue_dir)?, &filter, |letter| {
-            let held = by_reason.entry(reason_of_letter(letter).into_owned()).or_default();
-            if held.letters == 0 {
-                held.oldest_ns = letter.time_ns;
-            }
-            held.letters += 1;
-            held.payload_bytes += letter.event().payload().len() as u64;
-            held.newest_ns = held.newest_ns.max(letter.time_ns);
-            Ok(true)
-        })
+        held(queue, queue_dir)?
+            .visit(&filter, |letter| {
+                let held = by_reason.entry(reason_of_letter(letter).into_owned()).or_default();
+                if held.letters == 0 {
+                    held.oldest_ns = letter.time_ns;
+                }
+                held.letters += 1;
+                held.payload_bytes += letter.event().payload().len() as u64;
+                held.newest_ns = held.newest_ns.max(letter.time_ns);
+                Ok(true)
+            })
+            .map(drop)
     })?;
     let mut out = std::io::stdout().lock();
     if json {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use eventstream_config::Cluster;
-use eventstream_replica::disk::FileDisk;
+use eventstream_replica::Directory;
 use eventstream_replica::format::IDENTITY_FILE;
 use eventstream_replica::log::Archive;
 use eventstream_replication::NAME;
@@ -73,7 +73,7 @@ impl Replicated {
     /// Checks the entries in `first..=last` for corruption, and sets `next_offset` to the offset that follows the last
     /// intact entry.
     fn check(&self, first: u64, last: u64, next_offset: &mut u64) -> Result<Findings, String> {
-        let checked = FileDisk::new(&self.dir).and_then(|disk| {
+        let checked = Directory::new(&self.dir).and_then(|disk| {
             self.archive.check(&disk, first..=last, |head, _| {
                 *next_offset = head.tip.next_offset;
                 true

@@ -38,7 +38,7 @@ impl SendOptions {
     fn read_json(&self, mut lines: Lines<impl Read>, sending: &mut Sending<'_>) -> Result<(), String> {
         while let Some(line) = lines.next_line().map_err(|error| self.unreadable(&error))? {
             let parsed = ParsedLine::of(&line, Dialect::Text);
-            match parsed.and_then(|parsed| parsed.map(|parsed| parsed.event(self.priority.into())).transpose()) {
+            match parsed.and_then(|parsed| parsed.map(|parsed| parsed.event(self.priority)).transpose()) {
                 Ok(Some(event)) => sending.send(&event, Some(line.number))?,
                 Ok(None) => {}
                 Err(why) => sending.refused(Some(line.number), &why)?,

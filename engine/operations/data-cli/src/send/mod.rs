@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use eventstream_client::Priority;
-use eventstream_json::NewEvent;
+use eventstream_json::{NewEvent, parse_priority};
 use eventstream_text::file::{Encoding, encoding};
 use sending::Sending;
 
@@ -36,8 +37,9 @@ pub struct SendOptions {
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
     /// Priority of the events. This determines their class, unless the engine's configuration assigns one to the topic.
-    #[arg(long, value_enum, default_value_t = Level::Medium)]
-    priority: Level,
+    #[arg(long, default_value = "medium")]
+    #[arg(value_parser = PossibleValuesParser::new(Priority::ALL.map(Priority::as_str)).try_map(|it| parse_priority(&it)))]
+    priority: Priority,
     /// Read events from this file instead of standard input.
     #[arg(long, value_name = "PATH", conflicts_with = "payload")]
     file: Option<PathBuf>,
@@ -68,27 +70,6 @@ pub struct SendOptions {
     token: TokenOptions,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Level {
-    Batch,
-    Low,
-    Medium,
-    High,
-    Critical,
-}
-
-impl From<Level> for Priority {
-    fn from(level: Level) -> Self {
-        match level {
-            Level::Batch => Self::Batch,
-            Level::Low => Self::Low,
-            Level::Medium => Self::Medium,
-            Level::High => Self::High,
-            Level::Critical => Self::Critical,
-        }
-    }
-}
-
 impl SendOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
         let address = self.address.as_deref().unwrap_or(if self.udp { UDP_ADDRESS } else { ADDRESS });
@@ -103,7 +84,7 @@ impl SendOptions {
     }
 
     fn event<'e>(&self, topic: &'e str, payload: &'e [u8]) -> NewEvent<'e> {
-        NewEvent { topic: topic.into(), payload: payload.into(), priority: self.priority.into(), id: None }
+        NewEvent { topic: topic.into(), payload: payload.into(), priority: self.priority, id: None }
     }
 
     /// Returns the name of the input, for use in messages.

@@ -4,9 +4,10 @@
 //! prevent guessing, because tokens have 256 random bits.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use eventstream_text::network;
 use eventstream_text::throttle::Throttle;
 
 const LOG_TARGET: &str = "eventstream::access::failures";
@@ -15,8 +16,6 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of tracked addresses. Tracking more would not help, because a client with this many addresses can
 /// evade a per-address limit anyway.
 const ADDRESSES_MAX: usize = 4096;
-/// Mask for an IPv6 /64 prefix. A single host usually controls the whole prefix.
-const NETWORK: u128 = !0 << 64;
 
 struct FailureCount {
     count: u32,
@@ -30,22 +29,15 @@ pub(crate) struct Failures {
     refusal_log: Throttle<60>,
 }
 
-fn network(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from(u128::from(address) & NETWORK).into(),
-        address => address,
-    }
-}
-
 impl Failures {
     /// Returns whether `address` has reached the limit of `limit` failures per minute. A limit of 0 means unlimited.
     pub fn are_too_many(&self, address: Option<IpAddr>, limit: u32, now: Instant) -> bool {
-        let known = address.and_then(|address| self.addresses.get(&network(address)));
+        let known = address.and_then(|address| self.addresses.get(&network::of_host(address)));
         limit > 0 && known.is_some_and(|failed| failed.count >= limit && now.duration_since(failed.since) < WINDOW)
     }
 
     pub fn add(&mut self, address: Option<IpAddr>, now: Instant) {
-        let Some(address) = address.map(network) else { return };
+        let Some(address) = address.map(network::of_host) else { return };
         if self.addresses.len() >= ADDRESSES_MAX && !self.addresses.contains_key(&address) {
             self.addresses.retain(|_, failed| now.duration_since(failed.since) < WINDOW);
             if self.addresses.len() >= ADDRESSES_MAX {

@@ -10,7 +10,7 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, bounded};
 
 use super::write_times::WriteTimes;
-use crate::disk::FileDisk;
+use crate::Directory;
 use crate::log::Job;
 
 /// Handle to the disk thread. Dropping it waits for the current job, after which nothing writes to the directory.
@@ -24,7 +24,7 @@ pub struct DiskThread {
 
 impl DiskThread {
     pub fn start(directory: &Path) -> io::Result<Self> {
-        let mut disk = FileDisk::new(directory)?;
+        let mut disk = Directory::new(directory)?;
         // Only one job is in flight at a time.
         let ((jobs, to_do), (results, done)) = (channel::<Job>(), bounded(1));
         let times = Arc::new(WriteTimes::default());

@@ -41,9 +41,9 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use tokio::sync::oneshot;
 
+use crate::Directory;
 use crate::EventId;
 use crate::Records;
-use crate::disk::FileDisk;
 use crate::format::{FIRST_EPOCH, Receipt, Sequence, Tip};
 use crate::log::{Archive, Log, OpenError, read_identity};
 #[cfg(doc)]
@@ -281,7 +281,7 @@ fn open_and_run<R: Records + Clone>(
         directory, node: node_options, tick, listener, address, tls, settings, id_scope, protocol, ..
     } = options;
     let (mut applied, notify, maintenance) = (options.applied, options.forwarded, options.maintenance);
-    let disk = FileDisk::new(&directory)?;
+    let disk = Directory::new(&directory)?;
     // Declared before the threads so that the lock outlives them: they can write until they are dropped.
     let _lock = lock(&directory)?;
     let seed = node_options.seed;

@@ -15,8 +15,8 @@ use raft::eraftpb::MessageType;
 use super::Request;
 use super::repair::Repairer;
 use super::status::{Peer, Status};
+use crate::Directory;
 use crate::Records;
-use crate::disk::FileDisk;
 use crate::log::{Archive, Log, OpenError, Retention};
 use crate::node::{Node, NodeOptions, Role, Stopped};
 use crate::transport::{Incoming, Peers};
@@ -47,7 +47,7 @@ impl<R: Records + Clone> Opener<R> {
 
     pub fn open(&mut self, directory: &Path) -> Result<Node<R>, OpenError> {
         self.options.seed = self.options.seed.wrapping_add(1);
-        let (mut disk, reader) = (FileDisk::new(directory)?, Box::new(FileDisk::new(directory)?));
+        let (mut disk, reader) = (Directory::new(directory)?, Directory::new(directory)?);
         let node = Node::open(&mut disk, reader, self.records.clone(), self.options.clone())?;
         self.opened_at = Instant::now();
         Ok(node)
@@ -76,7 +76,7 @@ impl<R: Records + Clone> Outage<'_, R> {
         self.report(cause.to_string(), None);
         while !self.repairer.is_stopping() {
             let attempt = Instant::now();
-            let surveyed = FileDisk::new(&self.repairer.directory).ok().and_then(|disk| Archive::survey(&disk).ok());
+            let surveyed = Directory::new(&self.repairer.directory).ok().and_then(|disk| Archive::survey(&disk).ok());
             let archive = surveyed.map(Arc::new);
             let known = self.status.load().failure.clone().unwrap_or_default();
             self.report(known, archive.clone());
@@ -125,7 +125,7 @@ impl<R: Records + Clone> Outage<'_, R> {
     /// Repairs one corrupt segment. Newer segments are tried first, because opening the log reads only the newest
     /// segments. Returns whether a segment was repaired, and a message that describes the next step.
     fn repair(&self, archive: &Archive) -> (bool, String) {
-        let created = FileDisk::new(&self.repairer.directory).and_then(|mut disk| archive.create_missing(&mut disk));
+        let created = Directory::new(&self.repairer.directory).and_then(|mut disk| archive.create_missing(&mut disk));
         if let Err(error) = created {
             return (false, format!("cannot create a missing segment: {error}"));
         }
@@ -158,8 +158,8 @@ impl<R: Records + Clone> Outage<'_, R> {
         let retention = self.repairer.maintenance.lock().retention.unwrap_or(configured);
         let idle_ns = u64::try_from(idle.as_nanos()).unwrap_or(u64::MAX);
         let trim = || {
-            let reader = Box::new(FileDisk::new(directory)?);
-            Log::trim(&mut FileDisk::new(directory)?, reader, options.clone(), (retention, idle_ns))
+            let reader = Directory::new(directory)?;
+            Log::trim(&mut Directory::new(directory)?, reader, options.clone(), (retention, idle_ns))
         };
         let failed = trim().err().map_or_else(String::new, |error| format!(" (retention failed: {error})"));
         format!(

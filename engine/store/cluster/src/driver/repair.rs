@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::Request;
+use crate::Directory;
 use crate::decoding;
-use crate::disk::FileDisk;
 use crate::format::Entry;
 use crate::format::Kind;
 use crate::log::{Archive, Corruption, MetadataFile, Repairs, Unavailable};
@@ -122,7 +122,7 @@ impl Repairer {
         let (first, last) = (range.first.max(archive.first()), range.last.min(archive.committed));
         let mut read = RangeRead { first, last, lost_checksum: Some(0), ..RangeRead::default() };
         let mut bytes_left = if range.wants_entries { RETURNED_BYTES } else { CHECKED_BYTES };
-        let found = archive.check(&FileDisk::new(&self.directory)?, first..=last, |head, payload| {
+        let found = archive.check(&Directory::new(&self.directory)?, first..=last, |head, payload| {
             // Exclude the timestamp and the running checksum. They can differ in intact entries of old releases.
             let fields =
                 [head.tip.index, head.tip.term, head.tip.next_offset, head.kind as u64, head.payload_checksum.into()];
@@ -156,7 +156,7 @@ impl Repairer {
             }
         }
         if !range.wants_entries && range.first <= archive.first() {
-            let files = MetadataFile::find_corrupt(&FileDisk::new(&self.directory)?)?;
+            let files = MetadataFile::find_corrupt(&Directory::new(&self.directory)?)?;
             read.corruption.extend(files.iter().map(MetadataFile::to_string));
             self.maintenance.lock().corrupt_files = files;
         }
@@ -214,7 +214,7 @@ impl Repairer {
     /// Repairs a segment, and reports the outcome in the log and the status. Returns a result for each corrupt part.
     pub fn repair(&self, archive: &Archive, segment: u64) -> Vec<Result<(), Unavailable>> {
         let repair = || -> io::Result<Repairs> {
-            let mut disk = FileDisk::new(&self.directory)?;
+            let mut disk = Directory::new(&self.directory)?;
             let repairs = archive.repair_or_mark_lost(&mut disk, segment, &mut |range| self.fetch(archive, range))?;
             // A copy from another node may already be marked as lost.
             for (Corruption { entries, .. }, _) in repairs.iter().filter(|(_, result)| result.is_ok()) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crossbeam_channel::RecvTimeoutError;
 
 use super::repair::Repairer;
-use crate::disk::FileDisk;
+use crate::Directory;
 use crate::format::Head;
 use crate::log::{Archive, MetadataFile};
 
@@ -23,7 +23,7 @@ impl Repairer {
     pub(super) fn scrub(&self, bytes_per_s: u64) {
         let mut pause = Duration::ZERO;
         while self.sleep(pause) {
-            pause = match (self.open_archive(), FileDisk::new(&self.directory)) {
+            pause = match (self.open_archive(), Directory::new(&self.directory)) {
                 (Some((archive, _)), Ok(disk)) => {
                     self.scrub_once(&archive, &disk, bytes_per_s);
                     PASS_INTERVAL
@@ -33,7 +33,7 @@ impl Repairer {
         }
     }
 
-    fn scrub_once(&self, archive: &Archive, disk: &FileDisk, bytes_per_s: u64) {
+    fn scrub_once(&self, archive: &Archive, disk: &Directory, bytes_per_s: u64) {
         match MetadataFile::find_corrupt(disk) {
             Ok(files) => self.maintenance.lock().corrupt_files.extend(files),
             Err(error) => tracing::error!("cannot check the metadata files of the replicated log: {error}"),

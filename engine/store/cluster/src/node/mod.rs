@@ -27,8 +27,8 @@ use fastrand::Rng;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Config, RawNode, StateRole};
 
+use crate::Directory;
 use crate::Records;
-use crate::disk::Disk;
 use crate::format::{Identity, State};
 use crate::ids::CommittedIds;
 use crate::log::{Job, Log, LogOptions, MetadataFile, OpenError, Retention};
@@ -127,12 +127,7 @@ pub struct Node<R> {
 
 impl<R: Records> Node<R> {
     /// Opens the node's directory. `disk` is used only during this call. `reader` must read the same files.
-    pub fn open(
-        disk: &mut dyn Disk,
-        reader: Box<dyn Disk>,
-        records: R,
-        options: NodeOptions,
-    ) -> Result<Self, OpenError> {
+    pub fn open(disk: &mut Directory, reader: Directory, records: R, options: NodeOptions) -> Result<Self, OpenError> {
         let (mut log, commit) = Log::open(disk, reader, options.log.clone(), options.seed)?;
         let (state, ids) = replay::replay(&mut log, commit, &records, &options)?;
         log.set_start(state.clone());

@@ -5,7 +5,6 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
 use super::{Claim, Node, NodeOptions};
-use crate::disk::Disk as _;
 use crate::format::{Checkpoint, Entry, Identity, Kind, Member, Members, Stamp, State, Tip};
 use crate::ids::Age;
 use crate::log::{Log, LogOptions, Retention, create};
@@ -26,12 +25,12 @@ fn members(voters: &[u64], learners: &[u64]) -> Members {
 fn made(id: u64, members: Members) -> SimulatedDisk {
     let disk = SimulatedDisk::default();
     let state = State { tip: Tip { index: 1, term: 1, ..Tip::default() }, members, ..State::default() };
-    create(&mut disk.clone(), &Identity { cluster: 1, node: id, epoch: 1, directory: id }, &state).unwrap();
+    create(&mut disk.directory(), &Identity { cluster: 1, node: id, epoch: 1, directory: id }, &state).unwrap();
     disk
 }
 
 fn open(disk: &SimulatedDisk) -> TestNode {
-    Node::open(&mut disk.clone(), Box::new(disk.clone()), TestRecords, options()).unwrap()
+    Node::open(&mut disk.directory(), disk.directory(), TestRecords, options()).unwrap()
 }
 
 #[test]
@@ -54,7 +53,7 @@ fn the_only_voter_sends_nothing_before_its_vote_is_durable() {
 
 #[test]
 fn the_only_voter_may_stop_once_its_writes_are_done() {
-    let mut disk = made(1, members(&[1], &[2]));
+    let disk = made(1, members(&[1], &[2]));
     let mut node = open(&disk);
     let mut write_count = 0;
     for time in 0..200 {
@@ -62,7 +61,7 @@ fn the_only_voter_may_stop_once_its_writes_are_done() {
         while let Some(job) = node.take_output().job {
             assert!(node.must_finish_leading());
             write_count += 1;
-            node.job_done(job.number, job.perform(&mut disk)).unwrap();
+            node.job_done(job.number, job.perform(&mut disk.directory())).unwrap();
         }
     }
     assert!(write_count > 0 && node.is_leader() && !node.must_finish_leading());
@@ -71,7 +70,7 @@ fn the_only_voter_may_stop_once_its_writes_are_done() {
 #[test]
 fn the_last_events_of_a_quiet_stream_expire_on_time() {
     const SECOND_NS: u64 = 1_000_000_000;
-    let mut disk = made(1, members(&[1], &[]));
+    let disk = made(1, members(&[1], &[]));
     let mut node = open(&disk);
     node.set_retention(Retention { bytes: u64::MAX, age_ns: Some(100 * SECOND_NS) });
     for second in 0..400 {
@@ -80,7 +79,7 @@ fn the_last_events_of_a_quiet_stream_expire_on_time() {
             node.propose(second * SECOND_NS, node.term(), vec![0; 36], 1).unwrap();
         }
         while let Some(job) = node.take_output().job {
-            node.job_done(job.number, job.perform(&mut disk)).unwrap();
+            node.job_done(job.number, job.perform(&mut disk.directory())).unwrap();
         }
         let has_events = node.log().extents(&node.state().tip).iter().any(|one| one.first_offset < one.next_offset);
         assert_eq!(has_events, (200..=300).contains(&second) || has_events && second == 301, "second {second}");
@@ -96,13 +95,13 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     let disk = made(1, members(&[1], &[]));
     let work = |node: &mut TestNode| {
         while let Some(job) = node.take_output().job {
-            node.job_done(job.number, job.perform(&mut disk.clone())).unwrap();
+            node.job_done(job.number, job.perform(&mut disk.directory())).unwrap();
         }
     };
     // Also returns the number of bytes read.
     let start = || {
         let before = disk.read_bytes();
-        let mut node = Node::open(&mut disk.clone(), Box::new(disk.clone()), TestRecords, options.clone()).unwrap();
+        let mut node = Node::open(&mut disk.directory(), disk.directory(), TestRecords, options.clone()).unwrap();
         while !node.is_leader() {
             node.tick(0).unwrap();
             work(&mut node);
@@ -119,9 +118,9 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
         work(&mut node);
     }
     // A checkpoint must not hide that the end of the log is lost.
-    let (mut truncated, last) = (SimulatedDisk::default(), node.log().last_extent(&node.state().tip).unwrap());
-    truncated.clone_from_disk(&disk);
-    truncated.truncate(last.file, last.end / 2).unwrap();
+    let (truncated, last) =
+        (SimulatedDisk::copy_of(&disk.directory()), node.log().last_extent(&node.state().tip).unwrap());
+    truncated.directory().truncate(last.file, last.end / 2).unwrap();
     assert!(open(&truncated).log().is_catching_up());
 
     let restart = || {
@@ -132,8 +131,8 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     };
     assert!(restart() < 3 << 20);
     // A log without checkpoints, as an older release or a backup leaves it, is read once.
-    let files = disk.list().unwrap();
-    files.iter().filter(|file| Checkpoint::is_file(file)).for_each(|file| disk.clone().remove(file).unwrap());
+    let files = disk.directory().list().unwrap();
+    files.iter().filter(|file| Checkpoint::is_file(file)).for_each(|file| disk.directory().remove(file).unwrap());
     assert!(restart() > ids.len() * ENTRY_BYTES);
     assert!(restart() < 3 << 20);
 }
@@ -161,10 +160,10 @@ fn entry(index: u64, removed: Option<u64>) -> Entry {
 fn deadlocked() -> [TestNode; 2] {
     let node = |id, last: u64, commit, term| {
         let disk = made(id, members(&[1, 2], &[]));
-        let mut log = Log::open(&mut disk.clone(), Box::new(disk.clone()), options().log, 1).unwrap().0;
+        let mut log = Log::open(&mut disk.directory(), disk.directory(), options().log, 1).unwrap().0;
         log.set_vote(term, 0);
         log.append((2..=last).map(|index| entry(index, (index == 3).then_some(1))).collect(), commit);
-        log.take_job().unwrap().perform(&mut disk.clone()).unwrap();
+        log.take_job().unwrap().perform(&mut disk.directory()).unwrap();
         open(&disk)
     };
     [node(1, 5, 3, 1), node(2, 4, 1, 2)]

@@ -4,7 +4,8 @@ use raft::StateRole;
 
 use super::{Node, Records};
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Role {
     Leader,
     /// The node is a candidate or pre-candidate in an election.
@@ -17,12 +18,7 @@ pub enum Role {
 
 impl Role {
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Candidate => "candidate",
-            Self::Follower => "follower",
-            Self::Learner => "learner",
-        }
+        self.into_str()
     }
 }
 

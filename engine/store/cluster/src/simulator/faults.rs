@@ -194,7 +194,7 @@ impl World<'_> {
         if let Some(job) = machine.job.take() {
             machine.disk.begin_job();
             machine.disk.stop_in(Some(self.random.u32(..12)));
-            let _ = job.perform(&mut machine.disk);
+            let _ = job.perform(&mut machine.disk.directory());
             machine.disk.stop_in(None);
         }
         if loses_power {

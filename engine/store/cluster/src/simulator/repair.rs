@@ -6,7 +6,7 @@ use crate::log::{Archive, Unavailable};
 impl World<'_> {
     /// Returns whether opening the log again may succeed.
     pub fn repair(&mut self, at: usize) -> bool {
-        let mut disk = self.machines[at].disk.clone();
+        let mut disk = self.machines[at].disk.directory();
         let Ok(archive) = Archive::survey(&disk) else { return false };
         if archive.create_missing(&mut disk).is_err() {
             return true;
@@ -23,7 +23,7 @@ impl World<'_> {
                 let theirs = node.log().archive(node.state().tip.index, node.state().members.clone());
                 let mut entries = Vec::new();
                 let wanted = *range.start()..=theirs.committed.min(*range.end());
-                let checked = theirs.check(&machine.disk, wanted, |head, payload| {
+                let checked = theirs.check(&machine.disk.directory(), wanted, |head, payload| {
                     let follows = head.tip.index == range.start() + entries.len() as u64;
                     entries.extend(follows.then(|| head.to_entry(payload)));
                     follows

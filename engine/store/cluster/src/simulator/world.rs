@@ -164,9 +164,9 @@ impl<'p> World<'p> {
     pub fn add_machine(&mut self, state: &State) -> u64 {
         let id = self.machines.len() as u64 + 1;
         let hours = if self.random.bool() { 0 } else { self.random.u64(..1 << 30) };
-        let mut machine = Machine::new(id, ((1 << 40) + hours, self.random.u64(..10)));
+        let machine = Machine::new(id, ((1 << 40) + hours, self.random.u64(..10)));
         let identity = Identity { cluster: 7, node: id, epoch: 1, directory: id };
-        create(&mut machine.disk, &identity, state).unwrap();
+        create(&mut machine.disk.directory(), &identity, state).unwrap();
         self.machines.push(machine);
         self.after(1, Event::Start { machine: id as usize - 1 });
         id
@@ -362,7 +362,7 @@ impl<'p> World<'p> {
         let job = machine.job.take()?;
         machine.disk.begin_job();
         machine.disk.fill(machine.is_full_until > time);
-        let result = job.perform(&mut machine.disk);
+        let result = job.perform(&mut machine.disk.directory());
         if result.is_ok() {
             machine.durable = machine.job_covers;
         }
@@ -411,11 +411,11 @@ impl<'p> World<'p> {
         let stops_in = (!self.is_healed && self.random.u64(..10) == 0).then(|| 1 + self.random.u32(..12));
         machine.disk.stop_in(stops_in);
         let options = NodeOptions { seed: self.random.u64(..), ..self.options.clone() };
-        let (mut disk, reader) = (machine.disk.clone(), Box::new(machine.disk.clone()));
+        let (mut disk, reader) = (machine.disk.directory(), machine.disk.directory());
         if self.random.u64(..4) == 0 {
             // Ignore errors here, because opening the log reports them.
             let retention = Retention { bytes: options.log.retention_bytes / 2, age_ns: None };
-            let _ = Log::trim(&mut disk, reader.clone(), options.log.clone(), (retention, 0));
+            let _ = Log::trim(&mut disk, machine.disk.directory(), options.log.clone(), (retention, 0));
         }
         let opened = Node::open(&mut disk, reader, TestRecords, options);
         machine.disk.stop_in(None);

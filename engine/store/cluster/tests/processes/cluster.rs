@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use eventstream_cluster::disk::FileDisk;
+use eventstream_cluster::Directory;
 use eventstream_cluster::format::{Identity, Member, State, Tip};
 use eventstream_cluster::{create, transport};
 use eventstream_support::process::Process;
@@ -126,7 +126,7 @@ impl Cluster {
         let members = NODES.into_iter().map(member).collect();
         let state = if is_first { State { tip, members, ..State::default() } } else { State::default() };
         let identity = Identity { cluster: variant.cluster, node, epoch: 1, directory: number(node) };
-        create(&mut FileDisk::new(&directory).unwrap(), &identity, &state).unwrap();
+        create(&mut Directory::new(&directory).unwrap(), &identity, &state).unwrap();
     }
 
     pub fn start(&mut self, node: u64, variant: &Variant) {

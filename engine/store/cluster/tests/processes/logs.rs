@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use eventstream_cluster::disk::FileDisk;
+use eventstream_cluster::Directory;
 use eventstream_cluster::format::Kind;
 use eventstream_cluster::log::Log;
 
@@ -17,8 +17,8 @@ pub struct Record {
 }
 
 fn open(directory: &Path) -> Log {
-    let disk = || FileDisk::new(directory).unwrap();
-    Log::open(&mut disk(), Box::new(disk()), options(SEGMENT_BYTES).log, 1).unwrap().0
+    let disk = || Directory::new(directory).unwrap();
+    Log::open(&mut disk(), disk(), options(SEGMENT_BYTES).log, 1).unwrap().0
 }
 
 /// Returns the index of the first retained entry.

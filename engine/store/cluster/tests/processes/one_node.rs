@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use eventstream_cluster::disk::FileDisk;
+use eventstream_cluster::Directory;
 use eventstream_cluster::driver::{Driver, DriverOptions, Proposed, Request, StartError};
 use eventstream_cluster::format::{IDENTITY_FILE, Identity, Member, State, Tip, epoch_of};
 use eventstream_cluster::recovery::Survivor;
@@ -20,7 +20,7 @@ const TICK_NS: u64 = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn open(directory: &Path) -> Node<Plain> {
-    let (mut disk, reader) = (FileDisk::new(directory).unwrap(), Box::new(FileDisk::new(directory).unwrap()));
+    let (mut disk, reader) = (Directory::new(directory).unwrap(), Directory::new(directory).unwrap());
     Node::open(&mut disk, reader, Plain, options(4096)).unwrap()
 }
 
@@ -32,7 +32,7 @@ struct DiskThread {
 
 impl DiskThread {
     fn new(directory: &Path) -> Self {
-        let mut disk = FileDisk::new(directory).unwrap();
+        let mut disk = Directory::new(directory).unwrap();
         let ((jobs, to_do), (done, results)) = (channel::<Job>(), channel());
         std::thread::spawn(move || to_do.iter().try_for_each(|job| done.send((job.number, job.perform(&mut disk)))));
         Self { jobs, results }
@@ -74,7 +74,7 @@ fn make_among(members: &[(u64, bool)], removed: &[u64]) -> TempDir {
     let (members, removed) = (members.iter().map(member).collect(), removed.iter().copied().collect());
     let first = State { tip: Tip { index: 1, term: 1, ..Tip::default() }, members, removed, ..State::default() };
     let identity = Identity { cluster: 1, node: 9, epoch: 1, directory: 5 };
-    create(&mut FileDisk::new(directory.path()).unwrap(), &identity, &first).unwrap();
+    create(&mut Directory::new(directory.path()).unwrap(), &identity, &first).unwrap();
     directory
 }
 

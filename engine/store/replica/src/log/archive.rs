@@ -11,7 +11,7 @@ use std::{fmt, io};
 use super::segment::{Scan, Segment};
 use super::survey::{Strictness, Survey};
 use super::{Extent, Log, OpenError};
-use crate::disk::Disk;
+use crate::Directory;
 use crate::format::{Entry, HEAD_BYTES, HEADER_BYTES, Head, Kind, Members, Tip, encode_entry};
 
 #[derive(Clone, Debug, Default)]
@@ -98,7 +98,7 @@ impl Log {
 
 impl Archive {
     /// Scans a log that is not open and may be corrupt.
-    pub fn survey(disk: &dyn Disk) -> Result<Self, OpenError> {
+    pub fn survey(disk: &Directory) -> Result<Self, OpenError> {
         let survey = Survey::of(disk, Strictness::Tolerant)?;
         let end = survey.last().next_offset;
         let lost_offsets = survey.has_lost_tail.then(|| end..survey.recorded.next_offset.max(end));
@@ -135,7 +135,7 @@ impl Archive {
     /// corruption found.
     pub fn check(
         &self,
-        disk: &dyn Disk,
+        disk: &Directory,
         entries: RangeInclusive<u64>,
         mut each: impl FnMut(&Head, &[u8]) -> bool,
     ) -> io::Result<Vec<Corruption>> {
@@ -151,7 +151,7 @@ impl Archive {
 
     /// Recreates missing segments as empty files, so that a repair can fill them. The log must be closed, because
     /// retention deletes files while it is open.
-    pub fn create_missing(&self, disk: &mut dyn Disk) -> io::Result<()> {
+    pub fn create_missing(&self, disk: &mut Directory) -> io::Result<()> {
         let files = disk.list()?;
         for segment in self.segments.iter().filter(|segment| !files.iter().any(|file| **file == *segment.file)) {
             disk.create(&segment.file, 0)?;
@@ -161,7 +161,7 @@ impl Archive {
     }
 
     /// Checks one segment and replaces its corrupt committed entries with copies from other nodes.
-    pub fn repair(&self, disk: &mut dyn Disk, number: u64, fetch: Fetch<'_>) -> io::Result<Repairs> {
+    pub fn repair(&self, disk: &mut Directory, number: u64, fetch: Fetch<'_>) -> io::Result<Repairs> {
         let Some(segment) = self.segments.iter().find(|segment| segment.name.number == number) else {
             return Ok(Vec::new());
         };
@@ -187,7 +187,7 @@ impl Archive {
 
     /// Like [`repair`](Self::repair), but marks an entry as lost if no node has an intact copy, so that the log can be
     /// opened and replicated. Such entries are returned as successful repairs with `is_lost` set.
-    pub fn repair_or_mark_lost(&self, disk: &mut dyn Disk, number: u64, fetch: Fetch<'_>) -> io::Result<Repairs> {
+    pub fn repair_or_mark_lost(&self, disk: &mut Directory, number: u64, fetch: Fetch<'_>) -> io::Result<Repairs> {
         let mut repairs = Vec::new();
         loop {
             let (mut failed, mut has_marked) = (Vec::new(), false);
@@ -215,7 +215,7 @@ impl Archive {
     /// Marks the first entry of a corrupt region as lost, and returns a description of that entry. Returns `None` if
     /// the entry's header is also corrupt. Also returns `None` for a membership change, because nodes must never skip
     /// those.
-    fn mark_lost(&self, disk: &mut dyn Disk, corruption: &Corruption) -> io::Result<Option<Corruption>> {
+    fn mark_lost(&self, disk: &mut Directory, corruption: &Corruption) -> io::Result<Option<Corruption>> {
         let Some(segment) = self.segments.iter().find(|segment| segment.name.number == corruption.segment) else {
             return Ok(None);
         };
@@ -249,7 +249,7 @@ impl Archive {
 
     fn rewrite(
         &self,
-        disk: &mut dyn Disk,
+        disk: &mut Directory,
         segment: &Segment,
         corruption: &Corruption,
         fetch: Fetch<'_>,
@@ -285,7 +285,7 @@ impl Archive {
 
 /// Checks the given entries of one segment. Returns `false` if `each` stopped the check.
 fn check_segment(
-    disk: &dyn Disk,
+    disk: &Directory,
     segment: &Segment,
     entries: RangeInclusive<u64>,
     each: &mut dyn FnMut(&Head, &[u8]) -> bool,

@@ -5,7 +5,7 @@
 
 use super::Log;
 use super::segment::Segment;
-use crate::disk::{Disk, read_all};
+use crate::Directory;
 use crate::format::{Checkpoint, HEADER_BYTES, IdList, Index, State, Tip, entry_bytes};
 
 /// Distance between checkpoints, in bytes of entries. Startup reads about twice this much of the log.
@@ -43,8 +43,8 @@ impl PendingCheckpoint {
 
 impl Segment {
     /// Reads the checkpoints up to the entry `last`, each with the position at which it ends in the file.
-    pub(super) fn checkpoints(&self, disk: &dyn Disk, last: u64) -> Vec<(Checkpoint, u64)> {
-        let bytes = read_all(disk, &Checkpoint::file(&self.name)).unwrap_or_default();
+    pub(super) fn checkpoints(&self, disk: &Directory, last: u64) -> Vec<(Checkpoint, u64)> {
+        let bytes = disk.read_all(&Checkpoint::file(&self.name)).unwrap_or_default();
         let (mut found, mut tip, mut position) = (Vec::new(), self.before, 0);
         while let Some((checkpoint, size)) = Checkpoint::decode(&bytes[position..])
             && checkpoint.before == tip
@@ -68,7 +68,7 @@ impl Log {
     pub fn resume_checkpoints(&mut self, first: u64, commit: u64) -> Vec<Checkpoint> {
         let segment = self.segments.get(self.segment_with(first)).filter(|segment| segment.name.base_index == first);
         let Some(segment) = segment else { return Vec::new() };
-        let found = segment.checkpoints(&*self.reader, commit.min(segment.last.index));
+        let found = segment.checkpoints(&self.reader, commit.min(segment.last.index));
         if let Some((last, file_bytes)) = found.last() {
             self.checkpoint = PendingCheckpoint::after(last, *file_bytes);
         }

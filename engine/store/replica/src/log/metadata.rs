@@ -5,7 +5,7 @@
 use std::{fmt, io};
 
 use super::Log;
-use crate::disk::{Disk, read_all};
+use crate::Directory;
 use crate::format::{IDENTITY_FILE, Identity, Index, SegmentName, VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
 
 /// Number of consecutive failed checks after which a file counts as corrupt. A single check can overlap with a write or
@@ -32,7 +32,7 @@ impl fmt::Display for MetadataFile {
 
 impl MetadataFile {
     /// Returns the files that are corrupt or missing. The log may be open on another thread.
-    pub fn find_corrupt(disk: &dyn Disk) -> io::Result<Vec<Self>> {
+    pub fn find_corrupt(disk: &Directory) -> io::Result<Vec<Self>> {
         let mut suspects = vec![Self::Identity, Self::Vote, Self::OldestIndex];
         for _ in 0..CHECKS {
             for file in std::mem::take(&mut suspects) {
@@ -44,8 +44,8 @@ impl MetadataFile {
         Ok(suspects)
     }
 
-    fn is_intact(self, disk: &dyn Disk) -> io::Result<bool> {
-        let read = |file: &str| match read_all(disk, file) {
+    fn is_intact(self, disk: &Directory) -> io::Result<bool> {
+        let read = |file: &str| match disk.read_all(file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             bytes => bytes,
         };

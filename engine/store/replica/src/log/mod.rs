@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 
-use crate::disk::Disk;
+use crate::Directory;
 use crate::format::{
     CATCHING_UP_FILE, Entry, HEADER_BYTES, Identity, Index, SYNCED_FILE, SegmentHeader, SegmentName, Stamp, State,
     Synced, Tip, Vote, encode_entry, entry_bytes, epoch_of,
@@ -88,7 +88,7 @@ pub struct Log {
     identity: Identity,
     random: Rng,
     /// Used to read entries that are no longer in memory.
-    reader: Box<dyn Disk>,
+    reader: Directory,
     /// The error from the last failed attempt to read an entry from disk.
     unreadable: RefCell<Option<OpenError>>,
     vote: Vote,

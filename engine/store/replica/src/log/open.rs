@@ -15,7 +15,7 @@ use super::checkpoints::PendingCheckpoint;
 use super::plan::Plan;
 use super::survey::{Strictness, Survey};
 use super::{Item, Log, LogOptions, Retention};
-use crate::disk::{Disk, read_all};
+use crate::Directory;
 use crate::format::{
     CATCHING_UP_FILE, IDENTITY_FILE, Identity, Index, SYNCED_FILE, State, VOTE_COPY_POSITIONS, VOTE_FILE, Vote,
     first_term,
@@ -46,7 +46,7 @@ pub(super) fn corrupt<T>(what: impl Into<String>) -> Result<T, OpenError> {
 
 /// Initializes the directory of a new node. `state` holds the initial members of a new cluster, or is empty if the node
 /// will join an existing cluster.
-pub fn create(disk: &mut dyn Disk, identity: &Identity, state: &State) -> io::Result<()> {
+pub fn create(disk: &mut Directory, identity: &Identity, state: &State) -> io::Result<()> {
     let mut plan = Plan::default();
     let index = Index { resets: true, state: state.clone(), ..Index::default() };
     plan.write_file(Index::file(0).into(), index.encode());
@@ -61,15 +61,15 @@ pub fn create(disk: &mut dyn Disk, identity: &Identity, state: &State) -> io::Re
 }
 
 /// Reads the identity file, which records the cluster and node that the directory belongs to.
-pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
-    match read_all(disk, IDENTITY_FILE) {
+pub fn read_identity(disk: &Directory) -> Result<Identity, OpenError> {
+    match disk.read_all(IDENTITY_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(OpenError::NoIdentity),
         bytes => Identity::decode(&bytes?).map_or_else(|| corrupt("identity"), Ok),
     }
 }
 
 /// Reads the newest intact copy of the vote.
-fn read_vote(disk: &dyn Disk) -> Result<Vote, OpenError> {
+fn read_vote(disk: &Directory) -> Result<Vote, OpenError> {
     let mut newest = None;
     for position in VOTE_COPY_POSITIONS {
         let mut bytes = [0; Vote::BYTES];
@@ -82,8 +82,8 @@ fn read_vote(disk: &dyn Disk) -> Result<Vote, OpenError> {
 impl Log {
     /// Opens a node's directory. `reader` is used to read the same files later, while jobs run on `disk`.
     pub fn open(
-        disk: &mut dyn Disk,
-        reader: Box<dyn Disk>,
+        disk: &mut Directory,
+        reader: Directory,
         options: LogOptions,
         seed: u64,
     ) -> Result<(Self, u64), OpenError> {
@@ -132,8 +132,8 @@ impl Log {
     /// Applies retention to a closed log. Unlike opening the log, this needs no free space. `idle_ns` is a lower bound
     /// on the time since the last entry was written.
     pub fn trim(
-        disk: &mut dyn Disk,
-        reader: Box<dyn Disk>,
+        disk: &mut Directory,
+        reader: Directory,
         options: LogOptions,
         (retention, idle_ns): (Retention, u64),
     ) -> Result<(), OpenError> {
@@ -152,8 +152,8 @@ impl Log {
     }
 
     /// Builds the log from a survey, with no entries in memory and no writes planned.
-    fn load(survey: &Survey, reader: Box<dyn Disk>, options: LogOptions, seed: u64) -> Result<Self, OpenError> {
-        let (identity, mut vote) = (read_identity(&*reader)?, read_vote(&*reader)?);
+    fn load(survey: &Survey, reader: Directory, options: LogOptions, seed: u64) -> Result<Self, OpenError> {
+        let (identity, mut vote) = (read_identity(&reader)?, read_vote(&reader)?);
         // A node must never lead in a term from an epoch earlier than its cluster's.
         if vote.term < first_term(identity.epoch) {
             vote = Vote { number: vote.number + 1, term: first_term(identity.epoch), candidate: 0 };

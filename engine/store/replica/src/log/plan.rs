@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::disk::Disk;
+use crate::Directory;
 use crate::format::{HEADER_BYTES, VOTE_COPY_POSITIONS, VOTE_FILE, Vote};
 use crate::safeguard::{Safeguard, is_enabled};
 
@@ -29,7 +29,7 @@ pub struct Job {
 }
 
 impl Job {
-    pub fn perform(&self, disk: &mut dyn Disk) -> io::Result<()> {
+    pub fn perform(&self, disk: &mut Directory) -> io::Result<()> {
         self.operations.iter().try_for_each(|operation| match operation {
             Operation::Create { file, preallocate_bytes } => disk.create(file, *preallocate_bytes),
             Operation::Write { file, position, bytes } => disk.write(file, *position, bytes),

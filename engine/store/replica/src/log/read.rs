@@ -68,7 +68,7 @@ impl Log {
         let skipped = self.segments.partition_point(|segment| segment.last.index < first);
         for segment in self.segments.iter().skip(skipped) {
             let mut scan =
-                Scan::new(&*self.reader, &segment.file, segment.name.salt, segment.mark_before(next).position);
+                Scan::new(&self.reader, &segment.file, segment.name.salt, segment.mark_before(next).position);
             while next <= last.min(segment.last.index) {
                 let position = scan.position;
                 let found = scan.next()?;

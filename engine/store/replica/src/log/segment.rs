@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::disk::Disk;
+use crate::Directory;
 use crate::format::{ALIGN, HEAD_BYTES, HEADER_BYTES, Head, Index, Mark, SegmentHeader, SegmentName, Tip};
 
 /// Distance between the marks that readers use for seeking, in bytes. It is about the size of one read, so closer marks
@@ -73,7 +73,7 @@ impl Segment {
 
 /// Reads a segment file one entry at a time.
 pub(super) struct Scan<'d> {
-    disk: &'d dyn Disk,
+    disk: &'d Directory,
     file: &'d str,
     salt: u32,
     pub position: u64,
@@ -82,7 +82,7 @@ pub(super) struct Scan<'d> {
 }
 
 impl<'d> Scan<'d> {
-    pub fn new(disk: &'d dyn Disk, file: &'d str, salt: u32, position: u64) -> Self {
+    pub fn new(disk: &'d Directory, file: &'d str, salt: u32, position: u64) -> Self {
         Self { disk, file, salt, position, buffer: Vec::new(), buffer_start: 0 }
     }
 

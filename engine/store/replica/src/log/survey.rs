@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::open::{OpenError, corrupt};
 use super::segment::{Scan, Segment};
-use crate::disk::{Disk, read_all};
+use crate::Directory;
 use crate::format::{
     Checkpoint, HEADER_BYTES, Head, Index, SYNCED_FILE, SegmentHeader, SegmentName, Stamp, State, Synced, Tip, epoch_of,
 };
@@ -58,14 +58,14 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub fn of(disk: &dyn Disk, strictness: Strictness) -> Result<Self, OpenError> {
+    pub fn of(disk: &Directory, strictness: Strictness) -> Result<Self, OpenError> {
         let mut this = Self { strictness, ..Self::default() };
         let (mut indexes, mut names) = (BTreeMap::new(), Vec::new());
         for file in disk.list()? {
             if let Some(number) = Index::number_of_file(&file) {
                 this.last_number = this.last_number.max(number);
                 // A corrupt index file can be discarded, unless it is the base.
-                match Index::decode(&read_all(disk, &file)?) {
+                match Index::decode(&disk.read_all(&file)?) {
                     Some(index) => drop(indexes.insert(number, index)),
                     None => this.obsolete.push(file),
                 }
@@ -74,7 +74,7 @@ impl Survey {
             } else if Checkpoint::is_file(&file) {
                 this.checkpoint_files.insert(file);
             } else if file == SYNCED_FILE {
-                this.recorded = Synced::decode(&read_all(disk, &file)?).unwrap_or_default();
+                this.recorded = Synced::decode(&disk.read_all(&file)?).unwrap_or_default();
             }
         }
         names.sort_unstable_by_key(|name| name.number);
@@ -127,7 +127,7 @@ impl Survey {
 
     /// Returns the headers of the valid segments, oldest first. Each segment supersedes the entries of earlier segments
     /// starting at its first index.
-    fn headers(&mut self, disk: &dyn Disk, names: Vec<SegmentName>) -> Result<Vec<SegmentHeader>, OpenError> {
+    fn headers(&mut self, disk: &Directory, names: Vec<SegmentName>) -> Result<Vec<SegmentHeader>, OpenError> {
         let mut headers: Vec<SegmentHeader> = Vec::new();
         for name in names.into_iter().rev() {
             let file = name.to_string();
@@ -164,7 +164,7 @@ impl Survey {
     /// Adds a segment's entries, up to the first entry of the next segment.
     fn add_segment(
         &mut self,
-        disk: &dyn Disk,
+        disk: &Directory,
         mut header: SegmentHeader,
         next: Option<&SegmentHeader>,
         index: Option<&Index>,
@@ -211,7 +211,7 @@ impl Survey {
 
     /// Adds the entries that have checkpoints. If the last of them is unreadable, the file may have been truncated, and
     /// only a scan can find its end.
-    fn add_checkpoints(&mut self, disk: &dyn Disk, segment: &mut Segment, until: Option<u64>) -> io::Result<()> {
+    fn add_checkpoints(&mut self, disk: &Directory, segment: &mut Segment, until: Option<u64>) -> io::Result<()> {
         let checkpoints = segment.checkpoints(disk, until.unwrap_or(u64::MAX));
         let Some((last, _)) = checkpoints.last() else { return Ok(()) };
         let mut scan = Scan::new(disk, &segment.file, segment.name.salt, last.last_position);
@@ -221,7 +221,7 @@ impl Survey {
         Ok(())
     }
 
-    fn scan_entries(&mut self, disk: &dyn Disk, segment: &mut Segment, until: Option<u64>) -> Result<(), OpenError> {
+    fn scan_entries(&mut self, disk: &Directory, segment: &mut Segment, until: Option<u64>) -> Result<(), OpenError> {
         let file = segment.file.clone();
         let mut scan = Scan::new(disk, &file, segment.name.salt, segment.end);
         while until.is_none_or(|until| segment.last.index < until) {

@@ -120,9 +120,7 @@ fn complete_bytes(path: &Path) -> Option<u64> {
 
 /// Returns the id of the last run in a directory, if its `run` file is intact.
 pub(super) fn last_run(directory: &Path) -> Option<String> {
-    let run: serde_json::Value = serde_json::from_slice(&std::fs::read(directory.join("run")).ok()?).ok()?;
-    let is_intact = run["started_ns"].is_u64() && run["ended_in_order"].is_boolean();
-    run["run_id"].as_str().filter(|_| is_intact).map(str::to_owned)
+    crate::run_file::last_run(directory).map(|run| run.run_id)
 }
 
 /// Compares a backup with its manifest, and returns the name and a description of each file that differs. The records

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use eventstream_replica::disk::FileDisk;
+use eventstream_replica::Directory;
 use eventstream_replica::format::{
     CATCHING_UP_FILE, IDENTITY_FILE, Identity, Index, SegmentName, VOTE_COPY_POSITIONS, VOTE_FILE, Vote,
 };
@@ -148,7 +148,7 @@ impl SourceLog {
         let mut is_sound = true;
         if differs || bytes < old_bytes {
             let entries = segment.base_index..=next.map_or(u64::MAX, |next| next.base_index - 1);
-            let found = FileDisk::new(&self.path).and_then(|disk| self.archive.check(&disk, entries, |_, _| true));
+            let found = Directory::new(&self.path).and_then(|disk| self.archive.check(&disk, entries, |_, _| true));
             // A segment becomes shorter only if a later one supersedes its last entries.
             let is_cut =
                 next.is_none() && bytes < target.manifest.segments.get(&name).map_or(old_bytes, |old| old.bytes);
@@ -228,10 +228,10 @@ fn starts_equal(source: &SourceFile, copy: &Path, bytes: u64, target: &Target) -
 /// Checks that a node could open the copy, and reports its corrupt entries.
 fn verify(target: &mut Target) -> Result<(), StorageError> {
     let path = target.path(CLUSTER);
-    let open = || FileDisk::new(&path).map_err(StorageError::at(&path, "open"));
+    let open = || Directory::new(&path).map_err(StorageError::at(&path, "open"));
     // Trimming without limits opens the log, and deletes nothing.
     let options = LogOptions { segment_bytes: u64::MAX, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
-    let trimmed = Log::trim(&mut open()?, Box::new(open()?), options, (Retention { bytes: u64::MAX, age_ns: None }, 0));
+    let trimmed = Log::trim(&mut open()?, open()?, options, (Retention { bytes: u64::MAX, age_ns: None }, 0));
     match trimmed {
         Ok(_) => {}
         // The intact entries and the other streams are still worth having.

@@ -55,7 +55,8 @@ const fn text_bytes(length: usize) -> usize {
 }
 
 /// The type of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 #[repr(u8)]
 pub enum Kind {
     /// An event that was processed.
@@ -72,12 +73,7 @@ impl Kind {
     pub const ALL: [Self; 4] = [Self::Event, Self::DeadLetter, Self::Replayed, Self::Purged];
 
     pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Event => "event",
-            Self::DeadLetter => "dead_letter",
-            Self::Replayed => "replayed",
-            Self::Purged => "purged",
-        }
+        self.into_str()
     }
 
     fn from_code(code: u8) -> Option<Self> {

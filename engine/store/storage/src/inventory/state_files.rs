@@ -14,22 +14,19 @@ use crate::checked_line;
 use crate::disk::{Disk as _, RealDisk};
 use crate::state_file::StateFile;
 
-pub(crate) const ADDED: &str = "subscriptions/added";
-pub(crate) const POSITIONS: &str = "subscriptions/positions";
-pub(crate) const OWNERS: &str = "subscriptions/owners";
-pub(crate) const FILTERS: &str = "subscriptions/filters";
-pub(crate) const MOVES: &str = "subscriptions/moves";
+pub(crate) const ADDED: &str = <StateFile>::ADDED.name;
+pub(crate) const POSITIONS: &str = <StateFile>::POSITIONS.name;
+pub(crate) const OWNERS: &str = <StateFile>::OWNERS.name;
+pub(crate) const FILTERS: &str = <StateFile>::FILTERS.name;
+pub(crate) const MOVES: &str = <StateFile>::MOVES.name;
 const TEMPLATES: &str = <StateFile>::TEMPLATES.name;
 pub(crate) const LOST_FILES: StateFile<(u64, BTreeSet<String>)> = StateFile::LOST_FILES;
 
 pub(crate) const UNREADABLE: &str = "cannot be read";
 const CHECKSUM_KEY: &str = "{\"#crc32c ";
 
-/// Returns the files of the subscriptions, and the state files for which `is_wanted` holds. A backup must read them in
-/// this order, because the engine moves entries from `added` to `positions`.
 pub(crate) fn names(is_wanted: fn(&StateFile) -> bool) -> impl DoubleEndedIterator<Item = &'static str> {
-    let files = StateFile::ALL.iter().filter(move |file| is_wanted(file)).map(|file| file.name);
-    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES].into_iter().chain(files)
+    StateFile::ALL.iter().filter(move |file| is_wanted(file)).map(|file| file.name)
 }
 
 pub(crate) fn irreplaceable() -> impl Iterator<Item = &'static str> {

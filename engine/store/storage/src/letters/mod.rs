@@ -101,6 +101,21 @@ impl HeldLetters {
         Ok((Self::in_view(Arc::new(view), queue, false)?.0, findings))
     }
 
+    /// Calls `visit` with each matching dead letter, until it returns `false`. Returns whether it never did.
+    pub fn visit(
+        &self,
+        filter: &LetterFilter,
+        mut visit: impl FnMut(&RecordView<'_>) -> Result<bool, String>,
+    ) -> Result<bool, String> {
+        let mut reader = self.reader().map_err(|error| error.to_string())?;
+        while let Some(letter) = reader.read().map_err(|error| error.to_string())? {
+            if filter.matches(&letter) && !visit(&letter)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Also returns the offsets that cannot be read. `saves` is passed to [`Summary::of`].
     fn in_view(view: Arc<View>, queue: LetterQueue, saves: bool) -> Result<(Self, Vec<Range<u64>>), StorageError> {
         let (mut live, mut gaps) = (LiveSet::default(), Vec::new());

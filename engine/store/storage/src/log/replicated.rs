@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use eventstream_core::clock::unix_now;
-use eventstream_replica::disk::FileDisk;
+use eventstream_replica::Directory;
 use eventstream_replica::format::{FIRST_EPOCH, HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
 use eventstream_replica::log::Archive;
 use eventstream_replica::maintenance::Maintenance;
@@ -120,7 +120,7 @@ impl Entries {
 /// file in the meantime.
 pub fn survey_replicated(directory: &Path) -> Result<Archive, StorageError> {
     const ATTEMPTS: usize = 5;
-    let disk = FileDisk::new(directory).map_err(StorageError::at(directory, "open"))?;
+    let disk = Directory::new(directory).map_err(StorageError::at(directory, "open"))?;
     let surveyed = (1..ATTEMPTS).fold(Archive::survey(&disk), |result, _| result.or_else(|_| Archive::survey(&disk)));
     surveyed.map_err(|error| StorageError::invalid(directory, "read", error.to_string()))
 }
@@ -289,7 +289,7 @@ mod tests {
     /// A single-node cluster that commits synchronously.
     struct Cluster {
         node: Node<EventRecords>,
-        disk: FileDisk,
+        disk: Directory,
         ticks: u64,
     }
 
@@ -299,13 +299,13 @@ mod tests {
             let tip = Tip { index: 1, term: 1, ..Tip::default() };
             let state = State { tip, members: [(1, member)].into(), ..State::default() };
             let identity = Identity { cluster: 1, node: 1, epoch: 1, directory: 1 };
-            create(&mut FileDisk::new(scratch.path()).unwrap(), &identity, &state).unwrap();
+            create(&mut Directory::new(scratch.path()).unwrap(), &identity, &state).unwrap();
             Self::open(scratch, options)
         }
 
         fn open(scratch: &TempDir, options: NodeOptions) -> Self {
-            let mut disk = FileDisk::new(scratch.path()).unwrap();
-            let reader = Box::new(FileDisk::new(scratch.path()).unwrap());
+            let mut disk = Directory::new(scratch.path()).unwrap();
+            let reader = Directory::new(scratch.path()).unwrap();
             let node = Node::open(&mut disk, reader, EventRecords { epoch: 1 }, options).unwrap();
             let mut this = Self { node, disk, ticks: 0 };
             while !this.node.is_leader() {

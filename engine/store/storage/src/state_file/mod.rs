@@ -1,4 +1,4 @@
-//! The small files in which a run leaves state for the next one. Each is one [checked line](crate::checked_line).
+//! The small files in which a run leaves state for the next one. Most are one [checked line](crate::checked_line).
 //!
 //! - **Invariant**: a data directory does not open if a file has a newer format, so no such file is deleted or replaced.
 
@@ -6,7 +6,7 @@ mod saver;
 mod table;
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read as _};
+use std::io::{BufRead as _, BufReader, ErrorKind};
 use std::marker::PhantomData;
 use std::path::Path;
 
@@ -98,14 +98,13 @@ impl<T> StateFile<T> {
 
     /// Returns the version of an intact file that does not start with the known one.
     fn other_version(&self, path: &Path) -> Option<u64> {
-        let (mut file, mut bytes) = (File::open(path).ok()?, Vec::new());
+        let mut file = BufReader::new(File::open(path).ok()?);
         let known = format!("{{\"format\":{},", self.format.unwrap_or(1));
-        file.by_ref().take(("checksum ".len() + known.len()) as u64).read_to_end(&mut bytes).ok()?;
-        if bytes.ends_with(known.as_bytes()) {
+        if file.fill_buf().ok()?.get("checksum ".len()..)?.starts_with(known.as_bytes()) {
             return None;
         }
-        file.read_to_end(&mut bytes).ok()?;
-        checked_line::decode::<Versioned<()>>(bytes.trim_ascii_end()).map(|line| line.format)
+        let line = file.split(b'\n').next()?.ok()?;
+        checked_line::decode::<Versioned<()>>(line.trim_ascii_end()).map(|line| line.format)
     }
 }
 
@@ -133,6 +132,7 @@ mod tests {
             let root = tempfile::tempdir().unwrap();
             let open = || DataDirectory::lock_or_make(root.path(), Owner::this("a test", "")).map(drop);
             open().unwrap();
+            fs::create_dir(root.path().join("subscriptions")).unwrap();
             let newer = checked_line::encode(&json!({"a": [7], "format": 2}));
             fs::write(root.path().join(name), &newer).unwrap();
             for error in [open(), DataDirectory::open_read_only(root.path()).map(drop)].map(Result::unwrap_err) {

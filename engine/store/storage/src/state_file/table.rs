@@ -24,8 +24,15 @@ macro_rules! state_files {
     };
 }
 
-// A backup copies `runs` in a step of its own. `templates` is not a checked line, and has its own version.
+// A backup copies `runs` in a step of its own. The files of subscriptions have several lines, and `templates` has a
+// format and a version of its own.
 state_files! {
+    // A backup must read these in this order, because the engine moves entries from `added` to `positions`.
+    ADDED: "subscriptions/added", None, IRREPLACEABLE, COPIED, "the new subscriptions", "they start over";
+    POSITIONS: "subscriptions/positions", Some(1), IRREPLACEABLE, COPIED, "the positions", "subscriptions start over";
+    OWNERS: "subscriptions/owners", None, IRREPLACEABLE, COPIED, "the owners", "subscriptions have no owner";
+    FILTERS: "subscriptions/filters", None, IRREPLACEABLE, COPIED, "the filters", "subscriptions lose their `where`";
+    MOVES: "subscriptions/moves", Some(1), IRREPLACEABLE, COPIED, "the moved topics", "their events may be missed";
     ACCEPTED_LOSSES: "accepted-losses", None, REPLACEABLE, COPIED, "the accepted losses", "they are reported again";
     ALERTS: "alerts", Some(1), IRREPLACEABLE, OMITTED, "the state of alerts",
         "active alerts get no end event, and may start again";

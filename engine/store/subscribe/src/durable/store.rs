@@ -40,7 +40,7 @@ const FILE: &str = "positions";
 const ADDED: &str = "added";
 const OWNERS: &str = "owners";
 const FILTERS: &str = "filters";
-pub(super) const MOVES: &str = "moves";
+const MOVES: &str = "moves";
 const MOVES_UNSAVED: &str = "moves-unsaved";
 
 /// The kind of a consumer: a durable subscription, which has one member at a time, or a group, which can have many.
@@ -313,20 +313,17 @@ impl Store {
     }
 
     /// Returns the content of the `moves` file, if there is one.
-    pub(super) fn read_moves<T: serde::de::DeserializeOwned>(
-        &self,
-        is_valid: fn(&T) -> bool,
-    ) -> Result<Option<T>, StorageError> {
+    pub(super) fn read_moves<T: serde::de::DeserializeOwned>(&self) -> Result<Option<T>, StorageError> {
         let corrupt = || StorageError::new(&self.directory.join(MOVES), "read", ErrorKind::InvalidData.into());
         match self.read(MOVES) {
             Err(error) if error.error.kind() == ErrorKind::NotFound => Ok(None),
-            bytes => decode(bytes?.trim_ascii_end()).filter(is_valid).map(Some).ok_or_else(corrupt),
+            bytes => decode(bytes?.trim_ascii_end()).map(Some).ok_or_else(corrupt),
         }
     }
 
-    pub(super) fn write_moves(&self, moves: &impl Serialize) -> Result<(), StorageError> {
+    pub(super) fn write_moves(&self, line: &str) -> Result<(), StorageError> {
         let path = self.directory.join(MOVES);
-        self.replace(&path, checked_line::encode(moves).as_bytes()).map_err(StorageError::at(&path, "write"))?;
+        self.replace(&path, line.as_bytes()).map_err(StorageError::at(&path, "write"))?;
         // A marker that remains only makes consumers read more streams.
         let _ = std::fs::remove_file(self.directory.join(MOVES_UNSAVED));
         Ok(())

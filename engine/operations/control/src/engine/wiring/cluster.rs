@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
+use eventstream_cluster::Directory;
 use eventstream_cluster::bootstrap::{self, BootstrapOptions, FIRST_EPOCH};
-use eventstream_cluster::disk::FileDisk;
 use eventstream_cluster::driver::DriverOptions;
 use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls};
 use eventstream_cluster::{LogOptions, NodeOptions, read_identity};
@@ -378,7 +378,7 @@ fn run(
     let addresses = bootstrap.nodes.clone();
     let start = || -> Result<_, Box<dyn Error>> {
         bootstrap::bootstrap(bootstrap, &|| keep_running.load(Ordering::Relaxed), &mut report_progress)?;
-        let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
+        let epoch = read_identity(&Directory::new(&options.directory)?)?.epoch;
         Ok(ScopedRecords { records: EventRecords { epoch }, scope }.start(options)?)
     };
     match start() {

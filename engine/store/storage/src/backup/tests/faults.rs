@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use eventstream_replica::disk::FileDisk;
+use eventstream_replica::Directory;
 use eventstream_replica::format::{self, Identity, Stamp, State, Tip};
 use eventstream_replica::{Log, Retention};
 use serde_json::json;
@@ -54,18 +54,18 @@ fn changes(before: &Tree, root: &Path) -> Vec<String> {
 }
 
 fn write_cluster(path: &Path) {
-    let disk = || Box::new(FileDisk::new(path).unwrap());
+    let disk = || Directory::new(path).unwrap();
     let state = |tip| State { tip, ..State::default() };
     let identity = Identity { cluster: 1, node: 1, epoch: 1, directory: 1 };
-    eventstream_replica::create(&mut *disk(), &identity, &state(Tip { index: 1, term: 1, ..Tip::default() })).unwrap();
-    let mut log = Log::open(&mut *disk(), disk(), CLUSTER_OPTIONS, 5).unwrap().0;
+    eventstream_replica::create(&mut disk(), &identity, &state(Tip { index: 1, term: 1, ..Tip::default() })).unwrap();
+    let mut log = Log::open(&mut disk(), disk(), CLUSTER_OPTIONS, 5).unwrap().0;
     for index in 2..14 {
         let context = Stamp { kind: format::Kind::Events, events: 1, time_ns: index }.encode().into();
         let entry = format::Entry { index, term: 1, data: vec![7; 40].into(), context, ..Default::default() };
         let before = log.tip();
         log.append(vec![entry], index - 1);
         log.note_applied(&state(before));
-        log.take_job().unwrap().perform(&mut *disk()).unwrap();
+        log.take_job().unwrap().perform(&mut disk()).unwrap();
     }
 }
 
@@ -103,7 +103,7 @@ fn verifies(root: &Path) -> bool {
     let Ok(directory) = DataDirectory::open_read_only(root) else { return false };
     let is_intact =
         |name: &String| !Survey::of(&RealDisk, &root.join(name), "", Trust::Nothing).unwrap().findings.is_damage();
-    let cluster = FileDisk::new(&root.join(CLUSTER)).unwrap();
+    let cluster = Directory::new(&root.join(CLUSTER)).unwrap();
     check_manifest(&directory).unwrap().is_empty()
         && stream_directories(&directory).unwrap().iter().all(is_intact)
         && survey_replicated(&root.join(CLUSTER))
@@ -178,10 +178,10 @@ fn deleted_consumers_and_expired_entries_are_not_faults() {
     fs::File::open(source.subscriptions().join("positions")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     source.replace("subscriptions/filters", "").unwrap();
     fs::remove_file(source.subscriptions().join("added")).unwrap();
-    let disk = || Box::new(FileDisk::new(&source.path().join(CLUSTER)).unwrap());
-    Log::trim(&mut *disk(), disk(), CLUSTER_OPTIONS, (Retention { bytes: 0, age_ns: None }, 100)).unwrap();
+    let disk = || Directory::new(&source.path().join(CLUSTER)).unwrap();
+    Log::trim(&mut disk(), disk(), CLUSTER_OPTIONS, (Retention { bytes: 0, age_ns: None }, 100)).unwrap();
     // A start writes the last entries to a new segment.
-    Log::open(&mut *disk(), disk(), CLUSTER_OPTIONS, 6).unwrap();
+    Log::open(&mut disk(), disk(), CLUSTER_OPTIONS, 6).unwrap();
     assert_eq!(fixture.back_up(&|_| {}).corruption, [""; 0]);
     assert_eq!(read_tree(&fixture.target().join("subscriptions")), read_tree(&source.subscriptions()));
     assert!(verifies(&fixture.target()) && survey_replicated(&fixture.target().join(CLUSTER)).unwrap().first() > 2);

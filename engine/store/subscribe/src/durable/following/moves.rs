@@ -9,11 +9,11 @@ use std::sync::Arc;
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_search::StoredUntil;
 use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::{StorageError, TopicFilter, checked_line};
+use eventstream_storage::state_file::StateFile;
+use eventstream_storage::{StorageError, TopicFilter};
 use serde::{Deserialize, Serialize};
 
 use super::super::consumer::{Consumer, restored, saved};
-use super::super::store::MOVES;
 use super::super::{DurableConsumers, NameKind, Saved};
 use super::{Follower, Following, Timeline};
 use crate::reading::Streams;
@@ -21,7 +21,7 @@ use crate::routing::{MovedTopics, Routing, SavedFilter, Selection, StreamTag};
 
 const LOG_TARGET: &str = "eventstream::subscribe::durable::following::moves";
 
-const FORMAT: u32 = 1;
+const FILE: StateFile<MovesFile> = StateFile::MOVES;
 /// Number of earlier layouts that are kept even if retention has deleted all their records.
 const HISTORY_MIN: usize = 16;
 
@@ -69,7 +69,6 @@ impl Layout {
 
 #[derive(Default, Serialize, Deserialize)]
 struct MovesFile {
-    format: u32,
     layout: Layout,
     history: Vec<Layout>,
     tags: Vec<String>,
@@ -84,8 +83,7 @@ pub struct SavedLayouts(Option<MovesFile>);
 
 impl SavedLayouts {
     pub fn of(directory: &DataDirectory) -> Self {
-        let bytes = std::fs::read(directory.subscriptions().join(MOVES)).unwrap_or_default();
-        Self(checked_line::decode(bytes.trim_ascii_end()))
+        Self(FILE.read(directory.path()).ok().flatten())
     }
 
     /// Returns whether the stream `from` may have events whose topics `streams` assigns to the stream `to`.
@@ -117,7 +115,7 @@ impl DurableConsumers {
     /// Restores the followers, and extends all consumers to the streams that now store their topics.
     pub(in super::super) fn follow_moves(&mut self, streams: &Streams) {
         let Some(store) = &self.store else { return };
-        let file = store.read_moves(|file: &MovesFile| file.format == FORMAT).unwrap_or_else(|error| {
+        let file = store.read_moves().unwrap_or_else(|error| {
             tracing::error!(target: LOG_TARGET, %error, "cannot read the positions of moved topics; subscriptions whose topics have all \
                 moved receive them again, and the others read only their first stream");
             None
@@ -341,14 +339,13 @@ impl DurableConsumers {
         let parts = |follower: &Follower| follower.parts.iter().map(|id| saved(&self.consumers[id])).collect();
         let followers = Vec::from_iter(followers.values().map(|follower| (follower.clone(), parts(follower))));
         let (layout, history, tags) = (layout.clone(), history.clone(), tags.clone());
-        store.write_moves(&MovesFile {
-            format: FORMAT,
+        store.write_moves(&FILE.encode(&MovesFile {
             layout,
             history,
             tags,
             followers,
             timelines: timelines.clone(),
-        })?;
+        }))?;
         *is_dirty = false;
         Ok(())
     }

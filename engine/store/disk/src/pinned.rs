@@ -26,7 +26,7 @@ pub struct PinnedDirectory {
 
 impl PinnedDirectory {
     /// Pins the directory at `configured`, which must contain the open file `lock`. Fails without `/proc`.
-    pub(crate) fn open(configured: &Path, lock_file: &File) -> io::Result<Self> {
+    pub fn open(configured: &Path, lock_file: &File) -> io::Result<Self> {
         let directory = Arc::new(File::open(configured)?);
         let path = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
         if !is_same_file(&path.join("lock").metadata()?, &lock_file.metadata()?) {
@@ -50,12 +50,12 @@ pub fn shown(path: &Path) -> PathBuf {
 }
 
 /// Splits a pinned path into its directory and the rest, for a frequent call: resolving `/proc` takes microseconds.
-pub(crate) fn split(path: &Path) -> Option<(Arc<File>, PathBuf)> {
+pub fn split(path: &Path) -> Option<(Arc<File>, PathBuf)> {
     let pins = lock(&PINS);
     pins.iter()
         .find_map(|(pinned, (_, directory))| Some((directory.upgrade()?, path.strip_prefix(pinned).ok()?.into())))
 }
 
-pub(crate) fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
+pub fn is_same_file(one: &Metadata, other: &Metadata) -> bool {
     (one.dev(), one.ino()) == (other.dev(), other.ino())
 }

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
+use super::Write;
 use super::faults::Faults;
 use super::journal::{Change, Journal};
-use super::{Disk, DiskFile, RealDisk};
+use crate::{Disk, DiskFile, RealDisk};
 
 /// A wrapper around the real disk that injects faults. After the process has exited, [`power_cut`](super::power_cut())
 /// reverts the files to their synced state plus a random subset of the unsynced changes.
@@ -65,7 +66,7 @@ impl FaultyDisk {
 impl Disk for FaultyDisk {
     fn create_directory(&self, directory: &Path) -> io::Result<()> {
         if !directory.exists() {
-            self.shared.journal.add(directory, &Change::Created);
+            self.shared.journal.add(directory, Change::Created);
         }
         RealDisk.create_directory(directory)
     }
@@ -76,7 +77,7 @@ impl Disk for FaultyDisk {
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.shared.faults.before_growing(&crate::pinned::shown(path))?;
-        self.shared.journal.add(path, &Change::Created);
+        self.shared.journal.add(path, Change::Created);
         self.wrap(path, RealDisk.create(path)?)
     }
 
@@ -85,16 +86,13 @@ impl Disk for FaultyDisk {
     }
 
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        if self.shared.faults.refuses_readers.load(SeqCst) {
-            return Err(rustix::io::Errno::MFILE.into());
-        }
+        self.shared.faults.before_reading()?;
         RealDisk.open_to_read(path)
     }
 
-    /// Returns an ordinary file, so that the journal can read any range, and tests work on every file system.
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.shared.faults.before_step()?;
-        self.shared.journal.add(path, &Change::Removed);
+        self.shared.journal.add(path, Change::Removed);
         self.shared.allocated.lock().expect("mutex poisoned").remove(path);
         RealDisk.remove(path)
     }
@@ -102,9 +100,9 @@ impl Disk for FaultyDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.shared.faults.before_step()?;
         if to.exists() {
-            self.shared.journal.add(to, &Change::Existed);
+            self.shared.journal.add(to, Change::Existed);
         }
-        self.shared.journal.add(from, &Change::Renamed(to.to_owned()));
+        self.shared.journal.add(from, Change::Renamed(crate::pinned::shown(to)));
         let mut known = self.shared.allocated.lock().expect("mutex poisoned");
         if let Some(allocated) = known.remove(from) {
             known.insert(to.to_owned(), allocated);
@@ -115,7 +113,7 @@ impl Disk for FaultyDisk {
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         self.shared.faults.before_sync(directory)?;
         RealDisk.sync_directory(directory)?;
-        self.shared.journal.add(directory, &Change::DirectorySynced);
+        self.shared.journal.add(directory, Change::DirectorySynced);
         Ok(())
     }
 
@@ -136,8 +134,7 @@ impl FaultyFile {
             old.truncate(old.len() - 4096);
         }
         old.truncate(old.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
-        let change = Change::Changed { position, bytes, old, old_length, new_length };
-        self.shared.journal.add(&self.path, &change);
+        self.shared.journal.add(&self.path, Change::Changed(Write { position, bytes, old, old_length, new_length }));
         Ok(())
     }
 }
@@ -159,11 +156,11 @@ impl DiskFile for FaultyFile {
     fn fdatasync(&self) -> io::Result<()> {
         let covers = self.shared.journal.count();
         if let Err(error) = self.shared.faults.before_sync(&self.path) {
-            self.shared.journal.add(&self.path, &Change::SyncFailed { covers });
+            self.shared.journal.add(&self.path, Change::SyncFailed { covers });
             return Err(error);
         }
         self.file.fdatasync()?;
-        self.shared.journal.add(&self.path, &Change::Synced { covers });
+        self.shared.journal.add(&self.path, Change::Synced { covers });
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! Simulates a power failure: synced data survives, along with an arbitrary part of the unsynced data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use fastrand::Rng;
 
 use super::journal::{self, Change, Entry};
+use super::{Undo, Unsynced};
 
 /// Sector size, in bytes. Sectors are written atomically, so a page can end up with a mix of old and new sectors.
 const SECTOR: u64 = 512;
@@ -22,7 +23,7 @@ const SECTOR: u64 = 512;
 pub fn power_cut(journal: &Path, directory: &Path, seed: u64) -> io::Result<Vec<PathBuf>> {
     let mut random = Rng::with_seed(seed);
     let mut changed = Vec::new();
-    for (path, file) in files(&journal::read(journal)?) {
+    for (path, file) in files(journal::read(journal)?) {
         if !path.starts_with(directory) || !path.exists() {
             continue;
         }
@@ -33,8 +34,12 @@ pub fn power_cut(journal: &Path, directory: &Path, seed: u64) -> io::Result<Vec<
                 std::fs::remove_file(&path)?
             }
             changed.push(path);
-        } else if !file.uncovered.is_empty() {
-            undo(&path, &file.uncovered, &mut random)?;
+        } else if file.unsynced.count() > 0 {
+            let opened = File::options().write(true).open(&path)?;
+            file.unsynced.cut_power(SECTOR, &mut random).into_iter().try_for_each(|step| match step {
+                Undo::Write(position, bytes) => opened.write_all_at(&bytes, position),
+                Undo::SetLength(length) => opened.set_len(length),
+            })?;
             changed.push(path);
         }
     }
@@ -42,54 +47,31 @@ pub fn power_cut(journal: &Path, directory: &Path, seed: u64) -> io::Result<Vec<
 }
 
 #[derive(Default)]
-struct FileState<'a> {
+struct FileState {
     name_is_synced: bool,
-    uncovered: Vec<Uncovered<'a>>,
+    unsynced: Unsynced,
 }
 
-struct Uncovered<'a> {
-    number: u64,
-    change: &'a Change,
-    /// Whether a sync has failed since the change. If so, later syncs do not make the change durable.
-    is_forgotten: bool,
-}
-
-fn files(entries: &[Entry]) -> BTreeMap<PathBuf, FileState<'_>> {
-    let mut files: BTreeMap<PathBuf, FileState<'_>> = BTreeMap::new();
+fn files(entries: Vec<Entry>) -> BTreeMap<PathBuf, FileState> {
+    let mut files: BTreeMap<PathBuf, FileState> = BTreeMap::new();
     // Files that existed before the journal was started are durable, including their directory entries.
-    let existing = || FileState { name_is_synced: true, uncovered: Vec::new() };
+    let existing = || FileState { name_is_synced: true, ..FileState::default() };
     for (number, Entry { path, change }) in (0..).zip(entries) {
         match change {
-            Change::Created => {
-                files.insert(path.clone(), FileState::default());
-            }
-            Change::Existed => {
-                files.entry(path.clone()).or_insert_with(existing);
-            }
-            Change::Removed => {
-                files.remove(path);
-            }
+            Change::Created => _ = files.insert(path, FileState::default()),
+            Change::Existed => _ = files.entry(path).or_insert_with(existing),
+            Change::Removed => _ = files.remove(&path),
             Change::Renamed(to) => {
-                let mut file = files.remove(path).unwrap_or_else(existing);
+                let mut file = files.remove(&path).unwrap_or_else(existing);
                 // After a rename over a durable file, either the old or the new file survives.
-                file.name_is_synced |= files.get(to).is_some_and(|replaced| replaced.name_is_synced);
-                files.insert(to.clone(), file);
+                file.name_is_synced |= files.get(&to).is_some_and(|replaced| replaced.name_is_synced);
+                files.insert(to, file);
             }
-            Change::Changed { .. } => {
-                let file = files.entry(path.clone()).or_insert_with(existing);
-                file.uncovered.push(Uncovered { number, change, is_forgotten: false });
-            }
-            Change::Synced { covers } => {
-                let file = files.entry(path.clone()).or_insert_with(existing);
-                file.uncovered.retain(|uncovered| uncovered.is_forgotten || uncovered.number >= *covers);
-            }
-            Change::SyncFailed { covers } => {
-                let file = files.entry(path.clone()).or_insert_with(existing);
-                let touched = file.uncovered.iter_mut().filter(|uncovered| uncovered.number < *covers);
-                touched.for_each(|uncovered| uncovered.is_forgotten = true);
-            }
+            Change::Changed(write) => files.entry(path).or_insert_with(existing).unsynced.add(number, write),
+            Change::Synced { covers } => files.entry(path).or_insert_with(existing).unsynced.sync(covers),
+            Change::SyncFailed { covers } => files.entry(path).or_insert_with(existing).unsynced.fail_sync(covers),
             Change::DirectorySynced => {
-                let inside = files.iter_mut().filter(|(file, _)| file.parent() == Some(path));
+                let inside = files.iter_mut().filter(|(file, _)| file.parent() == Some(&path));
                 inside.for_each(|(_, file)| file.name_is_synced = true);
             }
         }
@@ -97,76 +79,13 @@ fn files(entries: &[Entry]) -> BTreeMap<PathBuf, FileState<'_>> {
     files
 }
 
-/// Selects which unsynced changes reached the disk.
-#[derive(Clone, Copy)]
-enum Surviving {
-    All,
-    Nothing,
-    /// The changes before this index survive, along with part of the change at this index.
-    Until(usize),
-    Sectors,
-}
-
-/// Reverts changes in reverse order. A surviving sector keeps the contents from its last change.
-fn undo(path: &Path, uncovered: &[Uncovered<'_>], random: &mut Rng) -> io::Result<()> {
-    let surviving = match random.u64(..4) {
-        0 => Surviving::All,
-        1 => Surviving::Nothing,
-        2 => Surviving::Until(random.usize(..uncovered.len())),
-        _ => Surviving::Sectors,
-    };
-    let file = File::options().read(true).write(true).open(path)?;
-    let mut settled = BTreeSet::new();
-    for (index, uncovered) in uncovered.iter().enumerate().rev() {
-        let Change::Changed { position, bytes, old, old_length, new_length } = uncovered.change else { continue };
-        let end = position + bytes;
-        let mut undone = false;
-        let mut start = *position;
-        while start < end {
-            let next = ((start / SECTOR + 1) * SECTOR).min(end);
-            let keeps = match surviving {
-                Surviving::All => true,
-                Surviving::Nothing => false,
-                Surviving::Until(last) => index < last || (index == last && random.bool()),
-                Surviving::Sectors => random.bool(),
-            };
-            if keeps {
-                settled.insert(start / SECTOR);
-            } else if !settled.contains(&(start / SECTOR)) {
-                restore(&file, old, *position, start, next)?;
-                undone = true;
-            }
-            start = next;
-        }
-        let shrank = new_length < old_length;
-        let keeps_length = match surviving {
-            Surviving::All => true,
-            Surviving::Nothing => false,
-            Surviving::Until(last) => index < last,
-            Surviving::Sectors => random.bool(),
-        };
-        // Revert a file extension only if no sector in the extended part survived.
-        let has_settled = settled.last().is_some_and(|last| (last + 1) * SECTOR > *old_length);
-        let undo_length = if shrank { undone } else { !keeps_length && !has_settled };
-        if undo_length {
-            file.set_len(*old_length)?;
-        }
-    }
-    Ok(())
-}
-
-/// Restores `start..end` to its contents before the change at `position`. Bytes beyond `old` become zeros.
-fn restore(file: &File, old: &[u8], position: u64, start: u64, end: u64) -> io::Result<()> {
-    let from = (start - position) as usize;
-    let mut bytes = old.get(from..).unwrap_or_default().to_vec();
-    bytes.resize((end - start) as usize, 0);
-    file.write_all_at(&bytes, start)
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::{Disk as _, FaultyDisk};
+    use std::collections::BTreeSet;
+
     use super::*;
+    use crate::Disk as _;
+    use crate::fault::FaultyDisk;
     use tempfile::TempDir;
 
     /// Writes 4 KiB of synced and 4 KiB of unsynced data, then cuts the power. Returns whether the synced data

@@ -7,10 +7,11 @@ use std::path::Path;
 
 use eventstream_core::runtime::descriptors;
 use eventstream_text::file_mode::{directory_builder, file_options};
+use eventstream_text::replace::keep_owner;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-use super::{Disk, DiskFile, keep_owner};
+use super::{Disk, DiskFile};
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
