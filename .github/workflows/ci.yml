@@ -32,10 +32,10 @@ jobs:
       # The tests create network namespaces and load XDP programs. They also need an init process that reaps orphans.
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # Debian 12's Python and GCC are too old.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           environment-name: ci
           create-args: python=3.15 pip gcc=16 gxx=16
@@ -51,10 +51,10 @@ jobs:
       image: rust:1.100-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update && apt-get install -y --no-install-recommends npm
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           environment-name: ci
           create-args: python=3.15 pip gcc=16 gxx=16
@@ -65,7 +65,9 @@ jobs:
   dependencies:
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
+          # The action's own Cargo is too old to read this workspace.
+          rust-version: '1.100'
           command: check advisories bans licenses sources
