@@ -10,7 +10,7 @@ pub const GATEWAY_SHARE: u64 = 4;
 /// The lowest limits that apply to a cgroup, including those of its ancestors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Memory limit, in bytes.
+    /// Memory limit in bytes, above which the kernel kills or throttles the processes.
     pub memory_bytes: Option<u64>,
     /// CPU quota, as a percentage of one CPU.
     pub cpu_percent: Option<u64>,
@@ -41,8 +41,12 @@ impl Limits {
         let number = |text: &str| text.trim().parse::<u64>().ok().filter(|number| *number < 1 << 62);
         let percent = |quota: &str, period: &str| (number(quota)? * 100).checked_div(number(period)?);
         let v2_percent = read("cpu.max").split_once(' ').and_then(|(quota, period)| percent(quota, period));
+        // In v1, this includes the limits of ancestors that are not mounted, such as an ECS task.
+        let statistics = read("memory.stat");
+        let inherited = statistics.lines().find_map(|line| number(line.strip_prefix("hierarchical_memory_limit ")?));
+        let own = ["memory.max", "memory.high", "memory.limit_in_bytes"].map(|file| number(&read(file)));
         Self {
-            memory_bytes: number(&read("memory.max")).or_else(|| number(&read("memory.limit_in_bytes"))),
+            memory_bytes: own.into_iter().chain([inherited]).flatten().min(),
             cpu_percent: v2_percent.or_else(|| percent(&read("cpu.cfs_quota_us"), &read("cpu.cfs_period_us"))),
         }
     }
@@ -92,6 +96,12 @@ mod tests {
             ("v2/pods/cpu.max", "max 100000\n"),
             ("v2/pods/a/memory.max", "max\n"),
             ("v2/pods/a/cpu.max", "150000 100000\n"),
+            ("v2/throttled/memory.max", "900\n"),
+            ("v2/throttled/memory.high", "800\n"),
+            ("v2/pods/memory.high", "max\n"),
+            ("task/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("task/memory.stat", "rss 5\nhierarchical_memory_limit 3000\nhierarchical_memsw_limit 6000\n"),
+            ("memory/b/memory.stat", "hierarchical_memory_limit 9223372036854771712\n"),
             ("memory/memory.limit_in_bytes", "2000\n"),
             ("memory/b/memory.limit_in_bytes", "9223372036854771712\n"),
             ("cpu/cpu.cfs_quota_us", "-1\n"),
@@ -116,5 +126,10 @@ mod tests {
         assert_eq!(read("0::/pods/a\n", None), (Some(1000), Some(150)));
         assert_eq!(read("0::/pods/a\n", Some("/system.slice")), (None, None));
         assert_eq!(read("4:memory:/docker/b\n1:cpu,cpuacct:/b\n0::/\n", None), (Some(2000), Some(50)));
+        assert_eq!(read("0::/throttled\n", None), (Some(800), None));
+
+        // On ECS, a container sees only its own group: https://github.com/dotnet/runtime/issues/83563
+        let mount = format!("30 24 0:26 /ecs/task/container {top}/task ro - cgroup cgroup rw,memory\n");
+        assert_eq!(Limits::read(&mount, "4:memory:/ecs/task/container\n", None).memory_bytes, Some(3000));
     }
 }

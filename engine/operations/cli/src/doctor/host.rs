@@ -224,7 +224,7 @@ fn memory(needed: u64, meminfo: &str, limit: Option<u64>) -> Option<Check> {
         found += &format!(", and the cgroup's limit is {} MiB", mebibytes(limit));
         if limit < needed {
             fix += &format!(
-                ", or raise the limit (MemoryMax={}M in a systemd unit, limits.memory in Kubernetes)",
+                ", or raise the limit (MemoryMax={}M and any MemoryHigh in a systemd unit, limits.memory in Kubernetes)",
                 mebibytes(needed)
             );
         }

@@ -120,7 +120,7 @@ impl Service {
     pub fn limits(&self) -> Limits {
         let memory = self.value("MemoryMax").or_else(|| self.value("MemoryLimit"));
         let own = Limits {
-            memory_bytes: memory.and_then(bytes),
+            memory_bytes: [memory, self.value("MemoryHigh")].into_iter().flatten().filter_map(bytes).min(),
             cpu_percent: self.value("CPUQuota").and_then(percent).map(|percent| percent as u64),
         };
         // The slice `a-b.slice` is inside `a.slice`.
@@ -205,6 +205,13 @@ mod tests {
         assert!(
             !service.is_read_only(Path::new("/var/lib/eventstream/a")) && service.is_read_only(Path::new("/srv/a"))
         );
+    }
+
+    #[test]
+    fn the_lower_of_the_two_memory_limits_counts() {
+        for drop_in in ["MemoryHigh=1M", "MemoryHigh=1M\nMemoryMax=2M", "MemoryHigh=infinity\nMemoryMax=1M"] {
+            assert_eq!(with(&format!("[Service]\n{drop_in}\n")).limits().memory_bytes, Some(1 << 20), "{drop_in}");
+        }
     }
 
     #[test]
