@@ -55,7 +55,8 @@ pub fn instructions(iface: &str, port: u16) -> String {
     let ramp = Vec::from_iter(rates.iter().map(u64::to_string)).join(" ");
     format!(
         "\nTo measure {iface}, paste this into a root shell on another host, with that host's interface as DEV.\n\
-         It floods the network for about {minutes} minutes. Behind a router, use the router's address as MAC.\n\n\
+         It floods the network for about {minutes} minutes. Behind a router, use the router's address as MAC.\n\
+         That host needs the kernel module pktgen. In a cloud, open UDP port {port} for it in the firewall.\n\n\
          DEV=eth0 IP={ip} MAC={mac} PORT={port} sh -e <<'EOF'\nRAMP='{ramp}'\n{}EOF\n",
         include_str!("ramp.sh")
     )

@@ -4,7 +4,7 @@ use fastrand::Rng;
 use serde_json::{Value, json};
 
 use super::summary::results;
-use super::trial::Outcome;
+use super::trial::{Outcome, Trial};
 use super::trials::Trials;
 
 const TICKS_PER_S: u64 = 10;
@@ -154,6 +154,15 @@ fn only_a_run_without_a_fault_gives_the_lossless_rate() {
         check(text.replace(',', "").starts_with(&format!("lossless rate {} ", best * TICKS_PER_S)));
         check(text.contains(&format!("p50 {best}.0 µs, p99 {best}.0 µs, p99.9 {best}.0 µs")));
         check(text.contains("lower bound") == (first_loss.is_none() && !expected.contains(&"not sustained")));
+    }
+}
+
+#[test]
+fn a_counter_that_lags_by_a_run_is_not_charged_to_the_next() {
+    for (counter, is_charged) in [("rx_missed_errors", true), ("rx_no_buffers_posted", false)] {
+        let status = |missed: u64| json!({"nic_drops": [{"missed": missed, "counters": {counter: missed}}]});
+        let trial = Trial::between(&status(0), &status(7), &[], true);
+        assert_eq!(matches!(trial.outcome, Outcome::Lost(_)), is_charged, "{counter}");
     }
 }
 

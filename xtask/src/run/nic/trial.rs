@@ -16,6 +16,8 @@ use crate::run::report::grouped;
 const SECONDS_MIN: f64 = 9.0;
 /// The engine is behind if this much traffic is queued for half of a run. In 10 s, an excess of 1 % causes that.
 const QUEUED_SECONDS_MAX: f64 = 0.05;
+/// gve updates this counter every 20 s, so its growth may belong to an earlier run. Sequence gaps show that loss.
+const LATE_COUNTER: &str = "rx_no_buffers_posted";
 
 /// The engine's progress at one moment.
 #[derive(Clone, Copy)]
@@ -126,7 +128,7 @@ fn limits(before: &Value, after: &Value, seconds: Option<f64>) -> String {
         Some(format!("{} at {:.0} %", name?, (busy_ns as f64 / 1e7 / seconds?).min(100.0)))
     };
     let mut text = format!("busiest thread {}", busiest().unwrap_or("unknown".into()));
-    for name in ["pps_allowance_exceeded", "bw_in_allowance_exceeded"] {
+    for name in ["pps_allowance_exceeded", "bw_in_allowance_exceeded", "conntrack_allowance_exceeded"] {
         let count =
             |status: &Value| list(&status["nic_drops"]).map(|drops| number(&drops["counters"][name])).sum::<u64>();
         if let added @ 1.. = count(after).saturating_sub(count(before)) {
@@ -145,7 +147,9 @@ fn three_digits(rate: f64) -> u64 {
 fn losses(before: &Value, after: &Value, totals: &Totals, is_settled: bool) -> Vec<(String, u64)> {
     let added = |count: &dyn Fn(&Value) -> u64| count(after).saturating_sub(count(before));
     let in_nic = |key: &str| added(&|status| list(&status["nic_drops"]).map(|drops| number(&drops[key])).sum());
-    let mut losses = vec![("in the NIC (of all its traffic)".to_owned(), in_nic("missed"))];
+    let is_late = list(&after["nic_drops"]).any(|drops| drops["counters"].get(LATE_COUNTER).is_some());
+    let missed = if is_late { 0 } else { in_nic("missed") };
+    let mut losses = vec![("in the NIC (of all its traffic)".to_owned(), missed)];
     losses.extend(totals.lost_datagrams().map(|(counter, count)| (format!("on receipt ({counter})"), count)));
     let counted = losses.iter().map(|(_, count)| count).sum();
     let uncounted = added(&|status| number(&status["pktgen"]["missing_total"])).saturating_sub(counted);
