@@ -51,12 +51,13 @@ xdp:
   require: any
 
   # Where to attach the XDP program: in the driver (native) or in the kernel's generic hook (generic). auto tries the
-  # driver first.
+  # driver first, unless it is known to lose packets with a native program.
   # auto | native | generic
   mode: auto
 
   # Whether to use zero-copy mode if the driver supports it. In that mode, all of the host's traffic on a queue passes
   # through the engine's frames, and a restart resets the queue. `false` avoids that, at the cost of a copy per packet.
+  # ena and gve reset the whole NIC for each queue, so they also need `require: zerocopy`.
   # true | false
   zero_copy: true
 

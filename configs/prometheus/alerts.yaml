@@ -486,7 +486,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Packets arrive incomplete on NAME."
-          description: "Set xdp.frame_bytes to 4096, or xdp.zero_copy to false, or lower the MTU. If `xdp.mode: generic` does not help either, a sender makes such packets. `eventstream status` shows the details."
+          description: "Set xdp.frame_bytes to 4096, or xdp.zero_copy to false. If `xdp.mode: generic` does not help either, a sender makes such packets. `eventstream status` shows the details."
 
       - alert: EventStreamSenderSilent
         expr: eventstream_condition{condition="sender_silent"} == 1

@@ -194,3 +194,24 @@ fn threaded_napi_is_restored_after_a_rename() {
         wait_until_not_threaded(old);
     });
 }
+
+#[test]
+fn a_takeover_reports_the_reset_of_mana_and_refuses_native_xdp_on_netvsc() {
+    with_host("a_takeover_reports_the_reset_of_mana_and_refuses_native_xdp_on_netvsc", 1, |_link| {
+        let directory = tempfile::tempdir().unwrap();
+        let setup = Setup::default().interface(ENGINE).config("xdp: {require: native, frames: 256}\n");
+        let setup = setup.taking_over(&directory.path().join("control.sock"));
+        let on = |driver| setup.clone().environment("EVENTSTREAM_FAULT", &format!("driver:{driver}"));
+        let assert_refused = |when| {
+            let (_, error) = on("hv_netvsc").launch().refused();
+            assert!(error.contains("would drop the datagrams of its virtual function"), "{when}: {error}");
+        };
+        assert_refused("at the first start");
+        let old = on("mana").start();
+        assert_refused("in a takeover");
+        let new = on("mana").start();
+        old.exited().assert_balanced();
+        assert_eq!(new.status()["restart"]["reset_queues"], 1);
+        new.drain().assert_balanced();
+    });
+}

@@ -102,6 +102,23 @@ fn without_multi_buffer_jumbo_datagrams_use_the_kernel_socket() {
     });
 }
 
+/// Like ena, veth tells the two programs apart: it refuses the single-buffer one while its peer sends jumbo frames.
+#[test]
+fn ena_gets_the_multi_buffer_program_at_any_mtu() {
+    with_host("ena_gets_the_multi_buffer_program_at_any_mtu", 1, |link| {
+        ip(&format!("link set {ENGINE} mtu 1500")).unwrap();
+        link.at_sender(|| ip(&format!("link set {SENDER} mtu 9001"))).unwrap();
+        for (driver, expected) in [("veth", "xdp-generic-copy"), ("ena", "xdp-native-copy")] {
+            let setup = Setup::default().interface(ENGINE).config("xdp: {frames: 256}\n");
+            let engine = setup.environment("EVENTSTREAM_FAULT", &format!("driver:{driver}")).start();
+            let (mode, reason) = &engine.modes()[0];
+            assert_eq!(mode, expected, "{reason}");
+            assert_eq!(reason.contains("can reset all of"), driver == "ena", "{reason}");
+            engine.drain().assert_balanced();
+        }
+    });
+}
+
 #[test]
 fn raising_the_mtu_of_a_running_engine_logs_that_it_needs_a_restart() {
     with_host("raising_the_mtu_of_a_running_engine_logs_that_it_needs_a_restart", 1, |_| {

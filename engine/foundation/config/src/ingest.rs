@@ -151,11 +151,11 @@ settings! {
         /// queue uses the fastest mode available, and the engine prints the mode and the reason at startup.
         pub require: XdpRequire = XdpRequire::Any => XdpRequire::WORDS;
         /// Where to attach the XDP program: in the driver (native) or in the kernel's generic hook (generic). auto
-        /// tries the driver first.
+        /// tries the driver first, unless it is known to lose packets with a native program.
         pub mode: XdpMode = XdpMode::Auto => XdpMode::WORDS;
         /// Whether to use zero-copy mode if the driver supports it. In that mode, all of the host's traffic on a queue
         /// passes through the engine's frames, and a restart resets the queue. `false` avoids that, at the cost of a
-        /// copy per packet.
+        /// copy per packet. ena and gve reset the whole NIC for each queue, so they also need `require: zerocopy`.
         pub zero_copy: bool = true => Boolean;
         /// Whether the data threads run the NIC's driver themselves, with its interrupts masked (preferred busy
         /// polling). The engine sets the interface's napi_defer_hard_irqs and gro_flush_timeout if they are 0, and

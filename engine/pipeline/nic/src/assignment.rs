@@ -6,7 +6,7 @@
 
 use eventstream_steer::maps::{MEMBER_COUNT, QUEUE_COUNT};
 
-use super::drivers::{Obstacle, Remedy};
+use super::drivers::{Facts, Obstacle, Remedy};
 use super::error::NicError;
 use super::interface::Interface;
 use super::links::Links;
@@ -75,7 +75,10 @@ impl Assignment {
         let (limit, fix) = if queue.device >= MEMBER_COUNT {
             (format!("{MEMBER_COUNT} members of a bond"), Some(format!("ip link set dev {} nomaster", device.name)))
         } else {
-            (format!("{QUEUE_COUNT} queues"), device.native_queues(QUEUE_COUNT as u32).map(|(_, command)| command))
+            (
+                format!("{QUEUE_COUNT} queues"),
+                Facts::of(device).native_queues(QUEUE_COUNT as u32).map(|(_, command)| command),
+            )
         };
         let cause = format!("the XDP program supports at most {limit}");
         let remedy = if queue.device >= MEMBER_COUNT { Remedy::Other } else { Remedy::QueueCount };

@@ -63,7 +63,7 @@ impl BusyPolling {
     fn enable(&mut self, interface: &Interface, sockets: &[&XskHandle], budget: u16) -> Result<(), String> {
         for socket in sockets {
             // The kernel records the NAPI instance when the socket is bound or, before Linux 6.14, with its first packet.
-            if socket.has_seen_packets() && napi_id(socket.descriptor()) == Some(0) {
+            if socket.arrivals() > Some(0) && napi_id(socket.descriptor()) == Some(0) {
                 return Err("the driver does not let AF_XDP sockets poll its queues in this XDP mode".to_owned());
             }
             if !socket.is_busy_polling() {

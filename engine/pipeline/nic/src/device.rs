@@ -1,12 +1,13 @@
 //! Reads the NUMA node and the queue interrupts of a NIC or disk from sysfs and procfs.
 //!
-//!
 //! - **Thread**: control, at startup. Virtual devices (veth, loopback) have no node or interrupts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
+
+use crate::profile::InterruptNames;
 
 /// An interrupt of a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -71,19 +72,16 @@ impl Device {
         let numbers = listing.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         let mut interrupts: Vec<Interrupt> = numbers.filter_map(|number| self.interrupt(number)).collect();
         interrupts.sort_by_key(|interrupt| interrupt.number);
-        let names: Vec<&str> = interrupts.iter().map(|interrupt| interrupt.name.as_str()).collect();
-        for (queue, interrupt) in receive_queues(&names).into_iter().zip(&mut interrupts) {
-            interrupt.queue = queue;
-        }
         interrupts
     }
 
     /// Returns the interrupts of a NIC that uses `queue_count` queues. After `ethtool -L`, mlx5 keeps those of the
     /// removed queues under the same names: `mlx5_comp_eqn_get` creates them, and closing a channel frees none.
-    pub(super) fn nic_interrupts(&self, queue_count: u32) -> Vec<Interrupt> {
+    pub(super) fn nic_interrupts(&self, interface: &str, scheme: InterruptNames, queue_count: u32) -> Vec<Interrupt> {
         let mut interrupts = self.interrupts();
-        for interrupt in &mut interrupts {
-            interrupt.queue.take_if(|queue| *queue >= queue_count);
+        let names: Vec<&str> = interrupts.iter().map(|interrupt| interrupt.name.as_str()).collect();
+        for (queue, interrupt) in receive_queues(&names, interface, scheme).into_iter().zip(&mut interrupts) {
+            interrupt.queue = queue.filter(|queue| *queue < queue_count);
         }
         interrupts
     }
@@ -108,28 +106,34 @@ fn text(path: &Path) -> Option<String> {
     Some(fs::read_to_string(path).ok()?.trim().to_owned())
 }
 
-/// Returns the receive queue of each of a device's interrupts, from names such as `eth0-TxRx-3`, `virtio0-input.0` or
-/// `mlx5_comp7@pci:0000:3b:00.0`. Names such as `virtio0-config` and `virtio0-output.0` have none.
-fn receive_queues(names: &[&str]) -> Vec<Option<u32>> {
-    const GVE_BLOCK: &str = "-ntfy-bl";
-    let block_count = names.iter().filter(|name| name.contains(GVE_BLOCK)).count() as u32;
+/// Returns the receive queue of each of an interface's interrupts. Names such as `virtio0-config` and
+/// `virtio0-output.0` have none.
+fn receive_queues(names: &[&str], interface: &str, scheme: InterruptNames) -> Vec<Option<u32>> {
     let queue = |name: &&str| {
-        let name = name.split('@').next()?.to_ascii_lowercase();
+        let name = name.split('@').next()?;
         let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
-        let number: u32 = name[stem.len()..].parse().ok()?;
-        let has = |words: &[&str]| words.iter().any(|word| stem.contains(word));
-        if has(&[GVE_BLOCK]) {
-            // gve_rx_idx_to_ntfy: the first half of the blocks belongs to the transmit queues.
-            number.checked_sub(block_count / 2)
-        } else if stem == "mlx4-" {
-            // mlx4_assign_eq: vector 0 is for events. The ports share the rest, so this is exact only for the first.
-            number.checked_sub(1)
-        } else {
+        let has = |words: &[&str]| words.iter().any(|word| stem.to_ascii_lowercase().contains(word));
+        let first = match scheme {
+            InterruptNames::Usual if stem.strip_suffix('-') == Some(interface) => 0,
             // i40e and ice name the queue of their flow director like a data queue.
-            (has(&["rx", "input", "comp"]) && !has(&[":fdir-", ":ctrl-"])).then_some(number)
-        }
+            InterruptNames::Usual if has(&["rx", "input", "comp"]) && !has(&[":fdir-", ":ctrl-"]) => 0,
+            InterruptNames::Prefixed(prefixes) => prefixes.iter().find(|(prefix, _)| *prefix == stem)?.1,
+            InterruptNames::SecondHalf(word) if has(&[word]) => {
+                names.iter().filter(|name| name.contains(word)).count() as u32 / 2
+            }
+            _ => return None,
+        };
+        name[stem.len()..].parse::<u32>().ok()?.checked_sub(first)
     };
     names.iter().map(queue).collect()
+}
+
+/// Assigns a virtual function's interrupts to the `queue_count` queues of its synthetic NIC. `netif_get_rxqueue` maps
+/// any further queue to the first.
+pub(super) fn seen_from_above(mut interrupts: Vec<Interrupt>, queue_count: u32) -> Vec<Interrupt> {
+    let queues = interrupts.iter_mut().filter_map(|interrupt| interrupt.queue.as_mut());
+    queues.filter(|queue| **queue >= queue_count).for_each(|queue| *queue = 0);
+    interrupts
 }
 
 #[cfg(test)]
@@ -137,6 +141,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::profile::Profile;
 
     struct Root(TempDir);
 
@@ -192,31 +197,35 @@ mod tests {
         root.file("proc/irq/25/smp_affinity_list", "0-3\n");
         root.file("proc/irq/25/effective_affinity_list", "2\n");
         fs::create_dir_all(root.0.path().join("sys/devices/pci0000:00/0000:00:03.0/virtio0")).unwrap();
-        let interrupts = root.device("eth0", "sys/devices/pci0000:00/0000:00:03.0/virtio0").nic_interrupts(1);
+        let device = root.device("eth0", "sys/devices/pci0000:00/0000:00:03.0/virtio0");
+        let interrupts = device.nic_interrupts("eth0", InterruptNames::Usual, 1);
         let queues: Vec<_> = interrupts.iter().map(|interrupt| (interrupt.number, interrupt.queue)).collect();
         assert_eq!(queues, [(24, None), (25, Some(0)), (26, None), (28, None)], "queue 1 is not in use");
         assert_eq!((interrupts[1].allowed.as_str(), interrupts[1].effective.as_str()), ("0-3", "2"));
+
+        let above = seen_from_above(device.nic_interrupts("eth0", InterruptNames::Usual, 2), 1);
+        assert_eq!(Vec::from_iter(above.iter().map(|interrupt| interrupt.queue)), [None, Some(0), None, Some(0)]);
     }
 
+    /// The names follow the format strings in each driver, such as those of `efx_get_channel_name` and of mana's
+    /// gdma_main.c.
     #[test]
     fn interrupt_names_of_common_drivers_are_recognized() {
-        let (names, queues): (Vec<_>, Vec<_>) = [
-            ("i40e-eth0-TxRx-13", Some(13)),
-            ("i40e-0000:3b:00.0:fdir-TxRx-0", None),
-            ("ice-0000:3b:00.0:ctrl-TxRx-0", None),
-            ("mlx5_comp7@pci:0000:3b:00.0", Some(7)),
-            ("mlx5_async0@pci:0000:3b:00.0", None),
-            ("mlx4-1@0000:3b:00.0", Some(0)),
-            ("ens5-Tx-Rx-2", Some(2)),
-            ("eth0-tx-1", None),
-            ("gve-mgmnt@pci:0000:00:04.0", None),
-            ("gve-ntfy-blk0@pci:0000:00:04.0", None),
-            ("gve-ntfy-blk1@pci:0000:00:04.0", None),
-            ("gve-ntfy-blk2@pci:0000:00:04.0", Some(0)),
-            ("gve-ntfy-blk3@pci:0000:00:04.0", Some(1)),
-        ]
-        .into_iter()
-        .unzip();
-        assert_eq!(receive_queues(&names), queues);
+        let cases: &[(_, &[_], &[_])] = &[
+            ("i40e", &["i40e-eth0-TxRx-13", "i40e-0000:3b:00.0:fdir-TxRx-0"], &[Some(13), None]),
+            ("ice", &["ice-0000:3b:00.0:ctrl-TxRx-0"], &[None]),
+            ("mlx5_core", &["mlx5_comp7@pci:0000:3b:00.0", "mlx5_async0@pci:0000:3b:00.0"], &[Some(7), None]),
+            ("mlx4_en", &["mlx4-1@0000:3b:00.0"], &[Some(0)]),
+            ("ena", &["eth0-Tx-Rx-2"], &[Some(2)]),
+            ("ixgbevf", &["eth0-TxRx-1", "eth0-tx-1", "eth0"], &[Some(1), None, None]),
+            ("sfc", &["eth0-3", "eth0-rx-2", "eth0-tx-0", "eth0-xdp-0"], &[Some(3), Some(2), None, None]),
+            ("mana", &["mana_hwc@pci:7870:00:00.0", "mana_q2@pci:7870:00:00.0"], &[None, Some(2)]),
+            ("mana", &["mana_msi1@pci:7870:00:00.0"], &[Some(0)]),
+            ("gve", &["gve-mgmnt@pci:0", "gve-ntfy-blk0@pci:0", "gve-ntfy-blk1@pci:0"], &[None, None, Some(0)]),
+            ("gve", &["eth0-ntfy-block.0", "eth0-ntfy-block.1"], &[None, Some(0)]),
+        ];
+        for (driver, names, queues) in cases {
+            assert_eq!(receive_queues(names, "eth0", Profile::of(driver, "", "").interrupt_names), *queues, "{driver}");
+        }
     }
 }

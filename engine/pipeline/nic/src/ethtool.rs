@@ -19,12 +19,12 @@ const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GSTATS: u32 = 0x1d;
 const ETHTOOL_GFLAGS: u32 = 0x25;
 const ETHTOOL_GRXFH: u32 = 0x29;
+const ETHTOOL_GRXRINGS: u32 = 0x2d;
 const ETHTOOL_GFEATURES: u32 = 0x3a;
 const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
 
-// Flags returned by ETHTOOL_GFLAGS.
-const ETH_FLAG_RXVLAN: u32 = 1 << 8;
+// Flag returned by ETHTOOL_GFLAGS.
 const ETH_FLAG_LRO: u32 = 1 << 15;
 // Constants for ETHTOOL_GRXFH.
 const UDP_V4_FLOW: u32 = 0x02;
@@ -95,18 +95,19 @@ struct Value {
     value: u32,
 }
 
-/// `struct ethtool_rxnfc`. ETHTOOL_GRXFH only uses the first fields.
+/// `struct ethtool_rxnfc`. ETHTOOL_GRXFH and ETHTOOL_GRXRINGS only use the first fields.
 #[repr(C)]
-struct FlowHash {
+struct Classification {
     command: u32,
     flow: u32,
-    fields: u64,
+    data: u64,
     rest: [u64; 24],
 }
 
 const _: () =
     assert!(size_of::<DriverInformation>() == 196 && size_of::<Channels>() == 36 && size_of::<Coalesce>() == 92);
-const _: () = assert!(size_of::<RingParameters>() == 36 && size_of::<Value>() == 8 && size_of::<FlowHash>() >= 192);
+const _: () =
+    assert!(size_of::<RingParameters>() == 36 && size_of::<Value>() == 8 && size_of::<Classification>() >= 192);
 
 /// Marker for ethtool request structs, which consist of plain integers and start with the command.
 trait EthtoolRequest {}
@@ -115,7 +116,7 @@ impl EthtoolRequest for Channels {}
 impl EthtoolRequest for RingParameters {}
 impl EthtoolRequest for Coalesce {}
 impl EthtoolRequest for Value {}
-impl EthtoolRequest for FlowHash {}
+impl EthtoolRequest for Classification {}
 
 /// A NIC's current and maximum numbers of queues. Unqualified fields count receive queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,7 +139,7 @@ pub struct Settings {
     pub ring: Option<(u32, u32)>,
     /// Whether the NIC includes the UDP ports when it hashes an IPv4 datagram to a queue.
     pub hashes_udp_ports: Option<bool>,
-    /// Whether the NIC strips VLAN tags before XDP sees the packet.
+    /// Whether the NIC strips VLAN tags before XDP sees the packet, although it could leave them.
     pub removes_vlan_tags: Option<bool>,
     /// Whether the NIC merges TCP packets (LRO). Many drivers do not support this together with native XDP.
     pub merges_packets: Option<bool>,
@@ -186,6 +187,13 @@ impl<'a> Driver<'a> {
         })
     }
 
+    /// Returns the number of receive queues in use. sfc and ixgbevf report it only as their number of rings.
+    pub fn queue_count(&self) -> Option<u32> {
+        let request = Classification { command: ETHTOOL_GRXRINGS, flow: 0, data: 0, rest: [0; 24] };
+        let rings = || self.query(request).map(|reply| reply.data as u32);
+        self.queues().map(|queues| queues.in_use).or_else(rings).filter(|count| *count > 0)
+    }
+
     /// See [`Settings::ring`].
     pub fn ring(&self) -> Option<(u32, u32)> {
         let reply = self.query(RingParameters { command: ETHTOOL_GRINGPARAM, ..RingParameters::default() })?;
@@ -194,17 +202,14 @@ impl<'a> Driver<'a> {
 
     pub fn settings(&self) -> Settings {
         let flags = self.query(Value { command: ETHTOOL_GFLAGS, value: 0 }).map(|reply| reply.value);
-        let hash = FlowHash { command: ETHTOOL_GRXFH, flow: UDP_V4_FLOW, fields: 0, rest: [0; 24] };
+        let hash = Classification { command: ETHTOOL_GRXFH, flow: UDP_V4_FLOW, data: 0, rest: [0; 24] };
         let ports = RXH_L4_B_0_1 | RXH_L4_B_2_3;
         Settings {
             queues: self.queues(),
             ring: self.ring(),
             // An empty field set means that the driver has no specific hash for UDP.
-            hashes_udp_ports: self
-                .query(hash)
-                .filter(|reply| reply.fields != 0)
-                .map(|reply| reply.fields & ports == ports),
-            removes_vlan_tags: flags.map(|flags| flags & ETH_FLAG_RXVLAN != 0),
+            hashes_udp_ports: self.query(hash).filter(|reply| reply.data != 0).map(|reply| reply.data & ports == ports),
+            removes_vlan_tags: self.feature("rx-vlan-hw-parse").map(|(is_on, is_changeable)| is_on && is_changeable),
             merges_packets: flags.map(|flags| flags & ETH_FLAG_LRO != 0),
             has_hardware_gro: self.has_feature("rx-gro-hw"),
         }
@@ -225,12 +230,19 @@ impl<'a> Driver<'a> {
         Ok(names.into_iter().zip(values).collect())
     }
 
-    /// Returns whether a feature of `ethtool -k` is on. Only the names of features are stable, not their bits.
+    /// Returns whether a feature of `ethtool -k` is on.
     pub fn has_feature(&self, feature: &str) -> Option<bool> {
+        self.feature(feature).map(|(is_on, _)| is_on)
+    }
+
+    /// Returns whether a feature is on, and whether that can be changed. Only the names of features are stable, not
+    /// their bits.
+    fn feature(&self, feature: &str) -> Option<(bool, bool)> {
         let bit = self.names(ETH_SS_FEATURES).ok()?.iter().position(|name| name == feature)?;
-        // `active` is the third field of `struct ethtool_get_features_block`.
-        let active = self.list(&[ETHTOOL_GFEATURES, bit as u32 / 32 + 1], |block: &[u8; 16]| u32_at(block, 8)).ok()?;
-        active.get(bit / 32)?.map(|bits| bits & (1 << (bit % 32)) != 0)
+        let blocks = self.list(&[ETHTOOL_GFEATURES, bit as u32 / 32 + 1], |block: &[u8; 16]| *block).ok()?;
+        let is_set = |offset| Some(u32_at(blocks.get(bit / 32)?, offset)? & (1 << (bit % 32)) != 0);
+        // `active` and `available` are the third and the first field of `struct ethtool_get_features_block`.
+        is_set(8).zip(is_set(0))
     }
 
     /// Requests a feature of `ethtool -k`. The driver may leave it off.
@@ -316,5 +328,8 @@ mod tests {
         let driver = Driver::of("lo").unwrap();
         let found = ["loopback", "rx-gro-hw", "no such feature"].map(|name| driver.has_feature(name));
         assert_eq!(found, [Some(true), Some(false), None]);
+        // See `gen_lo_setup` in the kernel's drivers/net/loopback.c.
+        let is_changeable = ["loopback", "tx-tcp-segmentation"].map(|name| driver.feature(name).unwrap().1);
+        assert_eq!(is_changeable, [false, true]);
     }
 }

@@ -9,12 +9,13 @@
 use std::io;
 use std::path::Path;
 
-use super::device::{Device, Interrupt};
-use super::ethtool::{self, Settings, text};
+use super::device::{Device, Interrupt, seen_from_above};
+use super::ethtool::{self, text};
 use super::link_status::LinkStatus;
 use super::links::Links;
 use super::netlink::{self, Request, attributes, u16_at, u32_at};
 use super::options::Mode;
+use super::profile::{Lower, Profile, kernel_release, pretended_driver};
 
 /// Size of `struct ifinfomsg`, which precedes the attributes.
 const LINK_HEADER_BYTES: usize = 16;
@@ -58,6 +59,7 @@ pub struct Interface {
     pub is_up: bool,
     /// The driver name from ethtool, or empty if the driver does not report one.
     pub driver: String,
+    pub(crate) profile: &'static Profile,
     /// Number of receive queues in use.
     pub queue_count: u32,
     /// The device's NUMA node. `None` on single-node machines and for virtual devices.
@@ -87,15 +89,23 @@ impl Interface {
         Ok(names)
     }
 
-    /// Returns the device's interrupts, sorted by number.
+    /// Returns the interrupts of the device or of its virtual function, sorted by number.
     pub fn interrupts(&self) -> Vec<Interrupt> {
-        let device = Device::of(Path::new("/"), &self.name, &self.bus);
-        device.map_or_else(Vec::new, |device| device.nic_interrupts(self.queue_count))
+        if let Some(function) = self.virtual_function() {
+            return seen_from_above(function.interrupts(), self.queue_count);
+        }
+        let names = self.profile.interrupt_names;
+        self.device().map_or_else(Vec::new, |device| device.nic_interrupts(&self.name, names, self.queue_count))
     }
 
-    /// Returns the device's receive settings.
-    pub fn settings(&self) -> io::Result<Settings> {
-        Ok(ethtool::Driver::of(&self.name)?.settings())
+    fn device(&self) -> Option<Device> {
+        Device::of(Path::new("/"), &self.name, &self.bus)
+    }
+
+    /// Returns the device that receives most of a synthetic NIC's packets, while there is one.
+    pub fn virtual_function(&self) -> Option<Self> {
+        let links = (self.profile.lower == Lower::VirtualFunction).then(Links::load)?.ok()?;
+        Self::at(links.members(self.index).next()?).ok()
     }
 
     /// Returns the delay of receive interrupts in microseconds, and whether the driver adapts it to the load.
@@ -111,7 +121,7 @@ impl Interface {
 
     /// Returns the members of a bond, if the program can run on them. Any other interface has none.
     pub fn members(&self) -> io::Result<Vec<Self>> {
-        if self.driver != "bonding" {
+        if self.profile.lower != Lower::Members {
             return Ok(Vec::new());
         }
         let links = Links::load()?;
@@ -156,6 +166,7 @@ impl Interface {
             mtu: 0,
             is_up,
             driver: String::new(),
+            profile: Profile::of("", "", ""),
             queue_count: 1,
             numa_node: None,
             attached: Vec::new(),
@@ -181,18 +192,20 @@ impl Interface {
     fn query_driver(&mut self) -> io::Result<()> {
         let driver = ethtool::Driver::of(&self.name)?;
         let (name, bus) = driver.name_and_bus();
-        (self.driver, self.bus) = (name, bus);
-        self.numa_node = Device::of(Path::new("/"), &self.name, &self.bus).and_then(|device| device.numa_node());
-        let in_use = driver.queues().map_or(0, |queues| queues.in_use);
-        self.queue_count = if in_use == 0 { self.queue_count } else { in_use };
+        self.driver = pretended_driver().unwrap_or(name);
+        self.bus = bus;
+        self.profile = Profile::of(&self.driver, &driver.version(), &kernel_release());
+        let own_node = || self.device()?.numa_node();
+        self.numa_node = self.virtual_function().and_then(|function| function.numa_node).or_else(own_node);
+        self.queue_count = driver.queue_count().unwrap_or(self.queue_count);
         self.ring_descriptors = driver.ring().map_or(0, |(descriptors, _)| descriptors);
         Ok(())
     }
 
     /// Returns whether packets arrive on the queues of other devices, such as a bond's members or the virtual function
     /// behind a synthetic NIC. An AF_XDP socket only receives from the queue that it is bound to.
-    pub fn receives_through_others(&self) -> bool {
-        matches!(self.driver.as_str(), "bonding" | "hv_netvsc")
+    pub(crate) fn receives_through_others(&self) -> bool {
+        matches!(self.profile.lower, Lower::Members | Lower::VirtualFunction)
     }
 
     /// Returns whether the interface is a software device, such as veth or a bond.
@@ -210,16 +223,10 @@ impl Interface {
         hook == Hook::Generic && is_software
     }
 
-    /// Returns whether the interface receives through a device that may be in another namespace, or below a tunnel.
-    pub(super) fn may_hide_lower_device(&self) -> bool {
-        matches!(self.driver.as_str(), "macvlan" | "ipvlan" | "vxlan" | "geneve" | "802.1Q VLAN Support")
-    }
-
     /// Returns whether most packets may arrive with a partial UDP checksum. Local senders leave the checksum for a real
     /// NIC to complete.
     pub(crate) fn has_partial_checksums(&self) -> bool {
-        self.is_loopback
-            || matches!(self.driver.as_str(), "veth" | "virtio_net" | "tun" | "netkit" | "vif" | "bridge" | "dummy")
+        self.is_loopback || self.profile.has_partial_checksums
     }
 }
 

@@ -43,6 +43,7 @@ mod options;
 mod other_sockets;
 mod port_holder;
 mod privileges;
+mod profile;
 mod program;
 mod queue;
 mod renewal;
@@ -67,7 +68,7 @@ pub use assignment::{Assignment, DeviceQueue, check_distinct};
 pub use busy_poll::missing_busy_polling;
 pub use copy_socket::{COPY_BATCH, CopyBatch, CopySocket, Outgoing};
 pub use device::{Device, Interrupt};
-pub use drivers::{InterfaceDrops, Obstacle, Remedy};
+pub use drivers::{Facts, InterfaceDrops, Obstacle, Peer, Remedy};
 pub use error::{NicError, describe};
 pub use ethtool::{Queues, Settings};
 pub use host_maps::AddressChange;
@@ -82,6 +83,7 @@ pub use open::{DeviceLosses, Kept, NicSetup, PreparedNic, QueueMode, ReleasedDev
 pub use options::{Attach, Channel, ChecksumPolicy, Mode, PortSenders, Require, SteeredChannel, XdpOptions};
 pub use port_holder::{PortKind, holder_name, holder_of, port_holder, udp_rival};
 pub use privileges::{host_memory_bytes, lockable_bytes, missing_rights};
+pub use profile::{FlowHash, Lower, Profile, Support};
 pub use program::{SteerProgram, Switch};
 pub use queue::{BURST, Batch, PREFETCH_AHEAD, PREFETCHED_BYTES, Receipt, Received, XskQueue, zero_copy_frames};
 #[cfg(any(test, feature = "fakes"))]

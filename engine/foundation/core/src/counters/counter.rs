@@ -91,7 +91,7 @@ named! {
         KernelRxRingFull = "kernel_rx_ring_full",
         /// Times the kernel found an AF_XDP fill ring empty. The resulting drops are included in other counters.
         KernelFillRingEmpty = "kernel_fill_ring_empty",
-        /// Steered packets lost because the redirect failed, on an AF_XDP socket that has never received a packet.
+        /// Steered packets lost because the redirect failed, while nothing at all reached their AF_XDP socket.
         KernelRedirectFailed = "kernel_redirect_failed",
         /// Events that dispatchers received from ingest agents.
         DispatcherTaken = "dispatcher_taken",

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use eventstream_control::topology::{Role, RunnerPlan};
 use eventstream_core::runtime::IdleStrategy;
-use eventstream_nic::{Assignment, Interface};
+use eventstream_nic::{Assignment, Facts, Interface};
 
 use super::check::Check;
 use super::nic::QUEUE_CHECK;
@@ -23,7 +23,9 @@ pub fn checks(nic: &Assignment, runners: &[RunnerPlan]) -> Vec<Check> {
     let mut checks = vec![irqbalance(Path::new("/proc")), idle_states(Path::new("/sys/devices/system/cpu"))];
     for (index, device) in nic.devices.iter().enumerate() {
         let queue_count = nic.agents.iter().flatten().filter(|queue| queue.device == index).count();
-        checks.extend([moderation(&device.name, device.moderation()), queues(device, queue_count, readers.len())]);
+        let function = device.virtual_function();
+        let receiver = function.as_ref().unwrap_or(device);
+        checks.extend([moderation(&receiver.name, receiver.moderation()), queues(device, queue_count, readers.len())]);
     }
     checks
 }
@@ -50,7 +52,7 @@ fn queues(device: &Interface, queue_count: usize, thread_count: usize) -> Check 
     }
     let found =
         format!("{} has more receive queues ({queue_count}) than threads that read them ({thread_count})", device.name);
-    let fix = device.native_queues(thread_count as u32).map(|(_, command)| command);
+    let fix = Facts::of(device).native_queues(thread_count as u32).map(|(_, command)| command);
     Check::advice(QUEUE_CHECK, found, "a packet waits while its thread serves other queues")
         .with_fix(fix.unwrap_or_else(|| format!("use fewer queues: at most {thread_count}")))
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use eventstream_config::{Config, UmemHost, Xdp, XdpMode, XdpQueues};
+use eventstream_config::{Config, UmemHost, Xdp, XdpMode, XdpQueues, XdpRequire};
 use eventstream_nic::{
-    Assignment, Attach, Interface, NicError, check_distinct, host_memory_bytes, lockable_bytes, zero_copy_frames,
+    Assignment, Attach, Facts, Interface, NicError, Require, XdpOptions, check_distinct, host_memory_bytes,
+    lockable_bytes, zero_copy_frames,
 };
 
 use super::check::parse_ranges;
@@ -86,6 +87,30 @@ impl Nic {
         (if let XdpQueues::These(numbers) = &config.xdp.queues { Some(numbers) } else { None }, attach)
     }
 
+    /// Returns the slowest mode that the configuration accepts.
+    pub const fn required(config: &Config) -> Require {
+        match config.xdp.require {
+            XdpRequire::Any => Require::Any,
+            XdpRequire::Native => Require::Native,
+            XdpRequire::Zerocopy => Require::Zerocopy,
+        }
+    }
+
+    /// Returns the options that decide an interface's XDP mode. The others have their defaults.
+    pub fn mode_options(config: &Config, name: &str) -> XdpOptions {
+        let xdp = &config.xdp;
+        XdpOptions {
+            require: Self::required(config),
+            attach: Self::selection(config).1,
+            zero_copy: xdp.zero_copy,
+            accepts_small_umem: !config.has_automatic_frames() || xdp.require == XdpRequire::Zerocopy,
+            frame_bytes: xdp.frame_bytes,
+            multi_buffer: xdp.multi_buffer,
+            frames: xdp.frames,
+            ..XdpOptions::new(name, config.listen.udp_port)
+        }
+    }
+
     pub(super) fn queue_count_of(&self, agent: u32) -> usize {
         self.queue_counts.get(&agent).copied().unwrap_or(1)
     }
@@ -109,10 +134,12 @@ impl Nic {
     /// Returns the properties on which the automatic sizes depend, if XDP is configured.
     pub fn umem_host(&self, config: &Config) -> Option<UmemHost> {
         let devices = Vec::from_iter(config.xdp.interface.iter().flat_map(|name| Self::devices(config, name)));
+        let frame_bytes =
+            |device: &Interface| Facts::of(device).zero_copy_frame_bytes(&Self::mode_options(config, &device.name));
         config.xdp.is_on().then(|| UmemHost {
             queue_count: self.queue_count(),
             zero_copy_frames: devices.iter().map(Interface::hardware_ring).max().map_or(0, zero_copy_frames),
-            zero_copy_frame_bytes: devices.iter().filter_map(Interface::zero_copy_frame_bytes).max().unwrap_or(0),
+            zero_copy_frame_bytes: devices.iter().filter_map(frame_bytes).max().unwrap_or(0),
             lockable_bytes: lockable_bytes(),
             memory_bytes: Some(host_memory_bytes()),
         })

@@ -7,16 +7,13 @@
 
 use std::io;
 
-use super::facts::{LinkMessage, amazon_release};
+use super::facts::LinkMessage;
 use crate::ethtool::Driver;
 use crate::interface::Interface;
+use crate::profile::{Counter, Profile};
 
 /// Names and indexes of the fields of `struct rtnl_link_stats64` that count missed packets.
 const LINK_FIELDS: [(&str, usize); 3] = [("rx_over_errors", 11), ("rx_fifo_errors", 14), ("rx_missed_errors", 15)];
-
-/// ena's counters of the packets that exceeded an EC2 instance's limits. The hypervisor either delays or drops such a
-/// packet, and the first counter covers both directions, so they are not added to the missed packets.
-const ALLOWANCES: [&str; 2] = ["pps_allowance_exceeded", "bw_in_allowance_exceeded"];
 
 /// A device's drop counters. They cover all of its traffic, and can decrease when the driver recreates its queues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,69 +30,24 @@ pub struct InterfaceDrops {
     pub(crate) received: u64,
 }
 
-/// The location of one counter.
-#[derive(Clone, Copy)]
-enum Source {
-    Link(&'static str),
-    /// The first of these names that the driver's version has.
-    Ethtool(&'static [&'static str]),
-}
-
-/// Returns a driver's counters, which do not overlap. The first one counts the packets that found the ring empty, and
-/// the second those that overflowed the port's buffer.
-fn sources(driver: &str, version: &str) -> &'static [Source] {
-    use Source::{Ethtool, Link};
-    match driver {
-        // mlx5e_get_stats reports the first as `rx_dropped` or `rx_missed_errors`, depending on the kernel.
-        "mlx5_core" => &[Ethtool(&["rx_out_of_buffer"]), Ethtool(&["rx_discards_phy"])],
-        // mlx4_en_DUMP_ETH_STATS
-        "mlx4_en" => &[Ethtool(&["rx_dropped"]), Link("rx_fifo_errors")],
-        // ice_update_vsi_stats
-        "ice" => &[Ethtool(&["rx_dropped"]), Ethtool(&["rx_dropped.nic"])],
-        // i40e_update_vsi_stats
-        "i40e" => &[Ethtool(&["rx_missed_errors", "rx_dropped"]), Ethtool(&["port.rx_discards", "port.rx_dropped"])],
-        // ixgbe_update_stats
-        "ixgbe" => &[Ethtool(&["rx_no_dma_resources"]), Link("rx_missed_errors")],
-        // igb_update_stats, igc_update_stats
-        "igb" | "igc" => &[Link("rx_fifo_errors"), Link("rx_missed_errors")],
-        // bnxt_get_ring_stats
-        "bnxt_en" => &[Link("rx_missed_errors")],
-        // ena_get_stats64. The in-tree driver has only the link's `rx_dropped`.
-        "ena" if amazon_release(version) >= 9 => &[Link("rx_over_errors")],
-        // gve_get_ethtool_stats
-        "gve" => &[Ethtool(&["rx_no_buffers_posted"])],
-        // vmxnet3_rq_dev_stats
-        "vmxnet3" => &[Ethtool(&["pkts rx OOB"])],
-        _ => &[],
-    }
-}
-
 impl Interface {
-    /// Returns whether the link's `rx_packets` comes from the port, and so includes packets for other hosts. See
-    /// `efx_ef10_update_stats_common`.
-    pub(crate) fn counts_filtered_packets(&self) -> bool {
-        self.driver.starts_with("sfc")
-    }
-
     /// Reads the device's drop counters. Needs no privileges.
     pub fn drops(&self) -> io::Result<InterfaceDrops> {
         let link = LinkMessage::at(self.index)?;
         let (name, fields) = link.name().zip(link.attribute(libc::IFLA_STATS64)).ok_or(io::ErrorKind::InvalidData)?;
         let fields: Vec<u64> = fields.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect();
-        let driver = Driver::of(&name)?;
-        let version = if self.driver == "ena" { driver.version() } else { String::new() };
-        let sources = sources(&self.driver, &version);
-        let needs_ethtool = self.driver == "ena" || sources.iter().any(|source| matches!(source, Source::Ethtool(_)));
-        Ok(count(sources, &fields, &if needs_ethtool { driver.statistics()? } else { Vec::new() }))
+        let Profile { missed, allowances, .. } = self.profile;
+        let needs_ethtool = !allowances.is_empty() || missed.iter().any(|source| matches!(source, Counter::Ethtool(_)));
+        Ok(count(self.profile, &fields, &if needs_ethtool { Driver::of(&name)?.statistics()? } else { Vec::new() }))
     }
 }
 
-fn count(sources: &[Source], fields: &[u64], statistics: &[(String, u64)]) -> InterfaceDrops {
+fn count(profile: &Profile, fields: &[u64], statistics: &[(String, u64)]) -> InterfaceDrops {
     let link: Vec<(String, u64)> =
         LINK_FIELDS.iter().filter_map(|(name, index)| Some(((*name).to_owned(), *fields.get(*index)?))).collect();
-    let allowances = ALLOWANCES.iter().filter_map(|name| total(statistics, name));
+    let allowances = profile.allowances.iter().filter_map(|name| total(statistics, name));
     let received = fields.first().copied().unwrap_or(0);
-    let Some(first) = sources.first() else {
+    let Some(first) = profile.missed.first() else {
         // Some drivers report one hardware counter in several of these fields.
         let missed = link.iter().map(|(_, value)| *value).max().unwrap_or(0);
         return InterfaceDrops {
@@ -105,11 +57,11 @@ fn count(sources: &[Source], fields: &[u64], statistics: &[(String, u64)]) -> In
             received,
         };
     };
-    let read = |source: &Source| match source {
-        Source::Link(name) => total(&link, name),
-        Source::Ethtool(names) => names.iter().find_map(|name| total(statistics, name)),
+    let read = |source: &Counter| match source {
+        Counter::Link(name) => total(&link, name),
+        Counter::Ethtool(names) => names.iter().find_map(|name| total(statistics, name)),
     };
-    let counters: Vec<(String, u64)> = sources.iter().filter_map(read).collect();
+    let counters: Vec<(String, u64)> = profile.missed.iter().filter_map(read).collect();
     let missed = counters.iter().map(|(_, value)| *value).fold(0, u64::saturating_add);
     InterfaceDrops {
         missed,
@@ -136,7 +88,7 @@ mod tests {
             // dropped, over, fifo, missed
             (fields[6], fields[11], fields[14], fields[15]) = (9000, 100, 200, 400);
             let statistics: Vec<_> = statistics.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
-            let drops = count(sources(driver, version), &fields, &statistics);
+            let drops = count(Profile::of(driver, version, "6.12.0"), &fields, &statistics);
             drops.counts_missed.then_some(drops.missed)
         };
         let mlx5 = [("rx_out_of_buffer", 400), ("rx_discards_phy", 2), ("rx_xdp_drop", 4)];
@@ -148,9 +100,10 @@ mod tests {
         assert_eq!(missed("ixgbe", "", &[("rx_no_dma_resources", 1), ("rx_missed_errors", 400)]), Some(401));
         assert_eq!(missed("igb", "", &[]), Some(600));
         assert_eq!(missed("ena", "2.13.0g", &[("pps_allowance_exceeded", 7)]), Some(100));
-        let exceeded = [("pps_allowance_exceeded".to_owned(), 7)];
-        for version in ["2.13.0g", "6.12.0"] {
-            assert!(count(sources("ena", version), &[0; 24], &exceeded).counters.ends_with(&exceeded));
+        assert_eq!(missed("ena", "6.12.0", &[]), Some(400), "the in-tree driver has no counter of its own");
+        let exceeded = ["pps_allowance_exceeded", "conntrack_allowance_exceeded"].map(|name| (name.to_owned(), 7));
+        for version in ["2.13.0g", "3.0.0g", "6.12.0"] {
+            assert!(count(Profile::of("ena", version, "6.12.0"), &[0; 24], &exceeded).counters.ends_with(&exceeded));
         }
         assert_eq!(missed("gve", "", &[("rx_no_buffers_posted[0]", 1), ("rx_no_buffers_posted[1]", 2)]), Some(3));
         assert_eq!(missed("vmxnet3", "", &[("  pkts rx OOB", 1), ("  pkts rx OOB", 2)]), Some(3));

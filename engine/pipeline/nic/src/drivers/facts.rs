@@ -1,4 +1,4 @@
-//! Gathers the properties of a device that its driver checks before it accepts an XDP mode.
+//! Gathers the properties of a device that decide its XDP mode, and the advice of `eventstream doctor`.
 //!
 //! - **Thread**: control. A property that cannot be queried keeps its default, which triggers no rule.
 
@@ -8,37 +8,30 @@ use std::{fs, io};
 use crate::device::Device;
 use crate::ethtool::{Driver, Settings, text};
 use crate::interface::Interface;
-use crate::jumbo::{NETDEV_XDP_ACT_BASIC, NETDEV_XDP_ACT_RX_SG, driver_features};
+use crate::jumbo::{NETDEV_XDP_ACT_BASIC, NETDEV_XDP_ACT_RX_SG, driver_features, lacks_multi_buffer_sockets};
 use crate::netlink::{self, Request, attributes, u32_at};
+use crate::profile::{Channels, Profile, Support, kernel_release, numbers};
 
 /// Size of `struct ifinfomsg`, which precedes the attributes.
 const LINK_HEADER_BYTES: usize = 16;
-/// From linux/netdev.h.
+// linux/netdev.h
+const NETDEV_XDP_ACT_REDIRECT: u64 = 1 << 1;
 const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 1 << 3;
-
-/// The XDP features of a driver.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Support {
-    pub is_native: bool,
-    pub is_multi_buffer: bool,
-    /// Maximum number of frames per packet in zero-copy mode, or 0 without that mode.
-    pub zero_copy_frames: u32,
-}
 
 /// The other end of a veth pair.
 #[derive(Clone, Debug)]
-pub(super) struct Peer {
+pub struct Peer {
     pub name: String,
     pub mtu: u32,
     pub transmit_queues: u32,
 }
 
-/// The input of the rules.
+/// The description of a device, which is the input of the rules.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Facts {
+pub struct Facts {
     pub name: String,
-    /// The bond that sets this device's MTU.
-    pub bond: Option<String>,
+    /// The bond or synthetic NIC that sets this device's MTU.
+    pub master: Option<String>,
     pub driver: String,
     pub version: String,
     pub pci_device_id: Option<u16>,
@@ -47,9 +40,10 @@ pub(super) struct Facts {
     pub mtu: u32,
     /// The largest MTU that the device allows.
     pub device_mtu: u32,
+    /// Number of receive queues in use.
+    pub queue_count: u32,
     pub settings: Settings,
-    /// The features that the driver advertises, since Linux 6.3. mlx5, ena and veth advertise none while a setting
-    /// prevents XDP.
+    /// The features that the driver advertises, since Linux 6.3.
     pub advertised: Option<Support>,
     pub page_bytes: u32,
     pub possible_cpus: u32,
@@ -58,8 +52,9 @@ pub(super) struct Facts {
     pub virtio_features: Option<u64>,
     /// The veth peer, if it is in this network namespace.
     pub peer: Option<Peer>,
-    /// Whether the MTU needs multi-buffer XDP, but `xdp.multi_buffer` is off.
-    pub is_single_buffer: bool,
+    /// The virtual function behind a synthetic NIC.
+    pub lower: Option<Box<Self>>,
+    pub lacks_multi_buffer_sockets: bool,
 }
 
 impl Facts {
@@ -71,21 +66,24 @@ impl Facts {
         let device = Device::of(Path::new("/"), name, &bus);
         let attribute = |name| device.as_ref()?.attribute(name);
         let is_member = u32_at(&link.0, 8).is_some_and(|flags| flags & libc::IFF_SLAVE as u32 != 0);
-        let bond = link.number(libc::IFLA_MASTER).filter(|_| is_member);
-        let has_peer = interface.driver == "veth" && link.attribute(libc::IFLA_LINK_NETNSID).is_none();
+        let master = link.number(libc::IFLA_MASTER).filter(|_| is_member);
+        let has_peer =
+            interface.profile.channels == Channels::CoverPeer && link.attribute(libc::IFLA_LINK_NETNSID).is_none();
         Self {
             name: name.clone(),
-            bond: bond.and_then(|index| LinkMessage::at(index).ok()?.name()),
+            master: master.and_then(|index| LinkMessage::at(index).ok()?.name()),
             driver: interface.driver.clone(),
             version,
             pci_device_id: attribute("device").and_then(|id| u16::from_str_radix(id.strip_prefix("0x")?, 16).ok()),
             is_virtual: interface.is_virtual(),
-            kernel_release: rustix::system::uname().release().to_string_lossy().into_owned(),
+            kernel_release: kernel_release(),
             mtu: interface.mtu,
             device_mtu: link.number(libc::IFLA_MAX_MTU).unwrap_or(0),
-            settings: interface.settings().unwrap_or_default(),
+            queue_count: interface.queue_count,
+            settings: Driver::of(name).map(|driver| driver.settings()).unwrap_or_default(),
             advertised: driver_features(interface.index).map(|(features, frames)| Support {
                 is_native: features & NETDEV_XDP_ACT_BASIC != 0,
+                can_redirect: features & NETDEV_XDP_ACT_REDIRECT != 0,
                 is_multi_buffer: features & NETDEV_XDP_ACT_RX_SG != 0,
                 zero_copy_frames: frames.unwrap_or((features & NETDEV_XDP_ACT_XSK_ZEROCOPY != 0).into()),
             }),
@@ -97,20 +95,28 @@ impl Facts {
                 .filter(|_| interface.driver == "virtio_net")
                 .map(|digits| digits.bytes().rev().fold(0, |bits, digit| bits << 1 | u64::from(digit == b'1'))),
             peer: link.number(libc::IFLA_LINK).filter(|_| has_peer).and_then(peer),
-            is_single_buffer: false,
+            lower: interface.virtual_function().map(|function| Box::new(Self::of(&function))),
+            lacks_multi_buffer_sockets: lacks_multi_buffer_sockets(),
         }
     }
 
-    /// Returns whether the kernel's release is known to be older than `major.minor`.
-    pub fn is_kernel_before(&self, major: u32, minor: u32) -> bool {
-        let mut numbers = self.kernel_release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
-        numbers.next().zip(numbers.next()).is_some_and(|release| release < (major, minor))
+    /// Returns the driver's row of the table.
+    pub fn profile(&self) -> &'static Profile {
+        Profile::with_backports(&self.driver, &self.version, &self.kernel_release, self.linux())
     }
-}
 
-/// Returns the minor version of Amazon's own ena driver, or 0 for the in-tree driver, which has the same name.
-pub(super) fn amazon_release(version: &str) -> u32 {
-    version.strip_prefix("2.").and_then(|rest| rest.split('.').next()?.parse().ok()).unwrap_or(0)
+    /// Returns the kernel's release. One that advertises features has at least the drivers of Linux 6.3.
+    pub(super) fn linux(&self) -> [u32; 3] {
+        numbers(&self.kernel_release).max(if self.advertised.is_some() { [6, 3, 0] } else { [0; 3] })
+    }
+
+    /// Returns the features that the driver has once native XDP works.
+    pub(super) fn support(&self) -> Option<Support> {
+        self.advertised.filter(|support| support.is_native).or_else(|| {
+            let assumed = self.profile().support?;
+            Some(Support { is_multi_buffer: assumed.is_multi_buffer && self.linux() >= [5, 18, 0], ..assumed })
+        })
+    }
 }
 
 fn possible_cpus() -> Option<u32> {

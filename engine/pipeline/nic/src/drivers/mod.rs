@@ -1,4 +1,12 @@
-//! Knowledge about individual NIC drivers: their conditions for each XDP mode, and where they count dropped packets.
+//! Applies a driver's [profile](crate::profile) to a device: its conditions for each XDP mode, and its drop counters.
+//!
+//! ```text
+//! facts       the description of one device
+//! obstacles   the reasons why a mode does not work on it
+//! native      the rules for native XDP
+//! zero_copy   the rules for zero-copy mode
+//! drops       reads the drop counters
+//! ```
 //!
 //! - **Thread**: control, and `eventstream doctor`. **In**: read-only netlink, ethtool and sysfs queries.
 //! - **Invariant**: the rules come from the drivers' source and can be out of date. They explain a refusal, and keep the
@@ -6,16 +14,12 @@
 
 mod drops;
 mod facts;
+mod native;
 mod obstacles;
-mod resets;
 #[cfg(test)]
 mod tests;
+mod zero_copy;
 
 pub use drops::InterfaceDrops;
+pub use facts::{Facts, Peer};
 pub use obstacles::{Obstacle, Remedy};
-
-/// Returns whether `EVENTSTREAM_FAULT=trust:driver` has turned off the rules that avoid the drivers' faults, so that a
-/// test can check that the engine notices such a fault in a driver that it does not know.
-fn is_trusted() -> bool {
-    cfg!(feature = "fault-injection") && std::env::var("EVENTSTREAM_FAULT").is_ok_and(|fault| fault == "trust:driver")
-}

@@ -4,18 +4,15 @@
 
 use std::time::{Duration, Instant};
 
-use crate::drivers::Obstacle;
+use crate::drivers::Facts;
 use crate::interface::{Hook, Interface};
-use crate::options::{Mode, Require, XdpOptions};
+use crate::options::{Mode, XdpOptions};
 use crate::queue::{zero_copy_frames, zero_copy_rx_ring};
 use crate::umem::{SocketError, Umem, UnboundSocket};
 use crate::xsk::{Binding, XskHandle, XskRings, XskSpec};
 
 const LOG_TARGET: &str = "eventstream::nic::keeper";
 
-/// Drivers that stop polling a zero-copy queue while its rx ring is full, if the socket uses `XDP_USE_NEED_WAKEUP` (see
-/// `ICE_XDP_EXIT`). That would block the host's traffic too. Without the flag, they drop only the engine's packet.
-const STOP_AT_FULL_RING: [&str; 5] = ["i40e", "ice", "idpf", "igb", "ixgbe"];
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Time to wait for the kernel to release the sockets of an engine that has just stopped, in total and per queue. i40e
 /// takes 50 ms for each (`i40e_queue_pair_disable`).
@@ -82,7 +79,7 @@ impl<'a> Binder<'a> {
             device: device.clone(),
             hook,
             hardware_ring: device.hardware_ring(),
-            tears_packets: options.multi_buffer && device.torn_packets().is_some(),
+            tears_packets: options.multi_buffer && Facts::of(device).torn_packets().is_some(),
             without_zero_copy: without_zero_copy(options, device),
             wait,
             defers: false,
@@ -169,8 +166,7 @@ impl<'a> Binder<'a> {
                 rx_ring: rx_ring.min(zero_copy_rx_ring(frames, self.hardware_ring)),
                 fill_ring: frames,
                 // Without wakeups, a driver polls for as long as it cannot fill its ring.
-                uses_wakeups: !STOP_AT_FULL_RING.contains(&self.device.driver.as_str())
-                    || frames < zero_copy_frames(self.hardware_ring),
+                uses_wakeups: !self.device.profile.stops_at_full_ring || frames < zero_copy_frames(self.hardware_ring),
                 ..spec
             },
         }
@@ -181,7 +177,7 @@ impl<'a> Binder<'a> {
         if std::mem::replace(&mut self.has_warned, true) {
             return;
         }
-        let obstacles = self.device.obstacles(self.options.frame_bytes, self.options.frames, self.options.multi_buffer);
+        let obstacles = Facts::of(&self.device).obstacles(self.options);
         for obstacle in obstacles.iter().filter(|obstacle| !obstacle.is_refusal) {
             tracing::warn!(target: LOG_TARGET, "the NIC may drop any of the host's packets: {obstacle}");
         }
@@ -193,15 +189,11 @@ pub(super) fn without_zero_copy(options: &XdpOptions, device: &Interface) -> Opt
     if !options.zero_copy {
         return Some("zero-copy: disabled by xdp.zero_copy".to_owned());
     }
-    let small = Obstacle::of_small_umem(&device.name, device.hardware_ring(), options.frames);
-    let torn = || device.torn_packets().filter(|_| options.multi_buffer && options.require != Require::Zerocopy);
-    let oversized = device.oversized_packets(options.frame_bytes, options.multi_buffer);
-    let obstacle = oversized.or(small.filter(|_| !options.accepts_small_umem)).or_else(torn);
-    obstacle.map(|obstacle| format!("zero-copy: {obstacle}"))
+    Facts::of(device).zero_copy_hazard(options).map(|obstacle| format!("zero-copy: {obstacle}"))
 }
 
 /// Adds the known causes and their fixes to a driver's `refusal` of a mode.
 pub(super) fn explain(refusal: String, mode: Mode, device: &Interface, options: &XdpOptions) -> String {
-    let obstacles = device.obstacles(options.frame_bytes, options.frames, options.multi_buffer).into_iter();
+    let obstacles = Facts::of(device).obstacles(options).into_iter();
     obstacles.filter(|obstacle| obstacle.prevents == mode).fold(refusal, |text, obstacle| format!("{text}; {obstacle}"))
 }

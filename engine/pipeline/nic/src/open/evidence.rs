@@ -22,6 +22,39 @@ const REPAIRS_MAX: u32 = 3;
 const CUT_PACKETS: u64 = 32;
 const CUT_CHECKS: u32 = 3;
 
+/// Number of packets that must be steered to a socket, with none arriving, before the socket is suspected.
+const VANISHED_PACKETS: u64 = 32;
+
+/// Detects that the packets that the program steers to a socket do not reach it.
+#[derive(Default)]
+pub(super) struct ArrivalWatch {
+    arrivals: u64,
+    /// The program's count of steered packets when `arrivals` last changed.
+    steered: u64,
+    /// The same count at the first check that found too many packets missing.
+    suspected_at: Option<u64>,
+}
+
+impl ArrivalWatch {
+    pub fn starting_at(steered: u64) -> Self {
+        Self { steered, ..Self::default() }
+    }
+
+    /// Adds the counters, of which `arrivals` must be read first. If the socket is broken, returns the count of steered
+    /// packets from which on they have vanished.
+    pub fn observe(&mut self, arrivals: u64, steered: u64) -> Option<u64> {
+        if arrivals != self.arrivals {
+            *self = Self { arrivals, steered, suspected_at: None };
+        }
+        let Some(suspected_at) = self.suspected_at else {
+            self.suspected_at = (steered.saturating_sub(self.steered) >= VANISHED_PACKETS).then_some(steered);
+            return None;
+        };
+        // A virtual CPU can stall in the middle of a batch, so a socket that has worked must also miss later packets.
+        (arrivals == 0 || steered > suspected_at).then_some(self.steered)
+    }
+}
+
 /// Suspicious packets without a long pause between them.
 #[derive(Default)]
 struct Streak {
@@ -224,6 +257,24 @@ mod tests {
                 assert_eq!((repair, device.watch.is_suspected), (None, false), "seed {seed}, second {second}");
             }
         }
+    }
+
+    #[test]
+    fn packets_that_vanish_are_noticed_after_others_have_arrived() {
+        let mut watch = ArrivalWatch::starting_at(1000);
+        for (when, arrivals, steered, since) in [
+            ("with a burst in flight", 0, 1500, None),
+            ("after it has arrived", 500, 1500, None),
+            ("with a few packets missing", 500, 1531, None),
+            ("with the same ones missing", 500, 1531, None),
+            ("at the first check with many missing", 500, 1600, None),
+            ("while that batch may have stalled", 500, 1600, None),
+            ("with a later packet missing too", 500, 1601, Some(1500)),
+        ] {
+            assert_eq!(watch.observe(arrivals, steered), since, "{when}");
+        }
+        let mut unused = ArrivalWatch::starting_at(7);
+        assert_eq!([500, 500].map(|steered| unused.observe(0, steered)), [None, Some(7)]);
     }
 
     #[test]

@@ -29,7 +29,11 @@ impl ServedDevice {
             Some("the interface disappeared briefly")
         } else if program.is_attached_to(self.position) && !has_ours() {
             Some("another process detached the steering program")
-        } else if self.is_native(program) && self.link.has_changed && now.has_carrier && now.drops_program_at_reset() {
+        } else if self.is_native(program)
+            && self.link.has_changed
+            && now.has_carrier
+            && now.profile.drops_program_at_reset()
+        {
             Some("the driver drops the steering program when the link, the MTU or a ring changes")
         } else {
             None
@@ -46,7 +50,7 @@ impl ServedDevice {
         let mut sockets = self.queues.iter().filter_map(|queue| queue.socket.as_ref());
         let is_starved = sockets.any(|socket| socket.hold.is_fill_ring_empty());
         let can_run =
-            self.is_native(program) && self.interface.has_carrier && !self.interface.counts_filtered_packets();
+            self.is_native(program) && self.interface.has_carrier && !self.interface.profile.counts_filtered_packets;
         self.run_watch.observe(Reading { received: self.loss_watch.received(), runs, is_starved }, can_run, now);
     }
 
@@ -103,14 +107,12 @@ impl ServedDevice {
         }
     }
 
-    /// Falls back to a slower mode if steered packets never arrive, and returns their number. The kernel silently drops
+    /// Falls back to a slower mode if steered packets stop arriving, and returns their number. The kernel silently drops
     /// redirected packets that came from another device's queue. This must be the program's only device.
     pub fn find_vanished(&mut self, program: &mut SteerProgram, options: &XdpOptions) -> u64 {
         let mut lost = Vec::new();
         for queue in self.queues.iter_mut().filter(|queue| queue.number < SHARED_ROW) {
-            if queue.is_losing_all_packets(|number| program.steered(number)) {
-                lost.push((queue.number, queue.steered_before));
-            }
+            lost.extend(queue.vanishing_since(program).map(|before| (queue.number, before)));
         }
         if lost.is_empty() {
             return 0;

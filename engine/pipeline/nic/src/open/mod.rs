@@ -282,7 +282,7 @@ fn driver_fallback(options: &XdpOptions, device: &ServedDevice) -> Option<String
     let tries_native = hooks(options, &device.interface).0.contains(&Hook::Native);
     let is_slower = |queue: QueueMode| match limit {
         JumboLimit::Driver => queue.mode == Mode::GenericCopy && tries_native,
-        _ => queue.mode == Mode::NativeCopy && options.zero_copy,
+        _ => queue.mode == Mode::NativeCopy && options.zero_copy && !device.interface.profile.resets_at_bind,
     };
     device.modes().any(is_slower).then(|| format!("{limit}: {}", limit.cost()))
 }

@@ -14,6 +14,7 @@ use super::served_device::hooks;
 use super::{NicSetup, open_prepared};
 use crate::assignment::Assignment;
 use crate::attach::Link;
+use crate::drivers::Facts;
 use crate::error::NicError;
 use crate::interface::{Hook, Interface};
 use crate::jumbo::{JumboLimit, lacks_multi_buffer_sockets};
@@ -166,10 +167,13 @@ fn predict_refusal(options: &XdpOptions, device: &Interface) -> Option<String> {
         explain(text, mode, device, options)
     };
     let is_native = device.attached.iter().any(|attached| attached.hook == Hook::Native);
-    let mut obstacles = device.obstacles(options.frame_bytes, options.frames, options.multi_buffer);
+    let facts = Facts::of(device);
+    let mut obstacles = facts.obstacles(options);
+    obstacles.retain(|obstacle| obstacle.is_refusal);
     // A native program proves that the host's settings are no obstacle.
     obstacles.retain(|obstacle| obstacle.prevents == Mode::NativeCopy && (!is_native || obstacle.is_configured()));
-    if !obstacles.is_empty() || !is_native && device.supports(Mode::NativeCopy) == Some(false) {
+    let is_missing = !is_native && device.supports(Mode::NativeCopy) == Some(false);
+    if !obstacles.is_empty() || is_missing || facts.native_hazard(options).is_some() {
         return Some(refusal(Mode::NativeCopy));
     }
     if options.require != Require::Zerocopy {
@@ -177,7 +181,7 @@ fn predict_refusal(options: &XdpOptions, device: &Interface) -> Option<String> {
     }
     let lacks_zero_copy = device.supports(Mode::NativeZerocopy) == Some(false)
         || (options.multi_buffer && JumboLimit::of(device).is_some())
-        || device.zero_copy_frame_bytes().is_some_and(|bytes| bytes > options.frame_bytes);
+        || facts.zero_copy_frame_bytes(options).is_some_and(|bytes| bytes > options.frame_bytes);
     without_zero_copy(options, device).or_else(|| lacks_zero_copy.then(|| refusal(Mode::NativeZerocopy)))
 }
 
@@ -200,8 +204,11 @@ fn load_program(
     };
     let bond = assignment.has_members().then_some(&assignment.interface);
     let is_allowed = std::mem::take(&mut options.multi_buffer);
+    // With single-buffer sockets, the multi-buffer program leaves large packets to the kernel.
+    let needs_fragments = assignment.devices.iter().any(|device| Facts::of(device).needs_multi_buffer_program());
+    let simplest = if needs_fragments { STEER_FRAGS_PROGRAM } else { STEER_PROGRAM };
     let Some(packet_bytes) = assignment.interface.jumbo_packet_bytes(options.frame_bytes).filter(|_| is_allowed) else {
-        return SteerProgram::load_variant(options, STEER_PROGRAM, verify, bond);
+        return SteerProgram::load_variant(options, simplest, verify, bond);
     };
     let cost = JumboLimit::Kernel.cost();
     *fallback = lacks_multi_buffer_sockets().then(|| format!("{}: {cost}", JumboLimit::Kernel));
@@ -216,7 +223,7 @@ fn load_program(
         }
         Err(reason) => {
             fallback.get_or_insert(format!("cannot load the multi-buffer XDP program ({reason}): {cost}"));
-            SteerProgram::load_variant(options, STEER_PROGRAM, verify, bond)
+            SteerProgram::load_variant(options, simplest, verify, bond)
         }
     }
 }

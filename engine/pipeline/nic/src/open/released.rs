@@ -25,7 +25,7 @@ impl ReleasedDevices {
             } else if let Some(device) = link.device().filter(|device| link.hook_on(device) == Some(Hook::Native)) {
                 let mut changes = LinkChanges::new(&device);
                 drop(link);
-                if changes.follow_own_change(device.index, false) || device.resets_at_program_change() {
+                if changes.follow_own_change(device.index, false) || device.profile.resets_at_program_change {
                     released.push((device, changes));
                 }
             }

@@ -17,9 +17,11 @@ use super::served_queue::{ServedQueue, close_all};
 use crate::addresses::NetWatch;
 use crate::attach::Link;
 use crate::busy_poll::BusyPolling;
+use crate::drivers::Facts;
 use crate::interface::{Hook, Interface};
 use crate::offloads::SuspendedOffloads;
 use crate::options::{Attach, ChecksumPolicy, Mode, Require, XdpOptions};
+use crate::profile::Lower;
 use crate::program::SteerProgram;
 use crate::stale::detach_stale_programs;
 
@@ -141,7 +143,7 @@ impl ServedDevice {
         }
         let is_native = self.hook == Some(Hook::Native);
         self.was_reset = self.link.follow_own_change(self.interface.index, is_native && !has_link)
-            || is_native && self.interface.resets_at_program_change();
+            || is_native && self.interface.profile.resets_at_program_change;
         removed
     }
 
@@ -153,15 +155,16 @@ impl ServedDevice {
         watch: &NetWatch,
         link: Option<Link>,
     ) -> Result<(), String> {
-        if hook == Hook::Native && self.interface.accepts_unsafe_mtu() {
-            let refusal = "native XDP is not safe at this MTU".to_owned();
-            return Err(explain(refusal, Mode::NativeCopy, &self.interface, options));
+        if hook == Hook::Native
+            && let Some(hazard) = Facts::of(&self.interface).native_hazard(options)
+        {
+            return Err(format!("native XDP is not safe: {hazard}"));
         }
         program.set_device(self.position, self.interface.index)?;
         program.follow(watch)?;
         if self.interface.may_receive_coalesced(hook) {
             // Only a wrong checksum reveals `rx-gro-list` on a device that cannot be inspected.
-            let is_hidden = self.interface.may_hide_lower_device();
+            let is_hidden = self.interface.profile.lower == Lower::Hidden;
             let policy = if is_hidden { ChecksumPolicy::Auto } else { options.verify_udp_checksum };
             program.pass_coalesced_packets(policy)?;
         }
@@ -362,14 +365,12 @@ mod tests {
     #[test]
     fn synthetic_nics_and_empty_bonds_default_to_generic_xdp() {
         let options = XdpOptions::new("lo", 8082);
-        let native = XdpOptions { attach: Attach::Native, ..options.clone() };
         let mut interface = Interface::named("lo").unwrap();
         assert_eq!(hooks(&options, &interface), (&[Hook::Native, Hook::Generic][..], None));
         for driver in ["hv_netvsc", "bonding"] {
-            interface.driver = driver.to_owned();
+            interface.profile = crate::Profile::of(driver, "", "");
             let (found, reason) = hooks(&options, &interface);
             assert!(found == [Hook::Generic] && reason.is_some(), "{driver}");
-            assert_eq!(hooks(&native, &interface).0, [Hook::Native]);
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::binder::Socket;
+use super::evidence::ArrivalWatch;
 use crate::options::Mode;
 use crate::program::SteerProgram;
 use crate::renewal::Renewal;
@@ -17,9 +18,6 @@ const LOG_TARGET: &str = "eventstream::nic::keeper";
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// The most that one check adds to that time. After a longer gap, the whole process may have been starting or stopped.
 const SILENCE_PER_CHECK_MAX: Duration = Duration::from_secs(1);
-/// Number of packets that must be steered to a socket, with none arriving, before the socket is considered broken. The
-/// condition must hold on two consecutive checks.
-const VANISHED_PACKETS: u64 = 32;
 /// Number of packets after which the CPU that receives them is determined again.
 const CPU_SAMPLE_PACKETS: u32 = 1024;
 /// Maximum number of threads that close sockets at once.
@@ -35,9 +33,7 @@ pub(super) struct ServedQueue {
     pub mode_reason: String,
     /// Whether the agent has populated the socket's fill ring, so that packets may be steered to it.
     pub is_served: bool,
-    /// The program's count of steered packets when the socket was first served.
-    pub steered_before: u64,
-    checks_without_packet: u32,
+    arrival_watch: ArrivalWatch,
     counted_fill_ring_empty: u64,
     heartbeat: Heartbeat,
     /// The rx ring's index, and the program's runs on each CPU, when the receiving CPU was last determined.
@@ -70,8 +66,7 @@ impl ServedQueue {
             socket: Some(socket),
             mode_reason: String::new(),
             is_served: false,
-            steered_before: 0,
-            checks_without_packet: 0,
+            arrival_watch: ArrivalWatch::default(),
             counted_fill_ring_empty: 0,
             heartbeat: Heartbeat::default(),
             cpu_sample: (0, Vec::new()),
@@ -82,7 +77,8 @@ impl ServedQueue {
 
     /// Records that the socket's fill ring is populated.
     pub fn serve(&mut self, steered_before: u64) {
-        (self.is_served, self.steered_before, self.checks_without_packet) = (true, steered_before, 0);
+        self.is_served = true;
+        self.arrival_watch = ArrivalWatch::starting_at(steered_before);
         // The driver always finds the ring empty while the socket is being bound.
         self.take_fill_ring_empty();
     }
@@ -122,12 +118,10 @@ impl ServedQueue {
         count.saturating_sub(std::mem::replace(&mut self.counted_fill_ring_empty, count))
     }
 
-    /// Returns whether packets are being steered to the socket but none has ever arrived.
-    pub fn is_losing_all_packets(&mut self, steered: impl FnOnce(u32) -> u64) -> bool {
-        let is_lost = self.served_socket().is_some_and(|socket| !socket.hold.has_seen_packets())
-            && steered(self.number).saturating_sub(self.steered_before) >= VANISHED_PACKETS;
-        self.checks_without_packet = if is_lost { self.checks_without_packet + 1 } else { 0 };
-        self.checks_without_packet >= 2
+    /// Returns the program's count of steered packets at the last arrival, if many have not reached the socket since.
+    pub fn vanishing_since(&mut self, program: &SteerProgram) -> Option<u64> {
+        let arrivals = self.served_socket()?.hold.arrivals()?;
+        self.arrival_watch.observe(arrivals, program.steered(self.number))
     }
 
     /// Closes the queue's socket. Steering to the socket must already have stopped.

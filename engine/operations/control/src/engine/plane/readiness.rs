@@ -9,8 +9,8 @@ use eventstream_core::runtime::State;
 use eventstream_metrics::{Finding, Report};
 
 use super::{Control, ControlState, reporting};
-use crate::engine::wiring::nic::required;
 use crate::health;
+use crate::topology::Nic;
 
 impl Control {
     /// Returns the directory that holds the event log and dead letters, if they are stored on disk.
@@ -55,7 +55,7 @@ impl Control {
 }
 
 pub(super) fn queues_below_require(guarded: &ControlState) -> BTreeMap<String, String> {
-    let require = required(guarded.config.xdp.require);
+    let require = Nic::required(&guarded.config);
     let modes = guarded.pipeline.interface.nics.iter().flat_map(|nic| nic.present_modes());
     let below = modes.filter(move |queue| !require.is_met_by(queue.mode)).map(move |queue| {
         let (interface, number, mode) = (&queue.interface, queue.queue, queue.mode.name());

@@ -18,14 +18,6 @@ const LOG_TARGET: &str = "eventstream::engine::sources";
 /// The engine warns if more than this many queues have fewer than [`Xdp::BURST_FRAMES`] each.
 const MANY_QUEUES: usize = 16;
 
-pub(crate) const fn required(require: eventstream_config::XdpRequire) -> Require {
-    match require {
-        eventstream_config::XdpRequire::Any => Require::Any,
-        eventstream_config::XdpRequire::Native => Require::Native,
-        eventstream_config::XdpRequire::Zerocopy => Require::Zerocopy,
-    }
-}
-
 /// Returns the networks that are allowed to send to each steered port.
 pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
     let networks = |senders: &eventstream_config::Senders| {
@@ -41,7 +33,7 @@ pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
 /// Loads the XDP program of each interface, and allocates the UMEMs on `memory_node`. An unattended engine leaves out
 /// the interfaces that are missing, unless a mode is required.
 pub(crate) fn prepare_nics(config: &Config, memory_node: Option<u32>) -> Result<Vec<PreparedNic>, EngineError> {
-    let may_be_missing = config.places.is_unattended && required(config.xdp.require) == Require::Any;
+    let may_be_missing = config.places.is_unattended && Nic::required(config) == Require::Any;
     let mut nics = Vec::new();
     for (interface, first_agent) in config.xdp.numbered_interfaces() {
         match PreparedNic::new(&XdpOptions { first_agent, memory_node, ..options(config, interface) }) {
@@ -55,23 +47,15 @@ pub(crate) fn prepare_nics(config: &Config, memory_node: Option<u32>) -> Result<
 
 fn options(config: &Config, interface: &str) -> XdpOptions {
     let xdp = &config.xdp;
-    let (queues, attach) = Nic::selection(config);
     XdpOptions {
         interface_count: xdp.interface.len(),
-        queues: queues.map(Vec::from),
-        require: required(xdp.require),
-        attach,
+        queues: Nic::selection(config).0.map(Vec::from),
         verify_udp_checksum: match xdp.verify_udp_checksum {
             eventstream_config::ChecksumPolicy::Auto => ChecksumPolicy::Auto,
             eventstream_config::ChecksumPolicy::Always => ChecksumPolicy::Always,
             eventstream_config::ChecksumPolicy::Never => ChecksumPolicy::Never,
         },
-        zero_copy: xdp.zero_copy,
-        accepts_small_umem: !config.has_automatic_frames() || xdp.require == eventstream_config::XdpRequire::Zerocopy,
-        frame_bytes: xdp.frame_bytes,
-        multi_buffer: xdp.multi_buffer,
         busy_poll_budget: xdp.busy_poll.then_some(xdp.busy_poll_budget),
-        frames: xdp.frames,
         rx_ring: xdp.rx_ring,
         // The fill ring is large enough to hand every free frame to the kernel.
         fill_ring: xdp.frames,
@@ -80,7 +64,7 @@ fn options(config: &Config, interface: &str) -> XdpOptions {
         udp_ports: config.steered_ports(),
         senders: port_senders(config),
         source_rate: config.udp.source_rate(),
-        ..XdpOptions::new(interface, config.listen.udp_port)
+        ..Nic::mode_options(config, interface)
     }
 }
 
@@ -117,7 +101,7 @@ fn log_fallbacks(setup: &NicSetup) {
     if let Some(reason) = &setup.jumbo_fallback {
         tracing::warn!(
             target: LOG_TARGET, %interface, mtu = setup.interface.mtu,
-            "jumbo frames are not fully supported: {reason}. Lower the MTU, or run `eventstream doctor`"
+            "jumbo frames are not fully supported: {reason}. Run `eventstream doctor`"
         );
     }
     if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {

@@ -129,8 +129,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "xdp_packets_cut",
         title: "Packets arrive incomplete on {}",
-        remedy: "Set xdp.frame_bytes to 4096, or xdp.zero_copy to false, or lower the MTU. If `xdp.mode: generic` does \
-                 not help either, a sender makes such packets.",
+        remedy: "Set xdp.frame_bytes to 4096, or xdp.zero_copy to false. If `xdp.mode: generic` does not help either, \
+                 a sender makes such packets.",
         detect: |all, out| {
             for (interface, count) in &all.report.xdp_cut_packets {
                 let detail = format!(
