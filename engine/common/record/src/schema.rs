@@ -10,6 +10,7 @@ use std::sync::Arc;
 pub use self::added::{Extractable, Phase, is_word};
 pub use self::declaration::{Declaration, SOURCE_FIELD, field_names, names_and_kinds};
 pub use self::warnings::Warnings;
+use crate::query::Terms;
 use crate::value::{FieldId, SOURCE};
 
 /// Maximum number of fields in a schema.
@@ -52,6 +53,8 @@ pub struct Schema {
     pub(crate) lists: Arc<BTreeMap<String, String>>,
     /// The first doubt about each list.
     pub(crate) list_warnings: BTreeMap<String, String>,
+    /// The conditions on `*`. Only a search allows them, because they allocate.
+    pub(crate) terms: Option<Terms>,
 }
 
 impl Schema {
@@ -74,6 +77,7 @@ impl Schema {
             first_uses: Vec::new(),
             lists: Arc::default(),
             list_warnings: BTreeMap::new(),
+            terms: None,
         }
     }
 

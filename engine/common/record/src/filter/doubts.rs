@@ -51,12 +51,17 @@ impl Filter {
 
     /// Returns the result, unless it is in doubt.
     fn clear_result(&self, record: &impl Record) -> Option<bool> {
+        self.decide(&|condition| condition.matches_quietly(record).if_clear())
+    }
+
+    /// Returns the result, unless it depends on a condition for which `known` has none.
+    pub(crate) fn decide(&self, known: &impl Fn(&Self) -> Option<bool>) -> Option<bool> {
         match self {
             Self::All(filters) | Self::Any(filters) => {
                 let decisive = matches!(self, Self::Any(_));
                 let mut result = Some(!decisive);
                 for filter in filters {
-                    match filter.clear_result(record) {
+                    match filter.decide(known) {
                         Some(holds) if holds == decisive => return Some(decisive),
                         Some(_) => {}
                         None => result = None,
@@ -64,8 +69,8 @@ impl Filter {
                 }
                 result
             }
-            Self::Not(filter) => filter.clear_result(record).map(|holds| !holds),
-            _ => self.matches_quietly(record).if_clear(),
+            Self::Not(filter) => filter.decide(known).map(|holds| !holds),
+            _ => known(self),
         }
     }
 

@@ -68,6 +68,7 @@ fn token(text: &str, first: char) -> Result<(Token<'_>, usize), String> {
         '&' => Err("unknown operator `&`; did you mean `and`?".into()),
         '|' => Err("unknown operator `|`; did you mean `or`?".into()),
         '~' => Err("unknown operator `~`; did you mean `matches`?".into()),
+        '*' if !text.starts_with("*_") => Ok((Token::Symbol("*"), 1)),
         '[' => Err("unexpected `[`; write a set as {80, 443}".into()),
         _ if is_word(first) || text.starts_with("*_") => {
             let end = text.char_indices().skip(1).find(|(_, letter)| !is_word(*letter));

@@ -10,6 +10,7 @@ use super::comparison::Comparison;
 use super::lexer::{Error, Token, tokens};
 use super::regex::Regex;
 use super::{Filter, Literal, Quoted, Test};
+use crate::query::{Term, TextFilter, WordFilter};
 use crate::schema::{Kind, Schema, shown, suggest};
 use crate::time;
 use crate::value::{FieldId, Value};
@@ -107,6 +108,7 @@ impl<'a> Parser<'a> {
         let name = match self.peek() {
             Token::Word(name) if !is_keyword(name) && !name.starts_with(|first: char| first.is_ascii_digit()) => name,
             Token::Name(name) => name,
+            Token::Symbol("*") => return self.term(),
             _ => return Err(self.expected("a field name")),
         };
         if let (Token::Word(_), Some(path)) = (self.peek(), name.strip_prefix("$.").or(name.strip_prefix('.'))) {
@@ -131,13 +133,42 @@ impl<'a> Parser<'a> {
         Ok(if is_negated { Filter::Not(Box::new(test)) } else { test })
     }
 
-    /// Parses a condition on the field `name`, for which the next token stands. It reads `!=` as `==`, and `not in` as
-    /// `in`.
-    fn test_of(&mut self, name: &str) -> Result<Filter, Error> {
+    fn count_test(&mut self) -> Result<(), Error> {
         self.test_count += 1;
         if self.test_count > TESTS_MAX {
             return Err(self.error(format!("the filter has more than {TESTS_MAX} conditions; use `in` with a set")));
         }
+        Ok(())
+    }
+
+    /// Parses a condition on any value of the payload.
+    fn term(&mut self) -> Result<Filter, Error> {
+        let Some(mut terms) = self.schema.terms.take() else {
+            return Err(self.error("only a search can test `*`; name a field".into()));
+        };
+        self.count_test()?;
+        // A filter cannot name a field that has a backtick.
+        let name = format!("`*` of condition {}", self.test_count);
+        let (field, _) = self.schema.resolve(&name).map_err(|message| self.error(message))?;
+        self.index += 1;
+        let operator = self.accept(&["has", "contains", "icontains"]);
+        let operator = operator.ok_or_else(|| self.expected("`has`, `contains` or `icontains` after `*`"))?;
+        let Token::Text(text) = self.peek() else { return Err(self.expected("text in quotes")) };
+        let no_word = || self.error(format!("\"{}\" has no letter or digit; use `contains`", shown(&text)));
+        let term = match operator {
+            "has" => Term::Word(Box::new(WordFilter::new(&text).ok_or_else(no_word)?)),
+            _ => Term::Text(Box::new(TextFilter::new(&text, operator == "icontains"))),
+        };
+        self.index += 1;
+        terms.push(field, term);
+        self.schema.terms = Some(terms);
+        Ok(Filter::Test(field, Test::Present))
+    }
+
+    /// Parses a condition on the field `name`, for which the next token stands. It reads `!=` as `==`, and `not in` as
+    /// `in`.
+    fn test_of(&mut self, name: &str) -> Result<Filter, Error> {
+        self.count_test()?;
         let (field, kind) = self.schema.resolve(name).map_err(|message| self.error(message))?;
         self.index += 1;
         let start = self.index;

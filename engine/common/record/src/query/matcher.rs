@@ -14,7 +14,7 @@ use super::rows::Intervals;
 use super::screen::Requirement;
 use super::totals::Totals;
 use super::windowed::Windowed;
-use super::{Matched, TextFilter, WordFilter, incomplete};
+use super::{Matched, Terms, TextFilter, WordFilter, incomplete};
 use crate::columns::{Cells, ColumnReader, TimeParser};
 use crate::filter::Filter;
 use crate::json::Scanner;
@@ -43,9 +43,9 @@ impl Compiled {
         self.summary.as_ref().is_some_and(|it| it.has_only_totals() && self.special.has_stored_key(&it.by))
     }
 
-    /// Returns whether the filter needs more of an event than its topic.
+    /// Returns whether the filter needs the fields of a payload.
     pub(super) fn tests_payload(&self) -> bool {
-        self.tested.iter().any(|field| Some(*field) != self.special.topic)
+        self.tested.iter().any(|field| self.special.needs_json(*field))
     }
 
     #[inline(always)]
@@ -110,6 +110,7 @@ pub struct Matcher {
     pub(super) compiled: Arc<Compiled>,
     pub(super) text: Option<TextFilter>,
     pub(super) words: Vec<WordFilter>,
+    pub(super) terms: Terms,
     pub(super) scope: Scope,
     /// One bit for each field that this matcher has found in a block.
     seen_fields: u64,
@@ -175,6 +176,7 @@ impl Matcher {
             compiled: Arc::new(compiled),
             text: None,
             words: Vec::new(),
+            terms: Terms::default(),
             scope: Scope::default(),
             seen_fields: 0,
             totals: Totals::default(),
@@ -226,7 +228,9 @@ impl Matcher {
 
     /// Returns whether an event matches, and adds the result to `out`.
     pub fn accept(&mut self, topic: &[u8], payload: &[u8], time_ns: i64, out: &mut Matched) -> bool {
-        if self.skips_rows && stored::is_row(payload) {
+        let terms = self.terms.find(payload);
+        let by_terms = self.compiled.filter.as_ref().and_then(|filter| terms.decide(filter));
+        if by_terms == Some(false) || self.skips_rows && stored::is_row(payload) {
             return false;
         }
         let place = |it: &Intervals| {
@@ -243,7 +247,7 @@ impl Matcher {
             out.observed.invalid_count += u64::from(matches!(scanned, Some(Err(_))));
             let json = scanned.and_then(Result::ok);
             match &json {
-                None if compiled.tests_payload() => return false,
+                None if compiled.tests_payload() && by_terms.is_none() => return false,
                 Some(json) if !*is_reverse => {
                     out.observed.has_json = true;
                     out.observed.seen_fields |= json.present_fields();
@@ -251,7 +255,7 @@ impl Matcher {
                 _ => {}
             }
             let record = compiled.record(topic, TextFields(json, &self.times), *is_reverse);
-            let mut passes = compiled.filter.as_ref().is_none_or(|filter| record.passes(filter));
+            let mut passes = compiled.filter.as_ref().is_none_or(|filter| record.passes(filter, terms));
             if let Some(summary) = compiled.summary.as_ref().filter(|_| passes) {
                 if summary.sums_across(compiled.special.topic, &record) {
                     match stored::is_row(payload) {

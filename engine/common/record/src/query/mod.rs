@@ -13,6 +13,7 @@ mod renumber;
 mod routers;
 mod rows;
 mod screen;
+mod terms;
 mod text;
 mod totals;
 mod windowed;
@@ -35,6 +36,7 @@ use self::rows::Intervals;
 pub use self::rows::SeenRows;
 use self::screen::Requirement;
 pub use self::screen::Screened;
+pub(crate) use self::terms::{Term, Terms};
 pub use self::text::TextFilter;
 pub use self::word::WordFilter;
 use crate::counting::{Counted, FlowInputs, Question};
@@ -96,7 +98,9 @@ impl PayloadQuery {
         let has_spread = spec.is_some_and(|spec| spec.spread.is_some());
         let mut schema = Schema::json();
         schema.lists = Arc::new(lists);
+        schema.terms = Some(Terms::default());
         let mut filter = compile_filter(filter, &mut schema)?;
+        let terms = schema.terms.take().unwrap_or_default();
         let tested = Vec::from_iter(filter.iter().flat_map(Filter::fields));
         let sums_traffic = spec.is_some_and(SummarySpec::sums_traffic);
         let question =
@@ -107,6 +111,7 @@ impl PayloadQuery {
         let largest = sorted.map_err(|why| SpecError::new("sort", why))?.map(|(field, _)| Largest::new(field, top));
         let shared = summary.as_ref().map(|it| it.summary.clone());
         let mut special = SpecialFields::new(shared.as_ref().map_or(&[], |it| &it.by), filter.as_ref(), &mut schema)?;
+        special.terms = terms.fields();
         let is_expected = |field: &usize| {
             let name = &schema.fields[*field].0;
             let is_time = name == "delta_start" || spreads_only_flows && matches!(name.as_str(), "start" | "end");
@@ -143,6 +148,7 @@ impl PayloadQuery {
         let requirement = filter.as_ref().map(|filter| Requirement::of(filter, &is_stored)).unwrap_or_default();
         let compiled = Compiled { filter, requirement, tested, warnings, summary: shared, special, expected };
         let mut matcher = Matcher::new(compiled, &schema, uses_fields);
+        matcher.terms = terms;
         matcher.largest = largest;
         matcher.incomplete = incomplete.map(|(field, _)| field);
         matcher.routers = exporter.map(|(field, _)| Arc::new(Routers::new(field)));

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::ops::Range;
 
 use super::matcher::instant;
+use super::terms::FoundTerms;
 use crate::amount::{REVERSE_COUNTERS, StoredCounters};
 use crate::columns::{TimeParser, typed_text};
 use crate::counting;
@@ -23,6 +24,8 @@ pub(super) const TOPIC: &str = "topic";
 #[derive(Default)]
 pub(super) struct SpecialFields {
     pub(super) topic: Option<FieldId>,
+    /// One bit for the field of each [term](super::terms).
+    pub(super) terms: u64,
     /// Each key such as `src_addr/24`, the field with its address, and the lengths.
     networks: Vec<(FieldId, FieldId, Prefix)>,
     /// The networks that the filter tests as text, such as with `contains`.
@@ -100,8 +103,13 @@ impl SpecialFields {
         Ok(())
     }
 
+    /// Returns whether a payload that is not JSON lacks a field.
+    pub(super) fn needs_json(&self, field: FieldId) -> bool {
+        self.topic != Some(field) && self.terms >> field & 1 == 0
+    }
+
     pub(super) fn is_derived(&self, field: FieldId) -> bool {
-        self.topic == Some(field)
+        !self.needs_json(field)
             || self.networks.iter().any(|(key, ..)| *key == field)
             || self.sides.iter().any(|(key, _)| *key == field)
     }
@@ -160,10 +168,10 @@ pub(super) struct StoredRecord<'a, F> {
 }
 
 impl StoredRecord<'_, TextFields<'_>> {
-    pub(super) fn passes(&self, filter: &Filter) -> bool {
+    pub(super) fn passes(&self, filter: &Filter, terms: FoundTerms) -> bool {
         let print = |&(field, prefix): &(FieldId, Prefix)| Some((field, prefix.show(self.get(field))?));
         let printed = self.special.printed.iter().filter_map(print).collect();
-        filter.matches_in_any_order(&Filtered { record: self, printed })
+        filter.matches_in_any_order(&Filtered { record: self, printed, terms })
     }
 }
 
@@ -171,10 +179,14 @@ impl StoredRecord<'_, TextFields<'_>> {
 struct Filtered<'a> {
     record: &'a StoredRecord<'a, TextFields<'a>>,
     printed: Vec<(FieldId, String)>,
+    terms: FoundTerms,
 }
 
 impl Record for Filtered<'_> {
     fn get(&self, field: FieldId) -> Value<'_> {
+        if let Some(is_found) = self.terms.get(field) {
+            return if is_found { Value::Bool(true) } else { Value::Absent };
+        }
         let StoredRecord { special, fields: TextFields(json, _), .. } = self.record;
         if special.networks.iter().all(|(key, ..)| *key != field) {
             return self.record.complete(field, json.as_ref().map_or(Value::Absent, |json| json.get(field)));

@@ -171,6 +171,33 @@ fn a_sum_of_records_and_rows_causes_a_warning_even_if_the_first_record_has_null(
 }
 
 #[test]
+fn a_filter_combines_words_and_texts_with_fields() {
+    let payloads = [
+        r#"{"app":"a","message":"Timeout of upstream"}"#,
+        r#"{"app":"b","message":"timeouts denied"}"#,
+        r#"{"app":"a","timeout":7}"#,
+        "no JSON, but denied",
+    ];
+    for (filter, expected) in [
+        ("not * has 'timeout'", &[1, 2, 3][..]),
+        ("* has 'timeout' or * has 'DENIED'", &[0, 1, 3]),
+        ("* has 'denied' or app == 'a'", &[0, 1, 2, 3]),
+        ("* has 'denied' and app != 'a'", &[1]),
+        ("* contains 'timeout'", &[1]),
+        ("* icontains 'timeout' and not (* has 'upstream' or * has '7')", &[1]),
+    ] {
+        assert_eq!(assert_same_results(&payloads, Some(filter), None).unwrap().0, expected, "{filter}");
+        assert_same_results(&payloads, Some(filter), Some(&summary("app", "", ""))).unwrap();
+    }
+    for (filter, error) in [("* == 1", "column 3: expected `has`"), ("* has '-'", "column 7: \"-\" has no letter")] {
+        let message = PayloadQuery::new(Some(filter), None, 0).err().unwrap().message;
+        assert!(message.starts_with(error), "{message}");
+    }
+    let on_subscription = eventstream_record::PayloadFilter::new("* has 'a'").unwrap_err();
+    assert_eq!(on_subscription.to_string(), "column 1: only a search can test `*`; name a field");
+}
+
+#[test]
 fn events_without_the_word_cause_no_warning_about_a_missing_field() {
     let compile = || {
         let mut query = PayloadQuery::new(Some("host == 'a'"), None, 0).ok()?;

@@ -195,6 +195,9 @@ impl Matcher {
                 word.select(reader, rows, screened.numeric_words >> index & 1 == 0)?;
             }
         }
+        if let Some(filter) = &self.compiled.filter {
+            self.terms.select(filter, reader, rows)?;
+        }
         self.text.as_mut().filter(|_| !rows.is_empty()).map_or(Some(()), |text| text.select(reader, rows))
     }
 
