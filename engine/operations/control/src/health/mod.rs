@@ -12,6 +12,7 @@
 mod bridges;
 mod conditions;
 mod log;
+mod losses;
 #[cfg(test)]
 mod manual;
 mod monitor;

@@ -12,6 +12,7 @@ use eventstream_subscribe::{Listed, SubscriptionLink};
 use super::bridges::BridgeWatch;
 use super::conditions;
 use super::log::FindingLog;
+use super::losses::RecentLosses;
 use super::overview::{Overview, Step, Watcher};
 
 /// Time after which the control thread checks, if no client has requested a report.
@@ -32,6 +33,7 @@ pub(crate) struct Monitor {
     /// The time of the last check, and the engine's state and findings at that time.
     last_check: Option<(Instant, String, Vec<Finding>)>,
     log: FindingLog,
+    losses: RecentLosses,
     pub bridges: BridgeWatch,
     pub reload_error: Option<String>,
 }
@@ -66,6 +68,7 @@ impl Monitor {
         if report.state != State::Draining.name() {
             self.log.write(&findings, report.seconds);
         }
+        self.losses.note(&findings, Instant::now());
         self.last_check = Some((Instant::now(), report.state.clone(), findings.clone()));
         Report { findings: Some(findings), ..report }
     }
@@ -79,6 +82,10 @@ impl Monitor {
     pub fn recent(&self, state: State) -> Option<Vec<Finding>> {
         let (at, checked_state, findings) = self.last_check.as_ref()?;
         (at.elapsed() < PROBE_INTERVAL && checked_state == state.name()).then(|| findings.clone())
+    }
+
+    pub fn recent_losses(&self) -> Vec<(Duration, Finding)> {
+        self.losses.list(Instant::now())
     }
 
     /// Collects the list of consumers and requests the next. Never waits, because their thread can hang on the disk.

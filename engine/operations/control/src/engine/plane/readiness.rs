@@ -35,6 +35,11 @@ impl Control {
             .unwrap_or_else(|| health::findings(&reporting::check_health(&self.0, &mut guarded)))
     }
 
+    /// Returns the findings about lost data of the last minutes, each with the time since it was last active.
+    pub fn recent_losses(&self) -> Vec<(Duration, Finding)> {
+        self.lock_unless_draining().map(|guarded| guarded.watches.health.recent_losses()).unwrap_or_default()
+    }
+
     /// Returns whether a link is expected back within seconds, after the engine has reset its NIC.
     pub fn is_link_resetting(&self) -> bool {
         self.0.lock().pipeline.interface.links.is_resetting

@@ -26,6 +26,7 @@ const LIMITS: [(&str, &str); 10] = [
 pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "input_undecodable",
+        is_loss: true,
         title: "Input {} cannot decode some messages",
         remedy: "Inspect the samples with `eventstream dlq list --topic undecodable/NAME`.",
         alert: Alert::Rules(&["UndecodableMessages"]),
@@ -89,6 +90,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "exporter_loss",
+        is_loss: true,
         title: "Flows are being lost before they reach the decoder",
         remedy: "If the `received` stage shows no losses, check the network path and the exporter's own drop counters.",
         alert: Alert::Rules(&["ExporterLoss"]),
@@ -97,6 +99,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "exporter_drops",
+        is_loss: true,
         title: "Flow exporters report drops of their own",
         remedy: "Sample fewer packets, or raise the device's export limit. `eventstream templates` shows which one.",
         alert: Alert::Rules(&["ExporterDrops"]),

@@ -10,6 +10,7 @@ const PATHS_NAMED_MAX: usize = 10;
 pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "messages_missing",
+        is_loss: true,
         title: "Numbered messages are missing on {}",
         remedy: "If the `received` stage shows no losses, check the network path and the sender. If the id does not \
                  count messages, give it a `count` or `sequence: off`.",

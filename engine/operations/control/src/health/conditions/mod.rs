@@ -30,6 +30,8 @@ pub(super) struct Condition {
     /// The name in JSON, metrics and the log. It must not change once it is released.
     pub name: &'static str,
     pub severity: Severity,
+    /// Whether it means that data is being lost. The web page then shows it for some minutes after it has cleared.
+    pub is_loss: bool,
     /// The `reason` with which the condition fails `/readyz`. Users with only the `health` permission then see it.
     pub unready_reason: Option<&'static str>,
     /// The summary, in which `{}` stands for the subject.
@@ -57,6 +59,7 @@ pub(super) enum Alert {
 const PROBLEM: Condition = Condition {
     name: "",
     severity: Severity::Problem,
+    is_loss: false,
     unready_reason: None,
     title: "",
     remedy: "",

@@ -27,6 +27,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "datagrams_dropped",
+        is_loss: true,
         title: "Datagrams are being lost before the engine reads them",
         remedy: "Traffic is arriving faster than the engine can read it. If a thread is saturated, raise udp.sockets, \
                  or add NIC queues for XDP. Otherwise, raise udp.receive_buffer_bytes, or xdp.frames and xdp.rx_ring.",
@@ -73,6 +74,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "nic_dropped",
+        is_loss: true,
         title: "NIC {} has dropped packets",
         remedy: "Run `eventstream doctor` to check the hardware rings, the interrupts and xdp.frames.",
         alert: Alert::Rules(&["NicDropping", "NicLossUnknown", "NicOverAllowance"]),
@@ -128,6 +130,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "xdp_packets_cut",
+        is_loss: true,
         title: "Packets arrive incomplete on {}",
         remedy: "Set xdp.frame_bytes to 4096, or xdp.zero_copy to false. If `xdp.mode: generic` does not help either, \
                  a sender makes such packets.",

@@ -30,6 +30,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "shedding",
+        is_loss: true,
         title: "Overload: shedding the heaviest senders",
         remedy: "Check what these hosts are sending. To store more, use a faster disk or handler, or raise \
                  udp.sockets if a thread is saturated and other cores are idle.",
@@ -46,6 +47,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "shedding_by_state",
+        is_loss: true,
         title: "Overload: shedding low-priority events",
         remedy: "An operator or a threshold under `control` has set this state. The log shows which.",
         detect: |all, out| {

@@ -61,6 +61,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "source_over_rate",
+        is_loss: true,
         title: "Senders are exceeding udp.rate_per_source",
         remedy: "Check why these senders are sending so much traffic, or raise the limit. For bursts, raise \
                  udp.burst_per_source.",
@@ -98,6 +99,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "malformed_data",
+        is_loss: true,
         title: "Malformed data is arriving",
         remedy: "Check the senders' output. The ledger shows which validation failed.",
         detect: |all, out| {
