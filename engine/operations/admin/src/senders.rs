@@ -28,11 +28,8 @@ impl Viewer {
     fn listing(&self, entry: &InputEntry) -> Option<SenderListing> {
         let (input, filters) = (&entry.input, filters_of(&entry.input));
         let sees_all = self.may_know_all_senders(&filters);
-        let senders = entry
-            .totals
-            .senders
-            .list()
-            .reports(|address| sees_all || self.may_know_sender(&filters, address), unix_now_ns());
+        let mut senders = entry.totals.senders.list().reports(unix_now_ns());
+        senders.retain(|sender| sees_all || self.may_list_sender(input, sender));
         let count = |state| senders.iter().filter(|sender| sender.state == state).count() as u64;
         let counts = filled!(SenderCounts {
             input: input.name.to_string(),
@@ -63,8 +60,8 @@ impl Viewer {
             if self.may_know_all_senders(&filters) {
                 return None;
             }
-            let is_hidden = |address| !self.may_know_sender(&filters, address);
-            let hidden = entry.totals.senders.list().reports(is_hidden, unix_now_ns());
+            let mut hidden = entry.totals.senders.list().reports(unix_now_ns());
+            hidden.retain(|sender| !self.may_list_sender(&entry.input, sender));
             let sum = |count: fn(&SenderReport) -> u64| hidden.iter().map(count).fold(0, u64::saturating_add);
             let total = filled!(SenderReport {
                 lost_records: sum(|one| one.lost_records),

@@ -9,6 +9,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use eventstream_config::{Input, Keep};
+use eventstream_metrics::SenderReport;
 use eventstream_protocol::TopicFilter;
 use eventstream_server::access::Identity;
 use eventstream_subscribe::Permissions as _;
@@ -16,6 +17,7 @@ pub(crate) use redactor::Redactor;
 
 /// The placeholder for the sender's address in a topic pattern.
 pub(crate) const SOURCE: &str = "{source}";
+const HOSTNAME: &str = "{hostname}";
 
 /// A client's permission to see event data, which includes topics and senders.
 #[derive(Clone)]
@@ -48,6 +50,15 @@ impl Viewer {
         filters.iter().all(|filter| self.may_read_all(&filter.replace(SOURCE, &address.to_string())))
     }
 
+    /// Like [`may_know_sender`](Self::may_know_sender), but also takes the host name of a sender that has only one.
+    pub fn may_list_sender(&self, input: &Input, sender: &SenderReport) -> bool {
+        // A topic would have other characters replaced.
+        let is_plain = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+        let hostname = sender.hostname.as_deref().filter(|_| !sender.is_relay).filter(is_plain);
+        let own = |pattern: &str| filter_of(&pattern.replace(HOSTNAME, hostname.unwrap_or(HOSTNAME)), input);
+        self.may_know_sender(&Vec::from_iter(patterns_of(input).into_iter().map(own)), &sender.address)
+    }
+
     /// Returns whether the client may know every sender of an input that has these `filters`.
     pub fn may_know_all_senders(&self, filters: &[String]) -> bool {
         filters.iter().all(|filter| self.may_read_all(filter))
@@ -61,10 +72,15 @@ fn filter_of(pattern: &str, input: &Input) -> String {
     levels.collect::<Vec<_>>().join("/")
 }
 
-/// Returns the filters for an input's events, or for its summaries if it keeps no events.
-pub(crate) fn filters_of(input: &Input) -> Vec<String> {
+/// Returns the topic patterns of an input's events, or of its summaries if it keeps no events.
+fn patterns_of(input: &Input) -> Vec<&str> {
     match input.decoding.as_ref().filter(|own| own.keep == Keep::None && !own.summaries.is_empty()) {
-        Some(decoding) => decoding.summaries.iter().map(|summary| filter_of(&summary.topic, input)).collect(),
-        None => vec![filter_of(input.topic.as_str(), input)],
+        Some(decoding) => decoding.summaries.iter().map(|summary| summary.topic.as_str()).collect(),
+        None => vec![input.topic.as_str()],
     }
+}
+
+/// Returns a filter for each of the [patterns](patterns_of) of an input.
+pub(crate) fn filters_of(input: &Input) -> Vec<String> {
+    patterns_of(input).into_iter().map(|pattern| filter_of(pattern, input)).collect()
 }

@@ -349,9 +349,9 @@ impl SenderList {
         &self.counts
     }
 
-    /// Returns the senders whose address is `wanted`: the silent ones first, and then by address.
-    pub fn reports(&self, wanted: impl Fn(IpAddr) -> bool, unix_ns: i64) -> Vec<SenderReport> {
-        let mut senders: Vec<_> = self.senders.iter().filter(|(address, _)| wanted(**address)).collect();
+    /// Returns the senders: the silent ones first, and then by address.
+    pub fn reports(&self, unix_ns: i64) -> Vec<SenderReport> {
+        let mut senders: Vec<_> = self.senders.iter().collect();
         senders.sort_unstable_by_key(|(address, sender)| (!sender.is_silent, **address));
         senders.into_iter().map(|(address, sender)| sender.report(*address, unix_ns, self.silent_after_s)).collect()
     }

@@ -1,4 +1,4 @@
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 use eventstream_decode::SenderSample;
 use eventstream_metrics::{SenderReport, SenderState};
@@ -37,7 +37,8 @@ impl Simulation {
     }
 
     fn sender(&self, host: u32) -> Option<SenderReport> {
-        self.senders.list().reports(|own| own == IpAddr::from(Ipv4Addr::from_bits(host)), self.now_ns()).pop()
+        let address = Ipv4Addr::from_bits(host).to_string();
+        self.senders.list().reports(self.now_ns()).into_iter().find(|sender| sender.address == address)
     }
 
     /// Sends a message from host 1 after each pause. Returns how often it went silent meanwhile.
@@ -153,7 +154,7 @@ fn a_flood_of_addresses_displaces_no_steady_sender_and_is_counted() {
     let states = [1, 2].map(|host| input.sender(host).map(|sender| sender.state));
     assert_eq!(states, [Some(SenderState::Steady); 2], "the slow sender stays, and the new one gets in");
     let list = input.senders.list();
-    let listed: u64 = list.reports(|_| true, 0).iter().map(|sender| sender.messages).sum();
+    let listed: u64 = list.reports(0).iter().map(|sender| sender.messages).sum();
     assert_eq!((listed + list.counts().unlisted_messages, list.counts().is_full), (6 + 150 * 50 * 41, true));
 }
 
