@@ -11,6 +11,8 @@ use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
 use eventstream_control::engine::Control;
 use eventstream_control::health::overview::{Overview, Watcher};
+use eventstream_metrics::Finding;
+use serde::Serialize;
 
 use super::viewer::{Redactor, Viewer};
 
@@ -38,6 +40,7 @@ const FILES: &[(&str, &str)] = files![
     "api.js",
     "chart.js",
     "combobox.js",
+    "connection.js",
     "dom.js",
     "doubts.js",
     "download.js",
@@ -45,7 +48,6 @@ const FILES: &[(&str, &str)] = files![
     "event.js",
     "evidence.js",
     "explore.js",
-    "explorer.js",
     "filter.js",
     "findings.js",
     "format.js",
@@ -66,12 +68,15 @@ const FILES: &[(&str, &str)] = files![
     "page.css",
     "paging.js",
     "pipeline.js",
+    "position.js",
     "probes.js",
     "query-form.js",
     "query.js",
     "rates.js",
     "search-box.js",
     "search-syntax.js",
+    "search-tree.js",
+    "search-view.js",
     "search.css",
     "search.js",
     "senders.js",
@@ -136,14 +141,31 @@ fn file(name: &str, text: &'static str) -> MethodRouter<Arc<OverviewCache>> {
     get(move || async move { (headers, text) })
 }
 
+#[derive(Serialize)]
+struct OverviewBody {
+    #[serde(flatten)]
+    overview: Overview,
+    /// The findings about lost data of the last minutes, each with the seconds since it was last active.
+    recent_losses: Vec<(u64, Finding)>,
+}
+
 async fn overview(
     Extract(cache): Extract<Arc<OverviewCache>>,
     viewer: Viewer,
 ) -> Result<impl IntoResponse, StatusCode> {
     let read = move || {
         let mut overview = cache.overview();
-        Redactor::new(&viewer, &cache.control).redact_overview(&mut overview);
-        overview
+        let redactor = Redactor::new(&viewer, &cache.control);
+        redactor.redact_overview(&mut overview);
+        let redacted = |(age, finding): (Duration, Finding)| {
+            let mut findings = vec![finding];
+            redactor.redact_findings(&mut findings);
+            Some((age.as_secs(), findings.pop()?))
+        };
+        OverviewBody {
+            overview,
+            recent_losses: cache.control.recent_losses().into_iter().filter_map(redacted).collect(),
+        }
     };
     Ok(([(CACHE_CONTROL, "no-store")], Json(super::http::run_blocking(read).await?)))
 }

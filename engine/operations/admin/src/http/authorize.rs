@@ -122,7 +122,9 @@ fn identify(access: &AccessControl, peer: &Peer, request: &Request) -> Result<Ar
 fn refusal(denied: Denied) -> Response {
     match denied {
         Denied::UnknownToken => {
-            let text = "authentication required: send a valid token in the header `Authorization: Bearer TOKEN`\n";
+            let text = "authentication required: the token is missing or wrong. In a browser, reload the page, and enter \
+                        the token as the password, with any user name. Other clients send the header \
+                        `Authorization: Bearer TOKEN`\n";
             // Offering `Basic` makes a browser prompt for a password.
             let offers = ["Bearer", "Basic realm=\"token as password\""].map(|offer| (WWW_AUTHENTICATE, offer));
             (StatusCode::UNAUTHORIZED, AppendHeaders(offers), text).into_response()

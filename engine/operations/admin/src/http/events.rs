@@ -2,6 +2,7 @@
 //!
 //! A user sees only the topics that it may subscribe to. The page is the only client, so these routes are not a stable interface.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ use super::viewers::Reader;
 
 /// Interval at which a live tail sends its events.
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of events per interval, which is more than a person can read. The rest are only counted.
-const TAIL_EVENTS_MAX: usize = 100;
+/// Maximum number of events per interval, which is the length of the page's table. Older ones are only counted.
+const TAIL_EVENTS_MAX: usize = 200;
 const TAIL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of subscriptions for one live view.
 const TAIL_FILTERS_MAX: usize = 16;
@@ -79,7 +80,8 @@ pub(super) fn routes() -> Router<Control> {
         let readable = |source| readable_source(source, user.as_ref().map(|Extension(user)| &**user));
         let sources = control.searches().sources().map(|all| Vec::from_iter(all.into_iter().filter_map(readable)));
         // The page takes relative times from the engine's clock, as searches do.
-        let body = json!({"now_ms": unix_now().div_ceil(1_000_000), "sources": sources});
+        let body =
+            json!({"now_ms": unix_now().div_ceil(1_000_000), "state": control.state().name(), "sources": sources});
         ([(CACHE_CONTROL, "no-store")], Json(body)).into_response()
     };
     // The lists of a search are too long for an address, so they are the body of a POST.
@@ -183,6 +185,9 @@ fn check_live(Job { search, topics, .. }: &Job) -> Result<(), SearchError> {
 
 /// Sends new events until the browser disconnects. Each progress item counts all matching events so far.
 ///
+/// The events from before the start item's time are the page's history, which it finds with a search. If one of them
+/// completes only now, that search may have missed it, so a `late_ms` line tells the page to search again.
+///
 /// Each filter has its own subscription, so that a flood on topics that the user may not read has no effect.
 fn tail(
     control: &Control,
@@ -193,10 +198,14 @@ fn tail(
     let failed = |error: SubscribeError| SearchError::refused("subscription_failed", error.to_string());
     let subscriptions = topics.iter().map(|filter| control.events(Subscription::to(filter.as_str())));
     let mut subscriptions: Vec<_> = subscriptions.collect::<Result<_, _>>().map_err(failed)?;
-    outbox.send(SearchItem::Start(SearchStart { since_ns: Some(unix_now()), ..SearchStart::default() }))?;
+    // The page's times are whole milliseconds.
+    let since_ns = unix_now().next_multiple_of(1_000_000);
+    outbox.send(SearchItem::Start(SearchStart { since_ns: Some(since_ns), ..SearchStart::default() }))?;
     let mut progress = SearchProgress::default();
     loop {
-        let (mut sent_count, mut dropped_count) = (0, 0);
+        let mut newest = NewestEvents::default();
+        let mut late_ns = u64::MAX;
+        let mut dropped_count = 0;
         for (index, events) in subscriptions.iter_mut().enumerate() {
             let deadline = Instant::now() + TAIL_INTERVAL / topics.len() as u32;
             while let Some(left) = deadline.checked_duration_since(Instant::now()) {
@@ -207,10 +216,11 @@ fn tail(
                         if is_duplicate || !plan.process(topic, &event.payload, event.received_ns) {
                             continue;
                         }
-                        progress.matched += 1;
-                        if sent_count < TAIL_EVENTS_MAX && outbox.buffer.len() < TAIL_BYTES_MAX {
-                            append_json(&mut outbox.buffer, &live_line(&event));
-                            sent_count += 1;
+                        if event.position.is_some() && event.received_ns < since_ns {
+                            late_ns = late_ns.min(event.received_ns);
+                        } else {
+                            progress.matched += 1;
+                            newest.push(event);
                         }
                     }
                     Ok(Item::Dropped(count)) => dropped_count += count,
@@ -220,6 +230,10 @@ fn tail(
                 }
             }
         }
+        newest.events.iter().for_each(|event| append_json(&mut outbox.buffer, &live_line(event)));
+        if late_ns < since_ns {
+            append_json(&mut outbox.buffer, &json!({"late_ms": late_ns / 1_000_000}));
+        }
         let warnings = plan.take_warnings();
         if !warnings.is_empty() {
             append_json(&mut outbox.buffer, &json!({"warnings": warnings}));
@@ -228,6 +242,25 @@ fn tail(
             append_json(&mut outbox.buffer, &json!({"dropped": dropped_count}));
         }
         outbox.send(SearchItem::Progress(progress))?;
+    }
+}
+
+/// The last events of an interval, oldest first.
+#[derive(Default)]
+struct NewestEvents {
+    events: VecDeque<Delivered>,
+    payload_bytes: usize,
+}
+
+impl NewestEvents {
+    fn push(&mut self, event: Delivered) {
+        self.payload_bytes += event.payload.len();
+        while (self.events.len() >= TAIL_EVENTS_MAX || self.payload_bytes > TAIL_BYTES_MAX)
+            && let Some(oldest) = self.events.pop_front()
+        {
+            self.payload_bytes -= oldest.payload.len();
+        }
+        self.events.push_back(event);
     }
 }
 

@@ -35,7 +35,7 @@ export const changed = (changes) => address(currentPath(), parameters(), changes
  * Changes the address, without drawing the view again.
  * @param {Changes} changes
  */
-export const remember = (changes) => history.replaceState(null, '', changed(changes));
+export const remember = (changes) => history.replaceState(history.state, '', changed(changes));
 
 /**
  * Shows the view at an address. If that is the current one, it is refreshed.
@@ -43,9 +43,13 @@ export const remember = (changes) => history.replaceState(null, '', changed(chan
  */
 export function go(href) {
   const { pathname, search } = new URL(href, location.origin + location.pathname);
+  history.replaceState({ scrollY }, '');
   if (pathname + search !== location.pathname + location.search) history.pushState(null, '', pathname + search);
   dispatchEvent(new PopStateEvent('popstate'));
 }
+
+/** Returns the position to which this view was scrolled when the user left it. @returns {number} */
+export const savedScrollY = () => history.state?.scrollY ?? 0;
 
 /** @param {() => void} listener */
 export const onNavigation = (listener) => addEventListener('popstate', listener);

@@ -1,7 +1,8 @@
 // Lists the active alerts that the user may read. The section is hidden while there are none.
 
 import { link } from './address.js';
-import { ApiError, getJson, poll } from './api.js';
+import { getJson, hasCode } from './api.js';
+import { keepLoaded } from './connection.js';
 import { card, element } from './dom.js';
 import { condition } from './filter.js';
 import { measure } from './format.js';
@@ -46,12 +47,13 @@ export function alerts(signal) {
   const more = element('p', { class: 'quiet' });
   const node = card('Active alerts', table.node, more);
   node.hidden = true;
-  poll(signal, POLL_INTERVAL_MS, async () => {
+  keepLoaded(signal, async () => {
     /** @type {ActiveAlert[]} */
     const all = await getJson('alerts', signal);
     table.show(all.slice(0, ROWS_MAX).map(cells));
     more.textContent = all.length > ROWS_MAX ? `The newest ${ROWS_MAX} of ${all.length} are shown.` : '';
     node.hidden = all.length === 0;
-  }, (error) => node.hidden ||= error instanceof ApiError && error.status === 403);
+    return POLL_INTERVAL_MS;
+  }, (error) => node.hidden ||= hasCode(error, 'not_allowed'));
   return { node };
 }

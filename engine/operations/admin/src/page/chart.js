@@ -20,6 +20,7 @@ const UPlot = /** @type {typeof import('./uplot/uPlot.d.ts')} */ (Reflect.get(gl
 const COLOR_COUNT = 10;
 const TOOLTIP_ROWS_MAX = 12;
 const DRAG_PIXELS_MIN = 4;
+const TOUCH_PIXELS_MIN = 12;
 
 /** @param {number} index */
 export const colorAt = (index) => `color-${index % COLOR_COUNT}`;
@@ -51,6 +52,25 @@ function tickText(ms, stepMs) {
 function stack(series, times) {
   let sums = times.map(() => 0);
   return series.map(({ values }) => sums = sums.map((sum, at) => sum + (values[Math.min(at, values.length - 1)] ?? 0))).reverse();
+}
+
+/**
+ * Lets a finger move the cursor and select a range, because uPlot knows only the mouse.
+ * @param {Plot} plot
+ */
+function followTouches(plot) {
+  let start = 0;
+  /** @param {PointerEvent} event */
+  function follow({ type, pointerType, clientX }) {
+    if (pointerType !== 'touch') return;
+    const { left, width, height } = plot.over.getBoundingClientRect();
+    const at = Math.min(Math.max(clientX - left, 0), width);
+    if (type === 'pointerdown') start = at;
+    const isDrag = type !== 'pointercancel' && Math.abs(at - start) >= TOUCH_PIXELS_MIN;
+    plot.setCursor({ left: type === 'pointercancel' ? -1 : at, top: 0 });
+    plot.setSelect({ left: Math.min(start, at), width: isDrag ? Math.abs(at - start) : 0, top: 0, height }, type === 'pointerup');
+  }
+  for (const type of /** @type {const} */ (['pointerdown', 'pointermove', 'pointerup', 'pointercancel'])) plot.over.addEventListener(type, follow);
 }
 
 export class Chart {
@@ -135,6 +155,7 @@ export class Chart {
       hooks: { setSelect: [(plot) => this.#zoom(plot)], setCursor: [(plot) => this.#showTooltip(plot)] },
     }, this.#columns(), this.node);
     this.#plot.over.append(this.#pending, this.#tooltip);
+    followTouches(this.#plot);
   }
 
   /** @param {Plot} plot */
@@ -155,7 +176,8 @@ export class Chart {
     const rows = series.concat(reference ?? []).filter(({ values }) => values[at]).sort((one, other) => Number(other.values[at]) - Number(one.values[at]));
     this.#tooltip.replaceChildren(element('p', { class: 'quiet' }, timeText(times[at])), ...rows.slice(0, TOOLTIP_ROWS_MAX).map(({ label, color, values }) => (
       element('p', {}, swatch(color), element('bdi', {}, label), element('b', {}, measure(Number(values[at]), unit))))));
-    const isRight = left > plot.over.clientWidth / 2;
-    Object.assign(this.#tooltip.style, { left: isRight ? '' : `${left + 12}px`, right: isRight ? `${plot.over.clientWidth - left + 12}px` : '' });
+    const { offsetWidth: width } = this.#tooltip;
+    const beside = left > plot.over.clientWidth / 2 ? left - 12 - width : left + 12;
+    this.#tooltip.style.left = `${Math.max(Math.min(beside, plot.over.clientWidth - width), -plot.over.offsetLeft)}px`;
   }
 }

@@ -36,6 +36,12 @@ export const notice = (severity, text, ...children) => element('p', { class: `fi
 export const button = (id, text, onclick) => element('button', { id, type: 'button', onclick }, text);
 
 /**
+ * Returns whether a click on a link should open it in this tab.
+ * @param {Event} event
+ */
+export const isPlainClick = (event) => event instanceof MouseEvent && !(event.defaultPrevented || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey);
+
+/**
  * Returns whether the user is selecting text in an element, which an update would interrupt.
  * @param {Element} node
  */

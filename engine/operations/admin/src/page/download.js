@@ -38,9 +38,11 @@ export function save(name, format, isComplete, lines) {
 /**
  * Returns a column for each field. An event with further content also fills `payload`.
  * @param {string[]} texts The lines of the events.
- * @param {Set<string>} names
  */
-function eventsAsCsv(texts, names) {
+function eventsAsCsv(texts) {
+  /** @type {Set<string>} */
+  const names = new Set();
+  for (const text of texts) for (const name of toEvent(JSON.parse(text)).fields.keys()) if (names.size < FIELDS_MAX) names.add(name);
   const titles = new Set(['received', 'topic', 'payload']);
   // A sender's field must not take the header of the real time or topic, nor that of another field.
   const head = [...names].map((name) => {
@@ -56,12 +58,17 @@ function eventsAsCsv(texts, names) {
   })];
 }
 
+/** @param {string[]} texts The lines of the events. @param {'csv' | 'jsonl'} format */
+export const saveLines = (texts, format, isComplete = true) => save('events', format, isComplete, format === 'csv' ? eventsAsCsv(texts) : texts.map((text) => `${text}\n`));
+
 /**
  * Saves all events of a search, oldest first.
  * @param {object} search @param {'csv' | 'jsonl'} format @param {import('./search.js').Searches} searches
  */
 export async function saveEvents(search, format, searches) {
-  const [texts, names, stop] = [/** @type {string[]} */ ([]), /** @type {Set<string>} */ (new Set()), new AbortController()];
+  /** @type {string[]} */
+  const texts = [];
+  const stop = new AbortController();
   let characterCount = 0;
   const isComplete = await searches.read(search, {}, (line, text) => {
     if (!line.topic) return;
@@ -70,11 +77,10 @@ export async function saveEvents(search, format, searches) {
       stop.abort();
       throw new Error('that is the most that a browser can hold; use `eventstream search` for more');
     }
-    texts.push(`${text}\n`);
-    if (format === 'csv') for (const name of toEvent(line).fields.keys()) if (names.size < FIELDS_MAX) names.add(name);
+    texts.push(text);
   }, stop.signal).then((end) => end.incomplete.length === 0, (error) => {
     searches.notify('warning', `The download has only the first ${counted(texts.length, 'event')}: ${messageOf(error)}`);
     return false;
   });
-  if (!searches.signal.aborted) save('events', format, isComplete, format === 'csv' ? eventsAsCsv(texts, names) : texts);
+  if (!searches.signal.aborted) saveLines(texts, format, isComplete);
 }

@@ -58,19 +58,21 @@ export class EventTable {
   #events = [];
   /** @type {LogEvent | undefined} */
   #anchor;
-  #table = element('table', { id: 'events' });
+  /** @type {Map<LogEvent, HTMLElement>} A row stays in the table for as long as its event and the columns do. */
+  #rows = new Map();
+  #layout = '';
+  #head = element('tr');
+  #body = element('tbody');
   #fields = element('div', { id: 'fields' });
   #query;
   #highlight;
-  #onOpen;
-  node = element('div', { class: 'scroller' }, this.#table);
+  node = element('div', { class: 'scroller' }, element('table', { id: 'events' }, element('thead', {}, this.#head), this.#body));
   chooser = element('details', { id: 'chooser' }, element('summary', {}, 'Columns'), this.#fields);
 
-  /** @param {import('./query.js').Query} query @param {() => void} onOpen Called when the user opens an event. */
-  constructor(query, onOpen) {
+  /** @param {import('./query.js').Query} query */
+  constructor(query) {
     this.#query = query;
     this.#highlight = highlighter(query);
-    this.#onOpen = onOpen;
   }
 
   /** @param {LogEvent[]} events @param {LogEvent} [anchor] */
@@ -82,10 +84,32 @@ export class EventTable {
     const [hasTopic, columns] = [initial[0] === TOPIC_COLUMN, initial.filter((name) => name !== TOPIC_COLUMN)];
     const isNumber = (/** @type {string} */ name) => events.some(({ fields }) => /^-?\d/.test(valueText(name, fields.get(name) ?? '')) && typeof fields.get(name) === 'number');
     const kinds = columns.map((name) => (name === 'message' ? 'wide' : isNumber(name) ? 'number' : ''));
-    const titles = [`received (${zone()})`, ...(hasTopic ? ['topic'] : [])].map((title) => element('th', { scope: 'col' }, title));
-    titles.push(...(columns.length ? columns : ['payload']).map((name, at) => element('th', { scope: 'col', class: kinds[at] }, name)), element('td'));
-    this.#table.replaceChildren(element('thead', {}, element('tr', {}, ...titles)), element('tbody', {}, ...events.map((event) => this.#row(event, hasTopic, columns, kinds))));
+    const layout = JSON.stringify([hasTopic, columns, kinds]);
+    if (layout !== this.#layout) this.#showHead(hasTopic, columns, kinds);
+    this.#keepRows(new Set(layout === this.#layout ? events : []));
+    this.#layout = layout;
+    /** @type {HTMLElement | null} */
+    let next = null;
+    for (const event of events.toReversed()) {
+      next = this.#rows.get(event) ?? this.#body.insertBefore(this.#row(event, hasTopic, columns, kinds), next);
+      this.#rows.set(event, next);
+    }
     this.#showChooser(names, columns);
+  }
+
+  /** @param {boolean} hasTopic @param {string[]} columns @param {string[]} kinds */
+  #showHead(hasTopic, columns, kinds) {
+    const titles = [`received (${zone()})`, ...(hasTopic ? ['topic'] : [])].map((title) => element('th', { scope: 'col' }, title));
+    this.#head.replaceChildren(...titles, ...(columns.length ? columns : ['payload']).map((name, at) => element('th', { scope: 'col', class: kinds[at] }, name)), element('td'));
+  }
+
+  /** @param {Set<LogEvent>} kept */
+  #keepRows(kept) {
+    for (const [event, row] of [...this.#rows].filter(([each]) => !kept.has(each))) {
+      if (row.nextElementSibling?.matches('.detail')) row.nextElementSibling.remove();
+      row.remove();
+      this.#rows.delete(event);
+    }
   }
 
   /** @param {LogEvent} event @param {boolean} hasTopic @param {string[]} columns @param {string[]} kinds */
@@ -98,7 +122,7 @@ export class EventTable {
     const valueOf = (/** @type {string} */ name) => (!isNamed && SENDER_NAMES.includes(name) ? SENDER_NAMES.map((other) => event.fields.get(other)).find(Boolean) : event.fields.get(name));
     if (columns.some((name) => event.fields.has(name))) row.append(...columns.map((name, at) => this.#cell(name, nameOf(name, event.fields) || valueOf(name), kinds[at])));
     else row.append(element('td', { class: 'wide', colspan: Math.max(columns.length, 1) }, ...this.#highlight(undefined, event.payload, CELL_CHARACTERS_MAX)));
-    const around = event.stream ? [element('a', { href: surroundings(this.#query, event), title: 'Show what this sender logged before and after' }, 'surrounding')] : [];
+    const around = event.offset !== null ? [element('a', { href: surroundings(this.#query, event), title: 'Show what this sender logged before and after' }, 'surrounding')] : [];
     row.append(element('td', { class: 'around' }, ...around));
     row.addEventListener('click', ({ target }) => {
       if (target instanceof HTMLAnchorElement || (target !== toggle && getSelection()?.isCollapsed === false)) return;
@@ -106,7 +130,6 @@ export class EventTable {
       toggle.ariaExpanded = String(!wasOpen);
       if (wasOpen) return row.nextElementSibling?.remove();
       row.after(element('tr', { class: 'detail' }, element('td', { colspan: columns.length + 4 }, ...this.#detail(event))));
-      this.#onOpen();
     });
     return row;
   }

@@ -8,7 +8,8 @@
  * @property {string} payload
  * @property {Map<string, unknown>} fields The values of a JSON object, by their dotted paths.
  * @property {number | null} offset
- * @property {string} [stream]
+ * @property {string} [stream] The live view does not know it.
+ * @property {string} [line] The line of the search, on a page.
  */
 
 /** The fields that a search calculates for flows. */

@@ -1,22 +1,23 @@
 // The Explore view: groups the selected events by any fields, as a stacked chart and a table.
 
-import { changed, link, parameters, remember } from './address.js';
+import { link, parameters, remember } from './address.js';
+import { Chart } from './chart.js';
 import { completions } from './combobox.js';
 import { element } from './dom.js';
 import { groupDoubts, otherWarnings } from './doubts.js';
-import { Explorer } from './explorer.js';
 import { covers } from './filter.js';
 import { counted, duration } from './format.js';
 import { distinctTable, groupTable, saveGroups } from './groups.js';
-import { explainEmpty } from './hints.js';
 import { isDetail, isInterface, loadDetails, nameOf } from './names.js';
-import { chip, field, NO_FIELDS, select, textInput } from './query-form.js';
+import { eventsLink, field, QueryForm, select, textInput, zoom } from './query-form.js';
 import { readQuery, selection, shared, times } from './query.js';
+import { showSearch } from './search-view.js';
 import { keyText, loadPrevious, loadStored, totalsOf } from './series.js';
 import { asCounted, summaryOf } from './sources.js';
 import { DAY_MS, rangeText, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
+/** @typedef {import('./search-view.js').SearchView} SearchView */
 /** @typedef {{rate: string, total: string, field?: string, factor: number}} Unit `factor` converts the total's unit to the rate's. */
 
 /** @type {Record<string, Unit>} */
@@ -61,7 +62,8 @@ function readOptions(query) {
     distinct: values.get('distinct') ?? '',
     compares: isOn('compare', false),
     spreads: isOn('spread', isTraffic || kind === 'flow' || values.has('step') || Boolean(summary)),
-    bothDirections: isOn('both', isTraffic),
+    // A server's replies would count as its own contacts.
+    bothDirections: isOn('both', isTraffic && !values.get('distinct')),
     windowMs: Math.max(Math.round(1000 * Number(values.get('step'))) || (summary?.every_ms ?? 1), 1),
   };
 }
@@ -69,73 +71,83 @@ function readOptions(query) {
 
 /**
  * Returns links to the summaries of the selected input, if the time range is long or one of them is shown.
- * @param {Query} query
+ * @param {QueryForm} form @param {Query} query
  */
-function summaryChips({ sources, topic, sinceMs, untilMs }) {
+function summaryChips(form, { sources, topic, sinceMs, untilMs }) {
   const offered = sources.filter((source) => source.summaries.some((each) => each.topic === topic) || (source.topic !== null && covers(topic, source.topic) && untilMs - sinceMs >= DAY_MS));
   const summaries = [...new Map(offered.flatMap((source) => source.summaries).map((each) => [each.topic, each])).values()];
-  const chips = summaries.map((each) => (
-    chip(`${viewOf(each).by.replaceAll(',', ' + ')} · ${duration(each.every_ms / 1000)}`, changed({ ...NO_FIELDS, topic: each.topic, where: null, words: null, text: null }), each.topic === topic)));
-  return element('div', { id: 'offered', class: 'chips' }, ...(chips.length ? [element('span', { class: 'option' }, 'Summaries, for long ranges:'), ...chips] : []));
+  const chips = summaries.map((each) => form.topicChip(`${viewOf(each).by.replaceAll(',', ' + ')} · ${duration(each.every_ms / 1000)}`, each.topic));
+  return chips.length ? [element('span', { class: 'option' }, 'Summaries, for long ranges:'), ...chips] : [];
 }
 
 /**
  * Adds the controls for the groups and the unit to the form. Returns a function that sets them.
- * @param {import('./query-form.js').QueryForm} form
+ * @param {QueryForm} form
  */
 function addControls(form) {
-  const [by, distinct, usual] = [textInput('by', 'none'), textInput('distinct', 'none'), element('div', { class: 'chips' })];
-  const unit = select('unit', {}, '', (value) => form.submit({ unit: value }));
-  const top = select('top', Object.fromEntries(TOPS.map((count) => [count, count])), '', (value) => form.submit({ top: value }));
-  const spread = element('input', { id: 'spread', type: 'checkbox', onchange: () => form.submit({ spread: Number(spread.checked) }) });
+  const by = textInput('by', 'none');
+  const distinct = textInput('distinct', 'none');
+  const offered = element('div', { id: 'offered', class: 'chips' });
+  const unit = select('unit', {}, '', (value) => form.submit(() => ({ unit: value })));
+  const top = select('top', Object.fromEntries(TOPS.map((count) => [count, count])), '', (value) => form.submit(() => ({ top: value })));
+  const spread = element('input', { id: 'spread', type: 'checkbox', onchange: () => form.submit(() => ({ spread: Number(spread.checked) })) });
   const title = 'Divide each flow among the intervals that it spans, instead of counting it when it was stored';
   const spreadLabel = element('label', { class: 'option', title }, spread, 'spread long flows');
-  const compare = element('input', { id: 'compare', type: 'checkbox', onchange: () => form.submit({ compare: compare.checked ? 1 : null }) });
+  const compare = element('input', { id: 'compare', type: 'checkbox', onchange: () => form.submit(() => ({ compare: compare.checked ? 1 : null })) });
   const fields = (/** @type {HTMLInputElement} */ input) => completions(input, (before) => form.suggestions.forGroups(form.topic(), before));
   form.extras.append(field('Unit', unit), field('Top', top), field('Group by', by, fields(by)), field('Rank by distinct', distinct, fields(distinct)),
-    usual, spreadLabel, element('label', { class: 'option' }, compare, 'compare with previous period'));
+    spreadLabel, element('label', { class: 'option' }, compare, 'compare with previous period'));
+  form.node.append(offered);
   return (/** @type {Query} */ query, /** @type {Options} */ options) => {
-    const shown = by.value = options.by.join();
-    [distinct.value, compare.checked] = [options.distinct, options.compares];
+    const shown = by.defaultValue = options.by.join();
+    distinct.defaultValue = options.distinct;
+    compare.checked = options.compares;
     form.extraValues = () => ({ distinct: distinct.value.trim(), ...(by.value === shown ? {} : { by: by.value.trim() || 'none' }) });
     unit.replaceChildren(...Object.entries({ ...UNITS, [options.unitName]: options.unit }).map(([name, { rate }]) => new Option(rate, name)));
     [unit.value, top.value, spread.checked, spreadLabel.hidden] = [options.unitName, String(options.top), options.spreads, query.kind !== 'flow' && !options.spreads && !parameters().has('spread')];
-    usual.replaceChildren(...GROUPS[query.kind].map((names) => chip(names.replaceAll(',', ' + '), changed({ by: names, distinct: null }), names === shown && !options.distinct)));
+    offered.replaceChildren(...summaryChips(form, query));
+    form.presets.replaceChildren(...GROUPS[query.kind].map((names) => form.chip(names.replaceAll(',', ' + '), names === shown && !options.distinct, () => ({ by: names, distinct: null }))));
     if (query.kind !== 'flow') return;
-    usual.append(chip('scanners', changed({ by: 'src_addr', distinct: 'dst_addr', both: 0 }), shown === 'src_addr' && options.distinct === 'dst_addr'), chip('links', link('links', shared(query)), false));
+    form.presets.append(form.chip('scanners', shown === 'src_addr' && options.distinct === 'dst_addr', () => ({ by: 'src_addr', distinct: 'dst_addr' })),
+      form.chip('links', false, () => ({ by: null, distinct: null }), (values) => link('links', { ...shared(query), ...values })));
   };
 }
 
-/** @param {Explorer} view @param {import('./search.js').End} end @param {string} measure @param {string[]} by */
+/** @param {SearchView} view @param {import('./search.js').End} end @param {string} measure @param {string[]} by */
 function showOutcome({ searches }, end, measure, by) {
   searches.signal.throwIfAborted();
   searches.warn(end.warnings);
   searches.setStatus(end.matched ? `${measure}${by.length ? ` by ${by.join(', ')}` : ''} · ${counted(end.matched, 'event')}` : 'No events match');
 }
 
-/** @param {Explorer} view @param {Query} query @param {import('./groups.js').Options} options */
+/** @param {SearchView} view @param {Query} query @param {import('./groups.js').Options} options */
 async function showDistinct(view, query, options) {
   const { by, distinct, top } = options;
-  view.chart.node.hidden = true;
   const { rows, end } = await view.searches.rows({ ...selection(query), ...times(query), by, distinct: [distinct], ...(by.length ? { sort: `distinct_${distinct}`, top } : {}) });
   showOutcome(view, end, `distinct ${distinct}`, by);
+  view.tools.append(eventsLink(query, 0));
   view.describe(query);
   view.showTable('Groups', distinctTable(query, options, rows), [FILTER_NOTE, 'Distinct counts are estimates, with a standard error of 2.3 %.']);
+  return end.matched > 0;
 }
 
-/** @param {Explorer} view @param {Query} query @param {import('./groups.js').Options} options */
+/** @param {SearchView} view @param {Query} query @param {import('./groups.js').Options} options */
 async function showRates(view, query, options) {
-  const [{ searches, form, chart }, { by, unit }] = [view, options];
+  const { searches, form } = view;
+  const { by, unit } = options;
+  const chart = view.addChart(new Chart({ height: 280, isStacked: true, onZoom: zoom }, view.signal));
   const grouping = { ...options, field: unit.field };
   const series = await loadStored(searches, selection(query), query, grouping);
   const { groups, edges, settled, measured, stepMs, drawnMs } = series;
+  view.tools.append(eventsLink(query, series.delayMs));
   const previous = options.compares ? await loadPrevious(searches, selection(query), series, grouping) : undefined;
   if (options.compares && !previous) searches.notify('warning', `${settled ? 'The log does not cover both periods' : 'This period is not complete yet'}, so there is no comparison`);
   chart.node.hidden = groups.length === 0;
   if (groups.length === 0) {
     showOutcome(view, series.end, unit.rate, by);
     view.describe(series.range);
-    return await explainEmpty(query, searches, form.suggestions, series.counted);
+    await view.explainEmpty(query, series.counted);
+    return false;
   }
   const drawChart = (/** @type {import('./names.js').Fields[]} */ details) => {
     const drawn = groups.map(({ key, label, color, amounts }, index) => (
@@ -168,22 +180,23 @@ async function showRates(view, query, options) {
     drawChart(details);
     table.replaceWith(groupTable(query, options, { ...series, doubts }, details, previous));
   }
+  return true;
 }
 
 /** @param {HTMLElement} root @param {AbortSignal} signal */
 export function mount(root, signal) {
-  const view = new Explorer(root, { height: 280, isStacked: true }, signal);
-  const showControls = addControls(view.form);
+  const form = new QueryForm(readQuery(), signal);
+  const showControls = addControls(form);
   showControls(readQuery(), readOptions(readQuery()));
-  return view.run(['flow', 'syslog'], async (query) => {
+  showSearch(root, form, ['flow', 'syslog'], signal, async (view, query) => {
     const options = readOptions(query);
     query.bothDirections = options.bothDirections;
     // Other links then keep the groups, also if they change the topic.
     remember({ by: options.by.join() || 'none', unit: options.unitName });
     view.showQuery(query);
     showControls(query, options);
-    view.form.node.append(summaryChips(query));
-    const hasTopicField = options.by.includes('topic') && (await view.form.suggestions.fields(query.topic)).includes('topic');
-    await (options.distinct ? showDistinct : showRates)(view, query, { ...options, hasTopicField });
+    view.addTools(query);
+    const hasTopicField = options.by.includes('topic') && (await form.suggestions.fields(query.topic)).includes('topic');
+    return (options.distinct ? showDistinct : showRates)(view, query, { ...options, hasTopicField });
   });
 }

@@ -1,7 +1,8 @@
-// Shows the engine's current problems.
+// Shows the engine's current problems, and its recent losses.
 
 import { link } from './address.js';
 import { element, update, withCode } from './dom.js';
+import { duration } from './format.js';
 
 /** @typedef {{condition: string, subject: string, severity: string, title: string, detail: string, remedy: string}} Finding */
 
@@ -20,9 +21,23 @@ function article(finding) {
     ...(target ? [element('a', { href: target.href }, target.text)] : []));
 }
 
+/**
+ * Returns the losses that have stopped, as warnings.
+ * @param {import('./overview.js').Overview} now @returns {Finding[]}
+ */
+const pastLosses = ({ findings: current, recent_losses: losses }) => losses
+  .filter(([, loss]) => !current.some(({ condition, subject }) => condition === loss.condition && subject === loss.subject))
+  .map(([seconds, loss]) => ({ ...loss, severity: 'warning', title: `${seconds < 60 ? 'In the last minute' : `${duration(seconds)} ago`}: ${loss.title}` }));
+
 /** @returns {import('./overview.js').Panel} */
 export function findings() {
   const node = element('section', { id: 'findings', 'aria-label': 'Problems', 'aria-live': 'polite' });
   const allClear = () => [element('article', { class: 'finding good' }, element('h3', {}, 'Nothing is wrong with the engine'))];
-  return { node, show: (now) => update(node, now.findings.length ? now.findings.map(article) : allClear()) };
+  return {
+    node,
+    show(now) {
+      const all = [...now.findings, ...pastLosses(now)];
+      update(node, all.length ? all.map(article) : allClear());
+    },
+  };
 }

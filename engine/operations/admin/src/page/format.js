@@ -22,6 +22,13 @@ export function measure(value, unit = '') {
   return /^(bit|B\b)/.test(unit) ? `${digits} ${prefix}${unit}` : `${digits}${prefix} ${unit}`.trimEnd();
 }
 
+/** @param {number} ns */
+export function latency(ns) {
+  const rounded = Number(ns.toPrecision(3));
+  const [scale, unit] = rounded >= 1e9 ? [1e9, 's'] : rounded >= 1e6 ? [1e6, 'ms'] : [1e3, 'µs'];
+  return `${threeDigits.format(rounded / scale)} ${unit}`;
+}
+
 /** @param {number} count @param {string} noun */
 export const counted = (count, noun) => `${count.toLocaleString('en')} ${noun}${count === 1 ? '' : 's'}`;
 

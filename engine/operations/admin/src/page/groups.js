@@ -17,6 +17,8 @@ import { percent, rate, sortableTable } from './table.js';
 /** @typedef {import('./series.js').Series & {doubts: import('./doubts.js').Doubt[][][]}} Series */
 /** @typedef {import('./explore.js').Options & {hasTopicField: boolean}} Options */
 
+const UNMEASURED = { label: 'outside the period', text: 'All traffic of this group is outside the period of the averages, such as in the time that is still arriving. See its peak and total.' };
+
 /**
  * Returns the cells that name a group.
  * @param {Query} query @param {Options} options @param {Omit<import('./series.js').Group, 'amounts'>} group
@@ -41,7 +43,8 @@ function keyCells(query, { by, hasTopicField }, { key, label, color }, details) 
 function figuresOf({ describe, doubts, groups }, group) {
   const { total, average, peak, p95 } = describe(group.amounts);
   // The total is not among the groups, and its doubts come last.
-  return { total, rates: [average, peak, p95], doubts: doubts.at(groups.indexOf(group)) ?? [] };
+  const own = doubts.at(groups.indexOf(group)) ?? [];
+  return { total, rates: [average, peak, p95], doubts: peak > 0 && average === 0 ? [[UNMEASURED], own[1], [UNMEASURED]] : own };
 }
 
 /**

@@ -1,7 +1,8 @@
 // Marks the text that a search matched.
 
 import { element } from './dom.js';
-import { termsOf } from './query.js';
+import { treeOf } from './search-syntax.js';
+import { leavesOf } from './search-tree.js';
 
 // These follow the engine's rules for words, in `record/src/words`.
 const CJK = String.raw`[\u1100-\u11ff\u2e80-\u9fff\ua960-\ua97f\uac00-\ud7ff\uf900-\ufaff\uff66-\uffdf\u{1aff0}-\u{1b16f}\u{20000}-\u{3ffff}]`;
@@ -10,11 +11,11 @@ const COLOR = String.raw`(?:\x1b|\\(?:e|u001b|x1b|033)|\^\[|#033|%1b)[[(][\d:;?]
 const WORD_END = String.raw`(?:(?!(?<=[\p{L}\p{N}])[\p{L}\p{N}])|(?<=${CJK})(?!${CJK})|(?<!${CJK})(?=${CJK})|(?<=İ))`;
 const WORD_START = `(?:${WORD_END}|(?<=${ESCAPE}|${COLOR}))`;
 const ANY_I = String.raw`(?:[iı]\u0307?|İ)`;
-const TEXT_CONDITION = /(\bnot\s+)?([\w.]+)\s+(contains|matches)\s+(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)')/gi;
 /** Number of characters that are kept before a match, if the start of a long text is cut. */
 const LEAD_CHARACTERS = 60;
-/** @type {Record<string, string>} */
-const ESCAPES = { n: '\n', r: '\r', t: '\t' };
+/** A filter's regular expression can take quadratic time, so it sees a long text in pieces of this length. */
+const PIECE_CHARACTERS = 8192;
+const MARKS_MAX = 1000;
 
 /** @param {string} text */
 const escaped = (text) => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
@@ -49,27 +50,43 @@ function regex(source) {
   }
 }
 
+/** @param {import('./search-tree.js').Term | import('./search-tree.js').Test} leaf */
+function patternOf(leaf) {
+  const { value = '' } = leaf;
+  const kind = leaf.type === 'test' ? leaf.operator : leaf.type;
+  // The term is tested first, because most positions fail that at once.
+  if (kind === 'word') return new RegExp(`(?=${caseless(value)})${WORD_START}${caseless(value)}${WORD_END}`, 'giu');
+  if (kind === 'part') return new RegExp(caseless(value), 'giu');
+  if (kind === 'matches') return regex(value);
+  return kind === 'text' || kind === 'contains' ? new RegExp(escaped(value), 'g') : undefined;
+}
+
+/** @param {string} value @param {RegExp} pattern @param {number} pieceLength */
+function* matchesIn(value, pattern, pieceLength) {
+  for (let start = 0; start < value.length; start += pieceLength) {
+    for (const { index, 0: match } of value.slice(start, start + pieceLength).matchAll(pattern)) if (match) yield { index: start + index, match };
+  }
+}
+
 /**
  * Returns a function that shows up to `lengthMax` characters of a field's text, or of a payload if `field` is undefined.
  * @param {import('./query.js').Query} query
  */
-export function highlighter({ words, text, where, ignoresCase }) {
-  /** @type {{field?: string, pattern?: RegExp}[]} */
-  const patterns = [...where.matchAll(TEXT_CONDITION)].filter((match) => !match[1]).map(([, , field, operator, double, single]) => {
-    const value = (double ?? single).replace(/\\([nrt\\"'])/g, (_, letter) => ESCAPES[letter] ?? letter);
-    return { field, pattern: operator.toLowerCase() === 'matches' ? regex(value) : new RegExp(escaped(value), 'g') };
+export function highlighter(query) {
+  const patterns = leavesOf(treeOf(query)).flatMap(({ leaf, isNegated }) => {
+    const pattern = !isNegated && patternOf(leaf);
+    const { field, operator } = leaf.type === 'test' ? leaf : {};
+    return pattern ? [{ field, pattern, pieceLength: operator === 'matches' ? PIECE_CHARACTERS : Infinity }] : [];
   });
-  for (const term of termsOf(words)) patterns.push({ pattern: new RegExp(`${WORD_START}${caseless(term)}${WORD_END}`, 'giu') });
-  if (text) patterns.push({ pattern: ignoresCase ? new RegExp(caseless(text), 'giu') : new RegExp(escaped(text), 'g') });
 
   return (/** @type {string | undefined} */ field, /** @type {string} */ value, /** @type {number} */ lengthMax) => {
-    const found = patterns.flatMap((each) => (each.pattern && (!field || (each.field ?? field) === field) ? [...value.slice(0, 8192).matchAll(each.pattern)] : []));
-    const matches = found.filter((match) => match[0]).sort((one, other) => one.index - other.index);
+    const own = patterns.filter((each) => !field || (each.field ?? field) === field);
+    const matches = own.flatMap(({ pattern, pieceLength }) => [...matchesIn(value, pattern, pieceLength).take(MARKS_MAX)]).sort((one, other) => one.index - other.index);
     let at = matches[0]?.index > lengthMax - LEAD_CHARACTERS ? matches[0].index - LEAD_CHARACTERS : 0;
     const end = at + lengthMax;
     /** @type {import('./dom.js').Child[]} */
     const parts = [at > 0 ? '…' : ''];
-    for (const { index, 0: match } of matches) {
+    for (const { index, match } of matches) {
       const [from, until] = [Math.max(index, at), Math.min(index + match.length, end)];
       if (from >= until) continue;
       parts.push(value.slice(at, from), element('mark', {}, value.slice(from, until)));

@@ -1,14 +1,19 @@
-// Finds the likely cause of an empty result, by trying searches that leave out one part of it at a time.
+// Finds a misspelled field, and the likely cause of an empty result, by trying searches that change one part at a time.
 
 import { changed } from './address.js';
 import { element, notice } from './dom.js';
 import { toEvent } from './event.js';
 import { narrowed } from './filter.js';
-import { between, NO_PAGE, selection, termsOf, times } from './query.js';
+import { between, NO_PAGE, selection, times } from './query.js';
+import { parseSearch, treeOf } from './search-syntax.js';
+import { leavesOf, readingOf, searchParameters, termsOf, withLeaves, word } from './search-tree.js';
 import { timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 /** @typedef {[text: string, action?: string, changes?: import('./address.js').Changes]} Hint */
+/** @typedef {(search: object) => Promise<number | undefined>} Newest Returns the time of the newest match. */
+/** @typedef {import('./search.js').Searches} Searches */
+/** @typedef {import('./suggestions.js').Suggestions} Suggestions */
 
 /**
  * Returns whether two names differ by at most two letters, apart from their case.
@@ -24,21 +29,27 @@ function isSimilar(one, other) {
   return costs[other.length] <= Math.min(2, one.length / 2);
 }
 
-/** @param {string} where @param {string[]} fields @returns {Hint | undefined} */
-function misspelling(where, fields) {
-  for (const { 1: name, index } of where.matchAll(/"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|([a-z_][\w.]*)(?=\s*(?:[=!<>]|in\b|contains\b|matches\b))/gi)) {
-    const meant = name && name !== 'not' && !fields.includes(name) && fields.find((known) => isSimilar(name, known));
-    if (meant) return [`The events have no field ${name}.`, `Use ${meant}`, { where: where.slice(0, index) + meant + where.slice(index + name.length) }];
+/**
+ * Returns the field that a comparison names, or that a word such as `user=root` may have been meant to.
+ * @param {import('./search-tree.js').Term | import('./search-tree.js').Test} leaf
+ */
+const fieldOf = (leaf) => (leaf.type === 'test' ? leaf.field : /^[a-z_][\w.-]*(?==.)/i.exec(leaf.value)?.[0]);
+
+/** @param {Query} query @param {Newest} newest @param {Suggestions} suggestions @returns {Promise<Hint | undefined>} */
+async function misspelling(query, newest, suggestions) {
+  const tree = treeOf(query);
+  for (const { leaf } of leavesOf(tree)) {
+    const name = fieldOf(leaf);
+    const fields = name ? await suggestions.fields(query.topic) : [];
+    const meant = name && !fields.includes(name) && fields.find((known) => isSimilar(name, known));
+    if (!meant || await newest({ filter: query.topic, ...times(query), ...(leaf.type === 'test' ? { where: name } : { words: [`${name}=`] }) })) continue;
+    const corrected = parseSearch(meant + (leaf.type === 'test' ? leaf.text : leaf.value).slice(name.length), query);
+    return [`The events have no field ${name}.`, `Use ${meant}`, searchParameters(readingOf(withLeaves(tree, (each) => (each === leaf ? corrected : each))))];
   }
 }
 
-/**
- * @param {Query} query @param {import('./suggestions.js').Suggestions} suggestions
- * @param {(search: object) => Promise<number | undefined>} newest Returns the time of the newest match.
- * @param {string} once
- * @returns {Promise<Hint>}
- */
-async function diagnose(query, suggestions, newest, once) {
+/** @param {Query} query @param {Newest} newest @param {string} once @returns {Promise<Hint>} */
+async function diagnose(query, newest, once) {
   const { topic, where, words, text, sinceMs, untilMs } = query;
   if (topic.includes('*')) {
     const meant = topic.split('/').map((level, at, all) => (!level.includes('*') ? level : at === all.length - 1 ? '#' : '+')).join('/');
@@ -49,13 +60,12 @@ async function diagnose(query, suggestions, newest, once) {
     return ["The matching flows do not cross an interface in the input's `external`, so totals leave them out.", 'Count them at each router', { where: narrowed(where, 'not in_copy') }];
   }
   if ((where || words || text) && await newest({ filter: topic, ...range })) {
-    const misspelled = misspelling(where, await suggestions.fields(topic));
     // A pair such as `user=alice` is often part of a message, and not a field.
-    const pairs = `${words} ${where.replace(/([\w.]+) == "?([^\s"]+)"?( and)?/g, '$1=$2')}`.trim();
-    if (where.includes('==') && !pairs.includes('==') && await newest({ ...all, ...range, where: null, words: termsOf(pairs) })) {
-      return ['No field has this value, but it occurs in the text of events.', 'Search for it as words', { where: null, words: pairs }];
+    const pairs = readingOf(withLeaves(treeOf(query), (leaf) => (leaf.type === 'test' && leaf.operator === '==' ? word(`${leaf.field}=${leaf.value}`) : leaf)));
+    if (where.includes('==') && await newest({ ...selection({ ...query, ...pairs }), ...range })) {
+      return ['No field has this value, but it occurs in the text of events.', 'Search for it as words', searchParameters(pairs)];
     }
-    if (misspelled) return misspelled;
+    if (termsOf(words).slice(0, -1).includes('not')) return ['Before a word, `not` in lower case is itself a word. To exclude a word, write `-word` or `NOT word`.'];
     if (words && (!(where || text) || await newest({ ...all, ...range, words: [] }))) {
       return ['No event in this time range has all of these as whole words.', 'Search for them as text', { words: null, text: words.replace(/^"([^"]+)"$/, '$1'), case: 'ignore' }];
     }
@@ -74,12 +84,11 @@ async function diagnose(query, suggestions, newest, once) {
 }
 
 /**
- * Adds a hint to the notices.
- * @param {Query} query @param {import('./search.js').Searches} searches @param {import('./suggestions.js').Suggestions} suggestions
- * @param {string} once The condition that the engine has added to the filter.
+ * Adds a hint to the notices. Returns whether there is one.
+ * @param {Searches} searches @param {(newest: Newest) => Promise<Hint | undefined>} find
  */
-export async function explainEmpty(query, searches, suggestions, once = '') {
-  /** @param {object} search */
+async function addHint(searches, find) {
+  /** @type {Newest} */
   async function newest(search) {
     /** @type {number | undefined} */
     let ms;
@@ -87,6 +96,13 @@ export async function explainEmpty(query, searches, suggestions, once = '') {
     return ms;
   }
   // A hint is optional, so a failure to find one is not an error.
-  const [text, action, changes] = await diagnose(query, suggestions, newest, once).catch(() => []);
+  const [text, action, changes] = await find(newest).catch(() => undefined) ?? [];
   if (text) searches.notices.append(notice('hint', `${text} `, action ? element('a', { href: changed({ ...NO_PAGE, ...changes }) }, action) : ''));
+  return Boolean(text);
 }
+
+/** @param {Query} query @param {Searches} searches @param {Suggestions} suggestions */
+export const nameMisspelledField = (query, searches, suggestions) => addHint(searches, (newest) => misspelling(query, newest, suggestions));
+
+/** @param {Query} query @param {Searches} searches @param {string} once The condition that the engine has added to the filter. */
+export const explainEmpty = (query, searches, once = '') => addHint(searches, (newest) => diagnose(query, newest, once));

@@ -12,8 +12,10 @@ import { edgesOf, stepFor, sum } from './rates.js';
 let latest;
 
 export class Histogram {
-  /** @type {Map<number, number>} The number of events by the start of their interval. */
-  #counts = new Map();
+  /** @type {Map<number, number>} The number of events that a search has found, by the start of their interval. */
+  #stored = new Map();
+  /** @type {Map<number, number>} The same for the events of the live view. */
+  #added = new Map();
   #stepMs;
 
   /** @param {TimeRange} range @param {AbortSignal} signal */
@@ -23,14 +25,18 @@ export class Histogram {
     this.chart = new Chart({ height: 130, isStacked: true, onZoom: zoom }, signal);
   }
 
+  /** Returns the start of the interval of a time. @param {number} ms */
+  startOf(ms) {
+    return ms - (ms % this.#stepMs);
+  }
+
   /** @param {number} ms @param {number} count */
   add(ms, count) {
-    const start = ms - (ms % this.#stepMs);
-    this.#counts.set(start, (this.#counts.get(start) ?? 0) + count);
+    this.#added.set(this.startOf(ms), (this.#added.get(this.startOf(ms)) ?? 0) + count);
   }
 
   /**
-   * Adds the stored events of a time range.
+   * Counts the stored events of a time range, in place of any earlier counts for it.
    * @param {import('./search.js').Searches} searches @param {object} search @param {TimeRange} range
    * @param {boolean} mayReuse Whether the previous result will do if it has the same search, as when turning a page.
    */
@@ -43,7 +49,7 @@ export class Histogram {
       latest = { key: JSON.stringify(whole), amounts, end };
     }
     const { amounts, end } = latest;
-    amounts?.totals.forEach((count, at) => this.add(amounts.first_ms + at * this.#stepMs, count));
+    amounts?.totals.forEach((count, at) => this.#stored.set(amounts.first_ms + at * this.#stepMs, count));
     searches.reportOmissions(end);
     searches.warn(end.warnings);
   }
@@ -53,9 +59,9 @@ export class Histogram {
    * @param {TimeRange} range
    */
   draw(range) {
-    for (const start of this.#counts.keys()) if (start + this.#stepMs <= range.sinceMs) this.#counts.delete(start);
+    for (const start of this.#added.keys()) if (start + this.#stepMs <= range.sinceMs) this.#added.delete(start);
     const edges = edgesOf(range, this.#stepMs);
-    const values = edges.slice(0, -1).map((ms) => this.#counts.get(ms - (ms % this.#stepMs)) ?? 0);
+    const values = edges.slice(0, -1).map((ms) => sum([this.#stored, this.#added].map((counts) => counts.get(this.startOf(ms)) ?? 0)));
     this.chart.draw({ times: edges, series: [{ label: '', color: colorAt(0), values }], unit: this.unit });
     return sum(values);
   }

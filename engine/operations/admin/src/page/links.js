@@ -1,21 +1,23 @@
 // The Links view: the preset of Explore that groups by interface, with one row for each direction.
 
-import { changed, link, parameters, remember } from './address.js';
-import { colorAt, swatch } from './chart.js';
+import { changed, link, parameters } from './address.js';
+import { Chart, colorAt, swatch } from './chart.js';
 import { element } from './dom.js';
 import { findDoubts, labelsOf, marksOf } from './doubts.js';
 import { csvLine, save } from './download.js';
-import { Explorer } from './explorer.js';
 import { counted, duration, measure } from './format.js';
 import { loadLines, loadLinks, sideOf } from './link-data.js';
-import { between, selection, shared } from './query.js';
+import { eventsLink, QueryForm, zoom } from './query-form.js';
+import { between, readQuery, selection, shared } from './query.js';
 import { edgesOf, settledCount } from './rates.js';
-import { BILLING_MS, COARSE_WARNING, loadStored } from './series.js';
+import { showSearch } from './search-view.js';
+import { BILLING_MS, COARSE_WARNING, loadStored, passedUntil } from './series.js';
 import { asCounted, restricted } from './sources.js';
 import { percent, sortableTable } from './table.js';
 import { timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
+/** @typedef {import('./search-view.js').SearchView} SearchView */
 /** @typedef {import('./link-data.js').Side} Side */
 /** @typedef {import('./link-data.js').Link & {doubts: import('./doubts.js').Doubt[][], stepMs: number}} Link */
 
@@ -60,7 +62,7 @@ async function loadSides(searches, query) {
   if (firstMs - query.sinceMs > Math.min(Math.max((query.untilMs - query.sinceMs) / 100, 60_000), 12 * BILLING_MS)) {
     const fullMs = Math.max(...sides.map((side) => side.fullMs).filter(Number.isFinite));
     const [{ query: inbound, windowMs }] = sides;
-    const period = Math.min(query.untilMs, query.nowMs) - fullMs >= BILLING_MS
+    const period = query.untilMs - fullMs >= BILLING_MS
       ? { sinceMs: fullMs }
       : (await loadStored(searches, selection(inbound), query, { by: [], field: 'bytes', top: 1, spreads: true, windowMs })).measured;
     for (const each of [query, ...sides.map((side) => side.query)]) Object.assign(each, { range: 'custom', ...period });
@@ -102,18 +104,18 @@ async function loadRanked(searches, sides) {
   const advice = sides.some(({ windowMs }) => windowMs > 1) ? '; to see it, choose the last hour' : '';
   if (range.nowMs - delayMs + 1000 < range.untilMs) searches.remark(`The traffic of the last ${duration(Math.ceil(delayMs / 1000))} is incomplete${advice}`);
   links.sort((one, other) => Number(!one.speed) - Number(!other.speed) || other.percents[0] - one.percents[0] || other.rates[1] - one.rates[1] || other.rates[2] - one.rates[2]);
-  return { links, isComplete: results.every(({ end }) => end.incomplete.length === 0) };
+  return { links, delayMs, isComplete: results.every(({ end }) => end.incomplete.length === 0) };
 }
 
 /**
  * Draws both directions of some links. Returns the unit.
- * @param {Explorer} view @param {Side[]} sides @param {Link[]} links @param {(link: {id: string}) => string} colorOf
+ * @param {SearchView} view @param {Chart} chart @param {Side[]} sides @param {Link[]} links @param {(link: {id: string}) => string} colorOf
  */
-async function drawChart(view, sides, links, colorOf) {
+async function drawChart(view, chart, sides, links, colorOf) {
   const windowMs = Math.max(...sides.map((side) => side.windowMs));
   const lines = (await Promise.all([...Map.groupBy(links, ({ side }) => side)].map(([side, own]) => loadLines(view.searches, side, own, windowMs)))).flat();
   const [{ series }, isShare] = [lines[0], !parameters().has('link') && links.every(({ speed }) => speed)];
-  view.chart.draw({
+  chart.draw({
     times: series.drawnEdges.slice(0, -1),
     series: lines.map(({ link: one, values }) => (
       { label: one.names.join(' '), color: colorOf(one), isDashed: one.side.field === 'out_if', values: values.map((rate) => (isShare ? (100 * rate) / Number(one.speed) : rate)) })),
@@ -124,17 +126,25 @@ async function drawChart(view, sides, links, colorOf) {
   return isShare ? '% of the latest speed' : 'bit/s';
 }
 
-/** @param {Explorer} view @param {Query} query */
-async function show(view, query) {
+/** @param {SearchView} view @param {Query} asked */
+async function show(view, asked) {
   const { searches } = view;
-  query.bothDirections = parameters().get('both') !== '0';
-  view.showQuery(query);
+  const chart = view.addChart(new Chart({ height: 220, isStacked: false, onZoom: zoom }, view.signal));
+  asked.bothDirections = parameters().get('both') !== '0';
+  view.showQuery(asked);
+  view.addTools(asked);
+  const query = { ...asked, untilMs: passedUntil(asked) };
   if (parameters().has('link')) view.tools.append(element('a', { id: 'all-links', class: 'button', href: changed({ link: null }) }, 'All links'));
   const sides = await loadSides(searches, query);
-  const { links, isComplete } = await loadRanked(searches, sides);
+  const { links, delayMs, isComplete } = await loadRanked(searches, sides);
   searches.signal.throwIfAborted();
-  view.chart.node.hidden = links.length === 0;
-  if (links.length === 0) return searches.setStatus('No matching flow of this time has an interface');
+  const chosen = parameters().has('link') ? [...new Set(links.map(({ filter }) => filter))].join(' or ') : '';
+  view.tools.append(eventsLink(restricted(query, chosen && `(${chosen})`), delayMs));
+  chart.node.hidden = links.length === 0;
+  if (links.length === 0) {
+    searches.setStatus('No matching flow of this time has an interface');
+    return false;
+  }
 
   const ids = [...new Set(links.map(({ id }) => id))];
   const colors = new Map(ids.slice(0, CHARTED_MAX).map((id, rank) => [id, colorAt(rank)]));
@@ -149,13 +159,12 @@ async function show(view, query) {
     query.where && 'The figures have only the traffic that matches the filter.',
     links.length > rowsMax && element('a', { href: changed({ top: 'all' }) }, `Show all ${counted(links.length, 'row')}`),
   ]);
-  const unit = await drawChart(view, sides, links.filter(colorOf), colorOf);
+  const unit = await drawChart(view, chart, sides, links.filter(colorOf), colorOf);
   searches.setStatus(`${ids.length > 1 ? `The fullest of ${counted(ids.length, 'link')}` : links[0].names.slice(0, 2).join(' ')}, in ${unit}`);
+  return true;
 }
 
 /** @param {HTMLElement} root @param {AbortSignal} signal */
 export function mount(root, signal) {
-  if (!parameters().has('range') && !parameters().has('since')) remember({ range: '7d' });
-  const view = new Explorer(root, { height: 220, isStacked: false }, signal);
-  return view.run(['flow'], (query) => show(view, query));
+  showSearch(root, new QueryForm(readQuery(), signal), ['flow'], signal, show);
 }

@@ -1,34 +1,40 @@
-// Follows new events in the Logs view.
+// Follows new events in the Logs view. The engine divides the events at one time: it sends those that arrive from then on,
+// and a search finds the history before it.
 
-import { changed, go } from './address.js';
-import { ApiError, messageOf, sleep } from './api.js';
+import { isTemporary, messageOf, sleep, unreachable } from './api.js';
+import { isRunning } from './connection.js';
 import { button } from './dom.js';
 import { toEvent } from './event.js';
 import { counted } from './format.js';
 import { loadPage, PAGE_EVENTS } from './paging.js';
-import { getSources, selection, times } from './query.js';
+import { selection, times } from './query.js';
 
 /** @typedef {import('./event.js').LogEvent} LogEvent */
 
-const RETRY_MS = 2000;
+/** The engine reports its progress four times a second, also if there are no events. */
+const SILENCE_MAX_MS = 5000;
+const RESUME_CHECK_MS = 100;
 
 export class Live {
-  /** @type {LogEvent[]} Newest first. */
+  /** @type {LogEvent[]} The events since the start, newest first. */
   #events = [];
+  /** @type {LogEvent[]} */
+  #history = [];
+  /** Whether the engine has left out events before the oldest of `#events`, so that the history does not adjoin them. */
+  #hasSkipped = false;
+  #historyRange = { sinceMs: 0, untilMs: 0 };
+  /** The time from which the history has yet to be loaded. */
+  #missingMs = Infinity;
+  #isLoading = false;
   #range = { sinceMs: 0, untilMs: 0 };
   #unseenCount = 0;
   #isPaused = false;
-  #isSampled = false;
-  #hasHistory = false;
-  /** @type {LogEvent[] | undefined} */
-  #shown;
+  #hasChanged = false;
+  #stop = new AbortController();
   #parts;
   pauseButton = button('pause', 'Pause', () => this.setPaused(!this.#isPaused));
 
-  /**
-   * @param {{searches: import('./search.js').Searches, histogram: import('./histogram.js').Histogram,
-   *   show: (events: LogEvent[], isSampled: boolean) => void}} parts
-   */
+  /** @param {{searches: import('./search.js').Searches, histogram: import('./histogram.js').Histogram, show: (events: LogEvent[]) => void}} parts */
   constructor(parts) {
     this.#parts = parts;
   }
@@ -41,67 +47,88 @@ export class Live {
   }
 
   /**
-   * Follows the query until the view is left. After a lost connection, it starts the view again.
-   * @param {import('./query.js').Query} query @param {AbortSignal} signal
+   * Follows the query until that fails. A paused view fails only when it resumes, so that its events stay on the screen.
+   * @param {import('./query.js').Query} query
    */
-  async follow(query, signal) {
-    const [{ searches }, error] = [this.#parts, await this.#read(query).catch((cause) => cause)];
-    const isFinal = searches.signal.aborted || (error instanceof ApiError && ['refused', 'bad_request', 'subscription_failed'].includes(error.code));
-    searches.fail(error, isFinal ? undefined : 'Reconnecting');
-    if (isFinal) return;
-    // The events stay on the screen until the engine responds again.
-    do await sleep(RETRY_MS); while (!signal.aborted && (this.#isPaused || !await getSources(signal).catch(() => false)));
-    if (!signal.aborted) go(changed({}));
+  async follow(query) {
+    const { searches } = this.#parts;
+    try {
+      await this.#read(query);
+    } finally {
+      this.#stop.abort();
+      if (this.#isPaused) searches.setStatus('Paused · disconnected');
+      while (this.#isPaused && !searches.signal.aborted) await sleep(RESUME_CHECK_MS);
+    }
   }
 
   /** @param {import('./query.js').Query} query */
   async #read(query) {
-    const [{ searches, histogram }, search, spanMs] = [this.#parts, selection(query), query.untilMs - query.sinceMs];
-    let [startMs, clockOffsetMs, matched, batch] = [0, 0, 0, /** @type {LogEvent[]} */ ([])];
+    const { searches, histogram } = this.#parts;
+    const search = selection(query);
+    const rangeUntil = (/** @type {number} */ untilMs) => ({ sinceMs: Math.max(untilMs - (query.untilMs - query.sinceMs), 0), untilMs });
+    /** @type {LogEvent[]} */
+    let batch = [];
+    let clockOffsetMs = 0;
+    let matched = 0;
+    let watchdog = 0;
     await searches.read(search, { live: 'true' }, (line) => {
+      if (line.topic) return batch.push(toEvent(line));
       if (line.start) {
-        startMs = Math.floor(line.start.since_ns / 1e6);
-        clockOffsetMs = startMs - Date.now();
-        this.#range = { sinceMs: Math.max(startMs - spanMs, 0), untilMs: startMs };
-        // The history is loaded once the subscription exists, so that no event falls between the two.
-        this.#loadHistory(search, this.#range);
-      } else if (line.topic) {
-        batch.push(toEvent(line));
+        this.#range = this.#historyRange = rangeUntil(Math.round(line.start.since_ns / 1e6));
+        this.#missingMs = this.#range.sinceMs;
+        clockOffsetMs = this.#range.untilMs - Date.now();
       } else if (line.progress) {
-        // The history has the events from before the subscription.
-        const fresh = batch.filter((event) => event.ms >= startMs || event.offset === null);
-        const [count, nowMs] = [line.progress.matched - matched - (batch.length - fresh.length), Date.now() + clockOffsetMs];
-        histogram.add(nowMs, count);
-        this.#range = { sinceMs: Math.max(nowMs - spanMs, 0), untilMs: nowMs + 1 };
-        if (fresh.length) this.#events = [...fresh.reverse(), ...this.#events].slice(0, PAGE_EVENTS);
-        this.#isSampled ||= count > fresh.length;
-        this.#unseenCount += count;
-        [matched, batch] = [line.progress.matched, []];
-        this.#draw();
+        const nowMs = Date.now() + clockOffsetMs;
+        histogram.add(nowMs, line.progress.matched - matched);
+        this.#range = rangeUntil(nowMs + 1);
+        this.#add(batch, line.progress.matched - matched);
+        matched = line.progress.matched;
+        batch = [];
       }
-    });
+      this.#missingMs = Math.min(this.#missingMs, line.late_ms ?? Infinity);
+      if (!this.#isLoading && this.#missingMs < Infinity) this.#loadHistory(search);
+      clearTimeout(watchdog);
+      watchdog = setTimeout(() => this.#stop.abort(unreachable('it does not respond')), SILENCE_MAX_MS);
+    }, this.#stop.signal);
   }
 
-  /** @param {object} search @param {import('./histogram.js').TimeRange} range */
-  async #loadHistory(search, range) {
+  /** @param {LogEvent[]} batch The newest of `count` events, oldest first. @param {number} count */
+  #add(batch, count) {
+    const hasSkipped = count > batch.length;
+    this.#events = [...batch.reverse(), ...(hasSkipped ? [] : this.#events)].slice(0, PAGE_EVENTS);
+    this.#hasSkipped ||= hasSkipped;
+    this.#hasChanged ||= count > 0;
+    this.#unseenCount += count;
+    this.#draw();
+  }
+
+  /** @param {object} search */
+  async #loadHistory(search) {
     const { searches, histogram } = this.#parts;
+    const { sinceMs, untilMs } = this.#historyRange;
+    const missing = { sinceMs: Math.max(histogram.startOf(this.#missingMs), sinceMs), untilMs };
+    this.#missingMs = Infinity;
+    this.#isLoading = true;
     try {
-      const { events } = await loadPage(searches, { ...search, ...times(range) });
-      this.#events = [...this.#events, ...events].slice(0, PAGE_EVENTS);
-      await histogram.load(searches, search, range);
+      this.#history = (await loadPage(searches, { ...search, ...times(this.#historyRange) })).events;
+      this.#hasChanged = true;
+      await histogram.load(searches, search, missing);
     } catch (error) {
-      searches.notify('warning', `Only new events are shown: ${messageOf(error)}`);
+      if (isTemporary(error)) this.#stop.abort(error);
+      else searches.notify('warning', `Only new events are shown: ${messageOf(error)}`);
     }
-    this.#hasHistory = true;
+    this.#isLoading = false;
     this.#draw();
   }
 
   #draw() {
     const { searches, histogram, show } = this.#parts;
-    if (searches.signal.aborted) return;
+    if (searches.signal.aborted || this.#stop.signal.aborted) return;
     if (this.#isPaused) return searches.setStatus(`Paused · ${counted(this.#unseenCount, 'new event')}`);
+    if (this.#hasChanged) show([...this.#events, ...(this.#hasSkipped ? [] : this.#history)].slice(0, PAGE_EVENTS));
+    this.#hasChanged = false;
     this.#unseenCount = 0;
-    if (this.#shown !== this.#events) show(this.#shown = this.#events, this.#isSampled);
-    if (this.#hasHistory) searches.setStatus(`${counted(histogram.draw(this.#range), 'event')} · live`);
+    if (this.#isLoading || this.#missingMs < Infinity) return;
+    searches.setStatus(`${counted(histogram.draw(this.#range), 'event')} · ${isRunning() ? 'live' : 'waiting for the engine'}`);
   }
 }

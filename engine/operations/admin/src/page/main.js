@@ -1,11 +1,13 @@
 // Starts the application, and shows the view that the address names.
 
-import { changed, currentPath, go, link, onNavigation, parameters } from './address.js';
-import { element } from './dom.js';
+import { changed, currentPath, go, link, onNavigation, parameters, savedScrollY } from './address.js';
+import { watchEngine } from './connection.js';
+import { element, isPlainClick } from './dom.js';
 import * as explore from './explore.js';
 import * as links from './links.js';
 import * as logs from './logs.js';
 import * as overview from './overview.js';
+import { focusedIds, restoreFocus, restoreScroll } from './position.js';
 import * as senders from './senders.js';
 import { LOCAL_ZONE, zone } from './time.js';
 
@@ -47,36 +49,27 @@ function showHeader(current) {
 
 function show() {
   const focused = document.activeElement;
+  const ids = focusedIds();
   const view = VIEWS.find(({ path }) => path === currentPath()) ?? VIEWS[0];
   mounted.abort();
   mounted = new AbortController();
   showHeader(view);
   main.replaceChildren();
   view.mount(main, mounted.signal);
-  if (focused && !focused.isConnected) restoreFocus(focused.id, mounted.signal);
-}
-
-/**
- * Focuses the successor of a control as soon as the view has drawn it, unless the user has moved on.
- * @param {string} id @param {AbortSignal} signal
- */
-function restoreFocus(id, signal) {
-  const focus = () => id && document.activeElement === main && document.getElementById(id)?.focus({ preventScroll: true });
-  const observer = new MutationObserver(focus);
-  main.focus({ preventScroll: true });
-  focus();
-  observer.observe(main, { childList: true, subtree: true });
-  signal.addEventListener('abort', () => observer.disconnect());
+  restoreScroll(main, savedScrollY());
+  if (focused && !focused.isConnected) restoreFocus(main, ids, mounted.signal);
 }
 
 document.addEventListener('click', (event) => {
   const anchor = event.target instanceof Element ? event.target.closest('a') : null;
-  if (!anchor || anchor.download || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  if (!anchor || anchor.download || !isPlainClick(event)) return;
   if (VIEWS.some(({ path }) => new URL(link(path), location.href).pathname === anchor.pathname)) {
     event.preventDefault();
     go(anchor.href);
   }
 });
 zones.addEventListener('change', () => go(changed({ tz: zones.value === 'UTC' ? null : zones.value })));
+history.scrollRestoration = 'manual';
 onNavigation(show);
+watchEngine();
 show();

@@ -1,10 +1,11 @@
 // The two views that follow the engine's state: the Overview of findings, traffic and logs, and the Engine's internals.
 
 import { alerts } from './alerts.js';
-import { getJson, messageOf, poll } from './api.js';
+import { getJson, messageOf } from './api.js';
+import { isOutage, keepLoaded } from './connection.js';
 import { element } from './dom.js';
 import { findings } from './findings.js';
-import { duration, measure, short } from './format.js';
+import { duration, latency, measure, short } from './format.js';
 import { details, pipeline } from './pipeline.js';
 import { summaries } from './summaries.js';
 import { traffic } from './traffic.js';
@@ -21,6 +22,7 @@ import { traffic } from './traffic.js';
  * @property {number} latency_p99_ns
  * @property {string} latency_span
  * @property {import('./findings.js').Finding[]} findings
+ * @property {[seconds: number, finding: import('./findings.js').Finding][]} recent_losses With the time since each was last active.
  */
 /** @typedef {{node: HTMLElement, show?: (overview: Overview & import('./pipeline.js').Activity) => void}} Panel */
 
@@ -31,9 +33,9 @@ const stateText = (now) => `${now.state} for ${duration(now.state_seconds)}`;
 
 /** @param {Overview} now */
 function activityText(now) {
-  const [p50, p99] = [now.latency_p50_ns, now.latency_p99_ns].map((ns) => (ns / 1e3).toFixed(0));
+  const [p50, p99] = [now.latency_p50_ns, now.latency_p99_ns].map(latency);
   return `${stateText(now)} · ${measure(now.bits_per_s, 'bit/s')} received · ${short(now.in_flight)} in flight · `
-    + `${short(now.dead_letters_held)} dead letters · ${now.latency_span} p50 ${p50} µs, p99 ${p99} µs`;
+    + `${short(now.dead_letters_held)} dead letters · ${now.latency_span} p50 ${p50}, p99 ${p99}`;
 }
 
 /** @param {HTMLElement} root @param {Panel[]} panels @param {(now: Overview) => string} statusText @param {AbortSignal} signal */
@@ -41,12 +43,14 @@ function showPanels(root, panels, statusText, signal) {
   const status = element('p', { id: 'summary', class: 'quiet' }, 'Connecting');
   const body = element('div', {}, ...panels.map(({ node }) => node));
   root.append(status, body);
-  poll(signal, POLL_INTERVAL_MS, async () => {
+  keepLoaded(signal, async () => {
     const now = await getJson('overview', signal);
     [status.textContent, status.className, body.className] = [statusText(now), 'quiet', ''];
     for (const panel of panels) panel.show?.(now);
+    return POLL_INTERVAL_MS;
   }, (error) => {
-    status.textContent = `No connection to the engine: ${messageOf(error)}. The data below may be out of date.`;
+    if (isOutage(error)) return;
+    status.textContent = `${messageOf(error)}. The data below may be out of date.`;
     [status.className, body.className] = ['finding problem', 'stale'];
   });
 }

@@ -1,8 +1,9 @@
 // Reads the selection of events that Explore and Logs share from the address: topics, filter, text and time range.
 
-import { parameters, remember } from './address.js';
+import { currentPath, parameters, remember } from './address.js';
 import { getJson } from './api.js';
-import { covers } from './filter.js';
+import { covers, narrowed } from './filter.js';
+import { filterText, searchParameters, termsOf, word } from './search-tree.js';
 import { DAY_MS, fromAddress, toAddress } from './time.js';
 
 /**
@@ -23,7 +24,7 @@ import { DAY_MS, fromAddress, toAddress } from './time.js';
  * @property {boolean} ignoresCase
  * @property {boolean} bothDirections Whether the reverse direction of a flow is a record of its own.
  * @property {string} range A duration before now, or `custom`.
- * @property {boolean} isRangeValid
+ * @property {string} [rangeError] The reason why the address's range is not used.
  * @property {number} sinceMs
  * @property {number} untilMs
  * @property {number} nowMs The time on the engine's clock.
@@ -31,21 +32,10 @@ import { DAY_MS, fromAddress, toAddress } from './time.js';
  * @property {Source['kind']} kind The kind of input that the topics belong to.
  */
 
-const DEFAULT_RANGE = '15m';
 /** @type {Record<string, number>} */
 const UNIT_MS = { s: 1000, m: 60_000, h: 3_600_000, d: DAY_MS };
 /** The parameters that locate a page of events. They lose their meaning when the selection changes. */
 export const NO_PAGE = { before: null, after: null, around: null };
-
-/**
- * Splits words at spaces, except within double quotes. Leaves out punctuation between them.
- * @param {string} words
- */
-export function termsOf(words) {
-  const all = [...words.matchAll(/"([^"]+)"|\S+/g)].map(([term, quoted]) => quoted ?? term);
-  const terms = all.filter((term) => /[\p{L}\p{N}]/u.test(term));
-  return terms.length > 0 ? terms : all;
-}
 
 /** @param {string} text */
 export const durationMs = (text) => parseInt(text, 10) * UNIT_MS[text.slice(-1)];
@@ -72,12 +62,20 @@ export const between = (sinceMs, untilMs) => ({ ...NO_PAGE, live: null, range: '
 
 /** @param {URLSearchParams} values @param {number} nowMs */
 function readRange(values, nowMs) {
-  const range = values.get('range') ?? (values.has('since') ? 'custom' : DEFAULT_RANGE);
+  const usual = currentPath() === 'links' ? '7d' : '15m';
+  const range = values.get('range') ?? (values.has('since') ? 'custom' : usual);
   const until = range === 'custom' ? values.get('until') : null;
   const untilMs = until === null ? nowMs : fromAddress(until);
   const sinceMs = /^[1-9]\d{0,3}[smhd]$/.test(range) ? Math.max(nowMs - durationMs(range), 0) : range === 'custom' ? fromAddress(values.get('since') ?? '') : NaN;
-  if (sinceMs < untilMs) return { range, isRangeValid: true, sinceMs, untilMs };
-  return { range: DEFAULT_RANGE, isRangeValid: false, sinceMs: nowMs - durationMs(DEFAULT_RANGE), untilMs: nowMs };
+  if (sinceMs < untilMs) return { range, sinceMs, untilMs };
+  const rangeError = sinceMs >= untilMs ? 'From must be earlier than Until' : 'The time range in the link is invalid';
+  return { range: usual, rangeError, sinceMs: nowMs - durationMs(usual), untilMs: nowMs };
+}
+
+/** @param {Source[]} sources @param {string} topic @returns {Source['kind']} */
+export function kindOf(sources, topic) {
+  const kinds = new Set(sources.filter((each) => each.topic !== null && (covers(each.topic, topic) || covers(topic, each.topic))).map(({ kind }) => kind));
+  return kinds.size === 1 && topic !== '#' ? [...kinds][0] : 'other';
 }
 
 /** @type {Source[]} The sources of the previous view, with which the next one draws its form at once. */
@@ -87,7 +85,6 @@ let knownSources = [];
 export function readQuery(sources = knownSources, nowMs = Date.now()) {
   const values = parameters();
   const topic = values.get('topic')?.trim() || '#';
-  const kinds = new Set(sources.filter((each) => each.topic !== null && (covers(each.topic, topic) || covers(topic, each.topic))).map(({ kind }) => kind));
   return {
     topic,
     where: values.get('where')?.trim() ?? '',
@@ -98,7 +95,7 @@ export function readQuery(sources = knownSources, nowMs = Date.now()) {
     ...readRange(values, nowMs),
     nowMs,
     sources,
-    kind: kinds.size === 1 && topic !== '#' ? [...kinds][0] : 'other',
+    kind: kindOf(sources, topic),
   };
 }
 
@@ -119,16 +116,26 @@ export async function loadQuery(kinds, signal) {
  * Returns the parameters with which another view shows the same events.
  * @param {Query} query
  */
-export function shared({ topic, where, words, text, ignoresCase, bothDirections, range, sinceMs, untilMs }) {
-  return { topic, where, words, text, case: ignoresCase ? 'ignore' : null, both: bothDirections ? 1 : null, ...(range === 'custom' ? between(sinceMs, untilMs) : { range }) };
+export function shared(query) {
+  const { topic, range, sinceMs, untilMs } = query;
+  return { topic, ...searchParameters(query), both: parameters().get('both'), ...(range === 'custom' ? between(sinceMs, untilMs) : { range }) };
 }
 
 /**
  * Returns the keys of a search that select events by their content.
  * @param {Query} query
  */
-export const selection = ({ topic, where, words, text, ignoresCase, bothDirections }) => (
-  { filter: topic, where: where || null, words: termsOf(words), text: text || null, ignore_case: ignoresCase && text !== '', both_directions: bothDirections });
+export function selection({ topic, where, words, text, ignoresCase, bothDirections }) {
+  const { word: whole = [], part = [] } = Object.groupBy(termsOf(words).map(word), ({ type }) => type);
+  return {
+    filter: topic,
+    where: part.map(filterText).reduce(narrowed, where) || null,
+    words: whole.map(({ value }) => value),
+    text: text || null,
+    ignore_case: ignoresCase && text !== '',
+    both_directions: bothDirections,
+  };
+}
 
 /**
  * Returns the keys of a search that select events by their time.

@@ -1,10 +1,19 @@
-// Translates between the text of the search box and the filter, the words and the text of a search.
+// The grammar of the search box. It extends the filter language, and so also reads the filter in the address.
+//
+//   any   = all {OR all}
+//   all   = unary {[AND] unary}
+//   unary = (NOT | - | !) unary | "(" any ")" | term
 
-import { narrowed, quoted } from './filter.js';
-import { termsOf } from './query.js';
+import { quoted } from './filter.js';
+import { isGrouped, joined, readingOf, termsOf, word } from './search-tree.js';
 
-/** @typedef {Pick<import('./query.js').Query, 'where' | 'words' | 'text' | 'ignoresCase'>} Reading */
+/** @typedef {import('./search-tree.js').Tree} Tree */
+/** @typedef {import('./search-tree.js').Reading} Reading */
 /** @typedef {import('./query.js').Query['kind']} Kind */
+/**
+ * The events that the box searches. A pair such as `user=root` is text unless it names one of their recent `fields`.
+ * @typedef {{kind: Kind, fields?: string[]}} Context
+ */
 
 /**
  * Joins regular expressions into one that ignores case.
@@ -12,70 +21,220 @@ import { termsOf } from './query.js';
  */
 const pattern = (text, ...parts) => new RegExp(String.raw(text, ...parts.map(({ source }) => `(?:${source})`)), 'i');
 
-const QUOTED = /"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`/;
+const END = /(?=[\s)]|&&|\|\||$)/;
+const OR = /or(?=[\s()]|$)|\|\|/;
+const AND = /and(?=[\s()]|$)|&&/;
+/** Signs that precede other punctuation, as in `->` and `--force`, are text. */
+const NOT = /not(?=[\s(])|(?:-|!\s*)(?=[\w"`(*@]|[^ -~])/;
+const QUOTED = /"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'/;
 const ADDRESS = /\d+(?:\.\d+){3}|(?:[\da-f]*:){2,7}[\da-f.]*/;
 const NETWORK = pattern`${ADDRESS}/\d+`;
 const FIELD = /`[^`]*`|(?:\*_|[a-z_@])[\w.-]*(?:\/\d+)*/;
 const TEXT_FIELD = /hostname|app|procid|msgid|message|tags\.\w+/;
-const COMPARISON = pattern`(${FIELD})\s*([=!<>]=|[=<>])\s*(${QUOTED}|[^\s()&|]*)`;
+const FLOW_FIELD = /uncounted|discarded|exporter|(?:src|dst|in|out|nat|reverse|sampling)_\w+/;
+const COMPARISON = pattern`(${FIELD})\s*([=!<>]=|[=<>])\s*(${QUOTED}|\x60[^\x60]*\x60|[^\s()&|]*)`;
 /** These operators are also English words, so they count only before a value that fits. */
-const MEMBERSHIP = pattern`${FIELD}\s+(?:not\s+)?in\s*(?:\{(?:${QUOTED}|[^}"'])*\}?|@\w+|${NETWORK}|[\w.:]+\.\.[\w.:]+)`;
-const MATCH = pattern`${FIELD}\s+(?:contains|matches)\s*${QUOTED}|tcp_flags\s+has\s+[\w+]+`;
-/** The names that test for a field after `not` or in a longer filter. Any other is a word, as in `not found`. */
-const PRESENCE = pattern`\x60[^\x60]*\x60|(?:${TEXT_FIELD}|uncounted|discarded|exporter|(?:src|dst|in|out|nat|reverse|sampling)_\w+)\b`;
-const TEST = pattern`(?:not\b\s*|[!(]\s*)*(?:${COMPARISON}|${MEMBERSHIP}|${MATCH}|${PRESENCE})(?:\s*\))*`;
-const FILTER = pattern`(?:and\s+)?(?<filter>${TEST}(?:\s*(?:\b(?:and|or)\b|&&|\|\|)\s*${TEST})*)(?:\s+and)?`;
-const TEXT = pattern`text:(?<exact>${QUOTED}|\S+)|\*(?<part>${QUOTED}|[^*]+)\*`;
-const ITEM = pattern`where:(?<verbatim>[^]*)|(?:${FILTER}|${TEXT}|(?<network>${NETWORK}))(?!\S)|"[^"]+"|\S+`;
+const MEMBERSHIP = pattern`(${FIELD})\s+((?:not\s+)?in)\s*(\{(?:${QUOTED}|[^}"'])*\}?|@\w+|${NETWORK}|[\w.:-]+\.\.[\w.:-]+)`;
+const MATCH = pattern`(${FIELD}|\*)\s+(i?contains|matches|has)\s*(${QUOTED})`;
+const FLAGS = /(tcp_flags)\s+(has)\s+([\w+]+)/;
+/** A pair as it appears in a log message. */
+const PAIR = pattern`([a-z_][\w.-]*)=(?:${QUOTED}|(?!=)[^\s()&|]*)`;
+const TEXT = pattern`text:(${QUOTED}|[^\s()]+)|\*(${QUOTED}|[^\s*]+|[^\s*][^*]*[^\s*])\*`;
+/** A word keeps its own parentheses, as in `pam_unix(sshd:auth):`. */
+const WORD = /"((?:[^"\\]|\\.)+)"|[^\s()](?:[^\s()]|\([^\s()]*\)?)*/;
 /** The values that a filter has without quotes. */
 const TYPED = pattern`^(?:-?\d+(?:\.\d+)?(?:e[+-]?\d+)?|0x[\da-f]+|true|false|null|${ADDRESS}|${NETWORK}|\d{4}-\d\d-\d\dT\S+)$`;
 const NAMED_VALUES = /^((syslog\.)?(severity|facility)|protocol|tcp_flags)$/;
 const SYSLOG_FIELD = pattern`^(?:${TEXT_FIELD}|severity|facility|source|topic)$`;
-/** A pair as it appears in a log message. */
-const PAIR = pattern`^([a-z_][\w.-]*)=(?:${QUOTED}|(?!=)[^\s&|]*)$`;
 /** @type {Record<string, string>} */
 const ESCAPES = { n: '\n', r: '\r', t: '\t' };
+/** @type {Record<string, import('./search-tree.js').Term['type']>} */
+const TERM_TYPES = { has: 'word', contains: 'text', icontains: 'part' };
 
 /** @param {string} text */
 const unquoted = (text) => (pattern`^${QUOTED}$`.test(text) ? text.slice(1, -1).replace(/\\([nrt"'\\])/g, (_, letter) => ESCAPES[letter] ?? letter) : text);
 
-/**
- * Rewrites comparisons such as `app=nginx` in the filter language.
- * @param {string} filter @param {(pair: string) => boolean} isPasted
- */
-const strict = (filter, isPasted) => filter.replace(new RegExp(pattern`${COMPARISON}|${QUOTED}`, 'gi'), (all, field, operator, value) => {
-  if (isPasted(all)) return `message contains ${quoted(all)}`;
-  if (!value || /[<>]/.test(operator)) return all;
-  const isText = !/^["'`]/.test(value) && (pattern`^${TEXT_FIELD}$`.test(field) || !(TYPED.test(value) || NAMED_VALUES.test(field)));
-  return isText || operator === '=' ? `${field} ${operator === '!=' ? '!=' : '=='} ${isText ? quoted(value) : value}` : all;
-});
+/** @param {string} text @param {string} field @param {string} operator @param {string} value @returns {Tree} */
+const test = (text, field, operator, value) => ({ type: 'test', text, field, operator: operator.toLowerCase(), value: unquoted(value) });
 
 /**
- * @param {string} input @param {Kind} kind
- * @param {string[]} [fields] The fields of recent events. A pair such as `user=root` is text unless it names one.
- * @returns {Reading}
+ * Rewrites a comparison such as `app=nginx` in the filter language.
+ * @param {string[]} comparison
  */
-export function parseSearch(input, kind, fields) {
-  const isPasted = (/** @type {string} */ pair) => {
-    const name = PAIR.exec(pair)?.[1];
-    return Boolean(name && fields && !fields.includes(name) && !(SYSLOG_FIELD.test(name) && name === name.toLowerCase()));
-  };
-  const filters = [];
-  const words = [];
-  let text = '';
-  let ignoresCase = false;
-  for (const { 0: item, groups: { verbatim, filter, exact, part, network } = {} } of input.matchAll(new RegExp(ITEM, 'gi'))) {
-    if (verbatim?.trim()) filters.push(verbatim.trim());
-    else if (filter && !/["'`]/.test(filter) && filter.split(/\s+/).every(isPasted)) words.push(filter);
-    else if (filter && !/^[\w.]+$/.test(filter)) filters.push(strict(filter, isPasted));
-    else if (network) filters.push(`${kind === 'syslog' ? 'source' : '*_addr'} in ${network}`);
-    else if ((exact || part) && !text) {
-      text = unquoted(exact ?? part);
-      ignoresCase = !exact;
-    } else words.push(item);
+function strict([text, field, operator, value]) {
+  const isText = !/^["'`]/.test(value) && (pattern`^${TEXT_FIELD}$`.test(field) || !(TYPED.test(value) || NAMED_VALUES.test(field)));
+  if (!value || /[<>]/.test(operator) || !(isText || operator === '=')) return test(text, field, operator, value);
+  const proper = operator === '!=' ? '!=' : '==';
+  return test(`${field} ${proper} ${isText ? quoted(value) : value}`, field, proper, value);
+}
+
+class Parser {
+  #input;
+  #context;
+  #at = 0;
+
+  /** @param {string} input @param {Context} [context] Without it, the input is a filter, in which every name is a field. */
+  constructor(input, context) {
+    this.#input = input.trimEnd();
+    this.#context = context;
   }
-  const where = filters.reduce((all, next) => narrowed(all, all && /\bor\b|\|\|/i.test(next) ? `(${next})` : next), '');
-  return { where, words: words.join(' '), text, ignoresCase };
+
+  parse() {
+    const tree = this.#input ? this.#any() : joined('and', []);
+    if (this.#at < this.#input.length) throw this.#error('this `)` has no `(`');
+    return tree;
+  }
+
+  /** @param {string} rule */
+  #error(rule, at = this.#at) {
+    return new SyntaxError(`Column ${at + 1} of the search: ${rule}. To search for an operator or a parenthesis, put it in quotes.`);
+  }
+
+  /** @param {RegExp} token */
+  #peek(token) {
+    while (/\s/.test(this.#input[this.#at] ?? '')) this.#at += 1;
+    return Object.assign(new RegExp(token, 'iy'), { lastIndex: this.#at }).exec(this.#input);
+  }
+
+  /** @param {RegExp} token */
+  #take(token) {
+    const match = this.#peek(token);
+    this.#at += match?.[0].length ?? 0;
+    return match;
+  }
+
+  /** @param {RegExp} term */
+  #takeWhole(term) {
+    return this.#take(pattern`${term}${END}`);
+  }
+
+  /** @returns {Tree} */
+  #any() {
+    const parts = [this.#all()];
+    while (this.#take(OR)) parts.push(this.#all());
+    return joined('or', parts);
+  }
+
+  #all() {
+    const parts = [this.#unary()];
+    while (!this.#peek(pattern`${OR}|\)|$`)) {
+      if (!this.#take(AND) && !this.#context) throw this.#error('a filter needs `and` here');
+      parts.push(this.#unary());
+    }
+    return joined('and', parts);
+  }
+
+  /** @returns {Tree} */
+  #unary() {
+    const misplaced = this.#peek(pattern`${OR}|${AND}|\)|$`);
+    if (misplaced) throw this.#error(`a term is missing ${misplaced[0] ? `before \`${misplaced[0]}\`` : 'at the end'}`);
+    const sign = this.#take(NOT);
+    if (sign) return this.#negation(sign[0]);
+    const opening = this.#take(/\(/);
+    if (!opening) return this.#context ? this.#term(this.#context) : this.#condition() ?? this.#presence(FIELD) ?? this.#unreadable();
+    const tree = this.#any();
+    if (!this.#take(/\)/)) throw this.#error('this `(` has no `)`', opening.index);
+    return tree;
+  }
+
+  /** @returns {never} */
+  #unreadable() {
+    throw this.#error('this is no condition');
+  }
+
+  /**
+   * In the box, `not` in lower case is often a part of a message, as in `command not found`.
+   * @param {string} sign @returns {Tree}
+   */
+  #negation(sign) {
+    const start = this.#at;
+    const part = this.#unary();
+    const isProse = sign === 'not' && part.type === 'word' && part.value === this.#input.slice(start, this.#at).trim();
+    if (!isProse) return { type: 'not', parts: [part] };
+    if (pattern`^(?:${TEXT_FIELD}|${FLOW_FIELD})$`.test(part.value)) return { type: 'not', parts: [{ type: 'test', text: part.value }] };
+    return /^\p{L}+\p{P}*$/u.test(part.value) ? joined('and', [word(sign), part]) : { type: 'not', parts: [part] };
+  }
+
+  /** @param {RegExp} name @returns {Tree | null} */
+  #presence(name) {
+    const match = this.#takeWhole(name);
+    return match && { type: 'test', text: match[0] };
+  }
+
+  /** @returns {Tree | null} */
+  #condition() {
+    const comparison = this.#takeWhole(COMPARISON);
+    if (comparison && this.#context) return strict(comparison);
+    const match = comparison ?? this.#takeWhole(MEMBERSHIP) ?? this.#takeWhole(MATCH) ?? this.#takeWhole(FLAGS);
+    if (!match) return null;
+    const [text, field, operator, value] = match;
+    const type = field === '*' && TERM_TYPES[operator.toLowerCase()];
+    return type ? { type, value: unquoted(value) } : test(text, field, operator, value);
+  }
+
+  /** @param {Context} context @returns {Tree} */
+  #term({ kind, fields }) {
+    const rest = this.#take(/where:\s*([^]+)/);
+    if (rest) return parseFilter(rest[1]);
+    const name = this.#peek(pattern`${PAIR}${END}`)?.[1];
+    const isPasted = name && fields && !fields.includes(name) && !(SYSLOG_FIELD.test(name) && name === name.toLowerCase());
+    if (isPasted) return word(String(this.#takeWhole(PAIR)?.[0]));
+    const condition = this.#condition() ?? this.#presence(kind === 'flow' ? pattern`\x60[^\x60]*\x60|${FLOW_FIELD}` : /`[^`]*`/);
+    if (condition) return condition;
+    const network = this.#takeWhole(NETWORK)?.[0];
+    const field = kind === 'syslog' ? 'source' : '*_addr';
+    if (network) return test(`${field} in ${network}`, field, 'in', network);
+    const [, exact, part] = this.#takeWhole(TEXT) ?? [];
+    if (exact || part) return { type: exact ? 'text' : 'part', value: unquoted(exact ?? part) };
+    const [text, phrase] = this.#take(WORD) ?? this.#unreadable();
+    return word(phrase?.replace(/\\(["\\])/g, '$1') ?? text);
+  }
+}
+
+/**
+ * Reads the input of the box. Throws a `SyntaxError` if its operators or parentheses are incomplete.
+ * @param {string} input @param {Context} context
+ */
+export const parseSearch = (input, context) => new Parser(input, context).parse();
+
+/** @param {string} text @returns {Tree} */
+function parseFilter(text) {
+  try {
+    return new Parser(text).parse();
+  } catch {
+    // The engine explains any mistake.
+    return { type: 'test', text, isRaw: true };
+  }
+}
+
+/**
+ * Reads the parameters of a link.
+ * @param {Reading} reading
+ */
+export const treeOf = ({ where, words, text, ignoresCase }) => joined('and', [
+  ...termsOf(words).map(word),
+  ...(text ? [/** @type {Tree} */ ({ type: ignoresCase ? 'part' : 'text', value: text })] : []),
+  parseFilter(where),
+]);
+
+/** @param {string} input @param {Tree} tree @param {Kind} kind */
+function means(input, tree, kind) {
+  try {
+    return JSON.stringify(readingOf(parseSearch(input, { kind }))) === JSON.stringify(readingOf(tree));
+  } catch {
+    return false;
+  }
+}
+
+/** @param {Tree} tree @param {Kind} kind @param {boolean} quotesWords @returns {string} */
+function boxText(tree, kind, quotesWords) {
+  if (tree.type === 'test') return tree.text;
+  if (tree.type === 'text') return `text:${quoted(tree.value)}`;
+  if (tree.type === 'part') return `*${/^[\p{L}\p{N}_]+$/u.test(tree.value) ? tree.value : quoted(tree.value)}*`;
+  if (!('parts' in tree)) return !quotesWords && means(tree.value, tree, kind) ? tree.value : `"${tree.value.replace(/["\\]/g, '\\$&')}"`;
+  const texts = tree.parts.map((part) => (isGrouped(tree, part) ? `(${boxText(part, kind, quotesWords)})` : boxText(part, kind, quotesWords)));
+  if (tree.type === 'not') return `${tree.parts[0].type === 'test' ? 'not ' : '-'}${texts[0]}`;
+  return texts.join(tree.type === 'or' ? ' OR ' : ' ');
 }
 
 /**
@@ -83,10 +242,7 @@ export function parseSearch(input, kind, fields) {
  * @param {Reading} reading @param {Kind} kind
  */
 export function searchText(reading, kind) {
-  const { where, words, text, ignoresCase } = reading;
-  const meaning = (/** @type {Reading} */ each) => JSON.stringify([each.where, termsOf(each.words), each.text]);
-  const part = text && (ignoresCase ? `*${/^\w+$/.test(text) ? text : quoted(text)}*` : `text:${quoted(text)}`);
-  const phrases = termsOf(words).map((term) => (term.includes('"') ? term : `"${term}"`)).join(' ');
-  const inputs = [where, where && `where: ${where}`].flatMap((filter) => [words, phrases].map((terms) => [terms, part, filter].filter(Boolean).join(' ')));
-  return inputs.find((input) => meaning(parseSearch(input, kind)) === meaning(reading)) ?? inputs[3];
+  const tree = treeOf(reading);
+  const plain = [false, true].map((quotesWords) => boxText(tree, kind, quotesWords)).find((input) => means(input, tree, kind));
+  return plain ?? `${boxText(treeOf({ ...reading, where: '' }), kind, true)} where: ${reading.where}`.trim();
 }

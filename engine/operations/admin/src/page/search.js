@@ -1,7 +1,8 @@
 // Runs searches, and shows their progress, their warnings and their errors.
 
 import { changed, go } from './address.js';
-import { ApiError, getLines, messageOf } from './api.js';
+import { ApiError, getLines, isTemporary, messageOf, unreachable } from './api.js';
+import { isOutage } from './connection.js';
 import { button, element, notice, withCode } from './dom.js';
 import { parseJson } from './event.js';
 import { listsOf } from './lists.js';
@@ -14,7 +15,7 @@ import { listsOf } from './lists.js';
  *   start?: {since_ns: number}, progress?: {done: number, total: number, matched: number}, row?: Record<string, unknown>,
  *   chart?: Amounts, page?: {offsets: Record<string, number>, streams: string[]}, end?: End,
  *   links?: {all: import('./link-data.js').Statistics[], delay_ms: number, counted: string},
- *   error?: {code: string, message: string}, restricted?: string, dropped?: number, warnings?: string[],
+ *   error?: {code: string, message: string}, restricted?: string, dropped?: number, late_ms?: number, warnings?: string[],
  * }} Line
  */
 /** @typedef {(line: Line, text: string) => void} Receiver */
@@ -44,7 +45,7 @@ export async function read(search, form, signal, receive) {
       receive(line, text);
     }
   }
-  throw new Error('the connection to the engine was lost');
+  throw unreachable('the connection was lost');
 }
 
 /** The searches of one view, which the user can cancel together. */
@@ -106,10 +107,10 @@ export class Searches {
     this.#stop.abort();
   }
 
-  /** @param {unknown} error @param {string} status */
-  fail(error, status = 'The search failed') {
-    this.notify('problem', messageOf(error));
-    this.setStatus(status);
+  /** @param {unknown} error */
+  fail(error) {
+    if (!isOutage(error)) this.notify('problem', messageOf(error));
+    this.setStatus(isTemporary(error) ? 'Reconnecting' : 'The search failed');
     this.#stop.abort();
   }
 

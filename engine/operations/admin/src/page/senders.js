@@ -1,7 +1,8 @@
 // The Senders view: lists the senders of each input, with the silent ones first.
 
 import { link, parameters, remember } from './address.js';
-import { getJson, messageOf, poll, sleep, url } from './api.js';
+import { getJson, messageOf, request } from './api.js';
+import { isOutage, keepLoaded } from './connection.js';
 import { element, notice, update } from './dom.js';
 import { condition } from './filter.js';
 import { counted, duration, measure, short } from './format.js';
@@ -36,6 +37,7 @@ import { timeText, zone } from './time.js';
 
 const COLUMNS = ['sender', 'host', 'input', 'state', 'last message', 'messages/s', 'messages', 'records', 'lost', 'undecodable', 'clock', 'duplicates', 'events'];
 const STATES = ['occasional', 'steady', 'silent'];
+const POLL_INTERVAL_MS = 2000;
 const ROWS_MAX = 500;
 /** The time before a sender's last message that its links show. */
 const RANGE_MS = 15 * 60_000;
@@ -140,18 +142,20 @@ export function mount(root, signal) {
     errors.replaceChildren();
     table.node.classList.remove('stale');
     show();
+    // A long list is requested less often.
+    return POLL_INTERVAL_MS + data.inputs.reduce((sum, { senders }) => sum + senders.length, 0);
   }
 
   /** @param {unknown} error */
   function fail(error) {
+    if (isOutage(error)) return;
     table.node.classList.add('stale');
     errors.replaceChildren(notice('problem', messageOf(error)));
   }
 
   /** @param {string} input @param {string} address */
   async function forget(input, address) {
-    const response = await fetch(url(`senders/data?${new URLSearchParams({ input, address })}`), { method: 'DELETE', signal });
-    if (!response.ok) throw new Error(await response.text());
+    await request(`senders/data?${new URLSearchParams({ input, address })}`, { method: 'DELETE', signal });
     await refresh();
   }
 
@@ -160,6 +164,5 @@ export function mount(root, signal) {
     if (input && address) forget(input, address).catch(fail);
   });
   root.append(errors, notices, element('section', { class: 'card', 'aria-label': 'Senders' }, element('div', { class: 'toolbar' }, text, state, status), table.node, hint));
-  // A long list is requested less often.
-  poll(signal, 2000, () => refresh().then(() => sleep(data.inputs.reduce((sum, { senders }) => sum + senders.length, 0))), fail);
+  keepLoaded(signal, refresh, fail);
 }

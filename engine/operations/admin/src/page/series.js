@@ -20,7 +20,7 @@ import { DAY_MS, toAddress } from './time.js';
 /** @typedef {Awaited<ReturnType<typeof loadSeries>>} Series */
 
 /** The default of `eventstream search --spread`. */
-const SPREAD_MS = 3_600_000;
+export const SPREAD_MS = 3_600_000;
 /** The longest interval for peaks and percentiles, as in billing. */
 export const BILLING_MS = 300_000;
 /** The engine's limits on the intervals of a chart, and on those times its groups. */
@@ -62,12 +62,18 @@ export async function firstStoredMs(searches, topic, sinceMs, more = {}) {
 }
 
 /**
+ * Returns the end of the part of a period that has passed. The future would lower the averages.
+ * @param {Period} period
+ */
+export const passedUntil = ({ sinceMs, untilMs, nowMs }) => (nowMs > sinceMs ? Math.min(untilMs, nowMs) : untilMs);
+
+/**
  * Chooses the intervals for the statistics and for drawing, and returns them with the keys of the search.
  * @param {Period} period @param {Grouping} grouping @param {number} longestMs The longest interval for the statistics.
  */
-export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spreads, windowMs }, longestMs = BILLING_MS) {
-  // The future would lower the average.
-  const range = { sinceMs, untilMs: nowMs > sinceMs ? Math.min(untilMs, nowMs) : untilMs, nowMs };
+export function planSeries(period, { by, field, top, spreads, windowMs }, longestMs = BILLING_MS) {
+  const { sinceMs, nowMs } = period;
+  const range = { sinceMs, untilMs: passedUntil(period), nowMs };
   const spanMs = range.untilMs - sinceMs;
   const wantedMs = Math.min(stepFor(spanMs, windowMs), Math.ceil(longestMs / windowMs) * windowMs);
   const stepMs = wantedMs * Math.ceil(spanMs / wantedMs / INTERVALS_MAX);
@@ -82,14 +88,13 @@ export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spread
 }
 
 /**
- * Returns the period of the averages and percentiles, and a function that calculates them. A group without traffic in
- * that period, such as a flood that has only just been reported, is measured from the interval `first` on.
- * @param {number[]} edges @param {number} stepMs @param {number} from @param {number} until @param {number} first
+ * Returns the period of the averages and percentiles, and a function that calculates them. All groups have the same
+ * period, so that their averages add up.
+ * @param {number[]} edges @param {number} stepMs @param {number} from @param {number} until
  */
-const measuring = (edges, stepMs, from, until, first) => ({
+const measuring = (edges, stepMs, from, until) => ({
   measured: { sinceMs: edges[from], untilMs: edges[until] },
-  describe: (/** @type {number[]} */ amounts) => (
-    amounts.slice(from, until).some(Boolean) ? statistics(amounts, edges, stepMs, from, until) : statistics(amounts, edges, stepMs, first, amounts.length)),
+  describe: (/** @type {number[]} */ amounts) => statistics(amounts, edges, stepMs, from, until),
 });
 
 /**
@@ -105,10 +110,12 @@ export async function loadSeries(searches, selection, period, grouping, longestM
   let [groups, delayMs, counted] = [/** @type {Group[]} */ ([]), 0, ''];
   const end = await searches.read({ ...selection, ...search }, { chart: 'true' }, ({ chart }) => chart && ([groups, delayMs, counted] = [groupsOf(chart, by), chart.delay_ms, chart.counted]));
   const [edges, drawnEdges] = [edgesOf(range, stepMs), edgesOf(range, drawnMs)];
-  const settled = settledCount(edges, stepMs, nowMs - delayMs);
+  const reported = settledCount(edges, stepMs, nowMs - delayMs);
+  // Traffic that has only just begun has no settled intervals.
+  const settled = totalsOf(groups).findIndex(Boolean) < reported ? reported : 0;
   return {
     groups, end, counted, range, stepMs, drawnMs, spreadMs, delayMs, edges, drawnEdges, settled,
-    ...measuring(edges, stepMs, 0, settled || edges.length - 1, 0),
+    ...measuring(edges, stepMs, 0, settled || edges.length - 1),
     /** The start of the intervals whose traffic may still rise, if there are any. */
     pendingMs: delayMs >= 1000 && nowMs - delayMs < range.untilMs - drawnMs / 10 ? nowMs - delayMs : undefined,
     /** Whether the range begins before the stored events do. */
@@ -159,7 +166,7 @@ export async function loadStored(searches, selection, period, grouping) {
   const isSettled = from >= 0 && totals.slice(from, reported).some(Boolean);
   const last = grouping.field ? Math.max(totals.findLastIndex(Boolean), first) : edges.length - 2;
   const [start, end] = isSettled ? [from, reported] : [first, last + 1];
-  return { ...series, ...drawnFrom(series, Math.min(edges[first], storedMs)), ...measuring(edges, stepMs, start, end, Math.min(first, start)), settled: isSettled ? reported : 0, isClipped: true };
+  return { ...series, ...drawnFrom(series, Math.min(edges[first], storedMs)), ...measuring(edges, stepMs, start, end), settled: isSettled ? reported : 0, isClipped: true };
 }
 
 /**

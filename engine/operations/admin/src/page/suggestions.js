@@ -1,5 +1,6 @@
 // Suggests topics, field names and frequent values. They come from ordinary searches, so permissions apply.
 
+import { sleep } from './api.js';
 import { CALCULATED, fieldNames, toEvent } from './event.js';
 import { fieldName, literal } from './filter.js';
 import { counted } from './format.js';
@@ -11,12 +12,13 @@ import { read } from './search.js';
 const SAMPLE_EVENTS = 300;
 const FIELDS_MAX = 300;
 const VALUES_MAX = 1000;
-/** Values are counted over this time before the newest event, so that they appear quickly. */
-const VALUES_SPAN_MS = 300_000;
+/** While the values of the whole range take longer than the first time, those of the second before the newest event serve. */
+const VALUES_WAIT_MS = 1000;
+const RECENT_MS = 300_000;
 /** A field, an operator, and the start of a value. */
 const COMPARISON = /(?:`([^`]*)`|([\w.*]+))\s*(?:[=!<>]=|[=<>]|\s(?:not\s+)?in\s*\{(?:[^{}]*,)?)\s*("(?:[^"\\]|\\.)*|[^\s"(){},=]*)$/i;
 /** The start of a field name, where a condition can begin. */
-const FIELD = /(?:^|[(!&|]|\b(?:and|or|not)\s)\s*([\w.*]*)$/i;
+const FIELD = /(?:^-?|\s-|[(!&|]|\b(?:and|or|not)\s)\s*([\w.*]*)$/i;
 
 /**
  * Returns a field of a flow, followed by those that a search derives from it.
@@ -78,7 +80,8 @@ export class Suggestions {
   async #values(topic, field) {
     const untilMs = ((await this.sample(topic)).at(-1)?.ms ?? NaN) + 1;
     if (!untilMs) return [];
-    const lines = await this.#lines({ filter: topic, ...times({ sinceMs: Math.max(untilMs - VALUES_SPAN_MS, this.#query.sinceMs), untilMs }), by: [field], top: VALUES_MAX });
+    const since = (/** @type {number} */ ms) => this.#lines({ filter: topic, ...times({ sinceMs: Math.max(ms, this.#query.sinceMs), untilMs }), by: [field], top: VALUES_MAX });
+    const lines = await Promise.race([since(0), sleep(VALUES_WAIT_MS)]) ?? await Promise.race([since(0), since(untilMs - RECENT_MS)]);
     // A key is renamed if a row has a field of the same name.
     const column = ['start', 'end', 'count', 'other', 'partial', 'error_bound'].includes(field) ? `by_${field}` : field;
     return lines.flatMap(({ row }) => (row && Object.hasOwn(row, column) ? [{ value: row[column], detail: counted(Number(row.count), 'event') }] : []));

@@ -1,8 +1,9 @@
 // Shows each summary as a chart and a table, with a link to the stored events behind it.
 
 import { go, link } from './address.js';
-import { ApiError, getJson, poll } from './api.js';
+import { getJson, hasCode, messageOf } from './api.js';
 import { Chart, colorAt, swatch } from './chart.js';
+import { keepLoaded } from './connection.js';
 import { element, hasSelection, update } from './dom.js';
 import { shortText } from './filter.js';
 import { measure } from './format.js';
@@ -149,13 +150,14 @@ export function summaries(signal, isShown) {
     }
     [note.textContent, node.hidden] = ['', all.length === 0];
     all.forEach((summary, at) => cards.get(names[at])?.show(summary, sources));
+    return POLL_INTERVAL_MS;
   }
-  poll(signal, POLL_INTERVAL_MS, refresh, (error) => {
-    if (!(error instanceof ApiError && error.status === 403)) return;
+  keepLoaded(signal, refresh, (error) => {
+    if (!hasCode(error, 'not_allowed')) return;
     cards.clear();
     grid.replaceChildren();
     // The explanation matters only if an input has a decoder.
-    [note.textContent, node.hidden] = [`Not shown: ${error.message}`, !decodes];
+    [note.textContent, node.hidden] = [`Not shown: ${messageOf(error)}`, !decodes];
   });
   return { node, show: (now) => decodes = now.decoders.length > 0 };
 }

@@ -1,11 +1,12 @@
 // Shows each input's stored events on the overview: their rate, their largest groups, and the usual first questions.
 
 import { go, link } from './address.js';
-import { poll, sleep } from './api.js';
+import { isTemporary } from './api.js';
 import { Chart, colorAt, swatch } from './chart.js';
-import { element } from './dom.js';
+import { keepLoaded } from './connection.js';
+import { element, withCode } from './dom.js';
 import { groupDoubts, marksOf } from './doubts.js';
-import { change, measure } from './format.js';
+import { change, duration, measure } from './format.js';
 import { between, durationMs, getSources, readQuery, selection, storedSources } from './query.js';
 import { Searches } from './search.js';
 import { firstStoredMs, loadPrevious, loadStored, totalsOf } from './series.js';
@@ -32,6 +33,8 @@ const POLL_INTERVAL_MS = 1000;
 const REFRESH_MS = 10_000;
 /** The pause after a refresh, as a multiple of its duration, so that an open page keeps a busy engine mostly idle. */
 const PAUSE_FACTOR = 20;
+const PAUSE_MAX_MS = 60_000;
+const NO_STORAGE = 'Nothing is stored, so there are no charts or logs. To store events, set `storage.directory`.';
 
 /** @param {ReturnType<typeof storedSources>[number]} source @param {AbortSignal} signal */
 function card({ input, kind, topic }, signal) {
@@ -64,6 +67,7 @@ function card({ input, kind, topic }, signal) {
       chart.draw({ times: series.drawnEdges, series: groups.map(({ label, color, amounts }) => ({ label, color, values: drawn(amounts, factor) })), reference: previous?.line(factor), unit, pendingMs });
       legend.replaceChildren(...groups.map(({ label, color }) => element('span', {}, swatch(color), element('bdi', {}, label))));
     } catch (error) {
+      if (isTemporary(error)) throw error;
       node.hidden = false;
       searches.fail(error);
     }
@@ -75,19 +79,36 @@ function card({ input, kind, topic }, signal) {
 
 /** @param {AbortSignal} signal @returns {import('./overview.js').Panel} */
 export function traffic(signal) {
-  const [list, idle] = [element('ul'), element('p', { class: 'quiet' })];
-  const node = element('section', { id: 'shortcuts', 'aria-label': 'Traffic and logs', hidden: true }, element('h2', {}, 'Traffic and logs'), list, idle);
-  /** @type {ReturnType<typeof card>[] | undefined} */
-  let cards;
-  // The overview reports a lost connection, and the other views explain a refusal.
-  poll(signal, POLL_INTERVAL_MS, async () => {
-    const [startMs, { sources, now_ms: nowMs }] = [performance.now(), await getSources(signal)];
-    if (!cards) list.append(...(cards = storedSources(sources ?? []).map((source) => card(source, signal))).map((each) => each.node));
-    node.hidden = cards.length === 0;
+  const list = element('ul');
+  const note = element('p', { class: 'quiet' });
+  const node = element('section', { id: 'shortcuts', 'aria-label': 'Traffic and logs', hidden: true }, element('h2', {}, 'Traffic and logs'), list, note);
+  /** @type {ReturnType<typeof card>[]} */
+  let cards = [];
+  let shownSources = '';
+  let previousMs = 0;
+  // The other views explain a refusal.
+  keepLoaded(signal, async () => {
+    const startMs = performance.now();
+    const { sources, now_ms: nowMs } = await getSources(signal);
+    if (shownSources !== JSON.stringify(sources)) {
+      shownSources = JSON.stringify(sources);
+      cards = storedSources(sources ?? []).map((source) => card(source, signal));
+      list.replaceChildren(...cards.map((each) => each.node));
+      note.replaceChildren(...withCode(sources ? '' : NO_STORAGE));
+    }
+    node.hidden = sources !== null && cards.length === 0;
+    if (cards.length === 0) return Infinity;
     for (const { refresh } of cards) await refresh({ ...readQuery(sources ?? [], nowMs), where: '', words: '', text: '' });
     const empty = cards.filter((each) => each.node.hidden).map(({ input }) => input);
-    idle.textContent = empty.length ? `No events in the last 24 hours: ${empty.join(', ')}` : '';
-    await sleep((empty.length === cards.length ? 0 : REFRESH_MS) + PAUSE_FACTOR * (performance.now() - startMs));
+    // One slow refresh is no sign of a busy engine.
+    const tookMs = performance.now() - startMs;
+    const pauseMs = Math.min((empty.length === cards.length ? POLL_INTERVAL_MS : REFRESH_MS) + PAUSE_FACTOR * Math.min(tookMs, previousMs), PAUSE_MAX_MS);
+    previousMs = tookMs;
+    note.textContent = [
+      empty.length > 0 && `No events in the last 24 hours: ${empty.join(', ')}`,
+      pauseMs > 3 * REFRESH_MS && `Searches are slow, so the next refresh is in ${duration(pauseMs / 1000)}`,
+    ].filter(Boolean).join(' · ');
+    return pauseMs;
   });
   return { node };
 }
