@@ -45,6 +45,7 @@ pub struct Setup {
     interface: Option<String>,
     udp_port: Option<u16>,
     tcp_port: u16,
+    http_port: u16,
     listen: String,
     admin: String,
     control: String,
@@ -82,6 +83,7 @@ impl Default for Setup {
             interface: None,
             udp_port: Some(0),
             tcp_port: 0,
+            http_port: 0,
             listen: String::new(),
             admin: String::new(),
             control: String::new(),
@@ -199,6 +201,12 @@ impl Setup {
         self
     }
 
+    /// Enables the HTTP admin interface on a specific port, so that a browser can reconnect.
+    pub fn http_port(mut self, port: u16) -> Self {
+        self.http_port = port;
+        self.with_http()
+    }
+
     /// Starts the engine and waits until it is listening. The calling thread must outlive the engine.
     pub fn start(&self) -> Engine {
         self.launch().ready()
@@ -209,8 +217,9 @@ impl Setup {
         let dir = TempDir::new().expect("a temporary directory");
         let socket = self.socket.clone().unwrap_or_else(|| dir.path().join("control.sock"));
         let config = format!(
-            "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}{}}}\n",
+            "admin: {{enabled: {}, port: {}{}}}\ncontrol: {{socket: {}{}}}\n",
             self.has_http,
+            self.http_port,
             self.admin,
             socket.display(),
             self.control

@@ -156,6 +156,29 @@ impl Browser {
         }
     }
 
+    /// Clicks the top left corner of an element, whatever is there by then.
+    pub fn press_on(&mut self, selector: &str) {
+        let top =
+            self.evaluate(&format!("(({{x, y}}) => [x + 2, y + 5, 0])({}[0].getBoundingClientRect())", all(selector)));
+        self.sweep_mouse(serde_json::from_value(top).unwrap(), 0.0, 0.0);
+    }
+
+    /// Like [`drag`](Self::drag), with a finger.
+    pub fn swipe(&mut self, selector: &str, from: f64, to: f64) {
+        let [x, y, width] = self.locate(selector);
+        for (kind, at) in [("Start", Some(from)), ("Move", Some(from.midpoint(to))), ("Move", Some(to)), ("End", None)]
+        {
+            let points = Vec::from_iter(at.map(|at| json!({"x": x + at * width, "y": y})));
+            self.call("Input.dispatchTouchEvent", json!({"type": format!("touch{kind}"), "touchPoints": points}));
+        }
+    }
+
+    /// Types over the text of an input.
+    pub fn fill(&mut self, selector: &str, text: &str) {
+        self.evaluate(&format!("{0}[0].focus(); {0}[0].select()", all(selector)));
+        self.type_text(text);
+    }
+
     pub fn type_text(&mut self, text: &str) {
         self.call("Input.insertText", json!({"text": text}));
     }

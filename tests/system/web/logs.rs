@@ -40,22 +40,24 @@ fn assert_inputs_are_read(browser: &mut Browser) {
     let cases = [
         ["10.0.0.7 2001:db8::1", "", "10.0.0.7 2001:db8::1", ""],
         ["message not found in 5 s", "", "message not found in 5 s", ""],
-        ["(root) can't GET /a?b=1", "", "(root) can't GET /a?b=1", ""],
-        ["10.0.0.0/8", "source in 10.0.0.0/8", "", ""],
+        ["(root) can't GET /a?b=1 f(x):", "", "root can't GET /a?b=1 f(x):", ""],
         ["failed and app=nginx procid=7", r#"app == "nginx" and procid == "7""#, "failed", ""],
-        ["n=1 severity=err or source!=::1", "n == 1 and (severity == err or source!=::1)", "", ""],
-        ["not (app or n in {1, 2}) x", "not (app or n in {1, 2})", "x", ""],
+        ["n=1 severity=err or source!=::1", "n == 1 and severity == err or source!=::1", "", ""],
+        ["!(`app` || n in {1, 2}) x", "not (`app` or n in {1, 2})", "x", ""],
+        ["not hostname not 10.0.0.7", r#"not hostname and not * has "10.0.0.7""#, "", ""],
         ["user=root OUT= SRC=1.2.3.4 app=su", r#"app == "su""#, "user=root OUT= SRC=1.2.3.4", ""],
-        ["user=root or user==root", r#"message contains "user=root" or user == "root""#, "", ""],
+        ["user=root or user==root", r#"* has "user=root" or user == "root""#, "", ""],
+        [r#"-"a\" or n > \"" --force "or""#, r#"not * has "a\" or n > \"""#, "--force or", ""],
         ["message contains 'a=b'", "message contains 'a=b'", "", ""],
-        [r#""a=b" *ime*"#, "", "a=b", "ime"],
+        [r#""a=b" *ime* text:B"#, r#"* contains "B""#, "a=b", "ime"],
         [r#"text:"a \"*" where: not found"#, "not found", "", "a \"*"],
     ];
     for [input, expected @ ..] in cases {
         let read = browser.evaluate(&format!(
-            "import('./app/search-syntax.js').then(({{parseSearch, searchText}}) => {{ \
-             const first = parseSearch({}, 'syslog', ['n']); \
-             return [first, parseSearch(searchText(first, 'syslog'), 'syslog')] \
+            "Promise.all(['syntax', 'tree'].map((name) => import(`./app/search-${{name}}.js`))) \
+             .then(([{{parseSearch, searchText}}, {{readingOf}}]) => {{ \
+             const first = readingOf(parseSearch({}, {{kind: 'syslog', fields: ['n']}})); \
+             return [first, readingOf(parseSearch(searchText(first, 'syslog'), {{kind: 'syslog'}}))] \
              .map((it) => [it.where, it.words.replaceAll('\"', ''), it.text]) }})",
             json!(input)
         ));
@@ -65,8 +67,7 @@ fn assert_inputs_are_read(browser: &mut Browser) {
     browser.wait_for_text("#status", "450 events");
     browser.evaluate("document.forms.query.where.focus(); document.forms.query.where.setSelectionRange(0, 0)");
     browser.type_text("timed out hostname=web-7 n<9 ");
-    let reading =
-        r#"the words timed out and the text Req in this case and the filter hostname == "web-7" and n<9 and n"#;
+    let reading = r#"timed and the word out and hostname == "web-7" and n<9 and the text Req in this case and n"#;
     browser.wait_for_text("#reading", reading);
     browser.press("Enter");
     browser.wait_for_text("#status", "9 events");

@@ -2,11 +2,15 @@
 
 mod alerts;
 pub mod browser;
+mod figures;
 mod links;
 mod logs;
 mod network;
+mod proxy;
 mod questions;
 mod rates;
+mod recovery;
+mod search_box;
 mod senders;
 mod totals;
 

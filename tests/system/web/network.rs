@@ -18,15 +18,15 @@ use std::time::UNIX_EPOCH;
 use eventstream_search::time;
 use eventstream_support::process::capture;
 use eventstream_support::recipe::ENGINE_FILE;
-use eventstream_tests::binaries;
 use eventstream_tests::bridge::wait_until;
 use eventstream_tests::recipe::Recipe;
+use eventstream_tests::{binaries, skipped};
 use serde_json::{Value, json};
 
 use super::browser::Browser;
 use super::{import, open, search};
 use crate::bridges::clickhouse_server::ClickHouse;
-use crate::bridges::full_run::in_full_run;
+use crate::bridges::full_run::{in_full_run, is_full_run};
 use crate::recipes::clickhouse::run_file;
 
 /// The last byte of each router's address in 10.0.0.0/24.
@@ -301,4 +301,32 @@ fn figures_are_true_or_name_the_cause() {
     check_bills(hour.start);
     check_clickhouse(&hour);
     check_history(&hour);
+}
+
+#[test]
+fn links_are_true_over_eight_hours_of_summaries() {
+    const TEST: &str = "links_are_true_over_eight_hours_of_summaries";
+    if !is_full_run() {
+        return skipped(TEST, "it decodes eight hours of flows, so only `cargo xtask verify --full` runs it");
+    }
+    let end_s = UNIX_EPOCH.elapsed().unwrap().as_secs() as u32 / 300 * 300 - 1200;
+    let hours = end_s - 8 * HOUR_S..end_s;
+    let (recipe, _) = with_history("flow-history", &hours, &[]);
+    let engine = recipe.engine().start();
+    let Some(mut browser) = open(TEST, &engine, "senders") else { return };
+    let links = table(&mut browser, "links?", &hours);
+    let truth = [("10.0.0.1 1 in", 600), ("10.0.0.1 1 out", 100), ("10.0.0.2 1 in", 1500), ("10.0.0.3 2 out", 2100)];
+    assert_true(&links, &truth);
+    assert!(find(&links, "10.0.0.1 1 in").0.matches("600 Mbit/s").count() == 3, "{links:?}");
+    assert!(find(&links, &format!("10.0.0.{LOSSY} 1 in")).0.contains("lost exports"), "{links:?}");
+    let topics = "performance.getEntriesByType('resource').map(({name}) => new URL(name).searchParams) \
+                  .filter((it) => it.has('links')).map((it) => JSON.parse(it.get('search')).filter).sort()";
+    assert_eq!(browser.evaluate(topics), json!(["traffic/in_if", "traffic/out_if"]));
+
+    // The edge router's links have four records a minute.
+    browser.click("#groups a[href*='link=10.0.0.1+1']");
+    browser.wait_for_text("#status", "10.0.0.1 1, in bit/s");
+    browser.click("#to-events");
+    browser.wait_for_text("#status", "1,920 events");
+    engine.drain().assert_balanced();
 }

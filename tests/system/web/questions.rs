@@ -169,5 +169,5 @@ fn what_did_this_host_log_around_that_error() {
     engine.set_state("paused");
     browser.wait_for_text("#findings", "The engine is paused");
     engine.drain().assert_balanced();
-    browser.wait_for_text("#summary", "No connection");
+    browser.wait_for_text("#engine", "No connection");
 }

@@ -6,10 +6,11 @@ use eventstream_search::time;
 
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
+use eventstream_tests::ports::free_ports;
 use serde_json::{Value, json};
 
 use super::browser::Browser;
-use super::{fetch_browser, import, open};
+use super::{fetch_browser, figures, import, open};
 
 const TIMEOUTS_S: [u64; 3] = [10, 60, 300];
 /// The start and the end of each transfer in seconds before now, and its Mbit/s. The first is still running.
@@ -142,9 +143,12 @@ fn rates_are_true_or_name_the_cause() {
     let mut lines = TIMEOUTS_S.map(|timeout_s| reports(timeout_s, now_s)).concat();
     lines.extend(doubtful_reports(now_s));
     lines.push(first_report(now_s));
+    lines.extend(figures::reports(now_s));
     lines.sort();
     import(&dir.path(), lines.into_iter().map(|(_, line)| line));
-    let engine = Setup::default().with_http().config(&dir.storage("")).start();
+    let [port] = free_ports();
+    let input = format!("inputs: [{{udp_port: {port}, decode: flow, topic: {}}}]\n", figures::TOPIC);
+    let engine = Setup::default().with_http().config(&(dir.storage("") + &input)).start();
     let Some(mut browser) = open("rates_are_true_or_name_the_cause", &engine, "") else { return };
 
     let [since, until] = [2500, 1500].map(|ago| time::shown((now_s - ago) * 1_000_000_000));
@@ -170,5 +174,6 @@ fn rates_are_true_or_name_the_cause() {
         let average = browser.evaluate("document.querySelector('#groups [data-label=average]').dataset.number / 1e6");
         assert!((95.0..105.0).contains(&average.as_f64().unwrap()), "{view}: {average}");
     }
+    figures::check(&mut browser, now_s);
     engine.drain().assert_balanced();
 }

@@ -1,25 +1,61 @@
 //! The third of an operator's [questions](super::questions), and the rest of the Senders view.
 
 use std::net::UdpSocket;
+use std::time::Duration;
 
 use eventstream_storage::checked_line;
 use eventstream_support::scenes::{FLOWS_PER_DATAGRAM, Router, SILENT_ROUTER};
+use eventstream_support::wait;
 use eventstream_tests::data_directory::DataDir;
-use eventstream_tests::engine_process::Setup;
+use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::users::Users;
 use eventstream_tests::{binaries, http};
 use serde_json::json;
 
+use super::browser::Browser;
 use super::{open, search, wait_until_stored};
+
+fn log_in(browser: &mut Browser, token: &str) {
+    browser.call("Network.enable", json!({}));
+    browser.call("Network.setExtraHTTPHeaders", json!({"headers": {"authorization": format!("Bearer {token}")}}));
+}
+
+fn assert_a_user_sees_only_its_host(browser: &mut Browser, engine: &Engine, port: u16, token: &str) {
+    let hosts = [("127.0.0.8", "db1"), ("127.0.0.9", "db2")];
+    // The tables have only current traffic.
+    let wait_for = |browser: &mut Browser, expression: &str| {
+        let has_appeared = wait::until(Duration::from_secs(60), 30, || {
+            for (address, host) in hosts {
+                let socket = UdpSocket::bind((address, 0)).unwrap();
+                let line = format!("<14>1 - {host} app - - - text");
+                (0..20).for_each(|_| _ = socket.send_to(line.as_bytes(), ("127.0.0.1", port)).unwrap());
+            }
+            browser.evaluate(expression) == true
+        });
+        assert!(has_appeared, "{expression}: {:?} {}", browser.texts("main"), engine.status()["traffic"]);
+    };
+    let tables = "document.querySelector('#tables').textContent";
+    wait_for(browser, &format!("['syslog/db2', '127.0.0.9'].every((name) => {tables}.includes(name))"));
+    log_in(browser, token);
+    browser.visit("engine");
+    wait_for(browser, &format!("['syslog/db1', '127.0.0.8'].every((name) => {tables}.includes(name))"));
+    let shown = browser.texts("main").concat();
+    assert!(!shown.contains("db2") && !shown.contains("127.0.0.9"), "{shown}");
+    assert_eq!(browser.evaluate("import('./app/format.js').then(({latency}) => latency(2 ** 30))"), "1.07 s");
+    browser.visit("senders");
+    browser.wait_for_text("#status", "1 sender, 0 silent");
+    assert_eq!(browser.texts("#senders tbody td.text")[..2], ["127.0.0.8", "db1"]);
+}
 
 #[test]
 fn which_device_went_silent() {
     const MARKUP: &str = "<img/src=x>";
     let ([flows, syslog], dir, users) = (free_ports(), DataDir::new(), Users::new());
     let token = users.add("operator", &["--admin", "report", "--admin", "control", "--subscribe", "#"]);
+    let host_token = users.add("host", &["--admin", "report", "--subscribe", "syslog/db1"]);
     let inputs = format!(
-        "inputs: [{{udp_port: {syslog}, decode: syslog, topic: syslog}}, {{udp_port: {flows}, decode: flow, topic: flows}}]\n"
+        "inputs: [{{udp_port: {syslog}, decode: syslog, topic: 'syslog/{{hostname}}'}}, {{udp_port: {flows}, decode: flow, topic: flows}}]\n"
     );
     let config = dir.storage("") + &users.section("allow_anonymous: true") + "senders: {silent_after_ms: 1000}\n";
     // The router would need a minute to become steady.
@@ -66,8 +102,7 @@ fn which_device_went_silent() {
         .wait_for(&format!("document.querySelector('#status').textContent.replace(',', '') === '{flow_count} events'"));
     assert!(browser.click_count <= 4);
 
-    browser.call("Network.enable", json!({}));
-    browser.call("Network.setExtraHTTPHeaders", json!({"headers": {"authorization": format!("Bearer {token}")}}));
+    log_in(&mut browser, &token);
     browser.visit("senders?find=img");
     browser.wait_for_text("#status", "2 senders, 1 silent · 1 shown");
     browser.visit("senders?state=silent");
@@ -77,5 +112,13 @@ fn which_device_went_silent() {
     browser.wait_for_text("#findings", "Nothing is wrong");
     browser.click("#view-engine");
     browser.wait_for_text("#bridges", "running");
+    assert_a_user_sees_only_its_host(&mut browser, &engine, syslog, &host_token);
+
+    // The browser has the right token until the user is removed, and then a wrong one.
+    users.run(&["remove", "host"]);
+    engine.ask(&["reload"]);
+    browser.wait_for_text("#engine", "it is wrong, or its user was removed");
+    browser.click("#login");
+    browser.wait_for_text("body", "the token is missing or wrong. In a browser, reload the page");
     engine.drain().assert_balanced();
 }
