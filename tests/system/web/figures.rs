@@ -18,6 +18,7 @@ pub fn reports(now_s: u64) -> Vec<(u64, String)> {
     let steady = (0..30).map(|age| (1, [60 * age + 60, 60 * age, 60 * age], [24, 80]));
     let exported_late = (2, [1260, 1200, 1185], [400, 0]);
     let flood = (3, [10, 0, 0], [900, 0]);
+    let first_of_slow_clock = (4, [360, 300, 0], [100, 0]);
     let report = |(router, [start, end, stored], megabits): (u8, [u64; 3], [u64; 2])| {
         let [bytes, reverse_bytes] = megabits.map(|rate| rate * 125_000 * (start - end));
         let flow = json!({
@@ -29,7 +30,7 @@ pub fn reports(now_s: u64) -> Vec<(u64, String)> {
         let line = json!({"topic": TOPIC, "payload": flow.to_string(), "received_time_ns": time_ns});
         (now_s - stored, format!("{line}\n"))
     };
-    steady.chain([exported_late, flood]).map(report).collect()
+    steady.chain([exported_late, flood, first_of_slow_clock]).map(report).collect()
 }
 
 /// Returns the average of each row of the next table, in Mbit/s.
@@ -55,7 +56,7 @@ pub fn check(browser: &mut Browser, now_s: u64) {
     browser.click("#to-events");
     browser.wait_for_text("#shown", "2 events on this page");
 
-    browser.visit(&format!("explore?{}", range(900, 300)));
+    browser.visit(&format!("explore?{}", range(900, 400)));
     assert_eq!(averages(browser).last().map(|all| all.round()), Some(104.0));
     browser.click("#chip-scanners");
     browser.wait_for_text("#groups", "distinct dst_addr");
@@ -78,7 +79,11 @@ pub fn check(browser: &mut Browser, now_s: u64) {
     ));
     browser.visit(&format!("explore?topic={TOPIC}&by=exporter&range=15m"));
     let shown = averages(browser);
-    assert_eq!(Vec::from_iter(shown.iter().map(|rate| rate.round())), [104.0, 0.0, 104.0], "steady, flood and all");
+    assert_eq!(
+        Vec::from_iter(shown.iter().map(|rate| rate.round())),
+        [104.0, 0.0, 0.0, 104.0],
+        "steady, flood, slow clock and all"
+    );
     browser.wait_for_text("#groups .doubt", "outside the period");
     browser.evaluate("Response.prototype.json = realJson");
 }

@@ -139,11 +139,14 @@ fn views_recover_and_live_has_every_line() {
     engine.set_state("running");
     assert_a_freeze_and_its_loss_are_named(&mut browser, &engine, syslog);
 
-    engine.drain().assert_balanced();
     browser.visit("explore?topic=flows&range=1h");
-    browser.wait_for_text("#engine", "No connection to the engine");
-    let engine = start(&dir.storage(""));
     browser.wait_for_text("#status", "by src_addr · 30 events");
+    engine.drain().assert_balanced();
+    browser.wait_for_text("#engine:has(+ .stale)", "No connection to the engine");
+    browser.click("#chip-dst_addr");
+    browser.wait_for_text("#status", "Reconnecting");
+    let engine = start(&dir.storage(""));
+    browser.wait_for_text("#status", "by dst_addr · 30 events");
     assert_eq!(browser.texts("#engine, #notices"), ["", ""]);
     engine.drain().assert_balanced();
 }

@@ -114,11 +114,14 @@ fn which_device_went_silent() {
     browser.wait_for_text("#bridges", "running");
     assert_a_user_sees_only_its_host(&mut browser, &engine, syslog, &host_token);
 
-    // The browser has the right token until the user is removed, and then a wrong one.
     users.run(&["remove", "host"]);
     engine.ask(&["reload"]);
     browser.wait_for_text("#engine", "it is wrong, or its user was removed");
-    browser.click("#login");
-    browser.wait_for_text("body", "the token is missing or wrong. In a browser, reload the page");
+    // A browser shows this text if the user cancels its prompt.
+    let refusal = browser.evaluate("fetch('./', {headers: {'x-requested-with': 'test'}}).then((it) => it.text())");
+    assert!(
+        refusal.as_str().unwrap().contains("wrong. In a browser, reload the page, and enter the token"),
+        "{refusal}"
+    );
     engine.drain().assert_balanced();
 }

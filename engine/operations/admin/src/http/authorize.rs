@@ -68,7 +68,7 @@ async fn authorize(
     request.extensions_mut().insert(UsersVersion(access.version()));
     let identity = match identify(&access, &peer, &request) {
         Ok(identity) => identity,
-        Err(denied) => return refusal(denied),
+        Err(denied) => return refusal(denied, request.headers()),
     };
     // Relaxed: the flag only affects which connection is evicted at the connection limit.
     peer.is_authenticated.store(identity.has_credentials(), Ordering::Relaxed);
@@ -87,7 +87,7 @@ async fn authorize(
         return next.run(request).await;
     }
     if !identity.has_credentials() {
-        return refusal(Denied::UnknownToken);
+        return refusal(Denied::UnknownToken, request.headers());
     }
     let text = format!("user {} does not have the `admin: [{action}]` permission\n", identity.name());
     (StatusCode::FORBIDDEN, text).into_response()
@@ -119,14 +119,16 @@ fn identify(access: &AccessControl, peer: &Peer, request: &Request) -> Result<Ar
     access.authenticate(&token, peer.address()).map(|(_, identity)| identity)
 }
 
-fn refusal(denied: Denied) -> Response {
+fn refusal(denied: Denied, headers: &HeaderMap) -> Response {
     match denied {
         Denied::UnknownToken => {
             let text = "authentication required: the token is missing or wrong. In a browser, reload the page, and enter \
                         the token as the password, with any user name. Other clients send the header \
                         `Authorization: Bearer TOKEN`\n";
-            // Offering `Basic` makes a browser prompt for a password.
+            // Offering `Basic` makes a browser prompt for a password. If a script's token fails, the page does that.
+            let is_page_token = headers.contains_key("x-requested-with") && headers.contains_key(AUTHORIZATION);
             let offers = ["Bearer", "Basic realm=\"token as password\""].map(|offer| (WWW_AUTHENTICATE, offer));
+            let offers = offers.into_iter().take(if is_page_token { 1 } else { 2 });
             (StatusCode::UNAUTHORIZED, AppendHeaders(offers), text).into_response()
         }
         Denied::TooManyFailures => {

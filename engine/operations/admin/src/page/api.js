@@ -1,6 +1,8 @@
 // Requests data from the engine.
 
 const TIMEOUT_MS = 8000;
+/** Keeps the browser from asking for a new password in the background, where the request would time out. */
+const HEADERS = { 'x-requested-with': 'page' };
 const TEMPORARY_CODES = ['unreachable', 'busy', 'reloaded', 'shutting_down', 'subscription_failed', 'unavailable'];
 
 /** A request that the engine has refused or stopped, or that has not reached it. */
@@ -38,7 +40,7 @@ function failed(error) {
 /** @param {string} path @param {RequestInit} options */
 export async function request(path, options) {
   // A URL that is relative to an address with a password could not be fetched.
-  const response = await fetch(new URL(path, location.origin + location.pathname), options).catch(failed);
+  const response = await fetch(new URL(path, location.origin + location.pathname), { ...options, headers: HEADERS }).catch(failed);
   if (response.ok) return response;
   const code = response.headers.get('eventstream-code');
   if (code) throw new ApiError((await response.text().catch(failed)).trim() || `HTTP status ${response.status}`, code);
@@ -55,7 +57,7 @@ export const getJson = async (path, ...signals) => (await request(path, { signal
 export async function* getLines(path, signal, body) {
   const reader = (await request(path, { signal, body, method: body ? 'POST' : 'GET' })).body?.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ''; reader;) {
-    const { value, done } = await reader.read().catch(failed);
+    const { value, done } = await reader.read().catch((error) => failed(signal.aborted ? signal.reason : error));
     if (done) return;
     receivedMs = performance.now();
     const lines = (rest + value).split('\n');

@@ -116,7 +116,8 @@ async function showLive(view, query) {
     },
   });
   // The rows must not move while the user clicks, selects or reads them.
-  for (const name of ['pointerdown', 'focusin']) table.node.addEventListener(name, () => live.setPaused(true));
+  table.node.addEventListener('pointerdown', () => live.setPaused(true));
+  table.node.addEventListener('focusin', () => table.node.querySelector('tbody :focus') && live.setPaused(true));
   view.tools.querySelector('#live')?.after(live.pauseButton);
   view.caption.textContent = `${histogram.unit} · drag to zoom in`;
   await live.follow(query);

@@ -104,7 +104,7 @@ export class QueryForm {
    */
   chip(text, isCurrent, change, address = changed) {
     const onclick = (/** @type {Event} */ event) => {
-      if (!isPlainClick(event) || [...this.node.querySelectorAll('input')].every((input) => input.type === 'checkbox' || input.value === input.defaultValue)) return;
+      if (!isPlainClick(event)) return;
       event.preventDefault();
       this.submit(change, address);
     };

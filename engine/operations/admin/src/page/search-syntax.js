@@ -5,7 +5,7 @@
 //   unary = (NOT | - | !) unary | "(" any ")" | term
 
 import { quoted } from './filter.js';
-import { isGrouped, joined, readingOf, termsOf, word } from './search-tree.js';
+import { isGrouped, joined, leavesOf, readingOf, termsOf, word } from './search-tree.js';
 
 /** @typedef {import('./search-tree.js').Tree} Tree */
 /** @typedef {import('./search-tree.js').Reading} Reading */
@@ -234,7 +234,9 @@ function boxText(tree, kind, quotesWords) {
   if (!('parts' in tree)) return !quotesWords && means(tree.value, tree, kind) ? tree.value : `"${tree.value.replace(/["\\]/g, '\\$&')}"`;
   const texts = tree.parts.map((part) => (isGrouped(tree, part) ? `(${boxText(part, kind, quotesWords)})` : boxText(part, kind, quotesWords)));
   if (tree.type === 'not') return `${tree.parts[0].type === 'test' ? 'not ' : '-'}${texts[0]}`;
-  return texts.join(tree.type === 'or' ? ' OR ' : ' ');
+  // Conditions have spaces of their own, so they are easier to read with `AND`.
+  const isCondition = (/** @type {number} */ at) => leavesOf(tree.parts[at]).some(({ leaf }) => leaf.type === 'test');
+  return texts.map((text, at) => (at === 0 ? text : tree.type === 'or' ? `OR ${text}` : isCondition(at - 1) ? `AND ${text}` : text)).join(' ');
 }
 
 /**

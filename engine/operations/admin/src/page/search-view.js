@@ -5,9 +5,9 @@ import { button, element, withCode } from './dom.js';
 import { explainEmpty, nameMisspelledField } from './hints.js';
 import { restoreScroll } from './position.js';
 import { rangeButtons } from './query-form.js';
-import { loadQuery, selection, times } from './query.js';
+import { loadQuery, selection } from './query.js';
 import { read, Searches } from './search.js';
-import { rangeText } from './time.js';
+import { rangeText, toAddress } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 
@@ -79,18 +79,20 @@ export class SearchView {
 }
 
 /**
- * Waits until a query that had no result has a new event, or until the view must be reloaded anyway.
+ * Waits until a query that had no result has a new event. Returns `false` if its range has passed, or the wait was cut short.
  * @param {Query} query @param {number} intervalMs @param {AbortSignal} signal
  */
 async function awaitEvents(query, intervalMs, signal) {
   const offsetMs = query.nowMs - performance.now();
-  let checkedMs = query.nowMs;
+  const untilMs = query.untilMs === query.nowMs ? Infinity : query.untilMs;
+  let sinceMs = Math.max(query.nowMs - VISIBLE_WITHIN_MS, query.sinceMs);
   let isFound = false;
-  while (!isFound && await pause(intervalMs, signal)) {
-    const range = { sinceMs: Math.max(checkedMs - VISIBLE_WITHIN_MS, query.sinceMs), untilMs: query.untilMs };
-    checkedMs = Math.floor(performance.now() + offsetMs);
-    await read({ ...selection(query), ...times(range), ...(query.range === 'custom' ? {} : { until: null }), limit: 1 }, {}, signal, (line) => isFound ||= Boolean(line.topic));
+  while (!isFound && sinceMs < untilMs && await pause(intervalMs, signal)) {
+    const range = { since: toAddress(sinceMs), until: untilMs < Infinity ? toAddress(untilMs) : null };
+    sinceMs = Math.max(performance.now() + offsetMs - VISIBLE_WITHIN_MS, sinceMs);
+    await read({ ...selection(query), ...range, limit: 1 }, {}, signal, (line) => isFound ||= Boolean(line.topic));
   }
+  return isFound;
 }
 
 /**
@@ -114,7 +116,7 @@ export function showSearch(root, form, kinds, signal, show) {
     view = new SearchView(results, form, AbortSignal.any([signal, attempt.signal]));
     const query = await loadQuery(kinds, view.searches.signal);
     if (await show(view, query) || query.untilMs < query.nowMs) return Infinity;
-    await awaitEvents(query, emptyIntervalMs *= 2, view.searches.signal);
-    return 0;
+    emptyIntervalMs *= 2;
+    return await awaitEvents(query, emptyIntervalMs, view.searches.signal) ? 0 : Infinity;
   }, (error) => view.fail(error));
 }
