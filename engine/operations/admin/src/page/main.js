@@ -70,6 +70,9 @@ document.addEventListener('click', (event) => {
 });
 zones.addEventListener('change', () => go(changed({ tz: zones.value === 'UTC' ? null : zones.value })));
 history.scrollRestoration = 'manual';
+// A browser keeps a page for its Back button, together with its connections and its old results.
+addEventListener('pagehide', () => mounted.abort());
+addEventListener('pageshow', ({ persisted }) => persisted && show());
 onNavigation(show);
 watchEngine();
 show();
