@@ -190,10 +190,13 @@ impl Browser {
         self.call("Input.dispatchKeyEvent", json!({"type": "keyUp", "key": key}));
     }
 
-    /// Waits for a download, and returns its text.
+    /// Waits for a download, removes its file, and returns its text.
     pub fn downloaded(&self, name: &str) -> String {
         let read = || std::fs::read_to_string(self.profile.path().join(name)).ok().filter(|text| !text.is_empty());
-        wait::poll(WAIT_TIMEOUT, 30, || read().ok_or(())).unwrap_or_else(|()| panic!("{name} was not downloaded"))
+        let text = wait::poll(WAIT_TIMEOUT, 30, || read().ok_or(()));
+        let text = text.unwrap_or_else(|()| panic!("{name} was not downloaded"));
+        std::fs::remove_file(self.profile.path().join(name)).unwrap();
+        text
     }
 }
 

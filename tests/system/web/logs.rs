@@ -73,6 +73,21 @@ fn assert_inputs_are_read(browser: &mut Browser) {
     browser.wait_for_text("#status", "9 events");
 }
 
+fn assert_surrounding_keeps_the_place(browser: &mut Browser) {
+    let row = "#events tbody tr:nth-child(100) .around a";
+    browser.wait_for_text("#status", "451 events");
+    let top =
+        browser.evaluate(&format!("document.querySelector('{row}').scrollIntoView({{block: 'center'}}), scrollY"));
+    assert!(top.as_f64().unwrap() > 1000.0);
+    browser.click(row);
+    browser.wait_for_text("#shown", "101 events");
+    browser.click("#download-jsonl");
+    assert_eq!(browser.downloaded("events.jsonl").lines().count(), 101);
+    browser.evaluate("history.back()");
+    browser.wait_for_text("#status", "451 events");
+    assert_eq!(browser.evaluate("scrollY"), top);
+}
+
 #[test]
 fn logs_can_be_paged_filtered_downloaded_and_followed() {
     let dir = DataDir::new();
@@ -89,6 +104,7 @@ fn logs_can_be_paged_filtered_downloaded_and_followed() {
         |line: &Value| serde_json::from_str::<Value>(line["payload"].as_str().unwrap()).unwrap()["n"].to_string();
     let mut pages = read_pages(&mut browser, "#before-top");
     assert_eq!(pages.concat(), Vec::from_iter(stored.iter().rev().map(number)));
+    browser.wait_for("document.activeElement.matches('#before-top:not([href])')");
     pages.reverse();
     assert_eq!(read_pages(&mut browser, "#after-top"), pages);
 
@@ -99,14 +115,15 @@ fn logs_can_be_paged_filtered_downloaded_and_followed() {
     let csv = browser.downloaded("events.csv");
     assert!(csv.lines().count() == 452 && csv.contains(&format!(",\"'{}\",", AWKWARD.replace('"', "\"\""))), "{csv}");
 
-    // A click on a sender's text filters by exactly that text.
     browser.visit("events");
+    assert_surrounding_keeps_the_place(&mut browser);
+    // A click on a sender's text filters by exactly that text.
     browser.click("#events .time button");
     assert_eq!(browser.texts("#events th"), ["received (UTC)", "hostname", "severity", "message"]);
     browser.click("#events .include[title*='message ==']");
     browser.wait_for("document.getElementById('status').textContent === '1 event'");
     assert_eq!(browser.texts("#events td[data-label]"), ["web-7", "err", AWKWARD]);
-    assert_eq!(browser.evaluate("document.images.length"), 0);
+    assert_eq!(browser.evaluate("[document.images.length, document.activeElement.id]"), json!([0, "events"]));
 
     browser.visit("events?tz=Asia/Kolkata&since=2020-01-01T01:00:00%2B01:00");
     browser.wait_for_text("#status", "451 events");

@@ -132,8 +132,7 @@ fn with_history(name: &str, hour: &Range<u32>, older: &[String]) -> (Recipe, usi
     let decoded = decode(recipe.replace("# external:", EXTERNAL), hour.start - 240..hour.end + 900, &[]);
     let stored = |event: &str| {
         let (parsed, payload) = (serde_json::from_str::<Value>(event).unwrap(), event.split_once(r#""payload":"#));
-        let mut times_s = (hour.start - HOUR_S..hour.end + HOUR_S).step_by(60);
-        let end_s = times_s.find(|time_s| parsed["payload"]["end"] == stamp(*time_s)).expect(event);
+        let end_s = (time::parse(parsed["payload"]["end"].as_str().expect(event)).unwrap() / 1_000_000_000) as u32;
         let (stream, delay_s) = if parsed["payload"]["format"].is_null() { ("summaries", 300) } else { ("default", 0) };
         let line = json!({
             "stream": stream, "topic": parsed["topic"], "payload": payload.unwrap().1.strip_suffix('}'),

@@ -131,7 +131,8 @@ fn views_recover_and_live_has_every_line() {
 
     browser.visit(LIVE);
     browser.wait_for_text("#status", "· live");
-    (0..300).for_each(|number| send(syslog, &format!("line d{number}")));
+    // A burst that fits into the table must appear whole.
+    (0..150).for_each(|number| send(syslog, &format!("line d{number}")));
     assert_live_equals_the_log(&mut browser, &engine, syslog, "last line d");
     engine.set_state("paused");
     browser.wait_for_text("#engine", "The engine is paused");

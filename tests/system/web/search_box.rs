@@ -1,4 +1,4 @@
-//! The search box and its chips find what people type, and the form and the table keep the user's place.
+//! The search box and its chips find what people type, also on a phone.
 
 use std::time::UNIX_EPOCH;
 
@@ -10,8 +10,7 @@ use serde_json::json;
 use super::browser::Browser;
 use super::{fetch_browser, import, open};
 
-/// The letter, address, host, application, severity and message of each kind of line. Each occurs twice as often as the
-/// one before, so a count shows which of them a search has found.
+/// The letter, address, host, application, severity and message of each line.
 const LINES: [(char, &str, &str, &str, u8, &str); 8] = [
     ('a', "10.1.0.1", "web01", "cron", 7, "debug: cache is warm"),
     ('b', "10.1.0.1", "web01", "nginx", 3, "timeout of upstream"),
@@ -28,8 +27,8 @@ const ALL: &str = "abcdefgh";
 fn lines() -> Vec<String> {
     let now_ns = UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
     let long = "padding ".repeat(1200) + "needle";
-    let recent = LINES.iter().enumerate().flat_map(|(index, line)| vec![(10, *line); 1 << index]);
-    let all = [(7200, ('-', "10.9.0.1", "retired", "old", 6, long.as_str()))].into_iter().chain(recent);
+    let all =
+        [(7200, ('-', "10.9.0.1", "retired", "old", 6, long.as_str()))].into_iter().chain(LINES.map(|line| (10, line)));
     let line = |(age_s, (_, source, hostname, app, severity, message)): (u64, (char, &str, &str, &str, u8, &str))| {
         let payload = json!({
             "source": source, "time": "2027-01-01T00:00:00Z", "severity": severity, "hostname": hostname, "app": app,
@@ -41,14 +40,16 @@ fn lines() -> Vec<String> {
     all.map(line).collect()
 }
 
-/// Waits until the view has counted the lines with these letters.
+/// Waits until the view has found exactly the lines with these letters.
 fn wait_for_lines(browser: &mut Browser, letters: &str) {
-    let status = match letters.chars().map(|letter| 1 << ALL.find(letter).unwrap()).sum() {
+    let status = match letters.len() {
         0 => "No events match".to_owned(),
         1 => "1 event".to_owned(),
         count => format!("{count} events"),
     };
     browser.wait_for(&format!("document.querySelector('#status')?.textContent === '{status}'"));
+    let expected = LINES.iter().rev().filter(|line| letters.contains(line.0));
+    assert_eq!(browser.texts("#events td.wide"), Vec::from_iter(expected.map(|line| line.5)));
 }
 
 fn search_for(browser: &mut Browser, input: &str, letters: &str) {
@@ -107,29 +108,6 @@ fn assert_chips_read_the_search(browser: &mut Browser) {
     wait_for_lines(browser, "d");
 }
 
-fn assert_the_place_is_kept(browser: &mut Browser) {
-    browser.visit("events?topic=syslog&range=1h");
-    browser.click("#before-top[href]");
-    browser.wait_for("document.activeElement.matches('#before-top:not([href])')");
-    browser.click("#events .time button");
-    browser.click("#events .include[title*='app ==']");
-    browser.wait_for("location.search.includes('where') && document.activeElement.id === 'events'");
-
-    browser.visit("events?topic=syslog&range=1h");
-    wait_for_lines(browser, ALL);
-    let row = "#events tbody tr:nth-child(100) .around a";
-    let top =
-        browser.evaluate(&format!("document.querySelector('{row}').scrollIntoView({{block: 'center'}}), scrollY"));
-    assert!(top.as_f64().unwrap() > 1000.0);
-    browser.click(row);
-    browser.wait_for_text("#shown", "101 events");
-    browser.click("#download-jsonl");
-    assert_eq!(browser.downloaded("events.jsonl").lines().count(), 101);
-    browser.evaluate("history.back()");
-    wait_for_lines(browser, ALL);
-    assert_eq!(browser.evaluate("scrollY"), top);
-}
-
 fn assert_old_and_long_lines_are_found(browser: &mut Browser) {
     browser.visit("events?topic=syslog&range=6h&words=needle");
     browser.wait_for_text("#events mark", "needle");
@@ -179,7 +157,6 @@ fn the_search_box_finds_what_people_type() {
     wait_for_lines(&mut browser, ALL);
     assert_inputs_find_their_lines(&mut browser);
     assert_chips_read_the_search(&mut browser);
-    assert_the_place_is_kept(&mut browser);
     assert_old_and_long_lines_are_found(&mut browser);
     assert_charts_work_on_a_phone(&mut browser);
     engine.drain().assert_balanced();
