@@ -10,7 +10,6 @@ use std::sync::Arc;
 pub use self::added::{Extractable, Phase, is_word};
 pub use self::declaration::{Declaration, SOURCE_FIELD, field_names, names_and_kinds};
 pub use self::warnings::Warnings;
-use crate::query::Terms;
 use crate::value::{FieldId, SOURCE};
 
 /// Maximum number of fields in a schema.
@@ -27,6 +26,14 @@ pub enum Kind {
     Time,
     /// A JSON field, whose type varies between records.
     Any,
+}
+
+/// Text that any value of a payload may have.
+#[derive(Clone, Debug)]
+pub(crate) struct Term {
+    pub(crate) text: String,
+    pub(crate) is_word: bool,
+    pub(crate) ignores_case: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -53,8 +60,8 @@ pub struct Schema {
     pub(crate) lists: Arc<BTreeMap<String, String>>,
     /// The first doubt about each list.
     pub(crate) list_warnings: BTreeMap<String, String>,
-    /// The conditions on `*`. Only a search allows them, because they allocate.
-    pub(crate) terms: Option<Terms>,
+    /// The conditions on `*`, each with the field that stands for it. Only a search allows them, because they allocate.
+    pub(crate) terms: Option<Vec<(FieldId, Term)>>,
 }
 
 impl Schema {

@@ -10,8 +10,7 @@ use super::comparison::Comparison;
 use super::lexer::{Error, Token, tokens};
 use super::regex::Regex;
 use super::{Filter, Literal, Quoted, Test};
-use crate::query::{Term, TextFilter, WordFilter};
-use crate::schema::{Kind, Schema, shown, suggest};
+use crate::schema::{Kind, Schema, Term, shown, suggest};
 use crate::time;
 use crate::value::{FieldId, Value};
 use crate::vocabulary::{decoded_kind, sides, value_names};
@@ -154,13 +153,12 @@ impl<'a> Parser<'a> {
         let operator = self.accept(&["has", "contains", "icontains"]);
         let operator = operator.ok_or_else(|| self.expected("`has`, `contains` or `icontains` after `*`"))?;
         let Token::Text(text) = self.peek() else { return Err(self.expected("text in quotes")) };
-        let no_word = || self.error(format!("\"{}\" has no letter or digit; use `contains`", shown(&text)));
-        let term = match operator {
-            "has" => Term::Word(Box::new(WordFilter::new(&text).ok_or_else(no_word)?)),
-            _ => Term::Text(Box::new(TextFilter::new(&text, operator == "icontains"))),
-        };
+        let is_word = operator == "has";
+        if is_word && !text.contains(char::is_alphanumeric) {
+            return Err(self.error(format!("\"{}\" has no letter or digit; use `contains`", shown(&text))));
+        }
         self.index += 1;
-        terms.push(field, term);
+        terms.push((field, Term { text, is_word, ignores_case: operator != "contains" }));
         self.schema.terms = Some(terms);
         Ok(Filter::Test(field, Test::Present))
     }

@@ -36,7 +36,7 @@ use self::rows::Intervals;
 pub use self::rows::SeenRows;
 use self::screen::Requirement;
 pub use self::screen::Screened;
-pub(crate) use self::terms::{Term, Terms};
+use self::terms::Terms;
 pub use self::text::TextFilter;
 pub use self::word::WordFilter;
 use crate::counting::{Counted, FlowInputs, Question};
@@ -98,9 +98,9 @@ impl PayloadQuery {
         let has_spread = spec.is_some_and(|spec| spec.spread.is_some());
         let mut schema = Schema::json();
         schema.lists = Arc::new(lists);
-        schema.terms = Some(Terms::default());
+        schema.terms = Some(Vec::new());
         let mut filter = compile_filter(filter, &mut schema)?;
-        let terms = schema.terms.take().unwrap_or_default();
+        let terms = Terms::new(schema.terms.take().unwrap_or_default());
         let tested = Vec::from_iter(filter.iter().flat_map(Filter::fields));
         let sums_traffic = spec.is_some_and(SummarySpec::sums_traffic);
         let question =

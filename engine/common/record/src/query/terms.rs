@@ -5,18 +5,19 @@
 use super::{TextFilter, WordFilter};
 use crate::columns::ColumnReader;
 use crate::filter::{Filter, Test};
+use crate::schema::Term;
 use crate::value::FieldId;
 
 #[derive(Clone, Debug)]
-pub(crate) enum Term {
+enum Finder {
     Word(Box<WordFilter>),
     Text(Box<TextFilter>),
 }
 
 /// The terms of a filter, each with its field.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Terms {
-    all: Vec<(FieldId, Term)>,
+pub(super) struct Terms {
+    all: Vec<(FieldId, Finder)>,
     /// One bit for each of their fields.
     fields: u64,
 }
@@ -29,9 +30,13 @@ pub(super) struct FoundTerms {
 }
 
 impl Terms {
-    pub(crate) fn push(&mut self, field: FieldId, term: Term) {
-        self.fields |= 1 << field;
-        self.all.push((field, term));
+    pub(super) fn new(terms: Vec<(FieldId, Term)>) -> Self {
+        let finder = |Term { text, is_word, ignores_case }| match is_word.then(|| WordFilter::new(&text)).flatten() {
+            Some(word) => Finder::Word(Box::new(word)),
+            None => Finder::Text(Box::new(TextFilter::new(&text, ignores_case))),
+        };
+        let fields = terms.iter().map(|(field, _)| 1 << field).sum();
+        Self { all: terms.into_iter().map(|(field, term)| (field, finder(term))).collect(), fields }
     }
 
     pub(super) const fn fields(&self) -> u64 {
@@ -39,10 +44,10 @@ impl Terms {
     }
 
     pub(super) fn find(&mut self, payload: &[u8]) -> FoundTerms {
-        let bit = |(field, term): &mut (FieldId, Term)| {
+        let bit = |(field, term): &mut (FieldId, Finder)| {
             let is_found = match term {
-                Term::Word(word) => word.matches(payload),
-                Term::Text(text) => text.matches(payload),
+                Finder::Word(word) => word.matches(payload),
+                Finder::Text(text) => text.matches(payload),
             };
             u64::from(is_found) << *field
         };
@@ -57,8 +62,8 @@ impl Terms {
         for (field, term) in &mut self.all {
             let mut having = rows.clone();
             match term {
-                Term::Word(word) => word.select(reader, &mut having, true)?,
-                Term::Text(text) => text.select(reader, &mut having)?,
+                Finder::Word(word) => word.select(reader, &mut having, true)?,
+                Finder::Text(text) => text.select(reader, &mut having)?,
             }
             having.into_iter().for_each(|row| found[row as usize] |= 1 << *field);
         }
