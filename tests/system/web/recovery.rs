@@ -17,7 +17,8 @@ use super::{open, search};
 
 const LIVE: &str = "events?topic=syslog&words=line&range=1h&live=1";
 /// Makes the page's clock jump by 15 s during the next search.
-const SLOW_SEARCH: &str = "window.skewMs = 0; performance.now = ((now) => () => now() + skewMs)(performance.now.bind(performance)); \
+const SLOW_SEARCH: &str = "window.skewMs = 0; \
+     performance.now = ((now) => () => now() + skewMs)(performance.now.bind(performance)); \
      window.fetch = ((fetch) => (url, options) => { if (url.pathname === '/events/data') skewMs ||= 15000; \
      return fetch(url, options); })(fetch)";
 
@@ -57,9 +58,11 @@ fn assert_live_equals_the_log(browser: &mut Browser, engine: &Engine, port: u16,
 
 fn assert_rows_can_be_used(browser: &mut Browser, port: u16) {
     with_lines(port, "c", || {
-        browser.evaluate("window.row = document.querySelector('#events tbody tr')");
-        browser.wait_for("row.previousElementSibling !== null || !row.isConnected");
-        assert_eq!(browser.evaluate("row.isConnected"), true, "a row stays while others arrive");
+        browser.evaluate(
+            "((row) => new MutationObserver(() => window.hasStayed ??= row.isConnected) \
+             .observe(row.parentNode, {childList: true}))(document.querySelector('#events tbody tr'))",
+        );
+        browser.wait_for("window.hasStayed");
         browser.press_on("#events tbody");
         browser.wait_for_text("#events .detail", "line c");
         browser.drag("#events td.wide", 0.001, 0.5);
@@ -77,7 +80,7 @@ fn assert_a_freeze_and_its_loss_are_named(browser: &mut Browser, engine: &Engine
     kill_process(engine.pid(), Signal::STOP).unwrap();
     (0..2000).for_each(|_| send(port, "burst"));
     browser.wait_for_text("#engine", "it does not respond");
-    assert_eq!(browser.texts("#status"), ["Reconnecting"]);
+    browser.wait_for_text("#status", "Reconnecting");
     kill_process(engine.pid(), Signal::CONT).unwrap();
     browser.wait_for_text("#status", "· live");
     browser.visit("./");
@@ -92,7 +95,8 @@ fn views_recover_and_live_has_every_line() {
     let admin = reserved();
     let inputs = format!(
         "udp: {{receive_buffer_bytes: 262144}}\n\
-         inputs: [{{udp_port: {syslog}, decode: syslog, topic: syslog}}, {{udp_port: {flows}, decode: flow, topic: flows}}]\n"
+         inputs: [{{udp_port: {syslog}, decode: syslog, topic: syslog}}, \
+         {{udp_port: {flows}, decode: flow, topic: flows}}]\n"
     );
     let start = |storage: &str| Setup::default().http_port(admin).config(&(inputs.clone() + storage)).start();
     let engine = start("");

@@ -55,7 +55,8 @@ fn which_device_went_silent() {
     let token = users.add("operator", &["--admin", "report", "--admin", "control", "--subscribe", "#"]);
     let host_token = users.add("host", &["--admin", "report", "--subscribe", "syslog/db1"]);
     let inputs = format!(
-        "inputs: [{{udp_port: {syslog}, decode: syslog, topic: 'syslog/{{hostname}}'}}, {{udp_port: {flows}, decode: flow, topic: flows}}]\n"
+        "inputs: [{{udp_port: {syslog}, decode: syslog, topic: 'syslog/{{hostname}}'}}, \
+         {{udp_port: {flows}, decode: flow, topic: flows}}]\n"
     );
     let config = dir.storage("") + &users.section("allow_anonymous: true") + "senders: {silent_after_ms: 1000}\n";
     // The router would need a minute to become steady.

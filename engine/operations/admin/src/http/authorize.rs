@@ -122,8 +122,8 @@ fn identify(access: &AccessControl, peer: &Peer, request: &Request) -> Result<Ar
 fn refusal(denied: Denied, headers: &HeaderMap) -> Response {
     match denied {
         Denied::UnknownToken => {
-            let text = "authentication required: the token is missing or wrong. In a browser, reload the page, and enter \
-                        the token as the password, with any user name. Other clients send the header \
+            let text = "authentication required: the token is missing or wrong. In a browser, reload the page, and \
+                        enter the token as the password, with any user name. Other clients send the header \
                         `Authorization: Bearer TOKEN`\n";
             // Offering `Basic` makes a browser prompt for a password. If a script's token fails, the page does that.
             let is_page_token = headers.contains_key("x-requested-with") && headers.contains_key(AUTHORIZATION);
