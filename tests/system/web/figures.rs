@@ -40,6 +40,7 @@ fn averages(browser: &mut Browser) -> Vec<f64> {
     browser.evaluate(cells).as_array().unwrap().iter().filter_map(Value::as_f64).collect()
 }
 
+/// The page's clock must have stopped at `now_s`.
 pub fn check(browser: &mut Browser, now_s: u64) {
     let range = |since, until| format!("topic={TOPIC}&since={}&until={}", ago(now_s, since), ago(now_s, until));
     for (view, row) in [("explore", "#groups .include"), ("links", "#groups a[href*=explore]")] {
@@ -68,15 +69,9 @@ pub fn check(browser: &mut Browser, now_s: u64) {
         "links?topic={TOPIC}&where=exporter==192.0.2.1&both=0&since={}&until={tomorrow}",
         ago(now_s, 2400)
     ));
-    // The traffic has ended at `now_s`, so the time that this test has taken counts as idle.
-    assert!((19.0..24.1).contains(&averages(browser)[0]), "{:?}", averages(browser));
+    assert_eq!(averages(browser)[0].round(), 24.0);
     assert_eq!(browser.texts("#groups [data-label='95th percentile']")[0], "24 Mbit/s");
 
-    // The page takes the time from the engine, and the flood must still be arriving.
-    browser.evaluate(&format!(
-        "window.realJson = Response.prototype.json; \
-         Response.prototype.json = async function () {{ return {{...await realJson.call(this), now_ms: {now_s}001}}; }}"
-    ));
     browser.visit(&format!("explore?topic={TOPIC}&by=exporter&range=15m"));
     let shown = averages(browser);
     assert_eq!(
@@ -85,5 +80,4 @@ pub fn check(browser: &mut Browser, now_s: u64) {
         "steady, flood, slow clock and all"
     );
     browser.wait_for_text("#groups .doubt", "outside the period");
-    browser.evaluate("Response.prototype.json = realJson");
 }

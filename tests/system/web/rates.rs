@@ -169,6 +169,11 @@ fn rates_are_true_or_name_the_cause() {
         assert_eq!(browser.texts("#notices"), [""]);
     }
     assert_doubts_are_named(&mut browser, now_s);
+    // The page takes the time from the engine. The newest flows must stay new, however long the test has taken.
+    browser.evaluate(&format!(
+        "Response.prototype.json = ((json) => async function () {{ \
+         return {{...await json.call(this), now_ms: {now_s}001}}; }})(Response.prototype.json)"
+    ));
     for view in ["explore?by=exporter&range=15m", "explore?by=exporter&range=24h", "links?range=7d"] {
         assert_eq!(marks(&mut browser, view, "new")[0], "", "{view}");
         let average = browser.evaluate("document.querySelector('#groups [data-label=average]').dataset.number / 1e6");
