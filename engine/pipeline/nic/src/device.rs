@@ -114,9 +114,13 @@ fn receive_queues(names: &[&str], interface: &str, scheme: InterruptNames) -> Ve
         let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
         let has = |words: &[&str]| words.iter().any(|word| stem.to_ascii_lowercase().contains(word));
         let first = match scheme {
-            InterruptNames::Usual if stem.strip_suffix('-') == Some(interface) => 0,
+            InterruptNames::UsualOrPlain if stem.strip_suffix('-') == Some(interface) => 0,
             // i40e and ice name the queue of their flow director like a data queue.
-            InterruptNames::Usual if has(&["rx", "input", "comp"]) && !has(&[":fdir-", ":ctrl-"]) => 0,
+            InterruptNames::Usual | InterruptNames::UsualOrPlain
+                if has(&["rx", "input", "comp"]) && !has(&[":fdir-", ":ctrl-"]) =>
+            {
+                0
+            }
             InterruptNames::Prefixed(prefixes) => prefixes.iter().find(|(prefix, _)| *prefix == stem)?.1,
             InterruptNames::SecondHalf(word) if has(&[word]) => {
                 names.iter().filter(|name| name.contains(word)).count() as u32 / 2
@@ -219,6 +223,7 @@ mod tests {
             ("ena", &["eth0-Tx-Rx-2"], &[Some(2)]),
             ("ixgbevf", &["eth0-TxRx-1", "eth0-tx-1", "eth0"], &[Some(1), None, None]),
             ("sfc", &["eth0-3", "eth0-rx-2", "eth0-tx-0", "eth0-xdp-0"], &[Some(3), Some(2), None, None]),
+            ("tg3", &["eth0-0", "eth0-txrx-1"], &[None, Some(1)]),
             ("mana", &["mana_hwc@pci:7870:00:00.0", "mana_q2@pci:7870:00:00.0"], &[None, Some(2)]),
             ("mana", &["mana_msi1@pci:7870:00:00.0"], &[Some(0)]),
             ("gve", &["gve-mgmnt@pci:0", "gve-ntfy-blk0@pci:0", "gve-ntfy-blk1@pci:0"], &[None, None, Some(0)]),

@@ -112,10 +112,11 @@ impl Facts {
 
     /// Returns the features that the driver has once native XDP works.
     pub(super) fn support(&self) -> Option<Support> {
-        self.advertised.filter(|support| support.is_native).or_else(|| {
+        let support = self.advertised.filter(|support| support.is_native).or_else(|| {
             let assumed = self.profile().support?;
             Some(Support { is_multi_buffer: assumed.is_multi_buffer && self.linux() >= [5, 18, 0], ..assumed })
-        })
+        })?;
+        Some(Support { is_multi_buffer: support.is_multi_buffer && !self.profile().feigns_multi_buffer, ..support })
     }
 }
 

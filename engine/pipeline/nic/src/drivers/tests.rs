@@ -10,7 +10,7 @@ const NO_XDP: Option<Support> =
     Some(Support { is_native: false, can_redirect: false, is_multi_buffer: false, zero_copy_frames: 0 });
 const NO_FIX: &str = "";
 const SENDERS: &str = " # lower the senders' MTU first";
-const AMAZON: &str = "install Amazon's ena driver 2.17 or later, on Linux 5.18 or later";
+const AMAZON: &str = "install Amazon's ena driver 2.18 or later, on Linux 5.18 or later";
 
 /// Returns a device that uses 4 of 8 channels, on a kernel that does not advertise XDP features.
 fn nic(driver: &str, mtu: u32) -> Facts {
@@ -80,6 +80,8 @@ fn obstacles_to_native_xdp_name_their_fix() {
         (nic("ena", 3498), &[]),
         (amazon("2.14.0g", 9001).using(8, 8), &["ethtool -L eth0 combined 4"]),
         (amazon("2.17.0g", 9001).using(8, 8), &[]),
+        (Facts { kernel_release: "6.18.0".into(), ..amazon("2.17.4g", 3498) }, &[AMAZON]),
+        (Facts { kernel_release: "6.18.0".into(), ..amazon("2.18.0g", 3498) }, &[]),
         (google(8896), &["use a network in which every host has an MTU of at most 2032"]),
         (nic("mana", 3506), &[]),
         (nic("mana", 3507), &["use a network in which every host has an MTU of at most 3506"]),

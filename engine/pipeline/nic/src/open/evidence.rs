@@ -28,8 +28,10 @@ const VANISHED_PACKETS: u64 = 32;
 /// Detects that the packets that the program steers to a socket do not reach it.
 #[derive(Default)]
 pub(super) struct ArrivalWatch {
+    /// The program's count of steered packets when the socket was first served.
+    first_steered: u64,
     arrivals: u64,
-    /// The program's count of steered packets when `arrivals` last changed.
+    /// The same count when `arrivals` last changed.
     steered: u64,
     /// The same count at the first check that found too many packets missing.
     suspected_at: Option<u64>,
@@ -37,21 +39,28 @@ pub(super) struct ArrivalWatch {
 
 impl ArrivalWatch {
     pub fn starting_at(steered: u64) -> Self {
-        Self { steered, ..Self::default() }
+        Self { first_steered: steered, steered, ..Self::default() }
     }
 
-    /// Adds the counters, of which `arrivals` must be read first. If the socket is broken, returns the count of steered
-    /// packets from which on they have vanished.
-    pub fn observe(&mut self, arrivals: u64, steered: u64) -> Option<u64> {
+    /// Adds the counters, of which `arrivals` must be read first. Returns whether the socket is broken.
+    pub fn observe(&mut self, arrivals: u64, steered: u64) -> bool {
         if arrivals != self.arrivals {
-            *self = Self { arrivals, steered, suspected_at: None };
+            *self = Self { arrivals, steered, suspected_at: None, ..*self };
         }
         let Some(suspected_at) = self.suspected_at else {
             self.suspected_at = (steered.saturating_sub(self.steered) >= VANISHED_PACKETS).then_some(steered);
-            return None;
+            return false;
         };
         // A virtual CPU can stall in the middle of a batch, so a socket that has worked must also miss later packets.
-        (arrivals == 0 || steered > suspected_at).then_some(self.steered)
+        arrivals == 0 || steered > suspected_at
+    }
+
+    /// Returns the number of packets that have vanished. Steering must have stopped.
+    pub fn vanished(&self, arrivals: u64, steered: u64) -> u64 {
+        // The ring's index has 32 bits. It counts each frame of a jumbo packet, so the difference can be too small.
+        let in_all = steered.wrapping_sub(self.first_steered).wrapping_sub(arrivals) as i32;
+        let since_last_arrival = if arrivals == self.arrivals { steered.saturating_sub(self.steered) } else { 0 };
+        since_last_arrival.max(in_all.try_into().unwrap_or(0))
     }
 }
 
@@ -262,19 +271,22 @@ mod tests {
     #[test]
     fn packets_that_vanish_are_noticed_after_others_have_arrived() {
         let mut watch = ArrivalWatch::starting_at(1000);
-        for (when, arrivals, steered, since) in [
-            ("with a burst in flight", 0, 1500, None),
-            ("after it has arrived", 500, 1500, None),
-            ("with a few packets missing", 500, 1531, None),
-            ("with the same ones missing", 500, 1531, None),
-            ("at the first check with many missing", 500, 1600, None),
-            ("while that batch may have stalled", 500, 1600, None),
-            ("with a later packet missing too", 500, 1601, Some(1500)),
+        for (when, arrivals, steered, is_broken) in [
+            ("with a burst in flight", 0, 1500, false),
+            ("after it has arrived", 500, 1500, false),
+            ("with a few packets missing", 500, 1531, false),
+            ("with the same ones missing", 500, 1531, false),
+            ("at the first check with many missing", 500, 1600, false),
+            ("while that batch may have stalled", 500, 1600, false),
+            ("with a later packet missing too", 500, 1601, true),
         ] {
-            assert_eq!(watch.observe(arrivals, steered), since, "{when}");
+            assert_eq!(watch.observe(arrivals, steered), is_broken, "{when}");
         }
+        assert_eq!(watch.vanished(500, 1601), 101);
+        watch.observe(510, 1700);
+        assert_eq!(watch.vanished(510, 1700), 190, "also those that vanished between arrivals");
         let mut unused = ArrivalWatch::starting_at(7);
-        assert_eq!([500, 500].map(|steered| unused.observe(0, steered)), [None, Some(7)]);
+        assert_eq!([500, 500].map(|steered| unused.observe(0, steered)), [false, true]);
     }
 
     #[test]

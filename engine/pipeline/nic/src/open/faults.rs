@@ -4,8 +4,6 @@
 
 use std::time::Instant;
 
-use eventstream_steer::maps::SHARED_ROW;
-
 use super::binder::without_zero_copy;
 use super::evidence::{Reading, Repair};
 use super::served_device::ServedDevice;
@@ -110,16 +108,14 @@ impl ServedDevice {
     /// Falls back to a slower mode if steered packets stop arriving, and returns their number. The kernel silently drops
     /// redirected packets that came from another device's queue. This must be the program's only device.
     pub fn find_vanished(&mut self, program: &mut SteerProgram, options: &XdpOptions) -> u64 {
-        let mut lost = Vec::new();
-        for queue in self.queues.iter_mut().filter(|queue| queue.number < SHARED_ROW) {
-            lost.extend(queue.vanishing_since(program).map(|before| (queue.number, before)));
-        }
-        if lost.is_empty() {
+        if !self.queues.iter_mut().any(|queue| queue.is_losing_packets(program)) {
             return 0;
         }
         let reason = "steered packets do not reach their sockets";
         self.give_up_hook(options, reason);
+        program.detach_from(self.position);
+        let count = self.queues.iter().map(|queue| queue.vanished(program)).sum();
         self.release(program, reason);
-        lost.into_iter().map(|(number, before)| program.steered(number).saturating_sub(before)).sum()
+        count
     }
 }

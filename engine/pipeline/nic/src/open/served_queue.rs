@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use eventstream_steer::maps::SHARED_ROW;
+
 use super::binder::Socket;
 use super::evidence::ArrivalWatch;
 use crate::options::Mode;
@@ -118,10 +120,18 @@ impl ServedQueue {
         count.saturating_sub(std::mem::replace(&mut self.counted_fill_ring_empty, count))
     }
 
-    /// Returns the program's count of steered packets at the last arrival, if many have not reached the socket since.
-    pub fn vanishing_since(&mut self, program: &SteerProgram) -> Option<u64> {
-        let arrivals = self.served_socket()?.hold.arrivals()?;
-        self.arrival_watch.observe(arrivals, program.steered(self.number))
+    /// Returns whether many of the packets that are steered to the socket do not reach it.
+    pub fn is_losing_packets(&mut self, program: &SteerProgram) -> bool {
+        self.arrivals().is_some_and(|arrivals| self.arrival_watch.observe(arrivals, program.steered(self.number)))
+    }
+
+    /// Returns the number of those packets. Steering to the socket must already have stopped.
+    pub fn vanished(&self, program: &SteerProgram) -> u64 {
+        self.arrivals().map_or(0, |arrivals| self.arrival_watch.vanished(arrivals, program.steered(self.number)))
+    }
+
+    fn arrivals(&self) -> Option<u64> {
+        self.served_socket().filter(|_| self.number < SHARED_ROW)?.hold.arrivals()
     }
 
     /// Closes the queue's socket. Steering to the socket must already have stopped.

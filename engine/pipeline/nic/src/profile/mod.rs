@@ -28,6 +28,8 @@ pub struct Profile {
     pub(crate) support: Option<Support>,
     /// Whether the driver advertises no features while a setting prevents XDP.
     pub(crate) hides_features: bool,
+    /// Whether the driver advertises multi-buffer XDP although it was built without.
+    pub(crate) feigns_multi_buffer: bool,
     /// The way to get a version that has the missing modes.
     pub(crate) upgrade: Option<&'static str>,
 
@@ -135,8 +137,10 @@ pub enum FlowHash {
 /// The names of the receive queues' interrupts. Each ends with a number, apart from a suffix such as `@pci:…`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum InterruptNames {
-    /// A name with `rx`, `input` or `comp`, such as `eth0-TxRx-3`, or the interface's name alone, such as `eth0-3`.
+    /// A name with `rx`, `input` or `comp`, such as `eth0-TxRx-3` or `virtio0-input.0`.
     Usual,
+    /// The same, or the interface's name alone, such as `eth0-3`.
+    UsualOrPlain,
     /// One of these prefixes, each with the number that it gives to queue 0.
     Prefixed(&'static [(&'static str, u32)]),
     /// The second half of the names that contain this text.

@@ -14,6 +14,7 @@ pub(super) const UNKNOWN: Profile = Profile {
     linux: [0; 3],
     support: None,
     hides_features: false,
+    feigns_multi_buffer: false,
     upgrade: None,
     refuses_merging: false,
     refuses_sriov: false,
@@ -45,7 +46,7 @@ const ENA: Profile = Profile {
     names: &["ena"],
     support: Some(COPY),
     hides_features: true, // ena_set_channels
-    upgrade: Some("install Amazon's ena driver 2.17 or later, on Linux 5.18 or later"),
+    upgrade: Some("install Amazon's ena driver 2.18 or later, on Linux 5.18 or later"),
     channels: Channels::HalfFree,         // ena_xdp_legal_queue_count
     single_buffer_mtu: Some(3498),        // ena_xdp_allowed
     large_packets: LargePackets::Dropped, // ena_xdp_handle_buff
@@ -62,6 +63,7 @@ const ENA_2_9: Profile = Profile { release: [2, 9, 0], missed: &[Link("rx_over_e
 const ENA_2_12: Profile = Profile { release: [2, 12, 0], moves_interrupts_at_reset: false, ..ENA_2_9 };
 const ENA_2_14: Profile =
     Profile { release: [2, 14, 0], support: Some(Support { is_multi_buffer: true, ..ZERO_COPY }), ..ENA_2_12 };
+const ENA_2_17: Profile = Profile { release: [2, 17, 0], channels: Channels::Any, ..ENA_2_14 };
 
 /// The in-tree driver, whose version is always 1.0.0. It has had XDP since Linux 6.4, and so advertises it.
 const GVE: Profile = Profile {
@@ -118,7 +120,11 @@ pub(super) static ROWS: &[Profile] = &[
     ENA_2_12,
     Profile { release: [2, 13, 0], support: Some(ZERO_COPY), ..ENA_2_12 },
     ENA_2_14,
-    Profile { release: [2, 17, 0], channels: Channels::Any, ..ENA_2_14 },
+    // Its build looks for a symbol that Linux 6.18 has renamed. See config/test_defs.sh.
+    Profile { linux: [6, 18, 0], feigns_multi_buffer: true, ..ENA_2_14 },
+    ENA_2_17,
+    Profile { linux: [6, 18, 0], feigns_multi_buffer: true, ..ENA_2_17 },
+    Profile { release: [2, 18, 0], ..ENA_2_17 },
     GVE,
     Profile { linux: [6, 17, 0], upgrade: None, ..GVE },
     Profile { release: [1, 3, 4], support: Some(ZERO_COPY), ..GVE },
@@ -175,7 +181,12 @@ pub(super) static ROWS: &[Profile] = &[
     Profile { refuses_sriov: true, cpus_max: 128, ..IXGBE }, // ixgbe_xdp_setup
     Profile { release: [1, 0, 0], ..IXGBE },                 // Intel's own driver
     // ixgbevf_run_xdp
-    Profile { names: &["ixgbevf"], support: Some(Support { can_redirect: false, ..COPY }), ..UNKNOWN },
+    Profile {
+        names: &["ixgbevf"],
+        support: Some(Support { can_redirect: false, ..COPY }),
+        has_cloud_mtu: true,
+        ..UNKNOWN
+    },
     Profile {
         names: &["igb"],
         support: Some(COPY),
@@ -200,8 +211,9 @@ pub(super) static ROWS: &[Profile] = &[
     },
     Profile {
         names: &["sfc", "sfc_ef100", "sfc_siena", "sfc_falcon"],
-        counts_filtered_packets: true, // efx_ef10_update_stats_common
-        hash: FlowHash::Fixed,         // efx_ethtool_set_rxnfc
+        counts_filtered_packets: true,                 // efx_ef10_update_stats_common
+        hash: FlowHash::Fixed,                         // efx_ethtool_set_rxnfc
+        interrupt_names: InterruptNames::UsualOrPlain, // efx_get_channel_name
         ..UNKNOWN
     },
     Profile {
@@ -232,7 +244,8 @@ pub(super) static ROWS: &[Profile] = &[
         has_partial_checksums: true,
         ..UNKNOWN
     },
-    Profile { names: &["tun", "netkit", "vif", "bridge", "dummy"], has_partial_checksums: true, ..UNKNOWN },
+    Profile { names: &["vif"], has_cloud_mtu: true, has_partial_checksums: true, ..UNKNOWN },
+    Profile { names: &["tun", "netkit", "bridge", "dummy"], has_partial_checksums: true, ..UNKNOWN },
     Profile { names: &["bonding"], lower: Lower::Members, ..UNKNOWN },
     Profile {
         names: &["macvlan", "ipvlan", "vxlan", "geneve", "802.1Q VLAN Support"],

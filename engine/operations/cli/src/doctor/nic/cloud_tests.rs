@@ -17,7 +17,7 @@ const COPY: Support = Support { is_native: true, can_redirect: true, ..NO_XDP };
 const ZERO_COPY: Support = Support { zero_copy_frames: 1, ..COPY };
 const JUMBO: Support = Support { is_multi_buffer: true, ..ZERO_COPY };
 
-const INSTALL_ENA: &str = "install Amazon's ena driver 2.17 or later, on Linux 5.18 or later";
+const INSTALL_ENA: &str = "install Amazon's ena driver 2.18 or later, on Linux 5.18 or later";
 const INSTALL_GVE: &str = "upgrade to Linux 6.17 or later, or install Google's gve driver 1.4.6 or later";
 const NO_FIX: &str = "use a NIC that supports this mode; see docs/internals/tuning.md#nic-drivers";
 const FIXED_PORT: &str = "give each sender a fixed source port";
