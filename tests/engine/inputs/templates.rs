@@ -41,7 +41,7 @@ fn templates_survive_a_crash_and_a_corrupt_file_is_ignored() {
     assert_eq!(records(&wait_for_messages(&engine, 0, 1), 0)["waiting_for_template"], 1);
     let exited = engine.drain();
     exited.assert_balanced();
-    assert!(exited.log.iter().any(|line| line.contains("cannot read the saved flow templates")), "{:#?}", exited.log);
+    assert!(exited.log.iter().any(|line| line.contains("cannot read the flow templates")), "{:#?}", exited.log);
 }
 
 #[test]

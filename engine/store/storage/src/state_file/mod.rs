@@ -110,7 +110,8 @@ impl<T> StateFile<T> {
 
 /// Fails if a newer release has written one of the files in a format that this one does not know.
 pub(crate) fn refuse_newer(root: &Path) -> Result<(), StorageError> {
-    StateFile::ALL.iter().try_for_each(|file| {
+    // An engine starts without `templates` if they are newer.
+    StateFile::ALL.iter().filter(|file| file.name != <StateFile>::TEMPLATES.name).try_for_each(|file| {
         let path = root.join(file.name);
         version::check(file.other_version(&path).unwrap_or(0), file.format.unwrap_or(1)).map_err(|error| {
             let message = format!("{error}, or move the file away, in which case {}", file.loss);
@@ -128,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_directory_with_a_newer_file_does_not_open() {
-        for StateFile { name, .. } in StateFile::ALL {
+        for name in StateFile::ALL.iter().map(|file| file.name).filter(|name| *name != "templates") {
             let root = tempfile::tempdir().unwrap();
             let open = || DataDirectory::lock_or_make(root.path(), Owner::this("a test", "")).map(drop);
             open().unwrap();

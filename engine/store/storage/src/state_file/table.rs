@@ -39,7 +39,7 @@ state_files! {
     BRIDGE_ROSTER: "bridge-roster", None, REPLACEABLE, OMITTED, "the list of bridges",
         "a renamed bridge may start over";
     FLOW_TOTALS: "flow-totals", Some(1), REPLACEABLE, OMITTED, "the running totals of flows",
-        "a crash makes their sums incomplete";
+        "their sums may be incomplete";
     INPUT_STATE: "input-state", Some(1), IRREPLACEABLE, OMITTED, "the inputs' state",
         "gauges and sequence numbers start over";
     LOST_FILES: "lost-files", None, REPLACEABLE, OMITTED, "the list of lost files", "their loss is not reported";
@@ -50,6 +50,6 @@ state_files! {
     SOURCES: "sources", None, REPLACEABLE, COPIED, "the inputs' description", "`search --directory` may miscount flows";
     SUMMARY_GAPS: "summary-gaps", None, IRREPLACEABLE, COPIED, "the gaps in summaries",
         "incomplete sums are not marked";
-    TEMPLATES: "templates", None, IRREPLACEABLE, COPIED, "the saved flow templates", "flows wait for their templates";
+    TEMPLATES: "templates", None, IRREPLACEABLE, COPIED, "the flow templates", "flows wait for their templates";
     TOPIC_SEED: "topic-seed", None, IRREPLACEABLE, COPIED, "the topic hash's seed", "topics change workers";
 }
