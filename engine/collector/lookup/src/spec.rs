@@ -47,6 +47,10 @@ pub enum Networks {
 }
 
 impl Networks {
+    pub(crate) fn column(&self) -> Option<&str> {
+        if let Self::Mask(name) | Self::RangeEnd(name) = self { Some(name) } else { None }
+    }
+
     /// Returns the setting that selects this form.
     pub(crate) fn setting(&self) -> String {
         match self {

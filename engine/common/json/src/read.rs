@@ -63,7 +63,8 @@ impl<'a> ParsedLine<'a> {
         let parsed = if line.is_blank() { Ok(None) } else { Self::parse(line.bytes, dialect) };
         parsed.map_err(|error| match () {
             () if str::from_utf8(line.bytes).is_err() || line.bytes.contains(&0) => {
-                "not UTF-8 text; save the file as UTF-8, or name its encoding, as in --encoding windows-1252".to_owned()
+                "not UTF-8 text; save it as UTF-8, or use --encoding with a name such as windows-1252 or utf-16le"
+                    .to_owned()
             }
             () if line.is_old_mac() => format!("{error}; the input has CR line endings: use LF or CR LF"),
             () => error,

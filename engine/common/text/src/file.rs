@@ -50,8 +50,9 @@ pub fn decode<'b>(bytes: &'b [u8], encoding: Option<&'static Encoding>) -> Resul
         0 => "a NUL byte means binary data, or UTF-16 without a byte order mark",
         _ => "this character may come from a code page such as windows-1252",
     };
-    let line = text[..end].rsplit('\n').next().unwrap_or_default();
-    let at = Position { line: text[..end].matches('\n').count() as u32 + 1, column: line.chars().count() as u32 + 1 };
+    let before = text[..end].replace("\r\n", "\n");
+    let column = before.chars().rev().take_while(|letter| !['\r', '\n'].contains(letter)).count() as u32 + 1;
+    let at = Position { line: before.matches(['\r', '\n']).count() as u32 + 1, column };
     Err(Error {
         at,
         key: String::new(),

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 
-use encoding_rs_io::{DecodeReaderBytes, DecodeReaderBytesBuilder};
+use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use crate::file::Encoding;
 
@@ -37,25 +37,29 @@ impl Line<'_> {
     }
 }
 
-pub struct Lines<R> {
-    input: BufReader<DecodeReaderBytes<R, Vec<u8>>>,
+pub struct Lines<'r> {
+    input: Box<dyn BufRead + 'r>,
     line: Vec<u8>,
     number: u64,
 }
 
-impl<R: Read> Lines<R> {
+impl<'r> Lines<'r> {
     /// Converts the input to UTF-8 from the encoding of its byte order mark, or else from `encoding`. UTF-8 passes
     /// unchanged, even if it is invalid.
-    pub fn new(input: R, encoding: Option<&'static Encoding>) -> Self {
+    pub fn new(input: impl Read + 'r, encoding: Option<&'static Encoding>) -> Self {
         let encoding = encoding.filter(|named| *named != encoding_rs::UTF_8);
+        let mut input = BufReader::with_capacity(READ_BYTES, input);
+        // The decoder waits for three bytes, which would hold back a typed line of one character.
+        if encoding.is_none() && matches!(input.fill_buf(), Ok([_, b'\n'] | [b'\n'])) {
+            return Self { input: Box::new(input), line: Vec::new(), number: 0 };
+        }
         let mut decoder = DecodeReaderBytesBuilder::new();
-        let input = decoder
-            .encoding(encoding)
-            .bom_override(true)
-            .strip_bom(true)
-            .utf8_passthru(encoding.is_none())
-            .build(input);
-        Self { input: BufReader::with_capacity(READ_BYTES, input), line: Vec::new(), number: 0 }
+        decoder.encoding(encoding).bom_override(true).strip_bom(true).utf8_passthru(encoding.is_none());
+        Self {
+            input: Box::new(BufReader::with_capacity(READ_BYTES, decoder.build(input))),
+            line: Vec::new(),
+            number: 0,
+        }
     }
 
     /// Returns the next line, or `None` at the end of the input.
@@ -104,6 +108,13 @@ mod tests {
         for bytes in &saved("München")[1..] {
             assert_eq!(lines(bytes, "gbk"), ["München".as_bytes()], "{bytes:x?}");
         }
+    }
+
+    #[test]
+    fn a_short_first_line_does_not_wait_for_the_next() {
+        let (reader, mut writer) = io::pipe().unwrap();
+        io::Write::write_all(&mut writer, b"1\n").unwrap();
+        assert_eq!(Lines::new(reader, None).next_line().unwrap().unwrap().bytes, b"1");
     }
 
     #[test]

@@ -56,13 +56,13 @@ fn range(first: IpAddr, last: IpAddr) -> Option<Vec<(IpAddr, u8)>> {
 }
 
 /// Returns the part of the key to which the column `other` belongs: the last one with addresses before it.
-fn owner(sample: &[Record], keys: &[usize], other: usize) -> Option<usize> {
+fn owner(sample: &[Record<'_>], keys: &[usize], other: usize) -> Option<usize> {
     let has_addresses = |key: usize| sample.iter().all(|row| cells::is_address(&row.cells[key]));
     let parts = (0..keys.len()).filter(|part| keys.len() == 1 || keys[*part] < other && has_addresses(keys[*part]));
     parts.max_by_key(|part| keys[*part])
 }
 
-/// Fails if another column would turn most of the keys into networks. Returns a warning about the first key that is
+/// Fails if another column fits most of the keys as their mask or the end of their range. Returns a warning about the first key that is
 /// read as one address, but looks like a network.
 pub(super) fn check_single_addresses(sheet: &Sheet<'_>, keys: &[usize]) -> Result<Option<String>, Error> {
     let sample = Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten());
@@ -70,15 +70,13 @@ pub(super) fn check_single_addresses(sheet: &Sheet<'_>, keys: &[usize]) -> Resul
         let rows =
             Vec::from_iter(sample.iter().filter(|row| !row.cells[key].contains('/') && !row.cells[other].is_empty()));
         for (extent, setting) in [(Extent::Mask(other), "mask_column"), (Extent::Last(other), "range_end_column")] {
-            let is_wider = |row: &&&Record| {
-                let own = Vec::from_iter(cells::network(&row.cells[key]));
-                extent.networks(row, key).is_ok_and(|networks| networks != own)
-            };
             // A host's netmask is larger than its address, but ends no range.
             if matches!(extent, Extent::Last(_)) && rows.iter().all(|row| prefix_length(&row.cells[other]).is_some()) {
                 continue;
             }
-            if 2 * rows.iter().filter(is_wider).count() > rows.len() {
+            let is_wildcard = |cell: &str| cell.starts_with("0.0.") && cell != "0.0.0.0" && cells::is_address(cell);
+            let fitting = rows.iter().filter(|row| extent.networks(row, key).is_ok() || is_wildcard(&row.cells[other]));
+            if 2 * fitting.count() > rows.len() {
                 let (own, name) = (shown(&sheet.names[key]), shown(&sheet.names[other]));
                 let fix =
                     format!("set `{setting}: {name}`, or `mask_column: none` if the table lists single addresses");
@@ -89,7 +87,7 @@ pub(super) fn check_single_addresses(sheet: &Sheet<'_>, keys: &[usize]) -> Resul
             }
         }
     }
-    let round = |row: Record| {
+    let round = |row: Record<'_>| {
         keys.iter().find_map(|key| Some((row.line, row.cells[*key].parse().ok().filter(|it| is_round(*it))?)))
     };
     let fix = "set `mask_column` or `range_end_column`, or confirm with `mask_column: none`";
@@ -102,7 +100,7 @@ pub(super) fn check_single_addresses(sheet: &Sheet<'_>, keys: &[usize]) -> Resul
 impl Extent {
     /// Returns the column of `networks`, and the part of the key that it extends.
     pub(super) fn find(sheet: &Sheet<'_>, keys: &[usize], networks: &Networks) -> Result<Option<(Self, usize)>, Error> {
-        let (Networks::Mask(name) | Networks::RangeEnd(name)) = networks else { return Ok(None) };
+        let Some(name) = networks.column() else { return Ok(None) };
         let (column, sample) = (sheet.require(name)?, Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten()));
         let part = owner(&sample, keys, column).or_else(|| owner(&sample, keys, usize::MAX));
         let part = part.filter(|_| !keys.contains(&column)).ok_or_else(|| {
@@ -117,7 +115,7 @@ impl Extent {
     pub(super) fn shadowed(self, sheet: &Sheet<'_>, key: usize, keys: &[usize]) -> HashSet<(u32, (IpAddr, u8))> {
         let (mut groups, mut shadowed, mut network_count) = (HashMap::<_, Vec<_>>::default(), HashSet::default(), 0);
         let Self::Last(last) = self else { return shadowed };
-        let bounds = |row: &Record| [key, last].map(|column| row.cells[column].parse::<IpAddr>().ok());
+        let bounds = |row: &Record<'_>| [key, last].map(|column| row.cells[column].parse::<IpAddr>().ok());
         // Large tables are sorted and have no overlaps, so they need no memory for this.
         if sheet.rows().flatten().map(|row| bounds(&row)).is_sorted_by(|a, b| a[1] < b[0]) {
             return shadowed;
@@ -126,7 +124,7 @@ impl Extent {
             let [first, last] = bounds(&row).map(|address| address.map(|address| bits_of(address).0));
             let size = last.zip(first).map_or(0, |(last, first)| last.saturating_sub(first));
             let rest =
-                Vec::from_iter(keys.iter().filter(|other| **other != key).map(|other| row.cells[*other].to_owned()));
+                Vec::from_iter(keys.iter().filter(|other| **other != key).map(|other| row.cells[*other].clone()));
             let networks = self.networks(&row, key).unwrap_or_default();
             network_count += networks.len();
             groups.entry(rest).or_default().extend(networks.into_iter().map(|network| (network, size, row.line)));
@@ -151,15 +149,15 @@ impl Extent {
     /// Returns a warning about the first row with an empty cell in this column, whose key could be a network.
     pub(super) fn blank_row(self, sheet: &Sheet<'_>, key: usize) -> Option<String> {
         let (Self::Mask(other) | Self::Last(other)) = self;
-        let is_blank = |row: &Record| row.cells[other].is_empty() && row.cells[key].parse().is_ok_and(is_round);
+        let is_blank = |row: &Record<'_>| row.cells[other].is_empty() && row.cells[key].parse().is_ok_and(is_round);
         let (line, name) = (sheet.rows().flatten().find(is_blank)?.line, shown(&sheet.names[other]));
         Some(format!("line {line} matches only one address, but it could be a network; fill in `{name}`"))
     }
 
     /// Returns the networks of a row whose key is one address. An error explains why the row does not fit.
-    pub(super) fn networks(self, row: &Record, key: usize) -> Result<Vec<(IpAddr, u8)>, String> {
+    pub(super) fn networks(self, row: &Record<'_>, key: usize) -> Result<Vec<(IpAddr, u8)>, String> {
         let (Self::Mask(other) | Self::Last(other)) = self;
-        let (own, cell) = (cells::network(&row.cells[key])?, &row.cells[other]);
+        let (own, cell) = (cells::network(&row.cells[key])?, &*row.cells[other]);
         if cell.is_empty() || row.cells[key].contains('/') {
             return Ok(vec![own]);
         }

@@ -36,7 +36,7 @@ fn field_name(header: &str) -> String {
 
 struct Sheet<'a> {
     text: &'a str,
-    header: Record,
+    header: Record<'a>,
     /// The names of the columns, up to the last one that has a name.
     names: Vec<String>,
     separator: char,
@@ -45,20 +45,20 @@ struct Sheet<'a> {
 impl<'a> Sheet<'a> {
     fn new(text: &'a str) -> Result<Self, Error> {
         let (text, separator, header) = records::split(text)?;
-        let mut names: Vec<String> = header.cells.iter().map(field_name).collect();
+        let mut names: Vec<String> = header.cells.iter().map(|cell| field_name(cell)).collect();
         while names.pop_if(|name| name.is_empty()).is_some() {}
         if let Some(cell) = header.cells.iter().find(|cell| cells::is_address(cell)) {
             let message =
                 format!("the first row must name the columns, but it contains `{}`; add a header", shown(cell));
             return Err((header.line, message));
         }
-        Ok(Self { text, header, names, separator: separator.into() })
+        Ok(Self { text, header, names, separator })
     }
 
     /// Returns the rows, each with a cell for every name. Files that were joined repeat the header.
-    fn rows(&self) -> impl Iterator<Item = Result<Record, Error>> {
-        let is_heading = |row: &Record| row.line < self.header.line || row.cells == self.header.cells;
-        let rows = Records::new(self.text, self.separator as u8).filter(move |row| !row.as_ref().is_ok_and(is_heading));
+    fn rows(&self) -> impl Iterator<Item = Result<Record<'a>, Error>> {
+        let is_heading = |row: &Record<'_>| row.line < self.header.line || row.cells == self.header.cells;
+        let rows = Records::new(self.text, self.separator).filter(move |row| !row.as_ref().is_ok_and(is_heading));
         rows.enumerate().map(|(index, row)| {
             let (row, width) = (row?, self.names.len());
             // Only the first column may lack a name, because some tools number the rows there.
@@ -130,7 +130,7 @@ impl<'a> Sheet<'a> {
             return Some(format!("line {line} is ignored because it starts with `#`; {fix}"));
         }
         let &[(column, ColumnType::Any)] = &layout.keys[..] else { return None };
-        let keys = || self.rows().flatten().map(|row| (row.line, row.cells[column].to_owned()));
+        let keys = || self.rows().flatten().map(|mut row| (row.line, row.cells.swap_remove(column)));
         keys().take(SAMPLE_ROWS).find(|(_, key)| key.replace('*', "0").split(['-', ' ']).any(cells::is_address))?;
         let (line, key) = keys().find(|(_, key)| cells::is_invalid_address(key))?;
         Some(format!("`{}` on line {line} is not an address, so it matches only the same text", shown(&key)))
@@ -233,9 +233,9 @@ impl Layout {
     }
 
     /// Adds a row, and returns the number of its keys.
-    fn insert(&self, sheet: &Sheet<'_>, row: &Record, table: &mut TableBuilder) -> Result<usize, String> {
+    fn insert(&self, sheet: &Sheet<'_>, row: &Record<'_>, table: &mut TableBuilder) -> Result<usize, String> {
         let in_column = |column: usize| move |rule: String| format!("column `{}`: {rule}", shown(&sheet.names[column]));
-        let read = |&(column, column_type): &(usize, ColumnType)| match (&row.cells[column], column_type) {
+        let read = |&(column, column_type): &(usize, ColumnType)| match (&*row.cells[column], column_type) {
             ("", _) => Ok(TableValue::Absent),
             (cell, _) if cells::is_formula_error(cell) => {
                 Err(in_column(column)(format!("`{cell}` is a failed formula")))
@@ -269,7 +269,11 @@ fn decode<'a>(bytes: &'a [u8], encoding: Option<&str>) -> Result<Cow<'a, str>, E
     let text = file::decode(bytes, encoding.and_then(|name| file::encoding(name).ok()));
     let text =
         text.map_err(|error| (error.at.line, format!("{}, or name its encoding with `encoding`", error.message)))?;
-    Ok(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n").into() } else { text })
+    if text.ends_with('\n') && !text.contains('\r') {
+        return Ok(text);
+    }
+    // DOS tools end a file with Ctrl-Z.
+    Ok((text.trim_end_matches('\u{1a}').replace("\r\n", "\n").replace('\r', "\n") + "\n").into())
 }
 
 pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
@@ -281,7 +285,8 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     let sheet = Sheet::new(&text)?;
     let (mut key_columns, mut warnings) = (Vec::new(), Vec::new());
     for part in 0..keys.len() {
-        let named = keys.iter().filter_map(|key| sheet.find(&key.name).ok().flatten());
+        let names = keys.iter().map(|key| &*key.name).chain(networks.iter().filter_map(Networks::column));
+        let named = names.filter_map(|name| sheet.find(name).ok().flatten());
         let column = sheet.key_column(&keys[part], &Vec::from_iter(named))?;
         (keys[part].name, keys[part].has_fallback) = (sheet.names[column].clone(), false);
         key_columns.push(column);
@@ -327,6 +332,10 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     }
     let table = table.finish()?;
     let if_empty = (table.entry_count() == 0).then(|| "the table has no rows, so its lookups find nothing".to_owned());
+    if if_empty.is_none() {
+        // An update must not change how the table is read.
+        networks.get_or_insert(Networks::InKey);
+    }
     warnings.extend(if_empty);
     Ok(Contents {
         spec,

@@ -1,98 +1,125 @@
-//! Splits text into rows and cells, and finds the separator and the header. Lines must end with a line feed.
+//! Splits text into rows and cells, and finds the separator and the header. Every line must end with a line feed.
 
-use csv::{Reader, ReaderBuilder, StringRecord};
+use std::borrow::Cow;
+
+use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
 
 use crate::spec::Error;
 
-const SEPARATORS: [u8; 4] = *b"|\t;,";
+const SEPARATORS: [char; 4] = ['|', '\t', ';', ','];
 /// Number of rows in which the header is searched for, and from which the separator is chosen.
 const SAMPLE_ROWS: usize = 20;
 const CELLS_MAX: usize = 16_384;
+const CELL_BYTES_MAX: usize = 1 << 20;
 
 /// A row that is neither empty nor a comment.
-pub(super) struct Record {
+pub(super) struct Record<'a> {
     pub(super) line: u32,
-    pub(super) cells: StringRecord,
+    pub(super) cells: Vec<Cow<'a, str>>,
 }
 
 pub(super) struct Records<'a> {
-    text: &'a str,
-    reader: Reader<&'a [u8]>,
-    raw: StringRecord,
+    rest: &'a str,
+    line: u32,
+    separator: char,
+    reader: Reader,
+    buffer: Vec<u8>,
+}
+
+fn is_space(letter: char) -> bool {
+    letter.is_whitespace() || matches!(letter, '\u{feff}' | '\u{200b}')
 }
 
 impl<'a> Records<'a> {
-    pub(super) fn new(text: &'a str, separator: u8) -> Self {
-        let mut reader = ReaderBuilder::new();
-        reader.delimiter(separator).has_headers(false).flexible(true).comment(Some(b'#'));
-        Self { text, reader: reader.from_reader(text.as_bytes()), raw: StringRecord::new() }
+    pub(super) fn new(rest: &'a str, separator: char) -> Self {
+        let reader = ReaderBuilder::new().delimiter(separator as u8).build();
+        Self { rest, line: 1, separator, reader, buffer: vec![0; CELL_BYTES_MAX] }
     }
 
     /// Advances past any title, and returns the first row that has several cells.
-    fn header(&mut self) -> Option<Record> {
-        let is_header = |row: &Record| row.cells.iter().filter(|cell| !cell.is_empty()).count() > 1;
+    fn header(&mut self) -> Option<Record<'a>> {
+        let is_header = |row: &Record<'_>| row.cells.iter().filter(|cell| !cell.is_empty()).count() > 1;
         self.take(SAMPLE_ROWS).map_while(Result::ok).find(is_header)
     }
 
-    fn read(&mut self) -> Result<Option<Record>, Error> {
-        if !self.reader.read_record(&mut self.raw).map_err(|error| (0, error.to_string()))? {
-            return Ok(None);
+    fn skip_padding(&mut self) {
+        self.rest =
+            self.rest.trim_start_matches(|letter| is_space(letter) && letter != self.separator && letter != '\n');
+    }
+
+    /// Returns the next cell, and whether it is the last of its row.
+    fn cell(&mut self) -> Result<(Cow<'a, str>, bool), Error> {
+        self.skip_padding();
+        // Exports protect leading zeros with a formula: ="007".
+        let rest = self.rest.strip_prefix('=').filter(|rest| rest.starts_with('"')).unwrap_or(self.rest);
+        let unclosed = || (self.line, "a cell's quotes are not closed; write a quote within a cell twice".to_owned());
+        let (read, written, is_last) = match self.reader.read_field(rest.as_bytes(), &mut self.buffer) {
+            (ReadFieldResult::Field { record_end }, read, written) => (read, written, record_end),
+            _ if rest.starts_with('"') => return Err(unclosed()),
+            _ => return Err((self.line, format!("a cell has more than {CELL_BYTES_MAX} bytes"))),
+        };
+        let source = rest[..read - 1].trim_end_matches(is_space);
+        // The library accepts any text after a closing quote.
+        let text = match source.strip_prefix('"').map(|rest| rest.strip_suffix('"')) {
+            None => source.into(),
+            Some(Some(inside)) if !inside.split("\"\"").any(|part| part.contains('"')) => {
+                String::from_utf8_lossy(&self.buffer[..written]).trim_matches(is_space).to_owned().into()
+            }
+            Some(_) => return Err(unclosed()),
+        };
+        self.line += rest[..read].bytes().filter(|byte| *byte == b'\n').count() as u32;
+        self.rest = &rest[read..];
+        Ok((text, is_last))
+    }
+
+    /// Returns whether the next line is a header whose first column is named `#`, and numbers the rows.
+    fn is_at_row_numbers(&self) -> bool {
+        let mut lines = self.rest.lines().filter(|line| !line.is_empty());
+        let mut next = || lines.next()?.split_once(self.separator);
+        next().is_some_and(|(first, names)| first == "#" && names.contains(char::is_alphabetic))
+            && next().is_some_and(|(first, _)| first.parse::<u32>().is_ok())
+    }
+
+    /// Returns the next line's row, which has no cells for a comment.
+    fn record(&mut self) -> Result<Record<'a>, Error> {
+        let mut record = Record { line: self.line, cells: Vec::new() };
+        self.skip_padding();
+        if self.rest.starts_with(['#', '\n']) && !self.is_at_row_numbers() {
+            (self.rest, self.line) = (self.rest.split_once('\n').unwrap_or_default().1, self.line + 1);
+            return Ok(record);
         }
-        let (start, end) = (self.raw.position().map_or(0, csv::Position::byte), self.reader.position());
-        let source = &self.text[start as usize..end.byte() as usize];
-        let inner_breaks = self.raw.as_slice().matches('\n').count();
-        // The library lets an unclosed quote swallow the following lines.
-        let is_closed =
-            |cell: &str| !cell.contains('\n') || source.contains(&format!("\"{}\"", cell.replace('"', "\"\"")));
-        let is_swallowed = inner_breaks > 0 && !self.raw.iter().all(is_closed);
-        let has_own_break = source.ends_with('\n') && !(is_swallowed && self.raw.as_slice().ends_with('\n'));
-        let line = end.line() as u32 - inner_breaks as u32 - u32::from(has_own_break);
-        if is_swallowed {
-            return Err((line, "a cell's quotes are not closed; write a quote within a cell twice".to_owned()));
-        } else if self.raw.len() > CELLS_MAX {
-            return Err((line, format!("the row has more than {CELLS_MAX} cells")));
-        }
-        let mut cells = StringRecord::with_capacity(self.raw.as_slice().len(), self.raw.len());
-        for raw in &self.raw {
-            let cell =
-                raw.trim_matches(|letter: char| letter.is_whitespace() || matches!(letter, '\u{feff}' | '\u{200b}'));
-            // The library takes a quote literally after padding, or in a formula that protects zeros: ="007".
-            match cell.strip_prefix("=\"").or(cell.strip_prefix('"').filter(|_| !raw.starts_with('"'))) {
-                Some(rest) => {
-                    let unclosed = || (line, "remove the space before a cell's opening quote".to_owned());
-                    cells.push_field(&rest.strip_suffix('"').ok_or_else(unclosed)?.replace("\"\"", "\""));
-                }
-                None => cells.push_field(cell),
+        while record.cells.len() < CELLS_MAX {
+            let (cell, is_last) = self.cell()?;
+            record.cells.push(cell);
+            if is_last {
+                return Ok(record);
             }
         }
-        Ok(Some(Record { line, cells }))
+        Err((record.line, format!("the row has more than {CELLS_MAX} cells")))
     }
 }
 
-impl Iterator for Records<'_> {
-    type Item = Result<Record, Error>;
+impl<'a> Iterator for Records<'a> {
+    type Item = Result<Record<'a>, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut rows = std::iter::from_fn(|| self.read().transpose());
-        rows.find(|row| !row.as_ref().is_ok_and(|row| row.cells.as_slice().is_empty()))
+        let mut rows =
+            std::iter::from_fn(|| (!self.rest.is_empty()).then(|| self.record().inspect_err(|_| self.rest = "")));
+        rows.find(|row| !row.as_ref().is_ok_and(|row| row.cells.iter().all(|cell| cell.is_empty())))
     }
 }
 
 /// Returns the text without Excel's line that names the separator, the separator, and the header.
-pub(super) fn split(text: &str) -> Result<(&str, u8, Record), Error> {
-    // DOS tools end a file with Ctrl-Z.
-    let text = text.trim_end_matches('\u{1a}');
-    let named =
-        text.trim_start_matches('"').strip_prefix("sep=").and_then(|rest| rest.bytes().next()).filter(u8::is_ascii);
+pub(super) fn split(text: &str) -> Result<(&str, char, Record<'_>), Error> {
+    let named = text.trim_start_matches('"').strip_prefix("sep=").and_then(|rest| rest.chars().next());
+    let named = named.filter(|letter| letter.is_ascii() && *letter != '\n');
     let text = if named.is_some() { text.trim_start_matches(|letter| letter != '\n') } else { text };
-    // A first column that is named `#` numbers the rows, and starts no comment.
-    let text = text.strip_prefix('#').filter(|rest| rest.starts_with(SEPARATORS.map(char::from))).unwrap_or(text);
-    let fit = |separator: &u8| {
+    let fit = |separator: &char| {
         let mut rows = Records::new(text, *separator);
         let width = rows.header()?.cells.len();
         Some((rows.take(SAMPLE_ROWS).map_while(Result::ok).filter(|row| row.cells.len() == width).count(), width))
     };
-    let separator = named.or_else(|| SEPARATORS.into_iter().max_by_key(fit)).unwrap_or(b',');
+    let separator = named.or_else(|| SEPARATORS.into_iter().max_by_key(fit)).unwrap_or(',');
     let header = Records::new(text, separator).header().map(Ok).or_else(|| Records::new(text, separator).next());
     Ok((text, separator, header.ok_or_else(|| (0, "the file is empty; it needs at least a header".to_owned()))??))
 }

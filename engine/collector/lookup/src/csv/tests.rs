@@ -79,11 +79,11 @@ fn every_way_of_saving_a_table_reads_the_same() {
         with(";").replace("\"Müller, Ltd\"", "Müller, Ltd"),
         with("\t"),
         format!("sep=:\n{}", with(":").replace("2001:db8::/32", "\"2001:db8::/32\"")),
-        with(" \u{a0}, ").replace('\n', " \n").replace(" \"Müller", "\"Müller"),
+        with(" \u{a0}, ").replace('\n', " \n"),
         CLEAN.replace('\n', ",,\n") + ",,,,\n\n  \n",
         format!("Customers; 2026,,\n\n# a comment, \"x\n{CLEAN}#10.0.0.0/24,old,1\n"),
         format!("{CLEAN}\u{feff}{CLEAN}"),
-        format!("#,{}", CLEAN.trim_end().replace('\n', "\n1,")),
+        format!("Title\n#,{}\n  #4,10.0.0.0/24,old,1", CLEAN.trim_end().replace('\n', "\n1,")),
         CLEAN.replace("network,customer,as", "\"Network\",Customer ,AS").replace("64500", "64500.0").replace("\",\n", "\",N/A\n"),
         ",customer,network,as\n0,\"Müller, Ltd\",10.0.0.0/8,64500\n1,a \"b\",::ffff:10.1.0.0/112,\n2,=\"six\",2001:DB8::/32,7".into(),
     ];
@@ -101,7 +101,9 @@ fn a_table_that_could_be_misread_is_rejected_with_its_line() {
         (b"PK\x03\x04", 0, "workbook"),
         (b"n,c\n10.0.0.0/8,M\xfcller", 2, "`encoding`"),
         (b"n,c\n\n# c\n10.0.0.0/8,\"a\n11.0.0.0/8,b\n", 4, "not closed"),
-        (b"n,c\n10.0.0.0/8, \"a, b\"", 2, "space before"),
+        (b"n,c\n10.0.0.0/8,\"Baker, In", 2, "not closed"),
+        (b"n,c\n10.0.0.0/8,\"The \"Big\" Baker\"", 2, "not closed"),
+        (b"n,c\r10.0.0.0/8,a\r11.0.0.0/8,\xfc", 3, "not UTF-8"),
         (b"n,c\n10.0.0.0/8,\xd6\xd0\xce\xc4", 2, "`encoding`"),
         (b"n,c\n10.0.0.0/8,\xc3\xbc\n11.0.0.0/8,\xfc", 3, "not UTF-8"),
         (b"n,c\n10.0.0.0/8,a\n\0\0\0", 3, "NUL"),
@@ -180,6 +182,8 @@ fn a_network_in_two_columns_needs_a_setting() {
         ("10.1.0.0,255.255.0.0,a\n10.1.0.0,255.255.255.0,b", &mask, true),
         ("10.1.0.0,/16,a\n2001:db8::,32,b", &mask, true),
         ("10.1.2.0,24.0,a", &mask, true),
+        ("10.9.9.9,32,b\n10.9.9.8,32,b\n10.1.2.2,31,a", &mask, true),
+        ("10.9.9.9,10.9.9.9,b\n10.1.2.1,10.1.2.9,a", &end, true),
         ("10.9.0.0,16,b\n10.1.2.3,,a", &mask, true),
         ("10.0.9.7,10.1.2.3,a\n10.1.2.4,255.255.255.255,b\n::1:0:0:0,ffff::,c", &end, true),
         ("10.0.0.0,10.1.2.2,a", &end, false),
@@ -191,17 +195,19 @@ fn a_network_in_two_columns_needs_a_setting() {
         assert!(finds(&text, None).unwrap_err().contains(&networks.setting()), "{rows}");
     }
     let mistyped = "ip,x,name\n10.1.0.0,16,a\n10.2.0.0,16,b\n10.3.0.1,16,c";
-    assert!(finds(mistyped, None).unwrap_err().contains("mask_column: x"));
+    for text in [mistyped, "ip,x,name\n10.1.2.128,0.0.0.127,a"] {
+        assert!(finds(text, None).unwrap_err().contains("mask_column: x"), "{text}");
+    }
     let (_, warning) = finds("ip,x,name\n10.9.0.0,16,b\n10.1.2.0,,a", Some(mask)).unwrap();
     assert!(warning.unwrap().contains("fill in `x`"));
 }
 
 #[test]
 fn a_table_of_hosts_needs_no_setting() {
-    for rows in ["10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", "10.1.2.3,24,a\n10.2.0.0/16,16,b", "10.1.2.3,32,a"] {
+    for rows in ["10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", "10.1.2.3,24,a\n10.2.0.0/16,16,b"] {
         assert_eq!(finds(&format!("ip,x,name\n{rows}"), None), Ok((true, None)), "{rows}");
     }
-    let (is_found, warning) = finds("network,wildcard,name\n10.1.0.0,0.0.255.255,a", None).unwrap();
+    let (is_found, warning) = finds("network,hosts,name\n10.1.0.0,65536,a", None).unwrap();
     assert!(!is_found && warning.unwrap().contains("could be a network"));
 }
 
@@ -215,6 +221,22 @@ fn the_keys_column_is_never_guessed() {
         let error = read(text.as_bytes(), &spec(&[("key", key_type)])).err().unwrap();
         assert!(error.0 == 1 && error.1.contains("`key_columns`"), "{text}: {error:?}");
     }
+}
+
+#[test]
+fn a_quoted_cell_is_unquoted_once() {
+    let table = b"k,c\na,\"=\"\"core\"\" uplink\"\nb,\" \"\"Acme\"\"\" \n";
+    let found = added(table, &[("k", ColumnType::Any)], &[r#"{"k":"a"}"#, r#"{"k":"b"}"#]).unwrap();
+    assert_eq!(found, [r#""c":"=\"core\" uplink""#, r#""c":"\"Acme\"""#]);
+}
+
+#[test]
+fn the_column_of_masks_is_no_candidate_for_the_key() {
+    let mut spec = spec(&[("source", ColumnType::Address)]);
+    let Format::Csv { networks, .. } = &mut spec.format else { unreachable!() };
+    *networks = Some(Networks::Mask("mask".into()));
+    let found = added_by(b"ip,mask\n10.0.0.0,255.0.0.0", &spec, &["source"], &[r#"{"source":"10.1.2.3"}"#]);
+    assert_eq!(found.unwrap(), [r#""mask":"255.0.0.0""#]);
 }
 
 #[test]
@@ -250,12 +272,12 @@ fn an_update_keeps_the_reading_of_the_first_rows() {
     let spec = FileSpec { path: path.clone(), ..spec(&[("source", ColumnType::Address)]) };
     let file = crate::Loader::default().load(&spec, true).unwrap();
     // On its own, the second version would be ambiguous.
-    for text in ["ip,next_hop\n10.1.0.1,none", "ip,next_hop\n10.1.0.1,10.0.0.1\n10.1.0.2,10.0.0.1"] {
+    for text in ["ip,next_hop\n10.1.0.1,none", "ip,next_hop\n10.1.0.1,10.9.0.1\n10.1.0.2,10.9.0.1"] {
         std::fs::write(&path, text).unwrap();
         (0..2).for_each(|_| file.poll());
     }
     std::fs::remove_file(&path).unwrap();
-    let expected = "2 keys, read with key_columns: [ip]; values: next_hop (text)";
+    let expected = "2 keys, read with key_columns: [ip], mask_column: none; values: next_hop (text)";
     assert_eq!(file.reading().unwrap().split_once(": ").unwrap().1, expected);
 }
 

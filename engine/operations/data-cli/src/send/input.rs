@@ -35,7 +35,7 @@ impl SendOptions {
         format!("{}: {error}{hint}", self.source())
     }
 
-    fn read_json(&self, mut lines: Lines<impl Read>, sending: &mut Sending<'_>) -> Result<(), String> {
+    fn read_json(&self, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
         while let Some(line) = lines.next_line().map_err(|error| self.unreadable(&error))? {
             let parsed = ParsedLine::of(&line, Dialect::Text);
             match parsed.and_then(|parsed| parsed.map(|parsed| parsed.event(self.priority)).transpose()) {
@@ -47,7 +47,7 @@ impl SendOptions {
         Ok(())
     }
 
-    fn read_lines(&self, topic: &str, mut lines: Lines<impl Read>, sending: &mut Sending<'_>) -> Result<(), String> {
+    fn read_lines(&self, topic: &str, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
         let (mut blank, mut has_sent, mut has_warned) = (Vec::new(), false, false);
         while let Some(line) = lines.next_line().map_err(|error| self.unreadable(&error))? {
             if line.is_blank() {

@@ -187,7 +187,9 @@ fn addresses(ends: [u128; 2]) -> Range {
 }
 
 fn network(text: &str) -> Option<Range> {
-    Some(addresses(match text.parse().ok()? {
+    // A dotted mask could be a wildcard mask, which means the opposite.
+    let has_mask = text.split_once('/').is_some_and(|(_, prefix)| prefix.contains('.'));
+    Some(addresses(match text.parse().ok().filter(|_| !has_mask)? {
         IpNetwork::V4(v4) => [v4.network(), v4.broadcast()].map(|end| Address::of_v4(end.to_bits()).0),
         IpNetwork::V6(v6) => [v6.network(), v6.broadcast()].map(|end| end.to_bits()),
     }))
