@@ -48,6 +48,7 @@ fn assert_inputs_are_read(browser: &mut Browser) {
         ["user=root OUT= SRC=1.2.3.4 app=su", r#"app == "su""#, "user=root OUT= SRC=1.2.3.4", ""],
         ["user=root or user==root", r#"* has "user=root" or user == "root""#, "", ""],
         [r#"-"a\" or n > \"" --force "or""#, r#"not * has "a\" or n > \"""#, "--force or", ""],
+        ["-/healthz -%ASA-4", r#"not * has "/healthz" and not * has "%ASA-4""#, "", ""],
         ["message contains 'a=b'", "message contains 'a=b'", "", ""],
         [r#""a=b" *ime* text:B"#, r#"* contains "B""#, "a=b", "ime"],
         [r#"text:"a \"*" where: not found"#, "not found", "", "a \"*"],

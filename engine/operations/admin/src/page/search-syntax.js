@@ -24,8 +24,8 @@ const pattern = (text, ...parts) => new RegExp(String.raw(text, ...parts.map(({ 
 const END = /(?=[\s)]|&&|\|\||$)/;
 const OR = /or(?=[\s()]|$)|\|\|/;
 const AND = /and(?=[\s()]|$)|&&/;
-/** Signs that precede other punctuation, as in `->` and `--force`, are text. */
-const NOT = /not(?=[\s(])|(?:-|!\s*)(?=[\w"`(*@]|[^ -~])/;
+/** A sign is text in `->`, `!=` and `--force`, and if only punctuation follows. */
+const NOT = /not(?=[\s(])|(?:-|!\s*)(?![-!=>])(?=["`(*]|\S*(?:\w|[^\s -~]))/;
 const QUOTED = /"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'/;
 const ADDRESS = /\d+(?:\.\d+){3}|(?:[\da-f]*:){2,7}[\da-f.]*/;
 const NETWORK = pattern`${ADDRESS}/\d+`;
