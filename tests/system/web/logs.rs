@@ -49,6 +49,7 @@ fn assert_inputs_are_read(browser: &mut Browser) {
         ["user=root or user==root", r#"* has "user=root" or user == "root""#, "", ""],
         [r#"-"a\" or n > \"" --force "or""#, r#"not * has "a\" or n > \"""#, "--force or", ""],
         ["-/healthz -%ASA-4", r#"not * has "/healthz" and not * has "%ASA-4""#, "", ""],
+        ["'timed out' -“no route” 'em", r#"not * has "no route""#, "timed out 'em", ""],
         ["message contains 'a=b'", "message contains 'a=b'", "", ""],
         [r#""a=b" *ime* text:B"#, r#"* contains "B""#, "a=b", "ime"],
         [r#"text:"a \"*" where: not found"#, "not found", "", "a \"*"],

@@ -40,6 +40,8 @@ const FLAGS = /(tcp_flags)\s+(has)\s+([\w+]+)/;
 /** A pair as it appears in a log message. */
 const PAIR = pattern`([a-z_][\w.-]*)=(?:${QUOTED}|(?!=)[^\s()&|]*)`;
 const TEXT = pattern`text:(${QUOTED}|[^\s()]+)|\*(${QUOTED}|[^\s*]+|[^\s*][^*]*[^\s*])\*`;
+/** A phrase in single quotes, or in those that a phone or a word processor substitutes. */
+const OTHER_PHRASE = /['‘]([^'‘’]+)['’]|[“„]([^“”]+)[”“]/;
 /** A word keeps its own parentheses, as in `pam_unix(sshd:auth):`. */
 const WORD = /"((?:[^"\\]|\\.)+)"|[^\s()](?:[^\s()]|\([^\s()]*\)?)*/;
 /** The values that a filter has without quotes. */
@@ -186,6 +188,8 @@ class Parser {
     if (network) return test(`${field} in ${network}`, field, 'in', network);
     const [, exact, part] = this.#takeWhole(TEXT) ?? [];
     if (exact || part) return { type: exact ? 'text' : 'part', value: unquoted(exact ?? part) };
+    const [, single, double] = this.#takeWhole(OTHER_PHRASE) ?? [];
+    if (single || double) return word(single ?? double);
     const [text, phrase] = this.#take(WORD) ?? this.#unreadable();
     return word(phrase?.replace(/\\(["\\])/g, '$1') ?? text);
   }
