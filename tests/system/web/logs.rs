@@ -50,6 +50,7 @@ fn assert_inputs_are_read(browser: &mut Browser) {
         [r#"-"a\" or n > \"" --force "or""#, r#"not * has "a\" or n > \"""#, "--force or", ""],
         ["-/healthz -%ASA-4", r#"not * has "/healthz" and not * has "%ASA-4""#, "", ""],
         ["'timed out' -“no route” 'em", r#"not * has "no route""#, "timed out 'em", ""],
+        ["time* app=ng* procid!=*7", r#"app matches "^ng" and not procid matches "7$""#, "", "time"],
         ["message contains 'a=b'", "message contains 'a=b'", "", ""],
         [r#""a=b" *ime* text:B"#, r#"* contains "B""#, "a=b", "ime"],
         [r#"text:"a \"*" where: not found"#, "not found", "", "a \"*"],

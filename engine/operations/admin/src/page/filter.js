@@ -47,6 +47,9 @@ export const fieldName = (field) => (/^(?!(and|or|not)$)(\*_|[a-z_])\w*(\.\w+)*$
 /** @param {string} text */
 export const quoted = (text) => `"${text.replace(/["\\]/g, '\\$&').replaceAll('\n', '\\n').replaceAll('\r', '\\r').replaceAll('\t', '\\t')}"`;
 
+/** Escapes text for a regular expression. @param {string} text */
+export const escaped = (text) => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
+
 /** @param {string} field @param {unknown} value */
 export const literal = (field, value) => (typeof value !== 'string' || IPV4.test(value) ? valueText(field, value) : quoted(value));
 

@@ -1,6 +1,7 @@
 // Marks the text that a search matched.
 
 import { element } from './dom.js';
+import { escaped } from './filter.js';
 import { treeOf } from './search-syntax.js';
 import { leavesOf } from './search-tree.js';
 
@@ -16,9 +17,6 @@ const LEAD_CHARACTERS = 60;
 /** A filter's regular expression can take quadratic time, so it sees a long text in pieces of this length. */
 const PIECE_CHARACTERS = 8192;
 const MARKS_MAX = 1000;
-
-/** @param {string} text */
-const escaped = (text) => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
 
 /** Escapes text for the flag `i`, which does not cover Turkish. @param {string} text */
 const caseless = (text) => escaped(text).replace(new RegExp(ANY_I, 'giu'), ANY_I);

@@ -4,7 +4,7 @@
 //   all   = unary {[AND] unary}
 //   unary = (NOT | - | !) unary | "(" any ")" | term
 
-import { quoted } from './filter.js';
+import { escaped, quoted } from './filter.js';
 import { isGrouped, joined, leavesOf, readingOf, termsOf, word } from './search-tree.js';
 
 /** @typedef {import('./search-tree.js').Tree} Tree */
@@ -60,10 +60,29 @@ const unquoted = (text) => (pattern`^${QUOTED}$`.test(text) ? text.slice(1, -1).
 const test = (text, field, operator, value) => ({ type: 'test', text, field, operator: operator.toLowerCase(), value: unquoted(value) });
 
 /**
+ * Returns the term for a word without quotes. A `*` at either end makes it match any part of a value.
+ * @param {string} text @returns {Tree}
+ */
+function bareWord(text) {
+  const stem = text.replace(/^\*+|\*+$/g, '');
+  return stem && stem !== text ? { type: 'part', value: stem } : word(text);
+}
+
+/**
+ * Returns the condition that a field matches a value in which `*` stands for any text.
+ * @param {string} field @param {string} value
+ */
+function wildcard(field, value) {
+  const source = `^${value.split(/\*+/).map(escaped).join('.*')}$`.replace(/^\^\.\*|\.\*\$$/g, '');
+  return test(`${field} matches ${quoted(source)}`, field, 'matches', quoted(source));
+}
+
+/**
  * Rewrites a comparison such as `app=nginx` in the filter language.
- * @param {string[]} comparison
+ * @param {string[]} comparison @returns {Tree}
  */
 function strict([text, field, operator, value]) {
+  if (/^(?!["'`]).*\*/.test(value) && !/[<>]/.test(operator)) return operator === '!=' ? { type: 'not', parts: [wildcard(field, value)] } : wildcard(field, value);
   const isText = !/^["'`]/.test(value) && (pattern`^${TEXT_FIELD}$`.test(field) || !(TYPED.test(value) || NAMED_VALUES.test(field)));
   if (!value || /[<>]/.test(operator) || !(isText || operator === '=')) return test(text, field, operator, value);
   const proper = operator === '!=' ? '!=' : '==';
@@ -180,7 +199,7 @@ class Parser {
     if (rest) return parseFilter(rest[1]);
     const name = this.#peek(pattern`${PAIR}${END}`)?.[1];
     const isPasted = name && fields && !fields.includes(name) && !(SYSLOG_FIELD.test(name) && name === name.toLowerCase());
-    if (isPasted) return word(String(this.#takeWhole(PAIR)?.[0]));
+    if (isPasted) return bareWord(String(this.#takeWhole(PAIR)?.[0]));
     const condition = this.#condition() ?? this.#presence(kind === 'flow' ? pattern`\x60[^\x60]*\x60|${FLOW_FIELD}` : /`[^`]*`/);
     if (condition) return condition;
     const network = this.#takeWhole(NETWORK)?.[0];
@@ -191,7 +210,7 @@ class Parser {
     const [, single, double] = this.#takeWhole(OTHER_PHRASE) ?? [];
     if (single || double) return word(single ?? double);
     const [text, phrase] = this.#take(WORD) ?? this.#unreadable();
-    return word(phrase?.replace(/\\(["\\])/g, '$1') ?? text);
+    return phrase ? word(phrase.replace(/\\(["\\])/g, '$1')) : bareWord(text);
   }
 }
 
