@@ -51,6 +51,7 @@ fn assert_inputs_are_read(browser: &mut Browser) {
         ["-/healthz -%ASA-4", r#"not * has "/healthz" and not * has "%ASA-4""#, "", ""],
         ["'timed out' -“no route” 'em", r#"not * has "no route""#, "timed out 'em", ""],
         ["time* app=ng* procid!=*7", r#"app matches "^ng" and not procid matches "7$""#, "", "time"],
+        ["timeout and not debug", r#"not * has "debug""#, "timeout", ""],
         ["message contains 'a=b'", "message contains 'a=b'", "", ""],
         [r#""a=b" *ime* text:B"#, r#"* contains "B""#, "a=b", "ime"],
         [r#"text:"a \"*" where: not found"#, "not found", "", "a \"*"],

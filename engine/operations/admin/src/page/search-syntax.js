@@ -139,18 +139,19 @@ class Parser {
   #all() {
     const parts = [this.#unary()];
     while (!this.#peek(pattern`${OR}|\)|$`)) {
-      if (!this.#take(AND) && !this.#context) throw this.#error('a filter needs `and` here');
-      parts.push(this.#unary());
+      const operator = this.#take(AND)?.[0];
+      if (!operator && !this.#context) throw this.#error('a filter needs `and` here');
+      parts.push(this.#unary(operator === 'and'));
     }
     return joined('and', parts);
   }
 
-  /** @returns {Tree} */
-  #unary() {
+  /** @param {boolean} followsAnd Whether `and` precedes in lower case, which makes `not` an operator too. @returns {Tree} */
+  #unary(followsAnd = false) {
     const misplaced = this.#peek(pattern`${OR}|${AND}|\)|$`);
     if (misplaced) throw this.#error(`a term is missing ${misplaced[0] ? `before \`${misplaced[0]}\`` : 'at the end'}`);
     const sign = this.#take(NOT);
-    if (sign) return this.#negation(sign[0]);
+    if (sign) return this.#negation(sign[0], followsAnd);
     const opening = this.#take(/\(/);
     if (!opening) return this.#context ? this.#term(this.#context) : this.#condition() ?? this.#presence(FIELD) ?? this.#unreadable();
     const tree = this.#any();
@@ -165,15 +166,15 @@ class Parser {
 
   /**
    * In the box, `not` in lower case is often a part of a message, as in `command not found`.
-   * @param {string} sign @returns {Tree}
+   * @param {string} sign @param {boolean} isOperator @returns {Tree}
    */
-  #negation(sign) {
+  #negation(sign, isOperator) {
     const start = this.#at;
     const part = this.#unary();
     const isProse = sign === 'not' && part.type === 'word' && part.value === this.#input.slice(start, this.#at).trim();
     if (!isProse) return { type: 'not', parts: [part] };
     if (pattern`^(?:${TEXT_FIELD}|${FLOW_FIELD})$`.test(part.value)) return { type: 'not', parts: [{ type: 'test', text: part.value }] };
-    return /^\p{L}+\p{P}*$/u.test(part.value) ? joined('and', [word(sign), part]) : { type: 'not', parts: [part] };
+    return !isOperator && /^\p{L}+\p{P}*$/u.test(part.value) ? joined('and', [word(sign), part]) : { type: 'not', parts: [part] };
   }
 
   /** @param {RegExp} name @returns {Tree | null} */
