@@ -32,6 +32,8 @@ const NETWORK = pattern`${ADDRESS}/\d+`;
 const FIELD = /`[^`]*`|(?:\*_|[a-z_@])[\w.-]*(?:\/\d+)*/;
 const TEXT_FIELD = /hostname|app|procid|msgid|message|tags\.\w+/;
 const FLOW_FIELD = /uncounted|discarded|exporter|(?:src|dst|in|out|nat|reverse|sampling)_\w+/;
+/** Flows store their protocol as a number, so these would never be found as words. */
+const PROTOCOL = /tcp|udp|icmp|icmpv6|igmp|gre|esp|ospf|sctp/;
 const COMPARISON = pattern`(${FIELD})\s*([=!<>]=|[=<>])\s*(${QUOTED}|\x60[^\x60]*\x60|[^\s()&|]*)`;
 /** These operators are also English words, so they count only before a value that fits. */
 const MEMBERSHIP = pattern`(${FIELD})\s+((?:not\s+)?in)\s*(\{(?:${QUOTED}|[^}"'])*\}?|@\w+|${NETWORK}|[\w.:-]+\.\.[\w.:-]+)`;
@@ -203,6 +205,8 @@ class Parser {
     if (isPasted) return bareWord(String(this.#takeWhole(PAIR)?.[0]));
     const condition = this.#condition() ?? this.#presence(kind === 'flow' ? pattern`\x60[^\x60]*\x60|${FLOW_FIELD}` : /`[^`]*`/);
     if (condition) return condition;
+    const protocol = kind === 'flow' && this.#takeWhole(PROTOCOL)?.[0].toLowerCase();
+    if (protocol) return test(`protocol == ${protocol}`, 'protocol', '==', protocol);
     const network = this.#takeWhole(NETWORK)?.[0];
     const field = kind === 'syslog' ? 'source' : '*_addr';
     if (network) return test(`${field} in ${network}`, field, 'in', network);
