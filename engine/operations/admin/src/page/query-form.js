@@ -58,7 +58,7 @@ export class QueryForm {
   /** @param {Query} query @param {AbortSignal} signal */
   constructor(query, signal) {
     this.#query = query;
-    const topics = { kind: () => kindOf(this.#query.sources, this.topic()), loadFields: () => this.suggestions.fields(this.topic()) };
+    const topics = { kind: () => kindOf(this.#query.sources, this.topic()), loadSample: () => this.suggestions.sample(this.topic()) };
     this.#box = new SearchBox(textInput('where', 'words, addresses or conditions'), query, topics);
     this.suggestions = new Suggestions(query, signal);
     const onsubmit = (/** @type {Event} */ event) => {

@@ -2,6 +2,7 @@
 
 import { messageOf } from './api.js';
 import { element, withCode } from './dom.js';
+import { fieldNames } from './event.js';
 import { parseSearch, searchText, treeOf } from './search-syntax.js';
 import { isGrouped, readingOf, requiredOf } from './search-tree.js';
 
@@ -36,7 +37,7 @@ export class SearchBox {
 
   /**
    * @param {HTMLInputElement} input @param {Query} query
-   * @param {{kind: () => Query['kind'], loadFields: () => Promise<string[]>}} topics Describes the topics that the form has now.
+   * @param {{kind: () => Query['kind'], loadSample: () => Promise<import('./event.js').LogEvent[]>}} topics Describes the topics that the form has now.
    */
   constructor(input, query, topics) {
     this.#topics = topics;
@@ -56,8 +57,8 @@ export class SearchBox {
     if (kind === 'flow') this.#fields = undefined;
     this.#explain();
     if (kind === 'flow' || !this.isEdited || !/\w=(?!=)/.test(this.input.value)) return undefined;
-    return this.#topics.loadFields().then((fields) => {
-      this.#fields = fields.length > 0 || kind === 'syslog' ? fields : undefined;
+    return this.#topics.loadSample().then((events) => {
+      this.#fields = events.length > 0 || kind === 'syslog' ? fieldNames(events, Infinity) : undefined;
       this.#explain();
     });
   }
