@@ -149,6 +149,7 @@ fn logs_can_be_paged_filtered_downloaded_and_followed() {
         ("topic=syslog/*", "Search syslog/#"),
         ("topic=syslog", "Search syslog/#"),
         ("where=sevrity>=0", "Use severity"),
+        ("words=hostname:web-7", "Use hostname=web-7"),
         ("since=2020-01-01&until=2020-01-02", "Go to that time"),
         ("text=request", "Match any case"),
     ] {

@@ -13,6 +13,7 @@ import { timeText } from './time.js';
 /** @typedef {[text: string, action?: string, changes?: import('./address.js').Changes]} Hint */
 /** @typedef {(search: object) => Promise<number | undefined>} Newest Returns the time of the newest match. */
 /** @typedef {import('./search.js').Searches} Searches */
+/** @typedef {import('./search-tree.js').Tree} Tree */
 /** @typedef {import('./suggestions.js').Suggestions} Suggestions */
 
 /**
@@ -35,16 +36,42 @@ function isSimilar(one, other) {
  */
 const fieldOf = (leaf) => (leaf.type === 'test' ? leaf.field : /^[a-z_][\w.-]*(?==.)/i.exec(leaf.value)?.[0]);
 
+/**
+ * Returns a term with the wildcard that it needs as the value of a field.
+ * @param {import('./search-tree.js').Term} term
+ */
+const typedText = ({ type, value }) => (type === 'part' ? `${value}*` : value);
+
+/**
+ * Returns the parameters for a search in which one term is corrected.
+ * @param {Tree} tree @param {Tree} leaf @param {Tree} corrected
+ */
+const replaced = (tree, leaf, corrected) => searchParameters(readingOf(withLeaves(tree, (each) => (each === leaf ? corrected : each))));
+
 /** @param {Query} query @param {Newest} newest @param {Suggestions} suggestions @returns {Promise<Hint | undefined>} */
 async function misspelling(query, newest, suggestions) {
   const tree = treeOf(query);
   for (const { leaf } of leavesOf(tree)) {
     const name = fieldOf(leaf);
     const fields = name ? await suggestions.fields(query.topic) : [];
-    const meant = name && !fields.includes(name) && fields.find((known) => isSimilar(name, known));
+    const meant = name && !fields.includes(name) && (fields.find((known) => isSimilar(name, known)) ?? fields.find((known) => name.length > 2 && known.startsWith(name)));
     if (!meant || await newest({ filter: query.topic, ...times(query), ...(leaf.type === 'test' ? { where: name } : { words: [`${name}=`] }) })) continue;
-    const corrected = parseSearch(meant + (leaf.type === 'test' ? leaf.text : leaf.value).slice(name.length), query);
-    return [`The events have no field ${name}.`, `Use ${meant}`, searchParameters(readingOf(withLeaves(tree, (each) => (each === leaf ? corrected : each))))];
+    const corrected = parseSearch(meant + (leaf.type === 'test' ? leaf.text : typedText(leaf)).slice(name.length), query);
+    return [`The events have no field ${name}.`, `Use ${meant}`, replaced(tree, leaf, corrected)];
+  }
+}
+
+/**
+ * Recognizes `app:nginx`, which tests a field in other systems.
+ * @param {Query} query @param {Newest} newest @param {Suggestions} suggestions @returns {Promise<Hint | undefined>}
+ */
+async function colonSyntax(query, newest, suggestions) {
+  const tree = treeOf(query);
+  for (const { leaf } of leavesOf(tree)) {
+    const [, name, value] = leaf.type === 'test' ? [] : /^([a-z_][\w.-]*):([^\s"']+)$/i.exec(typedText(leaf)) ?? [];
+    if (!name || !(await suggestions.fields(query.topic)).includes(name) || await newest({ filter: query.topic, ...times(query), words: [`${name}:`] })) continue;
+    const meant = `${name}=${value}`;
+    return ['To test a field, write `=` instead of `:`.', `Use ${meant}`, replaced(tree, leaf, parseSearch(meant, query))];
   }
 }
 
@@ -102,7 +129,8 @@ async function addHint(searches, find) {
 }
 
 /** @param {Query} query @param {Searches} searches @param {Suggestions} suggestions */
-export const nameMisspelledField = (query, searches, suggestions) => addHint(searches, (newest) => misspelling(query, newest, suggestions));
+export const nameMisspelledField = (query, searches, suggestions) => addHint(searches, async (newest) => (
+  await misspelling(query, newest, suggestions) ?? colonSyntax(query, newest, suggestions)));
 
 /** @param {Query} query @param {Searches} searches @param {string} once The condition that the engine has added to the filter. */
 export const explainEmpty = (query, searches, once = '') => addHint(searches, (newest) => diagnose(query, newest, once));
