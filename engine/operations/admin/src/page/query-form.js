@@ -186,7 +186,8 @@ export function rangeButtons({ sinceMs, untilMs, nowMs }) {
   const step = (id, text, title, fractions) => Object.assign(button(id, text, () => {
     const [since, until] = fractions.map((fraction) => (sinceMs + fraction * (untilMs - sinceMs)) / 1000);
     const excess = Math.max(until - nowMs / 1000, 0);
-    zoom(Math.floor(since - excess) * 1000, Math.ceil(until - excess) * 1000);
+    // Unlike a drag across the chart of arrivals, these keep `late`.
+    go(changed(between(Math.floor(since - excess) * 1000, Math.ceil(until - excess) * 1000)));
   }), { title, ariaLabel: title });
   return element('span', { class: 'group' },
     step('earlier', '‹', 'Earlier', [-0.5, 0.5]), step('zoom-out', '−', 'Zoom out', [-0.5, 1.5]), step('zoom-in', '+', 'Zoom in', [0.25, 0.75]), step('later', '›', 'Later', [0.5, 1.5]));
