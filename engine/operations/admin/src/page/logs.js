@@ -89,6 +89,12 @@ function pager({ sinceMs, untilMs }, { older, newer }, place) {
   return element('span', { class: 'group' }, step('‹ Newer', 'after', newer), step('Older ›', 'before', older));
 }
 
+/**
+ * Returns the link to Explore. It uses both directions of flows by default, and a fixed `both=1` would apply to its presets.
+ * @param {Query} query
+ */
+const exploreLink = (query) => switchLink(query, 'explore', 'Explore', query.kind === 'flow' && query.bothDirections ? { both: null } : {});
+
 /** @param {SearchView} view @param {Node[]} children */
 const addResults = (view, ...children) => view.root.appendChild(element('section', { id: 'results', class: 'card', 'aria-label': 'Events' }, ...children));
 
@@ -97,7 +103,7 @@ function addHistogram(view, query, range, isLive) {
   const histogram = new Histogram(range, view.signal);
   const toggle = button('live', 'Live', () => go(changed(isLive ? { live: null } : { ...NO_PAGE, live: 1, range: query.range === 'custom' ? null : query.range, since: null, until: null, late: null })));
   toggle.ariaPressed = String(isLive);
-  view.addTools(query, toggle, switchLink(query, 'explore', 'Explore'));
+  view.addTools(query, toggle, exploreLink(query));
   view.addChart(histogram.chart);
   return histogram;
 }
@@ -163,7 +169,7 @@ async function showLargest(view, query, sort) {
   const table = new EventTable(query);
   /** @type {import('./event.js').LogEvent[]} */
   const events = [];
-  view.addTools(query, switchLink(query, 'explore', 'Explore'));
+  view.addTools(query, exploreLink(query));
   view.describe(query, note, 'flow counters are ranked after scaling by their sampling rates');
   const end = await searches.read({ ...selection(stored), ...times(stored), sort, top: LARGEST_COUNT }, {}, (line) => line.topic && events.push(toEvent(line)));
   searches.warn(end.warnings);
