@@ -1,7 +1,9 @@
 // Shows the engine's current problems, and its recent losses.
 
 import { link } from './address.js';
-import { element, update, withCode } from './dom.js';
+import { getJson } from './api.js';
+import { keepLoaded } from './connection.js';
+import { element, notice, update, withCode } from './dom.js';
 import { duration } from './format.js';
 
 /** @typedef {{condition: string, subject: string, severity: string, title: string, detail: string, remedy: string}} Finding */
@@ -12,6 +14,10 @@ const LINKS = {
   exporter_clock_wrong: () => ({ text: 'Show the senders', href: link('senders') }),
   sender_list_full: ({ subject }) => ({ text: 'Show the senders', href: link('senders', { find: subject }) }),
 };
+
+/** The conditions in which a running engine holds back new events. */
+const STALLS = /^(disk_(full|fails)|log_stalled|cluster_(waiting|not_member|stalled|no_leader|corrupt|catching_up|failed))$/;
+const STALL_CHECK_MS = 2000;
 
 /** @param {Finding} finding */
 function article(finding) {
@@ -40,4 +46,25 @@ export function findings() {
       update(node, all.length ? all.map(article) : allClear());
     },
   };
+}
+
+/**
+ * Shows a notice for as long as the disk or the cluster holds back new events.
+ * @param {HTMLElement} notices @param {AbortSignal} signal
+ */
+export function watchStalls(notices, signal) {
+  const text = element('span');
+  const node = notice('problem', '', text, element('a', { href: link('') }, 'Show the overview'));
+  keepLoaded(signal, async () => {
+    /** @type {import('./overview.js').Overview} */
+    const now = await getJson('overview', signal);
+    const stall = now.findings.find(({ condition }) => STALLS.test(condition));
+    const message = stall ? `${stall.title}, so new events may not appear. ` : '';
+    if (message !== text.textContent) {
+      text.textContent = message;
+      if (stall) notices.prepend(node);
+      else node.remove();
+    }
+    return STALL_CHECK_MS;
+  });
 }

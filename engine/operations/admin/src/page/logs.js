@@ -6,6 +6,7 @@ import { saveEvents, saveLines } from './download.js';
 import { EventTable } from './event-table.js';
 import { addCalculated, CALCULATED, toEvent } from './event.js';
 import { valueText } from './filter.js';
+import { watchStalls } from './findings.js';
 import { counted, duration } from './format.js';
 import { Histogram } from './histogram.js';
 import { Live } from './live.js';
@@ -126,6 +127,7 @@ async function showLive(view, query) {
   table.node.addEventListener('focusin', () => table.node.querySelector('tbody :focus') && live.setPaused(true));
   view.tools.querySelector('#live')?.after(live.pauseButton);
   view.caption.textContent = `${histogram.unit} · drag to zoom in`;
+  watchStalls(view.searches.notices, view.searches.signal);
   await live.follow(query);
   return true;
 }
