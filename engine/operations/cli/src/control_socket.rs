@@ -21,18 +21,16 @@ pub fn socket_paths(config: &Config, private: fn(&Path) -> std::io::Result<PathB
 }
 
 pub fn ask(request: &Request, config: Option<&Path>) -> Result<serde_json::Value, String> {
-    ask_for_letters(request, config, &mut |_| Ok(()))
+    fetch(request, config)
 }
 
-pub(crate) fn ask_for_letters(
+pub(crate) fn ask_for_letters<V: serde::de::DeserializeOwned>(
     request: &Request,
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
-) -> Result<serde_json::Value, String> {
-    find_and_call(request, config, each)
-        .and_then(RawReply::parse)
-        .map(|reply| reply.value)
-        .map_err(|error| error.message)
+) -> Result<V, String> {
+    let reply = find_and_call(request, config, each).and_then(RawReply::parse);
+    reply.map(|reply| reply.value).map_err(|error| error.message)
 }
 
 /// Like [`ask`], but also returns the reply's code.
@@ -42,8 +40,7 @@ pub fn call(request: &Request, config: Option<&Path>) -> Result<Reply, ControlEr
 
 /// Sends a request, and reads its reply without building a tree.
 pub fn fetch<V: serde::de::DeserializeOwned>(request: &Request, config: Option<&Path>) -> Result<V, String> {
-    let reply = find_and_call(request, config, &mut |_| Ok(())).and_then(RawReply::parse);
-    reply.map(|reply| reply.value).map_err(|error| error.message)
+    ask_for_letters(request, config, &mut |_| Ok(()))
 }
 
 fn find_and_call(

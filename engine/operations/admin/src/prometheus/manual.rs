@@ -13,7 +13,7 @@ fn metrics() -> String {
     let mut text = "## Metrics\n\n| metric | type | labels | meaning |\n|---|---|---|---|\n".to_owned();
     for metric in table::all() {
         let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-        let (name, kind, labels) = (metric.exported_name(), metric.kind.as_str(), labels.join(", "));
+        let (name, kind, labels) = (metric.exported_name(), metric.kind.as_ref(), labels.join(", "));
         let _ = writeln!(text, "| `{name}` | {kind} | {labels} | {} |", metric.help);
     }
     text

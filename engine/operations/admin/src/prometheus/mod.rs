@@ -54,7 +54,7 @@ pub(super) fn text(readings: &Readings<'_>) -> String {
     let mut out = String::new();
     for metric in table::all() {
         let name = metric.exported_name();
-        let family = Family::new(&mut out, &name, metric.kind.as_str(), metric.help);
+        let family = Family::new(&mut out, &name, metric.kind.as_ref(), metric.help);
         let mut samples = Samples { family, metric: &metric };
         match metric.source {
             Source::Plain => samples.add(&[], readings.report.counters.get(metric.name).copied().unwrap_or(0)),

@@ -14,7 +14,8 @@ use eventstream_steer::Verdict;
 use super::{Readings, Samples};
 
 /// The Prometheus metric type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::AsRefStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Kind {
     Counter,
     Gauge,
@@ -37,16 +38,6 @@ pub struct Metric {
     pub labels: &'static [&'static str],
     pub help: &'static str,
     pub source: Source,
-}
-
-impl Kind {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Counter => "counter",
-            Self::Gauge => "gauge",
-            Self::Summary => "summary",
-        }
-    }
 }
 
 impl Metric {

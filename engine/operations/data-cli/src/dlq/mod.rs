@@ -8,21 +8,20 @@ use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
 use eventstream_admin::record_line::{NamedReason, Row, letter_as_text, parse_reason, whole};
-use eventstream_admin::{Request, json_for_stdout};
 use eventstream_config::FRAME_BYTES_MAX;
 use eventstream_core::letter_options::LetterOptions;
 use eventstream_core::log_options::Fsync;
 use eventstream_core::runtime::clock::{kernel_now, unix_now};
 use eventstream_search::time;
 use eventstream_storage::disk;
-use eventstream_storage::format::{LetterQueue, RecordView, reason_of_letter};
+use eventstream_storage::format::{LetterQueue, reason_of_letter};
 use eventstream_storage::letters::{HeldLetters, LetterFilter, Letters};
 use eventstream_storage::log::{Position, Refused};
 use eventstream_storage::topics::TopicFilter;
 use serde_json::Value;
 
 use crate::progress::Progress;
-use crate::{TimeArgument, Verdict, locked, parse_filter, printed};
+use crate::{TimeArgument, Verdict, locked, parse_filter, printed, write_json};
 
 #[derive(Subcommand)]
 pub enum DlqCommand {
@@ -173,30 +172,24 @@ impl Which {
 
 impl DlqCommand {
     /// Runs the command, using `ask` to send requests to the engine.
-    pub fn run(
-        &self,
-        ask: impl Fn(&Request, Option<&Path>, running::OnLetter<'_>) -> Result<Value, String>,
-    ) -> Result<Verdict, String> {
+    pub fn run(&self, ask: running::Ask) -> Result<Verdict, String> {
         if let Self::Purge { which, .. } | Self::Replay { which, .. } = self {
             which.check_unambiguous()?;
         }
         if let Self::List { .. } | Self::Show { .. } = self {
             crate::restrict_stdout();
         }
-        let verdict = self.run_on_node(&ask)?;
+        let verdict = self.run_on_node(ask)?;
         let engine = match self {
             Self::List { of, .. } | Self::Purge { of, .. } | Self::Stats { of, .. } => of.engine().map(|it| it.config),
             Self::Replay { of, .. } => Some(of.config.clone()),
             Self::Show { .. } => None,
         };
-        engine.iter().for_each(|config| running::name_other_nodes(config.as_deref(), &ask));
+        engine.iter().for_each(|config| running::name_other_nodes(config.as_deref(), ask));
         Ok(verdict)
     }
 
-    fn run_on_node(
-        &self,
-        ask: impl Fn(&Request, Option<&Path>, running::OnLetter<'_>) -> Result<Value, String>,
-    ) -> Result<Verdict, String> {
+    fn run_on_node(&self, ask: running::Ask) -> Result<Verdict, String> {
         match self {
             Self::List { of, which, json, text, limit } => {
                 let form = Form::of(*json, *text);
@@ -251,10 +244,9 @@ impl Form {
         }
     }
 
-    /// Formats a complete dead letter as a line of JSON.
-    pub fn line(self, letter: Value) -> Result<String, String> {
-        let letter = if self == Self::Text { letter_as_text(&letter)? } else { letter };
-        Ok(json_for_stdout(letter.to_string()))
+    /// Prints a complete dead letter as a line of JSON.
+    fn print(self, letter: Value, out: &mut impl Write) -> Result<(), String> {
+        printed(write_json(out, &if self == Self::Text { letter_as_text(&letter)? } else { letter }))
     }
 }
 
@@ -302,7 +294,7 @@ fn list(of: &Of, which: &Which, form: Form, limit: usize) -> Result<Verdict, Str
                 if form == Form::Row {
                     printed(writeln!(out, "{}", Row::of(queue, letter)))?;
                 } else {
-                    print_json(queue, letter, form, &mut out)?;
+                    form.print(whole(queue, letter).map_err(|error| error.to_string())?, &mut out)?;
                 }
                 Ok(true)
             })
@@ -312,11 +304,6 @@ fn list(of: &Of, which: &Which, form: Form, limit: usize) -> Result<Verdict, Str
     Ok(Verdict::Whole)
 }
 
-fn print_json(queue: LetterQueue, letter: &RecordView<'_>, form: Form, out: &mut impl Write) -> Result<(), String> {
-    let line = form.line(whole(queue, letter).map_err(|error| error.to_string())?)?;
-    printed(writeln!(out, "{line}"))
-}
-
 fn show(of: &Of, offset: u64, form: Form) -> Result<Verdict, String> {
     let mut found = false;
     each(of, "dlq show", |queue, queue_dir| {
@@ -324,7 +311,8 @@ fn show(of: &Of, offset: u64, form: Form) -> Result<Verdict, String> {
         let mut reader = held.reader_from(offset).map_err(|error| error.to_string())?;
         let letter = reader.read().map_err(|error| error.to_string())?.filter(|letter| letter.offset == offset);
         found = letter.is_some();
-        letter.map_or(Ok(()), |letter| print_json(queue, &letter, form, &mut std::io::stdout()))
+        let letter = letter.map(|letter| whole(queue, &letter)).transpose().map_err(|error| error.to_string())?;
+        letter.map_or(Ok(()), |letter| form.print(letter, &mut std::io::stdout()))
     })?;
     if found { Ok(Verdict::Whole) } else { Err(not_held(offset)) }
 }

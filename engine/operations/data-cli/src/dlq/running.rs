@@ -37,16 +37,12 @@ fn which(of: &OfEngine, which: &Which) -> eventstream_admin::Which {
     }
 }
 
-/// A callback that receives each dead letter in a response.
-pub(super) type OnLetter<'h> = &'h mut dyn FnMut(Value) -> Result<(), String>;
+/// Sends a request to the engine of a configuration file. The callback receives each dead letter in the response.
+pub(super) type Ask = fn(&Request, Option<&Path>, &mut dyn FnMut(Value) -> Result<(), String>) -> Result<Value, String>;
 
 /// Warns about matching dead letters that a command has left out because they are not on disk yet. Returns their
 /// number.
-fn warn_of_unwritten(
-    of: &OfEngine,
-    matching: &Which,
-    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
-) -> u64 {
+fn warn_of_unwritten(of: &OfEngine, matching: &Which, ask: Ask) -> u64 {
     let query = |request: Request| ask(&request, of.config.as_deref(), &mut no_letters).unwrap_or_default();
     // Counting reads every dead letter, so skip it while the disk works.
     if query(Request::Status)["disk_troubles"].is_null() {
@@ -61,10 +57,7 @@ fn warn_of_unwritten(
 }
 
 /// Names the other nodes of a cluster that may have dead letters, because those are not replicated.
-pub(super) fn name_other_nodes(
-    config: Option<&Path>,
-    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
-) {
+pub(super) fn name_other_nodes(config: Option<&Path>, ask: Ask) {
     // An engine that is in no cluster refuses the request.
     let overview = ask(&Request::Cluster(ClusterRequest::Overview), config, &mut no_letters).unwrap_or_default();
     let overview: ClusterOverview = serde_json::from_value(overview).unwrap_or_default();
@@ -79,14 +72,14 @@ pub(super) fn list(
     matching: &Which,
     form: Form,
     limit: Option<usize>,
-    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+    ask: Ask,
 ) -> Result<Verdict, String> {
     let mut out = BufWriter::new(std::io::stdout());
     let listing =
         Listing { which: which(of, matching), limit: limit.map(|limit| limit as u64), whole: form != Form::Row };
     ask(&Request::DlqList(listing), of.config.as_deref(), &mut |letter| {
         if form != Form::Row {
-            return printed(writeln!(out, "{}", form.line(letter)?));
+            return form.print(letter, &mut out);
         }
         let row: Row = serde_json::from_value(letter).map_err(|error| error.to_string())?;
         printed(writeln!(out, "{row}"))
@@ -100,18 +93,14 @@ pub(super) fn show(
     config: Option<&Path>,
     (queue, offset): (LetterQueue, u64),
     form: Form,
-    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+    ask: Ask,
 ) -> Result<Verdict, String> {
     let request = Request::DlqShow { queue: queue.as_str().to_owned(), offset };
-    let shown = ask(&request, config, &mut |letter| printed(writeln!(std::io::stdout(), "{}", form.line(letter)?)))?;
+    let shown = ask(&request, config, &mut |letter| form.print(letter, &mut std::io::stdout()))?;
     if shown == 1 { Ok(Verdict::Whole) } else { Err(not_held(offset)) }
 }
 
-pub(super) fn purge(
-    of: &OfEngine,
-    matching: &Which,
-    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
-) -> Result<Verdict, String> {
+pub(super) fn purge(of: &OfEngine, matching: &Which, ask: Ask) -> Result<Verdict, String> {
     let progress = Progress::show(false, |_, seconds| format!("purging dead letters ({seconds} s)"));
     let purged = ask(&Request::DlqPurge(which(of, matching)), of.config.as_deref(), &mut no_letters)?;
     drop(progress);
@@ -121,21 +110,13 @@ pub(super) fn purge(
 }
 
 /// Returns whether any consumer has both members and unacknowledged events.
-fn has_busy_consumer(
-    config: Option<&Path>,
-    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
-) -> bool {
+fn has_busy_consumer(config: Option<&Path>, ask: Ask) -> bool {
     let listed = ask(&Request::Subscriptions, config, &mut no_letters).unwrap_or_default();
     listed.as_array().into_iter().flatten().any(|it| it["members"].as_u64() > Some(0) && it["lag"].as_u64() > Some(0))
 }
 
 /// Starts a replay, waits for all of its events to complete, and prints the outcomes.
-pub(super) fn replay(
-    of: &OfEngine,
-    matching: &Which,
-    per_s: Option<u64>,
-    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
-) -> Result<Verdict, String> {
+pub(super) fn replay(of: &OfEngine, matching: &Which, per_s: Option<u64>, ask: Ask) -> Result<Verdict, String> {
     let config = of.config.as_deref();
     ask(&Request::DlqReplay(eventstream_admin::Replay { which: which(of, matching), per_s }), config, &mut no_letters)?;
     let progress = Progress::shown_unless(false, "dead letters replayed");
@@ -156,7 +137,7 @@ pub(super) fn replay(
         if !status.running {
             let is_waiting =
                 status.returned > 0 && finished_at.get_or_insert_with(Instant::now).elapsed() < GROUPS_TIMEOUT;
-            is_settled = !is_waiting || !has_busy_consumer(config, &ask);
+            is_settled = !is_waiting || !has_busy_consumer(config, ask);
         }
         progress.set(status.replayed);
         if !is_settled {
@@ -187,12 +168,7 @@ pub(super) fn replay(
     Ok(Verdict::of(left > 0))
 }
 
-pub(super) fn stats(
-    of: &OfEngine,
-    matching: &Which,
-    json: bool,
-    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
-) -> Result<Verdict, String> {
+pub(super) fn stats(of: &OfEngine, matching: &Which, json: bool, ask: Ask) -> Result<Verdict, String> {
     let response = ask(&Request::DlqStats(which(of, matching)), of.config.as_deref(), &mut no_letters)?;
     let mut out = std::io::stdout().lock();
     if json {
