@@ -21,7 +21,12 @@ fn log_in(browser: &mut Browser, token: &str) {
     browser.call("Network.setExtraHTTPHeaders", json!({"headers": {"authorization": format!("Bearer {token}")}}));
 }
 
-fn assert_a_user_sees_only_its_host(browser: &mut Browser, engine: &Engine, port: u16, token: &str) {
+fn assert_a_user_sees_only_its_host(
+    browser: &mut Browser,
+    engine: &Engine,
+    port: u16,
+    [token, operator_token]: [&str; 2],
+) {
     let hosts = [("127.0.0.8", "db1"), ("127.0.0.9", "db2")];
     // The tables have only current traffic.
     let wait_for = |browser: &mut Browser, expression: &str| {
@@ -46,6 +51,15 @@ fn assert_a_user_sees_only_its_host(browser: &mut Browser, engine: &Engine, port
     browser.visit("senders");
     browser.wait_for_text("#status", "1 sender, 0 silent");
     assert_eq!(browser.texts("#senders tbody td.text")[..2], ["127.0.0.8", "db1"]);
+
+    // An address that two hosts share has the counts of both.
+    let listed = |token| http::get_as(engine.http_port(), "/senders/data", token).unwrap().json().to_string();
+    let shared = UdpSocket::bind("127.0.0.9:0").unwrap();
+    engine.wait_until("the second host name", |_| {
+        shared.send_to(b"<14>1 - db1 app - - - text", ("127.0.0.1", port)).unwrap();
+        !listed(operator_token).contains("db2")
+    });
+    assert!(!listed(token).contains("127.0.0.9"), "{}", listed(token));
 }
 
 #[test]
@@ -113,7 +127,7 @@ fn which_device_went_silent() {
     browser.wait_for_text("#findings", "Nothing is wrong");
     browser.click("#view-engine");
     browser.wait_for_text("#bridges", "running");
-    assert_a_user_sees_only_its_host(&mut browser, &engine, syslog, &host_token);
+    assert_a_user_sees_only_its_host(&mut browser, &engine, syslog, [&host_token, &token]);
 
     users.run(&["remove", "host"]);
     engine.ask(&["reload"]);

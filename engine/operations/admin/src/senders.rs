@@ -1,5 +1,6 @@
 //! Lists and forgets the senders of inputs, within a client's permissions.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use eventstream_collect::decoding::unix_now_ns;
@@ -25,11 +26,25 @@ pub struct Forget {
 }
 
 impl Viewer {
+    /// Splits the senders of an input into those that the client may know and the others.
+    fn split(&self, entry: &InputEntry) -> (Vec<SenderReport>, Vec<SenderReport>) {
+        let list = entry.totals.senders.list();
+        let senders = list.reports(unix_now_ns());
+        if self.may_know_all_senders(&filters_of(&entry.input)) {
+            return (senders, Vec::new());
+        }
+        // The counts of such an address include the messages of other hosts.
+        let shared: HashSet<_> = list.with_several_hostnames().map(|address| address.to_string()).collect();
+        drop(list);
+        senders.into_iter().partition(|SenderReport { address, hostname, .. }| {
+            self.may_list_sender(&entry.input, address, hostname.as_deref().filter(|_| !shared.contains(address)))
+        })
+    }
+
     fn listing(&self, entry: &InputEntry) -> Option<SenderListing> {
         let (input, filters) = (&entry.input, filters_of(&entry.input));
         let sees_all = self.may_know_all_senders(&filters);
-        let mut senders = entry.totals.senders.list().reports(unix_now_ns());
-        senders.retain(|sender| sees_all || self.may_list_sender(input, sender));
+        let (senders, _) = self.split(entry);
         let count = |state| senders.iter().filter(|sender| sender.state == state).count() as u64;
         let counts = filled!(SenderCounts {
             input: input.name.to_string(),
@@ -56,12 +71,10 @@ impl Viewer {
     /// Returns the total losses of the senders that the client may not know, for each input that has such senders.
     pub fn hidden_losses(&self, control: &Control) -> Vec<(String, SenderReport)> {
         let of_input = |entry: &InputEntry| {
-            let filters = filters_of(&entry.input);
-            if self.may_know_all_senders(&filters) {
+            if self.may_know_all_senders(&filters_of(&entry.input)) {
                 return None;
             }
-            let mut hidden = entry.totals.senders.list().reports(unix_now_ns());
-            hidden.retain(|sender| !self.may_list_sender(&entry.input, sender));
+            let (_, hidden) = self.split(entry);
             let sum = |count: fn(&SenderReport) -> u64| hidden.iter().map(count).fold(0, u64::saturating_add);
             let total = filled!(SenderReport {
                 lost_records: sum(|one| one.lost_records),

@@ -9,7 +9,6 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use eventstream_config::{Input, Keep};
-use eventstream_metrics::SenderReport;
 use eventstream_protocol::TopicFilter;
 use eventstream_server::access::Identity;
 use eventstream_subscribe::Permissions as _;
@@ -51,12 +50,12 @@ impl Viewer {
     }
 
     /// Like [`may_know_sender`](Self::may_know_sender), but also takes the host name of a sender that has only one.
-    pub fn may_list_sender(&self, input: &Input, sender: &SenderReport) -> bool {
+    pub fn may_list_sender(&self, input: &Input, address: &str, hostname: Option<&str>) -> bool {
         // A topic would have other characters replaced.
         let is_plain = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
-        let hostname = sender.hostname.as_deref().filter(|_| !sender.is_relay).filter(is_plain);
+        let hostname = hostname.filter(is_plain);
         let own = |pattern: &str| filter_of(&pattern.replace(HOSTNAME, hostname.unwrap_or(HOSTNAME)), input);
-        self.may_know_sender(&Vec::from_iter(patterns_of(input).into_iter().map(own)), &sender.address)
+        self.may_know_sender(&Vec::from_iter(patterns_of(input).into_iter().map(own)), address)
     }
 
     /// Returns whether the client may know every sender of an input that has these `filters`.

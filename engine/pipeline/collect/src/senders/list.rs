@@ -356,6 +356,11 @@ impl SenderList {
         senders.into_iter().map(|(address, sender)| sender.report(*address, unix_ns, self.silent_after_s)).collect()
     }
 
+    /// Returns the addresses from which more than one host name has been seen.
+    pub fn with_several_hostnames(&self) -> impl Iterator<Item = IpAddr> {
+        self.senders.iter().filter(|(_, sender)| sender.hostname_changes > 0).map(|(address, _)| *address)
+    }
+
     pub fn save(&self) -> SavedList {
         let senders = self.senders.iter().map(|(address, sender)| (*address, sender.clone())).collect();
         let SenderCounts { unlisted_messages, evicted, .. } = self.counts;
