@@ -4,10 +4,12 @@ use std::time::UNIX_EPOCH;
 
 use eventstream_search::time;
 use eventstream_tests::recipe::Recipe;
+use eventstream_tests::skipped;
 use serde_json::json;
 
 use super::browser::Browser;
 use super::{import, open};
+use crate::bridges::full_run::is_full_run;
 
 const WINDOW_S: u64 = 300;
 const WEEK_WINDOWS: u64 = 7 * 288;
@@ -57,12 +59,16 @@ fn column(browser: &mut Browser, name: &str) -> Vec<String> {
 
 #[test]
 fn which_link_was_fullest_last_week_and_who_filled_it() {
+    const TEST: &str = "which_link_was_fullest_last_week_and_who_filled_it";
+    if !is_full_run() {
+        return skipped(TEST, "it imports two weeks of summaries, so only `cargo xtask verify --full` runs it");
+    }
     let recipe = Recipe::install("flow-history");
     let newest = UNIX_EPOCH.elapsed().unwrap().as_secs() / WINDOW_S - 2;
     let windows = (0..2 * WEEK_WINDOWS).rev().flat_map(|age| window((newest - age) * WINDOW_S, age));
     import(&recipe.path("/var/lib/eventstream"), windows);
     let engine = recipe.engine().start();
-    let Some(mut browser) = open("which_link_was_fullest_last_week_and_who_filled_it", &engine, "") else { return };
+    let Some(mut browser) = open(TEST, &engine, "") else { return };
 
     browser.click("#view-links");
     browser.wait_for_text("#groups tbody tr", "branch <b>");
