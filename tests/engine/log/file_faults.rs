@@ -182,6 +182,9 @@ fn check_fault(good: &[Tree; 2], (what, fault): (&str, Fault)) {
         } else if name == "identity" {
             assert_eq!(verify(data), i32::from(faulty.is_some()), "{case}");
             assert!(code == 2 && text.contains("identity"), "{case}: {text}");
+        } else if name == "sources" && faulty.is_none() {
+            // Only an engine with flows or summaries creates the file.
+            assert!(code == 1 && text.contains("sources"), "{case}: {text}");
         } else {
             assert_eq!(code, 0, "{case}: {text}");
             // Only the length of the reserve matters.

@@ -16,7 +16,7 @@ impl Catalog {
         Self { sources: FILE.load(directory).unwrap_or_default(), ..self }
     }
 
-    /// Saves the inputs that have flows or summaries, if they have changed.
+    /// Saves the inputs that have flows or summaries, if they have changed or the file is corrupt.
     pub(crate) fn save_sources(&self, directory: &DataDirectory) {
         let needed = self.sources.iter().filter(|source| source.kind == Kind::Flow || !source.summaries.is_empty());
         let sources = Vec::from_iter(needed.cloned().map(|mut source| {
@@ -25,7 +25,8 @@ impl Catalog {
             }
             source
         }));
-        if sources != FILE.load(directory.path()).unwrap_or_default()
+        let saved = FILE.read(directory.path()).inspect_err(|error| FILE.warn_unreadable(error));
+        if !saved.is_ok_and(|saved| saved.unwrap_or_default() == sources)
             && let Err(error) = FILE.save(directory, &sources)
         {
             FILE.warn_unsaved(&error);
