@@ -235,8 +235,8 @@ fn the_column_of_masks_is_no_candidate_for_the_key() {
     let mut spec = spec(&[("source", ColumnType::Address)]);
     let Format::Csv { networks, .. } = &mut spec.format else { unreachable!() };
     *networks = Some(Networks::Mask("mask".into()));
-    let found = added_by(b"ip,mask\n10.0.0.0,255.0.0.0", &spec, &["source"], &[r#"{"source":"10.1.2.3"}"#]);
-    assert_eq!(found.unwrap(), [r#""mask":"255.0.0.0""#]);
+    let found = added_by(b"ip,mask,site\n10.0.0.0,255.0.0.0,a", &spec, &["source"], &[r#"{"source":"10.1.2.3"}"#]);
+    assert_eq!(found.unwrap(), [r#""site":"a""#]);
 }
 
 #[test]
