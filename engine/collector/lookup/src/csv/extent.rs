@@ -62,8 +62,8 @@ fn owner(sample: &[Record<'_>], keys: &[usize], other: usize) -> Option<usize> {
     parts.max_by_key(|part| keys[*part])
 }
 
-/// Fails if another column fits most of the keys as their mask or the end of their range. Returns a warning about the first key that is
-/// read as one address, but looks like a network.
+/// Fails if another column fits most of the keys as their mask or the end of their range. Returns a warning about the
+/// first key that is read as one address, but looks like a network.
 pub(super) fn check_single_addresses(sheet: &Sheet<'_>, keys: &[usize]) -> Result<Option<String>, Error> {
     let sample = Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten());
     for (key, other) in keys.iter().flat_map(|key| sheet.others(keys).into_iter().map(|other| (*key, other))) {

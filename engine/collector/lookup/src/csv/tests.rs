@@ -232,10 +232,10 @@ fn a_quoted_cell_is_unquoted_once() {
 
 #[test]
 fn the_column_of_masks_is_no_candidate_for_the_key() {
-    let mut spec = spec(&[("source", ColumnType::Address)]);
+    let mut spec = spec(&[("peer", ColumnType::Address)]);
     let Format::Csv { networks, .. } = &mut spec.format else { unreachable!() };
     *networks = Some(Networks::Mask("mask".into()));
-    let found = added_by(b"ip,mask,site\n10.0.0.0,255.0.0.0,a", &spec, &["source"], &[r#"{"source":"10.1.2.3"}"#]);
+    let found = added_by(b"ip,mask,site\n10.0.0.0,255.0.0.0,a", &spec, &["peer"], &[r#"{"peer":"10.1.2.3"}"#]);
     assert_eq!(found.unwrap(), [r#""site":"a""#]);
 }
 
