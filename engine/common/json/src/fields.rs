@@ -1,6 +1,7 @@
 //! Splits a line into its fields without interpreting them, so that a reader checks only the fields that it uses.
 
 use std::borrow::Cow;
+use std::str::FromStr;
 
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
@@ -76,12 +77,18 @@ impl<'a> Fields<'a> {
         value.map_err(|error| format!("{}: {}", key.name(), without_position(&error)))
     }
 
+    /// Like [`get`](Self::get), but faster for plain digits.
+    #[inline]
+    pub fn number<T: FromStr + Deserialize<'a>>(&self, key: Key) -> Result<Option<T>, String> {
+        self.raw(key).map_or(Ok(None), |json| json.parse().map(Some).or_else(|_| self.get(key)))
+    }
+
     #[inline]
     pub fn text(&self, key: Key) -> Result<Option<Cow<'a, str>>, String> {
         let Some(json) = self.raw(key) else { return Ok(None) };
         // Most strings have no escapes, and do not need to be parsed again.
         match json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-            Some(text) if !text.contains('\\') => Ok(Some(Cow::Borrowed(text))),
+            Some(text) if memchr::memchr(b'\\', text.as_bytes()).is_none() => Ok(Some(Cow::Borrowed(text))),
             _ => self.get(key),
         }
     }

@@ -95,19 +95,19 @@ impl<'a> ParsedLine<'a> {
         let id = |text: Cow<'_, str>| Id::parse(&text);
         Ok(RecordLine {
             stream: fields.text(Key::Stream)?,
-            epoch: fields.get(Key::Epoch)?.unwrap_or_default(),
-            offset: fields.get(Key::Offset)?.unwrap_or_default(),
+            epoch: fields.number(Key::Epoch)?.unwrap_or_default(),
+            offset: fields.number(Key::Offset)?.unwrap_or_default(),
             time_ns: self.time_ns()?.unwrap_or_default(),
             class: self.class()?.or(default_class).ok_or("missing field `class`; it is optional with --text")?,
             kind: fields.text(Key::Kind)?.unwrap_or(Cow::Borrowed("event")),
             reason: fields.text(Key::Reason)?.filter(|_| self.is_record()),
             rejection: fields.text(Key::Rejection)?.filter(|_| self.is_record()),
-            arrival_ns: fields.get(Key::ArrivalNs)?,
+            arrival_ns: fields.number(Key::ArrivalNs)?,
             reference: fields.get(Key::Reference)?,
             priority,
-            head: fields.get(Key::Head)?,
+            head: fields.number(Key::Head)?,
             id: fields.text(Key::Id)?.map(id).transpose()?.map(Id),
-            sent_time_ns: fields.get(Key::SentTimeNs)?,
+            sent_time_ns: fields.number(Key::SentTimeNs)?,
             topic,
             payload: self.payload()?,
             queue: fields.text(Key::Queue)?,
@@ -187,7 +187,7 @@ impl<'a> ParsedLine<'a> {
 
     fn time_ns(&self) -> Result<Option<u64>, String> {
         let Some(key) = [Key::Time, Key::Timestamp].into_iter().find(|key| self.fields.has(*key)) else {
-            return self.fields.get(if self.is_record() { Key::TimeNs } else { Key::ReceivedTimeNs });
+            return self.fields.number(if self.is_record() { Key::TimeNs } else { Key::ReceivedTimeNs });
         };
         let time = humantime::parse_rfc3339(&self.fields.required_text(key)?).ok();
         let time_ns = time.and_then(|time| u64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_nanos()).ok());

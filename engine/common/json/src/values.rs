@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use eventstream_protocol::{Class, Priority};
 pub use eventstream_record::scalars::hex as hex_digits;
 use serde::{Serialize, Serializer};
@@ -15,9 +16,9 @@ impl Id {
     pub fn parse(text: &str) -> Result<[u8; 16], String> {
         let is_uuid = text.len() == 36 && [8, 13, 18, 23].into_iter().all(|at| text.as_bytes()[at] == b'-');
         let digits = if is_uuid { Cow::Owned(text.replace('-', "")) } else { Cow::Borrowed(text) };
-        let is_id = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-        let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_id);
-        number.map(u128::to_be_bytes).ok_or_else(|| format!("id: `{text}` is neither 32 hexadecimal digits nor a UUID"))
+        let mut id = [0; 16];
+        let is_id = digits.len() == 32 && HEXLOWER_PERMISSIVE.decode_mut(digits.as_bytes(), &mut id).is_ok();
+        is_id.then_some(id).ok_or_else(|| format!("id: `{text}` is neither 32 hexadecimal digits nor a UUID"))
     }
 }
 
@@ -28,9 +29,7 @@ impl Serialize for Id {
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 * bytes.len());
-    text.extend(bytes.iter().copied().flat_map(hex_digits).map(char::from));
-    text
+    HEXLOWER_PERMISSIVE.encode(bytes)
 }
 
 pub fn parse_priority(name: &str) -> Result<Priority, String> {

@@ -96,7 +96,7 @@ pub fn frame_of(line: &RecordLine<'_>) -> Result<Vec<u8>, String> {
     wire::check_topic(&line.topic).map_err(|error| format!("topic `{}`: {error}", line.topic.escape_debug()))?;
     let flags = line.head.unwrap_or_default() & !(PRIORITY_MASK | FLAG_ID | FLAG_TIME);
     let header = FrameHeader { priority, id, sent_time_ns: line.sent_time_ns, flags };
-    let mut frame = Vec::new();
+    let mut frame = Vec::with_capacity(size_of::<FrameHeader>() + line.topic.len() + line.payload.len());
     eventstream_core::frame::encode(&mut frame, &header, line.topic.as_bytes(), &line.payload);
     // Several wire values mean critical, so preserve the original bits.
     if let Some(head) = line.head.filter(|head| Priority::from_wire(*head) == priority) {

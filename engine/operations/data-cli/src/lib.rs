@@ -9,6 +9,7 @@ mod client;
 mod decode;
 mod dlq;
 mod log;
+mod parallel_lines;
 mod progress;
 mod search;
 mod send;

@@ -16,11 +16,12 @@ use eventstream_storage::log::{EventLog, Position, Refused};
 use eventstream_storage::runs::Runs;
 use eventstream_storage::{DEFAULT_STREAM, disk, run_loader};
 use eventstream_text::file::{Encoding, encoding};
-use eventstream_text::lines::Lines;
+use eventstream_text::lines::Line;
 
 use super::expiry::{Expiry, storage_at};
 use super::export::Format;
 use super::unfinished::{Stored, Unfinished};
+use crate::parallel_lines;
 use crate::progress::Progress;
 use crate::{Verdict, printed};
 
@@ -70,7 +71,7 @@ impl Import {
         let storage = config.map(|config| storage_at(config, &self.directory));
         let owner = Owner::this("eventstream log import", "");
         let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
-        let input: Box<dyn Read> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {
+        let input: Box<dyn Read + Send> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {
             None => Box::new(std::io::stdin()),
             Some(file) => Box::new(std::fs::File::open(file).map_err(|error| format!("{}: {error}", file.display()))?),
         };
@@ -88,24 +89,58 @@ impl Import {
         sinks.close(read).map(|()| Verdict::Whole)
     }
 
-    fn read_lines(&self, input: Box<dyn Read>, sinks: &mut Sinks<'_>) -> Result<(), String> {
-        let (mut lines, mut has_warned) = (Lines::new(input, self.encoding), false);
-        let dialect = if self.text { Dialect::Text } else { Dialect::Base64 };
-        while let Some(line) = lines.next_line().map_err(|error| format!("cannot read the input: {error}"))? {
-            let at = |error: String| format!("line {}: {error}", line.number);
-            let Some(parsed) = ParsedLine::of(&line, dialect).map_err(at)? else { continue };
-            if !has_warned && parsed.looks_like_text() {
+    fn read_lines(&self, input: Box<dyn Read + Send>, sinks: &mut Sinks<'_>) -> Result<(), String> {
+        let (dialect, mut has_warned) = (if self.text { Dialect::Text } else { Dialect::Base64 }, false);
+        let parse = move |line: &Line<'_>, out: &mut Vec<u8>| ParsedRecord::of(line, dialect, out);
+        let take = |number, parsed: Result<Option<ParsedRecord>, String>, bytes: &[u8]| {
+            let at = |error: String| format!("line {number}: {error}");
+            let Some(parsed) = parsed.map_err(at)? else { return Ok(()) };
+            if !has_warned && parsed.looks_like_text {
                 has_warned = true;
                 let note =
                     "the payload was decoded as base64 and the result is not text; use --text to read payloads as text";
                 eprintln!("eventstream: {}", at(note.to_owned()));
             }
-            let fields = parsed.record().map_err(at)?;
-            let frame = frame_of(&fields).map_err(at)?;
-            let record = record_of(&fields, &frame, unix_now()).map_err(at)?;
-            sinks.take(fields.stream.as_deref(), &record, fields.time_ns != 0).map_err(at)?;
-        }
-        Ok(())
+            let (frame, stream) = bytes.split_at(parsed.frame_bytes);
+            let stream = str::from_utf8(stream).ok().filter(|_| parsed.has_stream);
+            let (consumer, rejection) = (parsed.consumer.as_deref(), parsed.rejection.as_deref());
+            let has_time = parsed.record.time_ns != 0;
+            let time_ns = if has_time { parsed.record.time_ns } else { unix_now() };
+            sinks.take(stream, &Record { time_ns, consumer, rejection, frame, ..parsed.record }, has_time).map_err(at)
+        };
+        parallel_lines::for_each(input, self.encoding, parse, take)
+            .map_err(|error| format!("cannot read the input: {error}"))?
+    }
+}
+
+/// A record that no longer borrows from its line.
+struct ParsedRecord {
+    /// Lacks the frame and the texts. Its time is 0 if the line has none.
+    record: Record<'static>,
+    consumer: Option<String>,
+    rejection: Option<String>,
+    frame_bytes: usize,
+    has_stream: bool,
+    looks_like_text: bool,
+}
+
+impl ParsedRecord {
+    /// Appends the frame to `out`, and then the stream's name.
+    fn of(line: &Line<'_>, dialect: Dialect, out: &mut Vec<u8>) -> Result<Option<Self>, String> {
+        let Some(parsed) = ParsedLine::of(line, dialect)? else { return Ok(None) };
+        let fields = parsed.record()?;
+        let frame = frame_of(&fields)?;
+        let record = record_of(&fields, &frame, 0)?;
+        out.extend_from_slice(&frame);
+        out.extend_from_slice(fields.stream.as_deref().unwrap_or_default().as_bytes());
+        Ok(Some(Self {
+            consumer: record.consumer.map(str::to_owned),
+            rejection: record.rejection.map(str::to_owned),
+            record: Record { consumer: None, rejection: None, frame: &[], ..record },
+            frame_bytes: frame.len(),
+            has_stream: fields.stream.is_some(),
+            looks_like_text: parsed.looks_like_text(),
+        }))
     }
 }
 

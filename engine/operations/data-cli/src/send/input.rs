@@ -4,22 +4,23 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 
 use eventstream_client::wire::FRAME_BYTES_MAX;
-use eventstream_json::{Dialect, ParsedLine};
+use eventstream_json::{Dialect, NewEvent, ParsedLine};
 use eventstream_text::file;
-use eventstream_text::lines::Lines;
+use eventstream_text::lines::{Line, Lines};
 
 use super::SendOptions;
 use super::sending::Sending;
+use crate::parallel_lines;
 
 impl SendOptions {
     /// Reads and sends events until the end of the input, or until a line cannot be sent.
     pub(super) fn read(&self, topic: Option<&str>, sending: &mut Sending<'_>) -> Result<(), String> {
-        let input: Box<dyn Read> = match &self.file {
+        let input: Box<dyn Read + Send> = match &self.file {
             Some(path) => Box::new(File::open(path).map_err(|error| self.unreadable(&error))?),
-            None => Box::new(io::stdin().lock()),
+            None => Box::new(io::stdin()),
         };
         if self.json {
-            return self.read_json(Lines::new(input, self.encoding), sending);
+            return self.read_json(input, sending);
         }
         let topic = topic.ok_or("specify a topic, or use --json with a topic on each line")?;
         if self.lines {
@@ -35,16 +36,25 @@ impl SendOptions {
         format!("{}: {error}{hint}", self.source())
     }
 
-    fn read_json(&self, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
-        while let Some(line) = lines.next_line().map_err(|error| self.unreadable(&error))? {
-            let parsed = ParsedLine::of(&line, Dialect::Text);
-            match parsed.and_then(|parsed| parsed.map(|parsed| parsed.event(self.priority)).transpose()) {
-                Ok(Some(event)) => sending.send(&event, Some(line.number))?,
-                Ok(None) => {}
-                Err(why) => sending.refused(Some(line.number), &why)?,
+    fn read_json(&self, input: Box<dyn Read + Send>, sending: &mut Sending<'_>) -> Result<(), String> {
+        let priority = self.priority;
+        let parse = move |line: &Line<'_>, out: &mut Vec<u8>| -> Result<_, String> {
+            let Some(parsed) = ParsedLine::of(line, Dialect::Text)? else { return Ok(None) };
+            let NewEvent { topic, payload, priority, id } = parsed.event(priority)?;
+            out.extend_from_slice(topic.as_bytes());
+            out.extend_from_slice(&payload);
+            Ok(Some((topic.len(), priority, id)))
+        };
+        let send = |number, parsed: Result<_, String>, bytes: &[u8]| match parsed {
+            Ok(Some((topic_bytes, priority, id))) => {
+                let (topic, payload) = bytes.split_at(topic_bytes);
+                let event = NewEvent { topic: String::from_utf8_lossy(topic), payload: payload.into(), priority, id };
+                sending.send(&event, Some(number))
             }
-        }
-        Ok(())
+            Ok(None) => Ok(()),
+            Err(why) => sending.refused(Some(number), &why),
+        };
+        parallel_lines::for_each(input, self.encoding, parse, send).map_err(|error| self.unreadable(&error))?
     }
 
     fn read_lines(&self, topic: &str, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
