@@ -137,13 +137,15 @@ pub struct SchemaOptions {
     cluster: Option<String>,
 }
 
+const APPENDED_BYTES_MAX: usize = 1 << 20;
+
 impl SchemaOptions {
     pub fn script(&self) -> Result<String, String> {
         let Self { records, database, table, append, cluster } = self;
         let table = table.as_deref().unwrap_or(records.default_table());
         let mut script = records.definition(*database, table);
         if let Some(path) = append {
-            script += &crate::config::read_text(path)?;
+            script += &eventstream_text::file::read_text(path, APPENDED_BYTES_MAX)?;
         }
         match cluster {
             None => Ok(script),

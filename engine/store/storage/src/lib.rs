@@ -51,6 +51,7 @@ pub mod run_rollback;
 pub mod runs;
 mod spool;
 pub mod state_file;
+pub mod state_saver;
 mod streams;
 #[cfg(test)]
 mod testing;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use eventstream_ingest::inputs::{CarriedSenders, InputCell, InputTable};
 use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::state_file::{Saver, StateFile};
+use eventstream_storage::state_file::StateFile;
+use eventstream_storage::state_saver::Saver;
 use serde::{Deserialize, Serialize};
 
 use super::wait_until;

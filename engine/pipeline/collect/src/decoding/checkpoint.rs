@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use eventstream_decode::SavedFlow;
 use eventstream_record::time::SECOND_NS;
 use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::state_file::{Saver, StateFile};
+use eventstream_storage::state_file::StateFile;
+use eventstream_storage::state_saver::Saver;
 use serde::{Deserialize, Serialize};
 
 use super::{DecodingHub, DecodingState, InputIdentity, lock, unix_now_ns};

@@ -12,7 +12,8 @@ use std::time::Duration;
 use eventstream_decode::{Decoder, ExporterInfo};
 use eventstream_storage::StorageError;
 use eventstream_storage::directory::DataDirectory;
-use eventstream_storage::state_file::{Saver, StateFile};
+use eventstream_storage::state_file::StateFile;
+use eventstream_storage::state_saver::Saver;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::Checkpoints;

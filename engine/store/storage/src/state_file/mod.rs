@@ -2,7 +2,6 @@
 //!
 //! - **Invariant**: a data directory does not open if a file has a newer format, so no such file is deleted or replaced.
 
-mod saver;
 mod table;
 
 use std::fs::{self, File};
@@ -13,15 +12,13 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::saver::Saver;
-use crate::directory::DataDirectory;
 use crate::error::StorageError;
-use crate::inventory::expect_file;
 use crate::{checked_line, version};
 
 const LOG_TARGET: &str = "eventstream::storage::state";
 
 /// A file in the data directory that holds a `T`.
+#[derive(Clone, Copy)]
 pub struct StateFile<T = ()> {
     pub name: &'static str,
     /// The value of the key `format`. A file without that key has version 1.
@@ -72,22 +69,9 @@ impl<T: Serialize> StateFile<T> {
             None => checked_line::encode(contents),
         }
     }
-
-    /// Replaces the file, and returns its size.
-    pub fn save(&self, directory: &DataDirectory, contents: &T) -> Result<usize, StorageError> {
-        self.save_text(directory, &self.encode(contents))
-    }
 }
 
 impl<T> StateFile<T> {
-    pub fn save_text(&self, directory: &DataDirectory, text: &str) -> Result<usize, StorageError> {
-        directory.replace(self.name, text)?;
-        if self.is_irreplaceable {
-            expect_file(&directory.path().join(self.name), 1);
-        }
-        Ok(text.len())
-    }
-
     pub fn warn_unreadable(&self, error: &StorageError) {
         tracing::warn!(target: LOG_TARGET, %error, "cannot read {}; {}", self.subject, self.loss);
     }
@@ -125,7 +109,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::directory::Owner;
+    use crate::directory::{DataDirectory, Owner};
 
     #[test]
     fn a_directory_with_a_newer_file_does_not_open() {

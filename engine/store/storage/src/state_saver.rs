@@ -1,4 +1,4 @@
-//! Saves a state file that keeps changing.
+//! Saves a state file, once or whenever it changes.
 //!
 //! - **Thread**: the owner decides when to save. A short-lived thread writes, because the disk may hang.
 //! - **Overload**: after a failed write, the old file stays, and the write is repeated. A large file is written less
@@ -11,10 +11,27 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use eventstream_core::runtime::threads::{self, ThreadWork};
+use serde::Serialize;
 
-use super::StateFile;
 use crate::directory::DataDirectory;
 use crate::error::StorageError;
+use crate::inventory::expect_file;
+use crate::state_file::StateFile;
+
+impl<T: Serialize> StateFile<T> {
+    /// Replaces the file, and returns its size.
+    pub fn save(&self, directory: &DataDirectory, contents: &T) -> Result<usize, StorageError> {
+        self.save_text(directory, &self.encode(contents))
+    }
+
+    fn save_text(&self, directory: &DataDirectory, text: &str) -> Result<usize, StorageError> {
+        directory.replace(self.name, text)?;
+        if self.is_irreplaceable {
+            expect_file(&directory.path().join(self.name), 1);
+        }
+        Ok(text.len())
+    }
+}
 
 /// `V` identifies a version of the contents.
 pub struct Saver<V> {
@@ -57,7 +74,7 @@ impl<V: PartialEq> Saver<V> {
 
     /// Starts to write the text that `encode` returns. No write may be running.
     pub fn start(&mut self, version: V, encode: impl FnOnce() -> io::Result<String> + Send + 'static) {
-        let (file, directory) = (StateFile { ..self.file }, self.directory.clone());
+        let (file, directory) = (self.file, self.directory.clone());
         let write = move || {
             threads::begin(ThreadWork::Files);
             let text = encode().map_err(StorageError::at(&directory.path().join(file.name), "write"))?;
