@@ -236,7 +236,7 @@ fn the_column_of_masks_is_no_candidate_for_the_key() {
     let Format::Csv { networks, .. } = &mut spec.format else { unreachable!() };
     *networks = Some(Networks::Mask("mask".into()));
     let found = added_by(b"ip,mask,site\n10.0.0.0,255.0.0.0,a", &spec, &["peer"], &[r#"{"peer":"10.1.2.3"}"#]);
-    assert_eq!(found.unwrap(), [r#""site":"a""#]);
+    assert_eq!(found.unwrap(), [r#""mask":"255.0.0.0","site":"a""#]);
 }
 
 #[test]
