@@ -73,3 +73,36 @@ pub fn for_each<T: Send + 'static>(
     }
     reader.join().expect("reading does not panic").map(Ok)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    fn copy(line: &Line<'_>, out: &mut Vec<u8>) {
+        out.extend_from_slice(line.bytes);
+    }
+
+    #[test]
+    fn lines_keep_their_order_and_numbers_across_batches() {
+        let lines = Vec::from_iter((1..=300_000).map(|number: u64| (number, number.to_string().into_bytes())));
+        let text = Vec::from_iter(lines.iter().map(|line| &line.1[..])).join(&b'\n');
+        assert!(text.len() > BATCHES_MAX * BATCH_BYTES);
+        let mut taken = Vec::new();
+        let take = |number, (), bytes: &[u8]| {
+            taken.push((number, bytes.to_vec()));
+            Ok(())
+        };
+        for_each(Box::new(io::Cursor::new(text)), None, copy, take).unwrap().unwrap();
+        assert!(taken == lines);
+    }
+
+    #[test]
+    fn neither_a_line_nor_an_error_waits_for_more_input() {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(b"first\nsec").unwrap();
+        let refuse = |_, (), bytes: &[u8]| Err(bytes.escape_ascii().to_string());
+        assert_eq!(for_each(Box::new(reader), None, copy, refuse).unwrap(), Err("first".to_owned()));
+    }
+}
