@@ -110,7 +110,7 @@ impl ClusterOptions {
                 Ok(seconds) => {
                     let ms = seconds.as_f64().unwrap_or_default() * 1e3;
                     print_text(&format!("healthy: a log entry was replicated to a majority of nodes in {ms:.1} ms\n"))?;
-                    local_problem().map_or(Ok(()), |trouble| print_text(&format!("warning: {trouble}\n")))?;
+                    local_problem().map_or(Ok(()), |problem| print_text(&format!("warning: {problem}\n")))?;
                     Ok(true)
                 }
                 // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.
