@@ -16,10 +16,10 @@ use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use serde_json::Value;
 
-/// Returns a thread's CPU affinity.
-fn cpus(pid: Pid) -> Vec<usize> {
-    let set = sched_getaffinity(Some(pid)).expect("the thread is running");
-    (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
+/// Returns a thread's CPU affinity, or `None` if the thread has exited.
+fn cpus(pid: Pid) -> Option<Vec<usize>> {
+    let set = sched_getaffinity(Some(pid)).ok()?;
+    Some((0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect())
 }
 
 /// Returns the names and IDs of a process's threads.
@@ -50,18 +50,20 @@ fn engine(arguments: &[&str], machine: Option<&str>) -> Output {
 #[test]
 fn data_threads_are_pinned_and_all_others_keep_off_their_cpus() {
     const TEST: &str = "data_threads_are_pinned_and_all_others_keep_off_their_cpus";
-    let own = cpus(rustix::thread::gettid());
+    let own = cpus(rustix::thread::gettid()).expect("this thread is running");
     let [first, .., last] = own[..] else { return skipped(TEST, "there is one CPU") };
     let dir = DataDir::new();
     let engine =
         Setup::default().config(&format!("{}layout: {{mode: shared, cpus: [{last}]}}\n", dir.storage(""))).start();
-    // A thread sets its name and affinity when it first runs, which may be after the engine is ready.
+    // A thread sets its name and affinity when it first runs, which may be after the engine is ready. Threads
+    // that only serve the start may exit at any time.
     let deadline = Instant::now() + WAIT_TIMEOUT;
     let threads = loop {
-        let threads: Vec<_> = threads(engine.pid()).into_iter().map(|(name, pid)| (name, cpus(pid))).collect();
+        let running = threads(engine.pid()).into_iter().filter_map(|(name, pid)| Some((name, cpus(pid)?)));
+        let threads = Vec::from_iter(running);
         let is_confined = |(name, cpus): &(String, Vec<usize>)| name == "data" || !cpus.contains(&last);
         let is_named = |wanted| threads.iter().any(|(name, _)| name == wanted);
-        if threads.iter().all(is_confined) && is_named("control") || Instant::now() > deadline {
+        if threads.iter().all(is_confined) && is_named("control") && is_named("subscribers") || Instant::now() > deadline {
             break threads;
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -86,7 +88,7 @@ fn data_threads_are_pinned_and_all_others_keep_off_their_cpus() {
 fn napi_threads_run_where_the_layout_puts_them_and_only_as_long() {
     const TEST: &str = "napi_threads_run_where_the_layout_puts_them_and_only_as_long";
     let Some(link) = Veth::create(TEST) else { return };
-    let own = cpus(rustix::thread::gettid());
+    let own = cpus(rustix::thread::gettid()).expect("this thread is running");
     let [first, .., last] = own[..] else { return skipped(TEST, "there is one CPU") };
     let switch = format!("/sys/class/net/{}/threaded", link.iface);
     if fs::OpenOptions::new().write(true).open(&switch).is_err() {
@@ -99,7 +101,7 @@ fn napi_threads_run_where_the_layout_puts_them_and_only_as_long() {
     let all = named_threads(fs::read_dir("/proc").unwrap());
     let napi: Vec<_> = all.iter().filter(|(name, _)| name.starts_with(&prefix)).collect();
     assert_eq!(napi.len(), 2, "expected one per queue: {napi:?}");
-    assert!(napi.iter().all(|(_, pid)| cpus(*pid) == [first]), "{napi:?}");
+    assert!(napi.iter().all(|(_, pid)| cpus(*pid) == Some(vec![first])), "{napi:?}");
     let status = engine.status();
     assert_eq!(status["napi_threads"].as_array().map(Vec::len), Some(2));
     let memory = status["memory"].as_array().expect("a list");
