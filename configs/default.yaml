@@ -665,7 +665,7 @@ search:
   # 100..=86400000 (ms)
   stall_ms: 60000
 
-# Lists the senders of each input, and reports those that go silent; see docs/senders.md.
+# Lists the senders of each input, and reports those that go silent; see docs/monitoring.md.
 senders:
   # Maximum number of senders in each input's list. Each takes about 1 KiB of memory.
   # 1..=100000 (senders)

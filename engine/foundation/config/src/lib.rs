@@ -193,7 +193,7 @@ settings! {
         pub broadcast: Vec<Broadcast> => broadcast::buffers();
         /// Limits for searches of the event log; see docs/search.md.
         pub search: Search => section();
-        /// Lists the senders of each input, and reports those that go silent; see docs/senders.md.
+        /// Lists the senders of each input, and reports those that go silent; see docs/monitoring.md.
         pub senders: SenderTracking => section();
         /// Assigns agents to threads. The agents are xdp-N (one per steered queue, from xdp-1000 on the second
         /// interface), udp-N, tcp-N, dispatcher-N, realtime-N, transactional-N, batch-N and dead-letter. See
