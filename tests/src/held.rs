@@ -17,7 +17,8 @@ impl Held {
 
     pub fn thread(engine: &Engine, name: &str) -> Self {
         let tasks = fs::read_dir(format!("/proc/{}/task", engine.pid().as_raw_nonzero())).unwrap().flatten();
-        let has_name = |path: &std::path::Path| fs::read_to_string(path.join("comm")).unwrap().trim() == name;
+        let has_name =
+            |path: &std::path::Path| fs::read_to_string(path.join("comm")).is_ok_and(|comm| comm.trim() == name);
         let task = tasks.map(|task| task.path()).find(|path| has_name(path)).expect(name);
         let held = Self(task.file_name().unwrap().to_str().unwrap().parse().unwrap());
         held.stop_after(libc::PTRACE_ATTACH);
