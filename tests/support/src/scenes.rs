@@ -26,7 +26,7 @@ pub const INCIDENT: [(u8, &str, &str); 9] = [
     (6, "sshd", "Accepted publickey for oncall from 10.9.0.4 port 50122 ssh2"),
 ];
 pub const FLOWS_PER_DATAGRAM: u32 = 30;
-/// The timeout that docs/devices.md sets on routers.
+/// The timeout that docs/inputs.md sets on routers.
 const ACTIVE_TIMEOUT_MS: u32 = 60_000;
 
 /// The scenes repeat with this period, in seconds. The other times are seconds within it.
