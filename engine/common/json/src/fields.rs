@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::str::FromStr;
 
+use eventstream_record::json::flat_members;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
 use serde_json::value::RawValue;
@@ -28,6 +29,14 @@ macro_rules! keys {
         }
 
         const NAMES: &[&str] = &[$($name),*];
+
+        #[inline]
+        fn key_named(name: &str) -> Option<Key> {
+            match name {
+                $($name => Some(Key::$key),)*
+                _ => None,
+            }
+        }
     };
 }
 
@@ -48,12 +57,22 @@ impl Key {
 }
 
 #[derive(Default)]
-pub(crate) struct Fields<'a>([Option<&'a RawValue>; NAMES.len()]);
+pub(crate) struct Fields<'a> {
+    values: [Option<&'a str>; NAMES.len()],
+    has_escapes: bool,
+}
 
 impl<'a> Fields<'a> {
     pub fn read(&mut self, line: &'a [u8], dialect: Dialect) -> Result<(), String> {
         let line =
             str::from_utf8(line).map_err(|error| format!("invalid UTF-8 at column {}", error.valid_up_to() + 1))?;
+        self.has_escapes = memchr::memchr(b'\\', line.as_bytes()).is_some();
+        let take = |key, value| self.values[key_named(key)? as usize].replace(value).is_none().then_some(());
+        if flat_members(line, take).is_some() {
+            return Ok(());
+        }
+        // serde is slower, but reads nested values, and explains what is wrong with a line.
+        self.values.fill(None);
         let mut json = serde_json::Deserializer::from_str(line);
         json.deserialize_any(FieldsVisitor(self)).and_then(|()| json.end()).map_err(|error| {
             let hint =
@@ -64,7 +83,7 @@ impl<'a> Fields<'a> {
 
     /// Returns a field's JSON text, even if it is `null`.
     pub fn raw(&self, key: Key) -> Option<&'a str> {
-        self.0[key as usize].map(RawValue::get)
+        self.values[key as usize]
     }
 
     /// Returns whether a field is present and not null.
@@ -88,7 +107,7 @@ impl<'a> Fields<'a> {
         let Some(json) = self.raw(key) else { return Ok(None) };
         // Most strings have no escapes, and do not need to be parsed again.
         match json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-            Some(text) if memchr::memchr(b'\\', text.as_bytes()).is_none() => Ok(Some(Cow::Borrowed(text))),
+            Some(text) if !(self.has_escapes && text.contains('\\')) => Ok(Some(Cow::Borrowed(text))),
             _ => self.get(key),
         }
     }
@@ -115,12 +134,39 @@ impl<'a> Visitor<'a> for FieldsVisitor<'_, 'a> {
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<(), A::Error> {
-        let Self(Fields(values)) = self;
+        let Self(Fields { values, .. }) = self;
         while let Some(key) = map.next_key::<Key>()? {
-            if values[key as usize].replace(map.next_value()?).is_some() {
+            if values[key as usize].replace(map.next_value::<&RawValue>()?.get()).is_some() {
                 return Err(A::Error::duplicate_field(key.name()));
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Replaces each character of a line with each of several texts, and compares the result with serde's.
+    #[test]
+    fn flat_lines_are_read_as_serde_reads_them() {
+        const LINE: &str = r#" {"topic":"grün\n\u00e4", "epoch" : -10.5e+3,"id":0,"kind":"longer than a word"} "#;
+        const TEXTS: [&str; 16] =
+            ["", " ", "\t", "\0", "\"", "\\", ",", ":", "{", "}", "0", "-", ".", "e", "null", r#","id":1,"#];
+        let mut flat_count = 0;
+        for (at, letter) in LINE.char_indices() {
+            for text in TEXTS {
+                let line = [&LINE[..at], text, &LINE[at + letter.len_utf8()..]].concat();
+                let mut expected = Fields::default();
+                let mut json = serde_json::Deserializer::from_str(&line);
+                let is_valid = json.deserialize_any(FieldsVisitor(&mut expected)).and_then(|()| json.end()).is_ok();
+                let mut fields = Fields::default();
+                assert_eq!(fields.read(line.as_bytes(), Dialect::Text).is_ok(), is_valid, "{line}");
+                assert!(!is_valid || fields.values == expected.values, "{line}");
+                flat_count += usize::from(flat_members(&line, |_, _| Some(())).is_some());
+            }
+        }
+        assert!(flat_count > 100, "only {flat_count} lines did not need serde");
     }
 }

@@ -2,10 +2,10 @@
 //! adds the line number.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 use std::time::UNIX_EPOCH;
 
-use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
+use base64::engine::{Engine as _, GeneralPurposeConfig, Simd};
 use eventstream_client::{Class, Message, Priority};
 use eventstream_text::lines::Line;
 use serde_json::{Map, Value};
@@ -14,9 +14,10 @@ use crate::fields::{Dialect, Fields, Key};
 use crate::values::{Id, parse_class, parse_priority};
 use crate::write::RecordLine;
 
+static BASE64: LazyLock<Simd> = LazyLock::new(|| Simd::standard(GeneralPurposeConfig::new()));
 /// The decoder for `payload_base64`. Some encoders leave non-zero trailing bits.
-const BASE64_LENIENT: GeneralPurpose =
-    GeneralPurpose::new(&base64::alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+static BASE64_LENIENT: LazyLock<Simd> =
+    LazyLock::new(|| Simd::standard(GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true)));
 
 /// An event to be published.
 #[derive(Debug)]
@@ -165,7 +166,7 @@ impl<'a> ParsedLine<'a> {
             }
             (Some(_), false) if self.is_record() => {
                 let hint = if fields.has(Key::Head) { "" } else { "; use --text to read `payload` as text" };
-                let bytes = BASE64_STANDARD.decode(&*fields.required_text(Key::Payload).map_err(|error| error + hint)?);
+                let bytes = BASE64.decode(&*fields.required_text(Key::Payload).map_err(|error| error + hint)?);
                 bytes.map(Cow::Owned).map_err(|error| format!("payload is not base64: {error}{hint}"))
             }
             (Some(json), false) if !json.starts_with('"') => Ok(Cow::Borrowed(json.as_bytes())),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 pub use self::fields::{Field, FieldReader, Fields};
 pub(crate) use self::members::values;
-pub use self::members::{Member, members};
+pub use self::members::{Member, flat_members, members};
 use crate::canonical::tag_value;
 use crate::scan::plain_prefix;
 use crate::schema::{Schema, Warnings};

@@ -1,6 +1,6 @@
-//! Iterates over the members or the values of JSON text that is known to be valid.
+//! Iterates over the members or the values of JSON text. Only [`flat_members`] accepts text that may be invalid.
 
-use super::{skip_space, string_end};
+use super::{number_end, skip_space, string_end};
 
 pub struct Member<'a> {
     /// The key between its quotes, with its escapes.
@@ -36,6 +36,28 @@ pub fn members(json: &[u8]) -> impl Iterator<Item = Member<'_>> {
         separator = skip_space(json, end);
         Some(Member { key: &json[start + 1..key_end], value: &json[value..end], text: &json[start..end] })
     })
+}
+
+/// Passes each key, with its escapes, and each value's source text to `take`. Returns `None` as soon as `take` does,
+/// or `json` proves not to be a valid object of one or more strings and numbers.
+#[inline]
+pub fn flat_members<'a>(json: &'a str, mut take: impl FnMut(&'a str, &'a str) -> Option<()>) -> Option<()> {
+    let bytes = json.as_bytes();
+    let after =
+        |at: usize, byte: u8| Some(skip_space(bytes, at)).filter(|at| bytes.get(*at) == Some(&byte)).map(|at| at + 1);
+    let mut at = after(0, b'{')?;
+    loop {
+        let key = after(at, b'"')?;
+        let key_end = string_end(bytes, key)?;
+        let value = skip_space(bytes, after(key_end + 1, b':')?);
+        let end =
+            if *bytes.get(value)? == b'"' { string_end(bytes, value + 1)? + 1 } else { number_end(bytes, value)? };
+        take(&json[key..key_end], &json[value..end])?;
+        match after(end, b',') {
+            Some(next) => at = next,
+            None => return (skip_space(bytes, after(end, b'}')?) == bytes.len()).then_some(()),
+        }
+    }
 }
 
 /// Returns the strings, numbers and literals at any depth, without the keys. A string keeps its escapes.
