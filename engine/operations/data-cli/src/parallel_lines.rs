@@ -10,8 +10,9 @@ use eventstream_text::file::Encoding;
 use eventstream_text::lines::{Line, Lines};
 
 const BATCH_BYTES: usize = 256 << 10;
-/// Maximum number of batches that are parsed ahead of their use.
-const BATCHES_MAX: usize = 4;
+/// Maximum number of batches that are parsed ahead of their use. These keep the CPUs busy while the caller waits for
+/// a sync.
+const BATCHES_MAX: usize = 16;
 
 /// Lines of text, each with its number, whether it has an end, and its place in the text.
 type Batch = (Vec<u8>, Vec<(u64, bool, Range<usize>)>);
@@ -86,7 +87,7 @@ mod tests {
 
     #[test]
     fn lines_keep_their_order_and_numbers_across_batches() {
-        let lines = Vec::from_iter((1..=300_000).map(|number: u64| (number, number.to_string().into_bytes())));
+        let lines = Vec::from_iter((1..=700_000).map(|number: u64| (number, number.to_string().into_bytes())));
         let text = Vec::from_iter(lines.iter().map(|line| &line.1[..])).join(&b'\n');
         assert!(text.len() > BATCHES_MAX * BATCH_BYTES);
         let mut taken = Vec::new();

@@ -1,6 +1,6 @@
 //! `eventstream log import`: imports records from standard input or a file into a data directory.
 
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -159,16 +159,14 @@ impl Sinks<'_> {
     /// Returns the sink for a record, given the `stream` key of its line.
     fn of(&mut self, stream: Option<&str>) -> Result<&mut Sink, String> {
         let stream = self.import.stream.as_deref().or(stream).unwrap_or(DEFAULT_STREAM);
-        Ok(match self.open.entry(stream.to_owned()) {
-            Entry::Occupied(sink) => sink.into_mut(),
-            Entry::Vacant(place) => {
-                let sink = Sink::open(self.directory, stream, self.storage.as_ref(), self.import.sync_each)?;
-                if let Some(runs) = &self.runs {
-                    runs.begin_import(sink.log.view()).map_err(|error| error.to_string())?;
-                }
-                place.insert(sink)
+        if !self.open.contains_key(stream) {
+            let sink = Sink::open(self.directory, stream, self.storage.as_ref(), self.import.sync_each)?;
+            if let Some(runs) = &self.runs {
+                runs.begin_import(sink.log.view()).map_err(|error| error.to_string())?;
             }
-        })
+            self.open.insert(stream.to_owned(), sink);
+        }
+        Ok(self.open.get_mut(stream).expect("the stream is open"))
     }
 
     fn take(&mut self, stream: Option<&str>, record: &Record<'_>, has_time: bool) -> Result<(), String> {
