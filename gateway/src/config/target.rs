@@ -309,7 +309,7 @@ settings! {
         /// Name of the table, optionally with a schema: `logs.events`.
         pub table: String => STRING, required;
         /// Whether payloads must be JSON objects, whose fields fill the columns of the same names. By default, fields
-        /// are used unless the table has the column `payload` and no column `other_fields`.
+        /// are used unless the table has the column `payload`, but not `other_fields` or a decoded field.
         pub json: Option<bool> => nullable(Boolean), defaults_to("derived from the table");
         /// TLS for the connection.
         pub tls: Option<TlsFiles> => nullable(section());
