@@ -10,27 +10,18 @@ use super::{Readings, Samples};
 const RESERVED_LABELS: [&str; 7] = ["alert", "alert_id", "alertname", "alertstate", "instance", "job", "severity"];
 
 pub(super) const METRICS: &[Metric] = &[
-    gauge("alerts_active", &["alert"], "Keys for which an alert on a summary is active.", |all, out| {
-        each(all, out, |alert| alert.active);
-    }),
-    gauge(
-        "alert_firing",
-        &["alert", "alert_id"],
-        "1 for each active alert. Its key fields are further labels.",
-        firing,
-    ),
-    gauge("alerts_suppressed", &["alert"], "Keys for which an alert cannot start, because of a limit.", |all, out| {
-        each(all, out, |alert| alert.suppressed);
-    }),
-    counter("alerts_started", &["alert"], "Times that an alert has started for a key.", |all, out| {
-        each(all, out, |alert| alert.started);
-    }),
-    counter("alerts_ended", &["alert"], "Times that an alert has ended for a key.", |all, out| {
-        each(all, out, |alert| alert.ended);
-    }),
-    gauge("alert_events_unstored", &[], "Events of alerts that are not in the event log yet.", |all, out| {
-        all.report.alerts.iter().for_each(|alerts| out.add(&[], alerts.unstored_events));
-    }),
+    gauge("alerts_active", "Keys for which an alert on a summary is active.")
+        .samples(&["alert"], |all, out| each(all, out, |alert| alert.active)),
+    gauge("alert_firing", "1 for each active alert. Its key fields are further labels.")
+        .samples(&["alert", "alert_id"], firing),
+    gauge("alerts_suppressed", "Keys for which an alert cannot start, because of a limit.")
+        .samples(&["alert"], |all, out| each(all, out, |alert| alert.suppressed)),
+    counter("alerts_started", "Times that an alert has started for a key.")
+        .samples(&["alert"], |all, out| each(all, out, |alert| alert.started)),
+    counter("alerts_ended", "Times that an alert has ended for a key.")
+        .samples(&["alert"], |all, out| each(all, out, |alert| alert.ended)),
+    gauge("alert_events_unstored", "Events of alerts that are not in the event log yet.")
+        .optional(|report| Some(report.alerts.as_ref()?.unstored_events)),
 ];
 
 fn firing(all: &Readings<'_>, out: &mut Samples<'_>) {

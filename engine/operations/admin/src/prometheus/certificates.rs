@@ -4,7 +4,8 @@ use super::table::{Metric, gauge};
 
 pub(super) const METRICS: &[Metric] = &[gauge(
     "certificate_expiry_timestamp_seconds",
-    &["setting", "subject"],
     "Expiry time of each certificate and CA in use, in seconds since the UNIX epoch.",
-    |all, out| all.report.certificates.iter().for_each(|it| out.add(&[&it.setting, &it.subject], it.expires_s)),
-)];
+)
+.samples(&["setting", "subject"], |all, out| {
+    all.report.certificates.iter().for_each(|it| out.add(&[&it.setting, &it.subject], it.expires_s))
+})];

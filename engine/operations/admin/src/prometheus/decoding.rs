@@ -10,19 +10,18 @@ use super::table::{Metric, counter, gauge};
 use super::{Readings, Samples};
 
 pub(super) const METRICS: &[Metric] = &[
-    counter("input_messages", &["input"], "Datagrams or lines that an input's decoder has read.", |all, out| {
-        inputs(all).for_each(|(input, records)| out.add(&[input], records.messages));
-    }),
-    counter("input_undecodable", &["input", "reason"], "Messages that could not be decoded completely.", |all, out| {
-        by_label(all, out, Undecodable::ALL.iter().map(|reason| reason.name()), |records| &records.undecodable);
-    }),
-    counter("input_records_decoded", &["input"], "Records that an input's decoder has found.", |all, out| {
-        inputs(all).for_each(|(input, records)| out.add(&[input], records.decoded));
-    }),
-    counter(
-        "input_records",
+    counter("input_messages", "Datagrams or lines that an input's decoder has read.")
+        .per_input(|input| Some(input.records.as_ref()?.messages)),
+    counter("input_undecodable", "Messages that could not be decoded completely.").samples(
+        &["input", "reason"],
+        |all, out| {
+            by_label(all, out, Undecodable::ALL.iter().map(|reason| reason.name()), |records| &records.undecodable)
+        },
+    ),
+    counter("input_records_decoded", "Records that an input's decoder has found.")
+        .per_input(|input| Some(input.records.as_ref()?.decoded)),
+    counter("input_records", "Records by outcome: `kept`, `filtered`, `sampled_out` or `summarized_only`.").samples(
         &["input", "outcome"],
-        "Records by outcome: `kept`, `filtered`, `sampled_out` or `summarized_only`.",
         |all, out| {
             for (input, records) in inputs(all) {
                 out.add(&[input, "kept"], records.kept);
@@ -32,102 +31,85 @@ pub(super) const METRICS: &[Metric] = &[
             }
         },
     ),
-    counter("input_records_dropped", &["input", "reason"], "Records that a decoder has dropped.", |all, out| {
-        by_label(all, out, Dropped::ALL.iter().map(|reason| reason.name()), |records| &records.dropped);
-    }),
-    counter("input_records_unmatched", &["input"], "Records that no `extract` rule matched.", |all, out| {
-        inputs(all).for_each(|(input, records)| out.add(&[input], records.unmatched));
-    }),
-    counter(
-        "input_records_limited",
-        &["input"],
-        "Records that lack extracted fields because of a limit.",
-        |all, out| {
-            inputs(all).for_each(|(input, records)| out.add(&[input], records.limited));
-        },
-    ),
-    counter("input_records_shortened", &["input"], "Records that were shortened to fit in an event.", |all, out| {
-        inputs(all).for_each(|(input, records)| out.add(&[input], records.shortened));
-    }),
-    counter("input_values_mistyped", &["input"], "Extracted values that did not fit their type.", |all, out| {
-        inputs(all).for_each(|(input, records)| out.add(&[input], records.mistyped));
-    }),
-    gauge("input_records_waiting", &["input"], "Sets of flow data that wait for a template or rate.", |all, out| {
-        inputs(all).for_each(|(input, records)| out.add(&[input], records.waiting_for_template));
-    }),
+    counter("input_records_dropped", "Records that a decoder has dropped.")
+        .samples(&["input", "reason"], |all, out| {
+            by_label(all, out, Dropped::ALL.iter().map(|reason| reason.name()), |records| &records.dropped)
+        }),
+    counter("input_records_unmatched", "Records that no `extract` rule matched.")
+        .per_input(|input| Some(input.records.as_ref()?.unmatched)),
+    counter("input_records_limited", "Records that lack extracted fields because of a limit.")
+        .per_input(|input| Some(input.records.as_ref()?.limited)),
+    counter("input_records_shortened", "Records that were shortened to fit in an event.")
+        .per_input(|input| Some(input.records.as_ref()?.shortened)),
+    counter("input_values_mistyped", "Extracted values that did not fit their type.")
+        .per_input(|input| Some(input.records.as_ref()?.mistyped)),
+    gauge("input_records_waiting", "Sets of flow data that wait for a template or rate.")
+        .per_input(|input| Some(input.records.as_ref()?.waiting_for_template)),
     counter(
         "input_flow_refusals",
-        &["input", "limit"],
         "Times that a flow input reached its limit on `exporters`, `templates`, `options` or `flows`. \
          `flows_before_crash` is no limit: it counts the running totals that a crash may have doubled.",
-        |all, out| by_label(all, out, FLOW_LIMITS.iter().map(|(limit, _)| *limit), |records| &records.refused),
-    ),
+    )
+    .samples(&["input", "limit"], |all, out| {
+        by_label(all, out, FLOW_LIMITS.iter().map(|(limit, _)| *limit), |records| &records.refused)
+    }),
     counter(
         "input_lookups",
-        &["input", "lookup", "result"],
         "Keys that were a `hit` or a `miss`. `lookup` is the position in the input's list, from 0.",
-        |all, out| {
-            for (input, records) in inputs(all) {
-                for (index, counts) in records.lookups.iter().enumerate() {
-                    out.add(&[input, &index.to_string(), "hit"], counts.hits);
-                    out.add(&[input, &index.to_string(), "miss"], counts.misses);
-                }
-            }
-        },
-    ),
-    gauge("lookup_table_entries", &["file"], "Keys or networks in use from a lookup's file.", |all, out| {
-        all.report.lookup_tables.iter().for_each(|table| out.add(&[&table.file], table.entries.unwrap_or(0)));
-    }),
-    counter("input_rows_published", &["input"], "Summary rows and statsd series that became events.", |all, out| {
-        inputs(all).for_each(|(input, records)| out.add(&[input], records.rows.published));
-    }),
-    counter("input_rows_dropped", &["input"], "Summary rows and statsd series that were dropped.", |all, out| {
-        inputs(all).for_each(|(input, records)| out.add(&[input], records.rows.dropped));
-    }),
-    gauge("input_statsd_series", &["input"], "Series that a statsd input has at `/metrics/statsd`.", |all, out| {
+    )
+    .samples(&["input", "lookup", "result"], |all, out| {
         for (input, records) in inputs(all) {
-            records.prometheus.iter().for_each(|exported| out.add(&[input], exported.series));
+            for (index, counts) in records.lookups.iter().enumerate() {
+                out.add(&[input, &index.to_string(), "hit"], counts.hits);
+                out.add(&[input, &index.to_string(), "miss"], counts.misses);
+            }
+        }
+    }),
+    gauge("lookup_table_entries", "Keys or networks in use from a lookup's file.").samples(&["file"], |all, out| {
+        all.report.lookup_tables.iter().for_each(|table| out.add(&[&table.file], table.entries.unwrap_or(0)))
+    }),
+    counter("input_rows_published", "Summary rows and statsd series that became events.")
+        .per_input(|input| Some(input.records.as_ref()?.rows.published)),
+    counter("input_rows_dropped", "Summary rows and statsd series that were dropped.")
+        .per_input(|input| Some(input.records.as_ref()?.rows.dropped)),
+    gauge("input_statsd_series", "Series that a statsd input has at `/metrics/statsd`.")
+        .per_input(|input| Some(input.records.as_ref()?.prometheus.as_ref()?.series)),
+    counter(
+        "input_statsd_updates",
+        "Rows for `/metrics/statsd`, by outcome: `exported`, `dropped` by the mapping, \
+         `conflict`, `invalid` or `limit`.",
+    )
+    .samples(&["input", "outcome"], |all, out| {
+        for (input, records) in inputs(all) {
+            let Some(exported) = &records.prometheus else { continue };
+            for outcome in Outcome::NAMES {
+                out.add(&[input, outcome], exported.updates.get(outcome).unwrap_or(&0));
+            }
+        }
+    }),
+    gauge(
+        "exporter_lost",
+        "Records or datagrams missing from a flow exporter's sequence, for the 256 exporters with the most loss.",
+    )
+    .samples(&["input", "source", "agent", "format", "domain", "unit"], |all, out| {
+        for one in &all.report.exporters {
+            let domain = one.domain.to_string();
+            out.add(&[&one.input, &one.source, &one.agent, &one.format, &domain, &one.lost_unit], one.lost);
         }
     }),
     counter(
-        "input_statsd_updates",
-        &["input", "outcome"],
-        "Rows for `/metrics/statsd`, by outcome: `exported`, `dropped` by the mapping, `conflict`, `invalid` or `limit`.",
-        |all, out| {
-            for (input, records) in inputs(all) {
-                let Some(exported) = &records.prometheus else { continue };
-                for outcome in Outcome::NAMES {
-                    out.add(&[input, outcome], exported.updates.get(outcome).unwrap_or(&0));
-                }
-            }
-        },
-    ),
-    gauge(
-        "exporter_lost",
-        &["input", "source", "agent", "format", "domain", "unit"],
-        "Records or datagrams missing from a flow exporter's sequence, for the 256 exporters with the most loss.",
-        |all, out| {
-            for one in &all.report.exporters {
-                let domain = one.domain.to_string();
-                out.add(&[&one.input, &one.source, &one.agent, &one.format, &domain, &one.lost_unit], one.lost);
-            }
-        },
-    ),
-    counter(
         "exporter_dropped",
-        &["input", "source", "agent", "format", "domain", "kind"],
         "Drops that a flow exporter has reported about itself, for the 256 exporters with the most loss.",
-        |all, out| {
-            for one in &all.report.exporters {
-                for (kind, count) in &one.dropped {
-                    out.add(&[&one.input, &one.source, &one.agent, &one.format, &one.domain.to_string(), kind], count);
-                }
+    )
+    .samples(&["input", "source", "agent", "format", "domain", "kind"], |all, out| {
+        for one in &all.report.exporters {
+            for (kind, count) in &one.dropped {
+                out.add(&[&one.input, &one.source, &one.agent, &one.format, &one.domain.to_string(), kind], count);
             }
-        },
-    ),
-    gauge("templates_unsaved", &[], "1 if the last attempt to save the flow templates failed.", |all, out| {
-        out.add(&[], u8::from(all.report.has_unsaved_templates));
+        }
     }),
+    gauge("templates_unsaved", "1 if the last attempt to save the flow templates failed.")
+        .value(|report| u64::from(report.has_unsaved_templates)),
 ];
 
 fn inputs<'a>(all: &'a Readings<'_>) -> impl Iterator<Item = (&'a str, &'a InputRecords)> {

@@ -51,17 +51,28 @@ pub fn prometheus(report: &Report) -> String {
 
 /// Formats every metric that has a value.
 pub(super) fn text(readings: &Readings<'_>) -> String {
+    let report = readings.report;
     let mut out = String::new();
     for metric in table::all() {
         let name = metric.exported_name();
         let family = Family::new(&mut out, &name, metric.kind.as_ref(), metric.help);
         let mut samples = Samples { family, metric: &metric };
         match metric.source {
-            Source::Plain => samples.add(&[], readings.report.counters.get(metric.name).copied().unwrap_or(0)),
+            Source::Plain => samples.add(&[], report.counters.get(metric.name).copied().unwrap_or(0)),
+            Source::Value(read) => samples.add(&[], read(report)),
+            Source::Optional(read) => read(report).into_iter().for_each(|value| samples.add(&[], value)),
+            Source::PerInput(read) => {
+                for input in &report.ledger.inputs {
+                    read(input).into_iter().for_each(|value| samples.add(&[&input.name], value));
+                }
+            }
+            Source::Quantiles(read) => {
+                table::quantiles_ns(read(&report.latency_ns)).for_each(|(quantile, ns)| samples.add(&[quantile], ns));
+            }
             Source::Read(read) => read(readings, &mut samples),
         }
     }
-    application::write(&mut out, &readings.report.application);
+    application::write(&mut out, &report.application);
     out
 }
 
