@@ -71,8 +71,8 @@ impl SearchSession {
     }
 
     fn handle(&mut self, frame: Frame) -> Result<Option<SearchItem>, SearchError> {
-        if let Some(place) = frame.place {
-            return Ok(Some(SearchItem::Event(frame.into_event(place))));
+        if let Some(metadata) = frame.metadata {
+            return Ok(Some(SearchItem::Event(metadata.with(frame.topic, frame.payload))));
         }
         match frame.topic.as_str() {
             FOUND => serde_json::from_slice(&frame.payload)

@@ -240,8 +240,8 @@ impl Subscribing {
         // An error ends the connection, so its decoder need not be put back then.
         let mut decoder = std::mem::take(&mut self.connection.decoder);
         decoder.append(data);
-        while let Some(frame @ Frame { topic, payload, place, .. }) = decoder.next_frame()? {
-            match (place.map(|place| frame.metadata(place)), topic) {
+        while let Some(frame @ Frame { topic, payload, metadata, .. }) = decoder.next_frame()? {
+            match (metadata, topic) {
                 (Some(mut metadata), _) => {
                     let is_new = self.note_delivered(topic, &mut metadata)?;
                     let event = EventRef { topic, payload, metadata: &metadata };

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use crate::borrowed::EventMetadata;
 use crate::error::Error;
-use crate::types::{Acknowledgement, Class, Event, Priority, Status};
+use crate::types::{Acknowledgement, Class, Priority, Status};
 
 pub use eventstream_protocol::{FLAG_ACK, FLAG_ID, FLAG_TIME};
 
@@ -44,19 +44,6 @@ pub struct Header {
     pub flags: u8,
 }
 
-/// Metadata that the engine adds to an event when delivering it to a subscriber.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
-pub struct DeliveryInfo {
-    sub: u32,
-    class: Class,
-    delivery_count: u8,
-    node: u16,
-    epoch: u32,
-    offset: Option<u64>,
-    received_time_ns: u64,
-}
-
 /// A decoded frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
@@ -66,7 +53,8 @@ pub struct Frame<Topic = String, Payload = Vec<u8>> {
     pub priority: Priority,
     pub id: Option<[u8; 16]>,
     pub sent_time_ns: Option<u64>,
-    pub place: Option<DeliveryInfo>,
+    /// Set if the frame delivers an event to a subscriber.
+    pub metadata: Option<EventMetadata>,
 }
 
 /// A frame that is still in the decoder's buffer.
@@ -145,7 +133,7 @@ pub(crate) fn encode_auth(out: &mut Vec<u8>, token: &str) -> Result<(), Error> {
 
 /// Returns whether a frame is a control frame. Clients ignore unknown control frames, because the engine may be newer.
 pub(crate) fn is_notice(frame: &Frame) -> bool {
-    frame.place.is_none() && frame.topic.starts_with(control::PREFIX)
+    frame.metadata.is_none() && frame.topic.starts_with(control::PREFIX)
 }
 
 /// Appends a frame that rejects one record, which becomes a dead letter.
@@ -263,15 +251,11 @@ struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*taken)
+        self.bytes(N)?.try_into().ok()
     }
 
     fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(taken)
+        self.0.split_off(..count)
     }
 }
 
@@ -283,14 +267,20 @@ fn parse(body: &[u8]) -> Option<FrameRef<'_>> {
     }
     let id = if head & FLAG_ID != 0 { Some(fields.take()?) } else { None };
     let sent_time_ns = if head & FLAG_TIME != 0 { Some(u64::from_be_bytes(fields.take()?)) } else { None };
-    let place = if head & FLAG_DELIVERY != 0 { Some(place(&mut fields)?) } else { None };
+    let priority = Priority::from_wire(head);
+    let metadata =
+        if head & FLAG_DELIVERY != 0 { Some(parse_metadata(&mut fields, id, sent_time_ns, priority)?) } else { None };
     let topic = fields.bytes(u16::from_be_bytes([high, low]).into()).filter(|topic| !topic.is_empty())?;
     let topic = std::str::from_utf8(topic).ok()?;
-    let priority = Priority::from_wire(head);
-    Some(Frame { topic, payload: fields.0, priority, id, sent_time_ns, place })
+    Some(Frame { topic, payload: fields.0, priority, id, sent_time_ns, metadata })
 }
 
-fn place(fields: &mut Fields<'_>) -> Option<DeliveryInfo> {
+fn parse_metadata(
+    fields: &mut Fields<'_>,
+    id: Option<[u8; 16]>,
+    sent_time_ns: Option<u64>,
+    priority: Priority,
+) -> Option<EventMetadata> {
     let sub = u32::from_be_bytes(fields.take()?);
     let [class, delivery_count] = fields.take()?;
     let class = *Class::ALL.get(usize::from(class))?;
@@ -298,36 +288,23 @@ fn place(fields: &mut Fields<'_>) -> Option<DeliveryInfo> {
     let epoch = u32::from_be_bytes(fields.take()?);
     let offset = Some(u64::from_be_bytes(fields.take()?)).filter(|offset| *offset != u64::MAX);
     let received_time_ns = u64::from_be_bytes(fields.take()?);
-    Some(DeliveryInfo { sub, class, delivery_count, node, epoch, offset, received_time_ns })
+    Some(EventMetadata {
+        id,
+        sent_time_ns,
+        priority,
+        class,
+        delivery_count,
+        node,
+        epoch,
+        offset,
+        received_time_ns,
+        sub,
+    })
 }
 
 impl FrameRef<'_> {
     pub fn into_owned(self) -> Frame {
-        let Self { topic, payload, priority, id, sent_time_ns, place } = self;
-        Frame { topic: topic.to_owned(), payload: payload.to_vec(), priority, id, sent_time_ns, place }
-    }
-}
-
-impl Frame {
-    /// Converts a delivered frame into an event.
-    pub fn into_event(self, place: DeliveryInfo) -> Event {
-        self.metadata(place).with(self.topic, self.payload)
-    }
-}
-
-impl<Topic, Payload> Frame<Topic, Payload> {
-    pub fn metadata(&self, place: DeliveryInfo) -> EventMetadata {
-        EventMetadata {
-            id: self.id,
-            sent_time_ns: self.sent_time_ns,
-            priority: self.priority,
-            class: place.class,
-            delivery_count: place.delivery_count,
-            node: place.node,
-            epoch: place.epoch,
-            offset: place.offset,
-            received_time_ns: place.received_time_ns,
-            sub: place.sub,
-        }
+        let Self { topic, payload, priority, id, sent_time_ns, metadata } = self;
+        Frame { topic: topic.to_owned(), payload: payload.to_vec(), priority, id, sent_time_ns, metadata }
     }
 }

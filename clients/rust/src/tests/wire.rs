@@ -39,13 +39,13 @@ fn decoding_is_independent_of_chunk_boundaries() {
     let stream = [delivered(3), grant(), unlogged].concat();
     let whole = Decoder::default().feed(&stream).unwrap();
     let [first, second, third] = &whole[..] else { panic!("{whole:?}") };
-    let event = first.clone().into_event(first.place.unwrap());
+    let event = first.metadata.unwrap().with(first.topic.clone(), first.payload.clone());
     assert_eq!((event.topic.as_str(), &event.payload[..], event.id), ("a/b", &b"payload"[..], Some([b'i'; 16])));
     assert_eq!((event.sent_time_ns, event.priority, event.class), (Some(55), Priority::Medium, Class::Transactional));
     assert_eq!((event.sub, event.delivery_count, event.node, event.epoch), (1, 2, 0, 1));
     assert_eq!((event.offset, event.received_time_ns), (Some(3), 77));
-    assert_eq!((second.topic.as_str(), second.place), ("$esc/ok", None));
-    assert_eq!(third.clone().into_event(third.place.unwrap()).offset, None);
+    assert_eq!((second.topic.as_str(), second.metadata), ("$esc/ok", None));
+    assert_eq!(third.metadata.unwrap().offset, None);
     for cut in 0..=stream.len() {
         let mut decoder = Decoder::default();
         let (head, tail) = stream.split_at(cut);

@@ -36,8 +36,9 @@ impl Incoming {
                 self.read(deadline)?;
                 continue;
             };
-            let Some(place) = frame.place else { return Ok(Frame::Control(frame.topic.into(), frame.payload.into())) };
-            let event = frame.metadata(place);
+            let Some(event) = frame.metadata else {
+                return Ok(Frame::Control(frame.topic.into(), frame.payload.into()));
+            };
             return Ok(Frame::Event(Delivered {
                 topic: frame.topic.into(),
                 payload: frame.payload.into(),
