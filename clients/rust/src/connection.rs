@@ -4,7 +4,7 @@
 use std::fmt;
 use std::io;
 use std::net::{Shutdown, TcpStream};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
+use rustix::net::sockopt::{self, Timeout};
 
 use crate::error::Failure;
 use crate::heartbeat::{ATTEMPT_TIMEOUT, Watch};
@@ -128,43 +129,34 @@ impl Connection {
     /// Configures the socket to discard unsent bytes when it is closed. Otherwise those bytes could reach the engine
     /// long after the client has resent them on another connection.
     pub fn discard_unsent(&self) {
-        let socket = match self {
-            Self::Tcp(stream) => stream,
-            #[cfg(feature = "tls")]
-            Self::Tls(stream) => stream.socket(),
-            Self::Local(_) => return,
-        };
-        let _ = rustix::net::sockopt::set_socket_linger(socket, Some(Duration::ZERO));
+        if !matches!(self, Self::Local(_)) {
+            let _ = sockopt::set_socket_linger(self.socket(), Some(Duration::ZERO));
+        }
     }
 
     /// Returns whether a read would find data, an error or the end of the stream. Does not block.
     pub fn is_readable(&self) -> bool {
-        let socket = match self {
-            Self::Tcp(stream) => stream.as_fd(),
-            #[cfg(feature = "tls")]
-            Self::Tls(stream) if stream.has_buffered_input() => return true,
-            #[cfg(feature = "tls")]
-            Self::Tls(stream) => stream.socket().as_fd(),
-            Self::Local(stream) => stream.as_fd(),
-        };
-        rustix::net::recv(socket, &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT) != Err(Errno::AGAIN)
+        #[cfg(feature = "tls")]
+        if matches!(self, Self::Tls(stream) if stream.has_buffered_input()) {
+            return true;
+        }
+        rustix::net::recv(self.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT) != Err(Errno::AGAIN)
     }
 
     pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
-        match self {
-            Self::Tcp(stream) => stream.set_read_timeout(timeout),
-            #[cfg(feature = "tls")]
-            Self::Tls(stream) => stream.socket().set_read_timeout(timeout),
-            Self::Local(stream) => stream.set_read_timeout(timeout),
-        }
+        Ok(sockopt::set_socket_timeout(self.socket(), Timeout::Recv, timeout)?)
     }
 
     pub fn set_write_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+        Ok(sockopt::set_socket_timeout(self.socket(), Timeout::Send, timeout)?)
+    }
+
+    fn socket(&self) -> BorrowedFd<'_> {
         match self {
-            Self::Tcp(stream) => stream.set_write_timeout(timeout),
+            Self::Tcp(stream) => stream.as_fd(),
             #[cfg(feature = "tls")]
-            Self::Tls(stream) => stream.socket().set_write_timeout(timeout),
-            Self::Local(stream) => stream.set_write_timeout(timeout),
+            Self::Tls(stream) => stream.socket().as_fd(),
+            Self::Local(stream) => stream.as_fd(),
         }
     }
 }

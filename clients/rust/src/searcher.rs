@@ -190,10 +190,7 @@ impl Searcher {
 }
 
 fn failed(failure: impl Into<Failure>) -> SearchError {
-    SearchError::Client(match failure.into() {
-        Failure::Broken(reason) => Error::Socket(reason),
-        Failure::Final(error) => error,
-    })
+    failure.into().into_error().into()
 }
 
 impl Iterator for Searcher {

@@ -1,5 +1,6 @@
 //! Subscription options.
 
+use eventstream_protocol::check_durable_name;
 use serde_json::{Map, Value, json};
 
 use crate::error::Error;
@@ -161,12 +162,8 @@ impl Subscription {
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-        let is_name = |name: &str| {
-            (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_name_byte) && !name.starts_with('.')
-        };
         let message = match &self.position_owner {
-            PositionOwner::Durable(name) | PositionOwner::Group(name) if !is_name(name) => {
+            PositionOwner::Durable(name) | PositionOwner::Group(name) if check_durable_name(name).is_err() => {
                 format!(
                     "invalid name {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and do \
                      not start with a dot"

@@ -92,11 +92,7 @@ impl Tls {
     /// Opens a new connection and sends a greeting. Returns whether the engine replies within `timeout`. A paused
     /// engine does not reply.
     pub fn greet(&self, address: &str, timeout: Duration) -> Result<bool, Error> {
-        let to_error = |failure| match failure {
-            Failure::Final(error) => error,
-            Failure::Broken(reason) => Error::Socket(reason),
-        };
-        let stream = self.connect(address, reconnect::CONNECT_TIMEOUT).map_err(to_error)?;
+        let stream = self.connect(address, reconnect::CONNECT_TIMEOUT).map_err(Failure::into_error)?;
         let mut hello = Vec::new();
         encode_hello(&mut hello)?;
         let answered = stream.socket.set_read_timeout(Some(timeout)).and_then(|()| {
@@ -106,7 +102,7 @@ impl Tls {
         match answered {
             Ok(count) => Ok(count > 0),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => Ok(false),
-            Err(error) => Err(to_error(error.into())),
+            Err(error) => Err(Failure::from(error).into_error()),
         }
     }
 

@@ -127,6 +127,14 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
+    /// Returns the error for a caller that does not reconnect.
+    pub fn into_error(self) -> Error {
+        match self {
+            Self::Broken(reason) => Error::Socket(reason),
+            Self::Final(error) => error,
+        }
+    }
+
     /// Returns a failure if the engine's error is an authentication error. `was_authenticated` indicates whether the
     /// client had already authenticated on this connection.
     pub fn of_access(code: &str, message: &str, was_authenticated: bool) -> Option<Self> {

@@ -86,8 +86,7 @@ impl Subscribing {
                 self.rejected.pop_front();
             }
             if self.connection.is_granted {
-                self.connection.unacked_count = self.connection.unacked_count.saturating_sub(1);
-                wire::encode_reject(&mut self.connection.output, SUB, offset, reason)?;
+                self.reject_at(offset, reason)?;
             }
         }
         Ok(())
