@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use eventstream_net::tls::Validity;
@@ -12,6 +12,7 @@ use eventstream_text::prometheus::Family;
 use serde_json::{Value, json};
 
 use crate::config::{Config, TlsFiles, system_ca_paths};
+use crate::sync::lock;
 
 pub const METRIC: &str = "certificate_expiry_timestamp_seconds";
 pub const METRIC_HELP: &str = "Expiry time of each certificate and CA, by `setting` and `subject`, as Unix time.";
@@ -38,7 +39,7 @@ pub fn files(section: &str, tls: Option<&TlsFiles>) -> Vec<(String, PathBuf)> {
 /// Reports these files, each with its setting, instead of the earlier ones.
 pub fn watch(files: impl Iterator<Item = (String, PathBuf)>) {
     let watched = files.map(|(setting, path)| WatchedFile { setting, path, dates: BTreeMap::new(), read_at: None });
-    *FILES.lock().unwrap_or_else(PoisonError::into_inner) = watched.collect();
+    *lock(&FILES) = watched.collect();
 }
 
 pub fn watch_bridges(config: &Config) {
@@ -48,7 +49,7 @@ pub fn watch_bridges(config: &Config) {
 }
 
 fn current() -> MutexGuard<'static, Vec<WatchedFile>> {
-    let mut files = FILES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut files = lock(&FILES);
     for file in files.iter_mut().filter(|file| file.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL)) {
         file.read_at = Some(Instant::now());
         let dates = Validity::in_file(&file.path, file.setting.ends_with("cert_file"));

@@ -6,13 +6,14 @@
 //! - **Invariant**: the events that a closed lane still has are not acked, and so stay in the log.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use foldhash::HashSet;
 
 use crate::heap::wait_for_work;
 use crate::item::{ChunkSlice, FileLine, HeldItem, Item};
+use crate::sync::lock;
 
 /// Limits for one batch of events.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,7 +38,7 @@ impl Refused {
     pub fn of(lanes: &[Arc<BridgeLane>]) -> Self {
         let mut all = Self::default();
         for lane in lanes {
-            let refused = &lane.lock().refused;
+            let refused = &lock(&lane.state).refused;
             all.count += refused.count;
             all.payload_bytes += refused.payload_bytes;
             all.topics.extend_from_slice(&refused.topics);
@@ -88,7 +89,7 @@ impl BridgeLane {
     }
 
     pub fn push(&self, slice: ChunkSlice) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let before = state.queued_count;
         state.queued_count += slice.len();
         state.queued.push_back(slice);
@@ -100,13 +101,13 @@ impl BridgeLane {
 
     /// Returns the number of events in the lane.
     pub fn len(&self) -> usize {
-        let state = self.lock();
+        let state = lock(&self.state);
         state.queued_count + state.taken_count
     }
 
     /// Flushes the current partial batch. Used when no more events can arrive until some are acked.
     pub fn flush(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         // If the queue is empty, the next batch can still wait to fill up.
         state.is_flush_requested = !state.queued.is_empty();
         self.has_changed.notify_one();
@@ -114,13 +115,13 @@ impl BridgeLane {
 
     /// Closes the lane. The writer may take further batches until `stops_at`.
     pub fn close(&self, stops_at: Instant) {
-        self.lock().stops_at.get_or_insert(stops_at);
+        lock(&self.state).stops_at.get_or_insert(stops_at);
         self.has_changed.notify_one();
     }
 
     /// Returns whether the writer may only finish what it has begun to send.
     pub fn has_stopped(&self) -> bool {
-        self.lock().has_stopped()
+        lock(&self.state).has_stopped()
     }
 
     /// Waits for the next batch. Returns an empty batch if no events are ready by `retry_at`, and `None` once the lane
@@ -129,7 +130,7 @@ impl BridgeLane {
         let batch = &self.batch;
         let is_empty = |state: &mut State| state.queued.is_empty() && !state.is_closed();
         let until_retry = || retry_at.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()));
-        let mut state = wait_for_work(&self.has_changed, self.lock(), until_retry(), is_empty);
+        let mut state = wait_for_work(&self.has_changed, lock(&self.state), until_retry(), is_empty);
         state.wanted_count = wanted_count.min(batch.events);
         let has_capacity = |state: &mut State| {
             state.queued_count < state.wanted_count && !state.is_flush_requested && !state.is_closed()
@@ -155,7 +156,7 @@ impl BridgeLane {
     }
 
     fn take(&self, mut count: usize) -> Vec<ChunkSlice> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let mut slices = Vec::new();
         (state.queued_count, state.taken_count) = (state.queued_count - count, state.taken_count + count);
         while let Some(mut slice) = state.queued.pop_front_if(|_| count > 0) {
@@ -170,7 +171,7 @@ impl BridgeLane {
 
     /// Frees the events of a lane whose writer has exited.
     pub fn clear(&self) {
-        *self.lock() = State::default();
+        *lock(&self.state) = State::default();
     }
 
     /// Records the events that the writer still holds after a batch, and whether the target is refusing them.
@@ -182,12 +183,8 @@ impl BridgeLane {
             let topics = vec![Arc::new(HashSet::from_iter(topics).into_iter().map(str::to_owned).collect())];
             refused = Refused { count, payload_bytes: items.iter().map(|it| it.event.payload.len()).sum(), topics };
         }
-        let state = &mut *self.lock();
+        let state = &mut *lock(&self.state);
         (state.taken_count, state.refused) = (count, refused);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

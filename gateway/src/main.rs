@@ -10,6 +10,7 @@
 //! Each module uses only the modules listed above it:
 //!
 //! ```text
+//! sync      locks that ignore poisoning
 //! heap      the allocator
 //! liveness  detects connections whose packets vanish
 //! positions sets of log positions
@@ -60,6 +61,7 @@ mod shape;
 mod snmp;
 mod status;
 mod stop;
+mod sync;
 mod targets;
 mod template;
 

@@ -5,7 +5,7 @@ pub mod port;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use axum::Router;
 use axum::http::StatusCode;
@@ -17,6 +17,7 @@ use eventstream_text::throttle::Throttle;
 
 use crate::item::Item;
 use crate::lane::BridgeLane;
+use crate::sync::lock;
 
 /// The state of a bridge, which has one reader or, for unreplicated topics in a cluster, one for each node.
 #[derive(Default)]
@@ -31,10 +32,6 @@ pub struct BridgeStatus {
     pub is_removed: AtomicBool,
     /// Possible duplicates that only a stopping bridge knows of. It shares this count with its successors.
     pub repeated_after_stop: Arc<AtomicU64>,
-}
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl BridgeStatus {

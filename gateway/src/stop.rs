@@ -2,8 +2,10 @@
 //!
 //! - **Threads**: the supervisor sets it, and the readers and writers read it.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use crate::sync::lock;
 
 #[derive(Default)]
 pub struct Stop {
@@ -22,48 +24,44 @@ struct State {
 impl Stop {
     /// Stops the readers now, and the writers once their lanes are empty or `drain_time` has passed.
     pub fn request(&self, drain_time: Duration) {
-        self.lock().drain_until.get_or_insert(Instant::now() + drain_time);
+        lock(&self.state).drain_until.get_or_insert(Instant::now() + drain_time);
         self.has_changed.notify_all();
     }
 
     pub fn is_requested(&self) -> bool {
-        self.lock().drain_until.is_some()
+        lock(&self.state).drain_until.is_some()
     }
 
     pub fn drain_until(&self) -> Instant {
-        self.lock().drain_until.unwrap_or_else(Instant::now)
+        lock(&self.state).drain_until.unwrap_or_else(Instant::now)
     }
 
     /// Sets the deadline to `timeout` after the drain or after now, unless it is already earlier.
     pub fn limit(&self, timeout: Duration) {
         let latest = self.drain_until().max(Instant::now()) + timeout;
-        let deadline = &mut self.lock().deadline;
+        let deadline = &mut lock(&self.state).deadline;
         *deadline = Some(deadline.map_or(latest, |earlier| earlier.min(latest)));
     }
 
     /// Returns whether the writers keep waiting for a stalled receiver.
     pub fn is_unlimited(&self) -> bool {
-        let state = self.lock();
+        let state = lock(&self.state);
         state.drain_until.is_some() && state.deadline.is_none()
     }
 
     /// Returns whether the deadline passed at least `margin` ago.
     pub fn is_overdue(&self, margin: Duration) -> bool {
-        self.lock().deadline.is_some_and(|deadline| deadline + margin <= Instant::now())
+        lock(&self.state).deadline.is_some_and(|deadline| deadline + margin <= Instant::now())
     }
 
     /// Returns whether at most `margin` is left until the deadline.
     pub fn is_near_deadline(&self, margin: Duration) -> bool {
-        self.lock().deadline.is_some_and(|deadline| deadline <= Instant::now() + margin)
+        lock(&self.state).deadline.is_some_and(|deadline| deadline <= Instant::now() + margin)
     }
 
     /// Waits up to `timeout` for the signal. Returns whether the stop was requested.
     pub fn wait(&self, timeout: Duration) -> bool {
-        let waited = self.has_changed.wait_timeout_while(self.lock(), timeout, |it| it.drain_until.is_none());
+        let waited = self.has_changed.wait_timeout_while(lock(&self.state), timeout, |it| it.drain_until.is_none());
         waited.unwrap_or_else(PoisonError::into_inner).0.drain_until.is_some()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -21,7 +21,7 @@ use self::preview::Preview;
 use self::running::EngineLink;
 pub use self::service::follow;
 use crate::config::Log;
-use crate::status::lock;
+use crate::sync::lock;
 use crate::targets::ENGINE_OUTPUT;
 use crate::{FAILED, inputs, start_log};
 

@@ -17,7 +17,7 @@ use super::review;
 use super::service::EngineFile;
 use crate::bridge::{Bridges, suspend_scans};
 use crate::config::{Bridge, Config};
-use crate::status::lock;
+use crate::sync::lock;
 use crate::{inputs, run, start_log};
 
 /// Time after which unchanged states are sent again, to show that the gateway is alive.

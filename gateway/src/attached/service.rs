@@ -18,7 +18,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
 use super::running::EngineLink;
 use crate::print_warning;
-use crate::status::lock;
+use crate::sync::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(2);

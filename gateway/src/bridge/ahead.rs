@@ -35,7 +35,8 @@ use crate::config::{self, IN_FLIGHT_MAX};
 use crate::item::{Events, READ_AHEAD_SUB};
 use crate::lane::Refused;
 use crate::positions::{PositionSet, position};
-use crate::status::{Status, lock};
+use crate::status::Status;
+use crate::sync::lock;
 
 /// How long the engine may be unreachable before a second subscription is closed.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);

@@ -23,8 +23,9 @@ use super::progress::Progress;
 use super::reader::{Exit, Reader};
 use super::spawn;
 use crate::lane::BridgeLane;
-use crate::status::{BridgeStatus, Status, lock};
+use crate::status::{BridgeStatus, Status};
 use crate::stop::Stop;
+use crate::sync::lock;
 use crate::{config, targets};
 
 /// Returns a reader's durable or group subscription.

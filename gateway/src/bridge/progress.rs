@@ -21,7 +21,8 @@ use crate::config::Bridge;
 use crate::item::{Item, READ_AHEAD_SUB};
 use crate::policy::Outcomes;
 use crate::positions::{LogPosition, PositionSet, position};
-use crate::status::{Status, lock};
+use crate::status::Status;
+use crate::sync::lock;
 use crate::targets::Receipt;
 
 /// Maximum number of ack deadlines that are extended at once, so that the requests fit in the socket buffer.

@@ -23,8 +23,9 @@ use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, UNACKNOWLEDGED, spawn};
 use crate::item::{ChunkSlice, Events, UniqueTimes};
 use crate::policy::{Evidence, Policy};
 use crate::positions::PositionSet;
-use crate::status::{BridgeStatus, Status, lock};
+use crate::status::{BridgeStatus, Status};
 use crate::stop::Stop;
+use crate::sync::lock;
 use crate::targets::{Counts, Target};
 use crate::{config, heap};
 

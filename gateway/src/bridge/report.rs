@@ -13,7 +13,8 @@ use eventstream_client::Subscriber;
 use serde_json::{Value, json};
 
 use crate::config::{Bridge, Target};
-use crate::status::{BridgeStatus, Status, lock};
+use crate::status::{BridgeStatus, Status};
+use crate::sync::lock;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Time after which a bridge that has not subscribed is down.

@@ -17,7 +17,8 @@ use crate::config;
 use crate::heap::wait_for_work;
 use crate::item::Unshaped;
 use crate::shape::Shaper;
-use crate::status::{Status, lock};
+use crate::status::Status;
+use crate::sync::lock;
 
 /// With this many threads, the engine's delivery is the limit.
 const THREADS_MAX: usize = 8;

@@ -16,7 +16,8 @@ use super::nodes::Launcher;
 use super::{UNACKNOWLEDGED, report, spawn};
 use crate::SHUTDOWN_TIMEOUT;
 use crate::config::{Bridge, Config, Engine, Target};
-use crate::status::{BridgeStatus, lock};
+use crate::status::BridgeStatus;
+use crate::sync::lock;
 use crate::targets::CLOSE_TIMEOUT;
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);

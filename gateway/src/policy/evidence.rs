@@ -5,8 +5,10 @@
 //! reset when the target starts to reject its events, so that past successes cannot mask a target that has just broken.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use crate::sync::lock;
 
 /// Time that a lane must wait after a rejection before it may spend other lanes' credit. If the target is broken, this
 /// gives the other lanes time to detect that.
@@ -57,7 +59,7 @@ impl Evidence {
     }
 
     pub fn note_stored(&self, lane: usize, count: usize) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.unexplained = 0;
         match state.stored.front_mut().filter(|(start, _)| start.elapsed().as_secs() == 0) {
             Some((_, total)) => *total += count,
@@ -69,11 +71,11 @@ impl Evidence {
     }
 
     pub fn note_first_rejection(&self, lane: usize) {
-        self.lock().lanes[lane].credit = 0;
+        lock(&self.state).lanes[lane].credit = 0;
     }
 
     pub fn note_suspects(&self, lane: usize, count: usize) {
-        self.lock().lanes[lane].suspects = count;
+        lock(&self.state).lanes[lane].suspects = count;
     }
 
     /// Returns how many events must be stored successfully before `rejected` events may be dead-lettered.
@@ -84,7 +86,7 @@ impl Evidence {
     /// Spends the credit needed to dead-letter `rejected` events. `since` is the time of the lane's first rejection.
     /// Returns `false` if there is not enough credit.
     pub fn spend(&self, lane: usize, rejected: usize, since: Instant) -> bool {
-        let (mut state, mut price) = (self.lock(), self.price(rejected));
+        let (mut state, mut price) = (lock(&self.state), self.price(rejected));
         let counts = |index, account: &Account| {
             index == lane || (since.elapsed() >= GRACE && account.last_stored + RECENT >= since)
         };
@@ -102,13 +104,13 @@ impl Evidence {
 
     /// Returns whether so few events have been rejected that they may be dead-lettered without spending credit.
     pub fn are_few(&self) -> bool {
-        let state = self.lock();
+        let state = lock(&self.state);
         state.unexplained + state.lanes.iter().map(|account| account.suspects).sum::<usize>() <= UNEXPLAINED_MAX
     }
 
     /// Returns whether the events rejected `since` then are at most a tenth of the recently stored and the `untried` ones.
     pub fn are_small_share(&self, untried: usize, since: Instant) -> bool {
-        let state = self.lock();
+        let state = lock(&self.state);
         let stored: usize = state.stored.iter().filter(|(start, _)| *start + RECENT >= since).map(|it| it.1).sum();
         let rejected: usize = state.lanes.iter().map(|account| account.suspects).sum();
         rejected <= SMALL_SHARE_MAX.min((stored + untried) / 10) && since.elapsed() < SMALL_SHARE_TIMEOUT
@@ -116,20 +118,16 @@ impl Evidence {
 
     /// Records that a lane is dead-lettering its rejected events without spending credit.
     pub fn note_unexplained(&self, lane: usize) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.unexplained += std::mem::take(&mut state.lanes[lane].suspects);
     }
 
     pub fn not_before(&self) -> Instant {
-        self.lock().not_before
+        lock(&self.state).not_before
     }
 
     pub fn postpone(&self, delay: Duration) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.not_before = state.not_before.max(Instant::now() + delay);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

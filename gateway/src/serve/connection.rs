@@ -4,7 +4,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::body::{BODY_TIMEOUT, UNCOUNTED_BYTES};
 use super::engine::connector::Stream;
 use super::memory::{Allowance, Share};
+use crate::sync::lock;
 
 /// How long to keep reading and discarding a rejected body before closing the socket.
 const LINGER: Duration = Duration::from_secs(5);
@@ -69,7 +70,7 @@ impl Connection {
     }
 
     fn unfinished(&self) -> Option<MutexGuard<'_, Unfinished>> {
-        self.unfinished.get().map(|unfinished| unfinished.lock().unwrap_or_else(PoisonError::into_inner))
+        self.unfinished.get().map(|unfinished| lock(unfinished))
     }
 
     /// Releases the memory reserved for a message once it is complete or has been abandoned.

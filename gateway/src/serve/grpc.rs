@@ -1,6 +1,6 @@
 //! The gRPC API: streaming publish and subscribe, health checks and reflection.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -35,6 +35,7 @@ use super::memory::Share;
 use super::messages::{Messages, Reader};
 use super::problem::Problem;
 use super::source::SubscriptionOptions;
+use crate::sync::lock;
 
 mod proto {
     #![allow(clippy::all, clippy::undocumented_unsafe_blocks)]
@@ -110,7 +111,7 @@ async fn admit(
 }
 
 fn admitted<T>(request: Request<T>) -> Result<(Caller, Reader), Status> {
-    let take = |Admitted(call): &Admitted| call.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let take = |Admitted(call): &Admitted| lock(call).take();
     request.extensions().get().and_then(take).ok_or_else(|| Status::internal("the call was not authenticated"))
 }
 

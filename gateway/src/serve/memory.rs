@@ -3,7 +3,7 @@
 //! Each token may use at most half of it, so that one user's stalled uploads cannot keep others from publishing.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -11,6 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::caller::{Caller, Token};
 use super::problem::Problem;
 use crate::config::Limits;
+use crate::sync::lock;
 
 pub struct Memory {
     all: Arc<Semaphore>,
@@ -42,17 +43,13 @@ impl Memory {
     /// Returns the allowance of an authenticated caller.
     pub fn of(&self, caller: &Caller) -> Allowance {
         let new = || Arc::new(Semaphore::new(self.token_bytes_max));
-        let own = caller.token.clone().map(|token| self.lock().entry(token).or_insert_with(new).clone());
+        let own = caller.token.clone().map(|token| lock(&self.by_token).entry(token).or_insert_with(new).clone());
         Allowance([own, Some(self.all.clone())])
     }
 
     /// Removes the budgets of tokens that have no requests in flight.
     pub fn clean_up(&self) {
-        self.lock().retain(|_, own| Arc::strong_count(own) > 1);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Token, Arc<Semaphore>>> {
-        self.by_token.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.by_token).retain(|_, own| Arc::strong_count(own) > 1);
     }
 }
 

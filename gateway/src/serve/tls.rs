@@ -1,13 +1,14 @@
 //! The gateway's server certificate. A renewed certificate is picked up without a restart, unless it is invalid and
 //! the current one is not.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use eventstream_net::tls::{EXPIRES_SOON, Validity};
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::Certificate;
+use crate::sync::lock;
 
 pub struct Tls {
     files: Certificate,
@@ -30,7 +31,7 @@ impl Tls {
     /// Reloads the certificate and key files.
     pub fn renew(&self) {
         let read = acceptor(&self.files);
-        let mut current = self.lock();
+        let mut current = lock(&self.current);
         let logged = current.logged.take();
         let read = read.and_then(|(acceptor, validity)| match validity.check() {
             Err(why) if current.validity.check().is_ok() => Err(format!("listen.tls.cert_file: {why}")),
@@ -65,11 +66,7 @@ impl Tls {
     }
 
     pub fn acceptor(&self) -> TlsAcceptor {
-        self.lock().acceptor.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Current> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.current).acceptor.clone()
     }
 }
 

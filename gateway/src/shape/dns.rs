@@ -16,7 +16,7 @@ use eventstream_text::throttle::Throttle;
 use foldhash::{HashMap, HashSet};
 
 use super::turns::Turn;
-use crate::status::lock;
+use crate::sync::lock;
 
 /// Number of addresses at which the cache is cleared.
 const CACHED_MAX: usize = 200_000;

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use crate::status::lock;
+use crate::sync::lock;
 
 #[derive(Default)]
 struct Finished {

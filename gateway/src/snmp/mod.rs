@@ -25,7 +25,7 @@ use eventstream_text::throttle::Throttle;
 
 use self::table::{Interfaces, Table};
 use crate::config::{Router, Snmp};
-use crate::status::lock;
+use crate::sync::lock;
 
 pub const METRIC: &str = "snmp_up";
 pub const METRIC_HELP: &str = "1 if a router's last poll succeeded and is in the table of interfaces, 0 otherwise.";

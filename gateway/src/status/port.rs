@@ -1,7 +1,7 @@
 //! Listens on `status.address`, until the process exits.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::Router;
@@ -10,13 +10,15 @@ use axum::serve::Listener;
 use eventstream_http::Connections;
 use tokio::net::TcpListener;
 
+use crate::sync::lock;
+
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 static ERROR: Mutex<Option<String>> = Mutex::new(None);
 
 /// Returns the reason why the port is not open yet.
 pub fn error() -> Option<String> {
-    ERROR.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    lock(&ERROR).clone()
 }
 
 /// Serves `/livez` and the routes of `router`, now or as soon as the port can be opened. Returns the end of the `READY`
@@ -43,7 +45,7 @@ pub async fn listen(address: SocketAddr, router: Router) -> String {
 async fn bind(address: SocketAddr) -> Option<(TcpListener, SocketAddr)> {
     let bound = TcpListener::bind(address).await.and_then(|listener| listener.local_addr().map(|at| (listener, at)));
     let error = bound.as_ref().err().map(|error| format!("status.address {address}: {error}"));
-    *ERROR.lock().unwrap_or_else(PoisonError::into_inner) = error;
+    *lock(&ERROR) = error;
     bound.ok()
 }
 

@@ -1,7 +1,7 @@
 //! The HTTP client of the HTTP, ClickHouse and S3 targets.
 
 use std::io::ErrorKind;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -20,6 +20,7 @@ use super::redact::without_secrets;
 use super::watch::{FileWatch, UNUSABLE_FILES, warn_of_unusable_files};
 use super::{Failure, Fault, tls};
 use crate::config::TlsFiles;
+use crate::sync::lock;
 
 /// Maximum body size that is sent in a single write. If the server responds early to such a request and closes the
 /// connection, the response can still be read.
@@ -128,7 +129,7 @@ impl Client {
         if self.is_renamed && request.headers_ref().is_some_and(|headers| !headers.contains_key(HOST)) {
             request = request.header(HOST, &self.host);
         }
-        let (agent, outdated) = self.connector.lock().unwrap_or_else(PoisonError::into_inner).current();
+        let (agent, outdated) = lock(&self.connector).current();
         let sent = request.headers_ref().cloned();
         let response = match request.method_ref() {
             Some(&Method::GET) => request.body(()).map(|request| agent.run(request)),

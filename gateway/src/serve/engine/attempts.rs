@@ -12,7 +12,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
+use crate::sync::lock;
 
 /// The window over which the engine counts authentication failures.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -106,10 +107,6 @@ impl Attempts {
         Arc::new(Self { check, state: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Checks whether the engine accepts this caller, using the cached result if possible.
     pub async fn authenticate(self: &Arc<Self>, caller: &Caller) -> Verdict {
         let mut deadline = None;
@@ -126,7 +123,7 @@ impl Attempts {
     }
 
     fn step(self: &Arc<Self>, caller: &Caller) -> Step {
-        let (mut state, token) = (self.lock(), &caller.token);
+        let (mut state, token) = (lock(&self.state), &caller.token);
         let Some(known) = state.known.get_mut(token) else { return self.step_of_unknown(&mut state, caller) };
         let (verdict, age) = (known.verdict.clone(), known.checked.elapsed());
         if verdict.is_ok() {
@@ -197,7 +194,7 @@ impl Attempts {
         let attempts = self.clone();
         tokio::spawn(async move {
             let verdict = (attempts.check)(token.clone()).await;
-            let mut state = attempts.lock();
+            let mut state = lock(&attempts.state);
             state.pending.remove(&token);
             state.record(token, &verdict, budget);
             sender.send_replace(Some(verdict));
@@ -208,7 +205,7 @@ impl Attempts {
     /// Rechecks a previously accepted token, and returns the error if it has been revoked.
     pub async fn revocation(self: Arc<Self>, token: Option<Token>) -> Option<Problem> {
         let check = {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             if let Some(refusal) = state.refusal(&token) {
                 return Some(refusal);
             }
@@ -220,15 +217,15 @@ impl Attempts {
     /// Waits for a permit to authenticate another connection with this token. Fails if the token was refused in the
     /// meantime.
     pub async fn admit(&self, token: &Option<Token>) -> Result<Option<OwnedSemaphorePermit>, Problem> {
-        let uses = token.as_ref().and_then(|_| Some(self.lock().known.get(token)?.uses.clone()));
+        let uses = token.as_ref().and_then(|_| Some(lock(&self.state).known.get(token)?.uses.clone()));
         let Some(uses) = uses else { return Ok(None) };
         let permit = timeout(WAIT_MAX, uses.acquire_owned()).await.map_err(|_| busy())?.ok();
-        self.lock().refusal(token).map_or(Ok(permit), Err)
+        lock(&self.state).refusal(token).map_or(Ok(permit), Err)
     }
 
     /// Marks the token as refused if a connection failed because of an authentication error.
     pub fn note(&self, token: &Option<Token>, problem: &Problem) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         // Many requests share one connection, so count its failure only once.
         if problem.is_unauthenticated() && state.refusal(token).is_none() {
             state.record(token.clone(), &Err(problem.clone()), Budget::Repeated);
@@ -237,7 +234,7 @@ impl Attempts {
 
     /// Evicts tokens that were refused long ago from the cache.
     pub fn clean_up(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.known.retain(|_, known| known.verdict.is_ok() || known.checked.elapsed() < REFUSAL_TTL);
         state.known_bytes = state.known.keys().map(bytes_of).sum();
     }

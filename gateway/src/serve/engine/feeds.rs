@@ -5,7 +5,7 @@
 //! the engine are reported in the same way.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -20,6 +20,7 @@ use super::upstream::Upstream;
 use crate::serve::caller::{Caller, Token};
 use crate::serve::problem::Problem;
 use crate::serve::text;
+use crate::sync::lock;
 
 /// Number of chunks buffered for the slowest caller. Together with the chunk size below, this matches the engine's
 /// buffer for one client.
@@ -77,12 +78,8 @@ pub struct Listener {
 }
 
 impl Feeds {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Arc<OnceCell<Arc<Feed>>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn remove(&self, key: &Key, cell: &Arc<OnceCell<Arc<Feed>>>) {
-        let mut feeds = self.lock();
+        let mut feeds = lock(&self.0);
         if feeds.get(key).is_some_and(|known| Arc::ptr_eq(known, cell)) {
             feeds.remove(key);
         }
@@ -95,7 +92,7 @@ impl Engine {
         self.admit_reader(caller).await?;
         let key = (caller.token.clone(), topics);
         loop {
-            let cell = self.feeds.lock().entry(key.clone()).or_default().clone();
+            let cell = lock(&self.feeds.0).entry(key.clone()).or_default().clone();
             let begun = cell.get_or_try_init(|| async {
                 let upstream = self.subscribe(caller, key.1.subscription()).await?;
                 let feed = Arc::new(Feed(Mutex::new(State { sender: Some(Sender::new(TEXTS)), next: 0 })));
@@ -123,12 +120,8 @@ impl Engine {
 }
 
 impl Feed {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn listener(&self) -> Option<Listener> {
-        let state = self.lock();
+        let state = lock(&self.0);
         let receiver = state.sender.as_ref()?.subscribe();
         Some(Listener { receiver, next: state.next, ending: None })
     }
@@ -149,8 +142,8 @@ impl Feed {
             while let Ok(Some(one)) = &delivery {
                 match one {
                     Delivery::Dropped(missing) => {
-                        self.lock().send(std::mem::take(&mut blocks), std::mem::take(&mut count));
-                        self.lock().skip(*missing);
+                        lock(&self.0).send(std::mem::take(&mut blocks), std::mem::take(&mut count));
+                        lock(&self.0).skip(*missing);
                     }
                     one => text::append(&mut blocks, one),
                 }
@@ -159,18 +152,18 @@ impl Feed {
             }
             if let Err(problem) = delivery {
                 text::append_problem(&mut blocks, &problem);
-                let mut state = self.lock();
+                let mut state = lock(&self.0);
                 let last = Text { first: state.next, count, blocks: blocks.into(), ending: Some(problem.status) };
                 // Sending fails only if there are no listeners.
                 let _ = state.sender.take().map(|sender| sender.send(last));
                 return;
             }
-            self.lock().send(blocks, count);
+            lock(&self.0).send(blocks, count);
         }
     }
 
     fn close_if_unused(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let is_unused = state.sender.as_ref().is_none_or(|sender| sender.receiver_count() == 0);
         if is_unused {
             state.sender = None;

@@ -6,7 +6,7 @@
 //! - **Overload**: only a few questions are in flight. There are none for a publisher on loopback, and about one a
 //!   second if the engine's verdict does not depend on the caller.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -19,6 +19,7 @@ use super::connector::{CHECK_TIMEOUT, CallerVerdict, Connector};
 use super::publishers::GIVE_UP_AFTER;
 use crate::serve::caller::{Caller, Peer};
 use crate::serve::problem::Problem;
+use crate::sync::lock;
 
 const QUESTIONS_MAX: usize = 16;
 /// How long the gateway relies on a verdict for any caller. The engine's next run may have other settings.
@@ -45,12 +46,8 @@ impl Default for Peers {
 }
 
 impl Peers {
-    fn open_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.open_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn is_open(&self) -> bool {
-        self.open_at().is_some_and(|at| at.elapsed() < VERDICT_TTL)
+        lock(&self.open_at).is_some_and(|at| at.elapsed() < VERDICT_TTL)
     }
 
     pub async fn admit(&self, connector: &Connector, caller: &Caller, intent: Intent) -> Result<(), Problem> {
@@ -73,7 +70,7 @@ impl Peers {
                     verdict => break verdict?,
                 }
             };
-            *self.open_at() = matches!(verdict, CallerVerdict::AnyCaller).then(Instant::now);
+            *lock(&self.open_at) = matches!(verdict, CallerVerdict::AnyCaller).then(Instant::now);
             Ok(verdict)
         };
         let late = |_| Err(Error::Socket(format!("no response within {CHECK_TIMEOUT:?}")));

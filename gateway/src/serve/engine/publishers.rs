@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use eventstream_client::{Error, Message, Options, Publisher, Receipt};
@@ -12,6 +12,7 @@ use super::Outcome;
 use crate::config::{EngineAddress, Limits};
 use crate::serve::caller::Token;
 use crate::serve::problem::Problem;
+use crate::sync::lock;
 
 /// Maximum number of tokens that may publish concurrently. Each needs its own threads and connection.
 const PUBLISHERS_MAX: usize = 1024;
@@ -97,10 +98,10 @@ impl Publishers {
     }
 
     fn of(&self, token: Option<&Token>) -> Result<Arc<PooledPublisher>, Problem> {
-        let mut open = self.lock();
+        let mut open = lock(&self.open);
         let token = token.cloned();
         if let Some(shared) = open.get(&token) {
-            *shared.used.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+            *lock(&shared.used) = Instant::now();
             return Ok(shared.clone());
         }
         if open.len() >= PUBLISHERS_MAX {
@@ -124,15 +125,11 @@ impl Publishers {
     /// have been idle for longer than `IDLE_MAX`.
     pub fn clean_up(&self) {
         let is_used = |shared: &Arc<PooledPublisher>| {
-            let used = *shared.used.lock().unwrap_or_else(PoisonError::into_inner);
+            let used = *lock(&shared.used);
             Arc::strong_count(shared) > 1 || used.elapsed() < IDLE_MAX
         };
-        let mut open = self.lock();
+        let mut open = lock(&self.open);
         open.values().for_each(|shared| shared.log_late_resends());
         open.retain(|_, shared| is_used(shared));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Option<Token>, Arc<PooledPublisher>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,12 +1,13 @@
 //! Warns about fields that probably do not end up where the operator expects them.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use eventstream_record::{Field, Fields};
 use foldhash::HashSet;
 
 use super::{Column, Source};
+use crate::sync::lock;
 
 const LOG_TARGET: &str = "eventstream_gateway::target::columns::audit";
 
@@ -31,7 +32,7 @@ impl Warnings {
     }
 
     pub fn warn_because(&self, text: &str, reason: Option<&str>) {
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = lock(&self.logged);
         if logged.len() < WARNINGS_MAX && !logged.contains(text) {
             tracing::warn!(target: LOG_TARGET, table = self.table, reason, "{text}");
             logged.insert(text.to_owned());

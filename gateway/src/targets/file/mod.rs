@@ -40,7 +40,7 @@ use super::text::escape_controls;
 use super::{Counts, Failure, Fault, Receipt, Response, Target};
 use crate::config::{self, FileRule, FileTarget, LineFormat};
 use crate::item::{FileLine, Item, count_in_first_log, prefetched};
-use crate::status::lock;
+use crate::sync::lock;
 
 /// The writer of each bridge. A bridge has a target for each node that it reads, but all write the same files.
 static WRITERS: Mutex<BTreeMap<String, Weak<Mutex<Writer>>>> = Mutex::new(BTreeMap::new());

@@ -21,7 +21,7 @@ use rustix::io::Errno;
 
 use crate::config::{STANDARD_ERROR, is_standard_stream};
 use crate::item::FileLine;
-use crate::status::lock;
+use crate::sync::lock;
 
 /// `PIPE_BUF` of Linux. A pipe that is ready also accepts this much without blocking.
 const ATOMIC_BYTES: usize = 4096;

@@ -6,7 +6,7 @@
 //! - **Overload**: the lane limits the number of records in the producer.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use rdkafka::producer::{BaseProducer, Producer as _, ProducerContext, PurgeConfi
 
 use super::health::Health;
 use crate::config::{KafkaTarget, NO_KERBEROS};
+use crate::sync::lock;
 use crate::targets::watch::{FileWatch, warn_of_unusable_files};
 use crate::targets::{classify, read_secret};
 
@@ -54,17 +55,13 @@ struct Received {
 }
 
 impl Inbox {
-    fn lock(&self) -> MutexGuard<'_, Received> {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn health<T>(&self, read: impl FnOnce(&Health) -> T) -> T {
-        read(&self.lock().health)
+        read(&lock(&self.received).health)
     }
 
     /// Waits for `count` reports, and returns those that arrive before the timeout.
     pub fn take(&self, count: usize, timeout: Duration) -> Vec<(usize, Report)> {
-        let mut received = self.lock();
+        let mut received = lock(&self.received);
         received.awaited_count = count;
         let waited = self.is_complete.wait_timeout_while(received, timeout, |received| received.reports.len() < count);
         std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.reports)
@@ -72,7 +69,7 @@ impl Inbox {
 
     /// Returns the number of records since the last call that have failed, but that Kafka may have stored.
     pub fn take_uncertain_count(&self) -> u64 {
-        let received = &mut *self.lock();
+        let received = &mut *lock(&self.received);
         if received.health.may_have_sent() { std::mem::take(&mut received.uncertain_count) } else { 0 }
     }
 }
@@ -81,11 +78,11 @@ impl ClientContext for Inbox {
     /// Logs librdkafka's messages at debug level, because the bridge itself reports errors that affect events.
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         tracing::debug!(target: LOG_TARGET, facility, "{message}");
-        self.lock().health.note_log(level, facility, message);
+        lock(&self.received).health.note_log(level, facility, message);
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        self.lock().health.note_error(code_of(&error), reason);
+        lock(&self.received).health.note_error(code_of(&error), reason);
     }
 }
 
@@ -95,7 +92,7 @@ impl ProducerContext for Inbox {
 
     fn delivery(&self, result: &DeliveryResult<'_>, id: usize) {
         let report = result.as_ref().map(drop).map_err(|(error, _)| code_of(error));
-        let mut received = self.lock();
+        let mut received = lock(&self.received);
         match report {
             Ok(()) => received.health.note_delivery(),
             Err(code) => {
@@ -145,7 +142,7 @@ impl Producer {
             settings.set("sasl.password", read_secret(path)?);
         }
         let inbox = Inbox::default();
-        inbox.lock().health = Health::new(settings.get("security.protocol").unwrap_or_default());
+        lock(&inbox.received).health = Health::new(settings.get("security.protocol").unwrap_or_default());
         let client: Arc<Client> = Arc::new(settings.create_with_context(inbox).map_err(describe)?);
         let inbox = client.context().clone();
         let username = settings.get("sasl.username").unwrap_or_default().to_owned();
@@ -213,14 +210,14 @@ impl Poller {
     fn note_connection(&self, client: &Client) {
         let has_connected = self.inbox.health(|health| health.has_connected);
         if !has_connected && client.client().fetch_cluster_id(Duration::ZERO).is_some() {
-            self.inbox.lock().health.has_connected = true;
+            lock(&self.inbox.received).health.has_connected = true;
         }
     }
 
     fn renew_password(&mut self, client: &Client) -> Result<(), String> {
         if let Some(path) = self.config.password_file.as_ref().filter(|_| self.password.has_changed()) {
             client.client().sasl_set_credentials(&self.username, &read_secret(path)?).map_err(describe)?;
-            self.inbox.lock().health.note_new_password();
+            lock(&self.inbox.received).health.note_new_password();
         }
         Ok(())
     }
@@ -229,7 +226,7 @@ impl Poller {
         client.purge(PurgeConfig::default().queue().inflight());
         self.note_connection(client);
         let _ = client.flush(PURGE_TIMEOUT);
-        let Received { purged_count, health, .. } = &*self.inbox.lock();
+        let Received { purged_count, health, .. } = &*lock(&self.inbox.received);
         if *purged_count > 0 && health.may_have_sent() {
             tracing::warn!(
                 target: LOG_TARGET,

@@ -9,8 +9,8 @@ use super::paths::Paths;
 use crate::config::{Bridge, GraphiteTarget};
 use crate::item::{Item, count_in_first_log};
 use crate::positions::PositionSet;
-use crate::status::lock;
 use crate::stop::Stop;
+use crate::sync::lock;
 use crate::targets::stream::Unconfirmed;
 use crate::targets::{Counts, Failure, Fault, Receipt, Response, Target};
 

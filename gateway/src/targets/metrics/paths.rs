@@ -1,7 +1,7 @@
 //! Turns events into Graphite's lines. statsd rows follow `backends/graphite.js` of the reference statsd.
 
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use eventstream_text::throttle::Throttle;
 use foldhash::HashMap;
@@ -11,6 +11,7 @@ use super::merge::{Amount, Merge, Merger, Row, Rule};
 use super::record::{Record, SECOND_NS, StatsdRow, percentile_of};
 use crate::config::{Added, GraphiteTarget, Shape};
 use crate::item::Item;
+use crate::sync::lock;
 use crate::template::{Names, Naming, Source, Template};
 
 const LOG_TARGET: &str = "eventstream_gateway::target::metrics::windows";
@@ -123,7 +124,7 @@ impl Paths {
             rules: renamed.chain(added).chain(keys.iter().map(|key| (key.clone(), Rule::Constant))).collect(),
             keys,
             merger: merger.clone(),
-            connection: merger.lock().unwrap_or_else(PoisonError::into_inner).add_connection(),
+            connection: lock(merger).add_connection(),
             created_ns: jiff::Timestamp::now().as_nanosecond() as i64,
             incomplete_count: 0,
             incomplete_log: Throttle::default(),
@@ -138,7 +139,7 @@ impl Paths {
         if !item.shaped.other_series.is_empty() {
             record.merge_into_other(&config.tags);
         }
-        let mut merger = merger.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut merger = lock(&merger);
         let mut lines = Lines { record: &record, own: &own, merge: merger.start(item, row), time_s: row.time_s, out };
         match (&config.name, record.statsd()) {
             (Some(name), statsd) => self.append_record(name, item, statsd.map(|row| row.kind), &mut lines)?,
