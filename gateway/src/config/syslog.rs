@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use eventstream_json::hex;
 use eventstream_settings::{Boolean, Computed, list, nullable, range, section, settings, words};
 use ring::digest::{self, Algorithm};
 
@@ -83,8 +84,7 @@ pub struct Fingerprint {
 
 impl Fingerprint {
     pub fn matches(&self, certificate: &[u8]) -> bool {
-        let hash = digest::digest(self.algorithm, certificate);
-        hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>() == self.digits
+        hex(digest::digest(self.algorithm, certificate).as_ref()) == self.digits
     }
 }
 

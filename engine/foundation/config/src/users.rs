@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use eventstream_protocol::TopicFilter;
 use eventstream_settings::{
     Computed, Findings, Item, Kind, list, nullable, optional, range, section, settings, text, zero_is_none,
@@ -101,7 +102,7 @@ impl User {
 
 /// Formats a hash as hexadecimal.
 pub fn hex_of(hash: &TokenHash) -> String {
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER_PERMISSIVE.encode(hash)
 }
 
 fn hex<S: Serializer>(hash: &Option<TokenHash>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -186,15 +187,7 @@ fn token_hash(text: &str) -> Result<TokenHash, String> {
         };
         format!("{what}: expected 64 hexadecimal digits, as written by `eventstream user add`")
     };
-    let mut hash = TokenHash::default();
-    if text.len() != 2 * hash.len() || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(wrong());
-    }
-    for (byte, digits) in hash.iter_mut().zip(text.as_bytes().chunks(2)) {
-        let digits = std::str::from_utf8(digits).map_err(|_| wrong())?;
-        *byte = u8::from_str_radix(digits, 16).map_err(|_| wrong())?;
-    }
-    Ok(hash)
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(wrong)
 }
 
 #[cfg(test)]
