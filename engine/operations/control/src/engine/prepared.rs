@@ -17,7 +17,7 @@ use eventstream_handover::state::{self, State};
 use eventstream_handover::takeover::Offer;
 use eventstream_handover::{Bundle, Descriptors, Name, NewSocketHook, Role};
 use eventstream_metrics::Report;
-use eventstream_nic::{NicSetup, PortKind, PreparedNic, ReleasedDevices, holder_name};
+use eventstream_nic::{NicSetup, PreparedNic, ReleasedDevices};
 use eventstream_server::access::Directory;
 use eventstream_server::tls::{Prepared, TlsTasks, Tolerance};
 use eventstream_storage::StorageError;
@@ -152,8 +152,7 @@ impl<F: Handlers> EngineBuilder<F> {
 }
 
 impl<F: Handlers> PreparedEngine<F> {
-    /// Checks what can be checked while the engine that made `offer` is running, and allocates the memory. The offer is
-    /// empty if that engine is a release without takeovers.
+    /// Checks what can be checked while the engine that made `offer` is running, and allocates the memory.
     pub fn prepare_takeover(&mut self, offer: &Offer) -> Result<(), EngineError> {
         let config = &self.builder.config;
         eventstream_storage::version::check(offer.state_version, state::VERSION).map_err(newer_state)?;
@@ -167,10 +166,8 @@ impl<F: Handlers> PreparedEngine<F> {
             config.storage.directory.as_ref().filter(|path| Some(*path) != offer.data_directory.as_ref())
         {
             // The predecessor may know the same directory under another path.
-            let is_predecessor = |error: &StorageError| match offer.run_id.as_str() {
-                "" => error.is_locked(),
-                run_id => error.lock_owner().is_some_and(|owner| owner.run_id == run_id),
-            };
+            let is_predecessor =
+                |error: &StorageError| error.lock_owner().is_some_and(|owner| owner.run_id == offer.run_id);
             let error = lock_error(path).filter(|error| !is_predecessor(error));
             error.map_or(Ok(()), |error| Err(EngineError(error.to_string())))?;
         }
@@ -356,10 +353,7 @@ fn check_ports(config: &Config, offered: &[Name]) -> Result<(), EngineError> {
         wanted.push((Role::Admin, SocketAddr::new(config.admin.address, config.admin.port)));
     }
     for (role, mut address) in wanted {
-        // A release without takeovers does not list its sockets.
-        let kind = if role == Role::Udp { PortKind::Udp } else { PortKind::Tcp };
-        let is_an_engines = || holder_name(kind, address).is_some_and(|name| name.starts_with("eventstream"));
-        if offered.iter().any(|name| name.is_on_port(role, address.port())) || offered.is_empty() && is_an_engines() {
+        if offered.iter().any(|name| name.is_on_port(role, address.port())) {
             address.set_port(0);
         }
         let bound = match role {
