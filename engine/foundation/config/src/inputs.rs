@@ -1,6 +1,6 @@
 //! Inputs: ports that accept raw datagrams or lines as events, instead of the engine's wire format.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use eventstream_settings::{
     Boolean, Computed, Item, Kind, Limit, Settings, convert, list, nullable, optional, range, section, settings, text,
@@ -11,7 +11,7 @@ use super::copies::{self, CopyReceiver};
 use super::decoding::{self, Decoding};
 use super::document::shown;
 use super::ids::{self, IdKind, IdOptions, InputId};
-use super::ingest::interface_name;
+use super::ingest::{Listen, interface_name};
 use super::key::{self, InputKey, KEY_PLACEHOLDER};
 use super::kinds::ip_address;
 use super::senders::Senders;
@@ -93,6 +93,12 @@ impl Input {
     /// Returns the input's UDP or TCP port, or 0 if neither is set.
     pub fn port(&self) -> u16 {
         self.udp_port.or(self.tcp_port).unwrap_or_default()
+    }
+
+    /// Returns the address that its sockets are bound to.
+    pub fn socket_address(&self, listen: &Listen) -> SocketAddr {
+        let default = if self.udp_port.is_some() { listen.udp_address } else { listen.tcp_address };
+        SocketAddr::new(self.address.unwrap_or(default), self.port())
     }
 
     /// Returns whether connections from `address` start with a PROXY protocol header.

@@ -274,13 +274,13 @@ impl Config {
 
     /// Returns a one-line description of where an input listens.
     pub fn describe_input(&self, input: &Input) -> String {
-        let (protocol, default) = match (input.tcp_port, &input.stream.tls) {
-            (None, _) => ("udp", self.listen.udp_address),
-            (Some(_), None) => ("tcp", self.listen.tcp_address),
-            (Some(_), Some(_)) => ("tls", self.listen.tcp_address),
+        let protocol = match (input.tcp_port, &input.stream.tls) {
+            (None, _) => "udp",
+            (Some(_), None) => "tcp",
+            (Some(_), Some(_)) => "tls",
         };
-        let address = std::net::SocketAddr::new(input.address.unwrap_or(default), input.port());
-        let is_local = input.address.is_none() && default.is_loopback();
+        let address = input.socket_address(&self.listen);
+        let is_local = input.address.is_none() && address.ip().is_loopback();
         let hint = if is_local {
             " (this host only; to accept traffic from other hosts, change the address under `listen` or in the \
              input's settings)"

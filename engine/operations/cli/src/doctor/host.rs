@@ -96,11 +96,8 @@ fn all_ports(config: &Config) -> Vec<(PortKind, SocketAddr, String)> {
         ports.push((PortKind::Tcp, (config.admin.address, config.admin.port).into(), "admin.port".to_owned()));
     }
     for input in &config.inputs {
-        let (kind, address) = match input.udp_port {
-            Some(_) => (PortKind::Udp, listen.udp_address),
-            None => (PortKind::Tcp, listen.tcp_address),
-        };
-        ports.push((kind, (input.address.unwrap_or(address), input.port()).into(), format!("input {}", input.name)));
+        let kind = if input.udp_port.is_some() { PortKind::Udp } else { PortKind::Tcp };
+        ports.push((kind, input.socket_address(listen), format!("input {}", input.name)));
     }
     // Port 0 means any free port.
     ports.retain(|(_, address, _)| address.port() != 0);

@@ -340,10 +340,7 @@ fn check_ports(config: &Config, offered: &[Name]) -> Result<(), EngineError> {
     let mut wanted = vec![(Role::Udp, SocketAddr::new(listen.udp_address, listen.udp_port))];
     wanted.extend(config.tcp.enabled.then_some((Role::Tcp, SocketAddr::new(listen.tcp_address, listen.tcp_port))));
     for input in &config.inputs {
-        wanted
-            .extend(input.udp_port.map(|port| (Role::Udp, (input.address.unwrap_or(listen.udp_address), port).into())));
-        wanted
-            .extend(input.tcp_port.map(|port| (Role::Tcp, (input.address.unwrap_or(listen.tcp_address), port).into())));
+        wanted.push((if input.udp_port.is_some() { Role::Udp } else { Role::Tcp }, input.socket_address(listen)));
     }
     if config.cluster.is_on() {
         wanted.push((Role::Cluster, wiring::cluster_address::listen_address(config, None)?));

@@ -208,21 +208,17 @@ impl InputPorts {
         Ok(true)
     }
 
-    fn has_inherited(&self, input: &Input, Config { listen, .. }: &Config) -> bool {
-        let (role, default) = if input.udp_port.is_some() {
-            (Role::UdpInput, listen.udp_address)
-        } else {
-            (Role::TcpInput, listen.tcp_address)
-        };
-        self.descriptors.has_inherited(role, (input.address.unwrap_or(default), input.port()).into())
+    fn has_inherited(&self, input: &Input, config: &Config) -> bool {
+        let role = if input.udp_port.is_some() { Role::UdpInput } else { Role::TcpInput };
+        self.descriptors.has_inherited(role, input.socket_address(&config.listen))
     }
 
     fn bind(&self, input: &Input, config: &Config) -> Result<Bound, String> {
+        let address = input.socket_address(&config.listen).ip();
         if input.udp_port.is_some() {
             let sockets = udp_sockets::bind_input(&self.descriptors, config, input, self.layout)?;
-            return Ok(Bound::Udp(input.address.unwrap_or(config.listen.udp_address), sockets));
+            return Ok(Bound::Udp(address, sockets));
         }
-        let address = input.address.unwrap_or(config.listen.tcp_address);
         let listeners = LineListener::open(&self.descriptors, input, address, self.agents.tcp.len(), &self.admission)?;
         Ok(Bound::Tcp(address, listeners))
     }
