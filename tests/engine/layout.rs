@@ -63,7 +63,9 @@ fn data_threads_are_pinned_and_all_others_keep_off_their_cpus() {
         let threads = Vec::from_iter(running);
         let is_confined = |(name, cpus): &(String, Vec<usize>)| name == "data" || !cpus.contains(&last);
         let is_named = |wanted| threads.iter().any(|(name, _)| name == wanted);
-        if threads.iter().all(is_confined) && is_named("control") && is_named("subscribers") || Instant::now() > deadline {
+        if threads.iter().all(is_confined) && is_named("control") && is_named("subscribers")
+            || Instant::now() > deadline
+        {
             break threads;
         }
         std::thread::sleep(Duration::from_millis(10));
