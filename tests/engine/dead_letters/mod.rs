@@ -344,7 +344,7 @@ fn recovery_follows_references_between_dead_letter_queues() {
         frame: first.frame,
     };
     let mut shed = queue(LetterQueue::Shed);
-    let place = shed.append_rejected(&letter, (None, None), first.time_ns, Some(was)).unwrap();
+    let place = shed.append(&letter, (None, None), first.time_ns, Some(was)).unwrap();
     assert_eq!(shed.remove(place, true, first.time_ns), Ok(true));
     shed.close(1).unwrap();
     drop((shed, failed));

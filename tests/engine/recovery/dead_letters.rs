@@ -37,7 +37,7 @@ fn filled(path: &Path) {
         for (second, (_, reason, topic)) in (1000..).zip(letters).filter(|(_, letter)| letter.0 == queue) {
             let frame = frame(topic, b"payload");
             let letter = Letter { class: Class::Transactional, reason, arrival_ns: 5, frame: &frame };
-            open.append(&letter, second * 1_000_000_000).unwrap();
+            open.append(&letter, (None, None), second * 1_000_000_000, None).unwrap();
         }
         open.close(0).unwrap();
     }

@@ -18,5 +18,5 @@ compare::assert_same_results(&payloads, None, Some(&compare::summary("a", "bytes
     compare::assert_same_results(&payloads, None, Some(&compare::summary("a b/24", "bytes", "b")));
 
     let (mut reader, rows) = (eventstream_record::columns::ColumnReader::default(), Vec::from_iter(0..4));
-    _ = reader.open(data, rows.len()).and_then(|()| reader.print(&rows));
+    _ = reader.open(data, rows.len(), None).and_then(|()| reader.print(&rows));
 });

@@ -48,7 +48,7 @@ fuzz_target!(|bytes: &[u8]| {
     let mut processor = Processor::new(&plan, &Exporters::new(limits, |step| step()));
     let mut buffer = [0; 256];
     for datagram in bytes.split(|&byte| byte == 0xfe) {
-        processor.start([1; 16], NOW_NS);
+        processor.start([1; 16], 0, NOW_NS);
         loop {
             let (bytes, step) = processor.fill(datagram, &mut buffer);
             events(&buffer[..bytes]).chain(processor.take_pending()).for_each(|(topic, payload)| check(topic, payload));

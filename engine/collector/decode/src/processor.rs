@@ -143,14 +143,9 @@ impl Processor {
     /// Starts a datagram or line. The previous one must have reached [`Step::Done`].
     ///
     /// `source` is the sender's address, IPv6-mapped if it is IPv4. `now_ns` is the arrival time since the Unix epoch.
+    /// The source `port` separates flow exporters at one address.
     #[inline]
-    pub fn start(&mut self, source: [u8; 16], now_ns: i64) {
-        self.start_from(source, 0, now_ns);
-    }
-
-    /// Like [`start`](Self::start), with the source port, which separates flow exporters at one address.
-    #[inline]
-    pub fn start_from(&mut self, source: [u8; 16], port: u16, now_ns: i64) {
+    pub fn start(&mut self, source: [u8; 16], port: u16, now_ns: i64) {
         debug_assert!(self.outcome.is_some() && !self.stages.frames.has_pending());
         (self.source, self.now_ns, self.outcome) = (Address(u128::from_be_bytes(source)), now_ns, None);
         self.previous.clear();

@@ -43,7 +43,7 @@ impl Input {
     fn flush(&mut self, lines: &str) -> Vec<Outcome> {
         let (mut agent, mut partial) =
             (Processor::new(&self.plan, &Exporters::default()), self.plan.aggregations()[0].partial());
-        agent.start_from([self.sender; 16], 1, self.now_ns);
+        agent.start([self.sender; 16], 1, self.now_ns);
         let _ = agent.fill(lines.as_bytes(), &mut [0; 2048]);
         assert!(agent.swap(&mut partial) && self.merger.absorb(&mut partial));
         let (window, mut outcomes) = (Window::at(self.now_ns, Duration::from_secs(10)), Vec::new());

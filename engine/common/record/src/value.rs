@@ -282,8 +282,6 @@ pub enum Found<'a> {
 }
 
 impl Found<'_> {
-    pub const ABSENT: Self = Self::Value(Value::Absent);
-
     #[inline(always)]
     pub fn is_absent(self) -> bool {
         matches!(self, Self::Value(Value::Absent))

@@ -107,7 +107,7 @@ pub fn frame_of(line: &RecordLine<'_>) -> Result<Vec<u8>, String> {
 }
 
 /// Builds the record that a line describes, using the result of [`frame_of`].
-pub fn record_of<'f>(line: &'f RecordLine<'_>, frame: &'f [u8], now_ns: u64) -> Result<Record<'f>, String> {
+pub fn record_of<'f>(line: &'f RecordLine<'_>, frame: &'f [u8]) -> Result<Record<'f>, String> {
     let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == line.kind);
     let kind = kind.filter(|kind| matches!(kind, Kind::Event | Kind::DeadLetter));
     let (reason, consumer) = match &line.reason {
@@ -116,7 +116,7 @@ pub fn record_of<'f>(line: &'f RecordLine<'_>, frame: &'f [u8], now_ns: u64) -> 
             .map(|(reason, group)| (reason.code(), group.filter(|_| reason == DeadLetterReason::Consumer)))?,
     };
     Ok(Record {
-        time_ns: if line.time_ns == 0 { now_ns } else { line.time_ns },
+        time_ns: line.time_ns,
         class: line.class,
         kind: kind.ok_or_else(|| format!("kind: a record of kind `{}` cannot be imported", line.kind))?,
         reason,
@@ -194,7 +194,7 @@ mod tests {
             let line = ParsedLine::parse(text.as_bytes(), Dialect::Base64).unwrap().unwrap().record().unwrap();
             let made = frame_of(&line).unwrap();
             prop_assert_eq!(&made, &frame);
-            let record = record_of(&line, &made, 0).unwrap();
+            let record = record_of(&line, &made).unwrap();
             let Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, .. } = record;
             prop_assert_eq!((time_ns, class, kind, reason), (7, Class::Batch, Kind::DeadLetter, 8));
             prop_assert_eq!((consumer, rejection), (Some("g.1"), Some("no card")));
@@ -207,9 +207,9 @@ mod tests {
         let read = |text: &str| {
             let line = ParsedLine::parse(text.as_bytes(), Dialect::Base64)?.unwrap().record()?;
             let frame = frame_of(&line)?;
-            record_of(&line, &frame, 42).map(|record| (record.time_ns, record.frame.len()))
+            record_of(&line, &frame).map(|record| (record.time_ns, record.frame.len()))
         };
-        assert_eq!(read(r#"{"class": "batch", "topic": "a", "payload": "AAA="}"#), Ok((42, 4 + 3 + 1 + 2)));
+        assert_eq!(read(r#"{"class": "batch", "topic": "a", "payload": "AAA="}"#), Ok((0, 4 + 3 + 1 + 2)));
         for (wrong, why) in [
             (r#"{"class": "fast", "topic": "a", "payload": ""}"#, "class: `fast` is not one of"),
             (r#"{"class": "batch", "topic": "", "payload": ""}"#, "topic ``: "),

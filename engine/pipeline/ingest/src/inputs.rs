@@ -178,11 +178,6 @@ impl InputTable {
         self.configured().iter().chain(&self.frame_port)
     }
 
-    /// Returns all entries, including those that the last reload removed.
-    pub fn entries(&self) -> &[InputEntry] {
-        &self.entries
-    }
-
     #[inline]
     fn index_of(&self, port: u16) -> Option<(usize, InputFormat)> {
         let index = self.ports.iter().position(|(known, _)| *known == Some(port))?;

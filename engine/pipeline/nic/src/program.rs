@@ -16,8 +16,8 @@ use aya::Ebpf;
 use aya::maps::{Array, MapData, PerCpuArray, PerCpuValues, XskMap};
 use eventstream_steer::Verdict;
 use eventstream_steer::maps::{
-    self, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, MEMBER_COUNT, MODE_PARKED, MODE_REFUSE, MODE_STEER,
-    Members, PASS_PARTIAL_CHECKSUMS, SteerConfig,
+    self, CHECKSUM_PASS, MEMBER_COUNT, MODE_PARKED, MODE_REFUSE, MODE_STEER, Members, PASS_PARTIAL_CHECKSUMS,
+    SteerConfig,
 };
 
 use super::addresses::NetWatch;
@@ -91,17 +91,8 @@ impl Drop for SteerProgram {
 
 impl SteerProgram {
     /// Loads the program and fills the maps that do not depend on sockets. The error message is meant for the operator.
-    pub fn load(options: &XdpOptions, verify_checksum: bool) -> Result<Self, String> {
-        let policy = match options.verify_udp_checksum {
-            _ if !verify_checksum => CHECKSUM_UNVERIFIED,
-            ChecksumPolicy::Always => CHECKSUM_DROP,
-            _ => CHECKSUM_PASS,
-        };
-        Self::load_variant(options, maps::STEER_PROGRAM, policy, None)
-    }
-
-    /// Like [`load`](Self::load), but loads the named variant of the program, optionally for the members of a `bond`.
-    pub(super) fn load_variant(
+    /// `name` selects the variant of the program, which may be for the members of a `bond`.
+    pub(super) fn load(
         options: &XdpOptions,
         name: &'static str,
         verify_checksum: u32,

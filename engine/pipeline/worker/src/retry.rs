@@ -147,10 +147,6 @@ impl RetryQueue {
             self.schedule.last_due_ns = 0;
         }
     }
-
-    pub fn pool(&self) -> &eventstream_core::memory::FramePool {
-        self.spill.pool()
-    }
 }
 
 #[cfg(test)]

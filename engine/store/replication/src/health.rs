@@ -172,7 +172,6 @@ mod tests {
                 applied: Tip { index: applied, ..Tip::default() },
                 members: [].into(),
                 peers: Vec::new(),
-                inbox_full: 0,
                 refusals: Vec::new(),
                 failure: None,
                 is_catching_up: false,

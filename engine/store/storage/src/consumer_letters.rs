@@ -186,7 +186,7 @@ impl ConsumerLetterReceiver {
             let ticket = (*consumer, origin.offset);
             let reason = DeadLetterReason::Consumer;
             let record = Letter { class: *class, reason, arrival_ns: *arrival_ns, frame };
-            match failed.append_rejected(
+            match failed.append(
                 &record,
                 (Some(FailedIn { group, origin: *origin }), rejection.as_deref()),
                 time_ns,

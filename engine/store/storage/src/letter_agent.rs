@@ -205,7 +205,7 @@ impl LetterAgent {
         let queue = if reason.is_shed() { LetterQueue::Shed } else { LetterQueue::Failed };
         let letters = Queues { failed, shed }.into(queue);
         let rejection = rejection.map(rejection_text).filter(|text| !text.is_empty());
-        let appended = letters.append_rejected(&letter, (None, rejection.as_deref()), time_ns, was.map(|(was, _)| was));
+        let appended = letters.append(&letter, (None, rejection.as_deref()), time_ns, was.map(|(was, _)| was));
         match &appended {
             Ok(position) => {
                 if let (Some(number), Some(replayer)) = (number, &mut self.replayer) {

@@ -62,7 +62,7 @@ fn published(decoder: Decoder, filter: Option<&str>) -> Option<Vec<String>> {
     let plan = Plan::new(Spec { raw: decoder == Decoder::Syslog, ..spec }).ok()?;
     let (mut processor, mut payloads) = (Processor::new(&plan, &Exporters::default()), Vec::new());
     for datagram in datagrams(decoder) {
-        processor.start(sender(1), NOW_NS);
+        processor.start(sender(1), 0, NOW_NS);
         while let (_, Step::Full) = processor.fill(&datagram, &mut []) {
             payloads.extend(processor.take_pending().map(|(_, payload)| payload.to_vec()));
         }

@@ -45,7 +45,7 @@ fn extracted(input: &mut Input, line: impl AsRef<[u8]>) -> Value {
 /// Returns a payload as text, in which duplicate keys would show.
 fn payload(spec: Spec, message: &[u8]) -> String {
     let (mut processor, mut buffer) = (Processor::new(&Plan::new(spec).unwrap(), &Exporters::default()), [0; 4096]);
-    processor.start(sender(1), NOW_NS);
+    processor.start(sender(1), 0, NOW_NS);
     let bytes = processor.fill(message, &mut buffer).0;
     String::from_utf8(events(&buffer[..bytes]).next().unwrap().1.to_vec()).unwrap()
 }
@@ -152,7 +152,7 @@ fn corrupt_text_gives_valid_json_without_allocating() {
                 corrupt
             });
             for corrupt in replaced.iter().map(Vec::as_slice).chain([&line.as_bytes()[..position]]) {
-                processor.start(sender(1), NOW_NS);
+                processor.start(sender(1), 0, NOW_NS);
                 let mut bytes = 0;
                 on_data_path(&mut || bytes = processor.fill(corrupt, &mut buffer).0);
                 serde_json::from_slice::<Value>(events(&buffer[..bytes]).next().unwrap().1).unwrap();

@@ -233,7 +233,7 @@ fn run(seed: u64, keeps_sets: bool) -> Results {
             table.publish(interface_names(random, keeps_sets || seed.is_multiple_of(2)));
         }
         let datagram = random_datagram(random, &templates, number);
-        agent.start(sender(1), start_ns + i64::from(number) * 3_000_000_000);
+        agent.start(sender(1), 0, start_ns + i64::from(number) * 3_000_000_000);
         agent.shed(*[Shed::Events, Shed::Records].get(random.usize(..20)).unwrap_or(&Shed::Nothing));
         let mut step = Step::Full;
         while step == Step::Full {
@@ -280,7 +280,7 @@ fn assert_stored(mut writer: ColumnWriter, payloads: &[String]) {
     let mut block = Vec::new();
     writer.finish(&[], Packing::Quick, &mut block).unwrap();
     let mut reader = ColumnReader::default();
-    reader.open(&block, payloads.len()).unwrap();
+    reader.open(&block, payloads.len(), None).unwrap();
     reader.print(&Vec::from_iter(0..payloads.len() as u32)).unwrap();
     for (row, payload) in (0..).zip(payloads) {
         assert_eq!(String::from_utf8_lossy(reader.payload(row)), *payload);
@@ -328,7 +328,7 @@ fn a_datagram_fills_one_set_whatever_its_framing() {
     for datagram in [framed([256, 256]), framed([256, 257]), framed([258, 258]), framed([257, 258]), sflow] {
         let mut agent = Processor::new(&plan, &Exporters::default()).with_rows(true).with_sets(true);
         let mut buffer = [0; 4096];
-        agent.start(sender(1), NOW_NS);
+        agent.start(sender(1), 0, NOW_NS);
         let (bytes, step) = agent.fill(&datagram, &mut buffer);
         let row_counts = Vec::from_iter(events(&buffer[..bytes]).map(|(_, payload)| printed(payload).len()));
         assert_eq!((row_counts, step), (vec![6], Step::Done(None)), "{datagram:?}");

@@ -41,7 +41,7 @@ fn consecutive_flows_each_report_their_own_origin() {
 fn the_longest_origin_is_complete() {
     let (address, plan) = ([0xab; 16], Plan::new(Spec::new(Decoder::Flow, "flows")).unwrap());
     let (mut processor, mut buffer) = (Processor::new(&plan, &Exporters::default()), [0; 1024]);
-    processor.start(address, NOW_NS);
+    processor.start(address, 0, NOW_NS);
     let (bytes, _) = processor.fill(&v9(u32::MAX, &[set(0, &shorts(&[256, 1, 1, 4])), set(256, &[0; 4])]), &mut buffer);
     let flow: serde_json::Value = serde_json::from_slice(events(&buffer[..bytes]).next().unwrap().1).unwrap();
     let address = std::net::Ipv6Addr::from(address).to_string();

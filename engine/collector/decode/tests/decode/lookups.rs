@@ -180,7 +180,7 @@ fn lookups_neither_allocate_nor_free_when_the_table_changes() {
     publish(&shared, "11.0.0.0", 8, 2);
     let (datagram, mut buffer) = (v5(1, 1), [0; 2048]);
     on_data_path(|| {
-        input.agents[0].start_from(sender(1), input.port, NOW_NS);
+        input.agents[0].start(sender(1), input.port, NOW_NS);
         input.agents[0].fill(&datagram, &mut buffer);
     });
     assert_eq!((data_path_allocations(), input.agents[0].counts().lookups()), (Some(0), &[[0, 1]][..]));

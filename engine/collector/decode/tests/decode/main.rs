@@ -120,7 +120,7 @@ impl Input {
 
     fn send_to(&mut self, agent: usize, host: u8, payload: impl AsRef<[u8]>) -> Vec<Value> {
         let (agent, mut buffer, mut events) = (&mut self.agents[agent], vec![0; self.buffer_bytes], Vec::new());
-        agent.start_from(sender(host), self.port, self.now_ns);
+        agent.start(sender(host), self.port, self.now_ns);
         agent.shed(self.shed);
         loop {
             let (bytes, step) = agent.fill(payload.as_ref(), &mut buffer);

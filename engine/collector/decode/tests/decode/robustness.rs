@@ -67,7 +67,7 @@ fn the_steady_state_does_not_allocate() {
         let mut partials: Vec<_> = plan.aggregations().iter().map(Aggregation::partial).collect();
         let mut run = || {
             for _ in 0..100 {
-                processor.start(sender(1), NOW_NS);
+                processor.start(sender(1), 0, NOW_NS);
                 while let (_, Step::Full) = processor.fill(&payload, &mut buffer) {}
             }
             assert!(partials.iter_mut().all(|partial| processor.swap(partial)));

@@ -38,7 +38,7 @@ fn run(flows: &[[i64; 4]], is_stalled: bool, correct_clocks: bool) -> [Sums; 2] 
     for (&[arrival, start, end, bytes], sequence) in flows.iter().zip(0..) {
         let record = words(&[NOW_NS / SECOND_NS + start, NOW_NS / SECOND_NS + end, bytes].map(|word| word as u32));
         window.end_ns = NOW_NS + arrival * SECOND_NS;
-        agent.start(sender(1), window.end_ns);
+        agent.start(sender(1), 0, window.end_ns);
         let used = agent.fill(&ipfix(1, sequence, &[template.clone(), set(256, &record)]), &mut buffer).0;
         assert!(events(&buffer[..used]).all(|(topic, payload)| query.process(topic, payload, window.end_ns)));
         // The second exchange returns the tables.
@@ -107,7 +107,7 @@ fn each_window_gets_its_exact_share_of_two_sums() {
                     *sums = [sums[0] + u64::from(second + 1 == end), sums[1] + bytes, sums[2] + packets];
                 }
             }
-            agent.start(sender(1), now as i64 * SECOND_NS);
+            agent.start(sender(1), 0, now as i64 * SECOND_NS);
             agent.fill(&ipfix(1, sequence, &[template.clone(), set(256, &records)]), &mut [0; 2048]);
         }
         let mut merger = plan.aggregations()[0].merger();
@@ -146,7 +146,7 @@ fn flows_without_times_keep_their_rate_in_a_stall() {
         let sets = [set(2, &shorts(&[256, 1, 1, 4])), set(256, &words(&[1]))];
         agent.set_stall(NOW_NS..end_ns);
         for sequence in 0..100 * seconds as u32 {
-            agent.start(sender(1), end_ns - SECOND_NS - 1);
+            agent.start(sender(1), 0, end_ns - SECOND_NS - 1);
             agent.fill(&if is_sflow { sflow() } else { ipfix(1, sequence, &sets) }, &mut [0; 2048]);
         }
         assert!(merger.absorb(&mut agent.into_partials()[0]));
@@ -176,7 +176,7 @@ fn only_flows_with_a_duration_delay_rows() {
         let end = (window.start_ns / SECOND_NS) as u32;
         // The fourth flow has lasted for the two windows before it. The others have no duration.
         let record = if second == 3 { [end - 2, end, 200] } else { [end, end, 1] };
-        agent.start(sender(1), window.start_ns);
+        agent.start(sender(1), 0, window.start_ns);
         agent.fill(&ipfix(1, second, &[template.clone(), set(256, &words(&record))]), &mut [0; 2048]);
         spare.set_time(window.end_ns);
         assert!(agent.swap(&mut spare) && merger.absorb(&mut spare));
@@ -215,7 +215,7 @@ fn rows_of_batch(flows: &[[u8; 6]], spread: Option<Duration>) -> Vec<Vec<Vec<Cel
     let mut agent = Processor::new(&plan, &Exporters::default());
     let template = set(2, &shorts(&[256, 6, 27, 16, 10, 1, 14, 1, 1, 1, 232, 1, 233, 1]));
     let records = Vec::from_iter(flows.iter().flat_map(|flow| [&[0x20; 15][..], flow].concat()));
-    agent.start(sender(1), NOW_NS);
+    agent.start(sender(1), 0, NOW_NS);
     agent.fill(&ipfix(1, 0, &[template, set(256, &records)]), &mut []);
     let rows = |(aggregation, mut partial): (&Aggregation, Partial)| {
         let mut merger = aggregation.merger();

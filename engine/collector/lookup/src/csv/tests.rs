@@ -54,7 +54,7 @@ fn added_by(bytes: &[u8], spec: &FileSpec, fields: &[&str], objects: &[&str]) ->
     let plan = Plan::new(Spec { lookups: vec![lookup], ..Spec::new(Decoder::Json, "t") }).unwrap();
     let (mut processor, mut buffer) = (Processor::new(&plan, &Exporters::default()), [0; 4096]);
     let look_up = |object: &&str| {
-        processor.start([0; 16], 0);
+        processor.start([0; 16], 0, 0);
         let length = processor.fill(object.as_bytes(), &mut buffer).0;
         let payload = str::from_utf8(events(&buffer[..length]).next().unwrap().1).unwrap();
         payload[object.len() - 1..].trim_matches([',', '}']).to_owned()

@@ -61,13 +61,9 @@ pub struct ColumnReader {
 
 impl ColumnReader {
     /// Starts a block of `row_count` rows. `bytes` is a body whose checksum has been verified, and may end with zeros.
-    pub fn open(&mut self, bytes: &[u8], row_count: usize) -> Option<()> {
-        self.open_head(bytes, row_count, None)
-    }
-
-    /// Like [`open`](Self::open). With a `source` for the parts, `bytes` need only reach the end of the
-    /// [head](super::head_bytes), and the reader verifies what it uses.
-    pub fn open_head(&mut self, bytes: &[u8], row_count: usize, source: Option<PartSource>) -> Option<()> {
+    /// With a `source` for the parts, it need only reach the end of the [head](super::head_bytes), and the reader
+    /// verifies what it uses.
+    pub fn open(&mut self, bytes: &[u8], row_count: usize, source: Option<PartSource>) -> Option<()> {
         [&mut self.shapes, &mut self.narrow].into_iter().for_each(Vec::clear);
         self.values.clear();
         self.kept_count = 0;

@@ -18,7 +18,7 @@ fn written(writer: &mut ColumnWriter, payloads: &[impl AsRef<[u8]>]) -> (Vec<u8>
 /// Checks that the split payloads are printed exactly, in two passes. Returns whether each was split.
 fn round_trip(writer: &mut ColumnWriter, reader: &mut ColumnReader, payloads: &[impl AsRef<[u8]>]) -> Vec<bool> {
     let (bytes, split) = written(writer, payloads);
-    reader.open(&[&bytes[..], &[0; 7]].concat(), payloads.len()).unwrap();
+    reader.open(&[&bytes[..], &[0; 7]].concat(), payloads.len(), None).unwrap();
     let rows = Vec::from_iter(0..payloads.len() as u32);
     for step in [3, 1] {
         reader.print(&Vec::from_iter(rows.iter().copied().skip(step - 1).step_by(step))).unwrap();
@@ -84,7 +84,8 @@ proptest! {
         for (position, byte) in faults {
             let length = bytes.len();
             position.checked_rem(length).into_iter().for_each(|position| bytes[position] = byte);
-            let _ = reader.open(&bytes, payloads.len()).and_then(|()| reader.print(&Vec::from_iter(0..payloads.len() as u32)));
+            let rows = Vec::from_iter(0..payloads.len() as u32);
+            let _ = reader.open(&bytes, payloads.len(), None).and_then(|()| reader.print(&rows));
             prop_assert!(reader.buffer_bytes() < 2 * JSON_BYTES_MAX);
         }
     }
@@ -135,7 +136,7 @@ fn stored_columns_keep_their_meaning() {
     ];
     let stored = include_bytes!("stored.bin");
     let mut reader = ColumnReader::default();
-    reader.open(stored, 3).and_then(|()| reader.print(&[0, 1, 2])).unwrap();
+    reader.open(stored, 3, None).and_then(|()| reader.print(&[0, 1, 2])).unwrap();
     assert_eq!([0, 1, 2].map(|row| reader.payload(row)), [payloads[0].as_bytes(), b"", payloads[2].as_bytes()]);
 }
 
@@ -212,7 +213,7 @@ fn merged_rows(seed: u64) -> (Vec<u8>, Vec<Vec<u8>>) {
             payloads.push(json);
         }
         small.finish(&[], Packing::Quick, &mut body).unwrap();
-        reader.open(&std::mem::take(&mut body), count).unwrap();
+        reader.open(&std::mem::take(&mut body), count, None).unwrap();
         assert_eq!(large.append(&mut reader, count, &mut Digest::default()), Some(true));
     }
     large.finish(&[], Packing::Compressed, &mut body).unwrap();
@@ -225,7 +226,7 @@ fn read_in_parts(body: Vec<u8>, count: usize) -> Option<Vec<Vec<u8>>> {
         (ColumnReader::default(), Vec::from_iter(0..count as u32), body.get(..head_bytes(&body)?)?.to_vec());
     let source: PartSource =
         Box::new(move |at, part| body.get(at..at + part.len()).map(|found| part.copy_from_slice(found)));
-    reader.open_head(&head, count, Some(source)).and_then(|()| reader.print(&rows))?;
+    reader.open(&head, count, Some(source)).and_then(|()| reader.print(&rows))?;
     Some(rows.iter().map(|row| reader.payload(*row).to_vec()).collect())
 }
 
@@ -270,7 +271,7 @@ fn the_lines_of_one_origin_share_few_frames() {
         let topics = Vec::from_iter(origins.iter().map(|origin| if case.starts_with("topic") { *origin } else { 0 }));
         let rows = Vec::from_iter((0..3000).filter(|row| origins[*row as usize] == 7));
         let mut reader = ColumnReader::default();
-        reader.open(&with_frames(&payloads, &topics), 3000).and_then(|()| reader.print(&rows)).unwrap();
+        reader.open(&with_frames(&payloads, &topics), 3000, None).and_then(|()| reader.print(&rows)).unwrap();
         assert!(rows.iter().all(|row| reader.payload(*row) == payloads[*row as usize].as_bytes()), "{case}");
         assert!(reader.text.len() < 3 * FRAME_BYTES, "{case}: {}", reader.text.len());
     }
@@ -281,7 +282,7 @@ fn the_addresses_of_flows_get_no_frames() {
     let flow = |number: u64| format!(r#"{{"src_addr":"2001:db8:1234:5678:9abc:def0:1234:{number:x}"}}"#);
     let body = with_frames(&Vec::from_iter((0..8000).map(flow)), &Vec::from_iter((0..8000).map(|row| row % 2)));
     let mut reader = ColumnReader::default();
-    reader.open(&body, 8000).unwrap();
+    reader.open(&body, 8000, None).unwrap();
     assert!(!reader.has_frames());
 }
 
@@ -290,12 +291,12 @@ fn malformed_frames_cause_no_panic() {
     let payloads = Vec::from_iter((0..140).map(|number| format!(r#"{{"m":"\"{:-<1000}"}}"#, number % 136)));
     let intact = with_frames(&payloads, &Vec::from_iter((0..140).map(|row| row % 4)));
     let mut reader = ColumnReader::default();
-    assert!(reader.open(&intact, 140).is_some() && reader.has_frames());
+    assert!(reader.open(&intact, 140, None).is_some() && reader.has_frames());
     let clue = Clue::new(b"7", false);
     for position in 0..intact.len() {
         let mut body = intact.clone();
         body[position] ^= 1 << (position % 8);
-        let _ = reader.open(&body, 140).and_then(|()| {
+        let _ = reader.open(&body, 140, None).and_then(|()| {
             reader.print(&[1, 139])?;
             let (column, _) = reader.used_columns().pop().filter(|(_, kind)| !kind.is_numeric())?;
             reader.candidates(column, &Vec::from_iter((0..140).step_by(4)), &clue)
@@ -337,7 +338,7 @@ fn sets_keep_their_values_while_their_shapes_come_and_go() {
         let mut body = Vec::new();
         writer.finish(&[], Packing::Quick, &mut body).unwrap();
         let rows = Vec::from_iter(0..payloads.len() as u32);
-        reader.open(&body, rows.len()).and_then(|()| reader.print(&rows)).unwrap();
+        reader.open(&body, rows.len(), None).and_then(|()| reader.print(&rows)).unwrap();
         assert!(rows.iter().map(|row| reader.payload(*row)).eq(&payloads), "{set_count} sets");
     }
     assert!((1..400).contains(&refused_count), "{refused_count}");
@@ -353,11 +354,11 @@ fn digest_of_merged(writers: &mut [ColumnWriter; 2], payloads: &[String], block_
         block.iter().for_each(|payload| assert!(small.push(payload.as_bytes())));
         let packing = if block_rows.is_multiple_of(2) { Packing::Quick } else { Packing::Compressed };
         small.finish(&[], packing, &mut body).unwrap();
-        reader.open(&std::mem::take(&mut body), block.len()).unwrap();
+        reader.open(&std::mem::take(&mut body), block.len(), None).unwrap();
         assert_eq!(large.append(&mut reader, block.len(), &mut of_sources), Some(true));
     }
     large.finish(&[], Packing::Compressed, &mut body).unwrap();
-    reader.open(&body, payloads.len()).unwrap();
+    reader.open(&body, payloads.len(), None).unwrap();
     let mut digest = Digest::default();
     digest.add_columns(&mut reader, payloads.len()).unwrap();
     assert_eq!(digest, of_sources);

@@ -117,15 +117,6 @@ impl<'a> Node<'a> {
 }
 
 impl Value<'_> {
-    /// Returns the value as a boolean, whether it is a literal or comes from a variable.
-    pub fn boolean(&self) -> Option<bool> {
-        match self {
-            Self::Boolean(value) => Some(*value),
-            Self::Text(text) if text.has_variables() => text.trim().parse().ok(),
-            _ => None,
-        }
-    }
-
     /// Redacts this value in `message` if it came from a variable or looks like a credential.
     pub fn masked(&self, message: String) -> String {
         let Self::Text(text) = self else { return message };

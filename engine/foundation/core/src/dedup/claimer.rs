@@ -181,10 +181,6 @@ impl Claimer {
         }
     }
 
-    pub fn lookup(&self, id: EventId, now_ns: u64) -> Option<ClaimState> {
-        self.table.lookup(id, now_ns)
-    }
-
     #[inline]
     pub fn finish(&self, token: ClaimToken) {
         self.table.finish(token);

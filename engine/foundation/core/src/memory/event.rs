@@ -241,10 +241,6 @@ impl<'a> EventMaker<'a> {
             reference: self.shared.leak_checker().reference(self.shared.slot_at(self.place as u32)),
         }
     }
-
-    pub fn remaining(&self) -> u32 {
-        self.remaining
-    }
 }
 
 impl Drop for EventMaker<'_> {

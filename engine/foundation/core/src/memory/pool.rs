@@ -228,10 +228,6 @@ impl FramePool {
         self.kernel_count as usize
     }
 
-    pub fn backing(&self) -> super::Backing {
-        self.shared.region.backing()
-    }
-
     /// Returns the region's base address, which is unique among live regions.
     #[inline]
     pub fn region_address(&self) -> usize {

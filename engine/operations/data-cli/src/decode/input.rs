@@ -121,7 +121,7 @@ fn process(
     now_ns: i64,
     mut emit: impl FnMut(&[u8], &[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
-    processor.start_from(message.source, message.source_port, now_ns);
+    processor.start(message.source, message.source_port, now_ns);
     processor.inherit_header(previous);
     while let (_, Step::Full) = processor.fill(message.payload, &mut []) {
         processor.take_pending().map_or(Ok(()), |(topic, payload)| emit(topic, payload))?;

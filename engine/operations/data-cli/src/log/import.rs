@@ -130,7 +130,7 @@ impl ParsedRecord {
         let Some(parsed) = ParsedLine::of(line, dialect)? else { return Ok(None) };
         let fields = parsed.record()?;
         let frame = frame_of(&fields)?;
-        let record = record_of(&fields, &frame, 0)?;
+        let record = record_of(&fields, &frame)?;
         out.extend_from_slice(&frame);
         out.extend_from_slice(fields.stream.as_deref().unwrap_or_default().as_bytes());
         Ok(Some(Self {

@@ -152,7 +152,7 @@ impl AgentDecoder {
     pub fn start(&mut self, peer: Peer, unix_ns: i64) {
         (self.peer, self.arrival_ns, self.is_busy, self.was_used) = (peer, unix_ns, true, true);
         self.recent.prefetch(u128::from_le_bytes(peer.address));
-        self.processor.start_from(peer.address, peer.port, unix_ns);
+        self.processor.start(peer.address, peer.port, unix_ns);
     }
 
     /// Like [`start`](Self::start), for a datagram that was read at `now` on the engine's clock.

@@ -208,12 +208,12 @@ fn load_program(
     let needs_fragments = assignment.devices.iter().any(|device| Facts::of(device).needs_multi_buffer_program());
     let simplest = if needs_fragments { STEER_FRAGS_PROGRAM } else { STEER_PROGRAM };
     let Some(packet_bytes) = assignment.interface.jumbo_packet_bytes(options.frame_bytes).filter(|_| is_allowed) else {
-        return SteerProgram::load_variant(options, simplest, verify, bond);
+        return SteerProgram::load(options, simplest, verify, bond);
     };
     let cost = JumboLimit::Kernel.cost();
     *fallback = lacks_multi_buffer_sockets().then(|| format!("{}: {cost}", JumboLimit::Kernel));
     // Even with single-buffer sockets, this variant lets the driver run native XDP.
-    match SteerProgram::load_variant(options, STEER_FRAGS_PROGRAM, verify, bond) {
+    match SteerProgram::load(options, STEER_FRAGS_PROGRAM, verify, bond) {
         Ok(mut program) => {
             if fallback.is_none() {
                 program.set_packet_limit(packet_bytes)?;
@@ -223,7 +223,7 @@ fn load_program(
         }
         Err(reason) => {
             fallback.get_or_insert(format!("cannot load the multi-buffer XDP program ({reason}): {cost}"));
-            SteerProgram::load_variant(options, simplest, verify, bond)
+            SteerProgram::load(options, simplest, verify, bond)
         }
     }
 }

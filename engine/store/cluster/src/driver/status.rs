@@ -38,8 +38,6 @@ pub struct Status {
     pub applied: Tip,
     pub members: Members,
     pub peers: Vec<Peer>,
-    /// Number of peer messages dropped because the raft thread's queue was full.
-    pub inbox_full: u64,
     /// Nodes whose connections this node rejected, with the reasons.
     pub refusals: Vec<String>,
     /// The reason why the node is not participating in the cluster or is not voting. A disk fault is cleared once the
@@ -77,7 +75,6 @@ impl Status {
             applied: node.state().tip,
             members: node.state().members.clone(),
             peers: peers.collect(),
-            inbox_full: transport.inbox_full(),
             refusals: transport.refusals(),
             failure: node.log().is_catching_up().then(|| CATCHING_UP.to_owned()),
             is_catching_up: node.log().is_catching_up(),
@@ -99,7 +96,6 @@ impl Status {
             applied: Tip::default(),
             members,
             peers: Vec::new(),
-            inbox_full: 0,
             refusals: Vec::new(),
             failure: Some(failure),
             is_catching_up: false,

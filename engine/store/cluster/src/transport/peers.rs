@@ -32,7 +32,6 @@ struct Peer {
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
     pub node: u64,
-    pub address: String,
     pub is_connected: bool,
     /// The reason why the peer is not connected.
     pub trouble: Option<String>,
@@ -124,7 +123,6 @@ impl Peers {
             let links = [&peer.control.state, &peer.entries.state];
             PeerStatus {
                 node: *node,
-                address: peer.address.clone(),
                 is_connected: links.iter().all(|link| link.is_connected.load(Ordering::Relaxed)),
                 trouble: links.iter().find_map(|link| link.last_error()),
                 last_contact: peer.last_contact,

@@ -209,16 +209,11 @@ impl Letters {
     }
 
     /// Appends a dead letter. It is counted as part of the queue immediately, and becomes durable once the log's
-    /// durable offset passes it.
-    pub fn append(&mut self, letter: &Letter<'_>, time_ns: u64) -> Result<Position, Refused> {
-        self.append_rejected(letter, (None, None), time_ns, None)
-    }
-
-    /// Like [`append`](Self::append), with the consumer group that failed to process the event and its rejection message.
+    /// durable offset passes it. `failed_in` is the consumer group that failed to process the event, if any.
     ///
     /// `was` is the original of a replayed event that failed again. If it is in this queue, the new record replaces it.
     /// Otherwise the caller must remove it once the new record is durable.
-    pub fn append_rejected(
+    pub fn append(
         &mut self,
         letter: &Letter<'_>,
         (failed_in, rejection): (Option<FailedIn<'_>>, Option<&str>),

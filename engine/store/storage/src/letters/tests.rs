@@ -45,7 +45,7 @@ impl Fixture {
 fn put(letters: &mut Letters, number: u64, reason: DeadLetterReason, bytes: usize) -> Position {
     let frame = frame("t", &vec![1; bytes]);
     let letter = Letter { class: Class::Batch, reason, arrival_ns: 7, frame: &frame };
-    let position = letters.append(&letter, number).unwrap();
+    let position = letters.append(&letter, (None, None), number, None).unwrap();
     letters.write(number).unwrap();
     letters.sync(number).unwrap();
     position
@@ -144,7 +144,7 @@ fn fill_and_crash(fixture: &Fixture) -> Vec<u64> {
             160 => Some(IN_OTHER_QUEUE),
             _ => None,
         };
-        positions.push(letters.append_rejected(&letter, (None, None), number, was).unwrap());
+        positions.push(letters.append(&letter, (None, None), number, was).unwrap());
         if number % 6 == 0 {
             letters.remove(positions[number as usize / 2], false, number).unwrap();
         }
@@ -258,7 +258,9 @@ fn filters_match_reason_topic_and_time() {
     for (number, topic) in (0..).zip(["a/1", "a/2", "b/1", "a/1"]) {
         let reason = if number == 3 { DeadLetterReason::HandlerPanic } else { DeadLetterReason::Rejected };
         let frame = frame(topic, b"");
-        letters.append(&Letter { class: Class::Batch, reason, arrival_ns: 0, frame: &frame }, number).unwrap();
+        letters
+            .append(&Letter { class: Class::Batch, reason, arrival_ns: 0, frame: &frame }, (None, None), number, None)
+            .unwrap();
     }
     letters.write(0).unwrap();
     letters.sync(0).unwrap();

@@ -35,11 +35,11 @@ fn stored(payloads: &[&[u8]]) -> (Vec<u8>, Vec<u8>) {
     let (split, whole): (Vec<_>, Vec<_>) =
         (0..payloads.len() as u32).partition(|row| writer.push(payloads[*row as usize]));
     writer.finish(&[], Packing::Quick, &mut quick).unwrap();
-    reader.open(&quick, payloads.len()).unwrap();
+    reader.open(&quick, payloads.len(), None).unwrap();
     assert_eq!(writer.append(&mut reader, payloads.len(), &mut Default::default()), Some(true));
     writer.use_frames(|| vec![0; payloads.len()]);
     writer.finish(&[], Packing::Compressed, &mut body).unwrap();
-    reader.open(&body, payloads.len()).and_then(|()| reader.print(&split)).unwrap();
+    reader.open(&body, payloads.len(), None).and_then(|()| reader.print(&split)).unwrap();
     split.iter().for_each(|row| assert_eq!(reader.payload(*row), payloads[*row as usize]));
     whole.iter().for_each(|row| builder.add_payload(payloads[*row as usize]));
     builder.add_columns(&mut reader).unwrap();
@@ -66,7 +66,7 @@ pub fn compare(
         let screened = matcher.screen(&BlockFilter { bytes: filter.len(), seed: 0, read: &read });
         let screened = if uses_filter { screened } else { Some(Screened::default()) };
         let (mut matched, mut rows) = (Matched::default(), Vec::from_iter(all.clone().filter(|_| screened.is_some())));
-        reader.open(&body, all.len()).unwrap();
+        reader.open(&body, all.len(), None).unwrap();
         matcher.select(&mut reader, &mut rows, screened.unwrap_or_default(), &mut matched).unwrap();
         let block =
             Block { reader: &reader, topics: &[b"t"], topic_keys: &[], times_ns, is_in_order: true, payloads, whole };

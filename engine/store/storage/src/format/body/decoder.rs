@@ -59,7 +59,7 @@ impl BlockDecoder {
     pub fn open_verified(&mut self, header: &BlockHeader, source: Option<PartSource>) -> Option<()> {
         (header.record_count() <= BLOCK_RECORDS_MAX).then_some(())?;
         (self.header, self.is_loaded) = (*header, Default::default());
-        self.columns.open_head(&self.body, header.record_count() as usize, source)?;
+        self.columns.open(&self.body, header.record_count() as usize, source)?;
         self.decompress(Lists::TEMPLATES)?;
         self.templates.clear();
         self.keys.clear();

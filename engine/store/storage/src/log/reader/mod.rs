@@ -243,11 +243,6 @@ impl Reader {
         self.offset
     }
 
-    /// Returns the epoch of the segment being read, or the current epoch if no segment is open.
-    pub fn epoch(&self) -> u32 {
-        self.open.as_ref().map_or(self.view.last_epoch(), |open| open.segment.header.epoch)
-    }
-
     /// Reads the next record or gap. Returns `None` at the current end of the log.
     pub fn read(&mut self) -> Result<Option<Item<'_>>, StorageError> {
         self.read_before(u64::MAX)
