@@ -36,7 +36,7 @@ pub(crate) struct Term {
     pub(crate) ignores_case: bool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Schema {
     pub fields: Vec<(String, Kind)>,
     /// Prefix and type of the fields that are added when they are first used: JSON paths and statsd tags.
@@ -74,17 +74,7 @@ impl Schema {
             fields: fields.iter().map(|&(name, kind)| (name.to_owned(), kind)).collect(),
             open,
             fixed_count: fields.len(),
-            uses_source: false,
-            warnings: Arc::default(),
-            reserved: &[],
-            declared: Vec::new(),
-            lookup_keys: Vec::new(),
-            extractable: Vec::new(),
-            phase: Phase::Render,
-            first_uses: Vec::new(),
-            lists: Arc::default(),
-            list_warnings: BTreeMap::new(),
-            terms: None,
+            ..Self::default()
         }
     }
 

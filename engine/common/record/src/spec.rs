@@ -26,7 +26,7 @@ impl InputContext<'_> {
 }
 
 /// The settings of one summary.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SummarySpec {
     /// Topic of the rows. It may contain the fields in `by`.
     pub topic: String,
@@ -68,23 +68,7 @@ impl SummarySpec {
 
     /// Returns a summary that only counts records.
     pub fn new(topic: &str, every: Duration) -> Self {
-        let (filter, by, sum, min, max, distinct, top, spread, both_directions) = Default::default();
-        Self {
-            topic: topic.to_owned(),
-            every,
-            filter,
-            by,
-            sum,
-            min,
-            max,
-            distinct,
-            top,
-            max_keys: Self::KEYS,
-            grows: false,
-            spread,
-            both_directions,
-            alerts: Vec::new(),
-        }
+        Self { topic: topic.to_owned(), every, max_keys: Self::KEYS, ..Self::default() }
     }
 
     /// Returns whether it adds up a counter that flows have. Such a sum is corrected by default.

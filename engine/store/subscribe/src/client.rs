@@ -26,9 +26,10 @@ const KEPT_BYTES: usize = 64 << 10;
 const RESTRICTED_SOCKET_BYTES: u32 = 32 << 10;
 
 /// How a subscription receives logged events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFeed {
     /// The subscription does not include any logged class.
+    #[default]
     None,
     /// Events come from the shared tail reader as they become durable.
     Tail,
@@ -38,7 +39,7 @@ pub enum LogFeed {
     Durable,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Sub {
     /// Distinguishes this subscription from an earlier one with the same number.
     pub serial: u64,

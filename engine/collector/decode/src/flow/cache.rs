@@ -24,6 +24,7 @@ use super::totals::FlowTable;
 use super::{Cursor, Element, ExporterKey, Exporters, FlowFormat, FlowSettings, Header, Origin, Template};
 use crate::counts::{Counter, Counts};
 
+#[derive(Default)]
 pub(super) struct Cache {
     pub(super) shared: Exporters,
     generation: u64,
@@ -77,16 +78,11 @@ impl Cache {
     pub(super) fn new(shared: Exporters, settings: &FlowSettings) -> Self {
         Self {
             shared,
-            generation: 0,
-            indices: HashMap::default(),
-            slots: HashMap::default(),
-            exporters: Vec::new(),
-            template_count: 0,
             elements: settings.elements.clone(),
             default_rates: settings.default_sampling_rates.clone(),
             default_rate: settings.default_sampling_rate,
             incoming: Template { fields: Vec::with_capacity(FIELDS_MAX + 1), ..Template::default() },
-            long_flows: OnceLock::new(),
+            ..Self::default()
         }
     }
 

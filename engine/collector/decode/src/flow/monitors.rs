@@ -39,6 +39,7 @@ pub(super) fn by_path(&(exporter, index, is_egress): &Monitor<u32>) -> Monitor<[
 type Router = (Address, Address);
 
 /// One agent's references to the paths.
+#[derive(Default)]
 pub(crate) struct PathCache {
     shared: Exporters,
     generation: u64,
@@ -53,16 +54,7 @@ pub(crate) struct PathCache {
 
 impl PathCache {
     pub(crate) fn new(shared: &Exporters) -> Self {
-        let shared = shared.clone();
-        Self {
-            shared,
-            generation: 0,
-            routers: Vec::new(),
-            indexes: HashMap::default(),
-            last_index: 0,
-            refused_count: 0,
-            has_deferred: false,
-        }
+        Self { shared: shared.clone(), ..Self::default() }
     }
 
     #[inline(always)]

@@ -4,11 +4,12 @@ use super::{Kind, Schema, shown};
 use crate::value::FieldId;
 
 /// The steps that read a record's fields, in their order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     Filter,
     Summaries,
     /// The topic and the payload.
+    #[default]
     Render,
 }
 

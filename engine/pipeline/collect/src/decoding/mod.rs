@@ -58,6 +58,7 @@ use crate::senders::InputSenders;
 const SAMPLES_PER_MINUTE: u64 = 10;
 
 /// The state that connects all decoding inputs of an engine with the `summaries` thread.
+#[derive(Default)]
 pub struct DecodingHub {
     limits: Limits,
     pub outbox: Outbox,
@@ -104,7 +105,7 @@ pub struct DecodingHub {
 }
 
 /// The counters and templates of a decoding input, which are preserved across reloads.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct DecodingState {
     /// The input's current identity, under which its state is saved.
     identity: Mutex<InputIdentity>,
@@ -159,32 +160,7 @@ pub fn unix_now_ns() -> i64 {
 
 impl DecodingHub {
     pub fn new(limits: Limits) -> Arc<Self> {
-        Arc::new(Self {
-            limits,
-            outbox: Outbox::default(),
-            alerts: alerts::Alerts::default(),
-            inputs: Mutex::default(),
-            new_exchanges: Mutex::default(),
-            open_decoders: Mutex::default(),
-            last_windows: Mutex::default(),
-            statsd_page: StatsdPage::default(),
-            thread: OnceLock::new(),
-            unix_offset_ns: AtomicI64::new(0),
-            paused_ns: AtomicI64::new(i64::MAX),
-            resumed_ns: AtomicI64::new(0),
-            continues_run: AtomicBool::new(false),
-            previous_end_ns: AtomicI64::new(0),
-            carried_rows_end_ns: OnceLock::new(),
-            rows_end_ns: AtomicI64::new(0),
-            queued_since_ns: OnceLock::new(),
-            backlogs: OnceLock::new(),
-            started_ns: OnceLock::new(),
-            keeps_rows: AtomicBool::new(false),
-            keeps_sets: AtomicBool::new(false),
-            is_closing: AtomicBool::new(false),
-            keeps_held_data: AtomicBool::new(false),
-            has_unsaved_templates: AtomicBool::new(false),
-        })
+        Arc::new(Self { limits, paused_ns: AtomicI64::new(i64::MAX), ..Self::default() })
     }
 
     /// Checks that an input's settings compile under the running engine's limits, which a reload cannot change.
@@ -332,23 +308,7 @@ impl DecodingHub {
 
 impl DecodingState {
     fn new() -> Self {
-        Self {
-            identity: Mutex::default(),
-            identity_version: AtomicU64::new(0),
-            decoder: Mutex::default(),
-            counts: Totals::default(),
-            exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
-            gauges: Mutex::default(),
-            forgotten_gauges: AtomicU64::new(0),
-            export: InputExport::default(),
-            undecodable_count: AtomicU64::new(0),
-            dead_lettered: AtomicU64::new(0),
-            missed_ns: AtomicI64::new(0),
-            late_start_ns: AtomicI64::new(0),
-            has_backlog: AtomicBool::new(false),
-            rows: Mutex::default(),
-            largest_senders: Mutex::default(),
-        }
+        Self { exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)), ..Self::default() }
     }
 
     /// Returns whether the input is still in the configuration.

@@ -35,6 +35,7 @@ const PROGRESS_NS: Nanos = 100_000_000;
 /// Waiting bytes, indexed by priority.
 pub(super) type Levels = [u64; Priority::ALL.len()];
 
+#[derive(Default)]
 pub(super) struct Bottleneck {
     pub levels: Levels,
     totals: Arc<BottleneckTotals>,
@@ -61,22 +62,7 @@ pub(super) struct Bottleneck {
 
 impl Bottleneck {
     pub fn new(burst_ns: Nanos, totals: Arc<BottleneckTotals>) -> Self {
-        Self {
-            levels: Levels::default(),
-            totals,
-            published_levels: Levels::default(),
-            other_levels: Levels::default(),
-            offered_bytes: 0,
-            served_bytes: 0,
-            all_served_bytes: 0,
-            is_watched: false,
-            waited_ns: 0,
-            shares: FairShare::default(),
-            trend: Trend::default(),
-            burst_ns,
-            division_bytes: 0,
-            served_fraction: 0.0,
-        }
+        Self { totals, burst_ns, ..Self::default() }
     }
 
     /// Records that an event is waiting.

@@ -73,6 +73,7 @@ pub struct BacklogSpec {
 }
 
 /// The backlog's view of one link.
+#[derive(Default)]
 struct LinkBacklog {
     /// Index of the link's current bottleneck.
     bottleneck: usize,
@@ -118,15 +119,7 @@ impl Backlog {
             let own = spec.threads.get(index);
             let thread = spec.threads.iter().position(|thread| Some(thread) == own).unwrap_or(index);
             let is_local = replicated != Some(index);
-            LinkBacklog {
-                bottleneck: thread,
-                thread,
-                is_local,
-                levels: Levels::default(),
-                barrier: 0,
-                moved_count: 0,
-                consumed: 0,
-            }
+            LinkBacklog { bottleneck: thread, thread, is_local, ..LinkBacklog::default() }
         };
         let totals = |index| match index {
             _ if index == links.len() => shared.log.clone(),

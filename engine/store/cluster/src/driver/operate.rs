@@ -56,16 +56,14 @@ impl<R: Records> RaftThread<R> {
         let (node, applied) = (&self.node, self.node.state().tip);
         NodeState {
             role: if node.log().is_catching_up() { RECOVERING_ROLE } else { node.role().as_str() }.into(),
-            program_response: bytes::Bytes::new(),
             term: node.term(),
             last: node.log().tip().index,
             committed: node.committed(),
             applied: applied.index,
             next_offset: applied.next_offset,
             write_p99_us: self.disk.times.p99_us(),
-            read: None,
             first: node.log().first(),
-            dead_letters: None,
+            ..NodeState::default()
         }
     }
 }

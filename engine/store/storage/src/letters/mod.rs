@@ -252,16 +252,9 @@ impl Letters {
         }
         let Position { epoch, offset } = position;
         let record = Record {
-            time_ns,
-            class: Class::Realtime,
             kind: if replayed { Kind::Replayed } else { Kind::Purged },
-            reason: 0,
-            arrival_ns: None,
             reference: Some(Reference { queue: self.queue, epoch, offset }),
-            origin: None,
-            consumer: None,
-            rejection: None,
-            frame: &[],
+            ..Record::event(time_ns, Class::Realtime, &[])
         };
         self.append_record(&record)?;
         self.held.live.remove(offset);

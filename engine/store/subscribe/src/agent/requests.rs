@@ -246,20 +246,7 @@ impl DeliveryAgent {
         if let Some(client) = self.clients.get_mut(&connection) {
             self.serial += 1;
             let (serial, sub, slow, is_filtered) = (self.serial, asked.sub, asked.slow, asked.payload_filter.is_some());
-            let (delivered, dropped, waiting, unreported, unreported_unknown) = (0, 0, 0, 0, 0);
-            let new = Sub {
-                serial,
-                fan_out,
-                feed,
-                slow,
-                is_filtered,
-                delivered,
-                dropped,
-                waiting,
-                unreported,
-                unreported_unknown,
-                _followers,
-            };
+            let new = Sub { serial, fan_out, feed, slow, is_filtered, _followers, ..Sub::default() };
             client.subs.insert(sub, new);
         }
         self.counters.add(Counter::SUBSCRIPTIONS_OPENED, 1);

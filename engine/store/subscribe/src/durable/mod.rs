@@ -109,6 +109,7 @@ pub struct DurableSpec {
 }
 
 /// All durable subscriptions and consumer groups.
+#[derive(Default)]
 pub(crate) struct DurableConsumers {
     store: Option<Store>,
     letters: Option<ConsumerLetters>,
@@ -170,32 +171,7 @@ impl DurableConsumers {
     /// the consumer resumes at the first valid position.
     pub fn new(spec: DurableSpec, streams: &Streams, now: Nanos) -> Self {
         let DurableSpec { store, saved, letters, names_max, cluster } = spec;
-        let mut this = Self {
-            store,
-            letters,
-            cluster: cluster.map(Cluster::new),
-            names_max,
-            consumers: HashMap::new(),
-            ids: HashMap::new(),
-            members: HashMap::new(),
-            bridges: BTreeMap::new(),
-            holders: Holders::default(),
-            keys: EventKeys::default(),
-            schedule: Schedule::default(),
-            shared_readers: SharedReaders::default(),
-            next_id: 0,
-            save_due: None,
-            is_stale: false,
-            have_owners_changed: false,
-            returned: Vec::new(),
-            locator: Locator::default(),
-            unannounced_moves: BTreeSet::new(),
-            save_notices: SaveNotices::default(),
-            to_leader: ToLeader::default(),
-            following: Following::default(),
-            is_failing: false,
-            has_more: false,
-        };
+        let mut this = Self { store, letters, cluster: cluster.map(Cluster::new), names_max, ..Self::default() };
         for saved in saved {
             match restored(saved, streams) {
                 Ok(consumer) => _ = this.insert(consumer, now),

@@ -13,7 +13,7 @@ use crate::routing::StreamTag;
 /// Identifies a member by its connection and its subscription number on that connection.
 pub type Key = (ConnectionKey, u32);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Member {
     pub key: Key,
     pub max_in_flight: u32,
@@ -66,24 +66,7 @@ impl Member {
     }
 
     pub fn new(key: Key, max_in_flight: u32, ack_wait: Option<Nanos>, max_deliveries: Option<u8>) -> Self {
-        Self {
-            key,
-            max_in_flight,
-            elsewhere: Load::default(),
-            has_limit_per_stream: false,
-            tag: StreamTag(0),
-            ack_wait,
-            hold_ms: 0,
-            max_deliveries,
-            is_open: true,
-            out: Rendered::default(),
-            ranges: Ranges::default(),
-            held: BTreeMap::new(),
-            next_turn: 0,
-            progress: Progress::default(),
-            isolated: None,
-            is_late: false,
-        }
+        Self { key, max_in_flight, ack_wait, max_deliveries, is_open: true, ..Self::default() }
     }
 
     /// Sets the member's load in the other streams. Its deliveries continue their sequence numbers.
