@@ -13,12 +13,9 @@ use super::device::{Device, Interrupt, seen_from_above};
 use super::ethtool::{self, text};
 use super::link_status::LinkStatus;
 use super::links::Links;
-use super::netlink::{self, Request, attributes, u16_at, u32_at};
+use super::netlink::{self, LINK_HEADER_BYTES, Request, attributes, u16_at, u32_at};
 use super::options::Mode;
 use super::profile::{Lower, Profile, kernel_release, pretended_driver};
-
-/// Size of `struct ifinfomsg`, which precedes the attributes.
-const LINK_HEADER_BYTES: usize = 16;
 
 // Nested in IFLA_XDP (linux/if_link.h).
 const IFLA_XDP_DRV_PROG_ID: u16 = 5;
@@ -79,9 +76,7 @@ impl Interface {
     /// Returns the names of all interfaces in this network namespace.
     pub fn names() -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        let skip_statistics = libc::RTEXT_FILTER_SKIP_STATS.to_ne_bytes();
-        let request =
-            Request::new(libc::RTM_GETLINK, libc::NLM_F_DUMP).link(0).attribute(libc::IFLA_EXT_MASK, &skip_statistics);
+        let request = Request::new(libc::RTM_GETLINK, libc::NLM_F_DUMP).link(0).without_statistics();
         netlink::query(request, |message| {
             let body = message.body.get(LINK_HEADER_BYTES..).unwrap_or_default();
             names.extend(attributes(body).find(|(kind, _)| *kind == libc::IFLA_IFNAME).map(|(_, name)| text(name)));
@@ -143,11 +138,8 @@ impl Interface {
         let mut found = None;
         let mut c_name = name.as_bytes().to_vec();
         c_name.push(0);
-        let skip_statistics = libc::RTEXT_FILTER_SKIP_STATS.to_ne_bytes();
-        let request = Request::new(libc::RTM_GETLINK, 0)
-            .link(0)
-            .attribute(libc::IFLA_IFNAME, &c_name)
-            .attribute(libc::IFLA_EXT_MASK, &skip_statistics);
+        let request =
+            Request::new(libc::RTM_GETLINK, 0).link(0).attribute(libc::IFLA_IFNAME, &c_name).without_statistics();
         netlink::query(request, |message| found = found.take().or_else(|| Self::read(&message)))?;
         let mut interface = found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))?;
         interface.query_driver()?;

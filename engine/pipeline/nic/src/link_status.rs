@@ -5,10 +5,8 @@
 use std::io;
 
 use super::ethtool::text;
-use super::netlink::{self, Message, Request, attributes, u32_at};
+use super::netlink::{self, LINK_HEADER_BYTES, Message, Request, attributes, u32_at};
 
-/// Size of `struct ifinfomsg`, which precedes the attributes.
-const LINK_HEADER_BYTES: usize = 16;
 /// From linux/if_link.h.
 const IFLA_CARRIER_DOWN_COUNT: u16 = 48;
 
@@ -37,8 +35,7 @@ impl LinkStatus {
 
     fn query(request: Request) -> io::Result<Self> {
         let mut found = None;
-        let request = request.attribute(libc::IFLA_EXT_MASK, &libc::RTEXT_FILTER_SKIP_STATS.to_ne_bytes());
-        netlink::query(request, |message| found = Self::read(&message))?;
+        netlink::query(request.without_statistics(), |message| found = Self::read(&message))?;
         found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
     }
 

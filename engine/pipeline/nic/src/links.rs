@@ -16,10 +16,7 @@ use std::io;
 
 use eventstream_steer::maps::{self, LinkKey, VlanTags};
 
-use super::netlink::{self, Message, Request, attributes, u16_at, u32_at};
-
-/// Size of `struct ifinfomsg`, which precedes the attributes.
-const LINK_HEADER_BYTES: usize = 16;
+use super::netlink::{self, LINK_HEADER_BYTES, Message, Request, attributes, u16_at, u32_at};
 
 // Nested in IFLA_INFO_DATA of a VLAN device (linux/if_link.h).
 const IFLA_VLAN_ID: u16 = 1;
@@ -74,9 +71,8 @@ pub(super) struct Links(BTreeMap<u32, Link>);
 
 impl Links {
     pub fn load() -> io::Result<Self> {
-        let (mut links, skip_statistics) = (Self::default(), libc::RTEXT_FILTER_SKIP_STATS.to_ne_bytes());
-        let request =
-            Request::new(libc::RTM_GETLINK, libc::NLM_F_DUMP).link(0).attribute(libc::IFLA_EXT_MASK, &skip_statistics);
+        let mut links = Self::default();
+        let request = Request::new(libc::RTM_GETLINK, libc::NLM_F_DUMP).link(0).without_statistics();
         netlink::query(request, |message| _ = links.apply(&message))?;
         Ok(links)
     }

@@ -28,6 +28,8 @@ const ATTRIBUTE_HEADER_BYTES: usize = 4;
 const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
 /// Receive buffer size. It fits any part of a dump (at most 32 KiB) and any single link without statistics.
 pub(super) const BUFFER_BYTES: usize = 64 << 10;
+/// Size of `struct ifinfomsg`, which precedes the attributes of a link.
+pub(super) const LINK_HEADER_BYTES: usize = 16;
 /// Timeout for a response. The kernel responds before `send` returns, so this is only a safeguard against hanging at
 /// startup.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -121,10 +123,15 @@ impl Request {
 
     /// Appends a `struct ifinfomsg` for the interface with this index. Zero leaves the interface unspecified.
     pub fn link(mut self, index: u32) -> Self {
-        let mut header = [0_u8; 16];
+        let mut header = [0_u8; LINK_HEADER_BYTES];
         header[4..8].copy_from_slice(&index.to_ne_bytes());
         self.0.extend_from_slice(&header);
         self
+    }
+
+    /// Leaves the statistics out of the response about a link.
+    pub fn without_statistics(self) -> Self {
+        self.attribute(libc::IFLA_EXT_MASK, &libc::RTEXT_FILTER_SKIP_STATS.to_ne_bytes())
     }
 
     /// Appends a `struct ifaddrmsg` that matches every address.

@@ -8,13 +8,13 @@
 
 use std::borrow::Cow;
 
-use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_core::memory::off_data_path;
 use eventstream_metrics::MalformedReason;
 use eventstream_protocol::{VERSION as PROTOCOL_VERSION, control};
 use eventstream_subscribe::client_request::{
     self, COUNT, ClientRequest, DONE, Notices, REJECT, RETRY, SEARCH, SEARCH_BYTES_MAX, SUBSCRIBE, UNSUBSCRIBE, WORKING,
 };
+use eventstream_subscribe::frames;
 use eventstream_subscribe::request::Refused;
 use serde::{Deserialize, Serialize};
 
@@ -97,18 +97,12 @@ impl Fault {
             fatal: bool,
         }
         let payload = Payload { code: self.code, message: &self.message, at_byte: self.at_byte, sub: None, fatal };
-        append(out, control::ERROR.as_bytes(), &payload);
+        frames::control(out, control::ERROR.as_bytes(), &payload);
     }
 }
 
-fn append(out: &mut Vec<u8>, topic: &[u8], payload: &impl Serialize) {
-    // Serializing a plain struct of numbers and strings cannot fail.
-    let payload = serde_json::to_vec(payload).unwrap_or_default();
-    encode(out, &FrameHeader::new(Priority::Critical), topic, &payload);
-}
-
 pub(super) fn append_ok(out: &mut Vec<u8>, payload: &impl Serialize) {
-    append(out, control::OK.as_bytes(), payload);
+    frames::control(out, control::OK.as_bytes(), payload);
 }
 
 /// The response to `$esc/hello`, which is the same for all connections.

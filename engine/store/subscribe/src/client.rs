@@ -284,12 +284,11 @@ impl Client {
         let out = std::mem::take(&mut self.out);
         while self.sent < out.len() {
             match self.write_some(&out[self.sent..]) {
-                Some(0) => break,
+                Some(0) | None => break,
                 Some(count) => {
                     self.sent += count;
                     self.sent_total += count as u64;
                 }
-                None => break,
             }
         }
         self.out = out;

@@ -103,7 +103,8 @@ impl<'a> Made<'a> {
     }
 }
 
-pub(super) fn control(out: &mut Vec<u8>, topic: &[u8], payload: &impl Serialize) {
+/// Appends a control frame with a JSON payload.
+pub fn control(out: &mut Vec<u8>, topic: &[u8], payload: &impl Serialize) {
     // Serializing a plain struct of numbers and strings cannot fail.
     let payload = serde_json::to_vec(payload).unwrap_or_default();
     encode(out, &FrameHeader::new(Priority::Critical), topic, &payload);

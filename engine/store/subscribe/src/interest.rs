@@ -50,10 +50,7 @@ enum Prefix<'f> {
 fn prefix(filter: &str) -> Prefix<'_> {
     let (mut end, mut levels) = (0, 0);
     for level in filter.split('/') {
-        if level == "+" || level == "#" {
-            return Prefix::Levels(levels, &filter.as_bytes()[..end]);
-        }
-        if levels == DEPTH_MAX {
+        if level == "+" || level == "#" || levels == DEPTH_MAX {
             return Prefix::Levels(levels, &filter.as_bytes()[..end]);
         }
         end += level.len() + 1;

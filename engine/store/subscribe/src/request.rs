@@ -142,10 +142,11 @@ struct Wire {
 
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[repr(u8)]
 enum ClassName {
-    Realtime,
-    Transactional,
-    Batch,
+    Realtime = Class::Realtime as u8,
+    Transactional = Class::Transactional as u8,
+    Batch = Class::Batch as u8,
 }
 
 #[derive(Deserialize)]
@@ -196,12 +197,7 @@ pub fn subscribe(payload: &[u8]) -> Result<Subscribe, Refused> {
     let classes = wire.classes.as_ref().map(|named| {
         let mut classes = [false; 3];
         for class in named {
-            let class = match class {
-                ClassName::Realtime => Class::Realtime,
-                ClassName::Transactional => Class::Transactional,
-                ClassName::Batch => Class::Batch,
-            };
-            classes[class as usize] = true;
+            classes[*class as usize] = true;
         }
         classes
     });

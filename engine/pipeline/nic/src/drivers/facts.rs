@@ -9,11 +9,9 @@ use crate::device::Device;
 use crate::ethtool::{Driver, Settings, text};
 use crate::interface::Interface;
 use crate::jumbo::{NETDEV_XDP_ACT_BASIC, NETDEV_XDP_ACT_RX_SG, driver_features, lacks_multi_buffer_sockets};
-use crate::netlink::{self, Request, attributes, u32_at};
+use crate::netlink::{self, LINK_HEADER_BYTES, Request, attributes, u32_at};
 use crate::profile::{Channels, Profile, Support, kernel_release, numbers};
 
-/// Size of `struct ifinfomsg`, which precedes the attributes.
-const LINK_HEADER_BYTES: usize = 16;
 // linux/netdev.h
 const NETDEV_XDP_ACT_REDIRECT: u64 = 1 << 1;
 const NETDEV_XDP_ACT_XSK_ZEROCOPY: u64 = 1 << 3;

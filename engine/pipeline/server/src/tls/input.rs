@@ -23,7 +23,7 @@ pub(crate) struct InputTls {
 
 impl InputTls {
     pub fn new(settings: Prepared, counters: Arc<Mutex<Counters>>) -> Self {
-        let shared = TlsContext::with_counters(without_tickets(settings), counters);
+        let shared = TlsContext::new(without_tickets(settings), counters);
         Self { shared, unfinished: UnfinishedHandshakes::default(), relays: Mutex::default() }
     }
 

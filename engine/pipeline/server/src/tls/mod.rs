@@ -22,7 +22,7 @@ mod input;
 mod refusals;
 mod relay;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -31,8 +31,8 @@ use arc_swap::ArcSwap;
 use certificates::Settings;
 pub use certificates::{TlsStatus, Tolerance};
 use eventstream_config::{Places, Tls};
-use eventstream_core::runtime::confine;
 use eventstream_core::runtime::threads::{self, ThreadWork};
+use eventstream_core::runtime::{confine, lock};
 use eventstream_metrics::{CounterBlock, Counters};
 pub(crate) use input::{InputTls, RelayHandle};
 use refusals::RefusalLog;
@@ -63,9 +63,7 @@ struct TlsContext {
 
 /// The TLS threads of the TCP port. Dropping this stops them immediately.
 pub struct TlsThreads {
-    shared: Arc<TlsContext>,
-    block: Arc<CounterBlock>,
-    stage: watch::Sender<Stage>,
+    pub tasks: TlsTasks,
     threads: Vec<JoinHandle<()>>,
     local: Option<Handover>,
 }
@@ -91,13 +89,7 @@ impl Prepared {
 }
 
 impl TlsContext {
-    fn new(settings: Prepared) -> (Arc<Self>, Arc<CounterBlock>) {
-        let counters = Counters::default();
-        let block = counters.block();
-        (Self::with_counters(settings, Arc::new(Mutex::new(counters))), block)
-    }
-
-    fn with_counters(settings: Prepared, counters: Arc<Mutex<Counters>>) -> Arc<Self> {
+    fn new(settings: Prepared, counters: Arc<Mutex<Counters>>) -> Arc<Self> {
         settings.0.announce();
         Arc::new(Self { settings: ArcSwap::from_pointee(settings.0), counters, refusals: RefusalLog::default() })
     }
@@ -108,22 +100,20 @@ impl TlsContext {
     }
 }
 
-/// TLS termination that runs as tasks on an existing runtime. Used for the admin port.
+/// TLS termination that runs as tasks. Those of the admin port run on its existing runtime.
 pub struct TlsTasks {
     shared: Arc<TlsContext>,
-    block: Arc<CounterBlock>,
     stage: watch::Sender<Stage>,
 }
 
 impl TlsTasks {
     pub fn new(settings: Prepared) -> Self {
-        let (shared, block) = TlsContext::new(settings);
-        Self { shared, block, stage: watch::channel(Stage::Serving).0 }
+        Self { shared: TlsContext::new(settings, Arc::default()), stage: watch::channel(Stage::Serving).0 }
     }
 
     /// Returns the TLS counters.
     pub fn counters(&self) -> Arc<CounterBlock> {
-        self.block.clone()
+        lock(&self.shared.counters).block()
     }
 
     /// Returns the state of the certificates.
@@ -133,7 +123,11 @@ impl TlsTasks {
 
     /// Spawns a task on the caller's runtime that serves `port` until the runtime shuts down.
     pub fn serve<S: Server + Clone>(&self, port: Port<S>) -> tokio::task::JoinHandle<()> {
-        tokio::spawn(accept::serve(port, self.shared.clone(), self.stage.subscribe()))
+        tokio::spawn(self.accept(port))
+    }
+
+    fn accept<S: Server + Clone>(&self, port: Port<S>) -> impl Future<Output = ()> + use<S> {
+        accept::serve(port, self.shared.clone(), self.stage.subscribe())
     }
 
     /// Applies new settings to future connections. Open connections are not affected.
@@ -145,26 +139,13 @@ impl TlsTasks {
 impl TlsThreads {
     /// Starts one thread per port, restricted to `cpus`.
     pub fn start(ports: Vec<RelayedPort>, settings: Prepared, cpus: &[u32]) -> Result<Self, String> {
-        let (shared, block) = TlsContext::new(settings);
-        let (stage, _) = watch::channel(Stage::Serving);
         let local = ports.first().map(|port| port.to.clone());
-        let mut started = Self { shared, block, stage, threads: Vec::new(), local };
+        let mut started = Self { tasks: TlsTasks::new(settings), threads: Vec::new(), local };
         for (index, RelayedPort { listener, admission, to }) in ports.into_iter().enumerate() {
-            let served =
-                accept::serve(Port { listener, admission, to }, started.shared.clone(), started.stage.subscribe());
+            let served = started.tasks.accept(Port { listener, admission, to });
             started.threads.push(spawn_thread(&format!("tls-{index}"), cpus, served)?.1);
         }
         Ok(started)
-    }
-
-    /// Returns the TLS counters.
-    pub fn counters(&self) -> Arc<CounterBlock> {
-        self.block.clone()
-    }
-
-    /// Returns the state of the certificates.
-    pub fn status(&self) -> TlsStatus {
-        self.shared.settings.load().status.clone()
     }
 
     /// Returns the handle through which in-process clients reach a TCP agent without TLS.
@@ -172,15 +153,10 @@ impl TlsThreads {
         self.local.as_ref()
     }
 
-    /// Applies new settings to future connections. Open connections are not affected.
-    pub fn reload(&self, settings: Prepared) {
-        self.shared.reload(settings);
-    }
-
     /// Stops accepting clients. Each inbound stream is closed once the data that its client has already sent has been
     /// relayed.
     pub fn drain(&self) {
-        self.stage.send_if_modified(|stage| {
+        self.tasks.stage.send_if_modified(|stage| {
             let is_serving = *stage == Stage::Serving;
             *stage = (*stage).max(Stage::Draining);
             is_serving
@@ -189,7 +165,7 @@ impl TlsThreads {
 
     /// Stops the threads once clients have received the engine's remaining output, waiting at most `timeout`.
     pub fn end(&mut self, timeout: Duration) {
-        self.stage.send_replace(Stage::Ending(Instant::now() + timeout));
+        self.tasks.stage.send_replace(Stage::Ending(Instant::now() + timeout));
         for thread in self.threads.drain(..) {
             // If a thread panicked, the panic hook has already logged it.
             let _ = thread.join();
@@ -228,7 +204,7 @@ impl Drop for TlsThreads {
 
 impl TlsContext {
     fn count(&self, counter: eventstream_metrics::Counter) {
-        let mut counters = self.counters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = lock(&self.counters);
         counters.add(counter, 1);
         counters.flush();
     }

@@ -239,22 +239,18 @@ impl Driver {
 
     /// Transfers leadership if another node can take over, and stops. Nothing writes to the directory after this
     /// returns.
-    pub fn stop(mut self) {
-        self.end();
-    }
-
-    fn end(&mut self) {
-        self.stop = None;
-        if let Some(thread) = self.thread.take() {
-            // The panic hook has already logged any panic.
-            let _ = thread.join();
-        }
+    pub fn stop(self) {
+        drop(self);
     }
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.end();
+        self.stop = None;
+        if let Some(thread) = self.thread.take() {
+            // The panic hook has already logged any panic.
+            let _ = thread.join();
+        }
     }
 }
 

@@ -439,17 +439,9 @@ impl DeliveryAgent {
     }
 
     pub(super) fn count(&mut self, connection: ConnectionKey, sub: u32) -> Result<(), Refusal> {
-        let client = self.clients.get_mut(&connection);
-        let count = client.as_ref().and_then(|client| client.subs.get(&sub)).map(|of| Count {
-            sub,
-            delivered: of.delivered,
-            dropped: of.dropped,
-            waiting: of.waiting,
-        });
-        match (client, count) {
-            (Some(client), Some(count)) => client.push_control(|out| frames::count(out, &count)),
-            _ => return Err(no_such_sub(sub)),
-        }
+        let client = self.clients.get_mut(&connection).ok_or_else(|| no_such_sub(sub))?;
+        let &Sub { delivered, dropped, waiting, .. } = client.subs.get(&sub).ok_or_else(|| no_such_sub(sub))?;
+        client.push_control(|out| frames::count(out, &Count { sub, delivered, dropped, waiting }));
         Ok(())
     }
 }

@@ -52,7 +52,7 @@ impl Parts {
 }
 
 fn tls_status(guarded: &ControlState) -> Option<TlsStatus> {
-    guarded.pipeline.background.tls.as_ref().map(|tls| tls.status())
+    guarded.pipeline.background.tls.as_ref().map(|tls| tls.tasks.status())
 }
 
 fn admin_tls_status(plane: &ControlPlane) -> Option<TlsStatus> {
@@ -180,8 +180,8 @@ fn retry_credentials(plane: &ControlPlane, guarded: &ControlState) -> bool {
     let (config, has_failed) =
         (&guarded.config, |status: Option<TlsStatus>| status.is_some_and(|it| it.failure.is_some()));
     let read = |tls, section| Prepared::load_with(tls, section, &config.places, Tolerance::Files);
-    if let Some(tls) = guarded.pipeline.background.tls.as_ref().filter(|tls| has_failed(Some(tls.status()))) {
-        read(&config.tls, "tls").into_iter().for_each(|settings| tls.reload(settings));
+    if let Some(tls) = guarded.pipeline.background.tls.as_ref().filter(|tls| has_failed(Some(tls.tasks.status()))) {
+        read(&config.tls, "tls").into_iter().for_each(|settings| tls.tasks.reload(settings));
     }
     if let Some(tls) = plane.services.admin_tls.as_ref().filter(|tls| has_failed(Some(tls.status()))) {
         read(&config.admin.tls, "admin.tls").into_iter().for_each(|settings| tls.reload(settings));

@@ -153,7 +153,7 @@ fn read_files(plane: &ControlPlane, config: &Config, running: &ControlState) -> 
         current.filter(|_| tls.is_on()).map(load).transpose()
     };
     let mut files = Files {
-        certificates: read(running.pipeline.background.tls.as_ref().map(|tls| tls.status()), &config.tls, "tls")?,
+        certificates: read(running.pipeline.background.tls.as_ref().map(|tls| tls.tasks.status()), &config.tls, "tls")?,
         admin_certificates: read(
             plane.services.admin_tls.as_ref().map(|tls| tls.status()),
             &config.admin.tls,
@@ -180,7 +180,7 @@ fn read_files(plane: &ControlPlane, config: &Config, running: &ControlState) -> 
 
 fn apply_files(plane: &ControlPlane, files: Files, guarded: &ControlState) {
     if let (Some(tls), Some(certificates)) = (&guarded.pipeline.background.tls, files.certificates) {
-        tls.reload(certificates);
+        tls.tasks.reload(certificates);
     }
     if let (Some(tls), Some(certificates)) = (&plane.services.admin_tls, files.admin_certificates) {
         tls.reload(certificates);

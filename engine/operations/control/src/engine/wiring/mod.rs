@@ -275,7 +275,7 @@ pub(crate) fn build(
     observers.blocks.push(searches.counters());
     observers.blocks.push(eventstream_core::runtime::lock(&inputs.cell.gap_counters).block());
     observers.blocks.extend(exporter.as_ref().map(Exporter::counters));
-    observers.blocks.extend(tls.as_ref().map(TlsThreads::counters));
+    observers.blocks.extend(tls.as_ref().map(|tls| tls.tasks.counters()));
     observers.blocks.extend(admin_tls.as_ref().map(TlsTasks::counters));
     observers.blocks.extend(access.as_ref().map(|access| access.counters()));
     let background = Background {
