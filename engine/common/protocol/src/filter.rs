@@ -8,18 +8,12 @@ use std::sync::Arc;
 /// Levels are separated by slashes. `+` matches exactly one level, and a trailing `#` matches zero or more levels. A
 /// wildcard in the first level does not match topics that start with `$`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(transparent))]
 pub struct TopicFilter(Box<str>);
 
 impl fmt::Display for TopicFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
-    }
-}
-
-#[cfg(feature = "serde")]
-impl serde::Serialize for TopicFilter {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.0)
     }
 }
 

@@ -5,7 +5,8 @@
 //! offsets the wall clock by the number of seconds in that file, which is reread on every clock read.
 
 /// A pipeline stage where a fault can be injected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case", const_into_str)]
 pub enum Stage {
     Ingest,
     Dispatcher,
@@ -20,14 +21,7 @@ impl Stage {
         [Self::Ingest, Self::Dispatcher, Self::Realtime, Self::Transactional, Self::Batch, Self::DeadLetter];
 
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Ingest => "ingest",
-            Self::Dispatcher => "dispatcher",
-            Self::Realtime => "realtime",
-            Self::Transactional => "transactional",
-            Self::Batch => "batch",
-            Self::DeadLetter => "dead-letter",
-        }
+        self.into_str()
     }
 
     pub const fn of(class: crate::frame::Class) -> Self {

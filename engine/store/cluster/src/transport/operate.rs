@@ -3,7 +3,6 @@
 //! - **Thread**: blocks the calling thread for a bounded time. Each request has its own task and connection.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,20 +28,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 pub type Operated = Result<NodeState, Status>;
 
 /// The reason why an operator request failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub enum Objection {
     /// The failure is temporary, so retrying may succeed.
     Later(String),
     Refused(String),
     /// The node's log is closed until it has been repaired, or its disk works again.
     OutOfService(String),
-}
-
-impl fmt::Display for Objection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Later(why) | Self::Refused(why) | Self::OutOfService(why)) = self;
-        f.write_str(why)
-    }
 }
 
 /// Returns the wire format of [`Objection::OutOfService`].

@@ -55,24 +55,17 @@ impl fmt::Display for Corruption {
 }
 
 /// The reason why an entry could not be fetched from another node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     /// A node that may have the entry is currently unavailable.
+    #[error("the repair will be retried ({0})")]
     ForNow(String),
     /// No node has an intact copy.
+    #[error("no other node has an intact copy")]
     Everywhere,
     /// Another node has a copy, but the segment's file must be recreated first.
+    #[error("the file was deleted, and is being restored from another node")]
     FileMissing,
-}
-
-impl fmt::Display for Unavailable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::ForNow(why) => write!(f, "the repair will be retried ({why})"),
-            Self::FileMissing => f.write_str("the file was deleted, and is being restored from another node"),
-            Self::Everywhere => f.write_str("no other node has an intact copy"),
-        }
-    }
 }
 
 /// Callback that fetches a range of committed entries from another node. It may return only a prefix of the range, but

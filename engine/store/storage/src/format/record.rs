@@ -82,8 +82,9 @@ impl Kind {
 }
 
 /// One of the two dead letter queues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
 #[repr(u8)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum LetterQueue {
     Failed = 0,
     Shed = 1,
@@ -93,10 +94,7 @@ impl LetterQueue {
     pub const ALL: [Self; 2] = [Self::Failed, Self::Shed];
 
     pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Failed => "failed",
-            Self::Shed => "shed",
-        }
+        self.into_str()
     }
 }
 
