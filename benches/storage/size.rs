@@ -2,23 +2,22 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::net::UdpSocket;
 use std::path::Path;
 use std::sync::Arc;
 
-use eventstream_core::runtime::clock::unix_now;
 use eventstream_harness::row::{Better, Row};
 use eventstream_storage::disk::RealDisk;
 use eventstream_storage::log::{Query, Survey, Trust};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, sum};
 use eventstream_tests::ports;
-use eventstream_tools::devices::{Flows, Generator, Syslog, Traffic};
+use eventstream_tools::devices::{Flows, Syslog, Traffic};
 
 use crate::Scale;
+use crate::peers::send;
 
-/// Number of datagrams sent before waiting for the engine. It is small enough that no buffer overflows.
-const WINDOW_DATAGRAMS: usize = 100;
+/// Rate of the load. The default socket buffer holds more than a second of it.
+const RECORDS_PER_SECOND: f64 = 10_000.0;
 /// Maximum number of records. They fill dozens of blocks, and more would not change the result.
 const RECORDS_MAX: usize = 60_000;
 
@@ -41,15 +40,9 @@ pub fn directory_bytes(directory: &Path) -> u64 {
 fn measure(case: &str, scale: Scale, traffic: Traffic, input: &str) -> Vec<Row> {
     let (dir, [port]) = (DataDir::new(), ports::free_ports());
     let setup = Setup::default().config(&dir.storage("")).config(&format!("inputs: [{{udp_port: {port}, {input}}}]\n"));
-    let (engine, socket) = (setup.start(), UdpSocket::bind("127.0.0.1:0").unwrap());
-    let mut devices = Generator::new(traffic, 1);
-    while devices.totals().records < scale.events.min(RECORDS_MAX) as u64 {
-        for _ in 0..WINDOW_DATAGRAMS {
-            socket.send_to(devices.next(unix_now()).0, ("127.0.0.1", port)).unwrap();
-        }
-        engine.wait_until("the events", |status| sum(status, "/events/processed") == devices.totals().records);
-    }
-    let records = devices.totals().records;
+    let engine = setup.start();
+    let records = send(traffic, port, scale.events.min(RECORDS_MAX), RECORDS_PER_SECOND);
+    engine.wait_until("the events", |status| sum(status, "/events/processed") == records);
     engine.drain().assert_balanced();
     // The shutdown closed the last segment, so the next run compresses it.
     let engine = setup.start();

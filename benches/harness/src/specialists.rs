@@ -92,6 +92,9 @@ fn statsd(command: &mut Command, Setup { address, directory, graphite_port, .. }
         "graphiteHost": "127.0.0.1", "graphitePort": graphite_port,
         "flushInterval": 5_000, "percentThreshold": [50, 90, 99.9],
     });
+    // statsd 0.9.0 calls `util.log`, which Node.js 23 removed.
+    fs::write(directory.join("preload.js"), "require('util').log ??= console.log;")?;
+    command.env("NODE_OPTIONS", "--require ./preload.js").current_dir(directory);
     command.arg(directory.join("config.js"));
     fs::write(directory.join("config.js"), config.to_string())
 }
