@@ -18,13 +18,15 @@ pub enum Backend {
 pub enum Server {
     Nats,
     Redis,
+    /// Redis with a stream, which it syncs before each reply.
+    RedisStream,
 }
 
 impl Server {
     pub fn program(self) -> &'static str {
         match self {
             Server::Nats => "nats-server",
-            Server::Redis => "redis-server",
+            Server::Redis | Server::RedisStream => "redis-server",
         }
     }
 }
@@ -37,6 +39,8 @@ pub enum Receiver {
     Cluster,
     /// A minimal receiver with no pipeline, identified by its mode name in the `walk` binary.
     Walk(&'static str),
+    /// A minimal receiver that pipes the datagrams into zstd.
+    ZstdLoop,
     Server(Server),
     Collector(&'static Collector),
     /// No receiver. Writes a file as fast as the disk allows.
@@ -116,6 +120,7 @@ impl Candidate {
         match self.receiver {
             Receiver::Server(server) => find_program(server.program()).is_some(),
             Receiver::Collector(collector) => find_program(collector.program).is_some(),
+            Receiver::ZstdLoop => find_program("zstd").is_some(),
             _ => true,
         }
     }
@@ -125,6 +130,7 @@ impl Candidate {
         match self.receiver {
             Receiver::Server(server) => Some(program_version(server.program(), "--version")),
             Receiver::Collector(collector) => Some((collector.version)()),
+            Receiver::ZstdLoop => Some(program_version("zstd", "--version")),
             _ => None,
         }
     }
@@ -137,6 +143,8 @@ impl Candidate {
             Receiver::Engine(Backend::Tcp) => "TCP".to_owned(),
             Receiver::Cluster => "three engines that share this machine's CPUs and disk".to_owned(),
             Receiver::Walk(mode) => format!("`walk {mode}`"),
+            Receiver::ZstdLoop => "`walk store`, which pipes the datagrams into `zstd -1`, and never syncs".to_owned(),
+            Receiver::Server(Server::RedisStream) => "`XADD`, with `appendfsync always` and no rewrites".to_owned(),
             Receiver::Server(Server::Nats) => "default settings, without JetStream".to_owned(),
             Receiver::Server(Server::Redis) => "pipelined `PUBLISH`, without persistence".to_owned(),
             Receiver::Collector(collector) => collector.settings.to_owned(),
@@ -151,12 +159,15 @@ impl Candidate {
         parts.extend((!self.config.is_empty()).then(|| format!("`{}`", self.config.replace('\n', "`, `"))));
         parts.extend((!self.traffic.is_empty()).then(|| format!("`blast {}`", self.traffic)));
         parts.extend(match (self.receiver, self.persistence) {
+            (Receiver::Engine(_), Persistence::Log) if self.outstanding > 0 => {
+                Some("event log with default settings".to_owned())
+            }
             (Receiver::Engine(_), Persistence::Log) => Some("event log, synced every 200 ms and compressed".to_owned()),
             (Receiver::Engine(_), Persistence::Uncompressed) => Some("event log with `compression: none`".to_owned()),
             (Receiver::Engine(_), Persistence::Synced) => Some("event log with `fsync: always`".to_owned()),
             _ => None,
         });
-        parts.extend((self.outstanding > 0).then(|| format!("{} in flight", self.outstanding)));
+        parts.extend((self.outstanding > 0).then(|| format!("{} in flight per connection", self.outstanding)));
         parts.join("; ")
     }
 }

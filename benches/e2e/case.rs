@@ -13,6 +13,8 @@ use super::metric::{self, Metric};
 pub enum Payload {
     /// The given number of 64-byte frames, in the engine's native protocol.
     Frames(u32),
+    /// The same as a fleet sends them: with ids, at priorities up to medium, and in a burst every millisecond.
+    Fleet(u32),
     /// A non-native format, described by its `blast` arguments and the number of events per datagram.
     Raw { arguments: &'static [&'static str], events: u32 },
 }
@@ -91,6 +93,13 @@ pub struct Case {
     pub metrics: &'static [Metric],
 }
 
+impl Case {
+    /// Returns whether the case times single events, either directly or through clients that wait for each ack.
+    pub fn is_about_latency(&self) -> bool {
+        matches!(self.load, Load::Timed { .. } | Load::Broadcast) || self.candidates[0].outstanding == 1
+    }
+}
+
 /// A syslog message of typical length (96 bytes).
 const SYSLOG: Payload = Payload::Raw {
     arguments: &[
@@ -112,6 +121,15 @@ const UNCOMPRESSED: Candidate = Candidate { name: "uncompressed", persistence: P
 const SYNCING: Candidate = Candidate { persistence: Persistence::Synced, outstanding: 1_024, ..TCP };
 const CLUSTER: Candidate = Candidate { outstanding: 1_024, ..Candidate::new("three nodes", Receiver::Cluster) };
 const DISK: Candidate = Candidate::new("disk loop", Receiver::Disk(Writes::Overlapped));
+const WAITING: Candidate = Candidate { outstanding: 1, ..LOGGING };
+/// The engine's log thread may use the sender's CPU, so Redis may too.
+const WAITING_REDIS: Candidate =
+    Candidate { outstanding: 1, is_pinned: false, ..Candidate::new("Redis", Receiver::Server(Server::RedisStream)) };
+
+const FRAMES_TO_DISK: &[Candidate] = &[
+    Candidate { persistence: Persistence::Log, ..SOCKET },
+    Candidate { persistence: Persistence::Log, ..Candidate::new("zstd loop", Receiver::ZstdLoop) },
+];
 
 const SYSLOG_TO_DISK: &[Candidate] = &[
     Candidate { input: SYSLOG_INPUT, persistence: Persistence::Log, ..SOCKET },
@@ -248,6 +266,23 @@ pub const CASES: &[Case] = &[
         candidates: BUFFERS,
         metrics: &[],
     },
+    stored_frames(
+        "stored_23ev",
+        "500,000 events/s of 64 bytes, 23 per datagram, with ids, on 1,000 topics.",
+        23,
+        21_740,
+    ),
+    stored_frames("stored_1ev", "30,000 events/s of 64 bytes, one per datagram, with ids, on 1,000 topics.", 1, 30_000),
+    waiting(
+        "waiting_1conn",
+        "One client that waits for a durable ack after each 100-byte payload.",
+        &[WAITING, WAITING_REDIS],
+    ),
+    waiting(
+        "waiting_32conn",
+        "32 clients that each wait for a durable ack after each 100-byte payload.",
+        &[Candidate { connections: 32, ..WAITING }, Candidate { connections: 32, ..WAITING_REDIS }],
+    ),
     stream(
         "tcp_1conn",
         "46-byte payloads over one connection, without acks or subscribers.",
@@ -344,6 +379,17 @@ const fn decoding(name: &'static str, about: &'static str, work: Work, candidate
 const fn raw(name: &'static str, about: &'static str, flood: RawFlood, candidates: &'static [Candidate]) -> Case {
     let metrics = &[metric::RECEIVE_COST, metric::THROUGHPUT, metric::DELIVERED];
     Case { name, about, load: Load::Raw(flood), candidates, metrics }
+}
+
+/// Builds a case that stores `per_s` datagrams per second, with `events` frames in each.
+const fn stored_frames(name: &'static str, about: &'static str, events: u32, per_s: u64) -> Case {
+    let load = Load::Datagrams { payload: Payload::Fleet(events), per_s: Some(per_s) };
+    Case { name, about, load, candidates: FRAMES_TO_DISK, metrics: &[metric::PROCESS_TIME, metric::CPU, metric::LOST] }
+}
+
+const fn waiting(name: &'static str, about: &'static str, candidates: &'static [Candidate]) -> Case {
+    let metrics = &[metric::ACK_RATE, metric::CPU, metric::P50, metric::P99];
+    Case { name, about, load: Load::Stream(Stream { payload_bytes: 100, ..SMALL }), candidates, metrics }
 }
 
 const fn stream(name: &'static str, about: &'static str, candidates: &'static [Candidate]) -> Case {

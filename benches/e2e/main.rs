@@ -124,11 +124,10 @@ fn run() -> Result<()> {
     let (mut run, mut failures) = (Run::start(benchmark), Vec::new());
     with_environment(&programs, &stop, |environment| {
         for case in cases {
-            let length = match case.load {
-                Load::Timed { .. } | Load::Broadcast if length.seconds > LATENCY_SECONDS => {
-                    RunLength { rounds: LATENCY_ROUNDS_FACTOR * length.rounds, seconds: LATENCY_SECONDS }
-                }
-                _ => length,
+            let length = if case.is_about_latency() && length.seconds > LATENCY_SECONDS {
+                RunLength { rounds: LATENCY_ROUNDS_FACTOR * length.rounds, seconds: LATENCY_SECONDS }
+            } else {
+                length
             };
             for attempt in (1..=ATTEMPTS_MAX).take_while(|_| !stop.requested()) {
                 println!("{}: {} rounds, {} candidates", case.name, length.rounds, case.candidates.len());

@@ -116,6 +116,12 @@ pub const THROUGHPUT: Metric = Metric {
     better: Better::More,
     of: |round| (!round.is_paced).then(|| round.received.events as f64 / round.seconds / 1e6),
 };
+pub const ACK_RATE: Metric = Metric {
+    name: "ack rate",
+    unit: "acks/s",
+    better: Better::More,
+    of: |round| Some(round.received.events as f64 / round.seconds),
+};
 pub const DELIVERED: Metric = Metric {
     name: "delivered",
     unit: "%",

@@ -20,11 +20,11 @@ impl Server {
         match self {
             Server::Nats => "nats",
             Server::Redis => "redis",
+            Server::RedisStream => "redis-stream",
         }
     }
 
-    /// Returns the command that starts the server without persistence, pinned to `cpu` if given. `monitor` is its HTTP
-    /// monitoring port.
+    /// Returns the command that starts the server, pinned to `cpu` if given. `monitor` is its HTTP monitoring port.
     pub fn command(self, cpu: Option<usize>, port: u16, monitor: u16, directory: &Path) -> Result<Command> {
         let mut command = pinned(self.program(), cpu)?;
         command.current_dir(directory).stderr(Stdio::null());
@@ -32,6 +32,10 @@ impl Server {
         match self {
             Server::Nats => command.args(["-a", "127.0.0.1", "-p", &port, "-m", &monitor.to_string()]),
             Server::Redis => command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--appendonly", "no"]),
+            Server::RedisStream => {
+                command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--appendonly", "yes"]);
+                command.args(["--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"])
+            }
         };
         Ok(command)
     }
@@ -44,9 +48,9 @@ impl Server {
                 let count = in_msgs(&output);
                 (output, count)
             }
-            Server::Redis => {
+            Server::Redis | Server::RedisStream => {
                 let output = query(port, "INFO commandstats\r\nQUIT\r\n")?;
-                let count = publish_calls(&output);
+                let count = calls(&output, if self == Server::Redis { "publish" } else { "xadd" });
                 (output, count)
             }
         };
@@ -74,9 +78,9 @@ fn in_msgs(body: &str) -> Option<u64> {
     serde_json::from_str::<Value>(body).ok()?["in_msgs"].as_u64()
 }
 
-/// Parses the number of `PUBLISH` calls. Redis omits the line until the first call.
-fn publish_calls(response: &str) -> Option<u64> {
-    let (_, rest) = response.split_once("cmdstat_publish:calls=")?;
+/// Parses the number of calls of a command. Redis omits the line until the first call.
+fn calls(response: &str, command: &str) -> Option<u64> {
+    let (_, rest) = response.split_once(&format!("cmdstat_{command}:calls="))?;
     rest.split(',').next()?.parse().ok()
 }
 
@@ -88,7 +92,7 @@ mod tests {
     fn server_responses_are_parsed() {
         assert_eq!(in_msgs("{\"in_msgs\": 7, \"out_msgs\": 0}"), Some(7));
         assert_eq!(in_msgs("404 page not found"), None);
-        assert_eq!(publish_calls("$9\r\n# Commandstats\r\ncmdstat_publish:calls=12,usec=3\r\n+OK\r\n"), Some(12));
-        assert_eq!(publish_calls("+OK\r\n"), None);
+        assert_eq!(calls("$9\r\n# Commandstats\r\ncmdstat_publish:calls=12,usec=3\r\n+OK\r\n", "publish"), Some(12));
+        assert_eq!(calls("+OK\r\n", "publish"), None);
     }
 }

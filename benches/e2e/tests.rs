@@ -5,7 +5,7 @@ use std::net::SocketAddrV4;
 
 use eventstream_tests::{binaries, skipped, veth};
 
-use super::case::{Disturbance, Load, Overload};
+use super::case::{Disturbance, Load, Overload, Payload};
 use super::metric::Received;
 use super::*;
 
@@ -103,6 +103,19 @@ fn decoded_records_match_the_senders_totals() {
 fn servers_are_measured_over_tcp() {
     let _turn = veth::turn();
     check(by_name("tcp_1conn"), &["throughput", "CPU"]);
+}
+
+#[test]
+fn waiting_clients_get_durable_acks() {
+    let _turn = veth::turn();
+    check(by_name("waiting_32conn"), &["ack rate", "CPU", "p50"]);
+}
+
+#[test]
+fn a_fleets_frames_are_stored() {
+    let _turn = veth::turn();
+    let load = Load::Datagrams { payload: Payload::Fleet(23), per_s: Some(1_000) };
+    check(&Case { load, ..*by_name("stored_23ev") }, &["process time", "CPU"]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::value_parser;
-use eventstream_harness::{exactly, gateway, pages, variables};
+use eventstream_harness::{Setting, exactly, gateway, pages, variables};
 use eventstream_support::process::{cargo, visible, workspace_root};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result, recipe};
 use serde_json::{Value, json};
@@ -94,12 +94,17 @@ pub struct Targets {
 }
 
 impl Targets {
-    /// Returns the benchmark runs that measure the selected cases.
-    fn runs(&self) -> Result<Vec<Bench>> {
+    /// Returns the selected cases, as `benchmark/case`.
+    fn cases(&self) -> Result<Vec<String>> {
         let published = pages::published(&workspace_root())?;
         let paths = published.iter().flat_map(|(name, cases)| cases.iter().map(move |case| format!("{name}/{case}")));
         let paths = Vec::from_iter(paths);
-        let selected = eventstream_harness::select(&self.only, &paths, String::as_str)?;
+        Ok(eventstream_harness::select(&self.only, &paths, String::as_str)?.into_iter().cloned().collect())
+    }
+
+    /// Returns the benchmark runs that measure the selected cases.
+    fn runs(&self) -> Result<Vec<Bench>> {
+        let selected = self.cases()?;
         let recipes = recipe::names();
         let mut commands: Vec<(&str, Vec<&str>)> = Vec::new();
         for (benchmark, case) in selected.iter().filter_map(|path| path.split_once('/')) {
@@ -132,12 +137,18 @@ impl Targets {
         })
     }
 
-    /// Runs every benchmark, even if an earlier one fails.
+    /// Runs every benchmark, even if an earlier one fails. Also fails if a case keeps a result from another commit.
     fn measure(&self, installer: Installer) -> Result<()> {
         let failures = self.runs()?.into_iter().filter_map(|bench| run(&bench, installer).err());
-        let failures = Vec::from_iter(failures.map(|error| error.to_string()));
+        let mut failures = Vec::from_iter(failures.map(|error| error.to_string()));
         if !self.quick {
             println!("\nSee docs/results/targets.md for the targets that are met and missed.");
+            let commit = Setting::of_machine().commit;
+            let cases = self.cases()?;
+            let missing = pages::not_measured_at(&workspace_root(), &commit, &cases)?.join(",");
+            if !missing.is_empty() {
+                failures.push(format!("some cases have no result from commit {commit}; pass `--only {missing}`"));
+            }
         }
         if failures.is_empty() { Ok(()) } else { Err(Error::failed(failures.join("\n"))) }
     }

@@ -57,6 +57,13 @@ impl Environment<'_> {
                 let (sent, usage) = timed()?;
                 (sent, usage, of_walk(&Report::of(&receiver.shut_down()?))?)
             }
+            Receiver::ZstdLoop => {
+                let receiver = self.walk("store", &self.link.iface, port)?;
+                let (sent, usage) = self
+                    .metered(&receiver, || send().and_then(|sent| collector::drain(port, self.stop).map(|_| sent)))?;
+                let datagrams = Report::of(&receiver.shut_down()?).count("datagrams")?;
+                (sent, usage, Received { datagrams, events: datagrams * per_datagram, ..Received::default() })
+            }
             Receiver::Collector(collector) => {
                 let (sent, usage, datagrams, stored) = self.collect(collector, candidate, port, send)?;
                 let events = stored.records.unwrap_or(datagrams * per_datagram);
@@ -130,6 +137,7 @@ impl Environment<'_> {
     ) -> Vec<String> {
         let (frames, content) = match payload {
             Payload::Frames(frames) => (frames, &[][..]),
+            Payload::Fleet(frames) => (frames, &["--ids", "--priorities", "0-2", "--tick", "1"][..]),
             Payload::Raw { arguments, .. } => (1, arguments),
         };
         let load = Load {
@@ -167,7 +175,7 @@ impl Environment<'_> {
 }
 
 fn events_per_datagram(payload: Payload) -> u32 {
-    let (Payload::Frames(events) | Payload::Raw { events, .. }) = payload;
+    let (Payload::Frames(events) | Payload::Fleet(events) | Payload::Raw { events, .. }) = payload;
     events
 }
 

@@ -59,10 +59,11 @@ impl Environment<'_> {
         round
     }
 
-    /// Starts a minimal receiver on the receiver's CPU.
+    /// Starts a minimal receiver on the receiver's CPU. Only the mode `store` writes a file.
     pub fn walk(&self, mode: &str, iface: &str, port: u16) -> Result<Process> {
         let mut command = child_command(&self.programs.walk);
         command.args([mode, "--iface", iface, "--cpu", &self.cpus.receiver.to_string(), "--port", &port.to_string()]);
+        command.arg("--file").arg(self.directory.join("datagrams"));
         child::start(command, self.stop)
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use eventstream_support::{Error, Result, recipe};
+use eventstream_support::{Error, Result};
 
 use super::results::{Measurement, Results};
 use super::targets::Limit;
@@ -31,7 +31,7 @@ pub fn outdated(root: &Path) -> Result<Vec<(String, String)>> {
     }
     for (page, block) in [
         ("README.md", summaries::render(summaries::HEADLINES, &results)),
-        ("docs/sizing.md", recipes::render(&recipe::names(), &results)),
+        ("docs/sizing.md", recipes::render(&recipes::measured(), &results)),
         ("docs/results/targets.md", targets::render(targets::TARGETS, &results)),
     ] {
         let missing = || Error::failed(format!("{page}: expected the lines {BLOCK_START:?} and {BLOCK_END:?}"));
@@ -64,11 +64,18 @@ pub fn published(root: &Path) -> Result<Vec<(&'static str, BTreeSet<String>)>> {
         let mut cases = BTreeSet::from_iter(measurements.into_iter().map(|measurement| measurement.case));
         cases.extend(quoted(benchmark).into_iter().map(|(case, ..)| case.to_owned()));
         if benchmark == "jobs" {
-            cases.extend(recipe::names().iter().map(|recipe| recipes::case_of(recipe).to_owned()));
+            cases.extend(recipes::measured().iter().map(|recipe| recipes::case_of(recipe).to_owned()));
         }
         (benchmark, cases)
     };
     Ok(Results::read(root)?.0.into_iter().map(with_cases).collect())
+}
+
+/// Returns those of `cases`, given as `benchmark/case`, that have no stored result from `commit`.
+pub fn not_measured_at<'a>(root: &Path, commit: &str, cases: &'a [String]) -> Result<Vec<&'a str>> {
+    let results = Results::read(root)?;
+    let is_missing = |case: &&str| results.find(case).is_none_or(|stored| stored.setting.commit != commit);
+    Ok(cases.iter().map(String::as_str).filter(is_missing).collect())
 }
 
 fn result_page(benchmark: &str, measurements: &[Measurement]) -> String {

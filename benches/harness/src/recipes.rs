@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use eventstream_support::recipe;
+
 use crate::results::{Measurement, Results};
 use crate::row::Row;
 use crate::runs::Runs;
@@ -14,6 +16,11 @@ const THREAD: &str = "thread ";
 
 /// The peak of anonymous memory, and that of mapped files.
 pub const MEMORY_METRICS: [&str; 2] = ["memory for data", "mapped code"];
+
+/// Returns the names of the collectors' recipes. The others have no decoder or target to measure.
+pub fn measured() -> Vec<String> {
+    Vec::from_iter(recipe::names().into_iter().filter(|name| !["ab-feed", "fleet"].contains(&name.as_str())))
+}
 
 /// Returns the case of `jobs` that measures `recipe`.
 pub fn case_of(recipe: &str) -> &str {

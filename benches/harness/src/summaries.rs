@@ -6,9 +6,9 @@ use super::results::{Measurement, Results};
 use super::runs::Runs;
 use super::table::rounded;
 
-/// One line of the README's table. Its metric is a cost, so a ratio below 1 is in our favor.
+/// One line of the README's table.
 pub struct Line {
-    /// The cost, the traffic and the transport.
+    /// The metric and the job.
     label: &'static str,
     /// The baseline as the README names it, with any difference in its work.
     against: &'static str,
@@ -19,82 +19,79 @@ pub struct Line {
     pub baseline: &'static str,
 }
 
-/// The README's figures. They include comparisons that we lose.
+/// The README's figures: first the engine's, and then the collector's. They include comparisons that we lose.
 pub const HEADLINES: &[Line] = &[
     Line {
-        label: "CPU to receive small datagrams from many senders, by XDP",
-        against: "a bare socket loop",
+        label: "XDP throughput, 23 events/datagram",
+        against: "socket loop",
+        case: "e2e/xdp_23ev",
+        metric: "throughput",
+        baseline: "socket loop",
+    },
+    Line {
+        label: "Median latency, spinning",
+        against: "socket loop",
+        case: "e2e/latency_100k",
+        metric: "p50",
+        baseline: "socket loop",
+    },
+    Line {
+        label: "CPU per XDP packet",
+        against: "socket loop",
         case: "e2e/xdp_1ev",
         metric: "receive cost",
         baseline: "socket loop",
     },
     Line {
-        label: "CPU to decode and store a syslog flood, by XDP",
-        against: "our own socket path",
-        case: "e2e/xdp_syslog",
-        metric: "job cost",
-        baseline: "engine, socket",
+        label: "Durable acks, one client",
+        against: "Redis",
+        case: "e2e/waiting_1conn",
+        metric: "ack rate",
+        baseline: "Redis",
     },
     Line {
-        label: "CPU to write 20,000 syslog messages/s to files, by socket",
+        label: "CPU, syslog to files",
         against: "rsyslog",
         case: "jobs/files_heavy",
         metric: "CPU",
         baseline: "rsyslog",
     },
     Line {
-        label: "CPU to store and summarize 100,000 flows/s, by socket",
+        label: "CPU, storing and summarizing flows",
         against: "nfcapd, only storing",
         case: "jobs/history_heavy",
         metric: "CPU",
         baseline: "nfcapd",
     },
-    Line {
-        label: "CPU to aggregate 100,000 statsd values/s for Graphite, by socket",
-        against: "collectd",
-        case: "jobs/statsd",
-        metric: "CPU",
-        baseline: "collectd",
-    },
-    Line {
-        label: "Memory for that statsd job",
-        against: "collectd",
-        case: "jobs/statsd",
-        metric: "memory",
-        baseline: "collectd",
-    },
-    Line {
-        label: "CPU to find the top sources in stored flows",
-        against: "nfdump",
-        case: "storage/flows",
-        metric: "CPU, top sources",
-        baseline: "nfdump",
-    },
 ];
 
 /// Formats the table, followed by the machine and commit that its figures come from.
 pub fn render(lines: &[Line], results: &Results) -> String {
-    let mut text = String::from("| cost | against | ours ÷ theirs |\n|---|---|---|\n");
+    let mut text = String::from("| measure | ours | baseline | ours ÷ baseline |\n|---|---|---|---|\n");
     let mut runs = Runs::default();
     for line in lines {
-        let ratio = results.find(line.case).and_then(|case| against_best(case, line).inspect(|_| runs.add(case)));
-        let ratio = ratio.map_or("not measured".to_owned(), rounded);
-        let _ = writeln!(text, "| {} | {} | {ratio} |", line.label, line.against);
+        let cells = results.find(line.case).and_then(|case| cells(case, line).inspect(|_| runs.add(case)));
+        let cells = cells.unwrap_or_else(|| format!("not measured | {} |", line.against));
+        let _ = writeln!(text, "| {} | {cells} |", line.label);
     }
     text + &runs.legend()
 }
 
-/// Returns our cost divided by the lowest cost among the line's baselines.
-fn against_best(measurement: &Measurement, line: &Line) -> Option<f64> {
+/// Formats our figure, that of the best among the line's baselines, and their ratio.
+fn cells(measurement: &Measurement, line: &Line) -> Option<String> {
     let rows = measurement.rows.iter();
     let rows = rows.filter(|row| row.metric == line.metric && row.baseline.starts_with(line.baseline));
-    rows.filter_map(|row| row.quotient()).reduce(f64::max)
+    let compared = rows.filter_map(|row| Some((row, row.against?)));
+    let (row, best) = compared.min_by(|(_, a), (_, b)| a.ratio.median.total_cmp(&b.ratio.median))?;
+    let [ours, theirs, ratio] = [row.ours.median, best.theirs.median, row.quotient()?].map(rounded);
+    Some(format!("{ours} {} | {}: {theirs} | {ratio}", row.unit, line.against))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::results::tests::measurement;
+    use crate::row::{Better, Row};
 
     #[test]
     fn a_summary_quotes_the_best_configuration_of_the_baseline() {
@@ -103,8 +100,17 @@ mod tests {
         let results = Results(vec![("e2e", vec![measurement("a", "Monday", 4.0, &baselines)])]);
         let line = |metric| Line { label: metric, against: "a peer", case: "e2e/a", metric, baseline: "peer" };
         let text = render(&[line("CPU"), line("memory")], &results);
-        let expected =
-            "| CPU | a peer | 1.33 |\n| memory | a peer | not measured |\n\nMeasured on Z80, at commit abc.\n";
+        let expected = "| CPU | 4.00 ns | a peer: 3.00 | 1.33 |\n| memory | not measured | a peer | |\n\n\
+                        Measured on Z80, at commit abc.\n";
         assert!(text.ends_with(expected), "{text}");
+    }
+
+    #[test]
+    fn the_best_rate_is_the_highest() {
+        let row = |(name, theirs)| Row::of_rounds(("a", "rate", "acks/s"), &[4.0], name, &[theirs], Better::More);
+        let case =
+            Measurement { rows: [("peer", 2.0), ("peer, tuned", 8.0)].map(row).into(), ..Measurement::default() };
+        let line = Line { label: "", against: "a peer", case: "e2e/a", metric: "rate", baseline: "peer" };
+        assert_eq!(cells(&case, &line).unwrap(), "4.00 acks/s | a peer: 8.00 | 0.50");
     }
 }

@@ -24,6 +24,7 @@ type Goal = (&'static str, Limit);
 pub type Target = (&'static str, &'static str, &'static [Goal]);
 
 const NO_LOSS: Goal = ("lost", Value(0.0, "%"));
+const NO_EVENT_LOST: Goal = ("lost", Value(0.0, "events"));
 const NFDUMP: &str = "nfdump, LZ4";
 
 const fn cpu(multiple: f64, specialist: &'static str) -> Goal {
@@ -37,6 +38,18 @@ pub const TARGETS: &[Target] = &[
         "Handle 100,000 events/s with low latency",
         "e2e/latency_100k",
         &[("p50", AtMost(1.0, "socket loop")), ("p99", AtMost(1.0, "socket loop"))],
+    ),
+    ("Send durable acks to one waiting client", "e2e/waiting_1conn", &[("ack rate", AtLeast(1.0, "Redis"))]),
+    ("Send durable acks to 32 waiting clients", "e2e/waiting_32conn", &[("ack rate", AtLeast(0.9, "Redis"))]),
+    (
+        "Store 500,000 frames/s, 23 per datagram",
+        "e2e/stored_23ev",
+        &[("process time", AtMost(1.6, "zstd loop")), NO_EVENT_LOST],
+    ),
+    (
+        "Store 30,000 frames/s, one per datagram",
+        "e2e/stored_1ev",
+        &[("process time", AtMost(2.2, "zstd loop")), NO_EVENT_LOST],
     ),
     ("Store 10,000 flows/s", "jobs/store_light", &[cpu(2.0, "nfcapd"), NO_LOSS]),
     ("Store 200,000 flows/s", "jobs/store_heavy", &[cpu(1.0, "nfcapd"), NO_LOSS]),

@@ -111,7 +111,9 @@ impl Wire {
         let (delivered_before, behind) = match cli.protocol {
             Protocol::Eventstream => (LENGTH_BYTES + HEADER_BYTES + DELIVERY_BYTES + topic.len(), 0),
             Protocol::Nats => (format!("MSG {topic} {SUBSCRIPTION} {payload_bytes}\r\n").len(), 2),
-            Protocol::Redis => return Err("--subscribers is only supported for eventstream and nats".to_owned()),
+            Protocol::Redis | Protocol::RedisStream => {
+                return Err("--subscribers is only supported for eventstream and nats".to_owned());
+            }
         };
         let delivered_bytes = delivered_before + payload_bytes + behind;
         Ok(Self { protocol: cli.protocol, topic, payload_bytes, delivered_before, delivered_bytes })

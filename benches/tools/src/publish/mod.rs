@@ -68,8 +68,8 @@ pub struct Cli {
     /// Cut the payloads from generated syslog, instead of making them identical. They repeat with each write.
     #[arg(long, conflicts_with_all = ["outstanding", "subscribers"])]
     pub varied: bool,
-    /// Request an ack for each message, with at most N unacknowledged. Only for `eventstream`; uses one connection and
-    /// ignores --rate.
+    /// Request a durable ack for each message, with at most N unacknowledged per connection. Only for `eventstream` and
+    /// `redis-stream`; ignores --rate.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=8_192))]
     pub outstanding: Option<u32>,
     /// Open N subscriber connections and verify every message on each. Only for `eventstream` and `nats`; uses one
@@ -109,8 +109,8 @@ pub fn run(cli: &Cli, mut step: impl FnMut(&str) -> Result<(), String>) -> Resul
     crate::run::pin(cli.cpu)?;
     let remote = SocketAddr::new(cli.dst, cli.port);
     if let Some(outstanding) = cli.outstanding {
-        if cli.protocol != Protocol::Eventstream {
-            return Err("--outstanding is only supported for eventstream".to_owned());
+        if !matches!(cli.protocol, Protocol::Eventstream | Protocol::RedisStream) {
+            return Err("--outstanding is only supported for eventstream and redis-stream".to_owned());
         }
         return acknowledged::run(cli, remote, outstanding, step);
     }

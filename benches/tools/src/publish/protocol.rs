@@ -16,6 +16,8 @@ pub enum Protocol {
     Nats,
     /// Pipelined PUBLISH commands, each with an integer reply.
     Redis,
+    /// XADD commands, whose reply is the id of the stream's new entry.
+    RedisStream,
 }
 
 impl Protocol {
@@ -37,6 +39,11 @@ impl Protocol {
             Self::Redis => {
                 text(format!("*3\r\n$7\r\nPUBLISH\r\n${topic_bytes}\r\n{topic}\r\n${payload_bytes}\r\n"), b"\r\n")
             }
+            Self::RedisStream => {
+                let command = format!("*5\r\n$4\r\nXADD\r\n${topic_bytes}\r\n{topic}\r\n");
+                // `*` lets the server choose the id, and `v` names the entry's only field.
+                text(format!("{command}$1\r\n*\r\n$1\r\nv\r\n${payload_bytes}\r\n"), b"\r\n")
+            }
         }
         message
     }
@@ -44,7 +51,7 @@ impl Protocol {
     pub(super) fn handshake(self) -> &'static [u8] {
         match self {
             Self::Nats => b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\n",
-            Self::Eventstream | Self::Redis => b"",
+            Self::Eventstream | Self::Redis | Self::RedisStream => b"",
         }
     }
 
@@ -53,7 +60,7 @@ impl Protocol {
         match self {
             Self::Eventstream => None,
             Self::Nats => Some(b"PING\r\n"),
-            Self::Redis => Some(b""),
+            Self::Redis | Self::RedisStream => Some(b""),
         }
     }
 
@@ -62,13 +69,13 @@ impl Protocol {
         match self {
             Self::Eventstream => 0,
             Self::Nats => 1,
-            Self::Redis => sent,
+            Self::Redis | Self::RedisStream => sent,
         }
     }
 
     /// Returns whether the server replies to every message, so that replies must be read continuously.
     pub(super) fn replies_to_each_message(self) -> bool {
-        self == Self::Redis
+        matches!(self, Self::Redis | Self::RedisStream)
     }
 
     /// Returns whether a line is an expected response, or `Err` if it reports an error. Any response from the engine is
@@ -78,6 +85,8 @@ impl Protocol {
             Self::Eventstream => return Err(printable(line)),
             Self::Nats => line.starts_with(b"PONG"),
             Self::Redis => line.starts_with(b":"),
+            // The id is a bulk string: a line with its length, and one with its text.
+            Self::RedisStream => line.first().is_some_and(u8::is_ascii_digit),
         };
         if line.starts_with(b"-") { Err(printable(line)) } else { Ok(is_fine) }
     }

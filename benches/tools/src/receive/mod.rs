@@ -5,6 +5,7 @@
 //!   xdp       rx ring ─► walk       AF_XDP, with the engine's steering program and rings
 //!   recvmmsg  socket  ─► walk       64 datagrams per call
 //!   gro       socket  ─► walk       the same, with UDP_GRO
+//!   store     socket  ─► zstd -1    reads every millisecond, and never syncs
 //!   recv-spin socket  ─► latency    one datagram per call, busy polling
 //!   xdp-spin  rx ring ─► latency    busy polling
 //!   disk      writes a file while a second thread syncs it periodically
@@ -48,6 +49,8 @@ pub enum Way {
     Recvmmsg,
     /// Receive from a UDP socket with UDP_GRO.
     Gro,
+    /// Read a UDP socket every millisecond, and pipe the datagrams into `zstd -1`. Counts only datagrams.
+    Store,
     /// Busy-poll a UDP socket, one datagram per call, and record latency.
     RecvSpin,
     /// Busy-poll an AF_XDP socket and record latency.
@@ -68,8 +71,8 @@ pub struct Cli {
     pub iface: Option<String>,
     #[arg(long, value_name = "PORT", default_value_t = 8082)]
     pub port: u16,
-    /// File that the disk modes write to.
-    #[arg(long, value_name = "PATH", required_if_eq_any([("way", "disk"), ("way", "disk-each")]))]
+    /// File that `store` and the disk modes write to.
+    #[arg(long, value_name = "PATH", required_if_eq_any([("way", "store"), ("way", "disk"), ("way", "disk-each")]))]
     pub file: Option<PathBuf>,
     /// Size of each record written by the disk modes.
     #[arg(long, value_name = "N", default_value_t = 96)]
@@ -120,6 +123,7 @@ pub fn run(cli: &Cli, ready: impl FnOnce()) -> Result<Report, String> {
     match (cli.way, &cli.iface) {
         (Way::Recvmmsg, _) => socket::receive(cli.port, false, ready),
         (Way::Gro, _) => socket::receive(cli.port, true, ready),
+        (Way::Store, _) => socket::store(cli.port, cli.file.as_deref().ok_or("--file is required for store")?, ready),
         (Way::Disk | Way::DiskEach, _) => {
             let path = cli.file.as_deref().ok_or("--file is required for the disk modes")?;
             disk::keep(path, cli.record_bytes, (cli.way == Way::DiskEach).then_some(cli.records), cli.grow, ready)
