@@ -13,7 +13,7 @@ use eventstream_harness::row::{Better, Row};
 use eventstream_harness::specialists::{COLLECTD, FILES_DIRECTORY, NFCAPD_LZ4, RSYSLOG_FILES, STATSD, count_lines};
 use eventstream_harness::{Effort, Notes, Run, only, pages, recipes, select};
 use eventstream_support::process::{Process, capture, child_command, find_program, memory_bytes};
-use eventstream_support::recipe::{ENGINE_FILE, names};
+use eventstream_support::recipe::ENGINE_FILE;
 use eventstream_support::signals::Stop;
 use eventstream_support::totals::Totals;
 use eventstream_tests::bridge::WAIT_TIMEOUT;
@@ -312,7 +312,7 @@ fn measure(case: &Case<'_>) -> (Notes, Vec<Row>) {
 /// Measures and stores `cases` one by one. A case that fails does not stop the others. `label` returns the name by
 /// which `--only` selects a case.
 fn measure_all(cases: &[Case<'_>], label: for<'a> fn(&'a Case<'_>) -> &'a str) {
-    let recipes = names();
+    let recipes = recipes::measured();
     let all = Vec::from_iter(Case::all(&recipes).into_iter().map(|case| case.name));
     let mut run = Run::start("jobs");
     let mut failed = Vec::new();
@@ -331,7 +331,7 @@ fn measure_all(cases: &[Case<'_>], label: for<'a> fn(&'a Case<'_>) -> &'a str) {
 #[test]
 fn costs_of_jobs() {
     if in_full_run("costs_of_jobs", || Ok(())).is_some() {
-        let recipes = names();
+        let recipes = recipes::measured();
         let compared = Case::all(&recipes).into_iter().filter(|case| !case.specialists().is_empty());
         measure_all(&Vec::from_iter(compared), |case| case.name);
     }
@@ -340,13 +340,14 @@ fn costs_of_jobs() {
 #[test]
 fn costs_of_recipes() {
     if in_full_run("costs_of_recipes", || Ok(())).is_some() {
-        measure_all(&Vec::from_iter(names().iter().map(|recipe| Case::of_recipe(recipe))), |case| case.recipe);
+        let recipes = recipes::measured();
+        measure_all(&Vec::from_iter(recipes.iter().map(|recipe| Case::of_recipe(recipe))), |case| case.recipe);
     }
 }
 
 #[test]
 fn targets_and_summaries_name_existing_jobs() {
-    let recipes = names();
+    let recipes = recipes::measured();
     let cases = Case::all(&recipes);
     for (name, metric, baseline) in pages::quoted("jobs") {
         let case = cases.iter().find(|case| case.name == name).expect(name);
