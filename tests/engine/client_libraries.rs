@@ -261,7 +261,7 @@ fn the_examples_run() {
 }
 
 /// Returns a command that runs Python, if a recent enough version is installed.
-fn python(test: &str) -> Option<Command> {
+pub fn python(test: &str) -> Option<Command> {
     let Some(program) = find_program("python3") else {
         skipped(test, "there is no python3 here");
         return None;
