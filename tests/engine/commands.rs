@@ -72,6 +72,13 @@ fn tail_takes_the_address_from_a_configuration_file() {
 }
 
 #[test]
+fn udp_is_sent_to_one_address() {
+    let arguments = ["send", "--udp", "--address", "127.0.0.1:8082,127.0.0.2:8082", "a", "x"];
+    let out = Command::new(binaries::engine()).args(arguments).output().unwrap();
+    assert!(code(&out) == 2 && text(&out.stderr).contains("--udp sends to one address"), "{out:?}");
+}
+
+#[test]
 fn invalid_input_is_refused_with_its_line() {
     let engine = Setup::default().start();
     for (arguments, input, wanted) in [

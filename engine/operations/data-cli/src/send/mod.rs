@@ -73,6 +73,9 @@ pub struct SendOptions {
 impl SendOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
         let address = self.address.as_deref().unwrap_or(if self.udp { UDP_ADDRESS } else { ADDRESS });
+        if self.udp && address.contains(',') {
+            return Err(format!("--address {address}: --udp sends to one address; to fail over, send over TCP"));
+        }
         let mut sending =
             Sending::new(self, WaitMonitor::watched(address, "acknowledge events", self.timeout, self.tls.tls()))?;
         let read = match (&self.topic, &self.payload) {
