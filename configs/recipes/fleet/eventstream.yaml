@@ -5,12 +5,14 @@ storage:
 udp:
   allow: [10.0.0.0/8, 127.0.0.0/8]    # your devices' networks, which may publish to any topic
   rate_per_source: 20000              # datagrams per second, so that one device cannot starve the others
-# Reports the frames that never arrive, if devices number their ids. It turns off the default shards.
+# Reports the frames that this host misses, if each id is an 8-byte producer number and an 8-byte binary counter.
+# It turns off shards, which spread the work over several CPUs.
 gap_tracking: {enabled: true}
 # The TCP port serves only this host. To open it, create users as in docs/access.md, and add:
 # listen: {tcp_address: '::'}
 # access: {users_file: /etc/eventstream/users.yaml}
-# To survive the loss of a host, add this on three hosts, each with its own `node`. See docs/cluster.md.
+# To survive the loss of a host, open the TCP port, and add this on three hosts, each with its own `node`.
+# See docs/cluster.md.
 # cluster:
 #   topics: ['fleet/#']
 #   node: 1

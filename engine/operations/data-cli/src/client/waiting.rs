@@ -130,7 +130,8 @@ impl MonitorState {
             ),
             Reason::Busy => format!(
                 "{address} has yet to {what}: the engine may be busy, its disk may be full, or its \
-                 cluster may have no leader. Run `eventstream status` on that host for details"
+                 cluster may have no leader. Run `eventstream status` on that host for details. In a cluster, only the \
+                 leader serves groups and durable subscriptions, so list all nodes in --address"
             ),
         }
     }
