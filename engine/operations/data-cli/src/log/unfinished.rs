@@ -1,7 +1,8 @@
 //! Makes interrupted imports resumable: repeating the command skips the records that were already stored.
 //!
 //! A file next to the stream's directory records where each attempt started. The next attempt compares its input with
-//! those records by content, so lines may be corrected, removed or reordered in between.
+//! those records by content, so lines may be corrected, removed or reordered in between. An attempt is
+//! forgotten once an import that has some of its records succeeds, so other files may be imported in between too.
 
 use std::collections::HashMap;
 use std::fs;
@@ -24,21 +25,21 @@ struct Attempt {
     end: Option<u64>,
 }
 
-/// The attempts to import one input into a stream. The last attempt may still be in progress.
+/// The unfinished attempts to import into a stream. The last attempt may still be in progress.
 pub(super) struct Unfinished {
     path: PathBuf,
     attempts: Vec<Attempt>,
-    stored: Stored,
+    hasher: RandomState,
+    /// The records of each earlier attempt.
+    stored: Vec<Stored>,
 }
 
-/// The records that earlier attempts stored and that have not yet been matched to an input line, counted by content
-/// hash.
-///
-/// Each record is hashed both with and without its timestamp, because a line may omit the timestamp.
-#[derive(Default)]
-pub(super) struct Stored {
-    hasher: RandomState,
+#[derive(Clone, Default)]
+struct Stored {
+    /// The records that no input line has matched yet, counted by content hash. Each is hashed both with and without
+    /// its timestamp, because a line may omit the timestamp.
     counts: HashMap<u64, u32>,
+    is_repeated: bool,
 }
 
 impl Unfinished {
@@ -50,19 +51,18 @@ impl Unfinished {
             Err(error) => return Err(format!("{}: {error}", path.display())),
             Ok(text) => serde_json::from_slice(&text).map_err(|error| format!("{}: {error}", path.display()))?,
         };
-        let mut stored = Stored::default();
-        if !attempts.is_empty() && dir.is_dir() {
-            stored.read(dir, &attempts)?;
+        let stored = vec![Stored::default(); attempts.len()];
+        let mut unfinished = Self { path, attempts, hasher: RandomState::new(), stored };
+        if !unfinished.attempts.is_empty() && dir.is_dir() {
+            unfinished.read(dir)?;
         }
-        Ok(Self { path, attempts, stored })
+        Ok(unfinished)
     }
 
     /// Records that a new attempt starts at `first`.
-    pub fn begin(mut self, first: Position) -> Result<(Self, Stored), String> {
+    pub fn begin(&mut self, first: Position) -> Result<(), String> {
         self.attempts.push(Attempt { first, end: None });
-        self.write()?;
-        let stored = std::mem::take(&mut self.stored);
-        Ok((self, stored))
+        self.write()
     }
 
     /// Records the offset at which the current attempt failed.
@@ -77,24 +77,29 @@ impl Unfinished {
         replaced.map_err(|error| format!("{}: {error}", self.path.display()))
     }
 
-    /// Deletes the attempt history, so that a later import of the same input appends all of its records again.
-    pub fn finished(self) -> Result<(), String> {
+    /// Forgets this attempt and those that it has repeated, so that a later import of the same input appends all of
+    /// its records again.
+    pub fn finished(mut self) -> Result<(), String> {
+        let earlier = self.attempts.iter().zip(&self.stored);
+        let unrelated = earlier.filter(|(_, stored)| !stored.is_repeated && !stored.counts.is_empty());
+        self.attempts = Vec::from_iter(unrelated.map(|(attempt, _)| *attempt));
+        if !self.attempts.is_empty() {
+            return self.write();
+        }
         fs::remove_file(&self.path).map_err(|error| format!("{}: {error}", self.path.display()))
     }
-}
 
-impl Stored {
-    /// Loads the records that `attempts` stored.
+    /// Loads the records that the attempts stored.
     ///
     /// An attempt that was killed has no recorded end. It is assumed to extend to the end of its epoch, because
     /// reopening the stream starts a new epoch.
-    fn read(&mut self, dir: &Path, attempts: &[Attempt]) -> Result<(), String> {
+    fn read(&mut self, dir: &Path) -> Result<(), String> {
         let disk = disk::for_process()?;
         let stream = dir.file_name().unwrap_or_default().to_string_lossy();
         let survey = Survey::of(&*disk, dir, &stream, Trust::Indexes).map_err(|error| error.to_string())?;
         let (view, _) = survey.into_view(disk, dir.to_owned(), &stream);
-        let (view, first) =
-            (Arc::new(view), attempts.first().map_or(Start::Earliest, |attempt| Start::At(attempt.first)));
+        let view = Arc::new(view);
+        let first = self.attempts.first().map_or(Start::Earliest, |attempt| Start::At(attempt.first));
         // Recovery may have truncated the log before the position where the first attempt started.
         let reader = view.clone().reader(first, None).or_else(|_| view.reader(Start::Earliest, None));
         let mut reader = reader.map_err(|_| "the stream cannot be read".to_owned())?;
@@ -105,11 +110,13 @@ impl Stored {
                     && record.offset >= first.offset
                     && end.is_none_or(|end| record.offset < end)
             };
-            if attempts.iter().any(is_of) {
+            if let Some(index) = self.attempts.iter().position(is_of) {
                 let record = record.to_record();
-                for has_time in [true, false] {
-                    *self.counts.entry(self.sum(&record, has_time)).or_default() += 1;
+                for sum in [true, false].map(|has_time| self.sum(&record, has_time)) {
+                    *self.stored[index].counts.entry(sum).or_default() += 1;
                 }
+            } else if self.attempts.iter().all(|attempt| attempt.first.epoch < record.epoch) {
+                break;
             }
         }
         Ok(())
@@ -118,21 +125,14 @@ impl Stored {
     /// Returns whether `record` is already stored. Each stored record matches only once. If `has_time` is true, the
     /// input specified a timestamp, which must also match.
     pub fn take(&mut self, record: &Record<'_>, has_time: bool) -> bool {
-        if self.counts.is_empty() || !self.remove(record, has_time) {
+        if self.stored.iter().all(|stored| stored.counts.is_empty()) {
             return false;
         }
-        if has_time {
-            self.remove(record, false);
-        }
-        true
-    }
-
-    fn remove(&mut self, record: &Record<'_>, has_time: bool) -> bool {
         let sum = self.sum(record, has_time);
-        let Some(count) = self.counts.get_mut(&sum) else { return false };
-        *count -= 1;
-        if *count == 0 {
-            self.counts.remove(&sum);
+        let Some(index) = self.stored.iter_mut().position(|stored| stored.remove(sum)) else { return false };
+        if has_time {
+            let timeless = self.sum(record, false);
+            self.stored[index].remove(timeless);
         }
         true
     }
@@ -142,5 +142,17 @@ impl Stored {
         let reference = reference.map(|Reference { queue, epoch, offset }| (queue, epoch, offset));
         let time = has_time.then_some(time_ns);
         self.hasher.hash_one((time, class, kind, reason, arrival_ns, reference, consumer, rejection, frame))
+    }
+}
+
+impl Stored {
+    fn remove(&mut self, sum: u64) -> bool {
+        let Some(count) = self.counts.get_mut(&sum) else { return false };
+        *count -= 1;
+        if *count == 0 {
+            self.counts.remove(&sum);
+        }
+        self.is_repeated = true;
+        true
     }
 }
