@@ -1,9 +1,10 @@
 //! `eventstream send` and `eventstream tail`, as used interactively and from scripts.
 
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use eventstream_support::process::{Process, feed};
 use eventstream_tests::binaries;
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::Value;
@@ -68,6 +69,19 @@ fn tail_takes_the_address_from_a_configuration_file() {
     assert_eq!(text(&tail.output().unwrap().stdout), "a b\n");
     let overridden = tail.args(["--address", &format!("localhost:{}", engine.tcp_port())]).output().unwrap();
     assert!(text(&overridden.stderr).contains("--config has no effect"), "{overridden:?}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn send_prints_an_ack_without_waiting_for_the_next_line() {
+    let engine = Setup::default().start();
+    let mut send = eventstream(&engine, &["send", "--json"]);
+    let mut send = Process::spawn(send.stdin(Stdio::piped()).stdout(Stdio::piped())).unwrap();
+    for _ in 0..2 {
+        send.write("{\"topic\":\"a\",\"payload\":\"x\"}\n").unwrap();
+        assert!(send.expect_line("", WAIT_TIMEOUT).unwrap().contains("processed"));
+    }
+    assert!(send.wait().success());
     engine.drain().assert_balanced();
 }
 

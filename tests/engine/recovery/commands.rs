@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use eventstream_support::process::Process;
+use eventstream_support::wait;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use tempfile::TempDir;
 
@@ -41,6 +42,43 @@ fn an_export_has_all_streams_unless_one_is_named() {
     assert!(feed("log import --stream one", &merged, all.as_bytes()).out.starts_with("5 records imported,"));
     let outside = feed("log import", &merged, all.replace("orders", "../x").as_bytes());
     assert!(outside.err.contains("line 4: `../x` is not a stream name"), "{}", outside.err);
+}
+
+#[test]
+fn a_failed_import_can_be_repeated_after_other_imports() {
+    let scratch = TempDir::new().unwrap();
+    let import = |numbers: &[u64], end: &str| {
+        let lines = String::from_iter(numbers.iter().map(|&number| line(number, "t") + "\n"));
+        feed("log import", scratch.path(), (lines + end).as_bytes()).code
+    };
+    let count = || run("log export", scratch.path()).out.lines().count();
+    assert_eq!([import(&[0, 1], "?"), import(&[10], "?"), import(&[20], "")], [2, 2, 0]);
+    assert_eq!((import(&[0, 1, 2], ""), count()), (0, 5), "only record 2 is new");
+    assert_eq!((import(&[10, 11], ""), count()), (0, 6), "only record 11 is new");
+    assert_eq!((import(&[0, 10], ""), count()), (0, 8), "no import is unfinished");
+}
+
+#[test]
+fn an_import_stores_the_lines_of_an_idle_pipe() {
+    let scratch = TempDir::new().unwrap();
+    let mut import = super::command("log import", scratch.path());
+    let mut import = Process::spawn(import.stdin(Stdio::piped()).stdout(Stdio::piped())).unwrap();
+    import.write(&lines(3)).unwrap();
+    assert!(wait::until(WAIT_TIMEOUT, 50, || run("log export", scratch.path()).out.lines().count() == 3));
+    assert!(import.wait().success());
+}
+
+#[test]
+fn an_import_without_a_reader_stores_everything_or_fails() {
+    for (words, code, count) in [("log import", 0, 3), ("log import --sync-each", 2, 1)] {
+        let scratch = TempDir::new().unwrap();
+        let (input, directory) = (scratch.path().join("lines"), scratch.path().join("data"));
+        std::fs::write(&input, lines(3)).unwrap();
+        let full = std::fs::File::create("/dev/full").unwrap();
+        let output = super::command(words, &directory).arg(input).stdout(full).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert_eq!(run("log export", &directory).out.lines().count(), count, "{words}");
+    }
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! `eventstream log import`: imports records from standard input or a file into a data directory.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
+use std::io::{Read, Write, stdout};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use eventstream_admin::record_line::{frame_of, record_of};
 use eventstream_config::{Cluster, Compression, Config, FRAME_BYTES_MAX, Storage};
@@ -20,10 +21,10 @@ use eventstream_text::lines::Line;
 
 use super::expiry::{Expiry, storage_at};
 use super::export::Format;
-use super::unfinished::{Stored, Unfinished};
-use crate::parallel_lines;
+use super::unfinished::Unfinished;
+use crate::Verdict;
+use crate::parallel_lines::ParallelLines;
 use crate::progress::Progress;
-use crate::{Verdict, printed};
 
 #[derive(clap::Args)]
 pub struct Import {
@@ -60,6 +61,8 @@ pub struct Import {
 
 /// Amount of buffered data that triggers a sync, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
+/// Time after which the lines of a slow pipe are synced.
+const SYNC_INTERVAL: Duration = Duration::from_millis(200);
 const READ_BYTES: usize = 1 << 20;
 
 impl Import {
@@ -92,7 +95,7 @@ impl Import {
     fn read_lines(&self, input: Box<dyn Read + Send>, sinks: &mut Sinks<'_>) -> Result<(), String> {
         let (dialect, mut has_warned) = (if self.text { Dialect::Text } else { Dialect::Base64 }, false);
         let parse = move |line: &Line<'_>, out: &mut Vec<u8>| ParsedRecord::of(line, dialect, out);
-        let take = |number, parsed: Result<Option<ParsedRecord>, String>, bytes: &[u8]| {
+        let mut take = |sinks: &mut Sinks<'_>, number, parsed: Result<Option<ParsedRecord>, String>, bytes: &[u8]| {
             let at = |error: String| format!("line {number}: {error}");
             let Some(parsed) = parsed.map_err(at)? else { return Ok(()) };
             if !has_warned && parsed.looks_like_text {
@@ -108,8 +111,13 @@ impl Import {
             let time_ns = if has_time { parsed.record.time_ns } else { unix_now() };
             sinks.take(stream, &Record { time_ns, consumer, rejection, frame, ..parsed.record }, has_time).map_err(at)
         };
-        parallel_lines::for_each(input, self.encoding, parse, take)
-            .map_err(|error| format!("cannot read the input: {error}"))?
+        let unreadable = |error| format!("cannot read the input: {error}");
+        let mut lines = ParallelLines::start(input, self.encoding, parse).map_err(unreadable)?;
+        while let Some(batch) = lines.next_within(SYNC_INTERVAL).map_err(unreadable)? {
+            batch.try_for_each(|number, parsed, bytes| take(sinks, number, parsed, bytes))?;
+            sinks.open.values_mut().try_for_each(Sink::flush_if_due)?;
+        }
+        Ok(())
     }
 }
 
@@ -207,7 +215,9 @@ impl Sinks<'_> {
             } else {
                 format!(" into stream {stream}")
             };
-            println!("{count} records imported{place}, offsets {first} to {end} (exclusive){skipped}");
+            // The import's result does not depend on whether its summary has a reader.
+            let _ =
+                writeln!(stdout(), "{count} records imported{place}, offsets {first} to {end} (exclusive){skipped}");
         }
         self.runs.iter().for_each(Runs::finish);
         for Sink { log, attempts, .. } in self.open.into_values() {
@@ -231,9 +241,9 @@ struct Sink {
     /// Offset of the first record of this import.
     first: u64,
     attempts: Unfinished,
-    /// Records that an earlier, interrupted import already stored.
-    already_stored: Stored,
+    /// Number of records that an earlier, interrupted import already stored.
     skipped: u64,
+    synced_at: Instant,
     compresses: bool,
     expiry: Expiry,
 }
@@ -254,20 +264,20 @@ impl Sink {
         let Storage { segment_bytes, compression, .. } = storage.cloned().unwrap_or_default();
         let options = LogOptions { fsync: Fsync::Always, segment_bytes, ..LogOptions::new(stream) };
         let dir = directory.stream(stream);
-        let before = Unfinished::of(&dir)?;
+        let mut attempts = Unfinished::of(&dir)?;
         let (log, recovery) = EventLog::open(disk::for_process()?, &dir, options).map_err(|error| error.to_string())?;
         if recovery.findings.is_damage() {
             eprintln!("eventstream: the stream is corrupt; run `eventstream log verify` for details");
         }
         let first = log.next_offset();
-        let (attempts, already_stored) = before.begin(Position { epoch: log.epoch(), offset: first })?;
+        attempts.begin(Position { epoch: log.epoch(), offset: first })?;
         Ok(Self {
             log,
             sync_each,
             first,
             attempts,
-            already_stored,
             skipped: 0,
+            synced_at: Instant::now(),
             compresses: compression != Compression::None,
             expiry,
         })
@@ -293,7 +303,7 @@ impl Sink {
 
     fn take(&mut self, record: &Record<'_>, has_time: bool) -> Result<(), String> {
         self.expiry.note(record.time_ns);
-        if self.already_stored.take(record, has_time) {
+        if self.attempts.take(record, has_time) {
             self.skipped += 1;
             return Ok(());
         }
@@ -307,17 +317,23 @@ impl Sink {
         let offset = offset.map_err(|_| "the record is too large for a segment".to_owned())?;
         if self.sync_each {
             self.flush()?;
-            printed(writeln!(std::io::stdout(), "durable {offset}"))?;
+            writeln!(stdout(), "durable {offset}").map_err(|error| format!("standard output: {error}"))?;
         } else if self.log.pending_bytes() > BATCH_BYTES {
             self.flush()?;
         }
         Ok(())
     }
 
+    fn flush_if_due(&mut self) -> Result<(), String> {
+        let is_due = self.log.pending_bytes() > 0 && self.synced_at.elapsed() >= SYNC_INTERVAL;
+        if is_due { self.flush() } else { Ok(()) }
+    }
+
     fn flush(&mut self) -> Result<(), String> {
         let now = kernel_now();
         self.log.write(now).and_then(|()| self.log.sync(now)).map_err(|error| error.to_string())?;
         self.compress();
+        self.synced_at = Instant::now();
         Ok(())
     }
 

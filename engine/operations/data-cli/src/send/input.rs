@@ -10,7 +10,7 @@ use eventstream_text::lines::{Line, Lines};
 
 use super::SendOptions;
 use super::sending::Sending;
-use crate::parallel_lines;
+use crate::parallel_lines::ParallelLines;
 
 impl SendOptions {
     /// Reads and sends events until the end of the input, or until a line cannot be sent.
@@ -45,16 +45,21 @@ impl SendOptions {
             out.extend_from_slice(&payload);
             Ok(Some((topic.len(), priority, id)))
         };
-        let send = |number, parsed: Result<_, String>, bytes: &[u8]| match parsed {
-            Ok(Some((topic_bytes, priority, id))) => {
-                let (topic, payload) = bytes.split_at(topic_bytes);
-                let event = NewEvent { topic: String::from_utf8_lossy(topic), payload: payload.into(), priority, id };
-                sending.send(&event, Some(number))
-            }
-            Ok(None) => Ok(()),
-            Err(why) => sending.refused(Some(number), &why),
-        };
-        parallel_lines::for_each(input, self.encoding, parse, send).map_err(|error| self.unreadable(&error))?
+        let unreadable = |error| self.unreadable(&error);
+        let mut lines = ParallelLines::start(input, self.encoding, parse).map_err(unreadable)?;
+        while let Some(batch) = lines.next_within(sending.poll_interval()).map_err(unreadable)? {
+            batch.try_for_each(|number, parsed, bytes| match parsed {
+                Ok(Some((topic_bytes, priority, id))) => {
+                    let (topic, payload) = bytes.split_at(topic_bytes);
+                    let topic = String::from_utf8_lossy(topic);
+                    sending.send(&NewEvent { topic, payload: payload.into(), priority, id }, Some(number))
+                }
+                Ok(None) => Ok(()),
+                Err(why) => sending.refused(Some(number), &why),
+            })?;
+            sending.collect_acks()?;
+        }
+        Ok(())
     }
 
     fn read_lines(&self, topic: &str, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {

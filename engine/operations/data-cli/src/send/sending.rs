@@ -16,16 +16,29 @@ use crate::client::waiting::WaitMonitor;
 /// Maximum number of unacknowledged events. This matches the engine's default per-connection limit when the event log
 /// is enabled and each ack takes about 10 ms.
 const OUTSTANDING_MAX: usize = 32_768;
+/// Maximum size of their payloads.
+const OUTSTANDING_BYTES_MAX: usize = 64 << 20;
+/// Interval at which acks are collected while the input is idle.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// An event that waits for its ack.
+struct Outstanding {
+    line: Option<u64>,
+    payload_bytes: usize,
+    receipt: Receipt,
+}
 
 /// The client used to publish events.
 enum Transport {
-    Tcp { publisher: Publisher, receipts: VecDeque<(Option<u64>, Receipt)> },
+    Tcp(Publisher),
     Udp(UdpPublisher),
 }
 
 pub(super) struct Sending<'o> {
     options: &'o SendOptions,
     transport: Transport,
+    outstanding: VecDeque<Outstanding>,
+    outstanding_bytes: usize,
     waiting: WaitMonitor,
     /// The acknowledgements of --json. They are flushed before any wait.
     out: BufWriter<StdoutLock<'static>>,
@@ -56,10 +69,21 @@ impl<'o> Sending<'o> {
             let engine = options.token.endpoint(address, &options.tls);
             let options = Options { max_outstanding: OUTSTANDING_MAX, ..Options::default() };
             let publisher = Publisher::connect(&engine, options).map_err(|error| failed(address, &error))?;
-            Transport::Tcp { publisher: publisher.relaying(), receipts: VecDeque::new() }
+            Transport::Tcp(publisher.relaying())
         };
         let out = BufWriter::with_capacity(crate::OUTPUT_BYTES, io::stdout().lock());
-        Ok(Self { options, transport, waiting, out, sent: 0, failed: 0, skipped: 0, has_given_up: false })
+        Ok(Self {
+            options,
+            transport,
+            outstanding: VecDeque::new(),
+            outstanding_bytes: 0,
+            waiting,
+            out,
+            sent: 0,
+            failed: 0,
+            skipped: 0,
+            has_given_up: false,
+        })
     }
 
     /// Prefixes `message` with the input's name and the line number.
@@ -73,19 +97,33 @@ impl<'o> Sending<'o> {
         let message = event.message();
         let published = match &mut self.transport {
             Transport::Udp(publisher) => publisher.publish(message),
-            Transport::Tcp { publisher, receipts } => {
-                self.waiting.during(|| publisher.publish(message)).map(|receipt| receipts.push_back((line, receipt)))
-            }
+            Transport::Tcp(publisher) => self.waiting.during(|| publisher.publish(message)).map(|receipt| {
+                self.outstanding.push_back(Outstanding { line, payload_bytes: event.payload.len(), receipt });
+                self.outstanding_bytes += event.payload.len();
+            }),
         };
         match published {
             Ok(()) => self.sent += 1,
             Err(error) => self.not_sent(line, &error)?,
         }
-        // Handle acknowledgements as they arrive, so that receipts do not accumulate.
-        while let Transport::Tcp { receipts, .. } = &mut self.transport
-            && let Some(outcome) = receipts.front().and_then(|(_, first)| first.wait_for(Duration::ZERO))
-            && let Some((line, _)) = receipts.pop_front()
-        {
+        self.collect_acks()
+    }
+
+    /// Returns how long the caller may wait for input before it calls [`collect_acks`](Self::collect_acks).
+    pub fn poll_interval(&self) -> Duration {
+        if self.outstanding.is_empty() { Duration::MAX } else { POLL_INTERVAL }
+    }
+
+    /// Handles the acknowledgements that have arrived, and waits for more while too many bytes are outstanding.
+    pub fn collect_acks(&mut self) -> Result<(), String> {
+        while let Some(&Outstanding { line, payload_bytes, ref receipt }) = self.outstanding.front() {
+            let outcome = match receipt.wait_for(Duration::ZERO) {
+                Some(outcome) => outcome,
+                None if self.outstanding_bytes > OUTSTANDING_BYTES_MAX => self.waiting.during(|| receipt.wait()),
+                None => break,
+            };
+            self.outstanding.pop_front();
+            self.outstanding_bytes -= payload_bytes;
             self.completed(line, outcome)?;
         }
         self.flush()
@@ -139,9 +177,7 @@ impl<'o> Sending<'o> {
         if let Transport::Udp(publisher) = &self.transport {
             errors.extend(publisher.flush().err().map(|error| failed(self.waiting.address(), &error)));
         }
-        while let Transport::Tcp { receipts, .. } = &mut self.transport
-            && let Some((line, receipt)) = receipts.pop_front()
-        {
+        while let Some(Outstanding { line, receipt, .. }) = self.outstanding.pop_front() {
             // Do not wait for events published after the client gave up, because they would restart the connection
             // timeout.
             if receipt.wait_for(Duration::ZERO).is_none() {
@@ -157,7 +193,7 @@ impl<'o> Sending<'o> {
             errors.extend(error.filter(|error| errors.last() != Some(error)));
         }
         errors.extend(self.flush().err().filter(|error| !errors.contains(error)));
-        if let Transport::Tcp { publisher, .. } = &self.transport
+        if let Transport::Tcp(publisher) = &self.transport
             && let late @ 1.. = publisher.late_resends()
         {
             eprintln!(
