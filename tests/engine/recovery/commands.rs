@@ -45,17 +45,28 @@ fn an_export_has_all_streams_unless_one_is_named() {
 }
 
 #[test]
-fn a_failed_import_can_be_repeated_after_other_imports() {
+fn a_failed_import_is_continued_only_by_its_file_or_a_copy() {
     let scratch = TempDir::new().unwrap();
-    let import = |numbers: &[u64], end: &str| {
+    let directory = scratch.path().join("data");
+    // Each case has the file, the numbers of its records, whether a bad line follows, and the number of new records.
+    let mut total = 0;
+    for (case, name, numbers, is_broken, new) in [
+        ("a failure", "a", &[0, 1][..], true, 2),
+        ("another file with an equal line", "b", &[10, 1], false, 2),
+        ("a later file that even starts alike", "c", &[0, 1], false, 2),
+        ("the corrected file", "a", &[0, 1, 2], false, 1),
+        ("the finished file", "a", &[0, 1, 2], false, 3),
+        ("another failure", "d", &[20], true, 1),
+        ("its corrected copy", "e", &[20, 21], false, 1),
+    ] {
         let lines = String::from_iter(numbers.iter().map(|&number| line(number, "t") + "\n"));
-        feed("log import", scratch.path(), (lines + end).as_bytes()).code
-    };
-    let count = || run("log export", scratch.path()).out.lines().count();
-    assert_eq!([import(&[0, 1], "?"), import(&[10], "?"), import(&[20], "")], [2, 2, 0]);
-    assert_eq!((import(&[0, 1, 2], ""), count()), (0, 5), "only record 2 is new");
-    assert_eq!((import(&[10, 11], ""), count()), (0, 6), "only record 11 is new");
-    assert_eq!((import(&[0, 10], ""), count()), (0, 8), "no import is unfinished");
+        let path = scratch.path().join(name);
+        std::fs::write(&path, if is_broken { lines + "?" } else { lines }).unwrap();
+        let imported = run(&format!("log import {}", path.display()), &directory);
+        total += new;
+        assert_eq!(imported.code, if is_broken { 2 } else { 0 }, "{case}: {}", imported.err);
+        assert_eq!(run("log export", &directory).out.lines().count(), total, "{case}");
+    }
 }
 
 #[test]

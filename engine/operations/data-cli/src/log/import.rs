@@ -21,7 +21,7 @@ use eventstream_text::lines::Line;
 
 use super::expiry::{Expiry, storage_at};
 use super::export::Format;
-use super::unfinished::Unfinished;
+use super::unfinished::{Stored, Unfinished};
 use crate::Verdict;
 use crate::parallel_lines::ParallelLines;
 use crate::progress::Progress;
@@ -74,7 +74,7 @@ impl Import {
         let storage = config.map(|config| storage_at(config, &self.directory));
         let owner = Owner::this("eventstream log import", "");
         let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
-        let input: Box<dyn Read + Send> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {
+        let input: Box<dyn Read + Send> = match self.path() {
             None => Box::new(std::io::stdin()),
             Some(file) => Box::new(std::fs::File::open(file).map_err(|error| format!("{}: {error}", file.display()))?),
         };
@@ -90,6 +90,10 @@ impl Import {
             Format::Frames => read_frames(input, self.class, &mut sinks),
         };
         sinks.close(read).map(|()| Verdict::Whole)
+    }
+
+    fn path(&self) -> Option<&Path> {
+        self.file.as_deref().filter(|file| *file != Path::new("-"))
     }
 
     fn read_lines(&self, input: Box<dyn Read + Send>, sinks: &mut Sinks<'_>) -> Result<(), String> {
@@ -168,7 +172,7 @@ impl Sinks<'_> {
     fn of(&mut self, stream: Option<&str>) -> Result<&mut Sink, String> {
         let stream = self.import.stream.as_deref().or(stream).unwrap_or(DEFAULT_STREAM);
         if !self.open.contains_key(stream) {
-            let sink = Sink::open(self.directory, stream, self.storage.as_ref(), self.import.sync_each)?;
+            let sink = Sink::open(self.directory, stream, self.storage.as_ref(), self.import)?;
             if let Some(runs) = &self.runs {
                 runs.begin_import(sink.log.view()).map_err(|error| error.to_string())?;
             }
@@ -196,9 +200,12 @@ impl Sinks<'_> {
             result = result.and(self.of(None).map(drop));
         }
         drop(self.progress);
+        // A warning can fail to print, so every stream is closed before the first one.
+        for sink in self.open.values_mut() {
+            result = result.and(sink.log.close(kernel_now()).map_err(|error| error.to_string()));
+        }
         let mut stored = 0;
         for (stream, sink) in &mut self.open {
-            result = result.and(sink.log.close(kernel_now()).map_err(|error| error.to_string()));
             sink.compress();
             let Sink { log, first, skipped, expiry, .. } = sink;
             for warning in expiry.warnings(self.directory, stream) {
@@ -241,7 +248,8 @@ struct Sink {
     /// Offset of the first record of this import.
     first: u64,
     attempts: Unfinished,
-    /// Number of records that an earlier, interrupted import already stored.
+    /// Records that an earlier, interrupted import already stored.
+    already_stored: Stored,
     skipped: u64,
     synced_at: Instant,
     compresses: bool,
@@ -253,7 +261,7 @@ impl Sink {
         directory: &DataDirectory,
         stream: &str,
         storage: Option<&Storage>,
-        sync_each: bool,
+        import: &Import,
     ) -> Result<Self, String> {
         let named = stream.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         if !named || stream.is_empty() {
@@ -264,18 +272,19 @@ impl Sink {
         let Storage { segment_bytes, compression, .. } = storage.cloned().unwrap_or_default();
         let options = LogOptions { fsync: Fsync::Always, segment_bytes, ..LogOptions::new(stream) };
         let dir = directory.stream(stream);
-        let mut attempts = Unfinished::of(&dir)?;
+        let before = Unfinished::of(&dir, import.path().unwrap_or(Path::new("/dev/stdin")))?;
         let (log, recovery) = EventLog::open(disk::for_process()?, &dir, options).map_err(|error| error.to_string())?;
         if recovery.findings.is_damage() {
             eprintln!("eventstream: the stream is corrupt; run `eventstream log verify` for details");
         }
         let first = log.next_offset();
-        attempts.begin(Position { epoch: log.epoch(), offset: first })?;
+        let (attempts, already_stored) = before.begin(Position { epoch: log.epoch(), offset: first })?;
         Ok(Self {
             log,
-            sync_each,
+            sync_each: import.sync_each,
             first,
             attempts,
+            already_stored,
             skipped: 0,
             synced_at: Instant::now(),
             compresses: compression != Compression::None,
@@ -303,7 +312,7 @@ impl Sink {
 
     fn take(&mut self, record: &Record<'_>, has_time: bool) -> Result<(), String> {
         self.expiry.note(record.time_ns);
-        if self.attempts.take(record, has_time) {
+        if self.already_stored.take(record, has_time) {
             self.skipped += 1;
             return Ok(());
         }
