@@ -1,8 +1,10 @@
 //! `eventstream send` and `eventstream tail`, as used interactively and from scripts.
 
+use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 
 use eventstream_support::process::{Process, feed};
+use eventstream_support::wait;
 use eventstream_tests::binaries;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
@@ -82,6 +84,19 @@ fn send_prints_an_ack_without_waiting_for_the_next_line() {
         assert!(send.expect_line("", WAIT_TIMEOUT).unwrap().contains("processed"));
     }
     assert!(send.wait().success());
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn send_reports_a_refused_line_without_waiting_for_the_next() {
+    let engine = Setup::default().start();
+    let mut send = eventstream(&engine, &["send", "a", "--lines"]);
+    let mut send = send.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut input = send.stdin.take().unwrap();
+    // The default limit for a frame is 1 MiB.
+    writeln!(input, "{}", "x".repeat(2 << 20)).unwrap();
+    assert!(wait::until(WAIT_TIMEOUT, 10, || send.try_wait().unwrap().is_some()));
+    assert_eq!(send.wait().unwrap().code(), Some(2));
     engine.drain().assert_balanced();
 }
 

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, Read};
 use eventstream_client::wire::FRAME_BYTES_MAX;
 use eventstream_json::{Dialect, NewEvent, ParsedLine};
 use eventstream_text::file;
-use eventstream_text::lines::{Line, Lines};
+use eventstream_text::lines::Line;
 
 use super::SendOptions;
 use super::sending::Sending;
@@ -24,7 +24,7 @@ impl SendOptions {
         }
         let topic = topic.ok_or("specify a topic, or use --json with a topic on each line")?;
         if self.lines {
-            return self.read_lines(topic, Lines::new(input, self.encoding), sending);
+            return self.read_lines(topic, input, sending);
         }
         let payload = file::read_to_end(input, FRAME_BYTES_MAX).map_err(|error| self.unreadable(&error))?;
         sending.send(&self.event(topic, &payload), None)
@@ -45,30 +45,46 @@ impl SendOptions {
             out.extend_from_slice(&payload);
             Ok(Some((topic.len(), priority, id)))
         };
+        self.send_each(input, parse, sending, |sending, number, parsed, bytes| match parsed {
+            Ok(Some((topic_bytes, priority, id))) => {
+                let (topic, payload) = bytes.split_at(topic_bytes);
+                let topic = String::from_utf8_lossy(topic);
+                sending.send(&NewEvent { topic, payload: payload.into(), priority, id }, Some(number))
+            }
+            Ok(None) => Ok(()),
+            Err(why) => sending.refused(Some(number), &why),
+        })
+    }
+
+    /// Calls `send` with each line's number and the results of `parse`, and handles acks while it waits for input.
+    fn send_each<T: Send + 'static>(
+        &self,
+        input: Box<dyn Read + Send>,
+        parse: impl Fn(&Line<'_>, &mut Vec<u8>) -> T + Copy + Send + 'static,
+        sending: &mut Sending<'_>,
+        mut send: impl FnMut(&mut Sending<'_>, u64, T, &[u8]) -> Result<(), String>,
+    ) -> Result<(), String> {
         let unreadable = |error| self.unreadable(&error);
         let mut lines = ParallelLines::start(input, self.encoding, parse).map_err(unreadable)?;
         while let Some(batch) = lines.next_within(sending.poll_interval()).map_err(unreadable)? {
-            batch.try_for_each(|number, parsed, bytes| match parsed {
-                Ok(Some((topic_bytes, priority, id))) => {
-                    let (topic, payload) = bytes.split_at(topic_bytes);
-                    let topic = String::from_utf8_lossy(topic);
-                    sending.send(&NewEvent { topic, payload: payload.into(), priority, id }, Some(number))
-                }
-                Ok(None) => Ok(()),
-                Err(why) => sending.refused(Some(number), &why),
-            })?;
+            batch.try_for_each(|number, parsed, bytes| send(sending, number, parsed, bytes))?;
             sending.collect_acks()?;
         }
         Ok(())
     }
 
-    fn read_lines(&self, topic: &str, mut lines: Lines<'_>, sending: &mut Sending<'_>) -> Result<(), String> {
+    fn read_lines(&self, topic: &str, input: Box<dyn Read + Send>, sending: &mut Sending<'_>) -> Result<(), String> {
         let (mut blank, mut has_sent, mut has_warned) = (Vec::new(), false, false);
-        while let Some(line) = lines.next_line().map_err(|error| self.unreadable(&error))? {
+        let copy = |line: &Line<'_>, out: &mut Vec<u8>| {
+            out.extend_from_slice(line.bytes);
+            line.has_end
+        };
+        self.send_each(input, copy, sending, |sending, number, has_end, bytes| {
+            let line = Line { number, bytes, has_end };
             if line.is_blank() {
                 // A blank line is only sent if a non-blank line follows it.
                 blank.push((line.number, line.bytes.to_vec()));
-                continue;
+                return Ok(());
             }
             if !has_warned && (str::from_utf8(line.bytes).is_err() || line.number == 1 && line.bytes.contains(&0)) {
                 has_warned = true;
@@ -85,10 +101,10 @@ impl SendOptions {
             }
             has_sent = true;
             match line.check_length() {
-                Ok(()) => sending.send(&self.event(topic, line.bytes), Some(line.number))?,
-                Err(why) => sending.refused(Some(line.number), &why)?,
+                Ok(()) => sending.send(&self.event(topic, line.bytes), Some(line.number)),
+                Err(why) => sending.refused(Some(line.number), &why),
             }
-        }
+        })?;
         // If the input has only blank lines, assume that they are intentional and send them.
         for (number, bytes) in blank.drain(..).filter(|_| !has_sent) {
             sending.send(&self.event(topic, &bytes), Some(number))?;

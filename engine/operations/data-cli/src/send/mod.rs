@@ -51,7 +51,7 @@ pub struct SendOptions {
     #[arg(long, conflicts_with_all = ["topic", "payload"], group = "by_line")]
     json: bool,
     /// Report and skip lines that cannot be sent. By default, the command stops at the first such line, after the
-    /// earlier events are acknowledged.
+    /// earlier events are acknowledged. If it is the engine that refuses a line, later ones may have been stored.
     #[arg(long, requires = "by_line")]
     skip_bad: bool,
     /// Encoding of the input, such as windows-1252. Not needed for UTF-8, or for UTF-16 with a byte order mark.
