@@ -200,7 +200,11 @@ impl Coalescer {
             (self.window_start_ns, self.samples_left) = (now, SAMPLES_PER_WINDOW);
         }
         if is_empty && !std::mem::take(&mut self.has_arrivals) && self.next_read_ns > 0 {
-            self.stop(); // a whole delay has passed without a datagram
+            // A whole delay has passed without a datagram. Averaged over the silence that follows, the end of this burst
+            // would look like a low rate, and the next burst would start with the longest wait.
+            self.window_start_ns = now;
+            self.window_count = 0;
+            self.stop();
         }
         self.next_read_ns = if is_empty && self.delay_ns > 0 { now + self.delay_ns } else { 0 };
     }
@@ -316,6 +320,17 @@ mod tests {
         assert_eq!(largest_read(&mut Coalescer::for_socket(16 << 20), 1_000), SOCKET_BATCH_MAX);
         assert_eq!(largest_read(&mut Coalescer::for_socket(100 * DATAGRAM_BUFFER_BYTES), 10_000), 20);
         assert_eq!(largest_read(&mut Coalescer::for_ring(64), 10_000), 1);
+    }
+
+    #[test]
+    fn a_flood_after_a_pause_does_not_start_with_a_wait() {
+        let mut coalescer = Coalescer::for_socket(16 << 20);
+        // A million datagrams per second for one window and most of the next, and then an empty read.
+        for (now_us, count) in [(4_000, 4_000), (7_000, 3_000), (7_500, 0)] {
+            coalescer.record(7_000_000, now_us * 1_000, count, true);
+        }
+        coalescer.record(7_000_000, 200_000_000, 1, true);
+        assert_eq!(coalescer.deadline(), None);
     }
 
     #[test]
