@@ -195,6 +195,8 @@ impl Coalescer {
             let gap_ns = elapsed_ns / std::mem::take(&mut self.window_count).max(1);
             let batch_ns = Some(gap_ns.saturating_mul(self.batch_max)).filter(|batch_ns| *batch_ns < COLD_NS);
             let delay_ns = budget_ns.min(self.fill_ns).min(batch_ns.unwrap_or(Nanos::MAX));
+            // One slow window may only be a hiccup of a flood, so a delay at most doubles.
+            let delay_ns = if self.delay_ns > 0 { delay_ns.min(2 * self.delay_ns) } else { delay_ns };
             let pays = WaitRule::pays(delay_ns, gap_ns) && now >= self.realtime_until_ns;
             self.delay_ns = if pays { delay_ns } else { 0 };
             (self.window_start_ns, self.samples_left) = (now, SAMPLES_PER_WINDOW);
@@ -331,6 +333,16 @@ mod tests {
         }
         coalescer.record(7_000_000, 200_000_000, 1, true);
         assert_eq!(coalescer.deadline(), None);
+    }
+
+    #[test]
+    fn one_slow_window_in_a_flood_only_doubles_the_delay() {
+        let mut coalescer = Coalescer::for_socket(16 << 20);
+        let delays = [(1, 4_000), (2, 100)].map(|(window, count)| {
+            coalescer.record(7_000_000, window * WINDOW_NS, count, true);
+            coalescer.delay_ns
+        });
+        assert_eq!(delays, [256_000, 512_000], "a full batch at a million datagrams per second, and twice that");
     }
 
     #[test]
