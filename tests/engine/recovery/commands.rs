@@ -58,6 +58,7 @@ fn a_failed_import_is_continued_only_by_its_file_or_a_copy() {
         ("the finished file", "a", &[0, 1, 2], false, 3),
         ("another failure", "d", &[20], true, 1),
         ("its corrected copy", "e", &[20, 21], false, 1),
+        ("a new file with the name of the one that the copy completed", "d", &[20], false, 1),
     ] {
         let lines = String::from_iter(numbers.iter().map(|&number| line(number, "t") + "\n"));
         let path = scratch.path().join(name);

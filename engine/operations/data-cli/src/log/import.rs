@@ -227,9 +227,9 @@ impl Sinks<'_> {
                 writeln!(stdout(), "{count} records imported{place}, offsets {first} to {end} (exclusive){skipped}");
         }
         self.runs.iter().for_each(Runs::finish);
-        for Sink { log, attempts, .. } in self.open.into_values() {
+        for Sink { log, attempts, skipped, .. } in self.open.into_values() {
             if result.is_ok() {
-                attempts.finished()?;
+                attempts.finished(skipped > 0)?;
             } else if let Err(save_error) = attempts.ended(log.durable_offset()) {
                 eprintln!("eventstream: cannot save the import's progress: {save_error}");
             }

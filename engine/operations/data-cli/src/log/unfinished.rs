@@ -98,11 +98,14 @@ impl Unfinished {
     }
 
     /// Forgets all attempts but those for other files, so that a later import of the same input appends all of its
-    /// records again.
-    pub fn finished(mut self) -> Result<(), String> {
+    /// records again. If this one `has_skipped` records although its file is new, it has completed those files.
+    pub fn finished(mut self, has_skipped: bool) -> Result<(), String> {
+        self.attempts.pop();
+        let is_copy = has_skipped && self.attempts.iter().all(|attempt| attempt.file != self.file);
         self.attempts.retain_mut(|attempt| {
-            attempt.is_superseded = true;
-            attempt.file.is_some() && attempt.file != self.file && attempt.end != Some(attempt.first.offset)
+            let is_recent = !std::mem::replace(&mut attempt.is_superseded, true);
+            let is_completed = attempt.file == self.file || is_copy && is_recent;
+            attempt.file.is_some() && !is_completed && attempt.end != Some(attempt.first.offset)
         });
         if !self.attempts.is_empty() {
             return self.write();
