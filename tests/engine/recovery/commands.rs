@@ -1,5 +1,6 @@
 //! `eventstream log` on intact, corrupt and locked data directories.
 
+use std::io::Write as _;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -71,13 +72,20 @@ fn a_failed_import_is_continued_only_by_its_file_or_a_copy() {
 }
 
 #[test]
-fn an_import_stores_the_lines_of_an_idle_pipe() {
-    let scratch = TempDir::new().unwrap();
-    let mut import = super::command("log import", scratch.path());
-    let mut import = Process::spawn(import.stdin(Stdio::piped()).stdout(Stdio::piped())).unwrap();
-    import.write(&lines(3)).unwrap();
-    assert!(wait::until(WAIT_TIMEOUT, 50, || run("log export", scratch.path()).out.lines().count() == 3));
-    assert!(import.wait().success());
+fn an_import_stores_the_records_of_an_idle_pipe() {
+    for (words, input) in
+        [("log import", lines(3).into_bytes()), ("log import --format frames", frame("a", b"1").repeat(3))]
+    {
+        let scratch = TempDir::new().unwrap();
+        let mut import = super::command(words, scratch.path());
+        let mut import = Process::spawn(import.stdin(Stdio::piped()).stdout(Stdio::piped())).unwrap();
+        let mut pipe = import.take_stdin();
+        pipe.write_all(&input).unwrap();
+        let is_stored = || run("log export", scratch.path()).out.lines().count() == 3;
+        assert!(wait::until(WAIT_TIMEOUT, 50, is_stored), "{words}");
+        drop(pipe);
+        assert!(import.wait().success(), "{words}");
+    }
 }
 
 #[test]

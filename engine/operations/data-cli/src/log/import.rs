@@ -1,7 +1,9 @@
 //! `eventstream log import`: imports records from standard input or a file into a data directory.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write, stdout};
+use std::fs::File;
+use std::io::{Read, Write, stdin, stdout};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -18,6 +20,7 @@ use eventstream_storage::runs::Runs;
 use eventstream_storage::{DEFAULT_STREAM, disk, run_loader};
 use eventstream_text::file::{Encoding, encoding};
 use eventstream_text::lines::Line;
+use rustix::event::{PollFd, PollFlags, poll};
 
 use super::expiry::{Expiry, storage_at};
 use super::export::Format;
@@ -61,7 +64,7 @@ pub struct Import {
 
 /// Amount of buffered data that triggers a sync, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// Time after which the lines of a slow pipe are synced.
+/// Time after which the records of a slow pipe are synced.
 const SYNC_INTERVAL: Duration = Duration::from_millis(200);
 const READ_BYTES: usize = 1 << 20;
 
@@ -74,9 +77,9 @@ impl Import {
         let storage = config.map(|config| storage_at(config, &self.directory));
         let owner = Owner::this("eventstream log import", "");
         let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
-        let input: Box<dyn Read + Send> = match self.path() {
-            None => Box::new(std::io::stdin()),
-            Some(file) => Box::new(std::fs::File::open(file).map_err(|error| format!("{}: {error}", file.display()))?),
+        let input = match self.path() {
+            None => File::from(stdin().as_fd().try_clone_to_owned().map_err(unreadable)?),
+            Some(file) => File::open(file).map_err(|error| format!("{}: {error}", file.display()))?,
         };
         let progress = Progress::shown_unless(false, "records imported");
         let runs = run_loader::for_import(&directory).map_err(|error| error.to_string())?;
@@ -96,7 +99,7 @@ impl Import {
         self.file.as_deref().filter(|file| *file != Path::new("-"))
     }
 
-    fn read_lines(&self, input: Box<dyn Read + Send>, sinks: &mut Sinks<'_>) -> Result<(), String> {
+    fn read_lines(&self, input: File, sinks: &mut Sinks<'_>) -> Result<(), String> {
         let (dialect, mut has_warned) = (if self.text { Dialect::Text } else { Dialect::Base64 }, false);
         let parse = move |line: &Line<'_>, out: &mut Vec<u8>| ParsedRecord::of(line, dialect, out);
         let mut take = |sinks: &mut Sinks<'_>, number, parsed: Result<Option<ParsedRecord>, String>, bytes: &[u8]| {
@@ -115,14 +118,17 @@ impl Import {
             let time_ns = if has_time { parsed.record.time_ns } else { unix_now() };
             sinks.take(stream, &Record { time_ns, consumer, rejection, frame, ..parsed.record }, has_time).map_err(at)
         };
-        let unreadable = |error| format!("cannot read the input: {error}");
-        let mut lines = ParallelLines::start(input, self.encoding, parse).map_err(unreadable)?;
+        let mut lines = ParallelLines::start(Box::new(input), self.encoding, parse).map_err(unreadable)?;
         while let Some(batch) = lines.next_within(SYNC_INTERVAL).map_err(unreadable)? {
             batch.try_for_each(|number, parsed, bytes| take(sinks, number, parsed, bytes))?;
-            sinks.open.values_mut().try_for_each(Sink::flush_if_due)?;
+            sinks.flush_if_due()?;
         }
         Ok(())
     }
+}
+
+fn unreadable(error: std::io::Error) -> String {
+    format!("cannot read the input: {error}")
 }
 
 /// A record that no longer borrows from its line.
@@ -191,6 +197,11 @@ impl Sinks<'_> {
         let routed = streams.find(|it| it.topics.iter().any(|filter| filter.matches(topic)));
         let routed = routed.map(|stream| stream.name.clone());
         self.of(stream.or(routed.as_deref()))?.take(record, has_time)
+    }
+
+    fn flush_if_due(&mut self) -> Result<(), String> {
+        let is_due = |sink: &&mut Sink| sink.log.pending_bytes() > 0 && sink.synced_at.elapsed() >= SYNC_INTERVAL;
+        self.open.values_mut().filter(is_due).try_for_each(Sink::flush)
     }
 
     /// Closes all streams and prints their record counts. Records read before an error are kept and included in the
@@ -333,11 +344,6 @@ impl Sink {
         Ok(())
     }
 
-    fn flush_if_due(&mut self) -> Result<(), String> {
-        let is_due = self.log.pending_bytes() > 0 && self.synced_at.elapsed() >= SYNC_INTERVAL;
-        if is_due { self.flush() } else { Ok(()) }
-    }
-
     fn flush(&mut self) -> Result<(), String> {
         let now = kernel_now();
         self.log.write(now).and_then(|()| self.log.sync(now)).map_err(|error| error.to_string())?;
@@ -357,7 +363,7 @@ impl Sink {
     }
 }
 
-fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sinks: &mut Sinks<'_>) -> Result<(), String> {
+fn read_frames(mut input: File, class: Option<Class>, sinks: &mut Sinks<'_>) -> Result<(), String> {
     let limits = Limits { frame_bytes: FRAME_BYTES_MAX, topic_bytes: u16::MAX };
     let parser = Parser::new(limits, Transport::Tcp, Priority::Critical, 0);
     let (mut bytes, mut passed) = (Vec::new(), 0u64);
@@ -389,7 +395,11 @@ fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sinks: &mut Sinks
         passed += (bytes.len() - kept) as u64;
         bytes.drain(..bytes.len() - kept);
         bytes.resize(kept + READ_BYTES, 0);
-        let count = input.read(&mut bytes[kept..]).map_err(|error| error.to_string())?;
+        sinks.flush_if_due()?;
+        while poll(&mut [PollFd::new(&input, PollFlags::IN)], SYNC_INTERVAL.try_into().ok().as_ref()) == Ok(0) {
+            sinks.flush_if_due()?;
+        }
+        let count = input.read(&mut bytes[kept..]).map_err(unreadable)?;
         bytes.truncate(kept + count);
         if count == 0 {
             return if kept == 0 { Ok(()) } else { Err(format!("byte {passed}: the last frame is incomplete")) };
