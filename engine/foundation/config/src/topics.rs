@@ -214,6 +214,7 @@ mod tests {
     fn a_pattern_that_can_never_match_is_an_error() {
         for (text, words) in [
             ("topics: [{name: 'a/*', class: batch}]", "`*` in `a/*` is not a wildcard"),
+            ("topics: [{name: 'a.>', class: batch}]", "`>` in `a.>` is not a wildcard"),
             ("topics: [{name: 'a/{source}', class: batch}]", "Use + for that level"),
             ("topics: [{name: 'a/#/b', class: batch}]", "must be the last level"),
             ("topics: [{name: 'a/#', class: batch}, {name: a/b, class: realtime}]", "`a/#` comes before it"),

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 
 use eventstream_decode::Plan;
-use eventstream_text::topic::star_warning;
+use eventstream_text::topic::wildcard_warning;
 use eventstream_text::yaml;
 
 use super::{Config, Input, Position, Storage};
@@ -75,11 +75,11 @@ impl Config {
         warnings
     }
 
-    /// Returns warnings about a `*` in an input's topic.
+    /// Returns warnings about a wildcard in an input's topic.
     fn false_patterns(&self) -> impl Iterator<Item = String> {
         self.inputs.iter().enumerate().filter_map(|(index, input)| {
             let (warning, place) =
-                (star_warning(input.topic.as_str())?, self.places.of(&format!("inputs[{index}].topic")));
+                (wildcard_warning(input.topic.as_str())?, self.places.of(&format!("inputs[{index}].topic")));
             Some(format!("{place}: {warning}, but this key takes placeholders such as {{source}}"))
         })
     }
