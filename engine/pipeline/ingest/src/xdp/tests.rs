@@ -174,11 +174,7 @@ fn a_timestamp_measures_the_wait_in_the_rx_ring() {
     let waited: Vec<_> = taken.iter().map(|event| bench.frames.run_of_one(event).waited_ns).collect();
     assert_eq!(waited, [0, 0, 700, 700, 700, 0]);
     let mut runs = Vec::new();
-    let mut releaser = Releaser::new(bench.frames.clone());
-    for event in taken {
-        releaser.release_timed(event, |run| runs.push((run.arrived_ns, run.waited_ns, run.count)));
-    }
-    releaser.flush_timed(|run| runs.push((run.arrived_ns, run.waited_ns, run.count)));
+    bench.frames.release_all(taken.into_iter(), |run| runs.push((run.arrived_ns, run.waited_ns, run.count)));
     assert_eq!(runs, [(5_000, 0, 2), (5_000, 700, 3), (5_000, 0, 1)]);
     assert_eq!(Histogram::summarize([&bench.backend.waits.histogram]).max, 700);
 }

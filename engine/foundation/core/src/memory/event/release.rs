@@ -17,12 +17,6 @@ pub struct ArrivalBatch {
 }
 
 impl ArrivalBatch {
-    #[inline(always)]
-    fn new(pool: &PoolShared, slot: u32, delta_ns: u32, count: u32) -> Self {
-        let arrived_ns = pool.states[slot as usize].arrival_ns() + u64::from(delta_ns);
-        Self { arrived_ns, waited_ns: pool.waited_ns(delta_ns), count }
-    }
-
     /// Calls `ended` for the `counts[i]` events in `slots[i]`, which all have the same arrival delta.
     ///
     /// The slots are in arrival order, so a binary search finds where the time changes. Reading every slot's time would
@@ -33,7 +27,8 @@ impl ArrivalBatch {
         while let Some((first, rest)) = slots.split_first() {
             let is_same = |slot: &u32| time_ns(slot) == time_ns(first);
             let end = 1 + if rest.last().is_none_or(is_same) { rest.len() } else { rest.partition_point(is_same) };
-            ended(Self::new(pool, *first, delta_ns, counts[..end].iter().sum()));
+            let arrived_ns = time_ns(first) + u64::from(delta_ns);
+            ended(Self { arrived_ns, waited_ns: pool.waited_ns(delta_ns), count: counts[..end].iter().sum() });
             (slots, counts) = (&slots[end..], &counts[end..]);
         }
     }
@@ -84,33 +79,25 @@ impl Frames {
     }
 }
 
-/// Releases events, batching the reference count updates of events that arrived together.
+/// Releases events, batching the reference count updates of consecutive events in one slot.
 pub struct Releaser {
     frames: Frames,
     /// The slot of the current batch.
     slot: EventSlot,
-    arrival_delta_ns: u32,
     count: u32,
 }
 
 impl Releaser {
     pub fn new(frames: Frames) -> Self {
-        Self { frames, slot: EventSlot::NONE, arrival_delta_ns: 0, count: 0 }
+        Self { frames, slot: EventSlot::NONE, count: 0 }
     }
 
     #[inline]
     pub fn release(&mut self, event: Event) {
-        self.release_timed(event, |_| {});
-    }
-
-    /// Releases an event. If it starts a new [`ArrivalBatch`], calls `ended` with the previous batch.
-    #[inline(always)]
-    pub fn release_timed(&mut self, event: Event, ended: impl FnOnce(ArrivalBatch)) {
-        if !self.slot.has(&event) || event.arrival_delta_ns != self.arrival_delta_ns {
+        if !self.slot.has(&event) {
             std::hint::cold_path();
-            self.flush_timed(ended);
+            self.flush();
             self.slot = self.frames.slot(&event);
-            self.arrival_delta_ns = event.arrival_delta_ns;
         }
         event.reference.end();
         self.count += 1;
@@ -119,18 +106,10 @@ impl Releaser {
     /// Drops the accumulated references. Call this after each burst.
     #[inline]
     pub fn flush(&mut self) {
-        self.flush_timed(|_| {});
-    }
-
-    /// Like [`flush`](Self::flush), but also calls `ended` with the final batch.
-    #[inline(always)]
-    pub fn flush_timed(&mut self, ended: impl FnOnce(ArrivalBatch)) {
         let count = std::mem::take(&mut self.count);
         if count > 0 {
             let pool = self.frames.pool(self.slot.bank());
-            let slot = pool.slot_at(self.slot.start());
-            ended(ArrivalBatch::new(pool, slot, self.arrival_delta_ns, count));
-            pool.release(&mut [slot], &[count]);
+            pool.release(&mut [pool.slot_at(self.slot.start())], &[count]);
         }
     }
 }
