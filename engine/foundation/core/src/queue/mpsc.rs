@@ -18,7 +18,7 @@
 //! other rings, and sees the whole claim once the producer resumes.
 
 pub use super::cells::Taken;
-use super::spsc::{self, Peek};
+use super::spsc;
 
 /// Maximum number of values taken from one ring before moving to the next. Equal to a worker's burst size.
 const TURN: usize = 256;
@@ -160,29 +160,8 @@ impl<T: Send> Consumer<T> {
 
     /// Passes up to `limit` published values from all rings to `each`. Returns the number of values taken.
     #[inline]
-    pub fn take_each(&mut self, limit: usize, each: impl FnMut(Taken<'_, T>)) -> usize {
-        self.take_runs(limit, TURN, |_| {}, each)
-    }
-
-    /// Like [`take_each`](Self::take_each), but takes values in batches of up to `length` from one ring. `show` can
-    /// inspect each value before it is taken. If enough values are available, `show` sees them one batch in advance.
-    #[inline]
-    pub(crate) fn take_runs(
-        &mut self,
-        limit: usize,
-        length: usize,
-        mut show: impl FnMut(Peek<'_, T>),
-        mut each: impl FnMut(Taken<'_, T>),
-    ) -> usize {
-        let mut shown = 0;
-        self.take_turns(limit, |ring, available| {
-            let visible = available.min(2 * length);
-            let count = visible.min(length);
-            show(ring.peek(shown..visible));
-            ring.take_in_place(count, &mut each);
-            // This is zero at the end of a turn.
-            shown = visible - count;
-        })
+    pub fn take_each(&mut self, limit: usize, mut each: impl FnMut(Taken<'_, T>)) -> usize {
+        self.take_turns(limit, |ring, available| ring.take_in_place(available, &mut each))
     }
 
     /// Calls `take` on each non-empty ring in turn, passing the maximum number of values to consume. Stops after
@@ -294,28 +273,6 @@ mod tests {
         }
         assert_eq!(consumer.take(), Some(5000));
         assert_eq!(consumer.take(), Some(TURN as u64));
-    }
-
-    #[test]
-    fn values_are_previewed_one_run_ahead() {
-        let (mut producers, mut consumer) = queue(8, 2);
-        assert!(fill(&mut producers[0], 0..8));
-        assert!(fill(&mut producers[1], 10..12));
-        let seen = std::cell::RefCell::new(Vec::new());
-        let show = |run: Peek<'_, u64>| seen.borrow_mut().extend(run.map(|value| ("shown", *value)));
-        assert_eq!(consumer.take_runs(9, 3, show, |value| seen.borrow_mut().push(("taken", value.take()))), 9);
-        let steps: [(&str, &[u64]); 7] = [
-            ("shown", &[0, 1, 2, 3, 4, 5]),
-            ("taken", &[0, 1, 2]),
-            ("shown", &[6, 7]),
-            ("taken", &[3, 4, 5]),
-            ("taken", &[6, 7]),
-            ("shown", &[10]), // stops at the limit
-            ("taken", &[10]),
-        ];
-        let expected: Vec<_> =
-            steps.iter().flat_map(|(what, values)| values.iter().map(move |value| (*what, *value))).collect();
-        assert_eq!(seen.into_inner(), expected);
     }
 
     #[test]

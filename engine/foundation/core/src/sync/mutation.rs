@@ -100,17 +100,6 @@ macro_rules! atomics {
                 let failure = ordering_at(Location::caller(), "failed_exchange", failure);
                 self.0.compare_exchange(current, new, success, failure)
             }
-
-            #[track_caller]
-            pub(crate) fn compare_exchange_weak(
-                &self,
-                current: $value,
-                new: $value,
-                success: Ordering,
-                failure: Ordering,
-            ) -> Result<$value, $value> {
-                self.compare_exchange(current, new, success, failure)
-            }
         }
     )*};
 }
