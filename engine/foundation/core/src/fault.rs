@@ -4,8 +4,30 @@
 //! realtime worker count one event twice. The fault is injected once per process. `EVENTSTREAM_CLOCK_FAULT=FILE`
 //! offsets the wall clock by the number of seconds in that file, which is reread on every clock read.
 
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::frame::Class;
+
+const IS_ENABLED: bool = cfg!(feature = "fault-injection");
+
+/// The fault in `EVENTSTREAM_FAULT`.
+static FAULT: LazyLock<Option<(Fault, Stage)>> = LazyLock::new(|| {
+    let text = std::env::var("EVENTSTREAM_FAULT").ok()?;
+    let (fault, stage) = text.split_once(':')?;
+    Some((fault.parse().ok()?, stage.parse().ok()?))
+});
+static IS_INJECTED: AtomicBool = AtomicBool::new(false);
+
+#[derive(Clone, Copy, PartialEq, Eq, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+enum Fault {
+    Drop,
+    Double,
+}
+
 /// A pipeline stage where a fault can be injected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case", const_into_str)]
 pub enum Stage {
     Ingest,
@@ -24,87 +46,43 @@ impl Stage {
         self.into_str()
     }
 
-    pub const fn of(class: crate::frame::Class) -> Self {
+    pub const fn of(class: Class) -> Self {
         match class {
-            crate::frame::Class::Realtime => Self::Realtime,
-            crate::frame::Class::Transactional => Self::Transactional,
-            crate::frame::Class::Batch => Self::Batch,
+            Class::Realtime => Self::Realtime,
+            Class::Transactional => Self::Transactional,
+            Class::Batch => Self::Batch,
         }
     }
 }
 
 /// Returns whether a fault is armed for `stage`.
-#[cfg(not(feature = "fault-injection"))]
 #[inline(always)]
-pub const fn is_armed(_stage: Stage) -> bool {
-    false
+pub fn is_armed(stage: Stage) -> bool {
+    IS_ENABLED && FAULT.is_some_and(|(_, at)| at == stage) && !IS_INJECTED.load(Ordering::Relaxed)
 }
 
 /// Returns whether `stage` should silently drop the current event.
-#[cfg(not(feature = "fault-injection"))]
 #[inline(always)]
-pub const fn drops(_stage: Stage) -> bool {
-    false
+pub fn drops(stage: Stage) -> bool {
+    IS_ENABLED && inject(Fault::Drop, stage)
 }
 
 /// Returns whether `stage` should count the current event twice.
-#[cfg(not(feature = "fault-injection"))]
 #[inline(always)]
-pub const fn doubles(_stage: Stage) -> bool {
-    false
+pub fn doubles(stage: Stage) -> bool {
+    IS_ENABLED && inject(Fault::Double, stage)
 }
 
-#[cfg(feature = "fault-injection")]
-mod armed {
-    use super::Stage;
-    use std::path::PathBuf;
-    use std::sync::OnceLock;
-    use std::sync::atomic::{AtomicBool, Ordering};
-
-    static FAULT: OnceLock<Option<(bool, Stage)>> = OnceLock::new();
-    static DONE: AtomicBool = AtomicBool::new(false);
-
-    fn fault() -> Option<(bool, Stage)> {
-        *FAULT.get_or_init(|| {
-            let text = std::env::var("EVENTSTREAM_FAULT").ok()?;
-            let (kind, stage) = text.split_once(':')?;
-            let stage = Stage::ALL.into_iter().find(|known| known.name() == stage)?;
-            match kind {
-                "drop" => Some((true, stage)),
-                "double" => Some((false, stage)),
-                _ => None,
-            }
-        })
-    }
-
-    pub fn is_armed(stage: Stage) -> bool {
-        fault().is_some_and(|(_, at)| at == stage) && !DONE.load(Ordering::Relaxed)
-    }
-
-    fn commits(drop: bool, stage: Stage) -> bool {
-        fault() == Some((drop, stage)) && !DONE.swap(true, Ordering::Relaxed)
-    }
-
-    pub fn drops(stage: Stage) -> bool {
-        commits(true, stage)
-    }
-
-    pub fn doubles(stage: Stage) -> bool {
-        commits(false, stage)
-    }
-
-    static CLOCK: OnceLock<Option<PathBuf>> = OnceLock::new();
-
-    /// Applies the injected wall clock offset to `time_ns`.
-    pub fn set_wrong(time_ns: u64) -> u64 {
-        let Some(path) = CLOCK.get_or_init(|| std::env::var_os("EVENTSTREAM_CLOCK_FAULT").map(PathBuf::from)) else {
-            return time_ns;
-        };
-        let text = std::fs::read_to_string(path).unwrap_or_default();
-        let seconds = text.trim().parse::<i64>().unwrap_or_default();
-        time_ns.saturating_add_signed(seconds.saturating_mul(1_000_000_000))
-    }
+fn inject(fault: Fault, stage: Stage) -> bool {
+    *FAULT == Some((fault, stage)) && !IS_INJECTED.swap(true, Ordering::Relaxed)
 }
 
+/// Applies the injected wall clock offset to `time_ns`.
 #[cfg(feature = "fault-injection")]
-pub use armed::{doubles, drops, is_armed, set_wrong};
+pub fn set_wrong(time_ns: u64) -> u64 {
+    static PATH: LazyLock<Option<std::ffi::OsString>> = LazyLock::new(|| std::env::var_os("EVENTSTREAM_CLOCK_FAULT"));
+    let Some(path) = &*PATH else { return time_ns };
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let seconds = text.trim().parse::<i64>().unwrap_or_default();
+    time_ns.saturating_add_signed(seconds.saturating_mul(1_000_000_000))
+}
