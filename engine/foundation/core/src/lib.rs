@@ -23,6 +23,7 @@ pub mod fold;
 #[warn(missing_docs)]
 pub mod frame;
 pub mod letter_options;
+mod lock;
 pub mod log_options;
 #[allow(unsafe_code)]
 pub mod memory;

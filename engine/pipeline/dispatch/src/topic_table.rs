@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use arc_swap::ArcSwap;
 use eventstream_core::frame::{Class, ClassOf, Parser, Priority, Shape, UNNAMED_TOPICS};
 use eventstream_core::memory::{CACHE_LINE_BYTES, Slab, prefetch};
+use eventstream_core::runtime::lock;
 use eventstream_storage::TopicFilter;
 
 use super::topic_word;
@@ -325,7 +326,7 @@ impl TopicTableCell {
 
     /// Replaces the table and returns its number of topics. Only the control plane may call this.
     pub fn publish(&self, entries: &[TopicEntry]) -> usize {
-        let mut control = self.control.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut control = lock(&self.control);
         let ControlState { parser, numbers, entries: current, snapshots } = &mut *control;
         // Switching tables waits for the queued events, and would delay the next real change.
         if current == entries {
@@ -358,7 +359,7 @@ impl TopicTableCell {
     /// Frees the tables that no dispatcher uses, and returns the number that remain. Only the control plane may call
     /// this.
     pub fn retire(&self) -> usize {
-        let mut control = self.control.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut control = lock(&self.control);
         let current = self.current.load_full();
         control.snapshots.retain(|table| Arc::ptr_eq(table, &current) || Arc::strong_count(table) > 1);
         control.snapshots.len()

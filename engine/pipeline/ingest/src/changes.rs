@@ -1,7 +1,9 @@
 //! Passes socket changes from the control thread to a running ingest agent.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use eventstream_core::runtime::lock;
 
 /// A queue of pending changes for one agent. The control thread adds changes on a reload, and the agent polls about
 /// once per millisecond.
@@ -26,7 +28,7 @@ impl<T> Default for Changes<T> {
 
 impl<T> Changes<T> {
     pub fn push(&self, change: T) {
-        self.0.list.lock().unwrap_or_else(PoisonError::into_inner).push(change);
+        lock(&self.0.list).push(change);
         // Release: paired with the Acquire in `take`.
         self.0.has_pending.store(true, Ordering::Release);
     }
@@ -37,6 +39,6 @@ impl<T> Changes<T> {
             return Vec::new();
         }
         self.0.has_pending.store(false, Ordering::Relaxed);
-        std::mem::take(&mut *self.0.list.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *lock(&self.0.list))
     }
 }

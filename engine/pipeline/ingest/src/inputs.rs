@@ -21,7 +21,7 @@ mod traffic;
 mod unknown;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwap;
 use eventstream_collect::copies::{CopyHub, CopyQueue, CopyRoute};
@@ -31,6 +31,7 @@ use eventstream_config::{Cluster, Config, Input, InputFormat};
 use eventstream_core::frame::{FLAG_DEDUP, ParsedFrame, Parser};
 use eventstream_core::memory::{FramePool, Peer, off_data_path};
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::lock;
 use eventstream_metrics::{Counters, InputDatagrams, InputFlow, InputSequence};
 
 pub use self::carry_over::CarriedFeed;
@@ -85,7 +86,7 @@ impl InputEntry {
     }
 
     pub fn add_sequence_counts(&self, counts: InputSequence) {
-        *self.totals.sequence.lock().unwrap_or_else(PoisonError::into_inner) += counts;
+        *lock(&self.totals.sequence) += counts;
     }
 
     /// Counts events received over TCP, and flags them for deduplication if the input assigns ids.
@@ -125,7 +126,7 @@ impl InputEntry {
             topic: self.input.topic.as_str().to_owned(),
             datagrams: self.input.udp_port.map(|_| datagrams),
             events,
-            sequence: self.feed().map(|_| *sequence.lock().unwrap_or_else(PoisonError::into_inner)),
+            sequence: self.feed().map(|_| *lock(sequence)),
             lines_refused: read(lines_refused),
             lines_dead_lettered: read(&self.totals.lines_dead_lettered),
             stream: self.input.tcp_port.map(|_| stream.read()),
@@ -230,7 +231,7 @@ impl InputCell {
 
     /// Publishes a new list of inputs. Only the control thread may call this.
     pub fn publish(&self, inputs: &[Input]) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.known);
         let mut entries: Vec<InputEntry> = Vec::with_capacity(inputs.len());
         let current = self.current.load();
         let predecessors = carry_over::predecessors(&known, inputs);
@@ -289,7 +290,7 @@ impl InputCell {
 
     /// Returns every input configured since startup, for reports.
     pub fn known(&self) -> Vec<InputEntry> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.known).clone()
     }
 }
 

@@ -11,12 +11,13 @@
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use eventstream_config::{Config, Network, Senders};
 use eventstream_core::memory::{Peer, off_data_path};
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::lock;
 use eventstream_metrics::{Counter, Counters};
 use eventstream_nic::{Message, SourceRefusal};
 use eventstream_steer::senders::SourceRate;
@@ -76,7 +77,7 @@ impl SenderRules {
 
     /// Returns a sample of the senders refused since the last call.
     pub fn refused_sources(&self) -> Vec<(SourceRefusal, IpAddr)> {
-        let refused = std::mem::take(&mut *self.refused.lock().unwrap_or_else(PoisonError::into_inner));
+        let refused = std::mem::take(&mut *lock(&self.refused));
         refused.into_iter().map(|(why, peer)| (why, peer.socket_address().ip())).collect()
     }
 

@@ -8,8 +8,10 @@
 //! - **Invariant**: a range is not reused while an event in it may exist.
 
 use std::ops::Range;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use crate::lock::lock;
 
 pub(super) const BANK_COUNT: usize = 1 << u8::BITS;
 const BANK_BYTES: u64 = 1 << u32::BITS;
@@ -36,7 +38,7 @@ impl BaseAddress {
     /// Reserves `bytes` addresses for a pool, starting at a multiple of `slot_bytes`.
     pub fn reserve(index: u8, bytes: usize, slot_bytes: usize) -> Self {
         let bytes = bytes.max(1) as u64;
-        let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reserved = lock(&RESERVED);
         let ranges = |bank: u8| &reserved[usize::from(bank)];
         let (bank, start) = (0..=u8::MAX)
             .filter(|bank| pool_index(*bank) == index && !ranges(*bank).is_empty())
@@ -52,7 +54,7 @@ impl BaseAddress {
 
     /// Lets another pool use the range. No event in it may exist.
     pub fn free(self) {
-        let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reserved = lock(&RESERVED);
         reserved[usize::from(self.bank)].retain(|range| range.start != u64::from(self.position));
     }
 

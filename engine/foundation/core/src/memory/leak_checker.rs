@@ -10,9 +10,10 @@
 use std::fmt;
 use std::panic::Location;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::clock::Nanos;
+use crate::lock::lock;
 
 /// The state of a slot, as tracked from the pool owner's calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,10 +56,6 @@ struct TrackedPool {
     checked_by_owner: AtomicBool,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl TrackedPool {
     fn panics_on_leak(&self) -> bool {
         // Leaks during unwinding are caused by the original panic, so do not mask it.
@@ -92,10 +89,6 @@ impl LeakChecker {
             Arc::new(TrackedSlot { index, record, holders, pool: pool.clone() })
         };
         Self { slots: (0..slots).map(slot).collect(), pool }
-    }
-
-    pub(super) fn number(&self, pool: u8) {
-        self.name(&pool.to_string());
     }
 
     pub(super) fn name(&self, name: &str) {
@@ -174,8 +167,8 @@ impl LeakChecker {
             lock(&self.slot(slot).record).ended = Some((references(slot), true));
         }
         if self.pool.panics_on_leak() {
-            let lost = self.lost();
-            assert!(lost.is_empty(), "slots were never released:\n{}", Lines(&lost));
+            let lost: String = self.lost().iter().map(|slot| format!("{slot}\n")).collect();
+            assert!(lost.is_empty(), "slots were never released:\n{lost}");
         }
     }
 }
@@ -259,13 +252,5 @@ impl fmt::Display for LostSlot {
                 write!(f, ", {references} references left, held by {holders} events")
             }
         }
-    }
-}
-
-struct Lines<'a>(&'a [LostSlot]);
-
-impl fmt::Display for Lines<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|lost| writeln!(f, "{lost}"))
     }
 }

@@ -12,9 +12,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use super::paging::{Paging, RESERVED_PAGE_BYTES};
+use crate::lock::lock;
 
 /// Extra free memory required on a node, because other processes may allocate between the check and the mapping.
 const MARGIN_BYTES: u64 = 64 << 20;
@@ -87,7 +88,7 @@ pub(crate) fn on_node<T, E>(
     };
     let available = NodeMemory::of(wanted);
     let has_enough = available.as_ref().is_some_and(|available| {
-        let mut promised = PROMISED_BYTES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut promised = lock(&PROMISED_BYTES);
         available.admits(bytes as u64, Paging::current(), promised.entry(wanted).or_default())
     });
     let mode = if has_enough { libc::MPOL_BIND } else { libc::MPOL_PREFERRED };
@@ -97,8 +98,7 @@ pub(crate) fn on_node<T, E>(
     };
     // Prefer local regular pages to remote huge pages.
     let may_be_huge = before.is_none() || available.is_some_and(|available| available.huge_bytes >= bytes as u64);
-    let mapped = map(may_be_huge);
-    let (mapped, address) = mapped?;
+    let (mapped, address) = map(may_be_huge)?;
     if before.is_some() && Paging::current() == Paging::OnDemand {
         // If this fails, pages go to the node of the thread that first writes them, which is the pool's pinned owner.
         let _ = ThreadPolicy::copy_to(address, bytes);

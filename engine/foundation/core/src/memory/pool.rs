@@ -199,7 +199,7 @@ impl FramePool {
         let base = BaseAddress::reserve(index, shared.region.bytes(), 1 << shared.slot_shift);
         std::mem::replace(&mut shared.base, base).free();
         shared.index = index;
-        self.shared.leak_checker().number(index);
+        self.name(&index.to_string());
     }
 
     /// Requires every new event to be prefixed with its peer's [bytes](Peer::to_bytes). Use this when a slot holds

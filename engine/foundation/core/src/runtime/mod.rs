@@ -7,7 +7,6 @@ mod drain;
 mod epoll_set;
 mod idle;
 pub mod invoker;
-mod lock;
 #[cfg(all(test, loom_model))]
 mod models;
 mod polling;
@@ -23,9 +22,9 @@ pub mod waker;
 pub use affinity::{Confinement, confine, raise_priority};
 pub use drain::DrainStatus;
 pub use idle::IdleStrategy;
-pub use lock::lock;
 pub use readiness::Readiness;
 pub use runner::{RunnerHandle, RunnerLoad, RunnerSpec, Shutdown};
 pub use state::{State, StateCell};
 
 pub use crate::clock;
+pub use crate::lock::lock;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::affinity::raise_priority;
 use super::epoll_set::EpollSet;
-use super::lock::lock;
+use super::lock;
 use super::threads::{self, ThreadWork};
 
 /// Longest time until the thread notices another set, or that the runner has exited.

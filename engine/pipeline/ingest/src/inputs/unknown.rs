@@ -5,10 +5,11 @@
 //! - **Overload**: each sender is sampled at most once a minute, and only a few samples are buffered. The counters
 //!   include every datagram.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use eventstream_core::memory::{Peer, off_data_path};
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::lock;
 
 /// Minimum time between two samples from the same sender.
 const INTERVAL_NS: Nanos = 60_000_000_000;
@@ -47,7 +48,7 @@ pub struct UnknownDatagrams(Arc<Mutex<Vec<UnknownDatagram>>>);
 impl UnknownDatagrams {
     /// Removes and returns the samples published since the last call.
     pub fn take(&self) -> Vec<UnknownDatagram> {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *lock(&self.0))
     }
 }
 

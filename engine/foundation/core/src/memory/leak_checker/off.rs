@@ -12,8 +12,6 @@ impl LeakChecker {
         Self
     }
 
-    pub(super) fn number(&self, _pool: u8) {}
-
     pub(super) fn name(&self, _name: &str) {}
 
     pub(super) fn defer_leak_check(&self) {}
