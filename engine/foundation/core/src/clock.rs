@@ -117,12 +117,7 @@ impl Clock {
     }
 
     fn best_comparison(&self, other: impl Fn() -> u64) -> (i64, Nanos) {
-        let mut best = self.compare(&other);
-        for _ in 1..TRIES {
-            let next = self.compare(&other);
-            best = if next.1 < best.1 { next } else { best };
-        }
-        best
+        (0..TRIES).map(|_| self.compare(&other)).min_by_key(|(_, took)| *took).unwrap_or_default()
     }
 
     /// Returns the name of the clock source, as shown in the engine's report.
@@ -210,16 +205,14 @@ fn calibrate(kernel: fn() -> Nanos) -> Source {
 /// Reads the TSC and the kernel clock as close together as possible. Takes the best of several attempts, because an
 /// interrupt between the two reads would skew the calibration.
 fn paired_reading(kernel: fn() -> Nanos) -> (u64, u64) {
-    let mut best = (u64::MAX, 0, 0);
-    for _ in 0..TRIES {
+    let readings = (0..TRIES).map(|_| {
         let before = read_counter();
         let ns = kernel();
         let took = read_counter().saturating_sub(before);
-        if took < best.0 {
-            best = (took, before + took / 2, ns);
-        }
-    }
-    (best.1, best.2)
+        (took, before + took / 2, ns)
+    });
+    let (_, ticks, ns) = readings.min().unwrap_or_default();
+    (ticks, ns)
 }
 
 /// Corrects the drift of a clock and its clones relative to the kernel clock. A single thread polls it periodically.

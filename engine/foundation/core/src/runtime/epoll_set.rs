@@ -36,12 +36,8 @@ impl EpollSet {
             let Some(wakeups) = agent.wakeups() else { continue };
             for (descriptor, index) in wakeups.descriptors().into_iter().zip(0..) {
                 let bit = 1 << u32::min(index, u32::BITS - 1);
-                epoll::add(
-                    &set,
-                    descriptor,
-                    epoll::EventData::new_u64(owner << u32::BITS | bit),
-                    epoll::EventFlags::IN,
-                )?;
+                let token = epoll::EventData::new_u64(owner << u32::BITS | bit);
+                epoll::add(&set, descriptor, token, epoll::EventFlags::IN)?;
             }
         }
         for (agent, owner) in agents.iter_mut().zip(0_u64..) {

@@ -62,7 +62,7 @@ impl Shutdown {
 }
 
 /// The time that a runner spends in rounds that find work. The runner's thread writes it, and any thread can read it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RunnerLoad {
     started_ns: Nanos,
     /// The thread's exit time, or zero while it is running.
@@ -143,13 +143,7 @@ impl RunnerSpec {
         let first_watched = if prefers_rings { rings } else { 0 };
         let poll = EpollSet::new(&self.waker, &mut self.agents[first_watched..])?;
         let polling = prefers_rings.then(|| SocketWatch::spawn(poll.clone()).map(Polling::new)).transpose()?;
-        let started_ns = self.clock.now();
-        let load = Arc::new(RunnerLoad {
-            started_ns,
-            ended_ns: AtomicU64::new(0),
-            busy_ns: AtomicU64::new(0),
-            rest: Rest::default(),
-        });
+        let load = Arc::new(RunnerLoad { started_ns: self.clock.now(), ..RunnerLoad::default() });
         let runner = Runner {
             spec: self,
             poll,
