@@ -129,22 +129,8 @@ pub(super) struct Router {
 
 impl Dispatcher {
     pub fn new(spec: DispatcherSpec) -> Self {
-        let DispatcherSpec {
-            name,
-            queue,
-            links,
-            spill,
-            frames,
-            topics,
-            state,
-            dead_letters,
-            acks,
-            dedup,
-            gaps,
-            accounts,
-            clock,
-        } = spec;
-        let mut routes = Routes::new(&links, frames.clone(), dedup, &topics);
+        let DispatcherSpec { name, queue, links, frames, topics, .. } = spec;
+        let mut routes = Routes::new(&links, frames.clone(), spec.dedup, &topics);
         let pin_limits = Class::ALL.map(|class| {
             let parts = (Class::ALL.len() + 1) * routes.workers[class as usize].1.max(1);
             (0..frames.pool_count()).map(|pool| (frames.slots(pool as u8) / parts).max(1) as u32).collect()
@@ -168,15 +154,15 @@ impl Dispatcher {
             counters: Counters::default(),
             releaser: Releaser::new(frames.clone()),
             links,
-            spill,
+            spill: spec.spill,
             frames,
             topics,
-            dead_letters,
-            acks,
-            gaps,
-            accounts,
-            state,
-            waits: Waits::new(clock),
+            dead_letters: spec.dead_letters,
+            acks: spec.acks,
+            gaps: spec.gaps,
+            accounts: spec.accounts,
+            state: spec.state,
+            waits: Waits::new(spec.clock),
         };
         let destinations = Destinations::new();
         Self { name, queue, table, router, destinations, sampler: None, stalled_links: Arc::default(), arrived: 0 }
