@@ -119,7 +119,7 @@ impl TopicTable {
         entries: &[TopicEntry],
         parser: &Parser,
         numbers: &mut HashMap<String, u32>,
-        windows: &HashMap<WindowLimits, u32>,
+        windows: &WindowProfiles,
     ) -> Self {
         let buckets = Slab::from_fn(Self::bucket_count(entries.len()), |_| Bucket([Record::NONE; BUCKET]));
         let mut table = Self { buckets, len: 0, tails: Box::default(), filters: Vec::new() };
@@ -129,7 +129,7 @@ impl TopicTable {
             let number = *numbers.entry(entry.name.clone()).or_insert(next);
             let flag = |is_set, flag| if is_set { flag } else { 0 };
             let window = entry.window.filter(|_| entry.class == Class::Batch);
-            let window = window.and_then(|limits| windows.get(&limits)).copied().unwrap_or(0);
+            let window = window.and_then(|limits| windows.place_of(limits)).unwrap_or(0);
             let flags = window | flag(entry.dedup, topic_word::DEDUP) | flag(entry.strict, topic_word::STRICT);
             if let Ok(filter) = TopicFilter::parse(&entry.name)
                 && filter.literal_prefix() != Some(&entry.name)
@@ -311,8 +311,8 @@ impl TopicTableCell {
     /// Creates the first table.
     pub fn new(entries: &[TopicEntry], unlisted: UnlistedTopics, parser: Parser) -> Arc<Self> {
         let (mut numbers, windows) = (HashMap::new(), WindowProfiles::default());
-        let assigned = windows.assign(wanted(unlisted.window, entries));
-        let table = Arc::new(TopicTable::build(entries, &parser, &mut numbers, &assigned));
+        windows.assign(&wanted(unlisted.window, entries));
+        let table = Arc::new(TopicTable::build(entries, &parser, &mut numbers, &windows));
         let control = ControlState { parser, numbers, entries: entries.to_vec(), snapshots: vec![table.clone()] };
         Arc::new(Self {
             version: AtomicU64::new(0),
@@ -333,8 +333,8 @@ impl TopicTableCell {
             return self.current.load().len();
         }
         *current = entries.to_vec();
-        let assigned = self.windows.assign(wanted(self.unlisted.window, entries));
-        let table = Arc::new(TopicTable::build(entries, parser, numbers, &assigned));
+        self.windows.assign(&wanted(self.unlisted.window, entries));
+        let table = Arc::new(TopicTable::build(entries, parser, numbers, &self.windows));
         let count = table.len();
         snapshots.push(table.clone());
         self.has_realtime.store(has_realtime(entries), Ordering::Relaxed);
@@ -406,9 +406,9 @@ fn has_realtime(entries: &[TopicEntry]) -> bool {
     entries.iter().any(|entry| entry.class == Class::Realtime)
 }
 
-fn wanted(unnamed: Option<WindowLimits>, entries: &[TopicEntry]) -> impl Iterator<Item = WindowLimits> {
+fn wanted(unnamed: Option<WindowLimits>, entries: &[TopicEntry]) -> Vec<WindowLimits> {
     let named = entries.iter().filter(|entry| entry.class == Class::Batch).filter_map(|entry| entry.window);
-    unnamed.into_iter().chain(named)
+    unnamed.into_iter().chain(named).collect()
 }
 
 #[cfg(test)]

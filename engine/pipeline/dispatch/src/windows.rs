@@ -1,7 +1,6 @@
 //! Window limits for batch topics. Each distinct set of limits is stored as a numbered profile, and each event carries
 //! the number of its topic's profile.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use eventstream_core::runtime::clock::Nanos;
@@ -9,7 +8,7 @@ use eventstream_core::runtime::clock::Nanos;
 use super::topic_word;
 
 /// The limits of a window, which closes as soon as it reaches any of them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WindowLimits {
     pub max_events: u32,
     /// Maximum total size of the events' frames, in bytes.
@@ -43,37 +42,23 @@ impl WindowProfiles {
 
     /// Finds the active profile with these limits, and returns its number encoded as bits of a topic word.
     pub(super) fn place_of(&self, limits: WindowLimits) -> Option<u32> {
-        self.0.iter().position(|profile| profile.get() == limits).map(flag)
+        let index = self.0.iter().position(|profile| profile.get() == limits)?;
+        Some((index as u32 + 1) << topic_word::WINDOW.trailing_zeros())
     }
 
-    /// Assigns a profile to each set of limits in `wanted`, and returns the profile numbers encoded as bits of a topic
-    /// word.
+    /// Assigns a profile to each set of limits in `wanted`. Limits that are already active keep their profile.
     ///
-    /// Limits that are already active keep their profile. Configuration validation ensures that there are at most
-    /// [`COUNT`](Self::COUNT) distinct sets.
-    pub(super) fn assign(&self, wanted: impl Iterator<Item = WindowLimits>) -> HashMap<WindowLimits, u32> {
-        let mut missing: Vec<WindowLimits> = Vec::new();
-        let mut assigned = HashMap::new();
+    /// Configuration validation ensures that there are at most [`COUNT`](Self::COUNT) distinct sets.
+    pub(super) fn assign(&self, wanted: &[WindowLimits]) {
+        let mut free = self.0.iter().filter(|profile| !wanted.contains(&profile.get()));
         for limits in wanted {
-            if assigned.contains_key(&limits) || missing.contains(&limits) {
-                continue;
-            }
-            match self.0.iter().position(|profile| profile.get() == limits) {
-                Some(index) => drop(assigned.insert(limits, flag(index))),
-                None => missing.push(limits),
+            if self.place_of(*limits).is_none()
+                && let Some(profile) = free.next()
+            {
+                profile.set(*limits);
             }
         }
-        let free = (0..Self::COUNT).filter(|index| !assigned.values().any(|used| *used == flag(*index)));
-        for (index, limits) in free.collect::<Vec<_>>().into_iter().zip(missing) {
-            self.0[index].set(limits);
-            assigned.insert(limits, flag(index));
-        }
-        assigned
     }
-}
-
-fn flag(index: usize) -> u32 {
-    (index as u32 + 1) << topic_word::WINDOW.trailing_zeros()
 }
 
 impl Profile {
@@ -95,23 +80,32 @@ impl Profile {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
     use super::*;
 
     fn limits(max_events: u32) -> WindowLimits {
         WindowLimits { max_events, max_bytes: 1000, max_ns: 1 }
     }
 
+    /// Assigns the limits with these values of `max_events`, and returns the profile of each.
+    fn assign(profiles: &WindowProfiles, wanted: impl IntoIterator<Item = u32>) -> HashMap<u32, u32> {
+        let wanted: Vec<_> = wanted.into_iter().map(limits).collect();
+        profiles.assign(&wanted);
+        wanted.iter().filter_map(|limits| Some((limits.max_events, profiles.place_of(*limits)?))).collect()
+    }
+
     #[test]
     fn limits_keep_their_profile_while_in_use() {
         let profiles = WindowProfiles::default();
-        let first = profiles.assign([10, 20, 10, 30].map(limits).into_iter());
+        let first = assign(&profiles, [10, 20, 10, 30]);
         assert_eq!(first.len(), 3);
-        let second = profiles.assign([40, 30, 10].map(limits).into_iter());
-        for (limits, flag) in &second {
-            assert_eq!(profiles.limits(*flag | topic_word::NAMED | 5), Some(*limits));
+        let second = assign(&profiles, [40, 30, 10]);
+        for (max_events, flag) in &second {
+            assert_eq!(profiles.limits(*flag | topic_word::NAMED | 5), Some(limits(*max_events)));
         }
         for kept in [10, 30] {
-            assert_eq!(first[&limits(kept)], second[&limits(kept)]);
+            assert_eq!(first[&kept], second[&kept]);
         }
         assert_eq!(profiles.limits(!topic_word::WINDOW), None);
     }
@@ -121,15 +115,11 @@ mod tests {
         let profiles = WindowProfiles::default();
         let count = WindowProfiles::COUNT as u32;
         for start in [2, 2 + count / 2, 200] {
-            let assigned = profiles.assign((start..start + count).map(limits));
+            let assigned = assign(&profiles, start..start + count);
             let flags: std::collections::HashSet<u32> = assigned.values().copied().collect();
             assert_eq!((assigned.len(), flags.len()), (count as usize, count as usize));
-            assert!(assigned.iter().all(|(limits, flag)| profiles.limits(*flag) == Some(*limits)));
+            assert!(assigned.iter().all(|(max_events, flag)| profiles.limits(*flag) == Some(limits(*max_events))));
         }
-        assert_eq!(
-            profiles.assign((2..3 + count).map(limits)).len(),
-            count as usize,
-            "the extra limits get no profile"
-        );
+        assert_eq!(assign(&profiles, 2..3 + count).len(), count as usize, "the extra limits get no profile");
     }
 }

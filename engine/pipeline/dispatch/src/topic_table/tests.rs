@@ -56,7 +56,7 @@ fn equal_hashes_are_not_equal_topics() {
 
 #[test]
 fn colliding_topics_are_found_across_buckets_and_wraparound() {
-    let mut table = TopicTable::build(&[], &parser(), &mut HashMap::new(), &HashMap::new());
+    let mut table = TopicTable::build(&[], &parser(), &mut HashMap::new(), &WindowProfiles::default());
     let names = *b"abcde";
     for (number, first) in (1..).zip(names) {
         let mut name = [0; NAME_BYTES];
