@@ -22,8 +22,7 @@ use eventstream_text::http::{retry_after, without_credentials};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use prost::Message as _;
 
-use super::Trace;
-use super::spans::Spans;
+use super::{Trace, spans};
 
 const LOG_TARGET: &str = "eventstream::trace::exporter";
 
@@ -57,8 +56,7 @@ impl Exporter {
             }
             threads::begin(ThreadWork::Files);
             let agent = agent(url.starts_with("https:"));
-            let spans = Spans::new(run_id);
-            ExportLoop { url, agent, rings, clock, spans, counters, is_failing: false, not_before: Instant::now() }
+            ExportLoop { url, agent, rings, clock, run_id, counters, is_failing: false, not_before: Instant::now() }
                 .run(&shutdown_signal);
         };
         let thread = std::thread::Builder::new().name("trace".into()).spawn(run);
@@ -101,7 +99,7 @@ struct ExportLoop {
     agent: ureq::Agent,
     rings: Vec<spsc::Consumer<Trace>>,
     clock: Clock,
-    spans: Spans,
+    run_id: String,
     counters: Counters,
     /// Whether the last request failed. Used to log only the first failure in a series.
     is_failing: bool,
@@ -130,7 +128,7 @@ impl ExportLoop {
             return;
         }
         let to_unix = self.clock.to_unix().unwrap_or_else(|| self.clock.to_unix_at_first());
-        let request = self.spans.request(&traces, to_unix);
+        let request = spans::request(&self.run_id, &traces, to_unix);
         let scopes = request.resource_spans.iter().flat_map(|resource| &resource.scope_spans);
         let span_count: u64 = scopes.map(|scope| scope.spans.len() as u64).sum();
         let (rejected_spans, error) = match self.post(&request.encode_to_vec()) {

@@ -1,7 +1,5 @@
 //! Converts a trace to OpenTelemetry spans: a root span for the event, and a child span for each stage.
 
-use std::hash::{BuildHasher as _, RandomState};
-
 use eventstream_core::runtime::clock::Nanos;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -13,87 +11,72 @@ use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Sta
 
 use super::{Outcome, Trace};
 
-/// Builds the spans for one run of the engine.
-pub(super) struct Spans {
-    run_id: String,
-    random: RandomState,
-    count: u64,
-}
-
 fn attribute(key: &str, value: impl Into<String>) -> KeyValue {
     let value = Some(AnyValue { value: Some(Value::StringValue(value.into())) });
     KeyValue { key: key.to_owned(), value, ..KeyValue::default() }
 }
 
-impl Spans {
-    pub fn new(run_id: String) -> Self {
-        Self { run_id, random: RandomState::new(), count: 0 }
+/// Builds an export request for `traces`. `to_unix` is the offset from the engine's clock to UNIX time, in
+/// nanoseconds.
+pub(super) fn request(run_id: &str, traces: &[Trace], to_unix: i64) -> ExportTraceServiceRequest {
+    let version = env!("CARGO_PKG_VERSION");
+    let spans = traces.iter().flat_map(|trace| spans_of(trace, to_unix)).collect();
+    let scope = InstrumentationScope { name: "eventstream".into(), version: version.into(), ..Default::default() };
+    let attributes = vec![
+        attribute("service.name", "eventstream"),
+        attribute("service.version", version),
+        attribute("service.instance.id", run_id),
+    ];
+    ExportTraceServiceRequest {
+        resource_spans: vec![ResourceSpans {
+            resource: Some(Resource { attributes, ..Resource::default() }),
+            scope_spans: vec![ScopeSpans { scope: Some(scope), spans, ..ScopeSpans::default() }],
+            ..ResourceSpans::default()
+        }],
     }
+}
 
-    /// Builds an export request for `traces`. `to_unix` is the offset from the engine's clock to UNIX time, in
-    /// nanoseconds.
-    pub fn request(&mut self, traces: &[Trace], to_unix: i64) -> ExportTraceServiceRequest {
-        let version = env!("CARGO_PKG_VERSION");
-        let spans = traces.iter().flat_map(|trace| self.of(trace, to_unix)).collect();
-        let scope = InstrumentationScope { name: "eventstream".into(), version: version.into(), ..Default::default() };
-        let attributes = vec![
-            attribute("service.name", "eventstream"),
-            attribute("service.version", version),
-            attribute("service.instance.id", &*self.run_id),
-        ];
-        ExportTraceServiceRequest {
-            resource_spans: vec![ResourceSpans {
-                resource: Some(Resource { attributes, ..Resource::default() }),
-                scope_spans: vec![ScopeSpans { scope: Some(scope), spans, ..ScopeSpans::default() }],
-                ..ResourceSpans::default()
-            }],
-        }
-    }
+/// Returns a random span id. Zero is not a valid one.
+fn span_id() -> Vec<u8> {
+    fastrand::u64(1..).to_be_bytes().into()
+}
 
-    fn random(&mut self) -> u64 {
-        self.count += 1;
-        // Zero is not a valid id.
-        self.random.hash_one(self.count).max(1)
+fn spans_of(trace: &Trace, to_unix: i64) -> Vec<Span> {
+    // Use the event id as the trace id. If it is missing or zero, which OpenTelemetry forbids, use a random id.
+    let id = trace.id.filter(|id| *id != [0; 16]);
+    let trace_id = id.unwrap_or_else(|| fastrand::u128(1..).to_be_bytes());
+    let root = span_id();
+    let received = trace.arrived.saturating_sub(trace.waited_ns.into());
+    let end = trace.logged.unwrap_or(trace.handled);
+    let span = |name: &str, start: Nanos, end: Nanos| Span {
+        trace_id: trace_id.into(),
+        span_id: span_id(),
+        parent_span_id: root.clone(),
+        name: name.to_owned(),
+        kind: SpanKind::Internal.into(),
+        start_time_unix_nano: start.wrapping_add_signed(to_unix),
+        // The clocks of two CPUs may differ by a few nanoseconds.
+        end_time_unix_nano: end.max(start).wrapping_add_signed(to_unix),
+        ..Span::default()
+    };
+    let mut spans = vec![
+        Span {
+            span_id: root.clone(),
+            parent_span_id: Vec::new(),
+            kind: SpanKind::Consumer.into(),
+            attributes: attributes(trace, id),
+            status: status(trace.outcome),
+            ..span("event", received, end)
+        },
+        span("dispatch", trace.arrived, trace.dispatched),
+        span("queue", trace.dispatched, trace.started),
+        span("handle", trace.started, trace.handled),
+    ];
+    if trace.waited_ns > 0 {
+        spans.push(span("receive", received, trace.arrived));
     }
-
-    fn of(&mut self, trace: &Trace, to_unix: i64) -> Vec<Span> {
-        // Use the event id as the trace id. If it is missing or zero, which OpenTelemetry forbids, use a random id.
-        let id = trace.id.filter(|id| *id != [0; 16]);
-        let trace_id =
-            id.map_or_else(|| [self.random().to_be_bytes(), self.random().to_be_bytes()].concat(), Vec::from);
-        let root = self.random().to_be_bytes().to_vec();
-        let received = trace.arrived.saturating_sub(trace.waited_ns.into());
-        let end = trace.logged.unwrap_or(trace.handled);
-        let mut span = |name: &str, start: Nanos, end: Nanos| Span {
-            trace_id: trace_id.clone(),
-            span_id: self.random().to_be_bytes().to_vec(),
-            parent_span_id: root.clone(),
-            name: name.to_owned(),
-            kind: SpanKind::Internal.into(),
-            start_time_unix_nano: start.wrapping_add_signed(to_unix),
-            // The clocks of two CPUs may differ by a few nanoseconds.
-            end_time_unix_nano: end.max(start).wrapping_add_signed(to_unix),
-            ..Span::default()
-        };
-        let mut spans = vec![
-            Span {
-                span_id: root.clone(),
-                parent_span_id: Vec::new(),
-                kind: SpanKind::Consumer.into(),
-                attributes: attributes(trace, id),
-                status: status(trace.outcome),
-                ..span("event", received, end)
-            },
-            span("dispatch", trace.arrived, trace.dispatched),
-            span("queue", trace.dispatched, trace.started),
-            span("handle", trace.started, trace.handled),
-        ];
-        if trace.waited_ns > 0 {
-            spans.push(span("receive", received, trace.arrived));
-        }
-        spans.extend(trace.logged.map(|logged| span("log", trace.handled, logged)));
-        spans
-    }
+    spans.extend(trace.logged.map(|logged| span("log", trace.handled, logged)));
+    spans
 }
 
 fn attributes(trace: &Trace, id: Option<[u8; 16]>) -> Vec<KeyValue> {
@@ -150,7 +133,7 @@ mod tests {
 
     #[test]
     fn stage_spans_are_consecutive_children_of_the_event_span() {
-        let spans = Spans::new("run".into()).of(&trace(Some([7; 16])), 1_000_000);
+        let spans = spans_of(&trace(Some([7; 16])), 1_000_000);
         let of = |name: &str| {
             let span = spans.iter().find(|span| span.name == name).unwrap();
             (span.start_time_unix_nano - 1_000_000, span.end_time_unix_nano - 1_000_000)
@@ -168,8 +151,7 @@ mod tests {
 
     #[test]
     fn events_without_an_id_get_a_random_trace_id() {
-        let mut spans = Spans::new("run".into());
-        let ids = [None, None, Some([0; 16])].map(|id| spans.of(&trace(id), 0).remove(0).trace_id);
+        let ids = [None, None, Some([0; 16])].map(|id| spans_of(&trace(id), 0).remove(0).trace_id);
         assert!(ids.iter().all(|id| id.len() == 16 && *id != [0; 16]));
         assert!(ids[0] != ids[1] && ids[1] != ids[2]);
     }
