@@ -286,7 +286,7 @@ impl Backlog {
         let BacklogSpec { pool, gauges, .. } = &mut self.spec;
         pool.reclaim();
         pool.publish_gauges();
-        let oldest_ns = self.queues.iter_mut().filter_map(|queue| queue.arrival_ns(pool)).min();
+        let oldest_ns = self.queues.iter_mut().filter_map(|queue| Some(queue.header(pool)?.arrival_ns)).min();
         gauges.bytes.store(self.links.iter().flat_map(|link| link.levels).sum(), Ordering::Relaxed);
         gauges.age_ns.store(oldest_ns.map_or(0, |oldest| now.saturating_sub(oldest)), Ordering::Relaxed);
         gauges.idle_ns.store(links.iter().map(Link::idle_ns).max().unwrap_or(0), Ordering::Relaxed);

@@ -41,19 +41,12 @@ impl Target {
     }
 }
 
-struct Header {
-    length: u32,
-    route: Route,
-    input: u8,
-    arrival_ns: Nanos,
-    target: Target,
-}
-
-/// The oldest event of a queue, before it is removed.
-pub(super) struct Head {
+/// The fields that precede a waiting event's bytes.
+pub(super) struct Header {
     pub length: u32,
     pub route: Route,
-    pub origin: Origin,
+    input: u8,
+    pub arrival_ns: Nanos,
     pub target: Target,
 }
 
@@ -114,7 +107,7 @@ impl Queue {
 
     /// Returns the oldest record's header.
     #[inline]
-    fn header(&mut self, pool: &FramePool) -> Option<Header> {
+    pub fn header(&mut self, pool: &FramePool) -> Option<Header> {
         let words = pool.spare_mut(&mut self.chunks.front_mut()?.slot).as_chunks().0.first_chunk()?;
         let [length, shape, connection, arrival_high, arrival_low, word, links] = words.map(u32::from_ne_bytes);
         let to = Destination { link: links >> 8 & 0xff, word };
@@ -127,29 +120,20 @@ impl Queue {
         })
     }
 
-    /// Returns the oldest event's target.
-    #[inline]
-    pub fn target(&mut self, pool: &FramePool) -> Option<Target> {
-        self.header(pool).map(|header| header.target)
-    }
-
-    pub fn head(&mut self, pool: &FramePool) -> Option<Head> {
-        let Header { length, route, input, target, .. } = self.header(pool)?;
+    /// Returns the oldest record's header, and the event's origin.
+    pub fn head(&mut self, pool: &FramePool) -> Option<(Header, Origin)> {
+        let header = self.header(pool)?;
         let peer = Peer::from_bytes(pool.spare_mut(&mut self.chunks.front_mut()?.slot)[HEADER_BYTES..].first_chunk()?);
-        let origin = Origin { address: peer.address, input, priority: route.shape.priority() };
-        Some(Head { length, route, origin, target })
-    }
-
-    /// Returns the oldest event's arrival time.
-    pub fn arrival_ns(&mut self, pool: &FramePool) -> Option<Nanos> {
-        self.header(pool).map(|header| header.arrival_ns)
+        let origin = Origin { address: peer.address, input: header.input, priority: header.route.shape.priority() };
+        Some((header, origin))
     }
 
     /// Prepares for the oldest event to keep its arrival time, which it stores as an offset of up to 4 s from its slot's
     /// timestamp. Returns `None` if the timestamp must change, but earlier events still use it.
     #[inline]
     pub fn prepare_pop(&mut self, pool: &mut FramePool) -> Option<()> {
-        let (arrival_ns, slot) = (self.arrival_ns(pool)?, &self.chunks.front()?.slot);
+        let arrival_ns = self.header(pool)?.arrival_ns;
+        let slot = &self.chunks.front()?.slot;
         let fits = arrival_ns.wrapping_sub(pool.arrival_ns(slot)) <= u32::MAX.into();
         (fits || pool.set_arrival_ns(slot, arrival_ns.saturating_sub(EARLIER_NS))).then_some(())
     }

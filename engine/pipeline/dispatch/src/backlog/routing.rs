@@ -133,7 +133,7 @@ impl Router {
     /// Passes the oldest event of a queue to its worker. Returns `None` if there is none, or if it must wait.
     #[inline]
     fn drain_one(&mut self, backlog: &mut Backlog, queue: usize) -> Option<()> {
-        let target = backlog.queues[queue].target(&backlog.spec.pool)?;
+        let target = backlog.queues[queue].header(&backlog.spec.pool)?.target;
         let (to, index, previous) = (target.to, target.to.link as usize, target.previous_link as usize);
         if backlog.yields_to_urgent(queue)
             || (target.has_moved() && backlog.has_outdated(previous, &self.links[previous]))

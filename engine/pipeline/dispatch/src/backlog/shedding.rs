@@ -68,12 +68,12 @@ impl Router {
     pub(super) fn drain_letters(&mut self, backlog: &mut Backlog, now: Nanos) {
         let Backlog { letters, spec, len, .. } = backlog;
         for _ in 0..SHED_EVENTS {
-            let Some(target) = letters.target(&spec.pool).filter(|_| self.dead_letters.has_room()) else { return };
+            let Some(head) = letters.header(&spec.pool).filter(|_| self.dead_letters.has_room()) else { return };
             // An inexact arrival time is better than waiting for the disk.
             letters.prepare_pop(&mut spec.pool);
             let Some(event) = letters.pop(&mut spec.pool) else { return };
             *len -= event.count();
-            self.send_dead_letter(event, target.to.link, DeadLetterReason::ALL[usize::from(target.key)], now);
+            self.send_dead_letter(event, head.target.to.link, DeadLetterReason::ALL[usize::from(head.target.key)], now);
         }
     }
 
@@ -81,7 +81,7 @@ impl Router {
     /// overdue and the worker is stalled. It stops at an event that must be kept, which then goes to the worker.
     pub(super) fn trim(&mut self, backlog: &mut Backlog, queue: usize, now: Nanos) {
         for _ in 0..SHED_EVENTS {
-            let Some(head) = backlog.queues[queue].head(&backlog.spec.pool) else { return };
+            let Some((head, origin)) = backlog.queues[queue].head(&backlog.spec.pool) else { return };
             let link = head.target.previous_link;
             let is_abandoned = self.state.is_overdue() && self.links[link as usize].is_stalled();
             let sender = if is_abandoned {
@@ -92,7 +92,7 @@ impl Router {
                     || !self.links[link as usize].is_paced()
                     || backlog.waits_for_log(link)
                     || !self.state.get().takes_in();
-                let Some(sender) = backlog.bottleneck(link).excess(head.origin).filter(|_| !is_kept) else { return };
+                let Some(sender) = backlog.bottleneck(link).excess(origin).filter(|_| !is_kept) else { return };
                 Some(sender)
             };
             let has_room = match sender {
@@ -105,7 +105,7 @@ impl Router {
             backlog.queues[queue].prepare_pop(&mut backlog.spec.pool);
             let Some(event) = backlog.pop(queue, head.target) else { return };
             sender.into_iter().for_each(|sender| backlog.bottleneck(link).count_shed(sender, event.count(), now));
-            self.count_for_sender(&event, head.origin.input, now);
+            self.count_for_sender(&event, origin.input, now);
             let reason = if is_abandoned { DeadLetterReason::LinkFull } else { self.shed_reason(&event, link) };
             self.send_dead_letter(event, link, reason, now);
         }
