@@ -75,16 +75,6 @@ impl Histogram {
         }
     }
 
-    /// Adds this histogram's values to `into`.
-    pub fn add_to(&self, into: &mut hdrhistogram::Histogram<u64>) {
-        for (index, cell) in self.buckets.iter().enumerate() {
-            let count = cell.load(Ordering::Relaxed);
-            if count > 0 {
-                into.saturating_record_n(bucket_top(index), count);
-            }
-        }
-    }
-
     /// Returns the upper bound and the count of each range that has values. A power of two has eight ranges.
     pub fn ranges(&self) -> Vec<(u64, u64)> {
         const WIDTH: usize = SUBS / 8;
@@ -100,7 +90,10 @@ impl Histogram {
         };
         let mut max = 0;
         for histogram in histograms {
-            histogram.add_to(&mut all);
+            let counts = histogram.buckets.iter().map(|cell| cell.load(Ordering::Relaxed));
+            for (index, count) in counts.enumerate().filter(|(_, count)| *count > 0) {
+                all.saturating_record_n(bucket_top(index), count);
+            }
             max = max.max(histogram.max.load(Ordering::Relaxed));
         }
         if all.is_empty() {

@@ -55,36 +55,29 @@ mod counting {
         }
     }
 
-    pub fn watch(on: bool) -> bool {
-        WATCHED.replace(on)
+    pub fn watch<R>(is_watched: bool, step: impl FnOnce() -> R) -> R {
+        let before = WATCHED.replace(is_watched);
+        let result = step();
+        WATCHED.set(before);
+        result
     }
 }
 
 /// Runs `step` as part of the data path, so its allocations are counted.
 #[inline(always)]
 pub fn on_data_path<R>(step: impl FnOnce() -> R) -> R {
-    #[cfg(feature = "counting-allocator")]
-    {
-        let before = counting::watch(true);
-        let result = step();
-        counting::watch(before);
-        result
+    cfg_select! {
+        feature = "counting-allocator" => counting::watch(true, step),
+        _ => step(),
     }
-    #[cfg(not(feature = "counting-allocator"))]
-    step()
 }
 
 /// Runs `step` without counting its allocations. Used for accepting connections, responding to control frames and
 /// handling panics.
 #[inline(always)]
 pub fn off_data_path<R>(step: impl FnOnce() -> R) -> R {
-    #[cfg(feature = "counting-allocator")]
-    {
-        let before = counting::watch(false);
-        let result = step();
-        counting::watch(before);
-        result
+    cfg_select! {
+        feature = "counting-allocator" => counting::watch(false, step),
+        _ => step(),
     }
-    #[cfg(not(feature = "counting-allocator"))]
-    step()
 }
