@@ -274,35 +274,24 @@ impl UdpPorts {
             self.ready.reserve(self.inputs.len());
             self.inputs.len() - 1
         });
-        let watch = |socket| {
-            let is_held = self.is_held || multicast.is_none() && self.held_ports.contains(&port);
-            let readiness = Readiness::new(self.watched.clone(), index as u64);
-            let backend = UdpBackend { multicast, is_held, readiness, ..UdpBackend::new(socket, self.options.clone()) };
-            let backend = if port == self.frame_port { backend } else { backend.for_input() };
-            let gate = self.senders.as_ref().map(|senders| senders.gate(backend.input())).unwrap_or_default();
-            epoll::add(
-                &self.watched,
-                backend.socket.as_fd(),
-                epoll::EventData::new_u64(index as u64),
-                epoll::EventFlags::IN,
-            )?;
-            io::Result::Ok(backend.with_gate(gate).with_waits(self.waits.clone()))
-        };
-        match watch(socket) {
-            Ok(mut backend) => {
-                if !self.state.receives_datagrams() {
-                    backend.state_changed(intake, self.state);
-                }
-                self.inputs[index] = Some(InputSocket { backend, is_closing: false, is_ready: false, waiter: None });
-                self.count += 1;
-                self.mark_ready(index);
-                Some(index)
-            }
-            Err(error) => {
-                tracing::error!(target: LOG_TARGET, port, %error, "cannot add an input's socket to epoll; the port will not receive datagrams");
-                None
-            }
+        let token = epoll::EventData::new_u64(index as u64);
+        if let Err(error) = epoll::add(&self.watched, socket.as_fd(), token, epoll::EventFlags::IN) {
+            tracing::error!(target: LOG_TARGET, port, %error, "cannot add an input's socket to epoll; the port will not receive datagrams");
+            return None;
         }
+        let is_held = self.is_held || multicast.is_none() && self.held_ports.contains(&port);
+        let readiness = Readiness::new(self.watched.clone(), index as u64);
+        let backend = UdpBackend { multicast, is_held, readiness, ..UdpBackend::new(socket, self.options.clone()) };
+        let backend = if port == self.frame_port { backend } else { backend.for_input() };
+        let gate = self.senders.as_ref().map(|senders| senders.gate(backend.input())).unwrap_or_default();
+        let mut backend = backend.with_gate(gate).with_waits(self.waits.clone());
+        if !self.state.receives_datagrams() {
+            backend.state_changed(intake, self.state);
+        }
+        self.inputs[index] = Some(InputSocket { backend, is_closing: false, is_ready: false, waiter: None });
+        self.count += 1;
+        self.mark_ready(index);
+        Some(index)
     }
 }
 
