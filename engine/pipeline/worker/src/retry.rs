@@ -22,12 +22,8 @@ pub struct RetryPolicy {
 impl RetryPolicy {
     /// Returns when the attempt after `attempt` is due. The backoff doubles after each attempt, up to the maximum.
     fn due_ns(&self, attempt: u32, now: Nanos) -> Nanos {
-        now.saturating_add(self.backoff_ns(attempt))
-    }
-
-    fn backoff_ns(&self, attempt: u32) -> Nanos {
         let factor = 1u64.checked_shl(attempt.saturating_sub(1)).unwrap_or(Nanos::MAX);
-        self.backoff_initial_ns.saturating_mul(factor).min(self.backoff_max_ns)
+        now.saturating_add(self.backoff_initial_ns.saturating_mul(factor).min(self.backoff_max_ns))
     }
 }
 
@@ -97,10 +93,6 @@ impl RetryQueue {
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
-    }
-
-    pub fn policy(&self) -> &RetryPolicy {
-        &self.schedule.policy
     }
 
     /// Returns whether any strictly ordered topic is blocked by a retry.

@@ -121,10 +121,6 @@ impl Windows {
         self.held
     }
 
-    pub(super) fn policy(&self) -> &RetryPolicy {
-        &self.retry.policy
-    }
-
     /// Returns when the next window is due to close or be retried, or [`Nanos::MAX`] if there is none.
     pub(super) fn next_due_ns(&self) -> Nanos {
         self.closing.first_ns().min(self.waiting.next_due_ns())
@@ -252,11 +248,6 @@ impl Windows {
 
     pub(super) fn is_ending(&self, window: u32) -> bool {
         self.windows[window as usize].is_ending
-    }
-
-    /// Takes the next window that is due for a retry.
-    pub(super) fn take_waiting(&mut self, now: Nanos, skips_backoff: bool) -> Option<(BacklogSlot, u32)> {
-        if skips_backoff { self.waiting.take_next() } else { self.waiting.take_due(now) }
     }
 
     pub(super) fn view<'a>(

@@ -17,7 +17,7 @@ impl Worker {
     #[cold]
     pub(super) fn retry(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
         self.outcomes.counters.add(Counter::HANDLER_RETRIES, 1);
-        if self.retries.as_ref().is_some_and(|retries| retries.policy().max_attempts > 1) {
+        if self.retries.as_ref().is_some_and(|retries| retries.schedule.policy.max_attempts > 1) {
             self.queue_copy(event, token, 1, now);
         } else {
             self.dead_letter(event, token, DeadLetterReason::RetriesExhausted, now);
@@ -62,27 +62,26 @@ impl Worker {
         self.retries.iter_mut().map(|retries| &mut retries.schedule).chain(of_windows)
     }
 
-    /// Returns whether retries must run now. A shutdown runs all remaining attempts at once. A restart keeps the
-    /// backoff until its deadline, and then gives each event one last attempt.
-    pub(super) fn skips_backoff(&mut self, now: Nanos) -> bool {
+    /// Returns the time up to which retries are due. A shutdown runs all remaining attempts at once. A restart keeps
+    /// the backoff until its deadline, and then gives each event one last attempt.
+    pub(super) fn retries_due_until(&mut self, now: Nanos) -> Nanos {
         if self.state.get() != State::Draining {
-            return false;
+            return now;
         }
         let deadline_ns = self.retry_times.deadline_ns.load(Ordering::Relaxed);
         if (1..=now).contains(&deadline_ns) {
             self.retry_schedules().for_each(|schedule| schedule.policy.max_attempts = 1);
         }
-        now >= deadline_ns
+        if now >= deadline_ns { Nanos::MAX } else { now }
     }
 
     /// Runs the retries that are due.
     pub(super) fn run_retries(&mut self, now: Nanos) -> usize {
-        let skips_backoff = self.skips_backoff(now);
+        let due_until = self.retries_due_until(now);
         let mut count = 0;
         while count < self.pace.burst() && self.can_complete() && !self.is_suspended() {
             let Some(retries) = &mut self.retries else { break };
-            let due = if skips_backoff { retries.waiting.take_next() } else { retries.waiting.take_due(now) };
-            let Some((place, waiting)) = due else { break };
+            let Some((place, waiting)) = retries.waiting.take_due(due_until) else { break };
             self.attempt(place, waiting, now);
             count += 1;
         }
@@ -98,7 +97,7 @@ impl Worker {
         let Some(retries) = &mut self.retries else { return };
         if let Verdict::Retry = verdict {
             self.outcomes.counters.add(Counter::HANDLER_RETRIES, 1);
-            if waiting.attempts < retries.policy().max_attempts {
+            if waiting.attempts < retries.schedule.policy.max_attempts {
                 return retries.put_back(place, waiting, now);
             }
             verdict = Verdict::Dead(DeadLetterReason::RetriesExhausted);

@@ -94,7 +94,7 @@ impl Worker {
         let Some((event, its_own)) = windows.take_single(answer) else { return };
         let outcome = if answer == WindowEventOutcome::Panicked { answer } else { its_own };
         let verdict = match outcome {
-            WindowEventOutcome::Retry if windows.policy().max_attempts <= 1 => {
+            WindowEventOutcome::Retry if windows.retry.policy.max_attempts <= 1 => {
                 verdict_of(WindowEventOutcome::Exhausted)
             }
             outcome => verdict_of(outcome),
@@ -108,13 +108,13 @@ impl Worker {
     /// Handles the windows that are due or, while draining, all windows.
     pub(super) fn run_windows(&mut self, now: Nanos) -> usize {
         let draining = self.state.get() == State::Draining;
-        let skips_backoff = draining && self.skips_backoff(now);
+        let due_until = self.retries_due_until(now);
         let closes_all = self.retry_times.closes_windows.load(Ordering::Relaxed);
         let (mut work, began) = (0, self.clock.now());
         // Use the same time budget as for bursts, so that other agents are not starved.
         while work < BURST * BURSTS && self.clock.now().saturating_sub(began) <= CYCLE_NS {
             let Some(windows) = &mut self.windows else { break };
-            if let Some((place, window)) = windows.take_waiting(now, skips_backoff) {
+            if let Some((place, window)) = windows.waiting.take_due(due_until) {
                 work += windows.count(window).max(1) as usize;
                 self.handle_window(window, Some(place), now);
                 if !self.can_complete() {
