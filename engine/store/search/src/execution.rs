@@ -35,6 +35,7 @@ pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 struct Execution<'a, E> {
     plan: Plan,
+    catalog: &'a Catalog,
     emit: &'a mut dyn FnMut(SearchItem) -> Result<(), E>,
     end: SearchEnd,
     /// Number of events or rows that have been emitted.
@@ -126,6 +127,7 @@ impl Plan {
             has_late_row: false,
             order: TimeOrder::new(scan.step_back_ns()),
             plan: self,
+            catalog,
             emit,
             result_count: 0,
             unconfirmed_count: 0,
@@ -141,16 +143,15 @@ impl Plan {
             page,
             is_second_pass: false,
         };
-        let is_exhausted =
-            execution.scan(scan, catalog)?.is_continue() && execution.scan_late_rows(&query, catalog)?.is_continue();
+        let is_exhausted = execution.scan(scan)?.is_continue() && execution.scan_late_rows(&query)?.is_continue();
         if is_exhausted {
-            execution.emit_last_rows(catalog)?;
+            execution.emit_last_rows()?;
         }
         if let Output::Largest(count) = execution.plan.output {
             execution.emit_largest(count)?;
         }
         if ranks_first {
-            execution.fill_chart(&query, catalog)?;
+            execution.fill_chart(&query)?;
         }
         // Once `last` has its events, older ones do not matter.
         let needed_ns = execution.newest.last().filter(|_| !is_exhausted).map(|oldest| oldest.received_time_ns);
@@ -171,21 +172,21 @@ impl Plan {
         }
         catalog.report_gaps(&query.topics, times_ns, uses, &mut execution.end);
         let links = execution.plan.links.take().map(|links| links.into_json(execution.plan.query.counted()));
-        let appendix = links.or_else(|| execution.finish_chart()).or_else(|| execution.finish_page(catalog));
+        let appendix = links.or_else(|| execution.finish_chart()).or_else(|| execution.finish_page());
 
-        Ok((execution.finish(catalog)?, appendix))
+        Ok((execution.finish()?, appendix))
     }
 }
 
 impl<E> Execution<'_, E> {
-    fn start_scan(&mut self, query: Query, matcher: Matcher, catalog: &Catalog) -> Scan {
-        let scan = Scan::new(&catalog.streams, &query, &matcher, &self.offsets, self.plan.limits.memory_bytes);
+    fn start_scan(&mut self, query: Query, matcher: Matcher) -> Scan {
+        let scan = Scan::new(&self.catalog.streams, &query, &matcher, &self.offsets, self.plan.limits.memory_bytes);
         self.scans.push((query, matcher));
         scan
     }
 
     /// Processes records until the latest scan ends, or until no more are wanted.
-    fn scan(&mut self, mut scan: Scan, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
+    fn scan(&mut self, mut scan: Scan) -> Result<ControlFlow<()>, E> {
         let mut flow = Continue(());
         while flow.is_continue()
             && let Some(step) = scan.step()
@@ -198,7 +199,7 @@ impl<E> Execution<'_, E> {
                     {
                         self.order.note_event(record.time_ns, &self.plan.output);
                         let matched = self.end.matched;
-                        let is_unconfirmed = record.offset >= catalog.streams[stream].committed_offset;
+                        let is_unconfirmed = record.offset >= self.catalog.streams[stream].committed_offset;
                         match self.plan.output {
                             Output::Largest(count) => self.keep_largest(event(&record), is_unconfirmed, count),
                             Output::Last(count) => flow = self.keep_newest(event(&record), count),
@@ -217,12 +218,12 @@ impl<E> Execution<'_, E> {
                         self.plan.query.observe(search.matched());
                         self.row_delay_ns = self.row_delay_ns.max(self.seen_delay_ns());
                     }
-                    self.note_problem(stream, searched, catalog);
+                    self.note_problem(stream, searched);
                     self.order.step_back_ns = self.order.step_back_ns.max(search.step_back_ns());
                     if let Output::Rows { .. } = self.plan.output {
-                        self.add_sums(stream, search, catalog);
+                        self.add_sums(stream, search);
                         self.plan.query.skip_rare_keys(scan.progress().done_records, scan.progress().total_records);
-                        flow = self.emit_closed(scan.time_ns().min(i64::MAX as u64 - 1) as i64, catalog)?;
+                        flow = self.emit_closed(scan.time_ns().min(i64::MAX as u64 - 1) as i64)?;
                     }
                     let progress = scan.progress();
                     (self.progress.done, self.progress.total) = (progress.done_records, progress.total_records);
@@ -242,8 +243,8 @@ impl<E> Execution<'_, E> {
         Ok(())
     }
 
-    fn note_problem(&mut self, stream: usize, searched: Result<Option<Searched>, StorageError>, catalog: &Catalog) {
-        let accepted = || AcceptedOffsets::of(&catalog.streams[stream].view.directory);
+    fn note_problem(&mut self, stream: usize, searched: Result<Option<Searched>, StorageError>) {
+        let accepted = || AcceptedOffsets::of(&self.catalog.streams[stream].view.directory);
         match searched {
             Ok(Some(Searched::Block) | None) => {}
             Ok(Some(Searched::Corrupt(gap))) if !self.plan.has_range() && accepted().covers(&(gap.from..gap.until)) => {
@@ -251,7 +252,7 @@ impl<E> Execution<'_, E> {
             Ok(Some(Searched::Corrupt(gap))) => self.add_gap("corruption", stream, gap),
             Ok(Some(Searched::Expired(gap))) => self.add_gap("retention", stream, gap),
             Err(error) => {
-                let stream = &catalog.streams[stream].view.stream;
+                let stream = &self.catalog.streams[stream].view.stream;
                 tracing::warn!(target: LOG_TARGET, %stream, %error, "a search cannot read the event log");
                 let cause = if self.plan.shows_paths { error.to_string() } else { "see the engine's log".into() };
                 self.omit("unreadable", format!("cannot read the rest of stream {stream}: {cause}"));
@@ -315,15 +316,15 @@ impl<E> Execution<'_, E> {
         Some(chart::to_json(self.plan.chart.as_ref()?, &self.plan.query, self.usual_delay_ns()))
     }
 
-    fn finish_page(&mut self, catalog: &Catalog) -> Option<Value> {
+    fn finish_page(&mut self) -> Option<Value> {
         let page = self.page.take()?;
-        for stream in page.expired(&catalog.streams) {
+        for stream in page.expired(&self.catalog.streams) {
             self.omit("retention", format!("retention has deleted the records of stream {stream} before this page"));
         }
-        Some(page.into_json(&catalog.streams))
+        Some(page.into_json(&self.catalog.streams))
     }
 
-    fn finish(mut self, catalog: &Catalog) -> Result<SearchEnd, E> {
+    fn finish(mut self) -> Result<SearchEnd, E> {
         while let Some(event) = self.newest.pop() {
             (self.emit)(SearchItem::Event(event))?;
         }
@@ -333,7 +334,7 @@ impl<E> Execution<'_, E> {
                 (count + until.saturating_sub(from.max(end)), until.max(end))
             };
             let (count, _) = gaps.into_iter().fold((0, 0), add);
-            let stream = &catalog.streams[stream].view.stream;
+            let stream = &self.catalog.streams[stream].view.stream;
             let cause = if reason == "retention" { "were deleted during the search" } else { "are corrupt or missing" };
             self.omit(reason, format!("{count} records of stream {stream}, the first at offset {first}, {cause}"));
         }

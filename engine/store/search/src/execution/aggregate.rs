@@ -10,16 +10,15 @@ use eventstream_storage::log::{Gap, Query, Search};
 use serde_json::{Map, Value};
 
 use super::Execution;
-use crate::catalog::Catalog;
 use crate::plan::chart::Chart;
 use crate::plan::{Output, ROWS_MAX, signed};
 use crate::scan::{Scan, Step};
 
 impl<E> Execution<'_, E> {
-    pub(super) fn add_sums(&mut self, stream: usize, search: &Search, catalog: &Catalog) {
+    pub(super) fn add_sums(&mut self, stream: usize, search: &Search) {
         let (matched, places) = (search.matched(), search.places());
         let (Some(first), Some(last), Some(own)) = (places.first(), places.last(), &matched.span) else { return };
-        self.plan.query.add(matched, (self.scans.len() - 1) * catalog.streams.len() + stream, first.0..last.0 + 1);
+        self.plan.query.add(matched, (self.scans.len() - 1) * self.catalog.streams.len() + stream, first.0..last.0 + 1);
         let span = self.span.get_or_insert(own.clone());
         *span = span.start.min(own.start)..span.end.max(own.end);
         self.has_late_row |= matched.earliest_row_ns.is_some_and(|start_ns| start_ns < self.emitted_ns);
@@ -30,13 +29,13 @@ impl<E> Execution<'_, E> {
         if !self.is_second_pass {
             self.end.matched += matched.count;
             let committed_count =
-                places.partition_point(|(offset, _)| *offset < catalog.streams[stream].committed_offset);
+                places.partition_point(|(offset, _)| *offset < self.catalog.streams[stream].committed_offset);
             self.unconfirmed_count += (places.len() - committed_count) as u64;
         }
     }
 
     /// Emits the windows to which an event at `time_ns` cannot add.
-    pub(super) fn emit_closed(&mut self, time_ns: i64, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
+    pub(super) fn emit_closed(&mut self, time_ns: i64) -> Result<ControlFlow<()>, E> {
         let row_wait_ns = self.row_wait_ns().saturating_add(self.backlog_ns);
         let wait_ns = row_wait_ns.max(signed(self.plan.spread_ns())).saturating_add(signed(self.order.step_back_ns));
         while let Some(tally) = self.plan.query.take_closed(time_ns, wait_ns) {
@@ -46,7 +45,7 @@ impl<E> Execution<'_, E> {
             if let Some(chart) = self.plan.chart.as_mut().filter(|chart| chart.keys.is_none()) {
                 chart.sources.clone_from(&tally.sources);
             }
-            let (window, ranking) = (tally.window, self.rank(tally, catalog)?);
+            let (window, ranking) = (tally.window, self.rank(tally)?);
             if let Some(chart) = &mut self.plan.chart {
                 chart.add(window, ranking);
                 continue;
@@ -64,18 +63,20 @@ impl<E> Execution<'_, E> {
     }
 
     /// Returns the rows of a window, after reading its events again as often as it needs.
-    fn rank(&mut self, mut tally: Tally, catalog: &Catalog) -> Result<Ranking, E> {
+    fn rank(&mut self, mut tally: Tally) -> Result<Ranking, E> {
+        let catalog = self.catalog;
         while let Some(scope) = tally.next_pass() {
             for (source, offsets) in tally.sources.clone() {
-                let ((query, matcher), stream) =
-                    (&self.scans[source / catalog.streams.len()], source % catalog.streams.len());
-                let (streams, matcher) = (&catalog.streams[stream..=stream], matcher.clone().within(scope.clone()));
+                let (query, matcher) = &self.scans[source / catalog.streams.len()];
+                let matcher = matcher.clone().within(scope.clone());
+                let stream = source % catalog.streams.len();
+                let streams = &catalog.streams[stream..=stream];
                 let mut scan =
                     Scan::new(streams, query, &matcher, std::slice::from_ref(&offsets), self.plan.limits.memory_bytes);
-                self.note_expiry(stream, offsets, catalog);
+                self.note_expiry(stream, offsets);
                 while let Some(Step::Read(_, search, searched)) = scan.step() {
                     search.matched().add_to(&mut tally);
-                    self.note_problem(stream, searched, catalog);
+                    self.note_problem(stream, searched);
                     self.report_progress()?;
                 }
                 self.end.scanned += scan.progress().scanned_records;
@@ -91,15 +92,15 @@ impl<E> Execution<'_, E> {
     }
 
     /// Reports the offsets that an earlier pass has read, and that retention has deleted since.
-    fn note_expiry(&mut self, stream: usize, offsets: Range<u64>, catalog: &Catalog) {
-        let until = catalog.streams[stream].view.earliest().offset.min(offsets.end);
+    fn note_expiry(&mut self, stream: usize, offsets: Range<u64>) {
+        let until = self.catalog.streams[stream].view.earliest().offset.min(offsets.end);
         if offsets.start < until {
             self.add_gap("retention", stream, Gap { from: offsets.start, until });
         }
     }
 
     /// Adds up the amounts of a chart's keys in each interval.
-    pub(super) fn fill_chart(&mut self, query: &Query, catalog: &Catalog) -> Result<(), E> {
+    pub(super) fn fill_chart(&mut self, query: &Query) -> Result<(), E> {
         let (Some(Chart { keys: Some(keys), sources, .. }), Output::Rows { every, .. }) =
             (&self.plan.chart, self.plan.output)
         else {
@@ -107,12 +108,13 @@ impl<E> Execution<'_, E> {
         };
         self.plan.query.regroup(every, Some(keys));
         self.is_second_pass = true;
-        let (sources, scan) = (sources.clone(), self.start_scan(query.clone(), self.plan.query.matcher(), catalog));
-        sources
-            .into_iter()
-            .for_each(|(source, offsets)| self.note_expiry(source % catalog.streams.len(), offsets, catalog));
-        let _ = (self.scan(scan, catalog)?, self.scan_late_rows(query, catalog)?);
-        self.emit_last_rows(catalog)
+        let sources = sources.clone();
+        let scan = self.start_scan(query.clone(), self.plan.query.matcher());
+        for (source, offsets) in sources {
+            self.note_expiry(source % self.catalog.streams.len(), offsets);
+        }
+        let _ = (self.scan(scan)?, self.scan_late_rows(query)?);
+        self.emit_last_rows()
     }
 
     fn emit_rows(&mut self, mut window: Window, ranking: &Ranking) -> Result<ControlFlow<()>, E> {
@@ -136,9 +138,9 @@ impl<E> Execution<'_, E> {
         Ok(Continue(()))
     }
 
-    pub(super) fn emit_last_rows(&mut self, catalog: &Catalog) -> Result<(), E> {
+    pub(super) fn emit_last_rows(&mut self) -> Result<(), E> {
         if self.span.is_some() {
-            return self.emit_closed(i64::MAX, catalog).map(drop);
+            return self.emit_closed(i64::MAX).map(drop);
         }
         // A total over no events is 0 rather than missing.
         let columns = self.plan.query.columns();

@@ -11,7 +11,6 @@ use eventstream_record::time::{DAY_SECONDS, SECOND_NS};
 use eventstream_storage::log::Query;
 
 use super::Execution;
-use crate::catalog::Catalog;
 use crate::plan::signed;
 
 /// Time that a row may take from being published to being stored.
@@ -35,13 +34,13 @@ impl<E> Execution<'_, E> {
     }
 
     /// Adds the rows that were stored after the times of `query`.
-    pub(super) fn scan_late_rows(&mut self, query: &Query, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
+    pub(super) fn scan_late_rows(&mut self, query: &Query) -> Result<ControlFlow<()>, E> {
         let Some((until_ns, _)) = self.plan.until_ns.zip(self.plan.query.seen_rows()) else { return Ok(Continue(())) };
         let later =
             |wait_ns| Query { times: query.times.end..until_ns.saturating_add_signed(wait_ns), ..query.clone() };
-        let has_records = self.learn_delay(&Query { text: Vec::new(), ..later(DELAY_MAX_NS) }, catalog)?;
+        let has_records = self.learn_delay(&Query { text: Vec::new(), ..later(DELAY_MAX_NS) })?;
         // A directory has no configuration, so any of its summaries may have late rows.
-        let backlog_ns = match (catalog.sources.is_empty() && self.row_delay_ns.is_some(), has_records) {
+        let backlog_ns = match (self.catalog.sources.is_empty() && self.row_delay_ns.is_some(), has_records) {
             (true, true) => 3600 * SECOND_NS,
             (true, false) => DAY_SECONDS * SECOND_NS,
             (false, _) => self.backlog_ns,
@@ -50,15 +49,15 @@ impl<E> Execution<'_, E> {
         if query.times.is_empty() {
             return Ok(Continue(()));
         }
-        let scan = self.start_scan(query, self.plan.query.matcher().only_rows(), catalog);
-        self.scan(scan, catalog)
+        let scan = self.start_scan(query, self.plan.query.matcher().only_rows());
+        self.scan(scan)
     }
 
     /// Examines each stream's first block with matches, because a summary need not be in the configuration.
     /// Returns whether these blocks have events other than rows.
-    fn learn_delay(&mut self, query: &Query, catalog: &Catalog) -> Result<bool, E> {
+    fn learn_delay(&mut self, query: &Query) -> Result<bool, E> {
         let mut has_records = false;
-        for stream in &catalog.streams {
+        for stream in &self.catalog.streams {
             let mut search = stream.view.search(query.clone());
             while search.record_count() == 0 && matches!(search.advance(), Ok(Some(_))) {
                 self.report_progress()?;
