@@ -23,13 +23,6 @@ pub(super) use self::gaps::Uses;
 pub use self::gaps::{Interruption, WaitingFlows};
 use super::sources::{Source, filter_of, sources};
 
-/// The reason why a topic is not stored.
-#[derive(Clone, Copy)]
-enum Unstored {
-    Realtime,
-    KeepsNone,
-}
-
 /// Returns the time until which an earlier configuration stored matching topics in the named stream, if any did.
 pub type StoredUntil = Arc<dyn Fn(&str, &TopicFilter) -> Option<u64> + Send + Sync>;
 
@@ -252,21 +245,17 @@ fn unstored_topics(config: &Config) -> Vec<(TopicFilter, &'static str)> {
     let realtime = config.topics.iter().enumerate().filter(|(index, topic)| {
         !is_logged(topic.class) && !topic.filter().is_some_and(|filter| has_exception(*index, filter))
     });
-    let mut patterns: Vec<_> = realtime.map(|(_, topic)| (topic.name.to_string(), Unstored::Realtime)).collect();
+    let realtime = realtime.filter_map(|(_, topic)| TopicFilter::parse(&topic.name).ok());
+    let local = realtime.filter(|filter| !config.cluster.topics.iter().any(|replicated| replicated.covers(filter)));
+    let mut unstored = Vec::from_iter(local.map(|filter| (filter, "their class is realtime")));
     for input in &config.inputs {
-        let expand = |template: &str| filter_of(input, template);
-        let decoding = input.decoding.as_ref();
-        let keeps_none = decoding.is_some_and(|decoding| decoding.keep == Keep::None);
         // `{input}` is the default topic with `keep: none`, so the operator does not expect events on it.
-        if keeps_none && input.topic.as_str() != "{input}" {
-            patterns.push((expand(input.topic.as_str()), Unstored::KeepsNone));
+        if input.decoding.as_ref().is_some_and(|decoding| decoding.keep == Keep::None)
+            && input.topic.as_str() != "{input}"
+            && let Ok(filter) = TopicFilter::parse(&filter_of(input, input.topic.as_str()))
+        {
+            unstored.push((filter, "their input has `keep: none`"));
         }
     }
-    let filters = patterns.into_iter().filter_map(|(pattern, cause)| Some((TopicFilter::parse(&pattern).ok()?, cause)));
-    let is_replicated = |filter: &TopicFilter| config.cluster.topics.iter().any(|topics| topics.covers(filter));
-    let described = filters.filter_map(|(filter, cause)| match cause {
-        Unstored::Realtime => (!is_replicated(&filter)).then_some((filter, "their class is realtime")),
-        Unstored::KeepsNone => Some((filter, "their input has `keep: none`")),
-    });
-    described.collect()
+    unstored
 }
