@@ -86,8 +86,9 @@ impl Catalog {
         Self { streams, ..Self::default() }
     }
 
-    pub(crate) fn new(streams: Vec<Stream>, config: &Config) -> Self {
-        Self { streams, unstored: unstored_topics(config), sources: sources(config), ..Self::default() }
+    /// Applies the topics and inputs of a configuration.
+    pub(crate) fn with_config(self, config: &Config) -> Self {
+        Self { unstored: unstored_topics(config), sources: sources(config), ..self }
     }
 
     pub fn with_loss(self, loss: Option<String>) -> Self {

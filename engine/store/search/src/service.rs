@@ -84,7 +84,7 @@ impl Searches {
     /// Creates the service. `streams` is empty if there is no event log. Searches run on `cpus`.
     pub fn new(streams: Vec<Stream>, config: &Config, cpus: Vec<u32>, state: StateCell) -> Arc<Self> {
         Arc::new(Self {
-            catalog: ArcSwap::from_pointee(Catalog::new(streams, config)).into(),
+            catalog: ArcSwap::from_pointee(Catalog::of_streams(streams).with_config(config)).into(),
             directory: Arc::default(),
             settings: config.search.clone(),
             cpus,
@@ -106,11 +106,7 @@ impl Searches {
 
     /// Applies the topics and inputs of a reloaded configuration.
     pub fn reload(&self, config: &Config) {
-        let old = self.catalog.load_full();
-        let mut catalog = Catalog::new(old.streams.clone(), config);
-        catalog.stored_until.clone_from(&old.stored_until);
-        catalog.gaps.clone_from(&old.gaps);
-        catalog.waiting_flows.clone_from(&old.waiting_flows);
+        let catalog = Catalog::clone(&self.catalog.load_full()).with_config(config);
         self.catalog.store(Arc::new(catalog));
         // A reload must not wait for the disk.
         let (catalog, directory, cpus) = (self.catalog.clone(), self.directory.clone(), self.cpus.clone());
