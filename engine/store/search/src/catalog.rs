@@ -71,6 +71,11 @@ fn overlaps(filter: &TopicFilter, others: &[TopicFilter]) -> bool {
     others.iter().any(|other| filter.intersection(other).is_some())
 }
 
+/// Like [`overlaps`], for the text of a filter.
+fn is_wanted(filter: &str, topics: &[TopicFilter]) -> bool {
+    TopicFilter::parse(filter).is_ok_and(|filter| overlaps(&filter, topics))
+}
+
 impl Catalog {
     /// Returns the stream with this name.
     pub fn view(&self, name: &str) -> Option<&Arc<View>> {
@@ -119,31 +124,31 @@ impl Catalog {
 
     /// Returns whether `topics` have rows of summaries, and also all the flows that those add up.
     pub(super) fn has_flows_of_rows(&self, topics: &[TopicFilter]) -> bool {
-        let is_wanted = |topic: &String| TopicFilter::parse(topic).is_ok_and(|filter| overlaps(&filter, topics));
         let has_flows = |source: &Source| {
             let own = source.flow_topics().filter(|own| self.stores_all(own));
             own.is_some_and(|own| topics.iter().any(|wanted| wanted.covers(&own)))
         };
-        let mut with_rows = self.sources.iter().filter(|source| source.summaries.iter().any(|it| is_wanted(&it.topic)));
+        let has_rows = |source: &&Source| source.summaries.iter().any(|summary| is_wanted(&summary.topic, topics));
+        let mut with_rows = self.sources.iter().filter(has_rows);
         with_rows.clone().next().is_some() && with_rows.all(has_flows)
     }
 
     /// Returns the time after a range in which to look for the rows of late flows. It is an hour if `topics` also have
     /// records, because a day of those takes too long to read.
     pub(super) fn backlog_ns(&self, topics: &[TopicFilter]) -> i64 {
-        let is_wanted = |topic: &String| TopicFilter::parse(topic).is_ok_and(|filter| overlaps(&filter, topics));
         let mut summaries = self.sources.iter().flat_map(|source| &source.summaries);
-        if !summaries.any(|summary| summary.has_late_rows && is_wanted(&summary.topic)) {
+        if !summaries.any(|summary| summary.has_late_rows && is_wanted(&summary.topic, topics)) {
             return 0;
         }
-        let hours = if self.sources.iter().flat_map(|source| &source.topic).any(is_wanted) { 1 } else { 24 };
+        let has_records = self.sources.iter().flat_map(|source| &source.topic).any(|own| is_wanted(own, topics));
+        let hours = if has_records { 1 } else { 24 };
         hours * 3600 * eventstream_record::time::SECOND_NS
     }
 
     /// Returns the longest time from the start of a window until a configured summary publishes it on `topics`.
     pub(super) fn row_delay_ns(&self, topics: &[TopicFilter]) -> Option<i64> {
         let summaries = self.sources.iter().flat_map(|source| &source.summaries);
-        let wanted = summaries.filter(|it| TopicFilter::parse(&it.topic).is_ok_and(|filter| overlaps(&filter, topics)));
+        let wanted = summaries.filter(|summary| is_wanted(&summary.topic, topics));
         wanted.map(|summary| (summary.every_ms + summary.spread_ms) as i64 * 1_000_000).max()
     }
 
@@ -156,8 +161,8 @@ impl Catalog {
 
     /// Describes the inputs whose flows `topics` select.
     pub(super) fn flow_inputs(&self, topics: &[TopicFilter]) -> FlowInputs {
-        let is_wanted = |source: &&Source| source.flow_topics().is_some_and(|own| overlaps(&own, topics));
-        let sources = Vec::from_iter(self.sources.iter().filter(is_wanted));
+        let has_wanted_flows = |source: &&Source| source.flow_topics().is_some_and(|own| overlaps(&own, topics));
+        let sources = Vec::from_iter(self.sources.iter().filter(has_wanted_flows));
         if sources.is_empty() {
             return FlowInputs::default();
         }

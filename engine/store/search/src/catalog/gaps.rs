@@ -18,7 +18,7 @@ use eventstream_storage::log::{Query, ReplicatedView, View, survey_replicated};
 use eventstream_storage::{TopicFilter, checked_line, disk};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Stream, omission, overlaps};
+use super::{Catalog, Stream, is_wanted, omission};
 use crate::sources::Kind;
 use crate::time;
 
@@ -221,8 +221,7 @@ impl Catalog {
     }
 
     fn is_replicated(&self, gap: &SummaryGap) -> bool {
-        let mut replicated = self.streams.iter().filter(|stream| stream.is_current.is_some());
-        TopicFilter::parse(&gap.topic).is_ok_and(|filter| replicated.any(|stream| overlaps(&filter, &stream.topics)))
+        self.streams.iter().any(|stream| stream.is_current.is_some() && is_wanted(&gap.topic, &stream.topics))
     }
 
     pub(super) fn can_have_replicated_gaps(&self) -> bool {
@@ -279,7 +278,7 @@ impl Catalog {
         let is_touched = |gap: &&SummaryGap| {
             gap.times_ns.start.max(times_ns.start) < gap.times_ns.end.min(times_ns.end)
                 && if gap.is_flows { uses.traffic || gap.is_waiting() } else { uses.rows }
-                && TopicFilter::parse(&gap.topic).is_ok_and(|filter| overlaps(&filter, topics))
+                && is_wanted(&gap.topic, topics)
         };
         let gaps = self.gaps.load();
         let waiting = self.waiting_gaps();
