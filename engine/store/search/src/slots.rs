@@ -1,8 +1,9 @@
 //! Limits the number of searches and live views, in total and per user.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use eventstream_client::SearchError;
+use eventstream_core::runtime::lock;
 
 use super::execution::PROGRESS_INTERVAL;
 
@@ -41,7 +42,8 @@ impl Slots {
 
     /// Takes a slot without waiting.
     pub(super) fn take(self: &Arc<Self>, kind: Use, user: Option<String>) -> Result<Slot, SearchError> {
-        let (holder, mut holders) = ((kind, user), self.lock());
+        let holder = (kind, user);
+        let mut holders = lock(&self.holders);
         if self.is_full(&holders, &holder) {
             let message = match kind {
                 Use::Live => "too many live views are open; close one, or try again later",
@@ -62,10 +64,6 @@ impl Slots {
         holders.iter().filter(|holder| holder.0 == wanted.0).count() >= total_max
             || (wanted.1.is_some() && holders.iter().filter(|holder| *holder == wanted).count() >= user_max)
     }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Holder>> {
-        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Slot {
@@ -73,7 +71,7 @@ impl Slot {
     pub(super) fn try_run(&mut self) -> bool {
         let (slots, wanted) = (&*self.slots, (Use::Running, self.holder.1.clone()));
         let is_full = |holders: &mut Vec<Holder>| slots.is_full(holders, &wanted);
-        let waited = slots.freed.wait_timeout_while(slots.lock(), PROGRESS_INTERVAL, is_full);
+        let waited = slots.freed.wait_timeout_while(lock(&slots.holders), PROGRESS_INTERVAL, is_full);
         let (mut holders, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         if let Some(holder) = holders.iter_mut().find(|holder| !waited.timed_out() && **holder == self.holder) {
             holder.0 = Use::Running;
@@ -85,7 +83,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut holders = self.slots.lock();
+        let mut holders = lock(&self.slots.holders);
         if let Some(index) = holders.iter().position(|holder| *holder == self.holder) {
             holders.swap_remove(index);
         }
