@@ -76,10 +76,8 @@ impl StoredCounters {
         let mut fields = Vec::new();
         for name in COUNTERS {
             if schema.names().any(|known| known == name) {
-                let [sent, delta, format, rate, ratio] =
-                    [name, &format!("delta_{name}"), "format", "sampling_rate", "sampling_ratio"]
-                        .map(|name| schema.resolve(name).map(|(field, _)| field));
-                fields.push([sent?, delta?, format?, rate?, ratio?]);
+                let delta = format!("delta_{name}");
+                fields.push(schema.resolve_all([name, &delta, "format", "sampling_rate", "sampling_ratio"])?);
             }
         }
         Ok(Self { fields })

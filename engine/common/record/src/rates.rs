@@ -32,8 +32,8 @@ impl Rates {
         if fields == [None; 4] {
             return Ok(Self { counters: StoredCounters::new(schema)?, ..Self::default() });
         }
-        let inputs = resolve(schema, ["format", "start", "delta_start", "end", "bytes", "packets"])?;
-        let service_inputs = fields[SERVICE].map(|_| resolve(schema, ["format", "src_port", "dst_port"]));
+        let inputs = schema.resolve_all(["format", "start", "delta_start", "end", "bytes", "packets"])?;
+        let service_inputs = fields[SERVICE].map(|_| schema.resolve_all(["format", "src_port", "dst_port"]));
         let service_inputs = service_inputs.transpose()?.unwrap_or_default();
         Ok(Self { fields, inputs, service_inputs, counters: StoredCounters::new(schema)? })
     }
@@ -78,12 +78,4 @@ impl Rates {
         let rank = |port: &u64| (*port >= 1024 && !HIGH_SERVICES.contains(port), *port);
         self.service_inputs[1..].iter().filter_map(port).min_by_key(rank).map_or(Value::Absent, Value::Unsigned)
     }
-}
-
-fn resolve<const N: usize>(schema: &mut Schema, names: [&str; N]) -> Result<[FieldId; N], String> {
-    let mut fields = [0; N];
-    for (field, name) in fields.iter_mut().zip(names) {
-        *field = schema.resolve(name)?.0;
-    }
-    Ok(fields)
 }

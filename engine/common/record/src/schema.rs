@@ -103,6 +103,15 @@ impl Schema {
         Ok((field, self.fields[field].1))
     }
 
+    /// Resolves several names, and stops at the first error.
+    pub(crate) fn resolve_all<const N: usize>(&mut self, names: [&str; N]) -> Result<[FieldId; N], String> {
+        let mut fields = [0; N];
+        for (field, name) in fields.iter_mut().zip(names) {
+            *field = self.resolve(name)?.0;
+        }
+        Ok(fields)
+    }
+
     fn push(&mut self, name: &str, kind: Kind) -> Result<FieldId, String> {
         let fields_max = if self.is_json() { JSON_FIELDS_MAX } else { FIELDS_MAX };
         if self.fields.len() >= fields_max {

@@ -170,7 +170,7 @@ impl Matcher {
                 passes: Vec::new(),
             }
         };
-        let reverse = compiled.special.reverse_counters().next().map(|_| direction(true));
+        let reverse = compiled.special.reverse_counters.first().map(|_| direction(true));
         let directions = [direction(false)].into_iter().chain(reverse).collect();
         Self {
             compiled: Arc::new(compiled),

@@ -39,7 +39,8 @@ pub use self::screen::Screened;
 use self::terms::Terms;
 pub use self::text::TextFilter;
 pub use self::word::WordFilter;
-use crate::counting::{Counted, FlowInputs, Question};
+use crate::amount::{REVERSE_COUNTERS, StoredCounters};
+use crate::counting::{self, Counted, FlowInputs, Question};
 use crate::error::SpecError;
 use crate::filter::{Filter, compile_filter};
 use crate::rates::Rates;
@@ -111,7 +112,7 @@ impl PayloadQuery {
         let largest = sorted.map_err(|why| SpecError::new("sort", why))?.map(|(field, _)| Largest::new(field, top));
         let shared = summary.as_ref().map(|it| it.summary.clone());
         let mut special = SpecialFields::new(shared.as_ref().map_or(&[], |it| &it.by), filter.as_ref(), &mut schema)?;
-        special.terms = terms.fields();
+        special.terms = terms.fields;
         let is_expected = |field: &usize| {
             let name = &schema.fields[*field].0;
             let is_time = name == "delta_start" || spreads_only_flows && matches!(name.as_str(), "start" | "end");
@@ -124,13 +125,16 @@ impl PayloadQuery {
         special.one_sided =
             (0..schema.fields.len()).filter(|it| inputs.one_sided.contains(&schema.fields[*it].0)).collect();
         if let Some(conditions) = &counted.per_side {
-            special.add_side_conditions(conditions, &mut schema)?;
+            let [source, destination] = conditions.each_ref().map(|text| counting::compile(text, &mut schema));
+            special.side_conditions = Some([source?, destination?]);
         }
         if both_directions {
-            special.add_reverse_counters(&mut schema)?;
+            let counters =
+                schema.resolve_all(REVERSE_COUNTERS).map_err(|why| SpecError::new("both_directions", why))?;
+            special.reverse_counters = counters.into();
         }
         if summary.is_some() || largest.is_some() || both_directions {
-            special.add_counters(&mut schema)?;
+            special.counters = StoredCounters::new(&mut schema).map_err(|why| SpecError::new("sum", why))?;
         }
         let keys = shared.iter().flat_map(|summary| summary.keys());
         let names_router = keys

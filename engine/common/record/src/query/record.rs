@@ -5,9 +5,8 @@ use std::ops::Range;
 
 use super::matcher::instant;
 use super::terms::FoundTerms;
-use crate::amount::{REVERSE_COUNTERS, StoredCounters};
+use crate::amount::StoredCounters;
 use crate::columns::{TimeParser, typed_text};
-use crate::counting;
 use crate::error::SpecError;
 use crate::filter::Filter;
 use crate::json::{JsonRecord, Scanner};
@@ -33,11 +32,11 @@ pub(super) struct SpecialFields {
     /// Each key such as `*_addr`, and its two fields.
     sides: Vec<(FieldId, [FieldId; 2])>,
     /// The condition under which a flow counts for each side of such a key.
-    side_conditions: Option<[Filter; 2]>,
+    pub(super) side_conditions: Option<[Filter; 2]>,
     pub(super) rates: Rates,
     pub(super) counters: StoredCounters,
-    /// Empty unless both directions count.
-    reverse_counters: Vec<FieldId>,
+    /// The fields that show whether a flow has a reverse direction. Empty unless both directions count.
+    pub(super) reverse_counters: Vec<FieldId>,
     pub(super) direction: Option<FieldId>,
     /// The fields that have no value for the reverse direction.
     pub(super) one_sided: Vec<FieldId>,
@@ -63,8 +62,8 @@ impl SpecialFields {
                     format!("only `by` and `where` can use both `{}` and `{}`", shown(&names[0]), shown(&names[1])),
                 ));
             }
-            let [one, other] = names.map(|name| schema.resolve(&name).map_err(|why| SpecError::new("by", why)));
-            special.sides.push((key, [one?.0, other?.0]));
+            let fields = schema.resolve_all([&names[0], &names[1]]).map_err(|why| SpecError::new("by", why))?;
+            special.sides.push((key, fields));
         }
         Ok(special)
     }
@@ -72,35 +71,6 @@ impl SpecialFields {
     /// Returns whether each record has one key, which follows from the stored values of [`inputs_of`](Self::inputs_of).
     pub(super) fn has_stored_key(&self, by: &[FieldId]) -> bool {
         self.sides.is_empty() && !by.iter().any(|key| self.rates.is_calculated(*key))
-    }
-
-    /// Makes a key such as `*_addr` count a flow only for the sides for which it is no copy.
-    pub(super) fn add_side_conditions(
-        &mut self,
-        conditions: &[String; 2],
-        schema: &mut Schema,
-    ) -> Result<(), SpecError> {
-        let [source, destination] = conditions.each_ref().map(|condition| counting::compile(condition, schema));
-        self.side_conditions = Some([source?, destination?]);
-        Ok(())
-    }
-
-    /// Adds the fields that show whether a flow has a reverse direction.
-    pub(super) fn add_reverse_counters(&mut self, schema: &mut Schema) -> Result<(), SpecError> {
-        for name in REVERSE_COUNTERS {
-            self.reverse_counters.push(schema.resolve(name).map_err(|why| SpecError::new("both_directions", why))?.0);
-        }
-        Ok(())
-    }
-
-    pub(super) fn reverse_counters(&self) -> impl Iterator<Item = FieldId> {
-        self.reverse_counters.iter().copied()
-    }
-
-    /// Adds the fields from which the amounts of flows are calculated.
-    pub(super) fn add_counters(&mut self, schema: &mut Schema) -> Result<(), SpecError> {
-        self.counters = StoredCounters::new(schema).map_err(|message| SpecError::new("sum", message))?;
-        Ok(())
     }
 
     /// Returns whether a payload that is not JSON lacks a field.
@@ -228,7 +198,7 @@ impl<F: Fields> StoredRecord<'_, F> {
 
     /// Returns whether the reverse direction counts too.
     pub(super) fn has_reverse(&self) -> bool {
-        has_traffic(self, self.special.reverse_counters())
+        has_traffic(self, self.special.reverse_counters.iter().copied())
     }
 
     /// Returns the sides for which the record counts: those that it has, unless they give it the same key.

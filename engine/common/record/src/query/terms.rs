@@ -19,7 +19,7 @@ enum Finder {
 pub(super) struct Terms {
     all: Vec<(FieldId, Finder)>,
     /// One bit for each of their fields.
-    fields: u64,
+    pub(super) fields: u64,
 }
 
 /// The result of a filter's terms for one payload, with one bit for each field.
@@ -37,10 +37,6 @@ impl Terms {
         };
         let fields = terms.iter().map(|(field, _)| 1 << field).sum();
         Self { all: terms.into_iter().map(|(field, term)| (field, finder(term))).collect(), fields }
-    }
-
-    pub(super) const fn fields(&self) -> u64 {
-        self.fields
     }
 
     pub(super) fn find(&mut self, payload: &[u8]) -> FoundTerms {

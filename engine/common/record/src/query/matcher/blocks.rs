@@ -208,7 +208,8 @@ impl Matcher {
             cells.iter_mut().zip(names).for_each(|(cells, name)| cells.open(reader, name.as_bytes()));
         }
         let (Direction { cells, names, .. }, Compiled { special, tested, .. }) = (&self.directions[0], &*self.compiled);
-        self.has_reverse = special.reverse_counters().any(|field| cells[field].statistics(reader).next().is_some());
+        self.has_reverse =
+            special.reverse_counters.iter().any(|&field| cells[field].statistics(reader).next().is_some());
         // The scanner extracts fields such as `tags.env` from the text of the field `tags`.
         let mut tags = Cells::default();
         tags.open(reader, TAG_PREFIX.trim_end_matches('.').as_bytes());
