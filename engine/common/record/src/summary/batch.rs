@@ -167,7 +167,7 @@ impl SetAdder {
             if placed_within.replace(limits) != Some(limits) {
                 periods.clear();
             }
-            let times_of = spread.times.reader(set);
+            let times_of = spread.times_in(set);
             let is_stalled = stall.period.contains(&now_ns);
             // Flows that count in no summary are not placed, because they must not cause a warning.
             periods.extend(rows, |row| match times_of(row) {

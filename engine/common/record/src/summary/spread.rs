@@ -28,52 +28,15 @@ pub fn spread_max(every: Duration) -> Duration {
 pub(crate) struct Spread {
     pub(super) every: Duration,
     pub(super) length_ns: i64,
-    pub(super) times: FlowTimes,
+    /// The fields with the times of a flow.
+    start: FieldId,
+    end: FieldId,
+    /// The start of the increment, in a record with running totals.
+    delta_start: Option<FieldId>,
     /// Whether [late flows](super::late) keep their times.
     pub(super) trusts_clocks: bool,
     pub(super) hold: Hold,
     warnings: Arc<Warnings>,
-}
-
-/// The fields with the times of a flow.
-#[derive(Clone, Debug)]
-pub(super) struct FlowTimes {
-    start: FieldId,
-    /// The start of the increment, in a record with running totals.
-    delta_start: Option<FieldId>,
-    end: FieldId,
-}
-
-impl FlowTimes {
-    pub(super) fn new(schema: &mut Schema) -> Result<Self, String> {
-        let mut field = |name| schema.resolve(name).map(|found| found.0);
-        Ok(Self { start: field("start")?, end: field("end")?, delta_start: field("delta_start").ok() })
-    }
-
-    pub(super) fn fields(&self) -> impl Iterator<Item = FieldId> {
-        [self.start, self.end].into_iter().chain(self.delta_start)
-    }
-
-    #[inline(always)]
-    pub(super) fn read(&self, record: &impl Record) -> SentTimes {
-        let time = |field| record.get(field).as_time();
-        SentTimes { start_ns: self.delta_start.and_then(time).or_else(|| time(self.start)), end_ns: time(self.end) }
-    }
-
-    /// Returns a function that [reads](Self::read) a row of `set`.
-    #[inline(always)]
-    pub(super) fn reader(&self, set: &RecordSet) -> impl Fn(usize) -> SentTimes {
-        let columns = set.words_of(self.start, Type::Time).zip(set.words_of(self.end, Type::Time));
-        let continued = self.delta_start.map_or(0, |field| set.rows_with(field));
-        #[inline(always)]
-        move |row| match columns.filter(|_| continued >> row & 1 == 0) {
-            Some((starts, ends)) => SentTimes { start_ns: Some(starts[row] as i64), end_ns: Some(ends[row] as i64) },
-            None => {
-                std::hint::cold_path();
-                self.read(&set.row(row))
-            }
-        }
-    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -193,11 +156,13 @@ impl Spread {
             let rule = format!("must be at most 24h and {WINDOWS_MAX} times `every`: {length_max:?}");
             return Err(SpecError::new("spread", rule));
         }
-        let times = FlowTimes::new(schema).map_err(|why| SpecError::new("spread", why))?;
+        let [start, end] = schema.resolve_all(["start", "end"]).map_err(|why| SpecError::new("spread", why))?;
         Ok(Self {
             every,
             length_ns: length.as_nanos() as i64,
-            times,
+            start,
+            end,
+            delta_start: schema.resolve("delta_start").ok().map(|(field, _)| field),
             trusts_clocks: false,
             hold: Hold::new(),
             warnings: schema.warnings.clone(),
@@ -205,7 +170,28 @@ impl Spread {
     }
 
     pub(crate) fn fields(&self) -> impl Iterator<Item = FieldId> {
-        self.times.fields()
+        [self.start, self.end].into_iter().chain(self.delta_start)
+    }
+
+    #[inline(always)]
+    fn read_times(&self, record: &impl Record) -> SentTimes {
+        let time = |field| record.get(field).as_time();
+        SentTimes { start_ns: self.delta_start.and_then(time).or_else(|| time(self.start)), end_ns: time(self.end) }
+    }
+
+    /// Returns a function that [reads](Self::read_times) a row of `set`.
+    #[inline(always)]
+    pub(super) fn times_in(&self, set: &RecordSet) -> impl Fn(usize) -> SentTimes {
+        let columns = set.words_of(self.start, Type::Time).zip(set.words_of(self.end, Type::Time));
+        let continued = self.delta_start.map_or(0, |field| set.rows_with(field));
+        #[inline(always)]
+        move |row| match columns.filter(|_| continued >> row & 1 == 0) {
+            Some((starts, ends)) => SentTimes { start_ns: Some(starts[row] as i64), end_ns: Some(ends[row] as i64) },
+            None => {
+                std::hint::cold_path();
+                self.read_times(&set.row(row))
+            }
+        }
     }
 
     /// Returns the end of the last window to which no punctual flow can add at `now_ns`.
@@ -227,7 +213,7 @@ impl Spread {
     /// arrival at `now_ns`. A flow outside of these limits is moved, because shortening it would raise its rate.
     /// Only a late flow with a trusted clock stays before them.
     pub(crate) fn period(&self, record: &impl Record, now_ns: i64, closed_ns: i64) -> Range<i64> {
-        self.place(self.times.read(record), now_ns, closed_ns)
+        self.place(self.read_times(record), now_ns, closed_ns)
     }
 
     #[inline(always)]
@@ -245,7 +231,7 @@ impl Spread {
             {
                 return period;
             }
-            self.warnings.set(self.times.start, Flag::BeyondSpread);
+            self.warnings.set(self.start, Flag::BeyondSpread);
         }
         let duration_ns = end_ns.saturating_sub(start_ns).min(now_ns - oldest_ns);
         let latest_ns = now_ns - duration_ns;
@@ -258,7 +244,7 @@ impl Spread {
     fn place_late(&self, sent: Range<i64>, now_ns: i64) -> Option<Range<i64>> {
         let duration_ns = sent.end.saturating_sub(sent.start);
         if duration_ns > self.length_ns {
-            self.warnings.set(self.times.start, Flag::BeyondSpread);
+            self.warnings.set(self.start, Flag::BeyondSpread);
         }
         let start_ns = sent.end - duration_ns.min(self.length_ns);
         // A move by 5 % of the spread does less harm than a second row for each window.
@@ -269,7 +255,7 @@ impl Spread {
     /// Returns the window for a late flow that cannot count in its own, and notes the warning.
     #[cold]
     pub(super) fn arrival_window(&self, now_ns: i64) -> Window {
-        self.warnings.set(self.times.start, Flag::BeyondSpread);
+        self.warnings.set(self.start, Flag::BeyondSpread);
         Window::at(now_ns, self.every)
     }
 
