@@ -6,7 +6,7 @@
 use crate::error::SpecError;
 use crate::filter::Filter;
 use crate::schema::Schema;
-use crate::value::{FieldId, Record, Value};
+use crate::value::Value;
 use crate::vocabulary::{ADDRESS_MARKS, decoded_kind, is_flow_mark, sides};
 
 const FOR_NETWORK: &str = "not uncounted";
@@ -100,15 +100,6 @@ pub(crate) struct Counted {
     usual: String,
 }
 
-/// A record without any field.
-struct Empty;
-
-impl Record for Empty {
-    fn get(&self, _: FieldId) -> Value<'_> {
-        Value::Absent
-    }
-}
-
 impl Question<'_> {
     /// Extends a sum's filter, so that it leaves out the copies.
     pub(crate) fn restrict(&self, filter: &mut Option<Filter>, schema: &mut Schema) -> Result<Counted, SpecError> {
@@ -165,7 +156,7 @@ impl Question<'_> {
     fn selected(&self, filter: &Filter, schema: &Schema) -> Subjects {
         match filter {
             Filter::All(terms) | Filter::Any(terms) => terms.iter().map(|term| self.selected(term, schema)).collect(),
-            _ if filter.matches(&Empty) => Subjects::default(),
+            _ if !filter.clearly_fails(Value::Absent) => Subjects::default(),
             _ => self.tested(Some(filter), schema),
         }
     }

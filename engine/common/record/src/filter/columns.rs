@@ -94,7 +94,7 @@ impl Filter {
         }
     }
 
-    /// Returns whether a condition on one field is false for a value, without doubt and in any payload.
+    /// Returns whether a condition is false if its fields have this value, without doubt and in any payload.
     pub(crate) fn clearly_fails(&self, value: Value<'_>) -> bool {
         [true, false].into_iter().all(|is_decoded| self.evaluate(value, is_decoded) == Outcome::clear(false))
     }
