@@ -1,7 +1,5 @@
 //! Evaluates a filter on fields that the caller has already read, so that several filters share one scan of a payload.
 
-use std::cell::RefCell;
-
 use super::{Filter, PayloadFilter, Stored};
 use crate::json::Field;
 use crate::schema::Schema;
@@ -37,9 +35,9 @@ impl<'a, F: Fn(usize) -> Field<'a>> Record for ReadFields<'a, F> {
 impl Filter {
     /// Returns the fields that the filter tests.
     pub fn fields(&self) -> Vec<FieldId> {
-        let fields = RefCell::new(Vec::new());
-        self.for_each_test(&|field, _| fields.borrow_mut().push(field));
-        fields.into_inner()
+        let mut fields = Vec::new();
+        self.for_each_test(&mut |field, _| fields.push(field));
+        fields
     }
 }
 

@@ -191,7 +191,7 @@ impl Filter {
     }
 
     /// Calls `visit` for each condition, as it applies to a decoder's field.
-    fn for_each_test(&self, visit: &impl Fn(FieldId, &Test)) {
+    fn for_each_test(&self, visit: &mut impl FnMut(FieldId, &Test)) {
         match self {
             Self::All(filters) | Self::Any(filters) => filters.iter().for_each(|one| one.for_each_test(visit)),
             Self::Not(filter) | Self::Scaled(filter, _) => filter.for_each_test(visit),
@@ -204,11 +204,11 @@ impl Filter {
 
     /// Returns whether every condition on a field can be applied to an address.
     pub(crate) fn takes_address(&self, field: FieldId) -> bool {
-        let fits = std::cell::Cell::new(true);
-        self.for_each_test(&|tested, test| {
-            test.holds(Value::Address(Address::default()), |_| fits.set(fits.get() && tested != field));
+        let mut fits = true;
+        self.for_each_test(&mut |tested, test| {
+            test.holds(Value::Address(Address::default()), |_| fits &= tested != field);
         });
-        fits.get()
+        fits
     }
 }
 

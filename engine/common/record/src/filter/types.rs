@@ -8,7 +8,7 @@ use crate::value::{Address, SOURCE, Value};
 impl Filter {
     /// Flags the conditions that do not fit the sender or a flow's boolean.
     pub fn check_types(&self, has_flows: bool, schema: &Schema) {
-        self.for_each_test(&|field, test| {
+        self.for_each_test(&mut |field, test| {
             let value = match (field, schema.fields[field].1) {
                 (SOURCE, _) => Value::Address(Address::default()),
                 (_, Kind::Any) if has_flows && !schema.is_added(field) => Value::Bool(true),
