@@ -2,7 +2,7 @@
 
 use foldhash::HashSet;
 
-use super::{Summary, key};
+use super::{Ranking, key};
 
 const DIGEST_BITS: u32 = 13;
 
@@ -13,12 +13,13 @@ pub(crate) struct Listed {
 }
 
 impl Listed {
-    pub(super) fn new<'a>(summary: &Summary, keys: impl Iterator<Item = &'a [u64]>) -> Self {
+    /// Lists the keys that have a row.
+    pub(super) fn new(ranking: &Ranking) -> Self {
         let mut listed = Self { hashes: HashSet::default(), digests: [false; 1 << DIGEST_BITS] };
-        for key in keys {
-            let digest = key[key::type_words(summary.by.len())..].iter().copied().fold(0, Self::digest);
+        for (key, _) in ranking.amounts() {
+            let digest = key[key::type_words(ranking.summary.by.len())..].iter().copied().fold(0, Self::digest);
             listed.digests[(digest >> (32 - DIGEST_BITS)) as usize] = true;
-            listed.hashes.insert(key::hash(key, summary.seed));
+            listed.hashes.insert(key::hash(key, ranking.summary.seed));
         }
         listed
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 
 use super::alerts::AlertMatcher;
-use super::{Listed, Summary, SummaryTable, distinct, extreme_value, key, sum_value};
+use super::{Summary, SummaryTable, distinct, extreme_value, key, sum_value};
 use crate::rows::{AlertRows, Report, Role, Row, RowWriter, Window};
 use crate::value::{FieldId, Record, Value, finite};
 
@@ -161,7 +161,7 @@ impl SummaryMerger {
 /// The rows of a summary in their final order. They are rendered one at a time, because a rendered row is several
 /// times as large.
 pub struct Ranking {
-    summary: Arc<Summary>,
+    pub(super) summary: Arc<Summary>,
     ranked: Vec<(f64, Vec<u64>, Measures)>,
     other: Option<Measures>,
     error_bound: f64,
@@ -169,11 +169,6 @@ pub struct Ranking {
 }
 
 impl Ranking {
-    /// Returns the keys that have a row.
-    pub(super) fn listed(&self) -> Listed {
-        Listed::new(&self.summary, self.ranked.iter().map(|(_, key, _)| &key[..]))
-    }
-
     /// Returns each encoded key with the value that ranks it, in the order of the rows.
     pub fn amounts(&self) -> impl ExactSizeIterator<Item = (&[u64], f64)> {
         self.ranked.iter().map(|(amount, key, _)| (&key[..], *amount))

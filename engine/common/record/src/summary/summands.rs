@@ -55,7 +55,7 @@ impl Default for Scope {
 
 impl Scope {
     pub(crate) fn list(&mut self, ranking: &Ranking) {
-        self.keys = Keys::Listed(Arc::new(ranking.listed()));
+        self.keys = Keys::Listed(Arc::new(Listed::new(ranking)));
     }
 
     pub(crate) fn listed(&self) -> Option<&Listed> {

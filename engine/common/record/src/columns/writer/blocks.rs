@@ -68,7 +68,7 @@ impl ColumnWriter {
         digest.add_shapes(source, row_count);
         let numbers = &self.mapping.shapes[..];
         match source.only_shape() {
-            Some(shape) => self.shapes.repeat_number(numbers.get(shape).map_or(0, |it| (*it).into()), row_count),
+            Some(shape) => self.shapes.values.repeat(numbers.get(shape).map_or(0, |it| (*it).into()), row_count),
             None => {
                 self.shapes.values.narrow.extend(source.shapes.iter().map(|it| u32::from(numbers[usize::from(*it)])))
             }
@@ -94,7 +94,7 @@ impl ColumnWriter {
     fn append_column(&mut self, source: &ColumnReader, column: usize, values: Loaded<'_>) {
         let target = &mut self.columns[usize::from(self.mapping.columns[column])];
         match values {
-            Loaded::Constant(number) => target.repeat_number(number, source.columns[column].count),
+            Loaded::Constant(number) => target.values.repeat(number, source.columns[column].count),
             Loaded::Scaled { values, base, unit } => target.values.extend_scaled(values, base, unit),
             Loaded::Wide(values) => target.values.wide().extend_from_slice(values),
             Loaded::Entries(indexes) if source.columns[column].dictionary.has_frames() => {

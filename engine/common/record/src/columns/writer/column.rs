@@ -76,11 +76,6 @@ impl Column {
         }
     }
 
-    #[inline(always)]
-    pub(super) fn repeat_number(&mut self, number: u64, count: usize) {
-        self.values.repeat(number, count);
-    }
-
     /// Returns the location of an entry, without its newline.
     #[inline(always)]
     fn entry(&self, index: usize) -> Range<usize> {
@@ -146,7 +141,7 @@ impl Column {
     /// Adds the last entry again.
     #[inline(always)]
     pub(super) fn repeat_text(&mut self, count: usize) {
-        self.repeat_number((self.ends.len() as u32 - 1).into(), count);
+        self.values.repeat((self.ends.len() as u32 - 1).into(), count);
     }
 
     /// Adds the entries of another dictionary, which end at `ends` in `text`, and the values that refer to them.

@@ -121,7 +121,7 @@ impl ColumnWriter {
         }
         self.size = size;
         match only_shape {
-            Some(shape) => self.shapes.repeat_number(shape.into(), set.row_count()),
+            Some(shape) => self.shapes.values.repeat(shape.into(), set.row_count()),
             None => self.shapes.extend_narrow(&shapes, set.row_count()),
         }
         Some(())
@@ -134,7 +134,7 @@ fn append(mut source: SetColumn<'_>, target: &mut Column) -> Option<usize> {
     let member = source.member()?;
     let count = || count_rows(source.rows);
     match (member.kind.is_numeric(), source.form) {
-        (true, Form::Constant) => target.repeat_number(member.take(&mut source.values)?, count()),
+        (true, Form::Constant) => target.values.repeat(member.take(&mut source.values)?, count()),
         (true, _) if member.is_wide => target.extend_wide(source.values.as_chunks().0),
         (true, _) => target.extend_narrow(source.padded.as_chunks().0, source.values.len() / 4),
         (false, Form::Interned) => {
