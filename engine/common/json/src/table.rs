@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use eventstream_client::Event;
+use eventstream_record::template::Conversion;
 use eventstream_record::{CALCULATED_FIELDS, calculated_field};
 use eventstream_text::escape::escaped;
 use serde_json::{Map, Value};
@@ -18,7 +19,6 @@ const PRESETS: [(&[&str], &[&str]); 2] = [
     ),
 ];
 const REVERSE_FIELDS: [&str; 4] = ["reverse_bytes", "reverse_packets", "reverse_bits_per_s", "reverse_packets_per_s"];
-const SEVERITIES: [&str; 8] = ["emerg", "alert", "crit", "err", "warning", "notice", "info", "debug"];
 /// Maximum number of fields that become CSV columns without `--fields`.
 const CSV_FIELDS_MAX: usize = 64;
 /// Maximum width to which cells are padded. A longer cell is not cut, and shifts the rest of its line.
@@ -235,8 +235,8 @@ impl Column {
                 Some(Value::String(text)) => text.as_str().into(),
                 Some(value) => {
                     let severity = value.as_u64().filter(|_| style == Style::Table && self.name == "severity");
-                    match severity.and_then(|severity| SEVERITIES.get(severity as usize)) {
-                        Some(name) => (*name).into(),
+                    match severity.and_then(|severity| Conversion::SeverityName.name_of(severity as usize)) {
+                        Some(name) => name.into(),
                         None => return (value.to_string().into(), value.is_number()),
                     }
                 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::canonical::with_utf8;
 use crate::scalars::HourCache;
 use crate::topic::Topic;
 use crate::value::{Record, Value};
@@ -211,14 +212,7 @@ impl<'a> RowWriter<'a> {
             Value::Unsigned(number) => Cell::Unsigned(number),
             Value::Negative(number) if !is_key => Cell::Float(number as f64),
             Value::Float(number) => Cell::Float(number),
-            Value::Text(bytes) => {
-                let mut text = String::with_capacity(bytes.len());
-                for chunk in bytes.utf8_chunks() {
-                    text.push_str(chunk.valid());
-                    text.extend(chunk.invalid().iter().map(|&byte| char::from(byte)));
-                }
-                Cell::Text(text)
-            }
+            Value::Text(text) => Cell::Text(with_utf8(text, |text| String::from_utf8_lossy(text).into_owned())),
             _ => Cell::Text(String::from_utf8(self.write(|out, cache| out.bare(value, cache))).unwrap_or_default()),
         }
     }

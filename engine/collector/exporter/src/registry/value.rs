@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use eventstream_decode::Measurement;
+use eventstream_record::value::finite;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, nanoseconds};
@@ -61,10 +62,6 @@ pub(crate) enum Value {
         sum: f64,
         count: f64,
     },
-}
-
-fn finite(number: f64) -> f64 {
-    number.clamp(f64::MIN, f64::MAX)
 }
 
 impl Value {
