@@ -244,7 +244,7 @@ impl Registry {
 
     /// Returns the series that have not expired at `now_ns`.
     pub fn snapshot(&self, now_ns: i64) -> Snapshot {
-        Snapshot::new(self.all().filter(|series| series.expires_ns > now_ns).cloned().collect(), now_ns)
+        Snapshot { series: self.all().filter(|series| series.expires_ns > now_ns).cloned().collect(), now_ns }
     }
 
     /// Returns the series of an input, for the next run.

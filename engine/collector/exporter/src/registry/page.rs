@@ -12,15 +12,11 @@ pub(crate) const SCOPE_LABEL: &str = "eventstream_topic";
 
 /// The series at one moment.
 pub struct Snapshot {
-    series: Vec<Arc<Series>>,
-    now_ns: i64,
+    pub(super) series: Vec<Arc<Series>>,
+    pub(super) now_ns: i64,
 }
 
 impl Snapshot {
-    pub(super) fn new(series: Vec<Arc<Series>>, now_ns: i64) -> Self {
-        Self { series, now_ns }
-    }
-
     /// Returns the page in parts, with the series for all of whose topics `may_read` returns true.
     pub fn parts(self, may_read: &dyn Fn(&str) -> bool) -> Box<dyn Iterator<Item = String> + Send> {
         /// Size after which a part ends.
