@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use eventstream_text::network::Network;
 use foldhash::{HashMap, HashSet};
 
 use super::records::Record;
@@ -26,11 +27,6 @@ fn bits_of(address: IpAddr) -> (u128, u32) {
 fn is_round(address: IpAddr) -> bool {
     let (bits, width) = bits_of(address);
     bits.trailing_zeros() >= width / 4
-}
-
-fn contains((first, length): (IpAddr, u8), address: IpAddr) -> bool {
-    let ((first, width), (address, address_width)) = (bits_of(first), bits_of(address));
-    width == address_width && (first ^ address).unbounded_shr(width - u32::from(length)) == 0
 }
 
 /// Reads `16`, `16.0`, `/16` or `255.255.0.0`.
@@ -136,7 +132,8 @@ impl Extent {
             networks.sort_unstable();
             let mut enclosing = Vec::new();
             for (network, size, line) in networks {
-                while enclosing.pop_if(|(outer, _)| !contains(*outer, network.0)).is_some() {}
+                let contains = |(first, bits)| Network::new(first, bits).is_ok_and(|outer| outer.contains(network.0));
+                while enclosing.pop_if(|(outer, _)| !contains(*outer)).is_some() {}
                 match enclosing.last() {
                     Some(&(_, outer_size)) if outer_size < size => _ = shadowed.insert((line, network)),
                     _ => enclosing.push((network, size)),
