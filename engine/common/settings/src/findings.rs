@@ -1,6 +1,6 @@
 //! Collects errors and key positions while a document is read.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 
 use eventstream_text::yaml::{Error, Position};
@@ -12,35 +12,26 @@ const ERRORS_MAX: usize = 50;
 /// single thread.
 #[derive(Default)]
 pub struct Findings {
-    state: RefCell<State>,
-}
-
-#[derive(Default)]
-struct State {
-    errors: Vec<Error>,
-    omitted: usize,
+    errors: RefCell<Vec<Error>>,
+    omitted_count: Cell<usize>,
     /// Position of each key, used to report conflicts between keys. Topic entries are omitted, because they are never
     /// part of such a conflict.
-    positions: HashMap<String, Position>,
+    positions: RefCell<HashMap<String, Position>>,
 }
 
 impl Findings {
     pub fn error(&self, at: Position, key: impl Into<String>, message: impl Into<String>) {
-        let mut state = self.state.borrow_mut();
-        if state.errors.len() < ERRORS_MAX {
-            let error = Error { at, key: key.into(), message: message.into() };
-            state.errors.push(error);
+        let mut errors = self.errors.borrow_mut();
+        if errors.len() < ERRORS_MAX {
+            errors.push(Error { at, key: key.into(), message: message.into() });
         } else {
-            state.omitted += 1;
+            self.omitted_count.update(|count| count + 1);
         }
     }
 
     /// Reports a conflict between `keys`, at the position of whichever appears last in the file.
     pub fn conflict(&self, keys: &[&str], message: impl Into<String>) {
-        let blamed = {
-            let state = self.state.borrow();
-            keys.iter().filter_map(|key| Some((*state.positions.get(*key)?, *key))).max()
-        };
+        let blamed = keys.iter().filter_map(|key| Some((*self.positions.borrow().get(*key)?, *key))).max();
         // Defaults never conflict with each other, so at least one of the keys is in the file.
         let (at, key) = blamed.unwrap_or((Position::START, keys.first().copied().unwrap_or_default()));
         self.error(at, key, message);
@@ -48,25 +39,25 @@ impl Findings {
 
     /// Records the position of a key's value.
     pub(crate) fn place(&self, path: String, at: Position) {
-        self.state.borrow_mut().positions.insert(path, at);
+        self.positions.borrow_mut().insert(path, at);
     }
 
     pub(crate) fn remove_place(&self, path: &str) {
-        self.state.borrow_mut().positions.remove(path);
+        self.positions.borrow_mut().remove(path);
     }
 
     pub fn is_clean(&self) -> bool {
-        self.state.borrow().errors.is_empty()
+        self.errors.borrow().is_empty()
     }
 
     /// Returns the errors in file order, and the number of further errors.
     pub fn into_errors(self) -> (Vec<Error>, usize) {
-        let State { mut errors, omitted, .. } = self.state.into_inner();
+        let mut errors = self.errors.into_inner();
         errors.sort_by_key(|error| error.at);
-        (errors, omitted)
+        (errors, self.omitted_count.get())
     }
 
     pub fn into_positions(self) -> HashMap<String, Position> {
-        self.state.into_inner().positions
+        self.positions.into_inner()
     }
 }

@@ -109,16 +109,12 @@ impl<'a> Item<'a> {
     }
 
     pub fn error(&self, message: impl Into<String>) {
-        self.report(message.into());
-    }
-
-    fn report(&self, message: String) {
-        self.findings.error(self.at, self.path.to_string(), self.value().masked(message));
+        self.findings.error(self.at, self.path.to_string(), self.value().masked(message.into()));
     }
 
     /// Returns the value in `result`, or reports its error.
     pub fn accept<T>(&self, result: Result<T, String>) -> Option<T> {
-        result.map_err(|message| self.report(message)).ok()
+        result.map_err(|message| self.error(message)).ok()
     }
 
     /// Reads the value without reporting errors.
