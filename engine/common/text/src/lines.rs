@@ -50,16 +50,14 @@ impl<'r> Lines<'r> {
         let encoding = encoding.filter(|named| *named != encoding_rs::UTF_8);
         let mut input = BufReader::with_capacity(READ_BYTES, input);
         // The decoder waits for three bytes, which would hold back a typed line of one character.
-        if encoding.is_none() && matches!(input.fill_buf(), Ok([_, b'\n'] | [b'\n'])) {
-            return Self { input: Box::new(input), line: Vec::new(), number: 0 };
-        }
-        let mut decoder = DecodeReaderBytesBuilder::new();
-        decoder.encoding(encoding).bom_override(true).strip_bom(true).utf8_passthru(encoding.is_none());
-        Self {
-            input: Box::new(BufReader::with_capacity(READ_BYTES, decoder.build(input))),
-            line: Vec::new(),
-            number: 0,
-        }
+        let input: Box<dyn BufRead> = if encoding.is_none() && matches!(input.fill_buf(), Ok([_, b'\n'] | [b'\n'])) {
+            Box::new(input)
+        } else {
+            let mut decoder = DecodeReaderBytesBuilder::new();
+            decoder.encoding(encoding).bom_override(true).strip_bom(true).utf8_passthru(encoding.is_none());
+            Box::new(BufReader::with_capacity(READ_BYTES, decoder.build(input)))
+        };
+        Self { input, line: Vec::new(), number: 0 }
     }
 
     /// Returns the next line, or `None` at the end of the input.
