@@ -106,49 +106,26 @@ pub(crate) fn holds_numbers(name: &str) -> bool {
     matches!(name, "procid" | "msgid") || name.starts_with(TAG_PREFIX)
 }
 
+#[rustfmt::skip]
+const NUMBER_FIELDS: &[&str] = &[
+    // Flows.
+    "domain", "src_port", "dst_port", "protocol", "bytes", "packets", "sampling_rate", "in_if", "out_if", "tcp_flags",
+    "tos", "icmp_type", "icmp_code", "src_as", "dst_as", "src_mask", "dst_mask", "vlan", "direction", "reverse_bytes",
+    "reverse_packets", "delta_bytes", "delta_packets", "delta_reverse_bytes", "delta_reverse_packets", "sampling_ratio",
+    "discard_reason", "dscp", "firewall_event", "nat_event", "nat_src_port", "nat_dst_port",
+    // Syslog and statsd.
+    "facility", "severity", "value",
+];
+
 /// Returns the type that a decoder gives to the field of this name.
 pub fn decoded_kind(name: &str) -> Option<Kind> {
     Some(match name {
         "source" | "exporter" | "src_addr" | "dst_addr" | "next_hop" | "nat_src_addr" | "nat_dst_addr" => Kind::Address,
         "src_mac" | "dst_mac" => Kind::Mac,
         "time" | "start" | "end" | "delta_start" => Kind::Time,
-        "facility"
-        | "severity"
-        | "domain"
-        | "src_port"
-        | "dst_port"
-        | "protocol"
-        | "bytes"
-        | "packets"
-        | "sampling_rate"
-        | "in_if"
-        | "out_if"
-        | "tcp_flags"
-        | "tos"
-        | "icmp_type"
-        | "icmp_code"
-        | "src_as"
-        | "dst_as"
-        | "src_mask"
-        | "dst_mask"
-        | "vlan"
-        | "direction"
-        | "reverse_bytes"
-        | "reverse_packets"
-        | "delta_bytes"
-        | "delta_packets"
-        | "delta_reverse_bytes"
-        | "delta_reverse_packets"
-        | "sampling_ratio"
-        | "discard_reason"
-        | "dscp"
-        | "firewall_event"
-        | "nat_event"
-        | "nat_src_port"
-        | "nat_dst_port"
-        | "value" => Kind::Number,
         "hostname" | "app" | "procid" | "msgid" | "structured_data" | "message" | "format" | "name" | "type"
         | "tags" | "raw" | INCOMPLETE => Kind::Text,
+        _ if NUMBER_FIELDS.contains(&name) => Kind::Number,
         _ if name.starts_with(TAG_PREFIX) => Kind::Text,
         _ => return None,
     })
