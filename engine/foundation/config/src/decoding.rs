@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use eventstream_core::frame::HEADER_BYTES;
-use eventstream_decode::{self as decode, FlowLimits, Plan, Spec};
+use eventstream_decode::{self as decode, ElementType, FlowLimits, MetricType, Plan, Spec};
 pub use eventstream_decode::{Keep, Percentile};
 use eventstream_record::SummarySpec;
 use eventstream_settings::{
@@ -19,7 +19,7 @@ use super::inputs::{INPUT_TOPIC_BYTES_MAX, Input};
 use super::lookup::Lookup;
 use super::senders::{PLACEHOLDER, parse_network};
 use super::time_zone::TimeZone;
-use super::words::{Decoder, ElementType, InputFormat, InvalidJson, StatsdDialect, StatsdStatistics, StatsdType};
+use super::words::{Decoder, InputFormat, InvalidJson, StatsdDialect, StatsdStatistics};
 use super::{Limits, Network, StatsdPrometheus, topics};
 
 /// Maximum size of a decoded event's topic and payload. With its frame header, it fits in a socket's slot.
@@ -37,6 +37,18 @@ pub(super) const DECODE: Words<Decoder> = {
     Words::new(
         &[Syslog.as_str(), Flow.as_str(), Statsd.as_str(), Json.as_str(), Text.as_str()],
         &[Syslog, Flow, Statsd, Json, Text],
+    )
+};
+
+const METRIC_TYPE: Words<MetricType> = {
+    use MetricType::{Counter, Gauge, Set, Timer};
+    Words::new(&["counter", "gauge", "timer", "set"], &[Counter, Gauge, Timer, Set])
+};
+const ELEMENT_TYPE: Words<ElementType> = {
+    use ElementType::{Address, Float, Mac, Milliseconds, Seconds, Signed, String, Unsigned};
+    Words::new(
+        &["unsigned", "signed", "float", "address", "mac", "string", "seconds", "milliseconds"],
+        &[Unsigned, Signed, Float, Address, Mac, String, Seconds, Milliseconds],
     )
 };
 
@@ -153,7 +165,7 @@ settings! {
         /// Whether each statsd row has one of its senders in `sender`, by which a bridge shares `max_field_values`.
         pub with_sender: bool = false => Boolean, sparse, only(STATSD);
         /// Types of statsd series that also have a row in a flush without values: the last value of a gauge, or else 0.
-        pub repeat_idle: Vec<StatsdType> => list(4, "types", StatsdType::WORDS), sparse, only(STATSD);
+        pub repeat_idle: Vec<MetricType> => list(4, "types", METRIC_TYPE), sparse, only(STATSD);
         /// Settings of the statsd series at `/metrics/statsd`. If several gauges become one series, their relative
         /// values add up, and the last absolute one wins. With users, inputs with different topics share no series. If
         /// a user may read equal series of several inputs, the label `eventstream_topic` tells them apart.
@@ -214,7 +226,7 @@ settings! {
         /// Element number. With `enterprise`, it is at most 32,767.
         pub id: u16 => range(0, 65_535, "element number"), if_missing(INCOMPLETE_ELEMENT);
         /// Interpretation of the element's bytes.
-        pub element_type as "type": ElementType = ElementType::Unsigned => ElementType::WORDS;
+        pub element_type as "type": ElementType = ElementType::Unsigned => ELEMENT_TYPE;
     }
 }
 
@@ -308,7 +320,7 @@ impl Decoding {
             is_dogstatsd: self.dialect == StatsdDialect::Dogstatsd,
             has_all_statistics: self.statistics == StatsdStatistics::All,
             names_sender: self.with_sender,
-            repeat_idle: self.repeat_idle.iter().map(|own| own.spec()).collect(),
+            repeat_idle: self.repeat_idle.clone(),
             elements: self.elements.iter().map(Element::spec).collect(),
             default_sampling_rate: self.default_sampling_rate,
             default_sampling_rates: self.default_sampling_rates.iter().map(ExporterRate::spec).collect(),
@@ -415,17 +427,6 @@ impl Summary {
     }
 }
 
-impl StatsdType {
-    fn spec(self) -> decode::MetricType {
-        match self {
-            Self::Counter => decode::MetricType::Counter,
-            Self::Gauge => decode::MetricType::Gauge,
-            Self::Timer => decode::MetricType::Timer,
-            Self::Set => decode::MetricType::Set,
-        }
-    }
-}
-
 impl NetworkZone {
     fn spec(&self) -> (IpAddr, u8, decode::TimeZone) {
         (self.network.ip(), self.network.prefix(), self.time_zone.rule.clone())
@@ -440,16 +441,7 @@ impl ExporterRate {
 
 impl Element {
     fn spec(&self) -> decode::Element {
-        let element_type = match self.element_type {
-            ElementType::Unsigned => decode::ElementType::Unsigned,
-            ElementType::Signed => decode::ElementType::Signed,
-            ElementType::Float => decode::ElementType::Float,
-            ElementType::Address => decode::ElementType::Address,
-            ElementType::Mac => decode::ElementType::Mac,
-            ElementType::String => decode::ElementType::String,
-            ElementType::Seconds => decode::ElementType::Seconds,
-            ElementType::Milliseconds => decode::ElementType::Milliseconds,
-        };
-        decode::Element { name: self.name.clone(), enterprise: self.enterprise, id: self.id, element_type }
+        let Self { name, enterprise, id, element_type } = self.clone();
+        decode::Element { name, enterprise, id, element_type }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use eventstream_decode::{self as decode, ExtractSpec};
-use eventstream_settings::{Boolean, Condition, Item, list, map, nullable, optional, settings, string, words};
+use eventstream_decode::{self as decode, ExtractSpec, ExtractType};
+use eventstream_settings::{Boolean, Condition, Item, Words, list, map, nullable, optional, settings, string, words};
 
 const KEY_VALUE: Condition =
     Condition { holds: |rule| may_be(rule, &[ExtractFormat::KeyValue]), message: || only_for("key_value") };
@@ -32,24 +32,13 @@ words! {
     }
 }
 
-words! {
-    /// The type of an extracted field.
-    #[non_exhaustive]
-    ExtractType {
-        /// Any text.
-        Text = "text",
-        /// A decimal integer, or a hexadecimal one after `0x`.
-        Integer = "integer",
-        /// Any finite number.
-        Float = "float",
-        /// An IPv4 or IPv6 address.
-        Address = "address",
-        /// A Unix time, or a time in a form that syslog headers use.
-        Time = "time",
-        /// `true`, `yes`, `on` or `1`, and their opposites.
-        Boolean = "boolean",
-    }
-}
+const TYPE: Words<ExtractType> = {
+    use ExtractType::{Address, Boolean, Float, Integer, Text, Time};
+    Words::new(
+        &["text", "integer", "float", "address", "time", "boolean"],
+        &[Text, Integer, Float, Address, Time, Boolean],
+    )
+};
 
 settings! {
     /// A rule that turns parts of a text field into fields.
@@ -70,7 +59,7 @@ settings! {
         /// The only keys to extract, without the prefix.
         pub fields: Vec<String> => list(512, "keys", string("a string")), sparse, defaults_to("all keys");
         /// Types of keys, without the prefix. A value that does not fit stays text.
-        pub types: BTreeMap<String, ExtractType> => map(ExtractType::WORDS), sparse;
+        pub types: BTreeMap<String, ExtractType> => map(TYPE), sparse;
         /// Keys, each with the complete name of its field.
         pub rename: BTreeMap<String, String> => map(string("a field name")), sparse;
         /// Text between pairs or columns.
@@ -107,58 +96,32 @@ impl ExtractRule {
     }
 
     pub(super) fn spec(&self) -> ExtractSpec {
-        let Self {
-            format,
-            regex,
-            filter,
-            from,
-            prefix,
-            fields,
-            types,
-            rename,
-            delimiter,
-            separator,
-            columns,
-            rest,
-            ..
-        } = self.clone();
-        let format = match format {
+        let rule = self.clone();
+        let format = match rule.format {
             Some(ExtractFormat::KeyValue) => {
-                decode::ExtractFormat::KeyValue { delimiter, separator: separator.unwrap_or_else(|| "=".into()) }
+                let separator = rule.separator.unwrap_or_else(|| "=".into());
+                decode::ExtractFormat::KeyValue { delimiter: rule.delimiter, separator }
             }
             Some(ExtractFormat::Cef) => decode::ExtractFormat::Cef,
             Some(ExtractFormat::Leef) => decode::ExtractFormat::Leef,
             Some(ExtractFormat::Json) => decode::ExtractFormat::Json,
             Some(ExtractFormat::StructuredData) => decode::ExtractFormat::StructuredData,
             Some(ExtractFormat::Csv) => {
-                decode::ExtractFormat::Csv { columns, delimiter: delimiter.unwrap_or_else(|| ",".into()), rest }
+                let delimiter = rule.delimiter.unwrap_or_else(|| ",".into());
+                decode::ExtractFormat::Csv { columns: rule.columns, delimiter, rest: rule.rest }
             }
-            None => decode::ExtractFormat::Regex(regex.unwrap_or_default()),
+            None => decode::ExtractFormat::Regex(rule.regex.unwrap_or_default()),
         };
-        let types = types.into_iter().map(|(key, kind)| (key, kind.spec())).collect();
         ExtractSpec {
             format,
-            filter,
-            from,
-            prefix: prefix.unwrap_or_default(),
-            fields,
-            types,
-            rename: rename.into_iter().collect(),
-            escapes: self.escapes,
-            spaces: self.spaces,
-        }
-    }
-}
-
-impl ExtractType {
-    fn spec(self) -> decode::ExtractType {
-        match self {
-            Self::Text => decode::ExtractType::Text,
-            Self::Integer => decode::ExtractType::Integer,
-            Self::Float => decode::ExtractType::Float,
-            Self::Address => decode::ExtractType::Address,
-            Self::Time => decode::ExtractType::Time,
-            Self::Boolean => decode::ExtractType::Boolean,
+            filter: rule.filter,
+            from: rule.from,
+            prefix: rule.prefix.unwrap_or_default(),
+            fields: rule.fields,
+            types: rule.types.into_iter().collect(),
+            rename: rule.rename.into_iter().collect(),
+            escapes: rule.escapes,
+            spaces: rule.spaces,
         }
     }
 }

@@ -77,7 +77,7 @@ pub use error::{ConfigError, ConfigErrors, Position};
 pub use eventstream_protocol::FRAME_BYTES_MAX;
 pub use eventstream_settings::log::{LogFormat, LogLevel, ModuleLevel};
 use eventstream_settings::{Computed, Findings, Reference, range, section, settings};
-pub use extract::{ExtractFormat, ExtractRule, ExtractType};
+pub use extract::{ExtractFormat, ExtractRule};
 pub use gateway::GatewaySection;
 pub use ids::{CountField, IdOptions, InputId};
 pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
@@ -85,7 +85,7 @@ pub use inputs::{INPUT_TOPIC_BYTES_MAX, Input, InputTopics, TopicPattern};
 pub use key::{InputKey, KEY_BYTES_MAX, KEY_PLACEHOLDER};
 pub use layout::{AgentPattern, Layout, Runner};
 pub use log::Log;
-pub use lookup::{Lookup, LookupFrom, LookupType};
+pub use lookup::{Lookup, LookupFrom};
 pub use operation::{Admin, Control, Drain, Threshold, Thresholds};
 pub use pipeline::{Dedup, Dlq, GapTracking, Queues, Retry, Spill, Workers};
 pub use places::Places;
@@ -108,9 +108,9 @@ pub use users::{TokenHash, User, load_users, parse_users};
 pub use users::{check_durable_name, check_name, hex_of};
 pub use words::PRIORITY;
 pub use words::{
-    AdminAction, ChecksumPolicy, Class, Compression, Decoder, DedupScope, ElementType, Framing, FsyncPolicy, Gro,
-    IdScope, Idle, InputFormat, InvalidJson, KeyFormat, LayoutMode, Priority, SequenceFormat, StatsdDialect,
-    StatsdStatistics, StatsdType, TlsVersion, TopicOrder, UdpSpread, XdpMode, XdpRequire,
+    AdminAction, ChecksumPolicy, Class, Compression, Decoder, DedupScope, Framing, FsyncPolicy, Gro, IdScope, Idle,
+    InputFormat, InvalidJson, KeyFormat, LayoutMode, Priority, SequenceFormat, StatsdDialect, StatsdStatistics,
+    TlsVersion, TopicOrder, UdpSpread, XdpMode, XdpRequire,
 };
 
 settings! {

@@ -12,14 +12,15 @@ use eventstream_decode::{
 };
 use eventstream_lookup::{Column, FileSpec, Format, KeyColumn, Loader, Networks, Resolver, TableFile, check_encoding};
 use eventstream_settings::{
-    Boolean, Computed, Item, Kind, Shape, Written, decimal, list, map, optional, settings, string, text, text_with,
-    words,
+    Boolean, Computed, Item, Kind, Shape, Words, Written, decimal, list, map, optional, settings, string, text,
+    text_with, words,
 };
 
 use super::document::{Value, shown};
 use super::{Config, Input};
 
 const INCOMPLETE: &str = "is missing; write an entry such as {key: source, table: devices.csv}";
+const TYPE: Words<ColumnType> = Words::new(&["text", "number"], &[ColumnType::Text, ColumnType::Number]);
 const SNMP_KEY_COLUMNS: [&str; 2] = ["exporter", "index"];
 const SNMP_COLUMNS: [&str; 3] = ["name", "description", "speed"];
 
@@ -33,17 +34,6 @@ words! {
         Exporter = "exporter",
         /// The name, description and speed of an interface, from the routers under `gateway.snmp`.
         Snmp = "snmp",
-    }
-}
-
-words! {
-    /// The type of a looked-up field.
-    #[non_exhaustive]
-    LookupType {
-        /// Text, even if it consists of digits.
-        Text = "text",
-        /// A number.
-        Number = "number",
     }
 }
 
@@ -84,7 +74,7 @@ settings! {
         pub range_end_column: Option<String> => optional(string("a column")), defaults_to("none");
         /// Types of fields. By default, a column has numbers if all of its cells do. Blanks and placeholders such as
         /// `N/A` are ignored, and leading zeros make a column text.
-        pub types: BTreeMap<String, LookupType> => map(LookupType::WORDS), sparse;
+        pub types: BTreeMap<String, ColumnType> => map(TYPE), sparse;
         /// Values of fields for which the lookup finds none.
         pub defaults: BTreeMap<String, String>
             => map(decimal("text or a number", |text| Ok(text.to_owned()))), sparse;
@@ -235,10 +225,10 @@ impl Lookup {
     fn named_columns(&self) -> Vec<Column> {
         let column = |(field, name): (String, String)| {
             let column_type = match self.types.get(&field) {
-                Some(LookupType::Number) => ColumnType::Number,
+                Some(declared) => *declared,
                 None if self.is_snmp() && name == "speed" => ColumnType::Number,
                 None if self.from.is_none() => ColumnType::Any,
-                _ => ColumnType::Text,
+                None => ColumnType::Text,
             };
             Column { name, column_type, is_declared: column_type != ColumnType::Any }
         };

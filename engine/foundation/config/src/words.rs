@@ -44,21 +44,6 @@ words! {
 }
 
 words! {
-    /// The type of a statsd series.
-    #[non_exhaustive]
-    StatsdType {
-        /// A sum of increments.
-        Counter = "counter",
-        /// A current value.
-        Gauge = "gauge",
-        /// A distribution of values.
-        Timer = "timer",
-        /// A number of distinct members.
-        Set = "set",
-    }
-}
-
-words! {
     /// The handling of payloads that are not valid JSON.
     #[non_exhaustive]
     InvalidJson {
@@ -66,28 +51,6 @@ words! {
         Drop = "drop",
         /// They become records with their text in `message`.
         Keep = "keep",
-    }
-}
-
-words! {
-    /// The type of an additional flow element.
-    ElementType {
-        /// An unsigned integer.
-        Unsigned = "unsigned",
-        /// A signed integer.
-        Signed = "signed",
-        /// A floating-point number.
-        Float = "float",
-        /// An IPv4 or IPv6 address.
-        Address = "address",
-        /// A MAC address.
-        Mac = "mac",
-        /// Text.
-        String = "string",
-        /// A time in seconds since the Unix epoch.
-        Seconds = "seconds",
-        /// A time in milliseconds since the Unix epoch.
-        Milliseconds = "milliseconds",
     }
 }
 
