@@ -19,7 +19,7 @@ use super::inputs::{INPUT_TOPIC_BYTES_MAX, Input};
 use super::lookup::Lookup;
 use super::senders::{PLACEHOLDER, parse_network};
 use super::time_zone::TimeZone;
-use super::words::{Decoder, InputFormat, InvalidJson, StatsdDialect, StatsdStatistics};
+use super::words::{Decoder, InputFormat};
 use super::{Limits, Network, StatsdPrometheus, topics};
 
 /// Maximum size of a decoded event's topic and payload. With its frame header, it fits in a socket's slot.
@@ -105,7 +105,7 @@ settings! {
         pub raw: bool = false => Boolean, sparse, only(SYSLOG);
         /// Handling of payloads that are not valid JSON. `keep` stores their text in `message`. `drop` counts them as
         /// undecodable.
-        pub invalid: InvalidJson = InvalidJson::Keep => InvalidJson::WORDS, sparse, only(JSON);
+        pub keeps_invalid as "invalid": bool = true => switch(&["drop", "keep"]), sparse, only(JSON);
         /// Additional flow elements to decode.
         pub elements: Vec<Element> => list(32, "elements", section()), sparse, only(FLOW);
         /// Sampling rate of flows whose exporter reports none.
@@ -159,9 +159,9 @@ settings! {
             => list(16, "percentiles", decimal("a number such as 99.9", Percentile::parse)), sparse, only(STATSD);
         /// Rules by which values are aggregated. With `dogstatsd`, signed gauges are absolute, and timer values are
         /// weighted by their sample rate.
-        pub dialect: StatsdDialect = StatsdDialect::Statsd => StatsdDialect::WORDS, sparse, only(STATSD);
+        pub is_dogstatsd as "dialect": bool = false => switch(&["statsd", "dogstatsd"]), sparse, only(STATSD);
         /// Fields of statsd rows. `all` adds the remaining timer statistics of the reference statsd. See docs/statsd.md.
-        pub statistics: StatsdStatistics = StatsdStatistics::Basic => StatsdStatistics::WORDS, sparse, only(STATSD);
+        pub has_all_statistics as "statistics": bool = false => switch(&["basic", "all"]), sparse, only(STATSD);
         /// Whether each statsd row has one of its senders in `sender`, by which a bridge shares `max_field_values`.
         pub with_sender: bool = false => Boolean, sparse, only(STATSD);
         /// Types of statsd series that also have a row in a flush without values: the last value of a gauge, or else 0.
@@ -265,6 +265,11 @@ fn keep() -> impl Kind<Keep> {
     convert(nullable(share), Option::unwrap_or_default, |keep| Some(*keep))
 }
 
+/// Returns the kind of a flag that has its own keywords for `false` and `true`.
+fn switch(words: &'static [&'static str; 2]) -> Words<bool> {
+    Words::new(words, &[false, true])
+}
+
 fn fields() -> impl Kind<Vec<String>> {
     list(8, "fields", string("a string"))
 }
@@ -315,10 +320,10 @@ impl Decoding {
             encoding: self.encoding.map(|encoding| encoding.0),
             time_zones: self.time_zones.iter().map(NetworkZone::spec).collect(),
             raw: self.raw,
-            keeps_invalid: self.invalid == InvalidJson::Keep,
+            keeps_invalid: self.keeps_invalid,
             percentiles: self.percentiles.clone(),
-            is_dogstatsd: self.dialect == StatsdDialect::Dogstatsd,
-            has_all_statistics: self.statistics == StatsdStatistics::All,
+            is_dogstatsd: self.is_dogstatsd,
+            has_all_statistics: self.has_all_statistics,
             names_sender: self.with_sender,
             repeat_idle: self.repeat_idle.clone(),
             elements: self.elements.iter().map(Element::spec).collect(),

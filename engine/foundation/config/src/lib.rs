@@ -109,8 +109,8 @@ pub use users::{check_durable_name, check_name, hex_of};
 pub use words::PRIORITY;
 pub use words::{
     AdminAction, ChecksumPolicy, Class, Compression, Decoder, DedupScope, Framing, FsyncPolicy, Gro, IdScope, Idle,
-    InputFormat, InvalidJson, KeyFormat, LayoutMode, Priority, SequenceFormat, StatsdDialect, StatsdStatistics,
-    TlsVersion, TopicOrder, UdpSpread, XdpMode, XdpRequire,
+    InputFormat, KeyFormat, LayoutMode, Priority, SequenceFormat, TlsVersion, TopicOrder, UdpSpread, XdpMode,
+    XdpRequire,
 };
 
 settings! {

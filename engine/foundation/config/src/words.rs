@@ -22,39 +22,6 @@ pub const PRIORITY: Words<Priority> = {
 };
 
 words! {
-    /// The rules by which statsd values are aggregated.
-    #[non_exhaustive]
-    StatsdDialect {
-        /// The rules of the reference implementation.
-        Statsd = "statsd",
-        /// Signed gauges are absolute, and timer values are weighted by their sample rate.
-        Dogstatsd = "dogstatsd",
-    }
-}
-
-words! {
-    /// The fields of statsd rows.
-    #[non_exhaustive]
-    StatsdStatistics {
-        /// A timer has its count, sum, minimum, maximum, mean and percentiles.
-        Basic = "basic",
-        /// A timer has all statistics of the reference statsd.
-        All = "all",
-    }
-}
-
-words! {
-    /// The handling of payloads that are not valid JSON.
-    #[non_exhaustive]
-    InvalidJson {
-        /// They are counted as undecodable.
-        Drop = "drop",
-        /// They become records with their text in `message`.
-        Keep = "keep",
-    }
-}
-
-words! {
     /// Determines which of an input's messages share an id space.
     IdScope {
         /// All senders share one id space, across all inputs with the same topic pattern.
