@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use eventstream_core::frame::HEADER_BYTES;
-use eventstream_decode::{self as decode, ElementType, FlowLimits, MetricType, Plan, Spec};
+use eventstream_decode::{self as decode, ElementType, Encoding, FlowLimits, MetricType, Plan, Spec};
 pub use eventstream_decode::{Keep, Percentile};
 use eventstream_record::SummarySpec;
 use eventstream_settings::{
@@ -13,7 +13,6 @@ use eventstream_settings::{
 };
 
 use super::alerts::{self, Alert};
-use super::encoding::Encoding;
 use super::extract::ExtractRule;
 use super::inputs::{INPUT_TOPIC_BYTES_MAX, Input};
 use super::lookup::Lookup;
@@ -92,7 +91,7 @@ settings! {
         /// Summaries of the matching records.
         pub summaries: Vec<Summary> => list(16, "summaries", section()), sparse, only(DECODING);
         /// Character set of the senders, such as `gbk`, `shift_jis` or `windows-1251`. Messages are converted to UTF-8.
-        pub encoding: Option<Encoding> => nullable(text("a character set", Encoding::parse)), sparse, only(TEXTUAL),
+        pub encoding: Option<&'static Encoding> => nullable(encoding()), sparse, only(TEXTUAL),
             defaults_to("UTF-8, with invalid bytes read as Latin-1");
         /// Time zone of timestamps that have no offset. An abbreviation such as `CET` means what it does in that zone,
         /// and otherwise what it usually does. The arrival time resolves ambiguous abbreviations and dates, and
@@ -265,6 +264,11 @@ fn keep() -> impl Kind<Keep> {
     convert(nullable(share), Option::unwrap_or_default, |keep| Some(*keep))
 }
 
+fn encoding() -> impl Kind<&'static Encoding> {
+    let parse = |label: &str| Ok(eventstream_text::file::encoding(label)?);
+    text_with("a character set", parse, |encoding| Written::plain(&encoding.name()))
+}
+
 /// Returns the kind of a flag that has its own keywords for `false` and `true`.
 fn switch(words: &'static [&'static str; 2]) -> Words<bool> {
     Words::new(words, &[false, true])
@@ -317,7 +321,7 @@ impl Decoding {
             keep: self.keep,
             summaries: self.summaries.iter().map(|summary| summary.spec(self.decode)).collect(),
             time_zone: self.zone_rule(),
-            encoding: self.encoding.map(|encoding| encoding.0),
+            encoding: self.encoding,
             time_zones: self.time_zones.iter().map(NetworkZone::spec).collect(),
             raw: self.raw,
             keeps_invalid: self.keeps_invalid,
@@ -367,7 +371,7 @@ impl Decoding {
         if self.decode == Decoder::Flow && input.udp_port.is_some() && input.format == InputFormat::Lines {
             item.key("format").error("flow datagrams are binary, and cannot be split into lines; remove this key");
         }
-        if input.format == InputFormat::Lines && self.encoding.is_some_and(Encoding::is_utf16) {
+        if input.format == InputFormat::Lines && self.encoding.is_some_and(|it| it.name().starts_with("UTF-16")) {
             item.key("encoding").error("UTF-16 cannot be split into lines; it needs udp_port and `format: datagram`");
         }
         let spec = self.spec(input.topic.as_str(), &input.name, input.port(), topic_bytes);
