@@ -1,7 +1,6 @@
 //! The `id` setting of an input: which part of a payload identifies a message, and how sequence numbers are tracked.
 
 use eventstream_settings::{Boolean, Item, Kind, Shape, Written, nullable, optional, range, section, settings};
-use serde::{Serialize, Serializer};
 
 use super::document::Value;
 use super::words::{IdScope, SequenceFormat};
@@ -133,12 +132,6 @@ impl IdKeys {
             };
             item.key(key).error(format!("needs {rule}"));
         }
-    }
-}
-
-impl Serialize for InputId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        IdKind(IdOptions::default()).write(self).serialize(serializer)
     }
 }
 

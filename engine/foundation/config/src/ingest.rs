@@ -8,7 +8,6 @@ use eventstream_settings::{
     Boolean, Kind, Limit, convert, list, nullable, power_of_two, range, settings, text, unset_or, word_or, zero_is_none,
 };
 use eventstream_steer::senders::SourceRate;
-use serde::{Serialize, Serializer};
 
 use super::document::shown;
 use super::kinds::{ADDRESS, OneOrList, all_or};
@@ -127,12 +126,6 @@ impl XdpQueues {
         );
         let listed = |queues: &Self| if let Self::These(queues) = queues { Some(queues.clone()) } else { None };
         convert(queues, |queues| queues.map_or(Self::All, Self::These), listed)
-    }
-}
-
-impl Serialize for XdpQueues {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Self::kind().write(self).serialize(serializer)
     }
 }
 

@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use eventstream_settings::{Kind, convert, list, text, word_or};
 pub use ipnetwork::IpNetwork as Network;
 use ipnetwork::Ipv4Network;
-use serde::{Serialize, Serializer};
 
 use super::kinds::all_or;
 
@@ -78,12 +77,6 @@ impl Senders {
 
     pub(super) fn kind_or_auto() -> impl Kind<Option<Self>> {
         word_or("auto", None, convert(Self::kind(), Some, |senders| senders.clone().unwrap_or_default()))
-    }
-}
-
-impl Serialize for Senders {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Self::kind().write(self).serialize(serializer)
     }
 }
 
