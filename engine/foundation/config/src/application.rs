@@ -1,30 +1,13 @@
 //! The section of the file that belongs to an application. The engine never prints its values.
 
-use eventstream_text::yaml::{self, Lookup};
+use eventstream_text::yaml;
 use serde::de::DeserializeOwned;
 
+use super::Config;
 use super::document::{self, Node, Value};
 use super::error::{ConfigErrors, Position};
-use super::{Config, GatewaySection};
 
 pub(super) const KEY: &str = "application";
-
-/// The section `application`, which [`Config::application`] reads.
-#[derive(Clone, Default, PartialEq)]
-pub struct ApplicationSection(GatewaySection);
-
-impl ApplicationSection {
-    /// Takes the section out of a document.
-    pub(super) fn take(document: &mut Node<'_>, text: &str, lookup: Lookup<'_>) -> Self {
-        Self(GatewaySection::take(document, KEY, text, lookup))
-    }
-}
-
-impl std::fmt::Debug for ApplicationSection {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ApplicationSection")
-    }
-}
 
 impl Config {
     /// Reads the section `application` as the type `T`, with its environment variables expanded.
@@ -33,7 +16,7 @@ impl Config {
     pub fn application<T: DeserializeOwned>(&self) -> Result<T, ConfigErrors> {
         let file = self.places.file.clone().unwrap_or_else(|| "configuration".to_owned());
         let refuse = |error| ConfigErrors { file: file.clone(), errors: vec![error], omitted: 0 };
-        let text = self.application.0.file_text().unwrap_or_default();
+        let text = self.application.file_text().unwrap_or_default();
         let (mut document, _) = document::parse(text).map_err(refuse)?;
         yaml::expand(&mut document, &yaml::environment);
         let absent = Node::new(Position::START, Value::Null);
@@ -42,7 +25,7 @@ impl Config {
 
     /// Adds a warning if the file has the section, for a program that does not read it.
     pub fn ignore_application(&mut self) {
-        if self.application.0.file_text().is_some() {
+        if self.application.file_text().is_some() {
             let warning = format!("{} is ignored, because this binary has no settings of its own", self.places.of(KEY));
             self.places.warnings.push(warning);
         }

@@ -1,5 +1,5 @@
-//! The sections of the file that only the gateway reads. The engine neither expands their variables nor prints them.
-//! The one exception is `gateway.snmp.file`, the table that the gateway writes and the engine reads.
+//! The sections of the file that only the gateway or an application reads. The engine neither expands their variables
+//! nor prints them. The one exception is `gateway.snmp.file`, the table that the gateway writes and the engine reads.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use super::document::{Node, Value};
 /// The gateway's default for `snmp.file`.
 const SNMP_FILE: &str = "/var/cache/eventstream-gateway/interfaces.csv";
 
-/// A section that `eventstream run` passes on to the gateway. A program that embeds the engine ignores it.
+/// A section that the engine passes on to the gateway or to an application.
 #[derive(Clone, Default)]
 #[non_exhaustive]
-pub struct GatewaySection {
+pub struct OpaqueSection {
     /// The hash of the values, and the text of the whole file. `None` if the section is absent or empty.
     content: Option<(u64, Arc<str>)>,
     /// The table of interfaces, if the section has `snmp`.
     pub snmp_file: Option<PathBuf>,
 }
 
-impl GatewaySection {
+impl OpaqueSection {
     /// Takes the value of a top-level key out of a document.
     pub(super) fn take(document: &mut Node<'_>, key: &str, text: &str, lookup: Lookup<'_>) -> Self {
         let Some(section) = child(document, key) else { return Self::default() };
@@ -61,15 +61,15 @@ fn child<'n, 'a>(node: &'n mut Node<'a>, key: &str) -> Option<&'n mut Node<'a>> 
 }
 
 /// Ignores comments, and the rest of the file.
-impl PartialEq for GatewaySection {
+impl PartialEq for OpaqueSection {
     fn eq(&self, other: &Self) -> bool {
         self.content.as_ref().map(|(hash, _)| hash) == other.content.as_ref().map(|(hash, _)| hash)
     }
 }
 
-impl std::fmt::Debug for GatewaySection {
+impl std::fmt::Debug for OpaqueSection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("GatewaySection")
+        f.write_str("OpaqueSection")
     }
 }
 

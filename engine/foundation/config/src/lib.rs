@@ -65,7 +65,6 @@ use std::path::Path;
 
 pub use access::Access;
 pub use alerts::Alert;
-pub use application::ApplicationSection;
 pub use batch::{Batch, Window, WindowMemory};
 pub use broadcast::Broadcast;
 pub use cluster::{Cluster, ClusterNode, ClusterTls};
@@ -76,7 +75,7 @@ pub use eventstream_protocol::FRAME_BYTES_MAX;
 pub use eventstream_settings::log::{LogFormat, LogLevel, ModuleLevel};
 use eventstream_settings::{Computed, Findings, Reference, range, section, settings};
 pub use extract::{ExtractFormat, ExtractRule};
-pub use gateway::GatewaySection;
+pub use gateway::OpaqueSection;
 pub use ids::{CountField, IdOptions, InputId};
 pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
 pub use inputs::{INPUT_TOPIC_BYTES_MAX, Input, InputTopics, TopicPattern};
@@ -139,13 +138,13 @@ settings! {
         pub inputs using(limits): Vec<Input> => inputs::kind(limits.topic_bytes), live;
         /// Outputs, each of which writes the stored events of some topics to files or to another system. They need the
         /// binary eventstream-gateway. See docs/bridges.md, and docs/reference/gateway-bridge.md for their keys.
-        pub bridges: GatewaySection => gateway::Opaque("a list of bridges"), live;
+        pub bridges: OpaqueSection => gateway::Opaque("a list of bridges"), live;
         /// The keys `engine`, `status`, `log` and `snmp` of the process that runs the bridges. Its address for the
         /// engine defaults to that under `listen`.
-        pub gateway: GatewaySection => gateway::Opaque("a mapping"), live;
+        pub gateway: OpaqueSection => gateway::Opaque("a mapping"), live;
         /// The settings of an application that is built on the engine; see docs/embedding.md. The `eventstream` binary
         /// ignores them.
-        pub application: ApplicationSection => gateway::Opaque("the application's settings");
+        pub application: OpaqueSection => gateway::Opaque("the application's settings");
         /// Size limits. A frame that exceeds them is counted as malformed.
         pub limits: Limits => section(), early;
         /// Capacity of the rings between stages. Deeper rings absorb longer bursts, but can be slower on CPUs with
@@ -239,13 +238,12 @@ impl Config {
         let text = text.trim_start_matches('\u{feff}');
         let (mut document, tag_warning) = document::parse(text).map_err(refuse)?;
         let valueless_lists = reload::valueless_lists(&document);
-        let sections = ["bridges", "gateway"].map(|key| GatewaySection::take(&mut document, key, text, lookup));
-        let application = ApplicationSection::take(&mut document, text, lookup);
+        let sections =
+            ["bridges", "gateway", application::KEY].map(|key| OpaqueSection::take(&mut document, key, text, lookup));
         let warnings = eventstream_text::yaml::expand(&mut document, lookup).into_iter().chain(tag_warning);
         let findings = Findings::default();
         let mut config: Self = eventstream_settings::read(&document, text, &findings);
-        [config.bridges, config.gateway] = sections;
-        config.application = application;
+        [config.bridges, config.gateway, config.application] = sections;
         config.set_snmp_file();
         // Only run cross-key rules if all values are valid. Otherwise they could blame a default that replaced an
         // invalid value.
