@@ -14,13 +14,12 @@ impl Config {
     ///
     /// A missing section counts as an empty one. A key that a struct lacks is an error.
     pub fn application<T: DeserializeOwned>(&self) -> Result<T, ConfigErrors> {
-        let file = self.places.file.clone().unwrap_or_else(|| "configuration".to_owned());
-        let refuse = |error| ConfigErrors { file: file.clone(), errors: vec![error], omitted: 0 };
+        let refuse = |error| ConfigErrors::single(self.places.file.as_deref().unwrap_or("configuration"), error);
         let text = self.application.file_text().unwrap_or_default();
         let (mut document, _) = document::parse(text).map_err(refuse)?;
         yaml::expand(&mut document, &yaml::environment);
         let absent = Node::new(Position::START, Value::Null);
-        yaml::typed(document.child(KEY).unwrap_or(&absent), KEY, text).map_err(|error| refuse(document::located(error)))
+        yaml::typed(document.child(KEY).unwrap_or(&absent), KEY, text).map_err(refuse)
     }
 
     /// Adds a warning if the file has the section, for a program that does not read it.

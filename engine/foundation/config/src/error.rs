@@ -28,11 +28,25 @@ pub struct ConfigErrors {
     pub omitted: usize,
 }
 
+impl From<Error> for ConfigError {
+    fn from(Error { at, key, message }: Error) -> Self {
+        Self { at: Some(at), key, message }
+    }
+}
+
 impl ConfigErrors {
+    pub(super) fn single(file: &str, error: impl Into<ConfigError>) -> Self {
+        Self { file: file.to_owned(), errors: vec![error.into()], omitted: 0 }
+    }
+
+    /// Returns an error about the file as a whole.
+    pub(super) fn without_position(file: &str, message: String) -> Self {
+        Self::single(file, ConfigError { at: None, key: String::new(), message })
+    }
+
     pub(super) fn of(findings: Findings, file: &str) -> Self {
         let (errors, omitted) = findings.into_errors();
-        let errors = errors.into_iter().map(|Error { at, key, message }| ConfigError { at: Some(at), key, message });
-        Self { file: file.to_owned(), errors: errors.collect(), omitted }
+        Self { file: file.to_owned(), errors: errors.into_iter().map(ConfigError::from).collect(), omitted }
     }
 
     /// Appends a hint about the likely cause to each error, if its line in `text` suggests one.

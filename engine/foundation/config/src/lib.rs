@@ -234,9 +234,9 @@ impl Config {
         file_name: &str,
         lookup: eventstream_text::yaml::Lookup<'_>,
     ) -> Result<Self, ConfigErrors> {
-        let refuse = |error| ConfigErrors { file: file_name.to_owned(), errors: vec![error], omitted: 0 };
         let text = text.trim_start_matches('\u{feff}');
-        let (mut document, tag_warning) = document::parse(text).map_err(refuse)?;
+        let (mut document, tag_warning) =
+            document::parse(text).map_err(|error| ConfigErrors::single(file_name, error))?;
         let valueless_lists = reload::valueless_lists(&document);
         let sections =
             ["bridges", "gateway", application::KEY].map(|key| OpaqueSection::take(&mut document, key, text, lookup));
@@ -331,13 +331,8 @@ pub fn users_json_schema() -> String {
 /// Reads a file, and calls `parse` with its text and the file name to use in error messages.
 fn with_text<T>(path: &Path, parse: impl FnOnce(&str, &str) -> Result<T, ConfigErrors>) -> Result<T, ConfigErrors> {
     let file = path.display().to_string();
-    let refuse = |at, message| ConfigErrors {
-        file: file.clone(),
-        errors: vec![ConfigError { at, key: String::new(), message }],
-        omitted: 0,
-    };
     let bytes = eventstream_text::file::read(path, eventstream_settings::TEXT_BYTES_MAX);
-    let bytes = bytes.map_err(|error| refuse(None, format!("cannot be read: {error}")))?;
-    let text = eventstream_text::file::decode(&bytes, None).map_err(|error| refuse(Some(error.at), error.message))?;
+    let bytes = bytes.map_err(|error| ConfigErrors::without_position(&file, format!("cannot be read: {error}")))?;
+    let text = eventstream_text::file::decode(&bytes, None).map_err(|error| ConfigErrors::single(&file, error))?;
     parse(&text, &file)
 }

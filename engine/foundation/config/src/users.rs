@@ -12,7 +12,7 @@ use eventstream_settings::{
 };
 use serde::{Serialize, Serializer};
 
-use super::document::{self, shown};
+use super::document::shown;
 use super::error::ConfigErrors;
 use super::kinds::topic_filter;
 use super::words::{AdminAction, PRIORITY, Priority};
@@ -116,9 +116,9 @@ pub fn load_users(path: impl AsRef<Path>) -> Result<Vec<User>, ConfigErrors> {
 
 /// Parses and validates the text of a users file. `file_name` is used in error messages.
 pub fn parse_users(text: &str, file_name: &str) -> Result<Vec<User>, ConfigErrors> {
-    let refuse = |error| ConfigErrors { file: file_name.to_owned(), errors: vec![error], omitted: 0 };
     let text = text.trim_start_matches('\u{feff}');
-    let document = document::parse_without_tags(text).map_err(refuse)?;
+    // Tags are refused, because an ignored one could grant a permission.
+    let document = eventstream_settings::parse(text, false).map_err(|error| ConfigErrors::single(file_name, error))?;
     let findings = Findings::default();
     let UsersFile { users } = eventstream_settings::read(&document, text, &findings);
     if findings.is_clean() { Ok(users) } else { Err(ConfigErrors::of(findings, file_name).with_hints(text)) }

@@ -8,7 +8,7 @@ use eventstream_settings::Findings;
 use serde_json::Value as Json;
 
 use super::document::{Entry, Node, Value};
-use super::error::{ConfigError, ConfigErrors, Position};
+use super::error::{ConfigErrors, Position};
 use super::{Config, rules};
 
 /// The name used in errors for a configuration that did not come from a file.
@@ -18,16 +18,12 @@ impl Config {
     /// Checks every value and combination of values. [`load`](Self::load) and [`parse`](Self::parse) already do this,
     /// so it is only needed after setting fields in code.
     pub fn validate(&self) -> Result<(), ConfigErrors> {
-        let refuse = |message| ConfigErrors {
-            file: NAME.to_owned(),
-            errors: vec![ConfigError { at: None, key: String::new(), message }],
-            omitted: 0,
-        };
         // The reader only accepts absolute paths, so resolve relative paths first.
         let mut config = self.clone();
         config.storage.directory = config.storage.directory.map(absolute);
         config.control.socket = config.control.socket.map(absolute);
-        let mut values = serde_json::to_value(config).map_err(|error| refuse(error.to_string()))?;
+        let mut values =
+            serde_json::to_value(config).map_err(|error| ConfigErrors::without_position(NAME, error.to_string()))?;
         quote_decimals(&mut values);
         let findings = Findings::default();
         let read = eventstream_settings::read(&node(&values), "", &findings);
