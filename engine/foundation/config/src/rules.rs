@@ -88,10 +88,7 @@ fn check_ingest(config: &Config, findings: &Findings) {
         );
     }
     if !xdp.zero_copy && xdp.require == XdpRequire::Zerocopy {
-        findings.conflict(
-            &["xdp.zero_copy", "xdp.require"],
-            "xdp.require is `zerocopy`, but xdp.zero_copy is false".to_owned(),
-        );
+        findings.conflict(&["xdp.zero_copy", "xdp.require"], "xdp.require is `zerocopy`, but xdp.zero_copy is false");
     }
     if tcp.enabled && tcp.agents > tcp.max_connections {
         findings.conflict(
@@ -173,47 +170,27 @@ fn check_frame_limits(config: &Config, findings: &Findings) {
         ("dlq.failed_memory_bytes", config.dlq.failed_memory_bytes),
         ("dlq.shed_memory_bytes", config.dlq.shed_memory_bytes),
     ];
-    for (key, bytes) in holders {
-        if bytes < u64::from(frame_bytes) * 2 {
-            findings.conflict(
-                &[key, "limits.frame_bytes"],
-                format!(
-                    "{key} ({bytes}) must be large enough for at least two frames of the maximum size ({frame_bytes} \
-                 bytes)"
-                ),
-            );
-        }
+    check_frames_fit(config, &holders, (2, "two"), findings);
+}
+
+/// Checks that the size of each key in `holders` is enough for `count` frames. `word` is that number in a message.
+fn check_frames_fit(config: &Config, holders: &[(&str, u64)], (count, word): (u64, &str), findings: &Findings) {
+    let frame_bytes = u64::from(config.limits.frame_bytes);
+    for (key, bytes) in holders.iter().filter(|(_, bytes)| *bytes < frame_bytes * count) {
+        let message = format!(
+            "{key} ({bytes}) must be large enough for at least {word} frames of the maximum size ({frame_bytes} bytes)"
+        );
+        findings.conflict(&[key, "limits.frame_bytes"], message);
     }
 }
 
 /// Checks that the largest frame fits in storage, and that retention does not delete data that is still needed.
 fn check_storage(config: &Config, findings: &Findings) {
-    let (storage, frame_bytes) = (&config.storage, u64::from(config.limits.frame_bytes));
+    let Config { storage, dlq, .. } = config;
     let holders = [("storage.segment_bytes", storage.segment_bytes), ("storage.buffer_bytes", storage.buffer_bytes)];
-    for (key, bytes) in holders {
-        if bytes < frame_bytes * 2 {
-            findings.conflict(
-                &[key, "limits.frame_bytes"],
-                format!(
-                    "{key} ({bytes}) must be large enough for at least two frames of the maximum size ({frame_bytes} \
-                 bytes)"
-                ),
-            );
-        }
-    }
-    for (key, bytes) in
-        [("dlq.failed_disk_bytes", config.dlq.failed_disk_bytes), ("dlq.shed_disk_bytes", config.dlq.shed_disk_bytes)]
-    {
-        if bytes < frame_bytes * 8 {
-            findings.conflict(
-                &[key, "limits.frame_bytes"],
-                format!(
-                    "{key} ({bytes}) must be large enough for at least eight frames of the maximum size \
-                 ({frame_bytes} bytes)"
-                ),
-            );
-        }
-    }
+    check_frames_fit(config, &holders, (2, "two"), findings);
+    let holders = [("dlq.failed_disk_bytes", dlq.failed_disk_bytes), ("dlq.shed_disk_bytes", dlq.shed_disk_bytes)];
+    check_frames_fit(config, &holders, (8, "eight"), findings);
     check_retention(config, "storage", &storage.policy, findings);
     for (index, stream) in storage.streams.iter().enumerate() {
         check_retention(config, &format!("storage.streams[{index}]"), &stream.policy, findings);
@@ -221,10 +198,8 @@ fn check_storage(config: &Config, findings: &Findings) {
 }
 
 fn check_retention(config: &Config, path: &str, policy: &StreamPolicy, findings: &Findings) {
-    let keys = |key: &str| [format!("{path}.{key}"), path.to_owned(), format!("storage.{key}")];
     let conflict = |key: &str, other: &str, message: String| {
-        let [own, stream, general] = keys(key);
-        findings.conflict(&[&own, &stream, &general, other], message);
+        findings.conflict(&[&format!("{path}.{key}"), path, &format!("storage.{key}"), other], message);
     };
     let (bytes, segment_bytes) = (policy.retention_bytes, config.storage.segment_bytes);
     if bytes < segment_bytes * 2 {
@@ -366,13 +341,10 @@ fn check_layout(config: &Config, findings: &Findings) {
     }
     for (index, runner) in layout.runners.iter().enumerate() {
         for (position, pattern) in runner.agents.iter().enumerate() {
-            let Some((kind, number)) = pattern.numbered() else {
-                continue;
-            };
-            let Some((count, key)) = agent_count(config, kind) else {
-                continue;
-            };
-            if number >= count {
+            if let Some((kind, number)) = pattern.numbered()
+                && let Some((count, key)) = agent_count(config, kind)
+                && number >= count
+            {
                 findings.conflict(
                     &[&format!("layout.runners[{index}].agents[{position}]")],
                     if count == 0 {
