@@ -21,7 +21,7 @@ settings! {
         /// A mapping file of statsd_exporter. A relative path starts at the directory of this configuration file.
         /// Native histograms, `buf_cap` and unknown options are ignored, each with a warning. A quantile's `error` has
         /// no effect: each age bucket keeps 256 different values with seven digits, and then merges neighbors.
-        pub mapping_file: Option<PathBuf> => nullable(string("a path"));
+        mapping_file: Option<PathBuf> => nullable(string("a path"));
         /// Time after which a series without values is removed, in milliseconds, unless the mapping file has a `ttl`.
         /// 0 keeps it forever.
         pub ttl_ms as "ttl": u64 = 86_400_000 => range(0, 31_536_000_000, "ms");
@@ -31,28 +31,17 @@ settings! {
         /// `invalid` if it has over 64 labels or a counter's flush is negative.
         pub max_series: usize = 100_000 => range(0, 4_000_000, "series");
         /// The contents of `mapping_file`. They are part of the settings, so that a reload notices a change.
-        mapping: Option<Arc<Mapping>> => Computed;
+        mapping: Arc<Mapping> => Computed;
         /// The warnings about `mapping_file`.
         pub warnings: Vec<String> => Computed;
     }
 }
 
 impl StatsdPrometheus {
-    /// Returns the settings in the exporter's terms. Reads the mapping file of a configuration that was built in code.
-    pub fn options(&self, flush: Duration) -> Result<Options, String> {
-        let mapping = match (&self.mapping_file, &self.mapping) {
-            (None, _) => Arc::default(),
-            (Some(_), Some(mapping)) => mapping.clone(),
-            (Some(path), None) => Arc::new(read(path)?.0),
-        };
-        Ok(Options {
-            mapping,
-            ttl: Duration::from_millis(self.ttl_ms),
-            max_series: self.max_series,
-            flush,
-            max_bytes: None,
-            scope: None,
-        })
+    /// Returns the settings in the exporter's terms.
+    pub fn options(&self, flush: Duration) -> Options {
+        let ttl = Duration::from_millis(self.ttl_ms);
+        Options { mapping: self.mapping.clone(), ttl, max_series: self.max_series, flush, max_bytes: None, scope: None }
     }
 }
 
@@ -80,7 +69,8 @@ impl Config {
             match read(path) {
                 Ok((mapping, found)) => {
                     warnings.extend_from_slice(&found);
-                    (settings.mapping, settings.warnings) = (Some(Arc::new(mapping)), found);
+                    settings.mapping = Arc::new(mapping);
+                    settings.warnings = found;
                 }
                 Err(message) => findings.conflict(&[&format!("inputs[{index}].prometheus.mapping_file")], message),
             }

@@ -58,13 +58,8 @@ impl InputExport {
     pub fn configure(&self, input: &Input, spec: &Spec) {
         let settings = input.decoding.as_ref().map(|decoding| &decoding.prometheus);
         let settings = settings.filter(|settings| spec.decoder.properties().has_series && settings.max_series > 0);
-        match settings.map(|settings| settings.options(spec.flush)).transpose() {
-            Ok(options) => {
-                let topic = spec.topic.replace("{port}", &spec.port.to_string()).replace("{input}", &spec.name);
-                *lock(&self.options) = options.map(|options| Options { scope: Some(topic.into()), ..options });
-            }
-            Err(error) => tracing::error!(target: LOG_TARGET, input = %input.name, "cannot use the mapping: {error}"),
-        }
+        let topic = spec.topic.replace("{port}", &spec.port.to_string()).replace("{input}", &spec.name);
+        *lock(&self.options) = settings.map(|it| Options { scope: Some(topic.into()), ..it.options(spec.flush) });
     }
 
     pub fn counts(&self) -> Option<ExportedSeries> {
