@@ -290,8 +290,7 @@ impl Config {
 
     /// Returns the UDP ports that XDP steers: `listen.udp_port`, and the ports of inputs without their own address.
     pub fn steered_ports(&self) -> Vec<u16> {
-        let inputs = self.inputs.iter().filter(|input| input.address.is_none() && input.takes_unicast(&self.inputs));
-        std::iter::once(self.listen.udp_port).chain(inputs.filter_map(|input| input.udp_port)).collect()
+        self.senders_of_steered_ports().into_iter().map(|(port, _)| port).collect()
     }
 
     /// Returns the allowed senders for each port that XDP steers.

@@ -95,7 +95,7 @@ impl Config {
 
     /// Returns the default size of the backlog, and of the UMEM of all NIC queues together.
     pub(crate) fn budget_bytes(&self) -> u64 {
-        self.places.memory_limit_bytes.map_or(BUDGET_BYTES, |limit| BUDGET_BYTES.min(limit / BUDGET_SHARE))
+        self.share_of_limit(BUDGET_SHARE, BUDGET_BYTES)
     }
 
     /// Returns the limit for the backlogs of all subscribers together, if there is one.
