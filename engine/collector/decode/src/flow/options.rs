@@ -127,6 +127,11 @@ pub(super) struct Announcement {
 }
 
 impl Announcement {
+    /// Creates an option that has no history yet.
+    pub(super) fn new(setting: Setting, scope: Scope, domain: u32, port: u16, export_ms: i64, arrival_ns: i64) -> Self {
+        Self { setting, scope, domain, port, export_ms, arrival_ns, previous: None, is_lapsed: false, period_ns: 0 }
+    }
+
     pub(super) fn boot_ms(&self) -> Option<u64> {
         if let Setting::BootTime(boot_ms) = self.setting { Some(boot_ms) } else { None }
     }

@@ -208,17 +208,7 @@ impl OptionInfo {
             OptionKey::Interface(index) => (rate, scope.with(IN_IF, index)),
             OptionKey::BootTime => (Setting::BootTime(self.value), scope),
         };
-        Announcement {
-            setting,
-            scope,
-            domain: self.domain,
-            port: 0,
-            export_ms: 0,
-            arrival_ns,
-            previous: None,
-            is_lapsed: false,
-            period_ns: 0,
-        }
+        Announcement::new(setting, scope, self.domain, 0, 0, arrival_ns)
     }
 }
 

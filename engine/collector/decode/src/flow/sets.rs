@@ -315,17 +315,7 @@ impl FlowDecoder {
             let sampling = Setting::sampling(&shared.template, view, layout.has_sampling_rate);
             let drops = DROP_KINDS.map(|(_, element)| shared.template.numbers(view.bytes, element).next());
             for setting in boot.into_iter().chain(sampling) {
-                let option = Announcement {
-                    setting,
-                    scope,
-                    domain: key.domain,
-                    port,
-                    export_ms,
-                    arrival_ns,
-                    previous: None,
-                    is_lapsed: false,
-                    period_ns: 0,
-                };
+                let option = Announcement::new(setting, scope, key.domain, port, export_ms, arrival_ns);
                 self.cursor.has_new_options |= self.cache.announce(set.exporter, option, counts);
             }
             let id = scope.entries().map(|entry| entry.1).fold(0, combine);
