@@ -78,7 +78,8 @@ pub(super) struct Event {
     pub created_ns: i64,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum Reason {
     Cleared,
     Removed,
@@ -134,24 +135,15 @@ pub(super) struct Tracker {
     is_closed: bool,
 }
 
-fn cell_value(cell: &Cell) -> Value {
-    match cell {
-        Cell::Absent => Value::Null,
-        Cell::Unsigned(number) => json!(number),
-        Cell::Float(number) => json!(number),
-        Cell::Text(text) => json!(text),
-    }
-}
-
 impl Activation {
     /// Notes a match. After a late one, the current windows prove nothing until the next late report is due.
     fn update(&mut self, columns: &[Column], row: &Row, late_interval_ns: Option<i64>) {
         let values = columns.iter().zip(&row.cells).filter(|(column, _)| column.role != Role::Key);
-        self.alert.values = values.map(|(column, cell)| (column.name.clone(), cell_value(cell))).collect();
+        self.alert.values = values.map(|(column, cell)| (column.name.clone(), json!(cell))).collect();
         self.row =
             if row.payload.len() <= ROW_BYTES_MAX { String::from_utf8_lossy(&row.payload).into() } else { "{}".into() };
         let totals = columns.iter().zip(&row.cells).filter(|(column, _)| column.role == Role::Total);
-        self.weight = totals.take(2).last().and_then(|(_, cell)| cell_value(cell).as_f64()).map_or(0.0, f64::abs);
+        self.weight = totals.take(2).last().and_then(|(_, cell)| json!(cell).as_f64()).map_or(0.0, f64::abs);
         self.quiet_ns = self.quiet_ns.min(-late_interval_ns.unwrap_or(0));
         self.alert.is_clearing = false;
     }
@@ -163,12 +155,7 @@ impl Activation {
         let mut payload =
             format!(r#"{{"alert":{},"alert_state":"{state}","alert_id":"{id}","alert_start":"{start}""#, json!(name));
         if let Some((end_ns, reason)) = end {
-            let reason = match reason {
-                Reason::Cleared => "cleared",
-                Reason::Removed => "removed",
-                Reason::Stopped => "stopped",
-            };
-            payload += &format!(r#","alert_end":"{}","alert_reason":"{reason}""#, shown(end_ns as u64));
+            payload += &format!(r#","alert_end":"{}","alert_reason":{}"#, shown(end_ns as u64), json!(reason));
         }
         let members = self.row.strip_prefix('{').unwrap_or("}");
         payload.extend([if members == "}" { "" } else { "," }, members]);
@@ -244,7 +231,7 @@ impl Tracker {
         let (length_ns, known_count) = (window.end_ns - window.start_ns, self.unstored.len());
         let rule = self.rules.entry(spec.name.clone()).or_default();
         let keys = || columns.iter().take_while(|column| column.role == Role::Key).map(|column| &column.name);
-        let identity = |row: &Row| json!(Vec::from_iter(keys().zip(row.cells.iter().map(cell_value)))).to_string();
+        let identity = |row: &Row| json!(Vec::from_iter(keys().zip(&row.cells))).to_string();
         let mut rows = Vec::from_iter(found.rows.into_iter().map(|(row, starts)| (identity(&row), row, starts)));
         let is_complete = !window.is_partial && !found.may_lack_keys;
         let is_late = found.late_interval_ns.is_some();
