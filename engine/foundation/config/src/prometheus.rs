@@ -32,8 +32,6 @@ settings! {
         pub max_series: usize = 100_000 => range(0, 4_000_000, "series");
         /// The contents of `mapping_file`. They are part of the settings, so that a reload notices a change.
         mapping: Arc<Mapping> => Computed;
-        /// The warnings about `mapping_file`.
-        pub warnings: Vec<String> => Computed;
     }
 }
 
@@ -68,9 +66,8 @@ impl Config {
             *path = Path::new(file_name).with_file_name("").join(&*path);
             match read(path) {
                 Ok((mapping, found)) => {
-                    warnings.extend_from_slice(&found);
+                    warnings.extend(found);
                     settings.mapping = Arc::new(mapping);
-                    settings.warnings = found;
                 }
                 Err(message) => findings.conflict(&[&format!("inputs[{index}].prometheus.mapping_file")], message),
             }
