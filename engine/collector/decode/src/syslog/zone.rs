@@ -55,15 +55,10 @@ impl TimeZone {
                 let advice = "POSIX reverses its sign; write an offset such as +02:00 for a zone east of Greenwich";
                 Err(format!("time zone `{}` is ambiguous, because {advice}", shown(text)))
             }
-            _ => Self::posix(text).ok_or_else(|| {
+            _ => tz::TimeZone::posix(text).map(Self::tabulate).map_err(|_| {
                 format!("time zone `{}` is not UTC, an offset such as +05:30, or a POSIX TZ rule", shown(text))
             }),
         }
-    }
-
-    /// Parses a rule as the C library reads it from `TZ`.
-    pub fn posix(rule: &str) -> Option<Self> {
-        tz::TimeZone::posix(rule).ok().map(Self::tabulate)
     }
 
     /// Looks up a name such as `Europe/Berlin`.
