@@ -208,21 +208,15 @@ impl DecodingHub {
 
     /// Queues the start of a message that is too long for `input`. Returns `false` if it must wait.
     pub fn push_oversized(&self, input: &Input, peer: Peer, message: &[u8], total: &Arc<AtomicU64>) -> bool {
-        let has_capacity = self.outbox.oversized_bytes.load(Ordering::Relaxed) < RECORD_BYTES_MAX;
-        if has_capacity {
-            off_data_path(|| {
-                let mut topic = format!("undecodable/{}", input.name);
-                topic.truncate(self.limits.topic_bytes.into());
-                self.outbox.push_event(
-                    Content::Oversized(total.clone()),
-                    peer,
-                    input.priority,
-                    topic.as_bytes(),
-                    message,
-                );
-            });
+        if self.outbox.oversized_bytes.load(Ordering::Relaxed) >= RECORD_BYTES_MAX {
+            return false;
         }
-        has_capacity
+        off_data_path(|| {
+            let mut topic = format!("undecodable/{}", input.name);
+            topic.truncate(self.limits.topic_bytes.into());
+            self.outbox.push_event(Content::Oversized(total.clone()), peer, input.priority, topic.as_bytes(), message);
+        });
+        true
     }
 }
 

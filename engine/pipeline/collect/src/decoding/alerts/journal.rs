@@ -54,7 +54,7 @@ pub(super) struct Journal {
     writer: Arc<Mutex<Writer>>,
     thread: Option<JoinHandle<()>>,
     is_stopping: Arc<AtomicBool>,
-    is_persistent: bool,
+    pub is_persistent: bool,
 }
 
 struct Writer {
@@ -86,10 +86,6 @@ impl Journal {
             (tracker.rules, tracker.unstored) = (rules, unstored);
         }
         Self { writer: Arc::new(writer.into()), thread: None, is_stopping: Arc::default(), is_persistent }
-    }
-
-    pub fn is_persistent(&self) -> bool {
-        self.is_persistent
     }
 
     /// Wakes or starts the thread.

@@ -149,7 +149,7 @@ impl Alerting {
         self.missing_since.retain(|name, _| !configured.contains(&name.as_str()));
         for name in tracker.names().into_iter().filter(|name| !configured.contains(&name.as_str())) {
             if self.missing_since.entry(name.clone()).or_insert_with(Instant::now).elapsed() >= REMOVED_AFTER {
-                tracker.remove(&name, now_ns, Reason::Removed);
+                tracker.remove(&name, now_ns);
             }
         }
         let has_work = tracker.is_changed || !tracker.unstored.is_empty();
@@ -162,7 +162,7 @@ impl Alerting {
     /// Saves the state and queues the last events, at shutdown. Without a data directory, the next run could not end
     /// the active alerts, so they end now.
     pub fn close(&mut self) {
-        if !self.journal.is_persistent() {
+        if !self.journal.is_persistent {
             let mut tracker = lock(&self.hub.alerts.tracker);
             tracker.names().iter().for_each(|name| tracker.end_all(name, unix_now_ns(), Reason::Stopped));
         }

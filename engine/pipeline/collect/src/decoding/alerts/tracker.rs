@@ -325,8 +325,8 @@ impl Tracker {
     }
 
     /// Ends and forgets an alert.
-    pub fn remove(&mut self, name: &str, now_ns: i64, reason: Reason) {
-        self.end_all(name, now_ns, reason);
+    pub fn remove(&mut self, name: &str, now_ns: i64) {
+        self.end_all(name, now_ns, Reason::Removed);
         self.rules.remove(name);
     }
 }
