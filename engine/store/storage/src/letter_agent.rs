@@ -30,7 +30,7 @@ use eventstream_core::runtime::{DrainStatus, State, StateCell};
 
 use self::unsettled::{PendingAck, Unsettled};
 use super::consumer_letters::ConsumerLetterReceiver;
-use super::disk_status::{Change, DiskTroubles};
+use super::disk_status::DiskTroubles;
 use super::format::rows::FramePrinter;
 use super::format::{LetterQueue, rejection_text};
 use super::letter_control::{LetterCommand, LetterCommands, Purge};
@@ -265,7 +265,7 @@ impl LetterAgent {
             refusing |= !letters.log().writable() && letters.is_half_full();
         }
         if let Some(error) = failure
-            && self.disk_errors.failed("dead letters", &error) == Change::Fails
+            && self.disk_errors.failed("dead letters", &error)
         {
             tracing::error!(
                 target: LOG_TARGET, %error,
@@ -296,8 +296,7 @@ impl LetterAgent {
         let retained = [failed.retain(now, release), shed.retain(now, |_| {})];
         for (queue, retained) in LetterQueue::ALL.into_iter().zip(retained) {
             let queue = queue.as_str();
-            let change = self.disk_errors.note(&format!("room for {queue} dead letters"), &retained);
-            if let (Err(error), Change::Fails) = (&retained, change) {
+            if let Some(error) = self.disk_errors.note(&format!("room for {queue} dead letters"), retained) {
                 tracing::warn!(
                     target: LOG_TARGET, %queue, %error,
                     "cannot reserve disk space for dead letters or delete the oldest ones; retrying every second"

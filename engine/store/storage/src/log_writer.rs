@@ -29,7 +29,7 @@ use eventstream_core::runtime::{State, StateCell};
 use self::restart::Restart;
 use self::source::{Destination, Source};
 use super::directory::DataDirectory;
-use super::disk_status::{Change, DiskTroubles};
+use super::disk_status::DiskTroubles;
 use super::feed::{Batch, LogConsumer, Part};
 use super::format::rows::record_count;
 use super::format::{Prefix, Record, topic_of};
@@ -232,7 +232,7 @@ impl LogWriter {
             match flushed {
                 Err(error) if *health != Health::GivenUp => {
                     *health = Health::Fails;
-                    if self.disk_errors.failed(&subject(), &error) == Change::Fails {
+                    if self.disk_errors.failed(&subject(), &error) {
                         tracing::error!(
                             target: LOG_TARGET, %stream, %error,
                             "event log write failed; pausing logged event classes and retrying"

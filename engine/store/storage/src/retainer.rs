@@ -21,7 +21,7 @@ use eventstream_core::retention::{RetentionLimits, StreamRetention};
 use self::free_space::{FreeSpaceRule, Members};
 use super::directory::DataDirectory;
 use super::disk::Disk;
-use super::disk_status::{Change, DiskTroubles};
+use super::disk_status::DiskTroubles;
 use super::error::StorageError;
 use super::log::{AgeClock, EventLog, Limit, Segment};
 use super::retention_file::{FILE, RetentionFile};
@@ -198,13 +198,13 @@ impl Retainer {
             let time_ns = state.advance(log, now);
             let retained = log.apply_retention(time_ns, now, |segment, limit| state.deleted.add(segment, limit));
             if index < self.configured_count {
-                note(disk_errors, &format!("retention of event log {}", log.stream()), &retained);
+                note(disk_errors, &format!("retention of event log {}", log.stream()), retained);
             } else {
                 // New events do not depend on a former stream, and the operator may delete it at any time.
                 state.failure = retained.err().filter(|_| log.directory().exists());
             }
         }
-        note(disk_errors, "retention by free space", &self.free_space(logs, now));
+        note(disk_errors, "retention by free space", self.free_space(logs, now));
         self.progress = progress(logs);
     }
 
@@ -338,8 +338,8 @@ fn progress(logs: &[EventLog]) -> (u64, u64) {
     counts.fold((0, 0), |(segments, bytes), counts| (segments + counts.segments_begun, bytes + counts.bytes_written))
 }
 
-fn note(disk_errors: &DiskTroubles, what: &str, outcome: &Result<(), StorageError>) {
-    if let (Err(error), Change::Fails) = (outcome, disk_errors.note(what, outcome)) {
+fn note(disk_errors: &DiskTroubles, what: &str, outcome: Result<(), StorageError>) {
+    if let Some(error) = disk_errors.note(what, outcome) {
         tracing::warn!(target: LOG_TARGET, %error, "retention cleanup failed; retrying every second");
     }
 }
