@@ -5,7 +5,7 @@
 //!   result.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use eventstream_cluster::driver::Status;
@@ -50,14 +50,10 @@ impl Health {
         self.is_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
-    fn startup(&self) -> MutexGuard<'_, Option<Result<String, String>>> {
-        self.startup.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds the certificate's expiry time and the node's current problem, if any, to `report`.
     pub fn complete(&self, mut report: ClusterReport) -> ClusterReport {
         report.certificate_expires_s = lock(&self.certificates).0.map(|validity| validity.until_s);
-        let startup = self.startup().clone().filter(|_| report.role == "waiting");
+        let startup = lock(&self.startup).clone().filter(|_| report.role == "waiting");
         let waits_for = startup.transpose().unwrap_or_else(|failure| {
             report.failure = Some(failure);
             None
@@ -77,7 +73,7 @@ impl NodeLink {
     /// Records why the node has not started. `Ok` describes the condition that it is waiting for, and `Err` contains
     /// the startup error.
     pub fn note_startup(&self, state: Result<String, String>) {
-        *self.health().startup() = Some(state);
+        *lock(&self.health().startup) = Some(state);
     }
 
     /// Uses these certificates for new connections between nodes. Returns the shared TLS settings, which later calls

@@ -12,11 +12,12 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use eventstream_core::clock::{Nanos, unix_now};
 use eventstream_core::retention::{RetentionLimits, StreamRetention};
+use eventstream_core::runtime::lock;
 
 use self::free_space::{FreeSpaceRule, Members};
 use super::directory::DataDirectory;
@@ -43,11 +44,7 @@ pub struct RetentionUpdates(Arc<Mutex<Option<RetentionLimits>>>);
 
 impl RetentionUpdates {
     pub fn send(&self, limits: RetentionLimits) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(limits);
-    }
-
-    fn take(&self) -> Option<RetentionLimits> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        *lock(&self.0) = Some(limits);
     }
 }
 
@@ -184,7 +181,8 @@ impl Retainer {
             let clock = self.saved.clock_ns(log).map(|time| AgeClock::new(unix_now(), Some(time), now));
             self.streams.push(StreamState { clock, ..StreamState::default() });
         }
-        if let Some(limits) = self.updates.take() {
+        let update = lock(&self.updates.0).take();
+        if let Some(limits) = update {
             self.min_free_bytes = limits.min_free_bytes;
             for StreamRetention { stream, bytes, age } in limits.streams {
                 logs.iter_mut().filter(|log| log.stream() == stream).for_each(|log| log.set_retention(bytes, age));

@@ -19,10 +19,11 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use eventstream_core::clock::unix_now;
+use eventstream_core::runtime::lock;
 
 use crate::disk::replace_file;
 use crate::error::StorageError;
@@ -99,24 +100,20 @@ impl Runs {
         Self { directory: path.to_owned(), has_failed_sync, identity, id, state: Mutex::new(state) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, RunsState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the identity of the log.
     pub fn identity(&self) -> &str {
         &self.identity
     }
 
     pub(crate) fn note(&self) -> RunsNote {
-        let state = self.lock();
+        let state = lock(&self.state);
         RunsNote { unrecorded_id: state.unrecorded_id.clone(), has_file: state.saved.is_some() }
     }
 
     /// Begins an engine's run, before anything is appended. On a full disk, the file is written later.
     /// Returns whether the [`note`](Self::note) must be written.
     pub(crate) fn begin(&self, views: impl Iterator<Item = Arc<View>>) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let (had_file, mut has_unrecorded) = (state.saved.is_some(), false);
         views.for_each(|view| has_unrecorded |= state.begin(view, &self.id));
         let is_saved = self.save(&mut state).is_ok();
@@ -128,14 +125,14 @@ impl Runs {
 
     /// Begins an import's run in one stream, before anything is appended.
     pub fn begin_import(&self, view: Arc<View>) -> Result<(), StorageError> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.begin(view, &self.id);
         self.save(&mut state)
     }
 
     /// Records the end of the run, after the streams are closed. The next start can do without it, so errors are only logged.
     pub fn finish(&self) {
-        let state = &mut *self.lock();
+        let state = &mut *lock(&self.state);
         for view in &state.views {
             state.file.streams.entry(view.stream.clone()).or_default().finish(view);
         }
@@ -144,7 +141,7 @@ impl Runs {
 
     /// Writes the changes that must be on disk before more events are delivered, and retries a failed write.
     pub fn save_if_due(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.save_at.is_some_and(|time| time <= Instant::now()) {
             let _ = self.save(&mut state);
         }
@@ -177,7 +174,7 @@ impl Runs {
 
     /// Returns whether a consumer's latest member has requested the ids.
     pub fn are_used_by(&self, stream: &str, consumer: &str) -> bool {
-        self.lock().stream(stream).is_some_and(|runs| runs.consumers.get(consumer).is_some_and(|it| it.uses_runs))
+        lock(&self.state).stream(stream).is_some_and(|runs| runs.consumers.get(consumer).is_some_and(|it| it.uses_runs))
     }
 
     /// Records that a consumer's latest member has not requested the ids.
@@ -189,7 +186,7 @@ impl Runs {
 
     /// Forgets a stream's deleted consumers once there are too many.
     pub fn forget_deleted(&self, stream: &str, existing: impl ExactSizeIterator<Item = String>) {
-        if let Some(runs) = self.lock().stream(stream)
+        if let Some(runs) = lock(&self.state).stream(stream)
             && runs.consumers.len() > existing.len() + DELETED_CONSUMERS_MAX
         {
             let existing: BTreeSet<_> = existing.collect();
@@ -199,7 +196,7 @@ impl Runs {
 
     /// Calls `change` with a stream's runs. Schedules a save if the consumer then differs from the disk.
     fn update(&self, stream: &str, consumer: &str, change: impl FnOnce(&mut StreamRuns)) {
-        let state = &mut *self.lock();
+        let state = &mut *lock(&self.state);
         let Some(runs) = state.stream(stream) else { return };
         change(runs);
         let [current, saved] =

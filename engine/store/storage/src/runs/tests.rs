@@ -1,6 +1,7 @@
 use std::fs;
 
 use eventstream_core::frame::Class;
+use eventstream_core::runtime::lock;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -95,7 +96,7 @@ fn runs_without_events_and_deleted_consumers_are_forgotten() {
     assert_eq!(engine.runs().ids_for("s", "c"), [(3, last), (4, engine.id())]);
     (0..=DELETED_CONSUMERS_MAX).for_each(|name| drop(engine.runs().ids_for("s", &name.to_string())));
     engine.runs().forget_deleted("s", ["7".to_owned()].into_iter());
-    assert!(engine.runs().lock().file.streams["s"].consumers.keys().eq(["7"]));
+    assert!(lock(&engine.runs().state).file.streams["s"].consumers.keys().eq(["7"]));
 }
 
 #[test]
@@ -106,8 +107,8 @@ fn stored_pins_give_a_consumers_offsets_the_identity() {
     // One member left after the first event, and the other was connected until the crash.
     let pinned = |until: u64| json!({"uses_runs": false, "pins": [{"from": 0, "until": until, "identity": identity}]});
     let consumers = serde_json::from_value(json!({"left": pinned(1), "connected": pinned(u64::MAX)})).unwrap();
-    engine.runs().lock().stream("s").unwrap().consumers = consumers;
-    engine.runs().save(&mut engine.runs().lock()).unwrap();
+    lock(&engine.runs().state).stream("s").unwrap().consumers = consumers;
+    engine.runs().save(&mut lock(&engine.runs().state)).unwrap();
     let second = &*engine.stop(false);
     let third = &*Engine::start(dir.path()).append().stop(true);
     let engine = Engine::start(dir.path());
