@@ -10,6 +10,7 @@
 //!   absorbs those already in the links, so that a failed disk never pins frames.
 //! - **Invariant**: held at start + received = replayed + purged + evicted + held.
 
+pub(crate) mod control;
 mod restart;
 mod unsettled;
 
@@ -20,7 +21,7 @@ use eventstream_core::acks::{AckSender, AckStatus, is_replay};
 use eventstream_core::clock::{Nanos, unix_now};
 use eventstream_core::counters::{Counter, Counters};
 use eventstream_core::dead_letter::{DeadLetter, DeadLetterGauges, Refusing};
-use eventstream_core::dedup::{ClaimToken, DedupTable, EventId, Scope};
+use eventstream_core::dedup::{ClaimToken, DedupTable, Scope};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::LENGTH_BYTES;
 use eventstream_core::memory::{Event, Frames, Releaser, off_data_path};
@@ -28,14 +29,14 @@ use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, AgentKind, Blocking, Cycle};
 use eventstream_core::runtime::{DrainStatus, State, StateCell};
 
+use self::control::LetterCommands;
 use self::unsettled::{PendingAck, Unsettled};
 use super::consumer_letters::ConsumerLetterReceiver;
 use super::disk_status::DiskTroubles;
 use super::format::rows::FramePrinter;
 use super::format::{LetterQueue, rejection_text};
-use super::letter_control::{LetterCommand, LetterCommands, Purge};
 use super::letters::{Letter, LetterCounts, Letters};
-use super::log::{PROMPT_SYNC_NS, Position, Refused};
+use super::log::{PROMPT_SYNC_NS, Refused};
 use super::replay::{Queues, ReplaySource, Replayer, Replays};
 use super::spool::Spool;
 
@@ -203,7 +204,7 @@ impl LetterAgent {
         let arrival_ns = was.map_or(arrival_ns, |(_, arrival_ns)| arrival_ns);
         let letter = Letter { class: *class, reason: *reason, arrival_ns, frame: &self.frame };
         let queue = if reason.is_shed() { LetterQueue::Shed } else { LetterQueue::Failed };
-        let letters = Queues { failed, shed }.into(queue);
+        let letters = if reason.is_shed() { shed } else { failed };
         let rejection = rejection.map(rejection_text).filter(|text| !text.is_empty());
         let appended = letters.append(&letter, (None, rejection.as_deref()), time_ns, was.map(|(was, _)| was));
         match &appended {
@@ -318,52 +319,8 @@ impl LetterAgent {
     /// Advances the current replay and processes the outcomes of its events.
     fn replay(&mut self) -> usize {
         let LetterAgentSpec { failed, shed, consumers, .. } = &mut self.spec;
-        let Some(replayer) = &mut self.replayer else { return 0 };
-        if !replayer.is_busy() {
-            return 0;
-        }
-        let consumers = consumers.as_ref();
-        replayer.step(&mut Queues { failed, shed }, consumers, &mut self.counters, (self.now, unix_now()))
-    }
-
-    /// Runs the next operator command, if there is one.
-    fn run_command(&mut self) -> usize {
-        let Some(command) = self.spec.commands.as_ref().and_then(|commands| commands.0.try_recv().ok()) else {
-            return 0;
-        };
-        let now = self.now;
-        if !matches!(command, LetterCommand::Status(_)) {
-            // Commands read the queues from disk, so they would miss dead letters that are waiting for a sync.
-            self.queues().into_iter().for_each(|letters| letters.expedite_sync(now));
-            self.flush();
-            self.settle();
-        }
-        let LetterAgentSpec { failed, shed, claims, .. } = &mut self.spec;
-        // Ignore send errors: the caller may have timed out.
-        match command {
-            LetterCommand::Held(answer) => {
-                let held = [(LetterQueue::Failed, failed.letters()), (LetterQueue::Shed, shed.letters())];
-                let _ = answer.send(held.map(|(queue, held)| (queue, held.clone())).to_vec());
-            }
-            LetterCommand::Unwritten(answer) => {
-                let _ = answer.send([failed, shed].map(|letters| Vec::from_iter(letters.log().unwritten()).concat()));
-            }
-            LetterCommand::Purge(Purge { queue, letters }, answer) => {
-                let claims = claims.as_deref().filter(|_| queue == LetterQueue::Failed);
-                let _ = answer.send(purge(Queues { failed, shed }.into(queue), &letters, claims, now));
-            }
-            LetterCommand::Replay(order, answer) => {
-                let begun = match &mut self.replayer {
-                    Some(replayer) => replayer.begin(order, &mut Queues { failed, shed }, now),
-                    None => Err("this engine cannot replay dead letters".to_owned()),
-                };
-                let _ = answer.send(begun);
-            }
-            LetterCommand::Status(answer) => {
-                let _ = answer.send(self.replayer.as_ref().map(Replayer::status).unwrap_or_default());
-            }
-        }
-        1
+        let Some(replayer) = self.replayer.as_mut().filter(|replayer| replayer.is_busy()) else { return 0 };
+        replayer.step(&mut Queues { failed, shed }, consumers.as_ref(), &mut self.counters, (self.now, unix_now()))
     }
 
     fn has_nothing_in_progress(&self) -> bool {
@@ -445,10 +402,9 @@ impl Agent for LetterAgent {
             let _ = letters.write(now).and_then(|()| letters.sync(now));
         }
         let LetterAgentSpec { failed, shed, consumers, .. } = &mut self.spec;
-        let replayer = self.replayer.as_mut();
         let close =
             |replayer: &mut Replayer| replayer.close(&mut Queues { failed, shed }, consumers.as_ref(), unix_now());
-        let is_replay_complete = replayer.is_none_or(close);
+        let is_replay_complete = self.replayer.as_mut().is_none_or(close);
         if !self.close_queues() || !is_replay_complete {
             self.spec.replays.cut_short();
         }
@@ -461,30 +417,6 @@ fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, topic: &[u8], now: N
     for key in id.into_iter().flat_map(|id| Scope::all_keys(id, topic)) {
         claims.release_dead_lettered(key, now);
     }
-}
-
-/// Purges dead letters and releases their claims. Returns the number purged.
-fn purge(
-    letters: &mut Letters,
-    which: &[(Position, Option<[EventId; 2]>)],
-    claims: Option<&DedupTable>,
-    now: Nanos,
-) -> Result<u64, String> {
-    let mut purged = 0;
-    for (position, keys) in which {
-        let mut removed = letters.remove(*position, false, unix_now());
-        if removed == Err(Refused::Full) {
-            letters.write(now).and_then(|()| letters.sync(now)).map_err(|error| error.to_string())?;
-            removed = letters.remove(*position, false, unix_now());
-        }
-        if removed.map_err(|_| format!("a disk error occurred after {purged} dead letters were purged; try again"))? {
-            purged += 1;
-            if let (Some(claims), Some(keys)) = (claims, keys) {
-                keys.iter().for_each(|key| _ = claims.release_dead_lettered(*key, now));
-            }
-        }
-    }
-    Ok(purged)
 }
 
 #[cfg(test)]

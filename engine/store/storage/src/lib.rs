@@ -10,9 +10,9 @@
 //! retainer                 retention for all streams, by size, age and free space
 //! retention_file           the state of retention between runs
 //! maintenance              compresses and scrubs closed segments in the background
-//! letters, letter_agent    the on-disk dead letter queue
+//! letters, letter_agent    the on-disk dead letter queue, and operator commands
 //! consumer_letters         dead-letters events that a consumer group failed to process
-//! replay, letter_control   dead letter replay, and operator commands
+//! replay                   dead letter replay
 //! spool                    carries unwritten records to the next run
 //! directory, run_file      the data directory: its lock, and how the last run exited
 //! state_file               the small files in which a run leaves state for the next one
@@ -34,7 +34,6 @@ mod feed;
 pub mod format;
 pub mod inventory;
 mod letter_agent;
-mod letter_control;
 pub mod letters;
 pub mod log;
 mod log_readers;
@@ -71,8 +70,8 @@ pub use feed::{
     BATCHES, FeedProgress, LONG_LINGER_NS, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX,
     Settled, feed, feed_bytes,
 };
+pub use letter_agent::control::{HeldFor, LetterCommands, LetterControl, letter_control};
 pub use letter_agent::{LetterAgent, LetterAgentSpec};
-pub use letter_control::{HeldFor, LetterCommands, LetterControl, letter_control};
 pub use log_readers::{Follower, LogReaders};
 pub use log_writer::{LogWriter, LogWriterSpec};
 pub use maintenance::{Maintenance, MaintenanceSpec, MaintenanceStatus};

@@ -113,14 +113,7 @@ pub struct Queues<'q> {
     pub shed: &'q mut Letters,
 }
 
-impl<'q> Queues<'q> {
-    pub fn into(self, queue: LetterQueue) -> &'q mut Letters {
-        match queue {
-            LetterQueue::Failed => self.failed,
-            LetterQueue::Shed => self.shed,
-        }
-    }
-
+impl Queues<'_> {
     pub fn of(&mut self, queue: LetterQueue) -> &mut Letters {
         match queue {
             LetterQueue::Failed => self.failed,
@@ -162,8 +155,7 @@ impl Replayer {
         let wanted = |queue: &LetterQueue| order.queue.is_none_or(|wanted| wanted == *queue);
         for queue in LetterQueue::ALL.into_iter().filter(wanted) {
             let letters = queues.of(queue);
-            let reader = letters.reader().map_err(|error| error.to_string())?;
-            readers.push_back((queue, reader, letters.log().durable_offset()));
+            readers.push_back((queue, letters.reader(), letters.log().durable_offset()));
         }
         let interval_ns = order.per_s.map_or(0, |per_s| 1_000_000_000 / per_s.max(1));
         self.running = Some(ActiveReplay { readers, filter: order.filter, interval_ns, next_ns: now });
@@ -308,11 +300,12 @@ impl Replayer {
         let (mut frames, mut at) = (Vec::new(), 0);
         while frames.len() < BURST {
             let next = self.carry.take().or_else(|| self.next_refused()).or_else(|| self.next(queues, consumers, now));
-            let Some(PreparedLetter { parsed, number, connection, frame }) = next else { break };
-            let Some(bytes) = self.source.pool.bytes_mut(&mut slot).get_mut(at..at + frame.len()) else {
-                self.carry = Some(PreparedLetter { parsed, number, connection, frame });
+            let Some(next) = next else { break };
+            let Some(bytes) = self.source.pool.bytes_mut(&mut slot).get_mut(at..at + next.frame.len()) else {
+                self.carry = Some(next);
                 break;
             };
+            let PreparedLetter { parsed, number, connection, frame } = next;
             bytes.copy_from_slice(&frame);
             // The length prefix is no longer needed after parsing, so it stores the replay number.
             bytes[..LENGTH_BYTES].copy_from_slice(&number.to_be_bytes());

@@ -6,7 +6,6 @@ use eventstream_core::counters::DeadLetterReason;
 
 use super::{LOG_TARGET, LetterAgent, LetterAgentSpec};
 use crate::format::LetterQueue;
-use crate::replay::Queues;
 use crate::spool::Spool;
 
 impl LetterAgent {
@@ -25,9 +24,9 @@ impl LetterAgent {
             spool.take(|record| {
                 let is_shed =
                     DeadLetterReason::ALL.iter().any(|known| known.code() == record.reason && known.is_shed());
-                let queue = if is_shed { LetterQueue::Shed } else { LetterQueue::Failed };
-                let queue = record.reference.map_or(queue, |removed| removed.queue);
-                Queues { failed, shed }.into(queue).inherit(record, last_ns);
+                let is_shed = record.reference.map_or(is_shed, |removed| removed.queue == LetterQueue::Shed);
+                let letters = if is_shed { &mut *shed } else { &mut *failed };
+                letters.inherit(record, last_ns);
                 true
             });
         }

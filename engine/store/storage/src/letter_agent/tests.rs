@@ -3,9 +3,10 @@
 use DeadLetterReason::{LinkFull, Rejected};
 use eventstream_core::acks::{Ack, AckLink, AckStatus, AcksWanted};
 use eventstream_core::counters::{DeadLetterReason, LostReason};
-use eventstream_core::dedup::{Claim, ClaimState, Claimer, DedupConfig};
+use eventstream_core::dedup::{Claim, ClaimState, Claimer, DedupConfig, EventId};
 use eventstream_core::frame::{Class, FLAG_ACK, FrameHeader, Priority, encode};
 use eventstream_core::memory::{Event, FramePool, Peer, PoolSpec, Region, Route};
+use eventstream_core::runtime::waker::Waker;
 use rustix::io::Errno;
 use tempfile::TempDir;
 
@@ -322,12 +323,16 @@ fn event_completes_once_its_dead_letter_is_durable() {
 #[test]
 fn a_command_first_syncs_the_dead_letters_that_are_waiting() {
     let fixture = Fixture { fsync: Fsync::Every(3_600_000_000_000), ..Fixture::new() };
-    let (mut stage, (commands, received)) = (fixture.start(None), std::sync::mpsc::channel());
-    stage.agent.spec.commands = Some(LetterCommands(received));
+    let mut stage = fixture.start(None);
+    let (control, commands) = control::letter_control(Waker::new().unwrap());
+    stage.agent.spec.commands = Some(commands);
     stage.send(1, 10, DeadLetterReason::Rejected).unwrap();
     stage.step();
     assert_eq!(stage.agent.spec.failed.log().durable_offset(), 0);
-    commands.send(LetterCommand::Held(std::sync::mpsc::channel().0)).unwrap();
-    stage.step();
+    let operator = std::thread::spawn(move || control.held().is_ok());
+    while stage.agent.run_command() == 0 && !operator.is_finished() {
+        std::thread::yield_now();
+    }
+    assert!(operator.join().unwrap());
     assert_eq!(stage.agent.spec.failed.log().durable_offset(), 1);
 }

@@ -352,8 +352,8 @@ impl Letters {
     }
 
     /// Returns a reader for [`read_next`](Self::read_next) that starts at the oldest dead letter.
-    pub fn reader(&self) -> Result<Reader, StorageError> {
-        Ok(reader(&self.held.view))
+    pub(crate) fn reader(&self) -> Reader {
+        reader(&self.held.view)
     }
 
     /// Reads the next durable dead letter in the queue. The reader stays valid if dead letters are removed between

@@ -88,7 +88,7 @@ impl ToGroups {
 fn count_later_equals(queue: &Letters) -> Result<HashMap<u64, usize>, StorageError> {
     let hasher = RandomState::new();
     let mut letters = Vec::new();
-    let mut reader = queue.reader()?;
+    let mut reader = queue.reader();
     while let Some(item) = reader.read()? {
         match item {
             Item::Record(record) if record.origin.is_some() => break,

@@ -6,31 +6,27 @@
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
+use eventstream_core::clock::unix_now;
 use eventstream_core::dedup::{EventId, Scope};
 use eventstream_core::runtime::waker::Waker;
 
-use super::format::{Kind, LetterQueue, RecordView, reason_of_letter};
-use super::letters::{HeldLetters, LetterFilter};
-use super::log::{Position, records_in};
-use super::replay::{ReplayOrder, ReplayStatus};
+use super::{LetterAgent, LetterAgentSpec};
+use crate::format::{Kind, LetterQueue, RecordView, reason_of_letter};
+use crate::letters::{HeldLetters, LetterFilter};
+use crate::log::{Position, Refused, records_in};
+use crate::replay::{Queues, ReplayOrder, ReplayStatus, Replayer};
 
 /// Command timeout, long enough to allow for a slow disk.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of dead letters purged per command, so that log writes can proceed in between.
 const PURGED_AT_ONCE: usize = 1024;
 
-pub(super) struct Purge {
-    pub queue: LetterQueue,
-    pub letters: Vec<(Position, Option<[EventId; 2]>)>,
-}
+type LetterCommand = Box<dyn FnOnce(&mut LetterAgent) + Send>;
 
-pub(super) enum LetterCommand {
-    Held(Sender<Vec<(LetterQueue, HeldLetters)>>),
-    /// Requests the records that wait for the disk, indexed by queue.
-    Unwritten(Sender<[Vec<u8>; 2]>),
-    Purge(Purge, Sender<Result<u64, String>>),
-    Replay(ReplayOrder, Sender<Result<(), String>>),
-    Status(Sender<ReplayStatus>),
+/// Dead letters to purge, each with the keys of its claim.
+struct Purge {
+    queue: LetterQueue,
+    letters: Vec<(Position, Option<[EventId; 2]>)>,
 }
 
 /// A handle for sending commands to the dead letter agent.
@@ -41,7 +37,7 @@ pub struct LetterControl {
 }
 
 /// The dead letter agent's receiver for commands.
-pub struct LetterCommands(pub(super) Receiver<LetterCommand>);
+pub struct LetterCommands(Receiver<LetterCommand>);
 
 /// Statistics for the dead letters in one queue that share a reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -63,17 +59,39 @@ pub fn letter_control(waker: Waker) -> (LetterControl, LetterCommands) {
 }
 
 impl LetterControl {
-    fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> LetterCommand) -> Result<T, String> {
+    /// Runs `command` on the agent's thread, and waits for its result.
+    fn run<T: Send + 'static>(
+        &self,
+        command: impl FnOnce(&mut LetterAgent) -> T + Send + 'static,
+    ) -> Result<T, String> {
         let (sender, receiver) = channel();
-        let ending = |_| "the engine is shutting down, or its disk is not responding".to_owned();
-        self.commands.send(command(sender)).map_err(|_| "the engine is shutting down".to_owned())?;
+        // Ignore a send error: the caller may have timed out.
+        let command: LetterCommand = Box::new(move |agent| drop(sender.send(command(agent))));
+        self.commands.send(command).map_err(|_| "the engine is shutting down")?;
         self.waker.wake();
-        receiver.recv_timeout(COMMAND_TIMEOUT).map_err(ending)
+        let result = receiver.recv_timeout(COMMAND_TIMEOUT);
+        result.map_err(|_| "the engine is shutting down, or its disk is not responding".to_owned())
+    }
+
+    /// Syncs the queues before `command`, which would otherwise miss the dead letters that are waiting for a sync.
+    fn run_synced<T: Send + 'static>(
+        &self,
+        command: impl FnOnce(&mut LetterAgent) -> T + Send + 'static,
+    ) -> Result<T, String> {
+        self.run(|agent| {
+            let now = agent.now;
+            agent.queues().into_iter().for_each(|letters| letters.expedite_sync(now));
+            agent.flush();
+            agent.settle();
+            command(agent)
+        })
     }
 
     /// Returns a snapshot of the dead letters held in each queue. The caller can read it for as long as needed.
     pub fn held(&self) -> Result<Vec<(LetterQueue, HeldLetters)>, String> {
-        self.ask(LetterCommand::Held)
+        self.run_synced(|agent| {
+            LetterQueue::ALL.into_iter().zip(agent.queues().map(|it| it.letters().clone())).collect()
+        })
     }
 
     /// Calls `visit` with each durable dead letter that matches the filter. Stops if `visit` returns `false`.
@@ -108,7 +126,8 @@ impl LetterControl {
             held.payload_bytes += letter.event().payload().len() as u64;
             held.newest_ns = held.newest_ns.max(letter.time_ns);
         };
-        let unwritten = self.ask(LetterCommand::Unwritten)?;
+        let unwritten =
+            self.run_synced(|agent| agent.queues().map(|it| Vec::from_iter(it.log().unwritten()).concat()))?;
         // The disk may recover in between, which must not count a dead letter twice.
         let ends = unwritten.each_ref().map(|bytes| records_in(bytes).next().map_or(u64::MAX, |first| first.offset));
         self.visit(wanted, filter, |queue, letter| {
@@ -138,17 +157,52 @@ impl LetterControl {
         })?;
         let mut purged = 0;
         for purge in found {
-            purged += self.ask(|sender| LetterCommand::Purge(purge, sender))??;
+            purged += self.run_synced(|agent| agent.purge(purge))??;
         }
         Ok(purged)
     }
 
     /// Starts replaying the matching dead letters.
     pub fn replay(&self, order: ReplayOrder) -> Result<(), String> {
-        self.ask(|sender| LetterCommand::Replay(order, sender))?
+        self.run_synced(|LetterAgent { spec, replayer, now, .. }| {
+            let replayer = replayer.as_mut().ok_or("this engine cannot replay dead letters")?;
+            replayer.begin(order, &mut Queues { failed: &mut spec.failed, shed: &mut spec.shed }, *now)
+        })?
     }
 
     pub fn replay_status(&self) -> Result<ReplayStatus, String> {
-        self.ask(LetterCommand::Status)
+        self.run(|agent| agent.replayer.as_ref().map(Replayer::status).unwrap_or_default())
+    }
+}
+
+impl LetterAgent {
+    /// Runs the next operator command, if there is one.
+    pub(super) fn run_command(&mut self) -> usize {
+        let Some(Ok(command)) = self.spec.commands.as_ref().map(|commands| commands.0.try_recv()) else { return 0 };
+        command(self);
+        1
+    }
+
+    /// Purges dead letters and releases their claims. Returns the number purged.
+    fn purge(&mut self, Purge { queue, letters: which }: Purge) -> Result<u64, String> {
+        let LetterAgentSpec { failed, shed, claims, .. } = &mut self.spec;
+        let letters = if queue == LetterQueue::Failed { failed } else { shed };
+        let claims = claims.as_deref().filter(|_| queue == LetterQueue::Failed);
+        let mut purged = 0;
+        for (position, keys) in which {
+            let mut removed = letters.remove(position, false, unix_now());
+            if removed == Err(Refused::Full) {
+                letters.write(self.now).and_then(|()| letters.sync(self.now)).map_err(|error| error.to_string())?;
+                removed = letters.remove(position, false, unix_now());
+            }
+            let failure = |_| format!("a disk error occurred after {purged} dead letters were purged; try again");
+            if removed.map_err(failure)? {
+                purged += 1;
+                if let (Some(claims), Some(keys)) = (claims, keys) {
+                    keys.iter().for_each(|key| _ = claims.release_dead_lettered(*key, self.now));
+                }
+            }
+        }
+        Ok(purged)
     }
 }
