@@ -1,5 +1,6 @@
 //! Inspects one segment without modifying it: finds its form, its extent and its corrupt parts.
 
+use std::io;
 use std::path::Path;
 
 use super::compressed::{self, BlockTable};
@@ -23,9 +24,7 @@ pub(crate) fn verify_segment(
     let (stream, name, trust) = (&*header.stream, header.name, Trust::Nothing);
     let inspector =
         SegmentInspector { disk, directory, stream, name, trust, is_live: false, decodes: false, reads_index: true };
-    let mut findings = Findings::default();
-    inspector.segment(file, Some(next_offset), &mut findings)?;
-    Ok(findings)
+    inspector.inspect(file, Some(next_offset)).map(|(_, findings)| findings)
 }
 
 /// Verifies the checksums of the file at `path` as the segment `name`, without relying on any other file. Returns its
@@ -39,19 +38,24 @@ pub(crate) fn inspect_segment(
     let (directory, stream, trust) = (path.parent().unwrap_or(path), "", Trust::Nothing);
     let inspector =
         SegmentInspector { disk, directory, stream, name, trust, is_live: false, decodes: false, reads_index: false };
-    let mut findings = Findings::default();
-    Ok(inspector.segment(&*file, None, &mut findings)?.map(|surveyed| (surveyed.index, findings)))
+    let (surveyed, findings) = inspector.inspect(&*file, None)?;
+    Ok(surveyed.map(|surveyed| (surveyed.index, findings)))
 }
 
 /// Returns the index of a closed segment without reading its records, unless its summary shows a fault.
 pub(crate) fn summarize_segment(disk: &dyn Disk, directory: &Path, name: SegmentName) -> Option<Index> {
-    let (file, mut findings) = (disk.open_to_read(&directory.join(name.segment_file())).ok()?, Findings::default());
+    let file = disk.open_to_read(&directory.join(name.segment_file())).ok()?;
     let (stream, trust) = ("", Trust::Indexes);
     let inspector =
         SegmentInspector { disk, directory, stream, name, trust, is_live: false, decodes: false, reads_index: true };
-    let Surveyed { index, has_index_file } = inspector.segment(&*file, None, &mut findings).ok()??;
+    let (Some(Surveyed { index, has_index_file }), findings) = inspector.inspect(&*file, None).ok()? else {
+        return None;
+    };
     (has_index_file && findings == Findings::default() && file.length().ok()? == index.end).then_some(index)
 }
+
+/// The result for one segment, which is `None` if it has neither a header nor records, and the problems found.
+pub(super) type Inspected = Result<(Option<Surveyed>, Findings), StorageError>;
 
 /// Inspects one segment.
 pub(super) struct SegmentInspector<'l> {
@@ -69,19 +73,28 @@ pub(super) struct SegmentInspector<'l> {
 }
 
 impl SegmentInspector<'_> {
-    /// Inspects the segment. Returns `None` if it has neither a header nor records.
-    pub fn segment(
+    /// `next_base` is the offset at which the next segment starts, if there is one.
+    pub fn inspect(&self, file: &dyn DiskFile, next_base: Option<u64>) -> Inspected {
+        let path = self.directory.join(self.name.segment_file());
+        let mut findings = Findings::default();
+        let surveyed = self.segment(file, next_base, &mut findings).map_err(StorageError::at(&path, "read"))?;
+        Ok((surveyed, findings))
+    }
+
+    fn segment(
         &self,
         file: &dyn DiskFile,
         next_base: Option<u64>,
         findings: &mut Findings,
-    ) -> Result<Option<Surveyed>, StorageError> {
-        let path = self.directory.join(self.name.segment_file());
+    ) -> io::Result<Option<Surveyed>> {
         let mut bytes = [0; HEADER_BYTES];
-        file.pread(&mut bytes, 0).map_err(StorageError::at(&path, "read"))?;
+        file.pread(&mut bytes, 0)?;
         let decoded = SegmentHeader::decode_any(&bytes);
         if decoded.is_none() && SegmentHeader::is_of_another_version(&bytes) {
-            return Err(StorageError::invalid(&path, "read", "its format is not supported by this engine version"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "its format is not supported by this engine version",
+            ));
         }
         let (compressed, header, has_blocks) = match decoded {
             Some((header, Form::Compressed)) => (Some(header), None, true),
@@ -89,15 +102,14 @@ impl SegmentInspector<'_> {
             _ => (None, None, true),
         };
         if header.is_none()
-            && let Some(index) =
-                self.compressed(file, compressed, next_base, findings).map_err(StorageError::at(&path, "read"))?
+            && let Some(index) = self.compressed(file, compressed, next_base, findings)?
         {
             // Without its trailer, the segment's end is unknown. If it is the last one, a new epoch must start.
             let has_index_file = next_base.is_some() || index.quarantined.is_empty();
             return Ok(Some(Surveyed { index, has_index_file }));
         }
         let indexed = self.reads_index.then(|| read_index(self.disk, self.directory, self.name)).flatten();
-        let length = file.length().map_err(StorageError::at(&path, "read"))?;
+        let length = file.length()?;
         let indexed = indexed.filter(|index| index.end <= length);
         let has_index_file = indexed.is_some();
         let is_header_corrupt = header.is_none();
@@ -106,17 +118,15 @@ impl SegmentInspector<'_> {
             && !is_header_corrupt
             && let Some(index) = indexed
         {
-            let known = index.quarantined.iter();
-            findings
-                .quarantined
-                .extend(known.map(|range| Damaged { segment: self.name.segment_file(), range: *range }));
+            self.report_corrupt(&index, findings);
             self.report_missing(index.next_offset, next_base, findings);
             return Ok(Some(Surveyed { index, has_index_file }));
         }
         let header = header.or_else(|| indexed.as_ref().map(|index| index.header.clone()));
         // A closed segment ends where its index records. Any later data was never part of it.
         let end = indexed.as_ref().map_or(length, |index| index.end);
-        let (index, tail) = self.scan_records(file, (header, has_blocks), (end, next_base), &path, findings)?;
+        let (index, tail) = self.scan_records(file, (header, has_blocks), (end, next_base))?;
+        self.report_corrupt(&index, findings);
         findings.cut.extend(tail.filter(|_| indexed.is_none() && next_base.is_none()));
         if is_header_corrupt {
             // If the next segment starts at a higher offset, this one had records.
@@ -139,7 +149,7 @@ impl SegmentInspector<'_> {
         header: Option<SegmentHeader>,
         next_base: Option<u64>,
         findings: &mut Findings,
-    ) -> std::io::Result<Option<Index>> {
+    ) -> io::Result<Option<Index>> {
         let length = file.length()?;
         let trailer = compressed::trailer(file, length, self.name.salt)?;
         let is_trusted = self.trust == Trust::Indexes && trailer.is_some();
@@ -159,14 +169,14 @@ impl SegmentInspector<'_> {
         }
         for range in &index.quarantined {
             index.records = index.records.saturating_sub(range.until - range.from);
-            findings.quarantined.push(Damaged { segment: self.name.segment_file(), range: *range });
         }
+        self.report_corrupt(&index, findings);
         self.report_missing(index.next_offset, next_base, findings);
         Ok(Some(index))
     }
 
     /// Returns whether a file with a corrupt header has records outside of blocks, and so is not compressed.
-    fn has_plain_record(&self, file: &dyn DiskFile, end: u64) -> std::io::Result<bool> {
+    fn has_plain_record(&self, file: &dyn DiskFile, end: u64) -> io::Result<bool> {
         let mut scan = Scan { file, salt: self.name.salt, epoch: None, end, limit_offset: u64::MAX, has_blocks: true };
         let (mut window, mut position, mut offset) = (Window::default(), HEADER_BYTES as u64, self.name.base_offset);
         loop {
@@ -177,6 +187,11 @@ impl SegmentInspector<'_> {
                 Step::Tail { .. } | Step::End => return Ok(false),
             };
         }
+    }
+
+    fn report_corrupt(&self, index: &Index, findings: &mut Findings) {
+        let corrupt = |range: &Quarantined| Damaged { segment: self.name.segment_file(), range: *range };
+        findings.quarantined.extend(index.quarantined.iter().map(corrupt));
     }
 
     fn report_missing(&self, next_offset: u64, next_base: Option<u64>, findings: &mut Findings) {
@@ -192,46 +207,34 @@ impl SegmentInspector<'_> {
         file: &dyn DiskFile,
         (header, has_blocks): (Option<SegmentHeader>, bool),
         (end, next_base): (u64, Option<u64>),
-        path: &Path,
-        findings: &mut Findings,
-    ) -> Result<(Index, Option<Cut>), StorageError> {
-        let segment = self.name.segment_file();
+    ) -> io::Result<(Index, Option<Cut>)> {
         let epoch = header.as_ref().map(|header| header.epoch);
-        let header = header.unwrap_or_else(|| SegmentHeader {
-            name: self.name,
-            epoch: 0,
-            created_ns: 0,
-            stream: self.stream.to_owned(),
-        });
-        let mut index = Index::new(header, 0);
+        let unknown = || SegmentHeader { name: self.name, epoch: 0, created_ns: 0, stream: self.stream.to_owned() };
+        let mut index = Index::new(header.unwrap_or_else(unknown), 0);
         let limit_offset = next_base.unwrap_or(u64::MAX);
         let mut scan = Scan { file, salt: self.name.salt, epoch, end, limit_offset, has_blocks };
         let (mut window, mut decoder, mut records) = (Window::default(), None::<BlockDecoder>, Records::default());
         let (mut position, mut offset) = (HEADER_BYTES as u64, self.name.base_offset);
         loop {
-            let mut step = scan.step(&mut window, position, offset).map_err(StorageError::at(path, "read"))?;
+            let mut step = scan.step(&mut window, position, offset)?;
             if self.is_live && next_base.is_none() && matches!(step, Step::Corruption { .. }) {
                 // The record may have been incomplete when it was read. A later record shows that it is complete now.
                 window.clear();
-                step = scan.step(&mut window, position, offset).map_err(StorageError::at(path, "read"))?;
+                step = scan.step(&mut window, position, offset)?;
                 if matches!(step, Step::Record { .. } | Step::Block { .. }) {
                     step = Step::End;
                 }
             }
             if let Step::Block { bytes, next_offset } = step {
                 let decoder = decoder.get_or_insert_default();
-                let block =
-                    BlockHeader::split(window.peek(position, bytes), self.name.salt).filter(|(header, body)| {
-                        (*body).clone_into(&mut decoder.body);
-                        let is_verified = self.trust == Trust::Nothing && self.decodes;
-                        if is_verified {
-                            decoder.decode(header, &mut records)
-                        } else {
-                            decoder.open_verified(header, None)
-                        }
-                        .is_some()
-                    });
-                match block {
+                let is_readable = |(header, body): &(BlockHeader, &[u8])| {
+                    (*body).clone_into(&mut decoder.body);
+                    match self.trust == Trust::Nothing && self.decodes {
+                        true => decoder.decode(header, &mut records).is_some(),
+                        false => decoder.open_verified(header, None).is_some(),
+                    }
+                };
+                match BlockHeader::split(window.peek(position, bytes), self.name.salt).filter(is_readable) {
                     Some((header, _)) => {
                         (index.header.epoch, index.end) = (header.epoch, position);
                         index.add_block(&header, bytes);
@@ -251,15 +254,13 @@ impl SegmentInspector<'_> {
                     offset += 1;
                 }
                 Step::Corruption { bytes, next_offset } => {
-                    let range = Quarantined { position, bytes, from: offset, until: next_offset };
-                    index.quarantined.push(range);
-                    findings.quarantined.push(Damaged { segment: segment.clone(), range });
+                    index.quarantined.push(Quarantined { position, bytes, from: offset, until: next_offset });
                     position += bytes;
                     offset = next_offset;
                 }
                 Step::Tail { written } => {
-                    let cut = (written > 0).then_some(Cut { segment, position, bytes: written, offset });
-                    return Ok((index, cut));
+                    let cut = || Cut { segment: self.name.segment_file(), position, bytes: written, offset };
+                    return Ok((index, (written > 0).then(cut)));
                 }
                 Step::End => return Ok((index, None)),
             }

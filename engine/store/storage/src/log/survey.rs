@@ -18,7 +18,7 @@ use super::super::inventory::Bounds;
 use super::catalog::{self, UNLISTED_COUNT};
 use super::expected::expected_end;
 use super::index::{Index, Quarantined};
-use super::inspect::SegmentInspector;
+use super::inspect::{Inspected, SegmentInspector};
 use super::listing::Listing;
 use super::overlap::{Overlap, Successor};
 use super::view::{Segment, View};
@@ -218,9 +218,6 @@ impl Survey {
     }
 }
 
-/// The result for one segment, which is `None` if it has neither a header nor records.
-type Inspected = Result<(Option<Surveyed>, Findings), StorageError>;
-
 struct Surveyor<'a> {
     disk: &'a dyn Disk,
     directory: &'a Path,
@@ -302,11 +299,11 @@ impl Surveyor<'_> {
 
     fn inspect(&self, name: SegmentName, next_base: Option<u64>) -> Inspected {
         let Self { disk, directory, stream, trust, is_live, progress } = *self;
-        let (path, mut findings) = (directory.join(name.segment_file()), Findings::default());
+        let path = directory.join(name.segment_file());
         let file = disk.open_to_read(&path).map_err(StorageError::at(&path, "open"))?;
         let inspector =
             SegmentInspector { disk, directory, stream, name, trust, is_live, decodes: true, reads_index: true };
-        let surveyed = inspector.segment(&*file, next_base, &mut findings)?;
+        let (surveyed, findings) = inspector.inspect(&*file, next_base)?;
         surveyed.iter().for_each(|surveyed| progress(surveyed.index.end));
         Ok((surveyed, findings))
     }
