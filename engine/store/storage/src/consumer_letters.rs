@@ -186,12 +186,8 @@ impl ConsumerLetterReceiver {
             let ticket = (*consumer, origin.offset);
             let reason = DeadLetterReason::Consumer;
             let record = Letter { class: *class, reason, arrival_ns: *arrival_ns, frame };
-            match failed.append(
-                &record,
-                (Some(FailedIn { group, origin: *origin }), rejection.as_deref()),
-                time_ns,
-                None,
-            ) {
+            let failed_in = FailedIn { group, origin: *origin };
+            match failed.append(&record, (Some(failed_in), rejection.as_deref()), time_ns, None) {
                 Ok(position) => self.unsynced.push_back((position.offset, ticket)),
                 Err(Refused::TooLarge) => {
                     refused += 1;
@@ -231,10 +227,9 @@ impl ConsumerLetterReceiver {
     /// Notifies the delivery agent of all dead letters below the `durable` offset.
     pub(super) fn notify_durable(&mut self, durable: u64) {
         let before = self.unsynced.len();
-        while let Some((_, ticket)) = self.unsynced.front().filter(|(offset, _)| *offset < durable) {
+        while let Some((_, ticket)) = self.unsynced.pop_front_if(|(offset, _)| *offset < durable) {
             // If the delivery agent has stopped, the record stays with its group.
-            let _ = self.ended.send(*ticket);
-            self.unsynced.pop_front();
+            let _ = self.ended.send(ticket);
         }
         if self.unsynced.len() < before {
             self.waker.wake();

@@ -418,12 +418,8 @@ impl Replayer {
     /// Returns the time at which the replayer next has work, if known.
     pub fn due_ns(&self, now: Nanos) -> Option<Nanos> {
         let waits = self.filled.is_some() || !self.removals.is_empty() || self.to_groups.has_refused();
-        let next = self
-            .running
-            .as_ref()
-            .filter(|_| !self.free.is_empty() && self.to_groups.has_room())
-            .map(|running| running.next_ns);
-        next.map(|next| next.max(now)).into_iter().chain(waits.then_some(now + RETRY_NS)).min()
+        let running = self.running.as_ref().filter(|_| !self.free.is_empty() && self.to_groups.has_room());
+        running.map(|running| running.next_ns.max(now)).into_iter().chain(waits.then_some(now + RETRY_NS)).min()
     }
 
     pub fn housekeeping(&mut self) {

@@ -21,7 +21,7 @@ pub struct SegmentHeader {
 }
 
 /// Uniquely identifies a segment on one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentName {
     /// Sequence number, incremented for each new segment and each received snapshot.
     pub number: u64,

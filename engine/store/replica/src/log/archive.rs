@@ -263,10 +263,8 @@ impl Archive {
                     Head::decode(&old, salt).is_some_and(|old| old.tip.index == entry.index && old.tip != after);
                 let end = position + bytes.len() as u64;
                 if is_other || entry.index != tip.index + 1 || end > corruption.bytes.end {
-                    return Ok(Err(Unavailable::ForNow(format!(
-                        "entry {} differs from the copy on another node",
-                        tip.index + 1
-                    ))));
+                    let why = format!("entry {} differs from the copy on another node", tip.index + 1);
+                    return Ok(Err(Unavailable::ForNow(why)));
                 }
                 disk.write(&segment.file, position, &bytes)?;
                 (tip, position) = (after, end);

@@ -12,7 +12,7 @@ const MARK_INTERVAL_BYTES: u64 = 64 << 10;
 /// Range of read sizes. Reads start small, because often only one entry is needed.
 const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Segment {
     pub name: SegmentName,
     pub file: Arc<str>,
@@ -31,18 +31,9 @@ pub(super) struct Segment {
 
 impl Segment {
     pub fn new(header: &SegmentHeader) -> Self {
-        let file = header.name.to_string().into();
-        let (name, last) = (header.name, header.before);
-        Self {
-            name,
-            file,
-            epoch: header.epoch,
-            before: header.before,
-            last,
-            end: HEADER_BYTES as u64,
-            marks: Vec::new(),
-            index: None,
-        }
+        let SegmentHeader { name, epoch, before } = *header;
+        let file = name.to_string().into();
+        Self { name, file, epoch, before, last: before, end: HEADER_BYTES as u64, ..Self::default() }
     }
 
     pub fn is_empty(&self) -> bool {

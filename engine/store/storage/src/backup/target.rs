@@ -66,11 +66,8 @@ impl<'t> Target<'t> {
         let identity = String::from_utf8_lossy(&identity).trim().to_owned();
         let source = source.canonicalize().map_err(StorageError::at(source, "open"))?;
         let absolute = std::path::absolute(path).map_err(StorageError::at(path, "open"))?;
-        if absolute
-            .ancestors()
-            .find_map(|known| known.canonicalize().ok())
-            .is_some_and(|known| known.starts_with(&source))
-        {
+        let existing = absolute.ancestors().find_map(|known| known.canonicalize().ok());
+        if existing.is_some_and(|existing| existing.starts_with(&source)) {
             return refuse("it is inside the data directory");
         }
         let entries = if_present(std::fs::read_dir(path)).map_err(StorageError::at(path, "list"))?;

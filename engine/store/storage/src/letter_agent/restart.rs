@@ -60,10 +60,9 @@ impl LetterAgent {
                 };
             if let Err(error) = closed {
                 is_clean = false;
-                self.spool
-                    .iter()
-                    .filter(|spool| spool.is_stopping())
-                    .for_each(|spool| spool.count_lost_letters(waiting));
+                if let Some(spool) = self.spool.as_ref().filter(|spool| spool.is_stopping()) {
+                    spool.count_lost_letters(waiting);
+                }
                 tracing::error!(
                     target: LOG_TARGET, %error, records = waiting,
                     "cannot close the dead letter queue cleanly; records that are not on disk {outcome}"

@@ -164,27 +164,25 @@ impl Letters {
         let retention_bytes = log_options.retention_bytes;
         let (log, recovery) = EventLog::open(disk, directory, log_options)?;
         let (held, gaps) = HeldLetters::in_view(log.view(), queue, true)?;
-        let summaries = SummaryWriter::new(queue, log.next_offset());
+        let summaries = SummaryWriter::new(log.next_offset());
         let counts = LetterCounts { held_at_start: held.live.count(), ..LetterCounts::default() };
         let accepted = AcceptedOffsets::of(directory);
         let has_loss = gaps.iter().chain(&recovery.findings.lost_offsets()).any(|lost| !accepted.covers(lost));
         let omitted = OmittedPayloads::default();
         let buffer_bytes = options.buffer_bytes;
-        Ok((
-            Self {
-                queue,
-                log,
-                has_loss,
-                held,
-                summaries,
-                counts,
-                buffer_bytes,
-                retention_bytes,
-                received_bytes: 0,
-                omitted,
-            },
-            recovery,
-        ))
+        let this = Self {
+            queue,
+            log,
+            has_loss,
+            held,
+            summaries,
+            counts,
+            buffer_bytes,
+            retention_bytes,
+            received_bytes: 0,
+            omitted,
+        };
+        Ok((this, recovery))
     }
 
     pub fn omitting(self, omitted: OmittedPayloads) -> Self {
@@ -312,7 +310,7 @@ impl Letters {
     fn close_log(&mut self, now: Nanos) -> Result<(), StorageError> {
         self.evict_unreadable();
         let closed = self.log.close(now);
-        self.summaries.catch_up(&self.held.view);
+        self.summaries.catch_up(&self.held.view, self.queue);
         closed
     }
 
@@ -334,7 +332,7 @@ impl Letters {
     /// Deletes the oldest segments until the queue is within its size limit. Calls `evicted` for each readable dead
     /// letter that is evicted.
     pub fn retain(&mut self, now: Nanos, mut evicted: impl FnMut(&RecordView<'_>)) -> Result<(), StorageError> {
-        self.summaries.catch_up(&self.held.view);
+        self.summaries.catch_up(&self.held.view, self.queue);
         self.evict_unreadable();
         let live = &self.held.live;
         self.log.remove_oldest(|segment| !self.has_loss && !live.has_before(segment.next_offset()), |_| {})?;

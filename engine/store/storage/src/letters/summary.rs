@@ -116,8 +116,8 @@ impl Summary {
 }
 
 /// Writes the summaries of the segments that this run closes, without reading them.
+#[derive(Default)]
 pub(super) struct SummaryWriter {
-    queue: LetterQueue,
     /// The summary of the active segment up to `next_offset`.
     current: Summary,
     next_offset: u64,
@@ -130,15 +130,8 @@ pub(super) struct SummaryWriter {
 }
 
 impl SummaryWriter {
-    pub fn new(queue: LetterQueue, next_offset: u64) -> Self {
-        Self {
-            queue,
-            current: Summary::default(),
-            next_offset,
-            references: VecDeque::new(),
-            lost_until: 0,
-            oldest: None,
-        }
+    pub fn new(next_offset: u64) -> Self {
+        Self { next_offset, ..Self::default() }
     }
 
     pub fn note_appended(&mut self, offset: u64, kind: Kind, reference: Option<Reference>) {
@@ -156,7 +149,7 @@ impl SummaryWriter {
     }
 
     /// Adds the records that have become durable, and saves the summary of each segment that has been closed.
-    pub fn catch_up(&mut self, view: &View) {
+    pub fn catch_up(&mut self, view: &View, queue: LetterQueue) {
         for segment in view.segments().iter() {
             if segment.base_offset() >= self.next_offset {
                 (self.current, self.next_offset) = (Summary::default(), segment.base_offset());
@@ -164,8 +157,8 @@ impl SummaryWriter {
             }
             for offset in self.next_offset..segment.next_offset() {
                 match self.references.pop_front_if(|(at, ..)| *at == offset) {
-                    Some((_, kind, reference)) => self.current.add(offset, kind, Some(reference), self.queue),
-                    None => self.current.add(offset, Kind::DeadLetter, None, self.queue),
+                    Some((_, kind, reference)) => self.current.add(offset, kind, Some(reference), queue),
+                    None => self.current.add(offset, Kind::DeadLetter, None, queue),
                 }
             }
             self.next_offset = self.next_offset.max(segment.next_offset());

@@ -107,13 +107,8 @@ impl BlockTable {
         decodes: bool,
     ) -> io::Result<Vec<Quarantined>> {
         let mut found = Vec::new();
-        let mut report = |bytes: Range<u64>, from, until| {
-            found.push(Quarantined {
-                position: bytes.start,
-                bytes: bytes.end.saturating_sub(bytes.start),
-                from,
-                until,
-            });
+        let mut report = |Range { start, end }: Range<u64>, from, until| {
+            found.push(Quarantined { position: start, bytes: end.saturating_sub(start), from, until });
         };
         let (mut decoder, mut records) = (BlockDecoder::default(), Records::default());
         let (mut position, mut offset) = (HEADER_BYTES as u64, name.base_offset);

@@ -141,15 +141,9 @@ struct Buffers {
 impl Buffers {
     fn new() -> io::Result<Box<Self>> {
         let (decoded, source, digest, result, filter) = Default::default();
-        Ok(Box::new(Self {
-            splitter: BlockEncoder::new()?,
-            decoded,
-            source,
-            merged: BlockEncoder::new()?,
-            digest,
-            result,
-            filter,
-        }))
+        let splitter = BlockEncoder::new()?;
+        let merged = BlockEncoder::new()?;
+        Ok(Box::new(Self { splitter, decoded, source, merged, digest, result, filter }))
     }
 
     fn add(&mut self, source: Source, out: &mut Blocks) -> io::Result<()> {

@@ -30,7 +30,7 @@ const ADOPTED_BYTES_MIN: usize = 64 << 10;
 /// Consecutive records, as parts of chunks.
 pub(super) type Run = Vec<(Arc<Vec<u8>>, Range<usize>)>;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Pending {
     /// The encoders share them during a write.
     chunks: VecDeque<Arc<Vec<u8>>>,
@@ -47,7 +47,7 @@ pub(super) struct Pending {
     /// The records from `start` onward, grouped into ranges with the same timestamp. A range never spans two chunks.
     ranges: VecDeque<RecordRange>,
     written_ranges: usize,
-    paging: Paging,
+    is_prefaulted: bool,
 }
 
 /// The amount of data that was written but not yet durable at some point in time, such as the start of a sync.
@@ -59,18 +59,7 @@ pub(super) struct Unconfirmed {
 
 impl Pending {
     pub fn new(bound: usize) -> Self {
-        Self {
-            chunks: VecDeque::new(),
-            spare: Vec::new(),
-            unused_count: 0,
-            end: 0,
-            start: 0,
-            written: 0,
-            bound,
-            ranges: VecDeque::new(),
-            written_ranges: 0,
-            paging: Paging::current(),
-        }
+        Self { bound, is_prefaulted: Paging::current() == Paging::Prefault, ..Self::default() }
     }
 
     pub fn enlarge(&mut self, bytes: usize) {
@@ -136,7 +125,7 @@ impl Pending {
     pub fn adopt(&mut self, records: &mut Vec<u8>, place: impl FnMut(&mut [u8]) -> Option<RecordRange>) {
         let at = self.note_all(records, true, place);
         let capacity = records.capacity();
-        let resident_bytes = if self.paging == Paging::Prefault { capacity } else { at };
+        let resident_bytes = if self.is_prefaulted { capacity } else { at };
         let mut chunk = self.take_spare(|spare| spare == capacity).unwrap_or_else(|| {
             // Take the page faults here instead of on the worker's thread.
             let mut chunk = Vec::with_capacity(capacity);

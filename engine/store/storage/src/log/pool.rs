@@ -96,12 +96,10 @@ impl<W: Worker> Pool<W> {
     pub fn take(&mut self) -> Option<W::Job> {
         Some(match self.submitted.pop_front()? {
             Submitted::Done(job) => job,
-            Submitted::Running(thread) => self.threads[thread]
-                .results
-                .get_mut()
-                .ok()
-                .and_then(|results| results.recv().ok())
-                .expect("a worker thread has panicked"),
+            Submitted::Running(thread) => {
+                let results = self.threads[thread].results.get_mut().ok();
+                results.and_then(|results| results.recv().ok()).expect("a worker thread has panicked")
+            }
         })
     }
 }

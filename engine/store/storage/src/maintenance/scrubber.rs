@@ -63,14 +63,9 @@ fn scrub(status: &MaintenanceStatus, view: &View) {
         let segment = &segments[index];
         if saved_at.elapsed() >= SAVE_INTERVAL && !suspects.contains(&index) {
             let mut text = format!("{}\n", segment.number());
-            text.extend(
-                status
-                    .problems()
-                    .corrupt
-                    .keys()
-                    .filter(|key| key.0 == view.directory)
-                    .map(|key| format!("{}\n", key.1)),
-            );
+            for (_, number) in status.problems().corrupt.keys().filter(|(directory, _)| *directory == view.directory) {
+                text += &format!("{number}\n");
+            }
             // Without the file, the next run starts at the oldest segment.
             let _ = view.write_cache(POSITION_FILE, text.as_bytes(), &status.stop);
             saved_at = Instant::now();

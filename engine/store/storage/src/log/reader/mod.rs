@@ -318,9 +318,7 @@ impl Reader {
             return Ok(ReadStep::EndOfSegment);
         };
         if segment.base_offset() > self.offset {
-            let gap = Gap { from: self.offset, until: segment.base_offset() };
-            self.offset = segment.base_offset();
-            return Ok(ReadStep::Item(Located::Gap(gap)));
+            return Ok(gap(&mut self.offset, segment.base_offset()));
         }
         if let Some(index) = segment.index().filter(|index| !index.contents.includes(self.needs)) {
             if self.offset >= index.next_offset {
@@ -339,12 +337,8 @@ impl Reader {
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound && (self.view.is_detached || segment.entries.is_none()) =>
             {
-                let is_behind = self.offset < segment.next_offset();
-                return Ok(if is_behind {
-                    gap(&mut self.offset, segment.next_offset())
-                } else {
-                    ReadStep::EndOfSegment
-                });
+                let until = segment.next_offset();
+                return Ok(if self.offset < until { gap(&mut self.offset, until) } else { ReadStep::EndOfSegment });
             }
             Err(error) => return Err(StorageError::new(&path, "open", error)),
         };
