@@ -42,7 +42,7 @@ const FRAMES_PER_BATCH_MIN: usize = 2;
 pub const OUTSTANDING_MAX: usize = 1 << 18;
 
 /// A buffer of consecutive records that have not been assigned offsets yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Batch {
     bytes: Vec<u8>,
     /// The byte position and replay number of each replayed event.
@@ -55,12 +55,7 @@ pub struct Batch {
 
 impl Batch {
     fn new(capacity: usize) -> Self {
-        Self {
-            bytes: Vec::with_capacity(capacity),
-            replayed: Vec::with_capacity(REPLAYED_MAX),
-            checksummed: 0,
-            lingered_ns: 0,
-        }
+        Self { bytes: Vec::with_capacity(capacity), replayed: Vec::with_capacity(REPLAYED_MAX), ..Self::default() }
     }
 
     #[inline]

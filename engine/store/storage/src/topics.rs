@@ -10,8 +10,9 @@ const SET_BYTES: usize = 32 << 10;
 const SET_BITS: u64 = SET_BYTES as u64 * 8;
 const PROBES: u64 = 4;
 
-/// A Bloom filter over a segment's topics and their prefixes at each level. It has no false negatives.
-#[derive(Clone, PartialEq, Eq)]
+/// A Bloom filter over a segment's topics and their prefixes at each level. It has no false negatives. The default
+/// stands for unknown topics, and so matches all.
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct TopicSet {
     /// Empty in a set that matches every topic.
     bits: Box<[u8]>,
@@ -23,18 +24,11 @@ impl fmt::Debug for TopicSet {
     }
 }
 
-impl Default for TopicSet {
-    fn default() -> Self {
-        Self { bits: vec![0; SET_BYTES].into() }
-    }
-}
-
 impl TopicSet {
     pub const BYTES: usize = SET_BYTES;
 
-    /// Returns a set that matches every topic.
-    pub(super) fn of_any() -> Self {
-        Self { bits: Box::default() }
+    pub(super) fn empty() -> Self {
+        Self { bits: vec![0; SET_BYTES].into() }
     }
 
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
@@ -127,7 +121,7 @@ mod tests {
 
     #[test]
     fn set_rules_out_absent_topics() {
-        let mut set = TopicSet::default();
+        let mut set = TopicSet::empty();
         set.add(b"plant/7/temp");
         set.add(b"plant/7/temp");
         let may = |filter: &str| set.may_match(&TopicFilter::parse(filter).unwrap());
@@ -140,7 +134,7 @@ mod tests {
         #[test]
         fn no_topic_is_missed(topics in prop::collection::vec("[ab$]?[ab/]{1,6}", 1..40), filter in "[ab$+]{1}(/[ab+]{0,1}){0,3}(/#)?") {
             let Ok(filter) = TopicFilter::parse(&filter) else { return Ok(()) };
-            let mut set = TopicSet::default();
+            let mut set = TopicSet::empty();
             topics.iter().for_each(|topic| set.add(topic.as_bytes()));
             if topics.iter().any(|topic| filter.matches(topic.as_bytes())) {
                 prop_assert!(set.may_match(&filter), "{} {:?}", filter, topics);

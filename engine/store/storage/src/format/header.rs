@@ -32,7 +32,7 @@ pub(crate) enum Form {
     Compressed,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SegmentHeader {
     pub name: SegmentName,
     pub epoch: u32,
@@ -41,7 +41,7 @@ pub struct SegmentHeader {
 }
 
 /// Uniquely identifies a segment within its stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentName {
     /// Sequence number of the segment in its stream. Segments that were created but never used also take a number.
     pub number: u64,

@@ -69,7 +69,7 @@ impl RecordRange {
     pub const BYTES_MAX: usize = INDEX_INTERVAL_BYTES as usize / 4;
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Index {
     pub header: SegmentHeader,
     /// Byte position of the end of the last record, or the size of a compressed segment.
@@ -91,41 +91,29 @@ pub struct Index {
 }
 
 impl Index {
-    /// Creates an empty index, with capacity for a segment of `bytes` bytes.
+    /// Creates an empty index for adding records, with capacity for a segment of `bytes` bytes.
     pub fn new(header: SegmentHeader, bytes: u64) -> Self {
-        Self {
-            end: HEADER_BYTES as u64,
-            next_offset: header.name.base_offset,
-            header,
-            records: 0,
-            first_time_ns: 0,
-            last_time_ns: 0,
-            entries: Vec::with_capacity((bytes / INDEX_INTERVAL_BYTES) as usize + 2),
-            quarantined: Vec::new(),
-            topics: TopicSet::default(),
-            step_back_ns: 0,
-            contents: Contents::default(),
-            is_compressed: false,
-        }
+        let entries = Vec::with_capacity((bytes / INDEX_INTERVAL_BYTES) as usize + 2);
+        Self { entries, topics: TopicSet::empty(), ..Self::without_topics(header) }
+    }
+
+    /// Creates an empty index that matches every topic.
+    pub(super) fn without_topics(header: SegmentHeader) -> Self {
+        Self { end: HEADER_BYTES as u64, next_offset: header.name.base_offset, header, ..Self::default() }
     }
 
     /// Creates the index of a compressed segment of `bytes` bytes. `summary` is `None` if no block is readable.
     pub(super) fn of_compressed(header: SegmentHeader, summary: Option<&BlockHeader>, bytes: u64) -> Self {
-        let base = header.name.base_offset;
-        let summary = summary.copied().unwrap_or(BlockHeader { next_offset: base, ..BlockHeader::default() });
+        let empty = Self { end: bytes, is_compressed: true, ..Self::without_topics(header) };
+        let Some(summary) = summary else { return empty };
         Self {
-            header,
-            end: bytes,
             next_offset: summary.next_offset,
-            records: summary.next_offset.saturating_sub(base),
+            records: summary.next_offset.saturating_sub(empty.header.name.base_offset),
             first_time_ns: summary.first_time_ns,
             last_time_ns: summary.latest_ns,
-            entries: Vec::new(),
-            quarantined: Vec::new(),
-            topics: TopicSet::of_any(),
             step_back_ns: summary.first_time_ns.saturating_sub(summary.earliest_ns),
             contents: summary.contents,
-            is_compressed: true,
+            ..empty
         }
     }
 
@@ -149,11 +137,8 @@ impl Index {
     pub(super) fn add_block(&mut self, block: &BlockHeader, bytes: usize) {
         // A block can hold many more records than its size suggests, so their number counts too.
         if self.entries.last().is_some_and(|last| block.first_offset >= last.offset + INTERVAL_RECORDS) {
-            self.entries.push(Entry {
-                offset: block.first_offset,
-                position: self.end,
-                time_before_ns: self.last_time_ns,
-            });
+            let time_before_ns = self.last_time_ns;
+            self.entries.push(Entry { offset: block.first_offset, position: self.end, time_before_ns });
         }
         self.next_offset = block.first_offset;
         self.add_range(&RecordRange { bytes: 0, records: block.record_count() as u32, time_ns: block.first_time_ns });

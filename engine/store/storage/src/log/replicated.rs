@@ -20,7 +20,6 @@ use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
 use super::super::format::{Contents, Place, Prefix, RecordView, SegmentHeader, SegmentName, place};
 use super::super::log_readers::LogReaders;
-use super::super::topics::TopicSet;
 use super::index::{Entry, Index};
 use super::reader::{CLOCK_STEP_NS, Item, Start};
 use super::scan::Window;
@@ -242,7 +241,6 @@ fn entry_of(mark: &Mark) -> Entry {
 
 fn index_of(header: &SegmentHeader, extent: &Extent<'_>, next_ns: u64) -> Index {
     Index {
-        header: header.clone(),
         end: extent.end,
         next_offset: extent.next_offset,
         records: extent.next_offset - extent.first_offset,
@@ -250,11 +248,9 @@ fn index_of(header: &SegmentHeader, extent: &Extent<'_>, next_ns: u64) -> Index 
         // Allow for clock differences between leaders.
         last_time_ns: next_ns.saturating_add(CLOCK_STEP_NS),
         entries: extent.marks.iter().map(entry_of).collect(),
-        quarantined: Vec::new(),
-        topics: TopicSet::of_any(),
         step_back_ns: CLOCK_STEP_NS,
         contents: Contents::UNKNOWN,
-        is_compressed: false,
+        ..Index::without_topics(header.clone())
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) use crate::format::Position;
 use crate::log_readers::{Follower, LogReaders};
 
 /// The readers' view of a segment.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Segment {
     pub header: SegmentHeader,
     /// Byte position of the end of the last readable record, or the size of a compressed segment.
@@ -60,21 +60,9 @@ pub(super) struct Entries {
 }
 
 impl Segment {
-    pub(super) fn begun(header: SegmentHeader) -> Self {
-        let (end, next) = (HEADER_BYTES as u64, header.name.base_offset);
-        Self {
-            header,
-            end: AtomicU64::new(end),
-            next_offset: AtomicU64::new(next),
-            index: OnceLock::new(),
-            open_index: Mutex::default(),
-            step_back_ns: AtomicU64::new(0),
-            replacement: OnceLock::new(),
-            abandoned: AtomicBool::new(false),
-            readers: Arc::default(),
-            is_listed: false,
-            entries: None,
-        }
+    fn begun(header: SegmentHeader) -> Self {
+        let next_offset = AtomicU64::new(header.name.base_offset);
+        Self { header, end: AtomicU64::new(HEADER_BYTES as u64), next_offset, ..Self::default() }
     }
 
     /// Creates a segment that can hold as many index entries as `index`, so that publishing entries never allocates.
@@ -93,8 +81,7 @@ impl Segment {
 
     pub(super) fn closed(index: Index) -> Self {
         let this = Self::begun(index.header.clone());
-        this.publish(index.end, index.next_offset);
-        let _ = this.index.set(Arc::new(index));
+        this.close(index);
         this
     }
 
