@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::disk::{Disk, RealDisk, SyncWatch, keep_owner, make_directory, replace_file};
-use super::error::StorageError;
+use super::error::{StorageError, if_present, read_if_present};
 use super::format::LetterQueue;
 use super::inventory;
 use super::log::{View, remove_start_markers};
@@ -182,9 +182,8 @@ impl DataDirectory {
             return Err(StorageError::new(path, "lock", error));
         }
         let text = serde_json::to_string(&owner).unwrap_or_default();
-        let told = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| lock.write_all(text.as_bytes()));
         // If the disk is full, the lock is still held, but the file does not identify the owner.
-        let _ = told;
+        let _ = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| lock.write_all(text.as_bytes()));
         Ok(Self { log_lock: log_lock.map(OnceLock::from).unwrap_or_default(), ..Self::new(path, owner, lock) })
     }
 
@@ -203,15 +202,11 @@ impl DataDirectory {
     /// Records the start of a run, and returns how the previous run exited.
     pub fn begin_run(&self) -> Result<LastEnd, StorageError> {
         refuse_incomplete_backup(&self.path)?;
-        let path = self.path.join("run");
-        let last = match std::fs::read(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => LastEnd::None,
-            Err(error) => return Err(StorageError::new(&path, "read", error)),
-            Ok(bytes) => match serde_json::from_slice::<Run>(&bytes) {
-                Ok(Run { run_id, ended_in_order: true, .. }) => LastEnd::Clean { run_id },
-                Ok(Run { run_id, .. }) => LastEnd::Unclean { run_id },
-                Err(_) => LastEnd::Unclean { run_id: "unknown".to_owned() },
-            },
+        let last = match read_if_present(&self.path.join("run"))?.map(|bytes| serde_json::from_slice(&bytes)) {
+            None => LastEnd::None,
+            Some(Ok(Run { run_id, ended_in_order: true, .. })) => LastEnd::Clean { run_id },
+            Some(Ok(Run { run_id, .. })) => LastEnd::Unclean { run_id },
+            Some(Err(_)) => LastEnd::Unclean { run_id: "unknown".to_owned() },
         };
         if !inventory::is_current(&self.path) {
             let streams = ["log", "dlq"].into_iter().flat_map(|parent| self.path.join(parent).read_dir());
@@ -322,12 +317,9 @@ impl DataDirectory {
     /// Returns the sorted names of the streams that have a directory.
     pub fn streams(&self) -> Result<Vec<String>, StorageError> {
         let dir = self.path.join("log");
-        let entries = match std::fs::read_dir(&dir) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(StorageError::at(&dir, "list"))?,
-        };
+        let entries = if_present(std::fs::read_dir(&dir)).map_err(StorageError::at(&dir, "list"))?;
         let mut names = Vec::new();
-        for entry in entries {
+        for entry in entries.into_iter().flatten() {
             let entry = entry.map_err(StorageError::at(&dir, "list"))?;
             // Follow symbolic links, as the engine does when it opens a stream.
             let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());

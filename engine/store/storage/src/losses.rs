@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 
-use crate::backup::{check_manifest, if_present, stream_directories};
+use crate::backup::{check_manifest, stream_directories};
 use crate::directory::DataDirectory;
 use crate::disk::RealDisk;
-use crate::error::StorageError;
+use crate::error::{StorageError, if_present};
 use crate::inventory::accepted::{ACCEPTED, AcceptedLosses};
 use crate::inventory::state_files::{LOST_FILES, UNREADABLE, faults_among, irreplaceable, recorded_losses};
 use crate::inventory::{AcceptedOffsets, VERSION, faulty_files, forget_file, lost_directories};

@@ -29,7 +29,7 @@ use eventstream_core::clock::unix_now;
 
 use super::directory::DataDirectory;
 use super::disk::Disk;
-use super::error::StorageError;
+use super::error::{StorageError, if_present, read_if_present};
 use super::format::{Kind, LetterQueue};
 use super::inventory::{AcceptedOffsets, forget_file, listed_streams, lost_directories};
 use super::log::{Findings, Item, Survey, Trust, View};
@@ -209,17 +209,6 @@ pub(crate) fn stream_directories(directory: &DataDirectory) -> Result<Vec<String
     let queues = LetterQueue::ALL.into_iter().filter(|queue| directory.letters(*queue).is_dir());
     let streams = directory.streams()?.into_iter().map(|stream| format!("log/{stream}"));
     Ok(streams.chain(queues.map(|queue| format!("dlq/{}", queue.as_str()))).collect())
-}
-
-fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, StorageError> {
-    if_present(std::fs::read(path)).map_err(StorageError::at(path, "read"))
-}
-
-pub(crate) fn if_present<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 fn survey(disk: &Arc<dyn Disk>, directory: &Path) -> Result<(Arc<View>, Findings), StorageError> {

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::super::disk::{Disk, DiskFile, may_preallocate};
-use super::super::error::{StorageError, is_full};
+use super::super::error::{StorageError, if_present, is_full};
 use super::super::format::{HEADER_BYTES, SegmentName};
 use super::LogOptions;
 use super::index::Index;
@@ -73,22 +73,16 @@ impl Files {
             self.sync_directory()?;
             Ok(file)
         });
-        self.prepare();
+        self.prewriter.iter_mut().for_each(Prewriter::prepare);
         // On failure, do not leave a partial file behind.
         begun.inspect_err(|_| drop(self.disk.remove(&path)))
     }
 
-    /// Starts prewriting the next segment, if prewriting is enabled.
-    pub fn prepare(&mut self) {
+    /// Prewrites a segment, if that is enabled, and waits a bounded time for it. Without it, a new stream's first
+    /// segment would be slower to sync.
+    pub fn prepare_first(&mut self) {
         if let Some(prewriter) = &mut self.prewriter {
             prewriter.prepare();
-        }
-    }
-
-    /// Waits a bounded time for the prewritten segment. Without it, a new stream's first segment would be slower to
-    /// sync.
-    pub fn await_prepared(&mut self) {
-        if let Some(prewriter) = &mut self.prewriter {
             prewriter.wait(PREPARE_MAX);
         }
     }
@@ -175,12 +169,7 @@ impl Files {
     pub fn remove(&self, name: &SegmentName) -> Result<(), StorageError> {
         let _ = self.disk.remove(&self.directory.join(name.index_file()));
         let path = self.path(name);
-        match self.disk.remove(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(StorageError::new(&path, "remove", error))
-            }
-            _ => Ok(()),
-        }
+        if_present(self.disk.remove(&path)).map(drop).map_err(StorageError::at(&path, "remove"))
     }
 
     /// Deletes a segment's index and records, but keeps the header, which records the epoch.

@@ -42,8 +42,7 @@ impl EventLog {
         make_directory(&*disk, directory)?;
         let (mut log, recovery) = Self::load(disk, directory, options)?;
         log.bounds.update(|bounds| bounds.is_former = false);
-        log.files.prepare();
-        log.files.await_prepared();
+        log.files.prepare_first();
         match log.begin_epoch() {
             Err(error) if error.is_disk_full() => {
                 // Release the last segment's preallocated space. This also syncs the records that readers are about to

@@ -23,6 +23,7 @@ use super::super::log_readers::LogReaders;
 use super::index::{Entry, Index};
 use super::reader::{CLOCK_STEP_NS, Item, Start};
 use super::scan::Window;
+use super::unwritten::encoded_records;
 use super::view::{Entries, Position, Segment, View};
 
 /// The salt for replicated records. It is zero because the entry headers are already salted per segment.
@@ -74,24 +75,12 @@ impl Records for EventRecords {
     }
 
     fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8])) {
-        for record in Self::views(records) {
+        for record in encoded_records(records).filter_map(RecordView::parse) {
             let event = record.event();
             if let Some(id) = event.id() {
                 each(&id, event.topic_bytes());
             }
         }
-    }
-}
-
-impl EventRecords {
-    /// Returns the records of an entry, in order.
-    pub fn views(mut records: &[u8]) -> impl Iterator<Item = RecordView<'_>> {
-        let next = move || {
-            let (record, behind) = records.split_at_checked(Prefix::parse(records)?.bytes)?;
-            records = behind;
-            Some(record)
-        };
-        std::iter::from_fn(next).filter_map(RecordView::parse)
     }
 }
 

@@ -5,7 +5,7 @@ use eventstream_core::clock::Nanos;
 use super::super::format::{Prefix, RecordView};
 use super::{EventLog, Item, Position, Start};
 
-/// Returns the bytes of each record in a buffer that this process has encoded.
+/// Returns the bytes of each whole record in a buffer, without verifying it.
 pub(crate) fn encoded_records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || bytes.split_off(..Prefix::parse(bytes)?.bytes))
 }

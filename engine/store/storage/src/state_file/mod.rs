@@ -4,15 +4,15 @@
 
 mod table;
 
-use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader, ErrorKind};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
 use std::marker::PhantomData;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::error::StorageError;
+use crate::error::{StorageError, read_if_present};
 use crate::{checked_line, version};
 
 const LOG_TARGET: &str = "eventstream::storage::state";
@@ -45,12 +45,9 @@ impl<T: DeserializeOwned> StateFile<T> {
     /// Returns `None` if the file is missing.
     pub fn read(&self, root: &Path) -> Result<Option<T>, StorageError> {
         let path = root.join(self.name);
-        match fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            bytes => checked_line::decode(bytes.map_err(StorageError::at(&path, "read"))?.trim_ascii_end())
-                .map(Some)
-                .ok_or_else(|| StorageError::invalid(&path, "read", "it is corrupt")),
-        }
+        let Some(bytes) = read_if_present(&path)? else { return Ok(None) };
+        let contents = checked_line::decode(bytes.trim_ascii_end());
+        contents.map(Some).ok_or_else(|| StorageError::invalid(&path, "read", "it is corrupt"))
     }
 
     /// Like [`read`](Self::read), but logs an error with its consequence.
@@ -106,6 +103,8 @@ pub(crate) fn refuse_newer(root: &Path) -> Result<(), StorageError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use serde_json::{Value, json};
 
     use super::*;
