@@ -312,7 +312,7 @@ impl Retainer {
                     "retention deleted the oldest events"
                 );
             }
-            if let Some(time_ns) = by_size_ns.filter(|_| log.has_age_limit() && size_warning.allows_at(now)) {
+            if let Some(time_ns) = by_size_ns.filter(|_| log.age_ns().is_some() && size_warning.allows_at(now)) {
                 let age_seconds = unix_now().saturating_sub(time_ns) / 1_000_000_000;
                 tracing::warn!(
                     target: LOG_TARGET, %stream, age_seconds,

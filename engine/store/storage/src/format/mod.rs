@@ -43,10 +43,9 @@ pub mod rows;
 pub use block::Contents;
 pub use header::{HEADER_BYTES, SegmentHeader, SegmentName};
 pub use position::Position;
-pub(crate) use reason::is_without_quorum;
 #[cfg(test)]
 pub(crate) use reason::reason_of;
-pub(crate) use reason::{PAYLOAD_OMITTED, is_without_payload};
+pub(crate) use reason::{PAYLOAD_OMITTED, is_without_payload, is_without_quorum};
 pub use reason::{parse_reason, reason_of_letter, rejection_text};
 pub use record::{
     Kind, LetterOrigin, LetterQueue, PREFIX_BYTES, RECORD_BYTES_MAX, REJECTION_BYTES_MAX, Record, RecordView,

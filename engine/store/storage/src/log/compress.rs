@@ -7,7 +7,6 @@
 //! - **Invariant**: a segment is replaced only if all its records are intact. A corrupt segment is left as it is.
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
@@ -77,7 +76,7 @@ impl View {
             let _names = self.lock_names(stop)?;
             // Retention removes a segment from the list first, and then deletes its file while holding the lock.
             self.has(segment).then_some(()).ok_or(ErrorKind::NotFound)?;
-            output.replace(&path)?;
+            self.disk.rename(&self.directory.join(REPLACEMENT), &path)?;
             let bytes = index.end;
             self.count_saved(segment.end().saturating_sub(bytes));
             self.replace_later(segment, index);
@@ -221,12 +220,8 @@ impl<'d> Output<'d> {
 
     /// Appends to the file. Fails rather than take more than half of the free space, which the log itself may need.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self
-            .view
-            .disk
-            .free_bytes(&self.view.directory)
-            .is_some_and(|free| free < self.length + 2 * bytes.len() as u64)
-        {
+        let free_bytes = self.view.disk.free_bytes(&self.view.directory);
+        if free_bytes.is_some_and(|free| free < self.length + 2 * bytes.len() as u64) {
             return Err(io::Error::new(ErrorKind::StorageFull, "the disk has too little free space for the new copy"));
         }
         self.file.pwrite_all(bytes, self.length)?;
@@ -237,10 +232,6 @@ impl<'d> Output<'d> {
     fn sync(&mut self) -> io::Result<()> {
         self.synced = self.length;
         self.file.fdatasync()
-    }
-
-    fn replace(&self, segment: &Path) -> io::Result<()> {
-        self.view.disk.rename(&self.view.directory.join(REPLACEMENT), segment)
     }
 }
 

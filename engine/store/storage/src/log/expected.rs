@@ -74,7 +74,7 @@ impl Survey {
             start,
             end: from.max(expected.end),
             expired_ns: if start == expected.start { expected.expired_ns } else { 0 },
-            number: self.last_number.unwrap_or(0).max(expected.number),
+            number: self.listing.segments.last().map_or(0, |last| last.number).max(expected.number),
             epoch: self.segments.iter().map(|found| found.index.header.epoch).fold(expected.epoch, u32::max),
             is_former: expected.is_former,
         };

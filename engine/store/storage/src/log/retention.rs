@@ -84,7 +84,8 @@ impl EventLog {
         Some(AgeClock::new(wall_ns, Some(time_ns.max(oldest_ns)), now))
     }
 
-    pub(super) fn age_ns(&self) -> Option<u64> {
+    /// Returns the age limit.
+    pub(crate) fn age_ns(&self) -> Option<u64> {
         self.options.retention_age.map(|age| u64::try_from(age.as_nanos()).unwrap_or(u64::MAX))
     }
 
@@ -149,10 +150,6 @@ impl EventLog {
 
     pub(crate) fn set_retention(&mut self, bytes: u64, age: Option<Duration>) {
         (self.options.retention_bytes, self.options.retention_age) = (bytes, age);
-    }
-
-    pub(crate) fn has_age_limit(&self) -> bool {
-        self.options.retention_age.is_some()
     }
 
     /// Returns the size and age limits.

@@ -146,8 +146,6 @@ pub struct Survey {
     /// The segments, oldest first.
     pub segments: Vec<Surveyed>,
     pub findings: Findings,
-    /// The highest segment number of any file, including unusable ones.
-    pub last_number: Option<u64>,
     /// The extent of the stream, including the records that are missing at its ends.
     pub(crate) bounds: Bounds,
     pub(super) listing: Listing,
@@ -233,7 +231,7 @@ impl Surveyor<'_> {
         let (disk, directory, bounds) = (self.disk, self.directory, Bounds::read(self.directory).unwrap_or_default());
         let listing = if self.is_live { Listing::of_live(disk, directory) } else { Listing::of(disk, directory) }?;
         let (expected, names) = (expected_end(disk, directory, bounds, &listing), &listing.segments);
-        let mut this = Survey { last_number: names.last().map(|name| name.number), ..Survey::default() };
+        let mut this = Survey::default();
         let mut verified = if self.trust == Trust::Nothing { self.inspect_in_parallel(names) } else { Vec::new() };
         let mut successor: Option<Successor> = None;
         for (at, &name) in names.iter().enumerate().rev() {

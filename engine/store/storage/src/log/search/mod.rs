@@ -118,8 +118,6 @@ pub struct Search {
     pool: Pool<SearchWorker>,
     /// Number of threads that have yet to be started.
     thread_count: usize,
-    /// Blocks and segments outside of these offsets are skipped.
-    offsets: Range<u64>,
     /// The job whose matches are current.
     current: Job,
     step_back_ns: u64,
@@ -187,17 +185,16 @@ impl View {
         let query = Arc::new(query);
         let mut search = Search {
             view: self.clone(),
-            pool: Pool::new(SearchWorker::new(self.clone(), query.clone())),
+            pool: Pool::new(SearchWorker::new(self.clone(), query.clone(), offsets)),
             query,
             pending: Vec::new(),
             progress: SearchProgress { total_records, ..SearchProgress::default() },
             thread_count: 0,
-            offsets: 0..u64::MAX,
             current: Job::default(),
             step_back_ns,
         };
         search.schedule(tasks);
-        search.near(offsets)
+        search
     }
 }
 
@@ -206,12 +203,6 @@ impl Search {
     /// are in [`matched`](Self::matched) instead of the records, and must be wanted oldest first.
     pub fn with_matcher(mut self, matcher: Matcher, thread_count: usize) -> Self {
         (self.pool.local.matcher, self.thread_count) = (matcher, thread_count);
-        self
-    }
-
-    /// Selects only the records with these offsets.
-    pub fn near(mut self, offsets: Range<u64>) -> Self {
-        (self.pool.local.offsets, self.offsets) = (offsets.clone(), offsets);
         self
     }
 
@@ -288,10 +279,9 @@ impl Search {
             let mut count = 0;
             while let Some(next) = self.pending.pop_if(|_| count < wanted_count) {
                 let offsets = next.offsets();
+                let wanted = &self.pool.local.offsets;
                 match next {
-                    _ if !offsets.is_empty()
-                        && (offsets.end <= self.offsets.start || self.offsets.end <= offsets.start) =>
-                    {
+                    _ if !offsets.is_empty() && (offsets.end <= wanted.start || wanted.end <= offsets.start) => {
                         job.tasks.push_back(Task::Skip(offsets.end - offsets.start));
                     }
                     Pending::Task(task) => {

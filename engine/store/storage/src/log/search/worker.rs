@@ -85,6 +85,7 @@ pub(super) struct SearchWorker {
     query: Arc<Query>,
     finder: Finder<'static>,
     pub matcher: Matcher,
+    /// Records, blocks and segments outside of these offsets are skipped.
     pub offsets: Range<u64>,
     decoder: BlockDecoder,
     /// Reads the segments that are not compressed.
@@ -95,11 +96,7 @@ impl Worker for SearchWorker {
     type Job = Job;
 
     fn fork(&self) -> Self {
-        Self {
-            matcher: self.matcher.clone(),
-            offsets: self.offsets.clone(),
-            ..Self::new(self.view.clone(), self.query.clone())
-        }
+        Self { matcher: self.matcher.clone(), ..Self::new(self.view.clone(), self.query.clone(), self.offsets.clone()) }
     }
 
     fn run(&mut self, job: &mut Job) {
@@ -126,17 +123,10 @@ impl Worker for SearchWorker {
 }
 
 impl SearchWorker {
-    pub fn new(view: Arc<View>, query: Arc<Query>) -> Self {
-        let (finder, reader) = (Finder::new(&query.text).into_owned(), Reader::for_search(view.clone()));
-        Self {
-            view,
-            query,
-            finder,
-            matcher: Matcher::default(),
-            offsets: 0..u64::MAX,
-            decoder: BlockDecoder::default(),
-            reader,
-        }
+    pub fn new(view: Arc<View>, query: Arc<Query>, offsets: Range<u64>) -> Self {
+        let finder = Finder::new(&query.text).into_owned();
+        let reader = Reader::for_search(view.clone());
+        Self { view, query, finder, matcher: Matcher::default(), offsets, decoder: BlockDecoder::default(), reader }
     }
 
     fn perform(&mut self, task: Task, job: &mut Job) -> Result<(), StorageError> {
@@ -154,11 +144,8 @@ impl SearchWorker {
                     job.done_records += end - block.header.first_offset;
                     return Ok(());
                 };
-                if self
-                    .open_block(&open, &block)
-                    .and_then(|()| self.search_block(&block.header, end, screened, job))
-                    .is_none()
-                {
+                let opened = self.open_block(&open, &block);
+                if opened.and_then(|()| self.search_block(&block.header, end, screened, job)).is_none() {
                     // This tells an error of the disk from corruption.
                     block.read(&*open.file, &mut self.decoder.body).map_err(StorageError::at(&open.path, "read"))?;
                     job.tasks.push_front(Task::Report(Gap { from: block.header.first_offset, until: end }));
@@ -205,11 +192,8 @@ impl SearchWorker {
                     body.clone_into(&mut self.decoder.body);
                     if !self.query.may_match(&header) {
                         job.done_records += end - header.first_offset;
-                    } else if self
-                        .decoder
-                        .open_verified(&header, None)
-                        .and_then(|()| self.search_block(&header, end, Screened::default(), job))
-                        .is_none()
+                    } else if self.decoder.open_verified(&header, None).is_none()
+                        || self.search_block(&header, end, Screened::default(), job).is_none()
                     {
                         break Gap { from: header.first_offset, until: end };
                     }
