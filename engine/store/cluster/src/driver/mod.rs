@@ -57,7 +57,7 @@ use crate::transport::{
 };
 use commit_notices::CommitNotices;
 use disk_thread::DiskThread;
-use outage::{Opener, Outage};
+use outage::{NodeHost, Opener};
 use raft_thread::{Clock, RaftThread};
 use repair::{RepairThreads, Repairer};
 
@@ -217,19 +217,16 @@ impl Driver {
         options: DriverOptions,
         records: R,
     ) -> Result<(Self, ForwardedEvents), StartError> {
-        let ((stop, stopping), (requests, asked)) = (bounded(0), bounded(REQUESTS));
+        let (stop, stopping) = bounded(0);
         let (opened, result) = sync_channel(1);
-        let channel = (requests.clone(), asked);
         let work = move || {
             let on_start = |started| drop(opened.send(Ok(started)));
-            if let Err(error) = open_and_run(options, records, channel, stopping, on_start) {
+            if let Err(error) = open_and_run(options, records, stopping, on_start) {
                 drop(opened.send(Err(error)));
             }
         };
         let thread = std::thread::Builder::new().name("cluster-raft".into()).spawn(work)?;
-        let (status, forwarder, operator, forwarded) =
-            result.recv().map_err(|_| io::Error::other("the raft thread has panicked"))??;
-        let handle = Handle { requests, status, forwarder, operator };
+        let (handle, forwarded) = result.recv().map_err(|_| io::Error::other("the raft thread has panicked"))??;
         Ok((Self { handle, stop: Some(stop), thread: Some(thread) }, forwarded))
     }
 
@@ -269,9 +266,8 @@ fn lock(directory: &Path) -> Result<File, StartError> {
 fn open_and_run<R: Records + Clone>(
     options: DriverOptions,
     records: R,
-    (to_node, requests): (Sender<Request>, Receiver<Request>),
     stop: Receiver<()>,
-    on_start: impl FnOnce((Arc<ArcSwap<Status>>, Forwarder, Operator, ForwardedEvents)),
+    on_start: impl FnOnce((Handle, ForwardedEvents)),
 ) -> Result<(), StartError> {
     let DriverOptions {
         directory, node: node_options, tick, listener, address, tls, settings, id_scope, protocol, ..
@@ -311,7 +307,8 @@ fn open_and_run<R: Records + Clone>(
         supports_receipts: true,
         id_scope,
     };
-    let (inbox, incoming) = bounded(INBOX_MESSAGES);
+    let (to_inbox, inbox) = bounded(INBOX_MESSAGES);
+    let (to_node, requests) = bounded(REQUESTS);
     let founded = Membership::read(&disk)?.filter(|founded| founded.cluster != 0);
     let ((to_reader, reads), shared, to_raft) = (bounded(READS), maintenance.clone(), to_node.clone());
     // If a queue is full, the response channel is dropped, which the caller sees as an error.
@@ -325,47 +322,32 @@ fn open_and_run<R: Records + Clone>(
     });
     let known = members.clone();
     let transport = TransportOptions { listener, tls, hello, members, founded, entry_bytes_max, seed, notify, operate };
-    let Started { transport, mut peers, forwarder, operator, forwarded } = Transport::start(transport, inbox)?;
+    let Started { transport, mut peers, forwarder, operator, forwarded } = Transport::start(transport, to_inbox)?;
     peers.follow(&known, None);
     let status = Arc::new(ArcSwap::from_pointee(match &node {
         Ok(node) => Status { failure: None, is_catching_up: false, ..Status::of(node, &peers, &transport) },
         Err(cause) => Status::unopened(&identity, known, cause.to_string()),
     }));
-    let (disk, operator_of_handle) = (DiskThread::start(&directory)?, operator.clone());
-    let repairer =
-        Repairer { directory, node: identity.node, maintenance, operator, requests: to_node, stop: stop.clone() };
+    let disk = DiskThread::start(&directory)?;
+    let handle = Handle { requests: to_node.clone(), status: status.clone(), forwarder, operator: operator.clone() };
+    let repairer = Repairer { directory, node: identity.node, maintenance, operator, requests: to_node, stop };
     let _repair_threads = RepairThreads::start(&repairer, reads, options.scrub_bytes_per_s)?;
     // The raft thread reports the tip again in its first cycle, in case the log is opened later.
     node.iter().for_each(|node| applied(node.log(), &node.state().tip));
-    on_start((status.clone(), forwarder, operator_of_handle, forwarded));
-    let outage = Outage {
-        opener: &mut opener,
-        repairer: &repairer,
-        peers: &mut peers,
-        inbox: &incoming,
-        requests: &requests,
-        status: &status,
-    };
-    let Some(node) = node.map_or_else(|cause| outage.run(cause), Some) else { return Ok(()) };
-    let thread = RaftThread {
+    on_start((handle, forwarded));
+    let mut host = NodeHost { opener, repairer, peers, transport, inbox, requests, status };
+    let Some(node) = node.map_or_else(|cause| host.reopen(cause), Some) else { return Ok(()) };
+    run(RaftThread {
         node,
-        opener,
-        repairer,
         disk,
-        peers,
-        transport,
-        inbox: incoming,
-        requests,
-        stop,
+        host,
         applied,
         reported: (Tip::default(), 0),
-        status,
         clock: Clock::new(tick),
         hand_over_time,
         open: VecDeque::new(),
         notices: CommitNotices::default(),
-    };
-    run(thread);
+    });
     Ok(())
 }
 
@@ -391,11 +373,6 @@ fn run<R: Records + Clone>(mut thread: RaftThread<R>) {
     if let Some(why) = &failure {
         tracing::error!("this node has stopped participating in the cluster: {why}");
     }
-    let status = &thread.status;
-    status.store(Arc::new(Status {
-        role: Role::Follower,
-        failure,
-        is_catching_up: false,
-        ..Status::clone(&status.load())
-    }));
+    let last = Status::clone(&thread.host.status.load());
+    thread.host.status.store(Arc::new(Status { role: Role::Follower, failure, is_catching_up: false, ..last }));
 }

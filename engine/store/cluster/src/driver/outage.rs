@@ -19,7 +19,7 @@ use crate::Directory;
 use crate::Records;
 use crate::log::{Archive, Log, OpenError, Retention};
 use crate::node::{Node, NodeOptions, Role, Stopped};
-use crate::transport::{Incoming, Peers};
+use crate::transport::{Incoming, Peers, Transport};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
@@ -54,19 +54,20 @@ impl<R: Records + Clone> Opener<R> {
     }
 }
 
-/// The parts of the raft thread that remain usable while the log is closed.
-pub(crate) struct Outage<'t, R> {
-    pub opener: &'t mut Opener<R>,
-    pub repairer: &'t Repairer,
-    pub peers: &'t mut Peers,
-    pub inbox: &'t Receiver<Incoming>,
-    pub requests: &'t Receiver<Request>,
-    pub status: &'t ArcSwap<Status>,
+/// The parts of the raft thread that outlive a node, and so remain usable while the log is closed.
+pub(crate) struct NodeHost<R> {
+    pub opener: Opener<R>,
+    pub repairer: Repairer,
+    pub peers: Peers,
+    pub transport: Transport,
+    pub inbox: Receiver<Incoming>,
+    pub requests: Receiver<Request>,
+    pub status: Arc<ArcSwap<Status>>,
 }
 
-impl<R: Records + Clone> Outage<'_, R> {
+impl<R: Records + Clone> NodeHost<R> {
     /// Returns the node once its log has been reopened, or `None` if shutdown is requested first.
-    pub fn run(mut self, mut cause: Stopped) -> Option<Node<R>> {
+    pub fn reopen(&mut self, mut cause: Stopped) -> Option<Node<R>> {
         let is_flapping = self.opener.opened_at.elapsed() < STABLE_TIME;
         self.opener.pause = if is_flapping { BACKOFF_MAX.min(self.opener.pause * 2) } else { BACKOFF_MIN };
         let (begun, mut logged) = (Instant::now(), String::new());

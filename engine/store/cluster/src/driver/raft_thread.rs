@@ -11,38 +11,27 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
-use crossbeam_channel::{Receiver, Select, TryRecvError};
+use crossbeam_channel::{Select, TryRecvError};
 
 use super::commit_notices::CommitNotices;
 use super::disk_thread::DiskThread;
-use super::outage::{Opener, Outage};
-use super::repair::Repairer;
+use super::outage::NodeHost;
 use super::status::{CATCHING_UP, Status};
 use super::{Answer, Applied, Kept, Proposed, Request};
 use crate::Records;
 use crate::format::Tip;
 use crate::node::{Node, Place, Refused, Stopped};
-use crate::transport::{Incoming, Peers, Transport};
 
 /// Maximum number of items taken from one queue before moving to the next.
 const BURST: usize = 64;
 
 pub(crate) struct RaftThread<R> {
     pub node: Node<R>,
-    pub opener: Opener<R>,
-    pub repairer: Repairer,
     pub disk: DiskThread,
-    pub peers: Peers,
-    pub transport: Transport,
-    pub inbox: Receiver<Incoming>,
-    pub requests: Receiver<Request>,
-    /// Shutdown signal. No messages are sent; the sender is dropped to request shutdown.
-    pub stop: Receiver<()>,
+    pub host: NodeHost<R>,
     pub applied: Applied,
     /// The tip last reported to `applied`, and the value of [`Log::changes`](crate::Log::changes) at that time.
     pub reported: (Tip, u64),
-    pub status: Arc<ArcSwap<Status>>,
     pub clock: Clock,
     /// How long a leader that is shutting down tries to transfer leadership.
     pub hand_over_time: Duration,
@@ -86,10 +75,8 @@ impl<R: Records + Clone> RaftThread<R> {
         while let Err(cause) = self.participate() {
             self.open.drain(..).for_each(|(_, answer)| answer(Proposed::TermLost));
             // Dropping the old thread waits for its current job.
-            self.disk = DiskThread::start(&self.repairer.directory)?;
-            let Self { opener, repairer, peers, inbox, requests, status, .. } = self;
-            let outage = Outage { opener, repairer, peers, inbox, requests, status };
-            let Some(node) = outage.run(cause) else { break };
+            self.disk = DiskThread::start(&self.host.repairer.directory)?;
+            let Some(node) = self.host.reopen(cause) else { break };
             self.node = node;
         }
         Ok(())
@@ -102,7 +89,7 @@ impl<R: Records> RaftThread<R> {
         let mut ends_at = None;
         loop {
             self.wait(ends_at.is_some());
-            if ends_at.is_none() && self.stop.try_recv() == Err(TryRecvError::Disconnected) {
+            if ends_at.is_none() && self.host.repairer.is_stopping() {
                 self.node.hand_over()?;
                 ends_at = Some(Instant::now() + self.hand_over_time);
             }
@@ -111,20 +98,21 @@ impl<R: Records> RaftThread<R> {
                 self.tick()?;
             }
             for _ in 0..BURST {
-                let Ok(incoming) = self.inbox.try_recv() else { break };
-                if let Some(message) = self.peers.accept_message(incoming) {
+                let Ok(incoming) = self.host.inbox.try_recv() else { break };
+                if let Some(message) = self.host.peers.accept_message(incoming) {
                     self.node.step(message)?;
                     self.collect();
                 }
             }
             for _ in 0..BURST {
-                let Ok(request) = self.requests.try_recv() else { break };
+                let Ok(request) = self.host.requests.try_recv() else { break };
                 self.serve(request)?;
                 self.collect();
             }
             self.report_applied();
             // A node that is stopping may have no later chance to send its notices.
-            self.notices.take_due(ends_at.is_none().then(Instant::now)).for_each(|notice| self.peers.send(notice));
+            let notices = self.notices.take_due(ends_at.is_none().then(Instant::now));
+            notices.for_each(|notice| self.host.peers.send(notice));
             let is_over = |ends_at: Instant| !self.node.must_finish_leading() || Instant::now() >= ends_at;
             if ends_at.is_some_and(is_over) {
                 return Ok(());
@@ -136,10 +124,10 @@ impl<R: Records> RaftThread<R> {
     fn wait(&self, is_stopping: bool) {
         let mut select = Select::new();
         select.recv(&self.disk.done);
-        select.recv(&self.inbox);
-        select.recv(&self.requests);
+        select.recv(&self.host.inbox);
+        select.recv(&self.host.requests);
         if !is_stopping {
-            select.recv(&self.stop);
+            select.recv(&self.host.repairer.stop);
         }
         let _ = select.ready_deadline(self.notices.next_due().map_or(self.clock.next, |due| due.min(self.clock.next)));
     }
@@ -154,23 +142,23 @@ impl<R: Records> RaftThread<R> {
     }
 
     fn tick(&mut self) -> Result<(), Stopped> {
-        if let Some(retention) = self.repairer.maintenance.lock().retention {
+        if let Some(retention) = self.host.repairer.maintenance.lock().retention {
             self.node.set_retention(retention);
         }
-        let corrupt_files = std::mem::take(&mut self.repairer.maintenance.lock().corrupt_files);
+        let corrupt_files = std::mem::take(&mut self.host.repairer.maintenance.lock().corrupt_files);
         for file in corrupt_files {
             tracing::warn!("{file} of the replicated log is corrupt; rewriting it");
             self.node.restore_file(file);
         }
-        let missing_segments = std::mem::take(&mut self.repairer.maintenance.lock().missing_segments);
+        let missing_segments = std::mem::take(&mut self.host.repairer.maintenance.lock().missing_segments);
         missing_segments.into_iter().for_each(|number| self.node.recreate_segment(number));
         self.node.tick(self.clock.now_ns())?;
         self.collect();
-        for node in self.peers.take_unreachable() {
+        for node in self.host.peers.take_unreachable() {
             self.node.note_unreachable(node)?;
             self.collect();
         }
-        self.peers.follow(&self.node.state().members, self.node.leader());
+        self.host.peers.follow(&self.node.state().members, self.node.leader());
         self.publish();
         Ok(())
     }
@@ -249,7 +237,7 @@ impl<R: Records> RaftThread<R> {
     fn collect(&mut self) {
         let output = self.node.take_output();
         let messages = output.messages.into_iter().filter_map(|message| self.notices.filter(message, Instant::now()));
-        messages.for_each(|message| self.peers.send(message));
+        messages.for_each(|message| self.host.peers.send(message));
         if let Some(job) = output.job {
             self.disk.perform(job);
         }
@@ -267,11 +255,11 @@ impl<R: Records> RaftThread<R> {
 
     /// Publishes the node's status to other threads.
     fn publish(&self) {
-        match (self.status.load().is_catching_up, self.node.log().is_catching_up()) {
+        match (self.host.status.load().is_catching_up, self.node.log().is_catching_up()) {
             (false, true) => tracing::error!("{CATCHING_UP}"),
             (true, false) => tracing::info!("this node has caught up and can vote again"),
             _ => {}
         }
-        self.status.store(Arc::new(Status::of(&self.node, &self.peers, &self.transport)));
+        self.host.status.store(Arc::new(Status::of(&self.node, &self.host.peers, &self.host.transport)));
     }
 }
