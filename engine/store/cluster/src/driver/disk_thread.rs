@@ -4,22 +4,21 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::thread::JoinHandle;
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, bounded};
 
+use super::threads::Threads;
 use super::write_times::WriteTimes;
 use crate::Directory;
 use crate::log::Job;
 
 /// Handle to the disk thread. Dropping it waits for the current job, after which nothing writes to the directory.
 pub struct DiskThread {
-    jobs: Option<Sender<Job>>,
+    thread: Threads<Sender<Job>>,
     /// Receives the job number and result of each completed job.
     pub done: Receiver<(u64, io::Result<()>)>,
     pub times: Arc<WriteTimes>,
-    thread: Option<JoinHandle<()>>,
 }
 
 impl DiskThread {
@@ -39,23 +38,12 @@ impl DiskThread {
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("cluster-disk".into()).spawn(work)?;
-        Ok(Self { jobs: Some(jobs), done, times, thread: Some(thread) })
+        Ok(Self { thread: Threads::new(jobs).spawn("cluster-disk", work)?, done, times })
     }
 
     pub fn perform(&self, job: Job) {
         // If the thread has exited, no result arrives, and the node transfers leadership or stops as if the disk had
         // hung.
-        let _ = self.jobs.as_ref().map(|jobs| jobs.send(job));
-    }
-}
-
-impl Drop for DiskThread {
-    fn drop(&mut self) {
-        self.jobs = None;
-        if let Some(thread) = self.thread.take() {
-            // The panic hook has already logged any panic.
-            let _ = thread.join();
-        }
+        let _ = self.thread.sender.as_ref().map(|jobs| jobs.send(job));
     }
 }

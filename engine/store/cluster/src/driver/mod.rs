@@ -19,6 +19,7 @@ mod raft_thread;
 mod repair;
 mod scrub;
 mod status;
+mod threads;
 mod write_times;
 
 pub use crate::maintenance::{Maintenance, RepairTicket};
@@ -33,7 +34,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::sync_channel;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -59,7 +59,8 @@ use commit_notices::CommitNotices;
 use disk_thread::DiskThread;
 use outage::{NodeHost, Opener};
 use raft_thread::{Clock, RaftThread};
-use repair::{RepairThreads, Repairer};
+use repair::Repairer;
+use threads::Threads;
 
 /// Capacity of the raft thread's queue for peer messages. It exceeds the number of messages that a leader can have in
 /// flight to a follower, so messages are dropped only if the thread is stuck.
@@ -202,9 +203,8 @@ impl Handle {
 
 /// A running node. Dropping it stops the node.
 pub struct Driver {
+    _thread: Threads<Sender<()>>,
     handle: Handle,
-    stop: Option<Sender<()>>,
-    thread: Option<JoinHandle<()>>,
 }
 
 impl Driver {
@@ -225,9 +225,9 @@ impl Driver {
                 drop(opened.send(Err(error)));
             }
         };
-        let thread = std::thread::Builder::new().name("cluster-raft".into()).spawn(work)?;
+        let thread = Threads::new(stop).spawn("cluster-raft", work)?;
         let (handle, forwarded) = result.recv().map_err(|_| io::Error::other("the raft thread has panicked"))??;
-        Ok((Self { handle, stop: Some(stop), thread: Some(thread) }, forwarded))
+        Ok((Self { handle, _thread: thread }, forwarded))
     }
 
     pub fn handle(&self) -> &Handle {
@@ -238,16 +238,6 @@ impl Driver {
     /// returns.
     pub fn stop(self) {
         drop(self);
-    }
-}
-
-impl Drop for Driver {
-    fn drop(&mut self) {
-        self.stop = None;
-        if let Some(thread) = self.thread.take() {
-            // The panic hook has already logged any panic.
-            let _ = thread.join();
-        }
     }
 }
 
@@ -331,7 +321,7 @@ fn open_and_run<R: Records + Clone>(
     let disk = DiskThread::start(&directory)?;
     let handle = Handle { requests: to_node.clone(), status: status.clone(), forwarder, operator: operator.clone() };
     let repairer = Repairer { directory, node: identity.node, maintenance, operator, requests: to_node, stop };
-    let _repair_threads = RepairThreads::start(&repairer, reads, options.scrub_bytes_per_s)?;
+    let _repair_threads = repairer.start(reads, options.scrub_bytes_per_s)?;
     // The raft thread reports the tip again in its first cycle, in case the log is opened later.
     node.iter().for_each(|node| applied(node.log(), &node.state().tip));
     on_start((handle, forwarded));

@@ -10,7 +10,6 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded, select};
@@ -19,10 +18,10 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::Request;
+use super::threads::Threads;
 use crate::Directory;
 use crate::decoding;
-use crate::format::Entry;
-use crate::format::Kind;
+use crate::format::{Entry, Kind};
 use crate::log::{Archive, Corruption, MetadataFile, Repairs, Unavailable};
 use crate::maintenance::{Maintenance, RepairTicket};
 use crate::storage::{from_raft, to_raft};
@@ -55,37 +54,24 @@ pub(crate) struct Repairer {
     pub stop: Receiver<()>,
 }
 
-/// Handle to the read, repair and scrub threads. Dropping it stops and joins them.
-pub(crate) struct RepairThreads {
-    stop: Option<Sender<()>>,
-    threads: Vec<JoinHandle<()>>,
-}
-
-impl RepairThreads {
-    pub fn start(repairer: &Repairer, reads: Receiver<ReadRequest>, scrub_bytes_per_s: u64) -> io::Result<Self> {
-        let (stop, stopping) = bounded(0);
-        let [reading, repairing, scrubbing] = [(); 3].map(|()| Repairer { stop: stopping.clone(), ..repairer.clone() });
-        let mut threads = vec![
-            Builder::new().name("cluster-read".into()).spawn(move || reading.serve_reads(&reads))?,
-            Builder::new().name("cluster-repair".into()).spawn(move || repairing.serve_suspects())?,
-        ];
-        if scrub_bytes_per_s > 0 {
-            threads
-                .push(Builder::new().name("cluster-scrub".into()).spawn(move || scrubbing.scrub(scrub_bytes_per_s))?);
-        }
-        Ok(Self { stop: Some(stop), threads })
-    }
-}
-
-impl Drop for RepairThreads {
-    fn drop(&mut self) {
-        self.stop = None;
-        // The panic hook has logged any panic.
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
-    }
-}
-
 impl Repairer {
+    /// Starts the read, repair and scrub threads.
+    pub(super) fn start(
+        &self,
+        reads: Receiver<ReadRequest>,
+        scrub_bytes_per_s: u64,
+    ) -> io::Result<Threads<Sender<()>>> {
+        let (stop, stopping) = bounded(0);
+        let [reading, repairing, scrubbing] = [(); 3].map(|()| Self { stop: stopping.clone(), ..self.clone() });
+        let threads = Threads::new(stop)
+            .spawn("cluster-read", move || reading.serve_reads(&reads))?
+            .spawn("cluster-repair", move || repairing.serve_suspects())?;
+        if scrub_bytes_per_s == 0 {
+            return Ok(threads);
+        }
+        threads.spawn("cluster-scrub", move || scrubbing.scrub(scrub_bytes_per_s))
+    }
+
     pub fn is_stopping(&self) -> bool {
         self.stop.try_recv() == Err(TryRecvError::Disconnected)
     }
