@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
-use tokio::runtime::Builder;
 use tokio::time::timeout;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
@@ -28,7 +27,7 @@ use crate::format::{IDENTITY_FILE, Identity, Member, State, Tip, seal, unseal};
 use crate::log::create;
 use crate::random::random_number;
 use crate::transport::call::ask_founding;
-use crate::transport::connection::{HANDSHAKE_TIMEOUT, listen};
+use crate::transport::connection::{HANDSHAKE_TIMEOUT, listen, new_runtime};
 use crate::transport::wire::peer_server::{Peer, PeerServer};
 use crate::transport::wire::{
     ForwardAnswer, ForwardFrame, Founding, Hello, Membership, NodeState, Operation, RaftFrame,
@@ -132,7 +131,7 @@ fn agree(
     is_wanted: &dyn Fn() -> bool,
     report: &mut dyn FnMut(&str),
 ) -> Result<Agreement, BootstrapError> {
-    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("cluster-net").enable_all().build()?;
+    let runtime = new_runtime()?;
     let own_address = ours.nodes.get(&ours.node).cloned().unwrap_or_default();
     let listed = BTreeSet::from_iter(ours.nodes.values().cloned());
     let hosts = MemberHosts::new(own_address.clone(), move || listed.clone());
@@ -147,7 +146,7 @@ fn agree(
     let agreed = loop {
         let others = ours.nodes.iter().filter(|(node, _)| **node != ours.node);
         let ask = |(node, address): (&u64, &String)| {
-            let asking = ask(tls.clone(), own_address.clone(), address.clone(), ours.clone());
+            let asking = ask_founding(tls.clone(), own_address.clone(), address.clone(), ours.clone());
             (*node, runtime.spawn(async { timeout(HANDSHAKE_TIMEOUT, asking).await }))
         };
         let asked: Vec<_> = others.map(ask).collect();
@@ -178,10 +177,6 @@ fn agree(
     };
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     agreed
-}
-
-async fn ask(tls: Option<PeerTls>, own_address: String, address: String, ours: Founding) -> Result<Founding, String> {
-    ask_founding(tls, &own_address, &address, ours).await
 }
 
 #[derive(Debug, PartialEq)]

@@ -13,12 +13,13 @@ use std::path::{Path, PathBuf};
 
 use eventstream_text::replace::{self, Access};
 use protobuf::Message as _;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+use raft::eraftpb::ConfChangeType;
 
 use crate::Directory;
 use crate::bootstrap;
 use crate::format::{Entry, FORMER_IDS_KEY, IDENTITY_FILE, Identity, Kind, Stamp, State, first_term};
 use crate::log::{Archive, Log, LogOptions, OpenError, Unavailable};
+use crate::node::conf_change;
 use crate::random::random_number;
 
 /// Log options for recovery, which writes a few small entries and deletes nothing.
@@ -64,13 +65,8 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens the directory and reads all its entries. This does not change the node's membership.
-    pub fn open(directory: &Path) -> Result<Self, RecoveryError> {
-        Self::open_with_window(directory, OPTIONS.window_ns)
-    }
-
-    /// Like [`open`](Self::open), but reads only the entries that a node with this deduplication window may read at
-    /// startup. If this function succeeds, the node can therefore start.
+    /// Opens the directory, without changing the node's membership. Reads the entries that a node with this
+    /// deduplication window may read at startup, so if this succeeds, the node can start.
     pub fn open_with_window(directory: &Path, window_ns: u64) -> Result<Self, RecoveryError> {
         if !directory.try_exists()? {
             return Err(OpenError::NoIdentity.into());
@@ -113,9 +109,10 @@ impl Survivor {
         let term = first_term(identity.epoch);
         self.log.set_vote(term, 0);
         // Make this node a voter first. It may be a learner, and raft rejects a configuration without voters.
-        let own = change(ConfChangeType::AddNode, identity.node, State::encode_location(address, identity.directory));
+        let location = State::encode_location(address, identity.directory);
+        let own = conf_change(ConfChangeType::AddNode, identity.node, location);
         let others = self.state.members.keys().filter(|node| **node != identity.node);
-        let removals = others.map(|node| change(ConfChangeType::RemoveNode, *node, Vec::new()));
+        let removals = others.map(|node| conf_change(ConfChangeType::RemoveNode, *node, Vec::new()));
         for change in std::iter::once(own).chain(removals) {
             let (index, data) = (self.log.tip().index + 1, change.write_to_bytes().map_err(io::Error::other)?.into());
             let entry = Entry { changes_members: true, index, term, data, ..Entry::default() };
@@ -129,9 +126,4 @@ impl Survivor {
         }
         Ok(identity)
     }
-}
-
-fn change(change_type: ConfChangeType, node_id: u64, context: Vec<u8>) -> ConfChangeV2 {
-    let single = ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
-    ConfChangeV2 { changes: vec![single].into(), context: context.into(), ..ConfChangeV2::default() }
 }

@@ -143,15 +143,15 @@ impl<R: Records> RaftThread<R> {
 
     fn tick(&mut self) -> Result<(), Stopped> {
         if let Some(retention) = self.host.repairer.maintenance.lock().retention {
-            self.node.set_retention(retention);
+            self.node.log_mut().set_retention(retention);
         }
         let corrupt_files = std::mem::take(&mut self.host.repairer.maintenance.lock().corrupt_files);
         for file in corrupt_files {
             tracing::warn!("{file} of the replicated log is corrupt; rewriting it");
-            self.node.restore_file(file);
+            self.node.log_mut().restore_file(file);
         }
         let missing_segments = std::mem::take(&mut self.host.repairer.maintenance.lock().missing_segments);
-        missing_segments.into_iter().for_each(|number| self.node.recreate_segment(number));
+        missing_segments.into_iter().for_each(|number| self.node.log_mut().recreate_segment(number));
         self.node.tick(self.clock.now_ns())?;
         self.collect();
         for node in self.host.peers.take_unreachable() {

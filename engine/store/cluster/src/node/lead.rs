@@ -55,6 +55,12 @@ pub enum Change {
     },
 }
 
+/// Returns raft's form of a change to one member. `context` is the member's encoded location, or empty.
+pub(crate) fn conf_change(change_type: ConfChangeType, node_id: u64, context: Vec<u8>) -> ConfChangeV2 {
+    let single = ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
+    ConfChangeV2 { changes: vec![single].into(), context: context.into(), ..ConfChangeV2::default() }
+}
+
 /// The reason why a proposal was rejected.
 #[derive(Debug)]
 pub enum Refused {
@@ -319,14 +325,7 @@ impl<R: Records> Node<R> {
             }
             Change::Remove { node } => (*node, ConfChangeType::RemoveNode, Vec::new()),
         };
-        let mut single = ConfChangeSingle::new();
-        single.node_id = node;
-        single.set_change_type(kind);
-        let mut change = ConfChangeV2::new();
-        change.mut_changes().push(single);
-        change.context = home.into();
-        let context = self.stamp(Kind::Members, 0);
-        let proposed = self.raft.propose_conf_change(context, change);
+        let proposed = self.raft.propose_conf_change(self.stamp(Kind::Members, 0), conf_change(kind, node, home));
         self.note_proposed(proposed, 0, 0)
     }
 

@@ -17,6 +17,7 @@ mod replay;
 mod tests;
 mod view;
 
+pub(crate) use lead::conf_change;
 pub use lead::{Change, Claim, Place, Refused};
 pub use view::Role;
 
@@ -31,7 +32,7 @@ use crate::Directory;
 use crate::Records;
 use crate::format::{Identity, State};
 use crate::ids::CommittedIds;
-use crate::log::{Job, Log, LogOptions, MetadataFile, OpenError, Retention};
+use crate::log::{Job, Log, LogOptions, OpenError};
 use crate::safeguard::{Safeguard, is_enabled};
 use crate::storage::RaftLog;
 use lead::Lead;
@@ -170,6 +171,11 @@ impl<R: Records> Node<R> {
         &self.raft.store().0
     }
 
+    /// Returns the log, for changes that raft need not know of. Their writes become part of the next job.
+    pub(crate) fn log_mut(&mut self) -> &mut Log {
+        &mut self.raft.mut_store().0
+    }
+
     pub fn term(&self) -> u64 {
         self.raft.raft.term
     }
@@ -213,21 +219,6 @@ impl<R: Records> Node<R> {
         self.propose_timestamp();
         self.apply_retention();
         self.process()
-    }
-
-    /// Sets the retention policy, which takes effect at the next tick.
-    pub fn set_retention(&mut self, retention: Retention) {
-        self.raft.mut_store().0.set_retention(retention);
-    }
-
-    /// Rewrites a corrupt metadata file from memory, as part of the next job.
-    pub(crate) fn restore_file(&mut self, file: MetadataFile) {
-        self.raft.mut_store().0.restore_file(file);
-    }
-
-    /// Recreates a deleted segment as an empty file, as part of the next job.
-    pub(crate) fn recreate_segment(&mut self, number: u64) {
-        self.raft.mut_store().0.recreate_segment(number);
     }
 
     /// Applies retention. Log time advances only with new entries, so idle time is added to let segments age.

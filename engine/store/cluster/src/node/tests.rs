@@ -72,7 +72,7 @@ fn the_last_events_of_a_quiet_stream_expire_on_time() {
     const SECOND_NS: u64 = 1_000_000_000;
     let disk = made(1, members(&[1], &[]));
     let mut node = open(&disk);
-    node.set_retention(Retention { bytes: u64::MAX, age_ns: Some(100 * SECOND_NS) });
+    node.log_mut().set_retention(Retention { bytes: u64::MAX, age_ns: Some(100 * SECOND_NS) });
     for second in 0..400 {
         node.tick(second * SECOND_NS).unwrap();
         if second == 200 {

@@ -38,12 +38,12 @@ async fn open(tls: Option<PeerTls>, own_address: &str, address: &str) -> Result<
 /// Asks the node at `address` for its identity and its cluster. The error is a message for the operator.
 pub async fn ask_founding(
     tls: Option<PeerTls>,
-    own_address: &str,
-    address: &str,
+    own_address: String,
+    address: String,
     ours: Founding,
 ) -> Result<Founding, String> {
     let has_tls = tls.is_some();
-    let called = PeerClient::new(open(tls, own_address, address).await?).found(ours).await;
+    let called = PeerClient::new(open(tls, &own_address, &address).await?).found(ours).await;
     called.map(tonic::Response::into_inner).map_err(|status| explain(&status, has_tls))
 }
 

@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use eventstream_net::tls::Terms;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
@@ -127,6 +127,11 @@ async fn connect_from(own_address: &str, address: &str) -> io::Result<TcpStream>
     Err(failure)
 }
 
+/// Starts the thread on which all connections run.
+pub fn new_runtime() -> io::Result<Runtime> {
+    Builder::new_multi_thread().worker_threads(1).thread_name("cluster-net").enable_all().build()
+}
+
 /// A stream of incoming connections for the gRPC server.
 pub type Connections = ReceiverStream<io::Result<Box<dyn Connection>>>;
 
@@ -155,12 +160,9 @@ async fn accept(
 ) {
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     while let Ok(place) = handshakes.clone().acquire_owned().await {
-        let (socket, remote) = match listener.accept().await {
-            Ok(connection) => connection,
-            Err(_) => {
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-                continue;
-            }
+        let Ok((socket, remote)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
+            continue;
         };
         let host = remote.ip().to_canonical();
         let (tls, members, refusals, accepted) = (tls.clone(), members.clone(), refusals.clone(), accepted.clone());

@@ -107,7 +107,8 @@ impl Caller {
     async fn run(self, mut messages: mpsc::Receiver<Message>, mut random: Rng) {
         let mut failures = 0;
         loop {
-            let last_error = match self.call().await {
+            let greeted = timeout(HANDSHAKE_TIMEOUT, self.greet()).await;
+            let last_error = match greeted.unwrap_or_else(|_| Err("it is not responding".into())) {
                 Ok((frames, answers)) => {
                     failures = 0;
                     self.state.set_last_error(self.node, &self.address, None);
@@ -131,10 +132,6 @@ impl Caller {
     }
 
     /// Connects and exchanges `Hello` messages. The error is a message for the operator.
-    async fn call(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
-        timeout(HANDSHAKE_TIMEOUT, self.greet()).await.unwrap_or_else(|_| Err("it is not responding".into()))
-    }
-
     async fn greet(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
         let channel = self.shared.open(&self.address).await?;
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);

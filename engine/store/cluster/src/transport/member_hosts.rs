@@ -65,9 +65,8 @@ impl MemberHosts {
     /// Returns the hosts of the members that the `nodes` know.
     async fn ask(&self, nodes: BTreeSet<String>) -> BTreeSet<IpAddr> {
         let ask = |address: String| {
-            let own_address = self.own_address.clone();
             let ours = Founding { protocol: PROTOCOL, ..Founding::default() };
-            timeout(LOOKUP_TIMEOUT, async move { ask_founding(None, &own_address, &address, ours).await })
+            timeout(LOOKUP_TIMEOUT, ask_founding(None, self.own_address.clone(), address, ours))
         };
         let asked = JoinSet::from_iter(nodes.into_iter().filter(|node| *node != self.own_address).map(ask));
         let replies = asked.join_all().await.into_iter().flatten().flatten();

@@ -54,7 +54,6 @@ use tokio::sync::{mpsc, watch};
 use tonic::transport::Server;
 
 use crate::format::{Members, POSITIONS_BYTES_MAX};
-use program_calls::ProgramCalls;
 use receive::Receiver;
 use take::FORWARDED_AHEAD;
 use wire::peer_server::PeerServer;
@@ -108,7 +107,9 @@ struct TransportState {
     members: ArcSwap<Members>,
     /// Configured addresses by node id, which override those in the log.
     addresses: ArcSwap<BTreeMap<u64, String>>,
-    program_calls: ProgramCalls,
+    /// Both ends of the queue of requests for this node's application.
+    program_calls: Sender<ProgramCall>,
+    waiting_calls: crossbeam_channel::Receiver<ProgramCall>,
     program_note: ArcSwap<bytes::Bytes>,
     count_dead_letters: std::sync::OnceLock<program_calls::CountDeadLetters>,
     inbox: Sender<Incoming>,
@@ -183,11 +184,8 @@ impl Transport {
     pub fn start(options: TransportOptions, inbox: Sender<Incoming>) -> io::Result<Started> {
         let TransportOptions { listener, tls, hello, members, founded, entry_bytes_max, seed, notify, operate } =
             options;
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("cluster-net")
-            .enable_all()
-            .build()?;
+        let runtime = connection::new_runtime()?;
+        let (program_calls, waiting_calls) = crossbeam_channel::bounded(program_calls::QUEUE_DEPTH);
         let (forwarded, events) = mpsc::channel(FORWARDED_AHEAD);
         let shared = Arc::new(TransportState {
             hello,
@@ -195,7 +193,8 @@ impl Transport {
             message_bytes_max: entry_bytes_max.max(POSITIONS_BYTES_MAX) + ENVELOPE_BYTES,
             members: ArcSwap::from_pointee(members),
             addresses: ArcSwap::default(),
-            program_calls: ProgramCalls::new(),
+            program_calls,
+            waiting_calls,
             program_note: ArcSwap::default(),
             count_dead_letters: Default::default(),
             inbox,
@@ -227,7 +226,7 @@ impl Transport {
             let _context = runtime.enter();
             Forwarder::start(shared.clone(), seed)
         };
-        let operator = Operator::new(runtime.handle().clone(), shared.clone());
+        let operator = Operator { runtime: runtime.handle().clone(), shared: shared.clone() };
         let peers = Peers::new(runtime.handle().clone(), shared.clone(), seed);
         let transport = Self { runtime: Some(runtime), shared };
         Ok(Started { transport, peers, forwarder, operator, forwarded: ForwardedEvents(events) })

@@ -12,13 +12,13 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
-use super::TransportState;
 use super::call::ask_founding;
 use super::connection::HANDSHAKE_TIMEOUT;
 use super::hello::PROTOCOL;
 use super::wire::operation::What;
 use super::wire::peer_client::PeerClient;
 use super::wire::{Founding, Membership, NodeState, Operation};
+use super::{ProgramCall, TransportState};
 use crate::format::Members;
 
 /// Request timeout. A response takes longer than this only if there is no quorum.
@@ -66,10 +66,6 @@ pub struct Operator {
 }
 
 impl Operator {
-    pub(super) fn new(runtime: Handle, shared: Arc<TransportState>) -> Self {
-        Self { runtime, shared }
-    }
-
     /// Sends a request to all of `nodes` concurrently, and waits for every response. `nodes` may include this node.
     pub fn ask(&self, nodes: &[u64], what: Option<What>) -> Vec<(u64, Result<NodeState, Objection>)> {
         let begin = |node: &u64| {
@@ -128,7 +124,8 @@ impl TransportState {
     pub(super) async fn operate(&self, what: Option<What>) -> Operated {
         let (answer, answered) = oneshot::channel();
         match what {
-            Some(What::ProgramRequest(request)) => self.program_calls.push(request, answer),
+            // If the queue is full, the response channel is dropped.
+            Some(What::ProgramRequest(request)) => _ = self.program_calls.try_send(ProgramCall { request, answer }),
             Some(What::ProgramNote(_)) => {
                 return Ok(NodeState { program_response: self.program_note.load().slice(..), ..NodeState::default() });
             }
@@ -140,7 +137,7 @@ impl TransportState {
 
     async fn ask_newcomer(&self, node: u64, address: &str) -> Result<u64, String> {
         let ours = Founding { protocol: PROTOCOL, node: self.hello.node, ..Founding::default() };
-        let asked = ask_founding(self.tls.clone(), &self.hello.address, address, ours).await;
+        let asked = ask_founding(self.tls.clone(), self.hello.address.clone(), address.to_owned(), ours).await;
         let theirs = asked.map_err(|why| format!("{address}: {why}"))?;
         if theirs.node != node {
             return Err(format!("{address} belongs to node {}: set cluster.node to {node} on that host", theirs.node));

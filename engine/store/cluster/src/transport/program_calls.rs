@@ -4,7 +4,6 @@
 //! - **Overload**: if the queue is full, the request fails and the caller may retry.
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, Sender, bounded};
 use tokio::sync::oneshot;
 use tonic::Status;
 
@@ -13,7 +12,7 @@ use super::wire::operation::What;
 use super::{Operated, Operator};
 
 /// Queue capacity. Each node has at most one request in flight.
-const QUEUE_DEPTH: usize = 16;
+pub(super) const QUEUE_DEPTH: usize = 16;
 
 /// Returns the number of dead letters that the application holds, if it knows.
 pub(super) type CountDeadLetters = Box<dyn Fn() -> Option<u64> + Send + Sync>;
@@ -21,29 +20,14 @@ pub(super) type CountDeadLetters = Box<dyn Fn() -> Option<u64> + Send + Sync>;
 /// A request from the application on this or another node.
 pub struct ProgramCall {
     pub request: Bytes,
-    response: oneshot::Sender<Operated>,
+    pub(super) answer: oneshot::Sender<Operated>,
 }
 
 impl ProgramCall {
     pub fn respond(self, outcome: Result<Vec<u8>, String>) {
         let state = |response: Vec<u8>| NodeState { program_response: response.into(), ..NodeState::default() };
         // The caller may have timed out.
-        let _ = self.response.send(outcome.map(state).map_err(Status::unavailable));
-    }
-}
-
-/// Queue of requests for this node's application.
-pub(super) struct ProgramCalls(Sender<ProgramCall>, Receiver<ProgramCall>);
-
-impl ProgramCalls {
-    pub fn new() -> Self {
-        let (sender, receiver) = bounded(QUEUE_DEPTH);
-        Self(sender, receiver)
-    }
-
-    /// Queues a request, or drops `response` if the queue is full.
-    pub fn push(&self, request: Bytes, response: oneshot::Sender<Operated>) {
-        let _ = self.0.try_send(ProgramCall { request, response });
+        let _ = self.answer.send(outcome.map(state).map_err(Status::unavailable));
     }
 }
 
@@ -77,6 +61,6 @@ impl Operator {
 
     /// Returns the next request for this node's application, if any.
     pub fn take_program_call(&self) -> Option<ProgramCall> {
-        self.shared.program_calls.1.try_recv().ok()
+        self.shared.waiting_calls.try_recv().ok()
     }
 }

@@ -84,22 +84,12 @@ pub struct ForwardedEvents(pub(super) mpsc::Receiver<Forwarded>);
 impl ForwardedEvents {
     /// Waits for the next batch. Returns `None` once the node has shut down.
     pub fn recv(&mut self) -> Option<Forwarded> {
-        loop {
-            let next = self.0.blocking_recv()?;
-            if next.is_wanted() {
-                return Some(next);
-            }
-        }
+        std::iter::from_fn(|| self.0.blocking_recv()).find(Forwarded::is_wanted)
     }
 
     /// Returns the next batch without blocking, if there is one.
     pub fn try_recv(&mut self) -> Option<Forwarded> {
-        loop {
-            let next = self.0.try_recv().ok()?;
-            if next.is_wanted() {
-                return Some(next);
-            }
-        }
+        std::iter::from_fn(|| self.0.try_recv().ok()).find(Forwarded::is_wanted)
     }
 }
 
@@ -122,12 +112,9 @@ pub async fn take(
         };
         let arrival = transit.arrival(&waited, Instant::now());
         let is_resent = batch.numbering.is_some_and(|numbering| numbering.is_resent);
-        let sequence = batch.numbering.map(|Numbering { node, run, first, count, acknowledged, .. }| Sequence {
-            node,
-            run,
-            first,
-            count,
-            acknowledged,
+        let sequence = batch.numbering.map(|numbering| {
+            let Numbering { node, run, first, count, acknowledged, .. } = numbering;
+            Sequence { node, run, first, count, acknowledged }
         });
         let forwarded = Forwarded {
             events: batch.events,

@@ -106,7 +106,7 @@ fn committed_ids_are_remembered_after_a_restart() {
 #[test]
 fn a_learner_that_is_recovered_leads_alone_at_its_new_address() {
     let directory = make_among(&[(1, true), (2, true), (9, false)], &[]);
-    let identity = Survivor::open(directory.path()).unwrap().recover("127.0.0.1:7001").unwrap();
+    let identity = Survivor::open_with_window(directory.path(), u64::MAX).unwrap().recover("127.0.0.1:7001").unwrap();
     assert!(identity.cluster != 1 && identity.epoch == 2, "{identity:?}");
     let mut node = open(directory.path());
     assert_eq!(epoch_of(lead(&mut node, &DiskThread::new(directory.path()))), 2);
@@ -128,7 +128,7 @@ fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
     // Simulate an interruption after only the new identity was written.
     std::fs::write(directory.path().join(IDENTITY_FILE), Identity { cluster: 2, epoch: 2, ..first }.encode()).unwrap();
     log_one(1);
-    Survivor::open(directory.path()).unwrap().recover("127.0.0.1:7000").unwrap();
+    Survivor::open_with_window(directory.path(), u64::MAX).unwrap().recover("127.0.0.1:7000").unwrap();
     let node = log_one(2);
     let mut extents = node.log().extents(&node.state().tip);
     extents.retain(|extent| extent.next_offset > extent.first_offset);
@@ -138,7 +138,9 @@ fn an_interrupted_recovery_mixes_no_epochs_and_can_be_repeated() {
 
 #[test]
 fn only_a_member_with_a_log_can_be_recovered() {
-    let refusal = |directory: &Path| Survivor::open(directory).err().expect("recovery should fail").to_string();
+    let refusal = |directory: &Path| {
+        Survivor::open_with_window(directory, u64::MAX).err().expect("recovery should fail").to_string()
+    };
     for (members, removed, why) in [(&[(1, true)][..], &[9][..], "was removed"), (&[], &[], "has not received any")] {
         let directory = make_among(members, removed);
         assert!(refusal(directory.path()).contains(why), "{}", refusal(directory.path()));
