@@ -34,7 +34,7 @@ use eventstream_metrics::{Counter, Counters};
 
 pub use self::failed::FailedIds;
 use self::resent::ReceiptCheck;
-use super::batch::{EXPIRED, Statuses};
+use super::batch::{EXPIRED, EncodedStatus, encode_status};
 use super::id_scope::IdScope;
 use super::link::{NodeLink, PipelineState};
 use super::promise::Answers;
@@ -80,7 +80,7 @@ struct OpenBatch {
     sequence: Option<Sequence>,
     receipt_check: ReceiptCheck,
     progress: BatchProgress,
-    statuses: Statuses,
+    statuses: Vec<EncodedStatus>,
     /// Number of events that have not completed.
     left: usize,
     is_claiming: bool,
@@ -97,7 +97,7 @@ impl OpenBatch {
 
     fn end(&mut self, event: usize, status: AckStatus) {
         self.progress.set(event, Stage::Ended);
-        self.statuses.set(event, status);
+        self.statuses[event] = encode_status(status);
         self.left -= 1;
     }
 }
@@ -219,7 +219,7 @@ impl Admission {
                 sequence,
                 receipt_check,
                 progress,
-                statuses: Statuses::new(events),
+                statuses: vec![EncodedStatus::default(); events],
                 left: events,
                 is_claiming: false,
                 claim_at: 0,
@@ -416,7 +416,7 @@ impl Admission {
     fn answer(&mut self) {
         for batch in self.open.iter_mut().filter(|batch| batch.left == 0) {
             if let Some(forwarded) = batch.forwarded.take() {
-                forwarded.answer(std::mem::take(&mut batch.statuses).into_bytes().into());
+                forwarded.answer(std::mem::take(&mut batch.statuses).into_flattened().into());
             }
         }
         self.open.retain(|batch| batch.left > 0);

@@ -32,31 +32,17 @@ pub const fn frame_bytes(body: usize) -> usize {
     LENGTH_BYTES + body
 }
 
-/// The statuses of a batch's events, in batch order.
-#[derive(Debug, Default)]
-pub(crate) struct Statuses(Vec<u8>);
+/// One event's part of a response. It is all zeros until the event has completed.
+pub(crate) type EncodedStatus = [u8; 2];
 
-impl Statuses {
-    /// Creates a response for `events` events, with all statuses unset.
-    pub fn new(events: usize) -> Self {
-        Self(vec![0; 2 * events])
-    }
+pub(crate) const fn encode_status(status: AckStatus) -> EncodedStatus {
+    [status.status, status.reason]
+}
 
-    pub fn set(&mut self, event: usize, status: AckStatus) {
-        if let Some(place) = self.0.get_mut(2 * event..2 * event + 2) {
-            place.copy_from_slice(&[status.status, status.reason]);
-        }
-    }
-
-    pub fn into_bytes(self) -> Vec<u8> {
-        self.0
-    }
-
-    /// Returns the status of one event in a response. A missing status means that the leader could not parse the event.
-    pub fn of(answer: &[u8], event: usize) -> AckStatus {
-        match answer.get(2 * event..2 * event + 2) {
-            Some([status, reason]) if (*status, *reason) != (0, 0) => AckStatus { status: *status, reason: *reason },
-            _ => AckStatus::lost(eventstream_metrics::LostReason::LogRefused),
-        }
+/// Returns the status of one event in a response. A missing status means that the leader could not parse the event.
+pub(crate) fn decode_status(answer: &[u8], event: usize) -> AckStatus {
+    match answer.as_chunks().0.get(event) {
+        None | Some([0, 0]) => AckStatus::lost(eventstream_metrics::LostReason::LogRefused),
+        Some(&[status, reason]) => AckStatus { status, reason },
     }
 }

@@ -29,7 +29,7 @@ use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, DeadLetterReason};
 use eventstream_storage::format::rows::FramePrinter;
 
-use super::batch::{BATCH_BYTES, EXPIRED, Statuses, frame_bytes, frames_of, push_frame};
+use super::batch::{BATCH_BYTES, EXPIRED, decode_status, frame_bytes, frames_of, push_frame};
 use super::input_clock::{Date, InputClock};
 use super::link::{NodeLink, PipelineState};
 use super::promise::Answers;
@@ -70,10 +70,10 @@ pub struct ForwardingSpec {
     pub waker: Waker,
 }
 
-/// A batch of events that is being filled.
+/// A batch of events. Its frames are a vector while it is being filled.
 #[derive(Default)]
-struct Batch {
-    frames: Vec<u8>,
+struct Batch<F = Bytes> {
+    frames: F,
     /// The ack request of each event, if it has one.
     requests: Vec<Option<AckRequest>>,
     /// Number of events that have no id.
@@ -82,24 +82,15 @@ struct Batch {
     date: Date,
     /// Whether the events are replays of dead letters that failed, which the leader must handle despite their ids.
     is_replay: bool,
-}
-
-impl Batch {
-    fn close(self) -> ClosedBatch {
-        let Self { frames, requests, without_id, date, is_replay } = self;
-        ClosedBatch { frames: frames.into(), requests, without_id, date, is_replay, is_expired: false }
-    }
-}
-
-/// A closed batch that is queued for the node or awaiting a response.
-struct ClosedBatch {
-    frames: Bytes,
-    requests: Vec<Option<AckRequest>>,
-    without_id: u32,
-    date: Date,
-    is_replay: bool,
     /// Whether the leader rejected these events as too old.
     is_expired: bool,
+}
+
+impl Batch<Vec<u8>> {
+    fn close(self) -> Batch {
+        let Self { frames, requests, without_id, date, is_replay, is_expired } = self;
+        Batch { frames: frames.into(), requests, without_id, date, is_replay, is_expired }
+    }
 }
 
 /// The agent that forwards replicated events to the leader.
@@ -107,19 +98,19 @@ pub struct Forwarding {
     spec: ForwardingSpec,
     releaser: Releaser,
     printer: FramePrinter,
-    filling: Batch,
+    filling: Batch<Vec<u8>>,
     /// The time from which `filling` is sent even if many batches are outstanding.
     close_at: Nanos,
     /// Batches that the node has not accepted yet, oldest first.
-    queued: VecDeque<ClosedBatch>,
+    queued: VecDeque<Batch>,
     input_clock: InputClock,
     log_time_ns: u64,
     /// The sent batches, in order. The front batch has the number `first`. An entry becomes `None` when its response
     /// arrives.
-    sent: VecDeque<Option<ClosedBatch>>,
+    sent: VecDeque<Option<Batch>>,
     first: u64,
     /// Batches to dead-letter, each with the index of the next event to process.
-    abandoned: VecDeque<(ClosedBatch, usize)>,
+    abandoned: VecDeque<(Batch, usize)>,
     answers: Answers<u64, Bytes>,
     /// Total size of all events that this agent holds.
     held_bytes: usize,
@@ -260,27 +251,26 @@ impl Forwarding {
         count
     }
 
-    fn end(&mut self, batch: ClosedBatch, answer: &[u8]) -> usize {
+    fn end(&mut self, batch: Batch, answer: &[u8]) -> usize {
         let events = batch.requests.len();
-        let mut expired = Batch::default();
+        let mut expired = Batch::<Vec<u8>> { is_expired: true, ..Batch::default() };
         for (event, (request, frame)) in batch.requests.into_iter().zip(frames_of(&batch.frames)).enumerate() {
-            let status = Statuses::of(answer, event);
+            let status = decode_status(answer, event);
             if status == EXPIRED {
                 expired.frames.extend_from_slice(frame);
                 expired.requests.push(request);
             } else if let Some(request) = request {
                 let has_moved =
                     request.replayed().is_some() && status.ended() == Ended::DeadLettered && !status.is_duplicate();
-                self.spec
-                    .acks
-                    .acknowledge(request, if has_moved { AckStatus::DEAD_LETTERED_BY_LEADER } else { status });
+                let status = if has_moved { AckStatus::DEAD_LETTERED_BY_LEADER } else { status };
+                self.spec.acks.acknowledge(request, status);
             }
         }
         let forwarded = events - expired.requests.len();
         self.counters.add(Counter::EVENTS_FORWARDED, forwarded as u64);
         self.forget(batch.frames.len() - expired.frames.len(), forwarded);
         if forwarded < events {
-            self.abandoned.push_back((ClosedBatch { is_expired: true, ..expired.close() }, 0));
+            self.abandoned.push_back((expired.close(), 0));
         }
         events
     }
@@ -344,7 +334,7 @@ impl Forwarding {
 
     /// Dead-letters as many events from `batch` as fit, starting at index `from`. Returns the number of events
     /// dead-lettered.
-    fn dead_letter_from(&mut self, batch: &mut ClosedBatch, from: usize) -> usize {
+    fn dead_letter_from(&mut self, batch: &mut Batch, from: usize) -> usize {
         let count = self.spec.dead_letters.fits(batch.requests.len() - from, self.now);
         let slot = if count > 0 { self.spec.pool.acquire() } else { None };
         let Some(mut slot) = slot else { return 0 };
