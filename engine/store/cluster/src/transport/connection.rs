@@ -1,7 +1,7 @@
 //! Connections between nodes, which TLS or the caller's address authenticates.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::server::Connected;
+use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use super::{MemberHosts, Refusals};
 
@@ -61,30 +61,26 @@ impl PeerTls {
 
 /// An established connection.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {
-    fn remote(&self) -> Remote;
+    fn socket(&self) -> &TcpStream;
 }
 
-/// The remote address of a connection, if known.
-#[derive(Clone, Copy, Debug)]
-pub struct Remote(pub Option<SocketAddr>);
-
 impl Connection for TcpStream {
-    fn remote(&self) -> Remote {
-        Remote(self.peer_addr().ok())
+    fn socket(&self) -> &TcpStream {
+        self
     }
 }
 
 impl Connection for TlsStream<TcpStream> {
-    fn remote(&self) -> Remote {
-        self.get_ref().0.remote()
+    fn socket(&self) -> &TcpStream {
+        self.get_ref().0
     }
 }
 
 impl Connected for Box<dyn Connection> {
-    type ConnectInfo = Remote;
+    type ConnectInfo = TcpConnectInfo;
 
-    fn connect_info(&self) -> Remote {
-        self.remote()
+    fn connect_info(&self) -> TcpConnectInfo {
+        self.socket().connect_info()
     }
 }
 

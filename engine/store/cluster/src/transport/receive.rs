@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::connection::{HANDSHAKE_TIMEOUT, Remote};
+use super::connection::HANDSHAKE_TIMEOUT;
 use super::hello::rejection_reason;
 use super::take::take;
 use super::wire::forward_answer::Content as Answered;
@@ -52,7 +52,7 @@ impl Peer for Receiver {
     type ForwardStream = UnboundedReceiverStream<Result<ForwardAnswer, Status>>;
 
     async fn raft(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<Self::RaftStream>, Status> {
-        let remote = request.extensions().get::<Remote>().and_then(|remote| remote.0);
+        let remote = request.remote_addr();
         let mut frames = request.into_inner();
         let Some(Content::Hello(theirs)) = first(&mut frames).await?.and_then(|frame| frame.content) else {
             return Err(Status::invalid_argument("the first frame must be a Hello message"));
@@ -75,7 +75,7 @@ impl Peer for Receiver {
         &self,
         request: Request<Streaming<ForwardFrame>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        let remote = request.extensions().get::<Remote>().and_then(|remote| remote.0);
+        let remote = request.remote_addr();
         let mut frames = request.into_inner();
         let Some(Forwarded::Hello(theirs)) = first(&mut frames).await?.and_then(|frame| frame.content) else {
             return Err(Status::invalid_argument("the first frame must be a Hello message"));
@@ -99,7 +99,7 @@ impl Peer for Receiver {
     }
 
     async fn operate(&self, request: Request<Operation>) -> Result<Response<NodeState>, Status> {
-        let remote = request.extensions().get::<Remote>().and_then(|remote| remote.0);
+        let remote = request.remote_addr();
         let Operation { hello, what } = request.into_inner();
         self.admit(&hello.ok_or_else(|| Status::invalid_argument("the request has no Hello message"))?, remote)?;
         self.0.operate(what).await.map(Response::new)

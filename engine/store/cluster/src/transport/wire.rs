@@ -14,7 +14,8 @@ mod tests {
     fn the_generated_code_is_up_to_date() {
         let directory = tempfile::tempdir().unwrap();
         let files = protox::compile(["proto/peer.proto"], ["proto"]).unwrap();
-        tonic_prost_build::configure().out_dir(&directory).btree_map(".").bytes(".").compile_fds(files).unwrap();
+        let builder = tonic_prost_build::configure().build_transport(false);
+        builder.out_dir(&directory).btree_map(".").bytes(".").compile_fds(files).unwrap();
         let generated = fs::read_to_string(directory.path().join(GENERATED)).unwrap();
         let committed = format!("proto/{GENERATED}");
         if fs::read_to_string(&committed).ok().as_ref() != Some(&generated) {
