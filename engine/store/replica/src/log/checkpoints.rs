@@ -102,13 +102,13 @@ impl Log {
         let checkpoint = Checkpoint { before, last_position, index, ids };
         let (file, bytes) = (Checkpoint::file(&segment.name), checkpoint.encode());
         self.checkpoint = PendingCheckpoint::after(&checkpoint, file_bytes + bytes.len() as u64);
-        self.plan.write_cache_afterwards(file.as_str().into(), file_bytes, bytes);
+        self.plan.afterwards.write_cache(&file, file_bytes, bytes);
         self.checkpoint_files.insert(file);
         // Delete the files that the next startup will not read. Their names sort by segment number.
         if let Some(oldest) = self.segments.get(self.segments_before_window(state.tip.time_ns)) {
             let kept = self.checkpoint_files.split_off(&Checkpoint::file(&oldest.name));
             let old = std::mem::replace(&mut self.checkpoint_files, kept);
-            old.into_iter().for_each(|file| self.plan.remove_afterwards(file.into()));
+            old.into_iter().for_each(|file| self.plan.afterwards.remove(&file));
         }
     }
 }

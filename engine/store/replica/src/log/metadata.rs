@@ -74,8 +74,8 @@ impl Log {
         if let Some(segment) = self.segments.iter().find(|segment| segment.name.number == number) {
             // Writes that still go to the deleted file must fail at their sync.
             self.plan.finish_segment();
-            self.plan.write_file(segment.file.clone(), Vec::new());
-            self.plan.sync_names();
+            self.plan.main.write_file(&segment.file, Vec::new());
+            self.plan.main.sync_names();
         }
     }
 
@@ -84,20 +84,20 @@ impl Log {
         match file {
             MetadataFile::Identity => {
                 let bytes = self.identity.encode();
-                self.plan.truncate_afterwards(IDENTITY_FILE.into(), bytes.len() as u64);
-                self.plan.write_file(IDENTITY_FILE.into(), bytes);
+                self.plan.afterwards.truncate(IDENTITY_FILE, bytes.len() as u64);
+                self.plan.main.write_file(IDENTITY_FILE, bytes);
             }
             MetadataFile::Vote => {
                 // Create the file in case it is missing.
-                self.plan.write_file(VOTE_FILE.into(), Vec::new());
-                self.plan.write_vote(&self.vote);
+                self.plan.main.write_file(VOTE_FILE, Vec::new());
+                self.plan.main.write_vote(&self.vote);
             }
             MetadataFile::OldestIndex => {
                 let index = Index { resets: true, state: self.base.clone(), ..Index::default() };
-                self.plan.remove_afterwards(Index::file(self.base_number).into());
-                self.plan.write_file_afterwards(Index::file(self.base_number).into(), index.encode());
+                self.plan.afterwards.remove(&Index::file(self.base_number));
+                self.plan.afterwards.write_file(&Index::file(self.base_number), index.encode());
             }
         }
-        self.plan.sync_names_afterwards();
+        self.plan.afterwards.sync_names();
     }
 }

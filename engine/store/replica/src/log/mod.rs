@@ -24,7 +24,6 @@ pub use plan::Job;
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use fastrand::Rng;
 
@@ -173,7 +172,7 @@ impl Log {
         let number = self.next_job;
         self.next_job += 1;
         self.synced = self.tip().index;
-        self.plan.overwrite_afterwards(SYNCED_FILE.into(), self.synced_record());
+        self.plan.afterwards.overwrite(SYNCED_FILE, self.synced_record());
         Some(std::mem::take(&mut self.plan).into_job(number))
     }
 
@@ -186,8 +185,8 @@ impl Log {
     /// term.
     pub fn note_loss(&mut self, term: u64) {
         self.lost_in_term = Some(term);
-        self.plan.write_file(CATCHING_UP_FILE.into(), Vec::new());
-        self.plan.sync_names();
+        self.plan.main.write_file(CATCHING_UP_FILE, Vec::new());
+        self.plan.main.sync_names();
     }
 
     /// Returns whether the log is still catching up after losing entries. It has caught up once it receives an entry
@@ -206,7 +205,7 @@ impl Log {
         let has_changed = (self.vote.term, self.vote.candidate) != (term, candidate);
         if has_changed {
             self.vote = Vote { number: self.vote.number + 1, term, candidate };
-            self.plan.write_vote(&self.vote);
+            self.plan.main.write_vote(&self.vote);
         }
         has_changed
     }
@@ -219,8 +218,8 @@ impl Log {
         entries.into_iter().for_each(|entry| self.append_one(entry, commit));
         let term = self.tip().term;
         if self.lost_in_term.take_if(|lost| *lost < term).is_some() {
-            self.plan.remove_afterwards(CATCHING_UP_FILE.into());
-            self.plan.sync_names_afterwards();
+            self.plan.afterwards.remove(CATCHING_UP_FILE);
+            self.plan.afterwards.sync_names();
         }
     }
 
@@ -263,7 +262,7 @@ impl Log {
         self.plan.finish_segment();
         if let Some(last) = self.segments.back() {
             // Release the unused preallocated space.
-            self.plan.truncate_afterwards(last.file.clone(), last.end);
+            self.plan.afterwards.truncate(&last.file, last.end);
         }
         let before = self.tip();
         let name = SegmentName { number: self.next_number, base_index: before.index + 1, salt: self.random.u32(..) };
@@ -284,7 +283,7 @@ impl Log {
         let position = first.position;
         self.tail_bytes -= self.tail.drain(kept..).map(|item| item.bytes()).sum::<usize>();
         while let Some(last) = self.segments.pop_back_if(|last| last.name.base_index >= index) {
-            self.plan.remove_afterwards(last.file);
+            self.plan.afterwards.remove(&last.file);
         }
         let last_tip = self.tip();
         if let Some(segment) = self.segments.back_mut().filter(|segment| segment.last.index >= index) {
@@ -301,17 +300,17 @@ impl Log {
     /// Discards the log and restarts it from a snapshot sent by the leader.
     pub fn restore(&mut self, state: State) {
         self.plan.finish_segment();
-        self.orphans.drain(..).for_each(|file| self.plan.remove_afterwards(file.into()));
+        self.orphans.drain(..).for_each(|file| self.plan.afterwards.remove(&file));
         for segment in self.segments.drain(..) {
-            self.plan.remove_afterwards(segment.file);
-            self.plan.remove_afterwards(Index::file(segment.name.number).into());
+            self.plan.afterwards.remove(&segment.file);
+            self.plan.afterwards.remove(&Index::file(segment.name.number));
         }
-        self.plan.remove_afterwards(Index::file(self.base_number).into());
+        self.plan.afterwards.remove(&Index::file(self.base_number));
         self.base_number = self.next_number;
         self.next_number += 1;
         let index = Index { resets: true, state: state.clone(), ..Index::default() };
-        self.plan.write_file(Index::file(self.base_number).into(), index.encode());
-        self.plan.sync_names();
+        self.plan.main.write_file(&Index::file(self.base_number), index.encode());
+        self.plan.main.sync_names();
         (self.is_open, self.indexed, self.synced) = (false, 0, state.tip.index);
         self.changes += 1;
         self.checkpoint = PendingCheckpoint::default();
@@ -347,7 +346,7 @@ impl Log {
         let segment = &mut self.segments[self.indexed];
         let index =
             Index { resets: false, state: state.clone(), end: segment.end, marks: segment.marks.clone(), terms };
-        self.plan.write_file_afterwards(Index::file(segment.name.number).into(), index.encode());
+        self.plan.afterwards.write_file(&Index::file(segment.name.number), index.encode());
         segment.index = Some(index);
         self.indexed += 1;
     }
@@ -379,14 +378,13 @@ impl Log {
             self.indexed -= 1;
             self.changes += 1;
             bytes -= oldest.end;
-            let file: Arc<str> = Index::file(oldest.name.number).into();
             // Rewrite the index file: it becomes the node's only base state, and may never have reached the disk.
-            self.plan.write_file_afterwards(file, index.encode());
-            self.plan.sync_names_afterwards();
-            self.orphans.drain(..).for_each(|file| self.plan.remove_afterwards(file.into()));
-            self.plan.remove_afterwards(oldest.file);
-            self.plan.sync_names_afterwards();
-            self.plan.remove_afterwards(Index::file(self.base_number).into());
+            self.plan.afterwards.write_file(&Index::file(oldest.name.number), index.encode());
+            self.plan.afterwards.sync_names();
+            self.orphans.drain(..).for_each(|file| self.plan.afterwards.remove(&file));
+            self.plan.afterwards.remove(&oldest.file);
+            self.plan.afterwards.sync_names();
+            self.plan.afterwards.remove(&Index::file(self.base_number));
             (self.base, self.base_number) = (index.state, oldest.name.number);
             self.forget_before_base();
         }

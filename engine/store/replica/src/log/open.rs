@@ -49,14 +49,14 @@ pub(super) fn corrupt<T>(what: impl Into<String>) -> Result<T, OpenError> {
 pub fn create(disk: &mut Directory, identity: &Identity, state: &State) -> io::Result<()> {
     let mut plan = Plan::default();
     let index = Index { resets: true, state: state.clone(), ..Index::default() };
-    plan.write_file(Index::file(0).into(), index.encode());
+    plan.main.write_file(&Index::file(0), index.encode());
     let vote = Vote { number: 0, term: state.tip.term, candidate: 0 }.encode();
     let mut copies = vec![0; VOTE_COPY_POSITIONS[1] as usize + Vote::BYTES];
     VOTE_COPY_POSITIONS.iter().for_each(|at| copies[*at as usize..][..Vote::BYTES].copy_from_slice(&vote));
-    plan.write_file(VOTE_FILE.into(), copies);
-    plan.sync_names();
-    plan.write_file(IDENTITY_FILE.into(), identity.encode());
-    plan.sync_names();
+    plan.main.write_file(VOTE_FILE, copies);
+    plan.main.sync_names();
+    plan.main.write_file(IDENTITY_FILE, identity.encode());
+    plan.main.sync_names();
     plan.into_job(0).perform(disk)
 }
 
@@ -111,18 +111,18 @@ impl Log {
         }
         log.load_tail(commit.min(survey.synced), last.index)?;
         // Unfinished segments would look like corruption once a later segment exists.
-        survey.unfinished.into_iter().for_each(|file| log.plan.remove(file.into()));
-        log.plan.sync_names();
-        log.plan.write_vote(&log.vote);
+        survey.unfinished.into_iter().for_each(|file| log.plan.main.remove(&file));
+        log.plan.main.sync_names();
+        log.plan.main.write_vote(&log.vote);
         // Rewrite the base state, because it may exist only in the page cache and the node cannot start without it.
-        log.plan.write_file(Index::file(log.base_number).into(), survey.base.encode());
-        log.plan.sync_names();
+        log.plan.main.write_file(&Index::file(log.base_number), survey.base.encode());
+        log.plan.main.sync_names();
         log.rewrite_tail(survey.synced + 1, commit);
-        survey.obsolete.into_iter().for_each(|file| log.plan.remove_afterwards(file.into()));
-        log.plan.sync_names_afterwards();
+        survey.obsolete.into_iter().for_each(|file| log.plan.afterwards.remove(&file));
+        log.plan.afterwards.sync_names();
         // Sync the file this time, so that its old contents cannot reappear after entries were lost.
-        log.plan.write_file_afterwards(SYNCED_FILE.into(), log.synced_record());
-        log.plan.sync_names_afterwards();
+        log.plan.afterwards.write_file(SYNCED_FILE, log.synced_record());
+        log.plan.afterwards.sync_names();
         if let Some(job) = log.take_job() {
             job.perform(disk)?;
         }
@@ -145,8 +145,8 @@ impl Log {
             // These files would become valid again once the files that supersede them are deleted. File names sort by
             // number.
             let older = survey.obsolete.into_iter().filter(|file| *file < Index::file(log.base_number));
-            older.for_each(|file| log.plan.remove(file.into()));
-            log.plan.sync_names();
+            older.for_each(|file| log.plan.main.remove(&file));
+            log.plan.main.sync_names();
         }
         Ok(log.plan.into_job(0).perform(disk)?)
     }

@@ -45,47 +45,96 @@ impl Job {
     }
 }
 
+/// Operations in the order in which they run.
+#[derive(Debug, Default)]
+pub(super) struct Operations(Vec<Operation>);
+
+impl Operations {
+    /// Writes and syncs an entire small file.
+    pub fn write_file(&mut self, file: &str, bytes: Vec<u8>) {
+        self.0.push(Operation::Create { file: file.into(), preallocate_bytes: 0 });
+        self.write_and_sync(file, 0, bytes);
+    }
+
+    fn write_and_sync(&mut self, file: &str, position: u64, bytes: Vec<u8>) {
+        self.0.push(Operation::Write { file: file.into(), position, bytes });
+        self.0.push(Operation::Sync { file: file.into() });
+    }
+
+    /// Writes and syncs each copy of the vote, one after the other, so that a power failure can corrupt at most one.
+    pub fn write_vote(&mut self, vote: &Vote) {
+        for (copy, position) in (0..).zip(VOTE_COPY_POSITIONS) {
+            if is_enabled(Safeguard::BothVoteCopies) || vote.number % 2 == copy {
+                self.write_and_sync(VOTE_FILE, position, vote.encode());
+            }
+        }
+    }
+
+    /// Overwrites the start of a file without a sync.
+    pub fn overwrite(&mut self, file: &str, bytes: Vec<u8>) {
+        self.0.push(Operation::Write { file: file.into(), position: 0, bytes });
+    }
+
+    /// Writes to a file that only shortens the next startup. It is not synced, and a failure does not stop the node.
+    pub fn write_cache(&mut self, file: &str, position: u64, bytes: Vec<u8>) {
+        self.0.push(Operation::WriteCache { file: file.into(), position, bytes });
+    }
+
+    pub fn truncate(&mut self, file: &str, length: u64) {
+        self.0.push(Operation::Truncate { file: file.into(), length });
+    }
+
+    pub fn remove(&mut self, file: &str) {
+        self.0.push(Operation::Remove { file: file.into() });
+    }
+
+    /// Syncs the directory. Between two removals, this keeps a power failure from undoing only the first.
+    pub fn sync_names(&mut self) {
+        self.0.push(Operation::SyncNames);
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    operations: Vec<Operation>,
+    pub main: Operations,
     /// The segment that has pending writes but no sync scheduled yet.
     unsynced: Option<Arc<str>>,
     /// The pending header of a segment created by this plan.
     header: Option<(Arc<str>, Vec<u8>)>,
-    /// Cleanup operations that run after the rest of the job.
-    afterwards: Vec<Operation>,
+    /// Operations that run once the rest of the job is durable: cleanup, and a segment's index file, which must not be
+    /// written until the job has created the following segment.
+    pub afterwards: Operations,
 }
 
 impl Plan {
     pub fn is_empty(&self) -> bool {
-        self.operations.is_empty() && self.afterwards.is_empty()
+        self.main.0.is_empty() && self.afterwards.0.is_empty()
     }
 
     /// Starts a new segment. The header is written only after the first entries are durable. This ensures that a
     /// partial segment left by a power failure never supersedes existing entries.
     pub fn begin_segment(&mut self, file: Arc<str>, preallocate_bytes: u64, header: Vec<u8>) {
         self.finish_segment();
-        self.operations.push(Operation::Create { file: file.clone(), preallocate_bytes });
+        self.main.0.push(Operation::Create { file: file.clone(), preallocate_bytes });
         self.header = Some((file, header));
     }
 
     /// Plans a sync of everything written to the current segment so far.
     pub fn finish_segment(&mut self) {
         if let Some(file) = self.unsynced.take() {
-            self.operations.push(Operation::Sync { file });
+            self.main.0.push(Operation::Sync { file });
         }
         if let Some((file, bytes)) = self.header.take() {
             debug_assert_eq!(bytes.len(), HEADER_BYTES);
-            self.operations.push(Operation::SyncNames);
-            self.operations.push(Operation::Write { file: file.clone(), position: 0, bytes });
-            self.operations.push(Operation::Sync { file });
+            self.main.sync_names();
+            self.main.write_and_sync(&file, 0, bytes);
         }
     }
 
     /// Plans a write of the bytes that `encode` appends, merging it with the previous write if they are contiguous.
     pub fn write<T>(&mut self, file: &Arc<str>, position: u64, encode: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         self.unsynced = Some(file.clone());
-        if let Some(Operation::Write { file: last, position: start, bytes }) = self.operations.last_mut()
+        if let Some(Operation::Write { file: last, position: start, bytes }) = self.main.0.last_mut()
             && last == file
             && *start + bytes.len() as u64 == position
         {
@@ -93,75 +142,13 @@ impl Plan {
         }
         let mut bytes = Vec::new();
         let encoded = encode(&mut bytes);
-        self.operations.push(Operation::Write { file: file.clone(), position, bytes });
+        self.main.0.push(Operation::Write { file: file.clone(), position, bytes });
         encoded
-    }
-
-    /// Plans writing and syncing an entire small file.
-    pub fn write_file(&mut self, file: Arc<str>, bytes: Vec<u8>) {
-        self.operations.extend(whole_file(file, bytes));
-    }
-
-    /// Like `write_file`, but runs at the end of the job. Used for a segment's index file, which must not be written
-    /// until the job has created the following segment.
-    pub fn write_file_afterwards(&mut self, file: Arc<str>, bytes: Vec<u8>) {
-        self.afterwards.extend(whole_file(file, bytes));
-    }
-
-    pub fn sync_names(&mut self) {
-        self.operations.push(Operation::SyncNames);
-    }
-
-    /// Schedules a write and sync of each copy of the vote, one after the other, so that a power failure can corrupt at
-    /// most one copy.
-    pub fn write_vote(&mut self, vote: &Vote) {
-        let file: Arc<str> = VOTE_FILE.into();
-        for (copy, position) in (0..).zip(VOTE_COPY_POSITIONS) {
-            if is_enabled(Safeguard::BothVoteCopies) || vote.number % 2 == copy {
-                self.operations.push(Operation::Write { file: file.clone(), position, bytes: vote.encode() });
-                self.operations.push(Operation::Sync { file: file.clone() });
-            }
-        }
-    }
-
-    pub fn remove(&mut self, file: Arc<str>) {
-        self.operations.push(Operation::Remove { file });
-    }
-
-    /// Overwrites the start of a file without a sync, once everything else is durable.
-    pub fn overwrite_afterwards(&mut self, file: Arc<str>, bytes: Vec<u8>) {
-        self.afterwards.push(Operation::Write { file, position: 0, bytes });
-    }
-
-    /// Writes to a file that only shortens the next startup. It is not synced, and a failure does not stop the node.
-    pub fn write_cache_afterwards(&mut self, file: Arc<str>, position: u64, bytes: Vec<u8>) {
-        self.afterwards.push(Operation::WriteCache { file, position, bytes });
-    }
-
-    pub fn truncate_afterwards(&mut self, file: Arc<str>, length: u64) {
-        self.afterwards.push(Operation::Truncate { file, length });
-    }
-
-    pub fn remove_afterwards(&mut self, file: Arc<str>) {
-        self.afterwards.push(Operation::Remove { file });
-    }
-
-    /// Plans a directory sync between two removals, so that a power failure cannot undo the first but keep the second.
-    pub fn sync_names_afterwards(&mut self) {
-        self.afterwards.push(Operation::SyncNames);
     }
 
     pub fn into_job(mut self, number: u64) -> Job {
         self.finish_segment();
-        self.operations.append(&mut self.afterwards);
-        Job { number, operations: self.operations }
+        self.main.0.append(&mut self.afterwards.0);
+        Job { number, operations: self.main.0 }
     }
-}
-
-fn whole_file(file: Arc<str>, bytes: Vec<u8>) -> [Operation; 3] {
-    [
-        Operation::Create { file: file.clone(), preallocate_bytes: 0 },
-        Operation::Write { file: file.clone(), position: 0, bytes },
-        Operation::Sync { file },
-    ]
 }
