@@ -71,8 +71,8 @@ impl Survivor {
         if !directory.try_exists()? {
             return Err(OpenError::NoIdentity.into());
         }
-        let (mut disk, reader) = (Directory::new(directory)?, Directory::new(directory)?);
-        let (log, commit) = Log::open(&mut disk, reader, LogOptions { window_ns, ..OPTIONS }, random_number())?;
+        let mut disk = Directory::new(directory)?;
+        let (log, commit) = Log::open(&mut disk, LogOptions { window_ns, ..OPTIONS }, random_number())?;
         let mut state = log.state_before_window(commit);
         log.walk(state.tip.index + 1, log.tip().index, |head, payload, _| {
             state.apply(head.kind, payload);

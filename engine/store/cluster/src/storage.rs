@@ -7,11 +7,13 @@ use crate::Log;
 use crate::format::{Entry, State};
 use crate::safeguard::{Safeguard, is_enabled};
 
-pub(crate) struct RaftLog(pub Log);
+/// The log, and the state that raft starts with.
+pub(crate) struct RaftLog(pub Log, pub State);
 
 impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let (vote, start) = self.0.initial();
+        let Self(log, start) = self;
+        let vote = log.vote();
         // Raft refuses to start with a commit index that is not within the log.
         let commit = if is_enabled(Safeguard::StartWithinLog) { start.tip.index } else { 0 };
         let hard_state = HardState { term: vote.term, vote: vote.candidate, commit, ..HardState::default() };

@@ -16,7 +16,7 @@ use eventstream_disk::{Disk, DiskFile, RealDisk};
 /// before syncing them. The limit is needed because a log can have more segments than the process has file descriptors.
 const OPEN_MAX: usize = 4;
 
-/// Another `Directory` with the same path may read the files concurrently.
+/// A [reader](Self::reader) may use the files concurrently.
 pub struct Directory {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -48,6 +48,11 @@ impl Directory {
 
     pub fn on(disk: Arc<dyn Disk>, path: &Path) -> Self {
         Self { disk, path: path.to_owned(), open: VecDeque::new() }
+    }
+
+    /// Returns another handle to the same directory.
+    pub(crate) fn reader(&self) -> Self {
+        Self::on(self.disk.clone(), &self.path)
     }
 
     fn file(&mut self, name: &str) -> io::Result<&mut OpenFile> {

@@ -47,8 +47,7 @@ impl<R: Records + Clone> Opener<R> {
 
     pub fn open(&mut self, directory: &Path) -> Result<Node<R>, OpenError> {
         self.options.seed = self.options.seed.wrapping_add(1);
-        let (mut disk, reader) = (Directory::new(directory)?, Directory::new(directory)?);
-        let node = Node::open(&mut disk, reader, self.records.clone(), self.options.clone())?;
+        let node = Node::open(&mut Directory::new(directory)?, self.records.clone(), self.options.clone())?;
         self.opened_at = Instant::now();
         Ok(node)
     }
@@ -158,10 +157,7 @@ impl<R: Records + Clone> NodeHost<R> {
         let configured = Retention { bytes: options.retention_bytes, age_ns: None };
         let retention = self.repairer.maintenance.lock().retention.unwrap_or(configured);
         let idle_ns = u64::try_from(idle.as_nanos()).unwrap_or(u64::MAX);
-        let trim = || {
-            let reader = Directory::new(directory)?;
-            Log::trim(&mut Directory::new(directory)?, reader, options.clone(), (retention, idle_ns))
-        };
+        let trim = || Log::trim(&mut Directory::new(directory)?, options.clone(), retention, idle_ns);
         let failed = trim().err().map_or_else(String::new, |error| format!(" (retention failed: {error})"));
         format!(
             "the node will rejoin once {} bytes are free: free up disk space, or lower cluster.retention_bytes \

@@ -127,15 +127,14 @@ pub struct Node<R> {
 }
 
 impl<R: Records> Node<R> {
-    /// Opens the node's directory. `disk` is used only during this call. `reader` must read the same files.
-    pub fn open(disk: &mut Directory, reader: Directory, records: R, options: NodeOptions) -> Result<Self, OpenError> {
-        let (mut log, commit) = Log::open(disk, reader, options.log.clone(), options.seed)?;
+    /// Opens the node's directory. `disk` is used only during this call.
+    pub fn open(disk: &mut Directory, records: R, options: NodeOptions) -> Result<Self, OpenError> {
+        let (mut log, commit) = Log::open(disk, options.log.clone(), options.seed)?;
         let (state, ids) = replay::replay(&mut log, commit, &records, &options)?;
-        log.set_start(state.clone());
         let (id, random) = (log.identity().node, Rng::with_seed(options.seed ^ 0x5eed));
-        let raft =
-            RawNode::new(&config(id, commit, &options), RaftLog(log), &slog::Logger::root(slog::Discard, slog::o!()))
-                .map_err(|error| OpenError::Corrupt(error.to_string()))?;
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raft = RawNode::new(&config(id, commit, &options), RaftLog(log, state.clone()), &logger)
+            .map_err(|error| OpenError::Corrupt(error.to_string()))?;
         let mut this = Self {
             raft,
             records,

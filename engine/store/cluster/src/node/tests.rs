@@ -30,7 +30,7 @@ fn made(id: u64, members: Members) -> SimulatedDisk {
 }
 
 fn open(disk: &SimulatedDisk) -> TestNode {
-    Node::open(&mut disk.directory(), disk.directory(), TestRecords, options()).unwrap()
+    Node::open(&mut disk.directory(), TestRecords, options()).unwrap()
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn startup_after_a_crash_has_all_ids_and_reads_only_the_last_entries() {
     // Also returns the number of bytes read.
     let start = || {
         let before = disk.read_bytes();
-        let mut node = Node::open(&mut disk.directory(), disk.directory(), TestRecords, options.clone()).unwrap();
+        let mut node = Node::open(&mut disk.directory(), TestRecords, options.clone()).unwrap();
         while !node.is_leader() {
             node.tick(0).unwrap();
             work(&mut node);
@@ -160,7 +160,7 @@ fn entry(index: u64, removed: Option<u64>) -> Entry {
 fn deadlocked() -> [TestNode; 2] {
     let node = |id, last: u64, commit, term| {
         let disk = made(id, members(&[1, 2], &[]));
-        let mut log = Log::open(&mut disk.directory(), disk.directory(), options().log, 1).unwrap().0;
+        let mut log = Log::open(&mut disk.directory(), options().log, 1).unwrap().0;
         log.set_vote(term, 0);
         log.append((2..=last).map(|index| entry(index, (index == 3).then_some(1))).collect(), commit);
         log.take_job().unwrap().perform(&mut disk.directory()).unwrap();

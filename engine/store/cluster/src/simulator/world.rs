@@ -411,13 +411,13 @@ impl<'p> World<'p> {
         let stops_in = (!self.is_healed && self.random.u64(..10) == 0).then(|| 1 + self.random.u32(..12));
         machine.disk.stop_in(stops_in);
         let options = NodeOptions { seed: self.random.u64(..), ..self.options.clone() };
-        let (mut disk, reader) = (machine.disk.directory(), machine.disk.directory());
+        let mut disk = machine.disk.directory();
         if self.random.u64(..4) == 0 {
             // Ignore errors here, because opening the log reports them.
             let retention = Retention { bytes: options.log.retention_bytes / 2, age_ns: None };
-            let _ = Log::trim(&mut disk, machine.disk.directory(), options.log.clone(), (retention, 0));
+            let _ = Log::trim(&mut disk, options.log.clone(), retention, 0);
         }
-        let opened = Node::open(&mut disk, reader, TestRecords, options);
+        let opened = Node::open(&mut disk, TestRecords, options);
         machine.disk.stop_in(None);
         match opened {
             Ok(node) => {

@@ -18,7 +18,7 @@ pub struct Record {
 
 fn open(directory: &Path) -> Log {
     let disk = || Directory::new(directory).unwrap();
-    Log::open(&mut disk(), disk(), options(SEGMENT_BYTES).log, 1).unwrap().0
+    Log::open(&mut disk(), options(SEGMENT_BYTES).log, 1).unwrap().0
 }
 
 /// Returns the index of the first retained entry.

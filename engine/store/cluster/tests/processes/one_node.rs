@@ -20,8 +20,8 @@ const TICK_NS: u64 = 1_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn open(directory: &Path) -> Node<Plain> {
-    let (mut disk, reader) = (Directory::new(directory).unwrap(), Directory::new(directory).unwrap());
-    Node::open(&mut disk, reader, Plain, options(4096)).unwrap()
+    let mut disk = Directory::new(directory).unwrap();
+    Node::open(&mut disk, Plain, options(4096)).unwrap()
 }
 
 /// Runs disk jobs on a separate thread, as in production.

@@ -94,8 +94,6 @@ pub struct Log {
     /// The latest term in which this node may have acknowledged entries that are now missing from its log. `None`
     /// unless the node is catching up.
     lost_in_term: Option<u64>,
-    /// The state that raft starts with.
-    start: State,
     /// The state before the first retained entry. `base_number` identifies the index file that stores it.
     base: State,
     base_number: u64,

@@ -80,17 +80,12 @@ fn read_vote(disk: &Directory) -> Result<Vote, OpenError> {
 }
 
 impl Log {
-    /// Opens a node's directory. `reader` is used to read the same files later, while jobs run on `disk`.
-    pub fn open(
-        disk: &mut Directory,
-        reader: Directory,
-        options: LogOptions,
-        seed: u64,
-    ) -> Result<(Self, u64), OpenError> {
+    /// Opens a node's directory, and returns the log with its commit index. `disk` is used only during this call.
+    pub fn open(disk: &mut Directory, options: LogOptions, seed: u64) -> Result<(Self, u64), OpenError> {
         // Check the identity first, so that an emptied directory is not reported as corrupt.
         read_identity(disk)?;
         let survey = Survey::of(disk, Strictness::Strict)?;
-        let mut log = Self::load(&survey, reader, options, seed)?;
+        let mut log = Self::load(&survey, disk.reader(), options, seed)?;
         if let Some(lost) = &survey.lost_start {
             tracing::error!(
                 target: "eventstream_cluster::log::open",
@@ -133,12 +128,12 @@ impl Log {
     /// on the time since the last entry was written.
     pub fn trim(
         disk: &mut Directory,
-        reader: Directory,
         options: LogOptions,
-        (retention, idle_ns): (Retention, u64),
+        retention: Retention,
+        idle_ns: u64,
     ) -> Result<(), OpenError> {
         let survey = Survey::of(disk, Strictness::Strict)?;
-        let mut log = Self::load(&survey, reader, options, 0)?;
+        let mut log = Self::load(&survey, disk.reader(), options, 0)?;
         log.retention = retention;
         log.delete_old(survey.last().time_ns.saturating_add(idle_ns));
         if log.base_number != survey.base_number {
@@ -167,7 +162,6 @@ impl Log {
             unreadable: RefCell::new(None),
             vote,
             lost_in_term: None,
-            start: State::default(),
             before_tail: survey.base.state.tip,
             before_tail_end: 0,
             base: survey.base.state.clone(),
@@ -228,10 +222,5 @@ impl Log {
         let kept_ns = self.options.window_ns.saturating_mul(2);
         let indexed = self.segments.iter().take(self.indexed);
         indexed.take_while(|segment| segment.last.time_ns.saturating_add(kept_ns) < now_ns).count()
-    }
-
-    /// Sets the state that raft starts with.
-    pub fn set_start(&mut self, state: State) {
-        self.start = state;
     }
 }

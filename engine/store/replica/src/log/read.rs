@@ -5,9 +5,8 @@ use super::{Log, OpenError};
 use crate::format::{Entry, Head, State, Vote};
 
 impl Log {
-    /// Returns the vote and the state that raft starts with.
-    pub fn initial(&self) -> (&Vote, &State) {
-        (&self.vote, &self.start)
+    pub fn vote(&self) -> &Vote {
+        &self.vote
     }
 
     /// Returns the state before the first retained entry.

@@ -228,17 +228,16 @@ fn starts_equal(source: &SourceFile, copy: &Path, bytes: u64, target: &Target) -
 /// Checks that a node could open the copy, and reports its corrupt entries.
 fn verify(target: &mut Target) -> Result<(), StorageError> {
     let path = target.path(CLUSTER);
-    let open = || Directory::new(&path).map_err(StorageError::at(&path, "open"));
+    let mut disk = Directory::new(&path).map_err(StorageError::at(&path, "open"))?;
     // Trimming without limits opens the log, and deletes nothing.
     let options = LogOptions { segment_bytes: u64::MAX, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
-    let trimmed = Log::trim(&mut open()?, open()?, options, (Retention { bytes: u64::MAX, age_ns: None }, 0));
-    match trimmed {
+    match Log::trim(&mut disk, options, Retention { bytes: u64::MAX, age_ns: None }, 0) {
         Ok(_) => {}
         // The intact entries and the other streams are still worth having.
         Err(error @ OpenError::Corrupt(_)) => target.report(CLUSTER, error.to_string()),
         Err(error) => return Err(StorageError::invalid(&path, "verify", error.to_string())),
     }
-    let found = survey_replicated(&path)?.check(&open()?, 0..=u64::MAX, |_, _| true);
+    let found = survey_replicated(&path)?.check(&disk, 0..=u64::MAX, |_, _| true);
     for corruption in found.map_err(StorageError::at(&path, "read"))?.iter().filter(|found| !found.is_lost) {
         target.report(&name_of(&corruption.file), corruption.to_string());
     }

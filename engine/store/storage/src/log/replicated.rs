@@ -290,8 +290,7 @@ mod tests {
 
         fn open(scratch: &TempDir, options: NodeOptions) -> Self {
             let mut disk = Directory::new(scratch.path()).unwrap();
-            let reader = Directory::new(scratch.path()).unwrap();
-            let node = Node::open(&mut disk, reader, EventRecords { epoch: 1 }, options).unwrap();
+            let node = Node::open(&mut disk, EventRecords { epoch: 1 }, options).unwrap();
             let mut this = Self { node, disk, ticks: 0 };
             while !this.node.is_leader() {
                 this.tick();

@@ -58,7 +58,7 @@ fn write_cluster(path: &Path) {
     let state = |tip| State { tip, ..State::default() };
     let identity = Identity { cluster: 1, node: 1, epoch: 1, directory: 1 };
     eventstream_replica::create(&mut disk(), &identity, &state(Tip { index: 1, term: 1, ..Tip::default() })).unwrap();
-    let mut log = Log::open(&mut disk(), disk(), CLUSTER_OPTIONS, 5).unwrap().0;
+    let mut log = Log::open(&mut disk(), CLUSTER_OPTIONS, 5).unwrap().0;
     for index in 2..14 {
         let context = Stamp { kind: format::Kind::Events, events: 1, time_ns: index }.encode().into();
         let entry = format::Entry { index, term: 1, data: vec![7; 40].into(), context, ..Default::default() };
@@ -179,9 +179,9 @@ fn deleted_consumers_and_expired_entries_are_not_faults() {
     source.replace("subscriptions/filters", "").unwrap();
     fs::remove_file(source.subscriptions().join("added")).unwrap();
     let disk = || Directory::new(&source.path().join(CLUSTER)).unwrap();
-    Log::trim(&mut disk(), disk(), CLUSTER_OPTIONS, (Retention { bytes: 0, age_ns: None }, 100)).unwrap();
+    Log::trim(&mut disk(), CLUSTER_OPTIONS, Retention { bytes: 0, age_ns: None }, 100).unwrap();
     // A start writes the last entries to a new segment.
-    Log::open(&mut disk(), disk(), CLUSTER_OPTIONS, 6).unwrap();
+    Log::open(&mut disk(), CLUSTER_OPTIONS, 6).unwrap();
     assert_eq!(fixture.back_up(&|_| {}).corruption, [""; 0]);
     assert_eq!(read_tree(&fixture.target().join("subscriptions")), read_tree(&source.subscriptions()));
     assert!(verifies(&fixture.target()) && survey_replicated(&fixture.target().join(CLUSTER)).unwrap().first() > 2);
