@@ -3,7 +3,7 @@
 //! Each segment has a file to which they are appended. It is only a cache: it is never synced or backed up, and older
 //! releases ignore it. A checkpoint describes committed entries, which never change, so it cannot become wrong.
 
-use super::fields::{Fields, put_u32, put_u64, seal, unseal};
+use super::fields::{Fields, put_prefixed, put_u64, seal, unseal};
 use super::{Index, SegmentName, Tip};
 
 const VERSION: u8 = 1;
@@ -38,20 +38,20 @@ impl Checkpoint {
         let mut body = vec![VERSION];
         self.before.encode(&mut body);
         put_u64(&mut body, self.last_position);
-        put_bytes(&mut body, &self.index.encode());
+        put_prefixed(&mut body, &self.index.encode());
         body.extend_from_slice(&self.ids.bytes);
         let mut bytes = Vec::new();
-        put_bytes(&mut bytes, &seal(body));
+        put_prefixed(&mut bytes, &seal(body));
         bytes
     }
 
     /// Decodes the checkpoint at the start of `bytes`, and returns it with its size.
     pub fn decode(bytes: &[u8]) -> Option<(Self, usize)> {
         let mut rest = Fields(bytes);
-        let mut fields = unseal(take_bytes(&mut rest)?)?;
+        let mut fields = unseal(rest.prefixed()?)?;
         fields.u8().filter(|version| *version == VERSION)?;
         let (before, last_position) = (Tip::decode(&mut fields)?, fields.u64()?);
-        let index = Index::decode(take_bytes(&mut fields)?)?;
+        let index = Index::decode(fields.prefixed()?)?;
         let ids = IdList { bytes: fields.0.to_vec(), ..IdList::default() };
         Some((Self { before, last_position, index, ids }, bytes.len() - rest.0.len()))
     }
@@ -73,7 +73,7 @@ impl IdList {
         self.bytes.push(u8::from(differs));
         if differs {
             put_u64(&mut self.bytes, time_ns);
-            put_bytes(&mut self.bytes, topic);
+            put_prefixed(&mut self.bytes, topic);
             self.last_time_ns = Some(time_ns);
             topic.clone_into(&mut self.last_topic);
         }
@@ -84,21 +84,11 @@ impl IdList {
         let (mut fields, mut time_ns, mut topic) = (Fields(&self.bytes), 0, &[][..]);
         std::iter::from_fn(move || {
             if fields.u8()? != 0 {
-                (time_ns, topic) = (fields.u64()?, take_bytes(&mut fields)?);
+                (time_ns, topic) = (fields.u64()?, fields.prefixed()?);
             }
             Some((fields.bytes(16)?.first_chunk()?, topic, time_ns))
         })
     }
-}
-
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_u32(out, bytes.len() as u32);
-    out.extend_from_slice(bytes);
-}
-
-fn take_bytes<'a>(fields: &mut Fields<'a>) -> Option<&'a [u8]> {
-    let count = fields.u32()?;
-    fields.bytes(count as usize)
 }
 
 #[cfg(test)]

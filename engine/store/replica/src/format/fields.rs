@@ -5,9 +5,7 @@ pub struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
     pub fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (bytes, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(bytes)
+        self.0.split_off(..count)
     }
 
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
@@ -26,14 +24,23 @@ impl<'a> Fields<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
+    pub fn u64s<const N: usize>(&mut self) -> Option<[u64; N]> {
+        Some(self.bytes(8 * N)?.as_chunks().0.first_chunk()?.map(u64::from_be_bytes))
+    }
+
+    /// Reads bytes that are preceded by their length.
+    pub fn prefixed(&mut self) -> Option<&'a [u8]> {
+        let count = self.u32()?;
+        self.bytes(count as usize)
+    }
+
     /// Reads a length-prefixed string.
     pub fn text(&mut self) -> Option<String> {
-        let count = self.u32()? as usize;
-        String::from_utf8(self.bytes(count)?.to_vec()).ok()
+        String::from_utf8(self.prefixed()?.to_vec()).ok()
     }
 }
 
-pub(crate) fn put_u32(out: &mut Vec<u8>, number: u32) {
+pub fn put_u32(out: &mut Vec<u8>, number: u32) {
     out.extend_from_slice(&number.to_be_bytes());
 }
 
@@ -41,9 +48,14 @@ pub(crate) fn put_u64(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_be_bytes());
 }
 
-pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
-    put_u32(out, text.len() as u32);
-    out.extend_from_slice(text.as_bytes());
+pub fn put_u64s(out: &mut Vec<u8>, numbers: impl IntoIterator<Item = u64>) {
+    numbers.into_iter().for_each(|number| put_u64(out, number));
+}
+
+/// Appends `bytes`, preceded by their length.
+pub(crate) fn put_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_u32(out, bytes.len() as u32);
+    out.extend_from_slice(bytes);
 }
 
 /// Appends a CRC32C checksum of `bytes`.

@@ -36,7 +36,7 @@ pub use checkpoint::{Checkpoint, IdList};
 pub(crate) use entry::encode_entry;
 pub use entry::{Entry, HEAD_BYTES, Head, Kind, Stamp, entry_bytes, lost_checksum};
 pub use epoch::{FIRST_EPOCH, FORMER_IDS_KEY, epoch_of, first_term, log_ids};
-pub use fields::{seal, unseal};
+pub use fields::{Fields, put_u32, put_u64s, seal, unseal};
 pub use header::{HEADER_BYTES, SegmentHeader, SegmentName};
 pub use identity::{IDENTITY_FILE, Identity};
 pub use receipts::{Receipt, Receipts, Sequence};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 
-use super::fields::{Fields, put_text, put_u32, put_u64, seal, unseal};
+use super::fields::{Fields, put_prefixed, put_u32, put_u64, put_u64s, seal, unseal};
 use super::{Kind, Receipts, Tip};
 use crate::safeguard::{Safeguard, is_enabled};
 
@@ -92,7 +92,7 @@ impl State {
     /// Encodes a member's address and directory id.
     pub fn encode_location(address: &str, directory: u64) -> Vec<u8> {
         let mut bytes = Vec::new();
-        put_text(&mut bytes, address);
+        put_prefixed(&mut bytes, address.as_bytes());
         put_u64(&mut bytes, directory);
         bytes
     }
@@ -105,7 +105,7 @@ impl State {
     /// Encodes a position update. An empty position deletes the subscription.
     pub fn encode_position(name: &str, position: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        put_text(&mut bytes, name);
+        put_prefixed(&mut bytes, name.as_bytes());
         bytes.extend_from_slice(position);
         bytes
     }
@@ -141,9 +141,8 @@ impl State {
         }
         put_u32(&mut bytes, positions.len() as u32);
         for (name, position) in &positions {
-            put_text(&mut bytes, name);
-            put_u32(&mut bytes, position.len() as u32);
-            bytes.extend_from_slice(position);
+            put_prefixed(&mut bytes, name.as_bytes());
+            put_prefixed(&mut bytes, position);
         }
         seal(bytes)
     }
@@ -159,10 +158,7 @@ impl State {
         let removed = (0..fields.u32()?).map(|_| fields.u64()).collect::<Option<_>>()?;
         let mut positions = BTreeMap::new();
         for _ in 0..fields.u32()? {
-            let (name, length) = (fields.text()?, fields.u32()? as usize);
-            let (position, rest) = fields.0.split_at_checked(length)?;
-            fields.0 = rest;
-            positions.insert(name, position.to_vec());
+            positions.insert(fields.text()?, fields.prefixed()?.to_vec());
         }
         let receipts =
             positions.remove(RECEIPTS_NAME).map_or(Some(Receipts::default()), |bytes| Receipts::decode(&bytes))?;
@@ -208,11 +204,9 @@ impl Index {
         let mut bytes = vec![u8::from(self.resets)];
         put_u64(&mut bytes, self.end);
         put_u32(&mut bytes, self.marks.len() as u32);
-        for Mark { index, offset, position } in &self.marks {
-            [index, offset, position].into_iter().for_each(|number| put_u64(&mut bytes, *number));
-        }
+        put_u64s(&mut bytes, self.marks.iter().flat_map(|mark| [mark.index, mark.offset, mark.position]));
         put_u32(&mut bytes, self.terms.len() as u32);
-        self.terms.iter().flat_map(|(first, term)| [first, term]).for_each(|number| put_u64(&mut bytes, *number));
+        put_u64s(&mut bytes, self.terms.iter().flat_map(|(first, term)| [*first, *term]));
         bytes.extend_from_slice(&self.state.encode());
         seal(bytes)
     }

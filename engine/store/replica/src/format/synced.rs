@@ -3,7 +3,7 @@
 //!
 //! Older releases ignore these files.
 
-use super::fields::{put_u64, seal, unseal};
+use super::fields::{put_u64s, seal, unseal};
 
 /// Name of the file that records the last synced position. It is overwritten after each log sync but is not synced
 /// itself, because a stale or torn copy only weakens the check.
@@ -25,7 +25,7 @@ pub struct Synced {
 impl Synced {
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        [self.segment, self.index, self.next_offset].into_iter().for_each(|number| put_u64(&mut bytes, number));
+        put_u64s(&mut bytes, [self.segment, self.index, self.next_offset]);
         seal(bytes)
     }
 

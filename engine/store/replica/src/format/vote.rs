@@ -4,7 +4,7 @@
 //! alternately, corruption of the newer one would restore an older vote, and the node could vote twice in the same
 //! term.
 
-use super::fields::{put_u64, seal, unseal};
+use super::fields::{put_u64s, seal, unseal};
 
 pub const VOTE_FILE: &str = "vote";
 /// Byte positions of the two copies, far enough apart that no device writes both in the same block.
@@ -24,9 +24,7 @@ impl Vote {
 
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(Self::BYTES);
-        for number in [self.number, self.term, self.candidate] {
-            put_u64(&mut bytes, number);
-        }
+        put_u64s(&mut bytes, [self.number, self.term, self.candidate]);
         seal(bytes)
     }
 

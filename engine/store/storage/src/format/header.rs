@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use eventstream_replica::format::{Fields, put_u32, put_u64s, seal, unseal};
+
 /// Size of the segment header, which is also the position of the first record.
 pub const HEADER_BYTES: usize = 128;
 pub(crate) const STREAM_NAME_BYTES_MAX: usize = 79;
@@ -96,19 +98,15 @@ impl SegmentHeader {
         let stream = &self.stream.as_bytes()[..self.stream.len().min(STREAM_NAME_BYTES_MAX)];
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&version.to_be_bytes());
-        bytes.extend_from_slice(&self.epoch.to_be_bytes());
-        for word in [number, base_offset, self.created_ns] {
-            bytes.extend_from_slice(&word.to_be_bytes());
-        }
-        bytes.extend_from_slice(&salt.to_be_bytes());
+        put_u32(&mut bytes, version);
+        put_u32(&mut bytes, self.epoch);
+        put_u64s(&mut bytes, [number, base_offset, self.created_ns]);
+        put_u32(&mut bytes, salt);
         bytes.push(stream.len() as u8 | if form == Form::Compressed { COMPRESSED_BIT } else { 0 });
         bytes.extend_from_slice(stream);
         bytes.resize(CHECKED_BYTES, 0);
-        let checksum = crc32c::crc32c(&bytes);
-        bytes.extend_from_slice(&checksum.to_be_bytes());
         let mut header = [0; HEADER_BYTES];
-        header.copy_from_slice(&bytes);
+        header.copy_from_slice(&seal(bytes));
         header
     }
 
@@ -119,47 +117,31 @@ impl SegmentHeader {
 
     /// Decodes the header of a segment in any known form.
     pub(crate) fn decode_any(bytes: &[u8]) -> Option<(Self, Form)> {
-        let (checked, checksum) = bytes.first_chunk::<HEADER_BYTES>()?.split_at_checked(CHECKED_BYTES)?;
-        if u32::from_be_bytes(checksum.try_into().ok()?) != crc32c::crc32c(checked) {
-            return None;
-        }
-        let (magic, rest) = checked.split_first_chunk()?;
-        let (version, rest) = rest.split_first_chunk()?;
-        let (epoch, rest) = rest.split_first_chunk()?;
-        let (number, rest) = rest.split_first_chunk()?;
-        let (base_offset, rest) = rest.split_first_chunk()?;
-        let (created_ns, rest) = rest.split_first_chunk()?;
-        let (salt, rest) = rest.split_first_chunk()?;
-        let (stream_bytes, rest) = rest.split_first()?;
-        let form = match (*magic, u32::from_be_bytes(*version), stream_bytes & COMPRESSED_BIT) {
-            (MAGIC, VERSION, 0) => Form::Plain,
-            (MAGIC, WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, 0) => Form::Mixed,
-            (MAGIC, WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, COMPRESSED_BIT) | (MAGIC, TEXT_BLOCKS_VERSION, 0) => {
-                Form::Compressed
-            }
+        let mut fields = checked_fields(bytes)?;
+        let version = fields.u32()?;
+        let epoch = fields.u32()?;
+        let [number, base_offset, created_ns] = fields.u64s()?;
+        let name = SegmentName { number, base_offset, salt: fields.u32()? };
+        let stream_bytes = fields.u8()?;
+        let form = match (version, stream_bytes & COMPRESSED_BIT) {
+            (VERSION, 0) => Form::Plain,
+            (WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, 0) => Form::Mixed,
+            (WHOLE_BLOCKS_VERSION..=FRAMES_VERSION, COMPRESSED_BIT) | (TEXT_BLOCKS_VERSION, 0) => Form::Compressed,
             _ => return None,
         };
-        let header = Self {
-            name: SegmentName {
-                number: u64::from_be_bytes(*number),
-                base_offset: u64::from_be_bytes(*base_offset),
-                salt: u32::from_be_bytes(*salt),
-            },
-            epoch: u32::from_be_bytes(*epoch),
-            created_ns: u64::from_be_bytes(*created_ns),
-            stream: std::str::from_utf8(rest.get(..usize::from(stream_bytes & !COMPRESSED_BIT))?).ok()?.to_owned(),
-        };
-        Some((header, form))
+        let stream = str::from_utf8(fields.bytes(usize::from(stream_bytes & !COMPRESSED_BIT))?).ok()?.to_owned();
+        Some((Self { name, epoch, created_ns, stream }, form))
     }
 
     /// Returns whether `bytes` holds an intact header of any format other than the plain one.
     pub(crate) fn is_of_another_version(bytes: &[u8]) -> bool {
-        bytes.starts_with(&MAGIC)
-            && bytes.get(8..12).is_some_and(|version| version != VERSION.to_be_bytes())
-            && bytes
-                .first_chunk::<HEADER_BYTES>()
-                .is_some_and(|bytes| crc32c::crc32c(&bytes[..CHECKED_BYTES]).to_be_bytes() == bytes[CHECKED_BYTES..])
+        checked_fields(bytes).is_some_and(|mut fields| fields.u32() != Some(VERSION))
     }
+}
+
+/// Returns the fields after the magic, if `bytes` starts with an intact header.
+fn checked_fields(bytes: &[u8]) -> Option<Fields<'_>> {
+    unseal(bytes.get(..HEADER_BYTES)?)?.0.strip_prefix(&MAGIC).map(Fields)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use eventstream_replica::format::{Fields, put_u64s, seal, unseal};
 use eventstream_text::replace;
 
 use super::expected::read_index;
@@ -28,67 +29,32 @@ const EARLIER_MAGIC: [u8; 8] = *b"esc-cat\n";
 /// Number of newest segments that are always opened. The catalog is also written again after this many.
 pub(super) const UNLISTED_COUNT: usize = 64;
 
-type Entry = [u64; 11];
-
 /// Returns the entry of a closed segment without faults.
-fn entry(index: &Index) -> Option<Entry> {
-    let Index { end, next_offset, first_time_ns, last_time_ns, step_back_ns, .. } = *index;
+fn entry(index: &Index) -> Option<Vec<u8>> {
     let SegmentHeader { name, epoch, created_ns, .. } = index.header;
-    let (origin, contents, form) =
-        (u64::from(name.salt) << 32 | u64::from(epoch), index.contents.0.into(), index.is_compressed.into());
-    (index.quarantined.is_empty() && name.base_offset + index.records == next_offset).then_some([
-        name.number,
-        name.base_offset,
-        origin,
-        created_ns,
-        end,
-        next_offset,
-        first_time_ns,
-        last_time_ns,
-        step_back_ns,
-        contents,
-        form,
-    ])
+    let mut bytes = Vec::new();
+    put_u64s(&mut bytes, [name.number, name.base_offset, u64::from(name.salt) << 32 | u64::from(epoch), created_ns]);
+    put_u64s(&mut bytes, [index.end, index.next_offset, index.first_time_ns, index.last_time_ns, index.step_back_ns]);
+    put_u64s(&mut bytes, [index.contents.0.into(), index.is_compressed.into()]);
+    (index.quarantined.is_empty() && name.base_offset + index.records == index.next_offset).then_some(bytes)
 }
 
-fn segment(entry: Entry, stream: &str) -> Arc<Segment> {
-    let [
-        number,
-        base_offset,
-        origin,
-        created_ns,
-        end,
-        next_offset,
-        first_time_ns,
-        last_time_ns,
-        step_back_ns,
-        contents,
-        form,
-    ] = entry;
-    let name = SegmentName { number, base_offset, salt: (origin >> 32) as u32 };
-    let empty = Index::of_compressed(
-        SegmentHeader { name, epoch: origin as u32, created_ns, stream: stream.to_owned() },
-        None,
-        end,
-    );
-    let (records, contents, is_compressed) =
-        (next_offset.saturating_sub(base_offset), Contents(contents as u32), form == 1);
-    let mut segment = Segment::closed(Index {
-        next_offset,
-        records,
-        first_time_ns,
-        last_time_ns,
-        step_back_ns,
-        contents,
-        is_compressed,
-        ..empty
-    });
+/// Reads the next entry.
+fn segment(fields: &mut Fields<'_>, stream: &str) -> Option<Arc<Segment>> {
+    let name = SegmentName { number: fields.u64()?, base_offset: fields.u64()?, salt: fields.u32()? };
+    let header = SegmentHeader { name, epoch: fields.u32()?, created_ns: fields.u64()?, stream: stream.to_owned() };
+    let mut index = Index::without_topics(header);
+    [index.end, index.next_offset, index.first_time_ns, index.last_time_ns, index.step_back_ns] = fields.u64s()?;
+    index.records = index.next_offset.saturating_sub(name.base_offset);
+    index.contents = Contents(fields.u64()? as u32);
+    index.is_compressed = fields.u64()? == 1;
+    let mut segment = Segment::closed(index);
     segment.is_listed = true;
-    Arc::new(segment)
+    Some(Arc::new(segment))
 }
 
 /// Returns the entries of the segments that have no faults.
-fn entries<'a>(segments: &'a [Arc<Segment>], findings: &'a Findings) -> impl Iterator<Item = Entry> {
+fn entries<'a>(segments: &'a [Arc<Segment>], findings: &'a Findings) -> impl Iterator<Item = Vec<u8>> {
     let has_header = |segment: &Segment| findings.headers.is_empty() || !findings.headers.contains(&segment.file());
     let intact = segments.iter().filter(move |segment| !segment.is_abandoned() && has_header(segment));
     intact.filter_map(|segment| entry(segment.index()?))
@@ -100,11 +66,9 @@ pub(super) fn load(disk: &dyn Disk, directory: &Path, stream: &str) -> Vec<Arc<S
         let file = disk.open_to_read(&directory.join(FILE)).ok()?;
         let mut bytes = vec![0; file.length().ok().filter(|length| *length < 1 << 30)? as usize];
         file.pread(&mut bytes, 0).ok()?;
-        let (checked, _) =
-            bytes.split_last_chunk().filter(|(checked, sum)| crc32c::crc32c(checked).to_be_bytes() == **sum)?;
-        let entries = checked.strip_prefix(&MAGIC).or_else(|| checked.strip_prefix(&EARLIER_MAGIC))?;
-        let entries = entries.as_chunks::<8>().0.as_chunks().0;
-        Some(entries.iter().map(|words| segment(words.map(u64::from_be_bytes), stream)).collect())
+        let Fields(checked) = unseal(&bytes)?;
+        let mut fields = Fields(checked.strip_prefix(&MAGIC).or_else(|| checked.strip_prefix(&EARLIER_MAGIC))?);
+        Some(std::iter::from_fn(|| segment(&mut fields, stream)).collect())
     };
     read().unwrap_or_default()
 }
@@ -117,10 +81,8 @@ impl View {
         let Some(newest) = segments.last().map(|last| last.number()).filter(is_due) else { return Ok(()) };
         *written = newest;
         let mut bytes = MAGIC.to_vec();
-        entries(&segments, &self.initial_findings)
-            .for_each(|entry| bytes.extend(entry.map(u64::to_be_bytes).as_flattened()));
-        bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-        self.write_cache(FILE, &bytes, stop)
+        bytes.extend(entries(&segments, &self.initial_findings).flatten());
+        self.write_cache(FILE, &seal(bytes), stop)
     }
 
     /// Replaces a file whose loss costs only time.

@@ -4,6 +4,8 @@
 //! written only after the records are synced, so a segment with an index file does not need to be scanned at startup. A
 //! missing or corrupt index is rebuilt. A compressed segment has no index file.
 
+use eventstream_replica::format::{Fields, put_u32, put_u64s, seal, unseal};
+
 use super::super::format::{BlockHeader, Contents, HEADER_BYTES, RecordView, SegmentHeader};
 use super::super::topics::TopicSet;
 
@@ -167,71 +169,37 @@ impl Index {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&VERSION.to_be_bytes());
+        let mut bytes = MAGIC.to_vec();
+        put_u32(&mut bytes, VERSION);
         bytes.extend_from_slice(&self.header.encode());
-        let counts = [self.entries.len() as u64, self.quarantined.len() as u64];
-        let facts = [self.end, self.next_offset, self.records, self.first_time_ns, self.last_time_ns];
-        let added = [self.step_back_ns, self.contents.0.into()];
-        let entries = self.entries.iter().flat_map(|entry| [entry.offset, entry.position, entry.time_before_ns]);
-        let quarantined =
-            self.quarantined.iter().flat_map(|range| [range.position, range.bytes, range.from, range.until]);
-        for word in facts.into_iter().chain(added).chain(counts).chain(entries).chain(quarantined) {
-            bytes.extend_from_slice(&word.to_be_bytes());
-        }
+        put_u64s(&mut bytes, [self.end, self.next_offset, self.records, self.first_time_ns, self.last_time_ns]);
+        put_u64s(&mut bytes, [self.step_back_ns, self.contents.0.into()]);
+        put_u64s(&mut bytes, [self.entries.len() as u64, self.quarantined.len() as u64]);
+        put_u64s(&mut bytes, self.entries.iter().flat_map(|it| [it.offset, it.position, it.time_before_ns]));
+        put_u64s(&mut bytes, self.quarantined.iter().flat_map(|it| [it.position, it.bytes, it.from, it.until]));
         bytes.extend_from_slice(self.topics.as_bytes());
-        let checksum = crc32c::crc32c(&bytes);
-        bytes.extend_from_slice(&checksum.to_be_bytes());
-        bytes
+        seal(bytes)
     }
 
     /// Decodes an index. Returns `None` if it is corrupt or of an unsupported version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (checked, checksum) = bytes.split_last_chunk()?;
-        if crc32c::crc32c(checked) != u32::from_be_bytes(*checksum) {
-            return None;
-        }
-        let (magic, rest) = checked.split_first_chunk()?;
-        let (version, rest) = rest.split_first_chunk()?;
-        let version = u32::from_be_bytes(*version);
-        if *magic != MAGIC || !(1..=VERSION).contains(&version) {
-            return None;
-        }
-        let (header, mut rest) = rest.split_at_checked(HEADER_BYTES)?;
-        let header = SegmentHeader::decode(header)?;
-        let mut word = || {
-            let (word, after) = rest.split_first_chunk()?;
-            rest = after;
-            Some(u64::from_be_bytes(*word))
-        };
-        let [end, next_offset, records, first_time_ns, last_time_ns] = [word()?, word()?, word()?, word()?, word()?];
-        let (step_back_ns, contents) =
-            if version == 1 { (u64::MAX, Contents::UNKNOWN) } else { (word()?, Contents(word()? as u32)) };
-        let (entry_count, quarantined_count) = (word()?, word()?);
-        let mut entries = Vec::new();
+        let mut fields = Fields(unseal(bytes)?.0.strip_prefix(&MAGIC)?);
+        let version = fields.u32().filter(|version| (1..=VERSION).contains(version))?;
+        let mut this = Self::without_topics(SegmentHeader::decode(fields.bytes(HEADER_BYTES)?)?);
+        [this.end, this.next_offset, this.records, this.first_time_ns, this.last_time_ns] = fields.u64s()?;
+        this.step_back_ns = if version == 1 { u64::MAX } else { fields.u64()? };
+        this.contents = if version == 1 { Contents::UNKNOWN } else { Contents(fields.u64()? as u32) };
+        let [entry_count, quarantined_count] = fields.u64s()?;
         for _ in 0..entry_count {
-            entries.push(Entry { offset: word()?, position: word()?, time_before_ns: word()? });
+            let [offset, position, time_before_ns] = fields.u64s()?;
+            this.entries.push(Entry { offset, position, time_before_ns });
         }
-        let mut quarantined = Vec::new();
         for _ in 0..quarantined_count {
-            quarantined.push(Quarantined { position: word()?, bytes: word()?, from: word()?, until: word()? });
+            let [position, bytes, from, until] = fields.u64s()?;
+            this.quarantined.push(Quarantined { position, bytes, from, until });
         }
-        let topics = TopicSet::from_bytes(rest)?;
-        Some(Self {
-            header,
-            end,
-            next_offset,
-            records,
-            first_time_ns,
-            last_time_ns,
-            entries,
-            quarantined,
-            topics,
-            step_back_ns,
-            contents,
-            is_compressed: false,
-        })
+        this.topics = TopicSet::from_bytes(fields.0)?;
+        Some(this)
     }
 }
 
