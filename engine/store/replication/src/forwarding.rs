@@ -225,7 +225,7 @@ impl Forwarding {
             let at = now.checked_sub(waited).unwrap_or(now);
             let arrival = Arrival { at, log_time_ns: batch.date.log_time_ns, is_first_delivery: !batch.is_replay };
             let answer = Box::new(move |answer| promise.keep(answer));
-            if handle.forward(batch.frames.clone(), batch.without_id, arrival, answer).is_err() {
+            if handle.forwarder().forward(batch.frames.clone(), batch.without_id, arrival, answer).is_err() {
                 return self.queued.push_front(batch);
             }
             self.sent.push_back(Some(batch));

@@ -51,8 +51,8 @@ impl SharedPositions for NodeLink {
     fn load(&self) -> Option<(u64, Positions)> {
         let (answer, answered) = channel();
         self.get()?.ask(Request::Kept { answer: Box::new(move |kept| drop(answer.send(kept))) }).ok()?;
-        let kept = answered.recv_timeout(POSITIONS_TIMEOUT).ok()??;
-        Some((kept.term, kept.positions.into_iter().collect()))
+        let (term, positions) = answered.recv_timeout(POSITIONS_TIMEOUT).ok()??;
+        Some((term, positions.into_iter().collect()))
     }
 
     fn save(&self, term: u64, changed: Positions) -> io::Result<()> {

@@ -37,7 +37,6 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use tokio::sync::oneshot;
 
@@ -135,13 +134,8 @@ pub enum Request {
     Operate { what: Option<What>, answer: oneshot::Sender<Operated> },
 }
 
-/// The stored positions of all durable subscriptions.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Kept {
-    /// The term in which the leader may propose new positions.
-    pub term: u64,
-    pub positions: BTreeMap<String, Vec<u8>>,
-}
+/// The term in which the leader may propose new positions, and the stored positions of all durable subscriptions.
+pub type Kept = (u64, BTreeMap<String, Vec<u8>>);
 
 /// The outcome of a proposal.
 #[derive(Debug)]
@@ -176,15 +170,8 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Forwards events to the leader. See [`Forwarder::forward`].
-    pub fn forward(
-        &self,
-        events: Bytes,
-        without_id: u32,
-        arrival: Arrival,
-        answer: Answer<Bytes>,
-    ) -> Result<(), Bytes> {
-        self.forwarder.forward(events, without_id, arrival, answer)
+    pub fn forwarder(&self) -> &Forwarder {
+        &self.forwarder
     }
 
     /// Sends a request without blocking. Returns the request if the queue is full or the node has stopped.

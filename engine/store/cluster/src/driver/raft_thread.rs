@@ -17,7 +17,7 @@ use super::commit_notices::CommitNotices;
 use super::disk_thread::DiskThread;
 use super::outage::NodeHost;
 use super::status::{CATCHING_UP, Status};
-use super::{Answer, Applied, Kept, Proposed, Request};
+use super::{Answer, Applied, Proposed, Request};
 use crate::Records;
 use crate::format::Tip;
 use crate::node::{Node, Place, Refused, Stopped};
@@ -202,8 +202,7 @@ impl<R: Records> RaftThread<R> {
             Request::Kept { answer } => {
                 // Update readers first, so that the positions refer to readable events.
                 self.report_applied();
-                let kept = self.node.positions().map(|(term, positions)| Kept { term, positions: positions.clone() });
-                answer(kept);
+                answer(self.node.positions().map(|(term, positions)| (term, positions.clone())));
             }
             Request::Archive { answer } => {
                 self.report_applied();

@@ -128,7 +128,12 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
                 let ids = ids.split(' ').flat_map(|id| u128::from(id.parse::<u64>().unwrap()).to_be_bytes());
                 let (answer, answered) = channel();
                 let arrival = Arrival { at: std::time::Instant::now(), log_time_ns: 0, is_first_delivery: true };
-                let taken = handle.forward(ids.collect(), 0, arrival, Box::new(move |value| drop(answer.send(value))));
+                let taken = handle.forwarder().forward(
+                    ids.collect(),
+                    0,
+                    arrival,
+                    Box::new(move |value| drop(answer.send(value))),
+                );
                 let answer = taken.ok().and_then(|()| answered.recv().ok()).unwrap_or_default();
                 // Report this node as the leader, so that the sender keeps using it.
                 format!("{} {}", String::from_utf8_lossy(&answer), status.node)
