@@ -1,8 +1,13 @@
 //! Encodes the frames that subscribers receive: events with their 28-byte delivery header, responses and notices.
 
+use std::ops::Range;
+
 use eventstream_core::frame::{Class, FLAG_ACK, FrameHeader, HEADER_BYTES, LENGTH_BYTES, Priority, Shape, encode};
 use eventstream_protocol::{FLAG_DELIVERY, control};
+use eventstream_storage::log::Gap;
 use serde::Serialize;
+
+use super::resume::StreamStart;
 
 /// Size of the delivery header: u32 sub, u8 class, u8 delivery count, u16 node, u32 epoch, u64 offset, u64 receive
 /// time.
@@ -110,64 +115,37 @@ pub fn control(out: &mut Vec<u8>, topic: &[u8], payload: &impl Serialize) {
     encode(out, &FrameHeader::new(Priority::Critical), topic, &payload);
 }
 
-/// Appends the success response to a request about subscription `sub`.
-pub fn ok(out: &mut Vec<u8>, sub: u32) {
-    #[derive(Serialize)]
-    struct Ok {
-        sub: u32,
-    }
-    control(out, control::OK.as_bytes(), &Ok { sub });
+/// Appends the success response to a request.
+pub fn ok(out: &mut Vec<u8>, response: &impl Serialize) {
+    control(out, control::OK.as_bytes(), response);
 }
 
-/// Appends the success response for a new non-durable subscription. `replicated` indicates whether all of its topics
-/// are in the replicated stream. If the subscription reads a single stream, `only` describes that stream.
-pub fn subscribed(
-    out: &mut Vec<u8>,
-    sub: u32,
-    replicated: bool,
-    streams: &[super::resume::StreamStart],
-    only: Option<&super::durable::Joined>,
-) {
-    #[derive(Serialize)]
-    struct Subscribed<'a> {
-        sub: u32,
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        replicated: bool,
-        #[serde(skip_serializing_if = "<[_]>::is_empty")]
-        streams: &'a [super::resume::StreamStart],
-        #[serde(skip_serializing_if = "<[String]>::is_empty")]
-        left_out: &'a [String],
-        #[serde(skip_serializing_if = "Option::is_none")]
-        log: Option<&'a str>,
-    }
-    let (left_out, log) = only.map_or((&[][..], None), |only| (&only.left_out[..], only.log.as_deref()));
-    control(out, control::OK.as_bytes(), &Subscribed { sub, replicated, streams, left_out, log });
-}
-
-/// Appends the success response for joining a durable subscription or group. The response names the stream that will be
-/// read. It also lists any other streams with topics that match the filter.
-pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined, bridge_reports: bool) {
-    #[derive(Serialize)]
-    struct Joined<'a> {
-        sub: u32,
-        stream: &'a str,
-        #[serde(skip_serializing_if = "<[String]>::is_empty")]
-        left_out: &'a [String],
-        #[serde(skip_serializing_if = "Option::is_none")]
-        log: Option<&'a str>,
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        bridge_reports: bool,
-        #[serde(skip_serializing_if = "<[_]>::is_empty")]
-        selections: &'a [super::durable::EarlierSelection],
-        #[serde(skip_serializing_if = "super::durable::is_zero")]
-        moved_ns: u64,
-    }
-    let super::durable::Joined { stream, left_out, log, selections, moved_ns } = joined;
-    control(
-        out,
-        control::OK.as_bytes(),
-        &Joined { sub, stream, left_out, log: log.as_deref(), bridge_reports, selections, moved_ns: *moved_ns },
-    );
+/// The success response to `$esc/subscribe`.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Acceptance {
+    pub sub: u32,
+    /// Whether all topics of a subscription without a name are in the replicated stream.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replicated: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub streams: Vec<StreamStart>,
+    /// The first stream of a durable subscription or group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<String>,
+    /// Other streams that also store topics matching the filter. The subscription does not read them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
+    /// The ID of the cluster's log, if the stream is replicated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub bridge_reports: bool,
+    /// Offsets from before a bridge's last edit, with their filter, if they have one, and their `where`, if it is known.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub selections: Vec<(Range<u64>, Option<String>, Option<String>)>,
+    /// The UNIX time at which an operator last moved the consumer, or 0.
+    #[serde(skip_serializing_if = "super::durable::is_zero")]
+    pub moved_ns: u64,
 }
 
 /// Appends the first offset and the log id of each range of a subscription's stream.
@@ -204,10 +182,6 @@ pub struct Count {
     pub waiting: u64,
 }
 
-pub fn count(out: &mut Vec<u8>, count: &Count) {
-    control(out, control::OK.as_bytes(), count);
-}
-
 /// The error response to a subscription request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
@@ -237,19 +211,18 @@ pub fn error(out: &mut Vec<u8>, sub: Option<u32>, refusal: &Refusal, at_byte: u6
     control(out, control::ERROR.as_bytes(), &Error { code, message, at_byte, sub, fatal, first_valid: *first_valid });
 }
 
-/// A notice about a range of records that the log no longer has.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct GapNotice<'a> {
-    pub sub: u32,
-    pub stream: &'a str,
-    pub epoch: u32,
-    pub from: u64,
-    pub to: u64,
-    pub count: u64,
-}
-
-pub fn gap(out: &mut Vec<u8>, gap: &GapNotice<'_>) {
-    control(out, control::GAP.as_bytes(), gap);
+/// Appends a notice about a range of records that the log no longer has.
+pub(crate) fn gap(out: &mut Vec<u8>, sub: u32, stream: &str, epoch: u32, Gap { from, until }: Gap) {
+    #[derive(Serialize)]
+    struct GapNotice<'a> {
+        sub: u32,
+        stream: &'a str,
+        epoch: u32,
+        from: u64,
+        to: u64,
+        count: u64,
+    }
+    control(out, control::GAP.as_bytes(), &GapNotice { sub, stream, epoch, from, to: until, count: until - from });
 }
 
 /// Appends a notice that the subscription has received all its events before `next` in `stream`.

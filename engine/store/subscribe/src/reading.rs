@@ -19,7 +19,7 @@ use eventstream_storage::{DEFAULT_STREAM, StorageError, TopicFilter, is_logged};
 
 use super::fan_out::{FanOuts, Kind, Rendered};
 use super::filter::MeteredFilter;
-use super::frames::{self, GapNotice, Origin};
+use super::frames::{self, Origin};
 use super::reader_budget::Lease;
 use super::routing::{MovedTopics, Routing, SavedFilter, Selection, StreamTag};
 
@@ -386,7 +386,9 @@ impl Cursor {
                     Some(Item::Record(_)) => {}
                     // Send the gap notice in order with the events, because a client resumes after the last item that
                     // it received.
-                    Some(Item::Gap(gap)) => push_gap_notice(&mut out.bytes, sub, &stream.view, gap),
+                    Some(Item::Gap(gap)) => {
+                        frames::gap(&mut out.bytes, sub, &stream.view.stream, stream.view.last_epoch(), gap)
+                    }
                     None => break,
                 }
                 let passed = (reader.offset() - before) as usize;
@@ -434,14 +436,6 @@ impl Cursor {
         let mut readers = self.readers.iter().zip(&streams.0);
         readers.any(|(reader, stream)| reader.as_ref().is_some_and(|reader| reader.offset() < stream.limit(barrier)))
     }
-}
-
-pub(crate) fn push_gap_notice(out: &mut Vec<u8>, sub: u32, view: &View, gap: Gap) {
-    let Gap { from, until } = gap;
-    frames::gap(
-        out,
-        &GapNotice { sub, stream: &view.stream, epoch: view.last_epoch(), from, to: until, count: until - from },
-    );
 }
 
 #[cfg(test)]

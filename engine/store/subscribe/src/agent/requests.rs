@@ -14,10 +14,10 @@ use rustix::net::sockopt;
 
 use super::super::client::{Client, LogFeed, Sub};
 use super::super::client_request::ClientRequest;
-use super::super::durable::{IN_USE, Joined, Joining, Key, NO_TOPICS, NOT_LEADER, STANDBY};
+use super::super::durable::{IN_USE, Joining, Key, NO_TOPICS, NOT_LEADER, STANDBY};
 use super::super::fan_out::{Kind, wants_logged};
 use super::super::filter::MeteredFilter;
-use super::super::frames::{self, Count, Refusal};
+use super::super::frames::{self, Acceptance, Count, Refusal};
 use super::super::link::{ConnectionKey, Message, NameCommand};
 use super::super::matcher::Place;
 use super::super::request::{Refused, StartFrom, Subscribe};
@@ -223,13 +223,10 @@ impl DeliveryAgent {
         }
         self.cursors.extend(cursor.map(|cursor| ((connection, sub), cursor)));
         self.opened(connection, asked, fan_out, feed);
-        if let Some(client) = self.clients.get_mut(&connection) {
-            let replicated = resume::is_replicated(&self.spec.streams, asked);
-            let only = resume::only_stream(asked).map(|name| self.durable.describe(&self.spec.streams, name, asked));
-            client.push_control(|out| {
-                frames::subscribed(out, sub, replicated, &starts.unwrap_or_default(), only.as_ref())
-            });
-        }
+        let only = resume::only_stream(asked).map(|name| self.durable.describe(&self.spec.streams, name, asked));
+        let replicated = resume::is_replicated(&self.spec.streams, asked);
+        let streams = starts.unwrap_or_default();
+        self.accept(connection, &Acceptance { sub, replicated, streams, ..only.unwrap_or_default() });
         Ok(())
     }
 
@@ -273,13 +270,17 @@ impl DeliveryAgent {
                 joined = self.durable.join(key, &joining, self.now, &mut self.counters);
             }
         }
-        let joined: Joined = joined.map_err(|refusal| self.redact(connection, refusal))?;
+        let joined = joined.map_err(|refusal| self.redact(connection, refusal))?;
         self.opened(connection, asked, NO_FAN_OUT, LogFeed::Durable);
         self.send_runs();
-        if let Some(client) = self.clients.get_mut(&connection) {
-            client.push_control(|out| frames::joined(out, asked.sub, &joined, options.wants_runs));
-        }
+        self.accept(connection, &joined);
         Ok(())
+    }
+
+    fn accept(&mut self, connection: ConnectionKey, response: &impl serde::Serialize) {
+        if let Some(client) = self.clients.get_mut(&connection) {
+            client.push_control(|out| frames::ok(out, response));
+        }
     }
 
     /// Sends `$esc/runs` to the members whose log ids are new or have changed.
@@ -409,9 +410,7 @@ impl DeliveryAgent {
         if !self.remove(connection, sub) {
             return Err(no_such_sub(sub));
         }
-        if let Some(client) = self.clients.get_mut(&connection) {
-            client.push_control(|out| frames::ok(out, sub));
-        }
+        self.accept(connection, &serde_json::json!({"sub": sub}));
         Ok(())
     }
 
@@ -441,7 +440,7 @@ impl DeliveryAgent {
     pub(super) fn count(&mut self, connection: ConnectionKey, sub: u32) -> Result<(), Refusal> {
         let client = self.clients.get_mut(&connection).ok_or_else(|| no_such_sub(sub))?;
         let &Sub { delivered, dropped, waiting, .. } = client.subs.get(&sub).ok_or_else(|| no_such_sub(sub))?;
-        client.push_control(|out| frames::count(out, &Count { sub, delivered, dropped, waiting }));
+        client.push_control(|out| frames::ok(out, &Count { sub, delivered, dropped, waiting }));
         Ok(())
     }
 }

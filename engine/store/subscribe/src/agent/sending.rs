@@ -14,7 +14,7 @@ use super::super::filter::Withheld;
 use super::super::frames;
 use super::super::link::{ConnectionKey, WAITING_MAX};
 use super::super::missed::Missed;
-use super::super::reading::{Got, push_gap_notice};
+use super::super::reading::Got;
 use super::super::request::Slow;
 use super::{DISK_RETRY_NS, DeliveryAgent};
 
@@ -144,7 +144,7 @@ impl DeliveryAgent {
             let subs: Vec<u32> =
                 client.subs.iter().filter(|(_, sub)| sub.feed == LogFeed::Tail).map(|(sub, _)| *sub).collect();
             for sub in subs {
-                client.push_control(|out| push_gap_notice(out, sub, view, gap));
+                client.push_control(|out| frames::gap(out, sub, &view.stream, view.last_epoch(), gap));
                 notified.push(*connection);
             }
         }

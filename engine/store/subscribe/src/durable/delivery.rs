@@ -16,7 +16,7 @@ use super::consumer::Consumer;
 use super::pending::{Given, PendingDeliveries};
 use crate::client::Client;
 use crate::filter::MeteredFilter;
-use crate::frames::{self, GapNotice};
+use crate::frames;
 use crate::link::ConnectionKey;
 use crate::reader_budget::ReaderBudget;
 use crate::reading::{body, is_selected, origin};
@@ -266,12 +266,10 @@ impl Consumer {
 
     /// Sends a gap notice to every member.
     pub fn push_gap_notice(&self, epoch: u32, gap: Gap, context: &mut DeliveryContext<'_>) {
-        let Gap { from, until } = gap;
         for member in self.pending.members() {
             let (connection, sub) = member.key;
             let Some(client) = context.clients.get_mut(&connection) else { continue };
-            let notice = GapNotice { sub, stream: &self.stream, epoch, from, to: until, count: until - from };
-            client.push_control(|out| frames::gap(out, &notice));
+            client.push_control(|out| frames::gap(out, sub, &self.stream, epoch, gap));
             context.touched.push(connection);
         }
     }

@@ -1,7 +1,5 @@
 //! Adds a member to a durable subscription or consumer group, creating it if the name is new.
 
-use std::ops::Range;
-
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::DEFAULT_STREAM;
@@ -14,7 +12,7 @@ use super::store::NameKind;
 use super::{DurableConsumers, truncated};
 use crate::Permissions;
 use crate::filter::MeteredFilter;
-use crate::frames::Refusal;
+use crate::frames::{Acceptance, Refusal};
 use crate::reading::Streams;
 use crate::request::{ConsumerOptions, StartFrom, Subscribe};
 
@@ -29,23 +27,6 @@ pub struct Joining<'a> {
     /// The client's user, or `None` if the client has full access.
     pub user: Option<&'a dyn Permissions>,
 }
-
-/// The result of a successful join.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Joined {
-    /// The name of the consumer's first stream.
-    pub stream: String,
-    /// Other streams that also store topics matching the filter. The consumer does not read them.
-    pub left_out: Vec<String>,
-    /// The ID of the cluster's log, if the stream is replicated.
-    pub log: Option<String>,
-    pub selections: Vec<EarlierSelection>,
-    /// The UNIX time at which an operator last moved the consumer, or 0.
-    pub moved_ns: u64,
-}
-
-/// Offsets from before a bridge's last edit, with their filter, if they have one, and their `where`, if it is known.
-pub type EarlierSelection = (Range<u64>, Option<String>, Option<String>);
 
 impl Joining<'_> {
     pub(super) const fn kind(&self) -> NameKind {
@@ -115,7 +96,7 @@ impl DurableConsumers {
     }
 
     /// Describes a subscription that reads only `stream`.
-    pub fn describe(&self, streams: &Streams, stream: &str, asked: &Subscribe) -> Joined {
+    pub fn describe(&self, streams: &Streams, stream: &str, asked: &Subscribe) -> Acceptance {
         let mut left_out: Vec<_> = streams.of_filter(&asked.filter).into_iter().map(str::to_owned).collect();
         left_out.retain(|other| other != stream);
         if asked.stream.as_deref() == Some(stream) {
@@ -125,7 +106,7 @@ impl DurableConsumers {
         }
         let is_replicated = streams.find(stream).is_some_and(|index| streams.is_replicated(index));
         let log = self.cluster.as_ref().filter(|_| is_replicated).and_then(Cluster::identity);
-        Joined { stream: stream.to_owned(), left_out, log, selections: Vec::new(), moved_ns: 0 }
+        Acceptance { sub: asked.sub, left_out, log, ..Acceptance::default() }
     }
 
     /// Returns the ID of the requested consumer, if it exists.
@@ -145,7 +126,7 @@ impl DurableConsumers {
         joining: &Joining<'_>,
         now: Nanos,
         counters: &mut Counters,
-    ) -> Result<Joined, Refusal> {
+    ) -> Result<Acceptance, Refusal> {
         if self.store.is_none() {
             let message = "this engine has no event log (storage.directory is not set), so it cannot store subscription \
              positions";
@@ -210,6 +191,8 @@ impl DurableConsumers {
             self.claim_early(id, asked.take_over, streams, now);
         }
         let mut joined = self.describe(streams, &self.consumers[&id].stream, asked);
+        joined.stream = Some(self.consumers[&id].stream.clone());
+        joined.bridge_reports = joining.options.wants_runs;
         for part in self.parts_to_join(id, asked, streams) {
             self.select_earlier(part, joining, &mut joined);
             self.join_part(part, key, joining)?;

@@ -68,7 +68,7 @@ use following::Following;
 pub use following::{BridgeEdit, BridgeSelection, Offsets, SavedLayouts};
 pub(super) use following::{NO_TOPICS, STANDBY};
 use holders::Holders;
-pub(super) use joining::{EarlierSelection, IN_USE, Joined, Joining};
+pub(super) use joining::{IN_USE, Joining};
 use keys::EventKeys;
 pub use listing::Listed;
 pub(super) use owners::name_refusal;

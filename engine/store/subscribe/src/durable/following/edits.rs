@@ -10,10 +10,10 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::TopicFilter;
 
 use super::super::consumer::Consumer;
-use super::super::{DurableConsumers, Joined, Joining, NameKind, name_of};
+use super::super::{DurableConsumers, Joining, NameKind, name_of};
 use super::boundaries::{BridgeEdit, BridgeSelection, Offsets, Period, offset_in};
 use super::{Follower, LOG_TARGET, STANDBY};
-use crate::frames::Refusal;
+use crate::frames::{Acceptance, Refusal};
 use crate::request::BridgeClaim;
 
 /// Number of periods beyond which a separate gateway must deliver its backlog before the next edit.
@@ -206,7 +206,7 @@ impl DurableConsumers {
     }
 
     /// Gives a local part the filters of its earlier records, and a new member their conditions.
-    pub(in super::super) fn select_earlier(&mut self, id: u32, joining: &Joining<'_>, joined: &mut Joined) {
+    pub(in super::super) fn select_earlier(&mut self, id: u32, joining: &Joining<'_>, joined: &mut Acceptance) {
         let Joining { asked, options, user, .. } = joining;
         let periods = self.periods(&options.name).to_vec();
         // Another kind of consumer can have the same name.
